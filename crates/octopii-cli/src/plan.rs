@@ -146,14 +146,15 @@ pub(crate) fn meeting(
     permits: TicketUse,
     other: CommandLine,
 ) -> Result<Meeting, Failure> {
-    let TicketArgs { keep: reusable, ttl: lifetime, listen: bind, advertise, tcp } = args.clone();
+    let TicketArgs { keep: reusable, ttl, listen: bind, advertise, tcp } = args.clone();
     forbid(ticket.is_some() && tcp, LISTENS_ON_TCP)?;
     forbid(
         ticket.is_some() && advertise.is_some(),
         "--advertise is for the machine that prints the ticket",
     )?;
-    let options = PairingOptions { bind, lifetime, reusable, ..PairingOptions::default() };
-    Ok(Meeting { ticket, permits, other, options, advertise })
+    let options = PairingOptions { bind, reusable, ..PairingOptions::default() };
+    let lifetime = ttl.or((!reusable).then_some(options.lifetime));
+    Ok(Meeting { ticket, permits, other, options, lifetime, advertise })
 }
 
 /// Fails if two inputs would share standard input. The second one would be empty. `others` counts

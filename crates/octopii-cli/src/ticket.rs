@@ -9,6 +9,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use futures_util::FutureExt;
 use octopii::network::Transport;
@@ -161,6 +162,8 @@ pub(crate) struct Meeting {
     /// The command for the other machine, without the ticket.
     pub(crate) other: CommandLine,
     pub(crate) options: PairingOptions,
+    /// Time after which a printed ticket expires.
+    pub(crate) lifetime: Option<Duration>,
     pub(crate) advertise: Option<(String, u16)>,
 }
 
@@ -187,8 +190,15 @@ impl Meeting {
             Some(ticket) => {
                 Pairing::join_with(runtime, ticket, options, &cx.settings).boxed_local()
             }
-            None => Pairing::issue_with(runtime, self.permits, options, &advertised, &cx.settings)
-                .boxed_local(),
+            None => Pairing::issue_for(
+                self.lifetime,
+                runtime,
+                self.permits,
+                options,
+                &advertised,
+                &cx.settings,
+            )
+            .boxed_local(),
         };
         let pairing = pairing.await.map_err(failure)?;
         pairing.node().transfer_service().defer_sweeps();
@@ -216,7 +226,11 @@ impl Meeting {
             None => String::new(),
         };
         let command = self.other.clone().arg(&text).to_string();
-        let uses = if self.options.reusable { "until you stop this command" } else { "once" };
+        let uses = match (self.options.reusable, self.lifetime) {
+            (true, Some(_)) => "until the ticket expires",
+            (true, None) => "until you stop this command",
+            (false, _) => "once",
+        };
         let kinds = if cx.settings.endpoint.tcp { "UDP or TCP" } else { "UDP" };
 
         cx.output.quiet(false).result(

@@ -226,12 +226,12 @@ impl CopyLinkArgs {
 /// Options for the ticket that a command prints.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct TicketArgs {
-    /// Let several machines use the ticket, until Ctrl-C
-    #[arg(long, conflicts_with = "ttl", help_heading = TICKET)]
+    /// Let several machines use the ticket, until Ctrl-C or, with --ttl, until it expires
+    #[arg(long, help_heading = TICKET)]
     pub(crate) keep: bool,
-    /// Time for which the ticket works
-    #[arg(long, value_name = "TIME", value_parser = parse::duration, default_value = "1h", help_heading = TICKET)]
-    pub(crate) ttl: Duration,
+    /// Time after which the ticket expires [default: 1h, or never with --keep]
+    #[arg(long, value_name = "TIME", value_parser = parse::duration, help_heading = TICKET)]
+    pub(crate) ttl: Option<Duration>,
     /// UDP address to listen on [default: port 4710 on all addresses]
     #[arg(long, value_name = "ADDR", value_parser = parse::address, help_heading = TICKET)]
     pub(crate) listen: Option<SocketAddr>,

@@ -109,6 +109,22 @@ fn pasted_tickets_work_and_never_become_directories() {
 }
 
 #[test]
+fn a_ticket_for_several_machines_can_expire() {
+    let from = sender();
+    let lasting = Issuer::start(&from, &["send", "file", "photos", "--keep", "--ttl", "1h"]);
+    for to in [Home::new(), Home::new()] {
+        succeeded(&to.run(&["recv", lasting.text()]));
+        has_received(&to);
+    }
+
+    // Without an expiry, these commands would never end.
+    for command in [&["send", "file"][..], &["recv"]] {
+        let mut brief = Issuer::start(&from, &[command, &["--keep", "--ttl", "100ms"]].concat());
+        brief.succeeded();
+    }
+}
+
+#[test]
 fn a_ticket_contains_the_advertised_address() {
     let from = sender();
     let addresses = |advertised| {
@@ -148,8 +164,6 @@ fn wrong_tickets_are_refused_with_one_line() {
     failed(&to.run(&["recv", ".", "octo"]), 1, "not a ticket");
     failed(&from.run(&["send", "file", &text]), 1, "this ticket is for receiving");
     failed(&to.run(&["recv", &with_another_secret(&text)]), 1, "does not know this ticket");
-    // A ticket for several machines does not expire, so the command must not accept a time.
-    assert_eq!(from.run(&["send", "file", "--keep", "--ttl", "1s"]).status.code(), Some(2));
     issuer.child.kill().unwrap();
     issuer.child.wait().unwrap();
     // Another command answers at the address.

@@ -5,7 +5,7 @@ use std::pin::pin;
 
 use futures_util::FutureExt;
 use octopii::Peer;
-use octopii::transfer::Pairing;
+use octopii::transfer::{Pairing, PairingError};
 use octopii_ssh::internal::Stop;
 
 use super::conclude;
@@ -17,7 +17,7 @@ use crate::plan::{Item, ItemKind, Plan, Push};
 use crate::ticket;
 
 /// Sends all items to the other side. With `serves_many`, waits for further machines until the user
-/// stops it.
+/// stops it or the ticket expires.
 pub(super) async fn send(
     pairing: &Pairing,
     stop: &mut Stop,
@@ -44,8 +44,8 @@ pub(super) async fn send(
         let sending = pin!(pairing.send(&plan.content.items, &send));
         let advice = "stopped before the other machine had everything";
         let results = match stop.guard_transfer(pairing.node(), advice, sending).await {
+            Ok(Err(PairingError::Unused)) | Err(_) if serves_many => return Ok(()),
             Ok(results) => results.map_err(ticket::failure)?,
-            Err(_) if serves_many => return Ok(()),
             Err(stopped) => return Err(stopped.into()),
         };
         let results: Vec<_> =

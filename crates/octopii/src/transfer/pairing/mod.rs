@@ -166,7 +166,6 @@ impl Pairing {
 
     /// Like [`issue_advertised`](Self::issue_advertised), with settings for the node, such as
     /// `endpoint.tcp`.
-    #[compile_once]
     pub async fn issue_with(
         runtime: &OctopiiRuntime,
         permits: TicketUse,
@@ -174,8 +173,24 @@ impl Pairing {
         advertised: &[SocketAddr],
         settings: &Settings,
     ) -> Result<Self, PairingError> {
+        let lifetime = (!options.reusable).then_some(options.lifetime);
+        Self::issue_for(lifetime, runtime, permits, options, advertised, settings).await
+    }
+
+    /// Issues a ticket that expires after `lifetime`, even if it is reusable. For the command; no
+    /// part of the API.
+    #[doc(hidden)]
+    #[compile_once]
+    pub async fn issue_for(
+        lifetime: Option<Duration>,
+        runtime: &OctopiiRuntime,
+        permits: TicketUse,
+        options: PairingOptions,
+        advertised: &[SocketAddr],
+        settings: &Settings,
+    ) -> Result<Self, PairingError> {
         let key = own_key(runtime, &options).await?;
-        let expires = (!options.reusable).then(|| runtime.executor().deadline(options.lifetime));
+        let expires = lifetime.map(|lifetime| runtime.executor().deadline(lifetime));
         let own = |source| PairingError::Join(octopii_transport::JoinError::Identity(source));
         let authority = Arc::new(TicketAuthority::new(expires, options.reusable).map_err(own)?);
         let identity = authority.own_identity(key).map_err(own)?;
@@ -202,8 +217,7 @@ impl Pairing {
         authority.ticket.get_or_init(|| ticket.verifier());
         // After the ticket has expired, refuses it for the same time again. A late machine then
         // gets the reason instead of no answer.
-        let patience =
-            if options.reusable { Duration::MAX } else { options.lifetime.saturating_mul(2) };
+        let patience = lifetime.map_or(Duration::MAX, |lifetime| lifetime.saturating_mul(2));
         Ok(Self { node, ticket, role: Role::Issuer { patience }, _dir: dir })
     }
 
