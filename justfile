@@ -91,7 +91,7 @@ proxies: (_needs "python3" "python3") (_needs "curl" "curl")
 cluster package="target/packages/octopii_*_$(dpkg --print-architecture).deb": (_needs "debootstrap" "debootstrap") (_needs "systemd-nspawn" "systemd-container") (_needs "ip" "iproute2") (_needs "pgrep" "procps")
     tests/cluster/install {{package}}
 
-# Check the Python package, and run the README's examples for curl and Python while a leader is killed, and the contract of all clients
+# Check the Python package, and run the manual's examples for curl and Python while a leader is killed, and the contract of all clients
 http:
     cargo build -p octopii-cli --bins --examples
     bash tests/http/clients "${CARGO_TARGET_DIR:-target}/debug/octopii"

@@ -1,6 +1,7 @@
 """Runs the examples of the manual. The first of each guide runs while the leader is killed."""
 
 import json
+import os
 import re
 import subprocess
 import threading
@@ -93,6 +94,25 @@ def test_curl_example_writes_once_and_misses_no_change(cluster, kv, tmp_path):
         for process in watches:
             process.kill()
             process.wait()
+
+
+def test_python_calls_the_service_of_the_guide(tmp_path, monkeypatch, capsys):
+    page, heading = "docs/guides/calls.md", "Call it from Python"
+    [function] = blocks(page, heading, "rust")
+    source = (ROOT / "crates/octopii-http/examples/greeter.rs").read_text()
+    assert function[function.index("async fn") :] in source
+
+    program = Path(os.environ["OCTOPII_BINARY"]).parent / "examples/greeter"
+    server = spawn(program, "127.0.0.1:0", cwd=tmp_path, stdout=subprocess.PIPE, text=True)
+    with server:
+        try:
+            url = server.stdout.readline().split()[-1]
+            [code] = blocks(page, heading, "python")
+            monkeypatch.chdir(tmp_path)
+            exec(code.replace("http://127.0.0.1:4880", url), {})
+        finally:
+            server.kill()
+    assert [capsys.readouterr().out] == blocks(page, heading, "text")
 
 
 def test_examples_of_the_guide(cluster, capsys):

@@ -24,6 +24,8 @@ mod caller;
 mod error;
 #[doc(hidden)]
 pub mod internal;
+#[cfg(doctest)]
+mod manual;
 mod memory;
 mod monitoring;
 mod revision;

@@ -5,6 +5,7 @@ mod as_typed;
 mod backups;
 mod copied_links;
 mod data_port;
+mod destinations;
 mod from;
 mod inplace;
 mod overlap;

@@ -273,7 +273,7 @@ fn transfer_is_not_stalled_by_the_other_direction() {
     }
 }
 
-/// Prints the shares of a busy link for docs/reference/benchmarks.md.
+/// Prints the shares of a busy link.
 #[test]
 #[ignore = "a benchmark: just bench-links"]
 fn busy_links() {
@@ -284,7 +284,7 @@ fn busy_links() {
     }
 }
 
-/// Prints the shares of a long link for docs/reference/benchmarks.md.
+/// Prints the shares of a long link.
 #[test]
 #[ignore = "a benchmark: just bench-links"]
 fn long_links() {

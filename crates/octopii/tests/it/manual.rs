@@ -20,7 +20,10 @@ fn pages() -> Vec<(PathBuf, String)> {
 
 #[test]
 fn every_rust_block_is_a_doctest() {
-    let doctests = include_str!("../../src/manual.rs");
+    let doctests = concat!(
+        include_str!("../../src/manual.rs"),
+        include_str!("../../../octopii-http/src/manual.rs")
+    );
     for (path, text) in pages() {
         let page = path.strip_prefix(root()).unwrap().display().to_string();
         for fence in text.lines().filter(|line| line.starts_with("```rust")) {
