@@ -1,5 +1,5 @@
-//! The HTTP port of an Octopii node: a JSON gateway to the store, the methods and the files of the
-//! node, and its metrics, health checks and status page.
+//! The HTTP port of an Octopii node: a JSON gateway to the key-value store, the methods and the
+//! files of the node, and its metrics, health checks and status page.
 //!
 //! ```no_run
 //! use octopii::{HttpSettings, OctopiiNode};

@@ -125,7 +125,7 @@ impl HttpServer {
     }
 
     /// Reads certificate and key again, and uses them for new connections. After an error, the
-    /// current ones stay in use. The server takes a mere renewal by itself.
+    /// current ones stay in use. The server picks up a plain certificate renewal automatically.
     #[compile_once]
     pub async fn reload_certificate(&self) -> Result<(), HttpError> {
         let shared = Arc::clone(&self.shared);
@@ -137,7 +137,7 @@ impl HttpServer {
             .await
     }
 
-    /// Closes the port and ends all watches. Other requests in progress have 2 s to end.
+    /// Closes the port and stops all watches. Other requests in progress have 2 s to finish.
     pub async fn shutdown(mut self) {
         self.shared.app.stopping.cancel();
         if let Err(e) = (&mut self.accepting).await {

@@ -50,7 +50,7 @@ pub struct RaftConfig {
     /// costs an election. Slow disks need no higher value, because an election waits for its syncs.
     pub election_timeout_max: Duration,
     /// Time limit of [`propose`](crate::Consensus::propose) and [`query`](crate::Consensus::query).
-    /// Includes the wait for a leader and a quorum. Membership changes get half as much again.
+    /// Includes the wait for a leader and a quorum. Membership changes get 1.5 times as long.
     /// Default: 5 s.
     pub request_timeout: Duration,
     /// Time limit of [`bootstrap`](crate::Consensus::bootstrap), which can exceed it by up to a
@@ -66,10 +66,11 @@ pub struct RaftConfig {
     /// Default: 64 MiB.
     pub snapshot_rate: u64,
     /// Number of commands between two snapshots, unless they take 16 MiB first. A state machine in
-    /// memory also waits until they outweigh its latest snapshot. Default: 100,000.
+    /// memory also waits until the commands take more space than its latest snapshot. Default:
+    /// 100,000.
     pub snapshot_every: u64,
-    /// Bytes of log that stay although a snapshot contains them. Members that lag by less need no
-    /// snapshot. Default: 64 MiB.
+    /// Bytes of log that the node retains although a snapshot contains them. Members that lag by
+    /// less need no snapshot. Default: 64 MiB.
     pub keep_bytes: u64,
     /// Bytes of log that the leader keeps while a member receives a snapshot or catches up.
     /// Default: 4 GiB.
@@ -78,11 +79,12 @@ pub struct RaftConfig {
     pub cache_bytes: u64,
     /// Bytes of changes that the key-value store keeps for watchers. Default: 64 MiB.
     pub history_bytes: u64,
-    /// Number of voters up to which joining nodes become voters by themselves. Default: 3.
+    /// Joining nodes become voters automatically until the cluster has this many voters. Default:
+    /// 3.
     pub voters: usize,
     /// Maximum size of a command in bytes. Default: 1 MiB.
     pub max_command: usize,
-    /// Maximum number of concurrent proposals on this node, and of queries. Further ones wait.
+    /// Maximum number of concurrent proposals on this node, and of queries. Further requests wait.
     /// Default: 4,096.
     pub max_in_flight: usize,
 }

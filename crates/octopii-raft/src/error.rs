@@ -179,7 +179,7 @@ pub enum ConsensusError {
     },
     /// No majority confirmed the request in time. A command may still be applied, at most once. A
     /// membership change may still take effect. Read the state before you retry. A command also
-    /// ends so if it arrives too late for the members to recognize an earlier copy.
+    /// fails with this error if it arrives too late for the members to recognize an earlier copy.
     ///
     /// The members recognize copies because they store the outcomes of the last 4,096 clients. A
     /// client is one start of a node, the timers of its leases, or one `octopii::Client`. Each

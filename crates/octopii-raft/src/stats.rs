@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-/// Figures of consensus on one node, since its start. Returned by
+/// Consensus metrics of one node, since its start. Returned by
 /// [`Consensus::stats`](crate::Consensus::stats).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -27,8 +27,8 @@ pub struct Stats {
     pub queries: RequestStats,
     /// Time from an append to the log until its sync has ended.
     pub syncs: Histogram,
-    /// Disk space of the store in bytes, as of its last checkpoint. `None` for a state machine in
-    /// memory.
+    /// Disk space of the key-value store in bytes, as of its last checkpoint. `None` for a state
+    /// machine in memory.
     pub store_bytes: Option<u64>,
     /// Approximate size in bytes of the changes since that checkpoint. They are durable in the log.
     /// `None` for a state machine in memory.
@@ -49,7 +49,7 @@ pub struct Troubles {
     pub short: BTreeMap<NodeId, i64>,
 }
 
-/// Requests that have ended.
+/// Requests that have finished.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RequestStats {

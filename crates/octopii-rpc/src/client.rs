@@ -121,13 +121,13 @@ impl Client {
     /// The first call of a method on a connection also exchanges types with the peer. If the peer
     /// would decode another value, the call fails before the handler starts. For example, `&700` is
     /// an `i32`, but the method takes a `u64`. Values that [`Bincode`](crate::Bincode) cannot carry
-    /// travel as [`SelfDescribing`](crate::SelfDescribing). Both need a method with a description
+    /// are sent as [`SelfDescribing`](crate::SelfDescribing). Both need a method with a description
     /// ([`Router::with_reflection`](crate::Router::with_reflection)).
     ///
     /// Fails with these codes, or with the status that the handler returns:
     ///
-    /// - [`Code::InvalidArgument`]: the method has other types.
-    /// - [`Code::DataLoss`]: the handler has run, but its response is no value of `Resp`.
+    /// - [`Code::InvalidArgument`]: the method has different types.
+    /// - [`Code::DataLoss`]: the handler has run, but its response is not a valid `Resp`.
     /// - [`Code::Unavailable`]: the request was certainly not executed, for example because there
     ///   was no connection.
     /// - [`Code::ResourceExhausted`]: the peer was full until the deadline, and has not executed

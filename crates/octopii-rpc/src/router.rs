@@ -199,8 +199,8 @@ impl Router {
         self
     }
 
-    /// Sets the right that a caller with a limited certificate needs for a method, before or after
-    /// its registration.
+    /// Sets the permission that a caller with a restricted certificate needs for a method. You can
+    /// call this before or after you register the method.
     ///
     /// The default is [`Right::Call`], and [`Right::Unlimited`] for names that begin with
     /// `octopii.`. With [`Right::Connect`], every caller reaches the handler, which can then check

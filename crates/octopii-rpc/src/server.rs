@@ -26,8 +26,8 @@ pub struct ServerOptions {
     /// more. The server refuses calls beyond the limit, and their callers wait
     /// ([`Advice::WhenFree`](crate::Advice::WhenFree)).
     ///
-    /// Calls with streams get five eighths of this limit, and of that for one peer. Beyond it, they
-    /// fail at once. The rest stays free for unary calls.
+    /// Calls with streams get five eighths of this limit, and five eighths of the limit for one
+    /// peer. Beyond that, they fail at once. The rest stays free for unary calls.
     pub concurrent_calls: usize,
     /// Maximum number of concurrent calls of one peer, over all its connections. Default: 1,664.
     pub concurrent_calls_per_peer: usize,

@@ -46,8 +46,8 @@ pub enum Advice {
     After(Duration),
     /// Retry at another peer. This one is shutting down, or does not support the request.
     Elsewhere,
-    /// Retry at the same peer when another call has ended. The peer is full and has not started
-    /// this one. A [`Client`](crate::Client) does this itself, within the deadline of the call.
+    /// Retry at the same peer when another call has finished. The peer is full and has not started
+    /// this call. A [`Client`](crate::Client) does this itself, within the deadline of the call.
     WhenFree,
 }
 
@@ -172,9 +172,9 @@ impl Status {
         self
     }
 
-    /// Marks the status as the result of an operation that a handler can make. If a handler returns
-    /// it, "not executed" is true only for that operation, and the caller receives
-    /// [`Code::Unknown`].
+    /// Marks the status as coming from a nested operation, such as a call that a handler makes. If
+    /// a handler returns it, "not executed" is true only for that operation, and the caller
+    /// receives [`Code::Unknown`].
     ///
     /// Calls, messages, proposals and the store mark their errors themselves. The marked status is
     /// equal to this one. Clones keep the mark, also in other tasks. An assignment to

@@ -140,7 +140,7 @@ pub enum TransferError {
     /// The sender cancelled the transfer.
     #[error("the sender cancelled the transfer")]
     Cancelled,
-    /// The quorum was decided before this transfer ended. It continues in the background.
+    /// The quorum was decided before this transfer finished. It continues in the background.
     #[error(
         "the quorum was decided before this peer had everything: the transfer continues in the background"
     )]
@@ -162,7 +162,7 @@ pub enum TransferError {
         /// Error of the operating system.
         error: Arc<io::Error>,
     },
-    /// This receiver refuses or ends the transfer.
+    /// This receiver refuses or aborts the transfer.
     #[error("{0}")]
     Unacceptable(Refusal),
 }
@@ -301,8 +301,8 @@ pub enum FailureCode {
     TooLarge,
     /// The receiver has too little free disk space.
     StorageFull,
-    /// The receiver is at its limit of transfers or memory, or an earlier transfer of
-    /// the content has not ended.
+    /// The receiver is at its limit of transfers or memory, or an earlier transfer of the content
+    /// has not finished.
     Busy,
     /// A message violated the protocol.
     Protocol,
@@ -417,13 +417,13 @@ impl fmt::Display for FailureCode {
     }
 }
 
-/// Reason of a refused or failed transfer, with a message for people.
+/// Reason of a refused or failed transfer, with a human-readable message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {
     /// Reason, for programs.
     pub code: FailureCode,
-    /// Cause and remedy, for people. The sender of the message cuts it to 1,024 bytes. The other
-    /// side replaces control characters.
+    /// Cause and remedy, for people. The sender of the message truncates it to 1,024 bytes. The
+    /// other side replaces control characters.
     pub message: String,
 }
 

@@ -49,7 +49,7 @@ macro_rules! options {
     ($($(#[$doc:meta])* $name:ident($($borrow:tt)?) $set:ident: $type:ty = $default:expr;)*) => {
         /// All options of a transfer, for a push, a fetch or a watch.
         ///
-        /// Begin with [`push`](Self::push) or [`fetch`](Self::fetch). The getter of an option
+        /// Start with [`push`](Self::push) or [`fetch`](Self::fetch). The getter of an option
         /// describes it. Options for directories have no effect on a file, so one plan can serve
         /// several sources.
         ///
@@ -132,10 +132,10 @@ options! {
     /// Whether files of a directory are compared by their SHA-256 instead of their size and
     /// modification time. Default: no.
     checksum() set_checksum: bool = false;
-    /// Whether the receiver removes everything from its directory that the source does not have. It
-    /// must allow that. It removes files last, and keeps its version of omitted and failed entries.
-    /// It removes nothing after an entry has failed for lack of space or with an I/O error.
-    /// Default: no.
+    /// Whether the receiver removes everything from its directory that the source does not have.
+    /// The receiver's policy must allow this. The receiver removes files last, and keeps its
+    /// version of omitted and failed entries. It removes nothing after an entry has failed for lack
+    /// of space or with an I/O error. Default: no.
     delete() set_delete: bool = false;
     /// Maximum number of files, links and directories that [`delete`](Self::delete) removes. If
     /// there are more, the receiver stores the new files, removes nothing, and the transfer fails.
@@ -144,35 +144,36 @@ options! {
     /// Whether the transfer only reports what it would store and remove. A push of anything but a
     /// directory then fails. Default: no.
     dry_run() set_dry_run: bool = false;
-    /// Whether to keep the symbolic links that cannot lead out of the directory. Default: only in a
-    /// fetch.
+    /// Whether to keep the symbolic links that cannot point outside the directory. Default: only in
+    /// a fetch.
     links() set_links: bool = false;
-    /// Whether the first unreadable entry of a directory ends the transfer. Default: the entry is
+    /// Whether the first unreadable entry of a directory aborts the transfer. Default: the entry is
     /// only reported.
     ///
-    /// An entry that vanishes does not end it, but makes the report incomplete. With
+    /// An entry that vanishes does not abort the transfer, but makes the report incomplete. With
     /// [`delete`](Self::delete), a name also counts as vanished if its directory has changed during
     /// the transfer and any entry is new, because that can be the same entry after a move.
     strict() set_strict: bool = false;
-    /// Whether a file that a program keeps rewriting arrives as it was read. Its copy can mix
-    /// versions, and has an earlier time than its source, so that no later transfer trusts it. A
-    /// [warning](crate::TreeReport::warnings) names it, which the log has for a single file. Peers
-    /// do not relay such a single file. Releases and transfers by digest ignore this. If the file
-    /// shrinks while it is read, its copy is padded with zeroes. Default: such a file fails.
+    /// Whether to transfer a file even if a program keeps rewriting it. The copy contains the bytes
+    /// as they were read, so it can mix versions. It gets an earlier modification time than its
+    /// source, so that no later transfer trusts it. A [warning](crate::TreeReport::warnings) names
+    /// the file. If you transfer a single file, the warning goes to the log. Peers do not relay
+    /// such a single file. Releases and transfers by digest ignore this. If the file shrinks while
+    /// it is read, its copy is padded with zeroes. Default: such a file fails.
     allow_changing() set_allow_changing: bool = false;
     /// Entries of a directory that are neither sent nor removed. Default: none.
     exclude(&) set_exclude: Exclude = Exclude::default();
     /// The only directories to read. All others must not have changed since the last complete
-    /// transfer to this receiver, and the transfer fails if it lacks one. A watch sets this.
-    /// Default: all.
+    /// transfer to this receiver, and the transfer fails if the receiver lacks one of them. A watch
+    /// sets this. Default: all.
     changed(&) set_changed: Option<ChangedDirs> = None;
-    /// Up to 20 older copies of a directory at the receiver, as paths from the new copy. A file
-    /// with the same content and metadata in one of them becomes a hard link to it, and counts as
-    /// unchanged. The link is durable at the end of the transfer. The older copies never change.
+    /// Up to 20 older copies of a directory at the receiver, as paths relative to the new copy. A
+    /// file with the same content and metadata in one of them becomes a hard link to it, and counts
+    /// as unchanged. The link is durable at the end of the transfer. The older copies never change.
     ///
-    /// A push takes only `../NAME`, for a directory that this sender could update under that name.
-    /// A receiver before version 0.1.2 refuses the option. A fetch takes any local path. Default:
-    /// none.
+    /// A push accepts only `../NAME`, for a directory that this sender could update under that
+    /// name. A receiver before version 0.1.2 refuses the option. A fetch accepts any local path.
+    /// Default: none.
     link_dest(&) set_link_dest: Vec<PathBuf> = Vec::new();
 
     /// Treatment of an existing file or directory with the name of the new one. Only for a fetch:
@@ -202,9 +203,9 @@ options! {
     digest() set_digest: Option<Digest> = None;
     /// How a pushed file reaches several peers. Default: [`Topology::Auto`].
     topology() set_topology: Topology = Topology::Auto;
-    /// Number of peers with the file after which a push returns. The other transfers continue in
-    /// the background, with the result [`TransferError::Unfinished`]. A directory with a quorum
-    /// fails. Default: waits for all peers.
+    /// A push returns as soon as this many peers have the file. The other transfers continue in the
+    /// background, with the result [`TransferError::Unfinished`]. A directory with a quorum fails.
+    /// Default: waits for all peers.
     quorum() set_quorum: Option<usize> = None;
 
     /// Whether a push fails unless its source is a directory. Default: no.
@@ -212,15 +213,16 @@ options! {
     /// Identifies a pushed directory at the receiver, which updates a directory only from the same
     /// source. Default: this machine and the path.
     source_id(&) set_source_id: Option<String> = None;
-    /// Whether this node has another id in each run. Its id is then no part of the default
+    /// Whether this node has a different id in each run. Its id is then not part of the default
     /// [`source_id`](Self::source_id). Default: no.
     temporary_node_id() set_temporary_node_id: bool = false;
     /// Path that the user has named, if the caller has resolved its symbolic links. It is a part of
     /// the default [`source_id`](Self::source_id). Default: the path of the source.
     typed_path(&) set_typed_path: Option<PathBuf> = None;
-    /// All sources of the command, as absolute paths without symbolic links, each with whether it
-    /// is sent without patterns. The push of a directory fails if its destination holds one of
-    /// them, or if it removes entries and lies in one without patterns. Default: none.
+    /// All sources of the command, as absolute paths without symbolic links, each with a flag that
+    /// says whether it is sent without exclude patterns. The push of a directory fails if its
+    /// destination contains one of these sources, or if the push removes entries and its
+    /// destination is inside a source without patterns. Default: none.
     all_sources(&) set_all_sources: Arc<[(PathBuf, bool)]> = Arc::default();
     /// Device of the file system that must contain a pushed directory. An unmounted file system
     /// leaves an empty directory, and [`delete`](Self::delete) would remove everything. Default:
@@ -230,8 +232,8 @@ options! {
 
 impl TransferPlan {
     /// Value of [`compress`](Self::compress) with which the sender decides for each block. It
-    /// compresses while it waits for the link or the rate limit, and the content shrinks. Slower
-    /// links get higher levels, up to 9.
+    /// compresses while it waits for the network or the rate limit, and the content shrinks. Slower
+    /// networks get higher levels, up to 9.
     pub const COMPRESS_AUTO: i32 = AUTOMATIC;
 
     /// Returns the defaults for fetching from a peer. They differ from those of a push in
@@ -267,17 +269,17 @@ impl TransferPlan {
         self
     }
 
-    /// Sets the callback for each entry of a directory, and for a pushed file, of which only mode,
-    /// time, owner or attributes change, or would change in a dry run. Such an entry also has the
-    /// outcome `Unchanged`. The time of a directory does not count, and a receiver before version
-    /// 0.1.2 reports nothing. The callback must return quickly.
+    /// Sets the callback for metadata-only updates. It runs for each entry of a directory, and for
+    /// a pushed file, if only the mode, time, owner or attributes change, or would change in a dry
+    /// run. Such an entry also has the outcome `Unchanged`. The time of a directory does not count,
+    /// and a receiver before version 0.1.2 reports nothing. The callback must return quickly.
     pub fn on_corrected(&mut self, callback: OnPath) -> &mut Self {
         self.on_corrected = Some(callback);
         self
     }
 
     /// Sets the callback for a single file that has changed under
-    /// [`allow_changing`](Self::allow_changing), in place of the log.
+    /// [`allow_changing`](Self::allow_changing), which then replaces the warning in the log.
     #[doc(hidden)]
     pub fn on_mixed(&mut self, callback: Arc<dyn Fn() + Send + Sync>) -> &mut Self {
         self.on_mixed = Some(callback);
@@ -302,8 +304,8 @@ impl TransferPlan {
         self.on_corrected.iter().for_each(|callback| callback(peer, path));
     }
 
-    /// Sets the callback for a file of a directory that is in transfer now. It serves a display,
-    /// and misses files.
+    /// Sets the callback for a file of a directory that is in transfer now. It is meant for a
+    /// progress display, and is not called for every file.
     #[doc(hidden)]
     pub fn on_current(&mut self, callback: OnPath) -> &mut Self {
         self.on_current = Some(callback);
@@ -392,10 +394,10 @@ pub enum Topology {
     /// Peers that are lost, slow or send wrong bytes are bypassed. The sender vouches for every
     /// block, so peers need not trust each other.
     ///
-    /// Peers that replace the same older version get one difference, and relay it.
+    /// Peers that replace the same older version get a single delta, and relay it to each other.
     ///
     /// Peers relay chunks that they store in files, but not chunks in memory. Compressed blocks
-    /// stay compressed. Peers must reach each other under the addresses in the list. This node
-    /// supplies the peers that cannot reach another one.
+    /// stay compressed. Peers must reach each other under the addresses in the list. If a peer
+    /// cannot reach any other peer, this node sends to it directly.
     Chain,
 }

@@ -46,7 +46,7 @@ impl Receipt {
         self.tree.as_ref().map_or(&[], |tree| &tree.failures)
     }
 
-    /// Returns whether the receiver has everything of the source.
+    /// Returns whether the receiver has everything from the source.
     pub fn is_complete(&self) -> bool {
         self.tree.as_ref().is_none_or(|tree| tree.is_complete())
     }
@@ -74,10 +74,10 @@ impl From<TreeReport> for Receipt {
 pub struct TreeReport {
     /// Id of the transfer.
     pub id: TransferId,
-    /// Name of the directory at the receiver. It has a number if the proposed name was not
+    /// Name of the directory at the receiver. It has a numeric suffix if the proposed name was not
     /// available.
     pub name: PathBuf,
-    /// Number of transferred files and links. All of them are durable.
+    /// Number of transferred files and symlinks. All of them are durable.
     pub stored: u64,
     /// Total size of these files, in bytes.
     pub stored_bytes: u64,
@@ -89,7 +89,7 @@ pub struct TreeReport {
     ///
     /// For small files that several peers receive together, it includes about 45 bytes per file.
     pub sent_bytes: u64,
-    /// Number of files and links that the receiver already had.
+    /// Number of files and symlinks that the receiver already had.
     pub unchanged: u64,
     /// Number of retries after an interruption, without those for a busy receiver. Only known to
     /// the sender.
@@ -97,8 +97,8 @@ pub struct TreeReport {
     /// All other counts are those of the last attempt, except `sent_bytes`, `stored_before`,
     /// `stored_bytes_before` and `removed_before`.
     pub retries: u32,
-    /// Number of files and links that earlier attempts have stored, as far as the sender knows. The
-    /// last attempt normally counts them as unchanged. Only known to the sender.
+    /// Number of files and symlinks that earlier attempts have stored, as far as the sender knows.
+    /// The last attempt normally counts them as unchanged. Only known to the sender.
     pub stored_before: u64,
     /// Total size of these files, in bytes.
     pub stored_bytes_before: u64,
@@ -106,7 +106,7 @@ pub struct TreeReport {
     pub removed_before: u64,
     /// Number of directories, including the root.
     pub directories: u64,
-    /// Number of files, links and directories that were removed because the source does not have
+    /// Number of files, symlinks and directories that were removed because the source does not have
     /// them; see [`TransferPlan::delete`](crate::TransferPlan::delete).
     pub removed: u64,
     /// Number of entries that failed on either side, including failed removals.
@@ -132,7 +132,7 @@ impl TreeReport {
     /// Maximum total length of the paths and reasons in the list, in bytes.
     pub const MAX_LISTED_BYTES: usize = 8 << 20;
 
-    /// Returns whether the receiver has everything of the source.
+    /// Returns whether the receiver has everything from the source.
     pub fn is_complete(&self) -> bool {
         self.failed == 0
     }
@@ -141,8 +141,8 @@ impl TreeReport {
     /// without them. The content of these entries has arrived, so they do not count as
     /// [`failed`](Self::failed).
     ///
-    /// Each warning has one cause, the path of its first entry, and the number of further ones in
-    /// its message.
+    /// Each warning has one cause, the path of its first entry, and the number of further entries
+    /// in its message.
     pub fn warnings(&self) -> impl Iterator<Item = &FailedEntry> {
         self.failures.iter().filter(|entry| entry.error.reason == FailureReason::Attributes)
     }
@@ -192,8 +192,8 @@ pub enum FailureReason {
     Changed,
     /// The sender cannot read the entry.
     Unreadable,
-    /// The entry is a symbolic link. The sender or the receiver does not allow links, or the link
-    /// can lead out of the directory.
+    /// The entry is a symbolic link. The sender or the receiver does not allow symlinks, or the
+    /// symlink can point outside the directory.
     Link,
     /// The entry is a device, a pipe or a socket.
     UnsupportedType,
@@ -295,7 +295,7 @@ impl fmt::Display for EntryError {
 pub enum EntryOutcome {
     /// The directory exists, with its mode and time.
     Directory,
-    /// The file or link was transferred and is durable.
+    /// The file or symlink was transferred and is durable.
     Stored {
         /// Size in bytes.
         bytes: u64,

@@ -51,7 +51,7 @@ pub struct TransferOptions {
     pub idle_timeout: Duration,
     /// Time limit for the offer on a new stream. Default: 5 s.
     pub offer_timeout: Duration,
-    /// Number of ended transfers that [`Transfer::status`](crate::Transfer::status) can report.
+    /// Number of finished transfers that [`Transfer::status`](crate::Transfer::status) can report.
     /// Beyond it, the service removes the oldest transfer of the sender with the most transfers.
     /// Default: 1,024.
     ///
@@ -62,8 +62,9 @@ pub struct TransferOptions {
     /// Directory for the state that lets another process resume interrupted transfers. Default:
     /// none, so that only this process can resume them.
     ///
-    /// It also records the source of each received directory. Without it, the record is an extended
-    /// attribute of the directory. Without those, it is in `.octopii-trees` beside the directory.
+    /// It also records the source of each received directory. Without a state directory, the record
+    /// is an extended attribute of the directory. On a file system without extended attributes, the
+    /// record is in `.octopii-trees` beside the directory.
     pub state_dir: Option<PathBuf>,
     /// Time for which partial files are kept for resuming. Default: 24 h.
     ///

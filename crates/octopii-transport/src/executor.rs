@@ -88,7 +88,8 @@ impl Executor {
     /// result.
     ///
     /// A panic of `work` resumes in the caller. Dropping the returned future does not stop work
-    /// that has started. After the end of the runtime, the work runs on the thread of the caller.
+    /// that has started. After the runtime has shut down, the work runs on the thread of the
+    /// caller.
     pub fn blocking<T, W>(&self, work: W) -> impl Future<Output = T>
     where
         T: Send + 'static,

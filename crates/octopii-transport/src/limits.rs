@@ -8,8 +8,8 @@ pub struct Limits {
     /// Concurrent handshakes of unverified peers. Default: 256.
     ///
     /// - From a quarter of this limit on, peers must first prove their address with a retry packet.
-    /// - From half of it on, a source with a quarter of the handshakes gets no more. A source is an
-    ///   IPv4 address or an IPv6 network of 64 bits.
+    /// - From half of it on, a source that already has a quarter of the handshakes cannot start
+    ///   more. A source is an IPv4 address or an IPv6 network of 64 bits.
     /// - At the limit, the endpoint refuses connections.
     pub handshakes: usize,
     /// Timeout of a handshake. Default: 5 s.

@@ -80,7 +80,7 @@ pub struct Event {
     pub time: SystemTime,
     /// Kind of the event.
     pub kind: EventKind,
-    /// Description for people.
+    /// Human-readable description.
     pub message: String,
 }
 
@@ -108,9 +108,9 @@ pub enum EventKind {
     DiskLow,
     /// The disk has enough free space again.
     DiskRecovered,
-    /// The cluster version is known, has risen, or is held back by a member.
+    /// The cluster version is known, has increased, or is held back by a member.
     ClusterVersion,
-    /// This node cannot read a part of its store.
+    /// This node cannot read a part of its key-value store.
     Damaged,
     /// Writes to the log of this node have waited for seconds without any sync ending.
     DiskStalled,

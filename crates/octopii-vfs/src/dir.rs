@@ -23,8 +23,8 @@ pub type DirHandle = Arc<dyn VfsDir>;
 /// root. The empty path is the directory itself.
 ///
 /// A lookup follows no symbolic links and never leaves the directory, even while other processes
-/// rename files or create links. A path with a link on the way fails with `NotADirectory`. An open
-/// handle refers to the same file or directory after a rename.
+/// rename files or create symlinks. A path with a symlink on the way fails with `NotADirectory`. An
+/// open handle refers to the same file or directory after a rename.
 ///
 /// Other errors are [`io::Error`] with the kind that the operating system reports.
 pub trait VfsDir: Send + Sync + fmt::Debug {
@@ -153,7 +153,7 @@ pub trait VfsDir: Send + Sync + fmt::Debug {
     /// and fails with `AlreadyExists` otherwise.
     fn rename(&self, from: &Path, to: &Path, replace: bool) -> io::Result<()>;
 
-    /// Removes the name of a file, link or special file.
+    /// Removes the name of a file, symlink or special file.
     ///
     /// Always looks up the parent directory anew, so a directory that was moved away keeps its
     /// content. Fails with `CrossesDevices` if a file system is mounted on the way.

@@ -137,8 +137,8 @@ pub trait Vfs: Send + Sync + fmt::Debug + 'static {
     /// Renames `from` to `to` atomically. Fails with `AlreadyExists` and changes nothing if `to`
     /// exists.
     ///
-    /// Some file systems can neither refuse an existing name nor link files. There, the call can
-    /// replace a file that another process creates at the same moment.
+    /// Some file systems can neither refuse an existing name nor create hard links. There, the call
+    /// can replace a file that another process creates at the same moment.
     fn rename_no_replace(&self, from: &Path, to: &Path) -> io::Result<()>;
 
     /// Removes the name of a file. The removal is durable after [`Vfs::sync_dir`] of its directory.
@@ -164,7 +164,7 @@ pub trait Vfs: Send + Sync + fmt::Debug + 'static {
     /// Takes an exclusive lock on the file at `path`, and creates the file if it is missing.
     ///
     /// Fails at once with `WouldBlock` if the file is locked already, by this process or another
-    /// one. The lock ends when the guard is dropped or the process ends.
+    /// one. The lock is released when the guard is dropped or the process exits.
     fn lock(&self, path: &Path) -> io::Result<Box<dyn LockGuard>>;
 
     /// Takes a lock like [`lock`](Self::lock), and opens the locked file for reading and writing.
@@ -184,8 +184,8 @@ pub trait Vfs: Send + Sync + fmt::Debug + 'static {
     /// `u64::MAX` if it reports no size.
     fn free_space(&self, path: &Path) -> io::Result<u64>;
 
-    /// Opens a directory, so that everything beneath it can be accessed without following links.
-    /// Links in `path` itself are followed. File systems that do not support this fail with
+    /// Opens a directory, so that everything beneath it can be accessed without following symlinks.
+    /// Symlinks in `path` itself are followed. File systems that do not support this fail with
     /// `Unsupported`.
     fn open_dir(&self, path: &Path) -> io::Result<DirHandle> {
         let _ = path;

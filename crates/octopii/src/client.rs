@@ -58,9 +58,10 @@ const CLOSE_DELAY: Duration = Duration::from_secs(1);
 
 /// Client of a cluster, with a certificate from the cluster's authority. Cloning is cheap.
 ///
-/// The client sends each request to the node that answered last, and the first one to the first
-/// node given. If a node does not accept a connection within 100 ms, the client also dials the next
-/// one. If a node has received a request and does not answer, the next step depends on the request:
+/// The client sends each request to the node that answered last, and its first request to the first
+/// node that you give it. If a node does not accept a connection within 100 ms, the client also
+/// dials the next one. If a node has received a request and does not answer, the next step depends
+/// on the request:
 ///
 /// - Read: after 500 ms, the client also asks the next node.
 /// - Command: if the node is gone or has lost its quorum, the client sends the command to the next
@@ -70,25 +71,25 @@ const CLOSE_DELAY: Duration = Duration::from_secs(1);
 /// On Linux, the client does not wait for these times if the node's machine reports that its port
 /// is closed.
 ///
-/// One address is enough, also that of a balancer. If its node goes silent or has no quorum, the
-/// client dials the address again from a new port. A request for the issuing node reaches it
-/// through any member.
+/// One address is enough, and it can be the address of a load balancer. If the node behind it goes
+/// silent or has no quorum, the client dials the address again from a new port. A request for the
+/// issuing node reaches it through any member.
 ///
 /// Only members answer for the cluster. The client skips other certificate holders at the given
 /// addresses. Each address of a host name counts as a node, up to eight. The client waits for a
 /// node that is starting.
 ///
-/// A client belongs to the first cluster that it accepts, also after a restore or a recovery. It
-/// skips the nodes of other clusters. If the cluster is formed anew, calls fail with
-/// [`Code::FailedPrecondition`], watches end, and leases and locks are lost. Create a new client
-/// then. Once it has reached a restored or recovered cluster, it skips the members that continue
-/// the old one.
+/// A client belongs to the first cluster that it accepts, even after a restore or a recovery. It
+/// skips the nodes of other clusters. If the cluster is re-created from scratch, calls fail with
+/// [`Code::FailedPrecondition`], watches stop, and leases and locks are lost. In that case, create
+/// a new client. Once a client has reached a restored or recovered cluster, it skips the members
+/// that still run the old cluster.
 ///
 /// The client tells clusters apart by a random *formation id*, which a cluster gets when every
 /// member runs 0.1.2:
 ///
-/// - The client takes its cluster as formed anew when more than half of its nodes answer with
-///   another id. With fewer such nodes, it reports an outage.
+/// - The client concludes that its cluster was re-created when more than half of its nodes answer
+///   with another id. With fewer such nodes, it reports an outage.
 /// - A new cluster of a single node can be a first node that has lost its data. Before a new client
 ///   accepts it, the client gives its other nodes up to 2 s to answer, and prefers an established
 ///   cluster.
@@ -96,14 +97,15 @@ const CLOSE_DELAY: Duration = Duration::from_secs(1);
 ///   if that cluster was restored after the client had started, and no member of its own cluster
 ///   answers.
 /// - The client accepts nodes without an id. [`query_at`](Self::query_at) and
-///   [`status_of`](Self::status_of) ask the node that you name, whatever its cluster is.
+///   [`status_of`](Self::status_of) ask the node that you name, even if it belongs to another
+///   cluster.
 ///
 /// # Cancel safety
 ///
-/// Every future can be dropped. A read then has no effect. A command, also one of [`kv`](Self::kv),
-/// is applied before the later commands of this client and its clones, or never. That also holds
-/// after an error. Any other change may still be made. After a dropped [`close`](Self::close), call
-/// it again.
+/// Every future can be dropped. A read then has no effect. A command, including a write through
+/// [`kv`](Self::kv), is either applied before all later commands of this client and its clones, or
+/// not at all. The same is true for a command that returned an error. Any other change may still be
+/// made. After a dropped [`close`](Self::close), call it again.
 ///
 /// # Example
 ///
@@ -227,15 +229,15 @@ impl Client {
     ///
     /// If a command has no reply after 250 ms, the client asks its node to confirm a quorum.
     /// Without a confirmation in 500 ms, it also sends the command to the next node. Lists, backups
-    /// and changes of the membership begin with this question.
+    /// and membership changes start with this quorum check.
     ///
     /// Before its first command, and after 10 s without a reply, the client needs one more round
-    /// trip: it asks for a position in the log, by which the members recognize late copies of a
-    /// command.
+    /// trip: it asks for a position in the log, which the members use to recognize delayed
+    /// duplicates of a command.
     ///
     /// After a command was dropped or has failed, a later command waits for the commands that began
-    /// before the abandoned one. It waits at most 2 s or half of the timeout, and those commands
-    /// can then fail with [`Code::Unknown`].
+    /// before the abandoned command. It waits at most 2 s or half of the timeout, and the earlier
+    /// commands can then fail with [`Code::Unknown`].
     #[compile_once]
     pub async fn propose(&self, command: Bytes) -> Result<Bytes, Status> {
         self.propose_until(self.executor().deadline(self.timeout), command).await
@@ -311,8 +313,8 @@ impl Client {
         self.create_token_with(request, &Rights::default()).await
     }
 
-    /// Like [`create_token`](Self::create_token), for a certificate with these rights. Only the
-    /// role `client` can have limits. An issuing node before 0.1.2 refuses them with
+    /// Like [`create_token`](Self::create_token), for a certificate with these permissions. Only
+    /// the role `client` can be restricted. An issuing node before 0.1.2 refuses restrictions with
     /// [`Code::Unimplemented`].
     #[compile_once]
     pub async fn create_token_with(
@@ -356,7 +358,8 @@ impl Client {
         Ok((secret, token))
     }
 
-    /// Returns the tokens of the HTTP gateway, also expired ones. Requires the role `operator`.
+    /// Returns the tokens of the HTTP gateway, including expired ones. Requires the role
+    /// `operator`.
     #[compile_once]
     pub async fn http_tokens(&self) -> Result<Vec<HttpToken>, Status> {
         self.ask_typed(http_tokens::LIST, &(), RetryRule::ReadOnly).await
@@ -409,14 +412,15 @@ impl Client {
         self.ask_typed(LIST_ISSUED, &node, RetryRule::ReadOnly).await
     }
 
-    /// Returns the rights of those [issued](Self::issued) certificates that have limits, by their
-    /// hash.
+    /// Returns the permissions of each restricted certificate that was [issued](Self::issued),
+    /// keyed by the hash of the certificate.
     #[compile_once]
     pub async fn issued_rights(&self) -> Result<BTreeMap<String, Rights>, Status> {
         self.ask_rights(ISSUED_RIGHTS).await
     }
 
-    /// Returns the rights of those [tokens](Self::tokens) that have limits, by their short name.
+    /// Returns the permissions of each restricted [token](Self::tokens), keyed by the short name of
+    /// the token.
     #[compile_once]
     pub async fn token_rights(&self) -> Result<BTreeMap<String, Rights>, Status> {
         self.ask_rights(TOKEN_RIGHTS).await
@@ -492,9 +496,9 @@ impl Client {
         &self.nodes
     }
 
-    /// Closes the connections of this client, and ends its calls, watches and renewals. Idempotent.
-    /// A dropped wait for a lock, or a lock that is [released on
-    /// drop](crate::kv::Lock::release_on_drop), first gets up to a second.
+    /// Closes the connections of this client, and cancels its calls, watches and renewals.
+    /// Idempotent. The client first waits up to a second to clean up after a dropped wait for a
+    /// lock, or after a lock that is [released on drop](crate::kv::Lock::release_on_drop).
     #[compile_once]
     pub async fn close(&self) {
         self.executor().timeout(CLOSE_DELAY, self.closing.closed()).await;

@@ -236,8 +236,8 @@ pub enum JoinClusterError {
         /// Path of the directory.
         dir: String,
     },
-    /// The token was for another node than the one in the data directory. It is used now, and the
-    /// identity is unchanged.
+    /// The token was for another node than the one in the data directory. The token is now used up,
+    /// and the node's identity is unchanged.
     #[error(
         "the token was for node {found}, and is used now: create one for this node (`octopii token create --role client --id {expected}`)"
     )]

@@ -1,6 +1,6 @@
 //! The replicated key-value store: revisions, transactions, watches, leases and locks.
 //!
-//! Each change has a *revision*, a number that grows. Begin with [`Kv`].
+//! Each change has a *revision*, a number that grows. Start with [`Kv`].
 //!
 //! ```no_run
 //! # async fn example(kv: octopii::Kv) -> Result<(), Box<dyn std::error::Error>> {
@@ -57,8 +57,9 @@ use crate::{Client, OctopiiNode};
 /// # Cancel safety
 ///
 /// Every future of the store can be dropped, for example by a timeout. A read then has no effect. A
-/// change is made before the later changes of the same node or client, or never. That also holds
-/// after an error. The methods for leases and locks say what remains of them.
+/// write either takes effect before all later writes of the same node or client, or not at all. The
+/// same is true for a write that returned an error. The methods for leases and locks describe what
+/// happens to the lease or lock.
 #[derive(Debug, Clone)]
 pub struct Kv {
     store: Store,

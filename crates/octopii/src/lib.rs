@@ -175,8 +175,8 @@ pub mod rpc {
     pub use crate::service::ECHO;
 }
 
-/// The replicated state machine: state of your own, the key-value store's commands, members and
-/// their status. [`Replicated`] has an example.
+/// The replicated state machine: your own state, the key-value store's commands, members and their
+/// status. [`Replicated`] has an example.
 pub mod raft {
     pub use octopii_raft::{
         BootstrapError, ConsensusError, DiskStateMachine, Entries, KvCommand, KvQuery, KvReply,
@@ -192,7 +192,7 @@ pub mod raft {
     pub use crate::replicated::{Migration, Replica, ReplicaBuilder, Replicated};
     pub use crate::service::{Member, MembershipChange, NodeStatus};
 
-    /// Conformance tests for state machines of your own. They need no cluster.
+    /// Conformance tests for your own state machines. They need no cluster.
     pub mod testing {
         pub use octopii_raft::testing::{InMemory, Violation, check};
 
@@ -224,12 +224,12 @@ pub mod identity {
 
 /// Connections: addresses, limits, profiles, statistics, and the parts that a test can replace.
 ///
-/// - After a failed dial, the next one waits 50 ms, and later ones up to 2 s. For an unknown host
-///   name, the log repeats the error every 30 s.
+/// - After a failed dial, the node waits 50 ms before the next attempt, and up to 2 s before later
+///   attempts. For an unknown host name, the log repeats the error every 30 s.
 /// - A host name is looked up for each new connection, and the node tries up to eight of its
 ///   addresses. For a member, it connects only to an address where the right node id answers.
-/// - A silent connection is pinged after 2 s, and lost after 10 s. After a shorter cut, it
-///   continues within moments.
+/// - A silent connection is pinged after 2 s, and counts as lost after 10 s. After a shorter
+///   outage, the connection continues within moments.
 /// - Connections survive a change of the peer's address.
 pub mod network {
     pub use octopii_transport::{

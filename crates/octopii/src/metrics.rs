@@ -1,4 +1,4 @@
-//! Figures, events and readiness of a node.
+//! Metrics, events and readiness of a node.
 //!
 //! The crate `octopii-http` serves them to Prometheus and to a status page.
 //! `docs/operations/monitoring.md` describes both.
@@ -44,7 +44,7 @@ use crate::kv::WatchStats;
 use crate::service::health::DISK_TIMEOUT;
 use crate::service::{NodeStatus, status};
 
-/// Figures of one node. Counters start at 0 when the node starts.
+/// Metrics of one node. Counters start at 0 when the node starts.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Metrics {
@@ -56,16 +56,17 @@ pub struct Metrics {
     pub started: SystemTime,
     /// Open connections.
     pub connections: Vec<PeerStats>,
-    /// Calls that the node has served, without those of consensus.
+    /// Calls that the node has served, not counting the calls of consensus.
     pub calls: ServerStats,
     /// Transfers in both directions.
     pub transfers: TransferStats,
     /// Bytes of transfers that the node has sent over [bulk
     /// connections](crate::network::EndpointSettings::bulk_tcp).
     pub bulk_tcp_sent: u64,
-    /// Bytes that it has received over them.
+    /// Bytes of transfers that the node has received over bulk connections.
     pub bulk_tcp_received: u64,
-    /// Number of times that a transfer from this node has returned from a bulk connection to QUIC.
+    /// Number of times that a transfer from this node has fallen back from a bulk connection to
+    /// QUIC.
     pub bulk_tcp_fallbacks: u64,
     /// `None` without consensus.
     pub consensus: Option<ConsensusMetrics>,
@@ -80,7 +81,7 @@ pub struct Metrics {
     pub answers: (NodeStatus, Report),
 }
 
-/// Figures of consensus.
+/// Consensus metrics.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct ConsensusMetrics {
@@ -88,7 +89,7 @@ pub struct ConsensusMetrics {
     pub status: ConsensusStatus,
     /// Lag of every member. Empty unless this node is the leader.
     pub progress: Vec<PeerProgress>,
-    /// Quorum, latencies and size of the store.
+    /// Quorum, latencies and size of the key-value store.
     pub stats: ConsensusStats,
     /// Watches of keys that this node serves.
     pub watches: WatchStats,
@@ -97,7 +98,7 @@ pub struct ConsensusMetrics {
     pub releases: Option<Vec<ReleaseMetrics>>,
 }
 
-/// Figures that need the disk.
+/// Metrics that require disk access.
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct DiskMetrics {
@@ -145,7 +146,7 @@ pub enum NotReady {
 }
 
 impl OctopiiNode {
-    /// Returns the figures of this node. Sends no requests, and waits at most a second for the
+    /// Returns the metrics of this node. Sends no requests, and waits at most a second for the
     /// disk. Cancel-safe.
     #[compile_once]
     pub async fn metrics(&self) -> Metrics {

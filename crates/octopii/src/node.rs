@@ -45,7 +45,7 @@ use crate::{Config, OctopiiRuntime};
 /// The methods can be awaited on any executor, such as another tokio runtime or the `block_on` of a
 /// plain thread. The work runs on the threads of the node's [`OctopiiRuntime`].
 ///
-/// [`shutdown`](Self::shutdown) stops the node in order. Dropping the last handle stops it
+/// [`shutdown`](Self::shutdown) stops the node gracefully. Dropping the last handle stops it
 /// immediately, without a loss of acknowledged data.
 ///
 /// A [`Peer`](crate::Peer), a [`Kv`](crate::Kv), a transfer and a watch count as handles, and keep
@@ -155,8 +155,9 @@ impl OctopiiNode {
         self.parts.endpoint.local_addr()
     }
 
-    /// Returns the address of this node in the membership if the node does not listen there. No
-    /// member can reach the node in this case. Restart it with that address as [`Config::bind`].
+    /// If the membership lists this node at an address where it does not listen, returns that
+    /// address. No member can reach the node in this case. Restart the node with the returned
+    /// address as [`Config::bind`].
     pub fn unreachable_member_address(&self) -> Option<Address> {
         let advertised = self.parts.advertised.as_ref();
         unreachable_member_address(self.parts.consensus.as_ref()?, self.local_addr(), advertised)
@@ -248,11 +249,11 @@ impl OctopiiNode {
     }
 
     /// Reads this node's identity from its file again, and uses it for new connections. Returns
-    /// whether it has changed. If the future is dropped, the node uses either identity: call this
-    /// again.
+    /// whether it has changed. If the future is dropped, the node may use the old or the new
+    /// identity: call this again.
     ///
-    /// A node takes a renewed certificate from a configured file by itself. Call this for other
-    /// changes, such as new authorities.
+    /// A node automatically reloads a renewed certificate from a configured file. Call this for
+    /// other changes, such as new authorities.
     #[compile_once]
     pub async fn reload_identity(&self) -> Result<bool, RotateError> {
         self.parts.rotation.reload().await
@@ -294,15 +295,15 @@ impl OctopiiNode {
     /// Waits until the cluster uses the newest formats and types of this program. The leader
     /// switches to them by itself when every member supports them; this call asks it to try now.
     ///
-    /// Returns [`ConsensusError::Refused`] with a member that lacks them or does not answer. If the
-    /// future is dropped, the upgrade may still happen.
+    /// Returns [`ConsensusError::Refused`] naming a member that lacks them or does not answer. If
+    /// the future is dropped, the upgrade may still happen.
     pub async fn upgrade(&self) -> Result<(), ConsensusError> {
         self.consensus()?.upgrade().await
     }
 
-    /// Returns whether this node is the leader. A leader says no once no majority has answered it
-    /// for five election timeouts, or 2 s if that is longer. Another node can lead before that, so
-    /// work that must never overlap needs a command or a lock.
+    /// Returns whether this node is the leader. A leader returns `false` once no majority has
+    /// answered it for five election timeouts, or 2 s if that is longer. Another node can lead
+    /// before that, so work that must never overlap needs a command or a lock.
     pub fn is_leader(&self) -> bool {
         self.parts.consensus.as_ref().is_some_and(Consensus::is_leader)
     }
@@ -354,17 +355,17 @@ impl OctopiiNode {
     /// Stops the node in this order:
     ///
     /// 1. RPC: new calls fail, so that clients use another node. Calls in progress have
-    ///    [`ServerOptions::drain_timeout`](crate::rpc::ServerOptions::drain_timeout) to end.
+    ///    [`ServerOptions::drain_timeout`](crate::rpc::ServerOptions::drain_timeout) to finish.
     /// 2. Consensus, after up to 2 s for locks that are [released by a
     ///    drop](crate::kv::Lock::release_on_drop). A leader first hands over to another voter.
-    /// 3. Incoming transfers: those that end within 2 s are acknowledged.
+    /// 3. Incoming transfers: transfers that finish within 2 s are acknowledged.
     /// 4. Connections: the peers are notified.
     /// 5. The write-ahead log, which is synced.
     ///
     /// On return, the port and the data directory are free, even if other handles and
-    /// [`Peer`](crate::Peer)s still exist. Their calls, transfers and streams end, and later ones
-    /// fail. Only [`recv`](Self::recv) keeps waiting. Idempotent. Takes a few seconds only if calls
-    /// or transfers are in progress.
+    /// [`Peer`](crate::Peer)s still exist. Their calls, transfers and streams are stopped, and new
+    /// ones fail. Only [`recv`](Self::recv) keeps waiting. Idempotent. Takes a few seconds only if
+    /// calls or transfers are in progress.
     ///
     /// Call this before [`OctopiiRuntime::shutdown`]. Without its runtime, the node frees the port
     /// and the directory only when its last handle is dropped.

@@ -1,8 +1,8 @@
 //! Releases: versions of a directory that the cluster keeps and machines follow.
 //!
 //! [`Releases::put`] returns when a majority of the voters holds the new version.
-//! [`Releases::follow`] keeps the link `current` in a directory at one complete, verified version.
-//! `docs/guides/releases.md` is the guide.
+//! [`Releases::follow`] keeps the symlink `current` in a directory pointing to one complete,
+//! verified version. `docs/guides/releases.md` is the guide.
 //!
 //! ```no_run
 //! # async fn example(client: octopii::Client) -> Result<(), octopii::Status> {

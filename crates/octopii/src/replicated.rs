@@ -108,7 +108,7 @@ impl<T: Replicated> Replica<T> {
     /// since the last call on this handle, so a loop of [`read`](Self::read) and `changed` misses
     /// nothing. Give each consumer a clone of its own.
     ///
-    /// Every command counts, also one that leaves the state as it was. Fails when the node stops or
+    /// Every command counts, even one that leaves the state as it was. Fails when the node stops or
     /// is removed. Cancel-safe.
     pub async fn changed(&self) -> Result<(), ConsensusError> {
         let consensus = self.node.consensus()?;
@@ -179,14 +179,14 @@ impl NodeBuilder {
     /// compare it, so their states would differ without an error. Use a constant such as
     /// `T::default()`, and add data with commands.
     ///
-    /// A data directory keeps the value with which it entered its cluster, and ignores another one
-    /// at a restart. That needs an encoding of at most 64 KiB, and misses a change of only the
-    /// order of a list.
+    /// A data directory keeps the value with which it entered its cluster, and ignores a different
+    /// `initial` at a restart. This protection works only if the encoded value has at most 64 KiB,
+    /// and it does not detect a change that only reorders a list.
     ///
     /// The node warns about an ignored value, unless it has a snapshot.
     ///
     /// Initial members with incompatible types form no cluster, and [`OctopiiNode::joined`] names
-    /// the difference. Correct the wrong program, and start all members again.
+    /// the difference. Fix the program with the wrong types, and start all members again.
     #[must_use]
     pub fn replicate<T: Replicated>(self, initial: T) -> ReplicaBuilder<T> {
         ReplicaBuilder { builder: self, initial, previous: None, rejects_undecodable: false }

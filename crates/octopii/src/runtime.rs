@@ -20,13 +20,14 @@ use tokio::time::Instant;
 /// Threads for the work of nodes, isolated from those of the application.
 ///
 /// Clones refer to the same threads. A node holds a clone, so the threads live as long as the node.
-/// Dropping the last clone ends the threads without waiting. This is safe everywhere: in async
+/// Dropping the last clone stops the threads without waiting. This is safe everywhere: in async
 /// functions, on plain threads, and on the runtime's own threads.
 ///
 /// No method panics when called inside another tokio runtime.
 ///
-/// A node has a few threads beside these. Its log has one. Its store has one for writes, one for
-/// compactions, and a third while it verifies its files after the start.
+/// A node has a few threads in addition to these. Its write-ahead log has one thread. Its key-value
+/// store has one for writes, one for compactions, and a third while it verifies its files after the
+/// start.
 #[derive(Debug, Clone)]
 pub struct OctopiiRuntime {
     threads: Arc<Threads>,
@@ -39,7 +40,7 @@ pub struct RuntimeOptions {
     /// Number of worker threads, at least one. Default: 2.
     pub threads: usize,
     /// Maximum number of additional threads for blocking work, such as disk access and hashing.
-    /// They start when needed and end after ten idle seconds. Default: 64.
+    /// They start when needed and exit after ten idle seconds. Default: 64.
     pub blocking_threads: usize,
     /// Prefix of the thread names. A hyphen and a number follow it. Default: `octopii`.
     pub name: String,
@@ -203,8 +204,8 @@ impl OctopiiRuntime {
         self.executor.spawn(future)
     }
 
-    /// Ends the threads. Waits up to `limit` for tasks to reach their next `.await` and for
-    /// blocking work to end.
+    /// Stops the threads. Waits up to `limit` for tasks to reach their next `.await` and for
+    /// blocking work to finish.
     ///
     /// Works everywhere, and blocks the caller even in async code. Idempotent. Does nothing for a
     /// runtime from a handle or an executor. Shut down the nodes first, because this call drops

@@ -129,7 +129,7 @@ pub enum MembershipChange {
         /// Node id.
         to: NodeId,
     },
-    /// Gives the vote of a member to a learner, and removes the member.
+    /// Makes a learner a voter in place of a member, and removes that member.
     Replace {
         /// Id of the member. It need not run.
         old: NodeId,

@@ -91,13 +91,14 @@ pub async fn cluster(count: usize, runtime: &OctopiiRuntime) -> Result<Cluster, 
     Ok(cluster)
 }
 
-/// Cuts the network between two groups of nodes, until [`heal`]. A node in both groups belongs to
-/// the first.
+/// Partitions the network between two groups of nodes, until [`heal`]. A node in both groups
+/// belongs to the first.
 ///
-/// The nodes drop their datagrams to the other group, so they notice the cut only by timeouts, as
-/// in a real network. Other nodes and clients still reach both groups. Several cuts add up.
+/// The nodes drop their datagrams to the other group, so they notice the partition only by
+/// timeouts, as in a real network. Other nodes and clients still reach both groups. Several
+/// partitions add up.
 ///
-/// It cuts only UDP, so the nodes must not listen on TCP.
+/// The partition blocks only UDP, so the nodes must not listen on TCP.
 ///
 /// ```no_run
 /// # use octopii::testing::{self, Cluster};
@@ -123,7 +124,7 @@ pub fn partition<'a>(
     }
 }
 
-/// Removes the cuts of [`partition`] from these nodes. Name the nodes of both groups.
+/// Removes the network partitions of [`partition`] from these nodes. Name the nodes of both groups.
 pub fn heal<'a>(nodes: impl IntoIterator<Item = &'a OctopiiNode>) {
     nodes.into_iter().for_each(|node| node.parts.endpoint.unblock_all());
 }

@@ -1,4 +1,4 @@
-"""Use an Octopii cluster from Python: the store, calls, files and releases.
+"""Use an Octopii cluster from Python: the key-value store, calls, files and releases.
 
 `Client` talks to the HTTP port of the nodes. `send` and `get` run the command `octopii`.
 """

@@ -92,7 +92,7 @@ class Client:
     ) -> Any:
         """Calls a method with JSON values: none, one, or several for a stream of requests.
 
-        If the handler may have run, raises `OutcomeUnknown`, or with `idempotent` calls again.
+        If the handler may have run, raises `OutcomeUnknown`, or retries if `idempotent` is set.
         """
         answer = self._call(method, requests, timeout, idempotent)
         if isinstance(answer, httpx.Response):
@@ -126,7 +126,7 @@ class Client:
             raise OutcomeUnknown(f"the stream of {method} has broken off")
 
     def close(self) -> None:
-        """Closes the connections, and ends watches and waits. End leases and locks first."""
+        """Closes the connections, and stops watches and waits. Release leases and locks first."""
         self._connections.close()
 
     def __enter__(self) -> "Client":

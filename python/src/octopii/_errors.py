@@ -30,7 +30,7 @@ class NotFound(Error):
 
 
 class ConditionFailed(Error):
-    """The key has another revision than `if_revision`."""
+    """The key's revision differs from `if_revision`."""
 
     code = "condition_failed"
 
@@ -42,13 +42,13 @@ class LockHeld(Error):
 
 
 class LeaseLost(Error):
-    """The lease has ended early, or may have. Another process can hold its lock."""
+    """The lease has expired or was revoked, or may have. Another process may hold its lock."""
 
     code = "lease_lost"
 
 
 class Compacted(Error):
-    """The store no longer has the next changes. List the keys, and watch from there."""
+    """The key-value store no longer has the next changes. List the keys, and watch from there."""
 
     code = "compacted"
 

@@ -55,7 +55,7 @@ class Lease:
         threading.Thread(target=self._keep, name="octopii-lease", daemon=True).start()
 
     def check(self) -> None:
-        """Raises `LeaseLost` if the lease has ended, or may have. Sends no request."""
+        """Raises `LeaseLost` if the lease is gone, or may have expired. Sends no request."""
         self._check_process()
         if self._ending.is_set():
             raise LeaseLost(f"lease {self.id} has ended with its block")

@@ -31,7 +31,7 @@ class Lock:
         """The fencing token. It grows with every holder."""
 
     def check(self) -> None:
-        """Raises `LeaseLost` if another process can hold the lock. Sends no request."""
+        """Raises `LeaseLost` if another process may hold the lock. Sends no request."""
         self.lease.check()
 
     def transaction(self) -> Transaction:

@@ -32,7 +32,7 @@ class Rollout:
     batch: int
     """Number of followers that switch at a time."""
     reason: str | None
-    """The follower and the failure that have halted or undone it."""
+    """The follower and the failure that have halted the rollout or caused its rollback."""
 
 
 @dataclass(frozen=True)

@@ -29,7 +29,10 @@ class Listing:
 
 
 class Store:
-    """The replicated store. Reads are linearizable, and each write is applied exactly once."""
+    """The replicated key-value store.
+
+    Reads are linearizable, and each write is applied exactly once.
+    """
 
     def __init__(self, nodes: Nodes) -> None:
         self._nodes = nodes
@@ -49,7 +52,7 @@ class Store:
     def list(
         self, prefix: Data = "", *, after: Data | None = None, limit: int | None = None
     ) -> Listing:
-        """Reads the keys with a prefix into memory: at most `limit`, behind the key `after`."""
+        """Reads the keys with a prefix into memory: at most `limit`, starting after `after`."""
         behind = None if after is None else to_bytes(after)
         query = {"prefix": to_bytes(prefix), "after": behind, "limit": limit}
         return self._nodes.ask("GET", "kv", Repeat.FREELY, _listing_of, query=query)
@@ -57,7 +60,7 @@ class Store:
     def put(
         self, key: Data, value: Data, *, lease: int | None = None, if_revision: int | None = None
     ) -> int:
-        """Sets a key, and returns the revision. With the id of a lease, the key ends with it.
+        """Sets a key, and returns the revision. With a lease id, the key expires with the lease.
 
         Raises `ConditionFailed` unless `if_revision` is the key's last change, or 0 for a new key.
         """
@@ -66,14 +69,14 @@ class Store:
         return self._nodes.ask("PUT", path, Repeat.WITH_KEY, _revision_of, query=query, body=body)
 
     def delete(self, key: Data, *, if_revision: int | None = None) -> bool:
-        """Removes a key, and returns whether it has existed."""
+        """Removes a key, and returns whether it existed."""
         path, query = f"kv/{segment(key)}", {"if_revision": if_revision}
         return self._nodes.ask("DELETE", path, Repeat.WITH_KEY, _deleted_of, query=query) > 0
 
     def delete_prefix(self, prefix: Data) -> int:
         """Removes the keys with a prefix, and returns their number. An empty prefix logs a warning.
 
-        More keys than a transaction takes are removed in steps, without failover.
+        Keys that do not fit into one transaction are removed in steps, without failover.
         """
         query = {"prefix": prefix_to_delete(prefix)}
         try:
@@ -96,9 +99,9 @@ class Store:
         return Watch(self._nodes, {"key": to_bytes(key)}, start)
 
     def lease(self, ttl: float = 10) -> AbstractContextManager[Lease]:
-        """Keeps a lease during a `with` block. It ends `ttl` seconds after this process dies.
+        """Keeps a lease during a `with` block. It expires `ttl` seconds after this process dies.
 
-        The end of the block raises `LeaseLost` if the lease has not lasted.
+        Leaving the block raises `LeaseLost` if the lease was lost in the meantime.
         """
         return leased(self._nodes, ttl)
 
@@ -113,7 +116,7 @@ class Store:
         """Holds a lock during a `with` block, with a lease of its own. It is not reentrant.
 
         Raises `LockHeld` after `wait` seconds. By default, it waits without a limit, also through
-        outages. Setting `cancel` ends the wait with an `Error` whose code is `cancelled`.
+        outages. Setting `cancel` stops the wait with an `Error` that has the code `cancelled`.
         """
         return locked(self._nodes, name, ttl, wait, cancel or threading.Event())
 

@@ -45,7 +45,7 @@ class Transaction:
         return self._add("when", {"key": encode(key), "value": encode(value)})
 
     def put(self, key: Data, value: Data, *, lease: int | None = None) -> "Transaction":
-        """Sets a key. With the id of a lease, the key ends with that lease."""
+        """Sets a key. With the id of a lease, the key expires with that lease."""
         leased = {} if lease is None else {"lease": str(lease_id(lease))}
         put = {"key": encode(key), "value": encode(value), **leased}
         return self._add(self._branch, {"put": put})
@@ -69,7 +69,7 @@ class Transaction:
         return self
 
     def commit(self) -> Committed:
-        """Applies the transaction exactly once. A condition that does not hold is no error."""
+        """Applies the transaction exactly once. A condition that does not hold is not an error."""
         body = json.dumps(self._parts).encode()
         return self._nodes.ask("POST", "txn", Repeat.WITH_KEY, _committed_of, body=body)
 

@@ -36,8 +36,8 @@ class Change:
 class Watch:
     """An endless iterator of changes: in order, without gaps or repetitions.
 
-    After `Unavailable`, you can read on. After `Compacted`, you cannot. After a fork, parent and
-    child each continue from the same position.
+    After `Unavailable`, you can keep reading. After `Compacted`, you cannot. After a fork, parent
+    and child each continue from the same position.
     """
 
     def __init__(self, nodes: Nodes, keys: dict[str, bytes], start: int | None) -> None:
@@ -59,7 +59,7 @@ class Watch:
         return change
 
     def close(self) -> None:
-        """Ends the watch, and its iteration in another thread."""
+        """Stops the watch, even if another thread is iterating over it."""
         self._is_closed = True
         if (response := self._response) and self._process == os.getpid():
             interrupt(response)

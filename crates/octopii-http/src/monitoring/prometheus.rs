@@ -9,7 +9,7 @@ use octopii::metrics::{ConsensusMetrics, Histogram, Metrics, ReleaseMetrics};
 use octopii::raft::Role;
 use octopii::release::RolloutState;
 
-/// Formats the figures of a node like the route `/metrics`, for a program with its own HTTP server.
+/// Formats the metrics of a node like the route `/metrics`, for a program with its own HTTP server.
 pub fn prometheus_text(metrics: &Metrics) -> String {
     let mut text = Text::default();
     text.node(metrics);

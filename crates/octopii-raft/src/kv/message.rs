@@ -45,11 +45,12 @@ pub enum KvCommand {
     /// Creates a lease with this time to live, from 100 ms to 24 h. Its id is the revision of the
     /// reply.
     GrantLease(Duration),
-    /// Starts the time to live of a lease again. Rejected if the lease has ended.
+    /// Renews a lease, which restarts its time to live. Rejected if the lease has expired or was
+    /// revoked.
     RenewLease(u64),
-    /// Ends a lease, if it exists, and removes its keys.
+    /// Revokes a lease, if it exists, and removes its keys.
     RevokeLease(u64),
-    /// Ends a lease unless it was renewed again. The leader proposes this command.
+    /// Expires a lease unless it was renewed again. The leader proposes this command.
     ExpireLease {
         /// Id of the lease.
         lease: u64,
@@ -127,7 +128,8 @@ pub enum Operation {
         /// New value of the key.
         #[serde(with = "serde_bytes")]
         value: Vec<u8>,
-        /// Lease that removes the key when it ends. If it has ended, the transaction is rejected.
+        /// Lease of the key. The key is removed when the lease expires or is revoked. If the lease
+        /// is already gone, the transaction is rejected.
         lease: Option<u64>,
     },
     /// Removes the keys in a range.
@@ -146,7 +148,7 @@ impl Operation {
 /// tag.
 pub(super) const PAGE_END: &[u8] = &[128];
 
-/// A range of keys. A text converts to all keys with this prefix.
+/// A range of keys. A string converts to all keys with this prefix.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct KeyRange {
     /// First key of the range.
@@ -210,14 +212,14 @@ pub struct KvEntry {
     pub created: u64,
     /// Revision of its last change.
     pub modified: u64,
-    /// Lease that removes the key when it ends.
+    /// Lease of the key. The key is removed when the lease expires or is revoked.
     pub lease: Option<u64>,
 }
 
 /// All changes of watched keys at one revision.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KvChange {
-    /// The revision. To resume a watch, begin with the next one.
+    /// The revision. To resume a watch, start at the next revision.
     pub revision: u64,
     /// The changed keys, in the order of the operations.
     pub events: Vec<KvEvent>,

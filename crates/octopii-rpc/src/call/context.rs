@@ -32,8 +32,8 @@ use crate::{Encoding, Metadata, MetadataError, Shape, TraceContext};
 pub struct Context {
     /// Identity of the caller, from its verified certificate.
     pub peer: PeerIdentity,
-    /// Rights in that certificate. The server has checked the one that the method
-    /// [requires](crate::Router::require).
+    /// Permissions in the caller's certificate. The server has checked the permission that the
+    /// method [requires](crate::Router::require).
     pub rights: Rights,
     /// Address of the caller.
     pub remote_addr: SocketAddr,
@@ -110,7 +110,7 @@ impl Context {
     /// Waits until the server has begun to shut down. Cancel-safe.
     ///
     /// A shutdown waits for the calls in progress, and cuts them off after
-    /// [`drain_timeout`](crate::ServerOptions::drain_timeout). A subscription can end in order
+    /// [`drain_timeout`](crate::ServerOptions::drain_timeout). A subscription can finish gracefully
     /// instead, so that its caller moves to another server at once:
     ///
     /// ```

@@ -8,9 +8,9 @@ use rand::Rng;
 
 /// Position of a call in a distributed trace: the `traceparent` of W3C Trace Context, level 1.
 ///
-/// It travels with a request. Calls that the handler makes continue the trace, each with a new span
+/// It is sent with a request. Calls that the handler makes continue the trace, each with a new span
 /// id. If a subscriber of `tracing` enables the target `octopii::call` at the level `debug`, each
-/// call has a span with these ids on both sides, and a caller without a trace begins one.
+/// call has a span with these ids on both sides, and a caller without a trace starts one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct TraceContext {
     trace_id: [u8; 16],

@@ -37,7 +37,7 @@ const CLASSES: [&str; 10] =
 /// Patterns for files that a transfer neither sends nor removes. The syntax is that of
 /// `.gitignore`.
 ///
-/// The last pattern that matches decides. A directory that matches is left out with its content.
+/// The last pattern that matches decides. A directory that matches is excluded with its content.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Exclude {
     text: String,
@@ -77,16 +77,16 @@ impl Exclude {
         }
     }
 
-    /// Adds a pattern for directories to search, although earlier patterns leave them out. Such a
-    /// directory is sent if it contains something that is not left out. It is never removed.
+    /// Adds a pattern for directories to search, although earlier patterns exclude them. Such a
+    /// directory is sent if it contains something that is not excluded. It is never removed.
     ///
     /// `add("*")`, `search("*/")` and `add("!*.jpg")` select the pictures in all directories.
     pub fn search(&mut self, pattern: &str) {
         self.add(&format!("{SEARCH}{pattern}"));
     }
 
-    /// Leaves out everything except these paths and the directories above them. The paths begin
-    /// below the directory to send, and the patterns still apply to them.
+    /// Excludes everything except these paths and the directories above them. The paths are
+    /// relative to the directory to send, and the patterns still apply to them.
     /// [`as_text`](Self::as_text) does not contain them.
     ///
     /// A transfer then removes files only from directories whose content is listed. The paths of
@@ -142,8 +142,8 @@ impl Exclude {
         &self.text
     }
 
-    /// Returns whether a file or directory is left out. `path` begins below the directory to send.
-    /// No directory above it is left out.
+    /// Returns whether a file or directory is excluded. `path` is relative to the directory to
+    /// send. The call assumes that none of its parent directories is excluded.
     pub fn matches(&self, path: &Path, is_directory: bool) -> bool {
         self.effect(path, is_directory) == Effect::Exclude
     }

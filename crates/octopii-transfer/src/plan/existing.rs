@@ -5,19 +5,19 @@ use std::str::FromStr;
 
 use crate::{FailureCode, TransferError};
 
-/// Treatment of a received file or directory whose name exists.
+/// What the receiver does if a file or directory with the same name already exists.
 ///
 /// Under every policy, a file is not sent if the receiver already has its content under this name.
-/// It then gets no copy.
+/// The receiver then creates no numbered copy.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Existing {
-    /// Keeps both. The new file or directory gets a number: `name (1)`, `name (2)` and so on.
-    /// However, a directory that comes from the same source as the existing one updates it.
+    /// Keeps both. The new file or directory gets a numeric suffix: `name (1)`, `name (2)` and so
+    /// on. However, a directory that comes from the same source as the existing one updates it.
     #[default]
     KeepBoth,
     /// Replaces the existing file in one atomic step, after the new one is complete and durable.
     /// Updates an existing directory in this way, file by file, and keeps its other files. Refuses
-    /// a name that belongs to anything else, such as a link or a device, with
+    /// a name that belongs to anything else, such as a symlink or a device, with
     /// [`FailureCode::Exists`].
     Replace,
     /// Keeps the existing file or directory, and refuses the new one with [`FailureCode::Skipped`].

@@ -99,8 +99,8 @@ pub trait ReceivePolicy: Send + Sync + 'static {
     /// Accepts or refuses an offer. The sender receives the message of the refusal.
     fn accept(&self, offer: &Offer) -> Result<Destination, Refusal>;
 
-    /// Returns whether [`accept`](Self::accept) also sees this offer of a sender with rights that
-    /// do not permit it. Default: no.
+    /// Returns whether to pass this offer to [`accept`](Self::accept) even though the sender's
+    /// permissions do not allow it. Default: no.
     fn admits_limited(&self, _offer: &Offer, _rights: &Rights) -> bool {
         false
     }
@@ -176,8 +176,8 @@ pub trait ReceivePolicy: Send + Sync + 'static {
     }
 
     /// Returns whether the sender of an accepted file can choose its owner, set-id bits and all
-    /// extended attributes. If this process runs as root, such a sender can gain the rights of
-    /// root. Default: no.
+    /// extended attributes. If this process runs as root, such a sender can gain root privileges.
+    /// Default: no.
     fn is_privileged(&self, offer: &Offer) -> bool {
         let _ = offer;
         false

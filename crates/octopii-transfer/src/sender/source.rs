@@ -32,7 +32,7 @@ pub enum ChunkSource {
     /// that grows meanwhile arrives up to its length at the start. After any other change, the
     /// transfer fails.
     ///
-    /// Holes are not read. If the receiver stores the chunk in a file, that has holes too.
+    /// Holes are not read. If the receiver stores the chunk in a file, that file has holes too.
     File(PathBuf),
     /// Bytes in memory. They are never copied.
     Memory(Bytes),

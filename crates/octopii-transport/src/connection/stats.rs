@@ -17,7 +17,7 @@ pub struct PeerStats {
     pub peer: PeerIdentity,
     /// Hash of the peer's certificate.
     pub certificate: CertificateHash,
-    /// Rights in the peer's certificate.
+    /// Permissions in the peer's certificate.
     pub rights: Rights,
     /// Address of the peer.
     pub remote: SocketAddr,

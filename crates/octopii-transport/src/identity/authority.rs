@@ -71,8 +71,8 @@ impl ClusterAuthority {
     /// Makes the certificates that this value issues valid from 1970 to 9999, so that no clock can
     /// refuse them.
     ///
-    /// This is for keys that travel over a trusted channel, such as ssh, and end with their
-    /// process. [`to_pem`](Self::to_pem) does not store the setting, and a
+    /// This is for keys that are sent over a trusted channel, such as ssh, and exist only as long
+    /// as their process. [`to_pem`](Self::to_pem) does not store the setting, and a
     /// [`successor`](Self::successor) does not inherit it.
     pub fn ignoring_clocks(self) -> Self {
         Self { ignores_clocks: true, ..self }
@@ -108,8 +108,8 @@ impl ClusterAuthority {
         self.issue_with(node_id, role, &Rights::default())
     }
 
-    /// Like [`issue_as`](Self::issue_as), with rights. Only the role `client` can have limits.
-    /// Nodes before 0.1.2 refuse a certificate with limits.
+    /// Like [`issue_as`](Self::issue_as), with permissions. Only the role `client` can be
+    /// restricted. Nodes before 0.1.2 refuse a restricted certificate.
     pub fn issue_with(
         &self,
         node_id: NodeId,
@@ -131,7 +131,7 @@ impl ClusterAuthority {
         self.certify_with(node_id, role, &Rights::default(), public_key)
     }
 
-    /// Like [`certify`](Self::certify), with rights as for [`issue_with`](Self::issue_with).
+    /// Like [`certify`](Self::certify), with permissions as for [`issue_with`](Self::issue_with).
     pub fn certify_with(
         &self,
         node_id: NodeId,
@@ -172,8 +172,8 @@ impl ClusterAuthority {
     /// the call fails with
     /// [`IdentityError::NotProven`]: a node cannot get a certificate for the key of another node.
     ///
-    /// **The new certificate has no limits.** If any certificate of the cluster has some, use
-    /// [`renew_with`](Self::renew_with).
+    /// **The new certificate is unrestricted.** If any certificate of the cluster is restricted,
+    /// use [`renew_with`](Self::renew_with).
     pub fn renew(
         &self,
         peer: &PeerIdentity,
@@ -184,7 +184,7 @@ impl ClusterAuthority {
     }
 
     /// Like [`renew`](Self::renew), but keeps the `rights` of the requesting connection, and
-    /// thereby its end.
+    /// therefore also the expiry date.
     pub fn renew_with(
         &self,
         peer: &PeerIdentity,

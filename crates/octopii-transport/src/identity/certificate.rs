@@ -121,7 +121,7 @@ impl Identity {
         self.peer.role
     }
 
-    /// Returns the rights from the certificate.
+    /// Returns the permissions from the certificate.
     pub fn rights(&self) -> &Rights {
         &self.rights
     }

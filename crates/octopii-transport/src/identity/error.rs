@@ -72,7 +72,7 @@ pub enum IdentityError {
         "this is not the authority of the cluster: use the file that `octopii cluster init` created"
     )]
     NotAnAuthority,
-    /// The rights are invalid. Contains the reason, with a remedy.
+    /// The permissions are invalid. Contains the reason, with a remedy.
     #[error("the rights of the certificate {0}")]
     Rights(&'static str),
     /// The key cannot be generated, or cannot sign.

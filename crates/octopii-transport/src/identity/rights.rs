@@ -15,8 +15,8 @@ use std::time::UNIX_EPOCH;
 
 use super::{IdentityError, PeerRole};
 
-/// Limits of a certificate with the role `client`, or of an HTTP token. The default has none.
-/// Cloning is cheap.
+/// Permissions of a certificate with the role `client`, or of an HTTP token. The default is
+/// unrestricted. Cloning is cheap.
 ///
 /// ```
 /// use octopii_transport::{Right, Rights};
@@ -44,7 +44,7 @@ struct Limits {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Right {
-    /// Nothing beyond a connection. Every certificate has this right.
+    /// Nothing beyond a connection. Every certificate has this permission.
     Connect,
     /// Changes of the replicated state.
     Write,
@@ -54,11 +54,11 @@ pub enum Right {
     SendFiles,
     /// Listing and fetching shared files.
     FetchFiles,
-    /// Only for certificates without limits.
+    /// Only for unrestricted certificates.
     Unlimited,
 }
 
-/// The rights of a certificate do not permit a request.
+/// The permissions of a certificate do not allow a request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the certificate does not permit {request}: its rights are {rights}")]
 pub struct Denied {
@@ -70,15 +70,15 @@ impl Rights {
     /// Maximum length of the text form in a certificate, in bytes.
     pub const MAX_TEXT: usize = 1024;
 
-    /// Permits the keys that begin with `prefix`. With any prefix, other keys, calls and files are
-    /// denied. The lock `NAME` counts as the key `locks/NAME`.
+    /// Permits the keys that begin with `prefix`. Once a prefix is set, other keys, calls and files
+    /// are denied. The lock `NAME` counts as the key `locks/NAME`.
     #[must_use]
     pub fn with_prefix(self, prefix: impl Into<Vec<u8>>) -> Self {
         self.change(|limits| limits.prefixes.push(prefix.into()))
     }
 
     /// Permits reading and following the release `name`, or all releases for `*`. Like a prefix,
-    /// this denies all that is not named.
+    /// this denies everything that is not named.
     #[must_use]
     pub fn with_follow(self, name: impl Into<String>) -> Self {
         self.change(|limits| limits.followed.push(name.into()))
@@ -97,7 +97,7 @@ impl Rights {
         self.change(|limits| limits.is_read_only = true)
     }
 
-    /// Permits calls and messages in spite of the other limits. A handler can use every key.
+    /// Permits calls and messages in spite of the other restrictions. A handler can use every key.
     #[must_use]
     pub fn with_calls(self) -> Self {
         self.change(|limits| limits.allows_calls = true)
@@ -110,20 +110,20 @@ impl Rights {
         self.change(|limits| limits.allows_files = true)
     }
 
-    /// Ends the certificate after this time, in seconds since 1970.
+    /// Sets the expiry: the certificate expires after this time, in seconds since 1970.
     #[must_use]
     pub fn until(self, expires: u64) -> Self {
         self.change(|limits| limits.expires = Some(expires))
     }
 
-    /// States the seconds from the issue to the [end](Self::until). Warnings then begin only in
-    /// their last quarter.
+    /// Sets the lifetime: the number of seconds from the time of issue to the
+    /// [expiry](Self::until). Expiry warnings then start only in the last quarter of the lifetime.
     #[must_use]
     pub fn with_lifetime(self, seconds: u64) -> Self {
         self.change(|limits| limits.lifetime = Some(seconds))
     }
 
-    /// Returns whether these rights differ from the default.
+    /// Returns whether these permissions differ from the default.
     pub fn is_limited(&self) -> bool {
         self.0.is_some()
     }
@@ -163,12 +163,13 @@ impl Rights {
             .is_some_and(|limits| !limits.is_read_only && covers(&limits.published, name))
     }
 
-    /// Returns the prefixes. Without any, all keys are permitted, unless the rights name a release.
+    /// Returns the prefixes. Without any, all keys are permitted, unless the permissions name a
+    /// release.
     pub fn prefixes(&self) -> &[Vec<u8>] {
         self.0.as_ref().map_or(&[], |limits| &limits.prefixes)
     }
 
-    /// Returns the end, in seconds since 1970.
+    /// Returns the expiry time, in seconds since 1970.
     pub fn expires(&self) -> Option<u64> {
         self.0.as_ref()?.expires
     }
@@ -178,7 +179,7 @@ impl Rights {
         self.0.as_ref()?.lifetime
     }
 
-    /// Fails unless these rights include `right`. The transport checks the end.
+    /// Fails unless these permissions include `right`. The transport checks the expiry.
     pub fn check(&self, right: Right) -> Result<(), Denied> {
         let Some(limits) = &self.0 else { return Ok(()) };
         let has_all_keys = self.has_all_keys();

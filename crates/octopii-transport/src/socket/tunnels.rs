@@ -31,8 +31,8 @@ pub use self::switch::Way;
 pub(crate) use self::switch::{MOVABLE_MTU, Switch};
 use super::{DatagramSocket, canonical};
 
-/// Paths to single peers that replace UDP, such as ssh connections. Clones refer to the same
-/// tunnels.
+/// Tunnels, such as ssh connections, that replace UDP for individual peers. Clones refer to the
+/// same tunnels.
 ///
 /// A tunnel is a [`DatagramSocket`] that loses nothing and keeps the order. The endpoint sends all
 /// datagrams for the address of a tunnel through it, and treats all datagrams from it as coming

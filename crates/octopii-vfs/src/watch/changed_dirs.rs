@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 /// Maximum number of directories in the set.
 const MAX_DIRS: usize = 4096;
 
-/// Changed directories below a common root. All paths begin below the root, which has the empty
+/// Changed directories below a common root. All paths are relative to the root, which has the empty
 /// path.
 ///
 /// The set is limited. If more than 4,096 directories have changed, it contains all directories.

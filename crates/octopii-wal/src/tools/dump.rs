@@ -85,7 +85,7 @@ pub enum DumpedChange {
 
 /// Passes all records of the log in `dir` to `visit`, in order, until `visit` breaks.
 ///
-/// Damage does not end the dump, so it can recover entries from a log that cannot be opened. It
+/// Damage does not stop the dump, so it can recover entries from a log that cannot be opened. It
 /// returns all records with valid checksums. That includes truncated and purged entries, and
 /// incomplete writes that were never acknowledged.
 ///

@@ -25,7 +25,7 @@ const PREFIX: &str = "octopii_http_";
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HttpTokenRequest {
-    /// Name for people. Default: empty.
+    /// Human-readable name. Default: empty.
     pub name: String,
     /// Whether the role is `operator` instead of `client`. Default: false.
     pub is_operator: bool,
@@ -33,12 +33,12 @@ pub struct HttpTokenRequest {
     pub ttl: Duration,
     /// Whether the token can only read. Default: false.
     pub is_read_only: bool,
-    /// Prefixes of the keys that the token can use. With any, it can use neither methods nor files.
-    /// Default: none. An empty prefix permits all keys, and logs a warning.
+    /// Prefixes of the keys that the token can use. A token with a prefix can neither call methods
+    /// nor access files. Default: none. An empty prefix permits all keys, and logs a warning.
     pub prefixes: Vec<Vec<u8>>,
-    /// Releases that the token can read, or `*` for all. Like a prefix, a release denies all that
-    /// is not named. Default: none. A token without any limit can read all releases, and another
-    /// token only these.
+    /// Releases that the token can read, or `*` for all. As with a prefix, naming a release denies
+    /// everything that is not named. Default: none. An unrestricted token can read all releases,
+    /// and a restricted token can read only the releases in this list.
     pub releases: Vec<String>,
 }
 

@@ -46,13 +46,13 @@ pub enum RotateError {
     /// The issuing node returned no certificate.
     #[error("the issuing node returned no certificate: {0}")]
     NotIssued(Status),
-    /// The new authority could not sign the revocations of the old one, so they would end with the
-    /// change.
+    /// The new authority could not sign the revocations of the old authority, so the change would
+    /// lose them.
     #[error(
         "the new authority could not sign the existing revocations, so the identity stays unchanged: {0}"
     )]
     RevocationsNotSigned(#[from] RevokeError),
-    /// The runtime ended during the change. The next start uses the identity on disk.
+    /// The runtime shut down during the change. The next start uses the identity on disk.
     #[error("the runtime is shutting down: the next start uses the identity on disk")]
     ShuttingDown,
     /// The new identity is invalid.

@@ -88,7 +88,7 @@ pub enum RestoreError {
     /// The directory does not belong to a member of a cluster.
     #[error("{} is not the data directory of a member of a cluster: name that of the survivor", .0.display())]
     NotAMember(PathBuf),
-    /// The backup is damaged or incomplete. Contains the finding.
+    /// The backup is damaged or incomplete. Contains a description of the problem.
     #[error("the backup is damaged or incomplete ({0}): use another one")]
     Damaged(&'static str),
     /// The input is another kind of file. Contains its description.
@@ -110,8 +110,9 @@ pub enum RestoreError {
 /// Prepares a new data directory from a [`Backup`], and returns its revision. Blocks the thread.
 ///
 /// Then start a node in the directory as the only [member](crate::Config::members), and let the
-/// others join. The new cluster continues at the Unix time in microseconds as its revision. With a
-/// correct clock, its fencing tokens are therefore higher than those of every earlier cluster.
+/// others join. The revisions of the new cluster start at the current Unix time in microseconds.
+/// With a correct clock, its fencing tokens are therefore higher than those of every earlier
+/// cluster.
 ///
 /// HTTP tokens that were revoked after the backup work again: see [`restored_http_tokens`].
 pub fn restore(data_dir: &Path, backup: &mut dyn Read) -> Result<u64, RestoreError> {

@@ -11,9 +11,10 @@ use octopii_transport::NodeId;
 use crate::node::OctopiiNode;
 
 impl OctopiiNode {
-    /// Returns the id of the current leader, and then that of each new one, within a heartbeat.
-    /// `None` means that this node has not heard from a leader, or as the leader from a majority,
-    /// for the time of [`is_leader`](Self::is_leader). A slow reader gets only the latest state.
+    /// Returns the id of the current leader, and then the id of each new leader, within a
+    /// heartbeat. `None` means that this node has not heard from a leader, or, if it is the leader,
+    /// from a majority, for the time described at [`is_leader`](Self::is_leader). A slow reader
+    /// gets only the latest state.
     ///
     /// When the node stops or is removed, the stream reports `None` and ends. It keeps the node
     /// running.

@@ -24,9 +24,9 @@ impl OctopiiNode {
     /// Adds this node to the cluster of `members`, such as the addresses in its join token. Waits
     /// until it has caught up and holds the releases, and returns whether it votes.
     ///
-    /// The node takes the place of the member `replaces`. Without one, it becomes a voter if the
-    /// cluster has fewer than [`voters`](crate::raft::RaftConfig::voters). After an error or a
-    /// dropped future, call this again.
+    /// The node takes the place of the member `replaces`. If `replaces` is `None`, the node becomes
+    /// a voter if the cluster has fewer than [`voters`](crate::raft::RaftConfig::voters). After an
+    /// error or a dropped future, call this again.
     ///
     /// The members store the [advertised](crate::Settings::advertise) address of the node, or else
     /// the IP address that it calls from.
@@ -95,8 +95,8 @@ impl OctopiiNode {
         self.consensus()?.promote_learner(id).await
     }
 
-    /// Removes a member, unless a majority of the remaining voters does not work. Works on every
-    /// node.
+    /// Removes a member, unless that would leave the cluster without a working majority of voters.
+    /// Works on every node.
     ///
     /// If the future is dropped, the change may still take effect. It is safe to repeat.
     pub async fn remove_member(&self, id: NodeId) -> Result<(), ConsensusError> {
@@ -110,8 +110,8 @@ impl OctopiiNode {
         self.consensus()?.transfer_leader(to).await
     }
 
-    /// Gives the vote of `old` to the learner `new` and removes `old`, in one change. Works on
-    /// every node.
+    /// Makes the learner `new` a voter in place of `old`, and removes `old`, in one membership
+    /// change. Works on every node.
     ///
     /// If the future is dropped, the change may still take effect. It is safe to repeat.
     pub async fn replace_member(&self, old: NodeId, new: NodeId) -> Result<(), ConsensusError> {

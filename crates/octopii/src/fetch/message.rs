@@ -135,7 +135,8 @@ impl FetchProgress {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SharedFile {
     /// Name, without the path of its directory. The peer chooses it, so escape it before you print
-    /// it. It has the form of [`encode_name`](crate::transfer::encode_name), which a fetch takes.
+    /// it. It is encoded with [`encode_name`](crate::transfer::encode_name), the form that a fetch
+    /// expects.
     pub name: String,
     /// Kind of the entry.
     pub kind: SharedKind,

@@ -38,10 +38,11 @@ pub struct Fetch {
 /// Fetched content.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fetched {
-    /// Path of the file or directory. It has a number if the name existed. Empty for a writer.
+    /// Path of the file or directory. If the name already existed, it has a numeric suffix. Empty
+    /// for a fetch into a writer.
     pub path: PathBuf,
-    /// Address of the peer that has sent the content, or its last part. That of this node, if it
-    /// had the digest already.
+    /// Address of the peer that has sent the content, or its last part. If this node already had
+    /// the content with the requested digest, this is its own address.
     pub peer: SocketAddr,
     /// SHA-256 of the file, computed by this node. For a directory, the SHA-256 of its manifest.
     pub digest: Digest,

@@ -22,11 +22,11 @@ use super::sync::{Direction, Events, Failure, keep_in_sync};
 /// Keeps a local directory in sync with a shared one, until it is dropped. Returned by
 /// [`Fetch::watch`].
 ///
-/// Read the events: fetches stop while 64 of them wait.
+/// Keep reading the events: fetching pauses while 64 events are unread.
 #[derive(Debug)]
 pub struct FetchWatch(Events<Result<FetchEvent, FetchError>>);
 
-/// News of a [`FetchWatch`].
+/// An event of a [`FetchWatch`].
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub enum FetchEvent {
@@ -35,12 +35,12 @@ pub enum FetchEvent {
     Fetched {
         /// Outcome of the fetch. Later fetches count only entries of changed directories.
         fetched: Fetched,
-        /// Whether this node has all changes, by a report of the peer from after the fetch. If not,
-        /// further fetches follow.
+        /// Whether this node has all changes, according to a report that the peer sent after the
+        /// fetch. If not, further fetches follow.
         in_sync: bool,
     },
-    /// The peer cannot be reached, or a fetch has failed. Further attempts follow until one
-    /// succeeds. They cause no further event of this kind.
+    /// The peer cannot be reached, or a fetch has failed. The node retries until it succeeds, and
+    /// does not repeat this event for the retries.
     #[non_exhaustive]
     Interrupted {
         /// Reason of the first failed attempt.
@@ -50,8 +50,8 @@ pub enum FetchEvent {
 
 impl Fetch {
     /// Fetches the directory, and then every change in it until the [`FetchWatch`] is dropped. If
-    /// the peer is away, the node tries until it is back. Time limit and `max_delete` apply to each
-    /// fetch.
+    /// the peer is unreachable, the node retries until the peer is back. The time limit and
+    /// `max_delete` apply to each fetch.
     ///
     /// ```no_run
     /// # async fn example(node: octopii::OctopiiNode) -> Result<(), octopii::transfer::FetchError> {
@@ -93,8 +93,8 @@ impl Fetch {
 impl FetchWatch {
     /// Waits for the next event. Cancel-safe.
     ///
-    /// An error ends the watch: the first fetch has failed, and another attempt would not help.
-    /// Returns `None` after it, and after the node has shut down.
+    /// An error stops the watch: the first fetch has failed, and another attempt would not help.
+    /// Returns `None` after such an error, and after the node has shut down.
     pub async fn next(&mut self) -> Option<Result<FetchEvent, FetchError>> {
         self.0.queue.recv().await
     }

@@ -22,11 +22,11 @@ pub struct Deleted {
 }
 
 impl Kv {
-    /// Removes the keys with a prefix, or in a [`KeyRange`], in any number.
+    /// Removes all keys with a prefix, or in a [`KeyRange`], no matter how many there are.
     ///
     /// The removal is atomic if the keys fit into one [transaction](super::Transaction). Otherwise,
-    /// it logs a warning and proceeds in steps, in the order of the keys. Readers then see the
-    /// states in between, and a key that is written meanwhile can stay.
+    /// the call logs a warning and removes them in steps, in the order of the keys. Readers then
+    /// see the intermediate states, and a key that is written meanwhile can stay.
     ///
     /// After an error or a cancellation, some keys can be gone. Call it again to remove the others.
     pub async fn delete_range(&self, keys: impl Into<KeyRange>) -> Result<Deleted, Status> {

@@ -65,8 +65,8 @@ impl OctopiiNode {
         }
     }
 
-    /// Returns a handle that changes the store for the holder of a token: with transactions, and
-    /// with leases and locks by id. The store refuses a change with a
+    /// Returns a handle that writes to the key-value store on behalf of the holder of a token: with
+    /// transactions, and with leases and locks by id. The store refuses a change with a
     /// [`TokenRefusal`](super::TokenRefusal) if the token is revoked, or does not own a lease.
     /// **The caller must check the expiry, the prefixes and whether the token can write.**
     ///

@@ -17,7 +17,7 @@ impl Kv {
     /// Creates a lease with a time to live from 100 ms to 24 h, and renews it in the background.
     ///
     /// Choose several seconds: no renewal is possible during an election. If the future is dropped,
-    /// a lease that it has created ends after `ttl`.
+    /// a lease that it has created expires after `ttl`.
     #[compile_once]
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, Status> {
         let asked = self.executor().now();
@@ -25,15 +25,15 @@ impl Kv {
     }
 
     /// Creates a lease with a time to live from 100 ms to 24 h, and returns its id. The caller must
-    /// [renew](Self::renew_lease) it. If the future is dropped, a lease that it has created ends
+    /// [renew](Self::renew_lease) it. If the future is dropped, a lease that it has created expires
     /// after `ttl`.
     pub async fn grant_lease(&self, ttl: Duration) -> Result<u64, Status> {
         Ok(self.propose(&KvCommand::GrantLease(ttl)).await?.revision)
     }
 
     /// Renews the lease with this id. It then lasts for its time to live, counted from the start of
-    /// this call. Fails with [`Code::FailedPrecondition`] if the lease has ended. If the future is
-    /// dropped, the lease may be renewed.
+    /// this call. Fails with [`Code::FailedPrecondition`] if the lease has expired or was revoked.
+    /// If the future is dropped, the lease may be renewed.
     ///
     /// Concurrent renewals of a client or node share one request. When every member runs 0.1.1,
     /// they write nothing to disk.
@@ -49,7 +49,8 @@ impl Kv {
         Ok(())
     }
 
-    /// Ends the lease with this id now, and removes its keys. Succeeds if it has ended before.
+    /// Revokes the lease with this id now, and removes its keys. Also succeeds if the lease has
+    /// already expired or was revoked.
     pub async fn revoke_lease(&self, id: u64) -> Result<(), Status> {
         self.propose(&KvCommand::RevokeLease(id)).await.map(drop)
     }
@@ -72,9 +73,10 @@ impl Kv {
     }
 }
 
-/// A lease. When it ends, the store removes all its keys at one revision.
+/// A lease. When it expires or is revoked, the key-value store removes all its keys at one
+/// revision.
 ///
-/// Dropping this value stops the renewals, so the lease ends after its time to live.
+/// Dropping this value stops the renewals, so the lease expires after its time to live.
 #[derive(Debug)]
 pub struct Lease {
     pub(super) kv: Kv,
@@ -91,8 +93,8 @@ impl Lease {
         self.id
     }
 
-    /// Sets `key` until this lease ends, and returns the revision of the change. As cancel-safe as
-    /// [`Kv::put`].
+    /// Sets `key` until this lease expires or is revoked, and returns the revision of the change.
+    /// As cancel-safe as [`Kv::put`].
     pub async fn put(
         &self,
         key: impl AsRef<[u8]>,
@@ -101,8 +103,8 @@ impl Lease {
         Ok(self.kv.transaction().put_leased(key, value, self.id).commit().await?.revision)
     }
 
-    /// Waits until the lease has ended or is about to end, because no renewal has succeeded in
-    /// time. Also returns when the node is shut down or the client is closed, which ends the
+    /// Waits until the lease is gone, or is about to expire because no renewal has succeeded in
+    /// time. Also returns when the node is shut down or the client is closed, which stops the
     /// renewals. Cancel-safe.
     pub async fn lost(&self) {
         // This returns when the channel is closed.
@@ -117,8 +119,8 @@ impl Lease {
         }
     }
 
-    /// Ends the lease now. After an error or a dropped future, it ends after its time to live at
-    /// the latest.
+    /// Revokes the lease now. After an error or a dropped future, the lease expires after its time
+    /// to live at the latest.
     pub async fn revoke(self) -> Result<(), Status> {
         self.kv.revoke_lease(self.id).await
     }

@@ -20,7 +20,7 @@ impl Kv {
         self.list_first(keys, usize::MAX).await
     }
 
-    /// Like [`list`](Self::list), but ends after `limit` keys. The node reads no further ones, so
+    /// Like [`list`](Self::list), but stops after `limit` keys. The node reads no further keys, so
     /// use this to take the first job from a queue.
     pub async fn list_first(
         &self,
@@ -65,7 +65,7 @@ pub struct List {
 }
 
 impl List {
-    /// Returns the revision. A watch from the next one continues the list without a gap.
+    /// Returns the revision. A watch from the next revision continues the list without a gap.
     pub fn revision(&self) -> u64 {
         self.revision
     }

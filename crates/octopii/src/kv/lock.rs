@@ -40,7 +40,7 @@ impl Kv {
     ///
     /// Fails if the cluster does not answer at first. After that, waits through every outage, until
     /// the client is closed or the node is shut down. If the client's certificate is revoked or
-    /// expires, the wait ends with [`Code::PermissionDenied`].
+    /// expires, the call fails with [`Code::PermissionDenied`].
     ///
     /// Waiters get the lock in the order of their requests. Dropping the future leaves the queue,
     /// and frees a lock that it has just got. Both happen in the background. A waiter that is gone
@@ -51,9 +51,9 @@ impl Kv {
             .ok_or_else(|| unavailable("the runtime has shut down"))
     }
 
-    /// Like [`lock_with_ttl`](Self::lock_with_ttl), but waits at most `wait`, also for a cluster
-    /// that does not answer at first. An attempt that has begun can take longer. A `wait` of zero
-    /// makes one attempt.
+    /// Like [`lock_with_ttl`](Self::lock_with_ttl), but waits at most `wait`, even if the cluster
+    /// does not answer at first. An attempt that has begun can take longer. A `wait` of zero makes
+    /// one attempt.
     ///
     /// Returns `None` if another process still has the lock, and an error if the cluster still does
     /// not answer.
@@ -66,10 +66,10 @@ impl Kv {
         self.wait_for_lock(name, ttl, Some(wait)).await
     }
 
-    /// Waits for the lock `name`, and holds it as long as `lease` lasts. Fails if the lease ends
-    /// during the wait, for example in an outage. Otherwise like
-    /// [`lock_with_ttl`](Self::lock_with_ttl), but a dropped future frees a lock that it has just
-    /// got only when the lease ends.
+    /// Waits for the lock `name`, and holds it as long as `lease` lasts. Fails if the lease expires
+    /// or is revoked during the wait, for example in an outage. Otherwise like
+    /// [`lock_with_ttl`](Self::lock_with_ttl), with one difference: if you drop the future just
+    /// after it has acquired the lock, the lock stays held as long as the lease lasts.
     pub async fn lock_with(&self, name: &str, lease: Lease) -> Result<Lock, Status> {
         let token = tokio::select! {
             biased;
@@ -79,16 +79,17 @@ impl Kv {
         Ok(self.hold(name, token.ok_or_else(|| self.lease_lost())?, lease))
     }
 
-    /// Takes the lock `name` for the lease with this id, and returns the [fencing
-    /// token](Lock::token). Waits in the queue for at most `wait`, and returns `None` if another
-    /// lease still has the lock. The lease has then left the queue, also if an earlier call has put
-    /// it there.
+    /// Takes the lock `name` for the lease with this id, and returns the
+    /// [fencing token](Lock::token). Waits in the queue for at most `wait`, and returns `None` if
+    /// another lease still has the lock. The lease has then left the queue, even if an earlier call
+    /// has put it there.
     ///
     /// The caller must [renew](Self::renew_lease) the lease, also during the wait. The call fails
-    /// with [`Code::FailedPrecondition`] if the lease has ended. If the lease has the lock already,
-    /// the call returns its token again, so rivals need different leases.
+    /// with [`Code::FailedPrecondition`] if the lease has expired or was revoked. If the lease has
+    /// the lock already, the call returns its token again, so competing processes need different
+    /// leases.
     ///
-    /// After an error or a dropped future, the lease may have the lock: call again, or end the
+    /// After an error or a dropped future, the lease may have the lock: call again, or revoke the
     /// lease.
     pub async fn lock_by_lease(
         &self,
@@ -99,7 +100,7 @@ impl Kv {
         self.lock_by_lease_until(name, lease, wait, std::future::pending()).await
     }
 
-    /// Like [`lock_by_lease`](Self::lock_by_lease), but the wait also ends when `stop` completes.
+    /// Like [`lock_by_lease`](Self::lock_by_lease), but the wait also stops when `stop` completes.
     /// The lease then leaves the queue. If it has the lock by then, the call returns the token.
     pub async fn lock_by_lease_until(
         &self,
@@ -136,8 +137,8 @@ impl Kv {
     }
 
     /// Frees the lock `name` if the lease with this id holds it with this fencing token, and
-    /// returns whether it did. The lease continues. A delayed call cannot free a later holding,
-    /// because that has another token.
+    /// returns whether it did. The lease continues. A delayed call cannot free the lock after it
+    /// was acquired again, because each acquisition has a new token.
     #[compile_once]
     pub async fn unlock(&self, name: &str, lease: u64, token: u64) -> Result<bool, Status> {
         let key = key_of(name);
@@ -277,8 +278,8 @@ impl Kv {
     }
 }
 
-/// A lock that this process holds. Dropping it frees the lock only when its lease ends, unless you
-/// call [`release_on_drop`](Self::release_on_drop).
+/// A lock that this process holds. Dropping it frees the lock only when its lease expires or is
+/// revoked, unless you call [`release_on_drop`](Self::release_on_drop).
 ///
 /// A paused process can lose a lock without noticing. Protect each write with
 /// [`Transaction::when_holding`], or with the [`token`](Self::token).
@@ -316,8 +317,9 @@ impl Lock {
         self.is_held.has_changed().map_or(Duration::ZERO, |_| self.lease.remaining())
     }
 
-    /// Lets a drop [release](Self::release) the lock in the background. Use it in a handler, which
-    /// is dropped when its caller gives up, or when the shutdown of its node interrupts it.
+    /// Makes dropping this value [release](Self::release) the lock in the background. Use it in an
+    /// RPC handler, because a handler is dropped when its caller gives up, or when the shutdown of
+    /// its node interrupts it.
     ///
     /// The next holder can then start at once, so work that continues after the drop needs the
     /// [`token`](Self::token). Guard your changes of the store with [`Transaction::when_holding`].
@@ -327,10 +329,11 @@ impl Lock {
         self
     }
 
-    /// Ends the lease of the lock. The same command gives the lock to the first waiter.
+    /// Releases the lock by revoking its lease. The same command gives the lock to the first
+    /// waiter.
     ///
     /// It also succeeds for a lock that is lost: use [`release_checked`](Self::release_checked) to
-    /// learn that.
+    /// find out whether it was.
     ///
     /// After an error or a dropped future, the lock behaves as if it had been dropped.
     pub async fn release(self) -> Result<(), Status> {
@@ -340,8 +343,8 @@ impl Lock {
     }
 
     /// Like [`release`](Self::release), but returns whether the lock has lasted until now. If not,
-    /// another process may have held it meanwhile. The news of such a loss can reach
-    /// [`lost`](Self::lost) after your work has ended.
+    /// another process may have held it meanwhile. [`lost`](Self::lost) may report such a loss only
+    /// after your work has finished.
     ///
     /// An error says nothing about the work that you have done under the lock.
     #[compile_once]

@@ -16,8 +16,9 @@ impl Kv {
 
 /// Conditions and operations that take effect together or not at all.
 ///
-/// If all conditions hold, the operations before [`otherwise`](Self::otherwise) run, and else those
-/// after it. A transaction has at most 4,096 steps, and reads or removes at most 4 MiB.
+/// If all conditions hold, the operations before [`otherwise`](Self::otherwise) run, and if not,
+/// the operations after it run. A transaction has at most 4,096 steps, and reads or removes at most
+/// 4 MiB.
 #[derive(Debug)]
 #[must_use = "a transaction does nothing before `commit`"]
 pub struct Transaction<'a> {
@@ -61,8 +62,8 @@ impl Transaction<'_> {
         self.run(Operation::Put { key: key.as_ref().to_vec(), value: value.into(), lease: None })
     }
 
-    /// Sets `key` until the [lease](super::Lease::id) ends. If it has ended, the whole transaction
-    /// is refused.
+    /// Sets `key` until the [lease](super::Lease::id) expires or is revoked. If the lease is
+    /// already gone, the whole transaction is refused.
     pub fn put_leased(self, key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>, lease: u64) -> Self {
         self.run(Operation::Put {
             key: key.as_ref().to_vec(),
@@ -76,7 +77,7 @@ impl Transaction<'_> {
         self.delete_range(KeyRange::key(key))
     }
 
-    /// Removes all keys in a range. For more keys than a transaction takes, use
+    /// Removes all keys in a range. For more keys than fit into a transaction, use
     /// [`Kv::delete_range`].
     ///
     /// The empty prefix removes all keys. It logs a warning, because it often comes from a variable
@@ -98,7 +99,7 @@ impl Transaction<'_> {
         Self { is_otherwise: true, ..self }
     }
 
-    /// Runs the transaction. A condition that does not hold is no error: check
+    /// Runs the transaction. A condition that does not hold is not an error: check
     /// [`Committed::succeeded`].
     ///
     /// If the future is dropped, the whole transaction runs [before later changes, or

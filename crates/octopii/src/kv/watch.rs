@@ -27,7 +27,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 const PAUSE_WHEN_FULL: Duration = Duration::from_secs(1);
 
 impl Kv {
-    /// Watches the keys with a prefix, or in a [`KeyRange`]. The watch begins with the next change,
+    /// Watches the keys with a prefix, or in a [`KeyRange`]. The watch starts with the next change,
     /// unless [`from`](WatchRequest::from) names a revision.
     ///
     /// The node pushes the changes, and an idle watch costs only memory. At the limit of the node
@@ -49,8 +49,8 @@ impl Kv {
 }
 
 impl OctopiiNode {
-    /// Returns the number of watches that this node serves, and of those that it has refused. Sends
-    /// no requests.
+    /// Returns the number of watches that this node serves, and the number of watches that it has
+    /// refused. Sends no requests.
     pub fn watch_stats(&self) -> WatchStats {
         self.parts.publisher.as_ref().map(Publisher::stats).unwrap_or_default()
     }
@@ -66,7 +66,7 @@ pub struct WatchRequest {
 }
 
 impl WatchRequest {
-    /// Begins with the changes at this revision, in the past or in the future.
+    /// Starts the watch with the changes at this revision, in the past or in the future.
     pub fn from(self, revision: u64) -> Self {
         Self { from: Some(revision), ..self }
     }
@@ -224,8 +224,9 @@ pub struct KeyWatch {
 }
 
 impl KeyWatch {
-    /// Returns a revision [from](WatchRequest::from) which a new watch misses nothing that this one
-    /// has yet to return.
+    /// Returns the revision at which to resume this watch. A new watch that starts
+    /// [from](WatchRequest::from) this revision gets every change that this watch has not returned
+    /// yet.
     ///
     /// It advances when a call of [`next`](Self::next) has to wait, also past the changes of other
     /// keys.
@@ -252,7 +253,7 @@ impl Stream for KeyWatch {
 #[non_exhaustive]
 pub enum WatchError {
     /// The store no longer has the next changes, because the watch is too far behind. The watch has
-    /// ended.
+    /// stopped.
     #[error(
         "the changes before revision {first} are compacted, or the cluster was restored: list the keys again, and \
          watch from there"
@@ -261,15 +262,16 @@ pub enum WatchError {
         /// First revision from which a watch can begin.
         first: u64,
     },
-    /// No node with a quorum has answered, or the next node is at its limit of watches. If you read
-    /// on, the watch continues without a gap.
+    /// No node with a quorum has answered, or the next node is at its limit of watches. If you keep
+    /// reading, the watch continues without a gap.
     #[error("the watch is interrupted: {}", .0.message)]
     Interrupted(Status),
-    /// The cluster refuses the watch. It has ended. [`Code::ResourceExhausted`] means that the node
-    /// is at its limit. [`Code::Unavailable`] means that the node of this handle has stopped or was
-    /// removed, or that its client is closed. [`Code::FailedPrecondition`] can mean that the
-    /// cluster was formed anew, so that its revisions have begun again. [`Code::PermissionDenied`]
-    /// means that the certificate does not permit these keys, is revoked or has expired.
+    /// The cluster has refused the watch, and the watch has stopped. [`Code::ResourceExhausted`]
+    /// means that the node is at its limit. [`Code::Unavailable`] means that the node of this
+    /// handle has stopped or was removed, or that its client is closed.
+    /// [`Code::FailedPrecondition`] can mean that the cluster was re-created, so that its revisions
+    /// have started over. [`Code::PermissionDenied`] means that the certificate does not permit
+    /// these keys, is revoked or has expired.
     #[error(transparent)]
     Refused(Status),
 }

@@ -72,7 +72,8 @@ impl NodeBuilder {
         self
     }
 
-    /// States that the data directory ends with the node. Transfers then keep no state in it; see
+    /// Declares that the data directory is temporary and will not outlive the node. Transfers then
+    /// keep no state in it; see
     /// [`TransferOptions::state_dir`](crate::transfer::TransferOptions::state_dir).
     #[must_use]
     pub fn temporary_data_dir(mut self) -> Self {
@@ -161,8 +162,8 @@ impl NodeBuilder {
     ///
     /// By default, the node accepts directories with the purpose `inbox` into its inbox.
     /// [`OctopiiNode::transfer`](crate::OctopiiNode::transfer) uses this purpose. An existing
-    /// directory is updated only if it came from the same source. Otherwise the received one gets
-    /// another name.
+    /// directory is updated only if it came from the same source. Otherwise the received directory
+    /// gets another name.
     #[must_use]
     pub fn receive_trees(mut self, purpose: impl Into<String>, policy: impl TreePolicy) -> Self {
         let purpose = purpose.into();
@@ -171,13 +172,13 @@ impl NodeBuilder {
     }
 
     /// Shares a directory or a file with all peers that have the
-    /// [right](crate::identity::Right::FetchFiles). They can read it with
+    /// [permission](crate::identity::Right::FetchFiles). They can read it with
     /// [`OctopiiNode::fetch`](crate::OctopiiNode::fetch) and
     /// [`OctopiiNode::list_shared`](crate::OctopiiNode::list_shared). By default, a node shares
     /// nothing.
     ///
-    /// Peers see the directory under the last component of `path`. No path leads out of it:
-    /// symbolic links in it are never followed.
+    /// Peers see the directory under the last component of `path`. Peers cannot reach anything
+    /// outside it: symbolic links in it are never followed.
     #[must_use]
     pub fn share(self, path: impl Into<PathBuf>) -> Self {
         self.share_with(path, |_| true)
@@ -218,7 +219,8 @@ impl NodeBuilder {
         self
     }
 
-    /// Sets paths to single peers that replace UDP. They can be opened while the node runs.
+    /// Sets the tunnels that replace UDP for individual peers. They can be opened while the node
+    /// runs.
     #[must_use]
     pub fn tunnels(mut self, tunnels: Tunnels) -> Self {
         self.network.tunnels = Some(tunnels);

@@ -23,7 +23,7 @@ use crate::node::inbox::INBOX;
 const RESERVED: &str = "octopii.";
 
 /// A caller that this process has authenticated, such as the holder of an HTTP token. Handlers,
-/// receive policies and shares treat it like a peer. It never has the rights of the node.
+/// receive policies and shares treat it like a peer. It never has the permissions of the node.
 #[derive(Debug, Clone)]
 pub struct Guest {
     pub(crate) node: OctopiiNode,
@@ -72,9 +72,9 @@ impl Guest {
     }
 
     /// Offers a file to the policy of the inbox, and returns when it is durable. With a `size` or a
-    /// `digest`, the node discards other content. An error in `content` ends the transfer, and
-    /// leaves no file. If the inbox has this content under this name, the result is the existing
-    /// file.
+    /// `digest`, the node discards content that does not match. An error in `content` aborts the
+    /// transfer, and leaves no file. If the inbox has this content under this name, the result is
+    /// the existing file.
     ///
     /// If the future is dropped, the transfer continues until `content` ends.
     pub async fn upload(

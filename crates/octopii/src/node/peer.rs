@@ -36,8 +36,8 @@ impl Peer {
     }
 
     /// Dials the peer now, even if it has a connection, and returns its node id. Later calls and
-    /// transfers use the new connection, and those in progress continue on the old one. Dropping
-    /// the future ends the dial.
+    /// transfers use the new connection, and calls and transfers in progress continue on the old
+    /// one. Dropping the future cancels the dial.
     pub async fn reconnect(&self) -> Result<NodeId, ConnectError> {
         Ok(self.identify(&self.node.parts.endpoint.reconnect(self.addr).await?))
     }
@@ -70,7 +70,7 @@ impl Peer {
     /// completes at this moment. Cancel-safe.
     ///
     /// The call first connects to learn the peer's node id, and fails if that is impossible. After
-    /// that, it waits through every outage and restart of the peer, also if the peer never returns:
+    /// that, it waits through every outage and restart of the peer, even if the peer never returns:
     /// add a timeout if you need a limit. Fails with [`ConnectError::EndpointClosed`] when this
     /// node shuts down.
     pub async fn recv(&self) -> Result<Bytes, ConnectError> {

@@ -52,10 +52,11 @@ impl NodeBuilder {
     /// recovered. The cluster may still be forming; see [`OctopiiNode::joined`].
     ///
     /// The first start of a node that is the only initial member takes 2.5 s longer, unless the
-    /// node uses the local authority. If it has lost the data of a cluster, the other members call
-    /// it meanwhile, and it forms no second one.
+    /// node uses the local authority. The delay protects a node that belonged to a cluster and has
+    /// lost its data: the other members contact it during that time, so it does not form a second
+    /// cluster.
     ///
-    /// Dropping the future ends the start. The port and the data directory become free a moment
+    /// Dropping the future cancels the start. The port and the data directory become free a moment
     /// later, and the next start continues with the stored data.
     pub fn start(
         self,

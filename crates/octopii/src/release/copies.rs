@@ -185,9 +185,9 @@ impl Releases {
         }
     }
 
-    /// Lets every member read its copy of a version, by default of all versions. Returns one
+    /// Makes every member verify its copy of a version, by default of all versions. Returns one
     /// finding for each version and member. A member withdraws a damaged copy, and gets it again
-    /// from another one.
+    /// from another member.
     #[compile_once]
     pub async fn verify(&self, name: &str, version: Option<u64>) -> Result<Vec<Finding>, Status> {
         let (Known { record, .. }, view) = self.read(name, None, false).await?;

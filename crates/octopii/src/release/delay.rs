@@ -11,15 +11,15 @@ use serde::Serialize;
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Delay {
-    /// It downloads the version.
+    /// The follower is downloading the version.
     Download,
-    /// It runs its check.
+    /// The follower is running its check.
     Check,
-    /// It downloads or checks the version. It has only just begun, or runs 0.1.3.
+    /// The follower is downloading or checking the version. It has only just begun, or runs 0.1.3.
     Preparation,
-    /// It runs its hook after a switch, perhaps still for another version.
+    /// The follower is running its hook after a switch, perhaps still for another version.
     Command,
-    /// It has not reacted to the rollout, or to its turn.
+    /// The follower has not reacted to the rollout, or to its turn.
     Silence,
 }
 

@@ -56,31 +56,32 @@ pub struct Follow {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum FollowEvent {
-    /// The release has no current version yet, or no longer.
+    /// The release has no current version yet, or no longer has one.
     Waiting,
-    /// The link leads to this version, and the hook has succeeded.
+    /// The symlink points to this version, and the hook has succeeded.
     Current(Installed),
     /// This version is staged or being rolled out, and has passed the check.
     Staged(Installed),
-    /// A step for the version with this number has failed. The link has stayed, unless the error is
-    /// that of the hook.
+    /// A step for the version with this number has failed. The symlink is unchanged, unless the
+    /// error comes from the hook.
     Failed(u64, String),
-    /// The cluster cannot be reached, old versions cannot be removed, the directory is gone, or an
-    /// order has ended a hook. The follower goes on.
+    /// The cluster cannot be reached, old versions cannot be removed, the directory is gone, or a
+    /// switch or rollback has cancelled a hook. The follower keeps running.
     Warning(String),
 }
 
 impl Releases {
-    /// Keeps the link `current` in `dir` at the current version of the release `name`. `dir` must
-    /// be new or empty, or come from an earlier follower of this release.
+    /// Keeps the symlink `current` in `dir` pointing to the current version of the release `name`.
+    /// `dir` must be new or empty, or come from an earlier follower of this release.
     ///
-    /// The follower verifies a version, runs the [check](Follow::check), replaces the link in one
-    /// step, and runs the [hook](Follow::exec). While it cannot reach the cluster, it keeps its
-    /// version. It keeps the last three current versions, every one for ten minutes, and the last
-    /// one for which the hook has succeeded.
+    /// The follower verifies a version, runs the [check](Follow::check), replaces the symlink
+    /// atomically, and runs the [hook](Follow::exec). While it cannot reach the cluster, it keeps
+    /// its version. On disk, it retains the last three versions that were current, any version that
+    /// was current within the last ten minutes, and the last version for which the hook has
+    /// succeeded.
     ///
-    /// The future ends only with an error that needs an operator, such as a missing right, or when
-    /// its node stops or is removed. It can be dropped at any time.
+    /// The future completes only with an error that needs an operator, such as a missing
+    /// permission, or when its node stops or is removed. It can be dropped at any time.
     pub fn follow(&self, name: impl Into<String>, dir: impl Into<PathBuf>) -> Follow {
         let check = hook(|_| ready(Ok(())));
         let exec = hook(|_| ready(Ok(())));
@@ -121,9 +122,9 @@ impl IntoFuture for Follow {
 }
 
 impl Follow {
-    /// Sets the check before a switch, and for a staged version. After an error, the old version
-    /// stays until the next order. The check must limit its own time. It is dropped when another
-    /// version becomes the current one.
+    /// Sets the check that runs before a switch, and for a staged version. If the check fails, the
+    /// follower stays on the old version until the next publish, switch or rollback. The check must
+    /// enforce its own timeout. It is dropped when another version becomes the current one.
     pub fn check<F>(self, check: impl Fn(Installed) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<(), String>> + Send + 'static,
@@ -131,12 +132,12 @@ impl Follow {
         Self { check: hook(check), ..self }
     }
 
-    /// Sets the hook after a switch. It runs at least once, also across a crash, and up to five
-    /// times if it fails, but only once in a rollout. It must limit its own time.
+    /// Sets the hook that runs after a switch. It runs at least once, even across a crash, and up
+    /// to five times if it fails, but only once in a rollout. It must enforce its own timeout.
     ///
-    /// Two hooks never run at the same time, but the link can go back to an earlier version during
-    /// one. The hook is dropped when its rollout is undone, or by an order that
-    /// [interrupts](super::SwitchOptions::interrupt).
+    /// Two hooks never run at the same time, but the follower can roll the symlink back to an
+    /// earlier version while a hook runs. The hook is dropped when its rollout is rolled back, or
+    /// by a switch or rollback that [interrupts](super::SwitchOptions::interrupt).
     pub fn exec<F>(self, exec: impl Fn(Installed) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<(), String>> + Send + 'static,
@@ -144,8 +145,8 @@ impl Follow {
         Self { exec: hook(exec), ..self }
     }
 
-    /// Like [`check`](Self::check), for an async closure that uses its variables. Each run gets a
-    /// clone of them.
+    /// Like [`check`](Self::check), for an async closure that borrows its captured variables. Each
+    /// run gets a clone of them.
     pub fn check_with<F>(
         self,
         check: impl FnOnce(Installed) -> F + Clone + Send + Sync + 'static,
@@ -156,8 +157,8 @@ impl Follow {
         self.check(move |installed| check.clone()(installed))
     }
 
-    /// Like [`exec`](Self::exec), for an async closure that uses its variables. Each run gets a
-    /// clone of them.
+    /// Like [`exec`](Self::exec), for an async closure that borrows its captured variables. Each
+    /// run gets a clone of them.
     pub fn exec_with<F>(
         self,
         exec: impl FnOnce(Installed) -> F + Clone + Send + Sync + 'static,
@@ -168,9 +169,10 @@ impl Follow {
         self.exec(move |installed| exec.clone()(installed))
     }
 
-    /// Limits the versions on the disk to this number, including one that arrives. Older ones go at
-    /// once, even if a program still runs in them. The version of the link, the last good one and
-    /// the ordered ones stay in any case. With 2, the way back needs no transfer.
+    /// Limits the number of versions on disk, including a version that is being downloaded. The
+    /// follower deletes older versions at once, even if a program still runs from them. It always
+    /// keeps the version that the symlink points to, the last good version, and the versions that
+    /// the cluster has told it to install. With a limit of 2, a rollback needs no transfer.
     pub fn keep(self, versions: usize) -> Self {
         Self { keep: Some(versions), ..self }
     }
@@ -185,7 +187,7 @@ impl Follow {
         Self { on_event: Arc::new(callback), ..self }
     }
 
-    /// Ends the follower when it has reached the current version, or has failed to. It then does
+    /// Stops the follower when it has reached the current version, or has failed to. It then does
     /// not appear in the status.
     pub fn once(self) -> Self {
         Self { runs_once: true, ..self }

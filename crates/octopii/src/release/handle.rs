@@ -26,8 +26,8 @@ pub(super) const RENEWAL: Duration = Duration::from_secs(8);
 /// Handle to the releases of a cluster, from [`OctopiiNode::releases`] or [`Client::releases`].
 /// Cloning is cheap.
 ///
-/// Members and operators can change every release. A client needs the [right to
-/// publish](crate::identity::Rights::with_publish).
+/// Members and operators can change every release. A client needs the
+/// [permission to publish](crate::identity::Rights::with_publish).
 ///
 /// | [`Status::code`] | meaning |
 /// |---|---|
@@ -41,7 +41,7 @@ pub(super) const RENEWAL: Duration = Duration::from_secs(8);
 /// # Cancel safety
 ///
 /// Every future can be dropped. A change is then made completely, or not at all. A later transfer
-/// of the same content continues an interrupted one.
+/// of the same content resumes an interrupted transfer.
 #[derive(Clone)]
 pub struct Releases {
     pub(super) client: Client,
@@ -135,7 +135,7 @@ impl Releases {
     }
 
     /// Returns the releases that the caller can read, without their followers. Only the current
-    /// version and that of a rollout have their publisher and note.
+    /// version and the version of a rollout include their publisher and note.
     #[compile_once]
     pub async fn list(&self) -> Result<Vec<Release>, Status> {
         let mut stored = self.client.read_releases(&Read::default()).await?.stored;

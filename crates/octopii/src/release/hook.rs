@@ -25,7 +25,7 @@ impl Installed {
         self.version
     }
 
-    /// Returns the real path of its files. Unlike `current`, it never leads to another version.
+    /// Returns the real path of its files. Unlike `current`, it never points to another version.
     pub fn path(&self) -> &Path {
         &self.path
     }

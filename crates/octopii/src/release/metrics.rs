@@ -10,13 +10,13 @@ use super::status::Rollout;
 /// Maximum number of errors of followers for one release.
 const MAX_ERRORS: usize = 3;
 
-/// Figures of one release. Only committed versions count.
+/// Metrics of one release. Only committed versions count.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct ReleaseMetrics {
     /// Name of the release.
     pub name: String,
-    /// The version for the followers.
+    /// The current version, which the followers should serve.
     pub current: Option<u64>,
     /// Number of versions.
     pub versions: usize,
@@ -24,14 +24,14 @@ pub struct ReleaseMetrics {
     pub without_majority: usize,
     /// Number of versions that this member does not hold.
     pub missing: usize,
-    /// Number of followers that have switched to the version of an open rollout, or else the
-    /// current one, and have run their hook.
+    /// Number of followers that have switched and have run their hook. This refers to the version
+    /// of the open rollout if there is one, and otherwise to the current version.
     pub followers_ok: usize,
     /// Number of followers that are still at work.
     pub followers_behind: usize,
     /// Number of followers that report an error.
     pub followers_failing: usize,
-    /// Label and error of up to three of these.
+    /// Label and error of up to three of the followers that report an error.
     pub errors: Vec<(String, String)>,
     /// The latest rollout.
     pub rollout: Option<Rollout>,

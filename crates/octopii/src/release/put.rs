@@ -72,8 +72,8 @@ readable! {
 }
 
 impl Releases {
-    /// Publishes a directory or a file as the current version of the release `name`. Only changes
-    /// travel, and equal content makes no new version.
+    /// Publishes a directory or a file as the current version of the release `name`. Only the
+    /// changes are uploaded, and identical content does not create a new version.
     ///
     /// A version keeps files, directories, symbolic links and modes. Its files lose their write
     /// bits. The call fails, and changes nothing, if the source is empty, has a device, a pipe or a
@@ -102,29 +102,30 @@ impl Put {
         self
     }
 
-    /// Sets the number of the newest versions that stay, from 1 to 100, also for later calls. The
-    /// current, the previous and the staged version always stay. Default: 5.
+    /// Sets the retention: how many of the newest versions the cluster keeps, from 1 to 100. The
+    /// setting also applies to later calls. The current, the previous and the staged version are
+    /// always kept. Default: 5.
     pub fn keep(mut self, versions: u16) -> Self {
         self.intent.keep = Some(versions);
         self
     }
 
-    /// Fails with `Aborted` unless this version is the current one, or none is for 0. This guards
-    /// against a rival.
+    /// Fails with `Aborted` unless this version is the current one. Pass 0 to require that there is
+    /// no current version. This guards against a concurrent publisher.
     pub fn if_current(mut self, version: u64) -> Self {
         self.intent.if_current = Some(version);
         self
     }
 
-    /// Sets how the followers get to the version. For a rollout, the call returns when that has
-    /// begun, and [`Releases::wait`] returns its result.
+    /// Sets how the followers switch to the version. For a rollout, the call returns when the
+    /// rollout has started, and [`Releases::wait`] returns its result.
     pub fn switch_options(mut self, options: SwitchOptions) -> Self {
         self.intent.options = options;
         self
     }
 
-    /// Sets a text for the status of a new version, such as its commit. It is cut after 400 bytes.
-    /// Every member needs 0.1.3.
+    /// Sets a text for the status of a new version, such as its commit. It is truncated after 400
+    /// bytes. Every member needs 0.1.3.
     pub fn note(mut self, note: impl AsRef<str>) -> Self {
         self.origin.note = Some(shortened(note.as_ref()));
         self
@@ -137,8 +138,8 @@ impl Put {
         self
     }
 
-    /// Publishes the content of the symbolic links that are absolute or lead out of the source,
-    /// instead of the links. The call fails if one leads nowhere.
+    /// Publishes the content of the symbolic links that are absolute or point outside the source,
+    /// instead of the links. The call fails if such a symlink is dangling.
     pub fn copy_unsafe_links(mut self) -> Self {
         self.links = CopyLinks::Unsafe;
         self

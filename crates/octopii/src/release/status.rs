@@ -36,16 +36,16 @@ readable! {
     Release {
         /// Returns the name.
         name(as_str -> &str): String,
-        /// Returns the version for the followers.
+        /// Returns the current version, which the followers should serve.
         current(): Option<u64>,
-        /// Returns the version to which [`undo`](super::Releases::undo) leads.
+        /// Returns the version to which [`undo`](super::Releases::undo) rolls back.
         previous(): Option<u64>,
         /// Returns the version that followers fetch and check, without a switch.
         staged(): Option<u64>,
         /// Returns the latest current version for which the hook of a follower has succeeded. The
         /// cluster keeps it.
         last_good(): Option<u64>,
-        /// Returns the number of the newest versions that stay.
+        /// Returns the retention: how many of the newest versions the cluster keeps.
         keep(): u16,
         /// Returns the latest rollout, until a switch without batches follows it.
         rollout(as_ref -> Option<&Rollout>): Option<Rollout>,
@@ -54,7 +54,7 @@ readable! {
         /// Returns the running followers that have reported within 30 s.
         /// [`list`](super::Releases::list) leaves them out.
         followers(as_slice -> &[Follower]): Vec<Follower>,
-        /// Returns the bytes that abandoned copies and the rests of old versions take, for each
+        /// Returns the bytes that abandoned copies and the remains of old versions take, for each
         /// member that has some.
         leftovers(borrow -> &BTreeMap<NodeId, u64>): BTreeMap<NodeId, u64>,
     }
@@ -65,7 +65,7 @@ readable! {
     Version {
         /// Returns the number. Numbers grow, with gaps, and are never used twice.
         version(): u64,
-        /// Returns whether it is published. Otherwise, its publisher is still at work.
+        /// Returns whether the version is published. Otherwise, its publisher is still at work.
         committed(): bool,
         /// Returns the SHA-256 of its paths, modes, link targets and file contents, in hexadecimal
         /// digits.
@@ -74,7 +74,7 @@ readable! {
         files(): u64,
         /// Returns the total size of its files.
         bytes(): u64,
-        /// Returns the time of its publisher, in seconds since 1970.
+        /// Returns the creation time according to the publisher's clock, in seconds since 1970.
         created(): u64,
         /// Returns the [name](super::Put::publisher) that its publisher has given itself.
         publisher(as_deref -> Option<&str>): Option<String>,
@@ -97,7 +97,7 @@ readable! {
         label(as_str -> &str): String,
         /// Returns the node id in its certificate.
         node(): NodeId,
-        /// Returns the version of its link.
+        /// Returns the version that the follower's symlink points to.
         current(): Option<u64>,
         /// Returns whether the hook after its switch has succeeded.
         ready(): bool,
@@ -108,18 +108,19 @@ readable! {
         /// Returns whether it takes part in the batches of a rollout. A follower of 0.1.2 switches
         /// after the last one.
         takes_turns(): bool,
-        /// Returns whether it is in the latest batch of an open rollout or of a rollback, and has
-        /// not confirmed.
+        /// Returns whether the follower is in the latest batch of an open rollout or of a rollback,
+        /// and has not confirmed.
         has_turn(): bool,
-        /// Returns why a running rollout or a rollback waits for it, if that is so.
+        /// Returns why a running rollout or a rollback is waiting for this follower, if it is.
         delay(): Option<Delay>,
-        /// Returns the bytes that abandoned copies and the rests of old versions take on its disk.
+        /// Returns the bytes that abandoned copies and the remains of old versions take on its
+        /// disk.
         leftovers(): u64,
     }
 }
 
 readable! {
-    /// The latest switch in batches.
+    /// The latest rollout: a switch of the followers in batches.
     Rollout {
         /// Returns its version.
         version(): u64,
@@ -127,9 +128,10 @@ readable! {
         state(): RolloutState,
         /// Returns the number of followers in a batch.
         batch(): u32,
-        /// Returns whether a failure takes the switched followers back.
+        /// Returns whether a failure rolls back the followers that have already switched.
         undo_on_failure(): bool,
-        /// Returns the follower and the failure that have halted or undone it.
+        /// Returns the follower and the failure that have halted the rollout or caused its
+        /// rollback.
         reason(as_deref -> Option<&str>): Option<String>,
     }
 }
@@ -214,7 +216,7 @@ impl Rollout {
         }
     }
 
-    /// Returns whether it is running or halted. Followers then switch only in their turn.
+    /// Returns whether the rollout is running or halted. Followers then switch only in their turn.
     pub fn is_open(&self) -> bool {
         matches!(self.state, RolloutState::Running | RolloutState::Halted)
     }

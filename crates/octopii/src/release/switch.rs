@@ -9,7 +9,7 @@ use super::handle::{Known, Releases, find};
 /// Number of attempts to order a version while rivals do the same.
 const ORDER_ATTEMPTS: usize = 10;
 
-/// How the followers get to a version, for [`Releases::switch_with`] and
+/// How the followers switch to a version, for [`Releases::switch_with`] and
 /// [`Put::switch_options`](super::Put::switch_options). By default, they all switch at once.
 #[derive(Debug, Clone, Copy, Default)]
 #[must_use]
@@ -44,20 +44,21 @@ impl SwitchOptions {
     /// after the last batch.
     ///
     /// A failed check or hook halts the rollout, and so does a follower that stops during its turn.
-    /// Followers of 0.1.2 take no turns, and switch last. Every member needs 0.1.3.
+    /// Followers of 0.1.2 do not take part in the batches, and switch last. Every member needs
+    /// 0.1.3.
     pub fn batch(self, batch: Batch) -> Self {
         Self { batch: Some(batch), ..self }
     }
 
-    /// Rolls the switched followers back when the rollout fails: those whose hook has failed at
-    /// once, and then the others in batches. Without [`batch`](Self::batch), all followers are one
-    /// batch.
+    /// Enables automatic rollback when the rollout fails. Followers with a failed hook roll back at
+    /// once, and the other followers that have switched then roll back in batches. Without
+    /// [`batch`](Self::batch), all followers are one batch.
     pub fn undo_on_failure(self) -> Self {
         Self { undoes_on_failure: true, ..self }
     }
 
-    /// Lets the followers drop a hook that still runs for another version. Otherwise, the next hook
-    /// waits for it.
+    /// Lets the followers cancel a hook that still runs for another version. Otherwise, the next
+    /// hook waits for it.
     pub fn interrupt(self) -> Self {
         Self { interrupts: true, ..self }
     }
@@ -139,10 +140,10 @@ impl Intent {
 
 impl Releases {
     /// Makes an existing version the current one, with one write. With `if_current`, fails unless
-    /// that version is the current one, or none is for 0.
+    /// that version is the current one. Pass 0 to require that there is no current version.
     ///
-    /// Followers that have given the version up try again. A rollout ends, and all followers switch
-    /// at once.
+    /// Followers that have given up on the version try again. Any open rollout stops, and all
+    /// followers switch at once.
     pub async fn switch_to(
         &self,
         name: &str,
@@ -152,9 +153,9 @@ impl Releases {
         self.switch_with(name, version, if_current, SwitchOptions::default()).await
     }
 
-    /// Like [`switch_to`](Self::switch_to), with options. For a rollout, it returns when that has
-    /// begun, and [`wait`](Self::wait) returns its result. The version of a halted rollout
-    /// continues, with the failed followers first.
+    /// Like [`switch_to`](Self::switch_to), with options. For a rollout, it returns when the
+    /// rollout has started, and [`wait`](Self::wait) returns its result. If you pass the version of
+    /// a halted rollout, that rollout resumes, starting with the followers that failed.
     #[compile_once]
     pub async fn switch_with(
         &self,
@@ -170,19 +171,19 @@ impl Releases {
         self.order(known, version, intent).await.map(drop)
     }
 
-    /// Makes the previous version the current one, and returns it. A second call leads back. The
-    /// followers move their links at once, but a hook that still runs can finish before the next
-    /// one begins.
+    /// Rolls back: makes the previous version the current one, and returns it. A second call
+    /// reverts the rollback. The followers switch their symlinks at once, but a hook that still
+    /// runs can finish before the next hook starts.
     ///
-    /// During a rollout, it cancels that instead, and returns the version that the followers served
-    /// before. All of them go back at once, and drop the hooks of the rollout. The first call after
-    /// an [automatic rollback](SwitchOptions::undo_on_failure) changes nothing, and returns the
-    /// current version.
+    /// During a rollout, the call cancels the rollout instead, and returns the version that the
+    /// followers served before. All followers roll back at once, and cancel the hooks of the
+    /// rollout. The first call after an [automatic rollback](SwitchOptions::undo_on_failure)
+    /// changes nothing, and returns the current version.
     pub async fn undo(&self, name: &str) -> Result<u64, Status> {
         Ok(self.roll_back(name, SwitchOptions::default()).await?.version)
     }
 
-    /// Like [`undo`](Self::undo), but the followers drop a hook that still runs for another
+    /// Like [`undo`](Self::undo), but the followers cancel a hook that still runs for another
     /// version.
     pub async fn undo_and_interrupt(&self, name: &str) -> Result<u64, Status> {
         Ok(self.roll_back(name, SwitchOptions::default().interrupt()).await?.version)

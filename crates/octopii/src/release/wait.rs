@@ -26,18 +26,19 @@ struct Unmet {
 
 impl Releases {
     /// Waits until every follower has switched to the current `version` and has run its hook, or
-    /// has checked the staged one. Returns their number, which is at least one. For the version of
-    /// a rollout, it first waits for the last batch.
+    /// has checked the staged version. Returns the number of followers, which is at least one. For
+    /// the version of a rollout, it first waits for the last batch.
     ///
-    /// Fails with `FailedPrecondition` after `limit`, or when all others have given the version up.
-    /// The message names them. It also fails when the rollout halts, or when its followers have
-    /// gone back.
+    /// Fails with `FailedPrecondition` after `limit`, or when all remaining followers have given up
+    /// on the version. The error message names these followers. It also fails when the rollout
+    /// halts, or when its followers have rolled back.
     pub async fn wait(&self, name: &str, version: u64, limit: Duration) -> Result<usize, Status> {
         self.wait_expecting(name, version, limit, 1).await
     }
 
-    /// Like [`wait`](Self::wait), but at least this number of `followers` must confirm. One that is
-    /// down drops out of the status after 30 s, and `wait` alone would not miss it.
+    /// Like [`wait`](Self::wait), but at least this number of `followers` must confirm. A follower
+    /// that is down drops out of the status after 30 s, and `wait` alone would not notice that it
+    /// is missing.
     #[compile_once]
     pub async fn wait_expecting(
         &self,

@@ -32,7 +32,7 @@ impl Client {
     /// skipped. [`Code::DataLoss`] means that the command was applied, but its reply is unreadable.
     ///
     /// Inside tagged and untagged enums and flattened structs, a new field needs
-    /// `skip_serializing_if`, and none is skipped.
+    /// `skip_serializing_if`, and unknown fields are not skipped.
     pub async fn propose_command<T: Replicated>(
         &self,
         command: T::Command,

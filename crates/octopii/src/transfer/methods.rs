@@ -96,10 +96,11 @@ impl OctopiiNode {
     /// [options](Fetch) if necessary, then await the result. `path` begins with the name of the
     /// shared directory.
     ///
-    /// A destination that ends with a slash is a directory for the content, and so is an existing
-    /// directory for a file. Otherwise, its last component is the new name. An existing file stays:
-    /// the new one gets a number. A directory that was fetched before is updated, and an empty one
-    /// is used.
+    /// If the destination ends with a slash, the content is stored inside that directory. A file is
+    /// also stored inside the destination if that is an existing directory. Otherwise, the last
+    /// component of the destination is the new name. An existing file is kept, and the new file
+    /// gets a numeric suffix. A directory that was fetched before is updated, and an existing empty
+    /// directory is reused.
     ///
     /// ```no_run
     /// # async fn example(node: octopii::OctopiiNode) -> Result<(), octopii::transfer::FetchError> {
@@ -121,10 +122,10 @@ impl OctopiiNode {
     /// Fetches the file with this SHA-256 from the first peer that shares it. Accepts no other
     /// content.
     ///
-    /// Asks the peers in order, and passes over those that do not answer within half a second. If
-    /// one fails or sends other content, the next one continues the partial file. In a directory,
-    /// the file is called like its digest. If the destination has this content already, the fetch
-    /// needs no peer.
+    /// Asks the peers in order, and skips peers that do not answer within half a second. If a peer
+    /// fails or sends other content, the next peer resumes the partial file. If the destination is
+    /// a directory, the file is named after its digest. If the destination has this content
+    /// already, the fetch needs no peer.
     pub fn fetch_digest<P>(
         &self,
         digest: Digest,
@@ -140,7 +141,7 @@ impl OctopiiNode {
 
     /// Fetches a shared file into a writer, like [`fetch`](Self::fetch). Nothing is stored on disk.
     ///
-    /// The writer gets verified bytes in order, and each byte once, also after a retry. A slow
+    /// The writer gets verified bytes in order, and each byte once, even after a retry. A slow
     /// writer slows the peer down. Only `Ok` shows that the content is complete; the writer is then
     /// shut down. See [`Pipe`].
     ///

@@ -37,16 +37,17 @@ macro_rules! shared_setters {
             self
         }
 
-        /// Leaves files and directories out that match these patterns, one per line, in the syntax
-        /// of `.gitignore`. They are neither sent nor removed. Only for directories.
+        /// Excludes files and directories that match these patterns, one per line, in the syntax of
+        /// `.gitignore`. They are neither sent nor removed. Only for directories.
         pub fn exclude(self, patterns: impl AsRef<str>) -> Self {
             let mut exclude = self.plan.exclude().clone();
             exclude.add(patterns.as_ref());
             self.filter(exclude)
         }
 
-        /// Adds an older copy at the receiver, such as `../yesterday`. Its equal files become hard
-        /// links; see [`TransferPlan::link_dest`]. Only for directories.
+        /// Adds an older copy at the receiver, such as `../yesterday`. Files that are identical in
+        /// that copy become hard links to it; see [`TransferPlan::link_dest`]. Only for
+        /// directories.
         pub fn link_dest(mut self, dir: impl AsRef<Path>) -> Self {
             let dirs = [self.plan.link_dest().as_slice(), &[dir.as_ref().to_owned()]].concat();
             self.plan.set_link_dest(dirs).set_only_directory(true);
@@ -54,8 +55,8 @@ macro_rules! shared_setters {
         }
 
         setters! {
-            /// Time limit of the whole transfer. A push looks host names up before. Default: none,
-            /// but a transfer fails after 30 s without activity of the peer.
+            /// Time limit of the whole transfer. A push resolves host names before this time
+            /// starts. Default: none, but a transfer fails after 30 s without activity of the peer.
             timeout(limit: Duration) => set_timeout(Some(limit));
             /// Maximum number of consecutive retries at each peer after an interruption. New
             /// content at the receiver resets the count. A fetch also dials a peer again that it
@@ -66,8 +67,8 @@ macro_rules! shared_setters {
             /// Level of zstd compression, from 1 (fastest) to 19, or `None`. Level 3 compresses 100
             /// MB/s and more. Default: no compression.
             compress(level: impl Into<Option<i32>>) => set_compress(level.into());
-            /// Compresses while the link or the rate limit is the bottleneck and the content
-            /// shrinks. Slower links get higher levels. Replaces [`compress`](Self::compress). A
+            /// Compresses while the network or the rate limit is the bottleneck and the content
+            /// shrinks. Slower networks get higher levels. Replaces [`compress`](Self::compress). A
             /// fetch from version 0.1.0 is not compressed then.
             compress_auto() => set_compress(Some(TransferPlan::COMPRESS_AUTO));
             /// Maximum rate in bytes per second, as sent. 0 is no limit, and the default.
@@ -81,15 +82,16 @@ macro_rules! shared_setters {
             /// receiver cannot set causes [warnings](super::TreeReport::warnings). For a single
             /// file, both sides log them.
             ///
-            /// In a push, owners, set-id bits, devices, links that lead outside and attributes
-            /// other than `user.*` and ACLs need a [privileged](super::TreeInbox::privileged)
-            /// receiver. A receiver of version 0.1.0 refuses a directory, and gets a file without
-            /// this metadata.
+            /// In a push, owners, set-id bits, devices, symlinks that point outside the directory,
+            /// and attributes other than `user.*` and ACLs need a
+            /// [privileged](super::TreeInbox::privileged) receiver. A receiver of version 0.1.0
+            /// refuses a directory, and gets a file without this metadata.
             ///
             /// In a fetch, the peer must [allow it](super::SharedPath::archive). The peer can then
-            /// create set-id programs and links to any path in the destination.
+            /// create set-id programs and symlinks to any path in the destination.
             archive() => set_archive(true);
-            /// Takes a file that a program keeps rewriting as it is read, with a warning. See
+            /// Transfers a file even if a program keeps rewriting it, and warns about it. The copy
+            /// contains the bytes as they were read. See
             /// [`TransferPlan::allow_changing`](super::TransferPlan::allow_changing). A fetch needs
             /// a peer of version 0.1.3.
             allow_changing() => set_allow_changing(true);
@@ -142,14 +144,14 @@ impl<To> Transfer<To> {
         /// Minimum acknowledgement level of a file. Default: durable for a file, verified for
         /// memory. Directories are always durable.
         ack(level: AckLevel) => set_ack(Some(level));
-        /// Also sends symbolic links that cannot lead out of the directory. The receiver must allow
-        /// it. Only for directories.
+        /// Also sends symbolic links that cannot point outside the directory. The receiver must
+        /// allow it. Only for directories.
         links() => set_links(true).set_only_directory(true);
         /// Identifies this directory at the receiver, which updates a directory only from the same
         /// source. Default: this machine and the path. Only for directories.
         source_id(id: impl Into<String>) => set_source_id(Some(id.into())).set_only_directory(true);
-        /// States that this node has another id in each run, so that its id is no part of the
-        /// default [source](Self::source_id). Only for directories.
+        /// Declares that this node has a different id in each run, so that its id is not part of
+        /// the default [source](Self::source_id). Only for directories.
         temporary_node_id() => set_temporary_node_id(true).set_only_directory(true);
         /// Callback for the outcome of every entry, with the address of the receiver. It runs on
         /// Octopii's threads and must return quickly. Only for directories.
@@ -193,7 +195,7 @@ impl Fetch {
         /// Lets [`delete`](Self::delete) remove everything if the shared directory is empty. The
         /// mount point of a missing disk is empty too.
         force() => set_force(true);
-        /// Whether to create the symbolic links that cannot lead out of the directory. Default:
+        /// Whether to create the symbolic links that cannot point outside the directory. Default:
         /// yes.
         links(links: bool) => set_links(links);
         /// Callback for the outcome of every entry of a directory. It runs on a blocking thread of

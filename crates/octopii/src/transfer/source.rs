@@ -13,8 +13,8 @@ impl Source {
     /// therefore neither be retried nor resumed. The latest 40 MiB stay in memory, to replace
     /// damaged blocks. The reader can be silent for any time.
     ///
-    /// The receiver names the file when the reader ends. If the content is incomplete, the reader
-    /// must return an error instead.
+    /// The receiver gives the file its final name when the reader reaches its end. If the content
+    /// is incomplete, the reader must return an error instead.
     pub fn stream(reader: impl AsyncRead + Send + 'static) -> Self {
         Self(octopii_transfer::Source::stream(reader))
     }

@@ -26,11 +26,11 @@ use crate::fetch::watched_dir::{Unsent, WatchedDir};
 /// Keeps a directory in sync at several peers, until it is dropped. Returned by
 /// [`Transfer::watch`](super::Transfer::watch).
 ///
-/// Read the events: transfers stop while 64 of them wait.
+/// Keep reading the events: transfers pause while 64 events are unread.
 #[derive(Debug)]
 pub struct Watch(Events<WatchEvent>);
 
-/// News of a watched directory.
+/// An event of a watched directory.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub enum WatchEvent {
@@ -43,8 +43,8 @@ pub enum WatchEvent {
         /// Whether the peer has everything. If not, further transfers follow.
         in_step: bool,
     },
-    /// The peer cannot be reached, or refuses the directory. Further attempts follow until one
-    /// succeeds. They cause no further event of this kind.
+    /// The peer cannot be reached, or refuses the directory. The node retries until it succeeds,
+    /// and does not repeat this event for the retries.
     Interrupted {
         /// Address of the peer.
         peer: Address,

@@ -20,11 +20,11 @@ const RELEASE: &[u8] = b"\0octopii.release=";
 pub struct HttpToken {
     /// SHA-256 of the secret.
     pub hash: [u8; 32],
-    /// Name for people. It need not be unique.
+    /// Human-readable name. It need not be unique.
     pub name: String,
     /// Whether the role is `operator` instead of `client`.
     pub is_operator: bool,
-    /// End of its validity, in seconds since 1970.
+    /// Expiry time, in seconds since 1970.
     pub expires: u64,
     /// Whether the token can only read.
     pub is_read_only: bool,
@@ -39,7 +39,7 @@ impl HttpToken {
         id_of(&self.hash)
     }
 
-    /// Returns its limits, without the expiry.
+    /// Returns the token's permissions, without the expiry.
     pub fn rights(&self) -> Rights {
         let rights = self.key_prefixes().fold(Rights::default(), Rights::with_prefix);
         let rights = self.releases().fold(rights, Rights::with_follow);
@@ -51,7 +51,7 @@ impl HttpToken {
         self.prefixes.iter().map(Vec::as_slice).filter(|prefix| release_of(prefix).is_none())
     }
 
-    /// Returns the releases that a limited token can read. `*` stands for all.
+    /// Returns the releases that a restricted token can read. `*` stands for all.
     pub fn releases(&self) -> impl Iterator<Item = &str> {
         self.prefixes.iter().filter_map(|prefix| release_of(prefix))
     }
@@ -89,8 +89,8 @@ impl Idempotency {
     }
 }
 
-/// Reason why the store has refused the command of a token or of a limited certificate. The command
-/// has changed nothing.
+/// Reason why the key-value store has refused the command of a token or of a restricted
+/// certificate. The command has changed nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum TokenRefusal {
@@ -100,7 +100,7 @@ pub enum TokenRefusal {
     ForeignLease,
     /// The command changes a key with a lease of another holder.
     ForeignKey,
-    /// The command names a lease that has ended.
+    /// The command names a lease that has expired or was revoked.
     LeaseEnded,
     /// The idempotency key belongs to another command.
     KeyReused,

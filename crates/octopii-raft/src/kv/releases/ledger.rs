@@ -123,11 +123,14 @@ pub struct Rollout {
 pub enum RolloutState {
     /// The followers check the version, or a batch switches.
     Running,
-    /// A follower has failed. All followers stay where they are until the next order.
+    /// A follower has failed. All followers stay where they are until the next publish, switch or
+    /// rollback.
     Halted,
-    /// A follower has failed, and the switched ones return to the current version.
+    /// A follower has failed, and the followers that have switched roll back to the current
+    /// version.
     Undone,
-    /// An `undo` has ended it, and the switched followers return to the current version.
+    /// An `undo` has cancelled the rollout, and the followers that have switched roll back to the
+    /// current version.
     Cancelled,
     /// Every follower has confirmed, and the version has become the current one.
     Done,

@@ -15,15 +15,16 @@ use crate::kv::watch::index::RangeIndex;
 use crate::kv::watch::message::{SelectedEvent, event_bytes, range_bytes};
 use crate::store::history::next_event;
 
-/// Numbers about the watches that a node pushes changes to. Watches that poll do not count.
+/// Statistics of the watches that a node pushes changes to. Watches that poll do not count.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct WatchStats {
-    /// Current watches. Those of one client for the same keys count once.
+    /// Current watches. Watches of one client for the same keys count once.
     pub watches: u64,
     /// Watches that the node has refused since its start, because it was at its limit.
     pub refused: u64,
-    /// How often a client has continued in the history since the start, because its queue was full.
+    /// How often a client has had to catch up from the history since the node started, because its
+    /// queue was full.
     pub overflows: u64,
 }
 

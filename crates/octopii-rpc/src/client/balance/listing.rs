@@ -19,9 +19,9 @@ impl Servers {
     /// Returns the addresses of all listed servers in ascending order, also of those that are down.
     /// Use them to send a chunk to all servers, or to fetch one from any.
     ///
-    /// A host name stands for all its addresses, and while DNS is down, for those that `client` has
-    /// found last. Fails with [`Code::Unavailable`] if a name has none, because the list would
-    /// silently lack servers. A list from the store can be empty. Cancel-safe.
+    /// A host name stands for all its addresses, and while DNS is down, for the addresses that
+    /// `client` has found last. Fails with [`Code::Unavailable`] if a name has none, because the
+    /// list would silently lack servers. A list from the key-value store can be empty. Cancel-safe.
     #[compile_once]
     pub async fn addresses(&self, client: &Client) -> Result<Vec<SocketAddr>, Status> {
         let mut all = BTreeSet::new();
@@ -42,8 +42,8 @@ impl Servers {
         Ok(all.into_iter().collect())
     }
 
-    /// Returns the address of a server that is up, and has the fewest calls of `client`. Equal
-    /// servers take turns. Use it if several steps must reach one server, such as the upload of a
+    /// Returns the address of a server that is up, and has the fewest calls of `client`. Ties are
+    /// resolved round-robin. Use it if several steps must reach one server, such as the upload of a
     /// chunk and the call about it. If a step fails, pick again.
     ///
     /// Calls to the returned address do not count for later choices. Fails with

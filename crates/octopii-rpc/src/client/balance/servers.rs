@@ -14,34 +14,34 @@ use super::pool::Pool;
 use crate::client::{Client, ClientShared};
 use crate::status::{Code, Status};
 
-/// Servers of one service, of which each call takes the best. Typed clients and calls accept it in
-/// place of an address.
+/// The servers of one service, for client-side load balancing: each call goes to the best server.
+/// Typed clients and calls accept it in place of an address.
 ///
 /// Create it once. Its clones share what the calls have learned about the servers.
 ///
-/// - **The choice.** A call goes to the server with the fewest calls of this client. A server that
-///   takes more than twice as long as another one gets far fewer, and so does one whose handlers
-///   keep failing. A server that refuses streams, or answers with any other error, clearly more
-///   often than another gets at most its even share.
+/// - **Choosing a server.** A call goes to the server with the fewest calls of this client. A
+///   server that takes more than twice as long as another gets far fewer calls, and so does a
+///   server on which handlers keep failing. A server that refuses streams, or answers with any
+///   other error, clearly more often than another gets at most its even share.
 /// - **Outages.** Calls avoid a server that drains, has a closed port, or has not answered for half
 ///   a second. It gets calls again when it answers a probe. While no server is available, a call
 ///   waits, and fails with [`Code::Unavailable`] at its deadline.
-/// - **Repetitions.** Any call moves to another server if it was not sent, or was refused before
-///   its handler. A layer keeps a call from moving with a code that is not retryable, with details,
+/// - **Retries.** Any call moves to another server if it was not sent, or was refused before its
+///   handler ran. A layer keeps a call from moving with a code that is not retryable, with details,
 ///   or with [`Advice::After`](crate::Advice::After). An
 ///   [idempotent](crate::CallOptions::idempotent) call also moves after an unknown outcome, and
 ///   after a retryable error of a handler, as far as the [`RetryPolicy`](crate::RetryPolicy)
-///   allows. Other calls at a server that dies fail with [`Code::Unknown`].
-/// - **Streams** open when a server has taken them, and then stay there. A server before 0.1.3 does
-///   not confirm that, so its refusal is the first response. So is that of a layer that waits
+///   allows. Other calls to a server that dies fail with [`Code::Unknown`].
+/// - **Streams** open when a server has accepted them, and then stay there. A server before 0.1.3
+///   does not confirm that, so its refusal is the first response. The same is true if a layer waits
 ///   before it refuses. An idempotent stream of responses moves like any idempotent call, until its
 ///   first response has arrived. A stream of requests never moves once it is open.
 ///
 /// A client connects to at most 1,024 of the servers. It stops probing them when it has made no
 /// call for 10 s.
 ///
-/// An address converts into a `Servers` without any of this: the calls to a host name keep to one
-/// of its servers, until that drains.
+/// An address converts into a `Servers` without any of this: the calls to a host name stick to one
+/// of its servers, until that server drains.
 #[derive(Debug, Clone)]
 pub struct Servers(pub(in crate::client) Target);
 
@@ -68,7 +68,7 @@ impl Servers {
     /// is a server, up to 64. Names are looked up again every 2 s, and keep their last addresses
     /// while that fails.
     ///
-    /// If the list is empty or has a text that is no address, each call fails with
+    /// If the list is empty or contains a string that is not an address, each call fails with
     /// [`Code::InvalidArgument`].
     pub fn new(addresses: impl IntoIterator<Item = impl TryInto<Address, Error: Display>>) -> Self {
         let parsed: Result<Vec<_>, _> = addresses.into_iter().map(TryInto::try_into).collect();
@@ -82,9 +82,9 @@ impl Servers {
         ServerSet::servers(list, "the list".to_owned())
     }
 
-    /// Follows the keys with a prefix in the store, which is `node.kv()` or `client.kv()`. Each
-    /// value is the address of a server, as `octopii kv hold` writes it. Other values are logged
-    /// and skipped.
+    /// Follows the keys with a prefix in the key-value store, which is `node.kv()` or
+    /// `client.kv()`. Each value is the address of a server, as `octopii kv hold` writes it. Other
+    /// values are logged and skipped.
     ///
     /// Fails if the first list cannot be read. While the store is down later, the last list stays.
     /// Like a watch, the result keeps its node or client running. Cancel-safe.

@@ -8,7 +8,7 @@ use crate::directory::path::MAX_DEPTH;
 /// Limits for one received directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TreeLimits {
-    /// Maximum number of files, directories and links. Default: 10 million.
+    /// Maximum number of files, directories and symlinks. Default: 10 million.
     pub entries: u64,
     /// Maximum total size of the files that the receiver does not have yet, in bytes. Default: no
     /// limit but the disk, on which
@@ -45,7 +45,7 @@ pub struct TreeDestination {
     /// Permission bits that files and directories can have. The receiver clears all others.
     /// Default: `0o777`.
     pub mode_mask: u32,
-    /// Whether to create symbolic links, if they cannot lead out of the directory. Default: no.
+    /// Whether to create symbolic links, if they cannot point outside the directory. Default: no.
     pub links: bool,
     /// Whether the sender can have files removed that its source does not have. Default: no.
     ///

@@ -41,17 +41,17 @@ pub struct TreeOffer {
     pub remote_addr: SocketAddr,
 }
 
-/// Rules of the receiver for one directory, beyond its [`TreeDestination`]. They hold under any
-/// options of the sender, so a node that has requested the directory need not trust the sender with
-/// them.
+/// Rules of the receiver for one directory, beyond its [`TreeDestination`]. The receiver enforces
+/// them regardless of the sender's options, so a node that has requested the directory need not
+/// trust the sender to follow them.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct TreeTerms {
     /// Entries that are neither written nor removed. Default: those that the sender excludes.
     pub exclude: Exclude,
     /// Maximum number of entries to remove; see
-    /// [`TransferPlan::max_delete`](crate::TransferPlan::max_delete). A later answer of the policy
-    /// counts from that moment. Default: the limit of the sender.
+    /// [`TransferPlan::max_delete`](crate::TransferPlan::max_delete). If the policy later returns a
+    /// different limit, the new limit applies from then on. Default: the limit of the sender.
     pub max_delete: Option<u64>,
     /// Whether the transfer fails instead of removing anything if the source has no entries.
     /// Default: no.
@@ -119,8 +119,8 @@ pub trait TreePolicy: Send + Sync + 'static {
     /// [`link_dest`](crate::TransferPlan::link_dest).
     fn accept(&self, offer: &TreeOffer) -> Result<TreeDestination, Refusal>;
 
-    /// Returns whether [`accept`](Self::accept) also sees this offer of a sender with rights that
-    /// do not permit it. Default: no.
+    /// Returns whether to pass this offer to [`accept`](Self::accept) even though the sender's
+    /// permissions do not allow it. Default: no.
     fn admits_limited(&self, _offer: &TreeOffer, _rights: &Rights) -> bool {
         false
     }
@@ -182,8 +182,8 @@ pub trait TreePolicy: Send + Sync + 'static {
     /// Returns whether the sender of an accepted offer can choose owners, set-id bits and all
     /// extended attributes, and can create devices and any symbolic link. Default: no.
     ///
-    /// If this process runs as root, such a sender can gain the rights of root. The receiver still
-    /// never follows a link.
+    /// If this process runs as root, such a sender can gain root privileges. The receiver still
+    /// never follows a symlink.
     fn is_privileged(&self, offer: &TreeOffer) -> bool {
         let _ = offer;
         false
@@ -241,7 +241,7 @@ impl TreeInbox {
         self
     }
 
-    /// Sets whether to create symbolic links, if they cannot lead out of the directory.
+    /// Sets whether to create symbolic links, if they cannot point outside the directory.
     #[must_use]
     pub fn links(mut self, links: bool) -> Self {
         self.destination.links = links;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 
-/// How much of a listed directory a transfer contains. For a file or link, all values are equal.
+/// How much of a listed directory a transfer contains. For a file or symlink, all values are equal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Depth {

@@ -41,9 +41,10 @@ pub enum RevokeError {
 pub enum RevocationSubject {
     /// All certificates of a node, including future ones. The node id can never be used again.
     ///
-    /// The revocation ends with the authority that signed it. After a change of authorities, the
-    /// new one must sign it again: see [`Endpoint::sign_again`](crate::Endpoint::sign_again). The
-    /// issuing node does this when it starts, and before it drops the old authority.
+    /// The revocation is valid only as long as the authority that signed it. After a change of
+    /// authorities, the new authority must sign it again: see
+    /// [`Endpoint::sign_again`](crate::Endpoint::sign_again). The issuing node does this when it
+    /// starts, and before it drops the old authority.
     Node(NodeId),
     /// One certificate, for example the old one after a renewal.
     ///

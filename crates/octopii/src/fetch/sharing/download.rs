@@ -46,8 +46,8 @@ impl Download {
         format!("{inode:x}-{len:x}-{modified_ns:x}-{changed_ns:x}")
     }
 
-    /// Returns the bytes in `range`. If they change meanwhile, an error takes the place of the last
-    /// piece. The file can grow.
+    /// Returns the bytes in `range`. If they change meanwhile, the last item is an error instead of
+    /// data. The file is allowed to grow.
     pub fn read(self, range: Range<u64>) -> BoxStream<'static, Result<Bytes, Status>> {
         let this = Arc::new(self);
         let pieces = try_unfold((range.start, 0), move |(at, checksum)| {

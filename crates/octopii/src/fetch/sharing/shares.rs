@@ -13,8 +13,8 @@ use octopii_vfs::{EntryKind, FileKind, Vfs};
 /// A file or directory for [`NodeBuilder::share_path`](crate::NodeBuilder::share_path), with its
 /// options.
 ///
-/// Peers can read this path and nothing beside it. If the path itself is a symbolic link, they get
-/// its target. Links below it are never followed.
+/// Peers can read this path and nothing outside it. If the path itself is a symbolic link, they get
+/// its target. Symlinks below it are never followed.
 ///
 /// ```no_run
 /// # use octopii::transfer::SharedPath;
@@ -63,8 +63,8 @@ impl SharedPath {
     }
 
     /// Allows [`Fetch::archive`](crate::transfer::Fetch::archive). Peers can then also read owners,
-    /// special bits, extended attributes, and the targets of all links. Default: such fetches are
-    /// refused.
+    /// special bits, extended attributes, and the targets of all symlinks. Default: such fetches
+    /// are refused.
     pub fn archive(mut self) -> Self {
         self.allows_archive = true;
         self

@@ -33,9 +33,10 @@ use crate::{Config, IdentitySource, OctopiiNode, OctopiiRuntime, Peer, Settings,
 
 /// One of two machines that a [`Ticket`] connects. No cluster and no identity files are necessary.
 ///
-/// One machine *issues* the ticket and listens. The other one *holds* it and connects. Files travel
-/// in either direction, always over a connection that the holder has opened. Both sides verify each
-/// other: the holder by the hash in the ticket, the issuer by its secret.
+/// One machine *issues* the ticket and listens. The other machine *holds* it and connects. Files
+/// can be sent in either direction, always over a connection that the holder has opened. Both sides
+/// verify each other: the holder checks the issuer against the hash in the ticket, and the issuer
+/// checks that the holder knows the ticket's secret.
 ///
 /// After a lost connection, the holder connects again, and interrupted files resume. The same user
 /// can also use the ticket again on the same machine, for example after a crash.
@@ -149,12 +150,12 @@ impl Pairing {
     }
 
     /// Like [`issue`](Self::issue), for a machine that is reached through a forwarded port. The
-    /// ticket contains the `advertised` addresses, and those of this machine if it listens on the
-    /// same port.
+    /// ticket contains the `advertised` addresses, and the addresses of this machine if it listens
+    /// on the same port.
     ///
-    /// A ticket has one port: that of the first address, where 0 stands for the port of this
-    /// machine. Without [`PairingOptions::bind`], fails if port 4710 is in use, because no
-    /// forwarding leads to a random port. Cancel-safe.
+    /// A ticket has one port: the port of the first address, where 0 stands for the port of this
+    /// machine. Without [`PairingOptions::bind`], fails if port 4710 is in use, because a random
+    /// port would not be forwarded. Cancel-safe.
     pub async fn issue_advertised(
         runtime: &OctopiiRuntime,
         permits: TicketUse,
@@ -265,8 +266,9 @@ impl Pairing {
         self.node.parts.transfer.receive_trees(INBOX, directories);
     }
 
-    /// Calls `send` for each item, in order, with the other side as the peer. Then reports the end
-    /// to its [`receive`](Self::receive). Waits until the other side is connected.
+    /// Calls `send` for each item, in order, with the other side as the peer. Then signals
+    /// completion to the other side's [`receive`](Self::receive). Waits until the other side is
+    /// connected.
     ///
     /// Returns the result of each item. After a lost connection, waits for the next one, and calls
     /// `send` again for the interrupted item. Interrupted files resume. Dropping the future cancels
@@ -320,8 +322,8 @@ impl Pairing {
     /// Call [`accept`](Self::accept) first. If several machines use the ticket, each call returns
     /// when one of them has sent everything.
     ///
-    /// Not cancel-safe: a dropped future can have taken the report of the end. The received files
-    /// stay.
+    /// Not cancel-safe: a dropped future may already have consumed the signal that the other side
+    /// has finished. The received files stay.
     #[compile_once]
     pub async fn receive(&self) -> Result<u32, PairingError> {
         match self.role {
