@@ -231,7 +231,7 @@ def test_cancelled_task_stops_the_command():
 
 @both_sends
 def test_command_that_dies_or_prints_text_is_an_error(send):
-    with pytest.raises(octopii.TransferError, match=f"ended with -{signal.SIGKILL}: why"):
+    with pytest.raises(octopii.TransferError, match=f"exited with -{signal.SIGKILL}: why"):
         send("site", "web1:", binary=script("echo why >&2; kill -9 $$"))
     with pytest.raises(octopii.TransferError, match="has printed b'text'"):
         send("site", "web1:", binary=script("echo text; echo more; exec sleep 60"))

@@ -42,7 +42,7 @@ pub(crate) use self::wal::{WalCommand, WalDump};
 use crate::context::Context;
 use crate::exit::Failure;
 
-/// Copy files verified and durable, roll out releases, and share state between machines
+/// Copy and verify files, roll out releases, and share state between machines
 #[derive(Debug, Parser)]
 #[command(name = "octopii", bin_name = "octopii", version = env!("OCTOPII_VERSION"))]
 #[command(mut_subcommands = expand_paths)]
@@ -71,13 +71,13 @@ pub(crate) enum Command {
     },
     /// Receive files without ssh: with a ticket, or from peers
     Recv(Recv),
-    /// Let peers fetch from directories, until Ctrl-C
+    /// Share directories for peers to fetch from, until Ctrl-C
     Share(Share),
-    /// Publish versions of a directory, and let machines follow them
+    /// Publish versions of a directory, deploy them to machines, and roll back
     Release(Targeted<ReleaseCommand>),
     /// Read and write the replicated key-value store
     Kv(Targeted<KvCommand>),
-    /// Call a method of a peer in JSON, or list its methods
+    /// Call an RPC method of a peer with JSON, or list its methods
     Call(Call),
     /// Run a local three-node cluster until Ctrl-C
     Up(Up),
@@ -92,9 +92,9 @@ pub(crate) enum Command {
     /// Inspect, verify and salvage write-ahead logs
     #[command(subcommand)]
     Wal(WalCommand),
-    /// Watch three local nodes send a file and survive a kill
+    /// Watch three local nodes send a file, and recover when one of them is killed
     Demo(Demo),
-    /// Print the script with which a shell completes commands
+    /// Print a shell completion script
     Completions {
         /// Shell that will load the script
         shell: clap_complete::Shell,
@@ -156,7 +156,8 @@ impl Command {
 
 #[derive(Debug, Clone, ClapArgs)]
 pub(crate) struct DialArgs {
-    /// What carries the connections; auto uses TCP while UDP does not work [default: auto]
+    /// Protocol for connections; auto prefers UDP, and falls back to TCP while UDP does not work
+    /// [default: auto]
     #[arg(long, value_name = "KIND", env = "OCTOPII_TRANSPORT", global = true, value_parser = ssh::transport_among(&["auto", "udp", "tcp"]))]
     pub(crate) transport: Option<Transport>,
 }
@@ -164,7 +165,7 @@ pub(crate) struct DialArgs {
 #[derive(Debug, Clone, ClapArgs)]
 pub(crate) struct IdentityArgs {
     /// Certificate and key created by `octopii cluster issue`, or a .toml file with
-    /// `external_identity`; created automatically on loopback
+    /// `external_identity`. On loopback addresses, an identity is created automatically
     #[arg(long, value_name = "FILE", env = "OCTOPII_IDENTITY")]
     pub(crate) identity: Option<PathBuf>,
 }
@@ -188,7 +189,7 @@ pub(crate) struct Target {
     #[arg(long, value_name = "TIME", value_parser = parse::timeout, default_value = "10s", global = true)]
     pub(crate) timeout: Duration,
     /// Certificate and key created by `octopii cluster issue`, or a .toml file with
-    /// `external_identity`; created automatically on loopback
+    /// `external_identity`. On loopback addresses, an identity is created automatically
     #[arg(long, value_name = "FILE", env = "OCTOPII_IDENTITY", global = true)]
     pub(crate) identity: Option<PathBuf>,
     #[command(flatten)]

@@ -157,7 +157,7 @@ impl NodeProcess {
                 let reason = output.lines().next_back();
                 let reason =
                     reason.map_or_else(|| format!("see {}", self.log.display()), str::to_owned);
-                return Err(Failure::failed(format!("node {} ended: {reason}", self.id)));
+                return Err(Failure::failed(format!("node {} exited: {reason}", self.id)));
             }
             // Until the node has opened its port, a node of another program may answer at this
             // address.

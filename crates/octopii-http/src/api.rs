@@ -100,12 +100,13 @@ struct Token {
     name: String,
     /// `client` or `operator`.
     role: &'static str,
-    /// Seconds since 1970. Null for the token of a file.
+    /// Expiry time, in seconds since 1970. Null for a token from a token file.
     expires: Option<u64>,
     read_only: bool,
-    /// Without any, the token can use all keys, unless it names releases.
+    /// Key prefixes that the token can access. If there are none, it can access all keys, unless it
+    /// is restricted to releases.
     prefixes: Vec<Data>,
-    /// The releases that a limited token can read. `*` stands for all.
+    /// The releases that a restricted token can read. `*` stands for all.
     releases: Vec<String>,
 }
 

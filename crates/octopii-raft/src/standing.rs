@@ -99,7 +99,7 @@ impl Standing {
             ailments.push(format!("node {from} does not reach node {to}"));
         }
         for id in &self.unchecked {
-            ailments.push(format!("node {id} has not reported its links"));
+            ailments.push(format!("node {id} has not reported its connections"));
         }
         ailments
     }

@@ -253,7 +253,7 @@ impl Destination {
                 Ok(snapshot) => snapshots.push(snapshot),
                 Err(e) => {
                     let name = display_path(typed);
-                    let advice = "a relative path begins at the destination";
+                    let advice = "the path is relative to the destination, unless it is absolute";
                     self.warn(format!("--link-dest cannot use {name}: {e}; {advice}"));
                 }
             }

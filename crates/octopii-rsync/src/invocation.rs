@@ -21,12 +21,12 @@ use super::paths::Paths;
 use super::run::Run;
 
 const USAGE: &str = "\
-Copy files as rsync does, verified and durable
+Copy files as rsync does, verify them, and sync them to disk
 
 Usage: octopii rsync [OPTION]... SOURCE... [[USER@]HOST:]DESTINATION
        octopii rsync [OPTION]... [USER@]HOST:SOURCE... [DESTINATION]
 
-Paths, options and exit codes are those of `man rsync`. A link named rsync to this program does the same. \
+Paths, options and exit codes are those of `man rsync`. You can also run this program through a symlink named rsync. \
 An option that is not listed here is refused with exit code 4.
 ";
 

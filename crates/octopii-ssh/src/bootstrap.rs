@@ -174,7 +174,7 @@ impl Dialogue {
                 Some("ready\n") => return Ok(Step::Ready),
                 Some(step) if step.ends_with("\r\n") => {
                     return Err(io::Error::other(
-                        "the login has a terminal, which alters data: turn it off",
+                        "the ssh session has a terminal, which corrupts binary data: turn it off",
                     ));
                 }
                 Some(step) if step.starts_with("absent ") => {

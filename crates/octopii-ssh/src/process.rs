@@ -249,7 +249,7 @@ impl Drop for Process {
             && let Some(pid) = self.child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?))
             && let Err(e) = kill_process(pid, Signal::TERM)
         {
-            tracing::debug!(target: "octopii::ssh::process", "cannot end ssh: {e}");
+            tracing::debug!(target: "octopii::ssh::process", "cannot stop ssh: {e}");
         }
     }
 }
@@ -281,7 +281,7 @@ impl Ending {
             matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::BrokenPipe);
         match self.status {
             Some(_) if is_end && !self.messages.is_empty() => self.messages.clone(),
-            Some(status) if is_end => format!("ssh has ended ({status})"),
+            Some(status) if is_end => format!("ssh has exited ({status})"),
             _ if self.messages.is_empty() => error.to_string(),
             _ => format!("{error} ({})", self.messages),
         }

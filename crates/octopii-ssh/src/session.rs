@@ -180,8 +180,9 @@ impl Session {
                 self.hosts.push(ReachedHost { target, reached, state });
                 continue;
             }
-            let failure =
-                loss.unwrap_or_else(|| Error::failed(format!("the login to {target} has ended")));
+            let failure = loss.unwrap_or_else(|| {
+                Error::failed(format!("the ssh connection to {target} has closed"))
+            });
             if all == 1 {
                 return Err(failure);
             }

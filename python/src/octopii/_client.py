@@ -122,8 +122,8 @@ class Client:
                     elif name == "end":
                         return
             except (httpx.RequestError, httpx.StreamError, *MALFORMED) as error:
-                raise OutcomeUnknown(f"the stream of {method} has broken off: {error}") from error
-            raise OutcomeUnknown(f"the stream of {method} has broken off")
+                raise OutcomeUnknown(f"the stream of {method} was interrupted: {error}") from error
+            raise OutcomeUnknown(f"the stream of {method} was interrupted")
 
     def close(self) -> None:
         """Closes the connections, and stops watches and waits. Release leases and locks first."""

@@ -51,14 +51,14 @@ class Lease:
             try:
                 self._renew(nodes.timeout, check)
             except NotFound as error:
-                raise LeaseLost(f"lease {self.id} has ended at once: raise `ttl`") from error
+                raise LeaseLost(f"lease {self.id} has expired immediately: raise `ttl`") from error
         threading.Thread(target=self._keep, name="octopii-lease", daemon=True).start()
 
     def check(self) -> None:
         """Raises `LeaseLost` if the lease is gone, or may have expired. Sends no request."""
         self._check_process()
         if self._ending.is_set():
-            raise LeaseLost(f"lease {self.id} has ended with its block")
+            raise LeaseLost(f"lease {self.id} was revoked when its `with` block exited")
         if self._failure is None and _now() >= self._renewed + self._ttl:
             self._failure = TimeoutError(f"no renewal has succeeded for {self._ttl:g} s")
         if self._failure is not None:
@@ -66,7 +66,7 @@ class Lease:
 
     def _check_process(self) -> None:
         if self._process != os.getpid():
-            raise LeaseLost(f"lease {self.id} has stayed with the parent at a fork: take a new one")
+            raise LeaseLost(f"lease {self.id} stays with the parent after a fork: take a new one")
 
     def _keep(self) -> None:
         try:

@@ -255,4 +255,4 @@ def _failure(log: str, status: int, receipts: Sequence[Receipt]) -> TransferErro
         last = json.loads(log.splitlines()[-1])
         return TransferError(last["error"], _CODES.get(status), receipts)
     except (ValueError, LookupError, TypeError):
-        return TransferError(f"octopii has ended with {status}: {log[-2000:]}", None, receipts)
+        return TransferError(f"octopii has exited with {status}: {log[-2000:]}", None, receipts)

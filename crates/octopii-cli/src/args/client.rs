@@ -28,7 +28,7 @@ pub(crate) enum KvCommand {
     #[command(allow_negative_numbers = true)]
     Put {
         key: OsString,
-        /// The value; without it and --file, standard input
+        /// The value. If neither it nor --file is given, it is read from standard input
         value: Option<OsString>,
         /// Take the value from this file
         #[arg(long, value_name = "PATH", conflicts_with = "value")]
@@ -47,7 +47,7 @@ pub(crate) enum KvCommand {
         /// steps
         #[arg(long)]
         prefix: bool,
-        /// Do not ask on a terminal before an empty prefix removes all keys
+        /// Do not ask for confirmation before an empty prefix removes all keys
         #[arg(long, requires = "prefix")]
         yes: bool,
     },
@@ -61,8 +61,8 @@ pub(crate) enum KvCommand {
         /// Print only the first N keys
         #[arg(long, value_name = "N")]
         limit: Option<usize>,
-        /// First print the revision of the list, and the one for `kv watch --from`, also if there
-        /// are no keys
+        /// First print the revision of the listing, and the revision to pass to `kv watch --from`,
+        /// even if there are no keys
         #[arg(long)]
         with_revision: bool,
     },
@@ -70,7 +70,7 @@ pub(crate) enum KvCommand {
     Watch {
         #[command(flatten)]
         prefix: Prefix,
-        /// Only the key PREFIX itself
+        /// Watch only the key that equals PREFIX
         #[arg(long, conflicts_with = "option")]
         exact: bool,
         /// Begin at this revision instead of now
@@ -84,18 +84,20 @@ pub(crate) enum KvCommand {
         #[arg(last = true)]
         command: Vec<OsString>,
     },
-    /// Write keys and values as lines of JSON, all at one revision. Leaves out keys with a lease
+    /// Write keys and values as lines of JSON, all at one revision. Skips keys that are attached to
+    /// a lease
     Export {
         #[command(flatten)]
         prefix: Prefix,
     },
-    /// Check a whole file of keys, and then set them. Leaves out keys with a lease
+    /// Import keys from a file, after validating the whole file. Skips keys that are attached to a
+    /// lease
     Import {
         /// Output of `kv export` or `etcdctl get --prefix -w json`; without it or with -, standard
         /// input
         file: Option<PathBuf>,
     },
-    /// Check and change several keys in one step
+    /// Check and change several keys in one atomic transaction
     #[command(after_help = TRANSACTION_HELP)]
     Txn {
         /// [if CONDITION... then] OPERATION... [else OPERATION...]
@@ -105,23 +107,23 @@ pub(crate) enum KvCommand {
     /// Run a command while holding a lock; $OCTOPII_LOCK_TOKEN is its fencing token
     Lock {
         name: String,
-        /// Time after which the lock is free if this process is gone
+        /// Time after which the lock is released if this process dies
         #[arg(long, value_name = "TIME", value_parser = parse::duration, default_value = "10s")]
         ttl: Duration,
-        /// Give up after this time, with exit code 6; 0s tries once. Default: wait, also through
-        /// outages
+        /// Give up after this time, with exit code 6; 0s tries once. By default, wait indefinitely,
+        /// even through outages
         #[arg(long, value_name = "TIME", value_parser = parse::duration)]
         wait: Option<Duration>,
         /// The command and its arguments. It is killed with its children if the lock is lost
         #[arg(last = true, required = true)]
         command: Vec<OsString>,
     },
-    /// Run a command, and keep a key as long as it runs
+    /// Run a command, and set a key that exists only while the command runs
     #[command(allow_negative_numbers = true)]
     Hold {
         key: OsString,
         value: OsString,
-        /// Time after which the key is removed if this process is gone
+        /// Time after which the key is removed if this process dies
         #[arg(long, value_name = "TIME", value_parser = parse::duration, default_value = "10s")]
         ttl: Duration,
         /// The command and its arguments. It is killed with its children if the key is lost
@@ -134,7 +136,7 @@ pub(crate) enum KvCommand {
 pub(crate) struct Prefix {
     /// Only keys that begin with this text
     prefix: Option<OsString>,
-    /// The same as an option, as for `kv del`
+    /// Another way to give the prefix, for consistency with `kv del`
     #[arg(long = "prefix", value_name = "PREFIX")]
     #[expect(clippy::option_option, reason = "the option can stand before or after the text")]
     option: Option<Option<OsString>>,

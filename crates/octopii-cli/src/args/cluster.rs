@@ -33,23 +33,25 @@ pub(crate) struct RightsArgs {
     /// repeatable
     #[arg(long = "prefix", value_name = "PREFIX")]
     prefixes: Vec<OsString>,
-    /// For --role client: allow reading and following this release, or all for *, and nothing that
-    /// is not named; repeatable
+    /// For --role client: allow reading and following this release (* for all releases), and deny
+    /// everything that no other option allows; repeatable
     #[arg(long, value_name = "RELEASE", value_parser = release)]
     follow: Vec<String>,
-    /// Like --follow, and also allow changes of the release. Other clients cannot change any
+    /// Like --follow, but also allow publishing and changing the release. A client without this
+    /// option cannot change any release
     #[arg(long, value_name = "RELEASE", value_parser = release, conflicts_with = "read_only")]
     publish: Vec<String>,
     /// For --role client: allow no writes, no calls and no sending of files
     #[arg(long)]
     read_only: bool,
-    /// For --role client: end the certificate this long after this command. No renewal extends it
+    /// For --role client: make the certificate expire this long from now. Automatic renewal does
+    /// not extend the expiry date
     #[arg(long, value_name = "TIME", value_parser = parse::duration)]
     certificate_ttl: Option<Duration>,
-    /// Allow calls and messages in spite of --prefix and --read-only
+    /// Allow calls and messages despite --prefix and --read-only
     #[arg(long)]
     allow_calls: bool,
-    /// Allow files in spite of --prefix. With --read-only, allow only fetching them
+    /// Allow file transfers despite --prefix. With --read-only, allow only fetching
     #[arg(long)]
     allow_files: bool,
 }
@@ -82,14 +84,14 @@ impl RightsArgs {
         rights = if self.read_only { rights.read_only() } else { rights };
         if (self.allow_calls || self.allow_files) && !rights.is_limited() {
             return Err(
-                "--allow-calls and --allow-files take nothing away: add --prefix or --read-only",
+                "--allow-calls and --allow-files only make exceptions to a restriction: add --prefix or --read-only",
             );
         }
         rights = if self.allow_calls { rights.with_calls() } else { rights };
         rights = if self.allow_files { rights.with_files() } else { rights };
         match self.certificate_ttl {
             Some(ttl) if ttl.as_secs() == 0 => Err(
-                "--certificate-ttl must be at least 1s: leave it out for a certificate without an end",
+                "--certificate-ttl must be at least 1s: leave it out for a certificate without an expiry date",
             ),
             Some(ttl) => {
                 let end = UNIX_EPOCH.elapsed().unwrap_or_default().saturating_add(ttl);
@@ -103,19 +105,21 @@ impl RightsArgs {
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
     /// Show the members with their progress, disk and traffic, and what needs attention; fails
-    /// unless one cluster can commit a write
+    /// unless the nodes form one cluster that can commit a write
     Status {
         /// Repeat the check until it succeeds, for up to this time
         #[arg(long, value_name = "TIME", value_parser = parse::duration)]
         wait: Option<Duration>,
-        /// Also fail unless the others can elect a leader and take writes without this member
+        /// Also fail unless it is safe to stop this member, that is, the others can elect a leader
+        /// and accept writes without it
         #[arg(long, value_name = "ID")]
         may_stop: Option<NodeId>,
     },
     /// Add a running empty node as a learner: it receives the log but does not vote
     Add {
         id: NodeId,
-        /// Address of the node for the members, such as 10.0.0.4:4701 or node-4.example.com:4701
+        /// Address at which the other members reach the node, such as 10.0.0.4:4701 or
+        /// node-4.example.com:4701
         #[arg(value_parser = parse::peer)]
         addr: Address,
     },
@@ -126,24 +130,24 @@ pub(crate) enum ClusterCommand {
         /// Id or address of the member
         #[arg(value_parser = member)]
         member: MemberName,
-        /// Continue although no majority of the remaining voters holds every release, and list the
-        /// versions that are lost
+        /// Continue even if some release would not be stored on a majority of the remaining voters,
+        /// and list the versions that are lost
         #[arg(long)]
         force: bool,
     },
-    /// Give the vote of a member, such as a dead one, to a learner, and remove the member
+    /// Replace a member, such as a dead one: promote a learner in its place, and remove the member
     Replace {
         /// Id or address of the member
         #[arg(value_parser = member)]
         old: MemberName,
-        /// Id of the learner [default: the most advanced one that runs]
+        /// Id of the learner [default: the most up-to-date learner that is running]
         new: Option<NodeId>,
-        /// Continue although no majority of the new voters holds every release, and list the
-        /// versions that are lost
+        /// Continue even if some release would not be stored on a majority of the new voters, and
+        /// list the versions that are lost
         #[arg(long)]
         force: bool,
     },
-    /// Change the address of a member that already runs there, with its data
+    /// Change the address of a member. It must already be running at the new address, with its data
     Move {
         id: NodeId,
         #[arg(value_parser = parse::peer)]
@@ -153,8 +157,8 @@ pub(crate) enum ClusterCommand {
     Backup {
         /// New file for the backup (mode 0600); - for standard output
         file: PathBuf,
-        /// Also copy the versions of all releases into this directory. A later backup there copies
-        /// only new ones
+        /// Also copy the versions of all releases into this directory. Later backups into the same
+        /// directory copy only new versions
         #[arg(long, value_name = "DIR")]
         releases: Option<PathBuf>,
     },
@@ -166,27 +170,26 @@ pub(crate) enum ClusterCommand {
         #[arg(long, value_name = "DIR")]
         data_dir: PathBuf,
     },
-    /// Turn a stopped survivor into a cluster of its own, after the majority is lost for good
+    /// After a permanent loss of quorum, turn a stopped surviving node into a single-node cluster
     Recover {
         /// Data directory of the survivor
         #[arg(long, value_name = "DIR")]
         data_dir: PathBuf,
-        /// Its setting releases.dir, if it has one, for the list of missing versions
+        /// The node's releases.dir setting, if it has one; needed to list the missing versions
         #[arg(long, value_name = "DIR")]
         releases_dir: Option<PathBuf>,
-        /// Do not ask, although acknowledged writes can be lost
+        /// Do not ask for confirmation, even though acknowledged writes can be lost
         #[arg(long)]
         yes: bool,
     },
-    /// Transfer leadership to another voter that works
+    /// Transfer leadership to another healthy voter
     TransferLeader {
         id: NodeId,
-        /// Wait for the election, up to --timeout, and fail unless this voter ends up leading
+        /// Wait for the election, up to --timeout, and fail unless this voter becomes the leader
         #[arg(long)]
         wait: bool,
     },
-    /// Create the authority of a new cluster, which issues identities, and the identity of an
-    /// operator
+    /// Create the certificate authority (CA) of a new cluster, and an identity for its operator
     Init {
         /// File for the authority (mode 0600). Everyone who can read it can admit nodes
         #[arg(long, value_name = "FILE", default_value = "octopii-authority.pem")]
@@ -201,28 +204,30 @@ pub(crate) enum ClusterCommand {
         /// Id of the node
         #[arg(required_unless_present = "certificate", conflicts_with = "certificate")]
         id: Option<NodeId>,
-        /// Revoke only the certificate with this hash, such as a replaced one. After a theft revoke
-        /// the node: the holder of a key can renew its certificate
+        /// Revoke only the certificate with this hash, such as a replaced one. If a key was stolen,
+        /// revoke the whole node instead, because whoever has the key can renew the certificate
         #[arg(long, value_name = "HASH")]
         certificate: Option<CertificateHash>,
         /// Sign with the authority in this file instead of on the issuing node
         #[arg(long, value_name = "FILE")]
         authority: Option<PathBuf>,
-        /// Do not ask on a terminal before the revocation of a member
+        /// Do not ask for confirmation before revoking a member
         #[arg(long)]
         yes: bool,
-        /// Tell each `recv` or `share` in --node, whatever its role, instead of a cluster
+        /// Send the revocation to each `recv` or `share` process listed in --node, whatever its
+        /// role, instead of to a cluster
         #[arg(long, requires = "authority")]
         at_receivers: bool,
     },
     /// List the revoked nodes and certificates
     Revoked,
-    /// List the certificates that the issuing node has issued, with node, time, address and rights
+    /// List the certificates that the issuing node has issued, with node, time, address and
+    /// permissions
     Issued {
         /// Only certificates of this node
         id: Option<NodeId>,
     },
-    /// Create the files for replacing the authority in three steps
+    /// Create the files for replacing the certificate authority in three steps
     #[command(alias = "succeed", after_help = "docs/operations/identity.md describes the steps.")]
     ReplaceAuthority {
         /// File of the current authority
@@ -237,7 +242,8 @@ pub(crate) enum ClusterCommand {
         /// Node that issues the certificates; by default each node issues its own
         #[arg(long, value_name = "ADDR", value_parser = parse::peer)]
         issuer: Option<Address>,
-        /// Renew these members instead, in this order. One member in --node suffices to reach them
+        /// Renew these members instead, in this order. --node then needs to name only one member of
+        /// the cluster
         #[arg(long, value_name = "ID", value_delimiter = ',')]
         member: Vec<NodeId>,
     },
@@ -267,15 +273,15 @@ pub(crate) enum TokenCommand {
         /// Permissions: member (a node), operator (administration) or client
         #[arg(long, default_value_t = PeerRole::Member)]
         role: PeerRole,
-        /// Validity period
+        /// Time until the token expires
         #[arg(long, value_name = "TIME", value_parser = parse::duration, default_value = "1h")]
         ttl: Duration,
-        /// Id of the joining node; by default a free one. Name the id of a client again to renew
-        /// its --certificate-ttl
+        /// Id of the joining node; by default a free one. To extend a client's --certificate-ttl,
+        /// create a new token with its id
         #[arg(long)]
         id: Option<NodeId>,
-        /// Address of the issuing node for joining nodes (IP:PORT or HOST:PORT), repeatable; by
-        /// default its listening address
+        /// Address at which joining nodes reach the issuing node (IP:PORT or HOST:PORT),
+        /// repeatable; by default its listening address
         #[arg(long = "address", value_name = "ADDR")]
         addresses: Vec<String>,
         #[command(flatten)]

@@ -18,7 +18,7 @@ pub(crate) struct Share {
     #[arg(required = true, value_name = "DIR")]
     pub(crate) dirs: Vec<PathBuf>,
     /// Allow `get --archive`, which also reads owners, extended attributes and the targets of all
-    /// links
+    /// symbolic links
     #[arg(long, short)]
     pub(crate) archive: bool,
     /// UDP address to listen on
@@ -35,8 +35,8 @@ pub(crate) struct Share {
 
 #[derive(Debug, Args)]
 pub(crate) struct Ls {
-    /// Path on a host that ssh reaches, such as web1:/srv. Or a peer and a shared directory, such
-    /// as web1:4700:logs; without a directory, list all that the peer shares
+    /// Path on an ssh host, such as web1:/srv. Or a peer and a shared directory, such as
+    /// web1:4700:logs; without a directory, list all that the peer shares
     #[arg(value_name = "HOST:[PATH] | PEER:[PATH]")]
     pub(crate) from: OsString,
     #[command(flatten)]
@@ -54,15 +54,18 @@ pub(crate) struct Get {
     ///   web1:logs/app.log   on a host that ssh reaches
     ///   'web1:logs/*.log'   all matches there
     ///   web1:4700:logs/a    shared by a peer
-    /// DEST is the new name, or a directory if it ends with a slash or follows several sources. - is standard output
+    /// DEST is the name of the copy. If it ends with a slash, or there are several sources, it is the directory to copy into. Use - for standard output
     #[arg(required = true, value_name = "PEER:PATH... [DEST]", verbatim_doc_comment)]
     pub(crate) from: Vec<OsString>,
     /// Fetch the file with this SHA-256 from the first of the peers that has it
     #[arg(long, value_name = "HEX", value_parser = parse::digest, conflicts_with = "watch")]
     pub(crate) sha256: Option<Digest>,
-    /// If the name exists: keep-both gives the new file or directory a number, except that a
-    /// directory from the same source is updated. The others are replace, skip and refuse [default:
-    /// keep-both, over ssh replace]
+    /// What to do if the name already exists: keep-both, replace, skip or refuse. keep-both adds a
+    /// suffix to the new name, as in `report (1).txt`, but updates a directory that came from the
+    /// same source. The default is keep-both from a peer, and replace over ssh, with one exception:
+    /// in `get web1:site www`, if the directory www has files and is not an earlier copy of this
+    /// source, it is left alone, and the copy becomes `www (1)`. To update www itself, write `get
+    /// web1:site/ www`
     #[arg(long, value_name = "POLICY")]
     pub(crate) existing: Option<Existing>,
     /// Name of the new file or directory. DEST is then the directory that contains it
@@ -71,8 +74,8 @@ pub(crate) struct Get {
     /// With --delete: also delete everything if the source is empty
     #[arg(long, requires = "delete", help_heading = DIRECTORIES)]
     pub(crate) force: bool,
-    /// Directories: create no symbolic links. By default, those that stay inside the directory are
-    /// created
+    /// For directories: do not create symbolic links. By default, those that point inside the
+    /// directory are created
     #[arg(long, conflicts_with_all = ["links", "archive"], help_heading = METADATA)]
     pub(crate) no_links: bool,
     #[command(flatten)]

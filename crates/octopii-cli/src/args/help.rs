@@ -39,14 +39,14 @@ const CLUSTER_GROUPS: [Group; 4] = [
 
 /// The options that `send -h` and `get -h` show, each in one line.
 const EVERYDAY_OPTIONS: [(&str, &str); 8] = [
-    ("archive", "Also keep links, owners and attributes"),
+    ("archive", "Also preserve symlinks, owners and attributes"),
     ("delete", "Delete files in the copy that the source lacks"),
     ("exclude", "Leave out paths that match, as in .gitignore"),
     ("as", "Give the copy another name"),
-    ("watch", "Go on, and transfer every change until Ctrl-C"),
+    ("watch", "Keep transferring changes until Ctrl-C"),
     ("dry-run", "Only list what would change"),
     ("verbose", "List what changes"),
-    ("rsh", "How to log in, such as 'ssh -p 2222'"),
+    ("rsh", "The ssh command, such as 'ssh -p 2222'"),
 ];
 
 const EXIT_CODES_AND_VARIABLES: &str = "\
@@ -61,16 +61,16 @@ Exit codes:
   130  interrupted
 
 Environment (`octopii node --help` has the variables of a node):
-  OCTOPII_NODES      nodes to ask, for client commands (--node)
-  OCTOPII_TRANSPORT  auto, udp or tcp, for commands that dial (--transport)
+  OCTOPII_NODES      nodes to contact, for client commands (--node)
+  OCTOPII_TRANSPORT  auto, udp or tcp, for outgoing connections (--transport)
   OCTOPII_IDENTITY   certificate and key of clients (--identity), not of nodes
   OCTOPII_EXTERNAL_IDENTITY_*
                      a company's certificate, for clients without --identity
   OCTOPII_TICKET     ticket for `send` and `recv`, hidden from other users
-  OCTOPII_SSH        command that logs in to a host (-e)
-  OCTOPII_DATA_PORT  UDP port on a host of ssh (--data-port)
-  OCTOPII_PROGRAMS   directory of programs for hosts with another processor
-  OCTOPII_STATE_DIR  where this user's local nodes share an authority
+  OCTOPII_SSH        ssh command to use (-e)
+  OCTOPII_DATA_PORT  UDP port for the data on an ssh host (--data-port)
+  OCTOPII_PROGRAMS   directory of octopii binaries for other architectures
+  OCTOPII_STATE_DIR  directory of the CA that this user's local nodes share
   OCTOPII_LOG        what to log to standard error, such as debug";
 
 /// Returns the commands with their whole help. It parses as [`Args::command`] does, but takes

@@ -45,14 +45,14 @@ impl HttpArgs {
 pub(crate) enum HttpTokenCommand {
     /// Print a new token, which works at every node. Keep it secret like a password
     Create {
-        /// Name in the list
+        /// Name to show in `octopii http-token list`
         #[arg(long, default_value = "")]
         name: String,
-        /// Role that handlers see: client or operator. An operator can also change keys with the
-        /// lease of another token
+        /// Role that RPC handlers see for the caller: client or operator. An operator can also
+        /// change keys that are attached to another token's lease
         #[arg(long, default_value_t = PeerRole::Client)]
         role: PeerRole,
-        /// Validity period
+        /// Time until the token expires
         #[arg(long, value_name = "TIME", value_parser = parse::duration, default_value = "30d")]
         ttl: Duration,
         /// Allow no writes, calls or uploads
@@ -62,7 +62,8 @@ pub(crate) enum HttpTokenCommand {
         /// key locks/NAME
         #[arg(long = "prefix", value_name = "PREFIX")]
         prefixes: Vec<OsString>,
-        /// Allow reading this release, or all for *, and nothing that is not named; repeatable
+        /// Allow reading this release (* for all releases), and deny everything that no other
+        /// option allows; repeatable
         #[arg(long = "release", value_name = "RELEASE", value_parser = super::cluster::release)]
         releases: Vec<String>,
     },

@@ -74,7 +74,7 @@ pub(crate) struct Node {
     #[command(flatten)]
     pub(crate) dial: DialArgs,
     /// Address at which the other members reach this node, such as node-2.example.com:4701. If the
-    /// cluster has stored another one, the node moves itself
+    /// cluster has a different address on record, the node updates it
     #[arg(long, value_name = "HOST:PORT", value_parser = parse::peer)]
     pub(crate) advertise: Option<Address>,
     /// Id of the node
@@ -84,8 +84,8 @@ pub(crate) struct Node {
     #[arg(long, value_name = "FILE")]
     pub(crate) identity: Option<PathBuf>,
     /// Join a cluster with the token in this file (- for standard input), or with the token in
-    /// $OCTOPII_JOIN. The node adds itself, and votes if the cluster has too few voters. Later
-    /// starts need no token
+    /// $OCTOPII_JOIN. The node adds itself, and becomes a voter if the cluster has too few voters.
+    /// Later starts need no token
     #[arg(long, value_name = "FILE", conflicts_with = "identity")]
     pub(crate) join: Option<PathBuf>,
     /// With a token: take the place of this member, such as a dead one
@@ -94,20 +94,22 @@ pub(crate) struct Node {
     /// With a token: only get an identity, and wait for `octopii cluster add`
     #[arg(long, conflicts_with = "replace")]
     pub(crate) no_add: bool,
-    /// Issue certificates with the authority in this file, created by `octopii cluster init`
+    /// Issue certificates with the certificate authority (CA) in this file, created by `octopii
+    /// cluster init`
     #[arg(long, value_name = "FILE")]
     pub(crate) authority: Option<PathBuf>,
     /// Initial member of a new cluster; repeat for each one, including this node, with the same
     /// list on every node. Host names are resolved for each connection
     #[arg(long = "member", value_name = "ID=HOST:PORT", value_parser = parse::member)]
     pub(crate) members: Vec<(NodeId, Address)>,
-    /// Never form a cluster: without a token, fail if the data directory is new. Use it in services
+    /// Never form a new cluster: fail if the data directory is new and there is no join token. Use
+    /// this when the node runs as a system service
     #[arg(long)]
     pub(crate) no_form: bool,
     /// Take the shared authority of the local nodes from this directory
     #[arg(long, value_name = "DIR", hide = true)]
     pub(crate) authority_dir: Option<PathBuf>,
-    /// Stop at the end of standard input, so that the node ends with the program that started it
+    /// Stop at the end of standard input, so that the node exits with the program that started it
     #[arg(long, hide = true)]
     pub(crate) until_eof: bool,
     #[command(flatten)]

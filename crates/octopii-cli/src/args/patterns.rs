@@ -31,16 +31,16 @@ impl Args for PatternArgs {
             |id, long| option(id, long).value_name("FILE").value_parser(value_parser!(PathBuf));
         command.args([
             pattern("exclude").help(
-                "Leave out paths that match, also those on the command line; they are neither sent nor deleted. In \
-                 the syntax of .gitignore, repeatable",
+                "Skip paths that match this .gitignore-style pattern, even if they are named on the command line. \
+                 They are neither sent nor deleted; repeatable",
             ),
             pattern("include").help(
-                "Keep paths that match although a later --exclude matches them. --include '*.jpg' --exclude '*' \
+                "Include paths that match, even if a later --exclude matches too. --include '*.jpg' --exclude '*' \
                  selects only these files, in all directories",
             ),
             file("exclude_from", "exclude-from")
                 .help("Read patterns for --exclude from a file (- for standard input), one per line; repeatable"),
-            file("include_from", "include-from").help("The same for --include"),
+            file("include_from", "include-from").help("Read patterns for --include from a file, like --exclude-from"),
         ])
     }
 

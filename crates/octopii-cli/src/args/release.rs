@@ -35,9 +35,10 @@ fn kept_versions(text: &str) -> Result<KeptVersions, String> {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ReleaseCommand {
-    /// Publish a directory or a file as the current version; returns when a majority holds it
+    /// Publish a directory or a file as the current version; returns once a majority of the voters
+    /// has stored it
     Put(ReleasePut),
-    /// Keep DIR/current at the current version, until Ctrl-C
+    /// Keep the symlink DIR/current pointing at the current version, until Ctrl-C
     #[command(after_help = HOOKS_HELP)]
     Follow(ReleaseFollow),
     /// Make a kept or staged version the current one; also continues or overrides a halted rollout
@@ -53,21 +54,24 @@ pub(crate) enum ReleaseCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Roll back to the previous version; a second undo leads back. During a rollout: cancel it
+    /// Roll back to the previous version; a second undo reverts that rollback. During a rollout,
+    /// cancel it and roll back
     Undo {
         /// Name of the release, such as site
         #[arg(value_parser = name)]
         name: String,
-        /// End an --exec that still runs for another version, instead of waiting for it
+        /// Stop a follower's --exec command that is still running for another version, instead of
+        /// waiting for it
         #[arg(long)]
         interrupt: bool,
-        /// Let only this many followers at a time go back, such as 2 or 25% [default: all at once]
+        /// Roll back only this many followers at a time, such as 2 or 25% [default: all at once]
         #[arg(long, value_name = "N", value_parser = parse::batch)]
         batch: Option<Batch>,
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Show the versions with their holders, and the version or the error of each follower
+    /// Show the versions with the members that store them, and the version or the error of each
+    /// follower
     Status {
         /// Name of the release, such as site
         #[arg(value_parser = name)]
@@ -96,7 +100,7 @@ pub(crate) enum ReleaseCommand {
         #[arg(long, conflicts_with = "version")]
         all: bool,
     },
-    /// Let every member read its copies; a member replaces a damaged one
+    /// Make every member verify its stored copies, and replace any that are damaged
     Verify {
         /// Name of the release, such as site
         #[arg(value_parser = name)]
@@ -113,17 +117,19 @@ pub(crate) struct ReleasePut {
     pub(crate) name: String,
     /// Directory or file to publish
     pub(crate) source: PathBuf,
-    /// Let the followers fetch and check the version, without a switch; `release use` switches
+    /// Let the followers fetch and check the version, but not switch to it until you run `release
+    /// use`
     #[arg(long, conflicts_with_all = ["batch", "undo_on_failure", "interrupt"])]
     pub(crate) stage: bool,
     /// Text that `release status` shows with the version, such as its commit
     #[arg(long, value_name = "TEXT")]
     pub(crate) note: Option<String>,
-    /// Publish the content of links that are absolute or lead out of the source, instead of the
-    /// links
+    /// Follow symbolic links that are absolute or point outside the source, and publish what they
+    /// point to
     #[arg(long)]
     pub(crate) copy_unsafe_links: bool,
-    /// Number of the newest versions that stay, also after later commands [default: 5]
+    /// Retention: keep the newest N versions. The release remembers this value for later commands
+    /// [default: 5]
     #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..=100))]
     pub(crate) keep: Option<u16>,
     #[command(flatten)]
@@ -144,59 +150,62 @@ pub(crate) struct ReleaseFollow {
     /// Name of the release, such as site
     #[arg(value_parser = name)]
     pub(crate) name: String,
-    /// New or empty directory for the versions and the link current
+    /// New or empty directory for the versions and the symlink DIR/current
     pub(crate) dir: PathBuf,
     /// Command that must succeed before a switch; it also checks a staged version
     #[arg(long, value_name = "COMMAND")]
     pub(crate) check: Option<OsString>,
-    /// Command to run after each switch: at least once, and outside a rollout up to five times if
-    /// it fails
+    /// Command to run after each switch; it may run more than once. If it fails, the follower makes
+    /// up to five attempts, but only one during a rollout
     #[arg(long, value_name = "COMMAND")]
     pub(crate) exec: Option<OsString>,
     /// Time limit of each command
     #[arg(long, value_name = "TIME", value_parser = parse::timeout, default_value = "5m")]
     pub(crate) hook_timeout: Duration,
-    /// Number of versions in DIR, including one that arrives [default: recent, which is the last 3,
-    /// and those of the last 10 minutes]
+    /// Number of versions to keep in DIR, including one that is being downloaded [default: recent,
+    /// which keeps the last 3, plus those of the last 10 minutes]
     #[arg(long, value_name = "N", value_parser = kept_versions)]
     pub(crate) keep: Option<KeptVersions>,
     /// Name of this follower in `release status` [default: HOST:DIR]
     #[arg(long, value_name = "TEXT")]
     pub(crate) label: Option<String>,
-    /// End when DIR has the current version, without appearing in `release status`
+    /// Exit as soon as DIR has the current version, without appearing in `release status`
     #[arg(long)]
     pub(crate) once: bool,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct GuardArgs {
-    /// Change nothing, and exit with 6, unless this version is the current one; 0 for none
+    /// Change nothing, and exit with 6, unless this version is the current one; 0 requires that
+    /// there is no current version
     #[arg(long, value_name = "N")]
     pub(crate) if_current: Option<u64>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct SwitchArgs {
-    /// Let only this many followers at a time switch and run --exec, such as 2 or 25%; the first
+    /// Switch and run --exec on only this many followers at a time, such as 2 or 25%; the first
     /// failure halts the rollout
     #[arg(long, value_name = "N", value_parser = parse::batch)]
     pub(crate) batch: Option<Batch>,
-    /// After a failure, roll back: the failed followers at once, and the others in batches
+    /// If a follower fails, roll back: the failed followers immediately, and then the others in
+    /// batches
     #[arg(long)]
     pub(crate) undo_on_failure: bool,
-    /// End an --exec that still runs for another version, instead of waiting for it
+    /// Stop a follower's --exec command that is still running for another version, instead of
+    /// waiting for it
     #[arg(long)]
     pub(crate) interrupt: bool,
 }
 
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct WaitArgs {
-    /// Wait up to TIME until all followers have the version and have run their commands; fail and
-    /// name the others
+    /// Wait up to TIME until all followers have the version and have run their commands. Otherwise
+    /// fail, and list the followers that are not ready
     #[arg(long = "wait", value_name = "TIME", value_parser = parse::timeout)]
     pub(crate) limit: Option<Duration>,
-    /// With --wait: fail unless at least N followers confirm. A rollout then keeps the current
-    /// version until a follower has passed its turn
+    /// With --wait: fail unless at least N followers confirm. With this option, a rollout does not
+    /// make the new version current until at least one follower has switched to it successfully
     #[arg(long, value_name = "N", requires = "limit", value_parser = value_parser!(u16).range(1..))]
     pub(crate) expect: Option<u16>,
 }

@@ -14,17 +14,17 @@ const SSH: &str = "Over ssh";
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct SshArgs {
-    /// The command that logs in, such as 'ssh -p 2222'
+    /// The ssh command to use, such as 'ssh -p 2222'
     #[arg(short = 'e', long, value_name = "COMMAND", env = "OCTOPII_SSH", default_value = "ssh", help_heading = SSH)]
     pub(crate) rsh: OsString,
-    /// Fail if the host has no suitable Octopii, instead of uploading this one
+    /// Fail if the host has no suitable Octopii, instead of uploading this binary
     #[arg(long, help_heading = SSH)]
     pub(crate) no_upload: bool,
     /// UDP port for the data on each host, for a rule in its firewall [default: a free one]
     #[arg(long, value_name = "PORT", env = "OCTOPII_DATA_PORT", value_parser = parse_data_port, help_heading = SSH)]
     pub(crate) data_port: Option<u16>,
-    /// What carries the data. auto takes UDP if it works, and otherwise the ssh connection, or TCP
-    /// to a peer or a ticket with --tcp
+    /// How the data is sent. auto uses UDP if it works. Otherwise it falls back to the ssh
+    /// connection, or to TCP if the other side is a peer or a ticket that was started with --tcp
     #[arg(
         long,
         value_parser = transport_among(&["auto", "udp", "tcp", "ssh"]),

@@ -28,7 +28,7 @@ const TICKET: &str = "Printed tickets";
 #[derive(Debug, Clone, Args)]
 #[command(
     override_usage = "octopii send [OPTIONS] <PATH>... <[USER@]HOST:DIR>...\n       octopii send [OPTIONS] --from <HOST> <PATH>... <[USER@]HOST:DIR>...\n       octopii send [OPTIONS] <PATH>... [TICKET]\n       octopii send [OPTIONS] <PATH>... <PEER>...\n       octopii send [OPTIONS] <PATH>... --to-all\n       octopii send [OPTIONS] --exec <COMMAND> <NAME> [HOST:DIR | TICKET | PEER]",
-    after_help = "The copy is DIR/NAME, also with a slash after the source. --as renames it.\nFor sudo on the host, use: octopii rsync --rsync-path='sudo rsync'"
+    after_help = "The copy is DIR/NAME, even if the source ends with a slash. --as renames it.\nFor sudo on the host, use: octopii rsync --rsync-path='sudo rsync'"
 )]
 pub(crate) struct Send {
     /// Files and directories, and then where they go:
@@ -36,17 +36,17 @@ pub(crate) struct Send {
     ///   nothing     print a ticket for the other machine
     ///   TICKET      from `octopii recv` there; - for standard input
     ///   web1:4700   a peer
-    /// One file can also go to a full path that exists, or ends with its name. Write ./photo:1 for a file with a name like an address
+    /// For a single file, the destination can also be the path of an existing file, or a path that ends with the file's name. If a file name looks like an address, write it as ./photo:1
     #[arg(required = true, value_name = "PATH... [DESTINATION]", verbatim_doc_comment)]
     pub(crate) paths_and_peers: Vec<OsString>,
-    /// The paths are on this ssh host, which sends them directly to the other hosts
+    /// Read the paths on this ssh host, which sends them directly to the destination hosts
     #[arg(long, value_name = "[USER@]HOST", value_parser = parse::login)]
     pub(crate) from: Option<HostPath>,
-    /// One file or directory: its name at the receivers
+    /// Give the copy this name; only for a single file or directory
     #[arg(long = "as", value_name = "NAME", value_parser = parse::name, conflicts_with_all = ["stdin", "exec"])]
     pub(crate) name: Option<String>,
-    /// Allow --delete although the directory is empty. Without it, a host refuses, and other peers
-    /// cause a warning
+    /// Allow --delete even if the source directory is empty, which empties the copy. Without
+    /// --force, an ssh host refuses this, while a transfer to any other peer only warns
     #[arg(long, help_heading = DIRECTORIES)]
     pub(crate) force: bool,
     /// Send to all members of the cluster; see --node
@@ -56,27 +56,29 @@ pub(crate) struct Send {
     #[arg(long = "node", value_name = "ADDR", value_parser = parse::peers, env = "OCTOPII_NODES", default_value = LOCAL_NODES,
           help_heading = PEERS)]
     pub(crate) nodes: Vec<Addresses>,
-    /// Files: succeed once N peers have the file. Slower peers are disconnected; sending again
-    /// continues there
+    /// For files: succeed as soon as N peers have the file. Slower peers are disconnected, and
+    /// resume if you send the file again
     #[arg(long, value_name = "N", conflicts_with = "watch", help_heading = PEERS)]
     pub(crate) quorum: Option<NonZeroUsize>,
-    /// Send standard input to one peer, as the file NAME. A pipe does not show that its writer has
-    /// failed, so prefer --exec
+    /// Send standard input to one peer, as the file NAME. Octopii cannot tell whether the program
+    /// that writes to the pipe has failed, so prefer --exec
     #[arg(long, conflicts_with_all = ["watch", "exclude_from", "include_from", "files_from", "dry_run"],
           help_heading = STREAMS)]
     pub(crate) stdin: bool,
-    /// Run a shell command and send its output to one peer, as the file NAME. The peer keeps it
-    /// only if the command succeeds, with every part of a pipeline
+    /// Run a shell command and send its output to one peer, as the file NAME. The peer keeps the
+    /// file only if the command succeeds. In a pipeline, every command must succeed
     #[arg(long, value_name = "COMMAND", conflicts_with_all = ["stdin", "watch", "exclude_from", "include_from", "files_from", "dry_run"],
           help_heading = STREAMS)]
     pub(crate) exec: Option<OsString>,
-    /// Files: what to wait for. received: all bytes are verified, but the file has no name yet.
-    /// verified: it has its name, but a power cut can lose it. durable: it is on the disk, as
-    /// directories always are [default: durable, or verified if the peer stores no file]
+    /// For files: which acknowledgement to wait for. received: all bytes are verified, but the file
+    /// does not have its final name yet. verified: it has its final name, but a power cut can still
+    /// lose it. durable: it is synced to disk. Directories are always durable [default: durable, or
+    /// verified if the peer stores no file]
     #[arg(long, value_enum, value_name = "LEVEL", help_heading = PEERS)]
     pub(crate) ack: Option<Ack>,
-    /// Let every sender with this identity and NAME update the same directory at the peer, such as
-    /// changing build machines [default: only this machine and path]
+    /// Identify the source by NAME, so that all senders with the same identity and NAME update the
+    /// same directory at the peer. Useful if builds run on different machines [default: the source
+    /// is identified by this machine and its path]
     #[arg(long, value_name = "NAME", help_heading = DIRECTORIES)]
     pub(crate) source_id: Option<String>,
     /// Store the source as a new version in DIR on each host, and point DIR/current at it when all
@@ -86,14 +88,14 @@ pub(crate) struct Send {
         "allow_changing",
     ])]
     pub(crate) release: bool,
-    /// Command to run on each host after its switch, in the directory of the version
+    /// Command to run on each host after it has switched, in the directory of the new version
     #[arg(long, value_name = "COMMAND", requires = "release", help_heading = RELEASE)]
     pub(crate) exec_after: Option<OsString>,
-    /// Let only this many hosts at a time switch and run --exec-after, such as 2 or 25%; the first
-    /// failure halts
+    /// Switch and run --exec-after on only this many hosts at a time, such as 2 or 25%. The first
+    /// failure halts the rollout
     #[arg(long, value_name = "N", value_parser = parse::batch, requires = "release", help_heading = RELEASE)]
     pub(crate) batch: Option<Batch>,
-    /// After a failure, roll back: the failed hosts at once, and the others in batches
+    /// If a host fails, roll back: the failed hosts immediately, and then the others in batches
     #[arg(long, requires = "release", help_heading = RELEASE)]
     pub(crate) undo_on_failure: bool,
     /// Time limit of --exec-after
@@ -108,46 +110,48 @@ pub(crate) struct Send {
 /// Options of both `send` and `get`. `plan.rs` gives them their meaning.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct TransferArgs {
-    /// One directory: transfer only the paths in this file (- for standard input), which begin
-    /// below the directory. One per line, or between NUL characters
+    /// For a single directory: transfer only the paths listed in this file (- for standard input).
+    /// They are relative to the directory, and separated by newlines or NUL characters
     #[arg(long, value_name = "FILE", help_heading = SELECTION)]
     pub(crate) files_from: Option<PathBuf>,
-    /// One directory: transfer it, then every change in it until Ctrl-C
+    /// For a single directory: transfer it, and then keep transferring its changes until Ctrl-C
     #[arg(long, conflicts_with = "dry_run", help_heading = DIRECTORIES)]
     pub(crate) watch: bool,
-    /// Compare files by SHA-256 instead of size and time
+    /// Compare files by SHA-256 instead of size and modification time
     #[arg(long, short, help_heading = DIRECTORIES)]
     pub(crate) checksum: bool,
     /// Delete files in the copy that the source no longer has; a receiving
     /// peer must allow it
     #[arg(long, help_heading = DIRECTORIES)]
     pub(crate) delete: bool,
-    /// With --delete: fail and delete nothing if more than N files, links and directories would go
-    /// from a directory
+    /// With --delete: fail and delete nothing if more than N files, symlinks and subdirectories
+    /// would be deleted from a transferred directory
     #[arg(long, value_name = "N", requires = "delete", help_heading = DIRECTORIES)]
     pub(crate) max_delete: Option<u64>,
-    /// Make hard links to the unchanged files of an older copy, such as ../yesterday. DIR begins at
-    /// the new copy; a receiving peer takes only ../NAME. Can be given 20 times
+    /// Hard-link unchanged files to an older copy, such as ../yesterday. DIR is relative to the new
+    /// copy; without ssh, the receiver accepts only ../NAME. Can be given up to 20 times
     #[arg(long, value_name = "DIR", help_heading = DIRECTORIES)]
     pub(crate) link_dest: Vec<PathBuf>,
     #[command(flatten)]
     pub(crate) patterns: PatternArgs,
-    /// Send directories with their content. This is the default, except for those in the list of
+    /// Copy directories recursively. This is the default, except for directories listed in
     /// --files-from
     #[arg(long, short, help_heading = DIRECTORIES)]
     pub(crate) recursive: bool,
-    /// Only list the files to send and to remove, in a single attempt
+    /// Only list the files that would be sent or deleted. A dry run is not retried
     #[arg(long, short = 'n', help_heading = OUTPUT)]
     pub(crate) dry_run: bool,
-    /// Also keep symbolic links inside directories, hard links, special files, owners, special
-    /// bits, extended attributes and ACLs. A peer must allow some of them
+    /// Also preserve symbolic links inside directories, hard links, special files, owners, setuid,
+    /// setgid and sticky bits, extended attributes and ACLs. A receiving peer must allow some of
+    /// these; see `recv --privileged`
     #[arg(long, short, help_heading = METADATA)]
     pub(crate) archive: bool,
-    /// No effect, like -A and -X: -a keeps hard links, ACLs and extended attributes
+    /// Ignored, as are -A and -X, because -a already preserves hard links, ACLs and extended
+    /// attributes
     #[arg(long = "hard-links", short = 'H', aliases = ["acls", "xattrs"], short_aliases = ['A', 'X'],
           requires = "archive", action = ArgAction::Count, help_heading = METADATA)]
     _archived: u8,
-    /// Directories: send symbolic links as links if they stay inside the directory
+    /// For directories: preserve symbolic links that point inside the directory
     #[arg(long, short, help_heading = METADATA)]
     pub(crate) links: bool,
     #[command(flatten)]
@@ -155,25 +159,25 @@ pub(crate) struct TransferArgs {
     /// Fail at the first unreadable entry, and if symbolic links or special files were omitted
     #[arg(long, help_heading = DIRECTORIES)]
     pub(crate) strict: bool,
-    /// Take a file that a program keeps rewriting as it is read, with a warning. Its copy can mix
-    /// versions
+    /// Copy a file even if it changes while it is being read, and print a warning. The copy may mix
+    /// old and new content
     #[arg(long, help_heading = SPEED)]
     pub(crate) allow_changing: bool,
-    /// Time limit of each transfer, such as 90s or 1h30m; by default and with 0, none. A transfer
-    /// that stalls always ends
+    /// Time limit of each transfer, such as 90s or 1h30m. By default, or with 0, there is no limit,
+    /// but a stalled transfer still times out
     #[arg(long, value_name = "TIME", value_parser = parse::duration, help_heading = SPEED)]
     pub(crate) timeout: Option<Duration>,
-    /// Maximum number of consecutive attempts to continue after a lost connection
+    /// Maximum number of consecutive attempts to resume after a lost connection
     #[arg(long, value_name = "N", default_value_t = 5, help_heading = SPEED)]
     pub(crate) retries: u32,
-    /// Files: transfer everything again, even if the receiver has a partial file
+    /// For files: transfer everything again, even if the receiver has a partial file
     #[arg(long, overrides_with = "resume", help_heading = SPEED)]
     pub(crate) no_resume: bool,
-    /// Files: continue with a partial file (default)
+    /// For files: resume from a partial file (default)
     #[arg(long, overrides_with = "no_resume", help_heading = SPEED)]
     resume: bool,
     /// Always compress with zstd; LEVEL is 1 to 19, by default 3. Without this option, the sender
-    /// compresses while the link is the limit, and selects the level
+    /// compresses only while the network is the bottleneck, and chooses the level itself
     #[arg(long, short = 'z', value_name = "LEVEL", num_args = 0..=1, require_equals = true, default_missing_value = "3",
           value_parser = clap::value_parser!(i32).range(1..=19), help_heading = SPEED)]
     pub(crate) compress: Option<i32>,
@@ -187,15 +191,15 @@ pub(crate) struct TransferArgs {
     /// Print only failures and tickets
     #[arg(long, short, help_heading = OUTPUT)]
     pub(crate) quiet: bool,
-    /// Print each entry of a directory that is stored, removed or corrected, and how much content
-    /// has moved to TCP
+    /// Print each entry of a directory that is stored, is deleted or has its metadata updated, and
+    /// how much data was sent over TCP
     #[arg(long, short, action = ArgAction::Count, help_heading = OUTPUT)]
     pub(crate) verbose: u8,
     /// With --json: print the progress of each peer twice a second, with bytes done, total and rate
     #[arg(long, help_heading = OUTPUT)]
     pub(crate) progress_events: bool,
-    /// No effect, like -p and -t: a terminal shows the progress, and partial files, modes and times
-    /// are kept
+    /// Ignored, as are -p and -t: progress is always shown on a terminal, and partial files,
+    /// permissions and modification times are kept by default
     #[arg(long = "progress", short = 'P', aliases = ["partial", "perms", "times"], short_aliases = ['p', 't'],
           action = ArgAction::Count, help_heading = OUTPUT)]
     _defaults: u8,
@@ -208,11 +212,12 @@ pub(crate) struct TransferArgs {
 /// Options that replace symbolic links by their content.
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub(crate) struct CopyLinkArgs {
-    /// Directories: transfer the files and directories that symbolic links lead to, instead of the
-    /// links. `get` needs ssh for this
+    /// For directories: follow symbolic links, and transfer the files and directories that they
+    /// point to. `get` needs ssh for this
     #[arg(long, short = 'L', overrides_with = "copy_links", help_heading = METADATA)]
     copy_links: bool,
-    /// The same, only for links that are absolute or lead out of the directory
+    /// Like --copy-links, but only for symbolic links that are absolute or point outside the
+    /// directory
     #[arg(long, help_heading = METADATA)]
     copy_unsafe_links: bool,
 }
@@ -235,7 +240,7 @@ pub(crate) struct TicketArgs {
     /// UDP address to listen on [default: port 4710 on all addresses]
     #[arg(long, value_name = "ADDR", value_parser = parse::address, help_heading = TICKET)]
     pub(crate) listen: Option<SocketAddr>,
-    /// Address that is forwarded to this machine, such as that of its router
+    /// Public address that is forwarded to this machine, for example by a NAT router
     #[arg(long, value_name = "HOST[:PORT]", value_parser = parse::advertised, help_heading = TICKET)]
     pub(crate) advertise: Option<(String, u16)>,
     /// Also listen on TCP, at the same port number, for networks without UDP
@@ -265,31 +270,33 @@ pub(crate) struct Recv {
     /// UDP address to listen on for peers; prints no ticket [default: 127.0.0.1:4700]
     #[arg(long, value_name = "ADDR", value_parser = parse::address)]
     pub(crate) bind: Option<SocketAddr>,
-    /// Write one file to standard output, and everything else to standard error. Fails if its end
-    /// is missing
+    /// Write one file to standard output, and everything else to standard error. Fails if the file
+    /// arrives incomplete
     #[arg(long, conflicts_with_all = ["count", "keep", "existing", "delete", "links", "privileged"])]
     pub(crate) stdout: bool,
     /// Stop after N files or directories
     #[arg(long, value_name = "N")]
     pub(crate) count: Option<u64>,
-    /// If the name exists: keep-both gives the new file or directory a number, except that a
-    /// directory from the same source is updated. The others are replace, skip and refuse. A file
-    /// with the same content is never received twice. The values own, update and fresh affect only
-    /// directories: like keep-both, like replace, and always a new one
+    /// What to do if the name already exists: keep-both, replace, skip or refuse. keep-both adds a
+    /// suffix to the new name, as in `report (1).txt`, but updates a directory that came from the
+    /// same source. A file with the same content is never received twice. Three more values affect
+    /// only directories: own acts like keep-both, update acts like replace, and fresh always
+    /// creates a new directory
     #[arg(long, value_name = "POLICY", default_value = "keep-both")]
     pub(crate) existing: ExistingNames,
-    /// Directories: allow `send --delete` to the node that sent the directory and to operators;
-    /// with --existing replace to every peer
+    /// For directories: accept `send --delete` from the node that originally sent the directory,
+    /// and from operators. With --existing replace, accept it from every peer
     #[arg(long)]
     pub(crate) delete: bool,
     /// Print only failures and tickets
     #[arg(long, short)]
     pub(crate) quiet: bool,
-    /// Directories: create symbolic links that stay inside the directory
+    /// For directories: create symbolic links that point inside the directory
     #[arg(long)]
     pub(crate) links: bool,
-    /// Allow `send -a` to set owners, set-id bits and all extended attributes, and to create
-    /// devices and any symbolic link. A sender can then gain the rights of this user
+    /// Allow `send -a` to set owners, setuid and setgid bits, and all extended attributes, and to
+    /// create devices and any symbolic link. A sender can then gain the privileges of the user who
+    /// runs this command
     #[arg(long)]
     pub(crate) privileged: bool,
     #[command(flatten)]

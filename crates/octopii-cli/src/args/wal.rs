@@ -18,8 +18,8 @@ pub(crate) enum WalCommand {
     },
     /// Print all readable records, even of a damaged log; with --json, entries are hexadecimal
     Dump(WalDump),
-    /// Copy the readable content of a damaged log to a new log and list the losses; fails if there
-    /// are any. Stop the node first
+    /// Copy the readable content of a damaged log to a new log and list what was lost; fails if
+    /// anything was. Stop the node first
     Salvage {
         /// Directory of a log, or data directory of a node; it is not changed
         dir: PathBuf,

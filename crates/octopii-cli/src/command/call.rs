@@ -68,7 +68,7 @@ async fn call(client: &Client, output: Output, args: &Call) -> Result<(), Failur
     let left = args.timeout.saturating_sub(started.elapsed());
     if left.is_zero() {
         return Err(Failure::unreachable(format!(
-            "the time limit ended before the call of {name}: allow more time with --timeout"
+            "the time limit expired before the call of {name}: allow more time with --timeout"
         )));
     }
     let mut options = CallOptions::new(left).encoding(Encoding::Json);

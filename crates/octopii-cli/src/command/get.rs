@@ -179,7 +179,9 @@ impl Sources {
         }
         let bars = TransferBars::new(delivery.output, &[]);
         let mut all: Vec<_> = all.into_iter().map(maybe_done).collect();
-        let ended = delivery.wait("stopped before the end", &bars, pin!(join_all(&mut all))).await;
+        let ended = delivery
+            .wait("stopped before the transfer was complete", &bars, pin!(join_all(&mut all)))
+            .await;
         let results: VecDeque<_> =
             all.iter_mut().map(|done| Pin::new(done).take_output()?.ok()).collect();
         ended.inspect_err(|_| print_arrived(delivery, &results)).map(|_| results)
@@ -314,7 +316,7 @@ async fn fetch(delivery: &mut Delivery, plan: &Plan<Pull>, path: String) -> Resu
 
     let advice = match is_piped {
         true => "stopped; standard output is incomplete",
-        false if dry_run || !plan.options.resume() => "stopped before the end",
+        false if dry_run || !plan.options.resume() => "stopped before the transfer was complete",
         false => "stopped; the partial file stays, so repeat the command to continue",
     };
     let peers = delivery.resolve(advice).await?;

@@ -17,7 +17,7 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<HttpTokenCommand>) -> R
         HttpTokenCommand::Create { name, role, ttl, read_only, prefixes, releases } => {
             if role == PeerRole::Member {
                 return Err(Failure::failed(
-                    "a token cannot have the rights of a node: use --role client or operator",
+                    "a token cannot have the permissions of a node: use --role client or operator",
                 ));
             }
             let mut request = HttpTokenRequest::default();

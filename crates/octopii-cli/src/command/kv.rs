@@ -133,7 +133,7 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<KvCommand>) -> Result<(
         #[cfg(not(target_os = "linux"))]
         KvCommand::Lock { .. } | KvCommand::Hold { .. } => {
             return Err(Failure::failed(
-                "only Linux can end all processes of a command that has lost its lock or key: run it there, or take a lock or a lease with the library or over HTTP",
+                "only Linux can kill all processes of a command that has lost its lock or key: run it there, or take a lock or a lease with the library or over HTTP",
             ));
         }
     }

@@ -39,7 +39,7 @@ pub(crate) async fn run(cx: &mut Context, args: Ls) -> Result<(), Failure> {
         }
         Ok(())
     };
-    let outcome = delivery.stop.guard("stopped before the end of the list", pin!(listing)).await;
+    let outcome = delivery.stop.guard("stopped before the list was complete", pin!(listing)).await;
     delivery.finish(outcome.map_err(Failure::from).flatten()).await
 }
 

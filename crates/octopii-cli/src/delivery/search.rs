@@ -70,7 +70,7 @@ impl<'a> Search<'a> {
         }
         if !self.links.is_empty() {
             let links = self.links.join(", ");
-            tracing::warn!(target: ADVICE, "a wildcard does not search behind links, such as {links}: type their paths");
+            tracing::warn!(target: ADVICE, "a wildcard does not follow symlinks, such as {links}: type their paths");
         }
         Ok(std::mem::take(&mut self.found))
     }

@@ -180,7 +180,7 @@ impl Drop for Shell {
                 children.split_whitespace().filter_map(|child| Pid::from_raw(child.parse().ok()?)),
             );
             if let Err(e) = kill_process(pid, Signal::TERM) {
-                tracing::debug!("cannot end a process of --exec: {e}");
+                tracing::debug!("cannot kill a process of --exec: {e}");
             }
         }
     }

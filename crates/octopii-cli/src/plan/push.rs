@@ -518,7 +518,7 @@ fn kind_of(path: &Path, receivers: usize) -> Result<ItemKind, Failure> {
 fn explain_missing(path: &Path, error: &io::Error, receivers: usize) -> Failure {
     let why = if path.is_symlink() {
         format!(
-            "cannot follow this link: {error}; to keep it as a link, send its directory with -a"
+            "cannot follow this symlink: {error}; to keep it as a symlink, send its directory with -a"
         )
     } else if receivers == 0 {
         format!(

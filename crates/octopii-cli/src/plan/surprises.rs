@@ -28,7 +28,7 @@ pub(crate) fn warn_of_idle_events(output: Output) {
 /// Warns of the options that do nothing for a source that is a file.
 pub(crate) fn warn_of_single_file(options: &TransferPlan) {
     if !options.link_dest().is_empty() {
-        tracing::warn!(target: ADVICE, "--link-dest links no file that is named by itself: copy its directory");
+        tracing::warn!(target: ADVICE, "--link-dest has no effect on a file that is named individually: copy its directory");
     }
 }
 

@@ -115,7 +115,7 @@ impl Drop for Running {
             let killed =
                 kill_process_group(Pid::from_child(&self.0), Signal::KILL).map_err(io::Error::from);
             if let Err(e) = killed.and_then(|()| self.0.wait()) {
-                tracing::warn!("cannot end the command: {e}");
+                tracing::warn!("cannot kill the command: {e}");
             }
         }
     }

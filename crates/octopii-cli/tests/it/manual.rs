@@ -26,7 +26,7 @@ fn each_visible_command_has_a_man_page() {
     succeeded(&home.run(&["man-pages", "man/man1"]));
     let page = |name: &str| fs::read_to_string(home.path().join(format!("man/man1/{name}.1")));
     assert!(page("octopii").unwrap().contains("Exit codes"));
-    assert!(page("octopii-node").unwrap().contains("Never form a cluster"));
+    assert!(page("octopii-node").unwrap().contains("Never form a new cluster"));
     assert!(page("octopii-kv-put").unwrap().contains("OCTOPII_NODES"));
     assert!(page("octopii-remote").is_err());
 

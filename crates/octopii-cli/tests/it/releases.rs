@@ -406,7 +406,7 @@ fn a_host_without_a_turn_goes_back_only_if_its_command_has_failed() {
     succeeded(&send(&[]));
     build(&home, "web1 web2");
     failed(&send(&[]), 1, "2 of 3 hosts have not completed");
-    failed(&send(&["--batch", "1", "--undo-on-failure"]), 1, "1 have not gone back");
+    failed(&send(&["--batch", "1", "--undo-on-failure"]), 1, "1 have not rolled back");
     let pages =
         ["web1", "web2", "web3"].map(|host| page(&home, &format!("hosts/{host}/site/current")));
     assert_eq!(pages, ["one", "one", "web1 web2"]);

@@ -41,7 +41,7 @@ pub(super) struct Uploaded {
     put, path = "/v1/inbox/{name}", tag = "files",
     params(
         ("name" = String, Path, min_length = 1),
-        ("sha256" = Option<String>, Query, pattern = "^[0-9a-fA-F]{64}$", description = "Discard other content"),
+        ("sha256" = Option<String>, Query, pattern = "^[0-9a-fA-F]{64}$", description = "Reject the upload unless it has this SHA-256"),
         ("If-None-Match" = Option<String>, Header, nullable = false, description = "With *, require a new name"),
     ),
     request_body(content(("application/octet-stream"))),
@@ -197,7 +197,7 @@ async fn open(caller: &Caller, uri: &Uri) -> Result<Download, ApiError> {
         ("Range" = Option<String>, Header, nullable = false, description = "One range, such as bytes=100-"),
         ("If-Range" = Option<String>, Header, nullable = false, description = "Ignore Range unless the file has this ETag"),
         ("If-Match" = Option<String>, Header, nullable = false, description = "Require one of these ETags"),
-        ("If-None-Match" = Option<String>, Header, nullable = false, description = "Send nothing for these ETags"),
+        ("If-None-Match" = Option<String>, Header, nullable = false, description = "Answer 304 if one of these ETags matches"),
     ),
     responses(
         (status = 200, description = "The file", content(("application/octet-stream"))),

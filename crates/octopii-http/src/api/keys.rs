@@ -70,7 +70,7 @@ pub(super) struct Written {
     put, path = "/v1/kv/{key}", tag = "keys", operation_id = "put_key",
     params(
         ("key" = String, Path, min_length = 1),
-        ("lease" = Option<Id>, Query, description = "Lease that removes the key when it ends"),
+        ("lease" = Option<Id>, Query, description = "Attach the key to this lease, so that it is removed when the lease expires or is revoked"),
         ("if_revision" = Option<Id>, Query, description = "Required revision of the last change; 0 requires a new key"),
         ("If-Match" = Option<String>, Header, nullable = false, description = "Require one of these ETags, or with * that the key exists"),
         ("If-None-Match" = Option<String>, Header, nullable = false, description = "Require another ETag, or with * a new key"),
@@ -221,8 +221,8 @@ impl Required {
 
 /// Removes all keys with a prefix
 ///
-/// More keys than a transaction takes are removed in steps. With an Idempotency-Key, they are
-/// refused.
+/// If the keys do not fit in one transaction, they are removed in several steps, or the request is
+/// refused if it has an Idempotency-Key.
 #[utoipa::path(
     delete, path = "/v1/kv", tag = "keys",
     params(
@@ -268,7 +268,7 @@ pub(super) struct Entries {
     get, path = "/v1/kv", tag = "keys", operation_id = "list_keys",
     params(
         ("prefix" = Option<String>, Query),
-        ("after" = Option<String>, Query, description = "Begin behind this key"),
+        ("after" = Option<String>, Query, description = "Start after this key"),
         ("limit" = Option<u32>, Query, description = "Maximum number of keys"),
     ),
     responses((status = 200, description = "The keys", body = Entries))

@@ -61,7 +61,7 @@ pub(super) struct Lease {
     id: Id,
 }
 
-/// Starts the time to live of a lease again
+/// Renews a lease, which restarts its time to live
 #[utoipa::path(
     post, path = "/v1/leases/{id}/renew", tag = "leases", params(("id" = Id, Path)),
     responses((status = 200, description = "The lease is renewed", body = Lease))
@@ -72,10 +72,10 @@ pub(super) async fn renew(caller: Caller, uri: Uri) -> Result<Json<Lease>, ApiEr
     Ok(Json(Lease { id: Id(id) }))
 }
 
-/// Ends a lease, and removes its keys
+/// Revokes a lease, and removes its keys
 #[utoipa::path(
     delete, path = "/v1/leases/{id}", tag = "leases", params(("id" = Id, Path)),
-    responses((status = 200, description = "The lease has ended", body = Lease))
+    responses((status = 200, description = "The lease is revoked", body = Lease))
 )]
 pub(super) async fn revoke(caller: Caller, uri: Uri) -> Result<Json<Lease>, ApiError> {
     let id = lease_id(&uri)?;
@@ -108,7 +108,7 @@ pub(super) struct Lock {
     token: Id,
 }
 
-/// Takes a lock
+/// Acquires a lock
 #[utoipa::path(
     post, path = "/v1/locks/{name}", tag = "leases", params(("name" = String, Path, min_length = 1)),
     request_body = LockRequest,
@@ -189,7 +189,7 @@ pub(super) struct Unlocked {
     key: String,
 }
 
-/// Frees a lock if the lease holds it with this fencing token
+/// Releases a lock if the lease holds it with this fencing token
 #[utoipa::path(
     delete, path = "/v1/locks/{name}", tag = "leases",
     params(("name" = String, Path, min_length = 1), ("lease" = Id, Query), ("token" = Id, Query)),

@@ -33,13 +33,13 @@ pub(super) struct Release {
     /// The latest current version for which the command of a follower has succeeded.
     last_good: Option<u64>,
     keep: u16,
-    /// The latest switch in batches.
+    /// The latest rollout, that is, a switch in batches.
     rollout: Option<Rollout>,
     /// The oldest first.
     versions: Vec<Version>,
     /// Empty in a list of releases.
     followers: Vec<Follower>,
-    /// Bytes of abandoned copies and of the rests of old versions, by the node id of a member.
+    /// Bytes of abandoned copies and of the remains of old versions, by the node id of a member.
     leftovers: BTreeMap<String, u64>,
 }
 
@@ -52,7 +52,7 @@ pub(super) struct Rollout {
     /// Number of followers in a batch.
     batch: u32,
     undo_on_failure: bool,
-    /// The follower and the failure that have halted or undone it.
+    /// The follower and the failure that caused the rollout to halt or roll back.
     reason: Option<String>,
 }
 
@@ -67,7 +67,7 @@ pub(super) struct Version {
     bytes: u64,
     /// Seconds since 1970.
     created: u64,
-    /// The publisher's own name for itself.
+    /// The name that the publisher reported for itself.
     publisher: Option<String>,
     /// Node id in the certificate of the publisher.
     publisher_node: Option<u64>,
@@ -91,10 +91,10 @@ pub(super) struct Follower {
     takes_turns: bool,
     /// Whether it is in the latest batch, and has not confirmed.
     has_turn: bool,
-    /// Why a rollout or a rollback waits for it: `download`, `check`, `preparation` (one of these
-    /// two), `command` or `silence`.
+    /// Why a rollout or a rollback is waiting for this follower: `download`, `check`, `preparation`
+    /// (one of these two), `command` or `silence`.
     delay: Option<String>,
-    /// Bytes of its abandoned copies and of the rests of old versions.
+    /// Bytes of its abandoned copies and of the remains of old versions.
     leftovers: u64,
 }
 
@@ -170,7 +170,7 @@ pub(super) async fn release_status(caller: Caller, uri: Uri) -> Result<Response,
     params(
         ("name" = String, Path, min_length = 1),
         ("version" = String, Path, pattern = "^(current|[0-9]+)$"),
-        ("If-None-Match" = Option<String>, Header, nullable = false, description = "Send nothing for these ETags"),
+        ("If-None-Match" = Option<String>, Header, nullable = false, description = "Answer 304 if one of these ETags matches"),
     ),
     responses(
         (status = 200, description = "The entries", body = Manifest),
@@ -200,7 +200,7 @@ pub(super) async fn list_version(
         ("Range" = Option<String>, Header, nullable = false, description = "One range, such as bytes=100-"),
         ("If-Range" = Option<String>, Header, nullable = false, description = "Ignore Range unless the version has this ETag"),
         ("If-Match" = Option<String>, Header, nullable = false, description = "Require one of these ETags"),
-        ("If-None-Match" = Option<String>, Header, nullable = false, description = "Send nothing for these ETags"),
+        ("If-None-Match" = Option<String>, Header, nullable = false, description = "Answer 304 if one of these ETags matches"),
     ),
     responses(
         (status = 200, description = "The file", content(("application/octet-stream"))),

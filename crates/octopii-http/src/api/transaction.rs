@@ -22,10 +22,10 @@ pub(super) struct Steps {
     /// Conditions that must all hold.
     #[serde(default)]
     when: Vec<Condition>,
-    /// Operations to run if they hold.
+    /// Operations to run if all conditions hold.
     #[serde(default)]
     then: Vec<Operation>,
-    /// Operations to run if they do not.
+    /// Operations to run if any condition fails.
     #[serde(default)]
     otherwise: Vec<Operation>,
 }

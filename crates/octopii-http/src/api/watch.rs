@@ -45,7 +45,7 @@ pub(super) struct Event {
         ("prefix" = Option<String>, Query),
         ("key" = Option<String>, Query, description = "Watch one key instead of a prefix"),
         ("from" = Option<Id>, Query, description = "First revision; by default the next one"),
-        ("Last-Event-ID" = Option<Id>, Header, description = "Continue behind this event"),
+        ("Last-Event-ID" = Option<Id>, Header, description = "Resume after this event"),
     ),
     responses((status = 200, description = "An endless stream", content(("text/event-stream"))))
 )]

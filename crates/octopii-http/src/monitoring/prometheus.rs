@@ -42,16 +42,16 @@ impl Text {
             [("node", node_id), ("cluster", cluster), ("version", &env!("CARGO_PKG_VERSION"))];
         self.gauge("node_info", "Identity and version of the node.").sample("", &identity, 1);
         let started = metrics.started.duration_since(UNIX_EPOCH).unwrap_or_default();
-        self.gauge("start_time_seconds", "Start of the node, since 1970.").value(started.as_secs());
+        self.gauge("start_time_seconds", "Start time of the node, as a Unix timestamp.")
+            .value(started.as_secs());
         self.gauge("connections", "Open QUIC connections.").value(metrics.connections.len());
-        self.gauge("connections_over_tcp", "Open connections that TCP carries.")
+        self.gauge("connections_over_tcp", "Open connections that run over TCP.")
             .value(metrics.connections.iter().filter(|it| it.over_tcp).count());
         self.gauge("revocations", "Revocations in force.").value(metrics.revocations);
         self.counter("limit_hits_total", "Requests that a limit has refused or delayed.")
             .by("limit", &metrics.limit_hits);
         self.counter("calls_total", "Calls that the node has admitted.").value(calls.total);
-        self.counter("calls_failed_total", "Admitted calls that have ended with an error.")
-            .value(calls.failed);
+        self.counter("calls_failed_total", "Admitted calls that have failed.").value(calls.failed);
         let active = [("unary", calls.active - calls.streams), ("stream", calls.streams)];
         self.gauge("calls_active", "Calls in progress.").by("shape", active);
         self.histogram("call_duration_seconds", "Time to serve a unary call.", &calls.latency);
@@ -59,7 +59,7 @@ impl Text {
 
     fn traffic(&mut self, metrics: &Metrics) {
         let traffic = metrics.answers.1.traffic;
-        self.counter("network_bytes_total", "All bytes that have passed the ports of the node.");
+        self.counter("network_bytes_total", "All bytes sent and received on the node's ports.");
         for (protocol, counts) in [("quic", traffic.quic), ("http", traffic.http)] {
             for (direction, count) in ["sent", "received"].into_iter().zip(counts) {
                 self.sample("", &[("protocol", &protocol), ("direction", &direction)], count);
@@ -67,7 +67,7 @@ impl Text {
         }
         self.counter(
             "bulk_tcp_bytes_total",
-            "The part of QUIC's bytes that transfers have moved to TCP.",
+            "Bytes that transfers have moved over TCP. They also count as QUIC bytes.",
         )
         .by(
             "direction",
@@ -75,7 +75,7 @@ impl Text {
         );
         self.counter(
             "bulk_tcp_fallbacks_total",
-            "Times that a sent transfer has returned from TCP to QUIC.",
+            "Times that an outgoing transfer has fallen back from TCP to QUIC.",
         )
         .value(metrics.bulk_tcp_fallbacks);
         self.counter("http_responses_total", "Responses of the HTTP port.").by(
@@ -98,7 +98,7 @@ impl Text {
         );
         self.gauge(
             "member_refused",
-            "Whether a refused certificate keeps this node from a member.",
+            "Whether a refused certificate keeps this node from connecting to a member.",
         )
         .by(
             "member",
@@ -106,7 +106,7 @@ impl Text {
         );
         self.gauge(
             "sync_stall_seconds",
-            "Time for which writes have waited without any sync ending.",
+            "How long writes have been waiting without any disk sync completing.",
         )
         .value(report.disk_stall().as_secs_f64());
         self.gauge("http_tokens_expiring", "HTTP tokens that expire within 7 days.")
@@ -118,11 +118,11 @@ impl Text {
         .value(verdict.expiring_certificates);
         // Only the leader hears from all members.
         if status.role == "leader" {
-            self.gauge("spare_voters", "Further voters that may fail before writes stop.")
+            self.gauge("spare_voters", "How many more voters can fail before writes stop.")
                 .value(verdict.may_fail.unwrap_or(0));
             self.gauge(
                 "store_refuses_writes",
-                "Whether the store refuses to grow, for lack of disk space.",
+                "Whether the store refuses writes that add data, because disk space is low.",
             )
             .value(u8::from(verdict.refusal.is_some()));
         }
@@ -130,16 +130,13 @@ impl Text {
 
     fn transfers(&mut self, Metrics { transfers, .. }: &Metrics) {
         let directions = [("sent", transfers.sent), ("received", transfers.received)];
-        self.counter(
-            "transfers_total",
-            "Transfers of files, directories and bytes that have ended.",
-        );
+        self.counter("transfers_total", "Finished transfers of files, directories and bytes.");
         for (direction, totals) in directions {
             for (result, count) in [("completed", totals.completed), ("failed", totals.failed)] {
                 self.sample("", &[("direction", &direction), ("result", &result)], count);
             }
         }
-        self.counter("transfer_bytes_total", "Content of transfers before compression.")
+        self.counter("transfer_bytes_total", "Bytes of content transferred, before compression.")
             .by("direction", directions.map(|(direction, totals)| (direction, totals.bytes)));
         let incoming = transfers.running.iter().filter(|transfer| transfer.is_incoming).count();
         self.gauge("transfers_running", "Transfers in progress.").by(
@@ -170,7 +167,7 @@ impl Text {
     fn consensus(&mut self, ConsensusMetrics { status, stats, .. }: &ConsensusMetrics) {
         self.gauge(
             "has_quorum",
-            "Whether a majority answers this leader, or a leader calls this follower.",
+            "Whether this leader hears from a majority, or this follower from a leader.",
         )
         .value(u8::from(stats.has_quorum));
         self.gauge("is_leader", "Whether this node is the leader.")
@@ -193,14 +190,14 @@ impl Text {
             "Time for a write through this node.",
             &stats.proposals.latency,
         );
-        self.counter("proposals_failed_total", "Writes without an answer of the cluster.")
+        self.counter("proposals_failed_total", "Writes that the cluster did not answer.")
             .value(stats.proposals.failed);
         self.histogram(
             "query_duration_seconds",
             "Time for a linearizable read on this node.",
             &stats.queries.latency,
         );
-        self.counter("queries_failed_total", "Reads without an answer of the cluster.")
+        self.counter("queries_failed_total", "Reads that the cluster did not answer.")
             .value(stats.queries.failed);
     }
 
@@ -216,10 +213,10 @@ impl Text {
             })
             .map(|connection| (connection.peer.node_id, connection.rtt.as_secs_f64()))
             .collect();
-        self.gauge("member_round_trip_seconds", "Round trip to a connected member.")
+        self.gauge("member_round_trip_seconds", "Round-trip time to a connected member.")
             .by("member", round_trips);
         let paths = metrics.answers.1.over_tcp.iter().map(|(id, is)| (id, u8::from(*is)));
-        self.gauge("member_over_tcp", "Whether TCP instead of UDP leads to a connected member.")
+        self.gauge("member_over_tcp", "Whether a member is connected over TCP, not UDP.")
             .by("member", paths);
     }
 
@@ -238,7 +235,7 @@ impl Text {
         let sum = |count: fn(&ReleaseMetrics) -> usize| all.iter().map(count).sum::<usize>();
         self.gauge(
             "release_versions_without_majority",
-            "Versions that no majority of the voters holds.",
+            "Versions that are not stored on a majority of the voters.",
         )
         .value(sum(|it| it.without_majority));
         self.gauge("release_versions_missing", "Versions that this member does not hold.")
@@ -256,7 +253,7 @@ impl Text {
             ("running", rollouts(RolloutState::Running)),
             ("halted", rollouts(RolloutState::Halted)),
         ];
-        self.gauge("release_rollouts", "Rollouts that have not ended.").by("state", open);
+        self.gauge("release_rollouts", "Rollouts that are running or halted.").by("state", open);
     }
 
     fn gauge(&mut self, name: &'static str, help: &str) -> &mut Self {

@@ -110,7 +110,7 @@ impl Client {
         Box::pin(async move {
             tokio::select! {
                 biased;
-                _ = timer => Status::new(Code::DeadlineExceeded, "the call did not end before its deadline"),
+                _ = timer => Status::new(Code::DeadlineExceeded, "the call did not finish before its deadline"),
                 status = Lease::lost(lease.as_deref()) => status,
             }
         })

@@ -202,7 +202,7 @@ impl Admission {
             && !self.calls.for_streams().allows(own.streams, state.total.streams, 1, peers)
         {
             let message = format!(
-                "too many calls with streams, {} of them from this peer: end some of them, or raise the server's \
+                "too many calls with streams, {} of them from this peer: close some of them, or raise the server's \
                  rpc.concurrent_calls and rpc.concurrent_calls_per_peer",
                 own.streams
             );

@@ -93,7 +93,7 @@ impl RealPaths {
                 let is_replaced = self.top.attributes(&at)?.id != link.id;
                 if links > MAX_LINKS || is_replaced || NEW_LINKS.lock().contains(&link.id) {
                     return Err(io::Error::other(
-                        "it leads through a loop, or through a link that this run has made",
+                        "it leads through a loop, or through a symlink that this run has created",
                     ));
                 }
                 rest = Path::new(&target).join(rest);
@@ -149,7 +149,7 @@ impl RealPaths {
 
     fn check_unneeded(&self, path: &Path) -> io::Result<()> {
         if self.is_needed(path) {
-            return Err(io::Error::other("--keep-dirlinks has followed a link through it"));
+            return Err(io::Error::other("--keep-dirlinks has followed a symlink through it"));
         }
         Ok(())
     }

@@ -19,7 +19,7 @@ pub fn warn_of_followed_links(sources: impl Iterator<Item = impl AsRef<Path>>) {
     let Some(first) = links.next() else { return };
     let first = display_path(first.as_ref());
     let others = and_more(links.count());
-    tracing::warn!(target: ADVICE, "{first}{others}: a link among the arguments is followed; to keep it as a link, copy its directory");
+    tracing::warn!(target: ADVICE, "{first}{others}: a symlink among the arguments is followed; to keep it as a symlink, copy its directory");
 }
 
 /// Warns root of each link of another user that `octopii rsync` would refuse in the `typed` paths.
@@ -34,7 +34,7 @@ pub fn warn_of_foreign_links(typed: impl IntoIterator<Item = impl AsRef<Path>>) 
             && named.insert(link.path.clone())
         {
             let path = display_path(path.as_ref());
-            tracing::warn!(target: ADVICE, "{path}: {link}, so that user can lead root anywhere: check the link, and name its target");
+            tracing::warn!(target: ADVICE, "{path}: {link}, so that user can redirect root to any path: check the symlink, and name its target");
         }
     }
 }

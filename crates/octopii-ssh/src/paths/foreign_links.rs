@@ -99,7 +99,7 @@ impl fmt::Display for ForeignLink {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "the link {} belongs to user {}, but its target does not",
+            "the symlink {} belongs to user {}, but its target does not",
             display_path(&self.path),
             self.user
         )

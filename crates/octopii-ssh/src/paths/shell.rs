@@ -34,7 +34,7 @@ pub fn expand_home(typed: &OsStr) -> Result<PathBuf, Error> {
     match (typed.strip_prefix("~"), std::env::home_dir()) {
         (Ok(below), Some(home)) => Ok(home.join(below)),
         (Ok(_), None) => {
-            Err(Error::failed("the login has no home directory: write the whole path"))
+            Err(Error::failed("the ssh user has no home directory: write the whole path"))
         }
         (Err(_), _) => Ok(typed.to_owned()),
     }

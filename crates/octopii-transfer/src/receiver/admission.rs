@@ -172,7 +172,7 @@ async fn try_accept(
     };
 
     let busy =
-        || Refusal::new(FailureCode::Busy, "an earlier transfer of this content has not ended yet");
+        || Refusal::new(FailureCode::Busy, "an earlier transfer of this content is still running");
     let claim = match body.resume {
         None => None,
         Some(key) => Some(shared.claims.claim(key, HANDOVER).await.ok_or_else(busy)?),

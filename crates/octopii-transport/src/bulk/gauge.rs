@@ -80,7 +80,7 @@ impl QuicSample {
         } else if self.rate < MIN_RATE {
             Err("the transfer is slow")
         } else if !waits_little && self.proven_rate <= FAST_LINK {
-            Err("the link seems to limit the rate")
+            Err("the network seems to limit the rate")
         } else {
             Ok(FAST_LINK.max(GAIN * self.rate))
         }
@@ -93,7 +93,7 @@ impl TcpSample {
         if self.has_overdue_bytes && !self.was_behind {
             Some("TCP has stalled")
         } else if self.waiting >= SATURATED && self.rate < rate_to_beat {
-            Some("the link limits the rate")
+            Some("the network limits the rate")
         } else {
             None
         }

@@ -86,7 +86,7 @@ pub enum StreamError {
     Finished,
     /// The connection has no room for another call with a stream. Nothing was sent.
     #[error(
-        "the connection has reached its limit of {limit} open streams and unacknowledged messages: end some of them, or raise \
+        "the connection has reached its limit of {limit} open streams and unacknowledged messages: close some of them, or raise \
          limits.streams_per_connection at the peer"
     )]
     TooMany {

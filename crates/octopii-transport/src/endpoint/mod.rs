@@ -440,7 +440,9 @@ impl Endpoint {
         shared.quic.set_server_config(Some(server));
         let ended = shared.connections.trust(Authorities::of(identity));
         if ended > 0 {
-            tracing::warn!("{ended} revocations have ended: no trusted authority has signed them");
+            tracing::warn!(
+                "{ended} revocations no longer apply: no trusted authority has signed them"
+            );
             let shared = Arc::clone(shared);
             // `store` logs its errors. If it fails, a restart ignores the revocations that have
             // ended.

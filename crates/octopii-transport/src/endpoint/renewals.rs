@@ -85,7 +85,9 @@ async fn send(identity: &Identity, connection: &Connection) -> Result<(), Stream
     let proof = match proof(identity, side, &binding) {
         Ok(proof) => proof,
         Err(e) => {
-            tracing::warn!("an open connection will end with the previous certificate: {e}");
+            tracing::warn!(
+                "an open connection will close when the previous certificate expires: {e}"
+            );
             return Ok(());
         }
     };

@@ -73,7 +73,7 @@ pub enum IdentityError {
     )]
     NotAnAuthority,
     /// The permissions are invalid. Contains the reason, with a remedy.
-    #[error("the rights of the certificate {0}")]
+    #[error("the permissions of the certificate {0}")]
     Rights(&'static str),
     /// The key cannot be generated, or cannot sign.
     #[error("cannot create a certificate: {0}")]

@@ -60,7 +60,7 @@ pub enum Right {
 
 /// The permissions of a certificate do not allow a request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the certificate does not permit {request}: its rights are {rights}")]
+#[error("the certificate does not permit {request}: its permissions are {rights}")]
 pub struct Denied {
     request: &'static str,
     rights: Rights,
@@ -210,9 +210,13 @@ impl Rights {
     #[doc(hidden)]
     pub fn check_issuable(&self, role: PeerRole) -> Result<(), IdentityError> {
         if self.is_limited() && role != PeerRole::Client {
-            Err(IdentityError::Rights("can have limits only with the role client (--role client)"))
+            Err(IdentityError::Rights(
+                "can be restricted only with the role client (--role client)",
+            ))
         } else if self.has_expired() {
-            Err(IdentityError::Rights("have ended: choose a later end, or correct the clock"))
+            Err(IdentityError::Rights(
+                "have expired: choose a later expiry date, or correct the clock",
+            ))
         } else {
             self.to_string().parse::<Self>().map(drop)
         }

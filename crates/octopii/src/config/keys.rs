@@ -88,8 +88,8 @@ keys! { |draft, value|
     {
         /// The only value is `synced`: the log of a node always syncs before the node acknowledges.
         "durability" => value.synced()?;
-        /// Type of the network: `loopback`, `lan` or `wan`. Without it, a node takes `loopback` on
-        /// a loopback address, and `lan` elsewhere.
+        /// Type of the network: `loopback`, `lan` or `wan`. Without it, a node uses `loopback` on a
+        /// loopback address, and `lan` elsewhere.
         "profile" => draft.config.set_profile(value.word()?);
         /// PEM file with the node's certificate and key. Its variable is `OCTOPII_NODE_IDENTITY`.
         "identity" => (draft.config.identity, draft.external) = (IdentitySource::File(value.path()?), None);
@@ -97,7 +97,7 @@ keys! { |draft, value|
         "external_identity.certificate" => draft.external().certificate = Some(value.path()?);
         /// PEM file with the key of that certificate.
         "external_identity.key" => draft.external().key = Some(value.path()?);
-        /// PEM file with the trusted authorities.
+        /// PEM file with the trusted certificate authorities.
         "external_identity.roots" => draft.external().roots = Some(value.path()?);
         /// Name of the cluster.
         "external_identity.cluster" => draft.external().cluster = Some(value.parse()?);
@@ -114,7 +114,8 @@ keys! { |draft, value|
     /// Id of the node. Without it, the id comes from the certificate or the data directory, or is
     /// random.
     config.node_id = Some(value.number(..)?);
-    /// PEM file of the authority. Only the issuing node has it, and needs it at every start.
+    /// PEM file of the certificate authority (CA). Only the issuing node has it, and needs it at
+    /// every start.
     config.authority = Some(value.path()?);
     /// Initial members of a new cluster, the same on each member. As a variable:
     /// `1=node-1:4701, 2=node-2:4701`.
@@ -123,9 +124,9 @@ keys! { |draft, value|
     config.consensus = value.flag()?;
     /// Time that `Peer::send` waits for the receiving application.
     config.call_timeout = value.time(..)?;
-    /// Received files that wait for `Peer::recv_chunk_verified`. Beyond it, the peer with the most
-    /// files loses its oldest from the queue, and the next call logs a warning. The file stays in
-    /// the inbox.
+    /// Maximum number of received files queued for `Peer::recv_chunk_verified`. When the queue is
+    /// full, the oldest entry of the peer with the most files is dropped, and the next call logs a
+    /// warning. The file stays in the inbox.
     config.chunk_queue = value.number(COUNT)?;
     /// What happens to a received file whose name exists in the inbox: `keep-both`, `replace`,
     /// `skip` or `refuse`.
@@ -145,16 +146,16 @@ keys! { |draft, value|
     settings.http.certificate = Some(value.path()?);
     /// PEM file with the private key for TLS.
     settings.http.key = Some(value.path()?);
-    /// File with a token for this process alone, which cannot use the store. The node creates a
-    /// missing file.
+    /// File with a bearer token that works only for this process, and has no access to the
+    /// key-value store. The node creates the file if it is missing.
     settings.http.token_file = Some(value.path()?);
-    /// Further names that the header `Host` may contain, such as the name of a proxy.
+    /// Additional names that the `Host` header may contain, such as the name of a proxy.
     settings.http.hosts = value.list();
-    /// Open connections with a token. Each takes a file descriptor, so a [low limit of open
-    /// files](../operations/troubleshooting.md#open-files) allows fewer.
+    /// Maximum number of open connections that have presented a token. Each uses a file descriptor,
+    /// so a [low limit of open files](../operations/troubleshooting.md#open-files) allows fewer.
     settings.http.connections = value.number(COUNT)?;
 
-    /// Handshakes in progress.
+    /// Maximum number of handshakes in progress.
     config.limits.handshakes = value.number(COUNT)?;
     /// Time limit of a handshake.
     config.limits.handshake_timeout = value.time(LEAST_TIMEOUT..)?;
@@ -162,23 +163,24 @@ keys! { |draft, value|
     config.limits.incoming_buffer = value.size(LEAST_BUFFER..)?;
     /// Data that the node buffers for all connections before their handshakes.
     config.limits.incoming_buffer_total = value.size(LEAST_BUFFER..)?;
-    /// Nodes that join at the same time.
+    /// Maximum number of nodes that join at the same time.
     config.limits.joins = value.number(COUNT)?;
-    /// Connections of all peers.
+    /// Maximum number of connections, for all peers together.
     config.limits.connections = value.number(COUNT)?;
-    /// Connections of one peer.
+    /// Maximum number of connections per peer.
     config.limits.connections_per_peer = value.number(COUNT)?;
-    /// Open streams of one connection.
+    /// Maximum number of open streams per connection.
     config.limits.streams_per_connection = value.number(1..)?;
     /// Time limit for the first byte of a new stream.
     config.limits.stream_header_timeout = value.time(LEAST_TIMEOUT..)?;
-    /// Streams of each kind that wait until the node accepts them.
+    /// Maximum number of streams of each kind that wait for the node to accept them.
     config.limits.accept_queue = value.number(COUNT)?;
-    /// Unread data of one stream.
+    /// Receive window of a stream: how much unread data it can buffer.
     config.limits.stream_window = value.size(LEAST_SIZE..)?;
-    /// Unread data of one connection. From the fifth connection of a peer on, it is 32 MiB.
+    /// Receive window of a connection: how much unread data it can buffer. A peer's fifth and later
+    /// connections get 32 MiB.
     config.limits.connection_window = value.size(LEAST_SIZE..)?;
-    /// Sent data of one connection that the peer has not acknowledged.
+    /// Send window of a connection: how much sent data can be unacknowledged.
     config.limits.send_window = value.size(LEAST_SIZE..)?;
 
     // `EndpointSettings::apply` checks these, also for settings from code.
@@ -189,9 +191,10 @@ keys! { |draft, value|
     settings.endpoint.congestion = Some(value.congestion()?);
     /// Time limit of an attempt to connect.
     settings.endpoint.connect_timeout = Some(value.time(..)?);
-    /// Silence after which the node sends a ping. It must be less than `idle_timeout`.
+    /// Idle time after which the node sends a ping. It must be less than `idle_timeout`.
     settings.endpoint.keep_alive = Some(value.time(..)?);
-    /// Silence after which a connection counts as lost. The lower value of both sides applies.
+    /// Time without packets from the peer after which a connection is considered lost. If the two
+    /// sides differ, the lower value applies.
     settings.endpoint.idle_timeout = Some(value.time(..)?);
     /// Time without streams after which the node closes a connection. Without it, connections stay
     /// open.
@@ -199,15 +202,15 @@ keys! { |draft, value|
     /// Also accept connections [over TCP](../operations/without-udp.md), at the same address. The
     /// option is `--tcp`.
     settings.endpoint.tcp = value.flag()?;
-    /// What carries the connections that this node dials: `udp`, `tcp`, or `auto` for TCP while UDP
-    /// does not work.
+    /// Protocol for outgoing connections: `udp`, `tcp`, or `auto`, which falls back to TCP while
+    /// UDP does not work.
     settings.endpoint.transport = value.word()?;
     /// Let a large transfer on a fast local network [continue over
     /// TCP](../operations/fast-networks.md).
     settings.endpoint.bulk_tcp = value.flag()?;
 
     /// Interval between the leader's heartbeats, and time limit of one heartbeat. Choose at least
-    /// twice the round trip.
+    /// twice the round-trip time.
     config.raft.heartbeat_interval = value.time(..)?;
     /// Shortest random delay before a follower starts an election.
     config.raft.election_timeout_min = value.time(..)?;
@@ -224,55 +227,58 @@ keys! { |draft, value|
     config.raft.snapshot_timeout = value.time(TIMEOUT)?;
     /// Bytes per second at which the leader sends a snapshot. A higher rate delays writes more.
     config.raft.snapshot_rate = value.size(..)?;
-    /// Commands between two snapshots, unless they take 16 MiB first.
+    /// Number of commands between two snapshots. The node takes a snapshot earlier if the commands
+    /// add up to 16 MiB.
     config.raft.snapshot_every = value.number(..)?;
-    /// Log that stays although a snapshot contains it. Members that lag by less need no snapshot.
+    /// How much of the log to keep even though a snapshot already covers it. A member that lags by
+    /// less than this can catch up without a snapshot.
     config.raft.keep_bytes = value.size(..)?;
-    /// Log that the leader keeps for a member that catches up.
+    /// How much of the log the leader keeps for a member that is catching up.
     config.raft.catch_up_bytes = value.size(..)?;
-    /// Cache of a state machine on disk. It keeps no value above `cache_bytes / (5 × cores)`, with
-    /// the cores rounded up to a power of two, at most 64.
+    /// Cache size for a state machine that is stored on disk. It does not cache values larger than
+    /// `cache_bytes / (5 × cores)`, with the cores rounded up to a power of two, at most 64.
     config.raft.cache_bytes = value.size(..)?;
-    /// Changes that the key-value store keeps for watches.
+    /// Size of the change history that the key-value store keeps for watches.
     config.raft.history_bytes = value.size(..)?;
     /// Joining nodes become voters until the cluster has this many.
     config.raft.voters = value.number(..)?;
-    /// Size of the largest command.
+    /// Maximum size of a command.
     config.raft.max_command = value.size(1..=8 << 20)?;
-    /// Proposals in progress on one node, and as many queries. Further ones wait.
+    /// Maximum number of proposals in progress on one node. The same limit applies separately to
+    /// queries. Additional requests wait.
     config.raft.max_in_flight = value.number(COUNT)?;
 
     /// Size of a segment file. With less than 1 GiB of free space, the default is 4 MiB.
     settings.wal.segment_size = Some(value.size(32 << 10..=1 << 30)?);
-    /// Appended data that can wait for the disk.
+    /// Maximum amount of appended data that is waiting to be written to disk.
     settings.wal.max_pending_bytes = Some(value.size(1 << 20..=1 << 40)?);
-    /// Size of the largest entry.
+    /// Maximum size of an entry.
     settings.wal.max_entry = Some(value.size(32 << 20..=64 << 20)?);
 
-    /// Watches on one node. The watches of one client for the same keys count once. Each KiB in the
-    /// bounds of a range counts as one more.
+    /// Maximum number of watches on one node. The watches of one client for the same keys count
+    /// once. Each KiB in the start and end keys of a watched range counts as one more watch.
     settings.watches.max = value.number(COUNT)?;
-    /// Changes that wait in the watching process for the reader of one watch.
+    /// Size of the buffer for the unread changes of one watch, in the watching process.
     settings.watches.buffer = value.size(..=1 << 30)?;
 
     /// Directory in which a member keeps the versions of [releases](releases.md), for example on
     /// another disk. Without it: `releases` in the data directory.
     settings.releases.dir = Some(value.path()?);
 
-    /// Calls in progress, of all peers.
+    /// Maximum number of calls in progress, for all peers together.
     config.rpc.concurrent_calls = value.number(COUNT)?;
-    /// Calls in progress, of one peer.
+    /// Maximum number of calls in progress per peer.
     config.rpc.concurrent_calls_per_peer = value.number(COUNT)?;
-    /// Size of a request, or of one message of a stream.
+    /// Maximum size of a request, or of one message of a stream.
     config.rpc.max_request = value.size(MESSAGE)?;
-    /// Memory for the requests over 4 KiB, of all peers.
+    /// Memory limit for requests over 4 KiB, for all peers together.
     config.rpc.request_memory = value.size(MEMORY)?;
-    /// Memory for the requests over 4 KiB, of one peer. A request that is still arriving uses this
+    /// Memory limit for requests over 4 KiB, per peer. A request that is still arriving uses this
     /// memory, but does not count as a call.
     config.rpc.request_memory_per_peer = value.size(MEMORY)?;
     /// Time in which a request or a message of a stream must arrive.
     config.rpc.request_timeout = value.time(TIMEOUT)?;
-    /// Time for which a stream stays open without activity of the caller.
+    /// Time for which a stream stays open while the caller is idle.
     config.rpc.stream_idle = value.time(TIMEOUT)?;
     /// Longest duration of a call without streams.
     config.rpc.max_deadline = value.time(TIMEOUT)?;
@@ -281,57 +287,59 @@ keys! { |draft, value|
     /// Time that a stopping node waits for the calls in progress.
     config.rpc.drain_timeout = value.time(..=YEAR)?;
 
-    /// Size of a response, or of one message of a stream.
+    /// Maximum size of a response, or of one message of a stream.
     settings.client.max_response = value.size(LEAST_SIZE..=u32::MAX.into())?;
     /// Whether small calls share a [lane](terms.md).
     settings.client.lanes = value.flag()?;
-    /// Attempts of an idempotent call. 1 disables retries.
+    /// Maximum number of attempts for an idempotent call. 1 disables retries.
     settings.client.retry.max_attempts = value.number(1..)?;
     /// Pause before the first retry.
     settings.client.retry.initial_backoff = value.time(..)?;
     /// Longest pause between two attempts.
     settings.client.retry.max_backoff = value.time(..)?;
-    /// Retries that the client can save up. Each retry spends one, so retries cannot flood a
-    /// failing peer.
+    /// Retry budget: how many retries the client can save up. Each retry spends one, so retries
+    /// cannot flood a failing peer.
     settings.client.retry.budget = value.number(..)?;
     /// Retries that each successful call adds to the budget.
     settings.client.retry.deposit = value.fraction()?;
     /// Retries that each second adds to the budget.
     settings.client.retry.refill_per_second = value.fraction()?;
 
-    /// Messages that wait for the application. Each further peer adds one place of its own.
+    /// Maximum number of messages queued for the application. Each additional peer adds one slot,
+    /// which is reserved for that peer.
     config.messages.queue = value.number(COUNT)?;
-    /// Size of a message.
+    /// Maximum size of a message.
     config.messages.max_message = value.size(1..=1 << 31)?;
     /// Time in which a message must arrive.
     config.messages.receive_timeout = value.time(TIMEOUT)?;
 
-    /// Transfers that the node receives at the same time.
+    /// Maximum number of transfers that the node receives at the same time.
     config.transfer.max_incoming = value.number(COUNT)?;
-    /// All content that the node is receiving into memory.
+    /// Maximum total size of the content that the node is receiving into memory.
     config.transfer.max_memory = value.size(..=1 << 40)?;
-    /// Disk space that received files leave to the log and the snapshots. Before the first table,
-    /// you can also write `min_free_space`.
+    /// Disk space that incoming transfers must leave free, for the log and the snapshots. You can
+    /// also set it as the top-level key `min_free_space`.
     config.transfer.min_free_space = value.size(..)?;
-    /// Size of a file with holes that would not fit on the disk without its holes.
+    /// Maximum apparent size of a sparse file that would not fit on the disk if its holes were
+    /// filled.
     config.transfer.max_sparse_size = value.size(..)?;
     /// Time without data after which a transfer fails. A stream can pause longer between its
     /// blocks.
     config.transfer.idle_timeout = value.time(TIMEOUT)?;
     /// Time in which the offer of a transfer must arrive.
     config.transfer.offer_timeout = value.time(TIMEOUT)?;
-    /// Ended transfers whose outcome a sender can still ask for.
+    /// Number of finished transfers whose outcome a sender can still ask for.
     config.transfer.max_finished = value.number(COUNT)?;
     /// Whether senders may compress.
     config.transfer.decompress = value.flag()?;
-    /// Directory for the state that resumes transfers, instead of `transfers/` in the data
-    /// directory.
+    /// Directory for the state that is needed to resume transfers, instead of `transfers/` in the
+    /// data directory.
     config.transfer.state_dir = Some(value.path()?);
-    /// Time for which the partial file of an interrupted transfer stays.
+    /// How long the partial file of an interrupted transfer is kept.
     config.transfer.partial_file_ttl = value.time(Duration::from_secs(1)..=YEAR)?;
-    /// Partial files that stay in one directory.
+    /// Maximum number of partial files kept in one directory.
     config.transfer.max_partial_files = value.number(..=*COUNT.end())?;
-    /// Size of all partial files that stay in one directory.
+    /// Maximum total size of the partial files kept in one directory.
     config.transfer.max_partial_bytes = value.size(..)?;
 }
 

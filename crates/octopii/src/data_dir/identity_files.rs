@@ -143,7 +143,7 @@ pub(crate) fn check_identity(identity: &Identity, path: &Path) -> Result<(), Dat
     let checked = identity.check().or_else(|error| {
         if identity.rights().expires().is_some_and(|end| UNIX_EPOCH.elapsed().is_ok_and(|now| now.as_secs() > end)) {
             return Err(IdentityError::Unacceptable(format!(
-                "it has expired: run `octopii token create --role client --id {}` with its rights, and start the node with \
+                "it has expired: run `octopii token create --role client --id {}` with the same permissions, and start the node with \
                  --join. For a file from `octopii cluster issue`, issue a new one",
                 identity.node_id()
             )));

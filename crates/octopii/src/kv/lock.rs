@@ -273,7 +273,7 @@ impl Kv {
             .with_advice(octopii_rpc::Advice::Never);
         }
         unavailable(
-            "the lease has ended during the wait for the lock: check the cluster, or raise the time to live",
+            "the lease expired during the wait for the lock: check the cluster, or raise the time to live",
         )
     }
 }

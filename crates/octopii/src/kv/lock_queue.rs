@@ -241,7 +241,7 @@ impl Drop for Departure {
         self.kv.executor().spawn(async move {
             if let Err(status) = kv.propose_encoded(command).await {
                 tracing::debug!(
-                    "a lease may keep its lock or its place in the queue until it ends: {status}"
+                    "a lease may keep its lock or its place in the queue until it expires: {status}"
                 );
             }
             drop(closing);

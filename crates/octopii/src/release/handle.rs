@@ -262,7 +262,7 @@ impl Releases {
         if !ended.as_ref().is_err_and(is_transient)
             && let Err(error) = self.client.change_release(name, Change::End(lease)).await
         {
-            tracing::debug!("the pin ends with its lease: {error}");
+            tracing::debug!("the pin expires with its lease: {error}");
         }
         ended
     }

@@ -139,7 +139,7 @@ impl Held {
                 Some(_) => Status::new(
                     Code::FailedPrecondition,
                     format!(
-                        "{shown} is a directory or a link: the list of the version describes it"
+                        "{shown} is a directory or a symlink: the list of the version describes it"
                     ),
                 ),
                 None => Status::new(

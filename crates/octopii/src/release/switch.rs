@@ -328,7 +328,7 @@ impl Cancelled {
     fn after(Known { record, ledger, .. }: &Known) -> Result<Self, Status> {
         let Some(version) = ledger.course.before.or(record.head) else {
             let message = format!(
-                "the rollout is cancelled, but {} has no version to go back to",
+                "the rollout is cancelled, but {} has no version to roll back to",
                 record.name
             );
             return Err(Status::new(Code::NotFound, message));

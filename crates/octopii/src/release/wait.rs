@@ -156,7 +156,7 @@ fn judge_rollout(known: &Known, rollout: &Rollout, followers: &[Follower]) -> Un
             let end = if state == RolloutState::Cancelled { "was cancelled" } else { "has failed" };
             let Some(head) = record.head else {
                 return unmet(
-                    format!("{subject} {end}{reason}, and there is no version to go back to"),
+                    format!("{subject} {end}{reason}, and there is no version to roll back to"),
                     true,
                 );
             };

@@ -178,7 +178,7 @@ pub(super) fn restore(output: Output, path: &Path, dir: &Path) -> Result<(), Fai
         let id = format!("{:016x}", token.id());
         tracing::warn!(
             target: ADVICE,
-            "the HTTP token {:?} works again, even if it was revoked after the backup: `octopii http-token revoke {id}` ends it",
+            "the HTTP token {:?} works again, even if it was revoked after the backup: `octopii http-token revoke {id}` revokes it again",
             token.name
         );
         tokens.push(json!({ "id": id, "name": token.name, "expires": token.expires }));

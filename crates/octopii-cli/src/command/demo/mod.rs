@@ -33,7 +33,7 @@ struct DemoCluster {
 const NODES: usize = 3;
 const OWN: NodeId = 1;
 
-const STOPPED: &str = "stopped before the end of the demo";
+const STOPPED: &str = "stopped before the demo was complete";
 
 pub(crate) async fn run(cx: &mut Context, args: Demo) -> Result<(), Failure> {
     if let Some(path) = &args.file

@@ -69,7 +69,7 @@ impl Descendants {
             if Instant::now() > end {
                 let pid = last.as_raw_nonzero();
                 return Err(io::Error::other(format!(
-                    "process {pid} survives SIGKILL: end it yourself"
+                    "process {pid} survives SIGKILL: stop it yourself"
                 )));
             }
             sleep(Duration::from_millis(2)).await;

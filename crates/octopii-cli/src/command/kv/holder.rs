@@ -50,7 +50,7 @@ pub(super) async fn run(
     let outcome = match report.map_err(cannot_run) {
         Ok(Report::Ended { status, has_leftovers }) => {
             if has_leftovers {
-                tracing::warn!("ended the processes that the command has left behind");
+                tracing::warn!("killed the processes that the command left behind");
             }
             let status = ExitStatus::from_raw(status);
             if status.success() { Ok(()) } else { Err(Failure::child(status)) }
@@ -71,7 +71,7 @@ pub(super) async fn run(
         Ok(true) => {}
         Ok(false) => {
             return outcome.and(Err(Failure::failed(format!(
-                "the command has ended, but its {noun} was lost: another process may have run beside it",
+                "the command has finished, but its {noun} was lost: another process may have run beside it",
             ))));
         }
         Err(status) => {
@@ -141,5 +141,5 @@ async fn accept(listener: UnixListener, mut guard: Child) -> io::Result<UnixStre
 }
 
 fn guard_gone() -> io::Error {
-    io::Error::other("its guard process has ended, so the command was killed")
+    io::Error::other("its guard process has exited, so the command was killed")
 }

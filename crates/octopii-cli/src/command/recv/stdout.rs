@@ -54,7 +54,7 @@ impl Stdout {
     pub(super) fn check(&self) -> Result<(), Failure> {
         match self.is_complete.load(Ordering::Relaxed) {
             true => Ok(()),
-            false => Err(incomplete("the command has ended before the end of a file")),
+            false => Err(incomplete("the command stopped before a whole file had arrived")),
         }
     }
 }

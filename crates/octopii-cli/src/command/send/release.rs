@@ -153,7 +153,7 @@ impl Host {
         match self.own_way_back().or_else(|| older.find(is_shared).copied()) {
             Some(way) => Ok(way),
             None if self.history.ways_back.is_empty() => {
-                Err("it has no earlier version to go back to".to_owned())
+                Err("it has no earlier version to roll back to".to_owned())
             }
             None => Err("it stays, because it had this version before the command".to_owned()),
         }
@@ -190,7 +190,7 @@ impl Switch<'_> {
             let result =
                 match stuck + waiting.iter().filter(|host| host.has_switched_before()).count() {
                     0 => "all have their earlier version".to_owned(),
-                    staying => format!("{staying} have not gone back: send a good build"),
+                    staying => format!("{staying} have not rolled back: send a good build"),
                 };
             return Err(Failure::failed(format!("{failed} of {all} hosts failed, and {result}")));
         }
@@ -201,7 +201,7 @@ impl Switch<'_> {
                 "{failed} of {all} hosts have not completed the switch: repeat the command"
             ))),
             (_, waiting) => Err(Failure::failed(format!(
-                "{failed} of {all} hosts failed, so {waiting} have not switched: send the earlier build to go back, or \
+                "{failed} of {all} hosts failed, so {waiting} have not switched: send the earlier build to roll back, or \
                  repeat the command to continue"
             ))),
         }
@@ -254,7 +254,7 @@ impl Switch<'_> {
             let call = async || sender.go_back(host.addr, way).await;
             across_logins(delivery, host, hook_timeout, call)
                 .await
-                .map_err(|error| format!("on its way back, it {}", error.message))?;
+                .map_err(|error| format!("during the rollback, it {}", error.message))?;
             Ok::<_, String>(way.version)
         };
         let results = self.finish(DURING_ROLLBACK, join_all(batch.iter().map(go_back))).await?;

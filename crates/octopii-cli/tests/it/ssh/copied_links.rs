@@ -269,7 +269,7 @@ fn a_share_follows_no_link_and_says_so() {
         );
     }
     let printed = succeeded(&cache.scene.run(&["get", &source]));
-    assert_eq!(printed.matches("a share never follows links").count(), 2, "{printed}");
+    assert_eq!(printed.matches("a share never follows symlinks").count(), 2, "{printed}");
     assert_eq!(describe(&cache.scene.path("model")), "alias@ config=config");
 }
 

@@ -46,10 +46,10 @@ fn surprising_arguments_cause_one_warning() {
     }
     for (line, warning) in [
         ("send site web1:friday --link-dest ../../monday", "--link-dest links nothing"),
-        ("send login web1: --link-dest monday", "--link-dest links no file"),
-        ("send -a current web1:", "current: a link among the arguments"),
-        ("get -a web1:latest", "latest: a link among the arguments"),
-        ("get web1:[lm]*/site/index.html pages/", "behind links"),
+        ("send login web1: --link-dest monday", "--link-dest has no effect"),
+        ("send -a current web1:", "current: a symlink among the arguments"),
+        ("get -a web1:latest", "latest: a symlink among the arguments"),
+        ("get web1:[lm]*/site/index.html pages/", "does not follow symlinks"),
         ("send login web1:login.bak", "the copy is login.bak/login"),
         ("send login web1: --delete", "--delete has no effect"),
         ("send site web1: --include *.css", "--include alone"),

@@ -21,12 +21,15 @@ buckets from 25 µs to 10 s.
 
 /// Details that would be too long for the help text, which every scrape repeats.
 const DETAILS: &[(&str, &str)] = &[
-    ("calls_total", "The calls of consensus do not count."),
+    ("calls_total", "Raft's own calls are not counted."),
     (
         "call_duration_seconds",
         "After 1,000 calls in a second, the node measures one call in 31, and counts it 31 times.",
     ),
-    ("disk_answers", "At 0, the scrape lacks `disk_free_bytes` and the figures of the log."),
+    (
+        "disk_answers",
+        "At 0, the scrape lacks `disk_free_bytes` and the metrics of the write-ahead log.",
+    ),
     ("disk_free_bytes", "The directory is `data`, or `inbox` for the fullest inbox that exists."),
     ("limit_hits_total", "[Limits](#limits) explains the label."),
     ("member_lag_entries", "A member appears once it has answered this leader."),
@@ -45,7 +48,7 @@ const DETAILS: &[(&str, &str)] = &[
     ("revision", "It rises with each write."),
     (
         "spare_voters",
-        "Silent, revoked, full and lagging voters count as failed. Only the leader reports it. Unlike `cluster status`, it misses damage, and cuts between followers.",
+        "Silent, revoked, full and lagging voters count as failed. Only the leader reports it. Unlike `cluster status`, it does not detect damaged data, or network partitions between followers.",
     ),
     ("store_bytes", "Recent writes are only in the log until the next checkpoint."),
     ("store_refuses_writes", "Only the leader reports it."),

@@ -146,7 +146,7 @@ impl DeadLeader {
                 let started = muted(self.local.raft.handle_transfer_leader(succession)).await;
                 tracing::debug!(
                     ?started,
-                    "the process of the leader has ended, so this node starts an election"
+                    "the process of the leader has exited, so this node starts an election"
                 );
                 break;
             }

@@ -186,7 +186,7 @@ impl Reader<'_> {
                 let name = self.name()?;
                 let len = self.u16()? as usize;
                 if len > MAX_TARGET {
-                    return Err(Malformed("the target of a link is too long"));
+                    return Err(Malformed("the target of a symlink is too long"));
                 }
                 let target = self.take(len)?.to_vec();
                 let (is_direct, inode) = self.entry_extension(format)?;

@@ -129,7 +129,7 @@ async fn accept(
     let mut turn = None;
     if grant.terms.root.is_shared() {
         let busy = |_| {
-            Refusal::new(FailureCode::Busy, "an earlier attempt has not ended; try again later")
+            Refusal::new(FailureCode::Busy, "an earlier attempt is still running; try again later")
         };
         turn = timeout(patience, Arc::clone(&trees.shared_root).acquire_owned())
             .await

@@ -104,7 +104,7 @@ impl HardLink {
         if kind == EntryKind::Link && !self.rules.is_privileged {
             let target = base.read_link(&self.first_path).map_err(failed("reading the link"))?;
             if !self.allows_links || !stays_inside(target.as_bytes(), self.depth) {
-                let why = "the link may lead out of the directory, and the receiver lacks the option `--privileged`";
+                let why = "the symlink may point outside the directory, and the receiver lacks the option `--privileged`";
                 return Err(EntryFailure::new(FailureReason::Link, why));
             }
         }

@@ -226,7 +226,7 @@ impl TreeSender {
             return refusal;
         }
         let message = if !self.plan.link_dest.is_empty() {
-            "its version cannot link to older copies: update it, or send without the option `--link-dest`"
+            "its version cannot hard-link to older copies: update it, or send without the option `--link-dest`"
         } else if self.plan.archive {
             "its version cannot receive archives: update it, or send without the option `--archive`"
         } else if self.max_delete.is_some() {
@@ -446,8 +446,9 @@ impl TreeSender {
                     let entry = protocol::decode_corrected(&body)?;
                     let path =
                         self.state.lock().unsettled.get(&entry).map(|entry| entry.path.clone());
-                    let unknown =
-                        TransferError::Protocol("the receiver has corrected an unknown entry");
+                    let unknown = TransferError::Protocol(
+                        "the receiver has updated the metadata of an unknown entry",
+                    );
                     self.plan.report_corrected(self.addr, &path.ok_or(unknown)?);
                     continue;
                 }

@@ -406,7 +406,7 @@ pub(crate) fn check_name_is_free(
         (Existing::KeepBoth, _) | (Existing::Replace, FileKind::File) => return Ok(()),
         (Existing::Skip | Existing::Refuse, _) => return Err(existing.refusal()),
         (Existing::Replace, FileKind::Directory) => "a directory",
-        (Existing::Replace, FileKind::Other) => "a link, a device, a pipe or a socket",
+        (Existing::Replace, FileKind::Other) => "a symlink, a device, a pipe or a socket",
     };
     let message = format!(
         "{what} has this name at the receiver, and only regular files are replaced: remove it there, or use another name"

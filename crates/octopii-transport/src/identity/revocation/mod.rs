@@ -23,7 +23,7 @@ pub enum RevokeError {
     /// The list of revocations is full.
     #[error(
         "the list of revocations is full: replace the authority (`octopii cluster replace-authority`); all old certificates \
-         then end, and revocations of single certificates leave the list"
+         then become invalid, and revocations of single certificates leave the list"
     )]
     Full,
     /// The revocation is in force, but could not be stored. A restart would lose it.

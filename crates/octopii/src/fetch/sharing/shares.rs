@@ -234,9 +234,10 @@ impl Shares {
         };
 
         match self.0.iter().find(|(other, _)| other.name == share.name) {
-            Some((other, _)) => {
-                Err(format!("{} has the same name: share it through a link", other.path.display()))
-            }
+            Some((other, _)) => Err(format!(
+                "{} has the same name: share it through a symlink",
+                other.path.display()
+            )),
             None => Ok(share),
         }
     }
@@ -288,8 +289,9 @@ pub(super) fn source_status(error: &SourceError, path: &str) -> Status {
         SourceError::NotFound(_) | SourceError::NotADirectory(_) => missing(path),
         SourceError::Unreadable { error, .. } => io_status(error, path),
         SourceError::NotAFile(_) => {
-            let message =
-                format!("{path:?} is a link or a special file: fetch its directory or its target");
+            let message = format!(
+                "{path:?} is a symlink or a special file: fetch its directory or its target"
+            );
             Status::new(Code::FailedPrecondition, message)
         }
         _ => Status::new(

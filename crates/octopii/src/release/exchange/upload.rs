@@ -60,8 +60,8 @@ impl Upload {
                 .blocking(&self.selection, move |source| source.is_unchanged(&content, is_suspect))
                 .await
         {
-            let message = "the source has changed during the upload, so nothing was published: wait for the end of the \
-                           build, or exclude the files that change";
+            let message = "the source has changed during the upload, so nothing was published: wait for the build to \
+                           finish, or exclude the files that change";
             results.fill(Err(Status::new(Code::InvalidArgument, message)));
         }
         results

@@ -46,7 +46,7 @@ pub(crate) fn failed(path: &Path) -> impl Fn(io::Error) -> DiskError {
             }
             _ if BrokenLink::of(&error).is_some() => DiskError::new(
                 Cause::InvalidSource,
-                format!("cannot copy the link {path}: {error}"),
+                format!("cannot copy the symlink {path}: {error}"),
             ),
             _ => DiskError::new(Cause::Unusable, format!("{path}: {error}")),
         }

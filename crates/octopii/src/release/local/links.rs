@@ -59,8 +59,8 @@ impl LeavingLinks {
         let (path, target) = self.local.first.as_ref().or_else(|| absolute?.first.as_ref())?;
         let example = format!("{} -> {}", display_path(path), display_path(target));
         let links = match self.local.count + absolute.map_or(0, |it| it.count) {
-            1 => format!("the link {example} leads"),
-            count => format!("{count} links, such as {example}, lead"),
+            1 => format!("the symlink {example} points"),
+            count => format!("{count} symlinks, such as {example}, point"),
         };
         Some(format!(
             "{links} to content that other machines do not get: --copy-unsafe-links publishes it"

@@ -123,7 +123,7 @@ impl Site {
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
                 return refuse(
                     Cause::Busy,
-                    "is in use by another follower or sender: wait for its end".into(),
+                    "is in use by another follower or sender: wait for it to finish".into(),
                 );
             }
             lock => lock.map_err(failed(path))?,
@@ -351,7 +351,7 @@ impl Site {
             let path = display_path(&self.repository.path.join(CURRENT));
             return Err(DiskError::new(
                 Cause::Unusable,
-                format!("{path} is a directory, not a link: move it away"),
+                format!("{path} is a directory, not a symlink: move it away"),
             ));
         }
         // The state comes first, so that the command is due after any crash.

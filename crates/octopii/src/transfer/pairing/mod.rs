@@ -381,7 +381,7 @@ impl Pairing {
     #[compile_once]
     async fn reconnect(&self, lost: &Connected) -> Result<Connected, PairingError> {
         tracing::warn!(
-            "lost the connection to {}, and waiting for the next one: if the command there has ended, repeat it to continue",
+            "lost the connection to {}, and waiting for the next one: if the command there has exited, repeat it to continue",
             lost.addr
         );
         self.connect().await

@@ -86,7 +86,7 @@ fn links_that_leave_the_source_are_named_or_copied() {
         let put = || world.releases.put("site", &source);
         let published = put().await.unwrap();
         assert!(
-            published.warnings()[0].starts_with("2 links, such as weights -> ../../blobs/1"),
+            published.warnings()[0].starts_with("2 symlinks, such as weights -> ../../blobs/1"),
             "{published:?}"
         );
 
@@ -110,7 +110,7 @@ fn links_that_leave_the_source_are_named_or_copied() {
         );
 
         for (target, cause) in
-            [("../missing", "cannot copy the link"), ("../..", "a directory above it")]
+            [("../missing", "cannot copy the symlink"), ("../..", "a directory above it")]
         {
             symlink(target, source.join("bad")).unwrap();
             let error = put().copy_unsafe_links().await.unwrap_err();

@@ -106,7 +106,7 @@ fn link_that_was_switched_by_hand_shows_and_stays_until_the_next_order() {
             fs::rename(world.path("srv/mine"), world.path("srv/current")).unwrap();
             let release =
                 world.until("the truth", |it| it.followers()[0].current() == Some(first)).await;
-            assert!(release.followers()[0].error().unwrap().contains("has changed the link"));
+            assert!(release.followers()[0].error().unwrap().contains("has changed the symlink"));
 
             world.write("build/a", "3");
             let staged =

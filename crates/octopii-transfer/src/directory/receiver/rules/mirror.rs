@@ -240,14 +240,14 @@ impl Mirror {
         match self.links {
             AllowedLinks::Any => Ok(Node::Link(target.to_owned())),
             _ if !is_inside && !can_shorten => refuse(
-                "the link may lead out of the directory, and the receiver lacks the option `--privileged`",
+                "the symlink may point outside the directory, and the receiver lacks the option `--privileged`",
             ),
             AllowedLinks::None => {
                 refuse("the receiver does not accept symbolic links without its option `--links`")
             }
             AllowedLinks::Inside if is_inside => Ok(Node::Link(target.to_owned())),
             AllowedLinks::Inside => {
-                let warning = "the receiver shortened targets of links such as a/../b to b";
+                let warning = "the receiver shortened symlink targets such as a/../b to b";
                 place.root.warnings.add(path, warning);
                 Ok(Node::Link(direct))
             }

@@ -68,7 +68,7 @@ impl Walk {
         if !is_inside && !is_direct && !takes_any {
             let remedy =
                 Remedy { as_link: Some("`--archive`"), as_content: "`--copy-unsafe-links`" };
-            return omit(name, "a symbolic link that may lead out of the directory", remedy);
+            return omit(name, "a symbolic link that may point outside the directory", remedy);
         }
         if !self.plan.links && !self.plan.archive {
             let option =
@@ -101,10 +101,10 @@ impl Walk {
             return match as_link {
                 Some(option) => {
                     format!(
-                        "a share never follows links; {option} keeps it, or use ssh and {as_content}"
+                        "a share never follows symlinks; {option} keeps it, or use ssh and {as_content}"
                     )
                 }
-                None => format!("a share never follows links; use ssh and {as_content}"),
+                None => format!("a share never follows symlinks; use ssh and {as_content}"),
             };
         }
         match (self.has_content(path), as_link) {

@@ -115,14 +115,14 @@ impl Run<'_> {
         }
         if self.is_linked_by_hand && self.target(orders).is_none() {
             return Some(
-                "somebody else has changed the link current: the next put, use or undo moves it"
+                "somebody else has changed the symlink `current`: the next put, use or undo moves it"
                     .to_owned(),
             );
         }
         let outdated = self.command.as_ref().filter(|command| command.is_outdated)?.version;
         let (_, current) = steps.iter().find(|(step, _)| *step == Step::Exec)?;
         Some(format!(
-            "the command for version {outdated} still runs: `octopii release use {} {current} --interrupt` ends it",
+            "the command for version {outdated} still runs: `octopii release use {} {current} --interrupt` stops it",
             self.follow.name
         ))
     }

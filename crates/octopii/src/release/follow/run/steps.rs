@@ -72,10 +72,15 @@ impl Run<'_> {
         let failure = match ending {
             // The link stays until the turn of this follower, and the command must not begin again.
             Ending::Interrupted if rolled_out.is_some() && !self.follow.runs_once => {
-                Failure::of_hook("command after the switch", "an order has ended it", 1)
+                Failure::of_hook(
+                    "command after the switch",
+                    "a later put, use or undo stopped it",
+                    1,
+                )
             }
             Ending::Interrupted => {
-                let warning = format!("an order has ended the command for version {version}");
+                let warning =
+                    format!("a later put, use or undo stopped the command for version {version}");
                 (self.follow.on_event)(FollowEvent::Warning(warning));
                 return Ok(());
             }
