@@ -99,26 +99,31 @@ impl<'a> Cluster<'a> {
     /// Checks the status and the content of the releases of a part.
     fn check_part(&self, part: &str) {
         for (name, released) in expected()[part].as_object().unwrap() {
-            // After a restore, the node becomes the holder of each version when it has verified its
-            // copy.
-            let found =
-                self.await_status(name, |found| is_same(&found["versions"], &released["versions"]));
+            let found = self.check_versions(name, released);
             let mut released = released.clone();
             if self.has_stalled() && part == "early" {
                 released["followers"] = found["followers"].clone();
                 released["rollout"] = json!({ "version": rolled_out(name) });
             }
             assert_same(&found, &released);
-
-            let versions = released["versions"].as_array().unwrap();
-            assert_eq!(self.node.ask_all(&format!("release verify {name}")).len(), 2);
-            for (version, page) in versions.iter().zip(["old", "new"]) {
-                self.node.ask(&format!("release get {name} copy --version {}", version["version"]));
-                let copy = self.node.home.path().join("copy");
-                assert_eq!(fs::read_to_string(copy.join("page")).unwrap(), page);
-                fs::remove_dir_all(copy).unwrap();
-            }
         }
+    }
+
+    /// Checks the versions of a release and their content. Returns its status.
+    fn check_versions(&self, name: &str, released: &Value) -> Value {
+        // After a restore, the node becomes the holder of each version when it has verified its
+        // copy.
+        let found =
+            self.await_status(name, |found| is_same(&found["versions"], &released["versions"]));
+        let versions = released["versions"].as_array().unwrap();
+        assert_eq!(self.node.ask_all(&format!("release verify {name}")).len(), 2);
+        for (version, page) in versions.iter().zip(["old", "new"]) {
+            self.node.ask(&format!("release get {name} copy --version {}", version["version"]));
+            let copy = self.node.home.path().join("copy");
+            assert_eq!(fs::read_to_string(copy.join("page")).unwrap(), page);
+            fs::remove_dir_all(copy).unwrap();
+        }
+        found
     }
 
     /// Starts both followers of a release in their directories. Their commands write to the file
@@ -234,7 +239,17 @@ fn backup_restores_both_open_rollouts() {
     let home = unpacked();
     let cluster = Cluster::start(&home, Node::restore);
     assert_eq!(cluster.node.ask_all("release list").len(), 2);
-    cluster.check_part("early");
-    cluster.complete_running();
+    for name in ["running", "halted"] {
+        let released = &expected()["early"][name];
+        let found = cluster.check_versions(name, released);
+        // A restore must not switch any machine without an order.
+        let rollout = json!({ "version": rolled_out(name), "state": "halted" });
+        assert_same(&found, &json!({ "current": released["current"], "rollout": rollout }));
+    }
+
+    let _followers = cluster.follow("running");
+    let version = rolled_out("running");
+    cluster.node.ask(&format!("release use running {version} --batch 1 --wait 60s --expect 2"));
+    cluster.check_followers("running", "new", "web2 new\n");
     cluster.continue_halted();
 }

@@ -111,11 +111,8 @@ fn judge(
         && !followers.is_empty()
         && let Some(rollback) = &known.ledger.course.rollback
     {
-        let progress = progress(name, rollback, followers);
-        return Err(unmet(
-            format!("the rollback to version {version} of {name} goes on: {progress}"),
-            false,
-        ));
+        let subject = format!("the rollback to version {version} of {name}");
+        return Err(judge_rollback(&subject, name, rollback, followers));
     }
     let others = lagging(record, version, followers);
     let has_given_up = |it: &&Report| it.ordered >= record.ordered && it.refused.contains(&version);
@@ -161,19 +158,9 @@ fn judge_rollout(known: &Known, rollout: &Rollout, followers: &[Follower]) -> Un
                 );
             };
             if let Some(rollback) = &known.ledger.course.rollback {
-                if rollback.turns.is_empty() {
-                    let result = format!(
-                        "most of its followers are out of contact: they will go back to version {head} in batches when they return"
-                    );
-                    return unmet(format!("{subject} {end}{reason}, and {result}"), true);
-                }
-                let progress = progress(name, rollback, followers);
-                return unmet(
-                    format!(
-                        "{subject} {end}{reason}, and its rollback to version {head} goes on: {progress}"
-                    ),
-                    false,
-                );
+                let subject =
+                    format!("{subject} {end}{reason}, and its rollback to version {head}");
+                return judge_rollback(&subject, name, rollback, followers);
             }
             let away = lagging(record, head, followers);
             let has_given_up =
@@ -188,6 +175,18 @@ fn judge_rollout(known: &Known, rollout: &Rollout, followers: &[Follower]) -> Un
             unmet(format!("{subject} {end}{reason}, and {result}"), away.iter().all(has_given_up))
         }
     }
+}
+
+/// A rollback that gives no turns stays open only for the followers that are out of contact.
+fn judge_rollback(subject: &str, name: &str, rollback: &Rollout, followers: &[Follower]) -> Unmet {
+    if rollback.turns.is_empty() {
+        let text = format!(
+            "{subject} waits, because most followers are out of contact. It continues when they \
+             return, and `octopii release undo {name}` ends it"
+        );
+        return unmet(text, true);
+    }
+    unmet(format!("{subject} goes on: {}", progress(name, rollback, followers)), false)
 }
 
 /// Says how far a running rollout or rollback has come, and what it waits for.

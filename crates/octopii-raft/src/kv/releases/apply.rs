@@ -320,7 +320,9 @@ fn follow(state: &mut StateWriter<'_>, name: &str, statement: Statement) -> Appl
         Some(id) => follower(state, &follower_key(name, (report.node, id)))?,
         None => None,
     };
-    let lease = match follower(state, &key)? {
+    let earlier = follower(state, &key)?;
+    let stops = report.has_stopped && earlier.as_ref().is_some_and(|it| !it.report.has_stopped);
+    let lease = match earlier {
         Some(Follower { lease, .. }) => {
             Lease::require(state, lease)?.renew(state).map(|()| lease)?
         }
@@ -342,18 +344,19 @@ fn follow(state: &mut StateWriter<'_>, name: &str, statement: Statement) -> Appl
         Lease::require(state, lease)?.remove(state);
         end_lease(state, lease)?;
     }
-    observe(state, name, follower)
+    observe(state, name, follower, stops)
 }
 
 fn remove_follower(state: &mut StateWriter<'_>, name: &str, key: &[u8]) -> Applied {
     let Some(mut gone) = follower(state, key)? else { return Ok(()) };
     state.delete(key);
     gone.report.has_stopped = true;
-    observe(state, name, gone)
+    observe(state, name, gone, false)
 }
 
-/// Draws the conclusions from a follower that has reported or has left.
-fn observe(state: &mut StateWriter<'_>, name: &str, follower: Follower) -> Applied {
+/// Draws the conclusions from a follower that has reported or has left. `stops` says that it
+/// was stopped on purpose with this report.
+fn observe(state: &mut StateWriter<'_>, name: &str, follower: Follower, stops: bool) -> Applied {
     if !has_ledgers(state) {
         return Ok(());
     }
@@ -364,6 +367,8 @@ fn observe(state: &mut StateWriter<'_>, name: &str, follower: Follower) -> Appli
         release.ledger.good = current;
     }
     if release.ledger.giving_turns().is_some() {
+        let fleet_size = &mut release.ledger.course.fleet_size;
+        *fleet_size = fleet_size.saturating_sub(stops.into());
         let mut followers = followers(state, name)?;
         followers.retain(|other| other.lease != follower.lease);
         followers.push(follower);

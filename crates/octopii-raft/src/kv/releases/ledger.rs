@@ -41,8 +41,11 @@ pub struct Course {
     pub rollback: Option<Rollout>,
     /// Whether the rollout was rolled back automatically, and no `undo` has come since.
     pub absorbs_undo: bool,
-    /// The number of running followers when the rollback began.
+    /// The number of followers when the rollout or rollback began, less those that were stopped
+    /// since. It includes those that are out of contact.
     pub fleet_size: u64,
+    /// Whether this rollout, or one that it has replaced, rolls out the head itself.
+    pub has_tried_head: bool,
 }
 
 /// What a follower says beside its [`Progress`], from cluster version 6 on. Such a follower

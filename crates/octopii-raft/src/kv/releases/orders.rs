@@ -99,7 +99,8 @@ impl Release {
     pub(super) fn halt_after_restore(&mut self) {
         let ledger = &mut self.ledger;
         ledger.show_rollback();
-        ledger.course = Course { before: ledger.course.before, ..Course::default() };
+        let Course { before, fleet_size, has_tried_head, .. } = ledger.course;
+        ledger.course = Course { before, fleet_size, has_tried_head, ..Course::default() };
         if let Some(rollout) = &mut ledger.rollout {
             rollout.state = RolloutState::Halted;
             rollout.turns.clear();
@@ -149,13 +150,12 @@ impl Release {
     /// after the rollout began.
     fn notice_late_head(&mut self, followers: &[Follower]) {
         let head = self.record.head;
-        // A rollout of the head itself moves the followers there, and has yet to prove it.
-        if self.ledger.open_rollout().is_some_and(|rollout| Some(rollout.version) == head) {
-            return;
-        }
+        let course = &mut self.ledger.course;
         let at_head = followers.iter().filter(|it| head.is_some() && served_by(it) == head).count();
-        if self.has_course && 2 * at_head > followers.len() {
-            self.ledger.course.before = head;
+        let is_most = 2 * at_head as u64 > course.fleet_size.max(running(followers));
+        // A rollout of the head moves the followers there, and has yet to prove it.
+        if self.has_course && is_most && !course.has_tried_head {
+            course.before = head;
         }
     }
 
@@ -225,16 +225,28 @@ impl Release {
         // rollout that was replaced.
         self.record.staged.take_if(|staged| *staged == version);
         let is_running = self.is_rolling_out();
-        let before = if self.has_course { self.version_before(version, followers) } else { None };
+        let course =
+            if self.has_course { self.new_course(version, followers) } else { Course::default() };
         match &mut self.ledger.rollout {
             // A repeated command must not forget who has a turn.
             Some(same) if is_running && same.version == version => same.set_terms(terms, followers),
             other => {
                 *other = Some(Rollout::new(revision, version, terms, followers));
-                self.ledger.course = Course { before, ..Course::default() };
+                self.ledger.course = course;
             }
         }
         Ok(())
+    }
+
+    fn new_course(&self, version: u64, followers: &[Follower]) -> Course {
+        let replaces_trial =
+            self.ledger.open_rollout().is_some() && self.ledger.course.has_tried_head;
+        Course {
+            before: self.version_before(version, followers),
+            fleet_size: running(followers),
+            has_tried_head: replaces_trial || self.record.head == Some(version),
+            ..Course::default()
+        }
     }
 
     /// Returns the version that the followers serve before a rollout of `version`. That is not the

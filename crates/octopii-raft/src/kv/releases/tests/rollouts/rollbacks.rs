@@ -89,6 +89,46 @@ fn a_rollout_of_the_head_does_not_become_its_own_way_back() {
 }
 
 #[test]
+fn a_head_stays_unproven_if_another_rollout_replaces_its_own() {
+    let mut fleet = Fleet::new(3);
+    fleet.store.order(fleet.next, false).unwrap();
+    fleet.roll_out(Batch::Count(1), false);
+    fleet.all_say(0..3, Standing::Ready);
+    fleet.all_say(0..2, Standing::Switched);
+    fleet.say(2, Standing::Failed);
+
+    fleet.next = fleet.store.begin(&[1, 2]);
+    fleet.roll_out(Batch::Count(1), false);
+    fleet.undo(None).unwrap();
+    assert_eq!(fleet.store.record().head, Some(fleet.first));
+}
+
+#[test]
+fn the_first_follower_to_return_is_no_majority() {
+    let mut fleet = Fleet::new(3);
+    let head = fleet.store.put();
+    fleet.roll_out(Batch::Count(1), false);
+    (0..3).for_each(|id| fleet.expire(id));
+    let report = Report { current: Some(head), ..fleet.report(0, Standing::Ready) };
+    fleet.send(report, Standing::Ready, None);
+    assert_eq!(fleet.ledger().course.before, Some(fleet.first));
+}
+
+#[test]
+fn a_rollback_does_not_wait_for_followers_that_were_stopped() {
+    let mut fleet = Fleet::new(3);
+    fleet.roll_out(Batch::Count(1), true);
+    fleet.all_say(0..3, Standing::Ready);
+    fleet.say(0, Standing::Failed);
+    for id in [1, 2] {
+        let report = Report { has_stopped: true, ..fleet.report(id, Standing::Ready) };
+        fleet.send(report, Standing::Switched, None);
+    }
+    fleet.come_back(0);
+    assert!(!fleet.is_rolling_back());
+}
+
+#[test]
 fn a_head_that_succeeds_during_a_halt_becomes_the_way_back() {
     let mut fleet = Fleet::new(3);
     let head = fleet.store.put();
