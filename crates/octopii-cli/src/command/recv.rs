@@ -228,7 +228,6 @@ async fn receive_all(
                 tracing::warn!("the ticket has expired, but local nodes can still send");
                 return std::future::pending().await;
             }
-            Err(PairingError::Unused) if serves_many => return Ok(()),
             Err(e) => return Err(ticket::failure(e)),
         }
     }

@@ -117,11 +117,9 @@ fn a_ticket_for_several_machines_can_expire() {
         has_received(&to);
     }
 
-    // Without an expiry, these commands would never end.
-    for command in [&["send", "file"][..], &["recv"]] {
-        let mut brief = Issuer::start(&from, &[command, &["--keep", "--ttl", "100ms"]].concat());
-        brief.succeeded();
-    }
+    let brief = from.run(&["send", "file", "--keep", "--ttl", "100ms", "--listen", "127.0.0.1:0"]);
+    assert_eq!(brief.status.code(), Some(1));
+    assert!(stderr(&brief).contains("the ticket has expired"), "{brief:?}");
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::pin::pin;
 
 use futures_util::FutureExt;
 use octopii::Peer;
-use octopii::transfer::{Pairing, PairingError};
+use octopii::transfer::Pairing;
 use octopii_ssh::internal::Stop;
 
 use super::conclude;
@@ -44,8 +44,8 @@ pub(super) async fn send(
         let sending = pin!(pairing.send(&plan.content.items, &send));
         let advice = "stopped before the other machine had everything";
         let results = match stop.guard_transfer(pairing.node(), advice, sending).await {
-            Ok(Err(PairingError::Unused)) | Err(_) if serves_many => return Ok(()),
             Ok(results) => results.map_err(ticket::failure)?,
+            Err(_) if serves_many => return Ok(()),
             Err(stopped) => return Err(stopped.into()),
         };
         let results: Vec<_> =
