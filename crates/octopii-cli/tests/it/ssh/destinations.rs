@@ -19,8 +19,14 @@ The commands are `octopii send SOURCE web1:DESTINATION`, `octopii get web1:SOURC
 `octopii rsync -a SOURCE web1:DESTINATION`, and `scp -r SOURCE web1:DESTINATION` of OpenSSH 9.2.";
 
 const CONCLUSION: &str = "\
-`--delete` acts in the directory that receives `a.txt`, so try it with `--dry-run` first.
-[The reference](transfers.md) has the rules for existing files, and for copies without ssh.";
+`send` treats its destination as a directory, unless it is an existing file or ends with the name of
+the source. To rename the copy, use `--as`. `get` does not merge `site` into an unrelated directory
+unless you write `site/`, and adds a number to the name instead.
+
+`--delete` removes files from the directory in which the copy lands. For example,
+`get --delete web1:site/ dir` deletes the other file in `dir`. So try `--dry-run` first.
+
+[Transfers](transfers.md) has the rules for existing files, and for copies without ssh.";
 
 const SOURCES: [&str; 3] = ["a.txt", "site", "site/"];
 const DESTINATIONS: [&str; 5] = ["new", "new/", "dir", "dir/", "old.txt"];
