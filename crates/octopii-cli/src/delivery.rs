@@ -265,7 +265,7 @@ pub(crate) fn check_entries<'a>(
         (1, _) => "1 entry of the directory failed".to_owned(),
         (2.., _) => format!("{failed} entries of the directory failed"),
         (0, 1..) if strict => {
-            format!("--strict allows no omitted entries, and there are {omitted}")
+            format!("--strict allows no omitted entries, but the transfer omitted {omitted}")
         }
         _ => return Ok(()),
     }))

@@ -98,7 +98,8 @@ fn name_in_transfer(error: &TransferError, host: &str) -> String {
             format!("{host} could not complete the transfer: {refusal}")
         }
         TransferError::OutcomeUnknown { error, .. } => format!(
-            "everything was sent, but whether {host} has stored it is unknown: {}; ask its status later",
+            "everything was sent, but it is unknown whether {host} has stored it: {}; check on \
+             that host later",
             name_in_transfer(error, host)
         ),
         _ => error.to_string(),

@@ -28,7 +28,12 @@ pub(crate) fn record(cluster: ClusterId, id: NodeId, role: PeerRole) -> Vec<Peer
     };
     let path = dir.join(cluster.to_string());
     create_dir_durable(&dir).and_then(|()| append(&path, id, role)).unwrap_or_else(|e| {
-        tracing::warn!(target: ADVICE, "cannot record the id in {} ({e}), so nothing warns of its reuse", path.display());
+        tracing::warn!(
+            target: ADVICE,
+            "cannot record the id in {} ({e}), so you will get no warning if you issue this id \
+             again",
+            path.display()
+        );
         Vec::new()
     })
 }

@@ -153,7 +153,7 @@ fn run(output: Output, command: Command) -> Result<(), Failure> {
     runtime.shutdown(std::time::Duration::from_secs(2));
     let outcome = outcome.map_err(|failure| match failure.kind {
         Kind::Unreachable if asks_local_nodes => Failure::unreachable(format!(
-            "{failure}; `octopii up` starts the local nodes, and --node names others"
+            "{failure}; `octopii up` starts the local nodes, and --node selects other nodes"
         )),
         _ => failure,
     });

@@ -35,8 +35,8 @@ use crate::output::CommandLine;
 use crate::output::log::ADVICE;
 use crate::ticket::Meeting;
 
-const LISTENS_ON_TCP: &str =
-    "--tcp is for the side that listens: this one tries TCP by itself, or use --transport tcp";
+const LISTENS_ON_TCP: &str = "--tcp is for the side that listens: leave it out, because this side \
+    falls back to TCP automatically. To force TCP, use --transport tcp";
 
 /// A [`Push`] or a [`Pull`], with the way to its peers and its options.
 pub(crate) struct Plan<C> {
@@ -135,7 +135,11 @@ fn ends_with_slash(path: &Path) -> bool {
 /// Warns that a slash after a source does not mean its content. With `--delete`, a user of rsync
 /// expects another directory to lose files.
 fn warn_of_slash(source: &dyn Display, copy: &dyn Display) {
-    tracing::warn!(target: ADVICE, "{source} arrives as {copy}, also with its slash, and --delete acts there; --as NAME selects another name");
+    tracing::warn!(
+        target: ADVICE,
+        "{source} arrives as {copy} despite the trailing slash, so --delete removes files in \
+         {copy}; --as NAME selects another name"
+    );
 }
 
 /// Resolves the flags for a ticket. Without a `ticket`, the command prints one that `permits` the

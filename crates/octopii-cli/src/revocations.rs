@@ -48,13 +48,17 @@ fn read_at_start(path: &Path) -> Result<BTreeSet<Entry>, Failure> {
         // A service can have the home of another user, in which it has never stored anything.
         Err(e) if e.kind() != io::ErrorKind::InvalidData && !path.exists() => {
             tracing::warn!(
-                "cannot keep revocations in {} ({e}): set OCTOPII_STATE_DIR",
+                "cannot keep revocations in {} ({e}): set OCTOPII_STATE_DIR to a writable \
+                 directory",
                 path.display()
             );
             Ok(BTreeSet::new())
         }
         read => read.map_err(|e| {
-            Failure::at(path, format_args!("{e}: restore the file, or delete it and revoke again"))
+            Failure::at(
+                path,
+                format_args!("{e}: restore the file, or delete it and repeat the revocations"),
+            )
         }),
     }
 }

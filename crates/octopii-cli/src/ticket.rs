@@ -107,7 +107,8 @@ async fn resolve((host, port): &(String, u16)) -> Result<Vec<SocketAddr>, Failur
         found.filter(|addr| !addr.ip().is_unspecified() && !addr.ip().is_multicast()).collect();
     match found.is_empty() {
         true => Err(failed(
-            &"no machine can connect to it: name the address that is forwarded to this one",
+            &"no machine can connect to this address: name the public address that is \
+                 forwarded to this machine",
         )),
         false => Ok(found),
     }
@@ -144,7 +145,8 @@ fn read_pasted() -> io::Result<String> {
     let mut bytes = Vec::new();
     if io::stdin().is_terminal() {
         STDERR.line(
-            "Paste the ticket, and press Enter. If nothing happens, Ctrl-D shows what is wrong with it.",
+            "Paste the ticket, and press Enter. If nothing happens, press Ctrl-D to see what is \
+             wrong with the ticket.",
         );
     }
     let mut input = io::stdin().lock().take(limit as u64 + 1);

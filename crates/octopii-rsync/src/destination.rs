@@ -168,7 +168,7 @@ impl Destination {
         if offer.dry_run != options.dry_run {
             return Err(Refusal::new(
                 FailureCode::Rejected,
-                "the two ends disagree about --dry-run",
+                "the sender and the receiver disagree about --dry-run",
             ));
         }
 
@@ -211,7 +211,7 @@ impl Destination {
 
         if !options.dry_run {
             if missing.len() > 1 && !options.mkpath {
-                let why = "its parent is missing: create that, or add --mkpath";
+                let why = "its parent directory is missing: create the parent, or add --mkpath";
                 return Err(self.refusal(FailureCode::Io, why));
             }
             for dir in missing.iter().rev() {
@@ -253,7 +253,7 @@ impl Destination {
                 Ok(snapshot) => snapshots.push(snapshot),
                 Err(e) => {
                     let name = display_path(typed);
-                    let advice = "the path is relative to the destination, unless it is absolute";
+                    let advice = "a relative path is resolved from the destination directory";
                     self.warn(format!("--link-dest cannot use {name}: {e}; {advice}"));
                 }
             }
@@ -290,7 +290,7 @@ impl Destination {
     /// Ends an attempt. The next one reports what this one has not completed.
     pub(super) fn end(&self, is_complete: bool) {
         if let Err(e) = self.keep.lock().finish(&|| true) {
-            self.warn(format!("a hidden file of --delay-updates stays: {e}"));
+            self.warn(format!("a temporary file of --delay-updates was left behind: {e}"));
         }
         // Until then, this run can still continue an expired file.
         if is_complete && self.requests_files() && !self.rules.options.dry_run {
@@ -409,7 +409,8 @@ impl Rules for Destination {
         }
         let finished = self.keep.lock().finish(is_stopped);
         if self.rules.options.delay_updates && is_stopped() {
-            let warning = "only some files of --delay-updates may have their new versions: repeat the command";
+            let warning = "--delay-updates was interrupted, so some files may still have their old \
+                 versions: repeat the command";
             self.warn(warning.to_owned());
         }
         finished
@@ -441,7 +442,7 @@ impl Rules for Destination {
             Err(e) => {
                 let path = display_path(path);
                 (self.report)(Change::Error(format!(
-                    "{path} stays, because its rules cannot be read: {e}"
+                    "{path} was not deleted, because the filter rules for it cannot be read: {e}"
                 )));
                 return true;
             }

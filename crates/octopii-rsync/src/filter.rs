@@ -129,7 +129,8 @@ impl<'a> Parser<'a> {
             return Err(Error::new(
                 ExitCode::USAGE,
                 format!(
-                    "{path:?} is one of more than {MAX_MERGED} merged files: does it merge itself?"
+                    "{path:?} exceeds the limit of {MAX_MERGED} merged filter files: check \
+                     whether the file merges itself"
                 ),
             ));
         }
@@ -215,13 +216,13 @@ impl<'a> Parser<'a> {
             return if text.is_none() {
                 self.add_cvs_lists(&modifiers)
             } else {
-                wrong(ExitCode::USAGE, "takes no pattern")
+                wrong(ExitCode::USAGE, "does not accept a pattern")
             };
         }
         let Some(text) =
             text.filter(|text| !text.is_empty()).or(has(b'C').then_some(b".cvsignore"))
         else {
-            return wrong(ExitCode::USAGE, "lacks its pattern");
+            return wrong(ExitCode::USAGE, "is missing its pattern");
         };
         if !is_merge {
             self.add_match(self.compile(text, b"-HP".contains(&kind), &modifiers));

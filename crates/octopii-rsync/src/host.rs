@@ -126,7 +126,10 @@ fn open(job: &[u8], events: &Events) -> Result<(Sender, Option<Receiver>), Error
     let unknown = |e| {
         Error::new(
             ExitCode::UNSUPPORTED,
-            format!("the job is unknown here ({e}): run the same Octopii on both sides"),
+            format!(
+                "the host does not understand the request ({e}): run the same version of Octopii \
+                 on both sides"
+            ),
         )
     };
     let Job { words, lists, mut sources, destination, is_pull, file_name } =

@@ -113,7 +113,10 @@ async fn try_run(
     if host_writes_in_place
         && outcome.as_ref().is_err_and(|error| error.code == ExitCode::INTERRUPTED)
     {
-        printer.warn("if the host is writing into a file, that is a mix of two versions until the host has finished it");
+        printer.warn(
+            "the host may still be writing into a file; until the host finishes, that file is a \
+             mix of two versions",
+        );
     }
     outcome.unwrap_or_else(|Error { code, message: why }| printer.fail(code, &why));
     Ok(Ending::Code(printer.finish()))
@@ -130,7 +133,8 @@ async fn finish_own_writes(printer: &Mutex<Printer>) {
     let mut stop = Stop::listen().unwrap_or_else(|_| Stop::never());
     for path in running.iter().map(|path| display_path(path)) {
         printer.lock().warn(&format!(
-            "finishing the write into {path}; another signal leaves a mix of two versions"
+            "finishing the write into {path}; if you interrupt again, the file is left as a mix \
+             of two versions"
         ));
     }
 

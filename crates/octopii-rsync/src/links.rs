@@ -34,9 +34,9 @@ pub(super) fn resolve(options: &Options, typed: &Path) -> io::Result<Option<Path
         return Ok(None);
     }
     paths::resolve(typed).map_err(|obstacle| match obstacle {
-        Obstacle::Foreign(link) => {
-            io::Error::other(format!("{link}: name the target, or add --insecure-links"))
-        }
+        Obstacle::Foreign(link) => io::Error::other(format!(
+            "{link}: use the target's path instead, or add --insecure-links"
+        )),
         Obstacle::Io(error) => error,
     })
 }

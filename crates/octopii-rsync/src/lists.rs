@@ -51,7 +51,10 @@ impl Options {
             let mut content = Vec::new();
             let room = MAX_LISTS - lists.values().map(Vec::len).sum::<usize>();
             if file.take(room as u64 + 1).read_to_end(&mut content)? > room {
-                return Err(io::Error::other("the lists are larger than 128 MiB: split the run"));
+                return Err(io::Error::other(
+                    "the file lists and filter files are larger than 128 MiB in total: split the \
+                     transfer into several commands",
+                ));
             }
             if is_utf16(&content, self.from0) {
                 if !is_blank(&content) {
@@ -64,7 +67,7 @@ impl Options {
         lists
             .get(name)
             .cloned()
-            .ok_or_else(|| io::Error::other("the command has not sent this file"))
+            .ok_or_else(|| io::Error::other("the local command did not send this file to the host"))
     }
 }
 

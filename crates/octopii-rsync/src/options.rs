@@ -202,7 +202,7 @@ impl Options {
                 } else if name == "data-port" {
                     return Err(Error::new(
                         ExitCode::UNSUPPORTED,
-                        format!("Octopii has no option {typed} here: set OCTOPII_DATA_PORT"),
+                        format!("`octopii rsync` has no option {typed}: set OCTOPII_DATA_PORT"),
                     ));
                 } else if is_long && name.len() == 1 || options.set(&name).is_none() {
                     return Err(Error::new(
@@ -210,7 +210,10 @@ impl Options {
                         format!("Octopii has no option {typed}: see --help, or use rsync"),
                     ));
                 } else if is_long && value.is_some() {
-                    return Err(Error::new(ExitCode::USAGE, format!("{typed} takes no value")));
+                    return Err(Error::new(
+                        ExitCode::USAGE,
+                        format!("{typed} does not accept a value"),
+                    ));
                 }
                 given.push(name);
             }

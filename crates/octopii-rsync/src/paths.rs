@@ -30,7 +30,8 @@ impl Paths {
         if options.files_from.as_deref().is_some_and(|list| colon(list).is_some()) {
             return Err(Error::new(
                 ExitCode::UNSUPPORTED,
-                "Octopii reads no --files-from on a host: pipe the list into --files-from=-",
+                "Octopii cannot read a --files-from list that is on a host: pipe the list into \
+                 --files-from=-",
             ));
         }
 
@@ -94,7 +95,8 @@ fn split(typed: &OsStr, first: Option<&HostPath>) -> Result<(Option<HostPath>, O
         (Some(host), _) => host,
         (None, Some(first)) if at == 0 => first.clone(),
         _ => {
-            let why = format!("{shown} names no host: write ./{shown} for a local path");
+            let why =
+                format!("{shown} has no host before the colon: write ./{shown} for a local path");
             return Err(Error::new(ExitCode::USAGE, why));
         }
     };
@@ -130,7 +132,8 @@ pub(super) fn launch(options: &Options) -> Result<Launch, Error> {
         // Such a shell would expand the variables of the script.
         Some("rsync") if has_sudo_shell(before) => Err(Error::new(
             ExitCode::UNSUPPORTED,
-            "--rsync-path cannot have sudo -i or -s before rsync: use sudo -H, or end it with octopii",
+            "--rsync-path cannot have sudo -i or -s before rsync: use sudo -H, or replace the \
+             word rsync with octopii",
         )),
         Some("rsync") => Ok(Launch::Behind(before.to_owned())),
         Some("octopii") => Ok(Launch::Program(line.to_owned())),

@@ -201,7 +201,7 @@ async fn copy_with_host(
 ) -> Result<(), Error> {
     let events = Arc::clone(&sender.events);
     let answer: Answer = serde_json::from_str(&session.shared()[0]).map_err(|e| {
-        Error::new(ExitCode::PROTOCOL, format!("the answer of the host is unknown: {e}"))
+        Error::new(ExitCode::PROTOCOL, format!("cannot understand the host's answer: {e}"))
     })?;
     let file_name = match answer {
         Ok(file_name) => file_name,
@@ -233,7 +233,8 @@ fn transport() -> Result<Transport, Error> {
 
 fn data_port() -> Result<u16, Error> {
     let word = std::env::var_os("OCTOPII_DATA_PORT").unwrap_or_default();
-    let wrong = |reason| Error::new(ExitCode::USAGE, format!("{word:?} is no port: {reason}"));
+    let wrong =
+        |reason| Error::new(ExitCode::USAGE, format!("{word:?} is not a valid port: {reason}"));
     ssh::parse_data_port(&word.to_string_lossy()).map_err(wrong)
 }
 
@@ -277,7 +278,10 @@ impl From<Stopped> for Error {
 }
 
 fn lost(why: &str) -> Error {
-    Error::new(ExitCode::PROTOCOL, format!("lost the host: {why}; repeat the command to continue"))
+    Error::new(
+        ExitCode::PROTOCOL,
+        format!("lost the connection to the host: {why}; repeat the command to continue"),
+    )
 }
 
 struct Host<'a> {

@@ -154,7 +154,11 @@ fn split(typed: &[u8], options: &Options) -> Result<Argument, Error> {
     if leads_up && options.files_from.is_none() {
         return Err(Error::new(
             ExitCode::USAGE,
-            format!("-R cannot repeat the `..` in {:?}: write `/./` behind it", as_path(typed)),
+            format!(
+                "-R cannot recreate the `..` in {:?} at the destination: write `/./` after the \
+                 `..`",
+                as_path(typed)
+            ),
         ));
     }
 
@@ -192,7 +196,8 @@ impl Scope {
         let mut requested = Requested::default();
         arguments(options, sources, &mut |argument| requested.add(&argument, expands))?;
         if requested.home.is_some() && options.relative {
-            let why = "with -R, the host would choose the directories of `~`: write `~/./PATH`, or the whole path";
+            let why = "with -R, the host's expansion of `~` would decide which directories are \
+                created here: write `~/./PATH`, or the whole path";
             return Err(Error::new(ExitCode::UNSUPPORTED, why));
         }
 
@@ -274,7 +279,10 @@ impl Scope {
         let missing: Vec<_> =
             dir.ancestors().take_while(|dir| !entered.contains_key(dir.as_os_str())).collect();
         if entered.len() + missing.len() > MAX_ENTERED {
-            return Err(io::Error::other("too many directories can have rules: split the run"));
+            return Err(io::Error::other(
+                "too many directories to check for per-directory filter rules: split the transfer \
+                 into several commands",
+            ));
         }
 
         let mut filter = match dir.ancestors().nth(missing.len()) {

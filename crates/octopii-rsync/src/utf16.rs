@@ -2,7 +2,7 @@
 
 /// Describes such a file, after its name.
 pub const SAVE_AS_UTF8: &str =
-    "it seems to be text in UTF-16: save it as UTF-8, or convert it with iconv";
+    "the file seems to be text in UTF-16: save it as UTF-8, or convert it with iconv";
 
 /// Number of bytes that decide about a file without a byte order mark.
 const SAMPLE: usize = 16 << 10;

@@ -40,8 +40,9 @@ impl HostPath {
         let first = path.split(|byte| *byte == b':').next().unwrap_or_default();
         if !first.is_empty() && first.iter().all(u8::is_ascii_digit) {
             return Err(format!(
-                "{shown} is not the address of a peer, such as web1:4700: write {login}:./{} for a path, \
-                 or use -e 'ssh -p PORT' for the port of ssh",
+                "{shown} has a number after the colon, but is not the address of a peer, such as \
+                 web1:4700: write {login}:./{} for a path, or use -e 'ssh -p PORT' to set the ssh \
+                 port",
                 path.escape_ascii()
             ));
         }

@@ -174,7 +174,8 @@ impl Dialogue {
                 Some("ready\n") => return Ok(Step::Ready),
                 Some(step) if step.ends_with("\r\n") => {
                     return Err(io::Error::other(
-                        "the ssh session has a terminal, which corrupts binary data: turn it off",
+                        "the ssh session has a terminal, which corrupts binary data: turn off \
+                         terminal allocation in ssh",
                     ));
                 }
                 Some(step) if step.starts_with("absent ") => {

@@ -46,14 +46,16 @@ impl CLibrary {
             Self::Unknown => return None,
             Self::Only32Bits => {
                 return Some(format!(
-                    "its C library has 32 bits, but {program} needs one of 64: use scp or rsync for this host"
+                    "its C library is 32-bit, but {program} needs a 64-bit one: use scp or rsync \
+                     for this host"
                 ));
             }
             Self::Glibc(version) if version >= needed => return None,
             Self::Glibc(version) if version >= OF_PACKAGES => (
                 format!("glibc {version}"),
                 format!(
-                    "use a package of Octopii here or there, which needs only glibc {OF_PACKAGES}"
+                    "install an Octopii package on this machine or on the host; the packages need \
+                     only glibc {OF_PACKAGES}"
                 ),
             ),
             Self::Glibc(version) => {
@@ -133,7 +135,7 @@ mod tests {
             ("3.0", None),
             ("unknown", None),
             ("", None),
-            ("2.28", Some("use a package")),
+            ("2.28", Some("install an Octopii package")),
             ("2.4", Some("use scp")),
             ("musl", Some("no packages for musl")),
         ] {

@@ -159,7 +159,12 @@ impl Host {
         let chosen = self.request.port;
         if chosen != 0 && chosen != port {
             let host = &self.target.host;
-            tracing::warn!(target: ADVICE, "{host} listens on port {port}, because {chosen} is in use or needs root: give each simultaneous command a port of its own, from 1024 on");
+            tracing::warn!(
+                target: ADVICE,
+                "{host} listens on port {port}, because port {chosen} is in use or needs root: \
+                 choose a port of 1024 or higher, and a different one for each simultaneous \
+                 command"
+            );
         }
     }
 

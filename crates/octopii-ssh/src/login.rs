@@ -38,8 +38,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// something.
 const SHOW_MESSAGES: Duration = Duration::from_secs(2);
 
-const NO_FULL_PATH: &str =
-    "Octopii 0.1.1 takes no full path of a file: name its directory, or update the host";
+const NO_FULL_PATH: &str = "Octopii 0.1.1 accepts only a directory as the destination (no full \
+    path to a file): name the file's directory, or upgrade Octopii on the host";
 
 /// The hosts of a command, and what it needs from them.
 #[derive(Clone)]

@@ -54,26 +54,27 @@ pub(super) struct OtherProgram {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Unavailable {
     #[error(
-        "this program does not run on Linux {}: use a package of Octopii here, which has a \
-         program for that processor, set {DIR_VARIABLE} to a directory with its file {}, or \
-         install Octopii {VERSION} there",
+        "this program does not run on Linux {}: install an Octopii package on this machine, \
+         because the packages include a program for that processor. Or set {DIR_VARIABLE} to a \
+         directory that contains the package's file {}, or install Octopii {VERSION} on the host",
         .0.name,
         .0.file_name()
     )]
     NotInstalled(Processor),
     #[error(
-        "{DIR_VARIABLE} names {}, which cannot be opened ({cause}): correct or unset the variable",
+        "{DIR_VARIABLE} is set to {}, which cannot be opened ({cause}): correct or unset the \
+         variable",
         dir.display()
     )]
     Directory { dir: PathBuf, cause: io::Error },
     #[error(
-        "{} {flaw}: take this file from {PACKAGE_DIR} of a package of Octopii {VERSION}",
+        "{} {flaw}: replace it with the file from {PACKAGE_DIR} in an Octopii {VERSION} package",
         path.display()
     )]
     File { path: PathBuf, flaw: Flaw },
     #[error(
-        "{} belongs to another user, who could run anything on the host: if you trust that user, \
-         name the directory of the programs in {DIR_VARIABLE}",
+        "{} belongs to another user, who could use it to run anything on the host: if you trust \
+         that user, set {DIR_VARIABLE} to the directory that contains the programs",
         .0.display()
     )]
     OtherOwner(PathBuf),
@@ -90,13 +91,13 @@ pub(super) enum Flaw {
     TooLarge,
     #[error("is truncated, damaged or not compressed with gzip ({0})")]
     Compression(io::Error),
-    #[error("holds no complete program for Linux")]
+    #[error("does not contain a complete program for Linux")]
     NoProgram,
-    #[error("holds a program for another processor than {}", .0.name)]
+    #[error("contains a program for a processor other than {}", .0.name)]
     OtherProcessor(Processor),
-    #[error("holds Octopii {0}")]
+    #[error("contains Octopii {0}")]
     OtherVersion(String),
-    #[error("holds an older Octopii, or another program")]
+    #[error("contains an older Octopii, or another program")]
     NoVersion,
 }
 

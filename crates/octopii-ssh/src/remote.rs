@@ -94,7 +94,8 @@ pub fn serve<'a>(
 fn check_protocol(protocol: u32) -> Result<(), Error> {
     if !(PROTOCOL..=DELEGATION_PROTOCOL).contains(&protocol) {
         return Err(Error::failed(format!(
-            "this Octopii has only protocol {PROTOCOL} to {DELEGATION_PROTOCOL} for ssh"
+            "this Octopii supports only versions {PROTOCOL} to {DELEGATION_PROTOCOL} of its \
+             protocol over ssh"
         )));
     }
     Ok(())

@@ -48,5 +48,6 @@ pub fn parse_data_port(text: &str) -> Result<u16, &'static str> {
     if text.is_empty() {
         return Ok(0);
     }
-    text.parse().map_err(|_| "--data-port and OCTOPII_DATA_PORT take one port, such as 4720")
+    text.parse()
+        .map_err(|_| "--data-port and OCTOPII_DATA_PORT must be a single port number, such as 4720")
 }

@@ -1,7 +1,7 @@
 #~ (leader|follower|candidate|no quorum) .*
 #~ (?<=unreachable) .*
 #~ (?<=entry )\d+
-#~ (?<=lacks version )\d+
+#~ (?<=does not have version )\d+
 #? cluster status
 eval "$(form-cluster)"
 octopii kv put limits/api 100

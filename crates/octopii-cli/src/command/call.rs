@@ -62,7 +62,7 @@ async fn call(client: &Client, output: Output, args: &Call) -> Result<(), Failur
     })?;
     if !method.json {
         return Err(Failure::failed(format!(
-            "{name} takes bytes, not JSON: call it from a program"
+            "{name} expects raw bytes, not JSON: call this method from a program"
         )));
     }
     let left = args.timeout.saturating_sub(started.elapsed());

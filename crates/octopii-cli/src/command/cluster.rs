@@ -107,7 +107,11 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<ClusterCommand>) -> Res
     cx.close().await;
     args.target.client(cx)?.change_membership(&change).await?;
     for (name, version) in lost {
-        tracing::warn!(target: ADVICE, "version {version} of the release {name} is lost with its only holder");
+        tracing::warn!(
+            target: ADVICE,
+            "version {version} of the release {name} is lost, because the removed node had the \
+             only copy"
+        );
     }
     output.result("ok", &json!({ "ok": true }));
     Ok(())
@@ -164,10 +168,11 @@ fn replace_authority(output: Output, authority: &Path, out: &Path) -> Result<(),
         output.result(display_path(&path), &json!({}).with_name(kind, &path));
     }
     output.line(
-        "For each authority in turn: restart the issuing node with --authority FILE, then run `octopii cluster rotate` for \
-         every node, the issuing node last.\n\
-         Between the first and the second round, give every client an identity from the second authority. Its old one stops \
-         working in the second round.\n\
+        "Do one round for each of the three authority files, in order: restart the issuing node \
+         with --authority FILE, then run `octopii cluster rotate` for every node. Rotate the \
+         issuing node last.\n\
+         Between the first and the second round, give every client an identity from the second \
+         authority. A client's old identity stops working in the second round.\n\
          That includes the operator: from then on, use --identity octopii-operator-new.pem",
     );
     Ok(())
@@ -216,17 +221,20 @@ async fn confirm_for_member(
     let declined = if let Some((left, voters)) = verdict.lacks_quorum_without(id) {
         tracing::warn!(
             target: ADVICE,
-            "without node {id}, only {left} of {voters} voters work, which is no quorum: reads and writes stop, and a revocation \
-             cannot be undone"
+            "revoking node {id} stops all reads and writes: without it, only {left} of {voters} \
+             voters work, which is not enough for a quorum. A revocation cannot be undone"
         );
-        "nothing was revoked: first start the missing voters or replace this one, or confirm with --yes"
+        "nothing was revoked: first start the missing voters or replace the node that you want to \
+         revoke, or confirm with --yes"
     } else {
         tracing::warn!(
             target: ADVICE,
-            "node {id} is a member of the cluster, at {}: it stops taking part, and a revocation cannot be undone",
+            "node {id} is a member of the cluster, at {}: revoking it shuts it out of the \
+             cluster. A revocation cannot be undone",
             member.addr
         );
-        "nothing was revoked: if a client has the same id, revoke its --certificate; otherwise confirm with --yes"
+        "nothing was revoked: to revoke only a client that has the same id, pass the client's \
+         certificate with --certificate; otherwise confirm with --yes"
     };
     if is_confirmed { Ok(()) } else { confirm("Revoke it anyway?", declined) }
 }
@@ -251,7 +259,7 @@ async fn revoke(
                 output.line(format_args!("still valid for node {id}: {}", certificate_line(other)));
             }
             output.line(format_args!(
-                "`{}` revokes all of them, and bars the node permanently",
+                "`{}` revokes all of them, and bans the node permanently",
                 CommandLine::new("cluster revoke")
                     .arg(id)
                     .typed(|name| matches!(name, "node" | "identity" | "authority"))
@@ -259,7 +267,8 @@ async fn revoke(
         }
         (None, RevocationSubject::Certificate(_)) => {
             output.line(
-                "no issuing node has a record of this certificate, so its node may have others",
+                "no issuing node has a record of this certificate, so it is unknown whether its \
+                 owner has other valid certificates",
             );
         }
         _ => {}
@@ -318,7 +327,7 @@ async fn issued(client: &Client, output: Output, id: Option<NodeId>) -> Result<(
     }
     if list.dropped > 0 {
         output.line(format_args!(
-            "the record no longer contains {} older certificates",
+            "{} older certificates are not listed, because they were dropped from the record",
             list.dropped
         ));
     }
@@ -364,8 +373,8 @@ fn issue(
     if let Some(other) = earlier.iter().find(|other| !is_renewal(other)) {
         tracing::warn!(
             target: ADVICE,
-            "the id {id} was given out before, with the role {other}: a revocation of the id bars both holders, so use another id unless this \
-             identity replaces that one"
+            "the id {id} was given out before, with the role {other}: revoking the id would ban \
+             both identities. Use another id, unless the new identity replaces the earlier one"
         );
     }
     let (limits, object) =

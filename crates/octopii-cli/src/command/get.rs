@@ -131,7 +131,8 @@ impl Sources {
             let has_own_name = self.names.insert(name.clone());
             let outcome = match fetched {
                 _ if !has_own_name => Err(Failure::failed(format!(
-                    "{path:?} has the name of an earlier source: fetch it into another directory"
+                    "{path:?} has the same name as an earlier source: fetch it into another \
+                     directory"
                 ))),
                 Some(fetched) => {
                     if fetched.path.file_name() != name.file_name() {
@@ -317,7 +318,7 @@ async fn fetch(delivery: &mut Delivery, plan: &Plan<Pull>, path: String) -> Resu
     let advice = match is_piped {
         true => "stopped; standard output is incomplete",
         false if dry_run || !plan.options.resume() => "stopped before the transfer was complete",
-        false => "stopped; the partial file stays, so repeat the command to continue",
+        false => "stopped; the partial file was kept, so repeat the command to continue",
     };
     let peers = delivery.resolve(advice).await?;
     let fetch = match (*digest, &peers.found[..], peers.missing.last()) {
@@ -348,7 +349,8 @@ async fn fetch(delivery: &mut Delivery, plan: &Plan<Pull>, path: String) -> Resu
         Err(FetchError::Interrupted { peer, reason }) if *is_piped => {
             let peer = if delivery.session.is_some() { label } else { peer.to_string() };
             return Err(Failure::failed(format!(
-                "standard output is incomplete: {peer} stopped sending ({reason}); discard it, and start again"
+                "standard output is incomplete: {peer} stopped sending ({reason}); discard the \
+                 output, and start again"
             )));
         }
         fetched => fetched?,
@@ -396,7 +398,7 @@ async fn wait_for(
 /// Makes the checks for a source that has turned out to be a file.
 fn check_file(plan: &Plan<Pull>, fetched: &Fetched) -> Result<(), Failure> {
     surprises::warn_of_single_file(&plan.options);
-    surprises::warn_of_idle(&["delete"], "on files: fetch their directory");
+    surprises::warn_of_idle(&["delete"], "on files: fetch the directory that contains them");
     if plan.options.dry_run() && !printer::is_unchanged(fetched) {
         check_creatable(&fetched.path).map_err(|e| Failure::at(&fetched.path, e))?;
     }

@@ -97,7 +97,11 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<KvCommand>) -> Result<(
             let is_after_dashes = !command.is_empty();
             let key = prefix.or_only_word(&mut command, exact)?;
             if is_after_dashes && command.is_empty() && Path::new(&key).is_file() {
-                tracing::warn!(target: ADVICE, "{key:?} counts as the prefix: to run it, name a prefix before the `--`");
+                tracing::warn!(
+                    target: ADVICE,
+                    "{key:?} is treated as the key prefix: to run it as a command, put a prefix \
+                     before the `--`"
+                );
             }
             let key = key.into_vec();
             let count = count.unwrap_or(u64::MAX);
@@ -105,7 +109,8 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<KvCommand>) -> Result<(
             if !command.is_empty() {
                 forbid(
                     from.is_some(),
-                    "the command runs at the start in any case: leave out --from",
+                    "--from does not work with a command, because the command always runs once \
+                     when the watch starts: leave out --from",
                 )?;
                 return watch::run(kv, keys, &command, count).await;
             }
@@ -133,7 +138,9 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<KvCommand>) -> Result<(
         #[cfg(not(target_os = "linux"))]
         KvCommand::Lock { .. } | KvCommand::Hold { .. } => {
             return Err(Failure::failed(
-                "only Linux can kill all processes of a command that has lost its lock or key: run it there, or take a lock or a lease with the library or over HTTP",
+                "`kv lock` and `kv hold` work only on Linux, because other systems cannot kill \
+                 all processes of a command that has lost its lock or key: use Linux, or acquire \
+                 a lock or a lease with the library or over HTTP",
             ));
         }
     }
@@ -147,7 +154,7 @@ fn warn_of_empty_name(command: &KvCommand) {
         _ => false,
     };
     if is_empty {
-        tracing::warn!(target: ADVICE, "the name is empty: check whether a variable is not set");
+        tracing::warn!(target: ADVICE, "the name is empty: check for an unset shell variable");
     }
 }
 
@@ -164,7 +171,11 @@ async fn print_changes(
     let now = kv.revision().await?;
     let from = from.unwrap_or(now + 1);
     if from > now + 1 {
-        tracing::warn!(target: ADVICE, "the store is only at revision {now}, so the watch skips all changes before {from}");
+        tracing::warn!(
+            target: ADVICE,
+            "the store is only at revision {now}, so the watch skips all changes before revision \
+             {from}"
+        );
     }
     stop.end(pin!(watch::print(kv.watch(keys).from(from).await?, output, count))).await?;
     Ok(())

@@ -64,7 +64,7 @@ pub(crate) async fn run(cx: &mut Context, args: Node) -> Result<(), Failure> {
     let is_outside = node.consensus_status().is_some_and(|status| status.members.is_empty());
     if is_token_gone && is_outside && !no_add {
         tracing::warn!(
-            "the token is gone, so this node cannot add itself: run `{}`",
+            "the join token is gone, so this node cannot add itself: run `{}`",
             CommandLine::new("cluster add").arg(id).arg(addr)
         );
     }
@@ -119,7 +119,8 @@ async fn join(
         match node.join_cluster(members, replace).await {
             Ok(true) => output.line("joined the cluster as a voter"),
             Ok(false) => {
-                output.line("joined the cluster as a learner, because it has enough voters");
+                output
+                    .line("joined the cluster as a learner, because the cluster has enough voters");
             }
             // A member must keep running, because the quorum may depend on it.
             Err(e) if node.consensus_status().is_some_and(|status| !status.members.is_empty()) => {
@@ -143,7 +144,7 @@ async fn reload(cx: &Context, node: &OctopiiNode) {
         && let Err(e) = server.reload_certificate().await
     {
         tracing::error!(
-            "cannot reload the certificate of HTTP, so the current one stays in use: {e}"
+            "cannot reload the HTTPS certificate, so the current one stays in use: {e}"
         );
     }
     match node.reload_identity().await {
@@ -169,8 +170,10 @@ fn unreachable(output: Output, node: &OctopiiNode, listed: &Address) {
     };
     output.result(
         format_args!(
-            "not ready: the members expect node {id} at {listed}, but it listens on {local}. Start it with --bind {bind}, or with \
-             --advertise {listed} if that address leads here. If this machine has a new address, run `{}`", CommandLine::new("cluster move").arg(id).arg(new)
+            "not ready: the members expect node {id} at {listed}, but it listens on {local}. \
+             Start it with --bind {bind}. If {listed} is forwarded to this machine, use \
+             --advertise {listed} instead. If this machine has a new address, run `{}`",
+            CommandLine::new("cluster move").arg(id).arg(new)
         ),
         &json!({ "event": "unreachable", "node": id, "addr": local, "listed": listed }),
     );
@@ -212,7 +215,8 @@ fn config(args: Node) -> Result<(Config, Settings), Failure> {
     };
     if settings.endpoint.tcp && settings.http.bind.is_some_and(is_shared) {
         return Err(Failure::failed(
-            "with --tcp, the node needs its port for itself: give HTTP another one, such as 4780",
+            "with --tcp, the node needs its TCP port for itself: give HTTP another port, such as \
+             4780",
         ));
     }
     Ok((config, settings))

@@ -33,8 +33,8 @@ use crate::ticket::{self, Meeting};
 /// Address for local nodes.
 const LOCAL: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 4700);
 
-const NO_DIRECTORY: &str =
-    "`recv --stdout` takes no directory: send an archive, as in `send --exec 'tar -c DIR' dir.tar`";
+const NO_DIRECTORY: &str = "`recv --stdout` cannot receive a directory: send an archive, as in \
+    `send --exec 'tar -c DIR' dir.tar`";
 
 /// Where the files of all senders go.
 struct Inbox {
@@ -103,11 +103,11 @@ fn prepare(args: &mut Recv) -> Result<Option<Meeting>, Failure> {
     forbid(args.bind.is_some() && ticket.is_some(), "use either a ticket or --bind, not both")?;
     forbid(
         has_http && (ticket.is_some() || args.stdout),
-        "--http works neither with a ticket nor with --stdout",
+        "--http does not work with a ticket or with --stdout",
     )?;
     let meeting = if ticket.is_none() && (args.bind.is_some() || identity.is_some() || has_http) {
-        let message =
-            "--advertise is for a printed ticket: use --listen instead of --bind and --identity";
+        let message = "--advertise applies only when this command prints a ticket: use --listen \
+            instead of --bind and --identity";
         forbid(args.issued.advertise.is_some(), message)?;
         check_bind("recv", std::slice::from_ref(&args.dir), args.bind.unwrap_or(LOCAL), identity)?;
         None
@@ -194,7 +194,7 @@ impl Inbox {
     fn stopped(&self, cx: &Context, holds_ticket: bool) -> Result<(), Failure> {
         let count = self.bars.count();
         if count > 0 && self.stdout.is_none() {
-            let advice = "Their partial files stay: start this command again to continue";
+            let advice = "Their partial files were kept: start this command again to continue";
             cx.output.line(format_args!("unfinished transfers: {count}. {advice}"));
         }
         if holds_ticket {
@@ -251,6 +251,6 @@ fn prepare_directory(dir: &Path) -> Result<(), Failure> {
     if !can_update {
         return Err(Failure::failed(problem));
     }
-    tracing::warn!("{problem}; only the directories in it can be updated");
+    tracing::warn!("{problem}; only its existing subdirectories can be updated");
     Ok(())
 }

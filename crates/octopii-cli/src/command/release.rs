@@ -50,9 +50,11 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<ReleaseCommand>) -> Res
         // files.
         client.close().await;
         let advice = if is_waiting.get() {
-            "stopped waiting, but the rollout or switch goes on: `octopii release status` shows its state"
+            "stopped waiting, but the rollout or switch continues: `octopii release status` shows \
+             its state"
         } else {
-            "stopped: `octopii release status` shows the state, and a repeated transfer continues"
+            "stopped: `octopii release status` shows the state, and repeating the command resumes \
+             the transfer"
         };
         return Err(Failure::new(Kind::Stopped, advice));
     };
@@ -196,7 +198,7 @@ async fn put(
     let state = if published.staged() { " is staged" } else { begun(switch) };
     let detail = match published.is_new() {
         true => format!("{} uploaded", bytes(published.sent_bytes())),
-        false => "the cluster had this content".to_owned(),
+        false => "the cluster already had this content".to_owned(),
     };
     let size = format!("{}, {}", counted(published.files(), "file"), bytes(published.bytes()));
     let mut object = json!(published);
@@ -216,7 +218,8 @@ async fn undo(
     let rolled_back = releases.roll_back(name, options).await.map_err(|mut status| {
         if status.code.is_outcome_unknown() {
             status.message +=
-                "; a second undo would lead back, so first read `octopii release status`";
+                "; if the undo did succeed, a second undo would reverse it, so first check \
+                 `octopii release status`";
         }
         failure(status)
     });
@@ -268,21 +271,28 @@ async fn warn_of_followers(releases: &Releases, name: &str, args: &SwitchArgs) {
     let release = match releases.status(name).await {
         Ok(release) => release,
         Err(error) => {
-            return tracing::warn!(target: ADVICE, "the followers are unknown: {}", error.message);
+            return tracing::warn!(target: ADVICE, "cannot list the followers: {}", error.message);
         }
     };
     let older: Vec<_> = release.followers().iter().filter(|it| !it.takes_turns()).collect();
     if let Some(first) = older.first() {
         tracing::warn!(
             target: ADVICE,
-            "followers of 0.1.2 take no turns, and switch together after the last batch: upgrade {} of them, such as {}",
+            "followers of 0.1.2 take no turns: that Octopii version does not support batches, so \
+             they all switch at once after the last batch. Upgrade {} of them, such as {}",
             older.len(),
             one_line(first.label())
         );
     } else if release.followers().is_empty() && release.rollout().is_some_and(|it| it.is_open()) {
-        tracing::warn!(target: ADVICE, "no follower runs, so the rollout waits for the first one");
+        tracing::warn!(
+            target: ADVICE,
+            "no follower is running, so the rollout waits for the first follower to start"
+        );
     } else if release.followers().is_empty() {
-        tracing::warn!(target: ADVICE, "no follower runs, so the version is current without any batch");
+        tracing::warn!(
+            target: ADVICE,
+            "no follower is running, so the version became current immediately, without batches"
+        );
     }
 }
 

@@ -61,9 +61,9 @@ async fn deliver(
         }
         Some(_) => Err(Failure::failed(format!("{missing}, so no host has switched"))),
         None if plan.is_watch && is_enough => watch::watch(&mut delivery, plan).await,
-        None if plan.is_watch => {
-            Err(Failure::failed(format!("{missing}, and --watch needs all of them to begin")))
-        }
+        None if plan.is_watch => Err(Failure::failed(format!(
+            "{missing}, and --watch starts only if every host is ready"
+        ))),
         None => {
             let sent = send_all(&mut delivery, plan, results).await;
             sent.and(if is_enough { Ok(()) } else { Err(Failure::failed(missing)) })

@@ -21,8 +21,8 @@ use crate::output::{CommandLine, Output, WithName, bytes, counted, display_name}
 const MAX_SHOWN: usize = 60;
 /// Advice for a log that lost data. The other members rely on everything that this one has
 /// acknowledged.
-const MEMBER_ADVICE: &str =
-    "if this node is a member of a cluster, remove it and join again under a new id";
+const MEMBER_ADVICE: &str = "if this node is a member of a cluster, remove it from the cluster \
+    and let it join again under a new id";
 
 pub(crate) fn run(output: &Output, command: &WalCommand) -> Result<(), Failure> {
     match command {
@@ -178,7 +178,7 @@ fn print_salvaged(output: &Output, topic: &SalvagedTopic) {
         }
     }
     if topic.may_be_incomplete {
-        line.push_str("; an unreadable commit may have changed it");
+        line.push_str("; an unreadable commit may have changed this topic");
     }
     let value = |range: &Range<u64>| json!({ "first": range.start, "next": range.end });
     let values = |ranges: &[Range<u64>]| ranges.iter().map(value).collect::<Vec<_>>();

@@ -128,7 +128,9 @@ impl Printer<'_> {
             _ if is_skipped(error) => format!("skipped: {}", one_line(&message)),
             _ if self.has_one_peer => return self.output.object(&object),
             TransferError::Unfinished => {
-                "stopped, because the quorum was decided; send it again to continue".into()
+                "stopped, because the other peers had already decided whether the quorum is \
+                 reached; send the file again to continue"
+                    .into()
             }
             _ => format!("failed: {}", one_line(&message)),
         };

@@ -58,7 +58,7 @@ impl<'a> Search<'a> {
                     listed => listed?,
                 }
                 if self.found.len() + self.unreadable.len() > MAX_MATCHES {
-                    let advice = "fetch their directory with --include";
+                    let advice = "fetch their directory, and select them with --include";
                     return Err(Failure::failed(format!(
                         "{part:?} matches too many entries: {advice}"
                     )));
@@ -70,7 +70,11 @@ impl<'a> Search<'a> {
         }
         if !self.links.is_empty() {
             let links = self.links.join(", ");
-            tracing::warn!(target: ADVICE, "a wildcard does not follow symlinks, such as {links}: type their paths");
+            tracing::warn!(
+                target: ADVICE,
+                "a wildcard does not follow symlinks, such as {links}: type the path of each \
+                 symlink"
+            );
         }
         Ok(std::mem::take(&mut self.found))
     }

@@ -154,7 +154,7 @@ impl Shell {
                 Some(status) if status.success() => return Ok(()),
                 Some(status) => {
                     return Err(format!(
-                        "the command failed ({status}), so the peer discards its output"
+                        "the command failed ({status}), so the peer discards the command's output"
                     ));
                 }
                 None => ended.recv().await,

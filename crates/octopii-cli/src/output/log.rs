@@ -188,7 +188,8 @@ impl Log {
                 .try_for_each(|line| stream.write_all(line));
             if dropped > 0 {
                 STDERR.line(format_args!(
-                    "octopii: dropped {dropped} lines, because their reader was too slow"
+                    "octopii: dropped {dropped} lines, because the program that reads this output \
+                     was too slow"
                 ));
             }
             queue = self.queue.lock();

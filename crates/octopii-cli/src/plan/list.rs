@@ -99,7 +99,10 @@ fn failure(list: &Path, why: String) -> Failure {
 fn read_bounded(list: &Path) -> Result<Vec<u8>, Failure> {
     let bytes = read_input(list, MAX_LIST).map_err(|why| failure(list, why))?;
     if bytes.len() > MAX_LIST {
-        return Err(failure(list, "it has more than 64 MiB: split it, or use patterns".to_owned()));
+        return Err(failure(
+            list,
+            "the list is larger than 64 MiB: split it, or use patterns".to_owned(),
+        ));
     }
     if is_utf16(&bytes, true) {
         return Err(failure(list, SAVE_AS_UTF8.to_owned()));
@@ -151,7 +154,9 @@ fn find(line: &[u8], dir: &Path, real: &Path, links: CopyLinks) -> Result<PathBu
 /// Fails unless a transfer of `dir` reaches `path`.
 fn check(dir: &Path, path: &Path, links: CopyLinks) -> io::Result<()> {
     if path.components().any(|part| part == Component::ParentDir) {
-        return Err(io::Error::other("it contains `..`: send a directory further up"));
+        return Err(io::Error::other(
+            "the path contains `..`: send a parent directory, and list the paths relative to it",
+        ));
     }
     std::fs::symlink_metadata(dir.join(path))?;
     for above in path.ancestors().skip(1).filter(|above| !above.as_os_str().is_empty()) {

@@ -92,7 +92,11 @@ impl Patterns {
             patterns.rest =
                 lines.extract_if(.., is_rest).map(|line| line.text.trim().to_owned()).collect();
             if patterns.rest.is_empty() && lines.iter().all(|line| line.is_include) {
-                tracing::warn!(target: ADVICE, "--include alone leaves nothing out: add --exclude '*' for only these files");
+                tracing::warn!(
+                    target: ADVICE,
+                    "--include alone leaves nothing out: add --exclude '*' to copy only the \
+                     included files"
+                );
             }
         }
         // In the order of git, earlier groups come last.
@@ -111,7 +115,8 @@ impl Patterns {
             if patterns.all.matches(Path::new(text.trim()), text.trim().ends_with('/')) {
                 tracing::warn!(
                     target: ADVICE,
-                    "{origin} has no effect, because an earlier --exclude matches it: put it first"
+                    "{origin} has no effect, because an earlier --exclude matches it: put it \
+                     before that --exclude"
                 );
             }
         }
@@ -197,7 +202,7 @@ impl Patterns {
             dir,
             is_alone,
             &list,
-            ", or send `.` from inside for only the other one",
+            "; to mean only the subdirectory, change into the source directory and send `.`",
         )
         .now_or_never();
         let real = dir.canonicalize().ok();
@@ -219,7 +224,11 @@ impl Patterns {
                 && second_readings(pattern, dir, true).is_empty()
             {
                 let rest = rest.display();
-                tracing::warn!(target: ADVICE, "the pattern {pattern} begins inside the directory, not above it: write /{rest}");
+                tracing::warn!(
+                    target: ADVICE,
+                    "the pattern {pattern} starts with the path of the source directory, but \
+                     patterns are relative to that directory: write /{rest}"
+                );
                 return;
             }
         }
@@ -270,8 +279,9 @@ impl Patterns {
                     let path = display_path(&dir.join(path));
                     tracing::warn!(
                         target: ADVICE,
-                        "the pattern {head}{rest} begins inside the directory and also with its name, so it matches {path} too; \
-                         write {rest} for only that reading{remedy}"
+                        "the pattern {head}{rest} is ambiguous: {head} can mean a subdirectory or \
+                         the source directory itself, so the pattern matches {path} too; to mean \
+                         only the source directory, write {rest}{remedy}"
                     );
                 }
             }
@@ -328,7 +338,11 @@ fn lines_of(
         base: None,
     };
     if text.starts_with('#') && !text.contains('\n') {
-        tracing::warn!(target: ADVICE, "{option} {text}: this pattern is a comment: write \\# for the character");
+        tracing::warn!(
+            target: ADVICE,
+            "{option} {text}: a pattern that starts with # is a comment: write \\# to match a \
+             literal #"
+        );
     }
     let mut lines: Vec<_> = text.split('\n').map(typed).collect();
     if let Some(path) = file {
@@ -421,7 +435,7 @@ fn read_text(path: &Path) -> Result<String, String> {
         _ if is_utf16(&bytes, false) => return Err(SAVE_AS_UTF8.to_owned()),
         _ if bytes.contains(&0) => "it seems to be binary data",
         _ if bytes.starts_with(b"-----BEGIN ") => "it seems to be a key or certificate",
-        _ if bytes.len() > MAX_FILE => "it has more than 64 KiB",
+        _ if bytes.len() > MAX_FILE => "it is larger than 64 KiB",
         _ => match String::from_utf8(bytes) {
             Ok(text) => return Ok(text),
             Err(_) => "it is not UTF-8",

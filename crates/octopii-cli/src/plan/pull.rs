@@ -68,7 +68,8 @@ impl Plan<Pull> {
             is_piped || args.name.is_some() || flags.watch || flags.files_from.is_some();
         forbid(
             has_several && needs_one,
-            "--as, --files-from, --watch and the destination - work for one source",
+            "--as, --files-from, --watch and the destination - (standard output) work with only \
+             one source",
         )?;
         check_destination(&args, &destination)?;
         check_standard_input(flags, 0)?;
@@ -234,7 +235,8 @@ fn check_destination(args: &Get, destination: &Path) -> Result<(), Failure> {
         let needs_disk = flags.watch || args.name.is_some() || flags.dry_run || flags.delete;
         return forbid(
             needs_disk,
-            "--as, --delete, --dry-run and --watch need a destination on disk, not -",
+            "--as, --delete, --dry-run and --watch need a destination on disk, not - (standard \
+             output)",
         );
     }
 
@@ -360,7 +362,8 @@ fn name_for_host(
     // The host must not choose what is replaced here.
     if !has_name && (ends_with_slash(destination) || destination.is_dir()) {
         return Err(Failure::failed(format!(
-            "the path {source:?} on the host has no name: add --as NAME, or write the whole path"
+            "the path {source:?} on the host does not end in a name for the copy: add --as NAME, \
+             or write the whole path"
         )));
     }
     Ok(None)

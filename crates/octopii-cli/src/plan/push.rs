@@ -34,7 +34,7 @@ use crate::output::{CommandLine, Output, WithName};
 use crate::process::hook::Hook;
 use crate::ticket;
 
-const ONE_NAME: &str = "--as works for one file or directory";
+const ONE_NAME: &str = "--as works with only one file or directory";
 
 /// The sources of a plan. Its route names the destinations.
 pub(crate) struct Push {
@@ -148,7 +148,10 @@ impl Plan<Push> {
         }
         let directories = items.iter().filter(|item| item.kind == ItemKind::Directory).count();
         if directories == 0 {
-            warn_of_idle(&["delete", "source-id"], "on files: send their directory");
+            warn_of_idle(
+                &["delete", "source-id"],
+                "on files: send the directory that contains them",
+            );
         }
         if directories == items.len() {
             warn_of_idle(&["no-resume"], "on a directory");
@@ -167,14 +170,17 @@ impl Plan<Push> {
             && looks_remote(&last.path)
         {
             let last = display_path(&last.path);
-            tracing::warn!(target: ADVICE, "{last} exists here, so it is a source and no host");
+            tracing::warn!(
+                target: ADVICE,
+                "{last} exists on this machine, so it is treated as a source, not as a host"
+            );
         }
     }
 
     /// Fails if the route has too few peers.
     pub(crate) fn check_quorum(&self) -> Result<(), Failure> {
         let peers = self.route.peers();
-        let message = format!("the quorum is larger than the number of peers, {peers}");
+        let message = format!("the quorum is larger than the number of peers, which is {peers}");
         forbid(self.options.quorum() > Some(peers), &message)
     }
 }
@@ -230,7 +236,8 @@ impl Operands {
         )?;
         forbid(
             args.release && (self.hosts.is_empty() || paths.len() > 1),
-            "--release takes one source and hosts such as web1:/srv/site; for a cluster, use `octopii release put`",
+            "--release needs exactly one source, and ssh destinations such as web1:/srv/site; for \
+             a cluster, use `octopii release put`",
         )?;
         forbid(args.name.is_some() && paths.len() > 1, ONE_NAME)?;
 
@@ -247,20 +254,22 @@ fn check_options(args: &Send, items: &[Item], uses_ticket: bool) -> Result<(), F
     let has_directory = items.iter().any(|item| item.kind == ItemKind::Directory);
     if args.quorum.is_some() && has_directory {
         return Err(Failure::failed(
-            "a directory has no quorum: leave out --quorum, and wait for all peers",
+            "--quorum does not work for a directory: leave it out to wait for all peers",
         ));
     }
 
     forbid(
         args.issued.advertise.is_some() && !uses_ticket,
-        "--advertise is for a printed ticket: leave it out, or the peers",
+        "--advertise applies only when this command prints a ticket: leave out either --advertise \
+         or the peers",
     )?;
     forbid(args.issued.tcp && !uses_ticket, LISTENS_ON_TCP)?;
 
     let can_watch = has_directory && items.len() == 1 && !uses_ticket;
     forbid(
         args.transfer.watch && !can_watch,
-        "--watch works for one directory, and hosts or the addresses of peers",
+        "--watch needs exactly one directory as the source, and ssh hosts or peer addresses as \
+         the destinations",
     )
 }
 
@@ -433,7 +442,8 @@ fn items(
 fn report_excluded(excluded: &[PathBuf], left: usize, output: Output) -> Result<(), Failure> {
     if left == 0 {
         return Err(Failure::failed(
-            "the patterns exclude every path, so nothing was sent; to apply them only inside a directory, name it alone, with a slash at the end",
+            "the patterns exclude every path, so nothing was sent; to apply the patterns only \
+             inside a directory, make that directory the only source, with a trailing slash",
         ));
     }
     for path in excluded {
@@ -465,8 +475,8 @@ fn select_listed(
     read: impl FnOnce(&Path) -> Result<Vec<(PathBuf, Depth)>, Failure>,
 ) -> Result<(), Failure> {
     let [Item { path, kind: ItemKind::Directory, options }] = items else {
-        let message =
-            "with --files-from, name the one directory below which its paths begin, such as .";
+        let message = "with --files-from, name one source: the directory that the listed paths \
+            are relative to, such as .";
         return Err(Failure::usage(message));
     };
 
@@ -490,7 +500,9 @@ fn stream_item(
         Producer::Command { .. } => ("--exec", "the output of a command"),
     };
     let [name] = names else {
-        return Err(Failure::failed(format!("{option} takes one name for the received file")));
+        return Err(Failure::failed(format!(
+            "{option} needs exactly one name for the received file"
+        )));
     };
     if receivers > 1 {
         let advice = "write it to a file, and send that file";
@@ -498,7 +510,7 @@ fn stream_item(
     }
     // The peer would refuse the name only after the command has started.
     check_file_name(&encode_name(name))
-        .map_err(|why| Failure::at(name, format!("{why}; choose another one")))?;
+        .map_err(|why| Failure::at(name, format!("{why}; choose another name")))?;
     options.set_name(Some(encode_name(name)));
     Ok(Item { path: name.clone(), kind: ItemKind::Stream(producer), options })
 }
@@ -522,11 +534,13 @@ fn explain_missing(path: &Path, error: &io::Error, receivers: usize) -> Failure 
         )
     } else if receivers == 0 {
         format!(
-            "{error}; a host has a colon, as in web1:, and the address of a peer has a port, such as web1:4700"
+            "{error}; if you meant an ssh host, add a colon, as in web1:; if you meant a peer, \
+             add its port, as in web1:4700"
         )
     } else if looks_remote(path) {
         format!(
-            "{error}; `send` takes local sources, or with --from those of a host, and `octopii get` fetches from a host"
+            "{error}; the sources of `send` are local paths. To fetch from a host, use `octopii \
+             get`; to copy between hosts, use --from"
         )
     } else {
         error.to_string()
@@ -555,7 +569,7 @@ fn check_names_differ(
             && other_real != real
         {
             return Err(Failure::failed(format!(
-                "{} and {} would both arrive as {}: rename one, or send the directories above them",
+                "{} and {} would both arrive as {}: rename one, or send their parent directories",
                 display_path(other),
                 display_path(path),
                 display_path(Path::new(&name)),

@@ -38,7 +38,11 @@ pub(crate) fn warn_of_recv(dir: &Path) {
     warn_of_foreign_links([dir]);
     if looks_remote(dir) && !dir.exists() {
         let dir = display_path(dir);
-        tracing::warn!(target: ADVICE, "{dir} becomes a local directory: `octopii get` fetches from a host, and --bind sets an address");
+        tracing::warn!(
+            target: ADVICE,
+            "{dir} is created as a local directory: to fetch from a host, use `octopii get`; to \
+             listen on an address, use --bind"
+        );
     }
 }
 
@@ -48,7 +52,11 @@ pub(super) fn warn_of_port(destination: &Path) {
         && !destination.exists()
         && let Ok(port) = destination.to_string_lossy().parse::<u16>()
     {
-        tracing::warn!(target: ADVICE, "{port} is the local destination, because -P takes no port: use -e 'ssh -p {port}'");
+        tracing::warn!(
+            target: ADVICE,
+            "{port} is the local destination, because -P does not set the ssh port as it does in \
+             scp: use -e 'ssh -p {port}'"
+        );
     }
 }
 

@@ -64,7 +64,7 @@ fn wrong_usage_of_send_is_found() {
         ("web1:4700", "name the files to send first"),
         ("-", "name the files to send first"),
         ("@notes web1:4700 --to-all", "either --to-all or"),
-        ("@notes @site web1:4700 --as x", "--as works for one"),
+        ("@notes @site web1:4700 --as x", "--as works with only one"),
         ("web1:4700 @notes", "name all files first"),
         ("@notes web1: web2:4700", "separate commands"),
         ("@notes web2:4700 web1:", "separate commands"),
@@ -73,14 +73,14 @@ fn wrong_usage_of_send_is_found() {
         ("@site web1: --exclude-from - --files-from /dev/stdin", "only once"),
         ("@site - --include-from -", "only once"),
         ("--stdin name -", "only once"),
-        ("@notes web1: --files-from @notes", "name the one directory"),
-        ("@notes --quorum 2", "number of peers, 1"),
-        ("@notes a:1 b:1 --quorum 3", "number of peers, 2"),
-        ("@notes a: a: --quorum 2", "number of peers, 1"),
-        ("@notes web1:4700 --advertise example.com", "for a printed ticket"),
-        ("@site --watch", "--watch works for"),
-        ("@notes web1: --watch", "--watch works for"),
-        ("@site @site/css web1: --watch", "--watch works for"),
+        ("@notes web1: --files-from @notes", "name one source: the directory"),
+        ("@notes --quorum 2", "number of peers, which is 1"),
+        ("@notes a:1 b:1 --quorum 3", "number of peers, which is 2"),
+        ("@notes a: a: --quorum 2", "number of peers, which is 1"),
+        ("@notes web1:4700 --advertise example.com", "only when this command prints a ticket"),
+        ("@site --watch", "--watch needs exactly one directory"),
+        ("@notes web1: --watch", "--watch needs exactly one directory"),
+        ("@site @site/css web1: --watch", "--watch needs exactly one directory"),
     ] {
         assert_fails(files.send(line), Kind::Usage, words);
     }
@@ -99,9 +99,9 @@ fn wrong_usage_of_get_is_found() {
         ("web1:a web1:b web1:c", "local destination"),
         ("a:1:b a:1:c a:1:d", "local destination"),
         ("--sha256 HEX a:1 web2:", "local destination"),
-        ("web1:a web1:b -", "for one source"),
-        ("web1:a web1:b dir --as x", "for one source"),
-        ("web1:a web1:b dir --watch", "for one source"),
+        ("web1:a web1:b -", "with only one source"),
+        ("web1:a web1:b dir --as x", "with only one source"),
+        ("web1:a web1:b dir --watch", "with only one source"),
         ("--sha256 HEX new", "name a peer"),
         ("--sha256 HEX web1:logs", "name a peer"),
         ("web1:logs - --delete", "destination on disk"),
@@ -118,17 +118,17 @@ fn wrong_usage_of_get_is_found() {
 fn local_files_are_checked() {
     let files = Files::new();
     for (line, words) in [
-        ("@notes web1", "a host has a colon"),
+        ("@notes web1", "add a colon"),
         ("/dev/null web1:", "neither a file nor a directory"),
         ("@notes web1: --exclude notes", "exclude every path"),
-        ("@site web1: --quorum 1", "no quorum"),
+        ("@site web1: --quorum 1", "--quorum does not work"),
         ("--stdin name a: b:", "one peer only"),
-        ("--stdin one two a:", "takes one name"),
+        ("--stdin one two a:", "needs exactly one name"),
     ] {
         assert_fails(files.send(line), Kind::Failed, words);
     }
     assert_fails(files.get("web1:logs /dev/null"), Kind::Failed, "is a device");
-    assert_fails(files.get("web1:~ @site"), Kind::Failed, "has no name");
+    assert_fails(files.get("web1:~ @site"), Kind::Failed, "does not end in a name");
 }
 
 #[test]

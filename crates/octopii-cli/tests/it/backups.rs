@@ -38,7 +38,7 @@ fn backup_leaves_a_damaged_node() {
         let saved = run(format!("cluster backup next --node localhost:{},{down},{b}", a.port()));
         assert!(saved.status.success(), "{saved:?}");
         fs::rename(home.path().join("next"), home.path().join("second")).unwrap();
-        stderr(&saved).contains("begins again")
+        stderr(&saved).contains("restarting the backup")
     }));
     succeeded(&home.run(&words("cluster restore second --data-dir new")));
     failed(

@@ -32,7 +32,7 @@ fn methods_are_listed_and_called_in_json() {
         1,
         "the request is 7 instead of null",
     );
-    failed(&home.run(&["call", &address, "octopii.echo", "7"]), 1, "takes bytes");
+    failed(&home.run(&["call", &address, "octopii.echo", "7"]), 1, "expects raw bytes");
 }
 
 /// The command checks a request before it sends it. The error describes the correct type.
@@ -55,7 +55,7 @@ fn invalid_request_error_shows_type() {
     assert_eq!(node.line()["event"], "ready");
     let takes = r#"octopii.member(MembershipChange) -> null where MembershipChange = {"Add": {id: u64, addr: "#;
     for (request, problem) in [
-        (r#"{"Add": {"id": 2}}"#, r#"Add lacks the field "addr""#),
+        (r#"{"Add": {"id": 2}}"#, r#"Add is missing the field "addr""#),
         (r#"{"Add": {"id": 2, "address": "x"}}"#, r#"Add has no field "address""#),
         (r#"{"Add": {"id": -2}}"#, "Add.id is -2 instead of a u64"),
         (r#"{"Ad": {}}"#, r#"the request has no variant "Ad""#),

@@ -61,7 +61,7 @@ fn wrong_files_of_patterns_are_refused() {
         (b"-----BEGIN PRIVATE KEY-----\n", "a key or certificate"),
         (b"caf\xe9\n", "not UTF-8"),
         (b"*.key\n[a\n", "line 2: a pattern to exclude has `[` without `]`"),
-        (&b"# comment\n".repeat(7000), "more than 64 KiB"),
+        (&b"# comment\n".repeat(7000), "larger than 64 KiB"),
         (&b"pattern\n".repeat(2000), "more than 8 KiB"),
     ] {
         fs::write(home.path().join("list"), content).unwrap();

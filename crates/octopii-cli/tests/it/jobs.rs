@@ -109,7 +109,7 @@ fn slips_cause_a_warning() {
     assert!(warning("put", &["", "1"]).contains("is empty"));
     assert!(warning("export out.jsonl", &[]).contains("no key begins"));
     assert!(warning("watch --count 0 --from 999", &[]).contains("only at revision"));
-    assert!(warning("watch --count 0 -- reload", &[]).contains("counts as the prefix"));
+    assert!(warning("watch --count 0 -- reload", &[]).contains("is treated as the key prefix"));
     for right in ["put a 1", "export a", "watch reload --count 0 --from 1", "watch --count 0 -- a"]
     {
         assert_eq!(warning(right, &[]), "", "{right}");
@@ -283,5 +283,5 @@ fn export_that_never_began_differs_from_one_without_keys() {
     );
     let never_began = store.run("export app/ --identity missing.pem");
     failed(&never_began, 1, "missing.pem");
-    failed(&import(&store, &stdout(&never_began)), 1, "it is empty");
+    failed(&import(&store, &stdout(&never_began)), 1, "the input is empty");
 }

@@ -60,7 +60,11 @@ fn values_keep_their_bytes_and_watches_resume_after_a_kill() {
     let refused = store.run("txn if value c 1 then del c else get c");
     failed(&refused, 6, "does not hold");
     assert_eq!(stdout(&refused), "c = -1\n");
-    failed(&store.run("txn if absent c put c 1"), 1, "`put` does not begin a whole condition");
+    failed(
+        &store.run("txn if absent c put c 1"),
+        1,
+        "the condition that starts at `put` is unknown",
+    );
     assert_eq!(succeeded(&store.run("del k/ --prefix")), "2 keys removed\n");
     succeeded(&store.run("put k/c 1 --ttl 3s"));
 

@@ -95,7 +95,7 @@ fn status_through_one_member_is_that_of_the_cluster() {
     let shown = crate::with_spare_voter(|| home.run(&status));
     assert!(shown.contains(" leader"), "{shown}");
     assert!(
-        shown.contains("node 2 answers the members, but this command does not reach it"),
+        shown.contains("node 2 answers the other members, but this command does not reach it"),
         "{shown}"
     );
     assert!(shown.contains("may still fail: 1") && !shown.contains("cluster replace"), "{shown}");
@@ -176,7 +176,7 @@ fn service_never_forms_a_cluster() {
     // A node that waits to be added has a log, but no cluster.
     drop(ready(&home, "node1", &["--id", "1", "--bind", &addr]));
     let waiting = ready(&home, "node1", &service);
-    failed(&home.run(&["cluster", "status", "--node", &addr]), 1, "belong to no cluster");
+    failed(&home.run(&["cluster", "status", "--node", &addr]), 1, "do not belong to a cluster");
     drop(waiting);
 
     let formed = alone(&home, "1", &addr);
@@ -378,5 +378,5 @@ fn status_names_links_over_tcp_and_what_a_silent_node_may_lack() {
         "{shown}"
     );
     let shown = status(&with_silent);
-    assert!(shown.contains("a node without --tcp is unreachable although it runs"), "{shown}");
+    assert!(shown.contains("is unreachable unless it was started with --tcp"), "{shown}");
 }

@@ -119,7 +119,7 @@ fn get_warns_if_the_two_readings_of_a_pattern_differ() {
         succeeded(&output);
         stderr(&output)
             .lines()
-            .filter(|line| line.contains("so it matches shop/main.c too"))
+            .filter(|line| line.contains("so the pattern matches shop/main.c too"))
             .count()
     };
     assert_eq!(get(&["--exclude", "shop/*.c"]), 1);

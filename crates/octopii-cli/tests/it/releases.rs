@@ -286,7 +286,7 @@ fn hosts_switch_in_batches_and_go_back_after_a_failure() {
     failed(&send(&[]), 1, "1 of 3 hosts failed, so 1 have not switched");
     assert_eq!(pages(), ["web2", "web2", "one"]);
     // The host that the earlier command has switched goes back too.
-    failed(&send(&["--undo-on-failure"]), 1, "all have their earlier version");
+    failed(&send(&["--undo-on-failure"]), 1, "all hosts are on their earlier version");
     assert_eq!(pages(), ["one"; 3]);
 
     fs::remove_file(home.path().join("build/page")).unwrap();

@@ -46,7 +46,7 @@ fn input_is_checked_before_the_ticket() {
     fs::create_dir(home.path().join("d")).unwrap();
     for (args, reason) in [
         (&["--exec", "true", "a/b"][..], "slash"),
-        (&["d", "--quorum", "1"], "no quorum"),
+        (&["d", "--quorum", "1"], "--quorum does not work"),
         (&["d", "--files-from", "list"], "--files-from list"),
         (&["d", "--files-from", "-", "-"], "only once"),
         (&["d", "--advertise", "0.0.0.0"], "no machine can connect"),

@@ -161,7 +161,7 @@ fn invalid_addresses_and_configurations_are_errors() {
     assert_eq!(home.run(&["node", "--member", "one"]).status.code(), Some(2));
     assert_eq!(home.run(&["send"]).status.code(), Some(2));
     std::fs::write(home.path().join("file"), b"x").unwrap();
-    failed(&home.run(&["send", "file", "localhost"]), 1, "the address of a peer has a port");
+    failed(&home.run(&["send", "file", "localhost"]), 1, "if you meant a peer, add its port");
     assert_eq!(home.run(&[]).status.code(), Some(2));
 }
 
@@ -251,7 +251,7 @@ fn damaged_log_is_reported_and_salvaged() {
     let output = home.run(&["wal", "inspect", "one"]);
     assert_eq!(output.status.code(), Some(1), "{}", crate::stdout(&output));
     let output = home.run(&["wal", "verify", "one"]);
-    failed(&output, 1, "remove it and join again under a new id");
+    failed(&output, 1, "let it join again under a new id");
     assert!(crate::stdout(&output).contains("damaged: "), "{}", crate::stdout(&output));
     let output = home.run(&["wal", "dump", "one", "--json"]);
     failed(&output, 1, "all other records are printed");

@@ -136,7 +136,7 @@ impl Destination {
         {
             return Ok(());
         }
-        let why = "the host has sent it, although it is excluded or was not requested";
+        let why = "the host sent this path, although it is excluded or was not requested";
         Err(EntryFailure::new(FailureReason::BadName, why))
     }
 
@@ -152,7 +152,7 @@ impl Destination {
         {
             return Err(EntryFailure::new(
                 FailureReason::NameConflict,
-                "is the destination itself, so it stays",
+                "the source and the destination are the same file, so it is not removed",
             ));
         }
         Ok(())

@@ -38,8 +38,12 @@ pub(super) trait Lookup {
 impl<'a> Entry<'a> {
     /// Returns the entry without its occupant.
     pub(super) fn new(listed: &'a Listed) -> Result<Self, EntryFailure> {
-        let undescribed =
-            || EntryFailure::new(FailureReason::UnsupportedType, "the sender has not described it");
+        let undescribed = || {
+            EntryFailure::new(
+                FailureReason::UnsupportedType,
+                "the sender sent no metadata for this path",
+            )
+        };
         let inode = listed.inode.as_ref().ok_or_else(undescribed)?;
         let plain = |class| Self {
             number: listed.number,

@@ -197,7 +197,10 @@ fn charge_memory(total: &mut usize, key: &LinkKey, paths: &[&Path]) -> Result<()
     *total +=
         NAME_COST + key.0.len() + paths.iter().map(|path| path.as_os_str().len()).sum::<usize>();
     if *total > MAX_NAMES {
-        return Err(EntryFailure::new(FailureReason::Limit, "too many hard links: split the run"));
+        return Err(EntryFailure::new(
+            FailureReason::Limit,
+            "too many hard links: split the transfer into several commands",
+        ));
     }
     Ok(())
 }

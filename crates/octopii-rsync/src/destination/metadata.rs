@@ -89,7 +89,7 @@ impl MetadataRules {
         let umask = u32::from(mask.bits() as u16);
         let parse = |item| {
             Chmod::parse(item, umask).ok_or_else(|| {
-                Error::new(ExitCode::USAGE, format!("--chmod cannot have the item {item:?}"))
+                Error::new(ExitCode::USAGE, format!("--chmod has an invalid item: {item:?}"))
             })
         };
         let chmod = options
@@ -124,7 +124,7 @@ impl MetadataRules {
             }
             let id = name.parse().ok().or_else(|| account(kind, name).map(|(_, id)| id));
             if id.is_none() {
-                unknown.push(format!("--chown: the receiver does not know {name:?}"));
+                unknown.push(format!("--chown: the receiver has no user or group {name:?}"));
             }
             id
         };

@@ -20,7 +20,7 @@ use crate::lists::RuleFiles;
 use crate::options::Options;
 use crate::scope::Scope;
 
-const NO_PARENT: &str = "the directory of the destination is missing: create it, or add --mkpath";
+const NO_PARENT: &str = "the destination's parent directory is missing: create it, or add --mkpath";
 
 /// The receiving end. Only the sender knows whether the run has one file, so there is a destination
 /// for each case.
@@ -97,7 +97,8 @@ impl TreePolicy for Receiver {
 
         if *self.is_one_file.get_or_init(|| is_one_file) != is_one_file {
             return Err(Refusal::rejected(
-                "the sources have changed their kind: repeat the command",
+                "a source changed between file and directory during the transfer: repeat the \
+                 command",
             ));
         }
         if is_one_file && self.parent.is_none() {

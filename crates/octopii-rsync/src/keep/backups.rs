@@ -124,7 +124,7 @@ impl Backups {
         let mut taken = self.taken.lock();
         let backup = self.choose_name(path, &real, &taken);
         // Not the kind of the cause: the receiver takes `NotFound` for a successful removal.
-        let failed = |e| io::Error::other(format!("cannot make its backup: {e}"));
+        let failed = |e| io::Error::other(format!("cannot back up this file: {e}"));
         let is_moved = self.store(&real, &found, &backup, way).map_err(failed)?;
         if backup.starts_with(&self.paths.dir) {
             taken.insert(self.paths.hasher.hash_one(&backup));

@@ -93,7 +93,8 @@ impl RealPaths {
                 let is_replaced = self.top.attributes(&at)?.id != link.id;
                 if links > MAX_LINKS || is_replaced || NEW_LINKS.lock().contains(&link.id) {
                     return Err(io::Error::other(
-                        "it leads through a loop, or through a symlink that this run has created",
+                        "the path leads through a symlink loop, or through a symlink that this \
+                         run has created",
                     ));
                 }
                 rest = Path::new(&target).join(rest);
@@ -149,7 +150,10 @@ impl RealPaths {
 
     fn check_unneeded(&self, path: &Path) -> io::Result<()> {
         if self.is_needed(path) {
-            return Err(io::Error::other("--keep-dirlinks has followed a symlink through it"));
+            return Err(io::Error::other(
+                "this path must stay, because --keep-dirlinks has followed a symlink that leads \
+                 through it",
+            ));
         }
         Ok(())
     }

@@ -97,7 +97,8 @@ impl Removal {
             .and_then(|records| self.remove_all(BufReader::new(records), report, is_stopped));
         removed.unwrap_or_else(|e| {
             report(format!(
-                "the sources stay, because their list in the temporary directory has failed: {e}"
+                "the source files were not removed, because the temporary file that lists them \
+                 cannot be written or read: {e}"
             ));
             false
         })
@@ -122,7 +123,7 @@ impl Removal {
                 Ok(()) => has_removed = true,
                 // Two arguments or attempts can have the same file.
                 Err(e) if e.kind() == ErrorKind::NotFound => {}
-                Err(e) => report(format!("the source {path:?} stays: {e}")),
+                Err(e) => report(format!("the source {path:?} was not removed: {e}")),
             }
         }
         Ok(has_removed)

@@ -208,7 +208,7 @@ impl Tree {
             {
                 self.errors.unreadable(
                     &place.base.join(path),
-                    &io::Error::other("it was removed or replaced meanwhile"),
+                    &io::Error::other("it was removed or replaced during the transfer"),
                 );
             }
             found
@@ -317,7 +317,9 @@ impl Tree {
         };
         if status.attributes.kind == EntryKind::Directory && path.ancestors().skip(1).any(is_target)
         {
-            return Err(io::Error::other("the symlink leads to a directory above it: exclude it"));
+            return Err(io::Error::other(
+                "the symlink leads to a directory above it: exclude the symlink",
+            ));
         }
         Ok(Found { dir, below, status, ..found })
     }

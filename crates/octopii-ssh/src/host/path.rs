@@ -224,7 +224,9 @@ impl Path<'_> {
         let host = &self.host.target.host;
         let path = transport.to_uppercase();
         let message = format!(
-            "{path} does not reach {host}: open a port in its firewall and name it with --data-port or OCTOPII_DATA_PORT, or leave out --transport {transport} and OCTOPII_TRANSPORT"
+            "{path} does not reach {host}: open a port in the host's firewall, and pass that port \
+             with --data-port or OCTOPII_DATA_PORT. Or leave out --transport {transport} and \
+             unset OCTOPII_TRANSPORT"
         );
         io::Error::new(io::ErrorKind::HostUnreachable, message)
     }

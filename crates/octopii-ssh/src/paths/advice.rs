@@ -19,7 +19,11 @@ pub fn warn_of_followed_links(sources: impl Iterator<Item = impl AsRef<Path>>) {
     let Some(first) = links.next() else { return };
     let first = display_path(first.as_ref());
     let others = and_more(links.count());
-    tracing::warn!(target: ADVICE, "{first}{others}: a symlink among the arguments is followed; to keep it as a symlink, copy its directory");
+    tracing::warn!(
+        target: ADVICE,
+        "{first}{others}: a symlink that you name on the command line is followed; to keep it as \
+         a symlink, copy the directory that contains it"
+    );
 }
 
 /// Warns root of each link of another user that `octopii rsync` would refuse in the `typed` paths.
@@ -34,7 +38,11 @@ pub fn warn_of_foreign_links(typed: impl IntoIterator<Item = impl AsRef<Path>>) 
             && named.insert(link.path.clone())
         {
             let path = display_path(path.as_ref());
-            tracing::warn!(target: ADVICE, "{path}: {link}, so that user can redirect root to any path: check the symlink, and name its target");
+            tracing::warn!(
+                target: ADVICE,
+                "{path}: {link}, so that user could redirect this command, which runs as root, to \
+                 any path: check the symlink, and use its target's path instead"
+            );
         }
     }
 }
@@ -44,7 +52,11 @@ pub fn warn_of_foreign_links(typed: impl IntoIterator<Item = impl AsRef<Path>>) 
 pub(crate) fn warn_of_new_directory(dir: &Path, file: &OsStr) {
     let copy = display_path(&dir.join(file));
     let name = quoted(dir.file_name().unwrap_or_default());
-    tracing::warn!(target: ADVICE, "the destination becomes a directory, so the copy is {copy}; --as {name} renames a file, and a final slash avoids this warning");
+    tracing::warn!(
+        target: ADVICE,
+        "the destination is created as a directory, so the copy is {copy}; to rename the file \
+         instead, use --as {name}; to avoid this warning, add a trailing slash"
+    );
 }
 
 /// Warns if a destination that does not exist seems to be written for a shell, or to begin with a
@@ -53,14 +65,22 @@ pub(crate) fn warn_of_literal_path(dir: &Path) {
     let text = dir.to_string_lossy();
     let shown = display_path(dir);
     if text.starts_with('$') || text.contains("\\ ") {
-        tracing::warn!(target: ADVICE, "{shown} is created as it is written, because no shell reads it: quote it once, and write ~/ for the home");
+        tracing::warn!(
+            target: ADVICE,
+            "{shown} is created with exactly this name, because no shell on the host expands the \
+             path: quote it only for your local shell, and write ~/ for the home directory"
+        );
     } else if let Some((first, _)) = text.split_once('/')
         && let Ok(port) = first.parse::<u16>()
         // Ports of ssh usually end like this, and years rarely do.
         && port % 100 == 22
         && !Path::new(first).exists()
     {
-        tracing::warn!(target: ADVICE, "{shown} is created in the home directory; for another port of ssh, use -e 'ssh -p {port}'");
+        tracing::warn!(
+            target: ADVICE,
+            "{shown} is created in the home directory; if you meant {port} as the ssh port, use \
+             -e 'ssh -p {port}'"
+        );
     }
 }
 

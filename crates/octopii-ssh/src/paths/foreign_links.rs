@@ -86,7 +86,7 @@ pub fn status_without_links(real: &Path) -> io::Result<octopii_vfs::Status> {
 
 /// Returns the error for a path that has changed during its check.
 pub fn replaced() -> io::Error {
-    io::Error::other("its path has changed meanwhile: repeat the command")
+    io::Error::other("the path changed while it was being checked: repeat the command")
 }
 
 impl From<io::Error> for Obstacle {

@@ -39,7 +39,8 @@ impl InboxDir {
         let shown = display_path(&path);
         if path.metadata().is_ok_and(|found| !found.is_dir()) {
             return Err(Error::failed(format!(
-                "{shown} is not a directory: name its directory, and add --as NAME to replace it"
+                "{shown} is not a directory: to replace this file, use its parent directory as \
+                 the destination, and add --as NAME"
             )));
         }
 

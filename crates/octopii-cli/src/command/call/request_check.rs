@@ -205,7 +205,7 @@ impl TypeChecker<'_> {
         let (name, content) = match (value, only) {
             (Value::String(name), _) => (name, &Value::Null),
             (_, Some(only)) => only,
-            _ => return wrong(value, "a variant's name, or an object with one as its key"),
+            _ => return wrong(value, "a variant's name, or an object with that name as its key"),
         };
         if variants.len() > MAX_PARTS {
             return Ok(());
@@ -262,7 +262,7 @@ impl TypeChecker<'_> {
             field.required == Some(true) && !given.keys().any(|name| is(field, name))
         };
         fields.iter().find(missing).map_or(Ok(()), |field| {
-            problem(format!("lacks the field {}", quoted_name(&field.name)))
+            problem(format!("is missing the field {}", quoted_name(&field.name)))
         })
     }
 }
@@ -346,7 +346,7 @@ mod tests {
         let put = put();
         for (typed, problem) in [
             (json!({ "kye": "x" }), r#"the request has no field "kye""#),
-            (json!({}), r#"the request lacks the field "key""#),
+            (json!({}), r#"the request is missing the field "key""#),
             (json!("x"), r#"the request is "x" instead of an object"#),
             (json!({ "key": 7 }), "key is 7 instead of a string"),
             (json!({ "key": "x", "ttl": 256 }), "ttl is 256 instead of a u8"),
@@ -355,12 +355,18 @@ mod tests {
             (json!({ "key": "x", "tags": [1.5] }), "tags[0] is 1.5 instead of an i16"),
             (json!({ "key": "x", "mode": "Plane" }), r#"mode has no variant "Plane""#),
             (json!({ "key": "x", "mode": { "Plain": 1 } }), "mode.Plain takes no value, but has 1"),
-            (json!({ "key": "x", "mode": { "Deep": {} } }), r#"mode.Deep lacks the field "key""#),
+            (
+                json!({ "key": "x", "mode": { "Deep": {} } }),
+                r#"mode.Deep is missing the field "key""#,
+            ),
             (
                 json!({ "key": "x", "mode": { "Pair": ["x", "x"] } }),
                 r#"mode.Pair[0] is "x" instead of a u8"#,
             ),
-            (json!({ "key": "x", "mode": { "Parts": {} } }), r#"mode.Parts lacks the field "n""#),
+            (
+                json!({ "key": "x", "mode": { "Parts": {} } }),
+                r#"mode.Parts is missing the field "n""#,
+            ),
         ] {
             let failure = check(&put, typed.clone()).unwrap_err().to_string();
             assert!(failure.contains(problem), "{typed}: {failure}");

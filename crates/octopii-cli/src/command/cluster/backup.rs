@@ -35,7 +35,9 @@ pub(super) async fn save(
                 .await
                 .map(|(line, object)| output.result(line, &object))
         } else if io::stdout().is_terminal() {
-            Err(Failure::failed("a backup is not text: name a file, or use a pipe"))
+            Err(Failure::failed(
+                "a backup is binary data, so a terminal cannot be used: name a file, or use a pipe",
+            ))
         } else {
             let copying = async { copy(client.backup().await?, &mut io::stdout()).await };
             with_releases(client, Box::pin(copying), releases)
@@ -101,14 +103,22 @@ async fn with_releases(
             Ok(releases) => releases.iter().map(|release| release.name().to_owned()).collect(),
         };
         if !names.is_empty() {
-            tracing::warn!(target: ADVICE, "the backup lacks the files of the releases ({}): add --releases DIR", names.join(", "));
+            tracing::warn!(
+                target: ADVICE,
+                "the backup does not include the files of the releases ({}): add --releases DIR",
+                names.join(", ")
+            );
         }
         return Ok(summary);
     };
     let (summary, (versions, size), lost) =
         Box::pin(context::releases(client).mirror(dir, copying)).await?;
     for (name, version) in &lost {
-        tracing::warn!(target: ADVICE, "no member holds version {version} of the release {name}, so the backup lacks it");
+        tracing::warn!(
+            target: ADVICE,
+            "no member has a copy of version {version} of the release {name}, so that version is \
+             missing from the backup"
+        );
     }
     let (line, mut object) = summary?;
     object["releases"] = json!({ "versions": versions, "bytes": size, "lost": lost });
@@ -134,7 +144,7 @@ async fn copy_to_file(client: &Client, file: &mut File) -> Result<(String, Value
         if causes.len() == MAX_RETRIES || causes.contains(&failure.to_string()) {
             return Err(failure);
         }
-        tracing::warn!(target: ADVICE, "the backup begins again ({failure})");
+        tracing::warn!(target: ADVICE, "restarting the backup from the beginning ({failure})");
         causes.push(failure.to_string());
         file.set_len(0).and_then(|()| file.rewind()).map_err(unwritable)?;
     }
@@ -164,7 +174,9 @@ async fn copy(mut backup: Backup, out: &mut impl Write) -> Result<(String, Value
 #[expect(clippy::disallowed_methods, reason = "the file can be a pipe")]
 pub(super) fn restore(output: Output, path: &Path, dir: &Path) -> Result<(), Failure> {
     let restored = if path == "-" && io::stdin().is_terminal() {
-        return Err(Failure::failed("a backup is not text: name a file, or use a pipe"));
+        return Err(Failure::failed(
+            "a backup is binary data, so a terminal cannot be used: name a file, or use a pipe",
+        ));
     } else if path == "-" {
         octopii::raft::restore(dir, &mut io::stdin())
     } else {
@@ -186,8 +198,9 @@ pub(super) fn restore(output: Output, path: &Path, dir: &Path) -> Result<(), Fai
     let dir = display_path(dir);
     output.result(
         format_args!(
-            "{dir} has the state of revision {revision}. Start its node as the only member, then let the others join:\n  \
-             {start} --authority FILE --id ID --member ID=ADDRESS --bind ADDRESS"
+            "{dir} has the state of revision {revision}. Start its node as the only member, then \
+             let the other nodes join:\n  {start} --authority FILE --id ID --member ID=ADDRESS \
+             --bind ADDRESS"
         ),
         &json!({ "revision": revision, "http_tokens": tokens }),
     );
@@ -216,20 +229,23 @@ pub(super) fn recover(
     }
     STDERR.line(format_args!(
         "Node {node} becomes the only member. This removes {} for good.\n\
-         Its log ends with entry {last}. Acknowledged writes that have not reached it are lost, also revocations of HTTP tokens.\n\
-         Writes in its log take effect, even if they were never acknowledged.",
+         This node's log ends with entry {last}. Acknowledged writes that have not reached this \
+         node are lost, including revocations of HTTP tokens.\n\
+         Writes in this node's log take effect, even if they were never acknowledged.",
         removed.join(", ")
     ));
     // The next start can rebuild a damaged store from the log, so an error must not prevent the
     // recovery.
     let missing = recovery.missing_versions(releases).inspect_err(|error| {
         STDERR.line(format_args!(
-            "Its releases cannot be read, so run `octopii release list` after its start: {error}"
+            "This node's releases cannot be read, so check them with `octopii release list` after \
+             you start the node: {error}"
         ));
     });
     for (name, version) in missing.iter().flatten() {
         STDERR.line(format_args!(
-            "It lacks version {version} of the release {name}: publish that again, or copy it from a backup."
+            "This node does not have version {version} of the release {name}: publish that \
+             version again, or copy it from a backup."
         ));
     }
     if !is_confirmed {
@@ -242,7 +258,8 @@ pub(super) fn recover(
     recovery.commit().map_err(Failure::failed)?;
     output.result(
         format_args!(
-            "start node {node} as before, then let new nodes join; never start the removed nodes again"
+            "start node {node} with its usual command, then let new nodes join; never start the \
+             removed nodes again"
         ),
         &json!({
             "node": node,

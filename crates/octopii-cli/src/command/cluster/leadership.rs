@@ -29,7 +29,11 @@ pub(super) async fn transfer_and_wait(
     let (verdict, _) = before.judge(client).await;
     let ailments = verdict.ailments();
     if !ailments.is_empty() {
-        tracing::warn!(target: ADVICE, "the next leader may not serve every member: {}", ailments.join(", "));
+        tracing::warn!(
+            target: ADVICE,
+            "the next leader may be unable to serve some members: {}",
+            ailments.join(", ")
+        );
     }
     client.change_membership(&MembershipChange::TransferLeader { to }).await?;
     if verdict.full.contains(&to) {
@@ -43,7 +47,7 @@ pub(super) async fn transfer_and_wait(
             Some(leader) if leader == to => return Ok(()),
             Some(leader) => {
                 return Err(Failure::failed(format!(
-                    "node {leader} leads instead of node {to}: see `{status}`"
+                    "node {leader} has become the leader instead of node {to}: see `{status}`"
                 )));
             }
             None if begun.elapsed() >= limit => {

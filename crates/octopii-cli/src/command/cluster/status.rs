@@ -72,8 +72,10 @@ fn print(health: &Health, output: Output) {
             .any(|it| it.addr == *addr && verdict.standing.running.contains(&it.id))
     };
     if uses_tcp && cluster.answers.iter().any(|(addr, answer)| answer.is_err() && !runs_at(addr)) {
-        output
-            .line("where UDP does not pass, a node without --tcp is unreachable although it runs");
+        output.line(
+            "if the network blocks UDP, a running node is unreachable unless it was started \
+                 with --tcp",
+        );
     }
     verdict.warnings.iter().for_each(|warning| output.line(warning));
     for (addr, node) in cluster.non_members() {
@@ -85,7 +87,7 @@ fn print(health: &Health, output: Output) {
     }
     if let Some(status) = &health.survey_error {
         output.line(format_args!(
-            "the members were not checked, so none counts as spare: {}",
+            "the members were not checked, so it is unknown how many voters may still fail: {}",
             status.message
         ));
     }
@@ -246,7 +248,8 @@ pub(super) async fn spare(
     let best = spares.min_by_key(|id| verdict.lag.get(id).copied().unwrap_or(u64::MAX));
     let none = || {
         Failure::failed(format!(
-            "no learner runs: start a new node with `octopii node --join TOKEN --replace {old}`"
+            "no learner is running that could replace node {old}: start a new node with `octopii \
+             node --join TOKEN --replace {old}`"
         ))
     };
     best.ok_or_else(none)

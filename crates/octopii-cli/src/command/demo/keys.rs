@@ -73,7 +73,9 @@ pub(super) async fn check(
     for (key, value) in acknowledged {
         let claim = match found.get(key) {
             Some(found) if found == value => continue,
-            Some(other) => format!("{node} has {key} = {value}, but it has {other}"),
+            Some(other) => {
+                format!("{node} has {key} = {value}, but the value that it returned is {other}")
+            }
             None => format!("{node} has every acknowledged key, but {key} is missing"),
         };
         return Err(claim_failed(claim));

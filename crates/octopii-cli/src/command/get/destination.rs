@@ -67,22 +67,30 @@ impl<'a> Destination<'a> {
         }
         let copy = display_path(copy);
         let advice = self.advise_slash();
-        tracing::warn!(target: ADVICE, "the name exists with other content, so the copy is {copy}; {advice}, and {UPDATE}");
+        tracing::warn!(
+            target: ADVICE,
+            "the name already exists with different content, so the copy is {copy}; {advice}; \
+             {UPDATE}"
+        );
     }
 
     fn advise_slash(&self) -> String {
         format!(
-            "a final slash fetches into the directory, as in {}",
+            "to fetch into the directory, add a trailing slash, as in {}",
             quoted(self.typed.join("").as_os_str())
         )
     }
 }
 
-const UPDATE: &str = "--existing replace updates the existing one, a directory with --as NAME";
+const UPDATE: &str =
+    "to update the existing file, add --existing replace (for a directory, also add --as NAME)";
 
 pub(super) fn warn_of_number(copy: &Path) {
     let copy = display_path(copy);
-    tracing::warn!(target: ADVICE, "the name exists with other content, so the copy is {copy}; {UPDATE}");
+    tracing::warn!(
+        target: ADVICE,
+        "the name already exists with different content, so the copy is {copy}; {UPDATE}"
+    );
 }
 
 /// Returns whether the destination has caused an error. Most of these are worded for the sender,

@@ -31,7 +31,7 @@ pub(super) async fn expand(
     };
     if pull.path.as_ref().is_some_and(is_other) {
         return Err(Failure::failed(
-            "the host offers another name than the requested one, so nothing was written",
+            "the host offered a different name than you requested, so nothing was written",
         ));
     }
     let mut search = Search::new(&delivery.node, &delivery.peers[0].1);

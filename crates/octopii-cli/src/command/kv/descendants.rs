@@ -26,11 +26,13 @@ impl Descendants {
         if !fs::read_link("/proc/self")
             .is_ok_and(|own| own == *getpid().as_raw_nonzero().to_string())
         {
-            return Err(io::Error::other("/proc does not show this process: mount it"));
+            return Err(io::Error::other("/proc does not show this process: mount /proc"));
         }
         set_child_subreaper(Some(getpid())).map_err(|e| {
             io::Error::other(format!(
-                "this system lacks PR_SET_CHILD_SUBREAPER ({e}), as qemu-user and gVisor do, so the command's processes could outlive the lock: run it on Linux itself"
+                "this system does not support PR_SET_CHILD_SUBREAPER ({e}), so the command's \
+                 processes could outlive the lock: run Octopii directly on Linux, not under \
+                 qemu-user or gVisor"
             ))
         })?;
         Ok(Self {
@@ -69,7 +71,7 @@ impl Descendants {
             if Instant::now() > end {
                 let pid = last.as_raw_nonzero();
                 return Err(io::Error::other(format!(
-                    "process {pid} survives SIGKILL: stop it yourself"
+                    "process {pid} is still running after SIGKILL: stop it yourself"
                 )));
             }
             sleep(Duration::from_millis(2)).await;

@@ -51,7 +51,10 @@ pub(super) fn read(mut input: impl Read, sink: Sink<'_>) -> Result<u64, String> 
     };
     let mut input = BufReader::new(start[mark..].chain(input));
     if input.fill_buf().map_err(|e| e.to_string())?.is_empty() {
-        return Err("it is empty, so its export has failed: export the keys again".to_owned());
+        return Err(
+            "the input is empty, which means that the export failed: export the keys again"
+                .to_owned(),
+        );
     }
     let text = Text { input, utf16, ready: VecDeque::new(), left };
     let mut json = serde_json::Deserializer::from_reader(BufReader::new(text));
@@ -64,7 +67,8 @@ pub(super) fn read(mut input: impl Read, sink: Sink<'_>) -> Result<u64, String> 
             }
             Err(e) if e.is_syntax() => {
                 return Err(format!(
-                    "{e}: give the output of `octopii kv export`, `consul kv export` or `etcdctl get -w json`"
+                    "{e}: the input must be the output of `octopii kv export`, `consul kv export` \
+                     or `etcdctl get -w json`"
                 ));
             }
             outcome => outcome.map_err(|e| e.to_string())?,
@@ -92,7 +96,11 @@ impl Keys<'_> {
     fn accept(&mut self, fields: &Map<String, Value>) -> Result<(), String> {
         let has = |name| fields.contains_key(name);
         if fields.get("more").is_some_and(|more| more != false) {
-            return Err("run etcdctl without --limit: keys are missing, see `more`".to_owned());
+            return Err(
+                "the field `more` shows that keys are missing from the export: run etcdctl \
+                 without --limit"
+                    .to_owned(),
+            );
         }
         let is_etcd = self.is_in_etcd || has("create_revision") || has("mod_revision");
         let is_consul = is_from_consul(fields)?;
@@ -100,7 +108,9 @@ impl Keys<'_> {
             CONSUL_SCOPE.map(|name| fields.get(name).filter(|it| *it != "default").cloned());
         if is_consul && *self.scope.get_or_insert_with(|| scope.clone()) != scope {
             return Err(
-                "keys of several namespaces or partitions could replace each other: export one at a time"
+                "the input has keys from several Consul namespaces or partitions, and keys with \
+                 the same name would overwrite each other: export each namespace or partition \
+                 separately"
                     .to_owned(),
             );
         }
@@ -108,7 +118,7 @@ impl Keys<'_> {
             match (bytes(fields, "key", is_etcd)?, bytes(fields, "value", is_etcd || is_consul)?) {
                 (None, None) if has("header") || has("kvs") => return Ok(()),
                 (Some(key), value) if value.is_some() || is_etcd => (key, value),
-                _ => return Err("an object needs the fields `key` and `value`".to_owned()),
+                _ => return Err("each JSON object needs the fields `key` and `value`".to_owned()),
             };
         self.has_values = self.has_values.max(Some(value.is_some()));
         let value = value.unwrap_or_default();
@@ -117,7 +127,10 @@ impl Keys<'_> {
             return Ok(());
         }
         if key.len() > KvStore::KEY_LIMIT || value.len() > MAX_VALUE {
-            return Err(format!("a key exceeds {} bytes, or its value 8 MiB", KvStore::KEY_LIMIT));
+            return Err(format!(
+                "a key exceeds {} bytes, or its value exceeds 8 MiB",
+                KvStore::KEY_LIMIT
+            ));
         }
         (self.sink)(key, value)
     }
@@ -131,12 +144,14 @@ fn is_from_consul(fields: &Map<String, Value>) -> Result<bool, String> {
     let has_scope = CONSUL_SCOPE.iter().any(|name| fields.contains_key(*name));
     match fields.get("flags") {
         None if has_scope => {
-            Err("an object of Consul needs its field `flags`: export the keys again".to_owned())
+            Err("a JSON object from Consul is missing the field `flags`: export the keys again"
+                .to_owned())
         }
         None => Ok(false),
         Some(flags) if flags == 0 => Ok(true),
         Some(_) => Err(
-            "a key of Consul has flags, which the store cannot keep: set `flags` to 0 to drop them"
+            "a Consul key has flags, which Octopii cannot store: to import the key without them, \
+             set `flags` to 0 in the input"
                 .to_owned(),
         ),
     }
@@ -153,7 +168,7 @@ fn bytes(
         (Some(Value::String(text)), None) if is_base64 => BASE64.decode(text.as_bytes()),
         (Some(Value::String(text)), None) => Ok(text.clone().into_bytes()),
         (None, Some(Value::String(text))) => HEXLOWER_PERMISSIVE.decode(text.as_bytes()),
-        _ => return Err(format!("an object needs one string in quotes as its {name}")),
+        _ => return Err(format!("each JSON object needs exactly one quoted string as its {name}")),
     };
     bytes.map(Some).map_err(|_| format!("a {name} is not valid base64 or hexadecimal text"))
 }
@@ -184,7 +199,8 @@ impl<'de> Visitor<'de> for &mut Keys<'_> {
         while let Some(name) = object.next_key::<String>()? {
             if CONSUL_API.contains(&name.as_str()) {
                 return Err(Error::custom(format_args!(
-                    "the field `{name}` is from the HTTP API of Consul, whose values are base64: give the output of `consul kv export`"
+                    "the field `{name}` is from the HTTP API of Consul, whose values are base64: \
+                     import the output of `consul kv export`"
                 )));
             }
             if fields.contains_key(&name) || !FIELDS.split(' ').any(|known| known == name) {
@@ -325,12 +341,12 @@ mod tests {
             (r#"[{"key":"consul","flags":0,"value":"a b"}]"#, "not valid base64"),
             (
                 r#"[{"key":"consul","namespace":"default","value":"YQ=="}]"#,
-                "needs its field `flags`",
+                "is missing the field `flags`",
             ),
             (r#"[{"LockIndex":0,"Key":"consul","Value":"YQ=="}]"#, "consul kv export"),
             (r#"{"key":"a","type":"text","value":""}"#, "field `type`"),
             (r#"{"key":"a","key":"b","value":""}"#, "field `key`"),
-            (r#"{"key":"a","key_hex":"62","value":""}"#, "one string in quotes as its key"),
+            (r#"{"key":"a","key_hex":"62","value":""}"#, "one quoted string as its key"),
             ("\n\n{\"key\":\"a\",\"value\":1}", "as its value at line 3"),
             (r#"{"key":"a","revision":3}"#, "needs the fields"),
             ("app/a\n1\n", "-w json"),
@@ -359,6 +375,6 @@ mod tests {
         let import =
             |second| read(format!("[{},{}]", key("a"), key(second)).as_bytes(), &mut |_, _| Ok(()));
         assert_eq!(import("a"), Ok(0));
-        assert!(import("b").unwrap_err().contains("several namespaces"));
+        assert!(import("b").unwrap_err().contains("several Consul namespaces"));
     }
 }

@@ -52,7 +52,11 @@ async fn write(mut list: List, report: Output) -> io::Result<()> {
         file.sync_all()?;
     }
     if exported + leased == 0 {
-        tracing::warn!(target: ADVICE, "no key begins with this prefix: it is no pattern, and no name of a file");
+        tracing::warn!(
+            target: ADVICE,
+            "no key begins with this prefix: the argument is a literal key prefix, not a pattern \
+             or a file name"
+        );
     }
     report.result(
         format_args!(

@@ -43,10 +43,9 @@ pub(super) async fn run(
         () = claim.lost(kv) => Ok(Report::Lost),
     };
     // The claim is released only after the last process.
-    descendants
-        .kill()
-        .await
-        .map_err(|e| Failure::failed(format!("the command still runs without the {noun}: {e}")))?;
+    descendants.kill().await.map_err(|e| {
+        Failure::failed(format!("the command is still running without the {noun}: {e}"))
+    })?;
     let outcome = match report.map_err(cannot_run) {
         Ok(Report::Ended { status, has_leftovers }) => {
             if has_leftovers {
@@ -57,9 +56,10 @@ pub(super) async fn run(
         }
         Ok(Report::Lost) => {
             let cause = client.refusal().await;
-            let advice = cause
-                .as_deref()
-                .unwrap_or("check the cluster and other writers of the key, or raise --ttl");
+            let advice = cause.as_deref().unwrap_or(
+                "check that the cluster is healthy and that no other client writes the key, \
+                     or raise --ttl",
+            );
             return Err(Failure::failed(format!(
                 "the {noun} is lost, so the command was killed: {advice}"
             )));
@@ -71,11 +71,15 @@ pub(super) async fn run(
         Ok(true) => {}
         Ok(false) => {
             return outcome.and(Err(Failure::failed(format!(
-                "the command has finished, but its {noun} was lost: another process may have run beside it",
+                "the command has finished, but its {noun} was lost: another process may have run \
+                 at the same time",
             ))));
         }
         Err(status) => {
-            tracing::warn!("the {noun} stays taken for up to {ttl:?}: {}", status.message);
+            tracing::warn!(
+                "cannot release the {noun}, so it stays taken for up to {ttl:?}: {}",
+                status.message
+            );
         }
     }
     outcome
@@ -141,5 +145,7 @@ async fn accept(listener: UnixListener, mut guard: Child) -> io::Result<UnixStre
 }
 
 fn guard_gone() -> io::Error {
-    io::Error::other("its guard process has exited, so the command was killed")
+    io::Error::other(
+        "the guard process that supervises the command has exited, so the command was killed",
+    )
 }

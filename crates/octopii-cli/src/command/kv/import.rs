@@ -46,7 +46,8 @@ pub(super) async fn run(
     // in a copy.
     let no_copy = |e| {
         format!(
-            "cannot keep the keys in a temporary file ({e}): set TMPDIR to a directory with room"
+            "cannot keep the keys in a temporary file ({e}): set TMPDIR to a directory with \
+             enough free space"
         )
     };
     let mut copy = BufWriter::new(tempfile::tempfile().map_err(no_copy).map_err(refuse)?);
@@ -73,7 +74,7 @@ pub(super) async fn run(
     let (largest_size, largest_key) = largest;
     let finding = pin!(find_room(kv, total_bytes.min(BATCH_BYTES), largest_size, largest_key));
     let room = stop.guard("stopped: nothing was imported", finding).await??;
-    let stopped = "stopped: some keys may be set, repeat the import";
+    let stopped = "stopped: some keys may already be set, so repeat the import";
 
     let mut copy = BufReader::new(copy.get_ref());
     let mut batch = kv.transaction();
@@ -81,7 +82,7 @@ pub(super) async fn run(
     let mut done = 0;
     let interrupted = |done, cause: &dyn std::fmt::Display| {
         let message =
-            format!("at least {done} of {total} keys are imported, repeat the import: {cause}");
+            format!("at least {done} of {total} keys are imported, so repeat the import: {cause}");
         Failure::new(Kind::Unknown, message)
     };
     for read in 0..total {

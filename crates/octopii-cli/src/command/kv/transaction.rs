@@ -71,10 +71,16 @@ fn parse<'a>(mut steps: Transaction<'a>, words: &[&[u8]]) -> Result<Transaction<
             (Then | Else, []) => return Ok(steps),
             (If, []) => return Err("`then` is missing after the conditions".to_owned()),
             (If, [word, ..]) => {
-                return Err(format!("`{}` does not begin a whole condition", display_name(word)));
+                return Err(format!(
+                    "the condition that starts at `{}` is unknown or incomplete",
+                    display_name(word)
+                ));
             }
             (_, [word, ..]) => {
-                return Err(format!("`{}` does not begin a whole operation", display_name(word)));
+                return Err(format!(
+                    "the operation that starts at `{}` is unknown or incomplete",
+                    display_name(word)
+                ));
             }
         };
     }

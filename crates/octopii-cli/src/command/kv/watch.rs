@@ -68,7 +68,7 @@ pub(super) async fn run(
         // The command may have failed in an outage. Its change must not wait for another one.
         pause = outcome.err().map(|failure| {
             let pause = pause.map_or(PAUSE, |last: Duration| MAX_PAUSE.min(2 * last));
-            tracing::warn!("{failure}; it runs again within {pause:?}");
+            tracing::warn!("{failure}; the command runs again within {pause:?}");
             pause
         });
         let waiting = async {
@@ -105,7 +105,7 @@ async fn next(changes: &mut KeyWatch) -> Option<Result<KvChange, WatchError>> {
         match changes.next().await {
             Some(Err(WatchError::Interrupted(_))) if std::mem::replace(&mut has_warned, true) => {}
             Some(Err(error @ WatchError::Interrupted(_))) => {
-                tracing::warn!("{error}; it continues when the cluster answers");
+                tracing::warn!("{error}; the watch continues when the cluster answers");
             }
             change => return change,
         }

@@ -22,8 +22,9 @@ pub(super) fn read_join_token(
     let (origin, text) = match source {
         Some(path) if path.as_os_str().as_encoded_bytes().starts_with(b"octopii-join-") => {
             return Err(Failure::failed(
-                "every user of this machine can read a token on the command line: use --join with a file that contains it, or with - for \
-                 standard input, or set OCTOPII_JOIN. Revoke this token if other people use the machine",
+                "every user of this machine can read a token on the command line: use --join \
+                 FILE, use --join - to read the token from standard input, or set OCTOPII_JOIN. \
+                 Revoke this token if other people use the machine",
             ));
         }
         Some(path) if path.as_os_str() == "-" => {

@@ -68,7 +68,7 @@ impl ReceivePolicy for Stdout {
     fn accept(&self, _: &Offer) -> Result<Destination, Refusal> {
         match self.is_complete.load(Ordering::Relaxed) {
             true => Err(Refusal::rejected(
-                "`recv --stdout` takes only one file: start it again for the next",
+                "`recv --stdout` accepts only one file: start it again for the next file",
             )),
             false => Ok(Destination::Memory { limit: u64::MAX }),
         }

@@ -18,7 +18,7 @@ pub(super) fn show(output: Output, release: &Release) {
     for (version, (node, error)) in
         versions.flat_map(|it| it.errors().iter().map(|error| (it.version(), error)))
     {
-        output.line(format_args!("node {node} lacks version {version}: {}", one_line(error)));
+        output.line(format_args!("node {node} is missing version {version}: {}", one_line(error)));
     }
     for (node, size) in release.leftovers() {
         output.line(format_args!("node {node} has {} of leftovers", bytes(*size)));
@@ -45,8 +45,8 @@ pub(super) fn findings(output: Output, name: &str, findings: &[Finding]) -> Resu
     match findings.iter().filter(|it| it.error().is_some()).count() {
         0 => Ok(()),
         bad => Err(Failure::failed(format!(
-            "{bad} of {} copies are not intact. Running members replace theirs if an intact one exists: `octopii release status \
-             {name}` shows the result",
+            "{bad} of {} copies are not intact. Running members replace their bad copies if an \
+             intact copy exists: `octopii release status {name}` shows the result",
             findings.len()
         ))),
     }
@@ -65,7 +65,9 @@ fn summary(release: &Release) -> String {
     }));
     parts.extend(release.staged().map(|staged| format!("{staged} is staged")));
     parts.push(format!("{} kept", counted(committed().count() as u64, "version")));
-    for (is_open, words) in [(true, "the members are looking for"), (false, "no member holds")] {
+    for (is_open, words) in
+        [(true, "the members are looking for a copy of"), (false, "no member has a copy of")]
+    {
         let lost =
             committed().filter(|it| it.holders().is_empty() && it.errors().is_empty() == is_open);
         let lost: Vec<_> = lost.map(|it| it.version().to_string()).collect();
@@ -94,7 +96,10 @@ fn describe_rollout(release: &Release, rollout: &Rollout) -> Vec<String> {
             let mut lines = vec![progress];
             if followers.iter().any(holds_other_command) {
                 let command = rollout.command(name);
-                lines.push(format!("`{command} --interrupt` stops the commands of other versions"));
+                lines.push(format!(
+                    "`{command} --interrupt` stops the commands that followers are still running \
+                     for other versions"
+                ));
             }
             lines
         }
@@ -156,7 +161,7 @@ fn follower_state(release: &Release, follower: &Follower) -> String {
         (Some(error), _) => one_line(error),
         _ if is_rolling_back(release) && !is_done => "waits for its turn to roll back".to_owned(),
         _ if rolled_out(release).is_some() && !is_done => match follower.current() == wanted {
-            _ if !follower.takes_turns() => "switches last, because it runs 0.1.2",
+            _ if !follower.takes_turns() => "switches last, because it runs Octopii 0.1.2",
             true if follower.has_turn() => "runs its command",
             true => "has not completed its command",
             false if follower.has_turn() => "has its turn",

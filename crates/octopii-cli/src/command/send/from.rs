@@ -119,7 +119,11 @@ impl Job {
                     self.has_advanced = true;
                 }
                 Report::Bars(_) | Report::Finished(_) => {
-                    return Err(io::Error::other("the host reports more than its job has").into());
+                    return Err(io::Error::other(
+                        "the source host reported more transfers or destinations than were \
+                         requested",
+                    )
+                    .into());
                 }
                 Report::Done(None) => return Ok(()),
                 Report::Done(Some(fault)) => return Err(Interruption::Failed(fault.into())),

@@ -28,7 +28,10 @@ pub(super) async fn send(
     let has_read_stdin = Cell::new(false);
     let send = async |peer: Peer, item: &Item| {
         if item.kind == ItemKind::Stream(Producer::Stdin) && has_read_stdin.replace(true) {
-            let failure = Failure::failed("standard input was read before the connection was lost");
+            let failure = Failure::failed(
+                "cannot send standard input again, because it was already read before the \
+                 connection was lost",
+            );
             return Err(ItemResult::failed(failure));
         }
         let peers = vec![(peer.addr().to_string(), peer.addr().into())];

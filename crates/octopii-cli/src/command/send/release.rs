@@ -20,9 +20,10 @@ use crate::output::progress::TransferBars;
 use crate::output::{Output, bytes, counted};
 use crate::plan::{Item, ReleaseOptions};
 
-const NOT_SWITCHED: &str = "stopped; no host has switched, and the same command continues";
-const DURING_ROLLBACK: &str = "stopped during the rollback; send the earlier build to complete it";
-const DURING_SWITCH: &str = "stopped during the switch; repeat the command to complete it";
+const NOT_SWITCHED: &str = "stopped; no host has switched, so repeat the command to continue";
+const DURING_ROLLBACK: &str =
+    "stopped during the rollback; send the earlier build to complete the rollback";
+const DURING_SWITCH: &str = "stopped during the switch; repeat the command to complete the switch";
 
 /// Pause before a host is asked again for the result of its switch.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -153,9 +154,13 @@ impl Host {
         match self.own_way_back().or_else(|| older.find(is_shared).copied()) {
             Some(way) => Ok(way),
             None if self.history.ways_back.is_empty() => {
-                Err("it has no earlier version to roll back to".to_owned())
+                Err("this host has no earlier version to roll back to".to_owned())
             }
-            None => Err("it stays, because it had this version before the command".to_owned()),
+            None => Err(
+                "this host was not rolled back, because it already had this version before the \
+                 command"
+                    .to_owned(),
+            ),
         }
     }
 }
@@ -189,7 +194,7 @@ impl Switch<'_> {
             let stuck = self.roll_back(&switched, &failed_hosts, places).await?;
             let result =
                 match stuck + waiting.iter().filter(|host| host.has_switched_before()).count() {
-                    0 => "all have their earlier version".to_owned(),
+                    0 => "all hosts are on their earlier version".to_owned(),
                     staying => format!("{staying} have not rolled back: send a good build"),
                 };
             return Err(Failure::failed(format!("{failed} of {all} hosts failed, and {result}")));
@@ -287,7 +292,11 @@ impl Switch<'_> {
             }
             self.is_stopped = true;
             self.stop = Stop::listen()?;
-            tracing::warn!(target: ADVICE, "waiting for the commands that have begun; a second signal stops waiting");
+            tracing::warn!(
+                target: ADVICE,
+                "waiting for the commands that are already running on the hosts; send a second \
+                 signal, such as Ctrl-C, to stop waiting"
+            );
         }
         Ok(self.stop.guard_transfer(&self.delivery.node, advice, commands).await?)
     }
@@ -342,7 +351,7 @@ fn print_success(output: Output, sender: &Sender, host: &Host, has_switched: boo
 
 fn print_waiting(output: Output, host: &Host) {
     let state = if host.has_switched_before() {
-        "keeps this version from an earlier command"
+        "already switched to this version in an earlier run, and keeps it"
     } else {
         "has not switched"
     };

@@ -30,7 +30,7 @@ pub(super) async fn open(cx: &mut Context, plan: &mut Plan<Push>) -> Result<Deli
     cx.close().await;
     if cluster.members.is_empty() {
         let message =
-            "the nodes that answer belong to no cluster: name the peers instead of --to-all";
+            "the nodes that answer do not belong to a cluster: name the peers instead of --to-all";
         return Err(Failure::failed(message));
     }
     let members: BTreeSet<_> = cluster.members.iter().map(|member| member.addr.clone()).collect();

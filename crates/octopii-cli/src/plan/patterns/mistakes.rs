@@ -34,15 +34,26 @@ fn find(pattern: &str) -> Option<&'static str> {
     let has_dots =
         pattern.trim_start_matches("./").split('/').any(|name| name == "." || name == "..");
     if pattern.trim() != pattern {
-        Some("the white space around the pattern is a part of the name: remove it")
+        Some(
+            "the white space around the pattern is matched as part of the file name: remove the \
+             white space",
+        )
     } else if is_quoted {
-        Some("the quotes around the pattern are a part of the name: remove them")
+        Some(
+            "the quotes around the pattern are matched as part of the file name: remove the quotes",
+        )
     } else if pattern.contains(" # ") || pattern.contains("  #") || pattern.contains("\t#") {
-        Some("a comment after a pattern is a part of the name: give it its own line, or write \\#")
+        Some(
+            "a comment after a pattern is matched as part of the file name: move the comment to \
+             its own line, or write \\# for a literal #",
+        )
     } else if pattern.starts_with("~/") || has_dots {
-        Some("a pattern does not resolve `~`, `.` or `..`: begin it inside the directory")
+        Some(
+            "a pattern does not resolve `~`, `.` or `..`: write the pattern relative to the \
+             source directory",
+        )
     } else if braced.is_some_and(|(list, _)| list.contains(',')) {
-        Some("braces in a pattern are a part of the name: write one pattern for each choice")
+        Some("braces in a pattern are not expanded: write one pattern for each choice")
     } else if escapes_letter && !pattern.contains("\\\\") {
         Some("a backslash in a pattern does not separate directories: write /")
     } else {

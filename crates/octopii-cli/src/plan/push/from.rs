@@ -96,7 +96,8 @@ impl RemoteSources {
         let operands = Operands::parse(&args)?;
         forbid(
             operands.hosts.is_empty(),
-            "with --from, name the paths on that host, and then hosts that ssh reaches, such as web1:/srv/",
+            "with --from, name the paths on the source host, and then the ssh destinations, such \
+             as web1:/srv/",
         )?;
         operands.check(&args)?;
         let Operands { paths, hosts, .. } = operands;
@@ -148,7 +149,8 @@ impl RemoteSources {
         if found.len() != self.paths.len() || !is_as_typed {
             let login = self.host.login();
             return Err(Failure::failed(format!(
-                "{login} has offered other paths than the typed ones, so nothing was sent: check that host"
+                "{login} offered different paths than you typed, so nothing was sent: check that \
+                 host"
             )));
         }
         Ok(found.into_iter().flatten().collect())
@@ -276,11 +278,12 @@ fn refuse_other_options() -> Result<(), Failure> {
     let mut typed = TYPED.get().into_iter().flatten().map(|(name, _)| name.as_str());
     let Some(name) = typed.find(|name| !is_known(name)) else { return Ok(()) };
     let advice = match name {
-        "stdin" | "exec" => "write the data to a file on that host, and send the file",
+        "stdin" | "exec" => "write the data to a file on the source host, and send the file",
         "release" | "exec-after" | "batch" | "undo-on-failure" | "hook-timeout" => {
-            "run `octopii send --release` on that host, or fetch the directory with `octopii get`"
+            "run `octopii send --release` on the source host, or fetch the directory with \
+             `octopii get`"
         }
-        _ => "the destinations are ssh hosts, so leave it out",
+        _ => "the destinations are ssh hosts, so leave out this option",
     };
     Err(Failure::usage(format!("--{name} does not work with --from: {advice}")))
 }
@@ -294,7 +297,8 @@ fn check_source(path: &Path, args: &Send) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure::usage(format!(
-        "with --from, {} does not say what the copy is called: write the path with its name, or add --as NAME",
+        "with --from, {} does not end in a name for the copy: write a path that ends in the \
+         directory's name, or add --as NAME",
         display_path(path)
     )))
 }

@@ -88,7 +88,11 @@ fn expand(typed: &Path) -> Result<Vec<PathBuf>, String> {
         for dir in &paths {
             longer.extend(part.names_in(dir)?.into_iter().map(|name| dir.join(name)));
             if longer.len() > MAX_MATCHES {
-                return Err("it has too many matches: send their directory with --include".into());
+                return Err(
+                    "the wildcard matches too many entries: send their directory, and select them \
+                     with --include"
+                        .into(),
+                );
             }
         }
         paths = longer;

@@ -431,9 +431,12 @@ fn a_stopped_get_fails_only_without_its_file() {
 #[test]
 fn destination_that_scp_would_read_differently_gets_a_warning() {
     let scene = Scene::new(&["web1"]);
-    scene.warns(&["send", "login", "web1:tool"], "the copy is tool/login; --as tool renames");
-    scene.warns(&["send", "site", "web1:$HOME/www/"], "no shell reads it");
-    scene.warns(&["send", "site", r"web1:My\ Files/"], "no shell reads it");
+    scene.warns(
+        &["send", "login", "web1:tool"],
+        "the copy is tool/login; to rename the file instead, use --as tool",
+    );
+    scene.warns(&["send", "site", "web1:$HOME/www/"], "no shell on the host expands");
+    scene.warns(&["send", "site", r"web1:My\ Files/"], "no shell on the host expands");
     scene.warns(&["send", "site", "web1:2222/tmp"], "-e 'ssh -p 2222'");
     for quiet in ["web1:tool", "web1:other/", "web1:2222/new/", "web1:2026/12/"] {
         assert_eq!(scene.warnings(&["send", "login", quiet]), [""; 0]);
@@ -453,5 +456,5 @@ fn link_in_the_place_of_a_directory_is_named() {
 #[test]
 fn source_on_a_host_leads_to_get() {
     let scene = Scene::new(&["web1"]);
-    failed(&scene.run(&["send", "web1:app.conf", "web1:copies/"]), 1, "`octopii get` fetches");
+    failed(&scene.run(&["send", "web1:app.conf", "web1:copies/"]), 1, "use `octopii get`");
 }

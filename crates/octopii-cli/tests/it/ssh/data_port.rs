@@ -66,7 +66,7 @@ fn rsync_reads_the_variable() {
     failed(
         &command.env("OCTOPII_DATA_PORT", "high").output().unwrap(),
         1,
-        "OCTOPII_DATA_PORT take one port",
+        "OCTOPII_DATA_PORT must be a single port",
     );
     succeeded(&command.env("OCTOPII_DATA_PORT", "").output().unwrap());
 

@@ -146,8 +146,8 @@ fn wrong_lines_start_no_login() {
         ("--stdin name web1:", "--stdin does not work with --from"),
         ("--release site web1:", "--release does not work with --from"),
         ("--keep site web1:", "--keep does not work with --from"),
-        ("site 127.0.0.1:4700", "hosts that ssh reaches"),
-        ("site", "hosts that ssh reaches"),
+        ("site 127.0.0.1:4700", "and then the ssh destinations"),
+        ("site", "and then the ssh destinations"),
         (". web1:", "--as NAME"),
         ("~/ web1:", "--as NAME"),
     ] {

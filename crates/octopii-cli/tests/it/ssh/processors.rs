@@ -159,7 +159,7 @@ fn a_program_that_another_user_has_put_beside_the_command_is_not_uploaded() {
 fn a_build_without_programs_says_how_to_get_one() {
     let scene = Scene::new(&[]);
     let output = scene.refuse("", "2.36");
-    failed(&output, 1, &format!("does not run on Linux {OTHER}: use a package of Octopii here"));
+    failed(&output, 1, &format!("does not run on Linux {OTHER}: install an Octopii package"));
     failed(&output, 1, "set OCTOPII_PROGRAMS");
     failed(&scene.refuse("", "musl"), 1, "Octopii has no packages for musl");
 }
@@ -167,8 +167,12 @@ fn a_build_without_programs_says_how_to_get_one() {
 #[test]
 fn a_wrong_file_or_directory_fails_before_the_upload() {
     let scene = Scene::new(&[]);
-    failed(&scene.refuse("missing", "2.36"), 1, "names missing, which cannot be opened (No such");
-    failed(&scene.refuse("login", "2.36"), 1, "names login, which cannot be opened (Not a dir");
+    failed(
+        &scene.refuse("missing", "2.36"),
+        1,
+        "is set to missing, which cannot be opened (No such",
+    );
+    failed(&scene.refuse("login", "2.36"), 1, "is set to login, which cannot be opened (Not a dir");
     fs::create_dir_all(scene.path(file_in("nested"))).unwrap();
     failed(&scene.refuse("nested", "2.36"), 1, "is not a regular file");
 
@@ -179,10 +183,13 @@ fn a_wrong_file_or_directory_fails_before_the_upload() {
         (Vec::new(), "is truncated"),
         (compressed[..compressed.len() - 1].to_vec(), "is truncated"),
         (program.clone(), "is truncated, damaged or not compressed with gzip"),
-        (scene.gzip(&program[..program.len() / 2]), "holds no complete program"),
-        (scene.gzip(&small_program(RISC_V_ELF_MACHINE, VERSION)), "holds a program for another"),
-        (scene.gzip(&small_program(OTHER_ELF_MACHINE, "9.9.9")), "holds Octopii 9.9.9: take"),
-        (scene.gzip(&without_version), "holds an older Octopii"),
+        (scene.gzip(&program[..program.len() / 2]), "does not contain a complete program"),
+        (
+            scene.gzip(&small_program(RISC_V_ELF_MACHINE, VERSION)),
+            "contains a program for a processor other",
+        ),
+        (scene.gzip(&small_program(OTHER_ELF_MACHINE, "9.9.9")), "contains Octopii 9.9.9: replace"),
+        (scene.gzip(&without_version), "contains an older Octopii"),
     ] {
         scene.put(file_in("programs"), content);
         failed(&scene.refuse("programs", "2.36"), 1, &format!("{} {flaw}", file_in("programs")));

@@ -282,7 +282,7 @@ fn a_source_is_removed_only_if_it_has_a_copy_elsewhere() {
         let line = format!("-a --remove-source-files --max-size=1 {from}old/ {to}");
         let output = rsync(&scene, &format!("{line}old/"));
         assert_eq!(
-            (output.status.code(), stderr(&output).matches("the destination itself").count()),
+            (output.status.code(), stderr(&output).matches("are the same file").count()),
             (Some(23), 2)
         );
         assert_eq!(scene.text("old/new"), "1");

@@ -47,8 +47,8 @@ fn surprising_arguments_cause_one_warning() {
     for (line, warning) in [
         ("send site web1:friday --link-dest ../../monday", "--link-dest links nothing"),
         ("send login web1: --link-dest monday", "--link-dest has no effect"),
-        ("send -a current web1:", "current: a symlink among the arguments"),
-        ("get -a web1:latest", "latest: a symlink among the arguments"),
+        ("send -a current web1:", "current: a symlink that you name"),
+        ("get -a web1:latest", "latest: a symlink that you name"),
         ("get web1:[lm]*/site/index.html pages/", "does not follow symlinks"),
         ("send login web1:login.bak", "the copy is login.bak/login"),
         ("send login web1: --delete", "--delete has no effect"),
@@ -189,7 +189,8 @@ fn a_directory_without_a_slash_is_named_with_the_way_into_it() {
     scene.put("locked/tmp/other", "");
     let address = crate::free_addresses(1)[0].to_string();
     let _share = scene.0.start(&["share", "hosts/web1/logs", "--bind", &address]);
-    let advice = |dir: &str| format!("a final slash fetches into the directory, as in {dir}/");
+    let advice =
+        |dir: &str| format!("to fetch into the directory, add a trailing slash, as in {dir}/");
 
     for source in ["web1:logs", &format!("{address}:logs")] {
         let warnings = scene.warnings(&["get", source, "Downloads"]);

@@ -28,8 +28,9 @@ pub(super) fn causes_of_outage(cluster: &ClusterStatus, verdict: &Verdict) -> Ve
     }
     if !moved.is_empty() {
         causes.push(format!(
-            "{} (a change of address needs a quorum: start a majority at its old addresses, and then move one node at a \
-             time; if those addresses are lost, use `octopii cluster recover`)",
+            "{} (changing an address needs a quorum: start a majority of the voters at their old \
+             addresses, and then move one node at a time; if those addresses are lost, use \
+             `octopii cluster recover`)",
             moved.join(", ")
         ));
     }

@@ -22,12 +22,14 @@ pub(super) fn for_member(health: &Health, member: &Member) -> Option<String> {
     let Some((found, node)) = health.cluster.answering_at().find(|(_, node)| node.node_id == *id)
     else {
         return Some(if verdict.standing.running.contains(id) {
-            format!("node {id} answers the members, but this command does not reach it at {addr}")
+            format!(
+                "node {id} answers the other members, but this command does not reach it at {addr}"
+            )
         } else if verdict.silent.contains(id) {
             let change = command(if *voter { "cluster replace" } else { "cluster remove" });
-            format!("node {id} does not answer: start it, or `{change}`")
+            format!("node {id} does not answer: start it, or run `{change}`")
         } else {
-            format!("node {id} does not answer this command: check whether it runs")
+            format!("node {id} does not answer this command: check whether the node is running")
         });
     };
     if node.role == "stopped" {
@@ -36,17 +38,18 @@ pub(super) fn for_member(health: &Health, member: &Member) -> Option<String> {
     // A voter that waits for its first snapshot has no members either, but the others accept it.
     if *voter && node.members.is_empty() && !verdict.dialled.contains(id) {
         return Some(format!(
-            "node {id} runs without its data: start it with its data directory, or `{}`",
+            "node {id} runs without its data: start it with its data directory, or run `{}`",
             command("cluster replace")
         ));
     }
     if has_moved(&health.cluster, verdict, member, found, node) {
         let change = CommandLine::new("cluster move").arg(id).arg(found).same_peers();
-        return Some(format!("node {id} has moved: `{change}`"));
+        return Some(format!("node {id} has moved: run `{change}`"));
     }
     if verdict.silent.contains(id) {
         return Some(format!(
-            "node {id} answers this command, but not the members: check the network and the firewall between them"
+            "node {id} answers this command, but not the other members: check the network and the \
+             firewall between the nodes"
         ));
     }
     if let Some(cause) = health.failed_writes.get(id) {
@@ -181,7 +184,7 @@ mod tests {
     fn only_the_members_can_call_for_a_replacement() {
         let advice = |is_dialled| advice(&Case { is_dialled, ..UNSEEN }).unwrap();
         assert!(advice(Some(false)).contains("cluster replace 1"));
-        assert!(advice(Some(true)).starts_with("node 1 answers the members"));
+        assert!(advice(Some(true)).starts_with("node 1 answers the other members"));
         assert!(advice(None).starts_with("node 1 does not answer this command"));
     }
 }

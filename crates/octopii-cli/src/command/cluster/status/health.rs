@@ -114,7 +114,9 @@ impl Health {
             )));
         }
         let remedy = match causes.is_empty() {
-            true => "the cluster has too few voters. Grow it to three first".to_owned(),
+            true => {
+                "the cluster has too few voters. Grow the cluster to three voters first".to_owned()
+            }
             false => format!("{}. Resolve that first", causes.join(", ")),
         };
         Err(Failure::failed(format!("writes could stop without node {id}: {remedy}")))
@@ -146,7 +148,7 @@ async fn write_through(client: &Client, nodes: &[Node<'_>]) -> Writes {
         match checks.remove(&at) {
             Some(Ok(())) => writes.committing.extend([node.node_id]),
             Some(Err(status)) => writes.failed.extend([(node.node_id, status.message)]),
-            None => writes.failed.extend([(node.node_id, "it takes too long".to_owned())]),
+            None => writes.failed.extend([(node.node_id, "the check took too long".to_owned())]),
         }
     }
     writes
@@ -166,8 +168,9 @@ async fn check_one_cluster(client: &Client, nodes: &[Node<'_>]) -> Result<(), Fa
             };
             if are_separate {
                 return Err(Failure::failed(format!(
-                    "two clusters answer: node {} at {first_addr} belongs to one, and node {} at {second_addr} to another. Stop \
-                     the nodes of the wrong one, because clients can write to both",
+                    "two clusters answer: node {} at {first_addr} belongs to one, and node {} at \
+                     {second_addr} to another. Clients can write to both clusters, so stop the \
+                     nodes of the wrong cluster",
                     first.node_id, second.node_id
                 )));
             }
@@ -191,7 +194,8 @@ fn explain_outage(
 ) -> Failure {
     if cluster.members.is_empty() {
         return Failure::failed(
-            "the nodes that answer belong to no cluster: start all initial members, or name a member with --node",
+            "the nodes that answer do not belong to a cluster: start all initial members, or name \
+             a member with --node",
         );
     }
     if failed.is_empty() {
@@ -228,8 +232,9 @@ fn explain_outage(
         }
     };
     Failure::failed(format!(
-        "no quorum: {} of {voters} voters work, but reads and writes need {}; {}. If they run, ask them too, and check the network to them. Only \
-         if they are lost for good, use `octopii cluster recover`",
+        "no quorum: {} of {voters} voters work, but reads and writes need {}; {}. If these nodes \
+         are already running, query them too with --node, and check the network to them. Use \
+         `octopii cluster recover` only if they are lost for good",
         voters - down.len(),
         voters / 2 + 1,
         down.iter().map(step).collect::<Vec<_>>().join(", ")

@@ -135,7 +135,7 @@ fn parse(options: Vec<OsString>) -> Result<(Send, Output), Failure> {
         Failure::failed(format!("{cause}: run the same version of Octopii on this host"))
     })?;
     let Args { json, command: Command::Send(args) } = parsed else {
-        return Err(Failure::failed("the job is no `send`"));
+        return Err(Failure::failed("the requested job is not a `send` command"));
     };
 
     let flags = &args.transfer;
