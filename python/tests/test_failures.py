@@ -131,7 +131,7 @@ def test_watch_gives_up_at_a_server_that_answers_with_a_page(monkeypatch):
         return httpx.Response(200, html="<html>\n\n</html>")
 
     client, requests = scripted(page, timeout=0.3)
-    with pytest.raises(octopii.Unavailable, match="no answer of Octopii"):
+    with pytest.raises(octopii.Unavailable, match="is not from Octopii"):
         client.kv.watch("a")
 
 
@@ -195,9 +195,9 @@ def test_end_of_a_block_reports_a_lost_key_but_no_failed_release(caplog, monkeyp
             hold(changed, ok({"id": "5"}))
     assert caplog.text == ""
     hold(ok(lock_key(9)), REFUSED)
-    assert "lease 5 stays for up to 3600 s" in caplog.text
+    assert "lease 5, so it stays for up to 3600 s" in caplog.text
     hold(REFUSED)
-    assert "cannot confirm that locks/a has lasted" in caplog.text
+    assert "cannot confirm that the lock locks/a was held" in caplog.text
 
 
 @pytest.mark.parametrize("wait", [None, 0.3])

@@ -233,5 +233,5 @@ def test_cancelled_task_stops_the_command():
 def test_command_that_dies_or_prints_text_is_an_error(send):
     with pytest.raises(octopii.TransferError, match=f"exited with -{signal.SIGKILL}: why"):
         send("site", "web1:", binary=script("echo why >&2; kill -9 $$"))
-    with pytest.raises(octopii.TransferError, match="has printed b'text'"):
+    with pytest.raises(octopii.TransferError, match="printed b'text'"):
         send("site", "web1:", binary=script("echo text; echo more; exec sleep 60"))

@@ -101,7 +101,7 @@ impl Tokens {
         let now = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs());
         if token.expires <= now {
             return Err(ApiError::unauthenticated(
-                "the token has expired: `octopii http-token create` makes a new one",
+                "the token has expired: create a new one with `octopii http-token create`",
             ));
         }
         Ok(token)
@@ -118,8 +118,8 @@ impl Tokens {
 
     async fn look_up(&self, secret: &str) -> Result<Arc<HttpToken>, ApiError> {
         let Ok(found) = timeout(LOOKUP_TIMEOUT, self.node.find_http_token(secret)).await else {
-            let message =
-                "this node does not know the token, and reaches no quorum: try another node";
+            let message = "this node does not know the token, and cannot reach a quorum to look the token \
+                 up: try another node";
             return Err(ApiError::of(Code::Unavailable, message));
         };
         let Some(token) = found? else {
@@ -150,8 +150,8 @@ pub(crate) fn read_token_file(path: &Path) -> Result<[u8; 32], HttpError> {
 
     let secret = secret.trim();
     if secret.len() < 32 || !secret.bytes().all(|byte| byte.is_ascii_graphic()) {
-        let reason =
-            "a token is one word of at least 32 ASCII characters: remove the file to get a new one";
+        let reason = "the file must contain a token of at least 32 ASCII characters, without spaces: \
+             remove the file, and the node creates a new token when it starts";
         return Err(failed(reason.to_owned()));
     }
     Ok(Sha256::digest(secret).into())

@@ -81,7 +81,9 @@ fn bearer_secret(parts: &Parts) -> Result<String, ApiError> {
     {
         return Ok(secret.trim().to_owned());
     }
-    Err(ApiError::unauthenticated("add the header `Authorization: Bearer TOKEN`"))
+    Err(ApiError::unauthenticated(
+        "the request has no bearer token: add the header `Authorization: Bearer TOKEN`",
+    ))
 }
 
 /// Refuses a request with a condition that its route would ignore.
@@ -103,7 +105,7 @@ fn check_conditions(parts: &Parts) -> Result<(), ApiError> {
 fn idempotency_key(parts: &Parts) -> Result<Option<Vec<u8>>, ApiError> {
     let Some(key) = parts.headers.get("idempotency-key") else { return Ok(None) };
     if !(1..=255).contains(&key.len()) {
-        return Err(ApiError::invalid("an Idempotency-Key has 1 to 255 characters"));
+        return Err(ApiError::invalid("an Idempotency-Key must be 1 to 255 characters long"));
     }
     Ok(Some(key.as_bytes().to_vec()))
 }
@@ -147,7 +149,8 @@ impl Caller {
         self.require(right)?;
         if self.has_idempotency_key() {
             return Err(ApiError::invalid(
-                "the cluster cannot make a call or an upload exactly-once: remove Idempotency-Key",
+                "Idempotency-Key is not supported for method calls and uploads, because the \
+                 cluster cannot guarantee that they run exactly once: remove the header",
             ));
         }
         self.reading_guest()
@@ -185,8 +188,8 @@ impl Caller {
     }
 
     fn check_release(&self, name: &str) -> Result<(), ApiError> {
-        let message = "a limited token reads only the releases that it names: create one with \
-                       `octopii http-token create --release NAME`";
+        let message = "this token is restricted, and its permissions do not include this release: create a \
+             token with `octopii http-token create --release NAME`";
         if self.can_read_release(name) { Ok(()) } else { Err(ApiError::denied(message)) }
     }
 
@@ -196,18 +199,19 @@ impl Caller {
         }
 
         if self.token.is_read_only && right != Right::FetchFiles {
-            return Err(ApiError::denied("this token can only read"));
+            return Err(ApiError::denied("this token is read-only"));
         }
         Err(ApiError::denied(
-            "this token is limited to key prefixes or releases, so it can use neither methods nor \
-             files",
+            "this token is limited to key prefixes or releases, so it cannot call methods or \
+             access files",
         ))
     }
 
     fn check_keys(&self, keys: &[KeyRange]) -> Result<(), ApiError> {
         if self.app.tokens.is_of_file(&self.token) {
             return Err(ApiError::denied(
-                "the store needs a token of a cluster, from `octopii http-token create`",
+                "the token from http.token_file has no access to the key-value store: create a \
+                 token with `octopii http-token create`",
             ));
         }
 
@@ -215,7 +219,8 @@ impl Caller {
             |keys: &KeyRange| self.rights.check_keys(&keys.start, keys.end.as_deref()).is_ok();
         if !keys.iter().all(is_permitted) {
             return Err(ApiError::denied(
-                "the request names keys outside the prefixes of this token: /v1/token lists them",
+                "the request uses keys outside the prefixes of this token: /v1/token lists the \
+                 allowed prefixes",
             ));
         }
         Ok(())

@@ -17,12 +17,14 @@ use utoipa::ToSchema;
 #[non_exhaustive]
 pub enum HttpError {
     /// The settings contain no address.
-    #[error("the HTTP port has no address: set http.bind, such as 127.0.0.1:4780")]
+    #[error(
+        "the HTTP server has no address to listen on: set http.bind, for example to 127.0.0.1:4780"
+    )]
     NoAddress,
     /// The address is not on loopback, and the settings contain no certificate.
     #[error(
-        "other machines can reach {0}, so HTTP needs TLS there: add --http-certificate FILE and --http-key FILE \
-         (http.certificate and http.key), or use 127.0.0.1"
+        "other machines can reach {0}, so HTTP needs TLS on that address: add --http-certificate \
+         FILE and --http-key FILE (http.certificate and http.key), or listen on 127.0.0.1"
     )]
     NeedsTls(SocketAddr),
     /// The settings contain only one of certificate and key.
@@ -37,7 +39,7 @@ pub enum HttpError {
         reason: String,
     },
     /// The server cannot listen on the address.
-    #[error("cannot listen for HTTP on {addr}: {source}; port 0 selects a free port")]
+    #[error("cannot listen for HTTP on {addr}: {source}; to pick any free port, use port 0")]
     Listen {
         /// The address.
         addr: SocketAddr,

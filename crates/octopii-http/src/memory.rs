@@ -59,7 +59,7 @@ impl Memory {
             ApiError::new(
                 StatusCode::PAYLOAD_TOO_LARGE,
                 "too_large",
-                "a body has at most 8 MiB: send less",
+                "the request body exceeds the limit of 8 MiB: send less data",
             )
         };
         if body.size_hint().lower() > MAX_BODY as u64 {
@@ -85,7 +85,7 @@ impl Memory {
             ApiError::new(
                 StatusCode::REQUEST_TIMEOUT,
                 "timeout",
-                "the body has not arrived within 10 s",
+                "the request body did not arrive within 10 s",
             )
         };
         timeout(BODY_TIMEOUT, reading).await.unwrap_or_else(|_| Err(late()))
@@ -95,7 +95,7 @@ impl Memory {
         let full = |_| {
             ApiError::of(
                 Code::ResourceExhausted,
-                "this node holds too many large bodies: try again later",
+                "this node has too many large HTTP bodies in memory: try again later",
             )
         };
         Arc::clone(&self.0).try_acquire_many_owned(bytes as u32).map_err(full)

@@ -20,12 +20,13 @@ const HEADER: &str = "octopii-revision";
 pub(crate) async fn check(app: &App, headers: &HeaderMap) -> Result<(), ApiError> {
     let Some(seen) = headers.get(HEADER) else { return Ok(()) };
     let seen: Option<u64> = seen.to_str().ok().and_then(|seen| seen.parse().ok());
-    let seen = seen.ok_or_else(|| ApiError::invalid("Octopii-Revision must be a revision"))?;
+    let seen =
+        seen.ok_or_else(|| ApiError::invalid("Octopii-Revision must be a revision number"))?;
     // A member that only lags behind catches up for the read.
     if app.node.applied_revision() < Some(seen) && app.node.kv().revision().await? < seen {
         let message = format!(
-            "this cluster has not reached revision {seen}, which the client has seen: if the node is from before a \
-             restore or recovery, stop it"
+            "this cluster has not reached revision {seen}, which the client has already seen: if \
+             this node is left over from before a restore or recovery, stop the node"
         );
         return Err(ApiError::of(Code::Unavailable, message));
     }

@@ -19,10 +19,11 @@ pub(crate) fn router(app: Arc<App>) -> Router {
         )
         .merge(crate::monitoring::routes())
         .fallback(async || {
-            ApiError::of(Code::NotFound, "there is no such route: /v1/openapi.json lists them")
+            ApiError::of(Code::NotFound, "there is no such route: /v1/openapi.json lists the available routes")
         })
         .method_not_allowed_fallback(async || {
-            let message = "this route has other methods: see the header Allow";
+            let message = "this route does not support this HTTP method: the Allow header lists the \
+                 supported methods";
             ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", message)
         })
         .with_state(app)

@@ -170,14 +170,8 @@ async fn follow_tls(shared: Arc<Shared>) {
         node.monitor().set_https_expiry(expiry);
         expiry
     };
-    follow_renewals(
-        node.node_id(),
-        node.monitor(),
-        "the certificate of HTTP",
-        report_expiry,
-        renew,
-    )
-    .await;
+    follow_renewals(node.node_id(), node.monitor(), "the HTTPS certificate", report_expiry, renew)
+        .await;
 }
 
 /// Returns a listener that belongs to the current runtime.

@@ -393,7 +393,8 @@ impl Client {
     pub async fn revoke_at(&self, peer: &Address, request: &RevokeRequest) -> Result<(), Status> {
         let status: NodeStatus = self.rpc.call(peer.clone(), STATUS, &(), self.timeout).await?;
         if !status.members.is_empty() {
-            let message = "a node of a cluster answers, so nothing was revoked there: name only receivers with --node, or leave out --at-receivers";
+            let message = "the node at this address belongs to a cluster, so nothing was revoked there: \
+                 pass only receivers to --node, or leave out --at-receivers";
             return Err(Status::new(Code::FailedPrecondition, message));
         }
         self.rpc.call(peer.clone(), REVOKE, request, self.timeout).await
@@ -545,7 +546,7 @@ impl Client {
     ) -> Result<LongRead, Status> {
         self.find_quorum(self.executor().deadline(self.timeout)).await?;
         let malformed =
-            || Status::new(Code::DataLoss, "the node has sent its responses in a wrong order");
+            || Status::new(Code::DataLoss, "the node sent its responses in the wrong order");
         let mut first_error = None;
         let mut connections = MemberConnections::new(self, self.executor().deadline(self.timeout));
         self.avoided.lock().retain(|(_, until)| self.executor().now() < *until);
@@ -684,7 +685,8 @@ pub(crate) fn has_ipv6() -> bool {
 pub(crate) fn no_answer(node: &Address) -> Status {
     let port = node.port();
     let message = format!(
-        "no answer from {node}: check that a node is running there, and that its firewall permits UDP port {port}, or TCP if the node has --tcp"
+        "no answer from {node}: check that a node is running there, and that its firewall permits \
+         UDP port {port}. If the node runs with --tcp, the firewall can permit TCP instead"
     );
     Status::new(Code::Unavailable, message).nested()
 }

@@ -205,7 +205,8 @@ impl DataDir {
         // An error, for example on a full disk, does not stop the running node.
         if let Err(e) = self.record.write(vfs, &self.path) {
             tracing::warn!(
-                "cannot record the address and the members, so the next start needs them again: {e}"
+                "cannot save this node's address and member list, so you must specify them again \
+                 at the next start: {e}"
             );
         }
     }

@@ -19,8 +19,9 @@ pub enum StartError {
     Join(#[from] JoinClusterError),
     /// The role in the certificate does not permit consensus.
     #[error(
-        "the certificate of node {id} has the role {role}, but consensus requires the role member: join with another token \
-         (`octopii token create --role member`) and an empty directory, or run without consensus"
+        "the certificate of node {id} has the role {role}, but consensus requires the role \
+         member: join again with an empty data directory and a member token (`octopii token \
+         create --role member`), or run without consensus"
     )]
     RoleNotPermitted {
         /// Id of this node.
@@ -32,7 +33,7 @@ pub enum StartError {
     #[error(transparent)]
     Bind(#[from] BindError),
     /// The current authority could not sign the revocations of an earlier authority.
-    #[error("the authority could not sign the revocations of an earlier authority: {0}")]
+    #[error("the current authority could not sign the revocations of an earlier authority: {0}")]
     RevocationsNotSigned(#[from] octopii_transport::RevokeError),
     /// The write-ahead log cannot be opened.
     #[error("{}", log_failure(.0))]
@@ -42,13 +43,14 @@ pub enum StartError {
     Consensus(#[from] octopii_raft::StartError),
     /// The initial members do not include this node.
     #[error(
-        "the initial members do not include this node, {0}: use the same complete map on every member, and the id of this node \
-         as node_id (--id)"
+        "the initial members do not include this node, {0}: give every member the same complete \
+         member list, and set node_id (--id) to this node's id in that list"
     )]
     NotAMember(NodeId),
     /// The initial members contain this node with another address.
     #[error(
-        "node {node} listens on {listens}, but the initial members contain it with the address {listed}: bind that address"
+        "node {node} listens on {listens}, but its address in the list of initial members is \
+         {listed}: bind the node to the listed address"
     )]
     ListensElsewhere {
         /// Id of this node.
@@ -60,13 +62,15 @@ pub enum StartError {
     },
     /// The node must [not form a cluster](crate::Settings::no_form), but its data directory is new.
     #[error(
-        "{} does not contain the data of a member, and this node must not form a cluster (--no-form): check that its volume is \
-         mounted. If the data is lost, replace the node", .0.display()
+        "{} does not contain the data of a member, and this node must not form a cluster \
+         (--no-form): check that the data volume is mounted. If the data is lost, replace the \
+         node", .0.display()
     )]
     NoMemberData(PathBuf),
     /// The [advertised](crate::Settings::advertise) address does not name a machine.
     #[error(
-        "other nodes cannot connect to {0}: advertise the host name or an IP address of this machine, with its port"
+        "other nodes cannot connect to {0}: advertise the host name or an IP address of this \
+         machine, followed by the port"
     )]
     NotAdvertisable(Address),
     /// A directory cannot be shared.
@@ -104,8 +108,8 @@ pub enum DataDirError {
     },
     /// The directory belongs to a node, but its `identity.pem` is missing.
     #[error(
-        "{} belongs to {node}, but its identity.pem is missing: restore only this file from a backup, or join as another node with \
-         an empty directory", dir.display()
+        "{} belongs to {node}, but its identity.pem is missing: restore only this file from a \
+         backup, or join as a new node with an empty directory", dir.display()
     )]
     IdentityLost {
         /// Path of the directory.
@@ -115,7 +119,8 @@ pub enum DataDirError {
     },
     /// The identity belongs to another node.
     #[error(
-        "the identity belongs to node {found}, not to node {expected}: use the identity of node {expected}, or omit the id"
+        "the identity belongs to node {found}, not to node {expected}: use the identity of node \
+         {expected}, or omit node_id (--id)"
     )]
     OtherIdentity {
         /// Node id in the identity.
@@ -137,7 +142,8 @@ pub enum DataDirError {
     },
     /// A file in the directory is missing or invalid.
     #[error(
-        "{} is damaged ({reason}): restore only this file from a backup. Without it, the node cannot use its data",
+        "{} is damaged ({reason}): restore only this file from a backup. The node cannot use its \
+         data without this file",
         path.display()
     )]
     Damaged {
@@ -148,7 +154,8 @@ pub enum DataDirError {
     },
     /// A newer release has written a file of the directory.
     #[error(
-        "{} has format {found}, which is newer than format {supported} of this program: use the release that wrote it, or a later one",
+        "{} has format {found}, which is newer than format {supported} of this program: use the \
+         Octopii version that wrote the file, or a later version",
         path.display()
     )]
     Newer {
@@ -161,16 +168,18 @@ pub enum DataDirError {
     },
     /// The configuration contains no identity, and other machines can reach the address.
     #[error(
-        "no identity for {0}: only nodes on a loopback address create one automatically. Join a cluster with a token from \
-         `octopii token create` (--join), or create an authority with `octopii cluster init` and an identity with \
-         `octopii cluster issue` (--identity)"
+        "no identity for {0}: a node creates its own identity only if it listens on a loopback \
+         address. Join a cluster with a token from `octopii token create` (--join), or create an \
+         authority with `octopii cluster init` and an identity with `octopii cluster issue` \
+         (--identity)"
     )]
     NoIdentity(Address),
     /// The configuration contains no identity, and the environment determines no directory for the
     /// local authority. See [`state_dir`](crate::identity::state_dir).
     #[error(
-        "no identity, and no home directory for the shared authority of local nodes: provide an identity (--identity or --join), \
-         or set OCTOPII_STATE_DIR to a directory that only this user can write"
+        "this node has no identity, and cannot create one because there is no home directory to \
+         store the local certificate authority in: provide an identity (--identity or --join), or \
+         set OCTOPII_STATE_DIR to a directory that only this user can write to"
     )]
     NoStateDir,
     /// An identity or an authority is invalid.
@@ -192,7 +201,11 @@ pub enum DataDirError {
         found: &'static str,
     },
     /// The authority belongs to another cluster.
-    #[error("{} is the authority of another cluster: use the authority of this node's cluster, or omit it", path.display())]
+    #[error(
+        "{} is the authority of another cluster: use the authority of this node's cluster, or \
+         start the node without an authority",
+        path.display()
+    )]
     OtherAuthority {
         /// Path of the authority's file.
         path: PathBuf,
@@ -206,7 +219,11 @@ pub enum DataDirError {
         source: io::Error,
     },
     /// A [restore](crate::raft::restore) into this directory was interrupted.
-    #[error("the restore into {} was interrupted: repeat it, or remove state/backup.tmp there to start without it", .0.display())]
+    #[error(
+        "the restore into {} was interrupted: repeat the restore. To start the node without the \
+         backup instead, remove state/backup.tmp from that directory",
+        .0.display()
+    )]
     UnfinishedRestore(PathBuf),
 }
 
@@ -231,7 +248,9 @@ pub enum JoinClusterError {
         role: PeerRole,
     },
     /// The data directory belongs to another cluster.
-    #[error("{dir} belongs to another cluster than the token: join with an empty directory")]
+    #[error(
+        "{dir} belongs to another cluster than the join token does: join with an empty directory"
+    )]
     OtherCluster {
         /// Path of the directory.
         dir: String,
@@ -239,7 +258,8 @@ pub enum JoinClusterError {
     /// The token was for another node than the one in the data directory. The token is now used up,
     /// and the node's identity is unchanged.
     #[error(
-        "the token was for node {found}, and is used now: create one for this node (`octopii token create --role client --id {expected}`)"
+        "the token was for node {found}, and is now used up: create a token for this node \
+         (`octopii token create --role client --id {expected}`)"
     )]
     OtherNode {
         /// Node id of the token.
@@ -254,7 +274,10 @@ pub enum JoinClusterError {
 fn log_failure(error: &OpenError) -> String {
     match error {
         OpenError::Damaged(damage) => {
-            format!("the log is damaged: {damage}; remove this node and join again under a new id")
+            format!(
+                "the log is damaged: {damage}; remove this node from the cluster, and join again \
+                 under a new id"
+            )
         }
         other => other.to_string(),
     }

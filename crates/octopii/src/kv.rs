@@ -254,6 +254,6 @@ fn decode(response: &[u8]) -> Result<KvReply, Status> {
 fn other_machine() -> Status {
     Status::new(
         Code::FailedPrecondition,
-        "this cluster replicates another state machine than the key-value store",
+        "this cluster replicates another state machine instead of the key-value store",
     )
 }

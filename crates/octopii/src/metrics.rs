@@ -127,12 +127,14 @@ pub enum NotReady {
     Removed,
     /// The node does not belong to a cluster yet.
     #[error(
-        "this node belongs to no cluster yet: start all initial members, or add it with `octopii cluster add`"
+        "this node belongs to no cluster yet: start all initial members, or add this node to an \
+         existing cluster with `octopii cluster add`"
     )]
     NoMember,
     /// The node listens on another address than the members dial.
     #[error(
-        "the members expect this node at {0}, but it listens elsewhere: start it with that address"
+        "the members expect this node at {0}, but it listens elsewhere: restart this node with \
+         the expected address"
     )]
     Unreachable(Address),
     /// The node has had no contact with a leader or a majority for some seconds.
@@ -239,7 +241,7 @@ impl OctopiiNode {
                 0 => format!(
                     "no majority has confirmed the leader within {limit:?}; see `octopii cluster status`"
                 ),
-                lag => format!("it is catching up, and has {lag} entries to apply"),
+                lag => format!("the node is catching up, and has {lag} entries to apply"),
             },
         ))
     }

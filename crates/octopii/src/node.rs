@@ -128,7 +128,7 @@ async fn close(executor: &Executor, wal: Option<&WriteAheadLog>) {
     // `None` means that the runtime has ended. The log then closes when its last handle is dropped.
     if let Some(Err(e)) = executor.run(closing).await {
         // Acknowledged entries are durable, even if the last sync fails.
-        tracing::warn!("closing the log: {e}");
+        tracing::warn!("cannot close the write-ahead log: {e}");
     }
 }
 

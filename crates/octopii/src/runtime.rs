@@ -261,8 +261,9 @@ fn stall_check(runtime: Handle) -> impl FnMut() {
         if probe.as_ref().is_none_or(|(since, _)| since.elapsed() >= MAX_STALL) {
             assert!(
                 probe.as_ref().is_none_or(|(_, task)| task.is_finished()),
-                "too many handlers wait in `OctopiiRuntime::block_on`, so no thread is left for their work: use `.await` \
-                 in handlers, or raise `RuntimeOptions::blocking_threads`"
+                "too many handlers wait in `OctopiiRuntime::block_on`, so no thread is left for \
+                 the work that they are waiting for: use `.await` in handlers, or raise \
+                 `RuntimeOptions::blocking_threads`"
             );
             probe = Some((Instant::now(), runtime.spawn_blocking(|| ())));
         }

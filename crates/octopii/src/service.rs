@@ -311,8 +311,9 @@ pub(crate) fn require_operator(context: &Context) -> Result<(), Status> {
         return Ok(());
     }
     let message = format!(
-        "this identity has the role {}, but signatures of the authority require the role operator (`octopii cluster issue --role \
-         operator`) or the file of the authority",
+        "this identity has the role {}, but this request needs the authority's signature: use an \
+         identity with the role operator (`octopii cluster issue --role operator`), or sign with \
+         the authority's file",
         context.peer.role
     );
     Err(Status::new(Code::PermissionDenied, message))
@@ -384,8 +385,10 @@ pub(crate) async fn ask_any_member<R: DeserializeOwned>(
     timeout: Duration,
 ) -> Result<R, Status> {
     let request = Bytes::from(Bincode::encode(request)?);
-    let mut result =
-        Err(Status::new(Code::InvalidArgument, "name at least one member of the cluster"));
+    let mut result = Err(Status::new(
+        Code::InvalidArgument,
+        "specify the address of at least one member of the cluster",
+    ));
     for member in members {
         let asking = async {
             rpc.call_on(
@@ -450,7 +453,8 @@ pub(crate) fn status(
 pub(crate) fn explain(consensus: &Consensus, mut error: Status) -> Status {
     let status = consensus.status();
     if error.code == Code::Unavailable && status.members.is_empty() && status.stopped.is_none() {
-        let remedy = "set `members` and start all of them, or let it join a cluster";
+        let remedy =
+            "set `members` and start all the listed nodes, or let this node join a cluster";
         let cause = consensus
             .bootstrap_obstacle()
             .map_or_else(|| remedy.to_owned(), |cause| cause.to_string());

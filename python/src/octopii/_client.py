@@ -51,12 +51,12 @@ class Client:
     ) -> None:
         urls = [_checked(url) for url in ([nodes] if isinstance(nodes, str) else nodes)]
         if not urls:
-            raise ValueError("name at least one node, such as http://127.0.0.1:4780")
+            raise ValueError("specify at least one node, such as http://127.0.0.1:4780")
         if not 0 < timeout <= MAX_TIMEOUT:
             raise ValueError(f"timeout must be above 0 and at most {MAX_TIMEOUT:g} seconds")
         if ca_file is not None and transport is not None:
             raise ValueError(
-                "httpx ignores ca_file with a transport: pass `verify` to the transport"
+                "httpx ignores ca_file if you pass a transport: set `verify` on the transport"
             )
         # httpx would quote an invalid header, and so the token, in its error.
         token = (token or "").strip()
@@ -97,7 +97,7 @@ class Client:
         answer = self._call(method, requests, timeout, idempotent)
         if isinstance(answer, httpx.Response):
             answer.close()
-            raise Error(f"{method} has started, but returns a stream: use `stream`")
+            raise Error(f"{method} has started, but returns a stream: use `Client.stream`")
         return answer
 
     def stream(self, method: str, *requests: object, timeout: float = 10) -> Iterator[Any]:
@@ -116,7 +116,8 @@ class Client:
                     if name == "message":
                         yield data
                         if process != os.getpid():
-                            raise Error(f"the stream of {method} began before a fork", "forked")
+                            message = f"the stream of {method} cannot be used after a fork"
+                            raise Error(message, "forked")
                     elif name == "error":
                         raise error_of(data)
                     elif name == "end":
@@ -157,7 +158,7 @@ def _methods_of(found: Any) -> list[Method]:
 
 
 def _checked(node: str) -> str:
-    advice = "a node is a URL with only scheme, host and port, such as http://127.0.0.1:4780"
+    advice = "a node URL must have only a scheme, host and port, such as http://127.0.0.1:4780"
     try:
         url = httpx.URL(node)
     except httpx.InvalidURL as error:

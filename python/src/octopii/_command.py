@@ -143,5 +143,5 @@ def _parse(line: bytes) -> dict[str, Any]:
     try:
         result: dict[str, Any] = json.loads(line)
     except ValueError as cause:
-        raise NotJson(f"octopii has printed {line!r}: check the options") from cause
+        raise NotJson(f"octopii printed {line!r} instead of JSON: check the options") from cause
     return result

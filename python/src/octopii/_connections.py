@@ -30,7 +30,9 @@ class Connections:
         self.check_open()
         if self._is_inherited():
             if not self._can_fork:
-                message = "the transport was used before a fork: create the Client in the child"
+                message = (
+                    "the transport was used before a fork: create the Client in the child process"
+                )
                 raise Error(message, "forked")
             self._http, self._streams = self._create(), weakref.WeakSet()
         self._user = os.getpid()

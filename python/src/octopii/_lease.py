@@ -66,7 +66,10 @@ class Lease:
 
     def _check_process(self) -> None:
         if self._process != os.getpid():
-            raise LeaseLost(f"lease {self.id} stays with the parent after a fork: take a new one")
+            raise LeaseLost(
+                f"lease {self.id} belongs to the parent process after a fork: "
+                "create a new lease in the child process"
+            )
 
     def _keep(self) -> None:
         try:
@@ -108,12 +111,14 @@ class Lease:
         try:
             self._nodes.ask("DELETE", path, Repeat.FREELY, _id_of, timeout=timeout, check=check)
         except Error as error:
-            LOG.warning("lease %d stays for up to %g s: %s", self.id, self._ttl, error)
+            LOG.warning(
+                "cannot revoke lease %d, so it stays for up to %g s: %s", self.id, self._ttl, error
+            )
 
 
 def lease_id(lease: int | None) -> int | None:
     if isinstance(lease, Lease):
-        raise ValueError("`lease` takes the id of a lease: pass `lease.id`")
+        raise ValueError("`lease` must be the id of a lease: pass `lease.id`")
     return lease
 
 

@@ -56,7 +56,9 @@ def locked(
         except LeaseLost:
             raise
         except Error as error:
-            LOG.warning("cannot confirm that %s has lasted until its release: %s", lock.key, error)
+            LOG.warning(
+                "cannot confirm that the lock %s was held until its release: %s", lock.key, error
+            )
             timeout = LAST_ATTEMPT
     finally:
         lease._end(timeout)
@@ -81,7 +83,7 @@ class _Waiter:
                 self._check()
                 if not (self._is_patient and _left(self._end)):
                     raise Unavailable(f"cannot take the lock {self._name!r}: {error}") from error
-                LOG.warning("the wait for the lock %r continues: %s", self._name, error)
+                LOG.warning("still waiting for the lock %r after an error: %s", self._name, error)
                 self._cancel.wait(0.2)
 
     def _wait_with(self, lease: Lease) -> Lock:
@@ -94,10 +96,11 @@ class _Waiter:
                 except LockHeld:
                     if _left(self._end):
                         continue
-                    message = f"another lease has the lock {self._name!r}: wait longer"
+                    message = f"another lease holds the lock {self._name!r}: increase `wait`"
                     raise LockHeld(message) from None
                 except NotFound as error:
-                    raise LeaseLost(f"lease {lease.id} has ended: {error}") from error
+                    message = f"lease {lease.id} has expired or was revoked: {error}"
+                    raise LeaseLost(message) from error
                 lease.check()
                 return lock
         except BaseException:

@@ -76,7 +76,7 @@ class Nodes:
 
         def read_json(response: httpx.Response) -> T:
             if is_stream(response):
-                raise ValueError("it is a stream")
+                raise ValueError("expected JSON, but got a stream")
             return read(response.json())
 
         return self.request(method, path, repeat, read_json, **options)
@@ -142,7 +142,7 @@ class Nodes:
                     return read(response)
                 except MALFORMED as error:
                     response.close()
-                    message = f"the response is cut off, or no answer of Octopii: {error!r}"
+                    message = f"the response is truncated, or is not from Octopii: {error!r}"
                     raise httpx.DecodingError(message) from error
             except httpx.RequestError as error:
                 may_have_run |= not isinstance(error, _NOT_SENT)
@@ -166,7 +166,10 @@ class Nodes:
             pause = min(2 * pause, 0.5)
         reasons = "; ".join(f"{url}: {str(why) or repr(why)}" for url, why in failures.items())
         if may_have_run and repeat is not Repeat.FREELY:
-            raise OutcomeUnknown(f"the request may have taken effect, so check first ({reasons})")
+            raise OutcomeUnknown(
+                "the request may have taken effect: check whether it did before you retry "
+                f"({reasons})"
+            )
         raise Unavailable(f"no node has served the request in {timeout:.3g} s ({reasons})")
 
     def leave(self, response: httpx.Response) -> None:
@@ -241,7 +244,7 @@ class Nodes:
                 raise
             if self._current.name != name:
                 attempt.add_done_callback(_discard)
-                raise httpx.ReadError("another request has failed there")
+                raise httpx.ReadError("another request to this node has failed")
         return attempt.result()
 
     def _send(self, http: httpx.Client, request: httpx.Request) -> httpx.Response:
@@ -266,7 +269,10 @@ class Nodes:
         except MALFORMED:
             # A proxy can fail after it has passed the request on.
             code = "outcome_unknown" if response.is_server_error else "failed"
-            message = f"the status {response.status_code} is no answer of Octopii: check the URL"
+            message = (
+                f"the response with status {response.status_code} is not from Octopii: "
+                "check the URL"
+            )
             error = error_of({"code": code, "message": message})
         raise error
 
@@ -290,7 +296,7 @@ def _read_and_hang_up(response: httpx.Response) -> bytes:
 def _fail(refusal: Error, may_have_run: bool) -> NoReturn:
     # Only the store's own answers show that an earlier attempt has had no effect.
     if may_have_run and not isinstance(refusal, NotFound | ConditionFailed):
-        message = f"the write may have been made, and its retry has failed: {refusal}"
+        message = f"the first attempt to write may have succeeded, but the retry failed: {refusal}"
         raise OutcomeUnknown(message) from refusal
     raise refusal
 

@@ -104,7 +104,7 @@ class Releases:
         """
         final, release = Path(destination).absolute(), f"releases/{segment(name)}"
         if os.path.lexists(final):
-            raise FileExistsError(errno.EEXIST, "a copy needs a new directory", str(final))
+            raise FileExistsError(errno.EEXIST, "the destination already exists", str(final))
         listing = f"{release}/{'current' if version is None else int(version)}"
         number, entries = self._nodes.ask("GET", listing, Repeat.FREELY, _manifest_of)
         # Only the owner can enter `private`, so nobody can swap a directory in it for a link.
@@ -163,7 +163,7 @@ def _manifest_of(found: Any) -> tuple[int, list[_Entry]]:
         # A parent that is a link, or that the version lacks, could lead out of the copy.
         is_inside = parent in entries and entries[parent].kind == "directory"
         if not is_inside or name in (b"", b".", b"..") or b"\0" in name or path in entries:
-            raise ValueError(f"the version cannot have an entry {path!r}")
+            raise ValueError(f"the version's file list has an invalid path: {path!r}")
         if kind == "directory":
             entries[path] = _Entry(kind, path, listed["mode"] & 0o777 | 0o700)
         elif kind == "link":
@@ -176,7 +176,7 @@ def _manifest_of(found: Any) -> tuple[int, list[_Entry]]:
 
 def _checked_piece(size: int, response: httpx.Response) -> httpx.Response:
     if len(response.read()) != size:
-        raise ValueError(f"it has {len(response.content)} bytes instead of a range of {size}")
+        raise ValueError(f"got {len(response.content)} bytes instead of the requested {size}")
     return response
 
 

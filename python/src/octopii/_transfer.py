@@ -199,7 +199,8 @@ class _Transfer:
         if self._is_late or status is None:
             message = (
                 f"the transfer has not finished within {self._timeout} s: repeat it to resume. "
-                "Some of it can have taken effect, such as the switch of a release: see `receipts`"
+                "Part of the transfer may have taken effect. For example, a host may have switched "
+                "to the new release: see `receipts`"
             )
             raise TransferTimeout(message, receipts=receipts)
         if status != 0:

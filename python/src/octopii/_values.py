@@ -32,7 +32,7 @@ def to_bytes(data: Data) -> bytes:
         # `bytes(5)` would be five zeroes.
         return data.encode() if isinstance(data, str) else bytes(memoryview(data))
     except TypeError:
-        raise TypeError(f"a key or value is str or bytes, not {type(data).__name__}") from None
+        raise TypeError(f"a key or value must be str or bytes, not {type(data).__name__}") from None
 
 
 def encode(data: Data) -> dict[str, str]:

@@ -90,7 +90,7 @@ class Watch:
                 self._nodes.leave(self._response)
                 failing_since = failing_since or time.monotonic()
                 if time.monotonic() - failing_since > self._nodes.timeout:
-                    raise Unavailable(f"every node interrupts the watch: {data}")
+                    raise Unavailable(f"the watch keeps being interrupted on every node: {data}")
                 time.sleep(0.05)
             elif name != "ready":
                 failing_since = None
@@ -130,7 +130,7 @@ class Watch:
 def _stream_of(response: httpx.Response) -> httpx.Response:
     # The blank lines of a web page would count as signs of life.
     if not is_stream(response):
-        raise ValueError("it is no stream")
+        raise ValueError("the response is not an event stream")
     return response
 
 

@@ -153,7 +153,7 @@ fn every_receiver_gets_the_revocation_whatever_its_role() {
     let _receivers = [0, 1].map(listen);
     let revoke =
         ["cluster", "revoke", "101", "--at-receivers", "--authority", "octopii-authority.pem"];
-    failed(&cluster.operator(&revoke), 1, "a node of a cluster answers, so nothing was revoked");
+    failed(&cluster.operator(&revoke), 1, "belongs to a cluster, so nothing was revoked");
     succeeded(
         &home.run(
             &[&revoke[..], &["--node", &addresses.join(","), "--identity", "octopii-operator.pem"]]

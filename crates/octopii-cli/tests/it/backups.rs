@@ -70,7 +70,7 @@ fn node_does_not_start_after_an_interrupted_restore() {
     restoring.wait().unwrap();
 
     let start = format!("node --data-dir new --id 2 --bind {addr} --member 2={addr}");
-    failed(&home.run(&words(&start)), 1, "was interrupted: repeat it");
+    failed(&home.run(&words(&start)), 1, "was interrupted: repeat the restore");
     succeeded(&home.run(&words("cluster restore file --data-dir new")));
     let _node = home.start(&words(&start));
     assert_eq!(store.run("get key --raw").stdout.len(), 20_000);

@@ -73,7 +73,7 @@ fn recv_and_share_have_a_token_without_a_cluster() {
     let (home, any) = (Home::new(), "127.0.0.1:0");
     let mut recv = home.start(&["recv", "inbox", "--bind", any, "--http", any, "--count", "1"]);
     let http = recv.line();
-    assert!(ask(&home, &http, "GET /v1/kv", "").contains("token of a cluster"));
+    assert!(ask(&home, &http, "GET /v1/kv", "").contains("no access to the key-value store"));
     assert!(ask(&home, &http, "PUT /v1/inbox/note", "hello").contains("201 Created"));
     assert!(recv.line().to_string().contains("note"));
     assert!(recv.child.wait().unwrap().success());

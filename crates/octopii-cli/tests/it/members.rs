@@ -274,7 +274,7 @@ fn status_and_restore_name_tokens() {
         |words: &str| home.run(&format!("{words} --node {addr}").split(' ').collect::<Vec<_>>());
     let short = run("http-token create --name short --ttl 2h --prefix=");
     assert!(
-        short.status.success() && stderr(&short).contains("warning: a prefix is empty"),
+        short.status.success() && stderr(&short).contains("warning: one of the prefixes is empty"),
         "{short:?}"
     );
     let long = run("http-token create --name long --prefix app/");

@@ -43,7 +43,7 @@ fn a_follower_switches_only_to_checked_versions() {
     failed(&run("release put site empty"), 1, "has no files");
     failed(&run("release status site"), 5, "there is no release site");
     let one = put("one", "");
-    failed(&run("release follow site build"), 1, "has other content");
+    failed(&run("release follow site build"), 1, "contains other files");
     let hooks = ["--check", "test -s page", "--exec", "cat page >>../../../../reloads"];
     let mut follower = Running::spawn(command("release follow site live --label web").args(hooks));
     assert_eq!(follower.line()["version"], one);
@@ -168,7 +168,7 @@ fn no_host_switches_unless_all_have_the_version() {
     // The home directory has foreign content.
     let refused = send("web2:.");
     failed(&refused, 1, "no host has switched");
-    assert!(stdout(&refused).contains("has other content"), "{}", stdout(&refused));
+    assert!(stdout(&refused).contains("contains other files"), "{}", stdout(&refused));
     assert_eq!(page(&home, "hosts/web1/site/current"), "one");
     succeeded(&send("web2:site"));
     assert_eq!(succeeded(&send("web2:site")).matches("unchanged").count(), 2);

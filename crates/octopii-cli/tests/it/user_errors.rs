@@ -258,7 +258,7 @@ fn damaged_log_is_reported_and_salvaged() {
     let whole = crate::stdout(&output).lines().filter(|line| line.contains("6b6579")).count();
     assert!((18..20).contains(&whole), "{whole}");
     let output = home.run(&["node", "--data-dir", "one", "--id", "1", "--bind", &bind]);
-    failed(&output, 1, "remove this node and join again under a new id");
+    failed(&output, 1, "remove this node from the cluster, and join again under a new id");
     let output = home.run(&["wal", "salvage", "one", "left", "--json"]);
     failed(&output, 1, "join again under a new id");
     let lines = crate::stdout(&output);

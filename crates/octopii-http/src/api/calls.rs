@@ -89,7 +89,10 @@ pub(super) async fn call(caller: Caller, uri: Uri, body: Body) -> Result<Respons
     Guest::check_method(&name)?;
     let info = infos(&app, &guest).iter().find(|info| info.name == name);
     let info = info.ok_or_else(|| {
-        ApiError::of(Code::NotFound, "there is no such method: /v1/methods lists them")
+        ApiError::of(
+            Code::NotFound,
+            "there is no such method: /v1/methods lists the available methods",
+        )
     })?;
     let mut requests = split(&app.memory.read(body).await?)?;
     if requests.is_empty() && !info.streams_requests {
@@ -117,7 +120,7 @@ pub(super) async fn call(caller: Caller, uri: Uri, body: Body) -> Result<Respons
         let (app, mut responses) = state?;
         let next = tokio::select! {
             next = responses.next() => next.transpose().map_err(ApiError::from),
-            () = app.stopping.cancelled() => Err(ApiError::of(Code::Unknown, "this node has shut down during the call")),
+            () = app.stopping.cancelled() => Err(ApiError::of(Code::Unknown, "this node shut down during the call")),
         };
         let hold =
             |response: Bytes| app.memory.hold(event("message", None, &response)).map_err(lost);
@@ -144,7 +147,7 @@ pub(super) fn split(body: &Bytes) -> Result<Vec<Bytes>, ApiError> {
     while values.next().transpose().map_err(|e| invalid_json(&e))?.is_some() {
         if requests.len() == MAX_REQUESTS {
             return Err(ApiError::invalid(format!(
-                "a call has at most {MAX_REQUESTS} requests: split it"
+                "a call can contain at most {MAX_REQUESTS} requests: split them over several calls"
             )));
         }
         requests.push(body.slice(start..values.byte_offset()));

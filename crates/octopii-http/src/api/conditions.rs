@@ -44,7 +44,7 @@ impl Tags {
                 [end] if parts.len() > 1 && is_gap(end) => {}
                 _ => {
                     return Err(ApiError::invalid(format!(
-                        "{name} takes * or ETags with their quotes, such as \"7\""
+                        "{name} must be * or a list of ETags in double quotes, such as \"7\""
                     )));
                 }
             }
@@ -77,7 +77,7 @@ pub(super) async fn read_if(
         |name| Ok::<_, ApiError>(Tags::of(headers, &name)?.map(|tags| !tags.contains(tag)));
     if is_other(header::IF_MATCH)?.or(is_newer(header::IF_UNMODIFIED_SINCE)) == Some(true) {
         return Err(ApiError::condition_failed(
-            "the content has changed: read it again from its start",
+            "the content has changed: download it again from the beginning",
         ));
     }
     let response = match is_other(header::IF_NONE_MATCH)?.or(is_newer(header::IF_MODIFIED_SINCE)) {

@@ -118,7 +118,8 @@ fn to_path(path: &[u8]) -> Result<String, ApiError> {
         || path.len() > 4000
     {
         return Err(ApiError::invalid(
-            "a path has no `..`, no NUL, at most 255 bytes in a name and 4000 in all",
+            "a path cannot contain a `..` component or a NUL byte, and is limited to 4000 bytes \
+             in total and 255 bytes per component",
         ));
     }
     Ok(encode_name(OsStr::from_bytes(path)))
@@ -234,7 +235,7 @@ pub(super) fn content(file: Download, tag: &str, method: &Method, headers: &Head
         let error = ApiError::new(
             StatusCode::RANGE_NOT_SATISFIABLE,
             "invalid_range",
-            format!("the file has {size} bytes"),
+            format!("the requested range is outside the file, which has {size} bytes"),
         );
         return ([(header::CONTENT_RANGE, format!("bytes */{size}"))], error).into_response();
     }

@@ -184,7 +184,9 @@ impl Required {
         key: &[u8],
         change: impl FnOnce(Transaction<'a>) -> Transaction<'a>,
     ) -> Result<Committed, ApiError> {
-        let mut failure = ApiError::condition_failed("the key has another revision: read it again");
+        let mut failure = ApiError::condition_failed(
+            "the key's revision does not satisfy the condition: read the key again",
+        );
         let (steps, is_negated) = match (self.one_of.as_deref(), &self.none_of[..]) {
             (None, []) => (kv.transaction(), false),
             (None, [revision]) => {
@@ -196,7 +198,7 @@ impl Required {
             // repetition.
             _ if caller.has_idempotency_key() => {
                 return Err(ApiError::invalid(
-                    "with an Idempotency-Key, a condition can name only one ETag",
+                    "a request with an Idempotency-Key can have only one ETag in its condition",
                 ));
             }
             (one_of, none_of) => {
@@ -208,7 +210,7 @@ impl Required {
                 }
                 failure = ApiError::of(
                     Code::Aborted,
-                    "the key has changed during the request: repeat it",
+                    "the key changed during the request: repeat the request",
                 );
                 (kv.transaction().when_revision(key, current), false)
             }
@@ -233,8 +235,12 @@ impl Required {
 )]
 pub(super) async fn delete_prefix(caller: Caller, uri: Uri) -> Result<Json<Deleted>, ApiError> {
     let [prefix] = query(&uri, ["prefix"])?;
-    let missing =
-        || ApiError::invalid("name a key, or add ?prefix=; the empty prefix removes all keys");
+    let missing = || {
+        ApiError::invalid(
+            "the request has neither a key nor a prefix: add a key to the path, or add \
+             ?prefix=PREFIX. An empty prefix removes all keys",
+        )
+    };
     let keys = KeyRange::prefix(prefix.bytes.ok_or_else(missing)?);
     let kv = caller.writer(std::slice::from_ref(&keys))?;
     let warning = deletion_warning(&keys);
@@ -282,7 +288,10 @@ pub(super) async fn list(caller: Caller, uri: Uri) -> Result<Response, ApiError>
         keys.start = keys.start.max(next);
     }
     let busy = |_| {
-        ApiError::of(Code::ResourceExhausted, "this node sends too many lists: try again later")
+        ApiError::of(
+            Code::ResourceExhausted,
+            "this node is serving too many list requests: try again later",
+        )
     };
     let _slot = Arc::clone(&caller.app.lists).try_acquire_owned().map_err(busy)?;
     // One further key tells whether there are more.

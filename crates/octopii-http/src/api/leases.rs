@@ -49,9 +49,7 @@ pub(super) async fn grant(
     let kv = caller.writer(&[])?;
     let LeaseRequest { ttl_ms } = parse(&caller.app.memory.read(body).await?)?;
     if !(100..=86_400_000).contains(&ttl_ms) {
-        return Err(ApiError::invalid(
-            "ttl_ms must be from 100 to 86400000: a lease lives 0.1 s to one day",
-        ));
+        return Err(ApiError::invalid("ttl_ms must be from 100 to 86400000 (0.1 s to one day)"));
     }
     Ok(Json(NewLease { id: Id(kv.grant_lease(Duration::from_millis(ttl_ms)).await?), ttl_ms }))
 }
@@ -87,7 +85,7 @@ fn lease_id(uri: &Uri) -> Result<u64, ApiError> {
     let [] = query(uri, [])?;
     let tail = tail(uri);
     let id = parse_number(tail.strip_suffix(b"/renew").unwrap_or(&tail));
-    id.ok_or_else(|| ApiError::invalid("the id of a lease is a whole number"))
+    id.ok_or_else(|| ApiError::invalid("the lease id must be a whole number"))
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -133,7 +131,7 @@ pub(super) async fn lock(caller: Caller, uri: Uri, body: Body) -> Result<Json<Lo
         ApiError::new(
             StatusCode::CONFLICT,
             "lock_held",
-            "another lease has the lock: wait for it with wait_ms",
+            "another lease holds the lock: set wait_ms to wait for the lock",
         )
     };
     Ok(Json(Lock { key, token: Id(token.ok_or_else(held)?) }))
@@ -178,7 +176,9 @@ fn may_hold(error: impl Into<ApiError>) -> ApiError {
     match error.status {
         StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS => ApiError::of(
             Code::Unknown,
-            format!("the lease may have the lock, so repeat the request: {error}"),
+            format!(
+                "your lease may have acquired the lock, so repeat the request to find out: {error}"
+            ),
         ),
         _ => error,
     }
@@ -200,7 +200,8 @@ pub(super) async fn unlock(caller: Caller, uri: Uri) -> Result<Json<Unlocked>, A
     let name = text_tail(&uri)?;
     let (lease, token) = lease.number()?.zip(token.number()?).ok_or_else(|| {
         ApiError::invalid(
-            "add ?lease= and &token= with the lease and the fencing token of the lock",
+            "the lease or the fencing token is missing: add ?lease=LEASE_ID&token=FENCING_TOKEN \
+             to the URL",
         )
     })?;
     let key = format!("locks/{name}");

@@ -137,7 +137,7 @@ fn parts(uri: &Uri) -> Result<(String, Vec<u8>, Vec<u8>), ApiError> {
 
 async fn open(caller: &Caller, uri: &Uri) -> Result<(Held, Vec<u8>), ApiError> {
     let (name, version, path) = parts(uri)?;
-    let invalid = || ApiError::invalid("a version is a number, or `current`");
+    let invalid = || ApiError::invalid("the version must be a number or `current`");
     let version =
         (version != b"current").then(|| parse_number(&version).ok_or_else(invalid)).transpose()?;
     Ok((caller.open_version(&name, version).await?, path))

@@ -117,7 +117,7 @@ fn require(
     match (condition.revision, condition.value) {
         (Some(revision), None) => Ok(transaction.when_revision(condition.key.0, revision.0)),
         (None, Some(value)) => Ok(transaction.when_value(condition.key.0, value.0)),
-        _ => Err(ApiError::invalid("a condition has either `revision` or `value`")),
+        _ => Err(ApiError::invalid("a condition must have exactly one of `revision` and `value`")),
     }
 }
 

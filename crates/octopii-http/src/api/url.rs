@@ -37,12 +37,14 @@ pub(super) fn query<const N: usize>(
                 *bytes = Some(percent_decode_str(&value.replace('+', " ")).collect());
             }
             Some(_) => {
-                return Err(ApiError::invalid(format!("the query has the parameter {name} twice")));
+                return Err(ApiError::invalid(format!(
+                    "the query string contains the parameter {name} twice"
+                )));
             }
             // The message quotes nothing, because the query can contain a token by mistake.
             None => {
                 return Err(ApiError::invalid(format!(
-                    "the query has an unknown parameter; this route has {names:?}"
+                    "the query string contains an unknown parameter; this route accepts {names:?}"
                 )));
             }
         }

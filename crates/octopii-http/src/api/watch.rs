@@ -58,7 +58,11 @@ pub(super) async fn watch(
     let keys = match (prefix.bytes, key.bytes) {
         (prefix, None) => KeyRange::prefix(prefix.unwrap_or_default()),
         (None, Some(key)) => KeyRange::key(key),
-        (Some(_), Some(_)) => return Err(ApiError::invalid("watch either a prefix or a key")),
+        (Some(_), Some(_)) => {
+            return Err(ApiError::invalid(
+                "`prefix` and `key` cannot be combined: watch either a prefix or a key",
+            ));
+        }
     };
     let kv = caller.reader(std::slice::from_ref(&keys))?;
     // This also refuses the watch on a node without a quorum.
@@ -66,7 +70,7 @@ pub(super) async fn watch(
     let current = kv.revision().await?;
     let last = match headers.get("last-event-id") {
         Some(id) => parse_number(id.as_bytes())
-            .ok_or_else(|| ApiError::invalid("Last-Event-ID must be a revision"))?,
+            .ok_or_else(|| ApiError::invalid("Last-Event-ID must be a revision number"))?,
         None => from.map_or(current, |from| from.saturating_sub(1)),
     };
     let ready = event("ready", Some(last), &encode(&json!({ "revision": Id(last) })));

@@ -124,7 +124,10 @@ fn cluster(
         let unexplained = silent
             .filter(|it| !verdict.refused.contains(&it.id) && !verdict.revoked.contains(&it.id));
         verdict.warnings.extend(unexplained.map(|Member { id, addr, .. }| {
-            format!("node {id} does not answer at {addr}: check that it runs at this address, and the network and the firewall")
+            format!(
+                "node {id} does not answer at {addr}: check that the node is running at this \
+                 address, then check the network and the firewall"
+            )
         }));
     }
     // Until the first checkpoint, all keys are only in the log.

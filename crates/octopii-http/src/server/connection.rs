@@ -62,7 +62,8 @@ pub(super) fn limit(wanted: usize) -> usize {
     let room = DescriptorPermit::budget().saturating_sub(SPARE + FOR_PEERS).max(1);
     if room < wanted {
         tracing::warn!(
-            "HTTP accepts only {room} of {wanted} connections, to keep open files for the disk: raise their limit of {} (ulimit -n, \
+            "HTTP accepts only {room} of {wanted} connections, because the node reserves file \
+             descriptors for its disk: raise the open file limit, which is {} (ulimit -n, \
              LimitNOFILE), or lower http.connections",
             DescriptorPermit::open_file_limit()
         );

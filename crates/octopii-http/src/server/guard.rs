@@ -28,10 +28,10 @@ pub(super) fn check<B>(
     }
 
     let host = headers.get(header::HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
-    let host = host.ok_or_else(|| ApiError::invalid("the request needs a valid header Host"))?;
+    let host = host.ok_or_else(|| ApiError::invalid("the request needs a valid Host header"))?;
     if !is_own(host.host(), hosts, tls) {
-        let message =
-            "the header Host names another server: if this name is right, add it to http.hosts";
+        let message = "the Host header is not a known name of this server: if the name is correct, add it \
+             to http.hosts";
         return Err(ApiError::new(StatusCode::MISDIRECTED_REQUEST, "foreign_host", message));
     }
 
@@ -44,14 +44,15 @@ pub(super) fn check<B>(
         let authority = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
         let is_same_origin = authority.is_some_and(|(_, authority)| host == *authority);
         if !is_same_origin {
-            let message = "pages of another origin cannot use this server";
+            let message = "web pages from another origin cannot use this server";
             return Err(ApiError::new(StatusCode::FORBIDDEN, "foreign_origin", message));
         }
     }
 
     if path.split('/').any(|segment| segment == "..") {
         return Err(ApiError::invalid(
-            "a path cannot contain `..`: in a key, write its slashes as %2F",
+            "a URL path cannot contain `..` as a segment: if `..` is part of a key, write the \
+             key's slashes as %2F",
         ));
     }
 
@@ -59,7 +60,7 @@ pub(super) fn check<B>(
     // content.
     if request.method() == Method::PUT && headers.contains_key(header::CONTENT_RANGE) {
         return Err(ApiError::invalid(
-            "an upload cannot resume: send all of it, without Content-Range",
+            "an upload cannot resume: send the whole content, without Content-Range",
         ));
     }
     Ok(())

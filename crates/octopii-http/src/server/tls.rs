@@ -98,10 +98,14 @@ fn read(certificate: &Path, key: &Path) -> Result<Loaded, HttpError> {
         .collect::<Result<_, _>>()
         .unwrap_or_default();
     if chain.is_empty() {
-        return Err(failed(certificate, "it contains no certificate in PEM"));
+        return Err(failed(certificate, "the file contains no certificate in PEM format"));
     }
-    let secret = PrivateKeyDer::from_pem_slice(&content(key)?)
-        .map_err(|_| failed(key, "it contains no private key in PEM without a password"))?;
+    let secret = PrivateKeyDer::from_pem_slice(&content(key)?).map_err(|_| {
+        failed(
+            key,
+            "the file contains no private key in PEM format, or the key is protected by a password",
+        )
+    })?;
     #[allow(
         deprecated,
         reason = "newer versions of rustls prefer aws-lc; ARCHITECTURE.md says why we use ring"
@@ -111,7 +115,7 @@ fn read(certificate: &Path, key: &Path) -> Result<Loaded, HttpError> {
         .with_safe_default_protocol_versions()
         .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain.clone(), secret))
         .map_err(|e| {
-            failed(key, &format!("it is not usable with {}: {e}", certificate.display()))
+            failed(key, &format!("this key is not usable with {}: {e}", certificate.display()))
         })?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(Loaded { acceptor: Arc::new(config).into(), chain })

@@ -60,7 +60,7 @@ impl HttpTokenRequest {
     /// Returns a random secret and its token. The secret never reaches the cluster.
     pub(crate) fn generate(&self) -> Result<(String, HttpToken), Status> {
         if self.prefixes.iter().any(Vec::is_empty) {
-            tracing::warn!(target: "octopii::advice", "a prefix is empty, so the token {:?} can use all keys", self.name);
+            tracing::warn!(target: "octopii::advice", "one of the prefixes is empty, so the token {:?} can use all keys", self.name);
         }
 
         let secret = format!("{PREFIX}{}", HEXLOWER.encode(&rand::random::<[u8; 32]>()));
@@ -74,8 +74,8 @@ impl HttpTokenRequest {
         // A program may build a prefix from the input of others, which must not become a right to
         // read releases.
         if token.releases().next().is_some() {
-            let message =
-                "a prefix that begins with \\0octopii.release= is reserved: use `releases` instead";
+            let message = "key prefixes that begin with \\0octopii.release= are reserved: to give access to \
+                 a release, use `releases` instead";
             return Err(Status::new(Code::InvalidArgument, message));
         }
         for name in &self.releases {
@@ -128,7 +128,8 @@ fn require_operator(context: &Context) -> Result<(), Status> {
         return Ok(());
     }
     let message = format!(
-        "this identity has the role {}, but HTTP tokens require the role operator (`octopii cluster issue --role operator`)",
+        "this identity has the role {}, but managing HTTP tokens requires the role operator \
+         (`octopii cluster issue --role operator`)",
         context.peer.role
     );
     Err(Status::new(Code::PermissionDenied, message))

@@ -57,7 +57,8 @@ pub(crate) async fn join_into(
         }
         Err(e) if is_valid => {
             tracing::warn!(
-                "the join token has given no new certificate, so the current one stays in use: {e}"
+                "could not get a new certificate with the join token, so the current certificate \
+                 stays in use: {e}"
             );
             return Ok(());
         }

@@ -92,8 +92,8 @@ fn signed(request: RevokeRequest, issuer: Option<&Issuer>) -> Result<Revocation,
     let issuer = issuer.ok_or_else(|| {
         Status::new(
             Code::Unavailable,
-            "this node cannot sign revocations: ask the node with the key of the authority, or sign with the file of the \
-             authority (--authority)",
+            "this node cannot sign revocations: ask the node that has the authority's key, or \
+             pass the authority's file with --authority",
         )
     })?;
     issuer.authority().revoke(what, now()).map_err(|e| Status::new(Code::Internal, e.to_string()))

@@ -34,14 +34,16 @@ pub enum RotateError {
     /// The node does not manage its identity: it was given in code, or comes from files that the
     /// user or an external authority manages.
     #[error(
-        "the identity of this node comes from {0}: replace it there, then send SIGHUP to the node, or let its program reload the identity"
+        "the identity of this node comes from {0}: replace the identity there, then send SIGHUP \
+         to the node. If the node is embedded in your own program, have the program reload the \
+         identity"
     )]
     NotManaged(String),
     /// The identity was given in code, so there is no file to read.
     #[error("the identity of this node was set in code, so there is no file to reload")]
     NoFile,
     /// The call named no issuing node, and this node does not issue certificates.
-    #[error("this node issues no certificates: name the issuing node (--issuer)")]
+    #[error("this node issues no certificates: specify the issuing node with --issuer")]
     NoIssuer,
     /// The issuing node returned no certificate.
     #[error("the issuing node returned no certificate: {0}")]
@@ -53,7 +55,10 @@ pub enum RotateError {
     )]
     RevocationsNotSigned(#[from] RevokeError),
     /// The runtime shut down during the change. The next start uses the identity on disk.
-    #[error("the runtime is shutting down: the next start uses the identity on disk")]
+    #[error(
+        "the runtime is shutting down: at its next start, the node will use the identity that is \
+         on disk"
+    )]
     ShuttingDown,
     /// The new identity is invalid.
     #[error(transparent)]
@@ -91,7 +96,8 @@ impl IdentityLocation {
                 Err(_) => path.starts_with("/dev"),
             };
             if is_pipe {
-                let advice = "only a regular file can be read again: restart the node";
+                let advice =
+                    "this is not a regular file, so it cannot be read again: restart the node";
                 return Err(io_error(path, std::io::Error::other(advice)));
             }
         }

@@ -161,7 +161,8 @@ impl Client {
             if is_doubtful(&found) {
                 return refuse(
                     Code::Unavailable,
-                    "is not in the cluster of the other nodes: add it, or stop it",
+                    "is not in the cluster of the other nodes: add this node to the cluster, or \
+                     stop the node",
                 );
             }
         }
@@ -187,17 +188,19 @@ impl Client {
         if found.id.is_some() && found.id != own.id {
             return refuse(
                 Code::FailedPrecondition,
-                "belongs to another cluster than this client: if the cluster was formed anew, restart the client",
+                "belongs to another cluster than this client: if the cluster was recreated, \
+                 restart the client",
             );
         }
         // Such a node can form a new cluster while it holds a request.
         if found.id != own.id && found.is_new {
-            return refuse(Code::Unavailable, "has not joined the cluster of this client yet");
+            return refuse(Code::Unavailable, "has not joined this client's cluster yet");
         }
         if own.is_far_ahead_of(&found) {
             return refuse(
                 Code::Unavailable,
-                "continues the cluster from before a restore or recovery: stop it",
+                "is still running the old cluster from before a restore or recovery: stop that \
+                 node",
             );
         }
         if found.id.is_some() && found.revision.saturating_sub(own.highest) > JUMP {

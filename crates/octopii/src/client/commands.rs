@@ -81,7 +81,8 @@ impl Client {
             }
             // The node would claim that the command was applied.
             Err(status) if status.code == Code::Unknown && proposal.is_overtaken() => {
-                let message = "later commands have overtaken this one, which may have been applied: read the state";
+                let message = "later commands have overtaken this command, so its outcome is unknown: read \
+                     the state to see whether the command was applied";
                 Err(Status::new(Code::Unknown, message).nested())
             }
             answered => answered,
@@ -124,7 +125,8 @@ impl Client {
             .nested()),
             _ => Err(Status::new(
                 Code::Unknown,
-                "the response to the command is malformed: read the state",
+                "the response to the command is malformed: read the state to see whether the \
+                 command was applied",
             )
             .nested()),
         }

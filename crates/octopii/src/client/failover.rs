@@ -53,7 +53,8 @@ const MAX_SEARCHES: usize = 2;
 
 /// Message of a request for which most nodes have called the client revoked, and none has accepted
 /// it.
-const REVOKED: &str = "the certificate of this client is revoked: ask an operator for a new one, and start again with it";
+const REVOKED: &str = "the certificate of this client is revoked: ask an operator for a new certificate, and \
+     restart the client with it";
 
 /// Makes the error of a revoked client final, for a caller that would otherwise wait for the end of
 /// an outage.

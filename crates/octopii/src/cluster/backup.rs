@@ -47,7 +47,7 @@ impl Backup {
             None => {
                 return Err(Status::new(
                     Code::DataLoss,
-                    "the backup is damaged: make it again, from another node",
+                    "the backup is damaged: take a new backup from another node",
                 ));
             }
         }
@@ -86,14 +86,19 @@ pub enum RestoreError {
     #[error("{} contains the data of a node: restore into a new directory", .0.display())]
     NotEmpty(PathBuf),
     /// The directory does not belong to a member of a cluster.
-    #[error("{} is not the data directory of a member of a cluster: name that of the survivor", .0.display())]
+    #[error(
+        "{} is not the data directory of a member of a cluster: specify the data directory of the \
+         surviving member",
+        .0.display()
+    )]
     NotAMember(PathBuf),
     /// The backup is damaged or incomplete. Contains a description of the problem.
     #[error("the backup is damaged or incomplete ({0}): use another one")]
     Damaged(&'static str),
     /// The input is another kind of file. Contains its description.
     #[error(
-        "this is not a backup, and seems to be {0}: restore the output of `octopii cluster backup`, unpacked and decrypted"
+        "this is not a backup, and seems to be {0}: restore needs the output of `octopii cluster \
+         backup`. If you compressed or encrypted that output, unpack or decrypt it first"
     )]
     NotABackup(&'static str),
     /// The directory is in use or inaccessible.

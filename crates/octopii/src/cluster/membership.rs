@@ -180,7 +180,8 @@ impl OctopiiNode {
                     .await?;
             if cluster.members.iter().all(|member| member.id != old) {
                 let message = format!(
-                    "node {old} is not a member, so this node cannot replace it: check its id"
+                    "node {old} is not a member, so this node cannot replace it: check the id of \
+                     the member to replace"
                 );
                 return Err(Status::new(Code::FailedPrecondition, message));
             }

@@ -90,9 +90,10 @@ pub(super) fn combine(
     let file = DeTable::parse(text).map_err(|e| {
         // The message must not quote a token or a key.
         match classify_content(text.as_bytes()) {
-            ContentKind::Format(found) => {
-                invalid(origin, format!("it is not a configuration, and seems to be {found}"))
-            }
+            ContentKind::Format(found) => invalid(
+                origin,
+                format!("this is not a configuration file, and seems to be {found}"),
+            ),
             ContentKind::PlainText | ContentKind::OtherEncoding | ContentKind::Binary => {
                 in_file((e.span().unwrap_or_default(), e.message().to_owned()))
             }
@@ -106,8 +107,9 @@ pub(super) fn combine(
         let name = Key::variable(name);
         // Templates of services leave unused variables empty.
         if let Some((key, value)) = key.zip(variable(&name).filter(|value| !value.is_empty())) {
-            let value =
-                value.into_string().map_err(|_| invalid(&name, "it is not UTF-8".to_owned()))?;
+            let value = value
+                .into_string()
+                .map_err(|_| invalid(&name, "the value is not UTF-8".to_owned()))?;
             entries.push(Entry { key, value: Value::Text(value), source: Source::Variable(name) });
         }
     }
@@ -193,9 +195,10 @@ fn scalar(value: &Spanned<DeValue<'_>>) -> Result<String, (Range<usize>, String)
             .map_err(|e| (value.span(), e.to_string())),
         DeValue::Float(number) => Ok(number.as_str().to_owned()),
         DeValue::Boolean(flag) => Ok(flag.to_string()),
-        other => {
-            Err((value.span(), format!("expected a text or a number, found: {}", other.type_str())))
-        }
+        other => Err((
+            value.span(),
+            format!("expected a string or a number, found: {}", other.type_str()),
+        )),
     }
 }
 

@@ -232,7 +232,8 @@ impl EndpointSettings {
         set(&mut options.idle_timeout, self.idle_timeout);
         if options.keep_alive >= options.idle_timeout {
             return Err(format!(
-                "endpoint.keep_alive: {:?} must be less than the endpoint.idle_timeout of {:?}, or quiet connections are lost",
+                "endpoint.keep_alive: {:?} must be less than the endpoint.idle_timeout of {:?}, \
+                 or idle connections would time out",
                 options.keep_alive, options.idle_timeout
             ));
         }

@@ -37,7 +37,7 @@ pub(crate) fn write_identity(
 
 /// Reads an identity that an external authority has issued.
 pub fn read_external(vfs: &dyn Vfs, files: &ExternalIdentity) -> Result<Identity, DataDirError> {
-    const KEY: &str = "an intact key for TLS, without a password";
+    const KEY: &str = "a valid TLS private key without a password";
     let read = |path: &Path, part, expected| {
         let missing = || io::Error::new(io::ErrorKind::NotFound, "no such file");
         let read = open_text(vfs, path).and_then(|found| found.ok_or_else(missing));
@@ -107,7 +107,7 @@ pub(crate) fn read_secret(vfs: &dyn Vfs, path: &Path) -> Result<Option<String>, 
     let failed = |source| io_error(path, source);
     let Some((text, file)) = open_text(vfs, path).map_err(failed)? else { return Ok(None) };
     // The advice to protect the file would be wrong for a file without a key.
-    require(path, &text, "-----BEGIN PRIVATE KEY", "a key of Octopii")?;
+    require(path, &text, "-----BEGIN PRIVATE KEY", "an Octopii private key")?;
     file.check_private().map_err(failed)?;
     Ok(Some(text))
 }
@@ -128,7 +128,7 @@ pub(crate) fn protect_own_key(vfs: &dyn Vfs, data_dir: &Path, path: &Path) {
         {
             file.set_attributes(mode & 0o700, None)?;
             tracing::warn!(
-                "{} had the mode {mode:03o}; now only its owner has access",
+                "{} had the mode {mode:03o}; changed the mode so that only the owner has access",
                 path.display()
             );
         }
@@ -141,10 +141,15 @@ pub(crate) fn protect_own_key(vfs: &dyn Vfs, data_dir: &Path, path: &Path) {
 /// Checks that peers accept the identity of a node. `path` is for errors.
 pub(crate) fn check_identity(identity: &Identity, path: &Path) -> Result<(), DataDirError> {
     let checked = identity.check().or_else(|error| {
-        if identity.rights().expires().is_some_and(|end| UNIX_EPOCH.elapsed().is_ok_and(|now| now.as_secs() > end)) {
+        if identity
+            .rights()
+            .expires()
+            .is_some_and(|end| UNIX_EPOCH.elapsed().is_ok_and(|now| now.as_secs() > end))
+        {
             return Err(IdentityError::Unacceptable(format!(
-                "it has expired: run `octopii token create --role client --id {}` with the same permissions, and start the node with \
-                 --join. For a file from `octopii cluster issue`, issue a new one",
+                "it has expired: run `octopii token create --role client --id {}` with the same \
+                 permissions as the old certificate, and start the node with --join. If the \
+                 identity file came from `octopii cluster issue`, issue a new file instead",
                 identity.node_id()
             )));
         }
@@ -152,7 +157,9 @@ pub(crate) fn check_identity(identity: &Identity, path: &Path) -> Result<(), Dat
         if identity.role() == PeerRole::Member {
             return Err(error);
         }
-        identity.check_as_client().inspect(|()| tracing::warn!("this node can only dial: {error}"))
+        identity
+            .check_as_client()
+            .inspect(|()| tracing::warn!("this node can only make outgoing connections: {error}"))
     });
     checked.map_err(|source| DataDirError::Identity { path: path.to_owned(), source })
 }

@@ -351,7 +351,8 @@ impl TreePolicy for Arrivals {
         }
         if to.pipe.is_some() {
             return Err(Refusal::rejected(
-                "a directory cannot be written to a pipe: fetch one of its files, or name a destination",
+                "a directory cannot be written to a pipe: fetch one of its files, or specify a \
+                 destination path",
             ));
         }
 

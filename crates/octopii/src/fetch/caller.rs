@@ -38,7 +38,7 @@ impl Caller {
             }
 
             failures += 1;
-            tracing::info!(peer = %address, "the peer is dialled again: {error}");
+            tracing::info!(peer = %address, "connecting to the peer again: {error}");
             self.endpoint.executor().sleep(Retry::BACKOFF.jittered(failures)).await;
         }
     }

@@ -29,7 +29,7 @@ pub enum FetchError {
         status: Status,
     },
     /// The connection was lost. The next fetch continues with the partial file.
-    #[error("{peer} stopped sending ({reason}): fetch it again to continue")]
+    #[error("{peer} stopped sending ({reason}): repeat the fetch to resume")]
     Interrupted {
         /// Address of the peer.
         peer: SocketAddr,
@@ -73,7 +73,8 @@ impl FetchError {
     /// Returns the error for an option that a peer of version 0.1.0 does not have.
     pub(super) fn unsupported(peer: SocketAddr, option: &str) -> Self {
         let message = format!(
-            "its version lacks the option `{option}`: update Octopii there, or fetch without it"
+            "this peer's version does not support the option `{option}`: update Octopii there, or \
+             fetch without the option"
         );
         Self::Refused { peer, status: Status::new(Code::Unimplemented, message) }
     }
@@ -81,7 +82,7 @@ impl FetchError {
     /// Converts a refusal of this node. Its message is for a sender.
     pub(super) fn of_refusal(mut refusal: Refusal) -> Self {
         if matches!(refusal.code, FailureCode::Exists | FailureCode::Skipped) {
-            "the destination exists, and stays as it is: choose another one"
+            "the destination exists, and was left unchanged: choose another destination"
                 .clone_into(&mut refusal.message);
         }
         Self::Transfer(TransferError::Unacceptable(refusal))
@@ -98,11 +99,12 @@ impl FetchError {
             }
             Code::Unimplemented => {
                 let message =
-                    "this node does not support fetching: update Octopii there".to_owned();
+                    "this peer does not support fetching: update Octopii there".to_owned();
                 Self::Refused { peer, status: Status { message, ..status } }
             }
             Code::NotFound if quotes_escaped_name(&status.message) => {
-                let hint = "version 0.1.0 sends a name that is not UTF-8 only with its directory";
+                let hint = "if the name is not UTF-8 and the peer runs version 0.1.0, fetch the parent \
+                     directory instead";
                 let message = format!("{}; {hint}", status.message);
                 Self::Refused { peer, status: Status { message, ..status } }
             }
@@ -141,7 +143,7 @@ fn summarize(errors: &[(String, FetchError)]) -> String {
     };
     let errors: Vec<_> = errors.iter().map(describe).collect();
     match errors.is_empty() {
-        true => "no peer to fetch from: name at least one".to_owned(),
+        true => "no peer to fetch from: specify at least one".to_owned(),
         false => format!("no peer has sent the content ({})", errors.join("; ")),
     }
 }

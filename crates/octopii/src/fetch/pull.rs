@@ -136,7 +136,10 @@ impl PullOptions {
 /// Parses the patterns of a caller.
 pub(super) fn parse_patterns(text: &str) -> Result<Exclude, Status> {
     if text.len() > Exclude::MAX_LEN {
-        return Err(Status::new(Code::InvalidArgument, "the patterns are too long: use fewer"));
+        return Err(Status::new(
+            Code::InvalidArgument,
+            "the patterns are too long in total: use fewer patterns",
+        ));
     }
     let mut exclude = Exclude::default();
     exclude.add(text);

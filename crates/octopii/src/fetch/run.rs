@@ -56,7 +56,7 @@ impl Fetch {
         self.plan.check_exclude()?;
         let fits = Selected::of(self.plan.exclude()).is_none_or(|selected| selected.fits());
         fits.then_some(()).ok_or(TransferError::InvalidOptions(
-            "the list of paths is too long for a fetch: split it",
+            "the list of paths is too long for a fetch: split the list over several fetches",
         ))
     }
 
@@ -140,7 +140,7 @@ impl Fetch {
             };
             match outcome {
                 Err(error) if !error.is_local() => {
-                    tracing::info!(peer = %name, "another peer is asked: {error}");
+                    tracing::info!(peer = %name, "trying the next peer: {error}");
                     errors.push((name, error));
                 }
                 outcome => return outcome,
@@ -163,7 +163,7 @@ impl Fetch {
             retry.record(!matches!(error, FetchError::Connect(_)), reports.verified > best);
             best = best.max(reports.verified);
             let Some(pause) = retry.pause(error.is_interruption()) else { return Err(error) };
-            tracing::info!(peer = %address, "the fetch is tried again: {error}");
+            tracing::info!(peer = %address, "retrying the fetch: {error}");
             self.executor().sleep(pause).await;
         }
     }
@@ -238,7 +238,8 @@ impl Fetch {
             }
         };
         if self.plan.allow_changing() && reports.summary.as_ref().is_none_or(Summary::is_full) {
-            tracing::warn!(target: "octopii::advice", "the report of the sender is incomplete, so further copies can mix versions");
+            tracing::warn!(target: "octopii::advice", "the sender's list of warnings is incomplete: other files may also have changed \
+                 while they were read, so their copies can mix versions");
         }
         if let Some(report) = &mut tree {
             Summary::complete(reports.summary.take(), report);
@@ -314,7 +315,7 @@ pub(super) async fn next_response<T: DeserializeOwned + Send + 'static>(
     executor: &Executor,
     responses: &mut Responses<T>,
 ) -> Result<Option<T>, Status> {
-    let silent = || Status::new(Code::Unknown, format!("no report for {SILENCE:?}"));
+    let silent = || Status::new(Code::Unknown, format!("no progress report for {SILENCE:?}"));
     executor.timeout(SILENCE, responses.next()).await.ok_or_else(silent)?.transpose()
 }
 

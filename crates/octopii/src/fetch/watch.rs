@@ -69,8 +69,8 @@ impl Fetch {
                 (path.clone(), peer.clone()?)
             }
             _ => {
-                let message =
-                    "only a directory can be watched, without a digest, a pipe or a dry run";
+                let message = "only a directory can be watched, and a watch cannot be combined with a \
+                     digest, a pipe or a dry run";
                 return Err(TransferError::InvalidOptions(message).into());
             }
         };
@@ -202,7 +202,7 @@ impl Pull {
 
     fn add(&mut self, report: Result<Option<Changes>, Status>) {
         let (Some((peer, _)), Ok(reported)) = (&self.call, &mut self.reported) else { return };
-        let ended = || Status::new(Code::Unavailable, "it no longer reports changes");
+        let ended = || Status::new(Code::Unavailable, "the peer no longer reports changes");
         match report.and_then(|changes| changes.ok_or_else(ended)?.to_dirs()) {
             Ok(changed) => reported.merge(&changed),
             Err(status) => self.reported = Err(call_error(*peer, status)),

@@ -97,7 +97,8 @@ impl Kv {
 fn interrupted(status: &Status, deleted: u64) -> Status {
     let code = if status.code.is_outcome_unknown() { status.code } else { Code::Unknown };
     let message = format!(
-        "at least {deleted} keys are removed, repeat the removal for the others: {}",
+        "at least {deleted} keys are removed, but other keys may remain, so repeat the deletion: \
+         {}",
         status.message
     );
     Status::new(code, message).nested()

@@ -129,7 +129,8 @@ impl Kv {
         match state {
             LockState::Held { token } => Ok(Some(token)),
             LockState::LeaseEnded => {
-                let message = format!("lease {lease} has ended: request a new one");
+                let message =
+                    format!("lease {lease} has expired or was revoked: request a new lease");
                 Err(Status::new(Code::FailedPrecondition, message).nested())
             }
             _ => Ok(None),
@@ -189,7 +190,7 @@ impl Kv {
             if !std::mem::replace(&mut has_warned, true) && !self.time_until(end).is_zero() {
                 let key = key_of(name);
                 tracing::warn!(
-                    "the wait for {key} continues when the cluster answers: {}",
+                    "the wait for the lock {key} continues when the cluster answers again: {}",
                     status.message
                 );
             }
@@ -273,7 +274,8 @@ impl Kv {
             .with_advice(octopii_rpc::Advice::Never);
         }
         unavailable(
-            "the lease expired during the wait for the lock: check the cluster, or raise the time to live",
+            "the lease expired during the wait for the lock: check the cluster's health, or raise \
+             the lease's time to live",
         )
     }
 }

@@ -48,7 +48,7 @@ impl Registered {
             while let Err(error) = self.watch(revision + 1).await
                 && !self.kv.is_closed()
             {
-                tracing::warn!(prefix = %self.prefix.escape_ascii(), "the list of servers is read again: {error}");
+                tracing::warn!(prefix = %self.prefix.escape_ascii(), "reading the list of servers again: {error}");
                 let Some(listed) = self.list_again().await else { return };
                 revision = listed;
             }
@@ -101,7 +101,7 @@ impl Registered {
         match value.map(|value| String::from_utf8_lossy(&value).trim().parse()) {
             Some(Ok(address)) => _ = self.addresses.insert(key, address),
             Some(Err(error)) => {
-                tracing::warn!(key = %key.escape_ascii(), "the key names no server: {error}");
+                tracing::warn!(key = %key.escape_ascii(), "the value of this key is not a server address: {error}");
             }
             None => {}
         }

@@ -255,8 +255,8 @@ pub enum WatchError {
     /// The store no longer has the next changes, because the watch is too far behind. The watch has
     /// stopped.
     #[error(
-        "the changes before revision {first} are compacted, or the cluster was restored: list the keys again, and \
-         watch from there"
+        "the changes before revision {first} are compacted, or the cluster was restored: list the \
+         keys again, and start a new watch after the revision of that list"
     )]
     Compacted {
         /// First revision from which a watch can begin.

@@ -145,7 +145,10 @@ impl Verdict {
         let mut warnings =
             Vec::from_iter(refusal.iter().map(|why| format!("the store refuses writes: {why}")));
         warnings.extend(revoked.iter().map(|id| {
-            format!("node {id} is revoked, so it cannot take part: `octopii cluster replace {id}`, or `octopii cluster remove {id}`")
+            format!(
+                "node {id} is revoked, so it cannot take part in the cluster: run `octopii \
+                 cluster replace {id}` or `octopii cluster remove {id}`"
+            )
         }));
         warnings.extend(causes.warnings());
         warnings.extend(member_warnings(&without_hung_disks(&standing, &causes), &lag));
@@ -227,7 +230,8 @@ fn member_warnings(standing: &Standing, lag: &BTreeMap<NodeId, u64>) -> Vec<Stri
     let mut warnings = Vec::new();
     for id in &standing.damaged {
         warnings.push(format!(
-            "node {id} has found damage in its store: read its log, and restart it to repair the store"
+            "node {id} has found damage in its store: check the node's log messages, and restart \
+             the node to repair the store"
         ));
     }
     for id in &standing.full {
@@ -237,7 +241,8 @@ fn member_warnings(standing: &Standing, lag: &BTreeMap<NodeId, u64>) -> Vec<Stri
     for id in &standing.behind {
         let entries = lag.get(id).map(|lag| format!(" by {lag} entries")).unwrap_or_default();
         warnings.push(format!(
-            "node {id} is behind{entries}, and does not count until it has caught up: read its log if that lasts"
+            "node {id} is behind{entries}, and does not count as a working member until it has \
+             caught up: if it stays behind, check its log messages"
         ));
     }
     for &Cut { from, to } in &standing.cuts {
@@ -248,12 +253,14 @@ fn member_warnings(standing: &Standing, lag: &BTreeMap<NodeId, u64>) -> Vec<Stri
             false => format!("node {from} does not reach node {to}"),
         };
         warnings.push(format!(
-            "{finding}: check their addresses, and the network and the firewall between them"
+            "{finding}: check their addresses, then check the network and the firewall between \
+             them"
         ));
     }
     for id in &standing.unchecked {
         warnings.push(format!(
-            "node {id} has not said which members it reaches, so it does not count: ask another node"
+            "node {id} has not said which members it reaches, so it does not count as a working \
+             member: ask another node for the status"
         ));
     }
     warnings

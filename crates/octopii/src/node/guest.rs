@@ -58,7 +58,7 @@ impl Guest {
         match name.starts_with(RESERVED) {
             true => Err(Status::new(
                 Code::PermissionDenied,
-                "the methods `octopii.*` need a certificate: use `octopii call`",
+                "the `octopii.*` methods need a certificate instead of a token: use `octopii call`",
             )),
             false => Ok(()),
         }

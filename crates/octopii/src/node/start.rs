@@ -353,7 +353,8 @@ fn spawn_join(
 fn warn_of_reserved_names(router: &Router) {
     for name in router.methods().filter(|name| name.starts_with("octopii.")) {
         tracing::warn!(
-            "rename the handler {name:?}: the prefix is reserved, and a built-in method of that name would replace it"
+            "the prefix `octopii.` is reserved, and a built-in method with the same name would \
+             replace your handler: rename the handler {name:?}"
         );
     }
 }

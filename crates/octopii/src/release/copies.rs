@@ -67,13 +67,13 @@ impl Releases {
             let refuse = |why| {
                 Status::new(Code::FailedPrecondition, format!("{} {why}", display_path(&dir)))
             };
-            let mounted = refuse("is a mount point: name a new directory inside it");
+            let mounted = refuse("is a mount point: specify a new directory inside it");
             let own = dir
                 .file_name()
-                .ok_or_else(|| refuse("has no name: name a new directory"))?
+                .ok_or_else(|| refuse("does not end in a directory name: specify a new directory"))?
                 .to_owned();
             let parent = Path::new(".").join(&dir).with_file_name("");
-            let taken = refuse("exists: name a new or empty directory");
+            let taken = refuse("exists: specify a new or empty directory");
             // A later call continues in the same place. Another release has other numbers.
             let hidden = PathBuf::from(format!(
                 ".octopii-get-{}",

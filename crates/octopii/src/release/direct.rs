@@ -114,7 +114,12 @@ impl Host {
     async fn open(&self, context: &Context) -> Result<(&Transfers, &Site), Status> {
         let transfers = match self.node.get() {
             Some(node) if context.peer.node_id == self.sender => &node.parts.transfers,
-            _ => return Err(Status::new(Code::PermissionDenied, "only the command can ask this")),
+            _ => {
+                return Err(Status::new(
+                    Code::PermissionDenied,
+                    "only the `octopii send` command that started this process can make this request",
+                ));
+            }
         };
         let dir = self.dir.clone();
         Ok((
@@ -343,7 +348,7 @@ impl Sender {
         {
             Code::Unimplemented => Status::new(
                 error.code,
-                "--undo-on-failure needs Octopii 0.1.3 on this host: upgrade it",
+                "--undo-on-failure needs Octopii 0.1.3 on this host: upgrade Octopii there",
             ),
             _ => error,
         })

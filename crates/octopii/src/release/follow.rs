@@ -212,7 +212,8 @@ impl Follow {
             let client = contact.releases().client;
             let leaving = client.change_release(&self.name, statement.into_change(None));
             if !matches!(client.executor().timeout(LEAVING, leaving).await, Some(Ok(_))) {
-                let warning = "the cluster has not confirmed the stop, so `--wait` can wait 30 s for this follower";
+                let warning = "the cluster has not confirmed that this follower stopped, so a command with \
+                     `--wait` may keep waiting for this follower for 30 s";
                 (self.on_event)(FollowEvent::Warning(warning.to_owned()));
             }
         }
@@ -231,7 +232,7 @@ impl Follow {
         if self.keep == Some(0) {
             return Err(Status::new(
                 Code::InvalidArgument,
-                "a follower keeps at least one version",
+                "a follower must keep at least one version",
             ));
         }
         let mut losses = 0_u32;
@@ -241,7 +242,8 @@ impl Follow {
             }
             let dir = display_path(&self.dir);
             (self.on_event)(FollowEvent::Warning(format!(
-                "{dir} or a part of it was removed, so it is set up again"
+                "{dir} or a part of it was removed, so the follower is setting the directory up \
+                 again"
             )));
             losses = losses.saturating_add(1);
             self.releases.client.executor().sleep(RETRY.jittered(losses.saturating_add(2))).await;

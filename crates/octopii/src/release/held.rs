@@ -54,15 +54,20 @@ impl Guest {
     pub async fn open_version(&self, name: &str, version: Option<u64>) -> Result<Held, Status> {
         let parts = &self.node.parts;
         let own = self.node.node_id();
-        let alone =
-            || Status::new(Code::FailedPrecondition, "only the members of a cluster have releases");
+        let alone = || {
+            Status::new(
+                Code::FailedPrecondition,
+                "this node is not a member of a cluster, so it has no releases",
+            )
+        };
         let (replicator, _) = parts.replicator.as_ref().ok_or_else(alone)?;
         let (_, mut record) = replicator.read(name).await?;
         name.clone_into(&mut record.name);
         let (version, known) = find(&record, version)?;
         if known.holders.iter().all(|(holder, _)| *holder != own) {
             let message = format!(
-                "node {own} does not hold version {version} of {name}: try again, or use a holder from its status"
+                "node {own} does not hold version {version} of {name}: try again, or use one of \
+                 the nodes that /v1/releases/{name} lists as holders of the version"
             );
             return Err(Status::new(Code::Unavailable, message));
         }
@@ -139,12 +144,16 @@ impl Held {
                 Some(_) => Status::new(
                     Code::FailedPrecondition,
                     format!(
-                        "{shown} is a directory or a symlink: the list of the version describes it"
+                        "{shown} is a directory or a symlink, so it cannot be downloaded: see its \
+                         entry in the version's file list"
                     ),
                 ),
                 None => Status::new(
                     Code::NotFound,
-                    format!("version {version} has no {shown}: its list shows the paths"),
+                    format!(
+                        "version {version} has no {shown}: see the version's file list for the \
+                         available paths"
+                    ),
                 ),
             })
         };

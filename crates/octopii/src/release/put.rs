@@ -176,7 +176,7 @@ impl Put {
             let stored = view.stored.origins.get(&name).and_then(|origins| origins.get(&version));
             if origin.note.is_some() && stored.is_none_or(|stored| stored.note != origin.note) {
                 warnings.push(format!(
-                    "version {version} has this content already, and keeps its own note"
+                    "version {version} has this content already, so your note was ignored"
                 ));
             }
             releases.order(known, version, intent).await?;
@@ -231,7 +231,7 @@ impl Put {
     fn check(&self) -> Result<(), Status> {
         let invalid = |why: String| Err(Status::new(Code::InvalidArgument, why));
         if self.intent.keep.is_some_and(|keep| !(1..=MAX_KEEP).contains(&keep)) {
-            return invalid(format!("a release keeps 1 to {MAX_KEEP} versions"));
+            return invalid(format!("the number of versions to keep must be from 1 to {MAX_KEEP}"));
         }
         self.intent.check()
     }
@@ -275,8 +275,9 @@ async fn check_room(
     };
     let shortages: Vec<_> = shortages.iter().map(describe).collect();
     let message = format!(
-        "the version has {}, and does not fit on the disks of a majority ({}); nothing was sent: exclude files, remove \
-         versions with `octopii release rm`, or free some space there",
+        "the version is {} in size, and does not fit on the disks of a majority of the voters \
+         ({}); nothing was sent: exclude files, remove versions with `octopii release rm`, or \
+         free some space on those nodes",
         size(upload.content.bytes),
         shortages.join(", ")
     );
@@ -318,7 +319,7 @@ async fn send(
         send(member).await.map_err(|mut error| {
             if is_local(&error) && !is_passing(&error) {
                 error.message =
-                    format!("the member at {member} cannot store it: {}", error.message);
+                    format!("the member at {member} cannot store the version: {}", error.message);
             }
             error
         })
@@ -335,7 +336,7 @@ async fn send(
                 client.executor().sleep(pause).await;
             }
             Err(error) if is_passing(&error) && failures < ATTEMPTS => {
-                tracing::info!("the upload is tried again: {}", error.message);
+                tracing::info!("retrying the upload: {}", error.message);
                 client.executor().sleep(RETRY.jittered(failures)).await;
             }
             Err(error) if is_transient(&error) => {
@@ -378,7 +379,10 @@ async fn spread(
         let voters = now.voters.clone();
         let known = now.record.versions.get(&version);
         let known = known.ok_or_else(|| {
-            not_published(Code::FailedPrecondition, "the version has lost its pin")
+            not_published(
+                Code::FailedPrecondition,
+                "the cluster discarded the unfinished version during the upload",
+            )
         })?;
         if known.has_majority(&voters) {
             return Ok(now);
@@ -391,8 +395,10 @@ async fn spread(
             };
             let reasons: Vec<_> =
                 lacking.map(|node| format!("node {node}: {}", reason(node))).collect();
-            let why =
-                format!("no majority of the voters holds the version ({})", reasons.join("; "));
+            let why = format!(
+                "the version is not stored on a majority of the voters ({})",
+                reasons.join("; ")
+            );
             return Err(not_published(Code::FailedPrecondition, &why));
         }
         changed = Some(now.record.changed);
@@ -403,7 +409,7 @@ async fn spread(
 fn not_published(code: Code, why: &str) -> Status {
     Status::new(
         code,
-        format!("{why}; nothing was published, and the same command continues the upload"),
+        format!("{why}; nothing was published: repeat the command to resume the upload"),
     )
     .nested()
 }

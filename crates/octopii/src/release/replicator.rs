@@ -513,7 +513,8 @@ fn collect(
         for version in &inherited.versions {
             let path = repository.path.join(installed(*version));
             tracing::warn!(
-                "{} has no record in this cluster, and stays until you remove it",
+                "{} contains a version that this cluster has no record of, so the directory stays \
+                 until you remove it",
                 path.display()
             );
         }

@@ -209,7 +209,7 @@ impl Client {
         };
         let (place, mut how) = match transfers.blocking(repository, check).await {
             Some(Err(damage)) if damage.cause == Cause::Damaged => {
-                tracing::warn!("version {version} of {name} is fetched again: {}", damage.message);
+                tracing::warn!("fetching version {version} of {name} again: {}", damage.message);
                 (
                     installed(version),
                     Sending { is_suspect: true, keeps_added: depth != Depth::Full },
@@ -265,7 +265,8 @@ impl Client {
             match installed {
                 Err(damage) if damage.code == Code::DataLoss && !how.is_suspect => {
                     tracing::warn!(
-                        "version {version} of {name} is compared by content: {}",
+                        "fetching version {version} of {name} again, this time comparing files by \
+                         content: {}",
                         damage.message
                     );
                     how.is_suspect = true;
@@ -288,13 +289,15 @@ impl Client {
         // After a recovery, a member can still be reading its copy.
         if holders.is_empty() && members.iter().all(|it| known.troubles.contains_key(&it.id)) {
             let why = format!(
-                "no member holds version {version}: publish it again, or restore it from a backup"
+                "no member holds version {version}: publish the version again, or restore it from \
+                 a backup"
             );
             return Status::new(Code::FailedPrecondition, why);
         }
         let holders = if holders.is_empty() { "none yet".to_owned() } else { holders.join(", ") };
         let why = format!(
-            "no holder of version {version} ({holders}) has sent it, so check that one runs: {}",
+            "cannot download version {version} from the members that store it ({holders}), so \
+             check that at least one of them is running: {}",
             error.message
         );
         Status { message: why, ..error }
@@ -320,10 +323,12 @@ impl Client {
     fn explain(&self, status: Status) -> Status {
         let cause = match status.code {
             Code::Unimplemented if self.is_own_node => {
-                "this node was configured without consensus, so it is no member: use `Client::releases`"
+                "this node was configured without consensus, so it is not a cluster member: use \
+                 `Client::releases`"
             }
             Code::Unimplemented => {
-                "releases need a cluster with 0.1.2 on every member: upgrade them, or check that this node is a member"
+                "releases need Octopii 0.1.2 on every member: upgrade the members, or check that \
+                 this node is a member of a cluster"
             }
             _ => return status,
         };
@@ -332,7 +337,8 @@ impl Client {
 }
 
 fn needs_ledgers() -> Status {
-    let message = "batches, notes and --interrupt need 0.1.3 on every member: upgrade them, or leave these options out";
+    let message = "batches, notes and --interrupt need 0.1.3 on every member: upgrade the members, or leave \
+         these options out";
     Status::new(Code::FailedPrecondition, message)
 }
 

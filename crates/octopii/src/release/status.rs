@@ -232,7 +232,8 @@ impl Rollout {
     #[doc(hidden)]
     pub fn advice(&self, name: &str) -> String {
         format!(
-            "`octopii release undo {name} --batch {}` rolls the switched followers back, and `{}` continues",
+            "`octopii release undo {name} --batch {}` rolls the switched followers back, and `{}` \
+             continues the rollout",
             self.batch,
             self.command(name)
         )

@@ -82,7 +82,9 @@ impl Intent {
         let invalid = |why: String| Status::new(Code::InvalidArgument, why);
         if self.is_staged && (self.options.terms().is_some() || self.options.interrupts) {
             return Err(invalid(
-                "a staged version switches no follower: give these options to the switch".into(),
+                "staging a version does not switch any followers, so rollout options do not \
+                 apply: pass them later, when you switch with `release use`"
+                    .into(),
             ));
         }
         self.options.batch.map_or(Ok(()), Batch::check).map_err(invalid)
@@ -213,7 +215,9 @@ impl Releases {
         let none = || {
             Status::new(
                 Code::NotFound,
-                format!("{name} has no previous version: name one with `use`"),
+                format!(
+                    "{name} has no previous version: choose a version with `octopii release use`"
+                ),
             )
         };
         let Record { head, previous, .. } = known.record;

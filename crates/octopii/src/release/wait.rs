@@ -118,10 +118,11 @@ fn judge(
     let has_given_up = |it: &&Report| it.ordered >= record.ordered && it.refused.contains(&version);
     let (state, verb) = if is_head { ("current", "switched to") } else { ("staged", "checked") };
     let problem = match (others.len(), followers.len()) {
-        (0, 0) => "no follower runs: start `octopii release follow`".to_owned(),
+        (0, 0) => "no follower is running: start `octopii release follow`".to_owned(),
         (0, all) if all >= expected => return Ok(()),
         (0, all) => format!(
-            "only {all} of the {expected} expected followers run: `octopii release status {name}` lists them"
+            "only {all} of the {expected} expected followers are running: `octopii release status \
+             {name}` lists them"
         ),
         (some, all) => {
             format!(
@@ -142,9 +143,10 @@ fn judge_rollout(known: &Known, rollout: &Rollout, followers: &[Follower]) -> Un
     let subject = format!("the rollout of version {version} of {name}");
     let reason = reason.as_ref().map_or(String::new(), |reason| format!(" ({reason})"));
     match rollout.state {
-        RolloutState::Running => {
-            unmet(format!("{subject} goes on: {}", progress(name, rollout, followers)), false)
-        }
+        RolloutState::Running => unmet(
+            format!("{subject} is still in progress: {}", progress(name, rollout, followers)),
+            false,
+        ),
         RolloutState::Halted => {
             let advice = status::Rollout::new(rollout.clone()).advice(name);
             unmet(format!("{subject} has halted{reason}: {advice}"), true)
@@ -168,7 +170,7 @@ fn judge_rollout(known: &Known, rollout: &Rollout, followers: &[Follower]) -> Un
             let result = match away.is_empty() {
                 true => format!("all running followers are back at version {head}"),
                 false => format!(
-                    "these are not back at version {head}: {}",
+                    "these followers are not back at version {head}: {}",
                     describe(record, head, &away)
                 ),
             };
@@ -186,13 +188,14 @@ fn judge_rollback(subject: &str, name: &str, rollback: &Rollout, followers: &[Fo
         );
         return unmet(text, true);
     }
-    unmet(format!("{subject} goes on: {}", progress(name, rollback, followers)), false)
+    unmet(format!("{subject} is still in progress: {}", progress(name, rollback, followers)), false)
 }
 
 /// Says how far a running rollout or rollback has come, and what it waits for.
 fn progress(name: &str, rollout: &Rollout, followers: &[Follower]) -> String {
     if followers.is_empty() {
-        return "no follower runs, so the current version stays until one has passed its turn"
+        return "no follower is running, and the current version does not change until a follower has \
+             switched successfully"
             .to_owned();
     }
     let has_switched = |it: &&Follower| it.standing_in(rollout) == Some(Standing::Switched);
@@ -217,13 +220,14 @@ fn progress(name: &str, rollout: &Rollout, followers: &[Follower]) -> String {
     awaited.truncate(MAX_NAMED);
 
     let all = followers.len();
-    let mut text = format!(
-        "{switched} of {all} followers have switched, and it waits for {}",
-        awaited.join(", ")
-    );
+    let mut text =
+        format!("{switched} of {all} followers have switched; waiting for {}", awaited.join(", "));
     if can_interrupt {
         let command = status::Rollout::new(rollout.clone()).command(name);
-        text += &format!("; `{command} --interrupt` stops the commands of other versions");
+        text += &format!(
+            "; to stop commands that are still running for other versions, run `{command} \
+             --interrupt`"
+        );
     }
     text
 }

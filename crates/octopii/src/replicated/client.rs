@@ -67,7 +67,8 @@ impl Client {
             Err(status) if status.code == Code::Unimplemented => {
                 return Err(Status::new(
                     status.code,
-                    "typed commands need a member with 0.1.3 or later: check the addresses, or upgrade",
+                    "typed commands need a member with Octopii 0.1.3 or later: check the client's \
+                     node addresses, or upgrade the members",
                 ));
             }
             answer => return answer,

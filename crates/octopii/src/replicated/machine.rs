@@ -204,7 +204,11 @@ impl<T: Replicated> TypedMachine for Machine<T> {
             Envelope::decode(command)?.check_version(codec.schema())?;
             return self.check(command, true).map(|()| command.clone());
         } else if !agreed.takes_bincode {
-            return Err("the replicated type has changed, so bincode is ambiguous: propose with `Replica::propose` or `Client::propose_command`".to_owned());
+            return Err(
+                "the replicated type has changed, so a command in plain bincode is ambiguous: \
+                 propose the command with `Replica::propose` or `Client::propose_command`"
+                    .to_owned(),
+            );
         }
         Ok(self.wrap(&agreed, &codec.convert(command, agreed.form())?, false))
     }
@@ -213,8 +217,9 @@ impl<T: Replicated> TypedMachine for Machine<T> {
         let agreed = self.agreed();
         if !agreed.is_typed() {
             return Err(
-                "the members have not agreed on their types: `upgrade()` on a member names the obstacle"
-                    .to_owned(),
+                "the members have not agreed on their types: call `upgrade()` on a member to see \
+                 why"
+                .to_owned(),
             );
         }
         let envelope = Envelope::decode(command)?;
@@ -262,7 +267,8 @@ impl<T: Replicated> TypedMachine for Machine<T> {
         // Each member has filled its new fields since its own upgrade, so they differ.
         if let Some(Err(reason)) = before.older.as_ref().map(|older| state.reset_additions(older)) {
             tracing::error!(
-                "the new fields of the state can differ between the members, because resetting them failed: {reason}"
+                "the state's new fields may differ between the members, because this node could \
+                 not reset those fields: {reason}"
             );
         }
         if next.at != before.at {
@@ -302,8 +308,10 @@ impl<T: Replicated> TypedMachine for Machine<T> {
             let contains = |whole, part| matches!(SelfDescribing::find_loss(part, whole), Ok(None));
             if !contains(&own, &first) || !contains(&first, &own) {
                 tracing::warn!(
-                    "the value given to `replicate` has changed, so this node ignores it and keeps the initial state of its first \
-                     start. Restore the value before you add a member, and change the state with a command"
+                    "the value given to `replicate` has changed since this node first started, so \
+                     the node ignores the new value and keeps its original initial state. Before \
+                     you add a member, pass the original value to `replicate` again. To change \
+                     the replicated state, propose a command instead"
                 );
                 *given = kept;
             }
@@ -319,7 +327,8 @@ impl<T: Replicated> TypedMachine for Machine<T> {
             let mut restored = self.codec(&agreed).share();
             restored.restore(&bytes, agreed.is_typed()).map_err(|reason| {
                 format!(
-                    "{reason}. Start this node with the types that wrote it, or with a migration from them"
+                    "{reason}. Start this node with the types that wrote the stored state, or add \
+                     a migration from those types"
                 )
             })?;
             let mut state = self.write();
@@ -350,7 +359,8 @@ impl<T: Replicated> StateMachine for Adapter<T> {
     fn query(&self, query: &[u8]) -> Result<Bytes, Rejected> {
         if !query.is_empty() {
             return Err(Rejected::new(
-                "a `Replicated` type has no queries: use `Replica::read`, for example in a method that clients call",
+                "a `Replicated` type does not support queries: use `Replica::read`, for example \
+                 in an RPC method that clients call",
             ));
         }
         Ok(self.show.map(|show| show(&self.machine.write().newest())).unwrap_or_default().into())

@@ -103,8 +103,12 @@ pub(super) fn encode(description: &impl Serialize) -> Vec<u8> {
 }
 
 pub(super) fn decode<T: DeserializeOwned>(description: &[u8]) -> Result<T, String> {
-    Bincode::decode(description)
-        .map_err(|e| format!("a newer version of Octopii has described the types ({e})"))
+    Bincode::decode(description).map_err(|e| {
+        format!(
+            "cannot read the description of the types, because a newer version of Octopii wrote \
+             it ({e})"
+        )
+    })
 }
 
 /// Returns the position of the version that reads `stored`. `versions` is not empty, and ends with

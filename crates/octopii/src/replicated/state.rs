@@ -185,7 +185,10 @@ impl<S: Replicated, T: Replicated> State<T> for Of<S, T> {
                 Err(error) => [&[NO_VALUE], error.to_string().as_bytes()].concat(),
             },
             Form::Bincode => Bincode::encode(&reply).unwrap_or_else(|error| {
-                tracing::warn!("the proposer of a command receives an empty reply: {error}");
+                tracing::warn!(
+                    "cannot encode the reply to a command, so the caller receives an empty reply: \
+                     {error}"
+                );
                 Vec::new()
             }),
         };
@@ -203,7 +206,8 @@ impl<S: Replicated, T: Replicated> State<T> for Of<S, T> {
     fn admit(&self, command: &[u8], form: Form<'_>) -> Result<Vec<u8>, String> {
         let misfit = |reason: String| {
             format!(
-                "the command does not fit the type of the cluster ({reason}): upgrade every member first"
+                "the command does not fit the command type that the cluster uses ({reason}): \
+                 upgrade every member first"
             )
         };
         // Unlike stored bytes, those of a client need the limits of depth and memory.

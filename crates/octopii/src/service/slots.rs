@@ -59,7 +59,10 @@ impl Slots {
         let both =
             async { Some([own.acquire_owned().await.ok()?, all.acquire_owned().await.ok()?]) };
         let busy = || {
-            Status::new(Code::Unavailable, "this node serves too many requests: try again later")
+            Status::new(
+                Code::Unavailable,
+                "this node is serving too many requests: try again later",
+            )
         };
         timeout(TIMEOUT, both).await.ok().flatten().ok_or_else(busy)
     }

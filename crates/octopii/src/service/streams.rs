@@ -111,7 +111,7 @@ pub(crate) fn convert(
     let unreadable = |e| {
         Status::new(
             Code::Unavailable,
-            format!("the node cannot read its state ({e}): ask another one"),
+            format!("the node cannot read its state ({e}): ask another node"),
         )
         .nested()
     };

@@ -114,7 +114,7 @@ fn waiter_leaves_the_queue_when_it_gives_up_or_dies() {
         let dying = kv.grant_lease(short).await.unwrap();
         let ended = kv.lock_by_lease("job", dying, LONG).await.unwrap_err();
         assert!(
-            ended.code == Code::FailedPrecondition && ended.message.contains("has ended"),
+            ended.code == Code::FailedPrecondition && ended.message.contains("request a new"),
             "{ended}"
         );
         kv.revoke_lease(holder).await.unwrap();

@@ -228,7 +228,7 @@ fn head_moves_only_when_a_majority_holds_the_version() {
         world.write("build/a", "2");
         let error = world.nodes[0].releases().put("site", world.path("build")).await.unwrap_err();
         assert!(
-            error.message.contains("no majority") && error.message.contains("node 3"),
+            error.message.contains("not stored on a majority") && error.message.contains("node 3"),
             "{error}"
         );
         let release = world.releases.status("site").await.unwrap();
@@ -364,7 +364,7 @@ fn bad_input_changes_nothing() {
         );
 
         world.write("srv/index.html", "mine");
-        assert!(world.follow().await.unwrap_err().message.contains("has other content"));
+        assert!(world.follow().await.unwrap_err().message.contains("contains other files"));
         assert_eq!(
             releases.get("site", None, world.path("srv")).await.unwrap_err().code,
             Code::FailedPrecondition

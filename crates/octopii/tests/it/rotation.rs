@@ -339,7 +339,7 @@ fn node_refuses_identities_that_peers_would_refuse() {
         std::fs::remove_file(&file).unwrap();
         std::os::unix::fs::symlink("/dev/null", &file).unwrap();
         assert!(
-            node.reload_identity().await.unwrap_err().to_string().contains("only a regular file")
+            node.reload_identity().await.unwrap_err().to_string().contains("not a regular file")
         );
         node.shutdown().await;
     });

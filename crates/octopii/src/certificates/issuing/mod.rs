@@ -261,7 +261,8 @@ pub(crate) enum RenewError {
     #[error(transparent)]
     Identity(#[from] IdentityError),
     #[error(
-        "node {0} has requested too many certificates within a minute: try again later, and check that its key has not leaked"
+        "node {0} has requested too many certificates within a minute: try again later, and check \
+         that the node's private key has not leaked"
     )]
     TooOften(NodeId),
     #[error("cannot record the certificate, so it is not issued: {0}")]

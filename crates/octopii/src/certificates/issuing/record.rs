@@ -91,7 +91,8 @@ impl IssuedRecord {
                 RecordContent::from_bytes(&bytes).map_err(|what| DataDirError::Damaged {
                     path: file.path.clone(),
                     reason: format!(
-                        "{what}; without a backup, move the file away to begin a new record"
+                        "{what}; if you have no backup, move the file away to start a new record \
+                         of issued certificates"
                     ),
                 })?
             }
@@ -179,7 +180,7 @@ impl RecordContent {
 
     /// Parses the output of [`to_text`](Self::to_text). Any other text is an error.
     fn from_bytes(bytes: &[u8]) -> Result<Self, &'static str> {
-        let text = std::str::from_utf8(bytes).map_err(|_| "not a UTF-8 text")?;
+        let text = std::str::from_utf8(bytes).map_err(|_| "not UTF-8 text")?;
         let content = Self::parse(text).ok_or("not a record of certificates")?;
         // The comparison verifies the checksum. It also rejects other spellings of the same
         // content.

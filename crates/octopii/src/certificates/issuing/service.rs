@@ -239,7 +239,8 @@ fn used_ids(endpoint: &Endpoint, consensus: Option<&Consensus>) -> BTreeSet<Node
 fn not_issuing() -> Status {
     Status::new(
         Code::Unavailable,
-        "this node issues no certificates: ask the node with the key of the authority (--authority)",
+        "this node issues no certificates: ask the node that has the authority's key (the node \
+         started with --authority)",
     )
 }
 

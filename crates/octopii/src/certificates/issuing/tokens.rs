@@ -32,24 +32,28 @@ const IDS: std::ops::Range<NodeId> = 1_000..1_000_000;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TokenStoreError {
     #[error(
-        "too many tokens are unused: revoke some (`octopii token list`), or wait until they expire"
+        "there are too many unused join tokens: revoke some (see `octopii token list`), or wait \
+         until they expire"
     )]
     Full,
     #[error("the lifetime of a token must be between a second and a year")]
     Lifetime,
     #[error(
-        "node id {0} is in use or revoked, or a token waits for it (`octopii token list`): choose another id, or omit it"
+        "node id {0} is in use or revoked, or is reserved for a join token (see `octopii token \
+         list`): choose another id, or omit the id"
     )]
     IdTaken(NodeId),
-    #[error("this node found no free id: choose one (--id)")]
+    #[error("this node found no free node id: choose one with --id")]
     NoId,
     #[error(
-        "this node listens on all addresses, so the token needs one at which joining nodes reach it (--address)"
+        "this node listens on all addresses, so it cannot tell which one to put in the token: \
+         pass --address with an address that joining nodes can reach"
     )]
     NoAddress,
     #[error(
-        "the certificate of this node is from an earlier authority, but a token can name only one: replace the certificate first \
-         (`octopii cluster rotate`, with the address of this node)"
+        "this node's certificate is from an earlier authority, and a join token works with only \
+         one authority: first replace the certificate by running `octopii cluster rotate` with \
+         the address of this node"
     )]
     AuthorityChanging,
     #[error("the role must be \"member\", \"operator\" or \"client\"")]
@@ -152,7 +156,7 @@ impl TokenStore {
             .iter()
             .any(|t| t.role.parse::<PeerRole>().is_err() || t.verifier.len() != 64)
         {
-            return Err(damaged("a token has no valid role or verifier".to_owned()));
+            return Err(damaged("a token has an invalid role or verifier".to_owned()));
         }
         Ok(Self { file, content })
     }
@@ -236,7 +240,7 @@ impl TokenStore {
         next.token[at].certificate = Some(certificate);
         if !next.ids.contains(&id) {
             if next.ids.len() >= MAX_IDS {
-                return Err(failed("all ids are in use"));
+                return Err(failed("all node ids are in use"));
             }
             next.ids.push(id);
         }

@@ -216,8 +216,8 @@ impl ShareServer {
                 let (share, below) = self.shares.find(&context.peer, path)?;
                 if options.archive && !share.allows_archive {
                     let message = format!(
-                        "{} is shared without owners and attributes: fetch it without `--archive`, or run \
-                         `octopii share --archive` there",
+                        "{} is shared without owners and attributes: fetch it without \
+                         `--archive`, or run `octopii share --archive` on the sharing machine",
                         share.name
                     );
                     return Err(Status::new(Code::PermissionDenied, message));
@@ -230,8 +230,8 @@ impl ShareServer {
                 (opened.map_err(|e| source_status(&e, path))?, None)
             }
             Requested::Digest(_) if options.archive => {
-                let message =
-                    "a file that is found by its digest has no owner: fetch it without `--archive`";
+                let message = "a fetch by digest cannot preserve the file's owner: fetch the file without \
+                     `--archive`";
                 return Err(Status::new(Code::InvalidArgument, message));
             }
             Requested::Digest(digest) => {
@@ -367,8 +367,10 @@ impl ShareServer {
                     dir.open_file(&below)
                 }
                 Opened::Directory(..) => {
-                    let message =
-                        format!("{path:?} is not a regular file: list it, or its directory");
+                    let message = format!(
+                        "{path:?} is not a regular file, so it cannot be downloaded: list \
+                             this path or its parent directory instead"
+                    );
                     return Err(Status::new(Code::FailedPrecondition, message));
                 }
             };
@@ -500,7 +502,8 @@ fn transfer_status(error: TransferError, requested: &Requested) -> Status {
         (TransferError::SourceChanged(_), Requested::Path(path)) => Status::new(
             Code::Aborted,
             format!(
-                "{path:?} changed while it was being sent: fetch it again, or take it as it is read with `--allow-changing`"
+                "{path:?} changed while it was being sent: fetch it again, or add \
+                 `--allow-changing` to accept a copy that may mix old and new content"
             ),
         ),
         (TransferError::Source(_) | TransferError::SourceChanged(_), _) => {

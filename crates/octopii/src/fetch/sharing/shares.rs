@@ -224,18 +224,23 @@ impl Shares {
         share.name = match &shared.name {
             Some(name) if Path::new(name).file_name() == Some(name.as_ref()) => name.clone(),
             Some(name) => {
-                return Err(format!("{name:?} cannot be its name: choose a plain file name"));
+                return Err(format!(
+                    "{name:?} is not a valid name for a share: choose a plain file name"
+                ));
             }
             None => {
-                let name =
-                    share.path.file_name().ok_or("it has no name: share a directory in it")?;
+                let name = share.path.file_name().ok_or(
+                    "the path has no last component to name the share after: share one of its \
+                         subdirectories",
+                )?;
                 encode_name(name)
             }
         };
 
         match self.0.iter().find(|(other, _)| other.name == share.name) {
             Some((other, _)) => Err(format!(
-                "{} has the same name: share it through a symlink",
+                "{} is already shared under the same name: share one of the two through a symlink \
+                 with a different name",
                 other.path.display()
             )),
             None => Ok(share),
@@ -270,7 +275,8 @@ impl Shares {
 
 pub(super) fn nothing_shared(peer: &PeerIdentity) -> Status {
     let message = format!(
-        "nothing is shared with node {}: `octopii share DIR` on that machine shares a directory",
+        "nothing is shared with node {}: to share a directory, run `octopii share DIR` on the \
+         machine that has the files",
         peer.node_id
     );
     Status::new(Code::FailedPrecondition, message)
@@ -290,7 +296,8 @@ pub(super) fn source_status(error: &SourceError, path: &str) -> Status {
         SourceError::Unreadable { error, .. } => io_status(error, path),
         SourceError::NotAFile(_) => {
             let message = format!(
-                "{path:?} is a symlink or a special file: fetch its directory or its target"
+                "{path:?} is a symlink or a special file: fetch its parent directory, or the \
+                 symlink's target"
             );
             Status::new(Code::FailedPrecondition, message)
         }
@@ -312,7 +319,8 @@ pub(super) fn io_status(error: &std::io::Error, path: &str) -> Status {
         std::io::ErrorKind::NotFound | std::io::ErrorKind::NotADirectory => missing(path),
         std::io::ErrorKind::PermissionDenied => {
             let message = format!(
-                "the sharing node is not permitted to read {path:?}: change its mode there"
+                "the sharing node is not permitted to read {path:?}: change the file permissions \
+                 on that machine"
             );
             Status::new(Code::PermissionDenied, message)
         }

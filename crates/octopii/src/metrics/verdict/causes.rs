@@ -75,7 +75,8 @@ impl Causes {
         }
         for (id, seconds) in &self.hung_disks {
             warnings.push(format!(
-                "the disk of node {id} has completed no sync for {seconds} s, so the node stores no writes: check that disk"
+                "the disk of node {id} has completed no sync for {seconds} s, so the node cannot \
+                 store writes: check that disk"
             ));
         }
         warnings

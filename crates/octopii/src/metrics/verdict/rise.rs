@@ -59,7 +59,7 @@ impl fmt::Display for Rise {
         };
         write!(
             f,
-            ", rises to {} {when}; after that, older versions of Octopii cannot return",
+            ", rises to {} {when}; after that, members cannot be downgraded to an older Octopii",
             self.newest
         )
     }

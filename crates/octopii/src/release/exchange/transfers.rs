@@ -169,7 +169,7 @@ impl Transfers {
         if all.contains_key(&label) {
             return Err(Status::new(
                 Code::Unavailable,
-                "this process is receiving the version already: try again",
+                "this process is already receiving the version: try again",
             ));
         }
         let expected = Arc::new(Expected {

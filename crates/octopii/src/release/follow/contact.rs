@@ -132,7 +132,8 @@ impl<'a> Contact<'a> {
                     failures += 1;
                     if failures == 2 && !is_transient(&error) {
                         on_event(FollowEvent::Warning(format!(
-                            "the status lacks this follower: {}",
+                            "cannot report to the cluster, so the release status does not show \
+                             this follower: {}",
                             error.message
                         )));
                     }
@@ -162,7 +163,8 @@ impl<'a> Contact<'a> {
             }
             _ => {
                 let dir = display_path(&self.follow.dir);
-                let message = format!("{dir} has followed another cluster: choose a new directory");
+                let message =
+                    format!("{dir} was used to follow another cluster: choose a new directory");
                 Err(Status::new(Code::FailedPrecondition, message))
             }
         }

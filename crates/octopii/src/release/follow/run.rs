@@ -254,8 +254,9 @@ impl<'a> Run<'a> {
             return Ok(());
         }
         let message = format!(
-            "the cluster is restored from a backup before this follower's version: `octopii release use {} {version}` \
-             or the next put moves it",
+            "the cluster is restored from a backup that is older than this follower's version: to \
+             make the follower switch, run `octopii release use {} {version}` or publish a new \
+             version",
             record.name
         );
         self.fail(

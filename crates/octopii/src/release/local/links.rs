@@ -63,7 +63,8 @@ impl LeavingLinks {
             count => format!("{count} symlinks, such as {example}, point"),
         };
         Some(format!(
-            "{links} to content that other machines do not get: --copy-unsafe-links publishes it"
+            "{links} to content that is not part of the release: add --copy-unsafe-links to \
+             publish that content too"
         ))
     }
 }

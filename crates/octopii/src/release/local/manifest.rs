@@ -147,7 +147,7 @@ fn describe(
         }
         EntryKind::Special => {
             return Err(io::Error::other(
-                "a release has no devices, pipes or sockets: remove or exclude it",
+                "a release cannot contain devices, pipes or sockets: remove or exclude this file",
             ));
         }
     })
@@ -171,7 +171,7 @@ pub(crate) fn check(
     };
     let top = Path::new("");
     if summarize(manifest).map_err(|e| damaged(top, &e))? != *content {
-        return Err(damaged(top, &"its manifest describes other content"));
+        return Err(damaged(top, &"its manifest does not match the expected content"));
     }
     let count = |dir: &Path| match depth {
         Depth::Full => {
@@ -218,7 +218,7 @@ pub(crate) fn check(
         listed += 1;
     }
     if present > listed {
-        Err(damaged(top, &"it has entries that the manifest lacks"))
+        Err(damaged(top, &"it contains files or directories that are not in the manifest"))
     } else {
         Ok(())
     }

@@ -222,9 +222,10 @@ impl Repository {
     /// taken the directory.
     pub(crate) fn lock(&self, place: &Path) -> Result<Option<Box<dyn LockGuard>>, DiskError> {
         self.dir.lock_dir(place).map_err(|e| match e.kind() {
-            io::ErrorKind::WouldBlock | io::ErrorKind::NotFound => {
-                DiskError::new(Cause::Busy, "another transfer has the same content: try again")
-            }
+            io::ErrorKind::WouldBlock | io::ErrorKind::NotFound => DiskError::new(
+                Cause::Busy,
+                "another transfer of the same content is in progress: try again",
+            ),
             _ => failed(&self.path.join(place))(e),
         })
     }

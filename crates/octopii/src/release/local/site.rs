@@ -123,7 +123,8 @@ impl Site {
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
                 return refuse(
                     Cause::Busy,
-                    "is in use by another follower or sender: wait for it to finish".into(),
+                    "is in use by another follower or sender: wait for that process to finish"
+                        .into(),
                 );
             }
             lock => lock.map_err(failed(path))?,
@@ -155,7 +156,8 @@ impl Site {
                 if let Some(other) = names.find(|it| !it.to_str().is_some_and(is_own)) {
                     let other = display_path(other.as_ref());
                     let why = format!(
-                        "has other content, such as {other}: choose a new or empty directory"
+                        "already contains other files, such as {other}: choose a new or empty \
+                         directory"
                     );
                     return refuse(Cause::Unusable, why);
                 }
@@ -435,7 +437,7 @@ impl Site {
         }
         if is_full(&written) {
             if let Err(error) = repository.tidy(&[], Abandoned::All) {
-                tracing::warn!("cannot remove a leftover: {}", error.message);
+                tracing::warn!("cannot remove leftover files: {}", error.message);
             }
             written = write();
         }

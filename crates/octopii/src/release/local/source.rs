@@ -60,7 +60,8 @@ impl Selection {
             let current = path.join("current");
             let path = display_path(path);
             return Err(invalid(format!(
-                "{path} has the versions of a release: publish {}",
+                "{path} contains all the versions of a release: to publish the current version, \
+                 use the path {}",
                 display_path(&current)
             )));
         }

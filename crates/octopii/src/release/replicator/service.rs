@@ -207,7 +207,7 @@ fn admit(context: &Context, name: &str, mut change: Change) -> Result<Change, St
         Change::Hold { .. } | Change::Lack { .. } | Change::Leftovers { .. } => {
             return Err(Status::new(
                 Code::PermissionDenied,
-                "only a member itself records what it holds",
+                "only a member itself can report which versions it stores",
             ));
         }
         Change::Pin | Change::Waive(_) => require_administrator(context)?,
@@ -223,8 +223,8 @@ fn require_publisher(context: &Context, name: &str) -> Result<(), Status> {
         return Ok(());
     }
     let message = format!(
-        "this certificate cannot change the release {name}: use that of an operator, or one from \
-         `octopii cluster issue --role client --publish {name}`"
+        "this certificate cannot change the release {name}: use an operator's certificate, or a \
+         certificate from `octopii cluster issue --role client --publish {name}`"
     );
     Err(Status::new(Code::PermissionDenied, message))
 }

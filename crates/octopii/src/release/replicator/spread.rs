@@ -75,7 +75,12 @@ impl Replicator {
             progress: Arc::clone(&progress),
             sent,
         });
-        let stopped = || Err(Status::new(Code::Unavailable, "the holder is shutting down"));
+        let stopped = || {
+            Err(Status::new(
+                Code::Unavailable,
+                "the member that stores the version is shutting down",
+            ))
+        };
         respond(result.map(move |result| result.unwrap_or_else(|_| stopped())).boxed(), progress)
     }
 

@@ -37,7 +37,7 @@ impl Uploads {
             }
         };
         let busy = |_| {
-            Status::new(Code::Unavailable, "another publisher uploads the same content")
+            Status::new(Code::Unavailable, "another publisher is uploading the same content")
                 .with_advice(Advice::After(PAUSE))
         };
         timeout(WAIT, waiting).await.map_err(busy)?;

@@ -12,8 +12,9 @@ use crate::{DataDirError, StartError};
 pub enum PairingError {
     /// No address of the ticket answers.
     #[error(
-        "no answer from {addresses}: a ticket works only while the command that printed it runs. If it runs, let UDP port \
-         {port} through the firewall there, or TCP if that command has --tcp"
+        "no answer from {addresses}: a ticket works only while the command that printed it is \
+         running. If that command is still running, allow UDP port {port} in the other machine's \
+         firewall. If that command runs with --tcp, you can allow TCP instead"
     )]
     Unreachable {
         /// Addresses in the ticket.
@@ -24,7 +25,8 @@ pub enum PairingError {
     /// The ticket was printed by another process than the one that answers. This side disclosed
     /// nothing.
     #[error(
-        "{0} is not the command that printed this ticket: use the ticket that the other machine shows now"
+        "the process at {0} is not the command that printed this ticket: use the ticket that the \
+         other machine shows now"
     )]
     Stranger(String),
     /// The issuer does not know the secret of the ticket.
@@ -32,21 +34,25 @@ pub enum PairingError {
     UnknownTicket,
     /// Another machine has used the ticket.
     #[error(
-        "the ticket was used by another machine, and works once: start the command there again to get a new one"
+        "the ticket was used by another machine, and works only once: to get a new ticket, \
+         restart the command that printed this ticket"
     )]
     Used,
     /// The ticket has expired.
-    #[error("the ticket has expired: start the command there again to get a new one")]
+    #[error(
+        "the ticket has expired: to get a new ticket, restart the command that printed this ticket"
+    )]
     Expired,
     /// No machine has used the ticket before its expiry, or the holder did not return.
     #[error(
-        "the ticket has expired, and nobody is connected: start this command again to get a new one"
+        "the ticket has expired, and nobody is connected: start this command again to get a new \
+         ticket"
     )]
     Unused,
     /// The other side did not answer again after a lost connection.
     #[error(
-        "the connection to {addr} was lost and does not come back ({reason}): if the command there still runs, repeat this one \
-         to continue"
+        "the connection to {addr} was lost, and reconnecting failed ({reason}): if the command on \
+         the other machine is still running, repeat this command to resume"
     )]
     Lost {
         /// Address of the other machine.
@@ -55,7 +61,7 @@ pub enum PairingError {
         reason: ConnectError,
     },
     /// Another process of this user has used the same ticket since then.
-    #[error("another process on this machine continues with the same ticket")]
+    #[error("another process on this machine has taken over the transfer with the same ticket")]
     Replaced,
     /// The node of this pairing has been shut down.
     #[error("the node of this pairing has been shut down: start a new pairing")]

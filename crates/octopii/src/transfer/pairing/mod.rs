@@ -381,7 +381,8 @@ impl Pairing {
     #[compile_once]
     async fn reconnect(&self, lost: &Connected) -> Result<Connected, PairingError> {
         tracing::warn!(
-            "lost the connection to {}, and waiting for the next one: if the command there has exited, repeat it to continue",
+            "lost the connection to {}, and waiting to reconnect: if the command on the other \
+             machine has exited, run it again there to resume",
             lost.addr
         );
         self.connect().await
@@ -578,7 +579,10 @@ struct RefuseAll;
 
 impl RefuseAll {
     fn refusal() -> Refusal {
-        Refusal::new(FailureCode::UnknownPurpose, "this machine only sends with this ticket")
+        Refusal::new(
+            FailureCode::UnknownPurpose,
+            "with this ticket, this machine only sends files, and does not accept any",
+        )
     }
 }
 

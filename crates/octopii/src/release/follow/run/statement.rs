@@ -115,14 +115,16 @@ impl Run<'_> {
         }
         if self.is_linked_by_hand && self.target(orders).is_none() {
             return Some(
-                "somebody else has changed the symlink `current`: the next put, use or undo moves it"
+                "somebody else has changed the symlink `current`: the follower will update the \
+                 symlink at the next `release put`, `use` or `undo`"
                     .to_owned(),
             );
         }
         let outdated = self.command.as_ref().filter(|command| command.is_outdated)?.version;
         let (_, current) = steps.iter().find(|(step, _)| *step == Step::Exec)?;
         Some(format!(
-            "the command for version {outdated} still runs: `octopii release use {} {current} --interrupt` stops it",
+            "the command for version {outdated} still runs: to stop it, run `octopii release use \
+             {} {current} --interrupt`",
             self.follow.name
         ))
     }

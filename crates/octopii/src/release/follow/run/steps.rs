@@ -74,13 +74,15 @@ impl Run<'_> {
             Ending::Interrupted if rolled_out.is_some() && !self.follow.runs_once => {
                 Failure::of_hook(
                     "command after the switch",
-                    "a later put, use or undo stopped it",
+                    "a later `release put`, `use` or `undo` stopped it",
                     1,
                 )
             }
             Ending::Interrupted => {
-                let warning =
-                    format!("a later put, use or undo stopped the command for version {version}");
+                let warning = format!(
+                    "a later `release put`, `use` or `undo` stopped the command for version \
+                         {version}"
+                );
                 (self.follow.on_event)(FollowEvent::Warning(warning));
                 return Ok(());
             }

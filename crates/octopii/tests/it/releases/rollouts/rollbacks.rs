@@ -118,7 +118,7 @@ fn untested_version_stays_behind_until_a_follower_has_passed() {
         let first = world.put("good").await;
         let version = roll_out(world, "next", batches(1).require_follower()).await;
         let error = world.releases.wait("site", version, Duration::ZERO).await.unwrap_err();
-        assert!(error.message.contains("no follower runs"), "{error}");
+        assert!(error.message.contains("no follower is running"), "{error}");
         assert_eq!(world.releases.status("site").await.unwrap().current(), Some(first));
         world.beside(world.follow(), world.releases.wait("site", version, SOON)).await.unwrap();
     });
