@@ -243,9 +243,11 @@ impl Consensus {
     /// Refuses a command before it reaches the log. Another member may accept it.
     fn check(&self, command: &Command, is_own: bool) -> Result<(), ConsensusError> {
         if self.inner.machine.is_reserved(&command.payload) {
-            return Err(
-                Rejected::new("this command is reserved for HTTP tokens and releases: use `octopii http-token` or `release`").into()
-            );
+            return Err(Rejected::new(
+                "this command is reserved for HTTP tokens and releases: use `octopii http-token` \
+                 or `octopii release`",
+            )
+            .into());
         }
         self.check_content(command, is_own)
     }

@@ -31,7 +31,8 @@ pub enum SnapshotError {
         what: &'static str,
     },
     /// The file has a format version that this program cannot read.
-    #[error("the snapshot {} has format version {found}, but this program reads up to version {supported}: use the newer program", path.display())]
+    #[error("the snapshot {} has format version {found}, but this program reads only up to \
+             version {supported}: use a newer version of the program", path.display())]
     Version {
         /// Path of the file.
         path: PathBuf,
@@ -41,7 +42,7 @@ pub enum SnapshotError {
         supported: u32,
     },
     /// The file is intact, but its types differ from those of this program.
-    #[error("the snapshot {} does not fit this program: {reason}", path.display())]
+    #[error("the snapshot {} is not compatible with this program: {reason}", path.display())]
     OtherTypes {
         /// Path of the file.
         path: PathBuf,
@@ -49,7 +50,7 @@ pub enum SnapshotError {
         reason: String,
     },
     /// The input of a restore is another kind of file. Contains its description.
-    #[error("this is not a backup, and seems to be {0}")]
+    #[error("this is not a backup; it seems to be {0}")]
     NotABackup(&'static str),
     /// The input of a restore cannot be read.
     #[error("cannot read the backup: {0}")]
@@ -81,8 +82,9 @@ pub enum StartError {
     Snapshot(#[from] SnapshotError),
     /// The newest snapshot is damaged, and neither the log nor another member could replace it.
     #[error(
-        "{damage}, and no other member replaced it: {reason}. Start the other members, then this node again. If that fails, \
-         start an empty node under a new id, add and promote it, then remove this node"
+        "{damage}, and no other member replaced it: {reason}. Start the other members, then \
+         restart this node. If that fails, start an empty node under a new id, add and promote \
+         the new node, then remove this node"
     )]
     NoReplacement {
         /// Damage of the snapshot.
@@ -95,13 +97,15 @@ pub enum StartError {
     Log(#[from] io::Error),
     /// The log is intact, but its version or its types differ from those of this program. Contains
     /// the difference and its remedy.
-    #[error("the consensus log does not fit this program: {0}")]
+    #[error("the consensus log is not compatible with this program: {0}")]
     Incompatible(String),
     /// The data belongs to another kind of state machine.
     #[error(
-        "the data belongs to a {stored}, but this program runs a {own}: start this node with the program of its cluster. \
-         If this is that program, a wrong one has run here: replace the node. Only if the wrong one has accepted no command \
-         and written no checkpoint or snapshot, you can remove the file state/machine in the data directory instead"
+        "the data belongs to a {stored}, but this program runs a {own}: start this node with the \
+         program that the rest of its cluster runs. If you are already doing so, a wrong program \
+         has run on this data directory before: replace the node. You can remove the file \
+         state/machine in the data directory instead, but only if the wrong program never \
+         accepted a command and never wrote a checkpoint or snapshot"
     )]
     OtherMachine {
         /// Kind of state machine that has written the data.
@@ -120,10 +124,12 @@ pub enum StartError {
     /// This node has formed a cluster from an empty log, although it was a member of a cluster that
     /// still exists.
     #[error(
-        "node {node} has formed a second cluster: node {member} knows it with another data directory. If that directory still \
-         exists, start the node with it. Otherwise start a node under a new id, with an empty directory and without initial \
-         members, then run `octopii cluster add ID ADDRESS` and `octopii cluster replace {node} ID`. To keep this cluster and give up \
-         the earlier one, run `octopii cluster recover`"
+        "node {node} has formed a second cluster: node {member} knows it as a member of an \
+         earlier cluster, with another data directory. If that directory still exists, start node \
+         {node} with it. Otherwise start a node under a new id, with an empty directory and \
+         without initial members, then run `octopii cluster add ID ADDRESS` and `octopii cluster \
+         replace {node} ID`. To keep the second cluster and give up the earlier one, run `octopii \
+         cluster recover`"
     )]
     SecondCluster {
         /// Id of this node.
@@ -168,9 +174,10 @@ pub enum ConsensusError {
     /// The request did not start in time: the node found no leader, or its queue stayed full
     /// ([`max_in_flight`](crate::RaftConfig::max_in_flight)). Nothing changed, so a retry is safe.
     #[error(
-        "the request did not start within {:?}, for lack of a leader or of room in this node's queue: see \
-         `octopii cluster status`. Without a majority of the voters there is no quorum, so start them. Otherwise, \
-         make fewer requests at once. A new node first needs `members`, or must join a cluster",
+        "the request did not start within {:?}, because there was no leader or this node's queue \
+         was full: see `octopii cluster status`. A quorum needs a majority of the voters: if too \
+         few are running, start the others. Otherwise, make fewer requests at once. A new node \
+         first needs the setting `members`, or must join a cluster",
         Duration::new(.waited.as_secs(), .waited.subsec_millis() / 10 * 10_000_000)
     )]
     NoLeader {
@@ -272,7 +279,8 @@ fn format_members(missing: &[UnreachableMember]) -> impl fmt::Display {
 pub enum BootstrapError {
     /// The map of initial members does not contain this node.
     #[error(
-        "the initial members do not include this node, {node}: use the same complete map on every initial member"
+        "the initial members do not include this node, {node}: give every initial member the same \
+         complete list of members"
     )]
     NotAMember {
         /// Id of this node.
@@ -280,7 +288,7 @@ pub enum BootstrapError {
     },
     /// Some initial members did not answer in time.
     #[error(
-        "no answer within {waited:?} from {}: start them, or check their addresses",
+        "no answer within {waited:?} from {}: start these nodes, or check their addresses",
         format_members(missing)
     )]
     Unreachable {
@@ -306,9 +314,11 @@ pub enum BootstrapError {
     /// The cluster exists already, and its membership contains this node with another incarnation.
     /// This node has lost its data.
     #[error(
-        "node {node} is a member with another data directory, so this node has lost its votes and acknowledged data. If that \
-         directory still exists, start the node with it. Otherwise start a node under a new id, with an empty directory and without \
-         initial members, then run `octopii cluster add ID ADDRESS` and `octopii cluster replace {node} ID`"
+        "the cluster knows node {node} with another data directory, so this node has lost its \
+         votes and acknowledged data. If that directory still exists, start the node with it. \
+         Otherwise start a node under a new id, with an empty directory and without initial \
+         members, then run `octopii cluster add ID ADDRESS` and `octopii cluster replace {node} \
+         ID`"
     )]
     DataLost {
         /// Id of this node.
@@ -360,9 +370,7 @@ mod tests {
     fn no_leader_names_both_causes_and_their_remedies() {
         let message =
             ConsensusError::NoLeader { waited: Duration::from_micros(5_001_393) }.to_string();
-        for part in
-            ["5s", "lack of a leader", "room in this node's queue", "majority", "fewer requests"]
-        {
+        for part in ["5s", "no leader", "queue was full", "majority", "fewer requests"] {
             assert!(message.contains(part), "{message}");
         }
     }

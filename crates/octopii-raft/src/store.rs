@@ -26,7 +26,7 @@ use bytes::Bytes;
 use imbl::OrdMap;
 
 pub(crate) const HOW_TO_REPAIR: &str =
-    "Start this node again: it then replaces a damaged store by that of another member";
+    "Restart this node: if its store is damaged, it then fetches a copy from another member";
 
 /// Kind of the error of a long read that has lost its files to a replacement or a shutdown. The
 /// store is intact.

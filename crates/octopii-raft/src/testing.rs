@@ -31,25 +31,30 @@ use crate::store::{Changes, Key};
 pub enum Violation {
     /// Two machines differ after the same commands.
     #[error(
-        "command {0} has different results on two machines: use no clock, randomness or order of a hash map"
+        "command {0} has different results on two machines: do not depend on a clock, randomness \
+         or the order of a hash map"
     )]
     NotDeterministic(usize),
     /// A rejected command has changed the state.
     #[error(
-        "command {0}, or a damaged copy of it, was rejected but changed the state: check first, then change"
+        "command {0}, or a damaged copy of it, was rejected but changed the state: check the \
+         command before you change the state"
     )]
     RejectedWithChange(usize),
     /// A restored machine differs from the captured one.
     #[error(
-        "the snapshot before command {0} restores another state: `capture` must copy the whole state, and `restore` must \
-         replace it"
+        "the snapshot before command {0} restores a different state: `capture` must copy the \
+         whole state, and `restore` must replace the whole state"
     )]
     SnapshotDiffers(usize),
     /// A snapshot cannot be written or restored.
     #[error("the snapshot before command {0} fails: {1}")]
     SnapshotFails(usize, String),
     /// A snapshot ignores a failed write.
-    #[error("a snapshot succeeds on a full disk: return the errors of the writer")]
+    #[error(
+        "a snapshot reports success on a full disk: return the errors of the writer instead of \
+         ignoring them"
+    )]
     WriteErrorIgnored,
     /// A command causes a panic, which would stop every member.
     #[error("command {0}, or a damaged copy of it, causes a panic: reject it instead")]

@@ -275,7 +275,8 @@ impl SelfDescribing {
             && let Some(path) = Self::find_loss(bytes, &reencode(bytes)?)?
         {
             return Err(cannot_decode(format_args!(
-                "the type would lose `{path}`: use the same version of the type on both nodes"
+                "decoding into this type would lose `{path}`: use the same version of the type on \
+                 both nodes"
             )));
         }
         Ok(value)

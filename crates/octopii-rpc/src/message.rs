@@ -163,7 +163,7 @@ impl Messenger {
         outcome.map(|sent| sent.map_err(Status::nested)).unwrap_or_else(|| {
             Err(Status::new(
                 Code::DeadlineExceeded,
-                format!("{addr} did not take the message within {deadline:?}"),
+                format!("{addr} did not accept the message within {deadline:?}"),
             ))
         })
     }

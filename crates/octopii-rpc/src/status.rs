@@ -314,7 +314,7 @@ pub fn dial_status(endpoint: &Endpoint, error: &ConnectError) -> Status {
     if identity.rights().expires().unwrap_or(*identity.validity().end()) < now {
         return Status::new(
             Code::PermissionDenied,
-            "the certificate of this node has expired: start again with a new one",
+            "the certificate of this node has expired: restart with a new certificate",
         );
     }
     // Programs expect this code for every other dial, so the advice says that a retry is useless.

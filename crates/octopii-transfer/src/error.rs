@@ -17,7 +17,8 @@ use crate::released_text::{CHECK_SUPPORT, GIVE_ACCESS, is_refused_by_disk};
 pub enum StartError {
     /// The endpoint already has a transfer service.
     #[error(
-        "this endpoint already has a transfer service: clone that one instead of starting another"
+        "this endpoint already has a transfer service: clone that service instead of starting \
+         another"
     )]
     AlreadyStarted(#[from] AcceptorTaken),
 }
@@ -40,7 +41,7 @@ pub enum SourceError {
     #[error("{} was removed or replaced while it was being sent: send it again", .0.display())]
     Replaced(PathBuf),
     /// The directory is not on the required file system ([`device`](crate::TransferPlan::device)).
-    #[error("{} is now on another file system: mount the earlier one, or start again", .0.display())]
+    #[error("{} is now on another file system: mount the original file system again, or start over", .0.display())]
     OtherFileSystem(PathBuf),
     /// The source is a device, a pipe or a socket. These have no length and no end.
     #[error("{} is not a regular file: send its content as a stream, or copy it to a file first", .0.display())]
@@ -67,7 +68,8 @@ pub enum TransferError {
     Source(#[from] SourceError),
     /// The source was rewritten or truncated during the transfer. The receiver has discarded the
     /// content.
-    #[error("{} changed while it was being sent: send it again when nothing rewrites it, or take it as it is read with `--allow-changing`", .0.display())]
+    #[error("{} changed while it was being sent: send it again when no program is writing to it, \
+             or use `--allow-changing` to send it even if it changes", .0.display())]
     SourceChanged(PathBuf),
     /// The stream to send returned an error. The receiver has discarded the content.
     #[error("the stream to send could not be read: {0}")]
@@ -99,7 +101,10 @@ pub enum TransferError {
     StorageFull(String),
     /// The received content differs from the content that the sender hashed. The receiver has
     /// discarded it.
-    #[error("digest mismatch: {0}; send it again, and suspect memory or disk if it happens twice")]
+    #[error(
+        "digest mismatch: {0}; send it again. If this happens twice, suspect faulty memory or a \
+         faulty disk"
+    )]
     DigestMismatch(String),
     /// The transfer did not finish within its [time limit](crate::TransferPlan::timeout).
     #[error(
@@ -126,7 +131,8 @@ pub enum TransferError {
     /// The receiver has either the whole chunk or nothing.
     /// [`Transfer::status`](crate::Transfer::status) can return the result later.
     #[error(
-        "everything was sent, but whether {peer} has stored it is unknown: {error}; ask its status later"
+        "everything was sent, but it is unknown whether {peer} has stored it: {error}; query the \
+         status of the transfer later"
     )]
     OutcomeUnknown {
         /// Address of the receiver.

@@ -368,7 +368,7 @@ impl TransferPlan {
                 .iter()
                 .any(|dir| !(1..=MAX_LINK_DEST).contains(&dir.as_os_str().len()))
         {
-            "--link-dest takes at most 20 paths of 1 to 4,095 bytes"
+            "--link-dest accepts at most 20 paths, each 1 to 4,095 bytes long"
         } else if self.idle_timeout.is_zero() {
             "the idle timeout must not be zero"
         } else {

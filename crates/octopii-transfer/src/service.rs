@@ -235,10 +235,11 @@ impl Transfer {
                     return reports.into_iter().map(|report| report.map(Receipt::from)).collect();
                 }
                 (Ok(Opened::Directory(_)), _) => {
-                    invalid("a directory has no quorum: wait for all peers")
+                    invalid("a directory cannot be sent with a quorum: wait for all peers instead")
                 }
                 (Ok(Opened::Stream(_)), _) => invalid(
-                    "a stream is read once: send it to one peer, or save it to a file first",
+                    "a stream can be read only once: send it to one peer, or save it to a file \
+                     first",
                 ),
                 (Err(error), _) => error,
             };

@@ -57,7 +57,10 @@ impl Warnings {
         if is_wider && !self.has_widened.swap(true, Ordering::Relaxed) {
             let path = display_path(path);
             let old = found.mode;
-            self.advise(format!("{path} had the mode {old:03o}, and gets the wider mode {mode:03o} of its source: change the source if it must stay private"));
+            self.advise(format!(
+                "{path} had the mode {old:03o}, and gets the wider mode {mode:03o} of its source: \
+                 if the file must stay private, change the mode of the source file"
+            ));
         }
     }
 
@@ -65,7 +68,10 @@ impl Warnings {
     pub(crate) fn advise_of_acl(&self, path: &Path) {
         if !self.has_lost_acl.swap(true, Ordering::Relaxed) {
             let path = display_path(path);
-            self.advise(format!("-a removes the ACL of {path}, because its source has none: without -a, new files inherit the ACL of their directory"));
+            self.advise(format!(
+                "-a removes the ACL of {path}, because its source has no ACL. Without -a, new \
+                 files inherit the ACL of their directory"
+            ));
         }
     }
 

@@ -16,7 +16,8 @@ pub enum BindError {
     )]
     AddressInUse(SocketAddr),
     /// This machine does not have the address.
-    #[error("this machine does not have the address {ip}: use one of its own, or 0.0.0.0 for all of them", ip = .0.ip())]
+    #[error("this machine does not have the address {ip}: use one of its own addresses, or \
+             0.0.0.0 to listen on all of them", ip = .0.ip())]
     ForeignAddress(SocketAddr),
     /// The socket cannot be opened or bound.
     #[error("cannot bind {addr}: {source}")]
@@ -27,7 +28,10 @@ pub enum BindError {
         source: io::Error,
     },
     /// The port for TCP cannot be opened.
-    #[error("cannot listen on TCP at {addr}: {source}; HTTP and other programs need another port")]
+    #[error(
+        "cannot listen on TCP at {addr}: {source}; if HTTP or another program uses this port, \
+         give it a different one"
+    )]
     Tcp {
         /// Address of the endpoint.
         addr: SocketAddr,
@@ -38,7 +42,10 @@ pub enum BindError {
     #[error("invalid setting {0}")]
     InvalidOption(String),
     /// The stored revocations are damaged.
-    #[error("the stored revocations are damaged: restore them, or delete them and revoke again")]
+    #[error(
+        "the stored revocations are damaged: restore them from a backup, or delete them and \
+         repeat each revocation"
+    )]
     Revocations,
     /// The identity is not valid for TLS.
     #[error(transparent)]
@@ -65,10 +72,12 @@ pub enum ConnectError {
     #[error(transparent)]
     NotAnAddress(#[from] NotAnAddress),
     /// No answer in time.
-    #[error("no answer from {0}: check that a node runs there, and that its firewall permits UDP port {port}, or TCP if the node has --tcp", port = .0.port())]
+    #[error("no answer from {0}: check that a node runs there, and that its firewall permits UDP \
+             port {port}. If the node runs with --tcp, the same TCP port works too", port = .0.port())]
     Unreachable(SocketAddr),
     /// Only TCP is allowed, and no node answers there.
-    #[error("no answer from {addr} over TCP ({reason}): start it with --tcp, and let TCP port {port} through its firewall", port = .addr.port())]
+    #[error("no answer from {addr} over TCP ({reason}): start that node with --tcp, and let TCP \
+             port {port} through its firewall", port = .addr.port())]
     NoTcp {
         /// Dialled address.
         addr: SocketAddr,

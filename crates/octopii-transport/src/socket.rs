@@ -120,8 +120,8 @@ fn set_largest(mut size: usize, set: impl Fn(usize) -> io::Result<()>) -> io::Re
 fn capped(setting: &str, granted: usize, wanted: usize) -> Option<String> {
     (granted < wanted / 2).then(|| {
         format!(
-            "the kernel caps this UDP buffer at {granted} bytes instead of {wanted}, so bulk transfers will lose packets: \
-             sysctl -w {setting}={wanted}"
+            "the kernel caps this UDP buffer at {granted} bytes instead of {wanted}, so bulk \
+             transfers will lose packets: raise the limit with sysctl -w {setting}={wanted}"
         )
     })
 }

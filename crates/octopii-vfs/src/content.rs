@@ -32,7 +32,7 @@ const FORMATS: &[(&[u8], &str)] = &[
 const TEXTS: &[(&str, &str)] = &[
     ("-----BEGIN ENCRYPTED PRIVATE KEY", "a private key with a password"),
     ("Proc-Type: 4,ENCRYPTED", "a private key with a password"),
-    ("-----BEGIN OPENSSH", "a key of SSH"),
+    ("-----BEGIN OPENSSH", "an SSH key"),
     ("PRIVATE KEY-----", "a PEM file with a private key"),
     ("CERTIFICATE REQUEST-----", "a request for a certificate"),
     ("-----BEGIN CERTIFICATE", "a certificate in PEM format"),
@@ -45,7 +45,7 @@ pub fn describe_content(head: &[u8]) -> Option<&'static str> {
     match classify_content(head) {
         ContentKind::Format(description) => Some(description),
         ContentKind::Binary => None,
-        ContentKind::OtherEncoding => Some("text in another encoding than UTF-8"),
+        ContentKind::OtherEncoding => Some("text in an encoding other than UTF-8"),
         ContentKind::PlainText => Some("plain text"),
     }
 }

@@ -85,7 +85,8 @@ impl Vfs for RealVfs {
         system().sync_all(&dir).map_err(|e| match e.kind() {
             io::ErrorKind::InvalidInput => io::Error::new(
                 e.kind(),
-                "the file system cannot sync a directory, so a power cut could lose files: use a local one",
+                "the file system cannot sync a directory, so a power cut could lose files: use a \
+                 local file system",
             ),
             _ => e,
         })

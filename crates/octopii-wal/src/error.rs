@@ -14,8 +14,8 @@ pub enum Error {
     /// A write or a sync failed, and the log stopped. Pending operations may or may not be on disk;
     /// opening the log again shows which. Operations acknowledged before are unaffected.
     #[error(
-        "the log stopped because the disk failed to {operation}: {reason}; operations not yet acknowledged may or \
-         may not survive: check the disk, then open the log again"
+        "the log stopped because the disk failed to {operation}: {reason}. Operations that were \
+         not yet acknowledged may or may not be on disk: check the disk, then open the log again"
     )]
     Poisoned {
         /// The failed step.
@@ -49,7 +49,7 @@ pub enum Error {
     },
     /// An argument has an invalid length. Names of topics and cursors and metadata keys have 1 to
     /// 255 bytes, metadata values up to 64 KiB.
-    #[error("{what} has {len} bytes, allowed are {allowed:?}")]
+    #[error("{what} has {len} bytes, but the allowed range is {allowed:?}")]
     InvalidLength {
         /// Description of the argument.
         what: &'static str,
@@ -67,7 +67,7 @@ pub enum Error {
         limit: u64,
     },
     /// The topic has reached its limit of cursors. Nothing changed.
-    #[error("topic {topic:?} has {limit} cursors, which is the limit; remove unused ones")]
+    #[error("topic {topic:?} has {limit} cursors, which is the limit; remove unused cursors")]
     TooManyCursors {
         /// Name of the topic.
         topic: String,
@@ -85,8 +85,9 @@ pub enum Error {
     /// Another open cursor with the same name has acknowledged some of these entries. Nothing
     /// changed.
     #[error(
-        "another cursor {cursor:?} of topic {topic:?} has acknowledged these entries; drop the results, then stop this \
-         consumer or open its cursor again"
+        "another open cursor named {cursor:?} of topic {topic:?} has already acknowledged these \
+         entries; discard your results for these entries, then stop this consumer or open its \
+         cursor again"
     )]
     CursorOvertaken {
         /// Name of the topic.
@@ -103,7 +104,9 @@ pub enum Error {
         topic: String,
     },
     /// The batch contains a topic of another log.
-    #[error("topic {topic:?} belongs to another log; open it on the log that commits the batch")]
+    #[error(
+        "topic {topic:?} belongs to another log; open the topic on the log that commits the batch"
+    )]
     ForeignTopic {
         /// Name of the topic.
         topic: String,
@@ -144,7 +147,7 @@ impl Error {
 #[non_exhaustive]
 pub enum OpenError {
     /// Another process, or another handle in this process, has opened the log.
-    #[error("the log in {dir} is locked by another process or handle; close that one first", dir = dir.display())]
+    #[error("the log in {dir} is locked by another process or handle; close the log there first", dir = dir.display())]
     Locked {
         /// Directory of the log.
         dir: PathBuf,
@@ -155,7 +158,8 @@ pub enum OpenError {
     )]
     Damaged(Damage),
     /// A later version of this crate wrote the segment.
-    #[error("{path} has format version {found}, this build reads up to {supported}; use a newer build", path = path.display())]
+    #[error("{path} has format version {found}, but this build reads only up to version \
+             {supported}; use a newer build", path = path.display())]
     UnsupportedVersion {
         /// Path of the segment.
         path: PathBuf,
@@ -165,7 +169,7 @@ pub enum OpenError {
         supported: u32,
     },
     /// An option is out of range.
-    #[error("option {option} is {value}, allowed are {allowed}")]
+    #[error("option {option} is {value}, but must be {allowed}")]
     InvalidOption {
         /// Name of the option.
         option: &'static str,

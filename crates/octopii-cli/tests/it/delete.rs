@@ -93,7 +93,7 @@ fn delete_needs_permission_of_the_receiver() {
     change(&home);
     for how in [&["--delete"][..], &["--delete", "--dry-run"]] {
         let output = home.run(&[&["send", "photos", &address], how].concat());
-        failed(&output, 1, "have the receiver allow it");
+        failed(&output, 1, "have the receiver allow deletion");
         assert_eq!(paths(&home.path().join("in")), before);
     }
 }

@@ -54,7 +54,7 @@ impl SharedMachine {
         }
         current().ok_or_else(|| {
             io::Error::other(format!(
-                "no snapshot contains entry {last} yet: this node lags, or its disk is full"
+                "no snapshot contains entry {last} yet: this node is behind, or its disk is full"
             ))
         })
     }
@@ -66,7 +66,7 @@ impl SharedMachine {
             Err(error) => error,
         };
         if self.store.current().is_some_and(|(_, current)| current == path) {
-            tracing::warn!("{error}; writing a new one from the state in memory");
+            tracing::warn!("{error}; writing a new snapshot from the state in memory");
             self.write_snapshot(false)?;
         }
         Err(io::Error::other(error))

@@ -119,7 +119,8 @@ impl ReplicatedState {
             }
             EntryPayload::Normal(Commands::Newer { kind, .. }) => {
                 return Err(io::Error::other(format!(
-                    "entry {} has the kind {kind} of a newer version of Octopii: start this node with that version",
+                    "entry {} has the kind {kind}, which only a newer version of Octopii can \
+                     read: start this node with that version",
                     entry.log_id.index
                 )));
             }
@@ -181,7 +182,10 @@ impl ReplicatedState {
         }
         let version = &self.header.version;
         let remedy = || {
-            format!("Correct the program, because a restart applies {} again", describe(command))
+            format!(
+                "Fix the program before you restart it, because a restart applies {} again",
+                describe(command)
+            )
         };
         let typed = if version.types.is_empty() { None } else { self.typed.as_ref() };
         let applied = match typed {
@@ -217,9 +221,10 @@ impl ReplicatedState {
                 if self.on_disk().is_some_and(|state| !state.has_failed()) =>
             {
                 return Err(io::Error::other(format!(
-                    "`apply` has failed at {}: {error}. The store is \
-                     intact. If the command is invalid, change the program: return `Rejected` from `apply`, and check such \
-                     commands in `validate`. If other members have applied it, give this node their program and files",
+                    "`apply` has failed at {}: {error}. The store is intact. If the command is \
+                     invalid, change the program: return `Rejected` from `apply`, and check such \
+                     commands in `validate`. If other members have applied the command, run this \
+                     node with the same program and files as those members",
                     describe(command)
                 )));
             }

@@ -36,7 +36,8 @@ pub const STILL_WORKING: &str = ". Reads, deletions and backups still work";
 /// Says that a follower lacks entries because it has no room.
 pub(crate) fn behind(node: NodeId) -> String {
     format!(
-        "node {node} is behind, because its disk is almost full: free some disk space there, and it catches up"
+        "node {node} is behind, because its disk is almost full: free some disk space there, so \
+         that the node can catch up"
     )
 }
 

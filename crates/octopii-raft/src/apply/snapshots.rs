@@ -65,7 +65,8 @@ impl SharedMachine {
                 self.snapshot_written.notify_one();
             }
             Err(error) if !had_failed => tracing::warn!(
-                "cannot write a snapshot, so the log keeps growing; the next attempt follows after more entries: {error}"
+                "cannot write a snapshot, so the log keeps growing; this node will try again \
+                 after more log entries: {error}"
             ),
             Err(_) => {}
         }

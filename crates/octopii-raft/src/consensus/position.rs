@@ -67,7 +67,9 @@ impl Consensus {
         numbered: Bytes,
     ) -> Result<Result<Bytes, Rejected>, ConsensusError> {
         let other = || {
-            Rejected::new("this cluster replicates no `Replicated` type: use `kv()` or `propose`")
+            Rejected::new(
+                "this cluster does not replicate a `Replicated` type: use `kv()` or `propose`",
+            )
         };
         let typed = self.inner.machine.typed.as_ref().ok_or_else(other)?;
         let command = Command::decode(numbered).map_err(Rejected::new)?;

@@ -101,28 +101,37 @@ async fn check_entries(
         let checked = match &content {
             Commands::Upgrade(upgrade) if upgrade.replaces == since => {
                 since = index;
-is_marked = !upgrade.types.is_empty();
-                version::check_number(upgrade.number).and_then(|()| check_types(Some(typed), &upgrade.types))
+                is_marked = !upgrade.types.is_empty();
+                version::check_number(upgrade.number)
+                    .and_then(|()| check_types(Some(typed), &upgrade.types))
             }
-            Commands::Marked { since: marked, .. } if *marked == since => {
-                commands.try_for_each(|command| typed.check(&command.payload, true)).map_err(|reason| {
-                    format!("in entry {index}, {reason}. Start this node with the types that wrote it, or with a migration from them")
-                })
-            }
+            Commands::Marked { since: marked, .. } if *marked == since => commands
+                .try_for_each(|command| typed.check(&command.payload, true))
+                .map_err(|reason| {
+                    format!(
+                        "in entry {index}, {reason}. Start this node with the types that wrote \
+                         the entry, or with a migration from those types"
+                    )
+                }),
             Commands::Batch(_) | Commands::Legacy(_) if !is_marked && commands.peek().is_some() => {
                 if !std::mem::replace(&mut has_unmarked, true) {
                     check_unmarked(typed, recorded)?;
                 }
                 // With the recorded types, this node has rejected the same commands before.
                 let is_checked = recorded.is_some() || typed.rejects_undecodable();
-                commands.try_for_each(|command| if is_checked { Ok(()) } else { typed.check(&command.payload, false) }).map_err(|reason| {
-                    format!(
-                        "in entry {index}, {reason}. If the data belongs to another program, start that one. \
-                         If the types have changed, start every member with the previous ones once, \
-                         or with a migration from them. If the command was invalid from the beginning, start once with \
-                         `ReplicaBuilder::reject_undecodable_commands`"
-                    )
-                })
+                commands
+                    .try_for_each(|command| {
+                        if is_checked { Ok(()) } else { typed.check(&command.payload, false) }
+                    })
+                    .map_err(|reason| {
+                        format!(
+                            "in entry {index}, {reason}. If the data belongs to another program, \
+                             start that program. If the types have changed, start every member \
+                             once with the previous types, or with a migration from those types. \
+                             If the command was invalid from the beginning, start once with \
+                             `ReplicaBuilder::reject_undecodable_commands`"
+                        )
+                    })
             }
             _ => Ok(()),
         };

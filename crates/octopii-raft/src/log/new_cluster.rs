@@ -115,7 +115,9 @@ pub(crate) fn read_from(
     let topic = wal.topic(TOPIC).map_err(io::Error::other)?;
     let mut unread = first.unwrap_or(topic.first_index())..topic.next_index();
     if unread.start < topic.first_index() {
-        return Err(io::Error::other("the store ends before the log begins"));
+        return Err(io::Error::other(
+            "entries are missing between the end of the store and the start of the log",
+        ));
     }
     while !unread.is_empty() {
         let entries = topic.read_range(unread.clone(), 1 << 20).map_err(io::Error::other)?;

@@ -182,7 +182,9 @@ impl LogStore {
         let index = entry.log_id.index;
         let stored = self.shared.read(index, index + 1, usize::MAX).await?.pop();
         let stored = stored.filter(|stored| stored.log_id == entry.log_id);
-        stored.ok_or_else(|| io::Error::other(format!("the log lacks the committed entry {index}")))
+        stored.ok_or_else(|| {
+            io::Error::other(format!("the committed entry {index} is missing from the log"))
+        })
     }
 
     /// Writes the commit position if the log has an older one. This shortens the next start.

@@ -65,7 +65,8 @@ fn check_head(head: &[u8]) -> Result<(), SnapshotError> {
     if !has_magic(head) {
         let unknown = SnapshotError::Damaged {
             path: path.to_owned(),
-            what: "it does not begin like a backup, so it may also be encrypted, or another file",
+            what: "it does not begin like a backup, so the file may be encrypted, or may not be a \
+                   backup at all",
         };
         return Err(describe_content(head).map_or(unknown, SnapshotError::NotABackup));
     }
@@ -92,7 +93,8 @@ pub fn adopt_backup(
         }
         meta => meta?,
     };
-    let message = "a restored node must start as the only member (--member ID=ADDRESS); the others join later";
+    let message = "a restored node must start as the only member (--member ID=ADDRESS); the other \
+                   nodes join later";
     new_cluster::request(wal, addr.ok_or_else(|| StartError::Config(message.to_owned()))?, None)?;
     let moved =
         vfs.rename(&path, &path_of(state_dir, &meta)).and_then(|()| vfs.sync_dir(state_dir));

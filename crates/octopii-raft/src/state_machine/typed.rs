@@ -38,7 +38,7 @@ pub trait TypedMachine: Send + Sync {
     /// Converts the typed command of a client, whose types can be newer, to the agreed types. Fails
     /// if a part would be lost.
     fn admit(&self, _command: &[u8]) -> Result<Bytes, String> {
-        Err("this state machine takes no typed commands of clients".to_owned())
+        Err("this state machine does not accept typed commands from clients".to_owned())
     }
 
     /// Checks that this program reads a command without loss.
@@ -70,8 +70,15 @@ pub(crate) fn check_types(typed: Option<&dyn TypedMachine>, types: &[u8]) -> Res
     match typed {
         _ if types.is_empty() => Ok(()),
         Some(typed) => typed.reads(typed.supported(), types).map_err(|difference| {
-            format!("{difference}. Start this node with the types that the cluster uses, or with a migration from them")
+            format!(
+                "{difference}. Start this node with the types that the cluster uses, or with a \
+                 migration from those types"
+            )
         }),
-        None => Err("the cluster replicates a type of its application: start this node with that application".to_owned()),
+        None => Err(
+            "the cluster replicates a type that an application defines: start this node with that \
+             application"
+                .to_owned(),
+        ),
     }
 }

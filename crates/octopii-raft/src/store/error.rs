@@ -18,7 +18,7 @@ pub(super) fn convert(error: impl Into<fjall::Error>) -> io::Error {
             io::Error::new(io::ErrorKind::WouldBlock, "another node uses the store")
         }
         fjall::Error::Poisoned => {
-            io::Error::other("a write of the store has failed: check the disk and its free space")
+            io::Error::other("a write to the store has failed: check the disk and its free space")
         }
         fjall::Error::Storage(lsm_tree::Error::ChecksumMismatch { .. }) => {
             damaged("a checksum does not match")

@@ -166,7 +166,8 @@ fn open_database(dir: &Path, cache_bytes: u64) -> io::Result<Database> {
     };
     // fjall panics on some kinds of damage, but also for other reasons. A panic must not clear the
     // store.
-    let panicked = "fjall has panicked: if the store is damaged and other members run, remove it and start again";
+    let panicked = "the storage engine (fjall) has panicked: if the store is damaged and other \
+                    members are running, remove this node's store and restart the node";
     let opened = std::panic::catch_unwind(opening).map_err(|_| io::Error::other(panicked))?;
     opened.map_err(|error| explain_failed_open(dir, error))
 }
@@ -316,7 +317,8 @@ impl Store for LsmStore {
         }
         if free < reserved {
             let reason = format!(
-                "a compaction needs {reserved} free bytes: delete more keys, or free other space"
+                "a compaction needs {reserved} free bytes: delete more keys, or remove other \
+                 files from the disk"
             );
             return Err(io::Error::new(io::ErrorKind::StorageFull, reason));
         }

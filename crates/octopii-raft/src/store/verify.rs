@@ -84,7 +84,7 @@ impl Verifier {
         wait: Duration,
     ) -> io::Result<()> {
         if self.marker.try_exists()? {
-            tracing::warn!("the store has failed before: verifying all of it");
+            tracing::warn!("the store has failed in an earlier run: verifying the whole store");
             checks.collect::<io::Result<()>>()?;
             return RealVfs.remove_file(&self.marker);
         }

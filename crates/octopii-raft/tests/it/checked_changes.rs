@@ -58,7 +58,7 @@ async fn dead_learner_gets_no_vote() {
     learner.stop().await;
     assert_refused(nodes[0].consensus.promote_learner(4).await, "cannot vote");
     assert_refused(nodes[0].consensus.replace(3, 4).await, "cannot vote");
-    assert_refused(nodes[0].consensus.replace(3, 2).await, "has a vote already");
+    assert_refused(nodes[0].consensus.replace(3, 2).await, "is already a voter");
     assert_eq!(voters(&nodes[0]), [1, 2, 3]);
 }
 
@@ -105,7 +105,7 @@ async fn member_is_not_moved_to_its_copy() {
     cluster.move_away(2);
     let endpoint = cluster.bind(2).await;
     let _copy = cluster.open_in(&copied, &endpoint, cluster.machine()).await.unwrap();
-    assert_refused(first.consensus.move_member(2, endpoint.local_addr()).await, "stop the copy");
+    assert_refused(first.consensus.move_member(2, endpoint.local_addr()).await, "uses a copy");
     original.stop().await;
     first.consensus.move_member(2, endpoint.local_addr()).await.unwrap();
 }

@@ -408,7 +408,7 @@ async fn state_machine_panic_stops_consensus() {
     eventually("the role is stopped", || node.consensus.status().role == Role::Stopped).await;
     let reason = node.consensus.status().stopped.unwrap();
     assert!(reason.starts_with("the state machine panicked: "), "{reason}");
-    let remedy = r#"Correct the program, because a restart applies the command of 5 bytes that begins with "panic" again"#;
+    let remedy = r#"Fix the program before you restart it, because a restart applies the command of 5 bytes that begins with "panic" again"#;
     assert!(reason.ends_with(remedy), "{reason}");
 }
 

@@ -95,7 +95,10 @@ impl RawSender {
 
     pub(super) async fn feed(&mut self, body: Bytes) -> Result<(), Status> {
         let len = u32::try_from(body.len()).map_err(|_| {
-            Status::new(Code::InvalidArgument, "a request has at most 4 GiB; send it as a chunk")
+            Status::new(
+                Code::InvalidArgument,
+                "a request can have at most 4 GiB; send it as a chunk",
+            )
         })?;
         self.whole()?;
         self.batch.put_u32_le(len);

@@ -94,11 +94,15 @@ impl Inquiry {
                 }
                 Err(silence) => {
                     let cause = format!(
-                        "{error}. The server could not be asked whether that matters ({silence})"
+                        "{error}. The server could not be asked whether the difference is safe to \
+                         ignore ({silence})"
                     );
                     return Err(Status::new(
                         Code::DataLoss,
-                        format!("the handler has run, but its response does not fit: {cause}"),
+                        format!(
+                            "the handler has run, but its response does not fit the caller's \
+                             type: {cause}"
+                        ),
                     ));
                 }
             };

@@ -170,7 +170,8 @@ impl PreparedCall {
             late if executor.now() < self.end => Status::new(
                 late.code,
                 format!(
-                    "the runtime has shut down during the call of {method:?}, or was dropped before it"
+                    "the runtime has shut down during the call of {method:?}, or was dropped \
+                     before the call"
                 ),
             ),
             late => late,

@@ -118,9 +118,10 @@ impl Reading {
             Response::Done(body) if self.is_single => Ok(Some(body)),
             Response::Done(_) => Ok(None),
             Response::Failed(status) => Err(Agreement::explain(self.agreement.as_deref(), status)),
-            Response::Item(_) | Response::Extras(_) => {
-                Err(Status::new(Code::Unknown, "the response has another shape than the call"))
-            }
+            Response::Item(_) | Response::Extras(_) => Err(Status::new(
+                Code::Unknown,
+                "the response does not match the shape of the call (single response or stream)",
+            )),
         }
     }
 

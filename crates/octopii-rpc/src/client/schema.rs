@@ -175,8 +175,11 @@ impl Exchange<'_> {
                 return Ok(None);
             }
         };
-        let message =
-            format!("{:?} was not called, because its types did not arrive: {cause}", self.method);
+        let message = format!(
+            "{:?} was not called, because the server's description of its types did not arrive: \
+             {cause}",
+            self.method
+        );
         Err(Status::new(Code::Unavailable, message))
     }
 }

@@ -22,7 +22,7 @@ pub(crate) fn resize(
         (0, _) => &[],
         (1, only) => only,
         (_, [token::LIST, values @ .., token::END]) => values,
-        _ => return Err(cannot_decode("the arguments are no list")),
+        _ => return Err(cannot_decode("the arguments are not a list")),
     };
     let length = Limits::STORED.run(|level| length_of_values(values, own.min(wanted), level));
     let (kept, removed) = values.split_at(length.map_err(cannot_decode)?.map_err(cannot_decode)?);

@@ -65,7 +65,9 @@ impl Limits {
 /// Reason why a value is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refusal {
-    #[error("the value is nested more than {0} levels deep: keep its parts in a list")]
+    #[error(
+        "the value is nested more than {0} levels deep: store its parts in a flat list instead"
+    )]
     Depth(usize),
     #[error("the value needs more than {} MiB of memory: send it in parts, as a stream", MAX_MEMORY >> 20)]
     Memory,
@@ -79,7 +81,10 @@ pub(crate) enum Refusal {
         "bincode needs the length of a list or map in advance: remove `flatten`, or use `SelfDescribing`"
     )]
     NoLength,
-    #[error("a list or map has another length than it announced: correct its `Serialize`")]
+    #[error(
+        "a list or map has a different length than it announced: correct its `Serialize` \
+         implementation"
+    )]
     WrongLength,
 }
 

@@ -274,7 +274,7 @@ impl Admission {
             self.monitor.hit("request_memory");
             Status::new(
                 Code::Aborted,
-                "there was no memory for a message of the stream for too long",
+                "a message of the stream waited too long for free memory at the server",
             )
         })
     }

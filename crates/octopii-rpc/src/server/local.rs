@@ -111,7 +111,8 @@ async fn run(
     let method = shared.router.method(&mut name, shape)?;
     let options = &shared.options;
     if requests.iter().any(|request| request.len() > options.max_request) {
-        let message = format!("a request has at most {} bytes: send less", options.max_request);
+        let message =
+            format!("a request can have at most {} bytes: send less data", options.max_request);
         return Err(
             Status::new(Code::InvalidArgument, message).with_details(Status::TOO_LARGE.into())
         );

@@ -71,9 +71,10 @@ impl Head<&str, &Metadata> {
     pub(super) fn frame_len(&self, len: usize) -> Result<u32, Status> {
         let too_long = |what| Status::new(Code::InvalidArgument, what);
         if self.method.len() > usize::from(u8::MAX) {
-            return Err(too_long("a method name has at most 255 bytes"));
+            return Err(too_long("a method name can have at most 255 bytes"));
         }
-        u32::try_from(len).map_err(|_| too_long("a request has at most 4 GiB; send it as a chunk"))
+        u32::try_from(len)
+            .map_err(|_| too_long("a request can have at most 4 GiB; send it as a chunk"))
     }
 
     pub(super) fn put(&self, extras: usize, out: &mut BytesMut) {

@@ -39,7 +39,7 @@ fn bincode_refuses_values_that_it_would_change() {
     );
     assert_fails(Bincode::encode(&Event::Note { text: String::new() }), "`text`");
     assert_fails(Bincode::encode(&Flat::random(&mut StdRng::seed_from_u64(0))), "`flatten`");
-    assert_fails(Bincode::encode(&Miscounted), "another length");
+    assert_fails(Bincode::encode(&Miscounted), "a different length");
     assert_fails(Bincode::decode::<Value>(&[0]), "`SelfDescribing`");
     let order = Order { discount: Some(5), ..order_without_discount() };
     assert_eq!(Bincode::encode(&order).unwrap(), [1, 5, 1, 3, 40, 1, 9]);
@@ -111,7 +111,7 @@ fn self_describing_keeps_every_value_and_survives_damage() {
     }
     for_each_sample!(check);
     let short = SelfDescribing::encode(&Pair(1, None)).unwrap();
-    assert_fails(SelfDescribing::decode::<Pair>(&short), "a tuple lacks a field");
+    assert_fails(SelfDescribing::decode::<Pair>(&short), "a field of a tuple is missing");
     let nan = f64::from_bits(0x7ff8_0000_0000_0007);
     let back: f64 = SelfDescribing::decode(&SelfDescribing::encode(&nan).unwrap()).unwrap();
     assert_eq!(back.to_bits(), nan.to_bits());

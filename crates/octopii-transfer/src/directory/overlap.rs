@@ -178,14 +178,16 @@ pub(crate) fn mark(dir: &Attributes) -> u64 {
 pub(crate) fn lies_inside(path: &Path) -> TransferError {
     let path = display_path(path);
     refusal(&format!(
-        "the destination is {path} inside the source: exclude it, or choose another destination"
+        "the destination is {path} inside the source: exclude that directory, or choose another \
+         destination"
     ))
 }
 
 pub(crate) fn leads_into_destination(link: &Path) -> TransferError {
     let link = display_path(link);
     refusal(&format!(
-        "the symlink {link} leads into the destination: exclude it, or choose another destination"
+        "the symlink {link} leads into the destination: exclude the symlink, or choose another \
+         destination"
     ))
 }
 

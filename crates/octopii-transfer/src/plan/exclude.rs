@@ -117,7 +117,8 @@ impl Exclude {
         excluding.for_each(|line| protected.add(line));
         if protected.text.len() > Self::MAX_LEN {
             return Err(TransferError::InvalidOptions(
-                "with removal, the listed directories and the patterns have at most 8 KiB: split the list",
+                "when deletion is on, the listed directories and the patterns together must not \
+                 exceed 8 KiB: split the list",
             ));
         }
         protected.check().map(|()| protected)
@@ -126,7 +127,7 @@ impl Exclude {
     /// Fails if a pattern is invalid, or if all of them have more than [`MAX_LEN`](Self::MAX_LEN)
     /// bytes.
     pub fn check(&self) -> Result<(), TransferError> {
-        let too_long = "the patterns to exclude have more than 8 KiB";
+        let too_long = "the patterns to exclude take up more than 8 KiB in total";
         let defect = self.defect.or((self.text.len() > Self::MAX_LEN).then_some(too_long));
         defect.map_or(Ok(()), |defect| Err(TransferError::InvalidOptions(defect)))
     }
@@ -246,7 +247,12 @@ fn parse(line: &str) -> Result<Pattern, &'static str> {
     loop {
         rest = match rest {
             [] => return Ok(pattern),
-            [b'\\'] => return Err("a pattern to exclude ends with a backslash: write two for one"),
+            [b'\\'] => {
+                return Err(
+                    "a pattern to exclude ends with a backslash: write two backslashes to match a \
+                     literal one",
+                );
+            }
             [b'[', b'!' | b'^', class @ ..] | [b'[', class @ ..] => skip_class(class)?,
             [b'\\', _, rest @ ..] | [_, rest @ ..] => rest,
         };
@@ -261,7 +267,8 @@ fn skip_class(class: &[u8]) -> Result<&[u8], &'static str> {
         (rest, can_start_range) = match rest {
             [] => {
                 return Err(
-                    "a pattern to exclude has `[` without `]`: write `\\[` for the character",
+                    "a pattern to exclude has `[` without `]`: write `\\[` to match a literal \
+                     bracket",
                 );
             }
             [b']', after @ ..] if rest.len() < class.len() => return Ok(after),

@@ -46,7 +46,7 @@ pub(crate) fn check_component(name: &[u8]) -> Result<(), &'static str> {
         return Err("the name contains a NUL character");
     }
     if name.starts_with(TEMPORARY_PREFIX.as_bytes()) {
-        return Err("the name begins like Octopii's own files");
+        return Err("the name begins with a prefix that is reserved for Octopii's own files");
     }
     Ok(())
 }

@@ -215,7 +215,7 @@ async fn store(
         report(size);
     }
     if offer.size.is_some_and(|announced| size != announced) {
-        let message = "the content has another size than the announced one";
+        let message = "the size of the content differs from the announced size";
         return (sink, Err(TransferError::unacceptable(FailureCode::SizeMismatch, message)));
     }
     sink.checker = BlockVerifier::new(hasher, size, BLOCK as u32);

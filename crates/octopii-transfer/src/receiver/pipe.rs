@@ -123,7 +123,8 @@ impl OpenPipe {
         about: Option<Resumable>,
     ) -> Result<(Self, u64, PrefixHasher), TransferError> {
         let Ok(output) = Arc::clone(&pipe.output).try_lock_owned() else {
-            let message = "another transfer writes to the output of the receiver; try again later";
+            let message =
+                "another transfer is writing to the output of the receiver; try again later";
             return Err(TransferError::unacceptable(FailureCode::Busy, message));
         };
         if let Some(error) = &output.error {
@@ -172,7 +173,7 @@ impl OpenPipe {
         if output.unwritten.iter().map(Bytes::len).sum::<usize>() > 2 * MAX_HELD {
             return Err(TransferError::unacceptable(
                 FailureCode::Io,
-                "nothing reads the output of the receiver",
+                "no program is reading the output of the receiver",
             ));
         }
         let unverified = self.held.split_off(&verified.bytes);
@@ -229,7 +230,8 @@ impl OpenPipe {
         written.map_err(|error| {
             let message = match error.kind() {
                 io::ErrorKind::BrokenPipe => {
-                    "the reader of the output has closed it before the end".to_owned()
+                    "the program that reads the output has closed it before the end of the transfer"
+                        .to_owned()
                 }
                 _ => format!("the output cannot be written: {error}"),
             };
@@ -270,6 +272,7 @@ impl fmt::Debug for OpenPipe {
 }
 
 fn other_content() -> TransferError {
-    let message = "the content differs from the part that is already in the output: discard that, and start again";
+    let message = "the content differs from the part that is already in the output: discard the \
+                   output, and start again";
     TransferError::unacceptable(FailureCode::Rejected, message)
 }

@@ -307,7 +307,8 @@ impl SendSession {
                     ) && self.has_new_field.load(Ordering::Relaxed) =>
                 {
                     if self.has_inode.load(Ordering::Relaxed) {
-                        tracing::warn!(%peer, "the receiver cannot keep owners and extended attributes: update it");
+                        tracing::warn!(%peer, "the receiver cannot keep owners and extended \
+                            attributes: update Octopii there");
                     }
                     self.is_released.store(true, Ordering::Relaxed);
                     continue;
@@ -353,7 +354,8 @@ impl SendSession {
         if !is_valid || !is_limit_of_names(&refusal.message) {
             return refusal;
         }
-        let message = "the receiver takes only names of up to 240 bytes in UTF-8: update Octopii there, or send the file inside a directory";
+        let message = "the receiver accepts only names of up to 240 bytes in UTF-8: update \
+                       Octopii there, or send the file inside a directory";
         Refusal::new(refusal.code, message)
     }
 

@@ -89,7 +89,9 @@ impl Source {
                 None => Ok(Opened::Directory(dir.0.open_beneath(&path)?.copying(links)?)),
             }),
             _ if only_directory => {
-                return Err(TransferError::InvalidOptions("an option is only for directories"));
+                return Err(TransferError::InvalidOptions(
+                    "one of the options applies only to directories",
+                ));
             }
             Content::Chunk(chunk) => return Ok(Opened::Chunk(SendSource::Chunk(chunk))),
             Content::Stream(bytes) => return Ok(Opened::Stream(bytes)),

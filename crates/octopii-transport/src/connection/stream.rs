@@ -86,8 +86,8 @@ pub enum StreamError {
     Finished,
     /// The connection has no room for another call with a stream. Nothing was sent.
     #[error(
-        "the connection has reached its limit of {limit} open streams and unacknowledged messages: close some of them, or raise \
-         limits.streams_per_connection at the peer"
+        "the connection has reached its limit of {limit} open streams and unacknowledged \
+         messages: close some streams, or raise limits.streams_per_connection at the peer"
     )]
     TooMany {
         /// Maximum number of calls with streams.

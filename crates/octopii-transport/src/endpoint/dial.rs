@@ -24,8 +24,8 @@ use crate::socket::temporary_port::TemporaryPort;
 use crate::socket::tunnels::is_carried;
 use crate::{ConnectError, Connection, PeerRole, StreamKind, Transport};
 
-const TOO_MANY: &str =
-    "this node has too many connections to it: raise limits.connections_per_peer here";
+const TOO_MANY: &str = "this node has too many connections to that peer: raise \
+                        limits.connections_per_peer on this node";
 
 /// First byte of an empty stream, with which a client says that nobody can dial the port of its
 /// connection.

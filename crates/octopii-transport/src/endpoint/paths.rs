@@ -79,7 +79,8 @@ async fn leave_silent(shared: &Shared, connection: &Connection) -> Connection {
                 shared.tcp.iter().for_each(|tcp| _ = tcp.stalls.fetch_add(1, Relaxed));
             } else {
                 tracing::info!(
-                    "{addr} has gone silent: continuing with node {} there",
+                    "{addr} has gone silent: switching to a new connection to node {} at that \
+                     address",
                     better.peer().node_id
                 );
             }

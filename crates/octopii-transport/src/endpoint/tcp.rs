@@ -168,7 +168,9 @@ impl Tcp {
                         if !std::mem::replace(&mut has_warned, true) {
                             let limit = DescriptorPermit::open_file_limit();
                             tracing::warn!(
-                                "refusing TCP connections, to keep open files for the disk: raise their limit of {limit} (ulimit -n, LimitNOFILE)"
+                                "refusing TCP connections, because the node reserves file \
+                                 descriptors for its disk: raise the open file limit, which is \
+                                 {limit} (ulimit -n, LimitNOFILE)"
                             );
                         }
                         continue;

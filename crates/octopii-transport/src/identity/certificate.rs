@@ -250,7 +250,9 @@ impl NodeKey {
     ) -> Result<Identity, IdentityError> {
         let peer = certified.verify(is_trusted)?;
         if public_key_of(&certified.certificate)? != self.public() {
-            return Err(IdentityError::Unusable("the certificate is for another key".to_owned()));
+            return Err(IdentityError::Unusable(
+                "the certificate was issued for a different key".to_owned(),
+            ));
         }
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(self.0.serialize_der()));
         Identity::assemble(peer, vec![certified.certificate], certified.roots, key)

@@ -29,7 +29,7 @@ impl Identity {
         match CertifiedKey::from_der(self.chain(), self.key(), &provider) {
             Ok(_) => Ok(()),
             Err(rustls::Error::InconsistentKeys(_)) => Err(IdentityError::Unacceptable(
-                "it belongs to another private key: replace the certificate and the key together"
+                "it belongs to another private key: replace the certificate and its key together"
                     .to_owned(),
             )),
             Err(e) => Err(IdentityError::Unusable(e.to_string())),
@@ -81,24 +81,30 @@ pub(super) fn verify_chain(
 fn explain(error: &Error, usage: &str) -> String {
     match error {
         Error::CertExpired { time, not_after } => format!(
-            "it or its issuer expired {} ago: replace it, or correct the clock",
+            "it or its issuer expired {} ago: replace the expired certificate, or correct this \
+             machine's clock",
             between(*not_after, *time)
         ),
         Error::CertNotValidYet { time, not_before } => format!(
-            "it or its issuer becomes valid only in {}: wait, or correct the clock",
+            "it or its issuer becomes valid only in {}: wait, or correct this machine's clock",
             between(*time, *not_before)
         ),
         Error::RequiredEkuNotFoundContext(_) => format!(
-            "it or its issuer lacks the extended key usage {usage}: request one with serverAuth and clientAuth"
+            "it or its issuer does not have the extended key usage {usage}: request a certificate \
+             with serverAuth and clientAuth"
         ),
         Error::UnknownIssuer | Error::InvalidSignatureForPublicKey => {
-            "none of the trusted authorities has issued it: append its intermediate certificates, or correct the roots"
+            "none of the trusted authorities has issued it: append any intermediate certificates \
+             to the certificate file, or add the issuing authority to the file of trusted root \
+             certificates (external_identity.roots)"
                 .to_owned()
         }
         Error::CaUsedAsEndEntity => {
-            "it is the certificate of an authority: put the certificate of the node first".to_owned()
+            "it is the certificate of an authority: put the node's own certificate first in the \
+             certificate file"
+                .to_owned()
         }
-        other => format!("its chain is invalid ({other}): request a new one"),
+        other => format!("its chain is invalid ({other}): request a new certificate"),
     }
 }
 

@@ -14,7 +14,8 @@ pub enum IdentityError {
     },
     /// The certificate does not identify a node of the cluster.
     #[error(
-        "the certificate does not identify an Octopii node: use a certificate of the cluster's authority"
+        "the certificate does not identify an Octopii node: use a certificate that the cluster's \
+         authority has issued"
     )]
     InvalidNodeName,
     /// The text is not the hash of a certificate.
@@ -55,8 +56,9 @@ pub enum IdentityError {
     },
     /// No trusted authority has signed the certificate and the list of authorities beside it.
     #[error(
-        "no trusted authority has signed the certificate and its list of authorities: check the address of the issuing node, and \
-         the steps of the last change of authorities"
+        "no trusted authority has signed the certificate and the list of authorities that came \
+         with it: check the address of the issuing node. If you have replaced the authority, \
+         check that you completed every step"
     )]
     UntrustedIssuer,
     /// The request does not prove that the node holds the private key.
@@ -64,7 +66,8 @@ pub enum IdentityError {
     NotProven,
     /// The input is the authority of a cluster, not the identity of a node.
     #[error(
-        "this is an authority, not an identity: `octopii cluster issue` creates an identity with it"
+        "this is an authority, not an identity: use it with `octopii cluster issue` to create an \
+         identity"
     )]
     NotAnIdentity,
     /// The input is not an authority of the cluster. It may be the identity of a node.

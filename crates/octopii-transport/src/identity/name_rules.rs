@@ -136,7 +136,8 @@ impl Pattern {
         let can_match = is_uri || !text.chars().any(|c| c.is_ascii_uppercase());
         if !has_text || !can_match || text.len() > 1024 {
             return Err(wrong(
-                "a pattern needs text beside its placeholders, in lower case and with at most 1,024 characters",
+                "a pattern must contain text besides its placeholders, be in lower case, and have \
+                 at most 1,024 characters",
             ));
         }
         Ok(Self { parts, role, is_uri })

@@ -50,7 +50,7 @@ pub fn renewal_of(current: &Identity, found: &Identity) -> Result<Option<Identit
         return Ok(None);
     }
     if found.peer() != current.peer() {
-        return Err("it has another node id, role or cluster".to_owned());
+        return Err("it has a different node id, role or cluster".to_owned());
     }
     // A new intermediate certificate can make up for an earlier expiry of the node's own.
     if expiry_of(found).at <= expiry_of(current).at {
@@ -76,11 +76,11 @@ pub fn check_server_renewal(
     let old_names = BTreeSet::from_iter(old.valid_dns_names());
     let new_names = BTreeSet::from_iter(new.valid_dns_names());
     if let Some(name) = old_names.difference(&new_names).next() {
-        return Err(format!("it lacks the name {name}"));
+        return Err(format!("it does not include the name {name}"));
     }
     // webpki does not list IP addresses.
     if old_names.is_empty() && old.subject() != new.subject() {
-        return Err("it has another subject".to_owned());
+        return Err("it has a different subject".to_owned());
     }
 
     // The server has no roots to verify a chain with, so these two signs must do.
@@ -103,7 +103,7 @@ fn check_extends(
     found: &[CertificateDer<'_>],
 ) -> Result<(), String> {
     if found[0] != current[0] && expiry(&found[0]) <= expiry(&current[0]) {
-        return Err("it expires no later than the current one".to_owned());
+        return Err("it does not expire later than the current certificate".to_owned());
     }
     Ok(())
 }
@@ -142,7 +142,7 @@ mod tests {
             (vec![certificate(2201, false)], "no intermediate"),
             (vec![certificate(2201, true), intermediate.clone()], "self-signed"),
             (vec![certificate(2001, false), intermediate.clone()], "not valid now"),
-            (vec![certificate(2200, false), intermediate], "no later"),
+            (vec![certificate(2200, false), intermediate], "does not expire later"),
         ] {
             let error = check_server_renewal(&current, &found).unwrap_err();
             assert!(error.contains(reason), "{error}");

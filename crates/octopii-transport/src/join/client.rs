@@ -35,12 +35,14 @@ use crate::{
 pub enum JoinError {
     /// No answer in time. The token is still valid for the same key.
     #[error(
-        "no answer from {0}: check that the issuing node runs there, and that the firewall permits UDP, or TCP if the node has --tcp"
+        "no answer from {0}: check that the issuing node runs there, and that the firewall \
+         permits UDP. If the node runs with --tcp, TCP works too"
     )]
     Unreachable(String),
     /// The node does not issue certificates, or is overloaded.
     #[error(
-        "{0} accepts no join requests: start it with the authority's key (--authority), or try again if it is overloaded"
+        "{0} accepts no join requests: start that node with the authority's key (--authority). If \
+         the node is only overloaded, try again"
     )]
     Closed(String),
     /// The node has no member certificate of the authority in the token. This side disclosed no
@@ -62,8 +64,8 @@ pub enum JoinError {
     /// The certificate does not match the token, or comes from another authority. The token may
     /// have been used.
     #[error(
-        "the issued certificate does not match the token: another member than the issuing node may answer at this address; inform \
-         the operator of the cluster"
+        "the issued certificate does not match the token: the member at this address may not be \
+         the node that created the token; inform the operator of the cluster"
     )]
     UnexpectedCertificate,
     /// The key cannot sign.

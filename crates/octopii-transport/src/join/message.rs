@@ -21,7 +21,8 @@ pub enum JoinRefusal {
     /// The issuing node has no such token, or the proof is invalid. The response does not reveal
     /// which.
     #[error(
-        "the issuing node does not accept this token: it may be revoked, or come from another node; request a new token"
+        "the issuing node does not accept this token: the token may have been revoked, or created \
+         by another node; request a new token"
     )]
     Unknown,
     /// Another node has used the token.

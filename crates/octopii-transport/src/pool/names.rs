@@ -451,7 +451,9 @@ impl Names {
                 if name.failures > 1 && name.logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL)
                 {
                     name.logged_at = Some(now);
-                    tracing::warn!("{error}; the next connection looks it up again");
+                    tracing::warn!(
+                        "{error}; the next connection attempt will look up the name again"
+                    );
                 }
             }
         }

@@ -67,8 +67,8 @@ impl VfsFile for RealFile {
         if (&self.0).take(limit).read_to_end(&mut content)? == 0
             && self.0.metadata()?.file_type().is_fifo()
         {
-            let message =
-                "the pipe has delivered nothing: its writer has failed, or it was read before";
+            let message = "the pipe has delivered nothing: the program that writes to it has \
+                failed, or the pipe was already read";
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, message));
         }
         Ok(content)
@@ -134,7 +134,8 @@ impl VfsFile for RealFile {
             format!("it belongs to another user ({owner}): use a file of your own")
         } else if mode & forbidden != 0 {
             format!(
-                "other users can read or write it (mode {mode:03o}): run chmod 600 on it, and replace the keys in it if they did"
+                "other users can read or write it (mode {mode:03o}): run chmod 600 on it. If \
+                 another user may have accessed the file, replace the keys in it"
             )
         } else {
             return Ok(());

@@ -30,7 +30,7 @@ fn wrong_content_is_described() {
     for (content, expected) in [
         (&b"\x1f\x8b\x08\0"[..], "gzip"),
         (b"\xff\xfea\0", "UTF-16"),
-        (b"caf\xe9 = 1", "another encoding"),
+        (b"caf\xe9 = 1", "other than UTF-8"),
         (b"a\0b", "binary data"),
     ] {
         let error = decode_text(content.to_vec()).unwrap_err().to_string();

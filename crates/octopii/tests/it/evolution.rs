@@ -460,7 +460,7 @@ fn undecodable_unmarked_command_refuses_the_start_until_a_remedy_is_used() {
 
         let refused = refusal::<Old>(&configs[0], &runtime).await;
         assert!(
-            refused.contains("previous ones") && refused.contains("reject_undecodable_commands"),
+            refused.contains("previous types") && refused.contains("reject_undecodable_commands"),
             "{refused}"
         );
         let builder = OctopiiNode::builder(configs[0].clone()).replicate(Old::default());

@@ -231,7 +231,7 @@ fn a_full_disk_and_a_revocation_are_events() {
         node.kv().put("key", "value").await.unwrap();
         node.upgrade().await.unwrap();
         disk.0.store(1 << 20, Ordering::Relaxed);
-        event(&node, EventKind::DiskLow, "refuses to grow").await;
+        event(&node, EventKind::DiskLow, "refuses writes").await;
         node.kv().put("key", "other").await.unwrap_err();
         let metrics = until(&node, |now| now.disk.is_some()).await;
         assert_eq!(

@@ -159,8 +159,8 @@ impl Observer<'_> {
         let is_hanging = self.network.log.stall() >= DISK_HANGS;
         if is_hanging && !self.is_disk_hanging {
             let message = format!(
-                "the disk of this node has completed no sync for {DISK_HANGS:?}. Writes stop if a majority of the voters \
-                 waits for its disks"
+                "the disk of this node has completed no sync for {DISK_HANGS:?}. If the disks of \
+                 a majority of the voters hang, writes stop"
             );
             self.network.endpoint.monitor().record_repeated(EventKind::DiskStalled, message);
         }
@@ -220,7 +220,7 @@ impl Observer<'_> {
             (true, false) => {
                 self.record(
                     EventKind::QuorumRestored,
-                    "this node reaches a quorum again".to_owned(),
+                    "this node can reach a quorum again".to_owned(),
                 );
             }
             _ => {}

@@ -48,7 +48,8 @@ pub(crate) async fn watch(local: LocalNode, network: Network) {
         }
         let room = machine.room.own();
         if room < 0 && !was_full {
-            let message = "the disk is almost full, so the store on this node refuses to grow: delete keys, or free some disk space";
+            let message = "the disk is almost full, so the store on this node refuses writes that \
+                need more space: delete keys, or free some disk space";
             monitor.record(EventKind::DiskLow, message);
         } else if room < SHORT && !was_low {
             let message =

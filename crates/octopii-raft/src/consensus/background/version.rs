@@ -19,8 +19,8 @@ pub(crate) async fn run(network: Network, is_member: bool) {
         match known.replace(now) {
             None => record(format!("the cluster version is {now}")),
             Some(before) if now > before => record(format!(
-                "the cluster version has risen from {before} to {now}: a version of Octopii that lacks it can no longer start on \
-                 this data, or join"
+                "the cluster version has risen from {before} to {now}: Octopii versions that do \
+                 not support it can no longer start on this data or join the cluster"
             )),
             Some(_) => {}
         }

@@ -23,7 +23,7 @@ type Checked = Result<Command, String>;
 
 const OUTDATED: &str = "the cluster version has changed";
 const AWAITS_ROOM: &str =
-    "a disk is almost full, and the leader waits for the voters that have room";
+    "a disk is almost full, and the leader is waiting for the voters that still have free space";
 
 impl LeaderOperations {
     /// Commits and applies commands as one entry. The caller must limit the wait for a quorum.

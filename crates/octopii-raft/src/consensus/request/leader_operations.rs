@@ -136,8 +136,8 @@ impl LeaderOperations {
         };
         if self.local.member(id).is_some_and(|known| known.incarnation != hello.incarnation) {
             return Err(format!(
-                "node {id} is a member already, with another data directory: start the new node under a new id, add and \
-                 promote it, then remove node {id}"
+                "node {id} is a member already, but with a different data directory: start the \
+                 new node under a new id, add and promote it, then remove node {id}"
             ));
         }
         // Entries of two clusters can have the same position and leader, so the node would keep
@@ -147,8 +147,8 @@ impl LeaderOperations {
             && hello.is_same_sender != Some(true)
         {
             return Err(format!(
-                "node {id} has the data of another cluster, or of an earlier membership: start it with an empty data \
-                 directory and without initial members"
+                "node {id} has the data of another cluster, or data from when it was a member \
+                 before: start it with an empty data directory and without initial members"
             ));
         }
         Ok(Member { addr, incarnation: hello.incarnation })
@@ -156,11 +156,14 @@ impl LeaderOperations {
 
     async fn move_member(&self, id: NodeId, member: Member) -> Attempt<()> {
         match self.local.member(id) {
-            None => Attempt::Refused(format!("node {id} is not a member: add it instead")),
+            None => Attempt::Refused(format!(
+                "node {id} is not a member, so it cannot be moved: add it instead"
+            )),
             Some(known) if known == member => Attempt::Done(()),
             Some(known) if self.runs_twice(id, &known.addr, &member.addr).await => {
                 Attempt::Refused(format!(
-                    "node {id} runs at {} and at {}: stop the copy of its data directory, and never start it again",
+                    "node {id} is running both at {} and at {}: stop the process that uses a copy \
+                     of the data directory, and never start that copy again",
                     known.addr, member.addr
                 ))
             }
@@ -199,7 +202,8 @@ impl LeaderOperations {
             membership.nodes().find(|(_, member)| is_wildcard(member))
         {
             return Attempt::Refused(format!(
-                "node {id} could not reach node {other} at {addr}: give node {other} a real address first (`octopii cluster move`)"
+                "node {id} would not be able to reach node {other} at the wildcard address \
+                 {addr}: give node {other} a real address first (`octopii cluster move`)"
             ));
         }
         // The lock keeps the version from rising between the check and the change.
@@ -278,7 +282,8 @@ impl LeaderOperations {
         match (self.local.member(old).is_some(), voters.contains(&new)) {
             (true, false) => self.commit_removal(voters, old, Some(new), deadline).await,
             (true, true) => Attempt::Refused(format!(
-                "node {new} has a vote already, so it cannot replace node {old}: name a learner, or remove node {old}"
+                "node {new} is already a voter, so it cannot replace node {old}: choose a learner \
+                 as the replacement, or just remove node {old}"
             )),
             (false, true) => Attempt::Done(()),
             (false, false) => Attempt::Refused(format!("node {old} is not a member: check its id")),
@@ -314,7 +319,8 @@ impl LeaderOperations {
                 Ok(Err(_)) => return Attempt::Stopped(SHUT_DOWN.to_owned()),
                 Err(_) => {
                     return Attempt::Refused(format!(
-                        "learner {id} lags by {lag} entries, and can be promoted from {MAX_LAG} on: try again later"
+                        "learner {id} lags by {lag} entries, but may lag by at most {MAX_LAG} to \
+                         be promoted: try again later"
                     ));
                 }
             }
@@ -390,7 +396,7 @@ impl LeaderOperations {
         }
         self.test_voters(voters, deadline).await.map_err(|obstacle| match obstacle {
             Obstacle::NoQuorum(faults) if removed.is_some() => {
-                Attempt::Failed(format!("no majority of the voters works: {faults}"))
+                Attempt::Failed(format!("no majority of the voters is working: {faults}"))
             }
             Obstacle::NoQuorum(faults) | Obstacle::Harmful(faults) => Attempt::Refused(format!(
                 "the change would leave the cluster without a quorum: {faults}. First repair, replace or remove the \

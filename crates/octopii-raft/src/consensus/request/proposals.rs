@@ -26,9 +26,10 @@ const MAX_WAIT: Duration = Duration::from_millis(5);
 /// entries.
 const MAX_BATCHES: usize = 128;
 
-const TOO_LATE: &str = "the command arrived so late that the members may have forgotten an earlier copy: read the state";
+const TOO_LATE: &str = "the command arrived too late for the members to tell whether they have \
+                        already applied it: read the state to find out";
 const NO_OUTCOME: &str =
-    "the command is in the log, but its outcome has not arrived: read the state";
+    "the command is in the log, but its outcome has not arrived: read the state to see its effect";
 
 /// A command that waits for its reply.
 pub(crate) struct Proposal {

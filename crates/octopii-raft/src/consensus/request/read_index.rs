@@ -97,7 +97,11 @@ impl ReadIndex {
             let member = member.ok_or_else(|| format!("node {id} has no address"))?;
             let vote = self.network.call(id, member, message::CURRENT_VOTE, (), limit).await;
             let vote = vote.map_err(|status| format!("node {id}: {status}"))?;
-            if is_for(leader, vote) { Ok(id) } else { Err(format!("node {id} has another vote")) }
+            if is_for(leader, vote) {
+                Ok(id)
+            } else {
+                Err(format!("node {id} has voted for another leader or in another term"))
+            }
         };
         let others = membership.voter_ids().filter(|id| !confirmed.contains(id));
         let mut answers: FuturesUnordered<_> = others.map(&ask).collect();

@@ -114,7 +114,7 @@ impl LeaderOperations {
         if let Some((id, _)) =
             members.iter().find(|(_, support)| support.types.is_empty() != typed.is_none())
         {
-            return Err(format!("node {id} has another kind of state machine"));
+            return Err(format!("node {id} runs a different kind of state machine"));
         }
         let mut obstacle = (number < version::LATEST).then(|| runs_older_release(oldest));
         let mut types = Vec::new();
@@ -169,9 +169,9 @@ impl LeaderOperations {
         }
         match typed.select(&[], &supported) {
             Ok(_) => Attempt::Done(()),
-            Err(difference) => Attempt::Refused(format!(
-                "{difference}. Start every member again, with the same types"
-            )),
+            Err(difference) => {
+                Attempt::Refused(format!("{difference}. Restart all members with the same types"))
+            }
         }
     }
 
@@ -219,7 +219,8 @@ impl LeaderOperations {
         let version = machine.version();
         if support.number < version.number {
             return Attempt::Refused(format!(
-                "the cluster has version {}, but {}, with version {}: upgrade it, then add it again",
+                "the cluster has version {}, but {}, which supports only cluster version {}: \
+                 upgrade Octopii on node {id}, then add the node again",
                 version.number,
                 runs_older_release(id),
                 support.number
@@ -237,7 +238,7 @@ impl LeaderOperations {
         };
         match fits {
             Err(difference) => Attempt::Refused(format!(
-                "on node {id}, {difference}: start it with the types of the members"
+                "on node {id}, {difference}: start node {id} with the same types as the members"
             )),
             Ok(())
                 if is_unchanged.is_err()
@@ -245,7 +246,8 @@ impl LeaderOperations {
                     && purged < Some(version.since) =>
             {
                 Attempt::Failed(format!(
-                    "the log still has entries in types that node {id} may lack"
+                    "the log still has entries with older types, which node {id} may not be able \
+                     to read"
                 ))
             }
             Ok(()) => Attempt::Done(()),

@@ -110,7 +110,8 @@ pub(super) async fn adopt(node: LeaderOperations) {
             return stop(node, other).await;
         } else if !others.is_empty() && !std::mem::replace(&mut has_warned, true) {
             tracing::warn!(
-                "a voter runs a {}, but this node runs a {own}: replace the wrong one",
+                "a voter runs a {}, but this node runs a {own}: replace the node that runs the \
+                 wrong program",
                 others[0]
             );
         }
@@ -138,12 +139,13 @@ async fn stop(node: &LeaderOperations, other: MachineKind) {
     let has_snapshot = machine.executor.blocking(move || shared.end_snapshots()).await;
     let remedy =
         match update(machine, has_snapshot).await.inspect_err(|error| tracing::warn!("{error}")) {
-            Ok(false) => "start the right one",
-            _ => "replace this node, because its state can lack commands",
+            Ok(false) => "start the right program",
+            _ => "replace this node, because commands may be missing from its state",
         };
     let own = machine.kind;
     let reason = format!(
-        "most voters run a {other}, but this node runs a {own}. If its program is wrong, {remedy}"
+        "most voters run a {other}, but this node runs a {own}. If this node runs the wrong \
+         program, {remedy}"
     );
     node.local.stop_reason.get_or_init(|| reason);
     crate::core::shutdown(&node.local.raft).await;

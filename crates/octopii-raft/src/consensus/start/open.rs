@@ -80,7 +80,8 @@ impl Storage {
         }
         if last < log.purged() {
             return Err(StartError::InvalidState(format!(
-                "{} lacks the snapshot that the log continues: start the node with its own state machine, or replace it",
+                "the log continues from a snapshot that is missing from {}: start the node with \
+                 the state machine that wrote this data, or replace the node",
                 self.state_dir.display()
             )));
         }
@@ -105,7 +106,7 @@ impl Storage {
                 None
             }
             Err(error @ SnapshotError::Damaged { .. }) => {
-                tracing::warn!("{error}; the next checkpoint replaces it");
+                tracing::warn!("{error}; the next checkpoint will replace this file");
                 None
             }
             Err(error) => return Err(error.into()),
@@ -136,7 +137,7 @@ impl Storage {
         {
             return Err(damage.into());
         }
-        tracing::warn!("{damage}; building it again");
+        tracing::warn!("{damage}; rebuilding the store");
         // fjall uses the real file system directly.
         let removed = if self.vfs.is_simulated() {
             self.vfs.remove_file(&path)

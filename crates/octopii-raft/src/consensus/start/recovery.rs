@@ -77,7 +77,7 @@ impl SnapshotRecovery {
                     Ok(()) => {
                         tracing::info!(
                             node = id,
-                            "replaced the damaged snapshot by the snapshot of another member"
+                            "replaced the damaged snapshot with a snapshot from another member"
                         );
                         return Ok(());
                     }

@@ -175,7 +175,7 @@ impl BalancedCall<'_> {
             _ if prepared.progress.is_surely_unsent() => Some(
                 Status::new(
                     Code::Unavailable,
-                    format!("the server at {} takes no calls", member.addr),
+                    format!("the server at {} does not accept calls", member.addr),
                 )
                 .declined(),
             ),

@@ -74,7 +74,7 @@ impl Servers {
         let parsed: Result<Vec<_>, _> = addresses.into_iter().map(TryInto::try_into).collect();
         let list = match parsed {
             Ok(list) if list.is_empty() => {
-                Err("the list of servers is empty: name at least one".to_owned())
+                Err("the list of servers is empty: specify at least one server".to_owned())
             }
             Ok(list) => Ok(watch::channel(list).1),
             Err(error) => Err(error.to_string()),

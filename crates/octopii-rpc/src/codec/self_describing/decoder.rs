@@ -335,9 +335,10 @@ impl<'de> SeqAccess<'de> for Parts<'_, 'de> {
         match self.is_at_end() {
             false => seed.deserialize(&mut *self.decoder).map(Some),
             true if self.may_end => Ok(None),
-            true => {
-                Err(Error::new("a tuple lacks a field: give names to fields that can be missing"))
-            }
+            true => Err(Error::new(
+                "a field of a tuple is missing: if a field can be missing, use a struct with \
+                 named fields",
+            )),
         }
     }
 }

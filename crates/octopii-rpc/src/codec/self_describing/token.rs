@@ -221,6 +221,6 @@ fn too_large() -> Error {
 
 pub(super) fn too_many_names() -> Error {
     Error::new(format_args!(
-        "a value has at most {MAX_NAMES} names, of at most {MAX_NAME} bytes each"
+        "a value can have at most {MAX_NAMES} names, of at most {MAX_NAME} bytes each"
     ))
 }

@@ -188,8 +188,8 @@ async fn ask_policy(
         let terms = asked.terms(&question);
 
         if question.delete && !to.delete {
-            let message =
-                "nothing is removed here: send it without that, or have the receiver allow it";
+            let message = "the receiver does not allow deleting files: send without `--delete`, \
+                or have the receiver allow deletion";
             return Err(Refusal::new(FailureCode::Rejected, message));
         }
         Ok((Grant { to, terms, is_privileged, missing_snapshot: None }, is_fresh))
@@ -240,7 +240,8 @@ async fn admit_link_dest(
     let [Component::ParentDir, Component::Normal(name)] = dir.components().collect::<Vec<_>>()[..]
     else {
         return Err(refuse(
-            "without ssh, --link-dest names a directory beside the new one, as in ../yesterday",
+            "without ssh, --link-dest must be a directory next to the new copy, such as \
+             ../yesterday",
         ));
     };
 
@@ -259,8 +260,8 @@ async fn admit_link_dest(
         // The copy of another sender would make the receiver choose a numbered name.
         Ok(older) if older.path == to.name => older,
         _ => {
-            let why = "this sender could not update it; leave --link-dest out, or have the \
-                       receiver use `--existing replace`";
+            let why = "a sender can link only from a directory that it is allowed to update; \
+                       leave --link-dest out, or have the receiver use `--existing replace`";
             return Err(refuse(why));
         }
     };

@@ -31,9 +31,10 @@ use crate::receiver::write::archived::ArchiveRules;
 use crate::released_text::OWN_COPY;
 use crate::{EntryOutcome, Exclude, FailureCode, FailureReason, TransferError, display_path};
 
-const FOLDED: &str =
-    "the receiver's file system treats this name as equal to an earlier one: rename one of them";
-const ALIAS: &str = "the file system treats this name as equal to an existing one, or another program has just created it";
+const FOLDED: &str = "the receiver's file system treats this name as equal to another name in the \
+                      same directory: rename one of them";
+const ALIAS: &str = "the file system treats this name as equal to an existing name, or another \
+                     program has just created an entry with this name";
 
 /// What the policy has granted a transfer.
 pub(super) struct Grant {
@@ -346,7 +347,8 @@ impl Grant {
         if let Some(dir) = self.missing_snapshot.as_deref().or(unreadable).map(display_path) {
             let advice = "the path is relative to the new copy, as in ../yesterday";
             root.warnings.advise(format!(
-                "--link-dest {dir} is no readable directory, so nothing is linked from it; {advice}"
+                "--link-dest {dir} is not a readable directory, so nothing is linked from it; \
+                 {advice}"
             ));
         } else if matches!(self.terms.rules, RuleSet::Mirror) {
             snapshots.warnings = Some(Arc::clone(&root.warnings));

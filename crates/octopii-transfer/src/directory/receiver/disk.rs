@@ -166,8 +166,8 @@ impl ReceiverDisk {
             if inode.as_ref().is_some_and(|inode| inode.cost() > 0)
                 && rules.cost() > ATTRIBUTE_WINDOW / 2
             {
-                let why =
-                    "changed while too many extended attributes were in transfer: send it again";
+                let why = "changed while too many extended attributes were being transferred: \
+                    send it again";
                 return Ok(Some(Err(Settled::failed(
                     entry,
                     path,
@@ -335,7 +335,8 @@ impl ReceiverDisk {
             return removal.limited(0, 0).map_err(|error| match error {
                 TransferError::Unacceptable(refusal) if refusal.code == FailureCode::TooLarge => {
                     let message =
-                        "nothing was removed, because the source is empty: check it, or add `--force`";
+                        "nothing was removed, because the source is empty: check the source, or \
+                         add `--force`";
                     TransferError::unacceptable(FailureCode::Rejected, message)
                 }
                 error => error,

@@ -98,19 +98,22 @@ impl HardLink {
     /// Creates the link under the hidden name `at`. Blocks.
     pub(crate) fn stage(&self, base: &DirHandle, at: &Path) -> Result<(), EntryFailure> {
         self.originals.check(self.first)?;
-        let kind =
-            base.attributes(&self.first_path).map_err(failed("looking at its first name"))?.kind;
+        let kind = base
+            .attributes(&self.first_path)
+            .map_err(failed("looking up the target of the hard link"))?
+            .kind;
         // A relative target has another meaning in another directory.
         if kind == EntryKind::Link && !self.rules.is_privileged {
             let target = base.read_link(&self.first_path).map_err(failed("reading the link"))?;
             if !self.allows_links || !stays_inside(target.as_bytes(), self.depth) {
-                let why = "the symlink may point outside the directory, and the receiver lacks the option `--privileged`";
+                let why = "the symlink may point outside the directory, and the receiver runs \
+                    without the option `--privileged`";
                 return Err(EntryFailure::new(FailureReason::Link, why));
             }
         }
         match base.create_hard_link(at, &self.first_path) {
             Err(e) if kind == EntryKind::File => {
-                self.copy(base, at).map_err(failed("copying its first name"))?;
+                self.copy(base, at).map_err(failed("copying the target of the hard link"))?;
                 self.rules.warnings.add(
                     &self.path,
                     &format!("the receiver stored a copy in place of a hard link: {}", e.kind()),

@@ -258,7 +258,7 @@ impl ReceivePolicy for LargeFiles {
         if is_small(wanted.size) || offer.size != Some(wanted.size) {
             return Err(Refusal::new(
                 FailureCode::SizeMismatch,
-                "the file has another size than announced",
+                "the size of the file differs from the announced size",
             ));
         }
         Ok(Destination::File {

@@ -31,7 +31,8 @@ impl ReadOnlyDir {
     pub(crate) fn check(&self) -> Result<(), TransferError> {
         let Some(path) = self.unreadable.get() else { return Ok(()) };
         let message = format!(
-            "the mode of {} at the receiver does not let its owner read it: the changes in it cannot be predicted; correct the mode there",
+            "the mode of {} at the receiver does not let its owner read it, so a dry run cannot \
+             predict the changes in that directory: correct the mode at the receiver",
             display_path(path)
         );
         Err(TransferError::unacceptable(FailureCode::Rejected, message))

@@ -60,7 +60,7 @@ pub(super) fn look_up(
                 Some(vanished("was missing for a moment, so it was neither sent nor removed"))
             }
             Ok(_) => may_have_moved.then(|| {
-                vanished("can have moved during the transfer, so it was not removed: send again")
+                vanished("may have moved during the transfer, so it was not removed: send again")
             }),
             Err(error) if ViewError::Incomplete.is_cause_of(&error) => Some(vanished("")),
             Err(error) => Some(unreadable(&error)),

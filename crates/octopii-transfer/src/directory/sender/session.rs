@@ -182,8 +182,9 @@ impl TreeSender {
     /// A receiver of version 0.1.0 silently removes nothing after an entry has failed.
     fn explain_missing_removal(&self) {
         if self.plan.delete && self.state.lock().ledger.tally.failed > 0 {
-            let why = "nothing was removed, because the version of the receiver needs a transfer without omitted or \
-                       failed entries: update it";
+            let why = "nothing was removed, because the receiver's version of Octopii removes \
+                       files only if no entry was omitted or failed: update Octopii at the \
+                       receiver";
             self.settle_unlisted(vec![(
                 PathBuf::new(),
                 EntryError::new(FailureReason::Limit, why),
@@ -226,11 +227,14 @@ impl TreeSender {
             return refusal;
         }
         let message = if !self.plan.link_dest.is_empty() {
-            "its version cannot hard-link to older copies: update it, or send without the option `--link-dest`"
+            "its version of Octopii cannot hard-link to older copies: update Octopii there, or \
+             send without the option `--link-dest`"
         } else if self.plan.archive {
-            "its version cannot receive archives: update it, or send without the option `--archive`"
+            "its version of Octopii cannot receive archives: update Octopii there, or send \
+             without the option `--archive`"
         } else if self.max_delete.is_some() {
-            "its version cannot limit removals: update it, or send without the limit"
+            "its version of Octopii cannot limit removals: update Octopii there, or send without \
+             the limit"
         } else {
             return refusal;
         };

@@ -559,7 +559,8 @@ pub(crate) fn unreadable(error: &io::Error) -> EntryError {
 pub(crate) fn changed() -> EntryError {
     EntryError::new(
         FailureReason::Changed,
-        "changed while the directory was being sent: `--allow-changing` takes a file in use",
+        "changed while the directory was being sent: `--allow-changing` sends a file even if it \
+         changes",
     )
 }
 

@@ -28,9 +28,8 @@ impl Selection {
             let path: PathBuf =
                 path.components().filter(|part| *part != Component::CurDir).collect();
             if !path.components().all(|part| matches!(part, Component::Normal(_))) {
-                return Err(
-                    "a listed path is absolute or contains `..`: write it from the directory to send",
-                );
+                return Err("a listed path is absolute or contains `..`: make it relative to the \
+                    directory to send");
             }
             for above in path.ancestors().skip(1) {
                 listed.entry(above.to_owned()).or_insert(Depth::Entry);
@@ -69,7 +68,8 @@ impl Selection {
             }
             let text = path.to_str().filter(|text| !text.contains('\n'));
             let text = text.ok_or(
-                "with removal, a listed directory needs a name in UTF-8 without a line break",
+                "when deletion is on, the name of a listed directory must be valid UTF-8 without \
+                 a line break",
             )?;
             patterns.push_str("!/");
             for c in text.chars() {

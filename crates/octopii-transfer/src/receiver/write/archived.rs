@@ -54,7 +54,7 @@ impl ArchiveRules {
         if !self.is_privileged && inode.mode & SET_ID != 0 {
             self.warnings.add(
                 path,
-                "set-id bits were not kept: the receiver lacks the option `--privileged`",
+                "set-id bits were not kept: the receiver runs without the option `--privileged`",
             );
             inode.mode &= !SET_ID;
         }
@@ -64,7 +64,8 @@ impl ArchiveRules {
         if inode.attributes.len() < count {
             let message = match self.mode_mask {
                 0o777 => {
-                    "some extended attributes were not kept: the receiver lacks the option `--privileged`"
+                    "some extended attributes were not kept: the receiver runs without the option \
+                     `--privileged`"
                 }
                 _ => {
                     "some extended attributes or ACLs were not kept: the receiver limits permissions"
@@ -149,9 +150,10 @@ impl Archived {
         let rules = &self.rules;
         let found = target.status()?;
         if !rules.is_privileged && !self.has_owner(&found) {
-            rules
-                .warnings
-                .add(path, "owners were not kept: the receiver lacks the option `--privileged`");
+            rules.warnings.add(
+                path,
+                "owners were not kept: the receiver runs without the option `--privileged`",
+            );
         }
         let owner = if rules.is_privileged { self.inode.owner } else { None };
         let mut with_owner = found;

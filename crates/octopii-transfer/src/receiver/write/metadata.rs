@@ -62,7 +62,7 @@ impl FileMetadata {
         let warnings = Warnings::default();
         let set = warnings.set_attributes(path, modified, |time| file.set_attributes(mode, time));
         for warning in warnings.take("".as_ref()) {
-            tracing::warn!(path = %display_path(path), "the file has its content, but {}", warning.error.message);
+            tracing::warn!(path = %display_path(path), "the content of the file was stored, but {}", warning.error.message);
         }
         set.map_err(|e| TransferError::store("setting mode and time of", path, e))
     }

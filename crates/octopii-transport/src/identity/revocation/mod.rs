@@ -22,13 +22,15 @@ pub enum RevokeError {
     Signing(IdentityError),
     /// The list of revocations is full.
     #[error(
-        "the list of revocations is full: replace the authority (`octopii cluster replace-authority`); all old certificates \
-         then become invalid, and revocations of single certificates leave the list"
+        "the list of revocations is full: replace the authority (`octopii cluster \
+         replace-authority`). That makes all old certificates invalid, and removes the \
+         revocations of individual certificates from the list"
     )]
     Full,
     /// The revocation is in force, but could not be stored. A restart would lose it.
     #[error(
-        "the revocation is in force, but could not be stored, so a restart would lose it: {0}. Solve this problem and revoke again"
+        "the revocation is in force, but could not be stored, so a restart would lose it: {0}. \
+         Fix this error, then repeat the revocation"
     )]
     NotStored(String),
     /// The endpoint's runtime has shut down.

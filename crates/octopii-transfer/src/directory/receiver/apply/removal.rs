@@ -383,7 +383,10 @@ pub(crate) fn in_removal_order(
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("not removed, because new entries have appeared and the limit is reached: send again")]
+#[error(
+    "not removed, because new entries have appeared and the limit on deletions is reached: send \
+     again"
+)]
 struct LimitReached;
 
 fn not_removed(error: io::Error) -> EntryFailure {
@@ -395,8 +398,8 @@ fn not_removed(error: io::Error) -> EntryFailure {
     match error.kind() {
         io::ErrorKind::CrossesDevices => EntryFailure::new(
             FailureReason::NameConflict,
-            "another file system is mounted there: unmount it, or keep it elsewhere",
+            "another file system is mounted there: unmount it, or mount it elsewhere",
         ),
-        _ => failed("removing what the source no longer has")(error),
+        _ => failed("removing an entry that is no longer in the source")(error),
     }
 }

@@ -167,7 +167,7 @@ impl Requests {
         let free =
             self.service.vfs.free_space(&root.base_path.join(mount.unwrap_or(Path::new(""))));
         Ok(free
-            .map_err(failed("asking the free space"))?
+            .map_err(failed("checking the free space"))?
             .saturating_sub(self.service.options.min_free_space))
     }
 

@@ -240,7 +240,8 @@ impl Mirror {
         match self.links {
             AllowedLinks::Any => Ok(Node::Link(target.to_owned())),
             _ if !is_inside && !can_shorten => refuse(
-                "the symlink may point outside the directory, and the receiver lacks the option `--privileged`",
+                "the symlink may point outside the directory, and the receiver runs without the \
+                 option `--privileged`",
             ),
             AllowedLinks::None => {
                 refuse("the receiver does not accept symbolic links without its option `--links`")

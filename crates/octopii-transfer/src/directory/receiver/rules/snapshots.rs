@@ -117,9 +117,10 @@ impl Snapshots {
             // The sender gets no paths of the receiver.
             let name = display_path(self.dirs[0].file_name().unwrap_or_default().as_ref());
             warnings.advise(format!(
-                "--link-dest links nothing, because no file in {name} has the same path, content and metadata: \
-                 unless all have changed, name the older copy itself, not the directory above it"
-));
+                "--link-dest links nothing, because no file in {name} has the same path, content \
+                 and metadata as a source file: if you expected unchanged files, check that \
+                 --link-dest points to the older copy itself, not the directory above it"
+            ));
         }
     }
 

@@ -47,7 +47,8 @@ impl Root {
         let (base, real_path) = opened.map_err(|e| match e.kind() {
             io::ErrorKind::NotFound => {
                 let message =
-                    "the receiver has no directory for received directories yet: everything would be sent";
+                    "the receiver's destination directory does not exist yet, so everything would \
+                     be sent";
                 TransferError::unacceptable(FailureCode::Rejected, message)
             }
             _ => store("opening directory", e),
@@ -140,7 +141,8 @@ impl Opening<'_> {
             }
         }
 
-        let message = "all numbered names of the directory exist; send it under another name";
+        let message = "the directory's name and all its numbered alternatives are taken at the \
+                       receiver; send it under another name";
         Err(TransferError::unacceptable(FailureCode::Rejected, message))
     }
 
@@ -209,8 +211,8 @@ impl Opening<'_> {
             (EntryKind::Directory, _) => Ok(Found::Directory),
             (_, Existing::KeepBoth) => Ok(Found::Other),
             (EntryKind::Link, Existing::Replace) => {
-                let message = "the name exists at the receiver as a symbolic link, which is never followed; send it \
-                               under the name of the link's target";
+                let message = "the name exists at the receiver as a symbolic link, which is never \
+                    followed; send the directory under the name of the link's target";
                 Err(TransferError::unacceptable(FailureCode::Exists, message))
             }
             (_, existing) => Err(existing.refusal()),
@@ -321,7 +323,7 @@ impl Opening<'_> {
         let found = record.find().map_err(|e| self.failure("looking at", path, e))?;
         let own = match found {
             Some(owner) => owner.check_sender(claim).map(|()| owner),
-            None => Err("the receiver has no record that it received it"),
+            None => Err("the receiver has no record of receiving it"),
         };
         if let Ok(owner) = own
             && self.may_update(&owner)
@@ -359,8 +361,10 @@ impl Opening<'_> {
     fn keep_owner(&self, owner: Owner) -> Result<Access<Option<Owner>>, TransferError> {
         let Self { to, claim, .. } = self;
         if owner.is_doubtful && claim.delete && to.existing != Existing::Replace {
-            let message = "the receiver's file system has no creation times, and the directory has changed, so it may \
-                be a new one: nothing is removed from it, unless the receiver uses `--existing replace`";
+            let message = "the receiver cannot tell whether this is still the directory that it \
+                received earlier, because the directory has changed and the file system has no \
+                creation times: nothing is removed from the directory, unless the receiver uses \
+                `--existing replace`";
             return Err(TransferError::unacceptable(FailureCode::Rejected, message));
         }
 
@@ -397,8 +401,8 @@ fn busy() -> TransferError {
 
 fn not_mirrored(name: &Path, why: &str) -> TransferError {
     let message = format!(
-        "{} exists at the receiver, but {why}, so nothing was changed: send it under another name, or have the \
-         receiver use `--existing replace`",
+        "{} exists at the receiver, but {why}, so nothing was changed: send your directory under \
+         another name, or have the receiver use `--existing replace`",
         display_path(name)
     );
     TransferError::unacceptable(FailureCode::Exists, message)

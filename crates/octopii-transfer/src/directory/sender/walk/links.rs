@@ -59,7 +59,7 @@ impl Walk {
             Err(WalkError::LeftOut(name, EntryError::new(FailureReason::Link, why)))
         };
         if target.len() > MAX_TARGET {
-            return omit(name, "a symbolic link with too long a target", Remedy::ALL_CONTENT);
+            return omit(name, "a symbolic link whose target is too long", Remedy::ALL_CONTENT);
         }
 
         let is_inside = stays_inside(&target, self.levels.len() - 1);
@@ -101,10 +101,13 @@ impl Walk {
             return match as_link {
                 Some(option) => {
                     format!(
-                        "a share never follows symlinks; {option} keeps it, or use ssh and {as_content}"
+                        "a share never follows symlinks; {option} keeps the link, or use ssh and \
+                         {as_content}"
                     )
                 }
-                None => format!("a share never follows symlinks; use ssh and {as_content}"),
+                None => format!(
+                    "a share never follows symlinks; to get the content, use ssh and {as_content}"
+                ),
             };
         }
         match (self.has_content(path), as_link) {
@@ -186,7 +189,7 @@ impl Walk {
     pub(super) fn record_first_name(&mut self, path: &Path, status: &Status) {
         if !self.first_names.insert(status, self.next, path) {
             let message =
-                "too many files have hard links: further names of some may arrive as copies";
+                "too many files have hard links: some hard links may arrive as separate copies";
             self.warnings.add(path, message);
         }
     }
