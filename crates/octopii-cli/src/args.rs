@@ -69,7 +69,7 @@ pub(crate) enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         words: Vec<OsString>,
     },
-    /// Receive files without ssh: with a ticket, or from peers
+    /// Receive files without ssh, using a ticket or from peers
     Recv(Recv),
     /// Share directories for peers to fetch from, until Ctrl-C
     Share(Share),
@@ -156,16 +156,17 @@ impl Command {
 
 #[derive(Debug, Clone, ClapArgs)]
 pub(crate) struct DialArgs {
-    /// Protocol for connections; auto prefers UDP, and falls back to TCP while UDP does not work
-    /// [default: auto]
+    /// Protocol for outgoing connections. auto prefers UDP, and falls back to TCP when UDP does not
+    /// work [default: auto]
     #[arg(long, value_name = "KIND", env = "OCTOPII_TRANSPORT", global = true, value_parser = ssh::transport_among(&["auto", "udp", "tcp"]))]
     pub(crate) transport: Option<Transport>,
 }
 
 #[derive(Debug, Clone, ClapArgs)]
 pub(crate) struct IdentityArgs {
-    /// Certificate and key created by `octopii cluster issue`, or a .toml file with
-    /// `external_identity`. On loopback addresses, an identity is created automatically
+    /// File with the certificate and key, as created by `octopii cluster issue`. You can also give
+    /// a .toml file with an `external_identity` table. On loopback addresses, you need no file:
+    /// Octopii creates an identity automatically
     #[arg(long, value_name = "FILE", env = "OCTOPII_IDENTITY")]
     pub(crate) identity: Option<PathBuf>,
 }
@@ -181,15 +182,16 @@ pub(crate) struct Targeted<C: Subcommand> {
 
 #[derive(Debug, Clone, ClapArgs)]
 pub(crate) struct Target {
-    /// Nodes to ask, by default those of `octopii up`; the next one is tried if a node does not
-    /// answer
+    /// Addresses of the nodes to contact. If a node does not answer, the next address is tried. The
+    /// default is the local cluster that `octopii up` starts
     #[arg(long = "node", value_name = "ADDR", value_parser = parse::peers, env = "OCTOPII_NODES", global = true, default_value = LOCAL_NODES)]
     pub(crate) nodes: Vec<Addresses>,
-    /// Time limit; 0 for none
+    /// Time limit; 0 means no limit
     #[arg(long, value_name = "TIME", value_parser = parse::timeout, default_value = "10s", global = true)]
     pub(crate) timeout: Duration,
-    /// Certificate and key created by `octopii cluster issue`, or a .toml file with
-    /// `external_identity`. On loopback addresses, an identity is created automatically
+    /// File with the certificate and key, as created by `octopii cluster issue`. You can also give
+    /// a .toml file with an `external_identity` table. On loopback addresses, you need no file:
+    /// Octopii creates an identity automatically
     #[arg(long, value_name = "FILE", env = "OCTOPII_IDENTITY", global = true)]
     pub(crate) identity: Option<PathBuf>,
     #[command(flatten)]

@@ -58,7 +58,7 @@ pub(crate) fn routes() -> Router<Arc<App>> {
 
 #[derive(OpenApi)]
 #[openapi(
-    info(title = "Octopii", description = "The store, the methods and the files of an Octopii node."),
+    info(title = "Octopii", description = "The key-value store, the RPC methods and the files of an Octopii node."),
     paths(
         keys::get, keys::put, keys::delete, keys::list, keys::delete_prefix, transaction::commit, watch::watch,
         leases::grant, leases::renew, leases::revoke, leases::lock, leases::unlock, calls::methods, calls::call,
@@ -95,22 +95,23 @@ async fn openapi(_: Caller) -> Json<&'static utoipa::openapi::OpenApi> {
 
 #[derive(Serialize, ToSchema)]
 struct Token {
-    /// Id for `octopii http-token revoke`.
+    /// Id of the token, which you can pass to `octopii http-token revoke`.
     id: String,
     name: String,
     /// `client` or `operator`.
     role: &'static str,
-    /// Expiry time, in seconds since 1970. Null for a token from a token file.
+    /// Expiry time, as a Unix timestamp in seconds. Null if the token comes from
+    /// `--http-token-file`.
     expires: Option<u64>,
     read_only: bool,
-    /// Key prefixes that the token can access. If there are none, it can access all keys, unless it
-    /// is restricted to releases.
+    /// Key prefixes that the token can access. An empty list means all keys. The exception is a
+    /// token that is restricted to releases: there, an empty list means no keys.
     prefixes: Vec<Data>,
-    /// The releases that a restricted token can read. `*` stands for all.
+    /// The releases that the token can read, if the token is restricted. `*` means all releases.
     releases: Vec<String>,
 }
 
-/// Describes the token of the request
+/// Describes the token that was sent with this request
 #[utoipa::path(get, path = "/v1/token", tag = "access", responses((status = 200, description = "The token", body = Token)))]
 async fn token(caller: Caller) -> Json<Token> {
     let token = &caller.token;

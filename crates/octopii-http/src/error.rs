@@ -48,16 +48,16 @@ pub enum HttpError {
     },
 }
 
-/// Failure of a request.
+/// The response body of a failed request.
 #[derive(Debug, Clone, Serialize, ToSchema, thiserror::Error)]
 #[error("{message}")]
 #[schema(as = Error)]
 pub(crate) struct ApiError {
     #[serde(skip)]
     pub(crate) status: StatusCode,
-    /// Kind of the failure, for programs.
+    /// Machine-readable error code, such as `not_found`.
     pub(crate) code: &'static str,
-    /// Cause and remedy, for people.
+    /// Human-readable text that says what went wrong, and what to do about it.
     pub(crate) message: String,
 }
 

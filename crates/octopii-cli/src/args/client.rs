@@ -13,14 +13,14 @@ use crate::exit::{Failure, forbid};
 const TRANSACTION_HELP: &str = "\
 Conditions: value KEY VALUE, revision KEY REVISION, absent KEY
 Operations: put KEY VALUE, del KEY, get KEY
-If a condition does not hold, the exit code is 6.";
+If a condition is not met, the exit code is 6.";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum KvCommand {
     /// Print the value of a key
     Get {
         key: OsString,
-        /// Write exactly the bytes of the value, without a line break
+        /// Print exactly the bytes of the value, without a trailing newline
         #[arg(long)]
         raw: bool,
     },
@@ -28,12 +28,14 @@ pub(crate) enum KvCommand {
     #[command(allow_negative_numbers = true)]
     Put {
         key: OsString,
-        /// The value. If neither it nor --file is given, it is read from standard input
+        /// The value to store. If you give neither VALUE nor --file, the value is read from
+        /// standard input
         value: Option<OsString>,
-        /// Take the value from this file
+        /// Read the value from this file
         #[arg(long, value_name = "PATH", conflicts_with = "value")]
         file: Option<PathBuf>,
-        /// Only if the key was last changed at this revision; 0 if it must not exist
+        /// Set the key only if it was last changed at this revision. With 0, set the key only if it
+        /// does not exist yet
         #[arg(long, value_name = "REVISION")]
         if_revision: Option<u64>,
         /// Remove the key after this time, such as 30s
@@ -43,49 +45,49 @@ pub(crate) enum KvCommand {
     /// Remove a key
     Del {
         key: OsString,
-        /// Remove all keys that begin with KEY: atomically up to 4 MiB of keys, and otherwise in
-        /// steps
+        /// Remove all keys that begin with KEY. The removal is atomic if the keys add up to at most
+        /// 4 MiB. Otherwise, they are removed in several steps
         #[arg(long)]
         prefix: bool,
-        /// Do not ask for confirmation before an empty prefix removes all keys
+        /// Do not ask for confirmation if the prefix is empty, which removes all keys
         #[arg(long, requires = "prefix")]
         yes: bool,
     },
-    /// Print keys and values, all at one revision
+    /// Print keys and their values, as a consistent snapshot of one revision
     List {
         #[command(flatten)]
         prefix: Prefix,
-        /// Print no values
+        /// Print only the keys, without their values
         #[arg(long)]
         keys: bool,
         /// Print only the first N keys
         #[arg(long, value_name = "N")]
         limit: Option<usize>,
-        /// First print the revision of the listing, and the revision to pass to `kv watch --from`,
-        /// even if there are no keys
+        /// Before the keys, print the revision of the listing, and the revision to pass to `kv
+        /// watch --from`. Both are printed even if there are no keys
         #[arg(long)]
         with_revision: bool,
     },
-    /// Print changes as they happen, or run a command after them, until Ctrl-C
+    /// Watch keys until Ctrl-C, and print each change or run a command when they change
     Watch {
         #[command(flatten)]
         prefix: Prefix,
         /// Watch only the key that equals PREFIX
         #[arg(long, conflicts_with = "option")]
         exact: bool,
-        /// Begin at this revision instead of now
+        /// Start watching at this revision, instead of at the next change
         #[arg(long, value_name = "REVISION")]
         from: Option<u64>,
-        /// Stop after N revisions with changes, or N runs of the command
+        /// Exit after N revisions that changed a watched key, or after the command has run N times
         #[arg(long, value_name = "N")]
         count: Option<u64>,
-        /// Run this command at the start and after changes, and again if it fails. Needs a PREFIX
-        /// before the `--`
+        /// Command to run once at the start, and again whenever the keys change. If the command
+        /// fails, it is retried. You must give a PREFIX before the `--`; use '' for all keys
         #[arg(last = true)]
         command: Vec<OsString>,
     },
-    /// Write keys and values as lines of JSON, all at one revision. Skips keys that are attached to
-    /// a lease
+    /// Print keys and values as JSON Lines, as a consistent snapshot of one revision. Skips keys
+    /// that are attached to a lease
     Export {
         #[command(flatten)]
         prefix: Prefix,
@@ -93,8 +95,8 @@ pub(crate) enum KvCommand {
     /// Import keys from a file, after validating the whole file. Skips keys that are attached to a
     /// lease
     Import {
-        /// Output of `kv export` or `etcdctl get --prefix -w json`; without it or with -, standard
-        /// input
+        /// File with the output of `kv export` or `etcdctl get --prefix -w json`. If you omit FILE
+        /// or give -, standard input is read
         file: Option<PathBuf>,
     },
     /// Check and change several keys in one atomic transaction
@@ -104,17 +106,19 @@ pub(crate) enum KvCommand {
         #[arg(required = true, value_name = "WORD", allow_negative_numbers = true)]
         words: Vec<OsString>,
     },
-    /// Run a command while holding a lock; $OCTOPII_LOCK_TOKEN is its fencing token
+    /// Run a command while holding a lock. The command gets the fencing token of the lock in
+    /// $OCTOPII_LOCK_TOKEN
     Lock {
         name: String,
         /// Time after which the lock is released if this process dies
         #[arg(long, value_name = "TIME", value_parser = parse::duration, default_value = "10s")]
         ttl: Duration,
-        /// Give up after this time, with exit code 6; 0s tries once. By default, wait indefinitely,
-        /// even through outages
+        /// How long to wait for the lock before giving up with exit code 6. 0s tries only once. By
+        /// default, Octopii waits indefinitely, even while the cluster is down
         #[arg(long, value_name = "TIME", value_parser = parse::duration)]
         wait: Option<Duration>,
-        /// The command and its arguments. It is killed with its children if the lock is lost
+        /// The command and its arguments. If the lock is lost, the command and its child processes
+        /// are killed
         #[arg(last = true, required = true)]
         command: Vec<OsString>,
     },
@@ -126,7 +130,8 @@ pub(crate) enum KvCommand {
         /// Time after which the key is removed if this process dies
         #[arg(long, value_name = "TIME", value_parser = parse::duration, default_value = "10s")]
         ttl: Duration,
-        /// The command and its arguments. It is killed with its children if the key is lost
+        /// The command and its arguments. If the key is lost, for example because it expires, the
+        /// command and its child processes are killed
         #[arg(last = true, required = true)]
         command: Vec<OsString>,
     },
@@ -134,7 +139,7 @@ pub(crate) enum KvCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct Prefix {
-    /// Only keys that begin with this text
+    /// Select only the keys that begin with this text
     prefix: Option<OsString>,
     /// Another way to give the prefix, for consistency with `kv del`
     #[arg(long = "prefix", value_name = "PREFIX")]
@@ -171,22 +176,23 @@ pub(crate) struct Call {
     /// Peer to call, such as 127.0.0.1:4701 or node1.example.com:4701
     #[arg(value_name = "PEER", value_parser = parse::peer)]
     pub(crate) peer: Address,
-    /// Method to call, such as bank.balance; without it the methods are listed. With --list: prefix
-    /// of the names to list
+    /// Method to call, such as bank.balance. If you omit it, the methods of the peer are listed.
+    /// With --list, only the methods whose names begin with this text are listed
     pub(crate) method: Option<String>,
-    /// Request in JSON: null for no argument, an array for several, or an object with their names.
-    /// Methods with streamed requests read them from standard input instead, one per line
+    /// The request, as JSON. If the method has no arguments, use null. If it has several, use an
+    /// array, or an object with the argument names as keys. If the method expects a stream of
+    /// requests, they are read from standard input instead, one per line
     pub(crate) request: Option<String>,
     /// List the methods of the peer with their request and response types
     #[arg(long)]
     pub(crate) list: bool,
-    /// Send the request without checking it against the method's type
+    /// Send the request without checking it against the method's request type
     #[arg(long)]
     pub(crate) unchecked: bool,
     /// Print the response metadata on standard error
     #[arg(long, short)]
     pub(crate) verbose: bool,
-    /// Time limit; 0 for none
+    /// Time limit; 0 means no limit
     #[arg(long, value_name = "TIME", value_parser = parse::timeout, default_value = "10s")]
     pub(crate) timeout: Duration,
     #[command(flatten)]

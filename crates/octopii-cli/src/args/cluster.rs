@@ -29,29 +29,30 @@ pub(super) fn release(text: &str) -> Result<String, String> {
 
 #[derive(Debug, Args)]
 pub(crate) struct RightsArgs {
-    /// For --role client: allow only keys and locks with this prefix, and neither calls nor files;
-    /// repeatable
+    /// For --role client: restrict the client to keys and locks whose names begin with PREFIX. The
+    /// client then cannot make RPC calls or transfer files; repeatable
     #[arg(long = "prefix", value_name = "PREFIX")]
     prefixes: Vec<OsString>,
-    /// For --role client: allow reading and following this release (* for all releases), and deny
-    /// everything that no other option allows; repeatable
+    /// For --role client: restrict the client to reading and following this release (* for all
+    /// releases). To allow anything else, add options such as --prefix; repeatable
     #[arg(long, value_name = "RELEASE", value_parser = release)]
     follow: Vec<String>,
-    /// Like --follow, but also allow publishing and changing the release. A client without this
-    /// option cannot change any release
+    /// Like --follow, but also let the client publish and change the release. Clients can change a
+    /// release only if they have this permission
     #[arg(long, value_name = "RELEASE", value_parser = release, conflicts_with = "read_only")]
     publish: Vec<String>,
-    /// For --role client: allow no writes, no calls and no sending of files
+    /// For --role client: do not let the client write, make RPC calls or send files
     #[arg(long)]
     read_only: bool,
-    /// For --role client: make the certificate expire this long from now. Automatic renewal does
-    /// not extend the expiry date
+    /// For --role client: make the certificate expire after this time, counted from now. Automatic
+    /// renewal does not extend the expiry date
     #[arg(long, value_name = "TIME", value_parser = parse::duration)]
     certificate_ttl: Option<Duration>,
-    /// Allow calls and messages despite --prefix and --read-only
+    /// Allow RPC calls and messages, which --prefix and --read-only would otherwise forbid
     #[arg(long)]
     allow_calls: bool,
-    /// Allow file transfers despite --prefix. With --read-only, allow only fetching
+    /// Allow file transfers, which --prefix would otherwise forbid. With --read-only, the client
+    /// can fetch files, but cannot send them
     #[arg(long)]
     allow_files: bool,
 }
@@ -104,18 +105,19 @@ impl RightsArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// Show the members with their progress, disk and traffic, and what needs attention; fails
-    /// unless the nodes form one cluster that can commit a write
+    /// Show the replication progress, disk space and traffic of each member, and any problems.
+    /// Fails unless the nodes form one cluster that can commit a write
     Status {
-        /// Repeat the check until it succeeds, for up to this time
+        /// Repeat the check until it succeeds, or until this time has passed
         #[arg(long, value_name = "TIME", value_parser = parse::duration)]
         wait: Option<Duration>,
-        /// Also fail unless it is safe to stop this member, that is, the others can elect a leader
-        /// and accept writes without it
+        /// Also check that it is safe to stop this member. The command fails if the remaining
+        /// members could not elect a leader and accept writes
         #[arg(long, value_name = "ID")]
         may_stop: Option<NodeId>,
     },
-    /// Add a running empty node as a learner: it receives the log but does not vote
+    /// Add a node as a learner, which receives the log but does not vote. The node must be running,
+    /// and must have no data yet
     Add {
         id: NodeId,
         /// Address at which the other members reach the node, such as 10.0.0.4:4701 or
@@ -123,37 +125,39 @@ pub(crate) enum ClusterCommand {
         #[arg(value_parser = parse::peer)]
         addr: Address,
     },
-    /// Turn a learner that has caught up into a voter
+    /// Turn a learner into a voter. The learner must have caught up with the log
     Promote { id: NodeId },
     /// Remove a member, unless the cluster would lose its quorum
     Remove {
         /// Id or address of the member
         #[arg(value_parser = member)]
         member: MemberName,
-        /// Continue even if some release would not be stored on a majority of the remaining voters,
-        /// and list the versions that are lost
+        /// Remove the member even if a majority of the remaining voters would not have a copy of
+        /// every release. The command lists the versions that are lost
         #[arg(long)]
         force: bool,
     },
-    /// Replace a member, such as a dead one: promote a learner in its place, and remove the member
+    /// Replace a member, for example after it has died: promote a learner in its place, and remove
+    /// the old member
     Replace {
         /// Id or address of the member
         #[arg(value_parser = member)]
         old: MemberName,
         /// Id of the learner [default: the most up-to-date learner that is running]
         new: Option<NodeId>,
-        /// Continue even if some release would not be stored on a majority of the new voters, and
-        /// list the versions that are lost
+        /// Replace the member even if a majority of the new voters would not have a copy of every
+        /// release. The command lists the versions that are lost
         #[arg(long)]
         force: bool,
     },
-    /// Change the address of a member. It must already be running at the new address, with its data
+    /// Change the address of a member. The member must already be running at the new address, with
+    /// its existing data
     Move {
         id: NodeId,
         #[arg(value_parser = parse::peer)]
         addr: Address,
     },
-    /// Save the replicated state at one revision, while the cluster runs
+    /// Back up the replicated state, as a snapshot of one revision, while the cluster keeps running
     Backup {
         /// New file for the backup (mode 0600); - for standard output
         file: PathBuf,
@@ -164,7 +168,7 @@ pub(crate) enum ClusterCommand {
     },
     /// Prepare the first node of a new cluster from a backup
     Restore {
-        /// The backup; - for standard input
+        /// The backup file; - for standard input
         file: PathBuf,
         /// New data directory for the node
         #[arg(long, value_name = "DIR")]
@@ -172,90 +176,99 @@ pub(crate) enum ClusterCommand {
     },
     /// After a permanent loss of quorum, turn a stopped surviving node into a single-node cluster
     Recover {
-        /// Data directory of the survivor
+        /// Data directory of the surviving node
         #[arg(long, value_name = "DIR")]
         data_dir: PathBuf,
-        /// The node's releases.dir setting, if it has one; needed to list the missing versions
+        /// If the node has the setting releases.dir, pass its value here. The command needs it to
+        /// list the release versions that are missing on this node
         #[arg(long, value_name = "DIR")]
         releases_dir: Option<PathBuf>,
         /// Do not ask for confirmation, even though acknowledged writes can be lost
         #[arg(long)]
         yes: bool,
     },
-    /// Transfer leadership to another healthy voter
+    /// Transfer leadership to another voter, which must be healthy
     TransferLeader {
         id: NodeId,
-        /// Wait for the election, up to --timeout, and fail unless this voter becomes the leader
+        /// Wait for the election, and fail unless the chosen voter becomes the leader. --timeout
+        /// limits the wait
         #[arg(long)]
         wait: bool,
     },
     /// Create the certificate authority (CA) of a new cluster, and an identity for its operator
     Init {
-        /// File for the authority (mode 0600). Everyone who can read it can admit nodes
+        /// File in which to create the authority (mode 0600). Anyone who can read this file can add
+        /// nodes to the cluster
         #[arg(long, value_name = "FILE", default_value = "octopii-authority.pem")]
         authority: PathBuf,
         /// File for the operator's identity (mode 0600)
         #[arg(long, value_name = "FILE", default_value = "octopii-operator.pem")]
         operator: PathBuf,
     },
-    /// Revoke all certificates of a node permanently, or one certificate, and close its connections
-    /// on all nodes. Remove the node from the membership as well
+    /// Permanently revoke all certificates of a node, or a single certificate. Every node closes
+    /// the connections that use a revoked certificate. If you revoke a member, also remove it from
+    /// the cluster
     Revoke {
         /// Id of the node
         #[arg(required_unless_present = "certificate", conflicts_with = "certificate")]
         id: Option<NodeId>,
-        /// Revoke only the certificate with this hash, such as a replaced one. If a key was stolen,
-        /// revoke the whole node instead, because whoever has the key can renew the certificate
+        /// Revoke only the certificate with this hash, such as a certificate that you have
+        /// replaced. If a private key was stolen, revoke the whole node instead, because the thief
+        /// can use the key to renew the certificate
         #[arg(long, value_name = "HASH")]
         certificate: Option<CertificateHash>,
-        /// Sign with the authority in this file instead of on the issuing node
+        /// Sign the revocation with the certificate authority in this file, instead of asking the
+        /// issuing node to sign it
         #[arg(long, value_name = "FILE")]
         authority: Option<PathBuf>,
         /// Do not ask for confirmation before revoking a member
         #[arg(long)]
         yes: bool,
-        /// Send the revocation to each `recv` or `share` process listed in --node, whatever its
-        /// role, instead of to a cluster
+        /// Send the revocation to `recv` or `share` processes instead of to a cluster. List all of
+        /// the processes in --node. They can have any role
         #[arg(long, requires = "authority")]
         at_receivers: bool,
     },
     /// List the revoked nodes and certificates
     Revoked,
-    /// List the certificates that the issuing node has issued, with node, time, address and
-    /// permissions
+    /// List the certificates that the issuing node has issued, each with its node id, time of
+    /// issue, address and permissions
     Issued {
-        /// Only certificates of this node
+        /// List only the certificates of this node
         id: Option<NodeId>,
     },
-    /// Create the files for replacing the certificate authority in three steps
+    /// Create the files that you need to replace the certificate authority, which is a three-step
+    /// procedure
     #[command(alias = "succeed", after_help = "docs/operations/identity.md describes the steps.")]
     ReplaceAuthority {
         /// File of the current authority
         #[arg(long, value_name = "FILE", default_value = "octopii-authority.pem")]
         authority: PathBuf,
-        /// Existing directory for the new files (mode 0600)
+        /// Existing directory in which to create the new files. The files get mode 0600
         #[arg(long, value_name = "DIR", default_value = ".")]
         out: PathBuf,
     },
-    /// Replace the keys and certificates of the nodes in --node while they run
+    /// Give each node listed in --node a new key and certificate, without a restart
     Rotate {
-        /// Node that issues the certificates; by default each node issues its own
+        /// Address of the node that issues the new certificates. By default, each node issues its
+        /// own certificate
         #[arg(long, value_name = "ADDR", value_parser = parse::peer)]
         issuer: Option<Address>,
-        /// Renew these members instead, in this order. --node then needs to name only one member of
-        /// the cluster
+        /// Give new keys to the members with these ids, in this order, instead of to the nodes in
+        /// --node. For --node, the address of any one member is then enough
         #[arg(long, value_name = "ID", value_delimiter = ',')]
         member: Vec<NodeId>,
     },
-    /// Issue an identity for a node or a client
+    /// Issue an identity (a certificate and its key) for a node or a client
     Issue {
-        /// File of the authority
+        /// File with the certificate authority, created by `octopii cluster init`
         #[arg(long, value_name = "FILE", default_value = "octopii-authority.pem")]
         authority: PathBuf,
         /// Id of the node
         #[arg(long)]
         id: NodeId,
-        /// Permissions: member (a node), operator (administration) or client
+        /// Role of the certificate: member for a node of the cluster, operator for an
+        /// administrator, or client
         #[arg(long, default_value_t = PeerRole::Member)]
         role: PeerRole,
         /// File for the identity (mode 0600)
@@ -268,20 +281,21 @@ pub(crate) enum ClusterCommand {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TokenCommand {
-    /// Print a token with which one node can join. Keep it secret like a password
+    /// Print a token that lets one node join the cluster. Keep the token secret, like a password
     Create {
-        /// Permissions: member (a node), operator (administration) or client
+        /// Role of the certificate: member for a node of the cluster, operator for an
+        /// administrator, or client
         #[arg(long, default_value_t = PeerRole::Member)]
         role: PeerRole,
         /// Time until the token expires
         #[arg(long, value_name = "TIME", value_parser = parse::duration, default_value = "1h")]
         ttl: Duration,
-        /// Id of the joining node; by default a free one. To extend a client's --certificate-ttl,
-        /// create a new token with its id
+        /// Id of the joining node. By default, an unused id is chosen. To give a client more time
+        /// than its --certificate-ttl allows, create a new token with that client's id
         #[arg(long)]
         id: Option<NodeId>,
-        /// Address at which joining nodes reach the issuing node (IP:PORT or HOST:PORT),
-        /// repeatable; by default its listening address
+        /// Address at which joining nodes reach the issuing node (IP:PORT or HOST:PORT);
+        /// repeatable. The default is the address that the issuing node listens on
         #[arg(long = "address", value_name = "ADDR")]
         addresses: Vec<String>,
         #[command(flatten)]

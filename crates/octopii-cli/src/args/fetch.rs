@@ -13,12 +13,12 @@ use super::{IdentityArgs, SshArgs, parse};
 
 #[derive(Debug, Args)]
 pub(crate) struct Share {
-    /// Directories or files to share. Peers can read everything in them, and change nothing. Each
-    /// one appears under its own name
+    /// Directories or files to share. Each is shared under its own name, such as `logs` for
+    /// /var/logs. Peers can read everything that you share, but cannot change it
     #[arg(required = true, value_name = "DIR")]
     pub(crate) dirs: Vec<PathBuf>,
-    /// Allow `get --archive`, which also reads owners, extended attributes and the targets of all
-    /// symbolic links
+    /// Allow peers to use `get --archive`. They can then also read owners, extended attributes and
+    /// the targets of all symbolic links
     #[arg(long, short)]
     pub(crate) archive: bool,
     /// UDP address to listen on
@@ -35,8 +35,8 @@ pub(crate) struct Share {
 
 #[derive(Debug, Args)]
 pub(crate) struct Ls {
-    /// Path on an ssh host, such as web1:/srv. Or a peer and a shared directory, such as
-    /// web1:4700:logs; without a directory, list all that the peer shares
+    /// What to list: a path on an ssh host, such as web1:/srv, or a directory that a peer shares,
+    /// such as web1:4700:logs. If you give a peer without a directory, all of its shares are listed
     #[arg(value_name = "HOST:[PATH] | PEER:[PATH]")]
     pub(crate) from: OsString,
     #[command(flatten)]
@@ -51,31 +51,32 @@ pub(crate) struct Ls {
 )]
 pub(crate) struct Get {
     /// The sources, and then the destination [default: the current directory]. A source is one of:
-    ///   web1:logs/app.log   on a host that ssh reaches
-    ///   'web1:logs/*.log'   all matches there
-    ///   web1:4700:logs/a    shared by a peer
-    /// DEST is the name of the copy. If it ends with a slash, or there are several sources, it is the directory to copy into. Use - for standard output
+    ///   web1:logs/app.log   a path on an ssh host
+    ///   'web1:logs/*.log'   all matching paths on that host
+    ///   web1:4700:logs/a    a path that a peer shares
+    /// DEST is the name of the copy. If DEST ends with a slash, or there are several sources, DEST is the directory to copy into. To write to standard output, use - as DEST
     #[arg(required = true, value_name = "PEER:PATH... [DEST]", verbatim_doc_comment)]
     pub(crate) from: Vec<OsString>,
-    /// Fetch the file with this SHA-256 from the first of the peers that has it
+    /// Fetch the file with this SHA-256 checksum from the first listed peer that has the file
     #[arg(long, value_name = "HEX", value_parser = parse::digest, conflicts_with = "watch")]
     pub(crate) sha256: Option<Digest>,
-    /// What to do if the name already exists: keep-both, replace, skip or refuse. keep-both adds a
-    /// suffix to the new name, as in `report (1).txt`, but updates a directory that came from the
-    /// same source. The default is keep-both from a peer, and replace over ssh, with one exception:
-    /// in `get web1:site www`, if the directory www has files and is not an earlier copy of this
-    /// source, it is left alone, and the copy becomes `www (1)`. To update www itself, write `get
-    /// web1:site/ www`
+    /// What to do if a file or directory with the same name already exists: keep-both, replace,
+    /// skip or refuse. keep-both stores the new copy under a name such as `report (1).txt`.
+    /// However, if an existing directory came from the same source, keep-both updates that
+    /// directory. The default is keep-both when you fetch from a peer, and replace over ssh. There
+    /// is one exception. Suppose that the directory www has files, and is not an earlier copy of
+    /// web1:site. Then `get web1:site www` leaves www alone, and creates `www (1)`. To update www
+    /// itself, write `get web1:site/ www`
     #[arg(long, value_name = "POLICY")]
     pub(crate) existing: Option<Existing>,
     /// Name of the new file or directory. DEST is then the directory that contains it
     #[arg(long = "as", value_name = "NAME")]
     pub(crate) name: Option<OsString>,
-    /// With --delete: also delete everything if the source is empty
+    /// Allow --delete even if the source directory is empty. This deletes everything in the copy
     #[arg(long, requires = "delete", help_heading = DIRECTORIES)]
     pub(crate) force: bool,
-    /// For directories: do not create symbolic links. By default, those that point inside the
-    /// directory are created
+    /// For directories: do not copy any symbolic links. By default, `get` copies the symbolic links
+    /// that point inside the directory
     #[arg(long, conflicts_with_all = ["links", "archive"], help_heading = METADATA)]
     pub(crate) no_links: bool,
     #[command(flatten)]

@@ -40,13 +40,13 @@ const CLUSTER_GROUPS: [Group; 4] = [
 /// The options that `send -h` and `get -h` show, each in one line.
 const EVERYDAY_OPTIONS: [(&str, &str); 8] = [
     ("archive", "Also preserve symlinks, owners and attributes"),
-    ("delete", "Delete files in the copy that the source lacks"),
+    ("delete", "Delete files in the copy that are not in the source"),
     ("exclude", "Leave out paths that match, as in .gitignore"),
     ("as", "Give the copy another name"),
     ("watch", "Keep transferring changes until Ctrl-C"),
     ("dry-run", "Only list what would change"),
     ("verbose", "List what changes"),
-    ("rsh", "The ssh command, such as 'ssh -p 2222'"),
+    ("rsh", "ssh command, e.g. 'ssh -p 2222 -i KEY'"),
 ];
 
 const EXIT_CODES_AND_VARIABLES: &str = "\
@@ -57,21 +57,21 @@ Exit codes:
   3    unknown outcome (a change may have been made)
   4    no node could be reached
   5    the key or the release does not exist
-  6    a condition does not hold
+  6    a condition was not met
   130  interrupted
 
-Environment (`octopii node --help` has the variables of a node):
+Environment variables (for those of a node, see `octopii node --help`):
   OCTOPII_NODES      nodes to contact, for client commands (--node)
   OCTOPII_TRANSPORT  auto, udp or tcp, for outgoing connections (--transport)
-  OCTOPII_IDENTITY   certificate and key of clients (--identity), not of nodes
+  OCTOPII_IDENTITY   identity of client commands (--identity); nodes ignore it
   OCTOPII_EXTERNAL_IDENTITY_*
-                     a company's certificate, for clients without --identity
-  OCTOPII_TICKET     ticket for `send` and `recv`, hidden from other users
+                     certificate from your company's CA, instead of --identity
+  OCTOPII_TICKET     ticket for `send` and `recv`; keeps it out of `ps` output
   OCTOPII_SSH        ssh command to use (-e)
   OCTOPII_DATA_PORT  UDP port for the data on an ssh host (--data-port)
   OCTOPII_PROGRAMS   directory of octopii binaries for other architectures
-  OCTOPII_STATE_DIR  directory of the CA that this user's local nodes share
-  OCTOPII_LOG        what to log to standard error, such as debug";
+  OCTOPII_STATE_DIR  directory with the CA that your local nodes share
+  OCTOPII_LOG        log level for standard error, such as debug";
 
 /// Returns the commands with their whole help. It parses as [`Args::command`] does, but takes
 /// longer to build.

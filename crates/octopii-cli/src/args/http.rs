@@ -15,7 +15,8 @@ use super::parse;
 #[command(next_help_heading = "HTTP")]
 pub(crate) struct HttpArgs {
     /// TCP address for the JSON gateway, the metrics and the status page, such as 127.0.0.1:4780.
-    /// Any address but loopback needs TLS
+    /// Unless this is a loopback address, you must also set up TLS with --http-certificate and
+    /// --http-key
     #[arg(long, value_name = "ADDR", value_parser = parse::address)]
     pub(crate) http: Option<SocketAddr>,
     /// Certificate chain for TLS (PEM)
@@ -24,8 +25,8 @@ pub(crate) struct HttpArgs {
     /// Private key for TLS (PEM)
     #[arg(long, value_name = "FILE")]
     http_key: Option<PathBuf>,
-    /// File with a bearer token for this process; created if it is missing [default without a
-    /// cluster: a temporary one]
+    /// File with a bearer token that works only for this process. The file is created if it is
+    /// missing [default without a cluster: a temporary token]
     #[arg(long, value_name = "FILE")]
     http_token_file: Option<PathBuf>,
 }
@@ -43,27 +44,28 @@ impl HttpArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum HttpTokenCommand {
-    /// Print a new token, which works at every node. Keep it secret like a password
+    /// Print a new token, which every node of the cluster accepts. Keep the token secret, like a
+    /// password
     Create {
         /// Name to show in `octopii http-token list`
         #[arg(long, default_value = "")]
         name: String,
-        /// Role that RPC handlers see for the caller: client or operator. An operator can also
-        /// change keys that are attached to another token's lease
+        /// Role of the token: client or operator. RPC handlers see this as the caller's role. An
+        /// operator token can also change keys that are attached to another token's lease
         #[arg(long, default_value_t = PeerRole::Client)]
         role: PeerRole,
         /// Time until the token expires
         #[arg(long, value_name = "TIME", value_parser = parse::duration, default_value = "30d")]
         ttl: Duration,
-        /// Allow no writes, calls or uploads
+        /// Do not let the token write, make RPC calls or upload files
         #[arg(long)]
         read_only: bool,
-        /// Allow only keys with this prefix, and neither calls nor files; repeatable. A lock is the
-        /// key locks/NAME
+        /// Restrict the token to keys that begin with PREFIX; repeatable. The token then cannot
+        /// make RPC calls or transfer files. The lock NAME counts as the key locks/NAME
         #[arg(long = "prefix", value_name = "PREFIX")]
         prefixes: Vec<OsString>,
-        /// Allow reading this release (* for all releases), and deny everything that no other
-        /// option allows; repeatable
+        /// Restrict the token to reading this release (* for all releases). To allow access to keys
+        /// as well, add --prefix; repeatable
         #[arg(long = "release", value_name = "RELEASE", value_parser = super::cluster::release)]
         releases: Vec<String>,
     },

@@ -10,7 +10,7 @@ use super::http::HttpArgs;
 use super::{DialArgs, parse};
 
 const VARIABLES: &str = "\
-Environment, where the option is not given:
+Environment variables (an option on the command line takes precedence):
   OCTOPII_DATA_DIR, OCTOPII_BIND          --data-dir, --bind
   OCTOPII_NODE_ID, OCTOPII_NODE_IDENTITY  --id, --identity
   OCTOPII_AUTHORITY                       --authority
@@ -22,7 +22,7 @@ pub(crate) struct Demo {
     /// Send this file instead of a generated one
     #[arg(long, value_name = "PATH")]
     pub(crate) file: Option<PathBuf>,
-    /// Keep all data in this directory, which must not exist, instead of a temporary one
+    /// Keep all data in this directory instead of in a temporary directory. DIR must not exist yet
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
     /// Break one claim of the demo on purpose, to test that it is detected
@@ -61,8 +61,9 @@ pub(crate) struct Node {
     /// Configuration file (TOML); command-line options take precedence
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
-    /// Data directory of the node. Never start a node from a copy of it: acknowledged data would be
-    /// lost. Remove the node and join again with a new id instead
+    /// Data directory of the node. Never start a node from a copy of a data directory, because the
+    /// cluster would lose acknowledged writes. Instead, remove the node from the cluster, and let
+    /// it join again with a new id
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
     /// UDP address to listen on
@@ -74,7 +75,7 @@ pub(crate) struct Node {
     #[command(flatten)]
     pub(crate) dial: DialArgs,
     /// Address at which the other members reach this node, such as node-2.example.com:4701. If the
-    /// cluster has a different address on record, the node updates it
+    /// cluster has recorded a different address for this node, the node updates that record
     #[arg(long, value_name = "HOST:PORT", value_parser = parse::peer)]
     pub(crate) advertise: Option<Address>,
     /// Id of the node
@@ -83,23 +84,24 @@ pub(crate) struct Node {
     /// Certificate and key of the node, created by `octopii cluster issue`
     #[arg(long, value_name = "FILE")]
     pub(crate) identity: Option<PathBuf>,
-    /// Join a cluster with the token in this file (- for standard input), or with the token in
-    /// $OCTOPII_JOIN. The node adds itself, and becomes a voter if the cluster has too few voters.
-    /// Later starts need no token
+    /// Join a cluster with the token in this file (- for standard input). You can also pass the
+    /// token in $OCTOPII_JOIN. The node adds itself to the cluster, and becomes a voter if the
+    /// cluster has too few voters. The token is needed only for the first start
     #[arg(long, value_name = "FILE", conflicts_with = "identity")]
     pub(crate) join: Option<PathBuf>,
-    /// With a token: take the place of this member, such as a dead one
+    /// When joining with a token: replace the member with this id, for example because it has died
     #[arg(long, value_name = "ID")]
     pub(crate) replace: Option<NodeId>,
-    /// With a token: only get an identity, and wait for `octopii cluster add`
+    /// When joining with a token: get a certificate, but do not become a member until you run
+    /// `octopii cluster add`
     #[arg(long, conflicts_with = "replace")]
     pub(crate) no_add: bool,
     /// Issue certificates with the certificate authority (CA) in this file, created by `octopii
     /// cluster init`
     #[arg(long, value_name = "FILE")]
     pub(crate) authority: Option<PathBuf>,
-    /// Initial member of a new cluster; repeat for each one, including this node, with the same
-    /// list on every node. Host names are resolved for each connection
+    /// Initial member of a new cluster. Repeat the option for each member, including this node, and
+    /// give every node the same list. Host names are resolved again for each connection
     #[arg(long = "member", value_name = "ID=HOST:PORT", value_parser = parse::member)]
     pub(crate) members: Vec<(NodeId, Address)>,
     /// Never form a new cluster: fail if the data directory is new and there is no join token. Use

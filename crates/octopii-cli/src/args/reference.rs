@@ -10,9 +10,9 @@ use super::{Args, help};
 const INTRODUCTION: &str = "\
 # Commands
 
-This page lists every command with its options. `octopii COMMAND --help` prints the same texts. The options that several
-commands have stand once, under [shared options](#shared-options). Times and sizes have the
-[forms](configuration.md#values) `1h30m` and `64MiB`. For output and exit codes in scripts, see [scripts.md](scripts.md).
+This page lists every command with its options. `octopii COMMAND --help` prints the same texts. Options that several
+commands have in common are listed only once, under [shared options](#shared-options). Write
+[times and sizes](configuration.md#values) as in `1h30m` and `64MiB`. For output and exit codes in scripts, see [scripts.md](scripts.md).
 
 ";
 

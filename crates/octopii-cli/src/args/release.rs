@@ -12,9 +12,9 @@ use super::parse;
 use super::patterns::PatternArgs;
 
 const HOOKS_HELP: &str = "\
-Both commands run in sh, in the directory of the version, with these variables:
+--check and --exec run in sh, in the directory of the version. They get:
   OCTOPII_RELEASE_VERSION  number of the version
-  OCTOPII_RELEASE_PATH     real path of its files";
+  OCTOPII_RELEASE_PATH     real path of the version's directory";
 
 fn name(text: &str) -> Result<String, String> {
     octopii::internal::check_name(text).map(|()| text.to_owned())
@@ -35,13 +35,14 @@ fn kept_versions(text: &str) -> Result<KeptVersions, String> {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ReleaseCommand {
-    /// Publish a directory or a file as the current version; returns once a majority of the voters
-    /// has stored it
+    /// Publish a directory or a file as the current version. The command returns once a majority of
+    /// the voters has stored the version
     Put(ReleasePut),
     /// Keep the symlink DIR/current pointing at the current version, until Ctrl-C
     #[command(after_help = HOOKS_HELP)]
     Follow(ReleaseFollow),
-    /// Make a kept or staged version the current one; also continues or overrides a halted rollout
+    /// Make an existing version current, such as an older or a staged version. You can also use
+    /// this command to continue or override a halted rollout
     Use {
         /// Name of the release, such as site
         #[arg(value_parser = name)]
@@ -54,14 +55,14 @@ pub(crate) enum ReleaseCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Roll back to the previous version; a second undo reverts that rollback. During a rollout,
-    /// cancel it and roll back
+    /// Roll back to the previous version. A second undo reverts that rollback. During a rollout,
+    /// undo cancels the rollout and rolls the followers back
     Undo {
         /// Name of the release, such as site
         #[arg(value_parser = name)]
         name: String,
-        /// Stop a follower's --exec command that is still running for another version, instead of
-        /// waiting for it
+        /// If a follower is still running its --exec command for another version, kill that command
+        /// instead of waiting for it
         #[arg(long)]
         interrupt: bool,
         /// Roll back only this many followers at a time, such as 2 or 25% [default: all at once]
@@ -70,8 +71,8 @@ pub(crate) enum ReleaseCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Show the versions with the members that store them, and the version or the error of each
-    /// follower
+    /// Show the versions of a release, and which members store them. Also show which version each
+    /// follower is on, or its error
     Status {
         /// Name of the release, such as site
         #[arg(value_parser = name)]
@@ -96,7 +97,7 @@ pub(crate) enum ReleaseCommand {
         name: String,
         #[arg(required_unless_present = "all")]
         version: Option<u64>,
-        /// Remove the release with all its versions. Followers keep their current one
+        /// Remove the release with all its versions. Each follower keeps the version that it is on
         #[arg(long, conflicts_with = "version")]
         all: bool,
     },
@@ -117,11 +118,11 @@ pub(crate) struct ReleasePut {
     pub(crate) name: String,
     /// Directory or file to publish
     pub(crate) source: PathBuf,
-    /// Let the followers fetch and check the version, but not switch to it until you run `release
-    /// use`
+    /// Stage the version: the followers fetch and check it, but do not switch to it until you run
+    /// `release use`
     #[arg(long, conflicts_with_all = ["batch", "undo_on_failure", "interrupt"])]
     pub(crate) stage: bool,
-    /// Text that `release status` shows with the version, such as its commit
+    /// Text that `release status` shows next to the version, such as a git commit hash
     #[arg(long, value_name = "TEXT")]
     pub(crate) note: Option<String>,
     /// Follow symbolic links that are absolute or point outside the source, and publish what they
@@ -152,32 +153,36 @@ pub(crate) struct ReleaseFollow {
     pub(crate) name: String,
     /// New or empty directory for the versions and the symlink DIR/current
     pub(crate) dir: PathBuf,
-    /// Command that must succeed before a switch; it also checks a staged version
+    /// Command that checks a version. The follower switches to the version only if this command
+    /// succeeds. The command also runs for a staged version
     #[arg(long, value_name = "COMMAND")]
     pub(crate) check: Option<OsString>,
-    /// Command to run after each switch; it may run more than once. If it fails, the follower makes
-    /// up to five attempts, but only one during a rollout
+    /// Command to run after each switch to another version. It may run more than once for the same
+    /// version. If the command fails, the follower tries it up to five times in total. During a
+    /// rollout, the follower tries it only once
     #[arg(long, value_name = "COMMAND")]
     pub(crate) exec: Option<OsString>,
-    /// Time limit of each command
+    /// Time limit for each run of --check or --exec
     #[arg(long, value_name = "TIME", value_parser = parse::timeout, default_value = "5m")]
     pub(crate) hook_timeout: Duration,
-    /// Number of versions to keep in DIR, including one that is being downloaded [default: recent,
-    /// which keeps the last 3, plus those of the last 10 minutes]
+    /// Number of versions to keep in DIR. A version that is still being downloaded counts too
+    /// [default: recent, which keeps the last 3 versions, plus any that were current in the last 10
+    /// minutes]
     #[arg(long, value_name = "N", value_parser = kept_versions)]
     pub(crate) keep: Option<KeptVersions>,
     /// Name of this follower in `release status` [default: HOST:DIR]
     #[arg(long, value_name = "TEXT")]
     pub(crate) label: Option<String>,
-    /// Exit as soon as DIR has the current version, without appearing in `release status`
+    /// Exit as soon as DIR has the current version. The follower does not appear in `release
+    /// status`
     #[arg(long)]
     pub(crate) once: bool,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct GuardArgs {
-    /// Change nothing, and exit with 6, unless this version is the current one; 0 requires that
-    /// there is no current version
+    /// Continue only if version N is the current version. Otherwise, change nothing, and exit with
+    /// code 6. With 0, continue only if there is no current version
     #[arg(long, value_name = "N")]
     pub(crate) if_current: Option<u64>,
 }
@@ -188,24 +193,25 @@ pub(crate) struct SwitchArgs {
     /// failure halts the rollout
     #[arg(long, value_name = "N", value_parser = parse::batch)]
     pub(crate) batch: Option<Batch>,
-    /// If a follower fails, roll back: the failed followers immediately, and then the others in
-    /// batches
+    /// Roll back if a follower fails. The failed followers roll back immediately, and then the
+    /// other followers roll back in batches
     #[arg(long)]
     pub(crate) undo_on_failure: bool,
-    /// Stop a follower's --exec command that is still running for another version, instead of
-    /// waiting for it
+    /// If a follower is still running its --exec command for another version, kill that command
+    /// instead of waiting for it
     #[arg(long)]
     pub(crate) interrupt: bool,
 }
 
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct WaitArgs {
-    /// Wait up to TIME until all followers have the version and have run their commands. Otherwise
-    /// fail, and list the followers that are not ready
+    /// Wait until all followers have the version, and have run their --check and --exec commands.
+    /// If that takes longer than TIME, fail and list the followers that are not ready
     #[arg(long = "wait", value_name = "TIME", value_parser = parse::timeout)]
     pub(crate) limit: Option<Duration>,
-    /// With --wait: fail unless at least N followers confirm. With this option, a rollout does not
-    /// make the new version current until at least one follower has switched to it successfully
+    /// With --wait: fail unless at least N followers confirm that they have the version. With this
+    /// option, a rollout makes the new version current only after at least one follower has
+    /// switched to it successfully
     #[arg(long, value_name = "N", requires = "limit", value_parser = value_parser!(u16).range(1..))]
     pub(crate) expect: Option<u16>,
 }

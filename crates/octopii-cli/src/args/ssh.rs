@@ -14,17 +14,21 @@ const SSH: &str = "Over ssh";
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct SshArgs {
-    /// The ssh command to use, such as 'ssh -p 2222'
+    /// The ssh command to use, with its options. For example, 'ssh -p 2222 -i ~/.ssh/deploy_key'
+    /// selects a port and an ssh identity file (private key)
     #[arg(short = 'e', long, value_name = "COMMAND", env = "OCTOPII_SSH", default_value = "ssh", help_heading = SSH)]
     pub(crate) rsh: OsString,
-    /// Fail if the host has no suitable Octopii, instead of uploading this binary
+    /// Never upload the octopii binary to the host. Fail instead if the host has no compatible
+    /// version of Octopii
     #[arg(long, help_heading = SSH)]
     pub(crate) no_upload: bool,
-    /// UDP port for the data on each host, for a rule in its firewall [default: a free one]
+    /// UDP port that each host uses for the data. Set it if you want to open a fixed port in the
+    /// firewall [default: any free port]
     #[arg(long, value_name = "PORT", env = "OCTOPII_DATA_PORT", value_parser = parse_data_port, help_heading = SSH)]
     pub(crate) data_port: Option<u16>,
-    /// How the data is sent. auto uses UDP if it works. Otherwise it falls back to the ssh
-    /// connection, or to TCP if the other side is a peer or a ticket that was started with --tcp
+    /// How the data is sent. auto uses UDP if it works. If UDP does not work, a transfer with an
+    /// ssh host falls back to the ssh connection. A transfer with a peer or a ticket falls back to
+    /// TCP, provided that the other side was started with --tcp
     #[arg(
         long,
         value_parser = transport_among(&["auto", "udp", "tcp", "ssh"]),

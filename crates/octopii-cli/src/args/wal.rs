@@ -6,24 +6,26 @@ use clap::{Args, Subcommand};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum WalCommand {
-    /// Show segments and topics; works while a node uses the log
+    /// Show the segments and topics of a log. This works even while a node is using the log
     Inspect {
         /// Directory of a log, or data directory of a node
         dir: PathBuf,
     },
-    /// Verify all checksums; works while a node uses the log
+    /// Verify all checksums of a log. This works even while a node is using the log
     Verify {
         /// Directory of a log, or data directory of a node
         dir: PathBuf,
     },
-    /// Print all readable records, even of a damaged log; with --json, entries are hexadecimal
+    /// Print all readable records, even if the log is damaged. With --json, the content of each
+    /// entry is printed in hexadecimal
     Dump(WalDump),
-    /// Copy the readable content of a damaged log to a new log and list what was lost; fails if
-    /// anything was. Stop the node first
+    /// Copy the readable content of a damaged log to a new log. If anything was lost, the command
+    /// lists it and fails. Stop the node first
     Salvage {
-        /// Directory of a log, or data directory of a node; it is not changed
+        /// Directory of a log, or data directory of a node. The command does not change this
+        /// directory
         dir: PathBuf,
-        /// Directory for the new log, which must be empty or not exist
+        /// Directory for the new log. The directory must be empty, or must not exist yet
         out: PathBuf,
     },
 }
@@ -32,13 +34,13 @@ pub(crate) enum WalCommand {
 pub(crate) struct WalDump {
     /// Directory of a log, or data directory of a node
     pub(crate) dir: PathBuf,
-    /// Only records of this topic
+    /// Print only the records of this topic
     #[arg(long)]
     pub(crate) topic: Option<String>,
-    /// Only entries from this index on
+    /// Print only the entries with this index or a higher index
     #[arg(long, value_name = "INDEX")]
     pub(crate) from: Option<u64>,
-    /// Only entries before this index
+    /// Print only the entries before this index
     #[arg(long, value_name = "INDEX")]
     pub(crate) to: Option<u64>,
 }

@@ -37,18 +37,18 @@ pub(super) struct Methods {
 #[derive(Serialize, ToSchema)]
 pub(super) struct Method {
     name: String,
-    /// Request and response in terms of JSON.
+    /// The JSON types of the request and the response.
     signature: String,
     /// Definitions of the types in the signature.
     types: Vec<String>,
     doc: String,
-    /// Whether a second execution does no harm.
+    /// Whether it is safe to run the same call twice.
     idempotent: bool,
     streams_requests: bool,
     streams_responses: bool,
 }
 
-/// Lists the methods of the application that take JSON
+/// Lists the application's RPC methods that accept JSON
 #[utoipa::path(get, path = "/v1/methods", tag = "calls", responses((status = 200, description = "The methods", body = Methods)))]
 pub(super) async fn methods(caller: Caller) -> Result<Json<Methods>, ApiError> {
     let methods =
@@ -70,13 +70,14 @@ fn infos<'a>(app: &'a App, guest: &Guest) -> &'a [MethodInfo] {
     app.methods.get_or_init(|| guest.methods())
 }
 
-/// Calls a method
+/// Calls an RPC method
 ///
-/// A stream of requests has one value per line. A stream of responses has the events `message`, and
-/// then `end` or `error`.
+/// To send a stream of requests, put one JSON value on each line of the body. A stream of responses
+/// arrives as server-sent events: one `message` event for each response, followed by an `end` or
+/// `error` event.
 #[utoipa::path(
     post, path = "/v1/call/{method}", tag = "calls",
-    params(("method" = String, Path, min_length = 1), ("timeout_ms" = Option<u32>, Query, description = "Default: 10000")),
+    params(("method" = String, Path, min_length = 1), ("timeout_ms" = Option<u32>, Query, description = "Time limit for the call, in milliseconds. Default: 10000")),
     request_body(content((serde_json::Value = "application/json"))),
     responses((status = 200, description = "The response", content((serde_json::Value = "application/json"), ("text/event-stream"))))
 )]

@@ -42,10 +42,10 @@ pub(super) struct Uploaded {
     params(
         ("name" = String, Path, min_length = 1),
         ("sha256" = Option<String>, Query, pattern = "^[0-9a-fA-F]{64}$", description = "Reject the upload unless it has this SHA-256"),
-        ("If-None-Match" = Option<String>, Header, nullable = false, description = "With *, require a new name"),
+        ("If-None-Match" = Option<String>, Header, nullable = false, description = "With *, accept the upload only if no file with this name exists"),
     ),
     request_body(content(("application/octet-stream"))),
-    responses((status = 201, description = "The file is durable", body = Uploaded))
+    responses((status = 201, description = "The file is stored and synced to disk", body = Uploaded))
 )]
 pub(super) async fn upload(
     caller: Caller,
@@ -137,7 +137,7 @@ pub(super) struct File {
     /// `file`, `directory`, `link` or `special`.
     kind: &'static str,
     size: u64,
-    /// Seconds since 1970.
+    /// Modification time, as a Unix timestamp in seconds.
     modified: i64,
 }
 
@@ -195,15 +195,15 @@ async fn open(caller: &Caller, uri: &Uri) -> Result<Download, ApiError> {
     get, path = "/v1/files/{path}", tag = "files",
     params(
         ("path" = String, Path, min_length = 1),
-        ("Range" = Option<String>, Header, nullable = false, description = "One range, such as bytes=100-"),
-        ("If-Range" = Option<String>, Header, nullable = false, description = "Ignore Range unless the file has this ETag"),
-        ("If-Match" = Option<String>, Header, nullable = false, description = "Require one of these ETags"),
+        ("Range" = Option<String>, Header, nullable = false, description = "A single byte range, such as bytes=100-"),
+        ("If-Range" = Option<String>, Header, nullable = false, description = "Apply the Range header only if the file has this ETag. Otherwise, return the whole file"),
+        ("If-Match" = Option<String>, Header, nullable = false, description = "Return the file only if it has one of these ETags"),
         ("If-None-Match" = Option<String>, Header, nullable = false, description = "Answer 304 if one of these ETags matches"),
     ),
     responses(
         (status = 200, description = "The file", content(("application/octet-stream"))),
-        (status = 206, description = "The range", content(("application/octet-stream"))),
-        (status = 304, description = "The client has this version"),
+        (status = 206, description = "The requested range", content(("application/octet-stream"))),
+        (status = 304, description = "Not modified: the client already has this version of the file"),
     )
 )]
 pub(super) async fn download(
@@ -273,7 +273,7 @@ pub(super) struct Hashed {
 /// Computes the SHA-256 of a shared file
 #[utoipa::path(
     get, path = "/v1/sha256/{path}", tag = "files", params(("path" = String, Path, min_length = 1)),
-    responses((status = 200, description = "The digest of the file with the ETag of this response", body = Hashed))
+    responses((status = 200, description = "The SHA-256 of the file. The ETag header identifies the version of the file that was hashed", body = Hashed))
 )]
 pub(super) async fn sha256(
     caller: Caller,

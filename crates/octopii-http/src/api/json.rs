@@ -84,7 +84,7 @@ impl utoipa::PartialSchema for Data {
             binary.additional_properties(Some(AdditionalProperties::<Schema>::FreeForm(false)));
         let either = utoipa::openapi::OneOfBuilder::new().item(text()).item(binary);
         Schema::OneOf(
-            either.description(Some("Bytes: a string if they are UTF-8, or else base64.")).build(),
+            either.description(Some("A sequence of bytes. Valid UTF-8 is written as a string. Other bytes are written as an object with a `base64` field.")).build(),
         )
         .into()
     }
@@ -114,7 +114,9 @@ impl<'de> Deserialize<'de> for Id {
 impl utoipa::PartialSchema for Id {
     fn schema() -> RefOr<Schema> {
         let digits = ObjectBuilder::new().schema_type(Type::String).pattern(Some("^[0-9]{1,20}$"));
-        digits.description(Some("An unsigned 64-bit number in decimal digits.")).into()
+        digits
+            .description(Some("An unsigned 64-bit number, written as a string of decimal digits."))
+            .into()
     }
 }
 
@@ -129,9 +131,9 @@ pub(super) fn parse_number(digits: &[u8]) -> Option<u64> {
 pub(super) struct Entry {
     key: Data,
     value: Data,
-    /// Revision that has created the key.
+    /// Revision at which the key was created.
     created: Id,
-    /// Revision of its last change.
+    /// Revision at which the key was last changed.
     modified: Id,
     lease: Option<Id>,
 }

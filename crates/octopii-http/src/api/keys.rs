@@ -24,7 +24,7 @@ use crate::error::ApiError;
 
 #[derive(Serialize, ToSchema)]
 pub(super) struct Found {
-    /// Revision of the store.
+    /// Revision of the key-value store at the time of the read.
     revision: Id,
     #[serde(flatten)]
     entry: Entry,
@@ -65,15 +65,15 @@ pub(super) struct Written {
     revision: Id,
 }
 
-/// Sets a key to the body
+/// Stores the request body as the value of a key
 #[utoipa::path(
     put, path = "/v1/kv/{key}", tag = "keys", operation_id = "put_key",
     params(
         ("key" = String, Path, min_length = 1),
         ("lease" = Option<Id>, Query, description = "Attach the key to this lease, so that it is removed when the lease expires or is revoked"),
-        ("if_revision" = Option<Id>, Query, description = "Required revision of the last change; 0 requires a new key"),
-        ("If-Match" = Option<String>, Header, nullable = false, description = "Require one of these ETags, or with * that the key exists"),
-        ("If-None-Match" = Option<String>, Header, nullable = false, description = "Require another ETag, or with * a new key"),
+        ("if_revision" = Option<Id>, Query, description = "Set the key only if it was last changed at this revision. With 0, set the key only if it does not exist yet"),
+        ("If-Match" = Option<String>, Header, nullable = false, description = "Proceed only if the key has one of these ETags. With *, proceed only if the key exists"),
+        ("If-None-Match" = Option<String>, Header, nullable = false, description = "Proceed only if the key has none of these ETags. With *, proceed only if the key does not exist"),
         ("Idempotency-Key" = Option<String>, Header, nullable = false, min_length = 1, max_length = 255),
     ),
     request_body(content(("application/octet-stream"))),
@@ -104,7 +104,7 @@ pub(super) struct Deleted {
     revision: Id,
     /// Number of removed keys.
     deleted: u64,
-    /// Only present if an empty prefix has selected all keys.
+    /// Present only if the request had an empty prefix, which selects all keys.
     #[serde(skip_serializing_if = "Option::is_none")]
     warning: Option<&'static str>,
 }
@@ -120,9 +120,9 @@ impl From<Committed> for Deleted {
     delete, path = "/v1/kv/{key}", tag = "keys", operation_id = "delete_key",
     params(
         ("key" = String, Path, min_length = 1),
-        ("if_revision" = Option<Id>, Query, description = "Required revision of the last change"),
-        ("If-Match" = Option<String>, Header, nullable = false, description = "Require one of these ETags, or with * that the key exists"),
-        ("If-None-Match" = Option<String>, Header, nullable = false, description = "Require another ETag, or with * a new key"),
+        ("if_revision" = Option<Id>, Query, description = "Remove the key only if it was last changed at this revision"),
+        ("If-Match" = Option<String>, Header, nullable = false, description = "Proceed only if the key has one of these ETags. With *, proceed only if the key exists"),
+        ("If-None-Match" = Option<String>, Header, nullable = false, description = "Proceed only if the key has none of these ETags. With *, proceed only if the key does not exist"),
         ("Idempotency-Key" = Option<String>, Header, nullable = false, min_length = 1, max_length = 255),
     ),
     responses((status = 200, description = "The key does not exist any more", body = Deleted))
@@ -223,8 +223,8 @@ impl Required {
 
 /// Removes all keys with a prefix
 ///
-/// If the keys do not fit in one transaction, they are removed in several steps, or the request is
-/// refused if it has an Idempotency-Key.
+/// If there are too many keys for one transaction, they are removed in several steps. A request
+/// that would need several steps is refused if it has an Idempotency-Key header.
 #[utoipa::path(
     delete, path = "/v1/kv", tag = "keys",
     params(
@@ -265,11 +265,11 @@ pub(super) fn deletion_warning(keys: &KeyRange) -> Option<&'static str> {
 pub(super) struct Entries {
     revision: Id,
     entries: Vec<Entry>,
-    /// Whether `limit` has cut the list short.
+    /// Whether there are more keys than `limit` allowed in this response.
     more: bool,
 }
 
-/// Lists keys in their order, at one revision
+/// Lists keys in sorted order, as a snapshot of one revision
 #[utoipa::path(
     get, path = "/v1/kv", tag = "keys", operation_id = "list_keys",
     params(

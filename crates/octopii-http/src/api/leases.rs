@@ -33,7 +33,7 @@ pub(super) struct NewLease {
     ttl_ms: u64,
 }
 
-/// Creates a lease that belongs to the token
+/// Creates a lease, which belongs to the HTTP token of the request
 #[utoipa::path(
     post, path = "/v1/leases", tag = "leases",
     params(("Idempotency-Key" = Option<String>, Header, nullable = false, min_length = 1, max_length = 255)),
@@ -91,9 +91,9 @@ fn lease_id(uri: &Uri) -> Result<u64, ApiError> {
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct LockRequest {
-    /// Lease that holds the lock.
+    /// The lease that will hold the lock.
     lease: Id,
-    /// Longest wait in the queue, in milliseconds.
+    /// How long to wait for the lock if another lease holds it, in milliseconds.
     #[serde(default)]
     #[schema(maximum = 3_600_000)]
     wait_ms: u64,
@@ -102,7 +102,8 @@ pub(super) struct LockRequest {
 #[derive(Serialize, ToSchema)]
 pub(super) struct Lock {
     key: String,
-    /// The fencing token: the revision of the key while the lease has the lock.
+    /// The fencing token. It equals the `modified` revision of the lock's key for as long as the
+    /// lease holds the lock.
     token: Id,
 }
 
@@ -189,11 +190,11 @@ pub(super) struct Unlocked {
     key: String,
 }
 
-/// Releases a lock if the lease holds it with this fencing token
+/// Releases a lock, provided that the given lease holds it with the given fencing token
 #[utoipa::path(
     delete, path = "/v1/locks/{name}", tag = "leases",
     params(("name" = String, Path, min_length = 1), ("lease" = Id, Query), ("token" = Id, Query)),
-    responses((status = 200, description = "The fencing token is no longer valid, or belongs to another lease", body = Unlocked))
+    responses((status = 200, description = "The lock was released, or the given lease did not hold it with this fencing token", body = Unlocked))
 )]
 pub(super) async fn unlock(caller: Caller, uri: Uri) -> Result<Json<Unlocked>, ApiError> {
     let [lease, token] = query(&uri, ["lease", "token"])?;

@@ -30,16 +30,18 @@ pub(super) struct Release {
     current: Option<u64>,
     previous: Option<u64>,
     staged: Option<u64>,
-    /// The latest current version for which the command of a follower has succeeded.
+    /// The most recent version that has been current, and for which a follower's `--exec` command
+    /// has succeeded.
     last_good: Option<u64>,
     keep: u16,
-    /// The latest rollout, that is, a switch in batches.
+    /// The latest rollout. A rollout switches the followers to a version in batches.
     rollout: Option<Rollout>,
-    /// The oldest first.
+    /// The versions of the release, oldest first.
     versions: Vec<Version>,
-    /// Empty in a list of releases.
+    /// The followers of the release. Always empty in the response of `GET /v1/releases`.
     followers: Vec<Follower>,
-    /// Bytes of abandoned copies and of the remains of old versions, by the node id of a member.
+    /// Bytes that abandoned transfers and the remains of deleted versions occupy on each member.
+    /// The keys are node ids.
     leftovers: BTreeMap<String, u64>,
 }
 
@@ -60,12 +62,12 @@ pub(super) struct Rollout {
 #[expect(dead_code, reason = "describes the JSON of the library's type")]
 pub(super) struct Version {
     version: u64,
-    /// Only a committed version can be read.
+    /// Whether the version is committed. Only a committed version can be read.
     committed: bool,
     digest: String,
     files: u64,
     bytes: u64,
-    /// Seconds since 1970.
+    /// Creation time, as a Unix timestamp in seconds.
     created: u64,
     /// The name that the publisher reported for itself.
     publisher: Option<String>,
@@ -73,7 +75,7 @@ pub(super) struct Version {
     publisher_node: Option<u64>,
     note: Option<String>,
     holders: Vec<u64>,
-    /// Why a member has no copy, by its node id.
+    /// For each member that could not get a copy, the reason. The keys are node ids.
     errors: BTreeMap<String, String>,
 }
 
@@ -83,18 +85,20 @@ pub(super) struct Follower {
     label: String,
     node: u64,
     current: Option<u64>,
-    /// Whether its command has succeeded after the switch.
+    /// Whether the follower's `--exec` command has succeeded after the switch.
     ready: bool,
     staged: Option<u64>,
     error: Option<String>,
-    /// False for a follower of 0.1.2, which switches after the last batch.
+    /// Whether the follower takes part in the batches of a rollout. False if it runs Octopii 0.1.2:
+    /// such a follower switches after the last batch.
     takes_turns: bool,
-    /// Whether it is in the latest batch, and has not confirmed.
+    /// Whether the follower is in the latest batch, and has not yet confirmed its switch.
     has_turn: bool,
-    /// Why a rollout or a rollback is waiting for this follower: `download`, `check`, `preparation`
-    /// (one of these two), `command` or `silence`.
+    /// Why a rollout or a rollback is waiting for this follower. `download`: it is downloading the
+    /// version. `check`: it is running `--check`. `preparation`: it is either downloading or
+    /// checking. `command`: it is running `--exec`. `silence`: it is not reporting.
     delay: Option<String>,
-    /// Bytes of its abandoned copies and of the remains of old versions.
+    /// Bytes that abandoned downloads and the remains of deleted versions occupy on this follower.
     leftovers: u64,
 }
 
@@ -103,7 +107,7 @@ pub(super) struct Follower {
 pub(super) struct Manifest {
     version: u64,
     digest: String,
-    /// A directory precedes its entries.
+    /// Each directory is listed before the entries inside it.
     entries: Vec<ManifestEntry>,
 }
 
@@ -174,7 +178,7 @@ pub(super) async fn release_status(caller: Caller, uri: Uri) -> Result<Response,
     ),
     responses(
         (status = 200, description = "The entries", body = Manifest),
-        (status = 304, description = "The client has this version"),
+        (status = 304, description = "Not modified: the ETag matches If-None-Match"),
     )
 )]
 pub(super) async fn list_version(
@@ -197,15 +201,15 @@ pub(super) async fn list_version(
         ("name" = String, Path, min_length = 1),
         ("version" = String, Path, pattern = "^(current|[0-9]+)$"),
         ("path" = String, Path, min_length = 1),
-        ("Range" = Option<String>, Header, nullable = false, description = "One range, such as bytes=100-"),
-        ("If-Range" = Option<String>, Header, nullable = false, description = "Ignore Range unless the version has this ETag"),
-        ("If-Match" = Option<String>, Header, nullable = false, description = "Require one of these ETags"),
+        ("Range" = Option<String>, Header, nullable = false, description = "A single byte range, such as bytes=100-"),
+        ("If-Range" = Option<String>, Header, nullable = false, description = "Apply the Range header only if the version has this ETag. Otherwise, return the whole file"),
+        ("If-Match" = Option<String>, Header, nullable = false, description = "Return the file only if the version has one of these ETags"),
         ("If-None-Match" = Option<String>, Header, nullable = false, description = "Answer 304 if one of these ETags matches"),
     ),
     responses(
         (status = 200, description = "The file", content(("application/octet-stream"))),
-        (status = 206, description = "The range", content(("application/octet-stream"))),
-        (status = 304, description = "The client has this version"),
+        (status = 206, description = "The requested range", content(("application/octet-stream"))),
+        (status = 304, description = "Not modified: the ETag matches If-None-Match"),
     )
 )]
 pub(super) async fn download_from_version(

@@ -19,10 +19,10 @@ use crate::error::ApiError;
 #[serde(deny_unknown_fields)]
 #[schema(as = Transaction)]
 pub(super) struct Steps {
-    /// Conditions that must all hold.
+    /// Conditions to check. The `then` operations run only if all conditions are met.
     #[serde(default)]
     when: Vec<Condition>,
-    /// Operations to run if all conditions hold.
+    /// Operations to run if all conditions are met.
     #[serde(default)]
     then: Vec<Operation>,
     /// Operations to run if any condition fails.
@@ -30,12 +30,12 @@ pub(super) struct Steps {
     otherwise: Vec<Operation>,
 }
 
-/// Has either a revision or a value.
+/// A condition on one key. Give either `revision` or `value`.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Condition {
     key: Data,
-    /// Revision of the last change of the key. 0 requires that it does not exist.
+    /// The key must have been last changed at this revision. 0 means that the key must not exist.
     revision: Option<Id>,
     value: Option<Data>,
 }
@@ -52,18 +52,18 @@ pub(super) enum Operation {
 #[derive(Serialize, ToSchema)]
 pub(super) struct Committed {
     revision: Id,
-    /// Whether all conditions held.
+    /// Whether all conditions were met.
     succeeded: bool,
     /// Number of removed keys.
     deleted: u64,
     /// Result of each `get` that has run.
     entries: Vec<Option<Entry>>,
-    /// Only present if an empty prefix has selected all keys.
+    /// Present only if the request had an empty prefix, which selects all keys.
     #[serde(skip_serializing_if = "Option::is_none")]
     warning: Option<&'static str>,
 }
 
-/// Runs conditions and operations at one revision
+/// Checks conditions and runs operations in one atomic transaction
 #[utoipa::path(
     post, path = "/v1/txn", tag = "keys",
     params(("Idempotency-Key" = Option<String>, Header, nullable = false, min_length = 1, max_length = 255)),

@@ -22,7 +22,8 @@ use crate::error::ApiError;
 /// as its id.
 const COMMENT_PERIOD: Duration = Duration::from_secs(5);
 
-/// Data of the event `change`: all changes of watched keys at one revision.
+/// The data of a `change` event. It contains all changes that one revision made to the watched
+/// keys.
 #[derive(Serialize, ToSchema)]
 pub(super) struct Change {
     revision: Id,
@@ -38,13 +39,14 @@ pub(super) struct Event {
 
 /// Watches keys
 ///
-/// The events are `ready`, then `change` for each revision, and perhaps `error` at the end.
+/// The stream starts with a `ready` event. A `change` event follows for each revision that changes
+/// a watched key. If the watch fails, the stream ends with an `error` event.
 #[utoipa::path(
     get, path = "/v1/watch", tag = "keys",
     params(
         ("prefix" = Option<String>, Query),
         ("key" = Option<String>, Query, description = "Watch one key instead of a prefix"),
-        ("from" = Option<Id>, Query, description = "First revision; by default the next one"),
+        ("from" = Option<Id>, Query, description = "Revision at which to start watching. By default, the watch starts at the next revision"),
         ("Last-Event-ID" = Option<Id>, Header, description = "Resume after this event"),
     ),
     responses((status = 200, description = "An endless stream", content(("text/event-stream"))))

@@ -47,13 +47,21 @@ impl Text {
         self.gauge("connections", "Open QUIC connections.").value(metrics.connections.len());
         self.gauge("connections_over_tcp", "Open connections that run over TCP.")
             .value(metrics.connections.iter().filter(|it| it.over_tcp).count());
-        self.gauge("revocations", "Revocations in force.").value(metrics.revocations);
-        self.counter("limit_hits_total", "Requests that a limit has refused or delayed.")
-            .by("limit", &metrics.limit_hits);
-        self.counter("calls_total", "Calls that the node has admitted.").value(calls.total);
-        self.counter("calls_failed_total", "Admitted calls that have failed.").value(calls.failed);
+        self.gauge("revocations", "Revocations of nodes and certificates that are in effect.")
+            .value(metrics.revocations);
+        self.counter(
+            "limit_hits_total",
+            "Requests that were refused or delayed because a limit was reached.",
+        )
+        .by("limit", &metrics.limit_hits);
+        self.counter("calls_total", "RPC calls that the node has accepted.").value(calls.total);
+        self.counter(
+            "calls_failed_total",
+            "RPC calls that the node accepted, and that then failed.",
+        )
+        .value(calls.failed);
         let active = [("unary", calls.active - calls.streams), ("stream", calls.streams)];
-        self.gauge("calls_active", "Calls in progress.").by("shape", active);
+        self.gauge("calls_active", "RPC calls in progress.").by("shape", active);
         self.histogram("call_duration_seconds", "Time to serve a unary call.", &calls.latency);
     }
 
@@ -67,7 +75,7 @@ impl Text {
         }
         self.counter(
             "bulk_tcp_bytes_total",
-            "Bytes that transfers have moved over TCP. They also count as QUIC bytes.",
+            "Bytes that transfers have sent or received over TCP.",
         )
         .by(
             "direction",
@@ -75,7 +83,7 @@ impl Text {
         );
         self.counter(
             "bulk_tcp_fallbacks_total",
-            "Times that an outgoing transfer has fallen back from TCP to QUIC.",
+            "Number of times that an outgoing transfer has fallen back from TCP to QUIC.",
         )
         .value(metrics.bulk_tcp_fallbacks);
         self.counter("http_responses_total", "Responses of the HTTP port.").by(
@@ -89,7 +97,7 @@ impl Text {
             Verdict::new(&status.members, &[status], std::slice::from_ref(report), &|_| false);
         self.gauge(
             "member_lag_entries",
-            "Entries that a member lacks. Only the leader reports them.",
+            "Number of log entries by which a member is behind. Only the leader reports this metric.",
         )
         .by("member", &verdict.lag);
         self.gauge("member_revoked", "Whether a member is revoked.").by(
@@ -98,7 +106,7 @@ impl Text {
         );
         self.gauge(
             "member_refused",
-            "Whether a refused certificate keeps this node from connecting to a member.",
+            "Whether this node cannot connect to a member because a certificate was refused.",
         )
         .by(
             "member",
@@ -113,7 +121,7 @@ impl Text {
             .value(verdict.expiring_tokens);
         self.gauge(
             "certificates_expiring",
-            "Certificates that expire soon: those of this node, its HTTP port and connected clients.",
+            "Certificates that expire soon. Counts the certificates of this node, its HTTP port and its connected clients.",
         )
         .value(verdict.expiring_certificates);
         // Only the leader hears from all members.
@@ -130,7 +138,10 @@ impl Text {
 
     fn transfers(&mut self, Metrics { transfers, .. }: &Metrics) {
         let directions = [("sent", transfers.sent), ("received", transfers.received)];
-        self.counter("transfers_total", "Finished transfers of files, directories and bytes.");
+        self.counter(
+            "transfers_total",
+            "Finished transfers of files, directories and in-memory data.",
+        );
         for (direction, totals) in directions {
             for (result, count) in [("completed", totals.completed), ("failed", totals.failed)] {
                 self.sample("", &[("direction", &direction), ("result", &result)], count);
@@ -146,7 +157,7 @@ impl Text {
     }
 
     fn disk(&mut self, Metrics { disk, .. }: &Metrics) {
-        self.gauge("disk_answers", "Whether the disk has answered this scrape within 500 ms.")
+        self.gauge("disk_answers", "Whether the disk responded within 500 ms during this scrape.")
             .value(u8::from(disk.is_some()));
         let Some(disk) = disk else { return };
         let free = [("data", disk.data_free), ("inbox", disk.inbox_free)];
@@ -159,42 +170,51 @@ impl Text {
         self.counter("wal_syncs_total", "Syncs of the write-ahead log.").value(log.syncs);
         self.counter("wal_written_bytes_total", "Bytes written to the write-ahead log.")
             .value(log.bytes_written);
-        self.gauge("wal_pending_bytes", "Bytes that wait for the write-ahead log.")
-            .value(log.pending_bytes);
+        self.gauge(
+            "wal_pending_bytes",
+            "Bytes that are waiting to be written to the write-ahead log.",
+        )
+        .value(log.pending_bytes);
         self.gauge("wal_segments", "Segment files of the write-ahead log.").value(log.segments);
     }
 
     fn consensus(&mut self, ConsensusMetrics { status, stats, .. }: &ConsensusMetrics) {
         self.gauge(
             "has_quorum",
-            "Whether this leader hears from a majority, or this follower from a leader.",
+            "On the leader, whether it hears from a majority of the voters. On a follower, whether it hears from a leader.",
         )
         .value(u8::from(stats.has_quorum));
         self.gauge("is_leader", "Whether this node is the leader.")
             .value(u8::from(status.role == Role::Leader));
-        self.gauge("term", "Current term.").value(status.term);
+        self.gauge("term", "Current Raft term.").value(status.term);
         self.gauge("cluster_version", "Version of the formats that the cluster uses.")
             .value(status.cluster_version);
-        self.counter("leader_changes_total", "Leaders that this node has seen.")
-            .value(stats.leader_changes);
+        self.counter(
+            "leader_changes_total",
+            "Leader changes that this node has seen, including the first election.",
+        )
+        .value(stats.leader_changes);
         let lag = status.committed.unwrap_or(0).saturating_sub(status.applied.unwrap_or(0));
-        self.gauge("apply_lag_entries", "Committed entries that this node has not applied.")
-            .value(lag);
+        self.gauge(
+            "apply_lag_entries",
+            "Committed log entries that this node has not applied yet.",
+        )
+        .value(lag);
         self.histogram(
             "sync_duration_seconds",
-            "Time until appended entries are durable on this node.",
+            "Time from appending log entries until they are synced to disk on this node.",
             &stats.syncs,
         );
         self.histogram(
             "proposal_duration_seconds",
-            "Time for a write through this node.",
+            "Latency of writes that are made through this node.",
             &stats.proposals.latency,
         );
         self.counter("proposals_failed_total", "Writes that the cluster did not answer.")
             .value(stats.proposals.failed);
         self.histogram(
             "query_duration_seconds",
-            "Time for a linearizable read on this node.",
+            "Latency of linearizable reads on this node.",
             &stats.queries.latency,
         );
         self.counter("queries_failed_total", "Reads that the cluster did not answer.")
@@ -224,9 +244,12 @@ impl Text {
         self.gauge("watches", "Watches of keys that this node serves.").value(watches.watches);
         self.gauge("revision", "Revision of the state on this node.").value(stats.revision);
         let (Some(bytes), Some(room)) = (stats.store_bytes, stats.store_room) else { return };
-        self.gauge("store_bytes", "Disk space of the store, without the write-ahead log.")
-            .value(bytes);
-        self.gauge("store_room_bytes", "Free space beyond the reserve. At 0, this node is full.")
+        self.gauge(
+            "store_bytes",
+            "Disk space that the store uses, not counting the write-ahead log.",
+        )
+        .value(bytes);
+        self.gauge("store_room_bytes", "Free disk space, minus the reserve that the store keeps for compactions. At 0, this node counts as full.")
             .value(room);
     }
 
@@ -235,18 +258,21 @@ impl Text {
         let sum = |count: fn(&ReleaseMetrics) -> usize| all.iter().map(count).sum::<usize>();
         self.gauge(
             "release_versions_without_majority",
-            "Versions that are not stored on a majority of the voters.",
+            "Release versions that are not stored on a majority of the voters.",
         )
         .value(sum(|it| it.without_majority));
-        self.gauge("release_versions_missing", "Versions that this member does not hold.")
+        self.gauge("release_versions_missing", "Release versions that are missing on this member.")
             .value(sum(|it| it.missing));
         let followers = [
             ("ok", sum(|it| it.followers_ok)),
             ("behind", sum(|it| it.followers_behind)),
             ("failing", sum(|it| it.followers_failing)),
         ];
-        self.gauge("release_followers", "Running followers that have reported within 30 s.")
-            .by("state", followers);
+        self.gauge(
+            "release_followers",
+            "Running release followers that have reported within the last 30 s.",
+        )
+        .by("state", followers);
         let rollouts =
             |state| all.iter().flat_map(|it| &it.rollout).filter(|it| it.state() == state).count();
         let open = [

@@ -86,61 +86,65 @@ macro_rules! keys {
 
 keys! { |draft, value|
     {
-        /// The only value is `synced`: the log of a node always syncs before the node acknowledges.
+        /// The only value is `synced`: a node always syncs its log to disk before it acknowledges a
+        /// write.
         "durability" => value.synced()?;
-        /// Type of the network: `loopback`, `lan` or `wan`. Without it, a node uses `loopback` on a
-        /// loopback address, and `lan` elsewhere.
+        /// Type of the network: `loopback`, `lan` or `wan`. By default, a node uses `loopback` if
+        /// it listens on a loopback address, and `lan` otherwise.
         "profile" => draft.config.set_profile(value.word()?);
-        /// PEM file with the node's certificate and key. Its variable is `OCTOPII_NODE_IDENTITY`.
+        /// PEM file with the node's certificate and key. The environment variable for this setting
+        /// is `OCTOPII_NODE_IDENTITY`.
         "identity" => (draft.config.identity, draft.external) = (IdentitySource::File(value.path()?), None);
-        /// PEM file with the node's certificate and its intermediates.
+        /// PEM file with the node's certificate and its intermediate certificates.
         "external_identity.certificate" => draft.external().certificate = Some(value.path()?);
-        /// PEM file with the key of that certificate.
+        /// PEM file with the private key for the node's certificate.
         "external_identity.key" => draft.external().key = Some(value.path()?);
         /// PEM file with the trusted certificate authorities.
         "external_identity.roots" => draft.external().roots = Some(value.path()?);
         /// Name of the cluster.
         "external_identity.cluster" => draft.external().cluster = Some(value.parse()?);
-        /// Rules that read node id and role from the DNS names or URIs of a certificate, such as
-        /// `node-{id}.example.com`.
+        /// Patterns that extract the node id and the role from a certificate's DNS names or URIs,
+        /// such as `node-{id}.example.com`.
         "external_identity.names" => draft.external().names = Some(value.list());
-        /// Role for names without `{role}`, if it is not `member`.
+        /// Role that a node gets if the matching pattern in `names` does not contain `{role}`. If
+        /// unset, the role is `member`.
         "external_identity.role" => draft.external().role = Some(value.word()?);
     }
     /// The [data directory](configuration.md#the-data-directory).
     config.data_dir = value.path()?;
     /// UDP address to listen on.
     config.bind = value.parse().map_err(|_| "expected an IP address and a port, such as 127.0.0.1:4701")?;
-    /// Id of the node. Without it, the id comes from the certificate or the data directory, or is
-    /// random.
+    /// Id of the node. If unset, the node reads its id from its certificate or its data directory,
+    /// or else picks a random id.
     config.node_id = Some(value.number(..)?);
-    /// PEM file of the certificate authority (CA). Only the issuing node has it, and needs it at
-    /// every start.
+    /// PEM file of the certificate authority (CA). Set this only on the issuing node, which needs
+    /// the file at every start.
     config.authority = Some(value.path()?);
-    /// Initial members of a new cluster, the same on each member. As a variable:
-    /// `1=node-1:4701, 2=node-2:4701`.
+    /// Initial members of a new cluster. Give every member the same list. In the environment
+    /// variable, write `1=node-1:4701, 2=node-2:4701`.
     config.members = value.members()?;
     /// Whether the node has a log and takes part in consensus.
     config.consensus = value.flag()?;
-    /// Time that `Peer::send` waits for the receiving application.
+    /// How long `Peer::send` waits for the receiving application.
     config.call_timeout = value.time(..)?;
     /// Maximum number of received files queued for `Peer::recv_chunk_verified`. When the queue is
-    /// full, the oldest entry of the peer with the most files is dropped, and the next call logs a
-    /// warning. The file stays in the inbox.
+    /// full, the node finds the peer with the most queued files, and drops the oldest of them from
+    /// the queue. The file itself stays in the inbox. The next call of `recv_chunk_verified` logs a
+    /// warning.
     config.chunk_queue = value.number(COUNT)?;
-    /// What happens to a received file whose name exists in the inbox: `keep-both`, `replace`,
-    /// `skip` or `refuse`.
+    /// What to do if a received file has the same name as a file in the inbox: `keep-both`,
+    /// `replace`, `skip` or `refuse`.
     config.existing = value.word()?;
     /// Directories that peers can [fetch from](../guides/fetching.md).
     config.share = value.list().into_iter().map(expand_home).collect();
     /// Address at which the other members reach this node, such as a host name or a forwarded port.
     settings.advertise = Some(value.parse()?);
-    /// Never form a cluster. Set it in a service once the cluster exists, so that a node with an
-    /// empty disk cannot start another one.
+    /// Never form a new cluster. Once your cluster exists, set this on nodes that run as a system
+    /// service. It keeps a node that has lost its data from forming a second cluster.
     settings.no_form = value.flag()?;
 
-    /// TCP address to listen on. The option is `--http`. Any address but loopback needs a
-    /// certificate and a key.
+    /// TCP address to listen on. The command-line option is `--http`. Unless this is a loopback
+    /// address, you must also set `http.certificate` and `http.key`.
     settings.http.bind = Some(value.parse().map_err(|_| "expected an IP address and a port, such as 127.0.0.1:4780")?);
     /// PEM file with the certificate chain for TLS.
     settings.http.certificate = Some(value.path()?);
@@ -151,17 +155,19 @@ keys! { |draft, value|
     settings.http.token_file = Some(value.path()?);
     /// Additional names that the `Host` header may contain, such as the name of a proxy.
     settings.http.hosts = value.list();
-    /// Maximum number of open connections that have presented a token. Each uses a file descriptor,
-    /// so a [low limit of open files](../operations/troubleshooting.md#open-files) allows fewer.
+    /// Maximum number of open connections that have authenticated with a token. Each connection
+    /// uses a file descriptor. If the process has a [low limit on open
+    /// files](../operations/troubleshooting.md#open-files), the node accepts fewer connections.
     settings.http.connections = value.number(COUNT)?;
 
     /// Maximum number of handshakes in progress.
     config.limits.handshakes = value.number(COUNT)?;
     /// Time limit of a handshake.
     config.limits.handshake_timeout = value.time(LEAST_TIMEOUT..)?;
-    /// Data that the node buffers for one connection before its handshake.
+    /// Maximum amount of data that the node buffers for one connection before its handshake starts.
     config.limits.incoming_buffer = value.size(LEAST_BUFFER..)?;
-    /// Data that the node buffers for all connections before their handshakes.
+    /// Maximum amount of data that the node buffers in total for connections whose handshakes have
+    /// not started.
     config.limits.incoming_buffer_total = value.size(LEAST_BUFFER..)?;
     /// Maximum number of nodes that join at the same time.
     config.limits.joins = value.number(COUNT)?;
@@ -171,98 +177,105 @@ keys! { |draft, value|
     config.limits.connections_per_peer = value.number(COUNT)?;
     /// Maximum number of open streams per connection.
     config.limits.streams_per_connection = value.number(1..)?;
-    /// Time limit for the first byte of a new stream.
+    /// How long the node waits for the first byte of a new stream.
     config.limits.stream_header_timeout = value.time(LEAST_TIMEOUT..)?;
     /// Maximum number of streams of each kind that wait for the node to accept them.
     config.limits.accept_queue = value.number(COUNT)?;
     /// Receive window of a stream: how much unread data it can buffer.
     config.limits.stream_window = value.size(LEAST_SIZE..)?;
-    /// Receive window of a connection: how much unread data it can buffer. A peer's fifth and later
-    /// connections get 32 MiB.
+    /// Receive window of a connection: how much unread data it can buffer. Only four connections of
+    /// each peer get this window. Further connections get twice `limits.stream_window`, which is 32
+    /// MiB by default.
     config.limits.connection_window = value.size(LEAST_SIZE..)?;
     /// Send window of a connection: how much sent data can be unacknowledged.
     config.limits.send_window = value.size(LEAST_SIZE..)?;
 
     // `EndpointSettings::apply` checks these, also for settings from code.
-    /// Largest UDP payload, instead of the [profile's](configuration.md#network-profiles). By
-    /// default, a route with jumbo frames raises it to 8,952 B.
+    /// Largest UDP payload. If unset, the [network profile](configuration.md#network-profiles)
+    /// decides, and the node raises the payload to 8,952 B on routes that support jumbo frames.
     settings.endpoint.mtu = Some(value.size(..)?);
-    /// Congestion control: `cubic` or `new-reno`. Both tolerate 2 % of random loss.
+    /// Congestion control algorithm: `cubic` or `new-reno`. Both tolerate 2 % random packet loss.
     settings.endpoint.congestion = Some(value.congestion()?);
     /// Time limit of an attempt to connect.
     settings.endpoint.connect_timeout = Some(value.time(..)?);
     /// Idle time after which the node sends a ping. It must be less than `idle_timeout`.
     settings.endpoint.keep_alive = Some(value.time(..)?);
-    /// Time without packets from the peer after which a connection is considered lost. If the two
-    /// sides differ, the lower value applies.
+    /// A connection is considered lost if no packet arrives from the peer for this long. If the two
+    /// sides have different values, the lower value applies.
     settings.endpoint.idle_timeout = Some(value.time(..)?);
-    /// Time without streams after which the node closes a connection. Without it, connections stay
-    /// open.
+    /// The node closes a connection that has had no open streams for this long. If unset, unused
+    /// connections stay open.
     settings.endpoint.close_unused = Some(value.time(..)?);
     /// Also accept connections [over TCP](../operations/without-udp.md), at the same address. The
-    /// option is `--tcp`.
+    /// command-line option is `--tcp`.
     settings.endpoint.tcp = value.flag()?;
-    /// Protocol for outgoing connections: `udp`, `tcp`, or `auto`, which falls back to TCP while
-    /// UDP does not work.
+    /// Protocol for outgoing connections: `udp`, `tcp` or `auto`. `auto` prefers UDP, and falls
+    /// back to TCP when UDP does not work.
     settings.endpoint.transport = value.word()?;
     /// Let a large transfer on a fast local network [continue over
     /// TCP](../operations/fast-networks.md).
     settings.endpoint.bulk_tcp = value.flag()?;
 
-    /// Interval between the leader's heartbeats, and time limit of one heartbeat. Choose at least
-    /// twice the round-trip time.
+    /// Interval between the leader's heartbeats. This is also the time limit for each heartbeat.
+    /// Choose at least twice the round-trip time between the members.
     config.raft.heartbeat_interval = value.time(..)?;
     /// Shortest random delay before a follower starts an election.
     config.raft.election_timeout_min = value.time(..)?;
-    /// Longest random delay before an election. The members replace a silent leader after this time
-    /// plus the random delay.
+    /// Longest random delay before a follower starts an election. If the leader stops responding,
+    /// the followers first wait for this long, then wait for their random delay, and then elect a
+    /// new leader.
     config.raft.election_timeout_max = value.time(..)?;
     /// Time limit of proposals, queries and membership changes.
     config.raft.request_timeout = value.time(..)?;
-    /// Time for a follower to store one batch of entries. Large batches get more.
+    /// Time limit for a follower to store one batch of log entries. Large batches get extra time.
     config.raft.append_timeout = value.time(TIMEOUT)?;
     /// Time limit for forming a cluster.
     config.raft.bootstrap_timeout = value.time(TIMEOUT)?;
-    /// Time to send and install one snapshot, or one segment of a store.
+    /// Time limit for sending and installing one snapshot. For a state machine that is stored on
+    /// disk, the limit applies to each segment of its store.
     config.raft.snapshot_timeout = value.time(TIMEOUT)?;
-    /// Bytes per second at which the leader sends a snapshot. A higher rate delays writes more.
+    /// Rate at which the leader sends a snapshot, in bytes per second. The higher the rate, the
+    /// more a snapshot delays writes.
     config.raft.snapshot_rate = value.size(..)?;
-    /// Number of commands between two snapshots. The node takes a snapshot earlier if the commands
-    /// add up to 16 MiB.
+    /// Number of replicated commands between two snapshots. The node takes a snapshot earlier if
+    /// the commands add up to 16 MiB.
     config.raft.snapshot_every = value.number(..)?;
     /// How much of the log to keep even though a snapshot already covers it. A member that lags by
     /// less than this can catch up without a snapshot.
     config.raft.keep_bytes = value.size(..)?;
     /// How much of the log the leader keeps for a member that is catching up.
     config.raft.catch_up_bytes = value.size(..)?;
-    /// Cache size for a state machine that is stored on disk. It does not cache values larger than
-    /// `cache_bytes / (5 × cores)`, with the cores rounded up to a power of two, at most 64.
+    /// Cache size for a state machine that is stored on disk. Values larger than `cache_bytes / (5
+    /// × cores)` are not cached. Here, `cores` is the number of CPU cores, rounded up to a power of
+    /// two and capped at 64.
     config.raft.cache_bytes = value.size(..)?;
     /// Size of the change history that the key-value store keeps for watches.
     config.raft.history_bytes = value.size(..)?;
-    /// Joining nodes become voters until the cluster has this many.
+    /// Target number of voters. Joining nodes become voters until the cluster has this many.
     config.raft.voters = value.number(..)?;
-    /// Maximum size of a command.
+    /// Maximum size of a replicated command, such as one write to the key-value store.
     config.raft.max_command = value.size(1..=8 << 20)?;
     /// Maximum number of proposals in progress on one node. The same limit applies separately to
     /// queries. Additional requests wait.
     config.raft.max_in_flight = value.number(COUNT)?;
 
-    /// Size of a segment file. With less than 1 GiB of free space, the default is 4 MiB.
+    /// Size of a segment file. If the disk has less than 1 GiB free, the default is 4 MiB.
     settings.wal.segment_size = Some(value.size(32 << 10..=1 << 30)?);
     /// Maximum amount of appended data that is waiting to be written to disk.
     settings.wal.max_pending_bytes = Some(value.size(1 << 20..=1 << 40)?);
-    /// Maximum size of an entry.
+    /// Maximum size of a log entry.
     settings.wal.max_entry = Some(value.size(32 << 20..=64 << 20)?);
 
-    /// Maximum number of watches on one node. The watches of one client for the same keys count
-    /// once. Each KiB in the start and end keys of a watched range counts as one more watch.
+    /// Maximum number of watches on one node. If one client watches the same keys several times,
+    /// that counts as one watch. Watches with long keys count extra: each KiB in the start and end
+    /// keys of the watched range counts as one more watch.
     settings.watches.max = value.number(COUNT)?;
-    /// Size of the buffer for the unread changes of one watch, in the watching process.
+    /// Size of the buffer for changes that a watch has received, but the application has not read
+    /// yet. Each watch has its own buffer, in the process that is watching.
     settings.watches.buffer = value.size(..=1 << 30)?;
 
     /// Directory in which a member keeps the versions of [releases](releases.md), for example on
-    /// another disk. Without it: `releases` in the data directory.
+    /// another disk. If unset, the member uses `releases/` in its data directory.
     settings.releases.dir = Some(value.path()?);
 
     /// Maximum number of calls in progress, for all peers together.
@@ -273,23 +286,23 @@ keys! { |draft, value|
     config.rpc.max_request = value.size(MESSAGE)?;
     /// Memory limit for requests over 4 KiB, for all peers together.
     config.rpc.request_memory = value.size(MEMORY)?;
-    /// Memory limit for requests over 4 KiB, per peer. A request that is still arriving uses this
-    /// memory, but does not count as a call.
+    /// Memory limit for requests over 4 KiB, per peer. A request that is still arriving already
+    /// counts towards this limit, but not yet towards the limits on concurrent calls.
     config.rpc.request_memory_per_peer = value.size(MEMORY)?;
-    /// Time in which a request or a message of a stream must arrive.
+    /// Time limit for receiving a complete request, or one message of a stream.
     config.rpc.request_timeout = value.time(TIMEOUT)?;
-    /// Time for which a stream stays open while the caller is idle.
+    /// How long a streaming call stays open while its caller is idle.
     config.rpc.stream_idle = value.time(TIMEOUT)?;
-    /// Longest duration of a call without streams.
+    /// Maximum duration of a unary call (a call without streams).
     config.rpc.max_deadline = value.time(TIMEOUT)?;
-    /// Longest duration of a call with a stream. It does not apply to a fetch.
+    /// Maximum duration of a streaming call. This limit does not apply to fetching files.
     config.rpc.max_stream_deadline = value.time(TIMEOUT)?;
-    /// Time that a stopping node waits for the calls in progress.
+    /// How long a node that is shutting down waits for calls in progress to finish.
     config.rpc.drain_timeout = value.time(..=YEAR)?;
 
     /// Maximum size of a response, or of one message of a stream.
     settings.client.max_response = value.size(LEAST_SIZE..=u32::MAX.into())?;
-    /// Whether small calls share a [lane](terms.md).
+    /// Whether small calls share one long-lived stream, which is called a [lane](terms.md).
     settings.client.lanes = value.flag()?;
     /// Maximum number of attempts for an idempotent call. 1 disables retries.
     settings.client.retry.max_attempts = value.number(1..)?;
@@ -297,43 +310,44 @@ keys! { |draft, value|
     settings.client.retry.initial_backoff = value.time(..)?;
     /// Longest pause between two attempts.
     settings.client.retry.max_backoff = value.time(..)?;
-    /// Retry budget: how many retries the client can save up. Each retry spends one, so retries
-    /// cannot flood a failing peer.
+    /// Maximum size of the retry budget. Each retry uses up one unit of the budget, which keeps the
+    /// client from flooding a failing peer with retries.
     settings.client.retry.budget = value.number(..)?;
-    /// Retries that each successful call adds to the budget.
+    /// Number of retries that each successful call adds to the retry budget.
     settings.client.retry.deposit = value.fraction()?;
-    /// Retries that each second adds to the budget.
+    /// Number of retries that are added to the retry budget every second.
     settings.client.retry.refill_per_second = value.fraction()?;
 
-    /// Maximum number of messages queued for the application. Each additional peer adds one slot,
-    /// which is reserved for that peer.
+    /// Maximum number of received messages that are queued for the application. The queue grows by
+    /// one slot for each additional peer, and only that peer can use the slot.
     config.messages.queue = value.number(COUNT)?;
     /// Maximum size of a message.
     config.messages.max_message = value.size(1..=1 << 31)?;
-    /// Time in which a message must arrive.
+    /// Time limit for receiving a complete message.
     config.messages.receive_timeout = value.time(TIMEOUT)?;
 
     /// Maximum number of transfers that the node receives at the same time.
     config.transfer.max_incoming = value.number(COUNT)?;
     /// Maximum total size of the content that the node is receiving into memory.
     config.transfer.max_memory = value.size(..=1 << 40)?;
-    /// Disk space that incoming transfers must leave free, for the log and the snapshots. You can
-    /// also set it as the top-level key `min_free_space`.
+    /// Disk space that incoming transfers must leave free, so that the node can still write its log
+    /// and snapshots. You can also set it as the top-level key `min_free_space`.
     config.transfer.min_free_space = value.size(..)?;
-    /// Maximum apparent size of a sparse file that would not fit on the disk if its holes were
-    /// filled.
+    /// Maximum apparent size of a sparse file. This limit applies only to files that would not fit
+    /// on the disk if their holes were filled.
     config.transfer.max_sparse_size = value.size(..)?;
-    /// Time without data after which a transfer fails. A stream can pause longer between its
-    /// blocks.
+    /// An incoming transfer fails if no data arrives for this long. A stream of unknown length, as
+    /// from `send --stdin`, can pause for longer between its blocks.
     config.transfer.idle_timeout = value.time(TIMEOUT)?;
-    /// Time in which the offer of a transfer must arrive.
+    /// How long the node waits for the sender's first message in a transfer (the offer).
     config.transfer.offer_timeout = value.time(TIMEOUT)?;
-    /// Number of finished transfers whose outcome a sender can still ask for.
+    /// Number of finished transfers that the node remembers, so that their senders can still ask
+    /// for the outcome.
     config.transfer.max_finished = value.number(COUNT)?;
-    /// Whether senders may compress.
+    /// Whether the node accepts compressed data from senders.
     config.transfer.decompress = value.flag()?;
-    /// Directory for the state that is needed to resume transfers, instead of `transfers/` in the
-    /// data directory.
+    /// Directory for the state that is needed to resume transfers. If unset, the node uses
+    /// `transfers/` in its data directory.
     config.transfer.state_dir = Some(value.path()?);
     /// How long the partial file of an interrupted transfer is kept.
     config.transfer.partial_file_ttl = value.time(Duration::from_secs(1)..=YEAR)?;

@@ -14,47 +14,66 @@ const INTRODUCTION: &str = "\
 A node serves these metrics at `/metrics`, in the text format of Prometheus. [Monitoring](../operations/monitoring.md)
 shows how to collect them.
 
-Every name begins with `octopii_`, which the tables leave out. Counters start at 0 when the node starts. Histograms have
+The tables omit the `octopii_` prefix of each metric name. Counters start at 0 when the node starts. Histograms have
 buckets from 25 µs to 10 s.
 
 ";
 
 /// Details that would be too long for the help text, which every scrape repeats.
 const DETAILS: &[(&str, &str)] = &[
+    (
+        "bulk_tcp_bytes_total",
+        "`network_bytes_total` also counts these bytes, under the protocol `quic`.",
+    ),
     ("calls_total", "Raft's own calls are not counted."),
     (
         "call_duration_seconds",
-        "After 1,000 calls in a second, the node measures one call in 31, and counts it 31 times.",
+        "Above 1,000 calls per second, the node samples the calls: it measures one call in 31, and counts that call 31 times.",
     ),
     (
         "disk_answers",
-        "At 0, the scrape lacks `disk_free_bytes` and the metrics of the write-ahead log.",
+        "If the value is 0, the scrape omits `disk_free_bytes` and the metrics of the write-ahead log.",
     ),
-    ("disk_free_bytes", "The directory is `data`, or `inbox` for the fullest inbox that exists."),
+    (
+        "disk_free_bytes",
+        "The label `directory` is `data` or `inbox`. If there are several inboxes, `inbox` shows the inbox with the least free space. Inboxes that do not exist yet are ignored.",
+    ),
     ("limit_hits_total", "[Limits](#limits) explains the label."),
-    ("member_lag_entries", "A member appears once it has answered this leader."),
-    ("member_revoked", "If only its certificate is revoked, the leader alone reports it."),
-    ("member_round_trip_seconds", "The label `member` has its id."),
+    ("member_lag_entries", "A member is listed only after it has answered the current leader."),
+    (
+        "member_revoked",
+        "If you revoke only the member's certificate rather than its node id, only the leader reports the revocation.",
+    ),
+    ("member_round_trip_seconds", "The label `member` contains the member's id."),
     (
         "network_bytes_total",
         "This includes consensus and encryption, but not the headers of IP, UDP and TCP.",
     ),
     (
         "release_followers",
-        "A follower is behind until its command has succeeded, and failing while it reports an error.",
+        "A follower is `behind` until it has switched and its `--exec` command has succeeded. It is `failing` while it reports an error.",
     ),
-    ("release_versions_missing", "It is above 0 while a new version spreads."),
-    ("release_versions_without_majority", "A member that is down still counts as a holder."),
+    ("release_versions_missing", "The value is above 0 while a new version is being replicated."),
+    (
+        "release_versions_without_majority",
+        "A copy on a member that is down still counts as stored.",
+    ),
     ("revision", "It rises with each write."),
     (
         "spare_voters",
-        "Silent, revoked, full and lagging voters count as failed. Only the leader reports it. Unlike `cluster status`, it does not detect damaged data, or network partitions between followers.",
+        "A voter already counts as failed if it does not respond, is revoked, has a full disk or lags behind. Only the leader reports this metric. Unlike `cluster status`, the metric does not detect damaged data, or network partitions between followers.",
     ),
     ("store_bytes", "Recent writes are only in the log until the next checkpoint."),
-    ("store_refuses_writes", "Only the leader reports it."),
-    ("transfer_bytes_total", "Unchanged files and resumed parts do not count."),
-    ("transfers_total", "A directory is one transfer, and a cancelled transfer counts as failed."),
-    ("watches", "The watches of one client for the same keys count once."),
+    ("store_refuses_writes", "Only the leader reports this metric."),
+    (
+        "transfer_bytes_total",
+        "Unchanged files are not counted. Neither is data that a resumed transfer did not have to send again.",
+    ),
+    (
+        "transfers_total",
+        "A whole directory counts as one transfer. A cancelled transfer counts as failed.",
+    ),
+    ("watches", "If one client watches the same keys several times, that counts as one watch."),
 ];
 
 const LIMITS: &[(&str, &str)] = &[
@@ -68,22 +87,31 @@ const LIMITS: &[(&str, &str)] = &[
     ("http_connections", "`http.connections`"),
     ("http_request", "the [limits of HTTP](http.md) that cause the status 408 or 413"),
     ("joins", "`limits.joins`"),
-    ("long_reads", "a fixed limit: 32 fetches, lists or backups at once, and 8 for one peer"),
+    (
+        "long_reads",
+        "a fixed limit: 32 concurrent fetches, listings or backups in total, and 8 per peer",
+    ),
     ("request_memory", "`rpc.request_memory`, `rpc.request_memory_per_peer`"),
     ("request_size", "`rpc.max_request`"),
     ("requests_in_flight", "`raft.max_in_flight`"),
-    ("store_space", "the disk of a voter. The leader counts these refusals."),
+    (
+        "store_space",
+        "the free space on a voter's disk. The refused writes are counted on the leader.",
+    ),
     (
         "stream_calls",
-        "the [share](settings.md#reserves) of calls with streams in the limits of `calls`",
+        "the [share](settings.md#reserves) of `rpc.concurrent_calls` or `rpc.concurrent_calls_per_peer` that streaming calls can use",
     ),
-    ("transfer_size", "the sizes and numbers that the receive policy permits"),
-    ("transfer_space", "the disk, and `transfer.min_free_space`"),
+    ("transfer_size", "a limit of the receive policy on the size or number of files"),
+    ("transfer_space", "the free disk space, minus `transfer.min_free_space`"),
     (
         "transfers",
-        "`transfer.max_incoming`, `transfer.max_memory`. A directory that another transfer has locked also counts.",
+        "`transfer.max_incoming`, `transfer.max_memory`. A transfer also counts here if another transfer has locked its destination directory.",
     ),
-    ("watch_queue", "the queue of a slow client, which then reads the history"),
+    (
+        "watch_queue",
+        "the capacity of a slow client's watch queue. The client then catches up from the change history.",
+    ),
     ("watches", "`watches.max`"),
 ];
 
@@ -128,7 +156,7 @@ fn reference_page_is_current() {
         LIMITS.iter().map(|(name, cause)| [format!("`{name}`"), (*cause).to_owned()]).collect();
     let page = format!(
         "{INTRODUCTION}## Every node\n\n{}## Nodes with consensus\n\n{}## Limits\n\n\
-         If `limit_hits_total` rises, its label tells you which [setting](settings.md) or resource is too small.\n\n{}",
+         If `limit_hits_total` rises, its `limit` label tells you which [setting](settings.md) is too low, or which resource ran out.\n\n{}",
         table(titles, &plain),
         table(titles, &member),
         table(["`limit`", "what was reached"], &limits),

@@ -11,9 +11,9 @@ use crate::monitoring::Port;
 const INTRODUCTION: &str = "\
 # HTTP routes
 
-Every route under `/v1` needs the header `Authorization: Bearer TOKEN`, and answers a failure with an [Error](#error).
-The [guide](../guides/http.md) shows the routes in use, and [http.md](http.md) has their exact rules and limits. A node
-serves its OpenAPI document at `/v1/openapi.json`.
+Every route under `/v1` needs the header `Authorization: Bearer TOKEN`. If a request fails, the response body is an
+[Error](#error). The [guide](../guides/http.md) shows how to use the routes, and [http.md](http.md) has their exact rules
+and limits. A node serves its OpenAPI document at `/v1/openapi.json`.
 
 ";
 
@@ -28,11 +28,14 @@ const SECTIONS: [(&str, &str); 6] = [
 
 /// The routes that the OpenAPI document leaves out.
 const MONITORING: [(&str, &str); 5] = [
-    ("/", "The status page. It asks for a token."),
-    ("/status.json", "The data of the status page. Of these routes, only this one needs a token."),
+    ("/", "The status page. The page prompts you for a token."),
+    (
+        "/status.json",
+        "The data of the status page. This is the only monitoring route that needs a token.",
+    ),
     ("/metrics", "The [metrics](metrics.md) of this node."),
     ("/ready", "200 if the node can serve requests, otherwise 503 with the reason."),
-    ("/live", "200, or 503 if consensus has stopped and the node needs a restart."),
+    ("/live", "503 if consensus has stopped and the node needs a restart, otherwise 200."),
 ];
 
 #[test]
