@@ -53,7 +53,7 @@ impl LeaderOperations {
     /// Raises the version as far as all members allow. `wanted` are the newest types of the node
     /// that asks.
     pub(crate) async fn upgrade(&self, wanted: &[u8]) -> Attempt<Upgraded> {
-        if !self.local.raft.is_leader() {
+        if !self.local.is_leader() {
             return Attempt::NotLeader;
         }
         let machine = &self.network.machine;
