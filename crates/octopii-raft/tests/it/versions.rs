@@ -87,7 +87,7 @@ async fn older_joiner_is_refused_also_after_a_restart() {
     node.stop().await;
 
     let node = cluster.start(1).await;
-    assert_eq!(version(&node), 5, "only the store has the version");
+    assert_eq!(version(&node), 6, "only the store has the version");
     let (older, _server) = older_node(&mut cluster, 2).await;
     let error = node.consensus.add_learner(2, older.local_addr()).await.unwrap_err();
     assert!(
@@ -105,7 +105,7 @@ async fn invalid_and_later_commands_do_not_reach_the_log() {
     node.put("k", "v").await.unwrap();
     let applied = node.consensus.current_revision().await.map(|_| node.consensus.status().last_log);
     for (command, expected) in
-        [(vec![99], "not a key-value"), (vec![128 + 6, 0], "needs cluster version 6")]
+        [(vec![99], "not a key-value"), (vec![128 + 7, 0], "needs cluster version 7")]
     {
         let error = node.consensus.propose(command).await.unwrap_err();
         assert!(
