@@ -320,9 +320,7 @@ fn follow(state: &mut StateWriter<'_>, name: &str, statement: Statement) -> Appl
         Some(id) => follower(state, &follower_key(name, (report.node, id)))?,
         None => None,
     };
-    let earlier = follower(state, &key)?;
-    let stops = report.has_stopped && earlier.as_ref().is_some_and(|it| !it.report.has_stopped);
-    let lease = match earlier {
+    let lease = match follower(state, &key)? {
         Some(Follower { lease, .. }) => {
             Lease::require(state, lease)?.renew(state).map(|()| lease)?
         }
@@ -344,19 +342,31 @@ fn follow(state: &mut StateWriter<'_>, name: &str, statement: Statement) -> Appl
         Lease::require(state, lease)?.remove(state);
         end_lease(state, lease)?;
     }
-    observe(state, name, follower, stops)
+    observe(state, name, follower, Occasion::Report { replaces })
 }
 
 fn remove_follower(state: &mut StateWriter<'_>, name: &str, key: &[u8]) -> Applied {
     let Some(mut gone) = follower(state, key)? else { return Ok(()) };
     state.delete(key);
     gone.report.has_stopped = true;
-    observe(state, name, gone, false)
+    observe(state, name, gone, Occasion::LeaseEnd)
 }
 
-/// Draws the conclusions from a follower that has reported or has left. `stops` says that it
-/// was stopped on purpose with this report.
-fn observe(state: &mut StateWriter<'_>, name: &str, follower: Follower, stops: bool) -> Applied {
+enum Occasion {
+    /// The follower has reported. It can replace the process with the id `replaces`.
+    Report {
+        replaces: Option<u64>,
+    },
+    LeaseEnd,
+}
+
+/// Draws the conclusions from a follower that has reported or has left.
+fn observe(
+    state: &mut StateWriter<'_>,
+    name: &str,
+    follower: Follower,
+    occasion: Occasion,
+) -> Applied {
     if !has_ledgers(state) {
         return Ok(());
     }
@@ -367,8 +377,9 @@ fn observe(state: &mut StateWriter<'_>, name: &str, follower: Follower, stops: b
         release.ledger.good = current;
     }
     if release.ledger.giving_turns().is_some() {
-        let fleet_size = &mut release.ledger.course.fleet_size;
-        *fleet_size = fleet_size.saturating_sub(stops.into());
+        if let Occasion::Report { replaces } = occasion {
+            release.ledger.course.track_stops(&follower.report, replaces);
+        }
         let mut followers = followers(state, name)?;
         followers.retain(|other| other.lease != follower.lease);
         followers.push(follower);

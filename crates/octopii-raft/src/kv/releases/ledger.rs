@@ -41,9 +41,10 @@ pub struct Course {
     pub rollback: Option<Rollout>,
     /// Whether the rollout was rolled back automatically, and no `undo` has come since.
     pub absorbs_undo: bool,
-    /// The number of followers when the rollout or rollback began, less those that were stopped
-    /// since. It includes those that are out of contact.
+    /// The number of running followers when the rollout or rollback began.
     pub fleet_size: u64,
+    /// The followers that were stopped on purpose during the rollback, and have not started again.
+    pub stopped: BTreeSet<(NodeId, u64)>,
     /// Whether this rollout, or one that it has replaced, rolls out the head itself.
     pub has_tried_head: bool,
 }

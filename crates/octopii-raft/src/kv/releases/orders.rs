@@ -151,7 +151,8 @@ impl Release {
     fn notice_late_head(&mut self, followers: &[Follower]) {
         let head = self.record.head;
         let course = &mut self.ledger.course;
-        let at_head = followers.iter().filter(|it| head.is_some() && served_by(it) == head).count();
+        let at_head =
+            participants(followers).filter(|it| head.is_some() && served_by(it) == head).count();
         let is_most = 2 * at_head as u64 > course.fleet_size.max(running(followers));
         // A rollout of the head moves the followers there, and has yet to prove it.
         if self.has_course && is_most && !course.has_tried_head {
@@ -299,13 +300,14 @@ impl Release {
     }
 
     fn advance_rollback(&mut self, followers: &[Follower], revision: u64) {
-        let Course { rollback: Some(rollback), taken, fleet_size, .. } = &mut self.ledger.course
-        else {
+        let course = &mut self.ledger.course;
+        let expected = course.fleet_size.saturating_sub(course.stopped.len() as u64);
+        let Course { rollback: Some(rollback), taken, .. } = course else {
             return;
         };
         let are_all_back = rollback.advance_back(taken, followers);
         // Followers behind a broken network would all switch at once when they return.
-        let is_half_in_contact = 2 * running(followers) >= (*fleet_size).max(1);
+        let is_half_in_contact = 2 * running(followers) >= expected.max(1);
         if are_all_back && is_half_in_contact {
             self.end_rollback(revision);
         }
@@ -314,6 +316,7 @@ impl Release {
     /// Followers that are not back yet switch at once, and failed commands get further attempts.
     fn end_rollback(&mut self, revision: u64) {
         self.ledger.course.rollback = None;
+        self.ledger.course.stopped.clear();
         self.ledger.course.taken.clear();
         self.record.ordered = revision;
         if let Some(rollout) = &mut self.ledger.rollout {

@@ -7,9 +7,23 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use octopii_transport::NodeId;
 
-use super::Follower;
-use super::ledger::{Rollout, Standing};
+use super::ledger::{Course, Rollout, Standing};
 use super::rollout::participants;
+use super::{Follower, Report};
+
+impl Course {
+    /// Notes during a rollback that a follower has stopped, or that it has started again in place
+    /// of the process `replaces`.
+    pub(super) fn track_stops(&mut self, report: &Report, replaces: Option<u64>) {
+        if let Some(id) = replaces {
+            self.stopped.remove(&(report.node, id));
+        }
+        let has_room = (self.stopped.len() as u64) < self.fleet_size;
+        if report.has_stopped && self.rollback.is_some() && has_room {
+            self.stopped.insert(report.key());
+        }
+    }
+}
 
 impl Rollout {
     /// Frees the places of the followers that are back or have failed, and gives further turns.

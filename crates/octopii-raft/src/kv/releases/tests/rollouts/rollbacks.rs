@@ -129,6 +129,33 @@ fn a_rollback_does_not_wait_for_followers_that_were_stopped() {
 }
 
 #[test]
+fn a_restart_does_not_end_a_rollback_that_waits_for_most_followers() {
+    let mut fleet = Fleet::after_late_failure(version::SIXTH);
+    fleet.come_back(5);
+    fleet.come_back(0);
+    (1..5).for_each(|id| fleet.expire(id));
+    for (old, new) in [(5, 15), (0, 10)] {
+        let last = Report { has_stopped: true, ..fleet.report(old, Standing::Ready) };
+        fleet.send(last, Standing::Switched, None);
+        fleet.send(fleet.report(new, Standing::Ready), Standing::Switched, Some(old));
+    }
+    assert!(fleet.is_rolling_back());
+}
+
+#[test]
+fn stopping_all_followers_does_not_change_the_way_back() {
+    let mut fleet = Fleet::new(3);
+    let head = fleet.store.put();
+    fleet.roll_out(Batch::Count(1), false);
+    let at_head = Report { current: Some(head), ..fleet.report(0, Standing::Ready) };
+    fleet.send(at_head.clone(), Standing::Ready, None);
+    for report in [fleet.report(1, Standing::Ready), fleet.report(2, Standing::Ready), at_head] {
+        fleet.send(Report { has_stopped: true, ..report }, Standing::Busy, None);
+    }
+    assert_eq!(fleet.ledger().course.before, Some(fleet.first));
+}
+
+#[test]
 fn a_head_that_succeeds_during_a_halt_becomes_the_way_back() {
     let mut fleet = Fleet::new(3);
     let head = fleet.store.put();
