@@ -267,8 +267,8 @@ pub(crate) enum ClusterCommand {
         /// Id of the node
         #[arg(long)]
         id: NodeId,
-        /// Role of the certificate: member for a node of the cluster, operator for an
-        /// administrator, or client
+        /// Role of the new identity: "member" for a node of the cluster, "operator" for an
+        /// administrator, or "client" for an application
         #[arg(long, default_value_t = PeerRole::Member)]
         role: PeerRole,
         /// File for the identity (mode 0600)
@@ -283,8 +283,8 @@ pub(crate) enum ClusterCommand {
 pub(crate) enum TokenCommand {
     /// Print a token that lets one node join the cluster. Keep the token secret, like a password
     Create {
-        /// Role of the certificate: member for a node of the cluster, operator for an
-        /// administrator, or client
+        /// Role of the new identity: "member" for a node of the cluster, "operator" for an
+        /// administrator, or "client" for an application
         #[arg(long, default_value_t = PeerRole::Member)]
         role: PeerRole,
         /// Time until the token expires

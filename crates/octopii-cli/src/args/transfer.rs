@@ -33,10 +33,9 @@ const TICKET: &str = "Printed tickets";
 pub(crate) struct Send {
     /// The files and directories to send, followed by the destination, which is one of:
     ///   web1:dir    a directory on an ssh host
-    ///   nothing     print a ticket for the other machine
-    ///   TICKET      a ticket printed by `octopii recv`; - reads it from standard input
+    ///   TICKET      a ticket printed by `octopii recv`, or "-" to read one from standard input
     ///   web1:4700   a peer, such as a running node
-    /// For a single file, the destination can also be the path of an existing file, or a path that ends with the file's name. If a file name looks like an address, write it as ./photo:1
+    /// You can name several hosts or peers. Without a destination, the command prints a ticket for the other machine. For a single file, you can also give its full path on the host, as in `send a.txt web1:docs/a.txt`, or the path of an existing file to replace. If a file name looks like an address, write it as ./photo:1
     #[arg(required = true, value_name = "PATH... [DESTINATION]", verbatim_doc_comment)]
     pub(crate) paths_and_peers: Vec<OsString>,
     /// Copy from this ssh host instead of from this machine. The paths refer to files on that host,

@@ -21,7 +21,7 @@ fn error_names_its_setting() {
         ("http.bind = '127.0.0.1:0'\nhttp.token_file = ''", "http.token_file is empty"),
         ("raft.election_timeout_min = '1h'", "less than raft.election_timeout_max"),
         ("raft.heartbeat_interval = '1h'", "raft.heartbeat_interval (3600s) must be less"),
-        ("share = [\n[],\n]", "share: expected a text"),
+        ("share = [\n[],\n]", "share: expected a string"),
         ("identity = 'missing.pem'", "(setting identity)"),
         ("data_dir = 'octopii.toml/data'", "(setting data_dir)"),
         ("authority = 'missing.pem'", "(setting authority)"),

@@ -68,7 +68,8 @@ impl Consensus {
     ) -> Result<Result<Bytes, Rejected>, ConsensusError> {
         let other = || {
             Rejected::new(
-                "this cluster does not replicate a `Replicated` type: use `kv()` or `propose`",
+                "the state of this cluster is not a `Replicated` type: use `kv()` if it runs the \
+                 key-value store, or `propose` if it runs your own `StateMachine`",
             )
         };
         let typed = self.inner.machine.typed.as_ref().ok_or_else(other)?;

@@ -267,8 +267,9 @@ impl<T: Replicated> TypedMachine for Machine<T> {
         // Each member has filled its new fields since its own upgrade, so they differ.
         if let Some(Err(reason)) = before.older.as_ref().map(|older| state.reset_additions(older)) {
             tracing::error!(
-                "the state's new fields may differ between the members, because this node could \
-                 not reset those fields: {reason}"
+                "an upgrade has added fields to the replicated state, and this node could not set \
+                 them to their defaults, so its values may differ from those of other members: \
+                 {reason}"
             );
         }
         if next.at != before.at {

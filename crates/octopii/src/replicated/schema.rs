@@ -105,8 +105,8 @@ pub(super) fn encode(description: &impl Serialize) -> Vec<u8> {
 pub(super) fn decode<T: DeserializeOwned>(description: &[u8]) -> Result<T, String> {
     Bincode::decode(description).map_err(|e| {
         format!(
-            "cannot read the description of the types, because a newer version of Octopii wrote \
-             it ({e})"
+            "cannot read the schema of the replicated state, because a newer version of Octopii \
+             wrote it ({e})"
         )
     })
 }

@@ -154,9 +154,9 @@ fn older_node_serves_plain_fetches_and_names_the_missing_option() {
     with_holder(true, async |pair| {
         let error = pair.fetch(&[PLAIN]).exclude("a").await.unwrap_err();
         assert_eq!(code(&error), Some(Code::Unimplemented));
-        assert!(error.to_string().contains("lacks the option `exclude`"), "{error}");
+        assert!(error.to_string().contains("does not support the option `exclude`"), "{error}");
         let error = pair.fetch(&[PLAIN]).watch().unwrap().next().await.unwrap().unwrap_err();
-        assert!(error.to_string().contains("lacks the option `watch`"), "{error}");
+        assert!(error.to_string().contains("does not support the option `watch`"), "{error}");
         assert_eq!(pair.copies(), "");
         pair.fetch(&[PLAIN]).await.unwrap();
         assert_eq!(pair.copies(), "site/a");

@@ -99,7 +99,7 @@ fn describe_route(name: &str, route: &Value) -> String {
         table(["parameter", "type", "meaning"], &rows)
     );
     if route["requestBody"].is_object() {
-        page += &format!("- Body{}\n", content(&route["requestBody"]));
+        page += &format!("- Request body{}\n", content(&route["requestBody"]));
     }
     for (status, response) in
         fields(&route["responses"]).into_iter().filter(|(status, _)| *status != "default")
@@ -121,7 +121,7 @@ fn content(message: &Value) -> String {
             "text/event-stream" => "server-sent events".to_owned(),
             _ => format!("`{media}`"),
         }));
-    if forms.is_empty() { ".".to_owned() } else { format!(": {}.", forms.join(" or ")) }
+    if forms.is_empty() { ".".to_owned() } else { format!(". Content: {}.", forms.join(" or ")) }
 }
 
 fn describe_type((name, schema): (&str, &Value)) -> String {

@@ -270,9 +270,7 @@ async fn every_method_beside_every_certificate() {
         for client in &clients {
             permitted.push(match (call(client, method, request).await, request) {
                 (Err(status), Request::Failing(_, text)) if status.message.contains(text) => true,
-                (Err(status), _) if status.message.contains("replicate a `Replicated` type") => {
-                    true
-                }
+                (Err(status), _) if status.message.contains("is not a `Replicated` type") => true,
                 (Err(status), _) if status.code == Code::PermissionDenied => false,
                 (outcome, _) => {
                     table.0.extend(outcome.err().map(|status| format!("{name}: {status}")));

@@ -230,8 +230,8 @@ impl Shares {
             }
             None => {
                 let name = share.path.file_name().ok_or(
-                    "the path has no last component to name the share after: share one of its \
-                         subdirectories",
+                    "a shared directory needs a name, and a path such as / has none: share one of \
+                     its subdirectories",
                 )?;
                 encode_name(name)
             }
