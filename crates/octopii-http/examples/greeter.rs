@@ -24,6 +24,7 @@ impl greeter::Service for Greeter {
 async fn serve_http(node: &OctopiiNode, address: &str) -> Result<HttpServer, Box<dyn Error>> {
     let mut settings = HttpSettings::default();
     settings.bind = Some(address.parse()?);
+    settings.token_file = Some(node.data_dir().join("http-token"));
     let server = HttpServer::start(node, &settings).await?;
     println!("serving on {}", server.url());
     Ok(server)
