@@ -8,7 +8,9 @@ use octopii::{Config, HttpSettings, OctopiiNode, OctopiiRuntime, Status};
 use octopii_http::HttpServer;
 
 octopii::service! {
+    /// Greets its callers.
     pub mod greeter = "greeter" {
+        /// Returns a greeting for `name`.
         fn greet(name: String) -> String;
     }
 }
