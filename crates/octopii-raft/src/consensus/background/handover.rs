@@ -115,7 +115,7 @@ pub(super) async fn run(operations: &LeaderOperations, heartbeat: &Notify) {
                 Attempt::Stopped(_) => return,
                 Attempt::NotLeader => {}
                 Attempt::Refused(reason) => {
-                    tracing::warn!("{fault}, but the leadership cannot be transferred: {reason}")
+                    tracing::warn!("{fault}, but the leadership cannot be transferred: {reason}");
                 }
                 _ => tracing::warn!("{fault}, so node {to} takes over as the leader"),
             }
