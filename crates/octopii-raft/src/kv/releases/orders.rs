@@ -151,8 +151,8 @@ impl Release {
     fn notice_late_head(&mut self, followers: &[Follower]) {
         let head = self.record.head;
         let course = &mut self.ledger.course;
-        let at_head =
-            participants(followers).filter(|it| head.is_some() && served_by(it) == head).count();
+        let serving = followers.iter().filter(|it| !it.report.has_stopped).filter_map(served_by);
+        let at_head = serving.filter(|version| Some(*version) == head).count();
         let is_most = 2 * at_head as u64 > course.fleet_size.max(running(followers));
         // A rollout of the head moves the followers there, and has yet to prove it.
         if self.has_course && is_most && !course.has_tried_head {
