@@ -82,7 +82,7 @@ impl Failure {
             Some(FetchError::Transfer(error)) => name_in_transfer(error, host),
             Some(FetchError::Refused { status, .. }) => format!("{host}: {}", status.message),
             Some(FetchError::Interrupted { reason, .. }) => {
-                format!("{host} stopped sending ({reason}): fetch it again to continue")
+                format!("{host} stopped sending ({reason}): repeat the fetch to resume")
             }
             _ => return self,
         };
