@@ -70,8 +70,10 @@ impl SyncWatch {
 
     /// Returns how long writes have waited without any sync ending.
     pub(super) fn stall(&self) -> Duration {
-        let since = self.progressed_at.filter(|_| self.waiting > 0);
-        since.map_or(Duration::ZERO, |since| since.elapsed())
+        if self.waiting == 0 {
+            return Duration::ZERO;
+        }
+        self.progressed_at.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     pub(super) fn is_electing(&self) -> bool {
