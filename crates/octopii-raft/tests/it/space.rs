@@ -207,7 +207,9 @@ async fn caught_up(leader: &Node, follower: &Node) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_follower_falls_behind_and_catches_up() {
-    let (cluster, nodes, volumes) = start_three(config()).await;
+    // Only a leader knows the progress of its peers.
+    let config = RaftConfig { keep_bytes: 0, ..without_elections() };
+    let (cluster, nodes, volumes) = start_three(config).await;
     let (leader, full) = (&nodes[0], &nodes[2]);
     for free in [40 << 20, 0] {
         volumes.fill(&cluster, full, free).await;
