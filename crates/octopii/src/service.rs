@@ -282,7 +282,9 @@ async fn add_caller(
     let rpc = RpcClient::new(endpoint, StreamKind::Rpc);
     match rpc.call::<_, NodeStatus>(context.remote_addr, STATUS, &(), CALLER_TIMEOUT).await {
         Ok(caller) => addr.set_port(caller.addr.port()),
-        Err(status) => tracing::debug!("a joining node does not name its port: {status}"),
+        Err(status) => {
+            tracing::debug!("cannot ask a joining node which port it listens on: {status}")
+        }
     }
     consensus.add_learner(context.peer.node_id, addr).await.map_err(|error| {
         let mut status = change_status(error);
@@ -324,11 +326,13 @@ pub(crate) struct DialError {
     pub(crate) status: Status,
     /// Whether the node has called this side revoked.
     pub(crate) claims_revocation: bool,
+    /// Whether one side has rejected the certificate of the other.
+    pub(crate) is_untrusted: bool,
 }
 
 impl From<Status> for DialError {
     fn from(status: Status) -> Self {
-        Self { status, claims_revocation: false }
+        Self { status, claims_revocation: false, is_untrusted: false }
     }
 }
 
@@ -360,6 +364,7 @@ pub(crate) fn expect_member(
         let status = dial_status(endpoint, &error).nested();
         DialError {
             claims_revocation: status.code == Code::Unavailable && claims_revocation(&error),
+            is_untrusted: matches!(error, ConnectError::NotTrusted { .. }),
             status,
         }
     })?;

@@ -100,7 +100,8 @@ impl Client {
         let is_final = |status: &Status| {
             status.code == Code::PermissionDenied || status.advice == Advice::Never
         };
-        connections.failed.filter(is_final).map(|status| status.message)
+        let cause = connections.untrusted.or(connections.failed);
+        cause.filter(is_final).map(|status| status.message)
     }
 
     /// Moves a member that reaches a quorum to the front, for a request that only one node may
@@ -296,6 +297,8 @@ pub(crate) struct MemberConnections<'a> {
     is_for_issuer: bool,
     /// Error of a node that the client could not reach.
     failed: Option<Status>,
+    /// Error about a rejected certificate. It explains more than that another node is down.
+    untrusted: Option<Status>,
     /// Number of nodes that no later dial can reach either.
     hopeless: usize,
     /// The nodes that belong to another cluster, with their errors.
@@ -326,6 +329,7 @@ impl<'a> MemberConnections<'a> {
             end,
             is_for_issuer: false,
             failed: None,
+            untrusted: None,
             hopeless: 0,
             foreign: Vec::new(),
             revoking: Vec::new(),
@@ -343,7 +347,8 @@ impl<'a> MemberConnections<'a> {
         let Some((last, status)) = self.foreign.pop() else {
             let advice =
                 if self.hopeless < self.nodes.len() { Advice::Default } else { Advice::Never };
-            return self.failed.map_or_else(no_node, |failed| failed.with_advice(advice));
+            let cause = self.untrusted.or(self.failed);
+            return cause.map_or_else(no_node, |cause| cause.with_advice(advice));
         };
         // A minority can have lost its data while the others are down. Watches and holders must
         // survive that.
@@ -418,13 +423,14 @@ impl<'a> MemberConnections<'a> {
                     }
                     self.dial();
                 }
-                Some((node, Err(DialError { status, claims_revocation }))) => {
+                Some((node, Err(DialError { status, claims_revocation, is_untrusted }))) => {
                     self.hopeless += usize::from(status.advice == Advice::Never);
                     if claims_revocation {
                         self.revoking.push(node.clone());
                     }
                     match status.code {
                         Code::FailedPrecondition => self.foreign.push((node, status)),
+                        _ if is_untrusted => self.untrusted = Some(status),
                         _ => self.failed = Some(status),
                     }
                     self.dial();

@@ -1,12 +1,13 @@
-//! Tests of a client that meets several clusters of one authority.
+//! Tests of a client that meets several clusters.
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, UdpSocket};
 use std::path::Path;
 use std::time::Duration;
 
-use octopii::identity::{PeerRole, local_authority};
+use octopii::identity::{ClusterAuthority, PeerRole, local_authority};
 use octopii::kv::WatchError;
 use octopii::raft::restore;
+use octopii::rpc::Advice;
 use octopii::vfs::RealVfs;
 use octopii::{Client, Code, Config, IdentitySource, OctopiiNode, OctopiiRuntime, testing};
 
@@ -161,5 +162,25 @@ fn empty_first_node_is_not_taken_for_the_cluster() {
         real.shutdown().await;
         assert_eq!(kv.get("key").await.unwrap_err().code, Code::Unavailable);
         impostor.shutdown().await;
+    });
+}
+
+#[test]
+fn node_that_is_down_does_not_hide_a_rejected_certificate() {
+    let runtime = OctopiiRuntime::new(2);
+    let configs = testing::configs(1);
+    let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let other_authority = ClusterAuthority::generate().unwrap();
+    let identity = other_authority.issue_as(1 << 61, PeerRole::Client).unwrap();
+    runtime.block_on(async {
+        let node = OctopiiNode::start(configs[0].clone(), &runtime).await.unwrap();
+        let nodes = [node.local_addr(), silent.local_addr().unwrap()];
+        let client = Client::new(&runtime, &identity, nodes, SOON).unwrap();
+
+        let error = client.query("x".into()).await.unwrap_err();
+        assert!(error.message.contains("certificate"), "{error}");
+        // The silent node may accept the certificate when it is back.
+        assert_eq!(error.code, Code::Unavailable);
+        assert_eq!(error.advice, Advice::Default);
     });
 }
