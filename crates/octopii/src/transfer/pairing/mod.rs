@@ -4,32 +4,27 @@ mod addresses;
 mod admission;
 mod error;
 mod message;
+mod node;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use octopii_macros::compile_once;
-use octopii_transfer::{
-    Destination, FailureCode, Offer, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal,
-    TransferOptions, TreeDestination, TreeOffer, TreePolicy,
-};
+use octopii_transfer::{ReceivePolicy, TreePolicy};
 use octopii_transport::internal::join_with_ticket_over;
-use octopii_transport::{
-    ConnectError, Connection, Identity, Limits, NodeId, NodeKey, PeerRole, Ticket, TicketUse,
-};
-use octopii_vfs::RealVfs;
+use octopii_transport::{ConnectError, Connection, NodeId, PeerRole, Ticket, TicketUse};
 use tempfile::TempDir;
 
 use self::admission::TicketAuthority;
 pub use self::error::PairingError;
 use self::message::Message;
+use self::node::{own_key, start};
 use crate::client::has_ipv6;
-use crate::data_dir::local_authority::{state_dir, user_key};
+use crate::data_dir::local_authority::state_dir;
 use crate::node::inbox::INBOX;
-use crate::{Config, IdentitySource, OctopiiNode, OctopiiRuntime, Peer, Settings, StartError};
+use crate::{OctopiiNode, OctopiiRuntime, Peer, Settings, StartError};
 
 /// One of two machines that a [`Ticket`] connects. No cluster and no identity files are necessary.
 ///
@@ -470,7 +465,10 @@ impl Pairing {
                     self.node.executor().spawn(async move {
                         let replaced = Message::Replaced.encode();
                         if let Err(e) = messenger.send(earlier, replaced, MESSAGE_TIMEOUT).await {
-                            tracing::debug!("the earlier process of the holder is gone: {e}");
+                            tracing::debug!(
+                                "cannot tell the ticket's previous user that another process has \
+                                 taken over: {e}"
+                            );
                         }
                     });
                 }
@@ -501,7 +499,7 @@ impl Pairing {
         match self.node.parts.messenger.send(addr, message.encode(), limit).await {
             Ok(()) => true,
             Err(e) => {
-                tracing::debug!(%addr, "a message of the pairing was not taken: {e}");
+                tracing::debug!(%addr, "cannot deliver a pairing message to the other machine: {e}");
                 false
             }
         }
@@ -515,89 +513,4 @@ impl Pairing {
             let _ = self.node.executor().timeout(LAST_WORD, connection.closed()).await;
         }
     }
-}
-
-async fn own_key(
-    runtime: &OctopiiRuntime,
-    options: &PairingOptions,
-) -> Result<NodeKey, PairingError> {
-    match options.state_dir.clone() {
-        Some(dir) => Ok(runtime.executor().blocking(move || user_key(&RealVfs, &dir)).await?),
-        None => NodeKey::generate()
-            .map_err(|e| PairingError::Join(octopii_transport::JoinError::Identity(e))),
-    }
-}
-
-/// Starts the temporary node of one side. Only the issuer has an `authority`. The node refuses all
-/// files until it has a policy.
-fn start<'a>(
-    runtime: &'a OctopiiRuntime,
-    identity: &Identity,
-    bind: SocketAddr,
-    options: &PairingOptions,
-    settings: &Settings,
-    authority: Option<Arc<TicketAuthority>>,
-) -> BoxFuture<'a, Result<(OctopiiNode, TempDir), PairingError>> {
-    let state_dir = options.state_dir.as_ref().map(|dir| dir.join("transfers"));
-    let transfer = TransferOptions { state_dir, ..TransferOptions::default() };
-    let identity = IdentitySource::Identity(identity.clone());
-    let mut limits = Limits::default();
-    if authority.is_none() {
-        // Only the holder opens connections. Other holders of the same ticket cannot connect to
-        // this one.
-        limits.handshakes = 0;
-    }
-    let settings = settings.clone();
-    Box::pin(async move {
-        let dir = runtime.executor().blocking(tempfile::tempdir).await;
-        let dir = dir.map_err(PairingError::TemporaryDirectory)?;
-        let config = Config {
-            bind,
-            identity,
-            consensus: false,
-            limits,
-            transfer,
-            ..Config::new(dir.path())
-        };
-        let mut builder = OctopiiNode::builder(config).settings(settings).temporary_data_dir();
-        if let Some(authority) = authority {
-            builder = builder.admission(authority);
-        }
-        Ok((
-            builder
-                .receive(INBOX, RefuseAll)
-                .receive_trees(INBOX, RefuseAll)
-                .start(runtime)
-                .await?,
-            dir,
-        ))
-    })
-}
-
-/// Policy of the side that only sends.
-struct RefuseAll;
-
-impl RefuseAll {
-    fn refusal() -> Refusal {
-        Refusal::new(
-            FailureCode::UnknownPurpose,
-            "with this ticket, this machine only sends files, and does not accept any",
-        )
-    }
-}
-
-impl ReceivePolicy for RefuseAll {
-    fn accept(&self, _: &Offer) -> Result<Destination, Refusal> {
-        Err(Self::refusal())
-    }
-
-    fn received(&self, _: ReceivedChunk) {}
-}
-
-impl TreePolicy for RefuseAll {
-    fn accept(&self, _: &TreeOffer) -> Result<TreeDestination, Refusal> {
-        Err(Self::refusal())
-    }
-
-    fn received(&self, _: ReceivedTree) {}
 }

@@ -1,0 +1,104 @@
+//! The temporary node of each side of a pairing, and its key.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use octopii_transfer::{
+    Destination, FailureCode, Offer, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal,
+    TransferOptions, TreeDestination, TreeOffer, TreePolicy,
+};
+use octopii_transport::{Identity, Limits, NodeKey};
+use octopii_vfs::RealVfs;
+use tempfile::TempDir;
+
+use super::admission::TicketAuthority;
+use super::{PairingError, PairingOptions};
+use crate::data_dir::local_authority::user_key;
+use crate::node::inbox::INBOX;
+use crate::{Config, IdentitySource, OctopiiNode, OctopiiRuntime, Settings};
+
+pub(super) async fn own_key(
+    runtime: &OctopiiRuntime,
+    options: &PairingOptions,
+) -> Result<NodeKey, PairingError> {
+    match options.state_dir.clone() {
+        Some(dir) => Ok(runtime.executor().blocking(move || user_key(&RealVfs, &dir)).await?),
+        None => NodeKey::generate()
+            .map_err(|e| PairingError::Join(octopii_transport::JoinError::Identity(e))),
+    }
+}
+
+/// Starts the temporary node of one side. Only the issuer has an `authority`. The node refuses all
+/// files until it has a policy.
+pub(super) fn start<'a>(
+    runtime: &'a OctopiiRuntime,
+    identity: &Identity,
+    bind: SocketAddr,
+    options: &PairingOptions,
+    settings: &Settings,
+    authority: Option<Arc<TicketAuthority>>,
+) -> BoxFuture<'a, Result<(OctopiiNode, TempDir), PairingError>> {
+    let state_dir = options.state_dir.as_ref().map(|dir| dir.join("transfers"));
+    let transfer = TransferOptions { state_dir, ..TransferOptions::default() };
+    let identity = IdentitySource::Identity(identity.clone());
+    let mut limits = Limits::default();
+    if authority.is_none() {
+        // Only the holder opens connections. Other holders of the same ticket cannot connect to
+        // this one.
+        limits.handshakes = 0;
+    }
+    let settings = settings.clone();
+    Box::pin(async move {
+        let dir = runtime.executor().blocking(tempfile::tempdir).await;
+        let dir = dir.map_err(PairingError::TemporaryDirectory)?;
+        let config = Config {
+            bind,
+            identity,
+            consensus: false,
+            limits,
+            transfer,
+            ..Config::new(dir.path())
+        };
+        let mut builder = OctopiiNode::builder(config).settings(settings).temporary_data_dir();
+        if let Some(authority) = authority {
+            builder = builder.admission(authority);
+        }
+        Ok((
+            builder
+                .receive(INBOX, RefuseAll)
+                .receive_trees(INBOX, RefuseAll)
+                .start(runtime)
+                .await?,
+            dir,
+        ))
+    })
+}
+
+/// Policy of the side that only sends.
+struct RefuseAll;
+
+impl RefuseAll {
+    fn refusal() -> Refusal {
+        Refusal::new(
+            FailureCode::UnknownPurpose,
+            "with this ticket, this machine only sends files, and does not accept any",
+        )
+    }
+}
+
+impl ReceivePolicy for RefuseAll {
+    fn accept(&self, _: &Offer) -> Result<Destination, Refusal> {
+        Err(Self::refusal())
+    }
+
+    fn received(&self, _: ReceivedChunk) {}
+}
+
+impl TreePolicy for RefuseAll {
+    fn accept(&self, _: &TreeOffer) -> Result<TreeDestination, Refusal> {
+        Err(Self::refusal())
+    }
+
+    fn received(&self, _: ReceivedTree) {}
+}
