@@ -265,7 +265,10 @@ pub(crate) fn check_entries<'a>(
         (1, _) => "1 entry of the directory failed".to_owned(),
         (2.., _) => format!("{failed} entries of the directory failed"),
         (0, 1..) if strict => {
-            format!("--strict allows no omitted entries, but the transfer omitted {omitted}")
+            format!(
+                "--strict requires a complete copy, but the transfer omitted {omitted} of the \
+                 source's entries (symlinks, special files or files that vanished)"
+            )
         }
         _ => return Ok(()),
     }))

@@ -137,8 +137,8 @@ fn ends_with_slash(path: &Path) -> bool {
 fn warn_of_slash(source: &dyn Display, copy: &dyn Display) {
     tracing::warn!(
         target: ADVICE,
-        "{source} arrives as {copy} despite the trailing slash, so --delete removes files in \
-         {copy}; --as NAME selects another name"
+        "{source} arrives as {copy} despite the trailing slash (unlike in rsync), so --delete \
+         removes files in {copy}; --as NAME gives the copy another name"
     );
 }
 
@@ -154,7 +154,7 @@ pub(crate) fn meeting(
     forbid(ticket.is_some() && tcp, LISTENS_ON_TCP)?;
     forbid(
         ticket.is_some() && advertise.is_some(),
-        "--advertise is for the machine that prints the ticket",
+        "--advertise is for the machine that prints the ticket: leave it out here",
     )?;
     let options = PairingOptions { bind, reusable, ..PairingOptions::default() };
     let lifetime = ttl.or((!reusable).then_some(options.lifetime));

@@ -79,7 +79,8 @@ pub fn serve(
     let (queued, waiting) = mpsc::sync_channel(MAX_EVENTS);
     let events: Events = Arc::new(move |event: Event| {
         if queued.send(event.into_released()).is_err() {
-            tracing::debug!(target: "octopii::rsync::host", "the command takes no more events");
+            tracing::debug!(target: "octopii::rsync::host", "dropped an event, because the client \
+                no longer reads events");
         }
     });
     let (builder, sender, answer): (_, _, Answer) = match open(job, &events) {

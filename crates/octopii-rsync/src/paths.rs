@@ -30,8 +30,8 @@ impl Paths {
         if options.files_from.as_deref().is_some_and(|list| colon(list).is_some()) {
             return Err(Error::new(
                 ExitCode::UNSUPPORTED,
-                "Octopii cannot read a --files-from list that is on a host: pipe the list into \
-                 --files-from=-",
+                "Octopii cannot read a --files-from list that is on a remote host: pipe the list \
+                 into --files-from=-",
             ));
         }
 
@@ -46,7 +46,8 @@ impl Paths {
         }
         if from.is_some() && to.is_some() {
             return usage(
-                "the source and the destination cannot both be on a host: use `octopii send --from HOST`",
+                "the source and the destination cannot both be remote: use `octopii send --from \
+                 HOST`",
             );
         }
 

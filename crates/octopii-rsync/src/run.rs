@@ -389,7 +389,9 @@ impl Host<'_> {
                 match &event {
                     // The lost host has ended the transfer, and may have had errors to report.
                     Event::End(_) if lacks_events => {
-                        return Err(lost("its last messages are missing"));
+                        return Err(lost(
+                            "the host's last messages are missing, and may have included errors",
+                        ));
                     }
                     Event::End(sent) => {
                         if !has_failed && let Some(receiver) = receiver {
@@ -405,7 +407,10 @@ impl Host<'_> {
                         Change::Notice(_) | Change::NotCopied(_) | Change::Warning(_),
                     ) => {}
                     Event::Change(_) if receiver.is_some() => {
-                        return Err(lost("it reports on the destination"));
+                        return Err(lost(
+                            "the host broke the protocol by reporting a change to the local \
+                             destination",
+                        ));
                     }
                     // The lost attempt has left this time.
                     Event::Change(Change::Item(item))

@@ -196,8 +196,8 @@ impl Scope {
         let mut requested = Requested::default();
         arguments(options, sources, &mut |argument| requested.add(&argument, expands))?;
         if requested.home.is_some() && options.relative {
-            let why = "with -R, the host's expansion of `~` would decide which directories are \
-                created here: write `~/./PATH`, or the whole path";
+            let why = "-R does not accept this source with `~`, because the host could then \
+                choose which local directories are created: write `~/./PATH`, or the whole path";
             return Err(Error::new(ExitCode::UNSUPPORTED, why));
         }
 

@@ -40,9 +40,9 @@ impl HostPath {
         let first = path.split(|byte| *byte == b':').next().unwrap_or_default();
         if !first.is_empty() && first.iter().all(u8::is_ascii_digit) {
             return Err(format!(
-                "{shown} has a number after the colon, but is not the address of a peer, such as \
-                 web1:4700: write {login}:./{} for a path, or use -e 'ssh -p PORT' to set the ssh \
-                 port",
+                "{shown} is ambiguous, because the number after the colon could be a port or a \
+                 path: write HOST:PORT for an Octopii peer, write {login}:./{} for a path, or use \
+                 -e 'ssh -p PORT' to set the ssh port",
                 path.escape_ascii()
             ));
         }
@@ -51,7 +51,7 @@ impl HostPath {
         }
         if matches!(path, [b'~', next, ..] if *next != b'/') {
             return Err(format!(
-                "{shown}: only ~/ stands for a home directory; write the whole path"
+                "{shown}: ~USER is not expanded (only ~/ is); write the whole path"
             ));
         }
         let user = user.map(str::to_owned);

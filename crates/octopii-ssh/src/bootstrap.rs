@@ -165,7 +165,8 @@ impl Dialogue {
                     true => io::ErrorKind::UnexpectedEof.into(),
                     // For example, the shell of an account without logins.
                     false => io::Error::other(format!(
-                        "the host has not run the command, but printed {last:?}"
+                        "the host has not run the command that starts Octopii, but printed \
+                         {last:?}"
                     )),
                 });
             }

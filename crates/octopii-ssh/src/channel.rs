@@ -107,7 +107,7 @@ impl Channel {
 pub(super) fn enlarge(end: impl std::os::fd::AsFd) {
     // It can be a socket, or the user can be at the limit for pipes.
     if let Err(e) = rustix::pipe::fcntl_setpipe_size(end, pipe::BUFFER) {
-        tracing::debug!(target: "octopii::ssh::channel", "a pipe keeps its size: {e}");
+        tracing::debug!(target: "octopii::ssh::channel", "cannot enlarge a pipe's buffer: {e}");
     }
 }
 

@@ -19,7 +19,8 @@ use super::error::Error;
 use super::message::SILENCE;
 
 /// Reason for the refusal of everything but the task.
-pub(super) const NOT_REQUESTED: &str = "the command has not asked for this transfer";
+pub(super) const NOT_REQUESTED: &str = "the command that opened the ssh connection has not asked \
+    for this transfer";
 
 /// Time limit for a host to reach another one. Firewalls between hosts are common, and the command
 /// can supply both.

@@ -54,9 +54,10 @@ pub(super) struct OtherProgram {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Unavailable {
     #[error(
-        "this program does not run on Linux {}: install an Octopii package on this machine, \
-         because the packages include a program for that processor. Or set {DIR_VARIABLE} to a \
-         directory that contains the package's file {}, or install Octopii {VERSION} on the host",
+        "the local octopii binary does not run on Linux {}: install an Octopii package on this \
+         machine, because the packages include a binary to upload to such hosts. Or set \
+         {DIR_VARIABLE} to a directory that contains the package's file {}, or install Octopii \
+         {VERSION} on the host",
         .0.name,
         .0.file_name()
     )]
@@ -74,7 +75,7 @@ pub(super) enum Unavailable {
     File { path: PathBuf, flaw: Flaw },
     #[error(
         "{} belongs to another user, who could use it to run anything on the host: if you trust \
-         that user, set {DIR_VARIABLE} to the directory that contains the programs",
+         that user, set {DIR_VARIABLE} to the directory that contains the binaries to upload",
         .0.display()
     )]
     OtherOwner(PathBuf),

@@ -42,9 +42,9 @@ pub(super) struct Upload {
 /// Why a host gets no program.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum NoUpload {
-    #[error("this program does not run on {0}")]
+    #[error("the local octopii binary does not run on {0}")]
     OtherSystem(String),
-    #[error("this program cannot be read ({0})")]
+    #[error("the local octopii binary cannot be read for the upload ({0})")]
     Unreadable(#[from] io::Error),
     #[error(transparent)]
     Unavailable(#[from] Unavailable),
@@ -135,7 +135,7 @@ impl Upload {
         Ok(Self {
             binary,
             cache_name: binary.digest.to_string(),
-            title: "this program".to_owned(),
+            title: "the local octopii binary".to_owned(),
             needed_glibc: known_glibc(&plain),
             plain: Arc::new(plain),
             compressed: OnceCell::new(),
@@ -161,7 +161,8 @@ impl Upload {
 /// Returns the version of glibc that `program` needs, if that is known.
 fn known_glibc(program: &[u8]) -> Option<GlibcVersion> {
     needed_glibc(program).unwrap_or_else(|e| {
-        tracing::debug!(target: "octopii::ssh::upload", "cannot read the needs of a program: {e}");
+        tracing::debug!(target: "octopii::ssh::upload", "cannot tell which glibc version the \
+            binary needs: {e}");
         None
     })
 }

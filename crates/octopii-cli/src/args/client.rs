@@ -163,7 +163,7 @@ impl Prefix {
         is_exact: bool,
     ) -> Result<OsString, Failure> {
         if self.prefix.is_none() && !matches!(self.option, Some(Some(_))) {
-            forbid(words.len() > 1, "name a prefix before the `--`, or '' for all keys")?;
+            forbid(words.len() > 1, "name a prefix before the `--`, or use '' to watch all keys")?;
             self.prefix = words.pop();
         }
         forbid(is_exact && self.prefix.is_none(), "--exact needs a key")?;

@@ -63,7 +63,8 @@ impl RightsArgs {
         for prefix in self.prefixes.into_iter().map(OsStringExt::into_vec) {
             if prefix.is_empty() {
                 return Err(
-                    "a prefix is empty: check whether a variable is not set, or leave out --prefix to allow all keys",
+                    "a prefix is empty: check for an unset shell variable, or leave out --prefix \
+                     to allow all keys",
                 );
             }
             let text = String::from_utf8_lossy(&prefix);
@@ -71,9 +72,12 @@ impl RightsArgs {
                 .iter()
                 .any(|keys| keys.starts_with(&*text) || text.starts_with(keys))
             {
-                tracing::warn!(target: ADVICE, "the prefix {text:?} covers the keys of other holders' locks: begin it with the name of the application");
+                tracing::warn!(target: ADVICE, "the prefix {text:?} also gives access to other \
+                    clients' locks, which are keys under locks/ and lock-queue/: use a prefix \
+                    that begins with your application's name");
             } else if text.contains([',', '*']) {
-                tracing::warn!(target: ADVICE, "the prefix {text:?} is taken literally: repeat --prefix for several, and leave out wildcards");
+                tracing::warn!(target: ADVICE, "the prefix {text:?} is taken literally: repeat \
+                    --prefix for each prefix, and leave out wildcards");
             }
             let locks = [b"locks/", &prefix[..]].concat();
             rights = rights.with_prefix(prefix).with_prefix(locks);
@@ -85,7 +89,8 @@ impl RightsArgs {
         rights = if self.read_only { rights.read_only() } else { rights };
         if (self.allow_calls || self.allow_files) && !rights.is_limited() {
             return Err(
-                "--allow-calls and --allow-files only make exceptions to a restriction: add --prefix or --read-only",
+                "--allow-calls and --allow-files apply only to a restricted client, because other \
+                 clients already have these permissions: add --prefix or --read-only",
             );
         }
         rights = if self.allow_calls { rights.with_calls() } else { rights };

@@ -73,12 +73,14 @@ pub(super) fn name(text: &str) -> Result<String, String> {
 pub(super) fn login(text: &str) -> Result<HostPath, String> {
     let typed = format!("{}:", text.strip_suffix(':').unwrap_or(text));
     if text.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok()) {
-        return Err("it takes no port: give the host a `Port` in ~/.ssh/config".into());
+        return Err("this option takes no port: give the host a `Port` in ~/.ssh/config".into());
     }
     match HostPath::parse(typed.as_ref())? {
         Some(host) if host.path.as_os_str().is_empty() => Ok(host),
         Some(_) => {
-            Err("name only the host, and its paths after it, as in --from gpu1 /data".into())
+            Err("name only the host, and pass the paths as separate arguments, as in --from gpu1 \
+                /data"
+                .into())
         }
         None => Err("it should be a host that ssh reaches, such as gpu1 or deploy@gpu1".into()),
     }

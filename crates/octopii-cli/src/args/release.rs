@@ -29,7 +29,7 @@ fn kept_versions(text: &str) -> Result<KeptVersions, String> {
     match text.parse() {
         Ok(versions @ 1..) => Ok(KeptVersions(Some(versions))),
         _ if text == "recent" => Ok(KeptVersions(None)),
-        _ => Err("write a number from 1, or recent".to_owned()),
+        _ => Err("it should be a number of at least 1, or the word `recent`".to_owned()),
     }
 }
 

@@ -168,12 +168,14 @@ fn replace_authority(output: Output, authority: &Path, out: &Path) -> Result<(),
         output.result(display_path(&path), &json!({}).with_name(kind, &path));
     }
     output.line(
-        "Do one round for each of the three authority files, in order: restart the issuing node \
-         with --authority FILE, then run `octopii cluster rotate` for every node. Rotate the \
-         issuing node last.\n\
-         Between the first and the second round, give every client an identity from the second \
-         authority. A client's old identity stops working in the second round.\n\
-         That includes the operator: from then on, use --identity octopii-operator-new.pem",
+        "Do three rounds, one for each numbered file above. In each round, restart the issuing \
+         node (the node that signs certificates) with --authority FILE, then run `octopii cluster \
+         rotate` for every node. Rotate the issuing node last.\n\
+         Between the first and the second round, give every client a new identity, issued with \
+         octopii-authority-2-transition.pem. A client's old identity stops working in the second \
+         round.\n\
+         The operator's old identity stops working too: from the second round on, use --identity \
+         octopii-operator-new.pem",
     );
     Ok(())
 }
@@ -327,7 +329,8 @@ async fn issued(client: &Client, output: Output, id: Option<NodeId>) -> Result<(
     }
     if list.dropped > 0 {
         output.line(format_args!(
-            "{} older certificates are not listed, because they were dropped from the record",
+            "{} older certificates are not listed, because they were dropped from the record to \
+             make room for newer ones",
             list.dropped
         ));
     }

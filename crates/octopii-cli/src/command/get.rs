@@ -259,7 +259,7 @@ async fn fetch_creating(
     if outcome.is_err()
         && let Err(e) = new.iter().try_for_each(std::fs::remove_dir)
     {
-        tracing::debug!("a new directory stays: {e}");
+        tracing::debug!("cannot remove a directory that was created for the failed transfer: {e}");
     }
     outcome
 }

@@ -154,7 +154,8 @@ fn warn_of_empty_name(command: &KvCommand) {
         _ => false,
     };
     if is_empty {
-        tracing::warn!(target: ADVICE, "the name is empty: check for an unset shell variable");
+        tracing::warn!(target: ADVICE, "the key or lock name is empty: check for an unset shell \
+            variable");
     }
 }
 
@@ -173,8 +174,8 @@ async fn print_changes(
     if from > now + 1 {
         tracing::warn!(
             target: ADVICE,
-            "the store is only at revision {now}, so the watch skips all changes before revision \
-             {from}"
+            "the store is only at revision {now}, so the watch prints nothing until the store \
+             reaches revision {from}"
         );
     }
     stop.end(pin!(watch::print(kv.watch(keys).from(from).await?, output, count))).await?;

@@ -64,7 +64,8 @@ pub(crate) async fn run(cx: &mut Context, args: Node) -> Result<(), Failure> {
     let is_outside = node.consensus_status().is_some_and(|status| status.members.is_empty());
     if is_token_gone && is_outside && !no_add {
         tracing::warn!(
-            "the join token is gone, so this node cannot add itself: run `{}`",
+            "the --join file is missing or empty, so this node cannot add itself to the cluster: \
+             run `{}`",
             CommandLine::new("cluster add").arg(id).arg(addr)
         );
     }

@@ -55,7 +55,10 @@ pub(crate) async fn run(cx: &mut Context, mut args: Recv) -> Result<(), Failure>
     if !holds_ticket {
         match inbox.listen(cx).await {
             Err(e) if meeting.is_some() => {
-                tracing::warn!("local nodes cannot send to this command: {e}");
+                tracing::warn!(
+                    "only a sender with the ticket can connect, because this command cannot \
+                     listen for nodes on this machine: {e}"
+                );
             }
             listening => listening?,
         }
@@ -225,7 +228,10 @@ async fn receive_all(
                 )));
             }
             Err(PairingError::Unused) if serves_nodes => {
-                tracing::warn!("the ticket has expired, but local nodes can still send");
+                tracing::warn!(
+                    "the ticket has expired, but this command still accepts files from your nodes \
+                     on this machine"
+                );
                 return std::future::pending().await;
             }
             Err(e) => return Err(ticket::failure(e)),

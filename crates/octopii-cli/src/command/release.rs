@@ -278,8 +278,9 @@ async fn warn_of_followers(releases: &Releases, name: &str, args: &SwitchArgs) {
     if let Some(first) = older.first() {
         tracing::warn!(
             target: ADVICE,
-            "followers of 0.1.2 take no turns: that Octopii version does not support batches, so \
-             they all switch at once after the last batch. Upgrade {} of them, such as {}",
+            "followers of 0.1.2 take no turns in a rollout: Octopii 0.1.2 does not support \
+             batches, so these followers all switch at once after the last batch. Upgrade them \
+             ({} in total, such as {})",
             older.len(),
             one_line(first.label())
         );

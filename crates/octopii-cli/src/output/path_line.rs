@@ -65,7 +65,10 @@ pub(super) fn print(output: Output, host: String, route: Route) {
                 release_move();
             });
             if let Err(e) = releasing {
-                tracing::debug!("the line about UDP waits for the next result: {e}");
+                tracing::debug!(
+                    "cannot start a thread, so the switch to UDP is printed only with the next \
+                     result: {e}"
+                );
             }
         }
         _ => line.print(),

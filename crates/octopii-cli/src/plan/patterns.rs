@@ -202,7 +202,7 @@ impl Patterns {
             dir,
             is_alone,
             &list,
-            "; to mean only the subdirectory, change into the source directory and send `.`",
+            "; if you meant the subdirectory, change into the source directory and send `.`",
         )
         .now_or_never();
         let real = dir.canonicalize().ok();
@@ -280,8 +280,8 @@ impl Patterns {
                     tracing::warn!(
                         target: ADVICE,
                         "the pattern {head}{rest} is ambiguous: {head} can mean a subdirectory or \
-                         the source directory itself, so the pattern matches {path} too; to mean \
-                         only the source directory, write {rest}{remedy}"
+                         the source directory itself. Both meanings apply, so the pattern matches \
+                         {path} too; if you meant the source directory, write {rest}{remedy}"
                     );
                 }
             }

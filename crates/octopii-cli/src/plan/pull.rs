@@ -29,7 +29,9 @@ use crate::output::log::ADVICE;
 /// fit into a frame.
 const MAX_MORE: usize = 12_000;
 
-const SHARES_FOLLOW_NO_LINKS: &str = "a share never follows symbolic links: leave out --copy-links and --copy-unsafe-links, or fetch over ssh, as from web1:/srv";
+const SHARES_FOLLOW_NO_LINKS: &str = "a peer that shares a directory never follows symbolic \
+    links: leave out --copy-links and --copy-unsafe-links, or fetch over ssh, with a source such \
+    as web1:/srv";
 
 /// The source and the destination of a plan. Its route names the peers that have the source.
 #[derive(Clone)]
@@ -308,7 +310,8 @@ fn check_is_local(destination: &Path, has_several: bool) -> Result<(), Failure> 
 
     let shown = display_path(destination);
     let advice = format!(
-        "the last argument is the local destination: add a directory after it, or write ./{shown}"
+        "the last argument is the local destination: add a directory after it, or write ./{shown} \
+         if you meant a local path"
     );
     if let Ok(Some(last)) = HostPath::parse(destination.as_os_str()) {
         forbid(last.path.as_os_str().is_empty() || has_several, &advice)?;
@@ -362,8 +365,8 @@ fn name_for_host(
     // The host must not choose what is replaced here.
     if !has_name && (ends_with_slash(destination) || destination.is_dir()) {
         return Err(Failure::failed(format!(
-            "the path {source:?} on the host does not end in a name for the copy: add --as NAME, \
-             or write the whole path"
+            "the path {source:?} on the host does not end in a file or directory name, so the \
+             copy would have no name: add --as NAME, or write the whole path"
         )));
     }
     Ok(None)

@@ -226,7 +226,7 @@ impl Operands {
     fn check(&self, args: &Send) -> Result<(), Failure> {
         let paths = &self.paths;
         let uses_ticket = self.uses_ticket(args);
-        forbid(paths.is_empty(), "name the files to send first")?;
+        forbid(paths.is_empty(), "name the files to send, before the destination")?;
 
         let has_ticket = std::env::var_os(TICKET_VARIABLE).is_some();
         forbid(has_ticket && !uses_ticket, "use either a ticket or peers, not both")?;
@@ -386,7 +386,8 @@ fn take_hosts(
     }
     forbid(
         has_peers && !hosts.is_empty(),
-        "send to hosts over ssh and to other peers with separate commands",
+        "cannot mix ssh destinations (host:path) and peer addresses (host:port): use separate \
+         commands",
     )?;
     let mut known = HashSet::new();
     hosts.retain(|host| known.insert(host.clone()));

@@ -61,8 +61,8 @@ fn describe(route: &Route) -> String {
 fn wrong_usage_of_send_is_found() {
     let files = Files::new();
     for (line, words) in [
-        ("web1:4700", "name the files to send first"),
-        ("-", "name the files to send first"),
+        ("web1:4700", "name the files to send, before the destination"),
+        ("-", "name the files to send, before the destination"),
         ("@notes web1:4700 --to-all", "either --to-all or"),
         ("@notes @site web1:4700 --as x", "--as works with only one"),
         ("web1:4700 @notes", "name all files first"),
@@ -93,7 +93,7 @@ fn wrong_usage_of_get_is_found() {
         ("web1:4700", "name a file or directory"),
         ("web1:4700:", "name a file or directory"),
         ("logs", "should look like"),
-        ("web1:99999:logs", "is not the address of a peer"),
+        ("web1:99999:logs", "could be a port or a path"),
         ("a:1:b c d", "unexpected \"d\""),
         ("web1:a web2:", "local destination"),
         ("web1:a web1:b web1:c", "local destination"),
@@ -128,7 +128,7 @@ fn local_files_are_checked() {
         assert_fails(files.send(line), Kind::Failed, words);
     }
     assert_fails(files.get("web1:logs /dev/null"), Kind::Failed, "is a device");
-    assert_fails(files.get("web1:~ @site"), Kind::Failed, "does not end in a name");
+    assert_fails(files.get("web1:~ @site"), Kind::Failed, "copy would have no name");
 }
 
 #[test]

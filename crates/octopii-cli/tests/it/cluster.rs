@@ -320,7 +320,7 @@ fn status_says_when_a_member_may_stop() {
     cluster.nodes.remove(&3);
     succeeded(&status(&cluster, "--wait 60s --may-stop 3"));
     let refused = status(&cluster, "--wait 1s --may-stop 2");
-    failed(&refused, 1, "without node 2: node 3 does not answer");
+    failed(&refused, 1, "if you stop node 2: node 3 does not answer");
     assert_eq!(stdout(&refused).matches("ADDRESS").count(), 1, "only the last check is printed");
     cluster.start_node(3);
     succeeded(&status(&cluster, "--wait 60s --may-stop 2"));

@@ -56,7 +56,7 @@ fn check_sabotage(sabotage: &str, expected: &str) {
     let home = Home::new();
     std::fs::write(home.path().join("small"), vec![3; 100_000]).unwrap();
     let output = home.run(&["demo", "--file", "small", "--sabotage", sabotage]);
-    failed(&output, 1, "this claim failed: ");
+    failed(&output, 1, "the demo could not verify that ");
     failed(&output, 1, expected);
     assert!(!stdout(&output).contains("by hand"), "the demo continued after a failed claim");
 }

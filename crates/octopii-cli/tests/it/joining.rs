@@ -522,7 +522,7 @@ fn token_list_shows_the_rights() {
 fn surprising_prefixes_get_a_warning() {
     let home = Home::new();
     succeeded(&home.run(&["cluster", "init"]));
-    let (locks, literal) = (Some("other holders' locks"), Some("is taken literally"));
+    let (locks, literal) = (Some("other clients' locks"), Some("is taken literally"));
     let cases = [
         ("lo", locks),
         ("locks/a", locks),

@@ -62,7 +62,7 @@ fn get_has_the_options_and_the_report_of_send() {
     assert_eq!(names(&home.path().join("backups/db1")), "etc second");
 
     std::os::unix::fs::symlink("/etc/hostname", home.path().join("etc/link")).unwrap();
-    failed(&get(&["--strict"]), 1, "--strict allows no omitted entries");
+    failed(&get(&["--strict"]), 1, "--strict requires a complete copy");
     for name in ["etc/link", "etc/a"] {
         fs::remove_file(home.path().join(name)).unwrap();
     }

@@ -172,7 +172,7 @@ fn directory_is_updated_and_omissions_are_listed() {
     assert!(shown.contains("omitted: link: ") && shown.contains("\\u{1b}[2Jlink"), "{shown}");
     assert!(shown.contains("2 omitted, 0 failed") && !shown.contains('\u{1b}'), "{shown}");
     let output = home.run(&["send", "photos", &address, "--strict"]);
-    failed(&output, 1, "--strict allows no omitted entries, but the transfer omitted 2");
+    failed(&output, 1, "--strict requires a complete copy, but the transfer omitted 2");
 }
 
 /// Files keep unusual names, but the output does not contain their control characters.

@@ -269,7 +269,8 @@ impl SetMetadata for Setter {
         if let Err(e) = self.write(target, &wanted) {
             tracing::debug!(
                 target: "octopii::rsync::destination::metadata",
-                "the end of a directory must set its metadata: {e}"
+                "cannot set a directory's metadata yet; trying again after its content has \
+                 arrived: {e}"
             );
         }
     }

@@ -71,7 +71,7 @@ impl Sender {
         let own = Arc::clone(&sender);
         let limit = sender.options.time_limit().unwrap_or(LONGEST_WAIT);
         let Ok(opened) = timeout(limit, executor.blocking(move || own.open())).await else {
-            let why = "the sources have not answered within the --timeout".to_owned();
+            let why = "the source paths could not be opened within the --timeout".to_owned();
             executor.blocking(move || (sender.events)(Event::Failed(ExitCode::TIMEOUT, why))).await;
             return Sent::default();
         };

@@ -80,7 +80,9 @@ impl PrivateDir {
         let found = path.symlink_metadata()?;
         check_is_safe(&place)?;
         if !found.is_dir() || found.uid() != geteuid().as_raw() || found.mode() & 0o077 != 0 {
-            return Err(io::Error::other("the directory there is not private"));
+            return Err(io::Error::other(
+                "the existing staging directory is not private to this user",
+            ));
         }
 
         let lock = File::open(&path)?;

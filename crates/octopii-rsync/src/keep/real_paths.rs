@@ -151,8 +151,8 @@ impl RealPaths {
     fn check_unneeded(&self, path: &Path) -> io::Result<()> {
         if self.is_needed(path) {
             return Err(io::Error::other(
-                "this path must stay, because --keep-dirlinks has followed a symlink that leads \
-                 through it",
+                "cannot remove or replace this path, because --keep-dirlinks has followed a \
+                 symlink whose target depends on the path",
             ));
         }
         Ok(())

@@ -69,7 +69,9 @@ impl Removal {
         let Ok(file) = records else { return };
         let written = match record {
             Some(record) => file.write_all(&record),
-            None => Err(io::Error::other(format!("{path:?} was not listed"))),
+            None => Err(io::Error::other(format!(
+                "{path:?} was acknowledged, but is not in the sender's file list"
+            ))),
         };
         if let Err(e) = written {
             *records = Err(e);

@@ -141,7 +141,8 @@ impl Tree {
                 && self.find(&path).is_ok()
             {
                 self.errors.once(format!(
-                    "{path:?} is left out, because Octopii reserves such names: rename or exclude it"
+                    "{path:?} is left out, because Octopii reserves names that begin with \
+                     .octopii-: rename or exclude it"
                 ));
             }
         }

@@ -135,7 +135,8 @@ impl Broker {
             self.login = Some(SourceLogin { process, carrying, begun: Instant::now() });
 
             if let Err(e) = write_value(&mut job, &self.mandate).await {
-                tracing::debug!(target: "octopii::ssh::host", "the job will fail too: {e}");
+                tracing::debug!(target: "octopii::ssh::host", "cannot send the job to the source \
+                    host: {e}");
             }
             Ok(job)
         })

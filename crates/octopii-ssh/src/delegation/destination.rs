@@ -256,6 +256,6 @@ async fn pass_frames(
 /// Waits for a write to the source host. If that host is lost, the broker reports it.
 async fn tell(writing: impl Future<Output = io::Result<()>>) {
     if let Err(e) = timeout(SILENCE, writing).await.map_err(io::Error::from).flatten() {
-        tracing::debug!(target: "octopii::ssh::host", "the source host does not listen: {e}");
+        tracing::debug!(target: "octopii::ssh::host", "cannot write to the source host: {e}");
     }
 }

@@ -226,7 +226,7 @@ impl Path<'_> {
         let message = format!(
             "{path} does not reach {host}: open a port in the host's firewall, and pass that port \
              with --data-port or OCTOPII_DATA_PORT. Or leave out --transport {transport} and \
-             unset OCTOPII_TRANSPORT"
+             unset OCTOPII_TRANSPORT, so that the data can go through ssh"
         );
         io::Error::new(io::ErrorKind::HostUnreachable, message)
     }

@@ -40,8 +40,8 @@ pub fn warn_of_foreign_links(typed: impl IntoIterator<Item = impl AsRef<Path>>) 
             let path = display_path(path.as_ref());
             tracing::warn!(
                 target: ADVICE,
-                "{path}: {link}, so that user could redirect this command, which runs as root, to \
-                 any path: check the symlink, and use its target's path instead"
+                "{path}: {link}, so the symlink's owner could redirect this command, which runs \
+                 as root, to any path: check the symlink, and use its target's path instead"
             );
         }
     }

@@ -130,7 +130,8 @@ impl TreePolicy for ClientTrees {
         }
         // After the refusal of an overlap, the new directories would stay in the source.
         if let Err(e) = self.missing.iter().try_for_each(std::fs::remove_dir) {
-            tracing::debug!(target: "octopii::ssh::remote", "a new directory stays: {e}");
+            tracing::debug!(target: "octopii::ssh::remote", "cannot remove a directory that was \
+                created for the failed transfer: {e}");
         }
     }
 

@@ -96,7 +96,8 @@ impl Limits {
         // A single write keeps the line apart from log messages.
         let line = format!("{REMOVED}{position} {removed}\n");
         if let Err(e) = io::stderr().write_all(line.as_bytes()) {
-            tracing::debug!(target: "octopii::ssh::remote", "the command has gone: {e}");
+            tracing::debug!(target: "octopii::ssh::remote", "cannot report the number of removals \
+                to the client: {e}");
         }
     }
 

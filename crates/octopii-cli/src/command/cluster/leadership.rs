@@ -31,7 +31,7 @@ pub(super) async fn transfer_and_wait(
     if !ailments.is_empty() {
         tracing::warn!(
             target: ADVICE,
-            "the next leader may be unable to serve some members: {}",
+            "the next leader may be unable to replicate to some members: {}",
             ailments.join(", ")
         );
     }

@@ -87,7 +87,8 @@ fn print(health: &Health, output: Output) {
     }
     if let Some(status) = &health.survey_error {
         output.line(format_args!(
-            "the members were not checked, so it is unknown how many voters may still fail: {}",
+            "the members were not checked, so it is unknown how many voters may still fail \
+             without a loss of quorum: {}",
             status.message
         ));
     }

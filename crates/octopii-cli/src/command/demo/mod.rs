@@ -142,7 +142,7 @@ impl DemoCluster {
 
 /// Returns the error for a claim that did not hold.
 fn claim_failed(claim: impl std::fmt::Display) -> Failure {
-    Failure::failed(format!("this claim failed: {claim}"))
+    Failure::failed(format!("the demo could not verify that {claim}"))
 }
 
 fn demo_directory(cx: &mut Context, requested: Option<&Path>) -> Result<PathBuf, Failure> {

@@ -60,7 +60,10 @@ impl ReceiveBars {
     /// Refuses an offer after the last arrival. The sender can be faster than the shutdown.
     fn admit(&self) -> Result<(), Refusal> {
         match self.limit.is_some_and(|limit| self.arrivals.load(Ordering::Relaxed) >= limit) {
-            true => Err(Refusal::new(FailureCode::ShuttingDown, "`recv` has reached its --count")),
+            true => Err(Refusal::new(
+                FailureCode::ShuttingDown,
+                "`recv` has reached its --count, and accepts no more transfers",
+            )),
             false => Ok(()),
         }
     }

@@ -20,9 +20,10 @@ use crate::output::progress::TransferBars;
 use crate::output::{Output, bytes, counted};
 use crate::plan::{Item, ReleaseOptions};
 
-const NOT_SWITCHED: &str = "stopped; no host has switched, so repeat the command to continue";
-const DURING_ROLLBACK: &str =
-    "stopped during the rollback; send the earlier build to complete the rollback";
+const NOT_SWITCHED: &str = "stopped; no host has switched to the new version, so repeat the \
+    command to continue";
+const DURING_ROLLBACK: &str = "stopped during the rollback; send the earlier build again with \
+    --release to complete the rollback";
 const DURING_SWITCH: &str = "stopped during the switch; repeat the command to complete the switch";
 
 /// Pause before a host is asked again for the result of its switch.
@@ -91,7 +92,7 @@ pub(super) async fn send(
     }
     if hosts.len() < all {
         return Err(Failure::failed(format!(
-            "{} of {all} hosts failed, so no host has switched",
+            "{} of {all} hosts failed, so no host has switched to the new version",
             all - hosts.len()
         )));
     }
@@ -195,7 +196,9 @@ impl Switch<'_> {
             let result =
                 match stuck + waiting.iter().filter(|host| host.has_switched_before()).count() {
                     0 => "all hosts are on their earlier version".to_owned(),
-                    staying => format!("{staying} have not rolled back: send a good build"),
+                    staying => format!(
+                        "{staying} have not rolled back: send a working build with --release"
+                    ),
                 };
             return Err(Failure::failed(format!("{failed} of {all} hosts failed, and {result}")));
         }

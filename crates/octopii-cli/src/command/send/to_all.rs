@@ -72,7 +72,7 @@ async fn reach(client: &Client, hidden: &[&Member], peers: &mut [(String, Addres
         match client.reach(member).await {
             Ok(found) => *address = found.into(),
             // The transfer tries again, and reports the member.
-            Err(status) => tracing::debug!("found no way to node {}: {status}", member.id),
+            Err(status) => tracing::debug!("cannot reach node {}: {status}", member.id),
         }
     });
     join_all(reaching).await;

@@ -201,7 +201,7 @@ impl RemoteSources {
         let advice = if is_in_own_home {
             "; for the home directory of the host, quote the ~"
         } else if is_in_other_home {
-            "; only ~/ stands for a home directory, so write the whole path"
+            "; ~USER is not expanded, so write the whole path"
         } else if looks_remote(path) {
             "; with --from, write each source without its host"
         } else {
@@ -243,7 +243,7 @@ impl Plan<Push> {
             item.options.set_exclude(exclude);
             items.push(item);
         }
-        forbid(items.is_empty(), "name the files to send first")?;
+        forbid(items.is_empty(), "name the files to send, before the destination")?;
         if items.len() > 1 {
             tell_of_each_other(&mut items);
         }
@@ -297,8 +297,8 @@ fn check_source(path: &Path, args: &Send) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure::usage(format!(
-        "with --from, {} does not end in a name for the copy: write a path that ends in the \
-         directory's name, or add --as NAME",
+        "with --from, {} does not end in a file or directory name, so the copy would have no \
+         name: write a path that ends in the directory's name, or add --as NAME",
         display_path(path)
     )))
 }

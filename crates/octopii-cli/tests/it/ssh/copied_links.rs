@@ -264,7 +264,7 @@ fn a_share_follows_no_link_and_says_so() {
     for option in ["-L", "--copy-unsafe-links"] {
         let output = cache.scene.run(&["get", option, &source]);
         assert!(
-            output.status.code() == Some(2) && stderr(&output).contains("a share never follows"),
+            output.status.code() == Some(2) && stderr(&output).contains("directory never follows"),
             "{output:?}"
         );
     }

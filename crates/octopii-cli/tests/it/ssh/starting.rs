@@ -83,7 +83,7 @@ fn a_host_with_an_older_glibc_gets_no_upload() {
     let scene = Scene::new(&["web1"]);
     scene.put("old", r#"echo "octopii-ssh: absent gzip 2.12 $(uname -sm)"; cat >uploaded"#);
     let output = scene.0.run(&["send", "-e", "sh old", "site", "web1:"]);
-    failed(&output, 1, "its C library is glibc 2.12, but this program needs glibc 2.");
+    failed(&output, 1, "its C library is glibc 2.12, but the local octopii binary needs glibc 2.");
     assert_eq!(scene.size("uploaded"), 0);
 }
 

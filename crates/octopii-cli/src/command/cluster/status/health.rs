@@ -119,7 +119,7 @@ impl Health {
             }
             false => format!("{}. Resolve that first", causes.join(", ")),
         };
-        Err(Failure::failed(format!("writes could stop without node {id}: {remedy}")))
+        Err(Failure::failed(format!("writes could stop if you stop node {id}: {remedy}")))
     }
 }
 
@@ -226,14 +226,14 @@ fn explain_outage(
         if verdict.revoked.contains(id) {
             format!("node {id} is revoked")
         } else if verdict.refused.contains(id) {
-            format!("node {id} runs, but a certificate is refused")
+            format!("node {id} runs, but a certificate is refused between it and another member")
         } else {
             format!("start node {id} at {addr}")
         }
     };
     Failure::failed(format!(
         "no quorum: {} of {voters} voters work, but reads and writes need {}; {}. If these nodes \
-         are already running, query them too with --node, and check the network to them. Use \
+         are already running, add their addresses to --node, and check the network to them. Use \
          `octopii cluster recover` only if they are lost for good",
         voters - down.len(),
         voters / 2 + 1,

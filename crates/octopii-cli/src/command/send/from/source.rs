@@ -47,7 +47,7 @@ pub(crate) async fn serve(delegation: Delegation, job: DuplexStream) -> io::Resu
     std::thread::Builder::new().stack_size(STACK_SIZE).spawn(move || {
         let answered = runtime.block_on(Box::pin(answer(&runtime, &delegation, job)));
         if done.send(answered).is_err() {
-            tracing::debug!("the job has outlasted its connection");
+            tracing::debug!("the ssh connection closed before `send --from` finished on this host");
         }
     })?;
     ended.await.map_err(io::Error::other)?
@@ -159,7 +159,7 @@ impl Reports {
         let runtime = Handle::current();
         std::thread::Builder::new().spawn(move || {
             if let Err(e) = runtime.block_on(write_reports(job, queued, &waiting)) {
-                tracing::debug!("the command takes no more reports: {e}");
+                tracing::debug!("cannot report to the machine that started `send --from`: {e}");
             }
         })?;
         Ok(reports)
@@ -169,7 +169,9 @@ impl Reports {
     fn push(&self, report: Report) {
         self.waiting.fetch_add(1, Relaxed);
         if self.queue.send(report).is_err() {
-            tracing::debug!("a report is lost, because the command has gone");
+            tracing::debug!(
+                "dropped a report, because the machine that started `send --from` has disconnected"
+            );
         }
     }
 }
