@@ -217,9 +217,10 @@ async fn receive_all(
     serves_nodes: bool,
 ) -> Result<(), Failure> {
     let Some(pairing) = pairing else { return std::future::pending().await };
+    let mut has_served = false;
     loop {
         match pairing.receive().await {
-            Ok(_) if serves_many => {}
+            Ok(failed) if serves_many => has_served |= failed == 0,
             Ok(0) => return Ok(()),
             Ok(failed) => {
                 return Err(Failure::failed(format!(
@@ -234,6 +235,7 @@ async fn receive_all(
                 );
                 return std::future::pending().await;
             }
+            Err(PairingError::Unused) if has_served => return Ok(()),
             Err(e) => return Err(ticket::failure(e)),
         }
     }

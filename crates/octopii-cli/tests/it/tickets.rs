@@ -123,6 +123,14 @@ fn a_ticket_for_several_machines_can_expire() {
 }
 
 #[test]
+fn the_expiry_of_a_used_ticket_is_no_failure() {
+    let from = sender();
+    let mut issuer = Issuer::start(&from, &["send", "photos", "--keep", "--ttl", "15s"]);
+    succeeded(&Home::new().run(&["recv", issuer.text()]));
+    issuer.succeeded();
+}
+
+#[test]
 fn a_ticket_contains_the_advertised_address() {
     let from = sender();
     let addresses = |advertised| {

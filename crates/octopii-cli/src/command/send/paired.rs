@@ -5,7 +5,7 @@ use std::pin::pin;
 
 use futures_util::FutureExt;
 use octopii::Peer;
-use octopii::transfer::Pairing;
+use octopii::transfer::{Pairing, PairingError};
 use octopii_ssh::internal::Stop;
 
 use super::conclude;
@@ -43,10 +43,12 @@ pub(super) async fn send(
             .map_err(ItemResult::failed)?;
         if result.failure.is_none() { Ok(result) } else { Err(result) }
     };
+    let mut has_served = false;
     loop {
         let sending = pin!(pairing.send(&plan.content.items, &send));
         let advice = "stopped before the other machine had everything";
         let results = match stop.guard_transfer(pairing.node(), advice, sending).await {
+            Ok(Err(PairingError::Unused)) if has_served => return Ok(()),
             Ok(results) => results.map_err(ticket::failure)?,
             Err(_) if serves_many => return Ok(()),
             Err(stopped) => return Err(stopped.into()),
@@ -57,6 +59,7 @@ pub(super) async fn send(
         if !serves_many {
             return outcome;
         }
+        has_served |= outcome.is_ok();
         outcome.unwrap_or_else(|failure| output.failure(&failure));
     }
 }
