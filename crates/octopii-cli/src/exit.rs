@@ -111,7 +111,7 @@ fn name_in_dial(error: &ConnectError, host: &str) -> String {
     let is_over_ssh = host.parse::<octopii::Address>().is_err();
     match error {
         ConnectError::Unreachable(_) if is_over_ssh => format!(
-            "no answer from {host}: check that ssh still reaches it, and repeat the command to continue"
+            "no answer from {host}: check that ssh still reaches it, and run the command again"
         ),
         ConnectError::InvalidAddress { reason, .. } if is_over_ssh => reason.clone(),
         ConnectError::Unreachable(addr) => error.to_string().replace(&addr.to_string(), host),

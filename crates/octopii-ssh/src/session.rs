@@ -259,7 +259,7 @@ impl Session {
     pub fn loss(&self) -> Option<Error> {
         let [ReachedHost { target, state, .. }] = &self.hosts[..] else { return None };
         let loss = state.borrow().loss.clone()?;
-        Some(Error::new(loss.kind(), format!("{target}: {loss}; repeat the command to continue")))
+        Some(Error::new(loss.kind(), format!("{target}: {loss}; run the command again")))
     }
 
     /// Stops the node, and waits until the remote sides and their logins have ended.

@@ -148,12 +148,13 @@ pub enum TransferError {
     Cancelled,
     /// The quorum was decided before this transfer finished. It continues in the background.
     #[error(
-        "the quorum was decided before this peer had everything: the transfer continues in the background"
+        "the transfer to this peer was still running when the quorum was reached or became \
+         impossible: it continues in the background"
     )]
     Unfinished,
     /// The sender has started a new transfer of this content, which continues from the received
     /// part.
-    #[error("the sender has started this transfer again")]
+    #[error("the sender has started this transfer again, and the new attempt replaces this one")]
     Superseded,
     /// This node is shutting down.
     #[error("this node is shutting down")]
@@ -276,6 +277,7 @@ pub(crate) fn failed_at_receiver(doing: &str, error: &io::Error) -> String {
         Kind::QuotaExceeded => "free some space there, or raise the quota",
         Kind::FileTooLarge => "split the file, or receive it on another file system",
         Kind::PermissionDenied => GIVE_ACCESS,
+        Kind::IsADirectory => "move or delete the directory that has this name there",
         Kind::InvalidFilename | Kind::InvalidInput | Kind::Unsupported => CHECK_SUPPORT,
         Kind::ReadOnlyFilesystem => "receive it on another file system",
         _ => "check the destination there",

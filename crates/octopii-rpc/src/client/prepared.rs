@@ -185,7 +185,9 @@ impl PreparedCall {
     /// Returns the status after the deadline. Its code states whether the peer can have executed
     /// the call.
     fn late(&self, method: &str) -> Status {
-        let Self { limit, progress, .. } = self;
+        let progress = &self.progress;
+        // The limit is often what is left of a longer one, such as 999.999659 ms.
+        let limit = round_up_to_millis(self.limit);
         if progress.was_refused() {
             let message = format!(
                 "the peer was busy with other calls for {limit:?} and has not started {method:?}: allow more time, or make fewer calls at once"
@@ -201,6 +203,11 @@ impl PreparedCall {
         }
         Status::new(Code::DeadlineExceeded, format!("no answer to {method:?} within {limit:?}"))
     }
+}
+
+fn round_up_to_millis(time: Duration) -> Duration {
+    let millis = time.as_nanos().div_ceil(1_000_000);
+    u64::try_from(millis).map_or(time, Duration::from_millis)
 }
 
 /// Progress of a call over all its attempts. Determines whether the peer can have executed a failed
