@@ -351,7 +351,8 @@ fn bincode_cannot_decode(error: bincode::error::DecodeError) -> CodecError {
 
     match error {
         Serde(AnyNotSupported | IdentifierNotSupported | IgnoredAnyNotSupported) => cannot_decode(
-            "bincode cannot carry `flatten`, tagged or untagged enums, or `serde_json::Value`: use `SelfDescribing` or JSON",
+            "bincode cannot represent `flatten`, tagged or untagged enums, or \
+             `serde_json::Value`: use `SelfDescribing` or JSON",
         ),
         other => cannot_decode(other),
     }

@@ -88,7 +88,8 @@ impl MethodTypes {
 /// Returns the refusal of a request with a field or an argument that the server lacks.
 pub(crate) fn would_lose(name: &str) -> Status {
     let message = format!(
-        "the request was not sent, because the server would lose `{name}`: upgrade the server first"
+        "the request was not sent, because the server does not know `{name}` and would lose it: \
+         upgrade the server first"
     );
     Status::new(Code::InvalidArgument, message)
 }

@@ -154,7 +154,7 @@ impl Messenger {
                     Err(Status::new(Code::Unknown, "the peer did not acknowledge the message"))
                 }
                 Err(StreamError::Reset(REFUSED)) => {
-                    Err(Status::new(Code::Unavailable, "the peer accepts no messages now"))
+                    Err(Status::new(Code::Unavailable, "the peer is not accepting messages"))
                 }
                 Err(e) => Err(Status::new(Code::Unknown, e.to_string())),
             }
@@ -228,7 +228,8 @@ async fn receive(inbox: Arc<Inbox>, own: Arc<Semaphore>, mut incoming: Incoming,
         },
         Ok(Err(StreamError::FrameTooLarge { len, limit })) => {
             let message = format!(
-                "a message of {len} bytes exceeds the limit of {limit}: send it as a chunk"
+                "a message of {len} bytes exceeds the limit of {limit}: send the data as a file \
+                 transfer"
             );
             Err(Status::new(Code::InvalidArgument, message))
         }

@@ -323,7 +323,10 @@ impl Router {
         } else {
             Err(Status::new(
                 Code::InvalidArgument,
-                format!("{name:?} has the shape {:?}, but was called as {shape:?}", method.shape),
+                format!(
+                    "{name:?} is a method of the kind {:?}, but was called as {shape:?}",
+                    method.shape
+                ),
             ))
         }
     }

@@ -358,7 +358,7 @@ impl TransferPlan {
         } else if self.name.as_ref().is_some_and(|name| name.len() > MAX_NAME_FIELD) {
             "the name must not be longer than 1,024 bytes"
         } else if self.meta.len() > MAX_META {
-            "meta must not be longer than 64 KiB: send it as a chunk"
+            "`meta` must not be longer than 64 KiB: send larger data as a transfer of its own"
         } else if self.compress.is_some_and(|level| level != AUTOMATIC && !LEVELS.contains(&level))
         {
             "the compression level must be 1 to 19"

@@ -267,7 +267,7 @@ impl Transfer {
                         return join_all(peers.into_iter().map(ask)).await;
                     }
                     Ok(_) => TransferError::InvalidOptions(
-                        "`would_send` works only for files and memory",
+                        "`would_send` works only for files and in-memory buffers",
                     ),
                     Err(error) => error,
                 };

@@ -42,7 +42,11 @@ impl Warnings {
     pub(crate) fn add(&self, path: &Path, cause: &str) {
         let mut causes = self.causes.lock();
         let has_room = causes.len() < MAX_WARNINGS - 1 || causes.contains_key(cause);
-        let cause = if has_room { cause } else { "further attributes were not set" };
+        let cause = if has_room {
+            cause
+        } else {
+            "some attributes were not set, for more reasons than this report can list"
+        };
         match causes.get_mut(cause) {
             Some(affected) => affected.others += u64::from(affected.first != path),
             None => drop(
@@ -137,8 +141,11 @@ impl Warnings {
     /// Returns the warnings for the report, with paths inside the directory `root`.
     pub(crate) fn take(&self, root: &Path) -> Vec<FailedEntry> {
         let warning = |(cause, Affected { first, others }): (String, Affected)| {
-            let message =
-                if others == 0 { cause } else { format!("{cause}; also for {others} more") };
+            let message = if others == 0 {
+                cause
+            } else {
+                format!("{cause}; the same applies to {others} more")
+            };
             let path = first.strip_prefix(root).unwrap_or(&first).to_owned();
             FailedEntry { path, error: EntryError::new(FailureReason::Attributes, message) }
         };

@@ -29,8 +29,8 @@ pub enum BindError {
     },
     /// The port for TCP cannot be opened.
     #[error(
-        "cannot listen on TCP at {addr}: {source}; if HTTP or another program uses this port, \
-         give it a different one"
+        "cannot listen on TCP at {addr}: {source}; if the node's HTTP server or another program \
+         uses this port, move that server or program to another port"
     )]
     Tcp {
         /// Address of the endpoint.
@@ -73,7 +73,7 @@ pub enum ConnectError {
     NotAnAddress(#[from] NotAnAddress),
     /// No answer in time.
     #[error("no answer from {0}: check that a node runs there, and that its firewall permits UDP \
-             port {port}. If the node runs with --tcp, the same TCP port works too", port = .0.port())]
+         port {port}. If the node runs with --tcp, the firewall can permit TCP instead", port = .0.port())]
     Unreachable(SocketAddr),
     /// Only TCP is allowed, and no node answers there.
     #[error("no answer from {addr} over TCP ({reason}): start that node with --tcp, and let TCP \

@@ -96,9 +96,7 @@ pub enum Error {
         cursor: String,
     },
     /// The topic belongs to the node that shares its log with the application. Nothing changed.
-    #[error(
-        "topic {topic:?} belongs to the node, which purges it by itself; use a topic with another name"
-    )]
+    #[error("topic {topic:?} is reserved for the node's own data; use a topic with another name")]
     ProtectedTopic {
         /// Name of the topic.
         topic: String,
@@ -147,7 +145,8 @@ impl Error {
 #[non_exhaustive]
 pub enum OpenError {
     /// Another process, or another handle in this process, has opened the log.
-    #[error("the log in {dir} is locked by another process or handle; close the log there first", dir = dir.display())]
+    #[error("the log in {dir} is locked by another process or handle; stop that process or close \
+         that handle first", dir = dir.display())]
     Locked {
         /// Directory of the log.
         dir: PathBuf,

@@ -147,7 +147,10 @@ impl Context {
     /// Must precede the function of the application.
     pub(crate) fn announce_start(&self) -> Result<(), Status> {
         if !self.cancellation.decide_effect(true) {
-            return Err(Status::new(Code::Cancelled, "a layer has already refused this call"));
+            return Err(Status::new(
+                Code::Cancelled,
+                "a middleware layer has already refused this call",
+            ));
         }
         if let Some(started) = &self.started {
             started.notify_one();

@@ -97,7 +97,7 @@ impl RawSender {
         let len = u32::try_from(body.len()).map_err(|_| {
             Status::new(
                 Code::InvalidArgument,
-                "a request can have at most 4 GiB; send it as a chunk",
+                "a request can have at most 4 GiB; send larger data as a file transfer",
             )
         })?;
         self.whole()?;
@@ -143,7 +143,8 @@ impl RawSender {
             }
             Some(Err(StreamError::Stopped(_))) => Err(Status::new(
                 Code::Cancelled,
-                "the peer accepts no more requests: its response contains the reason",
+                "the peer accepts no more requests on this call: read the call's response for the \
+                 reason",
             )),
             Some(Err(e)) => Err(Status::new(Code::Unknown, e.to_string())),
             None => Err(Status::new(

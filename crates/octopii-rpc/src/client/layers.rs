@@ -192,13 +192,14 @@ impl Client {
         let outcome = tokio::select! {
             biased;
             outcome = (layers.0)(call) => outcome,
-            () = serving => Err(Status::new(Code::Unavailable, format!("a layer has delayed the call of {method:?} beyond its deadline"))),
+            () = serving => Err(Status::new(Code::Unavailable, format!("a middleware layer has delayed the call of {method:?} beyond its deadline"))),
         };
         match outcome {
             Ok(()) => response.ok_or_else(|| {
                 Status::new(
                     Code::Internal,
-                    "a layer has reported success, but there is no response",
+                    "a middleware layer has reported success, but the call has received no \
+                     response",
                 )
             }),
             Err(status) if possible_runs > 0 => Err(status.after_start()),

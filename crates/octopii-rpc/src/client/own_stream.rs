@@ -112,7 +112,8 @@ pub(super) fn unreadable(error: StreamError, kind: impl std::fmt::Debug) -> Stat
         StreamError::Reset(REFUSED) => Status::new(
             Code::Unavailable,
             format!(
-                "the peer accepts no {kind:?} calls now; it may be starting or stopping: try again"
+                "the peer is not accepting {kind:?} calls; it may be starting or stopping: try \
+                 again"
             ),
         )
         .declined(),
@@ -125,7 +126,8 @@ pub(super) fn unreadable(error: StreamError, kind: impl std::fmt::Debug) -> Stat
 /// length of a response, so the message cannot name it.
 pub(super) fn oversized(limit: usize) -> Status {
     let message = format!(
-        "the response is over the limit of {limit} bytes: request less data or a chunk, or raise client.max_response"
+        "the response is over the limit of {limit} bytes: request less data, use a file transfer, \
+         or raise client.max_response"
     );
     // Not `ResourceExhausted`, because that code says that the handler has not run.
     Status::new(Code::Internal, message).with_advice(Advice::Never)
@@ -133,7 +135,10 @@ pub(super) fn oversized(limit: usize) -> Status {
 
 /// Returns the status of a call that a server has left unstarted when it stopped.
 pub(super) fn drained() -> Status {
-    Status::new(Code::Unavailable, "the peer accepts no more calls: call another node")
-        .with_advice(Advice::Elsewhere)
-        .declined()
+    Status::new(
+        Code::Unavailable,
+        "the peer is shutting down and accepts no more calls: call another node",
+    )
+    .with_advice(Advice::Elsewhere)
+    .declined()
 }

@@ -97,7 +97,7 @@ impl Exchange<'_> {
             {
                 let method = self.method;
                 Some(only_bincode(&format!(
-                    "{method:?} was not called, because bincode cannot carry its response"
+                    "{method:?} was not called, because bincode cannot represent its response type"
                 )))
             }
             None => None,

@@ -75,8 +75,8 @@ impl Client {
         let Milestones { is_open, is_accepted, .. } = &call.milestones;
         let latest_failure = &Mutex::new(Status::new(
             Code::Cancelled,
-            "a layer has abandoned a call with a stream of requests, and such a call cannot be \
-             retried",
+            "a middleware layer has abandoned a call with a stream of requests, and such a call \
+             cannot be retried",
         ));
         let attempt = |client: Self, options| {
             if call.shape.streams_requests() && is_open.load(Relaxed) {

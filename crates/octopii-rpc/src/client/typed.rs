@@ -137,7 +137,8 @@ impl Agreement {
     pub(super) fn explain(agreement: Option<&Self>, mut status: Status) -> Status {
         if status.code == Code::InvalidArgument && agreement.is_some_and(Self::is_doubtful) {
             status.message = format!(
-                "{}. The request may be one that bincode cannot carry. {ONLY_BINCODE}",
+                "{}. The cause may be that bincode cannot represent the request type. \
+                 {ONLY_BINCODE}",
                 status.message
             );
         }

@@ -230,7 +230,8 @@ impl Admission {
         if bytes > self.bytes.all {
             let all = self.bytes.all;
             let message = format!(
-                "a request of {bytes} bytes exceeds the memory for requests ({all} bytes): send it as a chunk"
+                "a request of {bytes} bytes exceeds the server's total memory for requests ({all} \
+                 bytes): send the data as a file transfer"
             );
             return Err(Status::new(Code::ResourceExhausted, message).with_advice(Advice::Never));
         }
@@ -242,7 +243,11 @@ impl Admission {
         if !first && !share.allows(own.bytes, state.total.bytes, bytes, peers) {
             return Err(Status::new(
                 Code::ResourceExhausted,
-                format!("requests of this peer already use {} bytes: try again later", own.bytes),
+                format!(
+                    "the server has too little memory left for this caller's requests, which \
+                     already use {} bytes: try again later",
+                    own.bytes
+                ),
             )
             .with_advice(Advice::WhenFree));
         }

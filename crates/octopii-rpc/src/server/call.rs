@@ -310,7 +310,8 @@ fn cut_off(error: StreamError) -> Status {
         StreamError::FrameTooLarge { len, limit } => Status::new(
             Code::InvalidArgument,
             format!(
-                "a request of {len} bytes is too large, the limit is {limit}: send it as a chunk"
+                "a request of {len} bytes is too large, the limit is {limit}: send the data as a \
+                 file transfer"
             ),
         ),
         other => {

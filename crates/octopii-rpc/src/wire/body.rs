@@ -177,7 +177,7 @@ impl MethodBodies {
             (Ok(body), None) => return Ok(body),
             (Ok(body), Some(own)) => match own.fit(response) {
                 Ok(_) => return Ok(body),
-                Err(mismatch) => format!("bincode would change {}", mismatch.place),
+                Err(mismatch) => format!("encoding with bincode would corrupt {}", mismatch.place),
             },
             (Err(e), _) => e.to_string(),
         };

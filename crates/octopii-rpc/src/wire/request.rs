@@ -73,8 +73,9 @@ impl Head<&str, &Metadata> {
         if self.method.len() > usize::from(u8::MAX) {
             return Err(too_long("a method name can have at most 255 bytes"));
         }
-        u32::try_from(len)
-            .map_err(|_| too_long("a request can have at most 4 GiB; send it as a chunk"))
+        u32::try_from(len).map_err(|_| {
+            too_long("a request can have at most 4 GiB; send larger data as a file transfer")
+        })
     }
 
     pub(super) fn put(&self, extras: usize, out: &mut BytesMut) {

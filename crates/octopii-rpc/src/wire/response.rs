@@ -35,7 +35,10 @@ pub(crate) enum Response {
 /// frame.
 pub(crate) fn response_head(last: bool, body: usize) -> Result<[u8; 5], Status> {
     let len = u32::try_from(body + 1).map_err(|_| {
-        Status::new(Code::Internal, "a response can have at most 4 GiB; send it as a chunk")
+        Status::new(
+            Code::Internal,
+            "a response can have at most 4 GiB; send larger data as a file transfer",
+        )
     })?;
     let [a, b, c, d] = len.to_le_bytes();
     Ok([a, b, c, d, if last { OK } else { ITEM }])

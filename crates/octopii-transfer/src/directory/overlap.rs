@@ -178,8 +178,8 @@ pub(crate) fn mark(dir: &Attributes) -> u64 {
 pub(crate) fn lies_inside(path: &Path) -> TransferError {
     let path = display_path(path);
     refusal(&format!(
-        "the destination is {path} inside the source: exclude that directory, or choose another \
-         destination"
+        "the destination is inside the source, at {path}: exclude that directory, or choose \
+         another destination"
     ))
 }
 

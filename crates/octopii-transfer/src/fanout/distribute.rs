@@ -34,7 +34,7 @@ pub(crate) async fn distribute(
     let started = Instant::now();
     let opened = if plan.node_id.is_some() {
         Err(TransferError::InvalidOptions(
-            "a transfer to one node id cannot be relayed: send it directly",
+            "a transfer that requires a specific node id cannot be relayed: send it directly",
         ))
     } else {
         StoredSource::open(&shared, source, &mut plan).await

@@ -117,8 +117,8 @@ impl Exclude {
         excluding.for_each(|line| protected.add(line));
         if protected.text.len() > Self::MAX_LEN {
             return Err(TransferError::InvalidOptions(
-                "when deletion is on, the listed directories and the patterns together must not \
-                 exceed 8 KiB: split the list",
+                "when deletion is on, the directory paths in the file list plus the exclude \
+                 patterns must not exceed 8 KiB: split the list",
             ));
         }
         protected.check().map(|()| protected)
@@ -238,7 +238,7 @@ fn parse(line: &str) -> Result<Pattern, &'static str> {
             "a pattern to exclude has more than 60 stars, or more than four `**`: simplify it",
         );
     }
-    let has_no_name = "a pattern to exclude has an empty name: check its slashes";
+    let has_no_name = "a pattern to exclude has an empty path component: check its slashes";
     let pattern = Pattern::from_bytes(line.as_bytes()).ok_or(has_no_name)?;
     if pattern.text.split(|byte| *byte == b'/').any(<[u8]>::is_empty) {
         return Err(has_no_name);

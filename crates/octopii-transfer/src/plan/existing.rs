@@ -39,7 +39,8 @@ impl Existing {
         match self {
             Self::Skip => TransferError::unacceptable(
                 FailureCode::Skipped,
-                "the name exists at the receiver, which keeps it unchanged",
+                "the name exists at the receiver, which is set to skip existing files and \
+                 directories",
             ),
             _ => {
                 let message = "the name exists at the receiver; send it under another name";

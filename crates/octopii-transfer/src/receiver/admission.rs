@@ -483,7 +483,8 @@ fn level(
         Destination::File { .. } => Ok(wanted.unwrap_or(AckLevel::Durable).max(least)),
         Destination::Memory { .. } if wanted == Some(AckLevel::Durable) => Err(Refusal::new(
             FailureCode::AckLevel,
-            "the receiver keeps this chunk in memory or writes it to a pipe, so it cannot be durable: use `--ack verified`",
+            "the receiver keeps this data in memory or writes it to a pipe, so it cannot be \
+             durable: use `--ack verified`",
         )),
         Destination::Memory { .. } => {
             Ok(wanted.unwrap_or(AckLevel::Verified).max(least).min(AckLevel::Verified))

@@ -119,7 +119,8 @@ fn open(
                 }
             }
             Destination::Memory { .. } if policy.pipe(offer).is_some() => {
-                let message = "the receiver writes to a pipe: send the file with `octopii send`";
+                let message = "the receiver writes to a pipe, so it cannot accept this upload: \
+                     send the file with `octopii send`";
                 return Err(TransferError::unacceptable(FailureCode::Rejected, message));
             }
             Destination::Memory { .. } => {}

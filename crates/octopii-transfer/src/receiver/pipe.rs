@@ -149,7 +149,8 @@ impl OpenPipe {
         self.held_bytes -= self.held.insert(offset, block).map_or(0, |damaged| damaged.len());
         if self.held_bytes > MAX_HELD {
             let message = format!(
-                "a block was damaged in transit, and {MAX_HELD} bytes arrived before its repair"
+                "a block was damaged in transit, and the receiver's buffer of {MAX_HELD} bytes \
+                 filled up before the block was sent again"
             );
             return Err(TransferError::DigestMismatch(message));
         }
@@ -272,7 +273,7 @@ impl fmt::Debug for OpenPipe {
 }
 
 fn other_content() -> TransferError {
-    let message = "the content differs from the part that is already in the output: discard the \
-                   output, and start again";
+    let message = "the content differs from what an earlier attempt has already written to the \
+         receiver's output: discard that output, and start again";
     TransferError::unacceptable(FailureCode::Rejected, message)
 }

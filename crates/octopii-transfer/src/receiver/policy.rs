@@ -232,6 +232,8 @@ pub(crate) fn panicked<T>(_: Box<dyn Any + Send>) -> Result<T, Refusal> {
 /// stored transfer.
 pub(crate) fn notify(call: impl FnOnce()) {
     if catch_unwind(AssertUnwindSafe(call)).is_err() {
-        tracing::error!("a receive policy panicked when it was told about a transfer");
+        tracing::error!(
+            "a receive policy panicked in a notification callback; the transfer is not affected"
+        );
     }
 }

@@ -243,7 +243,8 @@ impl Stored {
                 let outcome =
                     FinishedTransfer { peer: offer.peer.node_id, id: offer.id, size, digest };
                 if let Err(e) = outcomes.record(&outcome) {
-                    tracing::warn!(target: "octopii::state", id = %offer.id, "the result of this transfer will be lost at a restart: {e}");
+                    tracing::warn!(target: "octopii::state", id = %offer.id, "cannot record that this transfer succeeded, so a status query will not \
+                         find it after a restart: {e}");
                 }
             }
             Acknowledgement { level, size, digest, name }

@@ -97,7 +97,8 @@ impl ReceiverState {
                 Some(outcomes)
             }
             Err(e) => {
-                tracing::warn!(target: "octopii::state", dir = %dir.display(), "the results of transfers are only in memory, so a restart loses them: {e}");
+                tracing::warn!(target: "octopii::state", dir = %dir.display(), "cannot record finished transfers on disk, so status queries will not find \
+                     them after a restart: {e}");
                 None
             }
         });
@@ -144,7 +145,10 @@ impl ReceiverState {
         let policy =
             self.policies.read().get(purpose).map(|installed| Arc::clone(&installed.policy));
         policy.ok_or_else(|| {
-            Refusal::new(FailureCode::UnknownPurpose, "no policy here accepts this purpose")
+            Refusal::new(
+                FailureCode::UnknownPurpose,
+                "the receiver has no policy for transfers with this `purpose`",
+            )
         })
     }
 
@@ -168,7 +172,7 @@ impl ReceiverState {
             .map_or_else(|| Ok(Arc::clone(&self.slots)), |parents| parents.slots(offer))?;
         slots.try_acquire_owned().map_err(|_| {
             let message = format!(
-                "{} transfers are being received; try again later",
+                "the receiver is at its limit of {} concurrent transfers; try again later",
                 self.options.max_incoming
             );
             Refusal::new(FailureCode::Busy, message)

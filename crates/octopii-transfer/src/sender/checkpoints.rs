@@ -71,7 +71,8 @@ impl Checkpoints {
         let path = dir.join(file_name);
         Self::open(vfs, &path, version).or_else(|_| Self::create(vfs, dir, &path, version)).unwrap_or_else(
             |e| {
-                tracing::debug!(path = %path.display(), "an interrupted transfer will start from the beginning: {e}");
+                tracing::debug!(path = %path.display(), "cannot create a checkpoint file, so an interrupted transfer will start from \
+                     the beginning: {e}");
                 Self::in_memory()
             },
         )

@@ -90,7 +90,8 @@ impl Source {
             }),
             _ if only_directory => {
                 return Err(TransferError::InvalidOptions(
-                    "one of the options applies only to directories",
+                    "the source is not a directory, but an option that applies only to \
+                     directories is set, such as `delete`, `filter` or `dry_run`",
                 ));
             }
             Content::Chunk(chunk) => return Ok(Opened::Chunk(SendSource::Chunk(chunk))),

@@ -276,7 +276,9 @@ impl<'a> Detour<'a> {
     /// Begins a new period. Fails if the past one shows that QUIC would do as well.
     fn judge_period(&mut self, rate_to_beat: f64) -> io::Result<()> {
         if self.has_sent_all && self.unconfirmed.is_empty() {
-            return Err(io::Error::other("only the end of the connection is missing"));
+            return Err(io::Error::other(
+                "all data is confirmed, but the TCP connection has not closed yet",
+            ));
         }
         if self.confirmed_at.elapsed() >= IDLE {
             return Err(io::Error::other("the stream is idle"));
@@ -290,7 +292,7 @@ impl<'a> Detour<'a> {
             has_overdue_bytes: self.confirmed < past.sent,
             was_behind: past.was_behind,
         };
-        tracing::trace!(?sample, rate_to_beat, "a period of a bulk connection has ended");
+        tracing::trace!(?sample, rate_to_beat, "measured the throughput of a bulk connection");
         sample.reason_to_return(rate_to_beat).map_or(Ok(()), |reason| Err(io::Error::other(reason)))
     }
 }

@@ -74,7 +74,7 @@ impl QuicSample {
         let waits_little =
             delivered >= KNOWN_LOAD && delivered as f64 > FAST_LINK * waited.as_secs_f64();
         if self.min_rtt > MAX_RTT {
-            Err("the path is long")
+            Err("the round-trip time is too long")
         } else if self.loss > MAX_LOSS {
             Err("the path loses packets")
         } else if self.rate < MIN_RATE {

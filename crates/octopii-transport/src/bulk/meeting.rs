@@ -79,7 +79,7 @@ impl Meeting {
         role: Role,
     ) -> io::Result<Self> {
         let Way::Udp(remote) = bulk.way(connection) else {
-            return Err(io::Error::other("the path is not direct"));
+            return Err(io::Error::other("the peer is not reached directly over UDP"));
         };
 
         let (arrived, arrivals) = mpsc::channel(MAX_HANDSHAKES);

@@ -56,7 +56,8 @@ impl Receiver<'_> {
         let request = timeout(limit, Message::read(&mut orders)).await??;
         let Message::Request { stream, secret, port } = request else { return Err(unexpected()) };
         let entrance = self.connection.state().bulk.detours.entrance(stream);
-        let entrance = entrance.ok_or_else(|| io::Error::other("the stream takes no detour"))?;
+        let entrance =
+            entrance.ok_or_else(|| io::Error::other("the stream cannot use a bulk connection"))?;
         let _permit = self
             .bulk
             .take_permit(self.connection)
@@ -94,7 +95,9 @@ impl Receiver<'_> {
         reports: &mut SendStream,
     ) -> io::Result<Reader> {
         match self.bulk.route(self.connection) {
-            BulkRoute::Off => Err(io::Error::other("the path is no longer direct")),
+            BulkRoute::Off => {
+                Err(io::Error::other("the peer is no longer reached directly over UDP"))
+            }
             BulkRoute::Memory(link) => {
                 link.claim(secret).map(Reader::Memory).ok_or_else(unexpected)
             }

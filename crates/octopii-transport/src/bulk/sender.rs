@@ -266,7 +266,9 @@ async fn establish(
     orders.write_all(&[FIRST_BYTE]).await.map_err(io::Error::other)?;
     let secret: Secret = rand::random();
     let writer = match bulk.route(&connection) {
-        BulkRoute::Off => return Err(io::Error::other("the path is no longer direct")),
+        BulkRoute::Off => {
+            return Err(io::Error::other("the peer is no longer reached directly over UDP"));
+        }
         BulkRoute::Memory(link) => {
             let queue = link.offer(secret);
             Message::Request { stream, secret, port: Port::None }.write(&mut orders).await?;

@@ -204,7 +204,7 @@ impl Credit {
             self.due.notify_one();
         } else if waiting > self.max_reports {
             self.stop_reports();
-            self.quic.close(0u32.into(), b"the peer does not read its reports");
+            self.quic.close(0u32.into(), b"the peer does not read flow control reports");
         }
     }
 }

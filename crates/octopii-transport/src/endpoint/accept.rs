@@ -299,7 +299,9 @@ impl Dialer for Shared {
                     () = first.closed() => {}
                     () = accept_streams(&shared, &consensus) => {}
                 }
-                [&first, &consensus].into_iter().for_each(|it| it.close("its twin has ended"));
+                [&first, &consensus]
+                    .into_iter()
+                    .for_each(|it| it.close("the other connection to this peer has ended"));
                 shared.connections.leave(&consensus);
             });
         }

@@ -303,7 +303,7 @@ impl Shared {
 async fn keep_open(port: TemporaryPort, connection: Connection) {
     let telling = async { connection.open_own(TEMPORARY_PORT_STREAM).await?.0.finish() };
     if let Err(e) = telling.await {
-        tracing::debug!("cannot tell the peer of a temporary port: {e}");
+        tracing::debug!("cannot tell the peer that this port is temporary: {e}");
     }
     connection.closed().await;
     drop(port);

@@ -441,7 +441,8 @@ impl Endpoint {
         let ended = shared.connections.trust(Authorities::of(identity));
         if ended > 0 {
             tracing::warn!(
-                "{ended} revocations no longer apply: no trusted authority has signed them"
+                "{ended} revocations no longer apply: the authority that signed them is no longer \
+                 trusted"
             );
             let shared = Arc::clone(shared);
             // `store` logs its errors. If it fails, a restart ignores the revocations that have

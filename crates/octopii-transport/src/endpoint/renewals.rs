@@ -86,7 +86,8 @@ async fn send(identity: &Identity, connection: &Connection) -> Result<(), Stream
         Ok(proof) => proof,
         Err(e) => {
             tracing::warn!(
-                "an open connection will close when the previous certificate expires: {e}"
+                "cannot prove the new certificate to a peer, so that connection will close when \
+                 the previous certificate expires: {e}"
             );
             return Ok(());
         }
@@ -141,7 +142,10 @@ fn dial_again(shared: Arc<Shared>, connection: Connection) -> BoxFuture<'static,
             return;
         }
         if let Err(e) = shared.pool.redial(&shared, connection.remote_addr()).await {
-            tracing::debug!("the connection from before a renewal stays in use: {e}");
+            tracing::debug!(
+                "cannot reconnect after a certificate renewal, so the old connection stays in \
+                 use: {e}"
+            );
         }
     })
 }

@@ -168,9 +168,9 @@ impl Tcp {
                         if !std::mem::replace(&mut has_warned, true) {
                             let limit = DescriptorPermit::open_file_limit();
                             tracing::warn!(
-                                "refusing TCP connections, because the node reserves file \
-                                 descriptors for its disk: raise the open file limit, which is \
-                                 {limit} (ulimit -n, LimitNOFILE)"
+                                "refusing TCP connections, because the node reserves its \
+                                 remaining file descriptors for disk access: raise the open file \
+                                 limit, which is {limit} (ulimit -n, LimitNOFILE)"
                             );
                         }
                         continue;

@@ -36,7 +36,8 @@ pub enum IdentityError {
     },
     /// The identity belongs to another node or cluster.
     #[error(
-        "this identity belongs to node {found} or to another cluster, but this is node {expected}: a node cannot change its id"
+        "the new identity belongs to node {found}, and this is node {expected}: the node id and \
+         the cluster must both stay the same"
     )]
     AnotherNode {
         /// Node id in the new identity.
@@ -56,9 +57,9 @@ pub enum IdentityError {
     },
     /// No trusted authority has signed the certificate and the list of authorities beside it.
     #[error(
-        "no trusted authority has signed the certificate and the list of authorities that came \
-         with it: check the address of the issuing node. If you have replaced the authority, \
-         check that you completed every step"
+        "the issued certificate, or the list of authorities sent with it, is not signed by a \
+         trusted authority: check the address of the issuing node. If you have replaced the \
+         authority, check that you completed every step"
     )]
     UntrustedIssuer,
     /// The request does not prove that the node holds the private key.

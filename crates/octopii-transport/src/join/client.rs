@@ -36,13 +36,13 @@ pub enum JoinError {
     /// No answer in time. The token is still valid for the same key.
     #[error(
         "no answer from {0}: check that the issuing node runs there, and that the firewall \
-         permits UDP. If the node runs with --tcp, TCP works too"
+         permits UDP. If the node runs with --tcp, the firewall can permit TCP instead"
     )]
     Unreachable(String),
     /// The node does not issue certificates, or is overloaded.
     #[error(
         "{0} accepts no join requests: start that node with the authority's key (--authority). If \
-         the node is only overloaded, try again"
+         it already has the key, it is overloaded: try again"
     )]
     Closed(String),
     /// The node has no member certificate of the authority in the token. This side disclosed no

@@ -201,7 +201,7 @@ impl DatagramSocket for Pipe {
             return self.push(Kind::Datagram, payload);
         }
         if let Err(e) = self.arrived.try_send(Bytes::copy_from_slice(payload)) {
-            tracing::debug!("QUIC must repeat a datagram: {e}");
+            tracing::debug!("a datagram was dropped, so QUIC will retransmit its data: {e}");
         }
         Ok(())
     }

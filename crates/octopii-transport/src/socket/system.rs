@@ -69,7 +69,7 @@ impl SystemSocket {
         let io = Arc::new(UdpSocket::from_std(socket)?);
         if let Err(error) = errors::enable(&io) {
             tracing::debug!(
-                "the system reports no closed ports, so only timeouts reveal a dead peer: {error}"
+                "cannot enable ICMP error reports, so only timeouts reveal a dead peer: {error}"
             );
         }
         let failing = Arc::clone(&io);

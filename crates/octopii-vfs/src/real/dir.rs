@@ -546,7 +546,10 @@ fn check_plain_names(path: &Path) -> io::Result<()> {
     {
         return Ok(());
     }
-    Err(io::Error::new(io::ErrorKind::InvalidInput, "not a path of plain names"))
+    Err(io::Error::new(
+        io::ErrorKind::InvalidInput,
+        "the path must be relative, without `.`, `..` or a zero byte",
+    ))
 }
 
 #[cfg(test)]

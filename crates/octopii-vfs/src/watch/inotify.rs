@@ -275,7 +275,8 @@ fn limit_reached(error: Errno) -> io::Error {
         ),
         Errno::MFILE => io::Error::new(
             io::ErrorKind::QuotaExceeded,
-            "this user watches too many directories: raise the limit with `sysctl fs.inotify.max_user_instances=1024`",
+            "this user has too many inotify instances: raise the limit with `sysctl \
+             fs.inotify.max_user_instances=1024`",
         ),
         error => error.into(),
     }

@@ -172,7 +172,7 @@ impl Pool {
         let causes =
             Vec::from_iter(state.members.iter().take(COMPARED).map(describe).chain(unresolved));
         if causes.is_empty() {
-            format!("{origin} has no address of a server")
+            format!("no server address was found in {origin}")
         } else {
             causes.join("; ")
         }

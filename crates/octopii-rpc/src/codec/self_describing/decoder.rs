@@ -61,7 +61,7 @@ impl<'de> Decoder<'de> {
         if parts.is_at_end() {
             Ok(value)
         } else {
-            Err(Error::new("the value has more parts than its type"))
+            Err(Error::new("the encoded value has more fields or elements than the type expects"))
         }
     }
 

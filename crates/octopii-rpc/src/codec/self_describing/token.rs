@@ -156,7 +156,11 @@ impl<'a> Reader<'a> {
         if !self.skip(NEW_NAME) {
             let known =
                 self.number::<usize>()?.checked_sub(FIRST_NAME).and_then(|n| self.names.get(n));
-            return known.copied().ok_or_else(|| Error::new("a number refers to no name"));
+            return known.copied().ok_or_else(|| {
+                Error::new(
+                    "the encoded value refers to a field or variant name that it has not defined",
+                )
+            });
         }
         let name = self.text()?;
         if self.at > self.names_end {
@@ -212,7 +216,7 @@ impl<'a> Reader<'a> {
 }
 
 fn truncated() -> Error {
-    Error::new("the bytes end inside the value")
+    Error::new("the encoded value is truncated")
 }
 
 fn too_large() -> Error {
@@ -221,6 +225,7 @@ fn too_large() -> Error {
 
 pub(super) fn too_many_names() -> Error {
     Error::new(format_args!(
-        "a value can have at most {MAX_NAMES} names, of at most {MAX_NAME} bytes each"
+        "a value can have at most {MAX_NAMES} distinct field and variant names, of at most \
+         {MAX_NAME} bytes each"
     ))
 }

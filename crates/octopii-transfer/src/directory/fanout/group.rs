@@ -176,7 +176,7 @@ async fn relay_large(
 ) {
     let SharedFile { file, .. } = file;
     let Some(first) = peers.first() else { return };
-    tracing::debug!(path = %file.path.display(), peers = peers.len(), "a large file is relayed");
+    tracing::debug!(path = %file.path.display(), peers = peers.len(), "sending a large file through relays");
     let source = SendSource::DirFile(file.source(&first.source.root, &first.source.path));
     let watching: Vec<_> = peers.iter().map(|peer| (peer.addr, Arc::clone(&peer.large))).collect();
     let entry = file.entry;

@@ -64,7 +64,7 @@ pub(super) async fn relay(
         files = files.len(),
         bytes = bytes.len(),
         peers = peers.len(),
-        "packs are relayed"
+        "sending packs of small files through relays"
     );
     let plans: Vec<_> = peers.iter().map(|(_, attempt)| &*attempt.plan).collect();
     let mut plan = chunk_plan(PACKS, chunk_meta(tree, number), &plans);
@@ -100,7 +100,7 @@ pub(super) async fn relay(
                 Delivery::Packs(UnpackMessages { messages, files, sent_bytes, queued_guard })
             }
             Err(error) => {
-                tracing::debug!(peer = %attempt.addr, "sending the packs of this peer directly: {error}");
+                tracing::debug!(peer = %attempt.addr, "relaying to this peer failed, so its small files are sent directly: {error}");
                 direct(&files, peer, outcome.sent_bytes)
             }
         };

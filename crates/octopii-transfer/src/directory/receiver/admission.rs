@@ -81,12 +81,12 @@ async fn accept(
     let Some(policy) = trees.policy(&open.purpose) else {
         return Err(Refusal::new(
             FailureCode::UnknownPurpose,
-            "no policy here accepts directories with this purpose",
+            "the receiver has no policy for directory transfers with this `purpose`",
         ));
     };
     let Ok(slot) = Arc::clone(&shared.slots).try_acquire_owned() else {
         let message = format!(
-            "{} transfers are being received; try again later",
+            "the receiver is at its limit of {} concurrent transfers; try again later",
             shared.options.max_incoming
         );
         return Err(Refusal::new(FailureCode::Busy, message));
@@ -260,8 +260,8 @@ async fn admit_link_dest(
         // The copy of another sender would make the receiver choose a numbered name.
         Ok(older) if older.path == to.name => older,
         _ => {
-            let why = "a sender can link only from a directory that it is allowed to update; \
-                       leave --link-dest out, or have the receiver use `--existing replace`";
+            let why = "--link-dest must be a directory that this sender is allowed to update; \
+                 leave --link-dest out, or have the receiver use `--existing replace`";
             return Err(refuse(why));
         }
     };

@@ -253,7 +253,8 @@ impl Checker {
             return Ok(!self.applier.conventions.fails_content_of_failed);
         }
         if matches!(listed.content, Content::Kept) && !has_directory(root, &listed.path)? {
-            let message = "an unchanged directory is missing at the receiver: send all directories";
+            let message = "a directory that the sender skipped as unchanged is missing at the \
+                 receiver: send the whole source again";
             return Err(TransferError::unacceptable(FailureCode::Rejected, message));
         }
         // A new destination inside the source is no part of it. An older one can hold what a
@@ -295,7 +296,7 @@ impl Checker {
         if around.parent == DirState::Refused {
             return Err(EntryFailure::new(
                 FailureReason::InRefusedDirectory,
-                "its directory was refused",
+                "its parent directory was refused",
             ));
         }
         let limit = self.applier.to.limits.entries;
@@ -307,7 +308,7 @@ impl Checker {
         }
         let conflict = |why| Err(EntryFailure::new(FailureReason::NameConflict, why));
         if self.is_shared_root_itself(root, listed) {
-            return conflict("this is the destination itself: exclude it");
+            return conflict("this directory in the source is the destination itself: exclude it");
         }
         if root.probe.is_folded(&listed.path, around.similar) {
             return conflict(FOLDED);

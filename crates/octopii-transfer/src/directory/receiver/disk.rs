@@ -166,8 +166,8 @@ impl ReceiverDisk {
             if inode.as_ref().is_some_and(|inode| inode.cost() > 0)
                 && rules.cost() > ATTRIBUTE_WINDOW / 2
             {
-                let why = "changed while too many extended attributes were being transferred: \
-                    send it again";
+                let why = "changed during the transfer, and the receiver had no buffer space for \
+                     its new extended attributes: send it again";
                 return Ok(Some(Err(Settled::failed(
                     entry,
                     path,
@@ -303,7 +303,8 @@ impl ReceiverDisk {
         if told.is_some_and(|told| told != digest) {
             // If this fails, the next transfer to the same directory removes the file.
             let _ = self.root.base.remove_file(&at);
-            let why = EntryFailure::new(FailureReason::Changed, "does not match its announcement");
+            let why =
+                EntryFailure::new(FailureReason::Changed, "differs from what the sender announced");
             return Some(Settled::failed(entry, path, why));
         }
         if let Some(policy) = &self.policy
@@ -360,7 +361,8 @@ impl ReceiverDisk {
         if self.checker.applier.conventions.updates_together
             && let Some(cause) = &self.first_without_space
         {
-            let message = format!("no file was updated, because of {cause}");
+            let message =
+                format!("no file was updated, because one file did not fit on the disk: {cause}");
             return Err(TransferError::unacceptable(FailureCode::StorageFull, message));
         }
         Ok(())

@@ -65,7 +65,7 @@ impl Originals {
         match self.0.lock().failed.contains(entry) {
             true => Err(EntryFailure::new(
                 FailureReason::Link,
-                "a hard link to an entry that has failed or was replaced",
+                "a hard link to a file that failed to transfer or was replaced during the transfer",
             )),
             false => Ok(()),
         }
@@ -106,8 +106,8 @@ impl HardLink {
         if kind == EntryKind::Link && !self.rules.is_privileged {
             let target = base.read_link(&self.first_path).map_err(failed("reading the link"))?;
             if !self.allows_links || !stays_inside(target.as_bytes(), self.depth) {
-                let why = "the symlink may point outside the directory, and the receiver runs \
-                    without the option `--privileged`";
+                let why = "the symlink may point outside the copied directory, and the receiver \
+                     runs without the option `--privileged`";
                 return Err(EntryFailure::new(FailureReason::Link, why));
             }
         }

@@ -223,7 +223,7 @@ impl EntryPlace<'_> {
         let found = match self.base().status(&self.listed.path) {
             Ok(found) => Some(found),
             Err(e) if e.kind() == io::ErrorKind::NotFound => None,
-            Err(e) => return Err(failed("looking at it")(e)),
+            Err(e) => return Err(failed("reading its metadata")(e)),
         };
         Ok(*self.found.get_or_init(|| found))
     }
@@ -266,7 +266,8 @@ impl Default for Conventions {
             links_moved: true,
             updates_together: false,
             restored_times: RestoredTimes::All,
-            not_empty: "a directory with this name exists and is not empty: only the option `--delete` replaces it",
+            not_empty: "a directory with this name exists and is not empty: to replace that \
+                 directory, use the option `--delete`",
         }
     }
 }

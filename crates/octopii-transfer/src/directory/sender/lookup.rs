@@ -56,11 +56,15 @@ pub(super) fn look_up(
                 && root.attributes(path).ok() == Some(before)
         };
         answers.extend(siblings.iter().zip(found).map(|(path, found)| match found {
-            Ok(Some(found)) if !is_alias(path, found) => {
-                Some(vanished("was missing for a moment, so it was neither sent nor removed"))
-            }
+            Ok(Some(found)) if !is_alias(path, found) => Some(vanished(
+                "was briefly missing from the source, so it was neither sent nor removed at \
+                     the receiver",
+            )),
             Ok(_) => may_have_moved.then(|| {
-                vanished("may have moved during the transfer, so it was not removed: send again")
+                vanished(
+                    "may have moved in the source during the transfer, so it was not removed at \
+                     the receiver: send again",
+                )
             }),
             Err(error) if ViewError::Incomplete.is_cause_of(&error) => Some(vanished("")),
             Err(error) => Some(unreadable(&error)),

@@ -182,9 +182,8 @@ impl TreeSender {
     /// A receiver of version 0.1.0 silently removes nothing after an entry has failed.
     fn explain_missing_removal(&self) {
         if self.plan.delete && self.state.lock().ledger.tally.failed > 0 {
-            let why = "nothing was removed, because the receiver's version of Octopii removes \
-                       files only if no entry was omitted or failed: update Octopii at the \
-                       receiver";
+            let why = "nothing was removed, because some files were skipped or failed. To delete \
+                 in spite of that, update Octopii at the receiver";
             self.settle_unlisted(vec![(
                 PathBuf::new(),
                 EntryError::new(FailureReason::Limit, why),
@@ -279,7 +278,7 @@ impl TreeSender {
         let name =
             self.plan.name.as_deref().map(crate::decode_name).or_else(|| self.source.name.clone());
         let name = name.ok_or(TransferError::InvalidOptions(
-            "this path has no name: give it one (`--as NAME`)",
+            "this path has no name to use for the copy: choose a name with `--as NAME`",
         ))?;
         Ok(Open {
             id: self.id,

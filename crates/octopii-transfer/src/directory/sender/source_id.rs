@@ -52,7 +52,9 @@ impl SourceId {
         let host = HOST.map(|path| read_file(vfs, Path::new(path), 1024).unwrap_or_default());
         let installation = shared.options.state_dir.as_ref().and_then(|dir| {
             installation(vfs, dir)
-                .inspect_err(|e| tracing::debug!("cannot store an id in the state: {e}"))
+                .inspect_err(|e| {
+                    tracing::debug!("cannot store the installation id in the state directory: {e}")
+                })
                 .ok()
         });
         let typed =

@@ -388,7 +388,8 @@ impl RelayAssembler {
         self.asked += 1;
         if self.asked > MAX_NEEDS {
             return Err(TransferError::Protocol(
-                "no supplier has the content that the sender announced",
+                "neither a relay nor the sender has delivered the content that the sender \
+                 announced",
             ));
         }
         let need = Need { offset: self.next, why };

@@ -114,7 +114,7 @@ impl Receiving<'_> {
                     .await?
                 {
                     (WriteOutcome::Mismatch(good, rest, error), Ok(())) => {
-                        tracing::debug!("{error}; requesting them again");
+                        tracing::debug!("{error}; requesting the damaged blocks again");
                         sink = good;
                         pipeline = *rest;
                         assembler.rewind(sink.checker.offset()).await?;

@@ -68,7 +68,8 @@ impl ArchiveRules {
                      `--privileged`"
                 }
                 _ => {
-                    "some extended attributes or ACLs were not kept: the receiver limits permissions"
+                    "some extended attributes or ACLs were not kept: the receiver restricts the \
+                     file modes that senders can set"
                 }
             };
             self.warnings.add(path, message);

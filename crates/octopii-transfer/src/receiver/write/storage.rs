@@ -199,7 +199,7 @@ impl ChunkStorage {
                         String::new()
                     };
                     return Err(TransferError::StorageFull(format!(
-                        "only {offset} bytes fit{reserve} at the receiver: free some space there"
+                        "only {offset} bytes fit at the receiver{reserve}: free some space there"
                     )));
                 }
                 self.written += needed;

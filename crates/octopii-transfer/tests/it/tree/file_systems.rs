@@ -33,7 +33,7 @@ async fn refused_attributes_are_one_warning() {
         let warnings: Vec<_> = report.warnings().map(|entry| entry.error.message.clone()).collect();
         assert_eq!(
             warnings,
-            [format!("the receiver cannot set mode or time: {kind}; also for 3 more")]
+            [format!("the receiver cannot set mode or time: {kind}; the same applies to 3 more")]
         );
         assert_eq!(received.recv().unwrap().report.failures, report.failures);
         assert_eq!(fs::read(b.inbox().join("tree/d/small")).unwrap(), b"small");

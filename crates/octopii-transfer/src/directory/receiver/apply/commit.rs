@@ -98,7 +98,7 @@ pub(crate) fn stage(
             {
                 return Err(EntryFailure::new(
                     FailureReason::Changed,
-                    "does not match its announcement",
+                    "differs from what the sender announced",
                 ));
             }
             if Digest::of(content) != *digest {

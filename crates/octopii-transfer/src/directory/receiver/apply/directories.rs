@@ -191,8 +191,8 @@ impl Applier {
             return Ok(dir);
         };
         if self.overlap.is_source(&*root.base, path, &found) {
-            let why =
-                "at the receiver, this directory is the source itself: choose another destination";
+            let why = "the copy of this directory would overwrite the source directory: choose \
+                 another destination";
             return Err(EntryFailure::new(FailureReason::NameConflict, why));
         }
         root.enter(path, &found).map_err(failed("opening it"))?;
@@ -213,7 +213,7 @@ impl Applier {
             Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {}
             Err(e) => return Err(failed("creating the directory")(e)),
         }
-        let found = base.attributes(path).map_err(failed("looking at it"))?;
+        let found = base.attributes(path).map_err(failed("reading its metadata"))?;
         if found.kind == EntryKind::Directory {
             return Ok(Some(found));
         }

@@ -111,8 +111,11 @@ impl Removal {
         while let Some((_, outcome)) = counting.next() {
             count += u64::from(outcome.is_ok());
             if count > most {
-                let what =
-                    if removed == 0 { "nothing was" } else { "only replaced directories were" };
+                let what = if removed == 0 {
+                    "nothing was"
+                } else {
+                    "only directories that other files replace were"
+                };
                 let message = format!(
                     "{what} removed, because the number of entries to remove is over the limit of {most}: \
                      check the source, or raise the limit"
@@ -384,8 +387,8 @@ pub(crate) fn in_removal_order(
 
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "not removed, because new entries have appeared and the limit on deletions is reached: send \
-     again"
+    "not removed: more files appeared at the receiver during the deletion, and the limit on \
+     deletions was reached; send again"
 )]
 struct LimitReached;
 

@@ -106,7 +106,10 @@ impl Probe {
         let restored =
             before.and_then(|before| self.base.open_inode(dir)?.set_modified(before.modified));
         if let Err(e) = restored {
-            tracing::debug!("a probe has changed the time of a directory: {e}");
+            tracing::debug!(
+                "cannot restore the modification time of a directory after probing the file \
+                 system: {e}"
+            );
         }
         found
     }

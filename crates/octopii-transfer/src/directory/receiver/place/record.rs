@@ -114,7 +114,7 @@ impl Record {
                 return;
             }
         }
-        tracing::debug!(name = %self.name.display(), "cannot announce a new directory");
+        tracing::debug!(name = %self.name.display(), "cannot record that this receiver is creating the directory");
     }
 
     fn prepare_empty(&self, dir: &Path) -> io::Result<()> {

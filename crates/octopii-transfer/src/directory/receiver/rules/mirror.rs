@@ -240,12 +240,13 @@ impl Mirror {
         match self.links {
             AllowedLinks::Any => Ok(Node::Link(target.to_owned())),
             _ if !is_inside && !can_shorten => refuse(
-                "the symlink may point outside the directory, and the receiver runs without the \
-                 option `--privileged`",
+                "the symlink may point outside the copied directory, and the receiver runs \
+                 without the option `--privileged`",
             ),
-            AllowedLinks::None => {
-                refuse("the receiver does not accept symbolic links without its option `--links`")
-            }
+            AllowedLinks::None => refuse(
+                "the receiver does not accept symbolic links unless it runs with the option \
+                     `--links`",
+            ),
             AllowedLinks::Inside if is_inside => Ok(Node::Link(target.to_owned())),
             AllowedLinks::Inside => {
                 let warning = "the receiver shortened symlink targets such as a/../b to b";
@@ -321,7 +322,8 @@ fn next_replacement(
 
 fn admit_special(place: &EntryPlace<'_>, kind: SpecialFile) -> Result<Node, EntryFailure> {
     if !place.archive.is_privileged && !matches!(kind, SpecialFile::Pipe | SpecialFile::Socket) {
-        let why = "the receiver does not accept devices without its option `--privileged`";
+        let why =
+            "the receiver does not accept devices unless it runs with the option `--privileged`";
         return Err(EntryFailure::new(FailureReason::UnsupportedType, why));
     }
     Ok(Node::Special(kind))

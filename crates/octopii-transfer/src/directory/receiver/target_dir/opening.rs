@@ -141,8 +141,8 @@ impl Opening<'_> {
             }
         }
 
-        let message = "the directory's name and all its numbered alternatives are taken at the \
-                       receiver; send it under another name";
+        let message = "the directory's name is taken at the receiver, and so is every alternative \
+             with a suffix such as (1); send it under another name";
         Err(TransferError::unacceptable(FailureCode::Rejected, message))
     }
 
@@ -340,7 +340,9 @@ impl Opening<'_> {
 
         match to.existing {
             Existing::Replace => Ok(Access::Granted(found.map(|earlier| self.take_over(earlier)))),
-            Existing::KeepBoth => Ok(Access::Denied(own.err().unwrap_or("it is complete"))),
+            Existing::KeepBoth => Ok(Access::Denied(
+                own.err().unwrap_or("it is a finished copy that the receiver does not update"),
+            )),
             Existing::Skip | Existing::Refuse => Err(to.existing.refusal()),
         }
     }
@@ -362,9 +364,9 @@ impl Opening<'_> {
         let Self { to, claim, .. } = self;
         if owner.is_doubtful && claim.delete && to.existing != Existing::Replace {
             let message = "the receiver cannot tell whether this is still the directory that it \
-                received earlier, because the directory has changed and the file system has no \
-                creation times: nothing is removed from the directory, unless the receiver uses \
-                `--existing replace`";
+                 received earlier, so it refuses to delete files in it. The directory has \
+                 changed, and its file system records no creation times. To delete anyway, have \
+                 the receiver use `--existing replace`";
             return Err(TransferError::unacceptable(FailureCode::Rejected, message));
         }
 

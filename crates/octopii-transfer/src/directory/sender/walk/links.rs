@@ -101,7 +101,7 @@ impl Walk {
             return match as_link {
                 Some(option) => {
                     format!(
-                        "a share never follows symlinks; {option} keeps the link, or use ssh and \
+                        "a share never follows symlinks; {option} copies the link, or use ssh and \
                          {as_content}"
                     )
                 }
@@ -112,13 +112,13 @@ impl Walk {
         }
         match (self.has_content(path), as_link) {
             (true, Some(option)) => {
-                format!("{as_content} sends its content, and {option} keeps the link")
+                format!("{as_content} copies its target, and {option} copies the link itself")
             }
-            (true, None) => format!("{as_content} sends its content"),
+            (true, None) => format!("{as_content} copies its target"),
             (false, Some(option)) => {
-                format!("it has no content to send, but {option} keeps the link")
+                format!("its target cannot be copied, but {option} copies the link itself")
             }
-            (false, None) => "it has no content to send".to_owned(),
+            (false, None) => "its target cannot be copied".to_owned(),
         }
     }
 
