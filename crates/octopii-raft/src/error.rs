@@ -82,9 +82,9 @@ pub enum StartError {
     Snapshot(#[from] SnapshotError),
     /// The newest snapshot is damaged, and neither the log nor another member could replace it.
     #[error(
-        "{damage}, and no other member replaced it: {reason}. Start the other members, then \
-         restart this node. If that fails, start an empty node under a new id, add and promote \
-         the new node, then remove this node"
+        "{damage}, and this node could not get a copy from another member: {reason}. Start the \
+         other members, then restart this node. If that fails, start an empty node under a new id, \
+         add and promote the new node, then remove this node"
     )]
     NoReplacement {
         /// Damage of the snapshot.
@@ -102,10 +102,10 @@ pub enum StartError {
     /// The data belongs to another kind of state machine.
     #[error(
         "the data belongs to a {stored}, but this program runs a {own}: start this node with the \
-         program that the rest of its cluster runs. If you are already doing so, a wrong program \
-         has run on this data directory before: replace the node. You can remove the file \
-         state/machine in the data directory instead, but only if the wrong program never \
-         accepted a command and never wrote a checkpoint or snapshot"
+         program that the rest of its cluster runs. If this is the right program, a wrong program \
+         has used this data directory before: replace the node. Only if the wrong program wrote \
+         nothing (no command, checkpoint or snapshot) can you keep the node: remove the file \
+         state/machine in the data directory"
     )]
     OtherMachine {
         /// Kind of state machine that has written the data.
@@ -175,8 +175,8 @@ pub enum ConsensusError {
     /// ([`max_in_flight`](crate::RaftConfig::max_in_flight)). Nothing changed, so a retry is safe.
     #[error(
         "the request did not start within {:?}, because there was no leader or this node's queue \
-         was full: see `octopii cluster status`. A quorum needs a majority of the voters: if too \
-         few are running, start the others. Otherwise, make fewer requests at once. A new node \
+         was full: see `octopii cluster status`. If there is no leader, start a majority of the \
+         voters to get a quorum. If there is a leader, make fewer requests at once. A new node \
          first needs the setting `members`, or must join a cluster",
         Duration::new(.waited.as_secs(), .waited.subsec_millis() / 10 * 10_000_000)
     )]
@@ -314,9 +314,9 @@ pub enum BootstrapError {
     /// The cluster exists already, and its membership contains this node with another incarnation.
     /// This node has lost its data.
     #[error(
-        "the cluster knows node {node} with another data directory, so this node has lost its \
-         votes and acknowledged data. If that directory still exists, start the node with it. \
-         Otherwise start a node under a new id, with an empty directory and without initial \
+        "node {node} joined the cluster with another data directory, so this node has lost its \
+         votes and acknowledged data. If the original directory still exists, start the node with \
+         it. Otherwise start a node under a new id, with an empty directory and without initial \
          members, then run `octopii cluster add ID ADDRESS` and `octopii cluster replace {node} \
          ID`"
     )]

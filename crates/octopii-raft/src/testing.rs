@@ -31,8 +31,8 @@ use crate::store::{Changes, Key};
 pub enum Violation {
     /// Two machines differ after the same commands.
     #[error(
-        "command {0} has different results on two machines: do not depend on a clock, randomness \
-         or the order of a hash map"
+        "command {0} has different results on two instances of the state machine: do not depend on \
+         a clock, randomness or the order of a hash map"
     )]
     NotDeterministic(usize),
     /// A rejected command has changed the state.

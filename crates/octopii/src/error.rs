@@ -168,10 +168,10 @@ pub enum DataDirError {
     },
     /// The configuration contains no identity, and other machines can reach the address.
     #[error(
-        "no identity for {0}: a node creates its own identity only if it listens on a loopback \
-         address. Join a cluster with a token from `octopii token create` (--join), or create an \
-         authority with `octopii cluster init` and an identity with `octopii cluster issue` \
-         (--identity)"
+        "no identity for {0}: the node needs a certificate and key, and it creates its own \
+         identity only if it listens on a loopback address. Join a cluster with a token from \
+         `octopii token create` (--join), or create an authority with `octopii cluster init` and \
+         an identity with `octopii cluster issue` (--identity)"
     )]
     NoIdentity(Address),
     /// The configuration contains no identity, and the environment determines no directory for the
@@ -249,7 +249,8 @@ pub enum JoinClusterError {
     },
     /// The data directory belongs to another cluster.
     #[error(
-        "{dir} belongs to another cluster than the join token does: join with an empty directory"
+        "{dir} belongs to another cluster, not to the cluster of this join token: join with an \
+         empty directory"
     )]
     OtherCluster {
         /// Path of the directory.

@@ -165,7 +165,7 @@ fn standby_waits_through_an_outage() {
     }
     store.node.kill();
     let warning = BufReader::new(standby.stderr.take().unwrap()).lines().next().unwrap().unwrap();
-    assert!(warning.contains("continues when the cluster answers"), "{warning}");
+    assert!(warning.contains("still waiting for the lock"), "{warning}");
     failed(&store.run("lock job --wait 100ms --timeout 200ms -- true"), 4, "no answer");
     store.node = store.home.start(&["node", "--data-dir", "data"]);
     succeeded(&store.run("del locks/job"));

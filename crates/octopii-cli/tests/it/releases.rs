@@ -241,7 +241,9 @@ fn a_rollout_halts_shows_in_the_status_and_is_undone() {
     build(&home, "one");
     let one = first(&run("release put site build --json --wait 60s --expect 2"))["version"].clone();
     failed(&run("release put site build --wait 1s --expect 3"), 1, "only 2 of the 3 expected");
-    assert!(stderr(&run("release put site build --batch 0%")).contains("a share from 1% to 100%"));
+    assert!(
+        stderr(&run("release put site build --batch 0%")).contains("percentage from 1% to 100%")
+    );
 
     build(&home, "");
     failed(

@@ -221,10 +221,10 @@ impl ReplicatedState {
                 if self.on_disk().is_some_and(|state| !state.has_failed()) =>
             {
                 return Err(io::Error::other(format!(
-                    "`apply` has failed at {}: {error}. The store is intact. If the command is \
-                     invalid, change the program: return `Rejected` from `apply`, and check such \
-                     commands in `validate`. If other members have applied the command, run this \
-                     node with the same program and files as those members",
+                    "`apply` returned an I/O error for {}: {error}. The store is intact. If the \
+                     command is invalid, change the program: return `Rejected` from `apply`, and \
+                     check such commands in `validate`. If other members have applied the command, \
+                     run this node with the same program and files as those members",
                     describe(command)
                 )));
             }

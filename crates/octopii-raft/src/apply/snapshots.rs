@@ -202,7 +202,7 @@ impl SharedMachine {
         let what = if verified.header.meta != *meta {
             "its metadata differs from the announced metadata"
         } else if verified.header.is_store && !self.is_on_disk {
-            "it belongs to a state machine on disk"
+            "it belongs to a state machine on disk, but this node runs one in memory"
         } else if let Err(reason) =
             check_types(self.typed.as_deref(), &verified.header.version.types)
         {

@@ -310,7 +310,10 @@ impl SharedMachine {
             let state = shared.with_state(|state| state.on_disk().map(StateView::for_reader));
             let state = state.map_err(ConsensusError::stopped)?;
             let state = state.ok_or_else(|| {
-                Rejected::new("this cluster replicates a state machine in memory")
+                Rejected::new(
+                    "this request needs a state machine on disk, but this cluster replicates a \
+                     state machine in memory",
+                )
             })?;
             Ok(read(&state).map_err(MachineError::Io)?)
         });

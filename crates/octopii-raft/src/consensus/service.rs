@@ -122,7 +122,9 @@ impl Service {
                 Some(permit.map_err(|_| {
                     Status::new(
                         Code::Aborted,
-                        "the leader has started a new sequence of entries".to_owned(),
+                        "the leader has restarted replication to this node, so this request is \
+                         outdated"
+                            .to_owned(),
                     )
                 })?)
             }
@@ -276,7 +278,7 @@ impl Service {
         if self.local.member(from).is_none() {
             return Err(refused(
                 Code::PermissionDenied,
-                format!("node {from} is not a member of the group"),
+                format!("node {from} is not a member of the cluster"),
             ));
         }
         let unavailable = |reason: String| Status::new(Code::Unavailable, reason);

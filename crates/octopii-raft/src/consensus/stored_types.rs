@@ -128,7 +128,7 @@ async fn check_entries(
                             "in entry {index}, {reason}. If the data belongs to another program, \
                              start that program. If the types have changed, start every member \
                              once with the previous types, or with a migration from those types. \
-                             If the command was invalid from the beginning, start once with \
+                             If the command in this entry was never valid, start once with \
                              `ReplicaBuilder::reject_undecodable_commands`"
                         )
                     })

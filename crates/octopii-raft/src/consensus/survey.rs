@@ -144,7 +144,7 @@ async fn ask_for_view(network: &Network, id: NodeId, member: &Member) -> Answer 
         Ok(view) => Answer::View(view),
         Err(status) if status.code == Code::Unimplemented => Answer::OlderRelease,
         Err(status) => {
-            tracing::debug!("node {id} does not report what it sees: {status}");
+            tracing::debug!("node {id} has not reported its view of the cluster: {status}");
             Answer::Missing
         }
     }

@@ -74,7 +74,8 @@ impl Inner {
             };
             timeout_at(deadline, applying).await.map_err(|_| ConsensusError::NoQuorum {
                 waited,
-                last: "this node has not applied the cluster version".to_owned(),
+                last: "this node has not yet applied the log entry that sets the cluster version"
+                    .to_owned(),
             })?;
             if let Some(obstacle) = obstacle {
                 return Err(ConsensusError::Refused(obstacle));

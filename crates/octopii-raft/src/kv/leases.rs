@@ -37,7 +37,7 @@ pub(super) struct Weight(usize);
 impl Weight {
     pub(super) fn add(&mut self, bytes: usize) -> Result<(), Rejected> {
         if self.0 >= MAX_WEIGHT {
-            return Err(Rejected::new("a transaction reads or removes at most 4 MiB: split it"));
+            return Err(Rejected::new("a transaction can read or remove at most 4 MiB: split it"));
         }
         self.0 += bytes;
         Ok(())
@@ -111,7 +111,7 @@ impl Lease {
         self.weight += weight(key);
         if self.weight > MAX_WEIGHT {
             return Err(Rejected::new(format_args!(
-                "lease {} has 4 MiB of keys: use several leases",
+                "lease {} has reached its limit of 4 MiB of keys: use several leases",
                 self.id
             )));
         }

@@ -83,12 +83,13 @@ impl KvTransaction {
         let Self { conditions, then, otherwise } = self;
         if conditions.len() + then.len().max(otherwise.len()) > MAX_STEPS {
             return Err(Rejected::new(format_args!(
-                "a transaction has at most {MAX_STEPS} steps: split it"
+                "a transaction can have at most {MAX_STEPS} steps, including its conditions: split \
+                 it"
             )));
         }
         if then.iter().chain(otherwise).filter(|step| step.removes_range()).count() > MAX_RANGES {
             return Err(Rejected::new(format_args!(
-                "a transaction removes at most {MAX_RANGES} ranges: split it"
+                "a transaction can remove at most {MAX_RANGES} ranges: split it"
             )));
         }
         Ok(())

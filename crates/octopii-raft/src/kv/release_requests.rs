@@ -51,11 +51,11 @@ impl Consensus {
     #[compile_once]
     pub async fn change_release(&self, name: &str, change: Change) -> Result<u64, ConsensusError> {
         self.require_releases()?;
-        self.require_version(version::FOURTH, "releases need 0.1.2").await?;
+        self.require_version(version::FOURTH, "releases need Octopii 0.1.2").await?;
         let earlier = if self.has_rollouts() { None } else { change.for_fourth_version() };
         let Some(earlier) = earlier else {
             let need = match change.since() {
-                version::SIXTH => "this command needs 0.1.4",
+                version::SIXTH => "this command needs Octopii 0.1.4",
                 _ => "batches, notes and --interrupt need 0.1.3",
             };
             self.require_version(change.since(), need).await?;

@@ -336,7 +336,10 @@ pub fn check_name(name: &str) -> Result<(), String> {
         && name.bytes().next().is_some_and(is_plain)
         && name.bytes().all(|byte| is_plain(byte) || b"._-".contains(&byte));
     is_valid.then_some(()).ok_or_else(|| {
-        format!("{name:?} cannot name a release: use up to 64 of a-z, 0-9, '.', '_' and '-', and begin with a-z or 0-9")
+        format!(
+            "{name:?} is not a valid release name: use up to 64 characters from a-z, 0-9, '.', '_' \
+             and '-', and begin with a-z or 0-9"
+        )
     })
 }
 
@@ -455,14 +458,15 @@ pub(super) fn check_voters(
                 && removed == Some(only)
             {
                 return Ok(Some(format!(
-                    "only node {only} holds version {number} of the release {name}: let it run until `octopii release \
-                     status {name}` shows other holders. If it is gone for good, --force gives that version up"
+                    "only node {only} holds version {number} of the release {name}: keep the node \
+                     running until `octopii release status {name}` shows a copy on another node. \
+                     If node {only} is gone for good, use --force, and that version is lost"
                 )));
             }
             let force = if removed.is_some() { ", or use --force" } else { "" };
             return Ok(Some(format!(
-                "no majority of the new voters holds version {number} of the release {name}: wait until \
-                 `octopii release status {name}` shows them as its holders{force}"
+                "no majority of the new voters holds version {number} of the release {name}: wait \
+                 until `octopii release status {name}` shows that they have a copy{force}"
             )));
         }
     }

@@ -40,7 +40,7 @@ impl Consensus {
         if leases.len() > Self::MAX_RENEWALS {
             let limit = Self::MAX_RENEWALS;
             return Err(Rejected::new(format_args!(
-                "a call renews at most {limit} leases: split it"
+                "one call can renew at most {limit} leases: split it"
             ))
             .into());
         }

@@ -82,7 +82,8 @@ impl StoreCaller {
                 Status::new(
                     code,
                     format!(
-                        "a limited certificate can write when every member runs 0.1.2: {error}"
+                        "a certificate with restricted permissions can write only when every \
+                         member runs 0.1.2 or later: {error}"
                     ),
                 )
             })?;
@@ -118,9 +119,10 @@ impl StoreCaller {
             .map_err(|e| Status::new(Code::Unknown, e.to_string()))?
         {
             Ok(reply) => Ok(reply.into_vec().into()),
-            Err(TokenRefusal::ForeignKey) => {
-                denied("a key has a lease of another holder: wait for its end")
-            }
+            Err(TokenRefusal::ForeignKey) => denied(
+                "a key in this request is attached to a lease of another holder: wait until \
+                 that lease expires or is revoked",
+            ),
             Err(_) => denied("the lease belongs to another holder: request one of your own"),
         }
     }
@@ -152,7 +154,8 @@ impl StoreCaller {
     fn has_prefixes(&self) -> Result<bool, Status> {
         let has_prefixes = !self.rights.has_all_keys();
         if has_prefixes && self.consensus.machine().kind != STORE {
-            let message = "the certificate is limited to prefixes, but this cluster replicates another state machine than the store";
+            let message = "the certificate is limited to prefixes of keys, but this cluster \
+                 replicates another state machine instead of the key-value store";
             return Err(Status::new(Code::PermissionDenied, message));
         }
         Ok(has_prefixes)

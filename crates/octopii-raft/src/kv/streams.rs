@@ -52,7 +52,8 @@ impl Consensus {
         }
         if machine.kind != STORE && machine.serves_store.get() != Some(&true) {
             let reason = format!(
-                "this cluster replicates a {}, not the key-value store. A wrapper of `KvStore` must answer `KvQuery::Revision`{cause}",
+                "this cluster replicates a {}, not the key-value store. If that state machine \
+                 wraps `KvStore`, it must answer `KvQuery::Revision`{cause}",
                 machine.kind
             );
             return Err(Rejected::new(reason).into());

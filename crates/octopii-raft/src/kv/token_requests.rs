@@ -155,7 +155,8 @@ impl Consensus {
         match self.machine().is_reserved(ACCESS) {
             true => Ok(()),
             false => Err(Rejected::new(
-                "only the key-value store has tokens, but this cluster replicates another state machine: set http.token_file",
+                "HTTP tokens are kept in the key-value store, but this cluster replicates another \
+                 state machine: set http.token_file instead",
             )),
         }
     }

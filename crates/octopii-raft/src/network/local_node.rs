@@ -139,7 +139,8 @@ impl LocalNode {
             Some(member) if member.incarnation != incarnation => Err(refused(
                 Code::PermissionDenied,
                 format!(
-                    "node {from} is a member with another data directory. A node that lost its data must join under a new id"
+                    "node {from} joined the cluster with another data directory than it uses now. \
+                     A node that lost its data must join under a new id"
                 ),
             )),
             _ => Ok(()),
@@ -153,7 +154,7 @@ impl LocalNode {
         if vote.leader.node != from {
             return Err(refused(
                 Code::PermissionDenied,
-                format!("node {from} sent a vote of node {}", vote.leader.node),
+                format!("node {from} sent a vote that belongs to node {}", vote.leader.node),
             ));
         }
         Ok(())

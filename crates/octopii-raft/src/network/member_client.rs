@@ -436,14 +436,14 @@ impl MemberInstance {
         }
         Err(Status::new(
             Code::Aborted,
-            "the member has restarted: its entries continue in a new sequence".to_owned(),
+            "the member has restarted, so the leader restarts replication to it".to_owned(),
         ))
     }
 }
 
 /// Returns an error after which openraft tries again within a second.
 fn no_room() -> RPCError<TypeConfig> {
-    RPCError::Unreachable(Unreachable::from_string("the member has no room"))
+    RPCError::Unreachable(Unreachable::from_string("the member's disk has no room"))
 }
 
 /// Returns the last entry that a member has after it has accepted all of `request`.

@@ -30,7 +30,7 @@ pub(crate) const MAX_REPLY_BYTES: usize = 64 << 20;
 const SMALL_REPLY: usize = 512;
 
 /// Replaces a dropped reason. A copy of a rejected command must not hear that it was applied.
-const DROPPED_REASON: &str = "the reason is no longer stored";
+const DROPPED_REASON: &str = "the command was rejected, but the reason is no longer stored";
 
 /// Recent outcomes of all clients. Cloning takes constant time, and the clone is a snapshot.
 #[derive(Debug, Clone, Default)]

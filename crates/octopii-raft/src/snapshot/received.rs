@@ -69,7 +69,7 @@ pub(crate) struct SnapshotReceivePolicy(pub(crate) Arc<ReceivedSnapshots>);
 impl ReceivePolicy for SnapshotReceivePolicy {
     fn accept(&self, offer: &Offer) -> Result<Destination, Refusal> {
         if !(self.0.admission)(offer.peer.node_id) {
-            return Err(Refusal::rejected("only members of the group can send snapshots"));
+            return Err(Refusal::rejected("only members of the cluster can send snapshots"));
         }
         Ok(Destination::File {
             dir: self.0.dir.clone(),

@@ -77,7 +77,8 @@ impl LsmStore {
             // The store works without them, so a full disk must not keep it from starting.
             if let Err(error) = options::update(dir, &outdated) {
                 tracing::warn!(
-                    "cannot update the options of the store before the next start: {}",
+                    "cannot update the storage engine's options, so the store runs with the old \
+                     options until the next start: {}",
                     convert(error)
                 );
             }
@@ -167,7 +168,8 @@ fn open_database(dir: &Path, cache_bytes: u64) -> io::Result<Database> {
     // fjall panics on some kinds of damage, but also for other reasons. A panic must not clear the
     // store.
     let panicked = "the storage engine (fjall) has panicked: if the store is damaged and other \
-                    members are running, remove this node's store and restart the node";
+         members are running, remove state/store from this node's data directory, and restart the \
+         node";
     let opened = std::panic::catch_unwind(opening).map_err(|_| io::Error::other(panicked))?;
     opened.map_err(|error| explain_failed_open(dir, error))
 }
@@ -307,7 +309,7 @@ impl Store for LsmStore {
         if self.compactor.has_old_view(&self.views) {
             return Err(io::Error::new(
                 io::ErrorKind::ResourceBusy,
-                "a long read still uses the old files",
+                "a long-running read still uses the files that a compaction would delete",
             ));
         }
         let free = RealVfs.free_space(self.keyspace.path())?;

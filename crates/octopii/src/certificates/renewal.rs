@@ -81,9 +81,9 @@ fn warn_once(what: &str, reason: &str, warned: &mut String) {
     let kind = reason.replace(|it: char| it.is_ascii_digit(), "");
     if kind != *warned {
         tracing::warn!(
-            "the file of {what} cannot be used for an automatic renewal, so the current \
-             certificate stays in use: {reason}. If you changed the file on purpose, restart the \
-             program, or send SIGHUP to `octopii node` or `octopii release follow`"
+            "cannot reload {what} from its file automatically, so the current certificate stays in \
+             use: {reason}. If you changed the file on purpose, restart the program, or send \
+             SIGHUP to `octopii node` or `octopii release follow`"
         );
         *warned = kind;
     }

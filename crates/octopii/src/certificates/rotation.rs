@@ -267,7 +267,9 @@ impl Inner {
         let vfs = Arc::clone(&self.vfs);
         let checking = move || location.require_regular_files(&*vfs);
         let checked = self.endpoint.executor().blocking(checking).await;
-        checked.inspect_err(|e| tracing::debug!("this node cannot look for renewals: {e}")).is_ok()
+        checked
+            .inspect_err(|e| tracing::debug!("cannot watch for a renewed certificate: {e}"))
+            .is_ok()
     }
 
     async fn read(&self) -> Result<(Identity, PathBuf), RotateError> {

@@ -85,7 +85,8 @@ impl Client {
                 self.connect(node, self.executor().deadline(self.timeout), false).await
             {
                 return tracing::debug!(
-                    "the node of the watches does not name its cluster: {status}"
+                    "cannot get the cluster's formation id from the node that serves this client's \
+                     watches: {status}"
                 );
             }
         }

@@ -159,7 +159,7 @@ impl OctopiiNode {
         };
         let members = asking
             .await
-            .inspect_err(|status| tracing::debug!("cannot learn the members: {status}"));
+            .inspect_err(|status| tracing::debug!("cannot get the list of members: {status}"));
         members
             .into_iter()
             .flatten()

@@ -238,8 +238,9 @@ impl Fetch {
             }
         };
         if self.plan.allow_changing() && reports.summary.as_ref().is_none_or(Summary::is_full) {
-            tracing::warn!(target: "octopii::advice", "the sender's list of warnings is incomplete: other files may also have changed \
-                 while they were read, so their copies can mix versions");
+            tracing::warn!(target: "octopii::advice", "the sender's list of warnings is \
+                 incomplete: even a file without a warning may have changed while it was read, so \
+                 its copy can mix versions");
         }
         if let Some(report) = &mut tree {
             Summary::complete(reports.summary.take(), report);

@@ -190,7 +190,7 @@ impl Kv {
             if !std::mem::replace(&mut has_warned, true) && !self.time_until(end).is_zero() {
                 let key = key_of(name);
                 tracing::warn!(
-                    "the wait for the lock {key} continues when the cluster answers again: {}",
+                    "the cluster is unavailable; still waiting for the lock {key}: {}",
                     status.message
                 );
             }

@@ -169,7 +169,9 @@ impl Kv {
                 Some(Ok(change)) => return Ok(Some(change)),
                 failed => failed.and_then(Result::err),
             };
-            tracing::debug!("reading a key of a lock, because its watch has ended: {failure:?}");
+            tracing::debug!(
+                "the watch on a lock's key has stopped, so the key is read directly: {failure:?}"
+            );
             match self.entry(key).await.map_err(deny_if_revoked) {
                 Ok((now, Some(entry))) if known.contains(&entry.modified) => revision = now,
                 Ok(_) => return Ok(None),
@@ -241,7 +243,8 @@ impl Drop for Departure {
         self.kv.executor().spawn(async move {
             if let Err(status) = kv.propose_encoded(command).await {
                 tracing::debug!(
-                    "a lease may keep its lock or its place in the queue until it expires: {status}"
+                    "cannot release the lock or leave its queue, so other waiters may be blocked \
+                     until the lease expires: {status}"
                 );
             }
             drop(closing);

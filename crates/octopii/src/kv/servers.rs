@@ -68,7 +68,9 @@ impl Registered {
             self.kv.executor().sleep(RETRY.jittered(failures)).await;
             match self.list().await {
                 Ok(revision) => return Some(revision),
-                Err(error) => tracing::debug!("the last list of servers stays: {error}"),
+                Err(error) => tracing::debug!(
+                    "cannot read the list of servers, so the previous list stays in use: {error}"
+                ),
             }
         }
         None

@@ -363,7 +363,7 @@ impl Client {
 /// A node of an earlier release reports no faults, and the rest of its report still counts.
 fn or_none_known(faults: Result<Faults, Status>) -> Faults {
     faults
-        .inspect_err(|status| tracing::debug!("a node reports no faults: {status}"))
+        .inspect_err(|status| tracing::debug!("cannot get a node's list of faults: {status}"))
         .unwrap_or_default()
 }
 

@@ -28,7 +28,7 @@ impl Advertiser {
     pub(super) async fn run(self, delayed: impl Fn()) {
         while let Err(status) = Box::pin(self.move_here()).await {
             tracing::warn!(
-                "the cluster has not stored the address {} yet: {}",
+                "the cluster has not stored this node's new address {} yet: {}",
                 self.addr,
                 status.message
             );

@@ -212,7 +212,7 @@ impl Host {
         (self.exec)(Installed::new(&site.repository, version)).await.map_err(|why| {
             Status::new(
                 Code::FailedPrecondition,
-                format!("has switched, but the command has failed: {why}"),
+                format!("has switched, but the command after the switch has failed: {why}"),
             )
         })?;
         transfers

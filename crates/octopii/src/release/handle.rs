@@ -262,7 +262,10 @@ impl Releases {
         if !ended.as_ref().is_err_and(is_transient)
             && let Err(error) = self.client.change_release(name, Change::End(lease)).await
         {
-            tracing::debug!("the pin expires with its lease: {error}");
+            tracing::debug!(
+                "cannot end the lease that protects release files from deletion, so it is left to \
+                 expire: {error}"
+            );
         }
         ended
     }

@@ -239,7 +239,7 @@ impl Replicator {
             }
         };
         if let Err(error) = self.account_leftovers(&repository, &record).await {
-            tracing::debug!("cannot account for the leftovers of the release {name}: {error}");
+            tracing::debug!("cannot track the leftover files of the release {name}: {error}");
         }
         if versions.is_empty()
             && let Ok(_alone) = self.repositories.try_write()
@@ -263,7 +263,7 @@ impl Replicator {
                 && !known.troubles.contains_key(&node)
             {
                 tracing::warn!(
-                    "no member is known to hold version {version} of the release {name}"
+                    "no member is known to have a copy of version {version} of the release {name}"
                 );
                 return self.lack(name, version, "it has no copy").await;
             }

@@ -183,8 +183,8 @@ fn judge_rollout(known: &Known, rollout: &Rollout, followers: &[Follower]) -> Un
 fn judge_rollback(subject: &str, name: &str, rollback: &Rollout, followers: &[Follower]) -> Unmet {
     if rollback.turns.is_empty() {
         let text = format!(
-            "{subject} waits, because most followers are out of contact. It continues when they \
-             return, and `octopii release undo {name}` ends it"
+            "{subject} waits, because most followers are out of contact. The rollback continues \
+             when they reconnect. To end it now, run `octopii release undo {name}`"
         );
         return unmet(text, true);
     }

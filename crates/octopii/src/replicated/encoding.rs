@@ -41,7 +41,7 @@ pub(super) fn decode<V: Serialize + DeserializeOwned>(
 ) -> Result<V, String> {
     let value = SelfDescribing::decode_verified(bytes).map_err(|e| e.to_string())?;
     if is_checked && let Some(place) = find_loss(bytes, &value)? {
-        return Err(format!("decoding loses or changes `{place}`"));
+        return Err(format!("decoding into this program's type loses or changes `{place}`"));
     }
     Ok(value)
 }
@@ -64,7 +64,7 @@ pub(super) fn encode_bincode<V: Serialize + DeserializeOwned>(
     };
     let (original, decoded, bytes) = round_trip().map_err(|e: CodecError| e.to_string())?;
     match find_loss(&original, &decoded)? {
-        Some(place) => Err(format!("bincode loses or changes `{place}`")),
+        Some(place) => Err(format!("a round trip through bincode loses or changes `{place}`")),
         None => Ok(bytes),
     }
 }

@@ -81,7 +81,7 @@ impl<'a> Envelope<'a> {
             return Ok(());
         }
         Err(format!(
-            "a command has version {} of the type instead of {}",
+            "a command was encoded for version {} of the replicated type instead of {}",
             self.version, state.version
         ))
     }
@@ -279,7 +279,8 @@ impl<T: Replicated> TypedMachine for Machine<T> {
             } else {
                 version.with(state.newest())
             };
-            *state = migrated.ok_or("the cluster has returned to an older version of the type")?;
+            *state = migrated
+                .ok_or("the cluster has returned to an older version of the replicated type")?;
         }
         self.agree(next);
         Ok(())

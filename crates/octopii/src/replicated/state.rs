@@ -130,8 +130,9 @@ impl<S: Replicated, T: Replicated> Of<S, T> {
             true => decode(command, self.version.has_hidden_commands),
             false => Bincode::decode(command).map_err(|e| e.to_string()),
         };
-        decoded
-            .map_err(|reason| format!("a command does not fit the type of this program ({reason})"))
+        decoded.map_err(|reason| {
+            format!("a command does not fit this program's command type ({reason})")
+        })
     }
 
     fn encode_own_command(command: &S::Command, form: Form<'_>) -> Result<Vec<u8>, String> {
@@ -217,8 +218,9 @@ impl<S: Replicated, T: Replicated> State<T> for Of<S, T> {
 
     fn encode_command(&self, command: T::Command, form: Form<'_>) -> Result<Vec<u8>, String> {
         let command = self.version.commands.and_then(|(to_older, _)| to_older(command));
-        let command = command
-            .ok_or_else(|| format!("the cluster still uses version {} of the type", S::VERSION))?;
+        let command = command.ok_or_else(|| {
+            format!("the cluster still uses version {} of the replicated type", S::VERSION)
+        })?;
         Self::encode_own_command(&command, form)
     }
 
@@ -230,7 +232,7 @@ impl<S: Replicated, T: Replicated> State<T> for Of<S, T> {
         self.version
             .commands
             .map(|(_, to_newer)| to_newer(reply))
-            .ok_or_else(|| "it has another version".to_owned())
+            .ok_or_else(|| "it was encoded for another version of the replicated type".to_owned())
     }
 
     fn snapshot(&self, form: Form<'_>) -> Result<Vec<u8>, String> {

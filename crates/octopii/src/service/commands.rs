@@ -58,7 +58,8 @@ async fn propose(caller: StoreCaller, is_typed: bool, mut body: Bytes) -> Result
     if position.is_some_and(|seen| !consensus.is_usable_position(seen)) {
         return Err(Status::new(
             Code::Aborted,
-            "the command is based on a log position that is too old: send the command again",
+            "the command carries a log position that is too old for the members to detect \
+             duplicates: send the command again",
         ));
     }
     let numbered = caller.numbered(body).await?;

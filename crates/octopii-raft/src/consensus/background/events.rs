@@ -320,7 +320,7 @@ impl Observer<'_> {
         let mut sentence = format!("node {id}{addr} does not answer");
         let refusals = self.network.failures.refusals(self.local, &self.network.endpoint);
         if let Some(reason) = refusals.get(&id) {
-            sentence += &format!(", because a certificate is refused ({reason})");
+            sentence += &format!(", because one side refuses the other's certificate ({reason})");
         }
         sentence
     }

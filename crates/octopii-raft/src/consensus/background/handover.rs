@@ -31,7 +31,7 @@ pub(crate) async fn before_stop(operations: &LeaderOperations) {
     if operations.local.raft.is_leader()
         && timeout(limit, hand_over(operations)).await != Ok(Some(()))
     {
-        tracing::debug!("this leader stops without a successor");
+        tracing::debug!("this leader is stopping, and could not transfer the leadership first");
     }
 }
 
@@ -104,7 +104,7 @@ pub(super) async fn run(operations: &LeaderOperations, heartbeat: &Notify) {
             // A voter that needs the snapshot itself cannot lead.
             let purged = operations.local.raft.metrics().borrow_watched().purged;
             (
-                "this node cannot send its state".to_owned(),
+                "this node cannot read its snapshot to send it to another member".to_owned(),
                 purged.and_then(|id| id.index.checked_sub(1)),
             )
         } else {

@@ -29,7 +29,8 @@ pub(crate) async fn run(leader: LeaderClient, proposer: Arc<Proposer>) {
         tokio::select! {
             biased;
             _ = metrics.wait_until(|metrics| !metrics.state.is_leader() || metrics.vote.leader_id != term) => {}
-            Err(error) = lead(&leader, term, &schedule, &proposer) => tracing::debug!("timers are interrupted: {error}"),
+            Err(error) = lead(&leader, term, &schedule, &proposer) => tracing::debug!("the leader \
+                has paused its timers, such as lease expiry, and will retry: {error}"),
         }
         schedule.clear();
         sleep(leader.network.config.election_timeout_max).await;

@@ -20,7 +20,8 @@ pub(crate) async fn run(network: Network, is_member: bool) {
             None => record(format!("the cluster version is {now}")),
             Some(before) if now > before => record(format!(
                 "the cluster version has risen from {before} to {now}: Octopii versions that do \
-                 not support it can no longer start on this data or join the cluster"
+                 not support cluster version {now} can no longer start on this data or join the \
+                 cluster"
             )),
             Some(_) => {}
         }

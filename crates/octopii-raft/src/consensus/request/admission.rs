@@ -100,7 +100,7 @@ impl LeaderOperations {
             // A converted command is longer. The entry must still fit into a message.
             room = room
                 .checked_sub(payload.len())
-                .ok_or("the command is too large in its stored form: split it")?;
+                .ok_or("the command is too large once it is encoded for the log: split it")?;
             Ok(Command { is_typed: true, ..Command::new(command.id, payload) })
         };
         let mut checked: Vec<Checked> = commands.iter().map(&mut check).collect();
@@ -163,7 +163,9 @@ impl LeaderOperations {
         let mut asked: Vec<_> = prepared.iter_mut().filter(|prepared| prepared.is_ok()).collect();
         for (id, reasons) in join_all(asking).await {
             let reasons = reasons.inspect_err(|status| {
-                tracing::debug!("node {id} has not checked commands: {status}");
+                tracing::debug!(
+                    "cannot ask node {id} whether it can decode the proposed commands: {status}"
+                );
             });
             for (prepared, reason) in asked.iter_mut().zip(reasons.unwrap_or_default()) {
                 if let Some(reason) = reason {

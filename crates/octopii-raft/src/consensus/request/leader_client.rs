@@ -110,7 +110,7 @@ impl LeaderClient {
                 () = tokio::time::sleep_until(deadline) => {
                     let silent = match leader == self.network.node_id {
                         true => "this node is the leader, but a majority has not answered it, or \
-                            it is slow".to_owned(),
+                                 this node itself is slow".to_owned(),
                         false => format!("the leader, node {leader}, did not answer"),
                     };
                     return Err(timeout_error(start, Some(silent)));

@@ -88,7 +88,8 @@ impl LeaderOperations {
                 );
             }
             tracing::info!(
-                "every member supports cluster version {} and its types, so the cluster uses them",
+                "every member supports cluster version {} and the same data types, so the cluster \
+                 now uses that version and those types",
                 now.number
             );
         }

@@ -29,7 +29,7 @@ pub(crate) fn create(
     let encoded = wire::encode(token);
     if encoded.len() > MAX_SIZE {
         return Err(Rejected::new(
-            "name and prefixes of a token have at most 2 KiB: use several tokens",
+            "a token's name and prefixes can total at most 2 KiB: use several tokens",
         )
         .into());
     }
@@ -43,7 +43,7 @@ pub(crate) fn create(
             list(state)?.into_iter().filter(|token| token.expires <= now).collect();
         if expired.is_empty() {
             return Err(Rejected::new(format_args!(
-                "a cluster has at most {MAX_TOKENS} tokens: revoke one"
+                "a cluster can have at most {MAX_TOKENS} tokens: revoke one"
             ))
             .into());
         }

@@ -69,7 +69,12 @@ pub(in crate::kv) fn apply(state: &mut StateWriter<'_>, name: &str, change: Chan
         Change::Renew(lease) | Change::End(lease) => {
             let is_own =
                 get(state, &numbered(b"hl", lease))? == Some(Leased::Version(name.to_owned()));
-            require(is_own, || format!("the pin {lease} has ended: repeat the command"))?;
+            require(is_own, || {
+                format!(
+                    "lease {lease}, which protected this command's release files from deletion, \
+                     has ended: repeat the command"
+                )
+            })?;
             match change {
                 Change::Renew(_) => Ok(Lease::require(state, lease)?.renew(state)?),
                 _ => end_lease(state, lease),
@@ -131,13 +136,14 @@ fn begin(state: &mut StateWriter<'_>, name: &str, content: Content, created: u64
     edit(state, name, |state, Release { record, .. }| {
         let is_new = record.versions.is_empty();
         require(!is_new || count(state, b"hr") < MAX_RELEASES, || {
-            format!("a cluster has at most {MAX_RELEASES} releases: remove one")
+            format!("a cluster can have at most {MAX_RELEASES} releases: remove one")
         })?;
         require(
             record.versions.values().filter(|it| !it.is_committed).count() < MAX_UNFINISHED,
             || {
                 format!(
-                    "{MAX_UNFINISHED} versions of {name} are being published: try again when one has ended"
+                    "{MAX_UNFINISHED} versions of {name} are being published: try again when one \
+                     of these uploads has finished"
                 )
             },
         )?;
@@ -151,7 +157,7 @@ fn begin(state: &mut StateWriter<'_>, name: &str, content: Content, created: u64
 fn store_origin(state: &mut StateWriter<'_>, name: &str, origin: &Origin) -> Applied {
     let is_short = origin.publisher.iter().chain(&origin.note).all(|text| text.len() <= MAX_TEXT);
     require(is_short, || {
-        format!("a note and the name of a publisher have at most {MAX_TEXT} bytes")
+        format!("the note and the publisher's name can each have at most {MAX_TEXT} bytes")
     })?;
     Ok(state.put(&origin_key(name, state.revision()), wire::encode(origin))?)
 }
@@ -195,17 +201,25 @@ fn remove(
     Release { record, ledger, .. }: &mut Release,
     version: Option<u64>,
 ) -> Applied {
-    require(!is_pinned(state), || "a backup copies the releases: wait for its end".to_owned())?;
+    require(!is_pinned(state), || {
+        "a backup is copying the releases: try again when it has finished".to_owned()
+    })?;
     let Some(version) = version else {
         record.versions.clear();
         return Ok(());
     };
     let name = &record.name;
     require(record.head != Some(version), || {
-        format!("version {version} is the current one of {name}: first use another one")
+        format!(
+            "version {version} is the current one of {name}: first switch to another version with \
+             `octopii release use`"
+        )
     })?;
     require(ledger.open_rollout().is_none_or(|rollout| rollout.version != version), || {
-        format!("version {version} of {name} is being rolled out: first cancel that with `undo`")
+        format!(
+            "version {version} of {name} is being rolled out: first cancel the rollout with \
+             `octopii release undo`"
+        )
     })?;
     record.versions.remove(&version);
     record.previous.take_if(|previous| *previous == version);
@@ -232,7 +246,10 @@ pub(in crate::kv) fn halt_rollouts(state: &mut StateWriter<'_>) -> Applied {
 pub(in crate::kv) fn refuse_revocation(state: &StateView, lease: u64) -> Applied {
     let is_free = state.get(&numbered(b"hl", lease))?.is_none();
     Ok(require(is_free, || {
-        format!("the lease {lease} belongs to a release, and ends with its command")
+        format!(
+            "the lease {lease} belongs to a release, so it cannot be revoked: it ends when the \
+             command that created it exits"
+        )
     })?)
 }
 
@@ -313,7 +330,7 @@ fn follow(state: &mut StateWriter<'_>, name: &str, statement: Statement) -> Appl
         8 * report.refused.len(),
     ];
     require(lengths.iter().all(|len| *len <= MAX_TEXT), || {
-        format!("a label has at most {MAX_TEXT} bytes")
+        format!("a follower's label can have at most {MAX_TEXT} bytes")
     })?;
     let key = follower_key(name, report.key());
     let predecessor = match replaces.filter(|id| *id != report.id) {
@@ -329,7 +346,8 @@ fn follow(state: &mut StateWriter<'_>, name: &str, statement: Statement) -> Appl
                 predecessor.is_some() || count(state, &followers_key(name)) < MAX_FOLLOWERS,
                 || {
                     format!(
-                        "a release has at most {MAX_FOLLOWERS} followers: publish it under a second name"
+                        "a release can have at most {MAX_FOLLOWERS} followers: publish it under a \
+                         second name"
                     )
                 },
             )?;

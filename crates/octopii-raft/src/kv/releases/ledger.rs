@@ -207,7 +207,10 @@ impl Batch {
     pub fn check(self) -> Result<(), String> {
         match self {
             Self::Count(1..) | Self::Percent(1..=100) => Ok(()),
-            _ => Err("a batch is a number from 1, or a share from 1% to 100%".to_owned()),
+            _ => Err(
+                "the batch size must be a number of at least 1, or a percentage from 1% to 100%"
+                    .to_owned(),
+            ),
         }
     }
 

@@ -177,7 +177,7 @@ fn an_earlier_cluster_version_and_wrong_names_are_rejected() {
     let (mut store, begin) =
         (Store::new(), Change::Begin { content: Content::default(), created: 0 });
     for name in ["", "..", "a/b", "Site", "-a", "a b", &"a".repeat(65)] {
-        assert!(store.change(name, begin.clone()).unwrap_err().contains("cannot name a release"));
+        assert!(store.change(name, begin.clone()).unwrap_err().contains("not a valid release"));
     }
     store.version = version::THIRD;
     assert!(store.change("site", begin).unwrap_err().contains("cluster version"));

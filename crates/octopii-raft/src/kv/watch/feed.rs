@@ -216,8 +216,9 @@ impl<S: Source> Task<S> {
                     return Ok(better);
                 }
             };
-            let update = update
-                .ok_or_else(|| Status::new(Code::Unavailable, "the node has ended the feed"))??;
+            let update = update.ok_or_else(|| {
+                Status::new(Code::Unavailable, "the node has closed the stream of watch events")
+            })??;
             let is_confirmed = update.is_confirmed;
             if is_confirmed || !update.events.is_empty() {
                 self.failures = 0;
@@ -238,7 +239,7 @@ impl<S: Source> Task<S> {
     /// Lets the watches poll if streams do not work. A lasting error then reaches them through
     /// their own requests.
     async fn after_failure(&mut self, status: &Status) {
-        tracing::debug!("the stream of the watches has ended: {status}");
+        tracing::debug!("the stream of watch events has ended: {status}");
         self.failures += 1;
         // A node of an earlier release lacks the method. If the rights do not cover one watch, the
         // others must continue.

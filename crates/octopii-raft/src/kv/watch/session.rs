@@ -83,7 +83,8 @@ impl Publisher {
         requests: BoxStream<'static, Result<Request, Status>>,
     ) -> BoxStream<'static, Result<Update, Status>> {
         if !self.consensus.machine().is_on_disk {
-            let refusal = "this cluster replicates a state machine in memory";
+            let refusal = "watches need a state machine on disk, but this cluster replicates a \
+                 state machine in memory";
             return stream::iter([Err(Status::new(Code::FailedPrecondition, refusal))]).boxed();
         }
         let wake = Arc::new(Notify::new());
@@ -336,8 +337,10 @@ impl Session {
                 });
                 total_ids += ids.len();
                 if total_ids > MAX_IDS {
-                    let reason =
-                        format!("revision {revision} affects too many watches: poll for it");
+                    let reason = format!(
+                        "revision {revision} affects too many watches to be streamed: poll for \
+                         its changes"
+                    );
                     return Err(Status::new(Code::ResourceExhausted, reason));
                 }
                 if !ids.is_empty() {

@@ -244,7 +244,8 @@ impl Issuer {
             );
             JoinRefusal::Failed
         })?;
-        tracing::info!(node_id, %role, %remote, %certificate, "issued a certificate for a token");
+        tracing::info!(node_id, %role, %remote, %certificate,
+            "issued a certificate for a join token");
         Ok(certified)
     }
 }

@@ -254,9 +254,9 @@ impl<'a> Run<'a> {
             return Ok(());
         }
         let message = format!(
-            "the cluster is restored from a backup that is older than this follower's version: to \
-             make the follower switch, run `octopii release use {} {version}` or publish a new \
-             version",
+            "the cluster was restored from a backup that is older than this follower's last \
+             switch, so the follower keeps its version: to make the follower switch, run `octopii \
+             release use {} {version}` or publish a new version",
             record.name
         );
         self.fail(

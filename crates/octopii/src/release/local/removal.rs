@@ -121,7 +121,9 @@ impl Repository {
                 Ok(())
             };
             if let Err(error) = self.walk_up(&place, |_, _| Ok(()), measure) {
-                tracing::debug!("the size of the leftovers is incomplete: {error}");
+                tracing::debug!(
+                    "cannot measure all leftover files of abandoned or deleted versions: {error}"
+                );
             }
         }
         Ok(bytes)

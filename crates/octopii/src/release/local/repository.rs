@@ -176,7 +176,8 @@ impl Repository {
         if own.is_ok_and(|own| own != *content && self.verify(&place, &own, Depth::Full).is_ok()) {
             let path = display_path(&self.path.join(place));
             let message = format!(
-                "{path} is a version of another cluster: remove it, or choose a new directory"
+                "{path} contains a release version from another cluster: remove it, or choose a \
+                 new directory"
             );
             return Err(DiskError::new(Cause::Unusable, message));
         }

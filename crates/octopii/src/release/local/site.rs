@@ -459,7 +459,10 @@ impl Site {
             file.allocate(RESERVE_BYTES).and_then(|()| file.set_len(RESERVE_BYTES))
         };
         if let Err(error) = fill() {
-            tracing::debug!("{} has no reserve for a full disk: {error}", display_path(path));
+            tracing::debug!(
+                "cannot reserve space in {} for use when the disk is full: {error}",
+                display_path(path)
+            );
         }
     }
 }

@@ -158,7 +158,7 @@ impl Replicator {
             Box::pin(client.shortage_of(addr, demand)).await
         };
         answer
-            .inspect_err(|error| tracing::debug!("the room of node {node} is unknown: {error}"))
+            .inspect_err(|error| tracing::debug!("node {node}'s free space is unknown: {error}"))
             .ok()?
     }
 
@@ -233,7 +233,9 @@ impl Replicator {
             let is_apart = device(vfs, dir) != device(vfs, &data_dir);
             let store_room = if is_apart { Ok(u64::MAX) } else { consensus.measure_store_room() };
             let store_room = store_room.unwrap_or_else(|error| {
-                tracing::debug!("cannot measure the room of the store: {error}");
+                tracing::debug!(
+                    "cannot measure how much the key-value store can still grow: {error}"
+                );
                 consensus.stats().store_room.unwrap_or(u64::MAX)
             });
             Room {

@@ -188,7 +188,7 @@ fn version_of_another_cluster_is_neither_taken_nor_overwritten() {
         fs::rename(old, &place).unwrap();
         fs::remove_file(earlier.path().join("state")).unwrap();
         let error = follow().await.unwrap_err();
-        assert!(error.message.contains("is a version of another cluster"), "{error}");
+        assert!(error.message.contains("a release version from another cluster"), "{error}");
         assert_eq!(fs::read(place.join("files/a")).unwrap(), b"old");
 
         // Such directories lie in the way of the next upload.

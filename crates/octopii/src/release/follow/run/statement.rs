@@ -123,8 +123,8 @@ impl Run<'_> {
         let outdated = self.command.as_ref().filter(|command| command.is_outdated)?.version;
         let (_, current) = steps.iter().find(|(step, _)| *step == Step::Exec)?;
         Some(format!(
-            "the command for version {outdated} still runs: to stop it, run `octopii release use \
-             {} {current} --interrupt`",
+            "the command after the switch to version {outdated} is still running: to stop it, run \
+             `octopii release use {} {current} --interrupt`",
             self.follow.name
         ))
     }

@@ -81,7 +81,7 @@ impl Run<'_> {
             Ending::Interrupted => {
                 let warning = format!(
                     "a later `release put`, `use` or `undo` stopped the command for version \
-                         {version}"
+                     {version}"
                 );
                 (self.follow.on_event)(FollowEvent::Warning(warning));
                 return Ok(());
