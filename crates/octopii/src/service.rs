@@ -283,7 +283,7 @@ async fn add_caller(
     match rpc.call::<_, NodeStatus>(context.remote_addr, STATUS, &(), CALLER_TIMEOUT).await {
         Ok(caller) => addr.set_port(caller.addr.port()),
         Err(status) => {
-            tracing::debug!("cannot ask a joining node which port it listens on: {status}")
+            tracing::debug!("cannot ask a joining node which port it listens on: {status}");
         }
     }
     consensus.add_learner(context.peer.node_id, addr).await.map_err(|error| {

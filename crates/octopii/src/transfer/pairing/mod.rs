@@ -499,7 +499,7 @@ impl Pairing {
         match self.node.parts.messenger.send(addr, message.encode(), limit).await {
             Ok(()) => true,
             Err(e) => {
-                tracing::debug!(%addr, "cannot deliver a pairing message to the other machine: {e}");
+                tracing::debug!(%addr, "cannot deliver a pairing message: {e}");
                 false
             }
         }
