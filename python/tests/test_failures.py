@@ -195,7 +195,7 @@ def test_end_of_a_block_reports_a_lost_key_but_no_failed_release(caplog, monkeyp
             hold(changed, ok({"id": "5"}))
     assert caplog.text == ""
     hold(ok(lock_key(9)), REFUSED)
-    assert "lease 5, so it stays for up to 3600 s" in caplog.text
+    assert "lease 5, so its keys and locks remain for up to 3600 s" in caplog.text
     hold(REFUSED)
     assert "cannot confirm that the lock locks/a was held" in caplog.text
 

@@ -118,8 +118,8 @@ impl Tokens {
 
     async fn look_up(&self, secret: &str) -> Result<Arc<HttpToken>, ApiError> {
         let Ok(found) = timeout(LOOKUP_TIMEOUT, self.node.find_http_token(secret)).await else {
-            let message = "this node does not know the token, and cannot reach a quorum to look the token \
-                 up: try another node";
+            let message = "this node cannot verify the token, because it cannot reach a quorum of \
+                 the cluster: try another node";
             return Err(ApiError::of(Code::Unavailable, message));
         };
         let Some(token) = found? else {

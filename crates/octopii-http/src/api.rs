@@ -104,10 +104,11 @@ struct Token {
     /// `--http-token-file`.
     expires: Option<u64>,
     read_only: bool,
-    /// Key prefixes that the token can access. An empty list means all keys. The exception is a
-    /// token that is restricted to releases: there, an empty list means no keys.
+    /// Key prefixes that the token can access. If `prefixes` and `releases` are both empty, the
+    /// token can access all keys. If only `prefixes` is empty, it can access no keys.
     prefixes: Vec<Data>,
-    /// The releases that the token can read, if the token is restricted. `*` means all releases.
+    /// The releases that were allowed with `--release` when the token was created. `*` means all
+    /// releases. A token without any restriction has an empty list, but can read every release.
     releases: Vec<String>,
 }
 

@@ -96,7 +96,7 @@ fn check_conditions(parts: &Parts) -> Result<(), ApiError> {
     let has_etag = is_in_version || CONDITIONAL.iter().any(|route| path.starts_with(route));
     if is_conditional && !has_etag {
         return Err(ApiError::condition_failed(
-            "only keys and files have an ETag: remove If-Match and If-None-Match",
+            "this route does not support conditional requests: remove If-Match and If-None-Match",
         ));
     }
     Ok(())
@@ -202,7 +202,7 @@ impl Caller {
             return Err(ApiError::denied("this token is read-only"));
         }
         Err(ApiError::denied(
-            "this token is limited to key prefixes or releases, so it cannot call methods or \
+            "this token is limited to key prefixes or releases, so it cannot call RPC methods or \
              access files",
         ))
     }
@@ -219,8 +219,8 @@ impl Caller {
             |keys: &KeyRange| self.rights.check_keys(&keys.start, keys.end.as_deref()).is_ok();
         if !keys.iter().all(is_permitted) {
             return Err(ApiError::denied(
-                "the request uses keys outside the prefixes of this token: /v1/token lists the \
-                 allowed prefixes",
+                "this token is not allowed to access some keys in the request: GET /v1/token lists \
+                 the key prefixes that it can access",
             ));
         }
         Ok(())

@@ -97,7 +97,7 @@ impl ApiError {
     }
 
     pub(crate) fn stopping() -> Self {
-        Self::of(Code::Unavailable, "this node is shutting down: use another one")
+        Self::of(Code::Unavailable, "this node is shutting down: use another node")
     }
 
     pub(crate) fn unauthenticated(message: impl Into<String>) -> Self {

@@ -25,8 +25,9 @@ pub(crate) async fn check(app: &App, headers: &HeaderMap) -> Result<(), ApiError
     // A member that only lags behind catches up for the read.
     if app.node.applied_revision() < Some(seen) && app.node.kv().revision().await? < seen {
         let message = format!(
-            "this cluster has not reached revision {seen}, which the client has already seen: if \
-             this node is left over from before a restore or recovery, stop the node"
+            "the client has already seen revision {seen} (header Octopii-Revision), but this \
+             node's cluster is at an older revision: the node may belong to the old cluster from \
+             before a restore or recovery. If so, stop the node"
         );
         return Err(ApiError::of(Code::Unavailable, message));
     }

@@ -97,7 +97,10 @@ class Client:
         answer = self._call(method, requests, timeout, idempotent)
         if isinstance(answer, httpx.Response):
             answer.close()
-            raise Error(f"{method} has started, but returns a stream: use `Client.stream`")
+            raise Error(
+                f"{method} returns a stream, so use `Client.stream` instead of `Client.call`. "
+                "This call has already started the method on the node"
+            )
         return answer
 
     def stream(self, method: str, *requests: object, timeout: float = 10) -> Iterator[Any]:
@@ -116,15 +119,15 @@ class Client:
                     if name == "message":
                         yield data
                         if process != os.getpid():
-                            message = f"the stream of {method} cannot be used after a fork"
+                            message = f"a forked child cannot read its parent's call to {method}"
                             raise Error(message, "forked")
                     elif name == "error":
                         raise error_of(data)
                     elif name == "end":
                         return
             except (httpx.RequestError, httpx.StreamError, *MALFORMED) as error:
-                raise OutcomeUnknown(f"the stream of {method} was interrupted: {error}") from error
-            raise OutcomeUnknown(f"the stream of {method} was interrupted")
+                raise OutcomeUnknown(f"the call to {method} was interrupted: {error}") from error
+            raise OutcomeUnknown(f"the call to {method} was interrupted")
 
     def close(self) -> None:
         """Closes the connections, and stops watches and waits. Release leases and locks first."""

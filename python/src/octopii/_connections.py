@@ -31,7 +31,8 @@ class Connections:
         if self._is_inherited():
             if not self._can_fork:
                 message = (
-                    "the transport was used before a fork: create the Client in the child process"
+                    "the parent process has used this `transport`: create a new transport and "
+                    "Client after the fork"
                 )
                 raise Error(message, "forked")
             self._http, self._streams = self._create(), weakref.WeakSet()

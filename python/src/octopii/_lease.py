@@ -51,7 +51,7 @@ class Lease:
             try:
                 self._renew(nodes.timeout, check)
             except NotFound as error:
-                raise LeaseLost(f"lease {self.id} has expired immediately: raise `ttl`") from error
+                raise LeaseLost(f"lease {self.id} expired before use: increase `ttl`") from error
         threading.Thread(target=self._keep, name="octopii-lease", daemon=True).start()
 
     def check(self) -> None:
@@ -99,7 +99,7 @@ class Lease:
             entry = self._nodes.ask("GET", path, Repeat.FREELY, entry_of, timeout=timeout)
             if entry.modified == token:
                 return
-        raise LeaseLost(f"the key {key} was removed or overwritten")
+        raise LeaseLost(f"the lock's key {key} was removed or overwritten")
 
     def _end(self, timeout: float | None = None, check: Callable[[], None] | None = None) -> None:
         """Removes the lease. A failure is only logged: it says nothing about the block's work."""
@@ -112,7 +112,10 @@ class Lease:
             self._nodes.ask("DELETE", path, Repeat.FREELY, _id_of, timeout=timeout, check=check)
         except Error as error:
             LOG.warning(
-                "cannot revoke lease %d, so it stays for up to %g s: %s", self.id, self._ttl, error
+                "cannot revoke lease %d, so its keys and locks remain for up to %g s: %s",
+                self.id,
+                self._ttl,
+                error,
             )
 
 

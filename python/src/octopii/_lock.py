@@ -57,7 +57,9 @@ def locked(
             raise
         except Error as error:
             LOG.warning(
-                "cannot confirm that the lock %s was held until its release: %s", lock.key, error
+                "cannot confirm that the lock %s was held for the whole `with` block: %s",
+                lock.key,
+                error,
             )
             timeout = LAST_ATTEMPT
     finally:

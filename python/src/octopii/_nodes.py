@@ -170,7 +170,7 @@ class Nodes:
                 "the request may have taken effect: check whether it did before you retry "
                 f"({reasons})"
             )
-        raise Unavailable(f"no node has served the request in {timeout:.3g} s ({reasons})")
+        raise Unavailable(f"no node could serve the request within {timeout:.3g} s ({reasons})")
 
     def leave(self, response: httpx.Response) -> None:
         """Moves on to the next node, after a stream from the current one has failed."""
@@ -244,7 +244,7 @@ class Nodes:
                 raise
             if self._current.name != name:
                 attempt.add_done_callback(_discard)
-                raise httpx.ReadError("another request to this node has failed")
+                raise httpx.ReadError("stopped waiting for this node after another request failed")
         return attempt.result()
 
     def _send(self, http: httpx.Client, request: httpx.Request) -> httpx.Response:

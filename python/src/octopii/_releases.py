@@ -146,7 +146,10 @@ class Releases:
                     return
                 if piece:
                     self._nodes.leave(piece)
-        message = f"{os.fsdecode(entry.path)!r} has the wrong SHA-256: run `octopii release verify`"
+        message = (
+            f"the downloaded file {os.fsdecode(entry.path)!r} has the wrong SHA-256: "
+            "run `octopii release verify` to check the copies in the cluster"
+        )
         raise Error(message, "data_loss")
 
 

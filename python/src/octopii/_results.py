@@ -104,7 +104,7 @@ class Results:
         digest = result.get("sha256") or result.get("manifest_sha256")
         skipped, error = bool(result.get("skipped")), result.get("error")
         if result.get("failed"):
-            error = f"{result['failed']} entries have failed: see details['failures']"
+            error = f"{result['failed']} files or directories failed: see details['failures']"
         self.receipts.append(Receipt(peer, path, size, digest, skipped, error, result))
 
 

@@ -198,9 +198,9 @@ class _Transfer:
         receipts, status = self._results.receipts, self.command.status
         if self._is_late or status is None:
             message = (
-                f"the transfer has not finished within {self._timeout} s: repeat it to resume. "
-                "Part of the transfer may have taken effect. For example, a host may have switched "
-                "to the new release: see `receipts`"
+                f"the transfer timed out after {self._timeout} s: run it again to resume. "
+                "Some files may have arrived, or a host may have switched to the new release: "
+                "check the `receipts` attribute of this exception"
             )
             raise TransferTimeout(message, receipts=receipts)
         if status != 0:

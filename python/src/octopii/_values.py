@@ -45,7 +45,7 @@ def decode(data: str | dict[str, str]) -> bytes:
 
 def milliseconds(seconds: float) -> int:
     if not math.isfinite(seconds):
-        raise ValueError(f"a time must be a finite number of seconds, not {seconds}")
+        raise ValueError(f"a duration must be a finite number of seconds, not {seconds}")
     return math.ceil(seconds * 1000)
 
 

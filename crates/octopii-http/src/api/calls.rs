@@ -92,7 +92,7 @@ pub(super) async fn call(caller: Caller, uri: Uri, body: Body) -> Result<Respons
     let info = info.ok_or_else(|| {
         ApiError::of(
             Code::NotFound,
-            "there is no such method: /v1/methods lists the available methods",
+            "there is no such RPC method: /v1/methods lists the available methods",
         )
     })?;
     let mut requests = split(&app.memory.read(body).await?)?;
@@ -137,7 +137,7 @@ pub(super) async fn call(caller: Caller, uri: Uri, body: Body) -> Result<Respons
 /// Converts the failure to send a response, so that it does not claim that nothing was changed.
 #[expect(clippy::needless_pass_by_value, reason = "it is a map_err argument")]
 fn lost(error: ApiError) -> ApiError {
-    ApiError::of(Code::Unknown, format!("the handler has run, but {error}"))
+    ApiError::of(Code::Unknown, format!("the RPC method ran, but its response is lost: {error}"))
 }
 
 /// Returns the JSON values in a body. The decoder of the handler limits their depth.

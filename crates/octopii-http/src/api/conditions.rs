@@ -77,7 +77,8 @@ pub(super) async fn read_if(
         |name| Ok::<_, ApiError>(Tags::of(headers, &name)?.map(|tags| !tags.contains(tag)));
     if is_other(header::IF_MATCH)?.or(is_newer(header::IF_UNMODIFIED_SINCE)) == Some(true) {
         return Err(ApiError::condition_failed(
-            "the content has changed: download it again from the beginning",
+            "the content has changed, so If-Match or If-Unmodified-Since is not met: download it \
+             again from the beginning",
         ));
     }
     let response = match is_other(header::IF_NONE_MATCH)?.or(is_newer(header::IF_MODIFIED_SINCE)) {

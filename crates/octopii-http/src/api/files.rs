@@ -36,7 +36,7 @@ pub(super) struct Uploaded {
     sha256: String,
 }
 
-/// Uploads a file to the inbox
+/// Uploads a file to the inbox, the node's directory for incoming files
 #[utoipa::path(
     put, path = "/v1/inbox/{name}", tag = "files",
     params(
@@ -65,7 +65,7 @@ pub(super) async fn upload(
         |e| Refusal::new(FailureCode::SizeMismatch, format!("the body is incomplete: {e}"));
     let content = body.into_data_stream().map_err(incomplete);
     if Tags::of(&headers, &header::IF_MATCH)?.is_some() {
-        return Err(ApiError::condition_failed("a file in the inbox has no ETag: remove If-Match"));
+        return Err(ApiError::condition_failed("uploads do not support If-Match: remove it"));
     }
     let must_be_new = matches!(Tags::of(&headers, &header::IF_NONE_MATCH)?, Some(Tags::Any));
     let uploading = guest.upload_if(must_be_new, to_path(&name)?, size, digest, content);
@@ -153,7 +153,7 @@ impl From<SharedFile> for File {
     }
 }
 
-/// Lists a shared directory, or all shares
+/// Lists the contents of a shared directory, or, without `path`, the shared directories
 #[utoipa::path(
     get, path = "/v1/ls", tag = "files", params(("path" = Option<String>, Query)),
     responses((status = 200, description = "The entries", body = Files))

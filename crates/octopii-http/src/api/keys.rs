@@ -33,7 +33,7 @@ pub(super) struct Found {
 /// Reads a key
 #[utoipa::path(
     get, path = "/v1/kv/{key}", tag = "keys", operation_id = "get_key",
-    params(("key" = String, Path, min_length = 1), ("raw" = Option<bool>, Query, description = "Return only the bytes of the value")),
+    params(("key" = String, Path, min_length = 1), ("raw" = Option<bool>, Query, description = "Return the value as raw bytes, instead of JSON")),
     responses((status = 200, description = "The key", content((Found = "application/json"), ("application/octet-stream"))))
 )]
 pub(super) async fn get(
@@ -104,7 +104,7 @@ pub(super) struct Deleted {
     revision: Id,
     /// Number of removed keys.
     deleted: u64,
-    /// Present only if the request had an empty prefix, which selects all keys.
+    /// A warning that the deletion covered all keys. Present only if the prefix was empty.
     #[serde(skip_serializing_if = "Option::is_none")]
     warning: Option<&'static str>,
 }
@@ -185,7 +185,8 @@ impl Required {
         change: impl FnOnce(Transaction<'a>) -> Transaction<'a>,
     ) -> Result<Committed, ApiError> {
         let mut failure = ApiError::condition_failed(
-            "the key's revision does not satisfy the condition: read the key again",
+            "the key does not meet the condition in If-Match, If-None-Match or if_revision: read \
+             the key again to get its current revision",
         );
         let (steps, is_negated) = match (self.one_of.as_deref(), &self.none_of[..]) {
             (None, []) => (kv.transaction(), false),
@@ -198,7 +199,8 @@ impl Required {
             // repetition.
             _ if caller.has_idempotency_key() => {
                 return Err(ApiError::invalid(
-                    "a request with an Idempotency-Key can have only one ETag in its condition",
+                    "a request with an Idempotency-Key can have only one ETag in If-Match or \
+                     If-None-Match",
                 ));
             }
             (one_of, none_of) => {
@@ -210,7 +212,7 @@ impl Required {
                 }
                 failure = ApiError::of(
                     Code::Aborted,
-                    "the key changed during the request: repeat the request",
+                    "another write changed the key while this request was running: try again",
                 );
                 (kv.transaction().when_revision(key, current), false)
             }
@@ -223,8 +225,8 @@ impl Required {
 
 /// Removes all keys with a prefix
 ///
-/// If there are too many keys for one transaction, they are removed in several steps. A request
-/// that would need several steps is refused if it has an Idempotency-Key header.
+/// If there are too many keys for one transaction, they are removed in several steps. With an
+/// Idempotency-Key header, such a large deletion is refused instead.
 #[utoipa::path(
     delete, path = "/v1/kv", tag = "keys",
     params(
@@ -265,7 +267,7 @@ pub(super) fn deletion_warning(keys: &KeyRange) -> Option<&'static str> {
 pub(super) struct Entries {
     revision: Id,
     entries: Vec<Entry>,
-    /// Whether there are more keys than `limit` allowed in this response.
+    /// True if `limit` cut the list short. To get the next page, pass the last key as `after`.
     more: bool,
 }
 

@@ -33,7 +33,7 @@ pub(super) struct NewLease {
     ttl_ms: u64,
 }
 
-/// Creates a lease, which belongs to the HTTP token of the request
+/// Creates a lease that only the same HTTP token can use
 #[utoipa::path(
     post, path = "/v1/leases", tag = "leases",
     params(("Idempotency-Key" = Option<String>, Header, nullable = false, min_length = 1, max_length = 255)),
@@ -70,7 +70,7 @@ pub(super) async fn renew(caller: Caller, uri: Uri) -> Result<Json<Lease>, ApiEr
     Ok(Json(Lease { id: Id(id) }))
 }
 
-/// Revokes a lease, and removes its keys
+/// Revokes a lease, and removes the keys that are attached to it
 #[utoipa::path(
     delete, path = "/v1/leases/{id}", tag = "leases", params(("id" = Id, Path)),
     responses((status = 200, description = "The lease is revoked", body = Lease))
@@ -102,8 +102,8 @@ pub(super) struct LockRequest {
 #[derive(Serialize, ToSchema)]
 pub(super) struct Lock {
     key: String,
-    /// The fencing token. It equals the `modified` revision of the lock's key for as long as the
-    /// lease holds the lock.
+    /// The fencing token: the revision at which you acquired the lock. You hold the lock as long as
+    /// the `modified` revision of the lock's key equals this number.
     token: Id,
 }
 
@@ -111,7 +111,7 @@ pub(super) struct Lock {
 #[utoipa::path(
     post, path = "/v1/locks/{name}", tag = "leases", params(("name" = String, Path, min_length = 1)),
     request_body = LockRequest,
-    responses((status = 200, description = "The lease holds the lock", body = Lock))
+    responses((status = 200, description = "You have acquired the lock", body = Lock))
 )]
 pub(super) async fn lock(caller: Caller, uri: Uri, body: Body) -> Result<Json<Lock>, ApiError> {
     let [] = query(&uri, [])?;
@@ -178,7 +178,7 @@ fn may_hold(error: impl Into<ApiError>) -> ApiError {
         StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS => ApiError::of(
             Code::Unknown,
             format!(
-                "your lease may have acquired the lock, so repeat the request to find out: {error}"
+                "you may or may not have acquired the lock: retry the request to find out ({error})"
             ),
         ),
         _ => error,
@@ -194,7 +194,7 @@ pub(super) struct Unlocked {
 #[utoipa::path(
     delete, path = "/v1/locks/{name}", tag = "leases",
     params(("name" = String, Path, min_length = 1), ("lease" = Id, Query), ("token" = Id, Query)),
-    responses((status = 200, description = "The lock was released, or the given lease did not hold it with this fencing token", body = Unlocked))
+    responses((status = 200, description = "The lock was released. You also get 200 if the lease or the fencing token does not match, but then the lock is left as it is", body = Unlocked))
 )]
 pub(super) async fn unlock(caller: Caller, uri: Uri) -> Result<Json<Unlocked>, ApiError> {
     let [lease, token] = query(&uri, ["lease", "token"])?;

@@ -28,11 +28,14 @@ pub(super) struct ReleaseList {
 pub(super) struct Release {
     name: String,
     current: Option<u64>,
+    /// The version that `octopii release undo` would roll back to.
     previous: Option<u64>,
+    /// The version that followers download and check, but do not switch to yet.
     staged: Option<u64>,
-    /// The most recent version that has been current, and for which a follower's `--exec` command
-    /// has succeeded.
+    /// The last version that is known to work: it became the current version, and the `--exec`
+    /// command of at least one follower succeeded for it.
     last_good: Option<u64>,
+    /// How many of the newest versions the cluster retains.
     keep: u16,
     /// The latest rollout. A rollout switches the followers to a version in batches.
     rollout: Option<Rollout>,
@@ -40,8 +43,8 @@ pub(super) struct Release {
     versions: Vec<Version>,
     /// The followers of the release. Always empty in the response of `GET /v1/releases`.
     followers: Vec<Follower>,
-    /// Bytes that abandoned transfers and the remains of deleted versions occupy on each member.
-    /// The keys are node ids.
+    /// Maps each member's node id to the disk space, in bytes, that is still used by abandoned
+    /// transfers and deleted versions.
     leftovers: BTreeMap<String, u64>,
 }
 
@@ -54,7 +57,7 @@ pub(super) struct Rollout {
     /// Number of followers in a batch.
     batch: u32,
     undo_on_failure: bool,
-    /// The follower and the failure that caused the rollout to halt or roll back.
+    /// If the rollout halted or was rolled back: which follower failed, and with what error.
     reason: Option<String>,
 }
 
@@ -62,20 +65,22 @@ pub(super) struct Rollout {
 #[expect(dead_code, reason = "describes the JSON of the library's type")]
 pub(super) struct Version {
     version: u64,
-    /// Whether the version is committed. Only a committed version can be read.
+    /// False while the version is still being published. You can download it only once this is
+    /// true.
     committed: bool,
     digest: String,
     files: u64,
     bytes: u64,
     /// Creation time, as a Unix timestamp in seconds.
     created: u64,
-    /// The name that the publisher reported for itself.
+    /// Who published the version. The publisher supplies this name, and it is not verified.
     publisher: Option<String>,
     /// Node id in the certificate of the publisher.
     publisher_node: Option<u64>,
     note: Option<String>,
+    /// Node ids of the members that have a verified copy of this version on disk.
     holders: Vec<u64>,
-    /// For each member that could not get a copy, the reason. The keys are node ids.
+    /// Why members failed to get a copy of this version, as a map from node id to error message.
     errors: BTreeMap<String, String>,
 }
 
@@ -85,20 +90,22 @@ pub(super) struct Follower {
     label: String,
     node: u64,
     current: Option<u64>,
-    /// Whether the follower's `--exec` command has succeeded after the switch.
+    /// Whether the follower's `--exec` command has succeeded for the version in `current`.
     ready: bool,
     staged: Option<u64>,
     error: Option<String>,
     /// Whether the follower takes part in the batches of a rollout. False if it runs Octopii 0.1.2:
     /// such a follower switches after the last batch.
     takes_turns: bool,
-    /// Whether the follower is in the latest batch, and has not yet confirmed its switch.
+    /// True if a rollout or rollback has reached this follower's batch, and the follower has not
+    /// yet confirmed that it has switched versions.
     has_turn: bool,
     /// Why a rollout or a rollback is waiting for this follower. `download`: it is downloading the
-    /// version. `check`: it is running `--check`. `preparation`: it is either downloading or
-    /// checking. `command`: it is running `--exec`. `silence`: it is not reporting.
+    /// version. `check`: it is running `--check`. `preparation`: it is downloading or checking, but
+    /// has not reported which. `command`: it is running `--exec`. `silence`: it has not responded.
     delay: Option<String>,
-    /// Bytes that abandoned downloads and the remains of deleted versions occupy on this follower.
+    /// Disk space on this follower, in bytes, that is still used by abandoned downloads and deleted
+    /// versions.
     leftovers: u64,
 }
 
@@ -150,14 +157,14 @@ async fn open(caller: &Caller, uri: &Uri) -> Result<(Held, Vec<u8>), ApiError> {
 /// Lists the releases that the token can read
 #[utoipa::path(
     get, path = "/v1/releases", tag = "releases",
-    responses((status = 200, description = "The releases, without their followers", body = ReleaseList))
+    responses((status = 200, description = "The releases. The `followers` field of each release is left empty", body = ReleaseList))
 )]
 pub(super) async fn list_releases(caller: Caller, uri: Uri) -> Result<Response, ApiError> {
     let [] = query(&uri, [])?;
     whole(&caller.app, JSON, encode(&ReleaseList { releases: caller.releases().await? }))
 }
 
-/// Describes a release, with its versions and followers
+/// Describes a release, with its versions and its followers (the processes that deploy it)
 #[utoipa::path(
     get, path = "/v1/releases/{name}", tag = "releases", params(("name" = String, Path, min_length = 1)),
     responses((status = 200, description = "The release", body = Release))
@@ -166,7 +173,7 @@ pub(super) async fn release_status(caller: Caller, uri: Uri) -> Result<Response,
     whole(&caller.app, JSON, encode(&caller.release(&parts(&uri)?.0).await?))
 }
 
-/// Lists the entries of a version
+/// Lists the files, directories and symlinks in a version of a release
 ///
 /// The version is a number, or `current`.
 #[utoipa::path(
@@ -194,7 +201,7 @@ pub(super) async fn list_version(
     .await
 }
 
-/// Downloads a file of a version
+/// Downloads one file from a version of a release
 #[utoipa::path(
     get, path = "/v1/releases/{name}/{version}/{path}", tag = "releases",
     params(

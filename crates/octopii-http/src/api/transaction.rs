@@ -56,9 +56,10 @@ pub(super) struct Committed {
     succeeded: bool,
     /// Number of removed keys.
     deleted: u64,
-    /// Result of each `get` that has run.
+    /// One item for each `get` operation that ran. An item is null if its key does not exist.
     entries: Vec<Option<Entry>>,
-    /// Present only if the request had an empty prefix, which selects all keys.
+    /// Present only if a `delete_prefix` operation has an empty prefix. It warns that such an
+    /// operation deletes all keys.
     #[serde(skip_serializing_if = "Option::is_none")]
     warning: Option<&'static str>,
 }
@@ -68,7 +69,7 @@ pub(super) struct Committed {
     post, path = "/v1/txn", tag = "keys",
     params(("Idempotency-Key" = Option<String>, Header, nullable = false, min_length = 1, max_length = 255)),
     request_body = Steps,
-    responses((status = 200, description = "The transaction has run", body = Committed))
+    responses((status = 200, description = "The transaction ran. The field `succeeded` says whether its conditions were met", body = Committed))
 )]
 pub(super) async fn commit(caller: Caller, uri: Uri, body: Body) -> Result<Response, ApiError> {
     let [] = query(&uri, [])?;
@@ -95,7 +96,7 @@ pub(super) async fn commit(caller: Caller, uri: Uri, body: Body) -> Result<Respo
         warning,
     };
     whole(&caller.app, JSON, encode(&committed)).map_err(|error| {
-        ApiError::of(Code::Unknown, format!("the transaction has run, but {error}"))
+        ApiError::of(Code::Unknown, format!("the transaction ran, but its result is lost: {error}"))
     })
 }
 

@@ -14,7 +14,7 @@ pub(super) fn tail(uri: &Uri) -> Vec<u8> {
 /// Like [`tail`], for a name that must be UTF-8.
 pub(super) fn text_tail(uri: &Uri) -> Result<String, ApiError> {
     String::from_utf8(tail(uri))
-        .map_err(|_| ApiError::invalid("the name in the path must be UTF-8"))
+        .map_err(|_| ApiError::invalid("the name in the URL path must be valid UTF-8"))
 }
 
 /// A parameter of the query.

@@ -46,8 +46,8 @@ pub(super) struct Event {
     params(
         ("prefix" = Option<String>, Query),
         ("key" = Option<String>, Query, description = "Watch one key instead of a prefix"),
-        ("from" = Option<Id>, Query, description = "Revision at which to start watching. By default, the watch starts at the next revision"),
-        ("Last-Event-ID" = Option<Id>, Header, description = "Resume after this event"),
+        ("from" = Option<Id>, Query, description = "First revision to report. By default, the watch reports only future changes"),
+        ("Last-Event-ID" = Option<Id>, Header, description = "To resume a watch, the last event id that you received. Overrides `from`"),
     ),
     responses((status = 200, description = "An endless stream", content(("text/event-stream"))))
 )]

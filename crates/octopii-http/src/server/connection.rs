@@ -62,9 +62,9 @@ pub(super) fn limit(wanted: usize) -> usize {
     let room = DescriptorPermit::budget().saturating_sub(SPARE + FOR_PEERS).max(1);
     if room < wanted {
         tracing::warn!(
-            "HTTP accepts only {room} of {wanted} connections, because the node reserves file \
-             descriptors for its disk: raise the open file limit, which is {} (ulimit -n, \
-             LimitNOFILE), or lower http.connections",
+            "http.connections is {wanted}, but the open file limit of {} leaves room for only \
+             {room} HTTP connections: raise the limit (ulimit -n, LimitNOFILE), or lower \
+             http.connections",
             DescriptorPermit::open_file_limit()
         );
     }
@@ -137,7 +137,7 @@ async fn handshake(
         None => serve(stream, shared, remote).await,
         Some(acceptor) => match timeout(HEAD_TIMEOUT, acceptor.accept(stream)).await {
             Ok(Ok(stream)) => serve(stream, shared, remote).await,
-            Ok(Err(e)) => tracing::debug!("a TLS handshake of HTTP has failed: {e}"),
+            Ok(Err(e)) => tracing::debug!("a TLS handshake on the HTTP port failed: {e}"),
             Err(_) => {}
         },
     }

@@ -60,7 +60,7 @@ pub(super) fn check<B>(
     // content.
     if request.method() == Method::PUT && headers.contains_key(header::CONTENT_RANGE) {
         return Err(ApiError::invalid(
-            "an upload cannot resume: send the whole content, without Content-Range",
+            "HTTP uploads cannot be resumed: send the whole content, without Content-Range",
         ));
     }
     Ok(())

@@ -35,7 +35,7 @@ const MONITORING: [(&str, &str); 5] = [
     ),
     ("/metrics", "The [metrics](metrics.md) of this node."),
     ("/ready", "200 if the node can serve requests, otherwise 503 with the reason."),
-    ("/live", "503 if consensus has stopped and the node needs a restart, otherwise 200."),
+    ("/live", "503 if Raft has stopped on this node, which needs a restart. Otherwise 200."),
 ];
 
 #[test]
@@ -83,7 +83,7 @@ fn describe_route(name: &str, route: &Value) -> String {
         let place = if parameter["in"] == "header" { "header " } else { "" };
         let required = if parameter["required"] == true { ", required" } else { "" };
         let meaning = match text(&parameter["name"]) {
-            "Idempotency-Key" => "Makes it safe to [repeat the request](http.md)".to_owned(),
+            "Idempotency-Key" => "A unique string for [safe retries](http.md#retries)".to_owned(),
             _ => prose(&parameter["description"]).replace('*', "`*`"),
         };
         [
