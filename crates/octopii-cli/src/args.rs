@@ -69,9 +69,9 @@ pub(crate) enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         words: Vec<OsString>,
     },
-    /// Receive files without ssh, using a ticket or from peers
+    /// Receive files from `octopii send`, without ssh
     Recv(Recv),
-    /// Share directories for peers to fetch from, until Ctrl-C
+    /// Serve directories to `octopii get` without ssh, until Ctrl-C
     Share(Share),
     /// Publish versions of a directory, deploy them to machines, and roll back
     Release(Targeted<ReleaseCommand>),
@@ -92,7 +92,7 @@ pub(crate) enum Command {
     /// Inspect, verify and salvage write-ahead logs
     #[command(subcommand)]
     Wal(WalCommand),
-    /// Watch three local nodes send a file, and recover when one of them is killed
+    /// Run a demo: three local nodes transfer a file, and recover from a node crash
     Demo(Demo),
     /// Print a shell completion script
     Completions {
@@ -164,9 +164,9 @@ pub(crate) struct DialArgs {
 
 #[derive(Debug, Clone, ClapArgs)]
 pub(crate) struct IdentityArgs {
-    /// File with the certificate and key, as created by `octopii cluster issue`. You can also give
-    /// a .toml file with an `external_identity` table. On loopback addresses, you need no file:
-    /// Octopii creates an identity automatically
+    /// File with the certificate and key that this command authenticates with, created by `octopii
+    /// cluster issue`. For a certificate from your company's CA, give a .toml file with the
+    /// `external_identity` settings. Connections on loopback (localhost) need no file
     #[arg(long, value_name = "FILE", env = "OCTOPII_IDENTITY")]
     pub(crate) identity: Option<PathBuf>,
 }
@@ -189,9 +189,9 @@ pub(crate) struct Target {
     /// Time limit; 0 means no limit
     #[arg(long, value_name = "TIME", value_parser = parse::timeout, default_value = "10s", global = true)]
     pub(crate) timeout: Duration,
-    /// File with the certificate and key, as created by `octopii cluster issue`. You can also give
-    /// a .toml file with an `external_identity` table. On loopback addresses, you need no file:
-    /// Octopii creates an identity automatically
+    /// File with the certificate and key that this command authenticates with, created by `octopii
+    /// cluster issue`. For a certificate from your company's CA, give a .toml file with the
+    /// `external_identity` settings. Connections on loopback (localhost) need no file
     #[arg(long, value_name = "FILE", env = "OCTOPII_IDENTITY", global = true)]
     pub(crate) identity: Option<PathBuf>,
     #[command(flatten)]

@@ -45,15 +45,15 @@ pub(crate) enum KvCommand {
     /// Remove a key
     Del {
         key: OsString,
-        /// Remove all keys that begin with KEY. The removal is atomic if the keys add up to at most
-        /// 4 MiB. Otherwise, they are removed in several steps
+        /// Remove all keys that begin with KEY. Up to about 4 MiB of keys, not counting their
+        /// values, are removed atomically. A larger removal is split into several steps
         #[arg(long)]
         prefix: bool,
-        /// Do not ask for confirmation if the prefix is empty, which removes all keys
+        /// Do not ask for confirmation before removing all keys with `--prefix ''`
         #[arg(long, requires = "prefix")]
         yes: bool,
     },
-    /// Print keys and their values, as a consistent snapshot of one revision
+    /// Print keys and their values, all read at the same revision of the store
     List {
         #[command(flatten)]
         prefix: Prefix,
@@ -63,8 +63,8 @@ pub(crate) enum KvCommand {
         /// Print only the first N keys
         #[arg(long, value_name = "N")]
         limit: Option<usize>,
-        /// Before the keys, print the revision of the listing, and the revision to pass to `kv
-        /// watch --from`. Both are printed even if there are no keys
+        /// First print a line such as `revision 9, watch from 10`, even if no keys match. To see
+        /// every change after this listing, pass the second number to `kv watch --from`
         #[arg(long)]
         with_revision: bool,
     },
@@ -78,7 +78,8 @@ pub(crate) enum KvCommand {
         /// Start watching at this revision, instead of at the next change
         #[arg(long, value_name = "REVISION")]
         from: Option<u64>,
-        /// Exit after N revisions that changed a watched key, or after the command has run N times
+        /// Exit after N changes. Keys that change in the same revision count as one change. With a
+        /// COMMAND, exit after it has run N times
         #[arg(long, value_name = "N")]
         count: Option<u64>,
         /// Command to run once at the start, and again whenever the keys change. If the command
@@ -86,8 +87,8 @@ pub(crate) enum KvCommand {
         #[arg(last = true)]
         command: Vec<OsString>,
     },
-    /// Print keys and values as JSON Lines, as a consistent snapshot of one revision. Skips keys
-    /// that are attached to a lease
+    /// Print keys and values as JSON Lines, all read at the same revision of the store. Skips keys
+    /// that are attached to a lease, such as locks and keys with a TTL
     Export {
         #[command(flatten)]
         prefix: Prefix,
@@ -106,8 +107,8 @@ pub(crate) enum KvCommand {
         #[arg(required = true, value_name = "WORD", allow_negative_numbers = true)]
         words: Vec<OsString>,
     },
-    /// Run a command while holding a lock. The command gets the fencing token of the lock in
-    /// $OCTOPII_LOCK_TOKEN
+    /// Run a command while holding a lock. The command gets a fencing token in $OCTOPII_LOCK_TOKEN:
+    /// a number that is higher for each later holder of the lock
     Lock {
         name: String,
         /// Time after which the lock is released if this process dies
@@ -122,7 +123,7 @@ pub(crate) enum KvCommand {
         #[arg(last = true, required = true)]
         command: Vec<OsString>,
     },
-    /// Run a command, and set a key that exists only while the command runs
+    /// Set a key, run a command, and remove the key when the command exits
     #[command(allow_negative_numbers = true)]
     Hold {
         key: OsString,
@@ -141,7 +142,7 @@ pub(crate) enum KvCommand {
 pub(crate) struct Prefix {
     /// Select only the keys that begin with this text
     prefix: Option<OsString>,
-    /// Another way to give the prefix, for consistency with `kv del`
+    /// Same as the PREFIX argument
     #[arg(long = "prefix", value_name = "PREFIX")]
     #[expect(clippy::option_option, reason = "the option can stand before or after the text")]
     option: Option<Option<OsString>>,
@@ -177,7 +178,7 @@ pub(crate) struct Call {
     #[arg(value_name = "PEER", value_parser = parse::peer)]
     pub(crate) peer: Address,
     /// Method to call, such as bank.balance. If you omit it, the methods of the peer are listed.
-    /// With --list, only the methods whose names begin with this text are listed
+    /// With --list, METHOD is a prefix: only the methods that begin with it are listed
     pub(crate) method: Option<String>,
     /// The request, as JSON. If the method has no arguments, use null. If it has several, use an
     /// array, or an object with the argument names as keys. If the method expects a stream of

@@ -29,23 +29,23 @@ pub(super) fn release(text: &str) -> Result<String, String> {
 
 #[derive(Debug, Args)]
 pub(crate) struct RightsArgs {
-    /// For --role client: restrict the client to keys and locks whose names begin with PREFIX. The
-    /// client then cannot make RPC calls or transfer files; repeatable
+    /// With `--role client`: restrict the client to keys and locks whose names begin with PREFIX;
+    /// repeatable. The client then cannot make RPC calls or transfer files
     #[arg(long = "prefix", value_name = "PREFIX")]
     prefixes: Vec<OsString>,
-    /// For --role client: restrict the client to reading and following this release (* for all
-    /// releases). To allow anything else, add options such as --prefix; repeatable
+    /// With `--role client`: let the client only read this release, as with `release follow` (* for
+    /// all releases); repeatable. To allow access to keys as well, add --prefix
     #[arg(long, value_name = "RELEASE", value_parser = release)]
     follow: Vec<String>,
-    /// Like --follow, but also let the client publish and change the release. Clients can change a
-    /// release only if they have this permission
+    /// Like --follow, but also let the client publish and change the release. Without --publish,
+    /// even an otherwise unrestricted client cannot change a release
     #[arg(long, value_name = "RELEASE", value_parser = release, conflicts_with = "read_only")]
     publish: Vec<String>,
-    /// For --role client: do not let the client write, make RPC calls or send files
+    /// With `--role client`: do not let the client write, make RPC calls or send files
     #[arg(long)]
     read_only: bool,
-    /// For --role client: make the certificate expire after this time, counted from now. Automatic
-    /// renewal does not extend the expiry date
+    /// With `--role client`: make the certificate expire after this time, counted from now.
+    /// Renewing the certificate does not extend the expiry date
     #[arg(long, value_name = "TIME", value_parser = parse::duration)]
     certificate_ttl: Option<Duration>,
     /// Allow RPC calls and messages, which --prefix and --read-only would otherwise forbid
@@ -110,8 +110,9 @@ impl RightsArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// Show the replication progress, disk space and traffic of each member, and any problems.
-    /// Fails unless the nodes form one cluster that can commit a write
+    /// Show the replication progress, disk space and traffic of each member, and any problems. The
+    /// command succeeds only if the nodes all belong to one cluster, and that cluster can commit a
+    /// write
     Status {
         /// Repeat the check until it succeeds, or until this time has passed
         #[arg(long, value_name = "TIME", value_parser = parse::duration)]
@@ -137,8 +138,9 @@ pub(crate) enum ClusterCommand {
         /// Id or address of the member
         #[arg(value_parser = member)]
         member: MemberName,
-        /// Remove the member even if a majority of the remaining voters would not have a copy of
-        /// every release. The command lists the versions that are lost
+        /// Remove the member even if this can lose versions of releases (see `octopii release`). By
+        /// default, a majority of the remaining voters must first have a copy of each version. The
+        /// command lists the lost versions
         #[arg(long)]
         force: bool,
     },
@@ -150,8 +152,9 @@ pub(crate) enum ClusterCommand {
         old: MemberName,
         /// Id of the learner [default: the most up-to-date learner that is running]
         new: Option<NodeId>,
-        /// Replace the member even if a majority of the new voters would not have a copy of every
-        /// release. The command lists the versions that are lost
+        /// Replace the member even if this can lose versions of releases (see `octopii release`).
+        /// By default, a majority of the resulting voters must first have a copy of each version.
+        /// The command lists the lost versions
         #[arg(long)]
         force: bool,
     },
@@ -162,7 +165,8 @@ pub(crate) enum ClusterCommand {
         #[arg(value_parser = parse::peer)]
         addr: Address,
     },
-    /// Back up the replicated state, as a snapshot of one revision, while the cluster keeps running
+    /// Save a consistent snapshot of the cluster's data, such as the key-value store, while the
+    /// cluster keeps running
     Backup {
         /// New file for the backup (mode 0600); - for standard output
         file: PathBuf,
@@ -179,7 +183,8 @@ pub(crate) enum ClusterCommand {
         #[arg(long, value_name = "DIR")]
         data_dir: PathBuf,
     },
-    /// After a permanent loss of quorum, turn a stopped surviving node into a single-node cluster
+    /// If a majority of the voters is lost for good, turn a surviving node into a single-node
+    /// cluster. Stop that node first
     Recover {
         /// Data directory of the surviving node
         #[arg(long, value_name = "DIR")]
@@ -200,7 +205,8 @@ pub(crate) enum ClusterCommand {
         #[arg(long)]
         wait: bool,
     },
-    /// Create the certificate authority (CA) of a new cluster, and an identity for its operator
+    /// Create the certificate authority (CA) of a new cluster, and a certificate and key for its
+    /// operator (administrator)
     Init {
         /// File in which to create the authority (mode 0600). Anyone who can read this file can add
         /// nodes to the cluster
@@ -218,32 +224,33 @@ pub(crate) enum ClusterCommand {
         #[arg(required_unless_present = "certificate", conflicts_with = "certificate")]
         id: Option<NodeId>,
         /// Revoke only the certificate with this hash, such as a certificate that you have
-        /// replaced. If a private key was stolen, revoke the whole node instead, because the thief
-        /// can use the key to renew the certificate
+        /// replaced. If a private key was stolen, revoke the node by its ID instead, because the
+        /// thief could use the key to get a new certificate
         #[arg(long, value_name = "HASH")]
         certificate: Option<CertificateHash>,
-        /// Sign the revocation with the certificate authority in this file, instead of asking the
-        /// issuing node to sign it
+        /// Sign the revocation with the certificate authority (CA) in this file. By default, the
+        /// cluster's node that has the CA signs it
         #[arg(long, value_name = "FILE")]
         authority: Option<PathBuf>,
         /// Do not ask for confirmation before revoking a member
         #[arg(long)]
         yes: bool,
-        /// Send the revocation to `recv` or `share` processes instead of to a cluster. List all of
-        /// the processes in --node. They can have any role
+        /// Send the revocation to `recv` or `share` processes instead of to a cluster. List the
+        /// address of every such process in --node, because they do not pass the revocation on to
+        /// each other
         #[arg(long, requires = "authority")]
         at_receivers: bool,
     },
     /// List the revoked nodes and certificates
     Revoked,
-    /// List the certificates that the issuing node has issued, each with its node id, time of
-    /// issue, address and permissions
+    /// List the certificates issued by the node that runs with --authority, each with its node id,
+    /// time of issue, address and permissions
     Issued {
         /// List only the certificates of this node
         id: Option<NodeId>,
     },
-    /// Create the files that you need to replace the certificate authority, which is a three-step
-    /// procedure
+    /// Create the files for replacing the cluster's certificate authority (CA). You then install
+    /// them in three steps
     #[command(alias = "succeed", after_help = "docs/operations/identity.md describes the steps.")]
     ReplaceAuthority {
         /// File of the current authority
@@ -255,12 +262,13 @@ pub(crate) enum ClusterCommand {
     },
     /// Give each node listed in --node a new key and certificate, without a restart
     Rotate {
-        /// Address of the node that issues the new certificates. By default, each node issues its
-        /// own certificate
+        /// Address of the node that has the certificate authority (CA), and issues the new
+        /// certificates. Without this option, only a node that has the CA itself can get a new
+        /// certificate
         #[arg(long, value_name = "ADDR", value_parser = parse::peer)]
         issuer: Option<Address>,
         /// Give new keys to the members with these ids, in this order, instead of to the nodes in
-        /// --node. For --node, the address of any one member is then enough
+        /// --node. You then need only one member's address in --node
         #[arg(long, value_name = "ID", value_delimiter = ',')]
         member: Vec<NodeId>,
     },
@@ -295,12 +303,13 @@ pub(crate) enum TokenCommand {
         /// Time until the token expires
         #[arg(long, value_name = "TIME", value_parser = parse::duration, default_value = "1h")]
         ttl: Duration,
-        /// Id of the joining node. By default, an unused id is chosen. To give a client more time
-        /// than its --certificate-ttl allows, create a new token with that client's id
+        /// Id of the joining node. By default, an unused id is chosen. To replace a client's
+        /// expiring certificate (see --certificate-ttl), give that client's existing id
         #[arg(long)]
         id: Option<NodeId>,
-        /// Address at which joining nodes reach the issuing node (IP:PORT or HOST:PORT);
-        /// repeatable. The default is the address that the issuing node listens on
+        /// Address that the joining node contacts to get its certificate (IP:PORT or HOST:PORT);
+        /// repeatable. It must lead to the node that runs with --authority. The default is that
+        /// node's listening address
         #[arg(long = "address", value_name = "ADDR")]
         addresses: Vec<String>,
         #[command(flatten)]

@@ -13,8 +13,8 @@ use super::{IdentityArgs, SshArgs, parse};
 
 #[derive(Debug, Args)]
 pub(crate) struct Share {
-    /// Directories or files to share. Each is shared under its own name, such as `logs` for
-    /// /var/logs. Peers can read everything that you share, but cannot change it
+    /// Directories or files to share. Peers see each under the last part of its path, such as
+    /// `logs` for /var/logs. Peers can read everything that you share, but cannot change it
     #[arg(required = true, value_name = "DIR")]
     pub(crate) dirs: Vec<PathBuf>,
     /// Allow peers to use `get --archive`. They can then also read owners, extended attributes and
@@ -36,7 +36,8 @@ pub(crate) struct Share {
 #[derive(Debug, Args)]
 pub(crate) struct Ls {
     /// What to list: a path on an ssh host, such as web1:/srv, or a directory that a peer shares,
-    /// such as web1:4700:logs. If you give a peer without a directory, all of its shares are listed
+    /// such as web1:4700:logs. To list everything that a peer shares, leave out the directory, as
+    /// in `web1:4700:`
     #[arg(value_name = "HOST:[PATH] | PEER:[PATH]")]
     pub(crate) from: OsString,
     #[command(flatten)]
@@ -53,23 +54,22 @@ pub(crate) struct Get {
     /// The sources, and then the destination [default: the current directory]. A source is one of:
     ///   web1:logs/app.log   a path on an ssh host
     ///   'web1:logs/*.log'   all matching paths on that host
-    ///   web1:4700:logs/a    a path that a peer shares
-    /// DEST is the name of the copy. If DEST ends with a slash, or there are several sources, DEST is the directory to copy into. To write to standard output, use - as DEST
+    ///   web1:4700:logs/a    a path on a peer, such as a running `octopii share`
+    /// DEST is normally the path of the copy itself. The copy goes inside DEST if DEST ends with a slash, if there are several sources, or if you copy a file to an existing directory. To write to standard output, use - as DEST
     #[arg(required = true, value_name = "PEER:PATH... [DEST]", verbatim_doc_comment)]
     pub(crate) from: Vec<OsString>,
     /// Fetch the file with this SHA-256 checksum from the first listed peer that has the file
     #[arg(long, value_name = "HEX", value_parser = parse::digest, conflicts_with = "watch")]
     pub(crate) sha256: Option<Digest>,
     /// What to do if a file or directory with the same name already exists: keep-both, replace,
-    /// skip or refuse. keep-both stores the new copy under a name such as `report (1).txt`.
-    /// However, if an existing directory came from the same source, keep-both updates that
-    /// directory. The default is keep-both when you fetch from a peer, and replace over ssh. There
-    /// is one exception. Suppose that the directory www has files, and is not an earlier copy of
-    /// web1:site. Then `get web1:site www` leaves www alone, and creates `www (1)`. To update www
-    /// itself, write `get web1:site/ www`
+    /// skip or refuse. The default is replace over ssh, and keep-both otherwise. keep-both stores
+    /// the new copy under a name such as `report (1).txt`, but updates an earlier copy of the same
+    /// source directory in place. Even with replace, `get web1:site www` does not overwrite an
+    /// unrelated, non-empty directory www: it creates `www (1)`. To update www itself, write `get
+    /// web1:site/ www`
     #[arg(long, value_name = "POLICY")]
     pub(crate) existing: Option<Existing>,
-    /// Name of the new file or directory. DEST is then the directory that contains it
+    /// Store the copy as DEST/NAME
     #[arg(long = "as", value_name = "NAME")]
     pub(crate) name: Option<OsString>,
     /// Allow --delete even if the source directory is empty. This deletes everything in the copy

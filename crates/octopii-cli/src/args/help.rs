@@ -57,19 +57,19 @@ Exit codes:
   3    unknown outcome (a change may have been made)
   4    no node could be reached
   5    the key or the release does not exist
-  6    a condition was not met
+  6    a condition, such as --if-revision, was not met
   130  interrupted
 
 Environment variables (for those of a node, see `octopii node --help`):
   OCTOPII_NODES      nodes to contact, for client commands (--node)
   OCTOPII_TRANSPORT  auto, udp or tcp, for outgoing connections (--transport)
-  OCTOPII_IDENTITY   identity of client commands (--identity); nodes ignore it
+  OCTOPII_IDENTITY   certificate and key file (--identity); nodes ignore it
   OCTOPII_EXTERNAL_IDENTITY_*
                      certificate from your company's CA, instead of --identity
   OCTOPII_TICKET     ticket for `send` and `recv`; keeps it out of `ps` output
   OCTOPII_SSH        ssh command to use (-e)
   OCTOPII_DATA_PORT  UDP port for the data on an ssh host (--data-port)
-  OCTOPII_PROGRAMS   directory of octopii binaries for other architectures
+  OCTOPII_PROGRAMS   directory of binaries for ssh hosts with other CPU types
   OCTOPII_STATE_DIR  directory with the CA that your local nodes share
   OCTOPII_LOG        log level for standard error, such as debug";
 

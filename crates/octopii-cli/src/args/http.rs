@@ -14,7 +14,7 @@ use super::parse;
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "HTTP")]
 pub(crate) struct HttpArgs {
-    /// TCP address for the JSON gateway, the metrics and the status page, such as 127.0.0.1:4780.
+    /// TCP address for the HTTP API, the metrics and the status page, such as 127.0.0.1:4780.
     /// Unless this is a loopback address, you must also set up TLS with --http-certificate and
     /// --http-key
     #[arg(long, value_name = "ADDR", value_parser = parse::address)]
@@ -25,8 +25,9 @@ pub(crate) struct HttpArgs {
     /// Private key for TLS (PEM)
     #[arg(long, value_name = "FILE")]
     http_key: Option<PathBuf>,
-    /// File with a bearer token that works only for this process. The file is created if it is
-    /// missing [default without a cluster: a temporary token]
+    /// File with a bearer token for HTTP requests. Only this process accepts the token. If the file
+    /// is missing, it is created with a new token. Without this option, `recv` and `share` create a
+    /// token that is valid until they exit
     #[arg(long, value_name = "FILE")]
     http_token_file: Option<PathBuf>,
 }
@@ -50,8 +51,9 @@ pub(crate) enum HttpTokenCommand {
         /// Name to show in `octopii http-token list`
         #[arg(long, default_value = "")]
         name: String,
-        /// Role of the token: client or operator. RPC handlers see this as the caller's role. An
-        /// operator token can also change keys that are attached to another token's lease
+        /// Role of the token: client or operator. RPC handlers see this as the caller's role.
+        /// Unlike a client token, an operator token can change keys that are attached to a lease
+        /// created with another token
         #[arg(long, default_value_t = PeerRole::Client)]
         role: PeerRole,
         /// Time until the token expires
@@ -61,11 +63,12 @@ pub(crate) enum HttpTokenCommand {
         #[arg(long)]
         read_only: bool,
         /// Restrict the token to keys that begin with PREFIX; repeatable. The token then cannot
-        /// make RPC calls or transfer files. The lock NAME counts as the key locks/NAME
+        /// make RPC calls or transfer files. To allow a lock called NAME, give a prefix that
+        /// matches the key locks/NAME
         #[arg(long = "prefix", value_name = "PREFIX")]
         prefixes: Vec<OsString>,
-        /// Restrict the token to reading this release (* for all releases). To allow access to keys
-        /// as well, add --prefix; repeatable
+        /// Restrict the token to reading this release (* for all releases); repeatable. To allow
+        /// access to keys as well, add --prefix
         #[arg(long = "release", value_name = "RELEASE", value_parser = super::cluster::release)]
         releases: Vec<String>,
     },

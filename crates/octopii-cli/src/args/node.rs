@@ -15,7 +15,7 @@ Environment variables (an option on the command line takes precedence):
   OCTOPII_NODE_ID, OCTOPII_NODE_IDENTITY  --id, --identity
   OCTOPII_AUTHORITY                       --authority
   OCTOPII_JOIN                            the token itself, instead of --join
-  OCTOPII_PROFILE, OCTOPII_RAFT_VOTERS    and so on for every other setting";
+  OCTOPII_PROFILE, OCTOPII_RAFT_VOTERS    examples: each setting has a variable";
 
 #[derive(Debug, Args)]
 pub(crate) struct Demo {
@@ -61,9 +61,9 @@ pub(crate) struct Node {
     /// Configuration file (TOML); command-line options take precedence
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
-    /// Data directory of the node. Never start a node from a copy of a data directory, because the
-    /// cluster would lose acknowledged writes. Instead, remove the node from the cluster, and let
-    /// it join again with a new id
+    /// Data directory of the node. Never start a node from a backup or other copy of its data
+    /// directory: the cluster could lose acknowledged writes. If the directory is lost, remove the
+    /// node from the cluster, and let it join again with a new id
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
     /// UDP address to listen on
@@ -86,18 +86,20 @@ pub(crate) struct Node {
     pub(crate) identity: Option<PathBuf>,
     /// Join a cluster with the token in this file (- for standard input). You can also pass the
     /// token in $OCTOPII_JOIN. The node adds itself to the cluster, and becomes a voter if the
-    /// cluster has too few voters. The token is needed only for the first start
+    /// cluster has fewer voters than the setting raft.voters (3 by default). The token is needed
+    /// only for the first start
     #[arg(long, value_name = "FILE", conflicts_with = "identity")]
     pub(crate) join: Option<PathBuf>,
-    /// When joining with a token: replace the member with this id, for example because it has died
+    /// When joining with a token: take the place of the member with this id, such as a member that
+    /// has died
     #[arg(long, value_name = "ID")]
     pub(crate) replace: Option<NodeId>,
     /// When joining with a token: get a certificate, but do not become a member until you run
     /// `octopii cluster add`
     #[arg(long, conflicts_with = "replace")]
     pub(crate) no_add: bool,
-    /// Issue certificates with the certificate authority (CA) in this file, created by `octopii
-    /// cluster init`
+    /// File with the certificate authority (CA), created by `octopii cluster init`. With this file,
+    /// the node can create join tokens, and issue certificates to joining nodes
     #[arg(long, value_name = "FILE")]
     pub(crate) authority: Option<PathBuf>,
     /// Initial member of a new cluster. Repeat the option for each member, including this node, and
@@ -105,7 +107,8 @@ pub(crate) struct Node {
     #[arg(long = "member", value_name = "ID=HOST:PORT", value_parser = parse::member)]
     pub(crate) members: Vec<(NodeId, Address)>,
     /// Never form a new cluster: fail if the data directory is new and there is no join token. Use
-    /// this when the node runs as a system service
+    /// this in a system service, so that a node that has lost its data does not restart as a second
+    /// cluster
     #[arg(long)]
     pub(crate) no_form: bool,
     /// Take the shared authority of the local nodes from this directory

@@ -32,11 +32,11 @@ impl Args for PatternArgs {
         command.args([
             pattern("exclude").help(
                 "Skip paths that match this .gitignore-style pattern, even if they are named on the command line. \
-                 Excluded paths are neither sent nor deleted; repeatable",
+                 Excluded paths are neither sent nor deleted. You can repeat this option",
             ),
             pattern("include").help(
                 "Include paths that match this pattern, even if a later --exclude matches them too. For example, \
-                 --include '*.jpg' --exclude '*' selects only the .jpg files, in all directories",
+                 `--include '*.jpg' --exclude '*'` selects only the .jpg files, in all directories",
             ),
             file("exclude_from", "exclude-from")
                 .help("Read patterns for --exclude from a file (- for standard input), one per line; repeatable"),

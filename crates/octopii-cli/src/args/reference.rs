@@ -10,9 +10,14 @@ use super::{Args, help};
 const INTRODUCTION: &str = "\
 # Commands
 
-This page lists every command with its options. `octopii COMMAND --help` prints the same texts. Options that several
-commands have in common are listed only once, under [shared options](#shared-options). Write
-[times and sizes](configuration.md#values) as in `1h30m` and `64MiB`. For output and exit codes in scripts, see [scripts.md](scripts.md).
+This page lists every command with its options. `octopii COMMAND --help` prints the same texts.
+Options that several commands have in common are listed only once, under
+[shared options](#shared-options). [Times and sizes](configuration.md#values) look like `1h30m` and
+`64MiB`. For output and exit codes in scripts, see [scripts.md](scripts.md).
+
+A *host* is a machine that you reach over ssh. A *peer* is a running Octopii process that you reach
+at its own port, such as `web1:4700`. A *ticket* is a temporary secret that connects `send` and
+`recv` without ssh. [Terms](terms.md) explains the other words.
 
 ";
 

@@ -12,9 +12,9 @@ use super::parse;
 use super::patterns::PatternArgs;
 
 const HOOKS_HELP: &str = "\
---check and --exec run in sh, in the directory of the version. They get:
+--check and --exec run in sh, in the directory of the version. Their variables:
   OCTOPII_RELEASE_VERSION  number of the version
-  OCTOPII_RELEASE_PATH     real path of the version's directory";
+  OCTOPII_RELEASE_PATH     path of the version's directory, without symlinks";
 
 fn name(text: &str) -> Result<String, String> {
     octopii::internal::check_name(text).map(|()| text.to_owned())
@@ -35,14 +35,16 @@ fn kept_versions(text: &str) -> Result<KeptVersions, String> {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ReleaseCommand {
-    /// Publish a directory or a file as the current version. The command returns once a majority of
-    /// the voters has stored the version
+    /// Upload a directory or a file to the cluster as a new version, and make that version current.
+    /// The command returns once a majority of the cluster's voting members has stored the version
     Put(ReleasePut),
-    /// Keep the symlink DIR/current pointing at the current version, until Ctrl-C
+    /// Run a follower until Ctrl-C: download each new current version into DIR, and point the
+    /// symlink DIR/current at it
     #[command(after_help = HOOKS_HELP)]
     Follow(ReleaseFollow),
-    /// Make an existing version current, such as an older or a staged version. You can also use
-    /// this command to continue or override a halted rollout
+    /// Make an existing version current, such as an older version or one from `put --stage`. To
+    /// resume a rollout that a failure has halted, give the rollout's version and --batch. Any
+    /// other `release use` replaces the rollout
     Use {
         /// Name of the release, such as site
         #[arg(value_parser = name)]
@@ -55,14 +57,15 @@ pub(crate) enum ReleaseCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Roll back to the previous version. A second undo reverts that rollback. During a rollout,
-    /// undo cancels the rollout and rolls the followers back
+    /// Roll back to the previous version. If you run undo twice, you are back on the version that
+    /// you started from. During a rollout (see `put --batch`), undo cancels the rollout, and rolls
+    /// back the followers that have already switched
     Undo {
         /// Name of the release, such as site
         #[arg(value_parser = name)]
         name: String,
-        /// If a follower is still running its --exec command for another version, kill that command
-        /// instead of waiting for it
+        /// If a follower is still running its `release follow --exec` command from an earlier
+        /// switch, kill that command instead of waiting for it
         #[arg(long)]
         interrupt: bool,
         /// Roll back only this many followers at a time, such as 2 or 25% [default: all at once]
@@ -71,8 +74,8 @@ pub(crate) enum ReleaseCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Show the versions of a release, and which members store them. Also show which version each
-    /// follower is on, or its error
+    /// Show the versions of a release, and which members store them. For each follower (a running
+    /// `release follow`), show its version or its error
     Status {
         /// Name of the release, such as site
         #[arg(value_parser = name)]
@@ -97,11 +100,13 @@ pub(crate) enum ReleaseCommand {
         name: String,
         #[arg(required_unless_present = "all")]
         version: Option<u64>,
-        /// Remove the release with all its versions. Each follower keeps the version that it is on
+        /// Remove the release with all its versions. Machines that follow the release keep their
+        /// copy of the version that they are using
         #[arg(long, conflicts_with = "version")]
         all: bool,
     },
-    /// Make every member verify its stored copies, and replace any that are damaged
+    /// Make every member of the cluster verify its copies of a release's versions, and replace
+    /// damaged copies
     Verify {
         /// Name of the release, such as site
         #[arg(value_parser = name)]
@@ -118,8 +123,8 @@ pub(crate) struct ReleasePut {
     pub(crate) name: String,
     /// Directory or file to publish
     pub(crate) source: PathBuf,
-    /// Stage the version: the followers fetch and check it, but do not switch to it until you run
-    /// `release use`
+    /// Publish the version without making it current. The machines that run `release follow`
+    /// download and check it, but switch to it only when you run `release use`
     #[arg(long, conflicts_with_all = ["batch", "undo_on_failure", "interrupt"])]
     pub(crate) stage: bool,
     /// Text that `release status` shows next to the version, such as a git commit hash
@@ -129,8 +134,8 @@ pub(crate) struct ReleasePut {
     /// point to
     #[arg(long)]
     pub(crate) copy_unsafe_links: bool,
-    /// Retention: keep the newest N versions. The release remembers this value for later commands
-    /// [default: 5]
+    /// Keep the newest N versions in the cluster, and delete older versions that are no longer
+    /// needed. The value stays in effect for this release until you change it [default: 5]
     #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..=100))]
     pub(crate) keep: Option<u16>,
     #[command(flatten)]
@@ -154,27 +159,28 @@ pub(crate) struct ReleaseFollow {
     /// New or empty directory for the versions and the symlink DIR/current
     pub(crate) dir: PathBuf,
     /// Command that checks a version. The follower switches to the version only if this command
-    /// succeeds. The command also runs for a staged version
+    /// succeeds. A version from `release put --stage` is checked in advance, before it becomes
+    /// current
     #[arg(long, value_name = "COMMAND")]
     pub(crate) check: Option<OsString>,
     /// Command to run after each switch to another version. It may run more than once for the same
-    /// version. If the command fails, the follower tries it up to five times in total. During a
-    /// rollout, the follower tries it only once
+    /// version. If the command fails, the follower tries it up to five times in total. There are no
+    /// retries if the version is being rolled out with --batch or --undo-on-failure
     #[arg(long, value_name = "COMMAND")]
     pub(crate) exec: Option<OsString>,
     /// Time limit for each run of --check or --exec
     #[arg(long, value_name = "TIME", value_parser = parse::timeout, default_value = "5m")]
     pub(crate) hook_timeout: Duration,
-    /// Number of versions to keep in DIR. A version that is still being downloaded counts too
-    /// [default: recent, which keeps the last 3 versions, plus any that were current in the last 10
-    /// minutes]
+    /// Number of versions to keep in DIR, including a version that is being downloaded. The value
+    /// `recent` keeps the last 3 versions, plus any that were current in the last 10 minutes
+    /// [default: recent]
     #[arg(long, value_name = "N", value_parser = kept_versions)]
     pub(crate) keep: Option<KeptVersions>,
     /// Name of this follower in `release status` [default: HOST:DIR]
     #[arg(long, value_name = "TEXT")]
     pub(crate) label: Option<String>,
-    /// Exit as soon as DIR has the current version. The follower does not appear in `release
-    /// status`
+    /// Exit as soon as DIR has the current version. With this option, the follower does not appear
+    /// in `release status`
     #[arg(long)]
     pub(crate) once: bool,
 }
@@ -189,29 +195,31 @@ pub(crate) struct GuardArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct SwitchArgs {
-    /// Switch and run --exec on only this many followers at a time, such as 2 or 25%; the first
-    /// failure halts the rollout
+    /// Roll the version out to N followers at a time, such as 2 or 25%. A follower is a running
+    /// `release follow`. If a follower fails, for example in its --exec command, the remaining
+    /// batches do not switch
     #[arg(long, value_name = "N", value_parser = parse::batch)]
     pub(crate) batch: Option<Batch>,
-    /// Roll back if a follower fails. The failed followers roll back immediately, and then the
-    /// other followers roll back in batches
+    /// If the new version fails on a follower, roll back all followers that have switched to it.
+    /// The failed followers roll back immediately, and the others follow in batches
     #[arg(long)]
     pub(crate) undo_on_failure: bool,
-    /// If a follower is still running its --exec command for another version, kill that command
-    /// instead of waiting for it
+    /// If a follower is still running its `release follow --exec` command from an earlier switch,
+    /// kill that command instead of waiting for it
     #[arg(long)]
     pub(crate) interrupt: bool,
 }
 
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct WaitArgs {
-    /// Wait until all followers have the version, and have run their --check and --exec commands.
-    /// If that takes longer than TIME, fail and list the followers that are not ready
+    /// Wait until every follower (a running `release follow`) has the version, and has run its
+    /// --check and --exec commands. If that takes longer than TIME, fail and list the followers
+    /// that are not ready
     #[arg(long = "wait", value_name = "TIME", value_parser = parse::timeout)]
     pub(crate) limit: Option<Duration>,
-    /// With --wait: fail unless at least N followers confirm that they have the version. With this
-    /// option, a rollout makes the new version current only after at least one follower has
-    /// switched to it successfully
+    /// With --wait: fail unless at least N followers confirm that they have the version. Use it to
+    /// detect followers that are down, which --wait ignores. In a rollout (--batch), this option
+    /// also keeps the old version current until at least one follower has switched successfully
     #[arg(long, value_name = "N", requires = "limit", value_parser = value_parser!(u16).range(1..))]
     pub(crate) expect: Option<u16>,
 }

@@ -18,17 +18,17 @@ pub(crate) struct SshArgs {
     /// selects a port and an ssh identity file (private key)
     #[arg(short = 'e', long, value_name = "COMMAND", env = "OCTOPII_SSH", default_value = "ssh", help_heading = SSH)]
     pub(crate) rsh: OsString,
-    /// Never upload the octopii binary to the host. Fail instead if the host has no compatible
-    /// version of Octopii
+    /// Fail if the host has no compatible version of Octopii. By default, the octopii binary is
+    /// uploaded to such a host
     #[arg(long, help_heading = SSH)]
     pub(crate) no_upload: bool,
-    /// UDP port that each host uses for the data. Set it if you want to open a fixed port in the
-    /// firewall [default: any free port]
+    /// UDP port on which each ssh host listens for the data connection. Set it if the host's
+    /// firewall allows only certain ports [default: any free port]
     #[arg(long, value_name = "PORT", env = "OCTOPII_DATA_PORT", value_parser = parse_data_port, help_heading = SSH)]
     pub(crate) data_port: Option<u16>,
     /// How the data is sent. auto uses UDP if it works. If UDP does not work, a transfer with an
-    /// ssh host falls back to the ssh connection. A transfer with a peer or a ticket falls back to
-    /// TCP, provided that the other side was started with --tcp
+    /// ssh host falls back to the ssh connection. A transfer without ssh falls back to TCP,
+    /// provided that the other side was started with --tcp
     #[arg(
         long,
         value_parser = transport_among(&["auto", "udp", "tcp", "ssh"]),

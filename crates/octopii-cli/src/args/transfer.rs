@@ -28,14 +28,14 @@ const TICKET: &str = "Printed tickets";
 #[derive(Debug, Clone, Args)]
 #[command(
     override_usage = "octopii send [OPTIONS] <PATH>... <[USER@]HOST:DIR>...\n       octopii send [OPTIONS] --from <HOST> <PATH>... <[USER@]HOST:DIR>...\n       octopii send [OPTIONS] <PATH>... [TICKET]\n       octopii send [OPTIONS] <PATH>... <PEER>...\n       octopii send [OPTIONS] <PATH>... --to-all\n       octopii send [OPTIONS] --exec <COMMAND> <NAME> [HOST:DIR | TICKET | PEER]",
-    after_help = "The copy is DIR/NAME, even if the source ends with a slash. --as renames it.\nFor sudo on the host, use: octopii rsync --rsync-path='sudo rsync'"
+    after_help = "Both `site` and `site/` are copied to DIR/site. For another name, use --as.\nFor sudo on the host, use: octopii rsync --rsync-path='sudo rsync'"
 )]
 pub(crate) struct Send {
     /// The files and directories to send, followed by the destination, which is one of:
     ///   web1:dir    a directory on an ssh host
     ///   TICKET      a ticket printed by `octopii recv`, or "-" to read one from standard input
-    ///   web1:4700   a peer, such as a running node
-    /// You can name several hosts or peers. Without a destination, the command prints a ticket for the other machine. For a single file, you can also give its full path on the host, as in `send a.txt web1:docs/a.txt`, or the path of an existing file to replace. If a file name looks like an address, write it as ./photo:1
+    ///   web1:4700   a peer, such as a running `octopii node` or `octopii recv`
+    /// You can name several hosts or peers. Without a destination, the command prints a ticket: a temporary secret that you pass to `octopii recv` on the other machine. If you send a single file over ssh, the destination can also be a file: either an existing file, which is replaced, or a path with the same file name, as in `send a.txt web1:docs/a.txt`. If a local file name looks like an address, put ./ before it, as in ./photo:1
     #[arg(required = true, value_name = "PATH... [DESTINATION]", verbatim_doc_comment)]
     pub(crate) paths_and_peers: Vec<OsString>,
     /// Copy from this ssh host instead of from this machine. The paths refer to files on that host,
@@ -46,46 +46,48 @@ pub(crate) struct Send {
     #[arg(long = "as", value_name = "NAME", value_parser = parse::name, conflicts_with_all = ["stdin", "exec"])]
     pub(crate) name: Option<String>,
     /// Allow --delete even if the source directory is empty. This deletes everything in the copy.
-    /// Without --force, such a transfer to an ssh host is refused. A transfer to any other peer
-    /// goes ahead, with a warning
+    /// Over ssh, such a transfer is refused unless you pass --force. Without ssh, the files are
+    /// deleted either way, and --force only hides the warning
     #[arg(long, help_heading = DIRECTORIES)]
     pub(crate) force: bool,
-    /// Send to all members of the cluster; see --node
+    /// Send to all members of the cluster that --node points to
     #[arg(long, help_heading = PEERS)]
     pub(crate) to_all: bool,
     /// With --to-all: addresses of the nodes to ask for the list of members
     #[arg(long = "node", value_name = "ADDR", value_parser = parse::peers, env = "OCTOPII_NODES", default_value = LOCAL_NODES,
           help_heading = PEERS)]
     pub(crate) nodes: Vec<Addresses>,
-    /// For files: succeed as soon as N peers have the file. The slower peers are disconnected.
-    /// Their transfers resume if you send the file again
+    /// When sending a file to several peers: succeed as soon as N of them have the file, and stop
+    /// sending to the others. If you send the file again, the unfinished transfers resume
     #[arg(long, value_name = "N", conflicts_with = "watch", help_heading = PEERS)]
     pub(crate) quorum: Option<NonZeroUsize>,
-    /// Send standard input to one peer, which stores it as the file NAME. Prefer --exec: with
-    /// --stdin, Octopii cannot tell whether the program that writes to the pipe has failed
+    /// Send standard input as a file to one destination. The PATH argument is then the name that
+    /// the file gets there. Prefer --exec: with --stdin, Octopii cannot tell whether the program
+    /// that writes to the pipe has failed
     #[arg(long, conflicts_with_all = ["watch", "exclude_from", "include_from", "files_from", "dry_run"],
           help_heading = STREAMS)]
     pub(crate) stdin: bool,
-    /// Run a shell command and send its output to one peer, which stores it as the file NAME. The
-    /// peer keeps the file only if the command succeeds. If the command is a pipeline, every part
-    /// of the pipeline must succeed
+    /// Run a shell command, and send its output as a file to one destination. The PATH argument is
+    /// then the name that the file gets there. The receiver keeps the file only if the command
+    /// succeeds. If the command is a pipeline, every part of the pipeline must succeed
     #[arg(long, value_name = "COMMAND", conflicts_with_all = ["stdin", "watch", "exclude_from", "include_from", "files_from", "dry_run"],
           help_heading = STREAMS)]
     pub(crate) exec: Option<OsString>,
-    /// For files: which acknowledgement to wait for. `received` means that all bytes are verified,
-    /// but the file does not have its final name yet. `verified` means that the file has its final
-    /// name, but could still be lost in a power cut. `durable` means that the file is synced to
-    /// disk. Directory transfers are always durable [default: durable, or verified if the peer does
-    /// not store the data in a file, as with `recv --stdout`]
+    /// How safely the receiver must have stored a file before `send` reports success. `received`
+    /// means that all bytes are verified, but the file still has a temporary name. `verified` means
+    /// that the file has its final name, but could still be lost in a power cut. `durable` means
+    /// that the file is synced to disk. Directory transfers are always durable [default: durable,
+    /// or verified if the peer does not store the data in a file, as with `recv --stdout`]
     #[arg(long, value_enum, value_name = "LEVEL", help_heading = PEERS)]
     pub(crate) ack: Option<Ack>,
-    /// Let different machines update the same directory on a peer, for example if your builds run
-    /// on several machines. The peer treats all senders with the same identity and the same NAME as
-    /// one source [default: the peer identifies a source by its machine and path]
+    /// Let several machines, such as build servers, update the same directory on a peer. By
+    /// default, a peer updates a directory only if it is sent from the same machine and path as
+    /// before. With this option, the senders only need the same NAME and the same identity
+    /// (--identity)
     #[arg(long, value_name = "NAME", help_heading = DIRECTORIES)]
     pub(crate) source_id: Option<String>,
-    /// Store the source as a new version in DIR on each host. Once all hosts have the version,
-    /// point the symlink DIR/current at it
+    /// Deploy the source as a new version inside the destination directory DIR on each host. Once
+    /// all hosts have the version, point the symlink DIR/current at it
     #[arg(long, help_heading = RELEASE, conflicts_with_all = [
         "name", "to_all", "quorum", "stdin", "exec", "ack", "source_id", "watch", "delete", "link_dest", "dry_run", "archive", "timeout",
         "allow_changing",
@@ -95,12 +97,12 @@ pub(crate) struct Send {
     /// in the directory of that version
     #[arg(long, value_name = "COMMAND", requires = "release", help_heading = RELEASE)]
     pub(crate) exec_after: Option<OsString>,
-    /// Switch and run --exec-after on only this many hosts at a time, such as 2 or 25%. The first
-    /// failure halts the rollout
+    /// Switch the hosts to the new version in batches of N, such as 2 or 25%. If the switch or
+    /// --exec-after fails on a host, the remaining batches do not switch
     #[arg(long, value_name = "N", value_parser = parse::batch, requires = "release", help_heading = RELEASE)]
     pub(crate) batch: Option<Batch>,
-    /// Roll back if a host fails. The failed hosts roll back immediately, and then the other hosts
-    /// roll back in batches
+    /// If the switch or --exec-after fails on a host, roll the hosts back to their last working
+    /// version. The failed hosts roll back immediately, and the others follow in batches
     #[arg(long, requires = "release", help_heading = RELEASE)]
     pub(crate) undo_on_failure: bool,
     /// Time limit of --exec-after
@@ -126,8 +128,8 @@ pub(crate) struct TransferArgs {
     /// Compare files by SHA-256 instead of size and modification time
     #[arg(long, short, help_heading = DIRECTORIES)]
     pub(crate) checksum: bool,
-    /// Delete files from the copy that no longer exist in the source. If you send to a peer, the
-    /// peer must allow deletion, as with `recv --delete`
+    /// Delete the files in the copy that do not exist in the source. If you send without ssh, the
+    /// receiver must allow deletion, for example with `recv --delete`
     #[arg(long, help_heading = DIRECTORIES)]
     pub(crate) delete: bool,
     /// With --delete: fail and delete nothing if more than N files, symlinks and subdirectories
@@ -135,27 +137,27 @@ pub(crate) struct TransferArgs {
     #[arg(long, value_name = "N", requires = "delete", help_heading = DIRECTORIES)]
     pub(crate) max_delete: Option<u64>,
     /// Hard-link unchanged files to an older copy in DIR, such as ../yesterday. DIR is relative to
-    /// the new copy. Without ssh, DIR must have the form ../NAME. You can give this option up to 20
-    /// times
+    /// the new copy. In a transfer without ssh, the older copy must be next to the new copy, so
+    /// write DIR as ../NAME. You can give this option up to 20 times
     #[arg(long, value_name = "DIR", help_heading = DIRECTORIES)]
     pub(crate) link_dest: Vec<PathBuf>,
     #[command(flatten)]
     pub(crate) patterns: PatternArgs,
-    /// Copy directories recursively. This is already the default, so you need the option only for
-    /// directories that are listed in --files-from
+    /// With --files-from: also copy everything inside the listed directories. Without --files-from,
+    /// directories are always copied recursively
     #[arg(long, short, help_heading = DIRECTORIES)]
     pub(crate) recursive: bool,
-    /// Change nothing, and only list the files that would be sent or deleted. Octopii does not
-    /// retry a dry run that fails
+    /// Change nothing, and only list the files that would be sent or deleted. A dry run ignores
+    /// --retries
     #[arg(long, short = 'n', help_heading = OUTPUT)]
     pub(crate) dry_run: bool,
     /// Also preserve hard links, special files, owners, extended attributes, ACLs, the setuid,
-    /// setgid and sticky bits, and symbolic links inside directories. If you send to a peer, some
-    /// of these need its permission; see `recv --privileged`
+    /// setgid and sticky bits, and symbolic links inside directories. If you send without ssh, the
+    /// receiver must allow some of these, such as owners and devices, with `recv --privileged`
     #[arg(long, short, help_heading = METADATA)]
     pub(crate) archive: bool,
-    /// Has no effect, and neither do -A and -X: -a already preserves hard links, ACLs and extended
-    /// attributes
+    /// The rsync options -H, -A and -X are accepted together with -a, but have no effect: -a
+    /// already preserves hard links, ACLs and extended attributes
     #[arg(long = "hard-links", short = 'H', aliases = ["acls", "xattrs"], short_aliases = ['A', 'X'],
           requires = "archive", action = ArgAction::Count, help_heading = METADATA)]
     _archived: u8,
@@ -173,16 +175,17 @@ pub(crate) struct TransferArgs {
     #[arg(long, help_heading = SPEED)]
     pub(crate) allow_changing: bool,
     /// Time limit for each transfer, such as 90s or 1h30m. 0 means no limit, which is the default.
-    /// A stalled transfer times out even without a limit
+    /// Even without a limit, a transfer fails if it stops making progress
     #[arg(long, value_name = "TIME", value_parser = parse::duration, help_heading = SPEED)]
     pub(crate) timeout: Option<Duration>,
     /// Maximum number of consecutive attempts to resume after a lost connection
     #[arg(long, value_name = "N", default_value_t = 5, help_heading = SPEED)]
     pub(crate) retries: u32,
-    /// For files: transfer everything again, even if the receiver has a partial file
+    /// Transfer a file from its beginning, even if the receiver has part of it from an interrupted
+    /// transfer. This option does not apply to directories
     #[arg(long, overrides_with = "resume", help_heading = SPEED)]
     pub(crate) no_resume: bool,
-    /// For files: resume from a partial file (default)
+    /// Continue the interrupted transfer of a file where it stopped (default)
     #[arg(long, overrides_with = "no_resume", help_heading = SPEED)]
     resume: bool,
     /// Always compress with zstd. LEVEL ranges from 1 to 19, and is 3 by default. Without this
@@ -198,19 +201,20 @@ pub(crate) struct TransferArgs {
     /// k, M and G are powers of 1024. The suffixes kB, MB and GB are powers of 1000
     #[arg(long, value_name = "RATE", value_parser = parse::rate, help_heading = SPEED)]
     pub(crate) limit_rate: Option<NonZeroU64>,
-    /// Print only failures and tickets
+    /// Print only failures, and the ticket if the command creates one
     #[arg(long, short, help_heading = OUTPUT)]
     pub(crate) quiet: bool,
-    /// List each entry that is stored, deleted or given new metadata during a directory transfer.
-    /// Also print how much data was sent over TCP
+    /// In a directory transfer, list each path that is copied or deleted, or whose metadata is
+    /// updated. Also print how much of the data was sent over TCP instead of UDP
     #[arg(long, short, action = ArgAction::Count, help_heading = OUTPUT)]
     pub(crate) verbose: u8,
     /// With --json: print a progress event for each peer twice a second. The event has the bytes
     /// completed, the total size and the transfer rate
     #[arg(long, help_heading = OUTPUT)]
     pub(crate) progress_events: bool,
-    /// Has no effect, and neither do -p and -t. Octopii always shows progress on a terminal. By
-    /// default, it also keeps partial files, and preserves permissions and modification times
+    /// The rsync options -P, -p and -t are accepted, but have no effect. Octopii always shows
+    /// progress on a terminal. By default, it also keeps partial files, and preserves permissions
+    /// and modification times
     #[arg(long = "progress", short = 'P', aliases = ["partial", "perms", "times"], short_aliases = ['p', 't'],
           action = ArgAction::Count, help_heading = OUTPUT)]
     _defaults: u8,
@@ -252,7 +256,8 @@ pub(crate) struct TicketArgs {
     /// UDP address to listen on [default: port 4710 on all addresses]
     #[arg(long, value_name = "ADDR", value_parser = parse::address, help_heading = TICKET)]
     pub(crate) listen: Option<SocketAddr>,
-    /// Public address that is forwarded to this machine, for example by a NAT router
+    /// Address to put in the ticket if this machine is reached through port forwarding, such as the
+    /// public address of your NAT router
     #[arg(long, value_name = "HOST[:PORT]", value_parser = parse::advertised, help_heading = TICKET)]
     pub(crate) advertise: Option<(String, u16)>,
     /// Also listen on TCP, at the same port number, for networks without UDP
@@ -275,13 +280,13 @@ pub(crate) struct Recv {
     #[arg(default_value = ".")]
     pub(crate) dir: PathBuf,
     /// The ticket that `octopii send` printed on the other machine; - reads it from standard input.
-    /// If you give no ticket, `recv` prints a ticket for the sender, and also accepts files from
-    /// nodes on this machine
+    /// If you give no ticket, `recv` prints a new ticket to pass to `octopii send`. Senders on this
+    /// machine can then also connect without the ticket, at 127.0.0.1:4700
     pub(crate) ticket: Option<OsString>,
     #[command(flatten)]
     pub(crate) issued: TicketArgs,
-    /// UDP address on which to listen for peers. With this option, `recv` does not print a ticket
-    /// [default: 127.0.0.1:4700]
+    /// UDP address on which to listen for senders that use a certificate instead of a ticket. If
+    /// you pass this option, `recv` prints no ticket [default: 127.0.0.1:4700]
     #[arg(long, value_name = "ADDR", value_parser = parse::address)]
     pub(crate) bind: Option<SocketAddr>,
     /// Receive one file, and write its content to standard output. All messages go to standard
@@ -292,26 +297,27 @@ pub(crate) struct Recv {
     #[arg(long, value_name = "N")]
     pub(crate) count: Option<u64>,
     /// What to do if a file or directory with the same name already exists: keep-both, replace,
-    /// skip or refuse. keep-both stores the new copy under a name such as `report (1).txt`.
-    /// However, if an existing directory came from the same source, keep-both updates that
-    /// directory. If the existing file has the same content, no duplicate is stored. There are
-    /// three more values, which treat files as keep-both does. For directories, `own` acts like
-    /// keep-both, `update` acts like replace, and `fresh` always creates a new directory
+    /// skip or refuse. keep-both stores the new copy under a name such as `report (1).txt`, with
+    /// two exceptions: an identical file is not stored twice, and an earlier copy of the same
+    /// source directory is updated in place. Three more values are accepted. `own` is the same as
+    /// keep-both. `update` means keep-both for files, and replace for directories. `fresh` is like
+    /// keep-both, but never updates an existing directory
     #[arg(long, value_name = "POLICY", default_value = "keep-both")]
     pub(crate) existing: ExistingNames,
-    /// For directories: allow `send --delete`. Only operators and the node that originally sent the
-    /// directory may delete files in it. With --existing replace, every peer may do so
+    /// Allow `send --delete`. A sender can delete files only in a directory that it originally
+    /// sent, unless its certificate has the operator role. With `--existing replace`, every sender
+    /// can delete files in any received directory
     #[arg(long)]
     pub(crate) delete: bool,
-    /// Print only failures and tickets
+    /// Print only failures, and the ticket if the command creates one
     #[arg(long, short)]
     pub(crate) quiet: bool,
     /// For directories: accept symbolic links that point inside the received directory
     #[arg(long)]
     pub(crate) links: bool,
     /// Allow `send -a` to set owners, setuid and setgid bits, and all extended attributes. Also
-    /// allow it to create devices, and symbolic links with any target. A sender can then gain the
-    /// privileges of the user who runs `recv`
+    /// allow senders to create devices, and symbolic links with any target. A sender can then gain
+    /// the privileges of the user who runs `recv`
     #[arg(long)]
     pub(crate) privileged: bool,
     #[command(flatten)]

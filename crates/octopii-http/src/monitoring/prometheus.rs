@@ -114,14 +114,14 @@ impl Text {
         );
         self.gauge(
             "sync_stall_seconds",
-            "How long writes have been waiting without any disk sync completing.",
+            "How long the disk has gone without completing a sync while writes are waiting.",
         )
         .value(report.disk_stall().as_secs_f64());
         self.gauge("http_tokens_expiring", "HTTP tokens that expire within 7 days.")
             .value(verdict.expiring_tokens);
         self.gauge(
             "certificates_expiring",
-            "Certificates that expire soon. Counts the certificates of this node, its HTTP port and its connected clients.",
+            "Certificates of this node, its HTTP port and its connected clients that expire soon, which normally means within 7 days.",
         )
         .value(verdict.expiring_certificates);
         // Only the leader hears from all members.
@@ -130,7 +130,7 @@ impl Text {
                 .value(verdict.may_fail.unwrap_or(0));
             self.gauge(
                 "store_refuses_writes",
-                "Whether the store refuses writes that add data, because disk space is low.",
+                "Whether the key-value store refuses to add data, because disk space is low.",
             )
             .value(u8::from(verdict.refusal.is_some()));
         }
@@ -187,7 +187,7 @@ impl Text {
         self.gauge("is_leader", "Whether this node is the leader.")
             .value(u8::from(status.role == Role::Leader));
         self.gauge("term", "Current Raft term.").value(status.term);
-        self.gauge("cluster_version", "Version of the formats that the cluster uses.")
+        self.gauge("cluster_version", "Data format version that all members use.")
             .value(status.cluster_version);
         self.counter(
             "leader_changes_total",
@@ -210,14 +210,14 @@ impl Text {
             "Latency of writes that are made through this node.",
             &stats.proposals.latency,
         );
-        self.counter("proposals_failed_total", "Writes that the cluster did not answer.")
+        self.counter("proposals_failed_total", "Writes that failed, e.g. with no quorum.")
             .value(stats.proposals.failed);
         self.histogram(
             "query_duration_seconds",
             "Latency of linearizable reads on this node.",
             &stats.queries.latency,
         );
-        self.counter("queries_failed_total", "Reads that the cluster did not answer.")
+        self.counter("queries_failed_total", "Reads that failed, e.g. with no quorum.")
             .value(stats.queries.failed);
     }
 
@@ -242,14 +242,14 @@ impl Text {
 
     fn store(&mut self, ConsensusMetrics { stats, watches, .. }: &ConsensusMetrics) {
         self.gauge("watches", "Watches of keys that this node serves.").value(watches.watches);
-        self.gauge("revision", "Revision of the state on this node.").value(stats.revision);
+        self.gauge("revision", "Latest revision applied on this node.").value(stats.revision);
         let (Some(bytes), Some(room)) = (stats.store_bytes, stats.store_room) else { return };
         self.gauge(
             "store_bytes",
-            "Disk space that the store uses, not counting the write-ahead log.",
+            "Disk space that the key-value store uses, not counting the write-ahead log.",
         )
         .value(bytes);
-        self.gauge("store_room_bytes", "Free disk space, minus the reserve that the store keeps for compactions. At 0, this node counts as full.")
+        self.gauge("store_room_bytes", "Free disk space, minus the space that the key-value store reserves for compacting its files. At 0, the store on this node cannot grow.")
             .value(room);
     }
 
@@ -270,7 +270,7 @@ impl Text {
         ];
         self.gauge(
             "release_followers",
-            "Running release followers that have reported within the last 30 s.",
+            "Release followers that have reported to the cluster within the last 30 s.",
         )
         .by("state", followers);
         let rollouts =

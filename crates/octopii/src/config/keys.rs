@@ -117,27 +117,29 @@ keys! { |draft, value|
     /// Id of the node. If unset, the node reads its id from its certificate or its data directory,
     /// or else picks a random id.
     config.node_id = Some(value.number(..)?);
-    /// PEM file of the certificate authority (CA). Set this only on the issuing node, which needs
-    /// the file at every start.
+    /// PEM file of the certificate authority (CA). Set this only on the node that issues
+    /// certificates to joining nodes. That node needs the file at every start.
     config.authority = Some(value.path()?);
     /// Initial members of a new cluster. Give every member the same list. In the environment
     /// variable, write `1=node-1:4701, 2=node-2:4701`.
     config.members = value.members()?;
-    /// Whether the node has a log and takes part in consensus.
+    /// Whether the node takes part in consensus (Raft). With `false`, it has no write-ahead log,
+    /// but still handles file transfers, messages and RPC calls.
     config.consensus = value.flag()?;
-    /// How long `Peer::send` waits for the receiving application.
+    /// How long `Peer::send` waits for the application on the other node to receive the message.
     config.call_timeout = value.time(..)?;
-    /// Maximum number of received files queued for `Peer::recv_chunk_verified`. When the queue is
-    /// full, the node finds the peer with the most queued files, and drops the oldest of them from
-    /// the queue. The file itself stays in the inbox. The next call of `recv_chunk_verified` logs a
-    /// warning.
+    /// Maximum number of received files that wait for your program to call
+    /// `Peer::recv_chunk_verified`. If the queue overflows, that method skips a file and logs a
+    /// warning. It skips the oldest file from the peer with the most waiting files. The skipped
+    /// file stays on disk, in `inbox/`.
     config.chunk_queue = value.number(COUNT)?;
-    /// What to do if a received file has the same name as a file in the inbox: `keep-both`,
-    /// `replace`, `skip` or `refuse`.
+    /// What to do if a received file has the same name as a file in the node's `inbox/` directory:
+    /// `keep-both`, `replace`, `skip` or `refuse`.
     config.existing = value.word()?;
     /// Directories that peers can [fetch from](../guides/fetching.md).
     config.share = value.list().into_iter().map(expand_home).collect();
-    /// Address at which the other members reach this node, such as a host name or a forwarded port.
+    /// Address at which the other members reach this node, such as `node-2.example.com:4701`. Set
+    /// it if they should use a host name or a forwarded port instead of `bind`.
     settings.advertise = Some(value.parse()?);
     /// Never form a new cluster. Once your cluster exists, set this on nodes that run as a system
     /// service. It keeps a node that has lost its data from forming a second cluster.
@@ -150,10 +152,11 @@ keys! { |draft, value|
     settings.http.certificate = Some(value.path()?);
     /// PEM file with the private key for TLS.
     settings.http.key = Some(value.path()?);
-    /// File with a bearer token that works only for this process, and has no access to the
-    /// key-value store. The node creates the file if it is missing.
+    /// File with a bearer token that only this node accepts. The token gives no access to the
+    /// key-value store. If the file is missing, the node creates it with a new token.
     settings.http.token_file = Some(value.path()?);
-    /// Additional names that the `Host` header may contain, such as the name of a proxy.
+    /// Additional host names that the node accepts in the `Host` header of a request, such as the
+    /// name of a proxy.
     settings.http.hosts = value.list();
     /// Maximum number of open connections that have authenticated with a token. Each connection
     /// uses a file descriptor. If the process has a [low limit on open
@@ -179,20 +182,21 @@ keys! { |draft, value|
     config.limits.streams_per_connection = value.number(1..)?;
     /// How long the node waits for the first byte of a new stream.
     config.limits.stream_header_timeout = value.time(LEAST_TIMEOUT..)?;
-    /// Maximum number of streams of each kind that wait for the node to accept them.
+    /// Maximum number of incoming streams that wait for the node to start handling them. Each kind
+    /// of stream, such as RPC calls or transfers, has its own queue of this size.
     config.limits.accept_queue = value.number(COUNT)?;
     /// Receive window of a stream: how much unread data it can buffer.
     config.limits.stream_window = value.size(LEAST_SIZE..)?;
-    /// Receive window of a connection: how much unread data it can buffer. Only four connections of
-    /// each peer get this window. Further connections get twice `limits.stream_window`, which is 32
-    /// MiB by default.
+    /// Receive window of a connection: how much unread data it can buffer. If a peer opens more
+    /// than four connections, the additional connections get a window of 2 × `limits.stream_window`
+    /// instead (32 MiB with the defaults).
     config.limits.connection_window = value.size(LEAST_SIZE..)?;
     /// Send window of a connection: how much sent data can be unacknowledged.
     config.limits.send_window = value.size(LEAST_SIZE..)?;
 
     // `EndpointSettings::apply` checks these, also for settings from code.
-    /// Largest UDP payload. If unset, the [network profile](configuration.md#network-profiles)
-    /// decides, and the node raises the payload to 8,952 B on routes that support jumbo frames.
+    /// Largest UDP payload. If unset, it is normally 1,452 B, but 6,500 B with the `loopback`
+    /// profile, and up to 8,952 B on routes with [jumbo frames](configuration.md#network-profiles).
     settings.endpoint.mtu = Some(value.size(..)?);
     /// Congestion control algorithm: `cubic` or `new-reno`. Both tolerate 2 % random packet loss.
     settings.endpoint.congestion = Some(value.congestion()?);
@@ -210,53 +214,57 @@ keys! { |draft, value|
     /// command-line option is `--tcp`.
     settings.endpoint.tcp = value.flag()?;
     /// Protocol for outgoing connections: `udp`, `tcp` or `auto`. `auto` prefers UDP, and falls
-    /// back to TCP when UDP does not work.
+    /// back to TCP when UDP does not work. If unset, the node uses `auto`.
     settings.endpoint.transport = value.word()?;
-    /// Let a large transfer on a fast local network [continue over
-    /// TCP](../operations/fast-networks.md).
+    /// Let a large transfer on a fast local network [switch from UDP to
+    /// TCP](../operations/fast-networks.md), which uses less CPU time. One of the two nodes must
+    /// set `endpoint.tcp`.
     settings.endpoint.bulk_tcp = value.flag()?;
 
-    /// Interval between the leader's heartbeats. This is also the time limit for each heartbeat.
-    /// Choose at least twice the round-trip time between the members.
+    /// Interval between the leader's heartbeats. This is also how long the leader waits for the
+    /// answer to a heartbeat. Choose at least twice the round-trip time between the members.
     config.raft.heartbeat_interval = value.time(..)?;
     /// Shortest random delay before a follower starts an election.
     config.raft.election_timeout_min = value.time(..)?;
-    /// Longest random delay before a follower starts an election. If the leader stops responding,
-    /// the followers first wait for this long, then wait for their random delay, and then elect a
-    /// new leader.
+    /// Longest random delay before a follower starts an election. If the leader stops responding, a
+    /// follower waits for `election_timeout_max` plus its random delay. With the defaults, an
+    /// election therefore starts after 550 to 700 ms.
     config.raft.election_timeout_max = value.time(..)?;
-    /// Time limit of proposals, queries and membership changes.
+    /// Time limit of a write (proposal) or a read (query). Membership changes get 1.5 times as
+    /// long.
     config.raft.request_timeout = value.time(..)?;
     /// Time limit for a follower to store one batch of log entries. Large batches get extra time.
     config.raft.append_timeout = value.time(TIMEOUT)?;
     /// Time limit for forming a cluster.
     config.raft.bootstrap_timeout = value.time(TIMEOUT)?;
-    /// Time limit for sending and installing one snapshot. For a state machine that is stored on
-    /// disk, the limit applies to each segment of its store.
+    /// Time limit for sending and installing one snapshot. A state machine on disk, such as the
+    /// key-value store, sends its snapshot as several files, and each file gets this much time.
     config.raft.snapshot_timeout = value.time(TIMEOUT)?;
     /// Rate at which the leader sends a snapshot, in bytes per second. The higher the rate, the
     /// more a snapshot delays writes.
     config.raft.snapshot_rate = value.size(..)?;
-    /// Number of replicated commands between two snapshots. The node takes a snapshot earlier if
-    /// the commands add up to 16 MiB.
+    /// The node takes a snapshot after this many writes (replicated commands), or after 16 MiB of
+    /// writes, whichever comes first.
     config.raft.snapshot_every = value.number(..)?;
-    /// How much of the log to keep even though a snapshot already covers it. A member that lags by
-    /// less than this can catch up without a snapshot.
+    /// How much of the old Raft log the node keeps after it has taken a snapshot. A member that
+    /// lags by less than this can catch up without a snapshot.
     config.raft.keep_bytes = value.size(..)?;
-    /// How much of the log the leader keeps for a member that is catching up.
+    /// While a member is receiving a snapshot or catching up, the leader keeps up to this much of
+    /// the Raft log for that member.
     config.raft.catch_up_bytes = value.size(..)?;
-    /// Cache size for a state machine that is stored on disk. Values larger than `cache_bytes / (5
-    /// × cores)` are not cached. Here, `cores` is the number of CPU cores, rounded up to a power of
-    /// two and capped at 64.
+    /// Cache size for a state machine on disk, such as the key-value store. Stored values larger
+    /// than `cache_bytes / (5 × cores)` are not cached. Here, `cores` is the number of CPU cores,
+    /// rounded up to a power of two and capped at 64.
     config.raft.cache_bytes = value.size(..)?;
-    /// Size of the change history that the key-value store keeps for watches.
+    /// How many bytes of recent changes the key-value store keeps, so that a watch can start at an
+    /// earlier revision.
     config.raft.history_bytes = value.size(..)?;
     /// Target number of voters. Joining nodes become voters until the cluster has this many.
     config.raft.voters = value.number(..)?;
     /// Maximum size of a replicated command, such as one write to the key-value store.
     config.raft.max_command = value.size(1..=8 << 20)?;
-    /// Maximum number of proposals in progress on one node. The same limit applies separately to
-    /// queries. Additional requests wait.
+    /// Maximum number of writes (proposals) in progress on one node. The same number of reads
+    /// (queries) can be in progress as well. Further requests wait.
     config.raft.max_in_flight = value.number(COUNT)?;
 
     /// Size of a segment file. If the disk has less than 1 GiB free, the default is 4 MiB.
@@ -267,11 +275,12 @@ keys! { |draft, value|
     settings.wal.max_entry = Some(value.size(32 << 20..=64 << 20)?);
 
     /// Maximum number of watches on one node. If one client watches the same keys several times,
-    /// that counts as one watch. Watches with long keys count extra: each KiB in the start and end
-    /// keys of the watched range counts as one more watch.
+    /// that counts as one watch. A watch on very long keys counts as several: one more for each KiB
+    /// in the keys that start and end its range.
     settings.watches.max = value.number(COUNT)?;
-    /// Size of the buffer for changes that a watch has received, but the application has not read
-    /// yet. Each watch has its own buffer, in the process that is watching.
+    /// How many bytes of changes each watch buffers until your program reads them. If the buffer
+    /// overflows, the watch fetches those changes again later. This setting applies in the process
+    /// that is watching.
     settings.watches.buffer = value.size(..=1 << 30)?;
 
     /// Directory in which a member keeps the versions of [releases](releases.md), for example on
@@ -286,12 +295,13 @@ keys! { |draft, value|
     config.rpc.max_request = value.size(MESSAGE)?;
     /// Memory limit for requests over 4 KiB, for all peers together.
     config.rpc.request_memory = value.size(MEMORY)?;
-    /// Memory limit for requests over 4 KiB, per peer. A request that is still arriving already
-    /// counts towards this limit, but not yet towards the limits on concurrent calls.
+    /// Memory limit for requests over 4 KiB, per peer. This includes requests that are still
+    /// arriving.
     config.rpc.request_memory_per_peer = value.size(MEMORY)?;
     /// Time limit for receiving a complete request, or one message of a stream.
     config.rpc.request_timeout = value.time(TIMEOUT)?;
-    /// How long a streaming call stays open while its caller is idle.
+    /// How long a streaming call waits for its caller to read a response, or to send the next
+    /// request, before the call fails.
     config.rpc.stream_idle = value.time(TIMEOUT)?;
     /// Maximum duration of a unary call (a call without streams).
     config.rpc.max_deadline = value.time(TIMEOUT)?;
@@ -302,7 +312,8 @@ keys! { |draft, value|
 
     /// Maximum size of a response, or of one message of a stream.
     settings.client.max_response = value.size(LEAST_SIZE..=u32::MAX.into())?;
-    /// Whether small calls share one long-lived stream, which is called a [lane](terms.md).
+    /// Whether calls with requests of up to 4 KiB share one QUIC stream (a *lane*), instead of
+    /// opening a stream each. Sharing allows more calls per second.
     settings.client.lanes = value.flag()?;
     /// Maximum number of attempts for an idempotent call. 1 disables retries.
     settings.client.retry.max_attempts = value.number(1..)?;
@@ -310,16 +321,19 @@ keys! { |draft, value|
     settings.client.retry.initial_backoff = value.time(..)?;
     /// Longest pause between two attempts.
     settings.client.retry.max_backoff = value.time(..)?;
-    /// Maximum size of the retry budget. Each retry uses up one unit of the budget, which keeps the
-    /// client from flooding a failing peer with retries.
+    /// Maximum number of retries that the client can save up (its retry budget). Each retry spends
+    /// one, and the client does not retry while the budget is empty. This protects a failing peer
+    /// from a flood of retries.
     settings.client.retry.budget = value.number(..)?;
-    /// Number of retries that each successful call adds to the retry budget.
+    /// How much each successful call adds to the retry budget (`client.retry.budget`). With 0.1,
+    /// ten successful calls earn one retry.
     settings.client.retry.deposit = value.fraction()?;
     /// Number of retries that are added to the retry budget every second.
     settings.client.retry.refill_per_second = value.fraction()?;
 
-    /// Maximum number of received messages that are queued for the application. The queue grows by
-    /// one slot for each additional peer, and only that peer can use the slot.
+    /// Maximum number of received messages that your program has not read yet. When the queue is
+    /// full, senders wait. Even then, a peer with no message in the queue can add one, so that one
+    /// peer cannot block the others.
     config.messages.queue = value.number(COUNT)?;
     /// Maximum size of a message.
     config.messages.max_message = value.size(1..=1 << 31)?;
@@ -328,16 +342,18 @@ keys! { |draft, value|
 
     /// Maximum number of transfers that the node receives at the same time.
     config.transfer.max_incoming = value.number(COUNT)?;
-    /// Maximum total size of the content that the node is receiving into memory.
+    /// Maximum total size of the running transfers that the node receives into memory instead of
+    /// into files.
     config.transfer.max_memory = value.size(..=1 << 40)?;
     /// Disk space that incoming transfers must leave free, so that the node can still write its log
     /// and snapshots. You can also set it as the top-level key `min_free_space`.
     config.transfer.min_free_space = value.size(..)?;
-    /// Maximum apparent size of a sparse file. This limit applies only to files that would not fit
-    /// on the disk if their holes were filled.
+    /// Maximum size of a sparse file, including its holes. A larger file is accepted only if the
+    /// disk has room for its full size.
     config.transfer.max_sparse_size = value.size(..)?;
-    /// An incoming transfer fails if no data arrives for this long. A stream of unknown length, as
-    /// from `send --stdin`, can pause for longer between its blocks.
+    /// An incoming transfer fails if no data arrives for this long. The exception is input of
+    /// unknown length, as from `send --stdin`: the program that produces it can pause for as long
+    /// as the connection stays open.
     config.transfer.idle_timeout = value.time(TIMEOUT)?;
     /// How long the node waits for the sender's first message in a transfer (the offer).
     config.transfer.offer_timeout = value.time(TIMEOUT)?;
@@ -351,9 +367,11 @@ keys! { |draft, value|
     config.transfer.state_dir = Some(value.path()?);
     /// How long the partial file of an interrupted transfer is kept.
     config.transfer.partial_file_ttl = value.time(Duration::from_secs(1)..=YEAR)?;
-    /// Maximum number of partial files kept in one directory.
+    /// Maximum number of partial files, left by interrupted transfers, that the node keeps in one
+    /// directory. Beyond this limit, it deletes the oldest.
     config.transfer.max_partial_files = value.number(..=*COUNT.end())?;
-    /// Maximum total size of the partial files kept in one directory.
+    /// Maximum total size of the partial files that interrupted transfers have left in one
+    /// directory. Beyond this limit, the node deletes the oldest.
     config.transfer.max_partial_bytes = value.size(..)?;
 }
 

@@ -15,7 +15,7 @@ A node serves these metrics at `/metrics`, in the text format of Prometheus. [Mo
 shows how to collect them.
 
 The tables omit the `octopii_` prefix of each metric name. Counters start at 0 when the node starts. Histograms have
-buckets from 25 µs to 10 s.
+buckets from 25 µs to 10 s. A gauge whose meaning begins with *whether* is 1 for yes, and 0 for no.
 
 ";
 
@@ -23,12 +23,12 @@ buckets from 25 µs to 10 s.
 const DETAILS: &[(&str, &str)] = &[
     (
         "bulk_tcp_bytes_total",
-        "`network_bytes_total` also counts these bytes, under the protocol `quic`.",
+        "Large transfers [switch to TCP](../operations/fast-networks.md) on fast networks. `network_bytes_total` includes these bytes, but labels them `quic`.",
     ),
     ("calls_total", "Raft's own calls are not counted."),
     (
         "call_duration_seconds",
-        "Above 1,000 calls per second, the node samples the calls: it measures one call in 31, and counts that call 31 times.",
+        "A unary call is an RPC call without streams. Above 1,000 calls per second, the histogram is an estimate from one call in 31.",
     ),
     (
         "disk_answers",
@@ -36,22 +36,22 @@ const DETAILS: &[(&str, &str)] = &[
     ),
     (
         "disk_free_bytes",
-        "The label `directory` is `data` or `inbox`. If there are several inboxes, `inbox` shows the inbox with the least free space. Inboxes that do not exist yet are ignored.",
+        "The label `directory` is `data` or `inbox`. If the node receives files into several directories, `inbox` shows the existing directory with the least free space.",
     ),
     ("limit_hits_total", "[Limits](#limits) explains the label."),
     ("member_lag_entries", "A member is listed only after it has answered the current leader."),
     (
         "member_revoked",
-        "If you revoke only the member's certificate rather than its node id, only the leader reports the revocation.",
+        "After `cluster revoke ID`, every node reports 1. After `cluster revoke --certificate`, only the leader does.",
     ),
     ("member_round_trip_seconds", "The label `member` contains the member's id."),
     (
         "network_bytes_total",
-        "This includes consensus and encryption, but not the headers of IP, UDP and TCP.",
+        "This includes Raft's traffic and the overhead of encryption, but not the headers of IP, UDP and TCP.",
     ),
     (
         "release_followers",
-        "A follower is `behind` until it has switched and its `--exec` command has succeeded. It is `failing` while it reports an error.",
+        "A follower is a running `octopii release follow`. It is `behind` until it has switched to the new version, and its `--exec` command has succeeded. It is `failing` while it reports an error.",
     ),
     ("release_versions_missing", "The value is above 0 while a new version is being replicated."),
     (
@@ -63,7 +63,7 @@ const DETAILS: &[(&str, &str)] = &[
         "spare_voters",
         "A voter already counts as failed if it does not respond, is revoked, has a full disk or lags behind. Only the leader reports this metric. Unlike `cluster status`, the metric does not detect damaged data, or network partitions between followers.",
     ),
-    ("store_bytes", "Recent writes are only in the log until the next checkpoint."),
+    ("store_bytes", "Recent writes are not included until the store next saves them to its files."),
     ("store_refuses_writes", "Only the leader reports this metric."),
     (
         "transfer_bytes_total",
@@ -89,28 +89,28 @@ const LIMITS: &[(&str, &str)] = &[
     ("joins", "`limits.joins`"),
     (
         "long_reads",
-        "a fixed limit: 32 concurrent fetches, listings or backups in total, and 8 per peer",
+        "a fixed limit on long reads, such as file fetches, key listings and backups: a node serves at most 32 of one kind at a time, and 8 to one peer",
     ),
     ("request_memory", "`rpc.request_memory`, `rpc.request_memory_per_peer`"),
     ("request_size", "`rpc.max_request`"),
     ("requests_in_flight", "`raft.max_in_flight`"),
     (
         "store_space",
-        "the free space on a voter's disk. The refused writes are counted on the leader.",
+        "the free space on a voter's disk. The counter rises on the leader, even if the full disk is on another voter.",
     ),
     (
         "stream_calls",
         "the [share](settings.md#reserves) of `rpc.concurrent_calls` or `rpc.concurrent_calls_per_peer` that streaming calls can use",
     ),
-    ("transfer_size", "a limit of the receive policy on the size or number of files"),
+    ("transfer_size", "the receiving program's own limit on the size or number of files"),
     ("transfer_space", "the free disk space, minus `transfer.min_free_space`"),
     (
         "transfers",
-        "`transfer.max_incoming`, `transfer.max_memory`. A transfer also counts here if another transfer has locked its destination directory.",
+        "`transfer.max_incoming`, `transfer.max_memory`. The counter also rises if a transfer finds its destination directory locked by another transfer.",
     ),
     (
         "watch_queue",
-        "the capacity of a slow client's watch queue. The client then catches up from the change history.",
+        "the queue of changes for a client that reads its watch too slowly. The client gets those changes later, from the key-value store's history.",
     ),
     ("watches", "`watches.max`"),
 ];
