@@ -325,6 +325,8 @@ impl SharedRoot for Destination {
         self.state.lock().is_new
     }
 
+    /// Depends only on the name of the source that sorts first. All sources that end in `/` share
+    /// a key, so on a full disk, a copy of `a/` can delete the partial files of a copy of `b/`.
     fn key(&self) -> u32 {
         Digest::of(self.scope.first_name().as_bytes())
             .0
