@@ -34,8 +34,8 @@ pub(crate) enum KvCommand {
         /// Read the value from this file
         #[arg(long, value_name = "PATH", conflicts_with = "value")]
         file: Option<PathBuf>,
-        /// Set the key only if it was last changed at this revision. With 0, set the key only if it
-        /// does not exist yet
+        /// Set the key only if it was last changed at this revision, and exit with code 6
+        /// otherwise. With 0, set the key only if it does not exist yet
         #[arg(long, value_name = "REVISION")]
         if_revision: Option<u64>,
         /// Remove the key after this time, such as 30s

@@ -30,7 +30,8 @@ pub(super) fn release(text: &str) -> Result<String, String> {
 #[derive(Debug, Args)]
 pub(crate) struct RightsArgs {
     /// With `--role client`: restrict the client to keys and locks whose names begin with PREFIX;
-    /// repeatable. The client then cannot make RPC calls or transfer files
+    /// repeatable. The client then needs --allow-calls to make RPC calls, and --allow-files to
+    /// transfer files
     #[arg(long = "prefix", value_name = "PREFIX")]
     prefixes: Vec<OsString>,
     /// With `--role client`: let the client only read this release, as with `release follow` (* for
@@ -175,7 +176,8 @@ pub(crate) enum ClusterCommand {
         #[arg(long, value_name = "DIR")]
         releases: Option<PathBuf>,
     },
-    /// Prepare the first node of a new cluster from a backup
+    /// Restore a backup into a new data directory. To start the restored cluster, run `octopii
+    /// node` with that directory, and with the node itself as the only --member
     Restore {
         /// The backup file; - for standard input
         file: PathBuf,
@@ -217,19 +219,19 @@ pub(crate) enum ClusterCommand {
         operator: PathBuf,
     },
     /// Permanently revoke all certificates of a node, or a single certificate. Every node closes
-    /// the connections that use a revoked certificate. If you revoke a member, also remove it from
-    /// the cluster
+    /// the connections that use a revoked certificate. If you revoke a member, also run `octopii
+    /// cluster remove` for it
     Revoke {
         /// Id of the node
         #[arg(required_unless_present = "certificate", conflicts_with = "certificate")]
         id: Option<NodeId>,
-        /// Revoke only the certificate with this hash, such as a certificate that you have
-        /// replaced. If a private key was stolen, revoke the node by its ID instead, because the
-        /// thief could use the key to get a new certificate
+        /// Revoke only the certificate with this hash, as shown by `octopii cluster issued`. If a
+        /// private key was stolen, revoke the node by its ID instead, because the thief could use
+        /// the key to get a new certificate
         #[arg(long, value_name = "HASH")]
         certificate: Option<CertificateHash>,
         /// Sign the revocation with the certificate authority (CA) in this file. By default, the
-        /// cluster's node that has the CA signs it
+        /// node that runs with --authority signs it
         #[arg(long, value_name = "FILE")]
         authority: Option<PathBuf>,
         /// Do not ask for confirmation before revoking a member
@@ -244,13 +246,13 @@ pub(crate) enum ClusterCommand {
     /// List the revoked nodes and certificates
     Revoked,
     /// List the certificates issued by the node that runs with --authority, each with its node id,
-    /// time of issue, address and permissions
+    /// hash, time of issue, permissions, and the address that requested it
     Issued {
         /// List only the certificates of this node
         id: Option<NodeId>,
     },
-    /// Create the files for replacing the cluster's certificate authority (CA). You then install
-    /// them in three steps
+    /// Create the files for replacing the cluster's certificate authority (CA). The command prints
+    /// the steps for installing them
     #[command(alias = "succeed", after_help = "docs/operations/identity.md describes the steps.")]
     ReplaceAuthority {
         /// File of the current authority
@@ -294,7 +296,8 @@ pub(crate) enum ClusterCommand {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TokenCommand {
-    /// Print a token that lets one node join the cluster. Keep the token secret, like a password
+    /// Print a token that lets one node join the cluster with `octopii node --join`. Keep the token
+    /// secret, like a password
     Create {
         /// Role of the new identity: "member" for a node of the cluster, "operator" for an
         /// administrator, or "client" for an application
@@ -315,7 +318,7 @@ pub(crate) enum TokenCommand {
         #[command(flatten)]
         rights: RightsArgs,
     },
-    /// List the tokens and their state
+    /// List the join tokens, and whether each is waiting to be used, used or expired
     List,
     /// Revoke a token
     Revoke {

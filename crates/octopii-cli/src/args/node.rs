@@ -62,8 +62,8 @@ pub(crate) struct Node {
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
     /// Data directory of the node. Never start a node from a backup or other copy of its data
-    /// directory: the cluster could lose acknowledged writes. If the directory is lost, remove the
-    /// node from the cluster, and let it join again with a new id
+    /// directory: the cluster could lose acknowledged writes. If the directory is lost, start a new
+    /// node with --join and `--replace OLD_ID`
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
     /// UDP address to listen on
@@ -98,8 +98,8 @@ pub(crate) struct Node {
     /// `octopii cluster add`
     #[arg(long, conflicts_with = "replace")]
     pub(crate) no_add: bool,
-    /// File with the certificate authority (CA), created by `octopii cluster init`. With this file,
-    /// the node can create join tokens, and issue certificates to joining nodes
+    /// File with the certificate authority (CA), created by `octopii cluster init`. The node then
+    /// answers `octopii token create`, and issues certificates to joining nodes
     #[arg(long, value_name = "FILE")]
     pub(crate) authority: Option<PathBuf>,
     /// Initial member of a new cluster. Repeat the option for each member, including this node, and

@@ -43,8 +43,8 @@ pub(crate) enum ReleaseCommand {
     #[command(after_help = HOOKS_HELP)]
     Follow(ReleaseFollow),
     /// Make an existing version current, such as an older version or one from `put --stage`. To
-    /// resume a rollout that a failure has halted, give the rollout's version and --batch. Any
-    /// other `release use` replaces the rollout
+    /// resume a halted rollout of version 41, run `release use site 41 --batch 2`. To abandon the
+    /// rollout and switch all followers at once, run `release use site VERSION` without options
     Use {
         /// Name of the release, such as site
         #[arg(value_parser = name)]
@@ -57,9 +57,9 @@ pub(crate) enum ReleaseCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Roll back to the previous version. If you run undo twice, you are back on the version that
-    /// you started from. During a rollout (see `put --batch`), undo cancels the rollout, and rolls
-    /// back the followers that have already switched
+    /// Roll back to the previous version; a second undo reverses that. During a rollout (see `put
+    /// --batch`), undo instead cancels the rollout, and rolls back the followers that have already
+    /// switched
     Undo {
         /// Name of the release, such as site
         #[arg(value_parser = name)]
@@ -134,8 +134,9 @@ pub(crate) struct ReleasePut {
     /// point to
     #[arg(long)]
     pub(crate) copy_unsafe_links: bool,
-    /// Keep the newest N versions in the cluster, and delete older versions that are no longer
-    /// needed. The value stays in effect for this release until you change it [default: 5]
+    /// Keep the newest N versions in the cluster, and delete older versions unless they are in use
+    /// or needed for a rollback. The value stays in effect for this release until you change it
+    /// [default: 5]
     #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..=100))]
     pub(crate) keep: Option<u16>,
     #[command(flatten)]
@@ -201,7 +202,7 @@ pub(crate) struct SwitchArgs {
     #[arg(long, value_name = "N", value_parser = parse::batch)]
     pub(crate) batch: Option<Batch>,
     /// If the new version fails on a follower, roll back all followers that have switched to it.
-    /// The failed followers roll back immediately, and the others follow in batches
+    /// The failed followers roll back first, and then the others, in batches if you pass --batch
     #[arg(long)]
     pub(crate) undo_on_failure: bool,
     /// If a follower is still running its `release follow --exec` command from an earlier switch,
@@ -212,14 +213,15 @@ pub(crate) struct SwitchArgs {
 
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct WaitArgs {
-    /// Wait until every follower (a running `release follow`) has the version, and has run its
-    /// --check and --exec commands. If that takes longer than TIME, fail and list the followers
-    /// that are not ready
+    /// Wait until every follower (a running `release follow`) has switched to the version, and its
+    /// --exec command has succeeded. With `put --stage`, wait only for the download and --check. If
+    /// that takes longer than TIME, fail and list the followers that are not ready
     #[arg(long = "wait", value_name = "TIME", value_parser = parse::timeout)]
     pub(crate) limit: Option<Duration>,
     /// With --wait: fail unless at least N followers confirm that they have the version. Use it to
-    /// detect followers that are down, which --wait ignores. In a rollout (--batch), this option
-    /// also keeps the old version current until at least one follower has switched successfully
+    /// detect followers that are down, which --wait ignores. If you start a rollout (--batch) while
+    /// no follower is running, this option also keeps the old version current until a follower has
+    /// started and switched successfully
     #[arg(long, value_name = "N", requires = "limit", value_parser = value_parser!(u16).range(1..))]
     pub(crate) expect: Option<u16>,
 }

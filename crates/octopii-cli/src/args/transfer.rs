@@ -82,8 +82,7 @@ pub(crate) struct Send {
     pub(crate) ack: Option<Ack>,
     /// Let several machines, such as build servers, update the same directory on a peer. By
     /// default, a peer updates a directory only if it is sent from the same machine and path as
-    /// before. With this option, the senders only need the same NAME and the same identity
-    /// (--identity)
+    /// before. To lift that rule, give every sender the same --source-id and the same --identity
     #[arg(long, value_name = "NAME", help_heading = DIRECTORIES)]
     pub(crate) source_id: Option<String>,
     /// Deploy the source as a new version inside the destination directory DIR on each host. Once
@@ -102,7 +101,8 @@ pub(crate) struct Send {
     #[arg(long, value_name = "N", value_parser = parse::batch, requires = "release", help_heading = RELEASE)]
     pub(crate) batch: Option<Batch>,
     /// If the switch or --exec-after fails on a host, roll the hosts back to their last working
-    /// version. The failed hosts roll back immediately, and the others follow in batches
+    /// version. The failed hosts roll back first, and then the others, in batches if you pass
+    /// --batch
     #[arg(long, requires = "release", help_heading = RELEASE)]
     pub(crate) undo_on_failure: bool,
     /// Time limit of --exec-after
@@ -175,7 +175,7 @@ pub(crate) struct TransferArgs {
     #[arg(long, help_heading = SPEED)]
     pub(crate) allow_changing: bool,
     /// Time limit for each transfer, such as 90s or 1h30m. 0 means no limit, which is the default.
-    /// Even without a limit, a transfer fails if it stops making progress
+    /// Even without a limit, a transfer times out if it stops making progress
     #[arg(long, value_name = "TIME", value_parser = parse::duration, help_heading = SPEED)]
     pub(crate) timeout: Option<Duration>,
     /// Maximum number of consecutive attempts to resume after a lost connection

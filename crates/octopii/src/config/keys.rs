@@ -89,8 +89,9 @@ keys! { |draft, value|
         /// The only value is `synced`: a node always syncs its log to disk before it acknowledges a
         /// write.
         "durability" => value.synced()?;
-        /// Type of the network: `loopback`, `lan` or `wan`. By default, a node uses `loopback` if
-        /// it listens on a loopback address, and `lan` otherwise.
+        /// Type of the network, which selects the default timeouts and packet size: `loopback`,
+        /// `lan` or `wan`. By default, a node uses `loopback` if it listens on a loopback address,
+        /// and `lan` otherwise.
         "profile" => draft.config.set_profile(value.word()?);
         /// PEM file with the node's certificate and key. The environment variable for this setting
         /// is `OCTOPII_NODE_IDENTITY`.
@@ -217,8 +218,9 @@ keys! { |draft, value|
     /// back to TCP when UDP does not work. If unset, the node uses `auto`.
     settings.endpoint.transport = value.word()?;
     /// Let a large transfer on a fast local network [switch from UDP to
-    /// TCP](../operations/fast-networks.md), which uses less CPU time. One of the two nodes must
-    /// set `endpoint.tcp`.
+    /// TCP](../operations/fast-networks.md), which uses less CPU time. For a transfer between two
+    /// nodes, one of them must also set `endpoint.tcp`. Commands such as `send` open a TCP port
+    /// themselves.
     settings.endpoint.bulk_tcp = value.flag()?;
 
     /// Interval between the leader's heartbeats. This is also how long the leader waits for the
@@ -275,8 +277,8 @@ keys! { |draft, value|
     settings.wal.max_entry = Some(value.size(32 << 20..=64 << 20)?);
 
     /// Maximum number of watches on one node. If one client watches the same keys several times,
-    /// that counts as one watch. A watch on very long keys counts as several: one more for each KiB
-    /// in the keys that start and end its range.
+    /// that counts as one watch. A watch on very long keys counts as several: each KiB in the start
+    /// and end keys of its range adds one.
     settings.watches.max = value.number(COUNT)?;
     /// How many bytes of changes each watch buffers until your program reads them. If the buffer
     /// overflows, the watch fetches those changes again later. This setting applies in the process
@@ -325,8 +327,8 @@ keys! { |draft, value|
     /// one, and the client does not retry while the budget is empty. This protects a failing peer
     /// from a flood of retries.
     settings.client.retry.budget = value.number(..)?;
-    /// How much each successful call adds to the retry budget (`client.retry.budget`). With 0.1,
-    /// ten successful calls earn one retry.
+    /// How many retries each successful call adds to the retry budget (`client.retry.budget`). With
+    /// 0.1, ten successful calls earn one retry.
     settings.client.retry.deposit = value.fraction()?;
     /// Number of retries that are added to the retry budget every second.
     settings.client.retry.refill_per_second = value.fraction()?;
