@@ -48,8 +48,8 @@ fn read_at_start(path: &Path) -> Result<BTreeSet<Entry>, Failure> {
         // A service can have the home of another user, in which it has never stored anything.
         Err(e) if e.kind() != io::ErrorKind::InvalidData && !path.exists() => {
             tracing::warn!(
-                "cannot keep revocations in {} ({e}): set OCTOPII_STATE_DIR to a writable \
-                 directory",
+                "cannot store certificate revocations in {} ({e}): set OCTOPII_STATE_DIR to a \
+                 writable directory",
                 path.display()
             );
             Ok(BTreeSet::new())

@@ -105,7 +105,7 @@ fn check_conditions(parts: &Parts) -> Result<(), ApiError> {
 fn idempotency_key(parts: &Parts) -> Result<Option<Vec<u8>>, ApiError> {
     let Some(key) = parts.headers.get("idempotency-key") else { return Ok(None) };
     if !(1..=255).contains(&key.len()) {
-        return Err(ApiError::invalid("an Idempotency-Key must be 1 to 255 characters long"));
+        return Err(ApiError::invalid("an Idempotency-Key must be 1 to 255 bytes long"));
     }
     Ok(Some(key.as_bytes().to_vec()))
 }

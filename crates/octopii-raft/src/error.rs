@@ -74,7 +74,8 @@ pub enum StartError {
     Config(String),
     /// The write-ahead log acknowledges writes before it syncs them.
     #[error(
-        "consensus needs a log with Durability::Synced: otherwise a crash could undo votes and commands that other members rely on"
+        "consensus needs a write-ahead log with Durability::Synced: otherwise a crash could undo \
+         votes and commands that other members rely on"
     )]
     NotSynced,
     /// The newest snapshot cannot be used.
@@ -194,7 +195,8 @@ pub enum ConsensusError {
     /// members have forgotten a client that was active after that entry, they cannot tell whether
     /// the command is a copy, and do not apply it.
     #[error(
-        "no quorum confirmed the request within {waited:?} ({last}); a change may still take effect"
+        "no quorum confirmed the request within {waited:?} (last error: {last}); a change may \
+         still take effect"
     )]
     NoQuorum {
         /// Duration of the wait.

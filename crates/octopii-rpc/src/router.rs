@@ -363,7 +363,10 @@ fn raw_body(request: Request) -> Result<(Context, Bytes), Status> {
 }
 
 fn mismatch() -> Status {
-    Status::new(Code::Internal, "a middleware changed the shape of the request")
+    Status::new(
+        Code::Internal,
+        "a middleware layer replaced a single request with a stream, or the reverse",
+    )
 }
 
 fn whole<Req: DeserializeOwned>(

@@ -64,10 +64,12 @@ impl Options {
             }
             lists.insert(name.to_owned(), content);
         }
-        lists
-            .get(name)
-            .cloned()
-            .ok_or_else(|| io::Error::other("the local command did not send this file to the host"))
+        lists.get(name).cloned().ok_or_else(|| {
+            io::Error::other(
+                "the host needs this file list or filter file, but the local command did not send \
+                 it",
+            )
+        })
     }
 }
 

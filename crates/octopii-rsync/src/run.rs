@@ -447,7 +447,7 @@ impl Host<'_> {
             if status.code == Code::DeadlineExceeded && self.limit.is_some() {
                 return Err(Error::new(
                     ExitCode::TIMEOUT,
-                    "the host has not answered within the --timeout",
+                    "the host did not answer within the --timeout",
                 ));
             }
             tokio::time::sleep(PAUSE).await;

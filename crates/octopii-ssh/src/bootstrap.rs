@@ -165,7 +165,7 @@ impl Dialogue {
                     true => io::ErrorKind::UnexpectedEof.into(),
                     // For example, the shell of an account without logins.
                     false => io::Error::other(format!(
-                        "the host has not run the command that starts Octopii, but printed \
+                        "the host did not run the command that starts Octopii, and instead printed \
                          {last:?}"
                     )),
                 });

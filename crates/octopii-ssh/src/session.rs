@@ -196,7 +196,7 @@ impl Session {
         if failures.iter().all(|failure| failure.kind() == ErrorKind::Unreachable) {
             return Err(Error::unreachable("no host could be reached"));
         }
-        Err(Error::failed("no host is ready for the transfer"))
+        Err(Error::failed("cannot start the transfer on any of the hosts"))
     }
 
     /// Returns the local node.

@@ -295,8 +295,8 @@ pub async fn write_value<T: Serialize>(
     let encoded = Bincode::encode(value).map_err(io::Error::other)?;
     if encoded.len() > MAX_JOB {
         return Err(io::Error::other(
-            "the description of the transfer is larger than 256 MiB: split the transfer into \
-             several commands",
+            "the paths and options of this command take up more than 256 MiB: split the transfer \
+             into several commands",
         ));
     }
     stream.write_all(&[&(encoded.len() as u32).to_le_bytes(), &encoded[..]].concat()).await

@@ -73,7 +73,8 @@ pub enum ConnectError {
     NotAnAddress(#[from] NotAnAddress),
     /// No answer in time.
     #[error("no answer from {0}: check that a node runs there, and that its firewall permits UDP \
-         port {port}. If the node runs with --tcp, the firewall can permit TCP instead", port = .0.port())]
+             port {port}. If the node runs with --tcp, the firewall can permit TCP instead",
+            port = .0.port())]
     Unreachable(SocketAddr),
     /// Only TCP is allowed, and no node answers there.
     #[error("no answer from {addr} over TCP ({reason}): start that node with --tcp, and let TCP \

@@ -14,8 +14,9 @@ pub enum Error {
     /// A write or a sync failed, and the log stopped. Pending operations may or may not be on disk;
     /// opening the log again shows which. Operations acknowledged before are unaffected.
     #[error(
-        "the log stopped because the disk failed to {operation}: {reason}. Operations that were \
-         not yet acknowledged may or may not be on disk: check the disk, then open the log again"
+        "the write-ahead log stopped because the disk failed to {operation}: {reason}. Operations \
+         that were not yet acknowledged may or may not be on disk: check the disk, then open the \
+         log again"
     )]
     Poisoned {
         /// The failed step.
@@ -26,13 +27,16 @@ pub enum Error {
     /// The disk has no space for the log. This operation and all others of its commit are not in
     /// the log. Acknowledged operations are. Purging still works. Appending works again when there
     /// is space.
-    #[error("no space left for the log: {reason}; purge entries or free space, then try again")]
+    #[error(
+        "no space left for the write-ahead log: {reason}; purge entries or free space, then try \
+         again"
+    )]
     StorageFull {
         /// Error of the file system.
         reason: Arc<io::Error>,
     },
     /// The entry exceeds [`Options::max_entry`](crate::Options::max_entry). Nothing was appended.
-    #[error("an entry of {len} bytes is over the limit of {limit}; split it")]
+    #[error("a write-ahead log entry of {len} bytes is over the limit of {limit}; split it")]
     EntryTooLarge {
         /// Size of the entry in bytes.
         len: usize,
@@ -110,7 +114,7 @@ pub enum Error {
         topic: String,
     },
     /// The log was closed.
-    #[error("the log is closed; open it again")]
+    #[error("the write-ahead log is closed; open it again")]
     Closed,
     /// An acknowledged entry does not match its checksum.
     #[error("acknowledged data is damaged: {0}")]
@@ -145,8 +149,8 @@ impl Error {
 #[non_exhaustive]
 pub enum OpenError {
     /// Another process, or another handle in this process, has opened the log.
-    #[error("the log in {dir} is locked by another process or handle; stop that process or close \
-         that handle first", dir = dir.display())]
+    #[error("the write-ahead log in {dir} is locked by another process or handle; stop that \
+        process or close that handle first", dir = dir.display())]
     Locked {
         /// Directory of the log.
         dir: PathBuf,

@@ -245,7 +245,7 @@ fn contents(
         }
     };
     if header.first_frame.wrapping_add(contents.frames) != next.first_frame {
-        let detail = "its frame numbers do not continue in the next segment";
+        let detail = "the sequence numbers of its writes do not continue in the next segment file";
         return Err(damaged(file, next.predecessor_end, detail, Vec::new()));
     }
     Ok(contents)

@@ -226,7 +226,7 @@ impl DataDir {
         let releasing = executor.spawn(async move { drop(lock.write_owned().await.take()) });
         if executor.timeout(limit, releasing).await.is_none() {
             tracing::warn!(
-                "{} remains in use until a pending write has finished",
+                "the data directory {} stays locked until a pending write has finished",
                 self.path.display()
             );
         }

@@ -33,7 +33,10 @@ pub enum StartError {
     #[error(transparent)]
     Bind(#[from] BindError),
     /// The current authority could not sign the revocations of an earlier authority.
-    #[error("the current authority could not sign the revocations of an earlier authority: {0}")]
+    #[error(
+        "cannot carry the revocations of the previous certificate authority over to the current \
+         one: {0}"
+    )]
     RevocationsNotSigned(#[from] octopii_transport::RevokeError),
     /// The write-ahead log cannot be opened.
     #[error("{}", log_failure(.0))]
@@ -130,9 +133,10 @@ pub enum DataDirError {
     },
     /// The log is missing, or another log is in its place.
     #[error(
-        "{} does not contain the log of node {node}: the log was deleted or replaced, or its volume is not mounted. If \
-         the log is lost, remove this node (`octopii cluster remove {node}`) and join again with a new id and an empty data \
-         directory. Never restore a copy of the log: it could undo acknowledged changes", path.display()
+        "{} does not contain the Raft log of node {node}: the log was deleted or replaced, or its \
+         volume is not mounted. If the log is lost, remove this node (`octopii cluster remove \
+         {node}`) and join again with a new id and an empty data directory. Never restore a copy \
+         of the log: it could undo acknowledged changes", path.display()
     )]
     LogLost {
         /// Expected path of the log.
@@ -240,8 +244,9 @@ pub enum JoinClusterError {
     Join(#[from] JoinError),
     /// The role of the token does not permit consensus. The token was not used.
     #[error(
-        "the token has the role {role}, but consensus requires the role member: use another token (`octopii token create --role \
-         member`), or run without consensus (`consensus = false` in the configuration)"
+        "the join token has the role {role}, but consensus requires the role member: use another \
+         token (`octopii token create --role member`), or run without consensus (`consensus = \
+         false` in the configuration)"
     )]
     RoleNotPermitted {
         /// Role of the token.
@@ -259,7 +264,7 @@ pub enum JoinClusterError {
     /// The token was for another node than the one in the data directory. The token is now used up,
     /// and the node's identity is unchanged.
     #[error(
-        "the token was for node {found}, and is now used up: create a token for this node \
+        "the join token was for node {found}, and is now used up: create a token for this node \
          (`octopii token create --role client --id {expected}`)"
     )]
     OtherNode {
@@ -276,8 +281,8 @@ fn log_failure(error: &OpenError) -> String {
     match error {
         OpenError::Damaged(damage) => {
             format!(
-                "the log is damaged: {damage}; remove this node from the cluster, and join again \
-                 under a new id"
+                "the write-ahead log is damaged: {damage}; remove this node from the cluster, and \
+                 join again under a new id"
             )
         }
         other => other.to_string(),

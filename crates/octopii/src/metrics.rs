@@ -239,9 +239,10 @@ impl OctopiiNode {
         Err(NotReady::ReadFailed(
             match status.committed.unwrap_or(0).saturating_sub(status.applied.unwrap_or(0)) {
                 0 => format!(
-                    "no majority has confirmed the leader within {limit:?}; see `octopii cluster status`"
+                    "this node cannot serve reads: no majority confirmed the leader within \
+                     {limit:?}; see `octopii cluster status`"
                 ),
-                lag => format!("the node is catching up, and has {lag} entries to apply"),
+                lag => format!("the node is catching up, and has {lag} Raft log entries to apply"),
             },
         ))
     }

@@ -28,7 +28,8 @@ const TICKET: &str = "Printed tickets";
 #[derive(Debug, Clone, Args)]
 #[command(
     override_usage = "octopii send [OPTIONS] <PATH>... <[USER@]HOST:DIR>...\n       octopii send [OPTIONS] --from <HOST> <PATH>... <[USER@]HOST:DIR>...\n       octopii send [OPTIONS] <PATH>... [TICKET]\n       octopii send [OPTIONS] <PATH>... <PEER>...\n       octopii send [OPTIONS] <PATH>... --to-all\n       octopii send [OPTIONS] --exec <COMMAND> <NAME> [HOST:DIR | TICKET | PEER]",
-    after_help = "Both `site` and `site/` are copied to DIR/site. For another name, use --as.\nFor sudo on the host, use: octopii rsync --rsync-path='sudo rsync'"
+    after_help = "Both `site` and `site/` are copied to DIR/site. For another name, use --as.\nFor \
+        sudo on the host, use: octopii rsync --rsync-path='sudo rsync'"
 )]
 pub(crate) struct Send {
     /// The files and directories to send, followed by the destination, which is one of:

@@ -261,7 +261,7 @@ async fn revoke(
                 output.line(format_args!("still valid for node {id}: {}", certificate_line(other)));
             }
             output.line(format_args!(
-                "`{}` revokes all of them, and bans the node permanently",
+                "`{}` revokes all of these certificates, and bans the node permanently",
                 CommandLine::new("cluster revoke")
                     .arg(id)
                     .typed(|name| matches!(name, "node" | "identity" | "authority"))
@@ -329,8 +329,8 @@ async fn issued(client: &Client, output: Output, id: Option<NodeId>) -> Result<(
     }
     if list.dropped > 0 {
         output.line(format_args!(
-            "{} older certificates are not listed, because they were dropped from the record to \
-             make room for newer ones",
+            "{} older certificates are not listed, because the issuing node has dropped them from \
+             its records to make room for newer ones",
             list.dropped
         ));
     }

@@ -17,7 +17,8 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<HttpTokenCommand>) -> R
         HttpTokenCommand::Create { name, role, ttl, read_only, prefixes, releases } => {
             if role == PeerRole::Member {
                 return Err(Failure::failed(
-                    "a token cannot have the permissions of a node: use --role client or operator",
+                    "an HTTP token cannot have the permissions of a node: use --role client or \
+                     operator",
                 ));
             }
             let mut request = HttpTokenRequest::default();
@@ -62,7 +63,9 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<HttpTokenCommand>) -> R
             // The message does not repeat the argument, which can be the secret by mistake.
             let list = CommandLine::new("http-token list").same_peers();
             let missing = || {
-                Failure::failed(format!("there is no token with this id; `{list}` shows all ids"))
+                Failure::failed(format!(
+                    "there is no HTTP token with this id; `{list}` shows all ids"
+                ))
             };
             if !client
                 .revoke_http_token(u64::from_str_radix(&id, 16).map_err(|_| missing())?)

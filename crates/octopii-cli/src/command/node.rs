@@ -126,7 +126,8 @@ async fn join(
             // A member must keep running, because the quorum may depend on it.
             Err(e) if node.consensus_status().is_some_and(|status| !status.members.is_empty()) => {
                 tracing::warn!(
-                    "the join is incomplete: {}; see `octopii cluster status`",
+                    "this node is a member of the cluster, but a later step of joining failed: {}; \
+                     see `octopii cluster status`",
                     e.message
                 );
             }

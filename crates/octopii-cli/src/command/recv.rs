@@ -109,8 +109,9 @@ fn prepare(args: &mut Recv) -> Result<Option<Meeting>, Failure> {
         "--http does not work with a ticket or with --stdout",
     )?;
     let meeting = if ticket.is_none() && (args.bind.is_some() || identity.is_some() || has_http) {
-        let message = "--advertise applies only when this command prints a ticket: use --listen \
-            instead of --bind and --identity";
+        let message = "--advertise applies only when this command prints a ticket, and it prints \
+            none with --bind, --identity or --http: leave out either --advertise or those options. \
+            With a ticket, --listen sets the address to listen on";
         forbid(args.issued.advertise.is_some(), message)?;
         check_bind("recv", std::slice::from_ref(&args.dir), args.bind.unwrap_or(LOCAL), identity)?;
         None

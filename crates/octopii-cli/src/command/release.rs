@@ -287,12 +287,14 @@ async fn warn_of_followers(releases: &Releases, name: &str, args: &SwitchArgs) {
     } else if release.followers().is_empty() && release.rollout().is_some_and(|it| it.is_open()) {
         tracing::warn!(
             target: ADVICE,
-            "no follower is running, so the rollout waits for the first follower to start"
+            "no follower is running, so the rollout waits until you start one with `octopii \
+             release follow`"
         );
     } else if release.followers().is_empty() {
         tracing::warn!(
             target: ADVICE,
-            "no follower is running, so the version became current immediately, without batches"
+            "no follower is running for this release, so the version became current immediately, \
+             without batches"
         );
     }
 }

@@ -64,7 +64,7 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<TokenCommand>) -> Resul
         TokenCommand::Revoke { id } => {
             if !client.revoke_token(&id).await? {
                 return Err(Failure::failed(format!(
-                    "there is no token {id}; `{}` shows all tokens",
+                    "there is no join token {id}; `{}` shows all tokens",
                     CommandLine::new("token list").same_peers()
                 )));
             }

@@ -29,7 +29,7 @@ fn backup_leaves_a_damaged_node() {
         fs::File::options().write(true).open(home.path().join("1/state/store/keyspaces/1/blobs/0"));
     blobs.unwrap().write_all_at(b"y", 10_000).unwrap();
 
-    let cause = format!("{a}: the node cannot read its state");
+    let cause = format!("{a}: the node cannot read its copy of the replicated data");
     failed(&run(format!("kv list --node {a}")), 4, &cause);
     let refused = run(format!("cluster backup second --node {a}"));
     assert!(refused.status.code() == Some(4) && stderr(&refused).contains(&cause), "{refused:?}");

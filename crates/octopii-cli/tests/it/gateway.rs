@@ -60,7 +60,11 @@ fn up_provides_a_token_and_operators_manage_more() {
     assert!(ask_with(&nodes[2], &token, "PUT /v1/kv/app/a", "").contains("403"));
     let list = succeeded(&home.run(&["http-token", &node, "list"]));
     let row = list.lines().find(|row| row.ends_with("read app/")).unwrap();
-    failed(&home.run(&["http-token", &node, "revoke", token.trim()]), 1, "no token with this id");
+    failed(
+        &home.run(&["http-token", &node, "revoke", token.trim()]),
+        1,
+        "no HTTP token with this id",
+    );
     succeeded(&home.run(&["http-token", &node, "revoke", &row[..16]]));
     assert!(ask_with(&nodes[0], &token, "PUT /v1/kv/app/a", "").contains("HTTP/1.1 40"));
     assert!(!succeeded(&home.run(&["http-token", &node, "list"])).contains("app/"));

@@ -121,7 +121,7 @@ fn node_joins_with_token_and_rotates_its_key() {
     cluster.node = Cluster::start_first(&cluster.home, &cluster.first);
     node = cluster.home.start(&join);
     let third = ["node", "--join", "token", "--bind", "127.0.0.1:0", "--data-dir", "three"];
-    failed(&cluster.home.run(&third), 1, "has used this token");
+    failed(&cluster.home.run(&third), 1, "has used this join token");
     assert_eq!(cluster.tokens()[0]["state"], "used");
 
     // The running node accepts a new key, and an identity file that the user replaces.
@@ -175,7 +175,7 @@ fn node_joins_with_token_and_rotates_its_key() {
         "octopii cluster revoke {id} --node {} --identity octopii-operator.pem",
         cluster.first
     );
-    assert!(shown.contains(&format!("`{command}` revokes all of them")), "{shown}");
+    assert!(shown.contains(&format!("`{command}` revokes all of these certificates")), "{shown}");
     let revoked: Vec<_> = issued(&[&id]).iter().map(|entry| entry["revoked"] == true).collect();
     assert_eq!(revoked, [true, false]);
     succeeded(&cluster.operator(&["cluster", "revoke", &id]));
@@ -309,10 +309,10 @@ fn tokens_are_listed_revoked_and_bound_to_a_role() {
     let ids: Vec<_> =
         cluster.tokens().iter().map(|t| t["id"].as_str().unwrap().to_owned()).collect();
     succeeded(&cluster.operator(&["token", "revoke", &ids[1]]));
-    failed(&cluster.operator(&["token", "revoke", &ids[1]]), 1, "there is no token");
+    failed(&cluster.operator(&["token", "revoke", &ids[1]]), 1, "there is no join token");
     cluster.write("withdrawn", &withdrawn);
     let join = |file, dir| ["node", "--join", file, "--bind", "127.0.0.1:0", "--data-dir", dir];
-    failed(&cluster.home.run(&join("withdrawn", "w")), 1, "does not accept this token");
+    failed(&cluster.home.run(&join("withdrawn", "w")), 1, "does not accept this join token");
 
     // A client certificate allows neither membership nor administration.
     let _client = cluster.client(&client, "c");
@@ -420,7 +420,7 @@ fn expired_node_names_the_way_to_its_next_certificate() {
         cluster.write("app.token", &token);
     };
     renew("8");
-    failed(&cluster.home.run(&join), 1, "the token was for node 8");
+    failed(&cluster.home.run(&join), 1, "the join token was for node 8");
     renew("7");
     assert_eq!(cluster.home.start(&join).line()["node"], 7);
     let replace = || {

@@ -417,7 +417,7 @@ fn follower_reports_log_failure() {
     }
     let output = third.wait_with_output().unwrap();
     assert!(ended, "the limit was never reached");
-    failed(&output, 1, "no space left for the log");
+    failed(&output, 1, "no space left for the write-ahead log");
 }
 
 #[test]

@@ -25,7 +25,11 @@ fn configuration_and_keys_can_come_from_pipes() {
         format!("cluster remove {address} --node {address} --identity <(cat octopii-operator.pem)");
     let refusal = stderr(&shell(&remove).output().unwrap());
     assert!(refusal.contains("voter") && !refusal.contains("/dev/fd"), "{refusal}");
-    failed(&shell("node --config <(false)").output().unwrap(), 1, "the pipe has delivered nothing");
+    failed(
+        &shell("node --config <(false)").output().unwrap(),
+        1,
+        "the pipe closed without any data",
+    );
 }
 
 #[test]

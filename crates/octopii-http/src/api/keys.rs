@@ -33,7 +33,8 @@ pub(super) struct Found {
 /// Reads a key
 #[utoipa::path(
     get, path = "/v1/kv/{key}", tag = "keys", operation_id = "get_key",
-    params(("key" = String, Path, min_length = 1), ("raw" = Option<bool>, Query, description = "Return the value as raw bytes, instead of JSON")),
+    params(("key" = String, Path, min_length = 1), ("raw" = Option<bool>, Query,
+        description = "Return the value as raw bytes, instead of JSON")),
     responses((status = 200, description = "The key", content((Found = "application/json"), ("application/octet-stream"))))
 )]
 pub(super) async fn get(

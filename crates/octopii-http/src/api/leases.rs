@@ -132,7 +132,8 @@ pub(super) async fn lock(caller: Caller, uri: Uri, body: Body) -> Result<Json<Lo
         ApiError::new(
             StatusCode::CONFLICT,
             "lock_held",
-            "another lease holds the lock: set wait_ms to wait for the lock",
+            "another lease holds the lock, and did not release it within wait_ms (default: 0): try \
+             again, or wait longer",
         )
     };
     Ok(Json(Lock { key, token: Id(token.ok_or_else(held)?) }))
@@ -194,7 +195,9 @@ pub(super) struct Unlocked {
 #[utoipa::path(
     delete, path = "/v1/locks/{name}", tag = "leases",
     params(("name" = String, Path, min_length = 1), ("lease" = Id, Query), ("token" = Id, Query)),
-    responses((status = 200, description = "The lock was released. You also get 200 if the lease or the fencing token does not match, but then the lock is left as it is", body = Unlocked))
+    responses((status = 200,
+        description = "The lock was released. You also get 200 if the lease or the fencing token \
+            does not match, but then the lock is left as it is", body = Unlocked))
 )]
 pub(super) async fn unlock(caller: Caller, uri: Uri) -> Result<Json<Unlocked>, ApiError> {
     let [lease, token] = query(&uri, ["lease", "token"])?;

@@ -148,7 +148,8 @@ fn parts(uri: &Uri) -> Result<(String, Vec<u8>, Vec<u8>), ApiError> {
 
 async fn open(caller: &Caller, uri: &Uri) -> Result<(Held, Vec<u8>), ApiError> {
     let (name, version, path) = parts(uri)?;
-    let invalid = || ApiError::invalid("the version must be a number or `current`");
+    let invalid =
+        || ApiError::invalid("the release version in the URL must be a number or `current`");
     let version =
         (version != b"current").then(|| parse_number(&version).ok_or_else(invalid)).transpose()?;
     Ok((caller.open_version(&name, version).await?, path))
@@ -157,7 +158,9 @@ async fn open(caller: &Caller, uri: &Uri) -> Result<(Held, Vec<u8>), ApiError> {
 /// Lists the releases that the token can read
 #[utoipa::path(
     get, path = "/v1/releases", tag = "releases",
-    responses((status = 200, description = "The releases. The `followers` field of each release is left empty", body = ReleaseList))
+    responses((status = 200,
+        description = "The releases. The `followers` field of each release is left empty",
+        body = ReleaseList))
 )]
 pub(super) async fn list_releases(caller: Caller, uri: Uri) -> Result<Response, ApiError> {
     let [] = query(&uri, [])?;

@@ -69,7 +69,9 @@ pub(super) struct Committed {
     post, path = "/v1/txn", tag = "keys",
     params(("Idempotency-Key" = Option<String>, Header, nullable = false, min_length = 1, max_length = 255)),
     request_body = Steps,
-    responses((status = 200, description = "The transaction ran. The field `succeeded` says whether its conditions were met", body = Committed))
+    responses((status = 200,
+        description = "The transaction ran. The field `succeeded` says whether its conditions were \
+            met", body = Committed))
 )]
 pub(super) async fn commit(caller: Caller, uri: Uri, body: Body) -> Result<Response, ApiError> {
     let [] = query(&uri, [])?;

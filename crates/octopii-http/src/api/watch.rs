@@ -46,8 +46,12 @@ pub(super) struct Event {
     params(
         ("prefix" = Option<String>, Query),
         ("key" = Option<String>, Query, description = "Watch one key instead of a prefix"),
-        ("from" = Option<Id>, Query, description = "First revision to report. By default, the watch reports only future changes"),
-        ("Last-Event-ID" = Option<Id>, Header, description = "To resume a watch, the last event id that you received. Overrides `from`"),
+        ("from" = Option<Id>, Query,
+            description = "First revision to report. By default, the watch reports only future \
+                changes"),
+        ("Last-Event-ID" = Option<Id>, Header,
+            description = "To resume a watch, the last event id that you received. Overrides \
+                `from`"),
     ),
     responses((status = 200, description = "An endless stream", content(("text/event-stream"))))
 )]

@@ -121,7 +121,8 @@ impl Text {
             .value(verdict.expiring_tokens);
         self.gauge(
             "certificates_expiring",
-            "Certificates of this node, its HTTP port and its connected clients that expire soon, which normally means within 7 days.",
+            "Certificates of this node, its HTTP port and its connected clients that expire soon, \
+             which normally means within 7 days.",
         )
         .value(verdict.expiring_certificates);
         // Only the leader hears from all members.
@@ -249,8 +250,12 @@ impl Text {
             "Disk space that the key-value store uses, not counting the write-ahead log.",
         )
         .value(bytes);
-        self.gauge("store_room_bytes", "Free disk space, minus the space that the key-value store reserves for compacting its files. At 0, the store on this node cannot grow.")
-            .value(room);
+        self.gauge(
+            "store_room_bytes",
+            "Free disk space, minus the space that the key-value store reserves for compacting its \
+             files. At 0, the store on this node cannot grow.",
+        )
+        .value(room);
     }
 
     /// Reports only sums, because a scrape needs no token and must not reveal names.

@@ -50,7 +50,7 @@ impl StallLimit {
             if since.elapsed() >= STALL_TIMEOUT {
                 return Poll::Ready(Err(io::Error::new(
                     io::ErrorKind::TimedOut,
-                    "the client does not read its response",
+                    "the HTTP client has stopped reading the response",
                 )));
             }
         }

@@ -115,7 +115,13 @@ fn read(certificate: &Path, key: &Path) -> Result<Loaded, HttpError> {
         .with_safe_default_protocol_versions()
         .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain.clone(), secret))
         .map_err(|e| {
-            failed(key, &format!("this key is not usable with {}: {e}", certificate.display()))
+            failed(
+                key,
+                &format!(
+                    "this private key is not usable with the certificate {}: {e}",
+                    certificate.display()
+                ),
+            )
         })?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(Loaded { acceptor: Arc::new(config).into(), chain })

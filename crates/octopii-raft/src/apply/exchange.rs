@@ -54,7 +54,8 @@ impl SharedMachine {
         }
         current().ok_or_else(|| {
             io::Error::other(format!(
-                "no snapshot contains entry {last} yet: this node is behind, or its disk is full"
+                "cannot provide a snapshot that includes Raft log entry {last}: this node is \
+                 behind, or its disk is full"
             ))
         })
     }

@@ -119,8 +119,8 @@ impl ReplicatedState {
             }
             EntryPayload::Normal(Commands::Newer { kind, .. }) => {
                 return Err(io::Error::other(format!(
-                    "entry {} has the kind {kind}, which only a newer version of Octopii can \
-                     read: start this node with that version",
+                    "Raft log entry {} has the kind {kind}, which only a newer version of Octopii \
+                     can read: start this node with that version",
                     entry.log_id.index
                 )));
             }

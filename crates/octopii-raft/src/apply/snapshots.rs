@@ -65,7 +65,7 @@ impl SharedMachine {
                 self.snapshot_written.notify_one();
             }
             Err(error) if !had_failed => tracing::warn!(
-                "cannot write a snapshot, so the log keeps growing; this node will try again \
+                "cannot write a snapshot, so the Raft log keeps growing; this node will try again \
                  after more log entries: {error}"
             ),
             Err(_) => {}
@@ -200,9 +200,10 @@ impl SharedMachine {
     ) -> Result<VerifiedSnapshot, SnapshotError> {
         let verified = file::open(&**self.store.vfs(), path)?;
         let what = if verified.header.meta != *meta {
-            "its metadata differs from the announced metadata"
+            "its header does not match the snapshot that the sending member announced"
         } else if verified.header.is_store && !self.is_on_disk {
-            "it belongs to a state machine on disk, but this node runs one in memory"
+            "it was written by a state machine that stores its state on disk, but this node's \
+             state machine stores its state in memory"
         } else if let Err(reason) =
             check_types(self.typed.as_deref(), &verified.header.version.types)
         {

@@ -311,8 +311,8 @@ impl SharedMachine {
             let state = state.map_err(ConsensusError::stopped)?;
             let state = state.ok_or_else(|| {
                 Rejected::new(
-                    "this request needs a state machine on disk, but this cluster replicates a \
-                     state machine in memory",
+                    "this request needs a state machine on disk, such as the key-value store, but \
+                     this cluster stores its state in memory",
                 )
             })?;
             Ok(read(&state).map_err(MachineError::Io)?)

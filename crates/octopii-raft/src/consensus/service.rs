@@ -109,7 +109,7 @@ impl Service {
         if !vote.committed {
             return Err(refused(
                 Code::PermissionDenied,
-                "the sender of these entries is not an elected leader".to_owned(),
+                "refusing Raft log entries from a node that is not an elected leader".to_owned(),
             ));
         }
         self.dead_leader.record_sign_of_life();
@@ -130,7 +130,10 @@ impl Service {
             }
         };
         if !self.machine.can_store(&request.entries).await {
-            return Err(Status::new(Code::Unavailable, "the disk has no space for these entries"));
+            return Err(Status::new(
+                Code::Unavailable,
+                "the disk has no space for new Raft log entries",
+            ));
         }
         let last = last_log_id(&request);
         let mut appended = pin!(muted(self.local.raft.append_entries(request)));
@@ -241,7 +244,9 @@ impl Service {
         let Some(path) = self.received.take(context.peer.node_id, &digest) else {
             return Err(Status::new(
                 Code::NotFound,
-                "the snapshot has not arrived: send its file first".to_owned(),
+                "cannot install the leader's snapshot, because this node has not received the \
+                 snapshot file"
+                    .to_owned(),
             ));
         };
         // A replaced leader must not interrupt the snapshot of its successor.

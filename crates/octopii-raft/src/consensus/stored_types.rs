@@ -109,8 +109,8 @@ async fn check_entries(
                 .try_for_each(|command| typed.check(&command.payload, true))
                 .map_err(|reason| {
                     format!(
-                        "in entry {index}, {reason}. Start this node with the types that wrote \
-                         the entry, or with a migration from those types"
+                        "in Raft log entry {index}, {reason}. Start this node with the types that \
+                         wrote the entry, or with a migration from those types"
                     )
                 }),
             Commands::Batch(_) | Commands::Legacy(_) if !is_marked && commands.peek().is_some() => {
@@ -125,10 +125,10 @@ async fn check_entries(
                     })
                     .map_err(|reason| {
                         format!(
-                            "in entry {index}, {reason}. If the data belongs to another program, \
-                             start that program. If the types have changed, start every member \
-                             once with the previous types, or with a migration from those types. \
-                             If the command in this entry was never valid, start once with \
+                            "in Raft log entry {index}, {reason}. If the data belongs to another \
+                             program, start that program. If the types have changed, start every \
+                             member once with the previous types, or with a migration from those \
+                             types. If the command in this entry was never valid, start once with \
                              `ReplicaBuilder::reject_undecodable_commands`"
                         )
                     })

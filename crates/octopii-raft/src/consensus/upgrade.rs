@@ -65,7 +65,7 @@ impl Inner {
                 self.leader.ask(&LeaderRequest::Upgrade(newest.to_vec()), deadline).await?
             else {
                 return Err(ConsensusError::stopped(
-                    "unexpected answer to a request for an upgrade",
+                    "unexpected answer to a request to upgrade the cluster's data formats",
                 ));
             };
             let mut applied = machine.applied();
@@ -74,7 +74,8 @@ impl Inner {
             };
             timeout_at(deadline, applying).await.map_err(|_| ConsensusError::NoQuorum {
                 waited,
-                last: "this node has not yet applied the log entry that sets the cluster version"
+                last: "this node is behind: it has not yet applied the upgrade of the cluster's \
+                    data formats"
                     .to_owned(),
             })?;
             if let Some(obstacle) = obstacle {

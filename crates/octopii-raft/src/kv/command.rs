@@ -38,7 +38,8 @@ impl<'a> StoreCommand<'a> {
         match bytes.first() {
             Some(tag @ LATER..=250) if u32::from(tag - LATER) > cluster_version => {
                 Err(Rejected::new(format_args!(
-                    "the command needs cluster version {}, which is newer than {cluster_version}: upgrade every member",
+                    "the command needs cluster version {}, but the cluster still uses the data \
+                     formats of cluster version {cluster_version}: upgrade every member",
                     tag - LATER
                 )))
             }

@@ -243,8 +243,8 @@ fn change(
     // silently.
     if state.revision() == FIRST_REVISION && (KEY_LIMIT + 1..=64 << 10).contains(&key.len()) {
         return Err(damaged(format!(
-            "the log, written by an earlier version of Octopii, has a key of more than {KEY_LIMIT} \
-             bytes"
+            "the Raft log, written by an earlier version of Octopii, has a key of more than \
+             {KEY_LIMIT} bytes"
         ))
         .into());
     }

@@ -83,7 +83,7 @@ impl StoreCaller {
                     code,
                     format!(
                         "a certificate with restricted permissions can write only when every \
-                         member runs 0.1.2 or later: {error}"
+                         member runs Octopii 0.1.2 or later: {error}"
                     ),
                 )
             })?;
@@ -120,10 +120,10 @@ impl StoreCaller {
         {
             Ok(reply) => Ok(reply.into_vec().into()),
             Err(TokenRefusal::ForeignKey) => denied(
-                "a key in this request is attached to a lease of another holder: wait until \
-                 that lease expires or is revoked",
+                "a key in this request is attached to a lease of another holder, that is, of \
+                 another client: wait until that lease expires or is revoked",
             ),
-            Err(_) => denied("the lease belongs to another holder: request one of your own"),
+            Err(_) => denied("the lease belongs to another client: request a lease of your own"),
         }
     }
 

@@ -76,7 +76,7 @@ pub(crate) fn encode(entry: &Entry) -> Bytes {
 /// Decodes an entry. The application's bytes share the memory of `bytes`.
 pub(crate) fn decode(mut bytes: Bytes) -> io::Result<Entry> {
     if bytes.len() < HEADER {
-        return Err(invalid("the entry is shorter than its header"));
+        return Err(invalid("the Raft log entry is shorter than its header"));
     }
     let kind = bytes.get_u8();
     let index = bytes.get_u64_le();
@@ -95,7 +95,9 @@ pub(crate) fn decode(mut bytes: Bytes) -> io::Result<Entry> {
             let since = bytes.try_get_u64_le()?;
             EntryPayload::Normal(Commands::Marked { since, commands: decode_batch(bytes)? })
         }
-        BLANK | SKIP => return Err(invalid("the entry has the wrong length for its kind")),
+        BLANK | SKIP => {
+            return Err(invalid("the Raft log entry has the wrong length for its kind"));
+        }
         _ => EntryPayload::Normal(Commands::Newer { kind, content: bytes }),
     };
     Ok(Entry { log_id: LogId { leader_id, index }, payload })

@@ -116,7 +116,8 @@ pub(crate) fn read_from(
     let mut unread = first.unwrap_or(topic.first_index())..topic.next_index();
     if unread.start < topic.first_index() {
         return Err(io::Error::other(
-            "entries are missing between the end of the store and the start of the log",
+            "some writes are missing: they are newer than the store on disk, but no longer in the \
+             Raft log",
         ));
     }
     while !unread.is_empty() {

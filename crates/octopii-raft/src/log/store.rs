@@ -183,7 +183,7 @@ impl LogStore {
         let stored = self.shared.read(index, index + 1, usize::MAX).await?.pop();
         let stored = stored.filter(|stored| stored.log_id == entry.log_id);
         stored.ok_or_else(|| {
-            io::Error::other(format!("the committed entry {index} is missing from the log"))
+            io::Error::other(format!("the committed entry {index} is missing from the Raft log"))
         })
     }
 
@@ -400,7 +400,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 if !appended.is_empty() || shared.topic.first_index() < next || index < next {
                     return Err(io::Error::new(
                         io::ErrorKind::InvalidInput,
-                        format!("entry {index} does not follow the log, which ends before {next}"),
+                        format!(
+                            "cannot append entry {index} to the Raft log: the next entry must have \
+                             the index {next}"
+                        ),
                     ));
                 }
                 batch.purge(&shared.topic, index);

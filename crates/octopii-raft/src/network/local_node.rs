@@ -125,8 +125,10 @@ impl LocalNode {
             return Err(refused(
                 Code::FailedPrecondition,
                 format!(
-                    "the request is for node {} with another data directory, but this is node {}. A node that lost its data must \
-                     join under a new id",
+                    "the request is for node {}, and reached node {}. If these ids differ, the \
+                     sender has the wrong address. If they are equal, the sender knows this node \
+                     with another data directory. A node that lost its data must join under a new \
+                     id",
                     header.to, self.node_id
                 ),
             ));
@@ -154,7 +156,7 @@ impl LocalNode {
         if vote.leader.node != from {
             return Err(refused(
                 Code::PermissionDenied,
-                format!("node {from} sent a vote that belongs to node {}", vote.leader.node),
+                format!("node {from} sent a Raft request in the name of node {}", vote.leader.node),
             ));
         }
         Ok(())

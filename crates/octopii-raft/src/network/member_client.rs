@@ -153,7 +153,8 @@ impl MemberClient {
             AppendReply::Partial(accepted) => Ok(accepted.map(Into::into)),
             AppendReply::HigherVote(vote) => Err(AppendError::HigherVote(vote.into())),
             AppendReply::Conflict => {
-                let invalid = "the member reported a conflict before the first entry";
+                let invalid = "invalid answer from the member: it reports a conflict before the \
+                    first entry of the Raft log";
                 let log_id = previous.ok_or_else(|| NetworkError::from_string(invalid))?;
                 Err(AppendError::Conflict { log_id, hint: None })
             }

@@ -357,7 +357,8 @@ impl Proposed {
             2 => Ok(Self::Failed(String::from_utf8_lossy(&bytes).into_owned())),
             _ => Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                "the response to a proposal has an unknown kind",
+                "cannot decode the leader's response to a command: the response has an unknown \
+                 kind",
             )),
         }
     }

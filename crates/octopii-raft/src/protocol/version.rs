@@ -75,8 +75,8 @@ pub(crate) fn check_number(number: u32) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "the cluster has version {number}, but this program supports only cluster versions up to \
-         {LATEST}: start this node with a newer version of Octopii"
+        "the cluster has version {number}, but this program supports the data formats only up to \
+         cluster version {LATEST}: start this node with a newer version of Octopii"
     ))
 }
 

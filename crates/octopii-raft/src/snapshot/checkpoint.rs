@@ -159,7 +159,10 @@ impl CheckpointStore {
         } else {
             let staged = self.staged.take_if(|staged| segment.follows(staged.last));
             staged.ok_or_else(|| {
-                io::Error::other("the previous segment of the snapshot is missing")
+                io::Error::other(
+                    "cannot install this part of the snapshot, because the previous part is \
+                     missing",
+                )
             })?
         };
         let entries: Entries<'_> = if header.is_store {

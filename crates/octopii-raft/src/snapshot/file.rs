@@ -170,7 +170,8 @@ impl Write for SnapshotWriter<'_> {
         let dir = self.path.parent().unwrap_or(Path::new("."));
         if self.vfs.free_space(dir)? < RESERVED_FOR_LOG + self.buffer.len() as u64 {
             let message = format!(
-                "less than {RESERVED_FOR_LOG} bytes would remain free for the log: free some disk space"
+                "less than {RESERVED_FOR_LOG} bytes would remain free for the Raft log: free some \
+                 disk space"
             );
             return Err(io::Error::new(io::ErrorKind::StorageFull, message));
         }

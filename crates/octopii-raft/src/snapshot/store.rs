@@ -101,7 +101,7 @@ impl SnapshotStore {
             }
         }
         for (path, error) in damaged {
-            tracing::warn!("{error}; restoring the state from an older snapshot and the log");
+            tracing::warn!("{error}; restoring the state from an older snapshot and the Raft log");
             snapshots.push(path);
         }
         for unneeded in snapshots {

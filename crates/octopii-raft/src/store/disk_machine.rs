@@ -15,7 +15,7 @@ use crate::store::{Entries, HOW_TO_REPAIR};
 
 /// Error of the default [`DiskStateMachine::import`].
 #[derive(Debug, thiserror::Error)]
-#[error("it belongs to a state machine in memory")]
+#[error("it was written by a state machine that stores its state in memory, not on disk")]
 pub(crate) struct NoImport;
 
 /// A state machine with its state in a sorted map on disk. The state can be far larger than the

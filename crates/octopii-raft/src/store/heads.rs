@@ -64,7 +64,10 @@ impl Heads {
             RealVfs.remove_file(&table.path)?;
         }
         heads.next().map_or(Ok(copies), |_| {
-            Err(damaged("its threshold for blob files is not the expected one"))
+            Err(damaged(
+                "it has an unexpected setting for the size from which values are stored in \
+                 separate (blob) files",
+            ))
         })
     }
 }

@@ -309,7 +309,8 @@ impl Store for LsmStore {
         if self.compactor.has_old_view(&self.views) {
             return Err(io::Error::new(
                 io::ErrorKind::ResourceBusy,
-                "a long-running read still uses the files that a compaction would delete",
+                "cannot compact the store yet: a long-running read still uses the files that a \
+                 compaction would delete",
             ));
         }
         let free = RealVfs.free_space(self.keyspace.path())?;

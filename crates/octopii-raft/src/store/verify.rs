@@ -67,7 +67,8 @@ impl Verifier {
             }
             None if is_replaced.load(Ordering::SeqCst) => io::Error::new(
                 REPLACED,
-                "a snapshot has replaced the state during the read: try again",
+                "the read was interrupted, because a snapshot has replaced this node's state: try \
+                 again",
             ),
             None => io::Error::new(
                 REPLACED,

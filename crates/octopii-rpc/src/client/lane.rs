@@ -141,7 +141,7 @@ impl LaneCall {
         let answer = (&mut self.answer).await;
         self.answered = true;
         answer.unwrap_or_else(|_| {
-            let message = "the runtime shut down before the response";
+            let message = "the async runtime shut down before the response arrived";
             Answer::Received(Err(Status::new(Code::Unknown, message)))
         })
     }

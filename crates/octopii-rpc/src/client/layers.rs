@@ -192,7 +192,12 @@ impl Client {
         let outcome = tokio::select! {
             biased;
             outcome = (layers.0)(call) => outcome,
-            () = serving => Err(Status::new(Code::Unavailable, format!("a middleware layer has delayed the call of {method:?} beyond its deadline"))),
+            () = serving => Err(Status::new(
+                Code::Unavailable,
+                format!(
+                    "a middleware layer has delayed the call of {method:?} beyond its deadline"
+                ),
+            )),
         };
         match outcome {
             Ok(()) => response.ok_or_else(|| {

@@ -120,7 +120,8 @@ impl Reading {
             Response::Failed(status) => Err(Agreement::explain(self.agreement.as_deref(), status)),
             Response::Item(_) | Response::Extras(_) => Err(Status::new(
                 Code::Unknown,
-                "the response does not match the shape of the call (single response or stream)",
+                "the server broke the RPC protocol: its response does not fit this kind of call \
+                 (single response or stream)",
             )),
         }
     }

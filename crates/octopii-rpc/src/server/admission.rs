@@ -279,7 +279,8 @@ impl Admission {
             self.monitor.hit("request_memory");
             Status::new(
                 Code::Aborted,
-                "a message of the stream waited too long for free memory at the server",
+                "the call failed, because one of its streamed messages waited too long for free \
+                 memory at the server",
             )
         })
     }

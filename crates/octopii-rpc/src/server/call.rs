@@ -100,7 +100,8 @@ async fn run(
         if !body.is_empty() {
             return Err(Status::new(
                 Code::InvalidArgument,
-                "the first frame of a stream of requests must have no body",
+                "the caller broke the RPC protocol: the first frame of a stream of requests must \
+                 have no body",
             )
             .into());
         }

@@ -113,7 +113,8 @@ impl RequestFrame {
             return Err(Status::new(
                 Code::Unimplemented,
                 format!(
-                    "unknown request version {version}: run the same version of Octopii on both nodes"
+                    "unknown request version {version} in the RPC protocol: run the same version \
+                     of Octopii on both nodes"
                 ),
             ));
         }

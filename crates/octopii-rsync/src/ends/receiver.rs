@@ -92,7 +92,7 @@ impl TreePolicy for Receiver {
             offer.purpose == ONE_FILE || (offer.purpose == ONE_DIRECTORY && !self.has_existed);
         *self.defect.lock() = Some(Error::new(
             ExitCode::PROTOCOL,
-            "the host has not completed the transfer: repeat the command",
+            "the host did not complete the transfer: repeat the command",
         ));
 
         if *self.is_one_file.get_or_init(|| is_one_file) != is_one_file {

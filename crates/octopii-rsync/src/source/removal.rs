@@ -70,7 +70,7 @@ impl Removal {
         let written = match record {
             Some(record) => file.write_all(&record),
             None => Err(io::Error::other(format!(
-                "{path:?} was acknowledged, but is not in the sender's file list"
+                "the receiver confirmed {path:?}, but that path is not in the sender's file list"
             ))),
         };
         if let Err(e) = written {

@@ -41,7 +41,7 @@ pub(crate) async fn read_opening(recv: &mut RecvStream) -> Result<Open, Transfer
     match tag {
         Tag::Open => Ok(protocol::decode_open(&body)?),
         _ => Err(TransferError::Protocol(
-            "the first message of a directory transfer must be an open message",
+            "a directory transfer did not begin with its opening request",
         )),
     }
 }

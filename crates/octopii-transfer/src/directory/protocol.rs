@@ -353,13 +353,17 @@ pub(crate) fn decode_open(body: &[u8]) -> Result<Open, Malformed> {
         let name = r.u8()? as usize;
         let meta = r.u32()? as usize;
         if purpose > MAX_PURPOSE || meta > MAX_META {
-            return Err(Malformed("a field of the open message is too long"));
+            return Err(Malformed(
+                "a field is too long in the request that opens a directory transfer",
+            ));
         }
         let option = |r: &mut Reader<'_>| match (r.u8()?, r.u16()? as usize) {
             (OPTION_LINK_DEST, len @ 1..=MAX_LINK_DEST) => {
                 Ok(OsStr::from_bytes(r.take(len)?).into())
             }
-            _ => Err(Malformed("the open message has an unknown option")),
+            _ => {
+                Err(Malformed("the request that opens a directory transfer has an unknown option"))
+            }
         };
         Ok(Open {
             id,
@@ -372,7 +376,7 @@ pub(crate) fn decode_open(body: &[u8]) -> Result<Open, Malformed> {
             link_dest: match has(FLAG_OPTIONS) {
                 true => r.list(
                     1..=MAX_LINK_DESTS,
-                    "the open message must have 1 to 20 options",
+                    "the request that opens a directory transfer must have 1 to 20 options",
                     option,
                 )?,
                 false => Vec::new(),
@@ -390,7 +394,7 @@ pub(crate) fn decode_ready(body: &[u8]) -> Result<Ready, Malformed> {
     decode(body, |r| {
         let flags = r.flags(
             FLAG_DECOMPRESSES | FLAG_DIRECTORIES_LAST,
-            "reserved flags are set in the answer to the open message",
+            "reserved flags are set in the receiver's first answer of a directory transfer",
         )?;
         Ok(Ready {
             decompresses: flags & FLAG_DECOMPRESSES != 0,
@@ -402,7 +406,9 @@ pub(crate) fn decode_ready(body: &[u8]) -> Result<Ready, Malformed> {
 
 pub(crate) fn decode_page(body: &[u8], format: Format) -> Result<Vec<Entry>, Malformed> {
     decode(body, |r| {
-        r.list(1..=PAGE_ENTRIES, "a page must have 1 to 1,024 entries", |r| r.entry(format))
+        r.list(1..=PAGE_ENTRIES, "each part of the file list must have 1 to 1,024 paths", |r| {
+            r.entry(format)
+        })
     })
 }
 
@@ -419,7 +425,11 @@ pub(crate) fn decode_verdicts(body: &[u8]) -> Result<(u64, Vec<Verdict>), Malfor
     decode(body, |r| {
         Ok((
             r.u64()?,
-            r.list(1..=PAGE_ENTRIES, "a message must have 1 to 1,024 verdicts", verdict)?,
+            r.list(
+                1..=PAGE_ENTRIES,
+                "an answer to the file list must cover 1 to 1,024 paths",
+                verdict,
+            )?,
         ))
     })
 }
@@ -442,7 +452,11 @@ pub(crate) fn decode_corrected(body: &[u8]) -> Result<u64, Malformed> {
 
 pub(crate) fn decode_end(body: &[u8]) -> Result<(u64, Digest, bool), Malformed> {
     decode(body, |r| {
-        Ok((r.u64()?, Digest(r.array()?), r.flags(1, "the end message has an invalid flag")? == 0))
+        Ok((
+            r.u64()?,
+            Digest(r.array()?),
+            r.flags(1, "the message that ends the file list has an invalid flag")? == 0,
+        ))
     })
 }
 
@@ -469,7 +483,7 @@ pub(crate) fn decode_exclude(body: &[u8]) -> Result<Exclude, Malformed> {
 }
 
 pub(crate) fn decode_alive(body: &[u8]) -> Result<bool, Malformed> {
-    decode(body, |r| Ok(r.flags(1, "an alive message has an invalid flag")? == 1))
+    decode(body, |r| Ok(r.flags(1, "a keep-alive message has an invalid flag")? == 1))
 }
 
 /// Decodes a body that consists of a count and this number of records.

@@ -166,7 +166,11 @@ impl DistributionContext {
 
     pub(super) fn apply_moves(&self, moves: Vec<(usize, Upstream)>) {
         for (i, supplier) in moves {
-            tracing::info!(peer = %self.peers[i].addr, "this peer is supplied by {} from now on", self.name(supplier));
+            tracing::info!(
+                peer = %self.peers[i].addr,
+                "this peer gets its data from {} from now on",
+                self.name(supplier)
+            );
             self.peers[i].supply(SupplierChange { supplier, from: None, is_repair: false });
         }
     }

@@ -68,7 +68,10 @@ impl RelayedContent {
                 "the receiver requested an offset that is not the start of a block",
             ));
         }
-        tracing::debug!(peer = %context.peers[i].addr, offset, "this peer needs another node to get its blocks from: {why}");
+        tracing::debug!(
+            peer = %context.peers[i].addr, offset,
+            "this peer needs another node to get its blocks from: {why}"
+        );
         let supplier = context.plan().next_supplier(i, why, context.now());
         let is_repair = why == FailureCode::DigestMismatch;
         if is_repair {
@@ -136,7 +139,10 @@ impl Content for RelayedContent {
             (differences, self.differ) = older_len.map(Differences::new).unzip();
             let shares = shares && context.peers[i].relay_addr.lock().is_some();
             let supplier = context.plan().accepted(i, shares, have.bytes, context.now());
-            tracing::debug!(peer = %context.peers[i].addr, have = have.bytes, "this peer is supplied by {}", context.name(supplier));
+            tracing::debug!(
+                peer = %context.peers[i].addr, have = have.bytes,
+                "this peer is supplied by {}", context.name(supplier)
+            );
             context.peers[i].supply(SupplierChange {
                 supplier,
                 from: Some(have.bytes),

@@ -96,7 +96,7 @@ pub(crate) fn decode_pages(body: &[u8]) -> Result<(Span, Vec<u64>), Malformed> {
 pub(crate) fn decode_again(body: &[u8]) -> Result<Span, Malformed> {
     let out = decode(body, |r| Ok(Span { offset: r.u64()?, len: r.u32()? }))?;
     if out.len == 0 || out.len > MAX_BLOCK || out.offset.checked_add(out.len.into()).is_none() {
-        return Err(Malformed("a repair request is out of range"));
+        return Err(Malformed("a request to resend a damaged block is out of range"));
     }
     Ok(out)
 }

@@ -232,7 +232,7 @@ impl<'a> Reader<'a> {
         if time.nanoseconds < 1_000_000_000 {
             Ok(time)
         } else {
-            Err(Malformed("a time has more than 999,999,999 nanoseconds"))
+            Err(Malformed("a timestamp has more than 999,999,999 nanoseconds"))
         }
     }
 
@@ -242,7 +242,7 @@ impl<'a> Reader<'a> {
         if mode <= 0o777 {
             Ok(mode)
         } else {
-            Err(Malformed("a mode has other bits than permissions"))
+            Err(Malformed("a file mode has bits other than permissions"))
         }
     }
 

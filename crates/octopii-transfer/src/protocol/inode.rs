@@ -89,7 +89,7 @@ impl Reader<'_> {
         let modified = self.time()?;
         if mode > 0o7777 {
             return Err(Malformed(
-                "a mode has other bits than permissions, set-id and sticky bits",
+                "a file mode has bits other than permissions, set-id and sticky bits",
             ));
         }
         let owner = Some((self.u32()?, self.u32()?)).filter(|ids| *ids != (u32::MAX, u32::MAX));
@@ -108,7 +108,9 @@ impl Reader<'_> {
             let attribute = (name.to_owned(), self.take(len)?.to_vec());
             total += cost(&attribute);
             if total > MAX_COST {
-                return Err(Malformed("an entry has more than 128 KiB of extended attributes"));
+                return Err(Malformed(
+                    "a file or directory has more than 128 KiB of extended attributes",
+                ));
             }
             attributes.push(attribute);
         }

@@ -203,7 +203,9 @@ pub(crate) fn decode_offer(version: u8, body: &[u8]) -> Result<OfferBody, Malfor
     if version < EXTENDED_VERSION
         && flags & (FLAG_RELAY | FLAG_COMPRESSED) == FLAG_RELAY | FLAG_COMPRESSED
     {
-        return Err(Malformed("a relayed chunk of version 1 cannot be compressed"));
+        return Err(Malformed(
+            "a relayed transfer cannot be compressed in version 1 of the transfer protocol",
+        ));
     }
     let id = TransferId(r.u128()?);
     let block_size = r.u32()?;
@@ -215,7 +217,7 @@ pub(crate) fn decode_offer(version: u8, body: &[u8]) -> Result<OfferBody, Malfor
     let name_len = r.u16()? as usize;
     let meta_len = r.u32()? as usize;
     if purpose_len > MAX_PURPOSE || name_len > MAX_NAME_FIELD || meta_len > MAX_META {
-        return Err(Malformed("a field of the offer is too long"));
+        return Err(Malformed("a field is too long in the request that opens a transfer"));
     }
     let purpose = r.text(purpose_len)?;
     let name = r.text(name_len)?;
@@ -224,7 +226,7 @@ pub(crate) fn decode_offer(version: u8, body: &[u8]) -> Result<OfferBody, Malfor
     let resume = (flags & FLAG_RESUME != 0).then(|| r.array().map(ResumeKey)).transpose()?;
     let stored = (flags & FLAG_HOLES != 0).then(|| r.u64()).transpose()?;
     if stored.is_some_and(|stored| flags & FLAG_SIZE == 0 || stored > size) {
-        return Err(Malformed("a chunk with holes has no size, or more content than its size"));
+        return Err(Malformed("a sparse file has no size, or more content than its size"));
     }
     let (extension, inode) =
         (version >= EXTENDED_VERSION).then(|| decode_extension(&mut r)).transpose()?.unzip();
@@ -248,7 +250,10 @@ pub(crate) fn decode_offer(version: u8, body: &[u8]) -> Result<OfferBody, Malfor
 
 fn decode_extension(r: &mut Reader<'_>) -> Result<(Extension, Option<Inode>), Malformed> {
     let known = FLAG_ATTRIBUTES | FLAG_SAMPLE | FLAG_REFERENCES | FLAG_INODE | FLAG_DIFFERENCES;
-    let flags = r.flags(known, "reserved flags are set in the extension of an offer")?;
+    let flags = r.flags(
+        known,
+        "reserved flags are set in the extended fields of the request that opens a transfer",
+    )?;
     let references = flags & FLAG_REFERENCES != 0;
     let differences = flags & FLAG_DIFFERENCES != 0;
     let mut extension = Extension { references, differences, ..Extension::default() };
@@ -265,19 +270,21 @@ pub(crate) fn decode_accept(body: &[u8]) -> Result<Acceptance, Malformed> {
     let mut r = Reader(body);
     let known =
         FLAG_SHARES | FLAG_DECOMPRESSES | FLAG_EXISTS | FLAG_OLDER | FLAG_SIGNS | FLAG_OLDER_SAMPLE;
-    let flags = r.flags(known, "reserved flags are set in the acceptance")?;
+    let flags = r.flags(known, "reserved flags are set in the message that accepts a transfer")?;
     let have = match r.u64()? {
         0 => ResumePoint::nothing(),
         bytes => ResumePoint { bytes, prefix: Digest(r.array()?) },
     };
     let older_len = (flags & FLAG_SIGNS != 0).then(|| r.u64()).transpose()?;
     if older_len.is_some_and(|len| !(1..=MAX_OLDER_LEN).contains(&len)) {
-        return Err(Malformed("the length of the older version is out of range"));
+        return Err(Malformed("the length of the receiver's existing file is out of range"));
     }
     let older_sample =
         (flags & FLAG_OLDER_SAMPLE != 0).then(|| r.array().map(Digest)).transpose()?;
     if older_sample.is_some() && older_len.is_none() {
-        return Err(Malformed("the acceptance has a sample without an older version"));
+        return Err(Malformed(
+            "the receiver sent a checksum of its existing file, but reported no such file",
+        ));
     }
     r.end()?;
     let exists = flags & FLAG_EXISTS != 0;

@@ -224,7 +224,7 @@ pub(crate) fn panicked<T>(_: Box<dyn Any + Send>) -> Result<T, Refusal> {
     tracing::error!("a receive policy panicked, so its transfer failed");
     Err(Refusal::new(
         FailureCode::Io,
-        "the receive policy has panicked: see the log of the receiver",
+        "the receive policy has panicked: see the receiver's log messages",
     ))
 }
 

@@ -127,7 +127,7 @@ async fn read_opening(recv: &mut MessageReader) -> Result<Opening, TransferError
         }
         Tag::Fetch => Ok(Opening::Fetch(protocol::relay::decode_fetch(&recv.body(header).await?)?)),
         Tag::Query => Ok(Opening::Query(protocol::decode_query(&recv.body(header).await?)?)),
-        _ => Err(TransferError::Protocol("the first message of a transfer must be an offer")),
+        _ => Err(TransferError::Protocol("a transfer did not begin with its opening request")),
     }
 }
 
@@ -243,8 +243,11 @@ impl Stored {
                 let outcome =
                     FinishedTransfer { peer: offer.peer.node_id, id: offer.id, size, digest };
                 if let Err(e) = outcomes.record(&outcome) {
-                    tracing::warn!(target: "octopii::state", id = %offer.id, "cannot record that this transfer succeeded, so a status query will not \
-                         find it after a restart: {e}");
+                    tracing::warn!(
+                        target: "octopii::state", id = %offer.id,
+                        "cannot record that this transfer succeeded, so a status query will not \
+                         find it after a restart: {e}"
+                    );
                 }
             }
             Acknowledgement { level, size, digest, name }

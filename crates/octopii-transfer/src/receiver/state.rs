@@ -91,17 +91,21 @@ impl ReceiverState {
         let vfs = &service.vfs;
         let options = &service.options;
         let registry = Registry::new(options.max_finished);
-        let outcomes = options.state_dir.as_ref().and_then(|dir| match FinishedFile::open(&**vfs, dir) {
-            Ok((outcomes, found)) => {
-                registry.restore(found);
-                Some(outcomes)
-            }
-            Err(e) => {
-                tracing::warn!(target: "octopii::state", dir = %dir.display(), "cannot record finished transfers on disk, so status queries will not find \
-                     them after a restart: {e}");
-                None
-            }
-        });
+        let outcomes =
+            options.state_dir.as_ref().and_then(|dir| match FinishedFile::open(&**vfs, dir) {
+                Ok((outcomes, found)) => {
+                    registry.restore(found);
+                    Some(outcomes)
+                }
+                Err(e) => {
+                    tracing::warn!(
+                        target: "octopii::state", dir = %dir.display(),
+                        "cannot record finished transfers on disk, so status queries will not find \
+                         them after a restart: {e}"
+                    );
+                    None
+                }
+            });
         Self {
             service: Arc::clone(service),
             resources: Resources {
@@ -147,7 +151,8 @@ impl ReceiverState {
         policy.ok_or_else(|| {
             Refusal::new(
                 FailureCode::UnknownPurpose,
-                "the receiver has no policy for transfers with this `purpose`",
+                "the receiver has no policy for transfers with this `purpose` label, so it does \
+                 not accept them",
             )
         })
     }

@@ -69,13 +69,16 @@ impl Checkpoints {
         let mut file_name = HEXLOWER.encode(&hasher.finalize()[..16]);
         file_name.push_str(SUFFIX);
         let path = dir.join(file_name);
-        Self::open(vfs, &path, version).or_else(|_| Self::create(vfs, dir, &path, version)).unwrap_or_else(
-            |e| {
-                tracing::debug!(path = %path.display(), "cannot create a checkpoint file, so an interrupted transfer will start from \
-                     the beginning: {e}");
+        Self::open(vfs, &path, version)
+            .or_else(|_| Self::create(vfs, dir, &path, version))
+            .unwrap_or_else(|e| {
+                tracing::debug!(
+                    path = %path.display(),
+                    "cannot create a checkpoint file, so an interrupted transfer will start from \
+                     the beginning: {e}"
+                );
                 Self::in_memory()
-            },
-        )
+            })
     }
 
     /// Deletes the checkpoints, and returns new ones with another secret. Blocks the thread.

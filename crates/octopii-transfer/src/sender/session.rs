@@ -182,8 +182,11 @@ impl SendSession {
             let error = match self.attempt(content).await {
                 Ok(Some((ack, stream))) => return Ok((self.finish(ack), Some(stream))),
                 Ok(None) if self.other_content.fetch_add(1, Ordering::Relaxed) < MAX_REJECTED => {
-                    tracing::debug!(peer = %self.addr, "the receiver's existing data differs from the source: offering the \
-                         transfer again");
+                    tracing::debug!(
+                        peer = %self.addr,
+                        "the receiver's existing data differs from the source: offering the \
+                         transfer again"
+                    );
                     *self.attempt.lock() = Attempt::default();
                     continue;
                 }

@@ -128,5 +128,7 @@ impl Port {
 }
 
 pub(super) fn unexpected() -> io::Error {
-    io::Error::other("the peer has sent an unexpected message about a bulk connection")
+    io::Error::other(
+        "the peer has sent an unexpected message about the TCP connection for large transfers",
+    )
 }

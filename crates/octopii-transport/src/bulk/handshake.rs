@@ -74,7 +74,10 @@ impl Handshake {
         let (sequence, secrets) = self.run(&mut socket).await?.rx;
         let mut reader = Reader::tcp(socket, Records::new(sequence, secrets)?);
         if reader.read().await?.as_deref() != Some(secret) {
-            return Err(io::Error::other("the other side does not know the secret"));
+            return Err(io::Error::other(
+                "the other side of the TCP connection does not know the secret that was exchanged \
+                 over QUIC",
+            ));
         }
         Ok(reader)
     }
@@ -88,7 +91,10 @@ impl Handshake {
         let shown =
             tls.peer_certificates().and_then(<[_]>::first).map(|first| CertificateHash::of(first));
         if shown != Some(self.peer) {
-            return Err(io::Error::other("the certificate is not that of the QUIC connection"));
+            return Err(io::Error::other(
+                "the peer has a different certificate on the TCP connection than on the QUIC \
+                 connection",
+            ));
         }
         tls.dangerous_extract_secrets().map_err(io::Error::other)
     }

@@ -56,8 +56,9 @@ impl Receiver<'_> {
         let request = timeout(limit, Message::read(&mut orders)).await??;
         let Message::Request { stream, secret, port } = request else { return Err(unexpected()) };
         let entrance = self.connection.state().bulk.detours.entrance(stream);
-        let entrance =
-            entrance.ok_or_else(|| io::Error::other("the stream cannot use a bulk connection"))?;
+        let entrance = entrance.ok_or_else(|| {
+            io::Error::other("this stream cannot switch to the TCP connection for large transfers")
+        })?;
         let _permit = self
             .bulk
             .take_permit(self.connection)

@@ -102,7 +102,9 @@ impl Records {
             let place = &mut buffer[content_len..end];
             let opened =
                 self.key.open_within(nonce, Aad::from(header), place, start - content_len..);
-            let opened = opened.map_err(|_| io::Error::other("a record was changed on its way"))?;
+            let opened = opened.map_err(|_| {
+                io::Error::other("encrypted data on the TCP connection was changed in transit")
+            })?;
             match without_padding(opened) {
                 [content @ .., APPLICATION_DATA] if content.len() <= MAX_CONTENT => {
                     content_len += content.len();
@@ -122,7 +124,9 @@ impl Records {
 
     fn next_nonce(&mut self) -> io::Result<Nonce> {
         if self.sequence >= MAX_RECORDS {
-            return Err(io::Error::other("the key has reached its limit of records"));
+            return Err(io::Error::other(
+                "the TCP connection has carried as much data as its encryption key safely allows",
+            ));
         }
         let mut nonce = self.iv;
         for (byte, counter) in nonce[NONCE_LEN - 8..].iter_mut().zip(self.sequence.to_be_bytes()) {

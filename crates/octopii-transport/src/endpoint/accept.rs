@@ -299,9 +299,12 @@ impl Dialer for Shared {
                     () = first.closed() => {}
                     () = accept_streams(&shared, &consensus) => {}
                 }
-                [&first, &consensus]
-                    .into_iter()
-                    .for_each(|it| it.close("the other connection to this peer has ended"));
+                [&first, &consensus].into_iter().for_each(|it| {
+                    it.close(
+                        "the two connections to this peer (one for Raft, one for other traffic) \
+                         close together, and one has ended",
+                    )
+                });
                 shared.connections.leave(&consensus);
             });
         }

@@ -86,8 +86,8 @@ async fn send(identity: &Identity, connection: &Connection) -> Result<(), Stream
         Ok(proof) => proof,
         Err(e) => {
             tracing::warn!(
-                "cannot prove the new certificate to a peer, so that connection will close when \
-                 the previous certificate expires: {e}"
+                "cannot switch an open connection to this node's new certificate, so that \
+                 connection will close when the previous certificate expires: {e}"
             );
             return Ok(());
         }

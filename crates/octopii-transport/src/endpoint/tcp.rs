@@ -168,8 +168,8 @@ impl Tcp {
                         if !std::mem::replace(&mut has_warned, true) {
                             let limit = DescriptorPermit::open_file_limit();
                             tracing::warn!(
-                                "refusing TCP connections, because the node reserves its \
-                                 remaining file descriptors for disk access: raise the open file \
+                                "refusing TCP connections, because the node needs its remaining \
+                                 file descriptors to open its data files: raise the open file \
                                  limit, which is {limit} (ulimit -n, LimitNOFILE)"
                             );
                         }

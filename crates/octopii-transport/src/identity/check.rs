@@ -81,17 +81,18 @@ pub(super) fn verify_chain(
 fn explain(error: &Error, usage: &str) -> String {
     match error {
         Error::CertExpired { time, not_after } => format!(
-            "it or its issuer expired {} ago: replace the expired certificate, or correct this \
-             machine's clock",
+            "it or a CA certificate in its chain expired {} ago: replace the expired certificate, \
+             or correct this machine's clock",
             between(*not_after, *time)
         ),
         Error::CertNotValidYet { time, not_before } => format!(
-            "it or its issuer becomes valid only in {}: wait, or correct this machine's clock",
+            "it or a CA certificate in its chain becomes valid only in {}: wait, or correct this \
+             machine's clock",
             between(*time, *not_before)
         ),
         Error::RequiredEkuNotFoundContext(_) => format!(
-            "it or its issuer does not have the extended key usage {usage}: request a certificate \
-             with serverAuth and clientAuth"
+            "it or a CA certificate in its chain does not have the extended key usage {usage}: \
+             request a certificate with serverAuth and clientAuth"
         ),
         Error::UnknownIssuer | Error::InvalidSignatureForPublicKey => {
             "none of the trusted authorities has issued it: append any intermediate certificates \

@@ -63,7 +63,7 @@ pub enum IdentityError {
     )]
     UntrustedIssuer,
     /// The request does not prove that the node holds the private key.
-    #[error("the request does not prove that the node holds the private key")]
+    #[error("the certificate request does not prove that the requesting node has the private key")]
     NotProven,
     /// The input is the authority of a cluster, not the identity of a node.
     #[error(

@@ -271,7 +271,9 @@ impl FromStr for Rights {
 
         match text.split_terminator(',').try_fold(Self::default(), add_word) {
             Some(rights) if rights.to_string() == text => Ok(rights),
-            _ => Err(IdentityError::Rights("are unknown to this version: upgrade Octopii")),
+            _ => Err(IdentityError::Rights(
+                "are unknown to this version of Octopii: upgrade Octopii",
+            )),
         }
     }
 }

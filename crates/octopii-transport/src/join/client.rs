@@ -47,7 +47,9 @@ pub enum JoinError {
     Closed(String),
     /// The node has no member certificate of the authority in the token. This side disclosed no
     /// secret.
-    #[error("{0} does not belong to the cluster of the token: check the address and the token")]
+    #[error(
+        "{0} does not belong to the cluster of the join token: check the address and the token"
+    )]
     NotTrusted(String),
     /// The issuing node refused the request.
     #[error(transparent)]
@@ -64,8 +66,8 @@ pub enum JoinError {
     /// The certificate does not match the token, or comes from another authority. The token may
     /// have been used.
     #[error(
-        "the issued certificate does not match the token: the member at this address may not be \
-         the node that created the token; inform the operator of the cluster"
+        "the issued certificate does not match the join token: the member at this address may not \
+         be the node that created the token; inform the operator of the cluster"
     )]
     UnexpectedCertificate,
     /// The key cannot sign.

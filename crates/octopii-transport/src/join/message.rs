@@ -21,18 +21,20 @@ pub enum JoinRefusal {
     /// The issuing node has no such token, or the proof is invalid. The response does not reveal
     /// which.
     #[error(
-        "the issuing node does not accept this token: the token may have been revoked, or created \
-         by another node; request a new token"
+        "the issuing node does not accept this join token: the token may have been revoked, or \
+         created by another node; request a new token"
     )]
     Unknown,
     /// Another node has used the token.
-    #[error("another node has used this token: request a new token for each node")]
+    #[error("another node has used this join token: request a new token for each node")]
     Used,
     /// The token has expired.
-    #[error("the token has expired: request a new token, and compare the clocks of both machines")]
+    #[error(
+        "the join token has expired: request a new token, and compare the clocks of both machines"
+    )]
     Expired,
     /// The issuing node failed to issue a certificate.
-    #[error("the issuing node failed to issue a certificate: see its log, then try again")]
+    #[error("the issuing node failed to issue a certificate: see its log messages, then try again")]
     Failed,
 }
 

@@ -51,7 +51,9 @@ pub enum TicketError {
     #[error("the ticket has a typing mistake, or a part of it is missing: copy it again")]
     Mistyped,
     /// The checksum is correct, but the format is unknown.
-    #[error("the ticket has an unknown version: run the same version of Octopii on both machines")]
+    #[error(
+        "the ticket has an unknown format version: run the same version of Octopii on both machines"
+    )]
     Version,
     /// The ticket would have no address, too many, or no port.
     #[error("a ticket needs a port and 1 to {} addresses", Ticket::MAX_ADDRESSES)]

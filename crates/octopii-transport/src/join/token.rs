@@ -38,7 +38,9 @@ pub enum TokenError {
     #[error("the join token is damaged: copy all of it")]
     Damaged,
     /// The checksum is correct, but the format is unknown.
-    #[error("the join token has an unknown version: create it with the same version of Octopii")]
+    #[error(
+        "the join token has an unknown format version: create it with the same version of Octopii"
+    )]
     Version,
     /// The token would have no address, or too many.
     #[error("a join token needs 1 to {} addresses", JoinToken::MAX_ADDRESSES)]

@@ -79,7 +79,10 @@ impl DatagramSocket for Socket {
     fn try_send(&self, payload: &[u8], _: SocketAddr) -> io::Result<()> {
         // tokio would refuse the first datagram, because it has not polled the socket yet.
         if let Err(e) = SockRef::from(&self.io).send_to(payload, &self.peer.into()) {
-            tracing::debug!(peer = %self.peer, "a datagram was dropped, so QUIC will retransmit its data: {e}");
+            tracing::debug!(
+                peer = %self.peer,
+                "a datagram was dropped, so QUIC will retransmit its data: {e}"
+            );
         }
         Ok(())
     }

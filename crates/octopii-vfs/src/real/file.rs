@@ -67,7 +67,7 @@ impl VfsFile for RealFile {
         if (&self.0).take(limit).read_to_end(&mut content)? == 0
             && self.0.metadata()?.file_type().is_fifo()
         {
-            let message = "the pipe has delivered nothing: the program that writes to it has \
+            let message = "the pipe closed without any data: the program that writes to it has \
                 failed, or the pipe was already read";
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, message));
         }

@@ -78,7 +78,9 @@ impl Shared {
                 return Err(Error::Damaged(Arc::new(Damage {
                     segment: path,
                     offset: end,
-                    detail: "the footer lists entries that are not in the segment".to_owned(),
+                    detail: "the index (footer) of a write-ahead log file lists entries that are \
+                        not in the file"
+                        .to_owned(),
                     topics: vec![(topic.name.to_string(), topic.first()..topic.next())],
                 })));
             }

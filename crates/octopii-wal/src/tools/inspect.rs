@@ -97,7 +97,7 @@ pub(crate) fn settled<T>(
 pub(crate) fn changing(operation: &'static str, path: &Path) -> OpenError {
     let reason = io::Error::new(
         io::ErrorKind::ResourceBusy,
-        "its segments change faster than they can be read",
+        "the files of the write-ahead log change faster than they can be read",
     );
     OpenError::Io { operation, path: path.to_owned(), reason }
 }

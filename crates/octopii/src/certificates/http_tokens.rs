@@ -60,7 +60,11 @@ impl HttpTokenRequest {
     /// Returns a random secret and its token. The secret never reaches the cluster.
     pub(crate) fn generate(&self) -> Result<(String, HttpToken), Status> {
         if self.prefixes.iter().any(Vec::is_empty) {
-            tracing::warn!(target: "octopii::advice", "one of the prefixes is empty, so the token {:?} can use all keys", self.name);
+            tracing::warn!(
+                target: "octopii::advice",
+                "one of the prefixes is empty, so the HTTP token {:?} can use all keys",
+                self.name
+            );
         }
 
         let secret = format!("{PREFIX}{}", HEXLOWER.encode(&rand::random::<[u8; 32]>()));

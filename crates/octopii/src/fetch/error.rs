@@ -73,8 +73,8 @@ impl FetchError {
     /// Returns the error for an option that a peer of version 0.1.0 does not have.
     pub(super) fn unsupported(peer: SocketAddr, option: &str) -> Self {
         let message = format!(
-            "this peer's version does not support the option `{option}`: update Octopii there, or \
-             fetch without the option"
+            "this peer's Octopii version does not support the option `{option}`: update Octopii \
+             there, or fetch without the option"
         );
         Self::Refused { peer, status: Status::new(Code::Unimplemented, message) }
     }
@@ -103,8 +103,8 @@ impl FetchError {
                 Self::Refused { peer, status: Status { message, ..status } }
             }
             Code::NotFound if quotes_escaped_name(&status.message) => {
-                let hint = "if the name is not UTF-8 and the peer runs version 0.1.0, fetch the parent \
-                     directory instead";
+                let hint = "if the name is not UTF-8 and the peer runs Octopii 0.1.0, fetch the \
+                    parent directory instead";
                 let message = format!("{}; {hint}", status.message);
                 Self::Refused { peer, status: Status { message, ..status } }
             }
@@ -144,6 +144,6 @@ fn summarize(errors: &[(String, FetchError)]) -> String {
     let errors: Vec<_> = errors.iter().map(describe).collect();
     match errors.is_empty() {
         true => "no peer to fetch from: specify at least one".to_owned(),
-        false => format!("no peer has sent the content ({})", errors.join("; ")),
+        false => format!("cannot fetch from any of the peers: {}", errors.join("; ")),
     }
 }

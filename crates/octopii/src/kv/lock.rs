@@ -246,7 +246,7 @@ impl Kv {
         request: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
         let answer = self.executor().timeout(limit, request).await;
-        answer.unwrap_or_else(|| Err(unavailable("the cluster has not answered in time")))
+        answer.unwrap_or_else(|| Err(unavailable("the cluster did not answer in time")))
     }
 
     fn hold(&self, name: &str, token: u64, lease: Lease) -> Lock {

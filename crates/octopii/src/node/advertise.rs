@@ -28,7 +28,8 @@ impl Advertiser {
     pub(super) async fn run(self, delayed: impl Fn()) {
         while let Err(status) = Box::pin(self.move_here()).await {
             tracing::warn!(
-                "the cluster has not stored this node's new address {} yet: {}",
+                "cannot register this node's new address {} with the cluster, and will try again: \
+                 {}",
                 self.addr,
                 status.message
             );

@@ -58,7 +58,8 @@ impl Guest {
         match name.starts_with(RESERVED) {
             true => Err(Status::new(
                 Code::PermissionDenied,
-                "the `octopii.*` methods need a certificate instead of a token: use `octopii call`",
+                "the `octopii.*` methods need a certificate instead of an HTTP token: use `octopii \
+                 call`",
             )),
             false => Ok(()),
         }

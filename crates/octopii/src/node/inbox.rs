@@ -68,9 +68,9 @@ impl Inbox {
         // Not logged on arrival, because an application that never asks for chunks misses nothing.
         if displaced > 0 {
             tracing::warn!(
-                "`recv_chunk_verified` skips {displaced} received chunks, because more than {} \
-                 were waiting. The files of the skipped chunks are still in the inbox: call \
-                 `recv_chunk_verified` more often, or raise chunk_queue",
+                "`recv_chunk_verified` skips {displaced} received transfers, because more than {} \
+                 were waiting. Their files are still in the inbox: call `recv_chunk_verified` more \
+                 often, or raise chunk_queue",
                 self.limit
             );
         }

@@ -212,8 +212,9 @@ impl Follow {
             let client = contact.releases().client;
             let leaving = client.change_release(&self.name, statement.into_change(None));
             if !matches!(client.executor().timeout(LEAVING, leaving).await, Some(Ok(_))) {
-                let warning = "the cluster has not confirmed that this follower stopped, so a command with \
-                     `--wait` may keep waiting for this follower for 30 s";
+                let warning = "the cluster did not confirm that this process has stopped following \
+                    the release, so an `octopii release` command with `--wait` may wait for it for \
+                    another 30 s";
                 (self.on_event)(FollowEvent::Warning(warning.to_owned()));
             }
         }
@@ -232,7 +233,7 @@ impl Follow {
         if self.keep == Some(0) {
             return Err(Status::new(
                 Code::InvalidArgument,
-                "a follower must keep at least one version",
+                "the number of release versions to keep must be at least 1",
             ));
         }
         let mut losses = 0_u32;
@@ -242,8 +243,8 @@ impl Follow {
             }
             let dir = display_path(&self.dir);
             (self.on_event)(FollowEvent::Warning(format!(
-                "{dir} or a part of it was removed, so the follower is setting the directory up \
-                 again"
+                "{dir} or a part of it was removed, so this process is setting the release \
+                 directory up again"
             )));
             losses = losses.saturating_add(1);
             self.releases.client.executor().sleep(RETRY.jittered(losses.saturating_add(2))).await;

@@ -67,7 +67,7 @@ impl Guest {
         if known.holders.iter().all(|(holder, _)| *holder != own) {
             let message = format!(
                 "node {own} does not hold version {version} of {name}: try again, or use one of \
-                 the nodes that /v1/releases/{name} lists as holders of the version"
+                 the nodes that /v1/releases/{name} lists under `holders` for this version"
             );
             return Err(Status::new(Code::Unavailable, message));
         }
@@ -144,15 +144,15 @@ impl Held {
                 Some(_) => Status::new(
                     Code::FailedPrecondition,
                     format!(
-                        "{shown} is a directory or a symlink, so it cannot be downloaded: see its \
-                         entry in the version's file list"
+                        "{shown} is a directory or a symlink, so it cannot be downloaded: look it \
+                         up in the file list of this release version"
                     ),
                 ),
                 None => Status::new(
                     Code::NotFound,
                     format!(
-                        "version {version} has no {shown}: see the version's file list for the \
-                         available paths"
+                        "version {version} of the release has no {shown}: see the version's file \
+                         list for the available paths"
                     ),
                 ),
             })
@@ -179,7 +179,8 @@ impl Listed {
 /// moment ago.
 fn unreadable(error: io::Error) -> Status {
     let message = format!(
-        "this node cannot read its copy of the version ({}): use another node, and run `octopii release verify`",
+        "this node cannot read its copy of this release version: {}; use another node, and run \
+         `octopii release verify`",
         error.kind()
     );
     Status::new(Code::Unavailable, message)

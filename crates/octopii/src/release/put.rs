@@ -176,7 +176,8 @@ impl Put {
             let stored = view.stored.origins.get(&name).and_then(|origins| origins.get(&version));
             if origin.note.is_some() && stored.is_none_or(|stored| stored.note != origin.note) {
                 warnings.push(format!(
-                    "version {version} has this content already, so your note was ignored"
+                    "version {version} of the release has this content already, so your note was \
+                     ignored"
                 ));
             }
             releases.order(known, version, intent).await?;
@@ -275,9 +276,9 @@ async fn check_room(
     };
     let shortages: Vec<_> = shortages.iter().map(describe).collect();
     let message = format!(
-        "the version is {} in size, and does not fit on the disks of a majority of the voters \
-         ({}); nothing was sent: exclude files, remove versions with `octopii release rm`, or \
-         free some space on those nodes",
+        "this version of the release is {} in size, and does not fit on the disks of a majority of \
+         the voters: {}; nothing was sent: exclude files, remove versions with `octopii release \
+         rm`, or free some space on those nodes",
         size(upload.content.bytes),
         shortages.join(", ")
     );
@@ -318,8 +319,10 @@ async fn send(
     let attempt = async |member| {
         send(member).await.map_err(|mut error| {
             if is_local(&error) && !is_passing(&error) {
-                error.message =
-                    format!("the member at {member} cannot store the version: {}", error.message);
+                error.message = format!(
+                    "the member at {member} cannot store this version of the release: {}",
+                    error.message
+                );
             }
             error
         })
@@ -381,7 +384,7 @@ async fn spread(
         let known = known.ok_or_else(|| {
             not_published(
                 Code::FailedPrecondition,
-                "the cluster discarded the unfinished version during the upload",
+                "the cluster discarded the unfinished version of the release during the upload",
             )
         })?;
         if known.has_majority(&voters) {
@@ -390,13 +393,12 @@ async fn spread(
         let hopeful = voters.iter().filter(|node| !known.troubles.contains_key(node)).count();
         if 2 * hopeful <= voters.len() || executor.now() >= end {
             let lacking = voters.iter().filter(|node| !known.is_held_by(**node));
-            let reason = |node| {
-                known.troubles.get(node).map_or("it has not answered in time", String::as_str)
-            };
+            let reason =
+                |node| known.troubles.get(node).map_or("it did not answer in time", String::as_str);
             let reasons: Vec<_> =
                 lacking.map(|node| format!("node {node}: {}", reason(node))).collect();
             let why = format!(
-                "the version is not stored on a majority of the voters ({})",
+                "cannot store this version of the release on a majority of the voters: {}",
                 reasons.join("; ")
             );
             return Err(not_published(Code::FailedPrecondition, &why));

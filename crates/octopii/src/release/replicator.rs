@@ -183,11 +183,13 @@ impl Replicator {
         if let Err(error) = &settled {
             match failures == PATIENCE {
                 true => tracing::warn!(
-                    "the release {name} is incomplete on this member: {}",
+                    "cannot bring this member's copy of the release {name} up to date: {}",
                     error.message
                 ),
                 false => {
-                    tracing::debug!("the release {name} is incomplete on this member: {error}");
+                    tracing::debug!(
+                        "cannot bring this member's copy of the release {name} up to date: {error}"
+                    );
                 }
             }
             sleep(RETRY.jittered(failures + 1)).await;
@@ -401,7 +403,8 @@ impl Replicator {
 
     async fn withdraw(&self, name: &str, version: u64, why: &str) -> Result<(), Status> {
         tracing::warn!(
-            "this member no longer holds version {version} of the release {name}: {why}"
+            "this member no longer has a usable copy of version {version} of the release {name}: \
+             {why}"
         );
         self.lack(name, version, why).await
     }
@@ -513,8 +516,8 @@ fn collect(
         for version in &inherited.versions {
             let path = repository.path.join(installed(*version));
             tracing::warn!(
-                "{} contains a version that this cluster has no record of, so the directory stays \
-                 until you remove it",
+                "{} contains a release version that this cluster has no record of, so the \
+                 directory stays until you remove it",
                 path.display()
             );
         }

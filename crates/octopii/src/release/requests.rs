@@ -289,15 +289,15 @@ impl Client {
         // After a recovery, a member can still be reading its copy.
         if holders.is_empty() && members.iter().all(|it| known.troubles.contains_key(&it.id)) {
             let why = format!(
-                "no member holds version {version}: publish the version again, or restore it from \
-                 a backup"
+                "no member holds version {version} of the release: publish the version again, or \
+                 restore it from a backup"
             );
             return Status::new(Code::FailedPrecondition, why);
         }
         let holders = if holders.is_empty() { "none yet".to_owned() } else { holders.join(", ") };
         let why = format!(
-            "cannot download version {version} from the members that store it ({holders}), so \
-             check that at least one of them is running: {}",
+            "cannot download version {version} of the release from the members that store it \
+             ({holders}), so check that at least one of them is running: {}",
             error.message
         );
         Status { message: why, ..error }
@@ -337,8 +337,8 @@ impl Client {
 }
 
 fn needs_ledgers() -> Status {
-    let message = "batches, notes and --interrupt need 0.1.3 on every member: upgrade the members, or leave \
-         these options out";
+    let message = "batches, notes and --interrupt need Octopii 0.1.3 on every member: upgrade the \
+        members, or leave these options out";
     Status::new(Code::FailedPrecondition, message)
 }
 

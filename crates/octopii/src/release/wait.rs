@@ -60,8 +60,10 @@ impl Releases {
                     }
                 }
                 Err(error) if is_late || !is_transient(&error) => {
-                    let message =
-                        format!("the state of the followers is unknown: {}", error.message);
+                    let message = format!(
+                        "cannot find out the state of the machines that follow the release: {}",
+                        error.message
+                    );
                     return Err(Status::new(
                         if is_transient(&error) { Code::Unknown } else { error.code },
                         message,
@@ -183,8 +185,9 @@ fn judge_rollout(known: &Known, rollout: &Rollout, followers: &[Follower]) -> Un
 fn judge_rollback(subject: &str, name: &str, rollback: &Rollout, followers: &[Follower]) -> Unmet {
     if rollback.turns.is_empty() {
         let text = format!(
-            "{subject} waits, because most followers are out of contact. The rollback continues \
-             when they reconnect. To end it now, run `octopii release undo {name}`"
+            "{subject} waits, because most followers of the release are out of contact. The \
+             rollback continues when they reconnect. To end it now, run `octopii release undo \
+             {name}`"
         );
         return unmet(text, true);
     }
@@ -194,8 +197,8 @@ fn judge_rollback(subject: &str, name: &str, rollback: &Rollout, followers: &[Fo
 /// Says how far a running rollout or rollback has come, and what it waits for.
 fn progress(name: &str, rollout: &Rollout, followers: &[Follower]) -> String {
     if followers.is_empty() {
-        return "no follower is running, and the current version does not change until a follower has \
-             switched successfully"
+        return "no follower is running, and the release's current version does not change until a \
+            follower has switched successfully"
             .to_owned();
     }
     let has_switched = |it: &&Follower| it.standing_in(rollout) == Some(Standing::Switched);

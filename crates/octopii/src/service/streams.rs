@@ -111,7 +111,7 @@ pub(crate) fn convert(
     let unreadable = |e| {
         Status::new(
             Code::Unavailable,
-            format!("the node cannot read its state ({e}): ask another node"),
+            format!("the node cannot read its copy of the replicated data: {e}; ask another node"),
         )
         .nested()
     };

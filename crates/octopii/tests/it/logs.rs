@@ -92,7 +92,7 @@ fn a_reader_of_chunks_is_warned_of_those_that_it_has_missed() {
         }
         receiver.peer(sender.local_addr()).recv_chunk_verified().await.unwrap();
     });
-    assert!(log.contains("skips 2 received chunks") && log.contains("chunk_queue"), "{log}");
+    assert!(log.contains("skips 2 received transfers") && log.contains("chunk_queue"), "{log}");
 }
 
 #[test]

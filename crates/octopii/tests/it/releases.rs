@@ -228,7 +228,8 @@ fn head_moves_only_when_a_majority_holds_the_version() {
         world.write("build/a", "2");
         let error = world.nodes[0].releases().put("site", world.path("build")).await.unwrap_err();
         assert!(
-            error.message.contains("not stored on a majority") && error.message.contains("node 3"),
+            error.message.contains("cannot store this version of the release on a majority")
+                && error.message.contains("node 3"),
             "{error}"
         );
         let release = world.releases.status("site").await.unwrap();

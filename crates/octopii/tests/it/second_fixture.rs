@@ -164,7 +164,10 @@ fn changed_types_are_refused_and_a_migration_opens_the_data() {
             .await
             .unwrap_err()
             .to_string();
-        assert!(refused.contains("in entry") && refused.contains("migration"), "{refused}");
+        assert!(
+            refused.contains("in Raft log entry") && refused.contains("migration"),
+            "{refused}"
+        );
         let refused =
             builder().replicate(Longer::default()).start(&runtime).await.unwrap_err().to_string();
         assert!(

@@ -144,7 +144,10 @@ async fn copy_to_file(client: &Client, file: &mut File) -> Result<(String, Value
         if causes.len() == MAX_RETRIES || causes.contains(&failure.to_string()) {
             return Err(failure);
         }
-        tracing::warn!(target: ADVICE, "restarting the backup from the beginning ({failure})");
+        tracing::warn!(
+            target: ADVICE,
+            "restarting the backup from the beginning, because this attempt failed: {failure}"
+        );
         causes.push(failure.to_string());
         file.set_len(0).and_then(|()| file.rewind()).map_err(unwritable)?;
     }
@@ -225,12 +228,14 @@ pub(super) fn recover(
         earlier.map(|id| format!("node {id} and the other members of its earlier cluster")),
     );
     if removed.is_empty() {
-        return Err(Failure::failed(format!("node {node} is the only member already: start it")));
+        return Err(Failure::failed(format!(
+            "node {node} is the only member already, so there is nothing to recover: start it"
+        )));
     }
     STDERR.line(format_args!(
         "Node {node} becomes the only member. This removes {} for good.\n\
-         This node's log ends with entry {last}. Acknowledged writes that have not reached this \
-         node are lost, including revocations of HTTP tokens.\n\
+         This node's Raft log ends with entry {last}. Acknowledged writes that have not reached \
+         this node are lost, including revocations of HTTP tokens.\n\
          Writes in this node's log take effect, even if they were never acknowledged.",
         removed.join(", ")
     ));

@@ -87,8 +87,8 @@ fn print(health: &Health, output: Output) {
     }
     if let Some(status) = &health.survey_error {
         output.line(format_args!(
-            "the members were not checked, so it is unknown how many voters may still fail \
-             without a loss of quorum: {}",
+            "cannot check the health of the members, so it is unknown how many more voters can \
+             fail before writes stop: {}",
             status.message
         ));
     }

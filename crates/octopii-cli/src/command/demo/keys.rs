@@ -93,7 +93,7 @@ async fn read_all(demo: &DemoCluster, addr: SocketAddr) -> Result<Acknowledged, 
         let Ok(KvResponse::Entries { entries, more }) = KvResponse::decode(&answer) else {
             return Err(octopii::Status::new(
                 octopii::Code::DataLoss,
-                "the answer is not a list of entries",
+                "the answer is not a list of keys and values",
             ));
         };
         if let Some((last, _)) = entries.last() {

@@ -43,7 +43,9 @@ async fn check(
     demo.node.releases().wait("site", version, SWITCH_LIMIT).await?;
     let path = site.join("current/index.html");
     if std::fs::read(&path).map_err(|e| Failure::at(&path, e))? != page.as_bytes() {
-        return Err(claim_failed(format!("the follower has the content of version {version}")));
+        return Err(claim_failed(format!(
+            "the release follower has the content of version {version}"
+        )));
     }
     demo.print_checked(
         format_args!("version {version} of a release {how}; a follower has switched to it"),

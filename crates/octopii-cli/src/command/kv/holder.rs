@@ -44,7 +44,9 @@ pub(super) async fn run(
     };
     // The claim is released only after the last process.
     descendants.kill().await.map_err(|e| {
-        Failure::failed(format!("the command is still running without the {noun}: {e}"))
+        Failure::failed(format!(
+            "cannot kill the command, so it may keep running without the {noun}: {e}"
+        ))
     })?;
     let outcome = match report.map_err(cannot_run) {
         Ok(Report::Ended { status, has_leftovers }) => {

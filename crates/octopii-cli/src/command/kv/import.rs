@@ -46,7 +46,7 @@ pub(super) async fn run(
     // in a copy.
     let no_copy = |e| {
         format!(
-            "cannot keep the keys in a temporary file ({e}): set TMPDIR to a directory with \
+            "cannot store the keys in a temporary file ({e}): set TMPDIR to a directory with \
              enough free space"
         )
     };

@@ -22,7 +22,7 @@ pub(super) fn read_join_token(
     let (origin, text) = match source {
         Some(path) if path.as_os_str().as_encoded_bytes().starts_with(b"octopii-join-") => {
             return Err(Failure::failed(
-                "every user of this machine can read a token on the command line: use --join \
+                "every user of this machine can read a join token on the command line: use --join \
                  FILE, use --join - to read the token from standard input, or set OCTOPII_JOIN. \
                  Revoke this token if other people use the machine",
             ));

@@ -155,7 +155,7 @@ impl Host {
         match self.own_way_back().or_else(|| older.find(is_shared).copied()) {
             Some(way) => Ok(way),
             None if self.history.ways_back.is_empty() => {
-                Err("this host has no earlier version to roll back to".to_owned())
+                Err("this host has no earlier version of the release to roll back to".to_owned())
             }
             None => Err(
                 "this host was not rolled back, because it already had this version before the \
@@ -331,7 +331,10 @@ async fn across_logins(
     if let (Err(error), Some(loss)) = (&mut result, loss)
         && is_lost(error)
     {
-        error.message = format!("has lost its ssh connection ({loss}), so its version is unknown");
+        error.message = format!(
+            "has lost its ssh connection ({loss}), so it is unknown which version of the release \
+             it is on"
+        );
     }
     result
 }

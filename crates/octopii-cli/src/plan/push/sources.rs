@@ -89,7 +89,7 @@ fn expand(typed: &Path) -> Result<Vec<PathBuf>, String> {
             longer.extend(part.names_in(dir)?.into_iter().map(|name| dir.join(name)));
             if longer.len() > MAX_MATCHES {
                 return Err(
-                    "the wildcard matches too many entries: send their directory, and select them \
+                    "the wildcard matches too many paths: send their directory, and select them \
                      with --include"
                         .into(),
                 );

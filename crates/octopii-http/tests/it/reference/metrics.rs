@@ -23,12 +23,14 @@ buckets from 25 µs to 10 s. A gauge whose meaning begins with *whether* is 1 fo
 const DETAILS: &[(&str, &str)] = &[
     (
         "bulk_tcp_bytes_total",
-        "Large transfers [switch to TCP](../operations/fast-networks.md) on fast networks. `network_bytes_total` includes these bytes, but labels them `quic`.",
+        "Large transfers [switch to TCP](../operations/fast-networks.md) on fast networks. \
+         `network_bytes_total` includes these bytes, but labels them `quic`.",
     ),
     ("calls_total", "Raft's own calls are not counted."),
     (
         "call_duration_seconds",
-        "A unary call is an RPC call without streams. Above 1,000 calls per second, the histogram is an estimate from one call in 31.",
+        "A unary call is an RPC call without streams. Above 1,000 calls per second, the histogram \
+         is an estimate from one call in 31.",
     ),
     (
         "disk_answers",
@@ -36,22 +38,27 @@ const DETAILS: &[(&str, &str)] = &[
     ),
     (
         "disk_free_bytes",
-        "The label `directory` is `data` or `inbox`. If the node receives files into several directories, `inbox` shows the existing directory with the least free space.",
+        "The label `directory` is `data` or `inbox`. If the node receives files into several \
+         directories, `inbox` shows the existing directory with the least free space.",
     ),
     ("limit_hits_total", "[Limits](#limits) explains the label."),
     ("member_lag_entries", "A member is listed only after it has answered the current leader."),
     (
         "member_revoked",
-        "After `cluster revoke ID`, every node reports 1. After `cluster revoke --certificate`, only the leader does.",
+        "After `cluster revoke ID`, every node reports 1. After `cluster revoke --certificate`, \
+         only the leader does.",
     ),
     ("member_round_trip_seconds", "The label `member` contains the member's id."),
     (
         "network_bytes_total",
-        "This includes Raft's traffic and the overhead of encryption, but not the headers of IP, UDP and TCP.",
+        "This includes Raft's traffic and the overhead of encryption, but not the headers of IP, \
+         UDP and TCP.",
     ),
     (
         "release_followers",
-        "A follower is a running `octopii release follow`. It is `behind` until it has switched to the new version, and its `--exec` command has succeeded. It is `failing` while it reports an error.",
+        "A follower is a running `octopii release follow`. It is `behind` until it has switched to \
+         the new version, and its `--exec` command has succeeded. It is `failing` while it reports \
+         an error.",
     ),
     ("release_versions_missing", "The value is above 0 while a new version is being replicated."),
     (
@@ -89,14 +96,16 @@ const LIMITS: &[(&str, &str)] = &[
     ("joins", "`limits.joins`"),
     (
         "long_reads",
-        "a fixed limit on long reads, such as file fetches, key listings and backups: a node serves at most 32 of one kind at a time, and 8 to one peer",
+        "a fixed limit on long reads, such as file fetches, key listings and backups: a node \
+         serves at most 32 of one kind at a time, and 8 to one peer",
     ),
     ("request_memory", "`rpc.request_memory`, `rpc.request_memory_per_peer`"),
     ("request_size", "`rpc.max_request`"),
     ("requests_in_flight", "`raft.max_in_flight`"),
     (
         "store_space",
-        "the free space on a voter's disk. The counter rises on the leader, even if the full disk is on another voter.",
+        "the free space on a voter's disk. The counter rises on the leader, even if the full disk \
+         is on another voter.",
     ),
     (
         "stream_calls",
@@ -106,11 +115,13 @@ const LIMITS: &[(&str, &str)] = &[
     ("transfer_space", "the free disk space, minus `transfer.min_free_space`"),
     (
         "transfers",
-        "`transfer.max_incoming`, `transfer.max_memory`. The counter also rises if a transfer finds its destination directory locked by another transfer.",
+        "`transfer.max_incoming`, `transfer.max_memory`. The counter also rises if a transfer \
+         finds its destination directory locked by another transfer.",
     ),
     (
         "watch_queue",
-        "the queue of changes for a client that reads its watch too slowly. The client gets those changes later, from the key-value store's history.",
+        "the queue of changes for a client that reads its watch too slowly. The client gets those \
+         changes later, from the key-value store's history.",
     ),
     ("watches", "`watches.max`"),
 ];

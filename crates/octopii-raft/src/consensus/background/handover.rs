@@ -97,7 +97,7 @@ pub(super) async fn run(operations: &LeaderOperations, heartbeat: &Notify) {
         let (fault, beyond) = if applying.since.elapsed() > limit {
             (format!("the state machine has applied nothing for {limit:?}"), applied)
         } else if storing.since.elapsed() > limit {
-            (format!("this node has written nothing to its log for {limit:?}"), stored)
+            (format!("this node has written nothing to its Raft log for {limit:?}"), stored)
         } else if damaged_at.is_some_and(|at| at >= paused_until && at.elapsed() < limit) {
             paused_until = Instant::now() + pause;
             pause = 2 * pause;

@@ -19,9 +19,9 @@ pub(crate) async fn run(network: Network, is_member: bool) {
         match known.replace(now) {
             None => record(format!("the cluster version is {now}")),
             Some(before) if now > before => record(format!(
-                "the cluster version has risen from {before} to {now}: Octopii versions that do \
-                 not support cluster version {now} can no longer start on this data or join the \
-                 cluster"
+                "the cluster version has risen from {before} to {now}, so the cluster uses newer \
+                 data formats: an Octopii that is too old for these formats can no longer start on \
+                 this data or join the cluster"
             )),
             Some(_) => {}
         }

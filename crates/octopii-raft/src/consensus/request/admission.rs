@@ -100,7 +100,7 @@ impl LeaderOperations {
             // A converted command is longer. The entry must still fit into a message.
             room = room
                 .checked_sub(payload.len())
-                .ok_or("the command is too large once it is encoded for the log: split it")?;
+                .ok_or("the command is too large once it is encoded for the Raft log: split it")?;
             Ok(Command { is_typed: true, ..Command::new(command.id, payload) })
         };
         let mut checked: Vec<Checked> = commands.iter().map(&mut check).collect();

@@ -319,8 +319,8 @@ impl LeaderOperations {
                 Ok(Err(_)) => return Attempt::Stopped(SHUT_DOWN.to_owned()),
                 Err(_) => {
                     return Attempt::Refused(format!(
-                        "learner {id} lags by {lag} entries, but may lag by at most {MAX_LAG} to \
-                         be promoted: try again later"
+                        "learner {id} lags by {lag} Raft log entries, and cannot be promoted until \
+                         it lags by at most {MAX_LAG}: try again later"
                     ));
                 }
             }

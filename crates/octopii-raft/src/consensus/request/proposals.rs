@@ -28,8 +28,8 @@ const MAX_BATCHES: usize = 128;
 
 const TOO_LATE: &str = "the command arrived too late for the members to tell whether they have \
                         already applied it: read the state to find out";
-const NO_OUTCOME: &str = "the command is in the log, but this node has not received its result: \
-     read the state to see its effect";
+const NO_OUTCOME: &str = "the command is in the Raft log, but this node has not received its \
+    result: read the state to see its effect";
 
 /// A command that waits for its reply.
 pub(crate) struct Proposal {

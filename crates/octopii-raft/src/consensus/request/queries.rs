@@ -81,7 +81,7 @@ async fn wait_until_current(
     let waited = leader.network.config.request_timeout;
     let lags = |_| ConsensusError::NoQuorum {
         waited,
-        last: format!("this node has not yet applied entry {index}"),
+        last: format!("this node is behind: it has not yet applied Raft log entry {index}"),
     };
     let is_stalled = async {
         if machine.room.own() >= 0 {

@@ -64,7 +64,10 @@ impl ReadIndex {
         };
         // Until then, a new leader does not know how far the previous one has committed.
         let Some(committed) = committed.filter(|id| id.leader_id == leader) else {
-            return Attempt::Failed("the new leader has not committed an entry yet".to_owned());
+            return Attempt::Failed(
+                "the new leader cannot serve reads until it has committed its first Raft log entry"
+                    .to_owned(),
+            );
         };
         let mut confirmed = BTreeSet::from([self.local.node_id]);
         confirmed.extend(is_for(leader, vote).then_some(from));
@@ -100,7 +103,10 @@ impl ReadIndex {
             if is_for(leader, vote) {
                 Ok(id)
             } else {
-                Err(format!("node {id} has voted for another leader or in another term"))
+                Err(format!(
+                    "node {id} does not confirm this leader: its last vote was for another node, \
+                     or in another election"
+                ))
             }
         };
         let others = membership.voter_ids().filter(|id| !confirmed.contains(id));

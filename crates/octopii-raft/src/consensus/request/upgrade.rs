@@ -84,7 +84,9 @@ impl LeaderOperations {
                 return written.map(|_| Upgraded { since: now.since, obstacle: None });
             } else if (now.number, &now.types) != (upgrade.number, &upgrade.types) {
                 return Attempt::Failed(
-                    "an earlier leader has changed the cluster version".to_owned(),
+                    "this upgrade of the cluster's data formats had no effect, because an earlier \
+                     leader had already changed them"
+                        .to_owned(),
                 );
             }
             tracing::info!(
@@ -144,9 +146,9 @@ impl LeaderOperations {
                 self.local.node_id
             )),
             Ok(_) => Attempt::Done(()),
-            Err(status) => {
-                Attempt::Failed(format!("node {id} does not report its state machine: {status}"))
-            }
+            Err(status) => Attempt::Failed(format!(
+                "cannot ask node {id} which state machine it runs: {status}"
+            )),
         }
     }
 
@@ -209,7 +211,7 @@ impl LeaderOperations {
         let mut applied = machine.applied();
         let applying = async { applied.wait_for(|applied| applied.index >= last).await.is_ok() };
         if tokio::time::timeout(message::HELLO_TIMEOUT, applying).await != Ok(true) {
-            return Attempt::Failed("the leader has not applied its log yet".to_owned());
+            return Attempt::Failed("the leader is still applying its Raft log".to_owned());
         }
         let support = match self.support_of(id, member).await {
             Ok(support) => support,
@@ -220,8 +222,8 @@ impl LeaderOperations {
         let version = machine.version();
         if support.number < version.number {
             return Attempt::Refused(format!(
-                "the cluster has version {}, but {}, which supports only cluster version {}: \
-                 upgrade Octopii on node {id}, then add the node again",
+                "the cluster uses the data formats of cluster version {}, but {}, which supports \
+                 only cluster version {}: upgrade Octopii on node {id}, then add the node again",
                 version.number,
                 runs_older_release(id),
                 support.number
@@ -247,8 +249,8 @@ impl LeaderOperations {
                     && purged < Some(version.since) =>
             {
                 Attempt::Failed(format!(
-                    "the log still has entries with older types, which node {id} may not be able \
-                     to read"
+                    "the Raft log still has commands with older data types, which node {id} may \
+                     not be able to read"
                 ))
             }
             Ok(()) => Attempt::Done(()),

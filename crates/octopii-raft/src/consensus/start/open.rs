@@ -80,8 +80,8 @@ impl Storage {
         }
         if last < log.purged() {
             return Err(StartError::InvalidState(format!(
-                "the log continues from a snapshot that is missing from {}: start the node with \
-                 the state machine that wrote this data, or replace the node",
+                "the Raft log continues from a snapshot that is missing from {}: start the node \
+                 with the state machine that wrote this data, or replace the node",
                 self.state_dir.display()
             )));
         }

@@ -58,7 +58,8 @@ impl SnapshotRecovery {
             position(damaged).or(meta.last.map(Into::into)).ok_or("its log position is unknown")?;
         let wal = wal.clone();
         let changed = executor.blocking(move || members_after(&wal, last)).await;
-        let changed = changed.map_err(|e| format!("the members in the log cannot be read: {e}"))?;
+        let changed = changed
+            .map_err(|e| format!("the list of members in the Raft log cannot be read: {e}"))?;
         let mut members = changed.unwrap_or(meta.membership.nodes);
         members.remove(&self.endpoint.node_id());
         if members.is_empty() {
@@ -85,10 +86,7 @@ impl SnapshotRecovery {
                 }
             }
             if Instant::now() >= deadline {
-                return Err(format!(
-                    "no other member has sent a snapshot ({})",
-                    reasons.join("; ")
-                ));
+                return Err(format!("every request for a snapshot failed: {}", reasons.join("; ")));
             }
             sleep(PAUSE).await;
         }

@@ -29,13 +29,18 @@ pub(crate) fn create(
     let encoded = wire::encode(token);
     if encoded.len() > MAX_SIZE {
         return Err(Rejected::new(
-            "a token's name and prefixes can total at most 2 KiB: use several tokens",
+            "an HTTP token's name and key prefixes can total at most 2 KiB: use several tokens",
         )
         .into());
     }
     match find(state, token.id())? {
         Some(stored) if stored == *token => return Ok(()),
-        Some(_) => return Err(Rejected::new("another token has this id: create a new one").into()),
+        Some(_) => {
+            return Err(Rejected::new(
+                "another HTTP token has the same id: create the token again",
+            )
+            .into());
+        }
         None => {}
     }
     if state.range(b"ht", Some(b"hu")).count() >= MAX_TOKENS {
@@ -43,7 +48,7 @@ pub(crate) fn create(
             list(state)?.into_iter().filter(|token| token.expires <= now).collect();
         if expired.is_empty() {
             return Err(Rejected::new(format_args!(
-                "a cluster can have at most {MAX_TOKENS} tokens: revoke one"
+                "a cluster can have at most {MAX_TOKENS} HTTP tokens: revoke one"
             ))
             .into());
         }

@@ -330,7 +330,10 @@ fn follow(state: &mut StateWriter<'_>, name: &str, statement: Statement) -> Appl
         8 * report.refused.len(),
     ];
     require(lengths.iter().all(|len| *len <= MAX_TEXT), || {
-        format!("a follower's label can have at most {MAX_TEXT} bytes")
+        format!(
+            "the status report of this release follower is too large: its label, its error text \
+             and its list of refused versions can each have at most {MAX_TEXT} bytes"
+        )
     })?;
     let key = follower_key(name, report.key());
     let predecessor = match replaces.filter(|id| *id != report.id) {

@@ -205,11 +205,12 @@ impl Release {
         match std::mem::replace(&mut version.is_committed, true) {
             true => require(!version.holders.is_empty(), || {
                 format!(
-                    "no member holds version {number}: publish it again, or restore it from a backup"
+                    "no member holds version {number} of the release: publish it again, or restore \
+                     it from a backup"
                 )
             }),
             false => require(is_majority(membership, &holders), || {
-                format!("no majority of the voters holds version {number} yet")
+                format!("no majority of the voters has a copy of release version {number} yet")
             }),
         }
     }

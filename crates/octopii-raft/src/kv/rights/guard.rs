@@ -48,8 +48,11 @@ pub(in crate::kv) fn apply(
         }
         // An older member cannot decode the command, and rejects it.
         AccessCommand::Release(_, change) if state.cluster_version < change.since() => {
-            let reason =
-                format!("releases need cluster version {}: upgrade every member", change.since());
+            let reason = format!(
+                "`octopii release` needs the data formats of cluster version {}: upgrade every \
+                 member",
+                change.since()
+            );
             return Err(Rejected::new(reason).into());
         }
         AccessCommand::Release(name, change) => {
@@ -179,7 +182,10 @@ fn check(
         StoreCommand::Lock(LockCommand::Prolong { lease, .. }) if is_node => {
             check_lease(state, holder, *lease)?
         }
-        _ => return Err(Rejected::new("a token cannot use this command: use a transaction").into()),
+        _ => return Err(Rejected::new(
+            "an HTTP token or a restricted certificate cannot use this command: use a transaction",
+        )
+        .into()),
     })
 }
 

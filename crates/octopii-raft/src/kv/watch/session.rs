@@ -83,8 +83,8 @@ impl Publisher {
         requests: BoxStream<'static, Result<Request, Status>>,
     ) -> BoxStream<'static, Result<Update, Status>> {
         if !self.consensus.machine().is_on_disk {
-            let refusal = "watches need a state machine on disk, but this cluster replicates a \
-                 state machine in memory";
+            let refusal = "watches need a state machine on disk, such as the key-value store, but \
+                this cluster stores its state in memory";
             return stream::iter([Err(Status::new(Code::FailedPrecondition, refusal))]).boxed();
         }
         let wake = Arc::new(Notify::new());

@@ -114,7 +114,10 @@ impl BalancedCall<'_> {
             if !self.may_repeat(&lease.member, &status) {
                 return Err(name_server(status, lease.addr()));
             }
-            tracing::debug!(server = %lease.addr(), method = self.attempt.method, "the call failed at this server, and can be retried: {status}");
+            tracing::debug!(
+                server = %lease.addr(), method = self.attempt.method,
+                "the call failed at this server, and can be retried: {status}"
+            );
             if status.is_declined() && status.advice == Advice::Elsewhere {
                 // A layer can say the same about a single call, so only a probe shows whether the
                 // server drains.

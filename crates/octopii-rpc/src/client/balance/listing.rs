@@ -93,5 +93,8 @@ async fn addresses_of(
 }
 
 fn none_is_up(limit: Duration, outage: &str) -> Status {
-    Status::new(Code::Unavailable, format!("no server has come up within {limit:?} ({outage})"))
+    Status::new(
+        Code::Unavailable,
+        format!("cannot make the call, because no server was available within {limit:?}: {outage}"),
+    )
 }

@@ -176,7 +176,10 @@ async fn relay_large(
 ) {
     let SharedFile { file, .. } = file;
     let Some(first) = peers.first() else { return };
-    tracing::debug!(path = %file.path.display(), peers = peers.len(), "sending a large file through relays");
+    tracing::debug!(
+        path = %file.path.display(), peers = peers.len(),
+        "sending a large file through relays"
+    );
     let source = SendSource::DirFile(file.source(&first.source.root, &first.source.path));
     let watching: Vec<_> = peers.iter().map(|peer| (peer.addr, Arc::clone(&peer.large))).collect();
     let entry = file.entry;

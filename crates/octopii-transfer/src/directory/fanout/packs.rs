@@ -100,7 +100,10 @@ pub(super) async fn relay(
                 Delivery::Packs(UnpackMessages { messages, files, sent_bytes, queued_guard })
             }
             Err(error) => {
-                tracing::debug!(peer = %attempt.addr, "relaying to this peer failed, so its small files are sent directly: {error}");
+                tracing::debug!(
+                    peer = %attempt.addr,
+                    "relaying to this peer failed, so its small files are sent directly: {error}"
+                );
                 direct(&files, peer, outcome.sent_bytes)
             }
         };
@@ -109,7 +112,11 @@ pub(super) async fn relay(
     }
     drop(sending);
     for (peer, attempt) in left.values() {
-        tracing::info!(peer = %attempt.addr, "this peer is slower than the others: sending its files directly");
+        tracing::info!(
+            peer = %attempt.addr,
+            "this peer is slower than the others, so it now gets its files directly, not through \
+             another receiver"
+        );
         let _ = attempt.deliveries.send(direct(&files, *peer, 0));
     }
     if !changed.is_empty() {

@@ -224,7 +224,7 @@ impl Reader<'_> {
     /// Returns the flag of the entry's kind, and the inode.
     fn entry_extension(&mut self, format: Format) -> Result<(bool, Option<Inode>), Malformed> {
         let known = FLAG_INODE | FLAG_OF_KIND;
-        let reserved = "reserved flags are set in an entry";
+        let reserved = "reserved flags are set in an entry of the file list";
         let flags = if format == Format::Extended { self.flags(known, reserved)? } else { 0 };
         let inode = if flags & FLAG_INODE != 0 { Some(self.inode()?) } else { None };
         Ok((flags & FLAG_OF_KIND != 0, inode))

@@ -65,7 +65,7 @@ pub(crate) fn decode_pack(body: &Bytes) -> Result<Vec<Packed>, Malformed> {
             Ok(Packed { entry, content: Ok((digest, body.slice_ref(r.take(len as usize)?))) })
         }
         (entry, 1) => Ok(Packed { entry, content: Err(r.entry_error()?) }),
-        _ => Err(Malformed("unknown kind of record in a pack")),
+        _ => Err(Malformed("a batch of small files contains an unknown kind of record")),
     })
 }
 
@@ -74,10 +74,10 @@ pub(crate) fn decode_compressed(body: &Bytes) -> Result<(usize, Bytes), Malforme
     let mut r = Reader(body);
     let len = r.u32()? as usize;
     if !(2..=MAX_PACK).contains(&len) {
-        return Err(Malformed("a compressed pack is too short or too long"));
+        return Err(Malformed("a compressed batch of small files is too short or too long"));
     }
     if r.0.len() >= len {
-        return Err(Malformed("a compressed pack is not smaller than its content"));
+        return Err(Malformed("a compressed batch of small files is not smaller than its content"));
     }
     Ok((len, body.slice_ref(r.0)))
 }

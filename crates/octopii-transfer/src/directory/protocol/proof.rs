@@ -101,6 +101,9 @@ pub(crate) fn absent(answers: &[bool]) -> Bytes {
 pub(crate) fn decode_absent(body: &[u8], count: usize) -> Result<Vec<bool>, Malformed> {
     match body.len() == count && body.iter().all(|answer| *answer <= 1) {
         true => Ok(body.iter().map(|answer| *answer == 1).collect()),
-        false => Err(Malformed("the answers do not fit the unlisted paths")),
+        false => Err(Malformed(
+            "the sender's answers do not match the paths that the receiver asked about before \
+             deleting them",
+        )),
     }
 }

@@ -65,7 +65,7 @@ pub(crate) fn decode_removed(body: &[u8]) -> Result<Vec<(PathBuf, EntryOutcome)>
 pub(crate) fn decode_warning(body: &[u8]) -> Result<FailedEntry, Malformed> {
     let (path, error) = decode(body, |r| Ok((read_path(r)?, r.entry_error()?)))?;
     if error.reason != FailureReason::Attributes {
-        return Err(Malformed("a warning has the reason of a failure"));
+        return Err(Malformed("a warning has an error code that only a failure can have"));
     }
     Ok(FailedEntry { path, error })
 }
@@ -83,7 +83,7 @@ fn read_path(r: &mut Reader<'_>) -> Result<PathBuf, Malformed> {
 pub(super) fn plain_path(path: &[u8]) -> Result<PathBuf, Malformed> {
     let is_plain = |name: &[u8]| !matches!(name, b"" | b"." | b"..") && !name.contains(&0);
     if !path.split(|byte| *byte == b'/').all(is_plain) {
-        return Err(Malformed("the path of an entry contains an invalid name"));
+        return Err(Malformed("a reported path contains an invalid file name"));
     }
     Ok(PathBuf::from(OsString::from_vec(path.to_vec())))
 }

@@ -53,8 +53,10 @@ pub(crate) fn decode_new_version(tag: Tag, body: &Bytes) -> Result<NewVersion, M
     let saved = |r: &mut Reader<'_>, size| {
         let mode = r.mode()?;
         let modified = r.time()?;
-        let flags =
-            r.flags(FLAG_INODE | FLAG_ONLY_NAME, "reserved flags are set in a saved message")?;
+        let flags = r.flags(
+            FLAG_INODE | FLAG_ONLY_NAME,
+            "reserved flags are set in the message about a file that changed during the transfer",
+        )?;
         let inode = (flags & FLAG_INODE != 0).then(|| r.inode()).transpose()?;
         let content = || Ok((Digest(r.array()?), body.slice_ref(r.take(size as usize)?)));
         let content = is_small(size).then(content).transpose()?;

@@ -81,7 +81,8 @@ async fn accept(
     let Some(policy) = trees.policy(&open.purpose) else {
         return Err(Refusal::new(
             FailureCode::UnknownPurpose,
-            "the receiver has no policy for directory transfers with this `purpose`",
+            "the receiver has no policy for directory transfers with this `purpose` label, so it \
+             does not accept them",
         ));
     };
     let Ok(slot) = Arc::clone(&shared.slots).try_acquire_owned() else {

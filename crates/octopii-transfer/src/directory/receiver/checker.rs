@@ -34,7 +34,7 @@ use crate::{EntryOutcome, Exclude, FailureCode, FailureReason, TransferError, di
 const FOLDED: &str = "the receiver's file system treats this name as equal to another name in the \
                       same directory: rename one of them";
 const ALIAS: &str = "the file system treats this name as equal to an existing name, or another \
-                     program has just created an entry with this name";
+    program has just created a file or directory with this name";
 
 /// What the policy has granted a transfer.
 pub(super) struct Grant {
@@ -120,7 +120,7 @@ impl Checker {
             }
             if self.terms.refuses_archive && entry.is_archived() {
                 return Err(Malformed(
-                    "the sender sends an archive, which the receiver has not requested",
+                    "the sender uses `--archive`, which the receiver did not request",
                 )
                 .into());
             }
@@ -220,9 +220,7 @@ impl Checker {
             _ => exclude.matches(path, listed.is_directory()),
         };
         if is_excluded {
-            return Err(
-                Malformed("the sender lists an entry that the receiver has excluded").into()
-            );
+            return Err(Malformed("the sender lists a path that the receiver has excluded").into());
         }
         if listed.is_directory() && !root.is_shared() {
             self.applier.overlap.check_listed(path)?;

@@ -153,13 +153,19 @@ impl ReceiverDisk {
             return Ok(None);
         };
         if listed.has_grown || (size <= listed.size && saved.is_none()) {
-            return Err(Malformed("a file has changed twice, or a grown one is not longer"));
+            return Err(Malformed(
+                "the sender reported two changes of one file, or reported that a file grew \
+                 although it is no larger",
+            ));
         }
         let path = listed.path.clone();
         let mut pack = Vec::new();
         if let Some(Saved { mode, modified, inode, is_only_name, content }) = saved {
             if inode.is_some() != listed.metadata.archived.is_some() {
-                return Err(Malformed("only one version of a file belongs to an archive"));
+                return Err(Malformed(
+                    "a file changed during the transfer, and only one of its two versions has the \
+                     metadata for `--archive`",
+                ));
             }
             // The window of the sender does not cover these attributes.
             let rules = &self.checker.archive;
@@ -226,12 +232,17 @@ impl ReceiverDisk {
             Tag::Pack => protocol::decode_pack(body),
             Tag::Compressed => {
                 let (len, frame) = protocol::decode_compressed(body)?;
-                let unexpected =
-                    Malformed("a compressed pack arrived, but compression was not agreed on");
+                let unexpected = Malformed(
+                    "a compressed batch of small files arrived, but compression was not agreed on",
+                );
                 let pack = self.decompressor.as_mut().ok_or(unexpected)?.decompress(&[frame], len);
-                protocol::decode_pack(&pack.ok_or(Malformed("a compressed pack is damaged"))?)
+                protocol::decode_pack(
+                    &pack.ok_or(Malformed("a compressed batch of small files is damaged"))?,
+                )
             }
-            _ => Err(Malformed("a chunk of packs contains another message")),
+            _ => Err(Malformed(
+                "relayed data that should contain only small files contains something else",
+            )),
         }
     }
 
@@ -241,7 +252,10 @@ impl ReceiverDisk {
         Unpack { chunk, offset, last, entries }: Unpack,
     ) -> Result<Vec<Settled>, TransferError> {
         let Some(len) = self.packs.get(chunk) else {
-            return Err(TransferError::Protocol("an unpack message names an unknown chunk"));
+            return Err(TransferError::Protocol(
+                "the sender asked to unpack small files from relayed data that the receiver does \
+                 not have",
+            ));
         };
         let at = self.root.staging.packs(chunk);
         let mut settled = Vec::new();
@@ -249,7 +263,8 @@ impl ReceiverDisk {
             let pack = self.read_pack(&at, len, offset)?;
             if pack.len() != entries.len() {
                 return Err(TransferError::Protocol(
-                    "a pack and its unpack message have different numbers of files",
+                    "a relayed batch of small files has a different number of files than the \
+                     sender announced",
                 ));
             }
             let wanted = pack.into_iter().zip(entries);
@@ -276,8 +291,9 @@ impl ReceiverDisk {
         let base = &self.root.base;
         let reading = |e| TransferError::store("reading", self.root.base_path.join(at), e);
         let file = base.open(at, OpenMode::Read).map_err(reading)?;
-        let beyond =
-            TransferError::Protocol("an unpack message names a pack beyond the end of its chunk");
+        let beyond = TransferError::Protocol(
+            "the sender asked to unpack small files from beyond the end of the relayed data",
+        );
         let Some(room) =
             len.checked_sub(offset).and_then(|room| room.checked_sub(HEADER_LEN as u64))
         else {

@@ -320,7 +320,10 @@ impl ReceivePolicy for SharedPacks {
             return Err(not_asked_for());
         }
         if offer.size.is_none_or(|size| size > MAX_PACKS) {
-            return Err(Refusal::new(FailureCode::TooLarge, "this chunk of packs is too large"));
+            return Err(Refusal::new(
+                FailureCode::TooLarge,
+                "this relayed group of small files is too large",
+            ));
         }
         let dir = session.staging.prepare_packs().map_err(not_staged)?;
         if !session.packs.expect(number) {

@@ -15,8 +15,9 @@ use crate::protocol::framing::Malformed;
 use crate::protocol::inode::Inode;
 use crate::{Digest, FailureReason};
 
-const DISORDER: Malformed = Malformed("names in a directory are not in order");
-const BEHIND_THE_END: Malformed = Malformed("entries follow the end of the directory");
+const DISORDER: Malformed = Malformed("the names in the sender's file list are not in order");
+const BEHIND_THE_END: Malformed =
+    Malformed("the file list continues after the end of the sent directory");
 
 /// First byte of a sort key in the order of rsync, where directories follow all other entries.
 const SORTS_FIRST: u8 = 0;
@@ -211,12 +212,12 @@ impl Manifest {
             Entry::Directory { .. } | Entry::HardLink { .. } | Entry::Kept { .. } => false,
         };
         match self.order {
-            Order::ByName if matches!(entry, Entry::Begin { .. }) => {
-                Err(Malformed("the receiver has not asked for the order of rsync"))
-            }
-            Order::DirectoriesLast if !is_described => {
-                Err(Malformed("the sender does not describe its entries"))
-            }
+            Order::ByName if matches!(entry, Entry::Begin { .. }) => Err(Malformed(
+                "the file list is in rsync's sort order, which the receiver did not ask for",
+            )),
+            Order::DirectoriesLast if !is_described => Err(Malformed(
+                "the sender's file list lacks the file metadata that the receiver needs",
+            )),
             _ => Ok(()),
         }
     }

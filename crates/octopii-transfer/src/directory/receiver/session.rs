@@ -320,12 +320,12 @@ impl TreeReceiver<'_> {
                 let mut work = self.work.lock();
                 if !work.checker.manifest.is_complete() || entries != work.checker.manifest.count()
                 {
-                    return Err(TransferError::Protocol("the manifest ended early"));
+                    return Err(TransferError::Protocol("the file list ended early"));
                 }
                 let own = Digest(self.manifest.clone().finalize().into());
                 if manifest != own {
                     let message = format!(
-                        "the sender's SHA-256 of the manifest is {manifest}, the receiver's {own}"
+                        "the sender's SHA-256 of the file list is {manifest}, the receiver's {own}"
                     );
                     return Err(TransferError::DigestMismatch(message));
                 }

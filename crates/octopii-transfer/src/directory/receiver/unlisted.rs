@@ -88,8 +88,8 @@ impl UnlistedPaths {
             self.bytes += GROUP_COST + dir.as_os_str().len();
         }
         if self.bytes > MAX_BYTES {
-            let message = "there are too many entries to remove in one transfer; remove some of \
-                 them by hand at the receiver, then send again";
+            let message = "there are too many files and directories to remove in one transfer; \
+                remove some of them by hand at the receiver, then send again";
             return Err(TransferError::unacceptable(FailureCode::TooLarge, message));
         }
 

@@ -208,13 +208,13 @@ impl TreeSender {
             }
             _ => {
                 return Err(TransferError::Protocol(
-                    "the receiver must accept or refuse the directory first",
+                    "the receiver sent another message before it accepted or refused the directory",
                 ));
             }
         };
         if ready.decompresses && self.plan.compress.is_none() {
             return Err(TransferError::Protocol(
-                "the receiver accepted compressed packs, which were not offered",
+                "the receiver accepted compression for small files, which the sender did not offer",
             ));
         }
         Ok(ready)
@@ -229,8 +229,8 @@ impl TreeSender {
             "its version of Octopii cannot hard-link to older copies: update Octopii there, or \
              send without the option `--link-dest`"
         } else if self.plan.archive {
-            "its version of Octopii cannot receive archives: update Octopii there, or send \
-             without the option `--archive`"
+            "its version of Octopii cannot preserve owners and other attributes: update Octopii \
+             there, or send without the option `--archive`"
         } else if self.max_delete.is_some() {
             "its version of Octopii cannot limit removals: update Octopii there, or send without \
              the limit"
@@ -450,7 +450,8 @@ impl TreeSender {
                     let path =
                         self.state.lock().unsettled.get(&entry).map(|entry| entry.path.clone());
                     let unknown = TransferError::Protocol(
-                        "the receiver has updated the metadata of an unknown entry",
+                        "the receiver has updated the metadata of a file that is not in the file \
+                         list",
                     );
                     self.plan.report_corrected(self.addr, &path.ok_or(unknown)?);
                     continue;
@@ -470,12 +471,14 @@ impl TreeSender {
                     let state = self.state.lock();
                     if state.manifest != Some(manifest) || !state.unsettled.is_empty() {
                         return Err(TransferError::Protocol(
-                            "the receiver ended before all entries had a result",
+                            "the receiver ended the transfer without reporting a result for every \
+                             file",
                         ));
                     }
                     if state.ledger.tally != tally {
                         return Err(TransferError::Protocol(
-                            "the receiver reported another number of entries",
+                            "the receiver counted a different number of files and directories than \
+                             the sender",
                         ));
                     }
                     return Ok(Some(manifest));

@@ -153,7 +153,8 @@ impl Difference {
         let count = r.varint()?;
         if !(1..=MAX_DIFFERENCE_PARTS as u64).contains(&count) || older_len == 0 {
             return Err(Malformed(
-                "a difference has no parts, too many parts, or no older version",
+                "a block of a delta transfer has no parts, too many parts, or no existing file to \
+                 copy from",
             ));
         }
         for _ in 0..count {
@@ -161,7 +162,9 @@ impl Difference {
             let len = entry >> 2;
             whole += len;
             if len == 0 || whole > MAX_BLOCK.into() {
-                return Err(Malformed("a part of a block is empty or too long"));
+                return Err(Malformed(
+                    "in a delta transfer, a part of a block is empty or too long",
+                ));
             }
             let source = match entry & 3 {
                 0 => Source::Literal,
@@ -170,11 +173,17 @@ impl Difference {
                     let change = r.varint()?;
                     expected = expected.wrapping_add(change >> 1 ^ (change & 1).wrapping_neg());
                     if expected.checked_add(len).is_none_or(|end| end > older_len) {
-                        return Err(Malformed("a reference leads out of the older version"));
+                        return Err(Malformed(
+                            "a delta transfer refers to data outside the receiver's existing file",
+                        ));
                     }
                     Source::Older(expected)
                 }
-                _ => return Err(Malformed("a part of a block has an unknown kind")),
+                _ => {
+                    return Err(Malformed(
+                        "in a delta transfer, a part of a block has an unknown kind",
+                    ));
+                }
             };
             parts.push(Part { source, len: len as u32 });
             expected = expected.wrapping_add(len);
@@ -182,7 +191,9 @@ impl Difference {
         let sent = r.0.len();
         let needed = literal_len(&parts);
         if sent > needed || (sent == 0 && needed > 0) {
-            return Err(Malformed("the parts of a block do not match its length"));
+            return Err(Malformed(
+                "in a delta transfer, the parts of a block do not add up to its length",
+            ));
         }
         Ok(Self { parts, literals: body.slice(body.len() - sent..) })
     }

@@ -46,17 +46,21 @@ pub(crate) fn decode_parts(
         let is_within =
             |start: u64| start.checked_add(part.len.into()).is_some_and(|end| end <= older_len);
         if !older.is_none_or(is_within) {
-            return Err(Malformed("a reference leads out of the older version"));
+            return Err(Malformed(
+                "a delta transfer refers to data outside the receiver's existing file",
+            ));
         }
         whole += u64::from(part.len);
         sent += if older.is_none() { u64::from(part.len) } else { 0 };
         if part.len == 0 || whole > u64::from(len.min(MAX_BLOCK)) {
-            return Err(Malformed("a part of a block is empty or too long"));
+            return Err(Malformed("in a delta transfer, a part of a block is empty or too long"));
         }
         parts.push(part);
     }
     if whole != u64::from(len) || sent != in_message as u64 || sent == whole {
-        return Err(Malformed("the parts of a block do not match its length"));
+        return Err(Malformed(
+            "in a delta transfer, the parts of a block do not add up to its length",
+        ));
     }
     Ok(parts)
 }

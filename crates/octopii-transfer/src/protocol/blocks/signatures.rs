@@ -212,7 +212,9 @@ impl SignRequest {
         let size = PieceSize(r.u8()?);
         let flags = r.u8()?;
         if !(PieceSize::FINE.0..=PieceSize::LARGEST.0).contains(&size.0) || flags > 1 {
-            return Err(Malformed("a request for signatures has an unknown piece size or flag"));
+            return Err(Malformed(
+                "a request for the checksums of a delta transfer has an unknown piece size or flag",
+            ));
         }
         let mut ranges = Vec::new();
         let mut end = 0;
@@ -223,7 +225,8 @@ impl SignRequest {
             bytes += end - start;
             if start == end || ranges.len() == MAX_RANGES || bytes > max_bytes(size) {
                 return Err(Malformed(
-                    "a request for signatures has an empty range, or is too large",
+                    "a request for the checksums of a delta transfer has an empty range, or is too \
+                     large",
                 ));
             }
             ranges.push(start..end);
@@ -278,7 +281,8 @@ pub(crate) fn decode_signatures(
         }
         if !(1..=PieceSize::LARGEST.longest()).contains(&len) || pieces.len() == most {
             return Err(Malformed(
-                "the signatures have too many pieces, or a length that is out of range",
+                "the checksums of a delta transfer cover too many pieces, or a length that is out \
+                 of range",
             ));
         }
         let mut hash = [0; 8];

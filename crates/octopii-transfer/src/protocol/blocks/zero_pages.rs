@@ -64,17 +64,19 @@ impl ZeroPageMap {
     /// Decodes a map that a peer has sent.
     pub(crate) fn decode(len: u32, map: &[u8]) -> Result<Self, Malformed> {
         if map.len() != Self::map_len(len)? {
-            return Err(Malformed("a page map has the wrong length for its block"));
+            return Err(Malformed("the map of a block's zero-filled pages has the wrong length"));
         }
         let mut pages = Self { len: len as usize, map: [0; MAX_MAP] };
         pages.map[..map.len()].copy_from_slice(map);
         let count = pages.count();
         let marked = map.iter().map(|byte| byte.count_ones() as usize).sum::<usize>();
         if (0..count).filter(|&n| pages.has_content(n)).count() != marked {
-            return Err(Malformed("a page map marks pages beyond the end of its block"));
+            return Err(Malformed(
+                "the map of a block's zero-filled pages extends beyond the end of the block",
+            ));
         }
         if marked == count {
-            return Err(Malformed("a page map marks no page of zeroes"));
+            return Err(Malformed("the map of a block's zero-filled pages marks no page"));
         }
         Ok(pages)
     }

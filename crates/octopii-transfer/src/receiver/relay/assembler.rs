@@ -290,7 +290,7 @@ impl RelayAssembler {
             SenderMessage::Supplier(Supplier::Receiver { node, addr, encodings }) => {
                 if !self.terms.encodings.include(encodings) {
                     return Err(TransferError::Protocol(
-                        "the sender named encodings that were not agreed on",
+                        "the sender announced block encodings that were not agreed on",
                     ));
                 }
                 self.suppliers += 1;

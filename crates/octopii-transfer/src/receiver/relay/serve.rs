@@ -33,12 +33,14 @@ pub(crate) async fn serve(
     let held = if may_fetch { relay_store.find(fetch.key) } else { None };
     let held = held.filter(|held| fetch.offset.is_multiple_of(u64::from(held.block_size)));
     let found = held
-        .ok_or((FailureCode::Rejected, "this node does not have that content"))
+        .ok_or((
+            FailureCode::Rejected,
+            "this node cannot relay the requested data, because it does not have that data",
+        ))
         .and_then(|held| {
-            let lent = relay_store
-                .fetch_slots
-                .try_acquire()
-                .map_err(|_| (FailureCode::Busy, "too many peers fetch from this node"))?;
+            let lent = relay_store.fetch_slots.try_acquire().map_err(|_| {
+                (FailureCode::Busy, "this node is already relaying data to too many peers")
+            })?;
             Ok((held, lent))
         });
     let (held, _lent) = match found {

@@ -207,12 +207,16 @@ async fn read_page_map(
     let len = read_length(recv).await?;
     let map_len = ZeroPageMap::map_len(len)?;
     let wire_len = rest.checked_sub(protocol::LENGTH + map_len);
-    let wire_len = wire_len.ok_or(TransferError::Protocol("a block is shorter than its map"))?;
+    let wire_len = wire_len.ok_or(TransferError::Protocol(
+        "a block is too short to contain the map of its zero-filled pages",
+    ))?;
     let mut map = [0; MAX_MAP];
     recv.read_exact(&mut map[..map_len]).await?;
     let pages = ZeroPageMap::decode(len, &map[..map_len])?;
     if pages.content_len() != wire_len {
-        return Err(TransferError::Protocol("the content of a block does not match its page map"));
+        return Err(TransferError::Protocol(
+            "the content of a block does not match the map of its zero-filled pages",
+        ));
     }
     Ok(pages)
 }
@@ -232,7 +236,11 @@ async fn read_references(
     let sent = rest.checked_sub(protocol::LENGTH + protocol::COUNT + count * protocol::PART);
     let sent = match sent {
         Some(sent) if count <= protocol::MAX_PARTS => sent,
-        _ => return Err(TransferError::Protocol("a block has more parts than its message")),
+        _ => {
+            return Err(TransferError::Protocol(
+                "a message of a delta transfer announces too many parts for one block",
+            ));
+        }
     };
     let mut parts = vec![0; count * protocol::PART];
     recv.read_exact(&mut parts).await?;

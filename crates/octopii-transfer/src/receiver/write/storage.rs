@@ -374,17 +374,24 @@ pub(crate) fn reserve_space(
 }
 
 pub(crate) fn too_large(limit: u64) -> TransferError {
-    let message =
-        format!("the receiver accepts at most {limit} bytes in memory; send a smaller chunk");
+    let message = format!(
+        "the receiver accepts at most {limit} bytes in memory; send less data per transfer"
+    );
     TransferError::unacceptable(FailureCode::TooLarge, message)
 }
 
 pub(crate) fn no_memory(bytes: u64, memory: &MemoryBudget) -> TransferError {
     let refusal = if bytes > memory.limit() {
-        let message = format!("the receiver holds at most {} bytes in memory", memory.limit());
+        let message = format!(
+            "the data exceeds the receiver's total of {} bytes for transfers into memory",
+            memory.limit()
+        );
         Refusal::new(FailureCode::TooLarge, message)
     } else {
-        Refusal::new(FailureCode::Busy, "the memory for incoming chunks is in use; try again later")
+        Refusal::new(
+            FailureCode::Busy,
+            "the receiver's memory for incoming transfers is in use; try again later",
+        )
     };
     TransferError::Unacceptable(refusal)
 }

@@ -115,7 +115,7 @@ impl BlockVerifier {
                 self.waiting_bytes += block.wire_len as u64;
                 if self.waiting_bytes > MAX_WAITING || self.waiting.len() == MAX_WAITING_BLOCKS {
                     return Err(TransferError::Protocol(
-                        "the sender did not repeat a damaged block",
+                        "the sender did not resend a damaged block",
                     ));
                 }
                 self.waiting.push_back(waiting);
@@ -161,7 +161,7 @@ impl BlockVerifier {
             }
             _ => {
                 return Err(TransferError::Protocol(
-                    "the sender repeated a block without a request",
+                    "the sender resent a block that the receiver did not ask for",
                 ));
             }
         };

@@ -174,7 +174,9 @@ impl SendSession {
             || accepted.lists_older
             || (accepted.older_len.is_some() && !has_differences)
         {
-            return Err(TransferError::Protocol("the receiver has content that was not offered"));
+            return Err(TransferError::Protocol(
+                "the receiver claims to already have content that the sender did not offer",
+            ));
         }
         Ok(())
     }
@@ -434,9 +436,12 @@ impl SendSession {
                     own.1, ack.digest
                 )))
             }
-            Some(_) if ack.level < self.plan.ack.unwrap_or(AckLevel::Verified) => Err(
-                TransferError::Protocol("the receiver acknowledged a lower level than requested"),
-            ),
+            Some(_) if ack.level < self.plan.ack.unwrap_or(AckLevel::Verified) => {
+                Err(TransferError::Protocol(
+                    "the receiver confirmed the transfer with a weaker guarantee than the sender \
+                     requested (`--ack`)",
+                ))
+            }
             Some(_) => Ok(ack),
         }
     }

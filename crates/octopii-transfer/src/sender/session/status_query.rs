@@ -53,7 +53,9 @@ pub(crate) async fn read_acceptance(
         Tag::Accept => Ok((protocol::decode_accept(&body)?, is_corrected)),
         Tag::Refuse => Err(TransferError::from_peer(peer, protocol::decode_refusal(&body)?, false)),
         Tag::Fail => Err(TransferError::from_peer(peer, protocol::decode_refusal(&body)?, true)),
-        _ => Err(TransferError::Protocol("the receiver must accept or refuse an offer first")),
+        _ => Err(TransferError::Protocol(
+            "the receiver sent another message before it accepted or refused the transfer",
+        )),
     }
 }
 

@@ -299,7 +299,7 @@ async fn older_receiver_refuses_an_archive() {
     };
     let (sent, _hand) = tokio::join!(a.send_archive(&old, |_| ()), refusing);
     let error = sent.unwrap_err().to_string();
-    assert!(error.contains("cannot receive archives"), "{error}");
+    assert!(error.contains("cannot preserve owners and other attributes"), "{error}");
 }
 
 /// No file can get the highest user id, so a new copy would be no better than the old one.

@@ -72,7 +72,7 @@ async fn another_certificate_is_refused_in_each_role() {
         let at_sender = connect(honest(), stranger(), SECRET).await.0.unwrap_err();
         let at_receiver = connect(stranger(), honest(), SECRET).await.1.unwrap_err();
         for error in [at_sender, at_receiver] {
-            assert!(error.to_string().contains("not that of the QUIC connection"), "{error}");
+            assert!(error.to_string().contains("different certificate on the TCP"), "{error}");
         }
     }
 }

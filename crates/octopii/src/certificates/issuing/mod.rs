@@ -218,7 +218,7 @@ impl Issuer {
     ) -> Result<IssuedCertificate, JoinRefusal> {
         if !self.is_consistent() {
             tracing::error!(
-                "a join failed, and its token remains valid: {}",
+                "a node failed to join, and its join token remains valid: {}",
                 TokenStoreError::AuthorityChanging
             );
             return Err(JoinRefusal::Failed);

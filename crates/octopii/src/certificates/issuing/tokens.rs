@@ -36,7 +36,7 @@ pub(crate) enum TokenStoreError {
          until they expire"
     )]
     Full,
-    #[error("the lifetime of a token must be between a second and a year")]
+    #[error("the lifetime of a join token must be between a second and a year")]
     Lifetime,
     #[error(
         "node id {0} is in use or revoked, or is reserved for a join token (see `octopii token \
@@ -46,7 +46,7 @@ pub(crate) enum TokenStoreError {
     #[error("this node found no free node id: choose one with --id")]
     NoId,
     #[error(
-        "this node listens on all addresses, so it cannot tell which one to put in the token: \
+        "this node listens on all addresses, so it cannot tell which one to put in the join token: \
          pass --address with an address that joining nodes can reach"
     )]
     NoAddress,
@@ -62,7 +62,7 @@ pub(crate) enum TokenStoreError {
     Token(#[from] TokenError),
     #[error(transparent)]
     Rights(#[from] IdentityError),
-    #[error("cannot store the tokens, so nothing has changed: {0}")]
+    #[error("cannot store the join tokens, so nothing has changed: {0}")]
     Io(std::io::Error),
 }
 
@@ -156,7 +156,9 @@ impl TokenStore {
             .iter()
             .any(|t| t.role.parse::<PeerRole>().is_err() || t.verifier.len() != 64)
         {
-            return Err(damaged("a token has an invalid role or verifier".to_owned()));
+            return Err(damaged(
+                "a stored join token has an invalid `role` or `verifier` field".to_owned(),
+            ));
         }
         Ok(Self { file, content })
     }
@@ -293,7 +295,9 @@ impl TokenStore {
     fn replace(&mut self, next: TokenFile) -> std::io::Result<()> {
         let text = toml::to_string(&next).map_err(std::io::Error::other)?;
         if text.len() as u64 > MAX_FILE {
-            return Err(std::io::Error::other("the file would exceed 1 MiB: revoke some tokens"));
+            return Err(std::io::Error::other(
+                "the file of join tokens would exceed 1 MiB: revoke some tokens",
+            ));
         }
         self.file.write(text.as_bytes())?;
         self.content = next;

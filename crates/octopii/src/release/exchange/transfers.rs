@@ -100,7 +100,10 @@ pub(crate) fn plan_for(label: Bytes, mut plan: TransferPlan) -> TransferPlan {
 /// than a full disk.
 pub(crate) fn outcome(ended: Result<Option<&TreeReport>, &TransferError>) -> Result<(), Status> {
     let full = |why: &dyn std::fmt::Display| {
-        Status::new(Code::ResourceExhausted, format!("the version does not fit on the disk: {why}"))
+        Status::new(
+            Code::ResourceExhausted,
+            format!("this version of the release does not fit on the disk: {why}"),
+        )
     };
     match ended.map(|report| report.and_then(|report| report.errors().next())) {
         Ok(None) => Ok(()),
@@ -169,7 +172,7 @@ impl Transfers {
         if all.contains_key(&label) {
             return Err(Status::new(
                 Code::Unavailable,
-                "this process is already receiving the version: try again",
+                "this process is already receiving this version of the release: try again",
             ));
         }
         let expected = Arc::new(Expected {

@@ -132,8 +132,8 @@ impl<'a> Contact<'a> {
                     failures += 1;
                     if failures == 2 && !is_transient(&error) {
                         on_event(FollowEvent::Warning(format!(
-                            "cannot report to the cluster, so the release status does not show \
-                             this follower: {}",
+                            "cannot report to the cluster, so `octopii release status` does not \
+                             show that this process follows the release: {}",
                             error.message
                         )));
                     }
@@ -163,8 +163,9 @@ impl<'a> Contact<'a> {
             }
             _ => {
                 let dir = display_path(&self.follow.dir);
-                let message =
-                    format!("{dir} was used to follow another cluster: choose a new directory");
+                let message = format!(
+                    "{dir} was used to follow a release of another cluster: choose a new directory"
+                );
                 Err(Status::new(Code::FailedPrecondition, message))
             }
         }

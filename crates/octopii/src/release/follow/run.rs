@@ -254,8 +254,8 @@ impl<'a> Run<'a> {
             return Ok(());
         }
         let message = format!(
-            "the cluster was restored from a backup that is older than this follower's last \
-             switch, so the follower keeps its version: to make the follower switch, run `octopii \
+            "the cluster was restored from a backup that is older than this machine's last switch \
+             of the release, so this machine keeps its version: to make it switch, run `octopii \
              release use {} {version}` or publish a new version",
             record.name
         );

@@ -171,7 +171,10 @@ pub(crate) fn check(
     };
     let top = Path::new("");
     if summarize(manifest).map_err(|e| damaged(top, &e))? != *content {
-        return Err(damaged(top, &"its manifest does not match the expected content"));
+        return Err(damaged(
+            top,
+            &"its file list (manifest) does not match the published version of the release",
+        ));
     }
     let count = |dir: &Path| match depth {
         Depth::Full => {
@@ -218,7 +221,11 @@ pub(crate) fn check(
         listed += 1;
     }
     if present > listed {
-        Err(damaged(top, &"it contains files or directories that are not in the manifest"))
+        Err(damaged(
+            top,
+            &"it contains files or directories that are not in the published version of the \
+              release",
+        ))
     } else {
         Ok(())
     }

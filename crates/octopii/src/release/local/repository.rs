@@ -264,7 +264,8 @@ impl Repository {
         if found != *content {
             return Err(DiskError::new(
                 Cause::Damaged,
-                "the upload differs from the announced content",
+                "the uploaded files differ from the files that the publisher announced for this \
+                 release version",
             ));
         }
         writer.finish().map_err(failed(&at))?;

@@ -123,7 +123,8 @@ impl Site {
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
                 return refuse(
                     Cause::Busy,
-                    "is in use by another follower or sender: wait for that process to finish"
+                    "is in use by another follower of a release, or by `octopii send --release`: \
+                     wait for that process to finish"
                         .into(),
                 );
             }

@@ -207,7 +207,7 @@ fn admit(context: &Context, name: &str, mut change: Change) -> Result<Change, St
         Change::Hold { .. } | Change::Lack { .. } | Change::Leftovers { .. } => {
             return Err(Status::new(
                 Code::PermissionDenied,
-                "only a member itself can report which versions it stores",
+                "only a member itself can report which release versions it stores",
             ));
         }
         Change::Pin | Change::Waive(_) => require_administrator(context)?,

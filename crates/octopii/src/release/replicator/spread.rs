@@ -78,7 +78,7 @@ impl Replicator {
         let stopped = || {
             Err(Status::new(
                 Code::Unavailable,
-                "the member that stores the version is shutting down",
+                "the member that stores this version of the release is shutting down",
             ))
         };
         respond(result.map(move |result| result.unwrap_or_else(|_| stopped())).boxed(), progress)

@@ -64,7 +64,10 @@ pub enum PairingError {
     #[error("another process on this machine has taken over the transfer with the same ticket")]
     Replaced,
     /// The node of this pairing has been shut down.
-    #[error("the node of this pairing has been shut down: start a new pairing")]
+    #[error(
+        "cannot use this pairing (a connection made with a ticket), because its node has been shut \
+         down: start a new pairing"
+    )]
     ShutDown,
     /// No ticket can be made of the addresses.
     #[error(transparent)]

@@ -182,7 +182,7 @@ fn version_of_another_cluster_is_neither_taken_nor_overwritten() {
     run(1, async |world| {
         let version = world.put("new").await;
         let follow = || world.releases.follow("site", earlier.path()).once();
-        assert!(follow().await.unwrap_err().message.contains("to follow another cluster"));
+        assert!(follow().await.unwrap_err().message.contains("a release of another cluster"));
         let old = fs::canonicalize(earlier.path().join("current/..")).unwrap();
         let place = old.with_file_name(version.to_string());
         fs::rename(old, &place).unwrap();

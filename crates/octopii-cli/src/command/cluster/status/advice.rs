@@ -33,7 +33,7 @@ pub(super) fn for_member(health: &Health, member: &Member) -> Option<String> {
         });
     };
     if node.role == "stopped" {
-        return Some(format!("node {id} has stopped: read its log, and start it again"));
+        return Some(format!("node {id} has stopped: read its log messages, and start it again"));
     }
     // A voter that waits for its first snapshot has no members either, but the others accept it.
     if *voter && node.members.is_empty() && !verdict.dialled.contains(id) {

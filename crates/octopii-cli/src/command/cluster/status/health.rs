@@ -92,7 +92,8 @@ impl Health {
         let Some(id) = may_stop else { return Ok(()) };
         if let Some(status) = &self.survey_error {
             return Err(Failure::failed(format!(
-                "it is unknown whether node {id} may stop, because the members were not checked: {}",
+                "it is unknown whether node {id} may stop, because the health check of the members \
+                 failed: {}",
                 status.message
             )));
         }
@@ -205,7 +206,8 @@ fn explain_outage(
             false => format!("node {} has the role \"{}\"", node.node_id, one_line(&node.role)),
         };
         return Failure::failed(format!(
-            "no working member answers this command ({}): name another member with --node, or read the logs of these nodes",
+            "no working member answers this command ({}): name another member with --node, or read \
+             the log messages of these nodes",
             cluster.answering_at().map(describe).collect::<Vec<_>>().join(", ")
         ));
     }
@@ -226,7 +228,10 @@ fn explain_outage(
         if verdict.revoked.contains(id) {
             format!("node {id} is revoked")
         } else if verdict.refused.contains(id) {
-            format!("node {id} runs, but a certificate is refused between it and another member")
+            format!(
+                "node {id} runs, but it and another member cannot connect, because one refuses the \
+                 other's certificate"
+            )
         } else {
             format!("start node {id} at {addr}")
         }

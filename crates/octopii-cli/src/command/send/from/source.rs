@@ -135,7 +135,9 @@ fn parse(options: Vec<OsString>) -> Result<(Send, Output), Failure> {
         Failure::failed(format!("{cause}: run the same version of Octopii on this host"))
     })?;
     let Args { json, command: Command::Send(args) } = parsed else {
-        return Err(Failure::failed("the requested job is not a `send` command"));
+        return Err(Failure::failed(
+            "the source host of --from was asked to run a command other than `send`",
+        ));
     };
 
     let flags = &args.transfer;

@@ -121,7 +121,7 @@ fn only_expired_tokens_make_room() {
     }
     store.0 = StateView::new(Arc::new(state), 1);
     let create = |now| AccessCommand::Create { token: token(u64::MAX, 100), now }.encode();
-    assert!(store.apply(&create(49)).unwrap_err().to_string().contains("at most 4096 tokens"));
+    assert!(store.apply(&create(49)).unwrap_err().to_string().contains("at most 4096 HTTP tokens"));
     store.apply(&create(50)).unwrap();
     assert_eq!(tokens::list(&store.0).unwrap().len(), MAX_TOKENS);
     assert_eq!(tokens::find(&store.0, 7).unwrap(), None);

@@ -117,8 +117,8 @@ impl Removal {
                     "only directories that other files replace were"
                 };
                 let message = format!(
-                    "{what} removed, because the number of entries to remove is over the limit of {most}: \
-                     check the source, or raise the limit"
+                    "{what} removed, because the number of files and directories to remove is over \
+                     the limit of {most}: check the source, or raise the limit"
                 );
                 return Err(TransferError::unacceptable(FailureCode::TooLarge, message));
             }
@@ -403,6 +403,6 @@ fn not_removed(error: io::Error) -> EntryFailure {
             FailureReason::NameConflict,
             "another file system is mounted there: unmount it, or mount it elsewhere",
         ),
-        _ => failed("removing an entry that is no longer in the source")(error),
+        _ => failed("removing a path that is no longer in the source")(error),
     }
 }

@@ -107,7 +107,10 @@ impl Partials {
                     Ok(()) => return,
                     Err(e) if e.kind() == io::ErrorKind::NotFound => {}
                     Err(e) => {
-                        tracing::debug!(dir = %dir.display(), "cannot resume from a partial file: {e}");
+                        tracing::debug!(
+                            dir = %dir.display(),
+                            "cannot resume from a partial file: {e}"
+                        );
                     }
                 }
             }
@@ -140,7 +143,10 @@ impl Partials {
         let Some(found) = names.find(|found| found.as_bytes().starts_with(start)) else { return };
 
         if let Err(e) = self.vfs.rename(&own.absolute.join(found), &name.file_in(&own.absolute)) {
-            tracing::debug!(dir = %own.absolute.display(), "cannot reuse a file that an interrupted transfer had completed: {e}");
+            tracing::debug!(
+                dir = %own.absolute.display(),
+                "cannot reuse a file that an interrupted transfer had completed: {e}"
+            );
         }
     }
 

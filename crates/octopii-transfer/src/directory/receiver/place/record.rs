@@ -114,7 +114,10 @@ impl Record {
                 return;
             }
         }
-        tracing::debug!(name = %self.name.display(), "cannot record that this receiver is creating the directory");
+        tracing::debug!(
+            name = %self.name.display(),
+            "cannot record that this receiver is creating the directory"
+        );
     }
 
     fn prepare_empty(&self, dir: &Path) -> io::Result<()> {
@@ -139,7 +142,11 @@ impl Record {
             match self.write_in(dir, &bytes) {
                 Ok(()) => return self.remove_note(),
                 Err(e) => {
-                    tracing::warn!(dir = %dir.display(), "cannot record the source of a directory: {e}");
+                    tracing::warn!(
+                        dir = %dir.display(),
+                        "cannot record in the state directory which sender a received directory \
+                         came from: {e}"
+                    );
                 }
             }
         }

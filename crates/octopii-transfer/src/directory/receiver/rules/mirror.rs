@@ -200,7 +200,10 @@ impl Mirror {
             check_entry_name(name).map_err(|why| EntryFailure::new(FailureReason::BadName, why))?;
         }
         if first >= listed.number {
-            return Err(EntryFailure::new(FailureReason::Link, "a hard link to a later entry"));
+            return Err(EntryFailure::new(
+                FailureReason::Link,
+                "a hard link to a file that comes later in the file list",
+            ));
         }
         self.originals.check(first)?;
 

@@ -170,7 +170,8 @@ impl SenderState {
             let Some(PendingEntry { what, path, stage, .. }) = self.unsettled.get_mut(&entry)
             else {
                 return Err(TransferError::Protocol(
-                    "the receiver sent a verdict for an unknown entry",
+                    "the receiver answered whether it needs a file, but the sender was not asking \
+                     about that file",
                 ));
             };
             if let (Verdict::Wanted, PendingKind::File(FileRequest { size, .. })) =
@@ -187,7 +188,9 @@ impl SenderState {
             // Jobs remain in memory until they are sent. With one verdict per entry, the window
             // limits their number.
             if *stage != Stage::Told {
-                return Err(TransferError::Protocol("the receiver sent two verdicts for an entry"));
+                return Err(TransferError::Protocol(
+                    "the receiver answered twice whether it needs a file",
+                ));
             }
             if matches!(verdict, Verdict::Wanted | Verdict::Similar | Verdict::Linked) {
                 *stage = Stage::Wanted;
@@ -240,7 +243,7 @@ impl SenderState {
                 }
                 _ => {
                     return Err(TransferError::Protocol(
-                        "the receiver sent an impossible verdict for an entry",
+                        "the receiver gave an impossible answer when asked whether it needs a file",
                     ));
                 }
             }
@@ -256,7 +259,7 @@ impl SenderState {
         for protocol::EntryResult { entry, result } in outcomes {
             let Some(unsettled) = self.unsettled.get(&entry) else {
                 return Err(TransferError::Protocol(
-                    "the receiver sent a result for an unknown or completed entry",
+                    "the receiver sent a result for a file that is unknown or already finished",
                 ));
             };
             let expected = match unsettled.what {
@@ -266,7 +269,7 @@ impl SenderState {
             };
             if !expected {
                 return Err(TransferError::Protocol(
-                    "the receiver sent a result for an entry before its content",
+                    "the receiver sent a result for a file whose content was not sent yet",
                 ));
             }
             let outcome = result.map_or_else(EntryOutcome::Failed, |()| unsettled.what.success());
@@ -287,7 +290,7 @@ impl SenderState {
     ) -> Result<(), TransferError> {
         if (self.manifest.is_none() || !self.unsettled.is_empty()) && !self.makes_room(outcomes) {
             return Err(TransferError::Protocol(
-                "the receiver removed entries before all others had a result",
+                "the receiver deleted files before it had reported a result for every sent file",
             ));
         }
         outcomes.iter().for_each(|(path, outcome)| self.ledger.settle(path, outcome));

@@ -85,7 +85,7 @@ impl Walk {
         if !self.is_extended && !is_plain && !takes_any {
             return omit(
                 name,
-                "a symbolic link that the receiver's version refuses",
+                "a symbolic link that the receiver's older Octopii refuses",
                 Remedy::ALL_CONTENT,
             );
         }

@@ -115,8 +115,8 @@ impl Run<'_> {
         }
         if self.is_linked_by_hand && self.target(orders).is_none() {
             return Some(
-                "somebody else has changed the symlink `current`: the follower will update the \
-                 symlink at the next `release put`, `use` or `undo`"
+                "somebody else has changed the symlink `current`: the release follower will update \
+                 the symlink at the next `release put`, `use` or `undo`"
                     .to_owned(),
             );
         }

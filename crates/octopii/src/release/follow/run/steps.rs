@@ -247,7 +247,7 @@ impl Run<'_> {
         };
         Box::pin(client.obtain(&transfers, wanted)).await.map_err(|mut error| {
             if error.code == Code::ResourceExhausted && self.follow.keep.is_none() {
-                error.message += ", or let the follower keep fewer versions with --keep";
+                error.message += ", or keep fewer versions with `octopii release follow --keep`";
             }
             error
         })
