@@ -156,16 +156,16 @@ impl Command {
 
 #[derive(Debug, Clone, ClapArgs)]
 pub(crate) struct DialArgs {
-    /// Protocol for outgoing connections. auto prefers UDP, and falls back to TCP when UDP does not
-    /// work [default: auto]
+    /// Protocol for outgoing connections. With `auto`, Octopii prefers UDP, and falls back to TCP
+    /// when UDP does not work [default: auto]
     #[arg(long, value_name = "KIND", env = "OCTOPII_TRANSPORT", global = true, value_parser = ssh::transport_among(&["auto", "udp", "tcp"]))]
     pub(crate) transport: Option<Transport>,
 }
 
 #[derive(Debug, Clone, ClapArgs)]
 pub(crate) struct IdentityArgs {
-    /// File with the certificate and key that this command authenticates with, created by `octopii
-    /// cluster issue`. For a certificate from your company's CA, give a .toml file with the
+    /// Authenticate with the certificate and key in this file, which `octopii cluster issue`
+    /// creates. For a certificate from your company's CA, give a .toml file with the
     /// `external_identity` settings. Connections on loopback (localhost) need no file
     #[arg(long, value_name = "FILE", env = "OCTOPII_IDENTITY")]
     pub(crate) identity: Option<PathBuf>,
@@ -186,11 +186,11 @@ pub(crate) struct Target {
     /// default is the local cluster that `octopii up` starts
     #[arg(long = "node", value_name = "ADDR", value_parser = parse::peers, env = "OCTOPII_NODES", global = true, default_value = LOCAL_NODES)]
     pub(crate) nodes: Vec<Addresses>,
-    /// Time limit; 0 means no limit
+    /// Time limit, or `0` for no limit
     #[arg(long, value_name = "TIME", value_parser = parse::timeout, default_value = "10s", global = true)]
     pub(crate) timeout: Duration,
-    /// File with the certificate and key that this command authenticates with, created by `octopii
-    /// cluster issue`. For a certificate from your company's CA, give a .toml file with the
+    /// Authenticate with the certificate and key in this file, which `octopii cluster issue`
+    /// creates. For a certificate from your company's CA, give a .toml file with the
     /// `external_identity` settings. Connections on loopback (localhost) need no file
     #[arg(long, value_name = "FILE", env = "OCTOPII_IDENTITY", global = true)]
     pub(crate) identity: Option<PathBuf>,

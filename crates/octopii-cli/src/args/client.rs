@@ -35,21 +35,21 @@ pub(crate) enum KvCommand {
         #[arg(long, value_name = "PATH", conflicts_with = "value")]
         file: Option<PathBuf>,
         /// Set the key only if it was last changed at this revision, and exit with code 6
-        /// otherwise. With 0, set the key only if it does not exist yet
+        /// otherwise. With `--if-revision 0`, set the key only if it does not exist yet
         #[arg(long, value_name = "REVISION")]
         if_revision: Option<u64>,
-        /// Remove the key after this time, such as 30s
+        /// Remove the key after this time, such as `30s`
         #[arg(long, value_name = "TIME", value_parser = parse::duration)]
         ttl: Option<Duration>,
     },
     /// Remove a key
     Del {
         key: OsString,
-        /// Remove all keys that begin with KEY. Up to about 4 MiB of keys, not counting their
-        /// values, are removed atomically. A larger removal is split into several steps
+        /// Remove all keys that begin with KEY. The removal is atomic if the key names total less
+        /// than about 4 MiB. A larger removal is split into several steps
         #[arg(long)]
         prefix: bool,
-        /// Do not ask for confirmation before removing all keys with `--prefix ''`
+        /// Do not ask for confirmation if the prefix is empty, which removes every key in the store
         #[arg(long, requires = "prefix")]
         yes: bool,
     },
@@ -68,7 +68,8 @@ pub(crate) enum KvCommand {
         #[arg(long)]
         with_revision: bool,
     },
-    /// Watch keys until Ctrl-C, and print each change or run a command when they change
+    /// Watch keys until Ctrl-C, and print each change. If you give a COMMAND, run it instead of
+    /// printing
     Watch {
         #[command(flatten)]
         prefix: Prefix,
@@ -83,21 +84,22 @@ pub(crate) enum KvCommand {
         #[arg(long, value_name = "N")]
         count: Option<u64>,
         /// Command to run once at the start, and again whenever the keys change. If the command
-        /// fails, it is retried. You must give a PREFIX before the `--`; use '' for all keys
+        /// fails, it is retried. You must give a PREFIX before the `--`; to watch all keys, give an
+        /// empty PREFIX (`''`)
         #[arg(last = true)]
         command: Vec<OsString>,
     },
-    /// Print keys and values as JSON Lines, all read at the same revision of the store. Skips keys
-    /// that are attached to a lease, such as locks and keys with a TTL
+    /// Print keys and values as JSON Lines, all read at the same revision of the store. Keys that
+    /// expire with a lease, such as locks and keys with a TTL, are skipped
     Export {
         #[command(flatten)]
         prefix: Prefix,
     },
-    /// Import keys from a file, after validating the whole file. Skips keys that are attached to a
-    /// lease
+    /// Import keys from a file, after validating the whole file. Keys that the file marks as having
+    /// a lease (a TTL) are skipped
     Import {
         /// File with the output of `kv export` or `etcdctl get --prefix -w json`. If you omit FILE
-        /// or give -, standard input is read
+        /// or give `-`, standard input is read
         file: Option<PathBuf>,
     },
     /// Check and change several keys in one atomic transaction
@@ -114,8 +116,9 @@ pub(crate) enum KvCommand {
         /// Time after which the lock is released if this process dies
         #[arg(long, value_name = "TIME", value_parser = parse::duration, default_value = "10s")]
         ttl: Duration,
-        /// How long to wait for the lock before giving up with exit code 6. 0s tries only once. By
-        /// default, Octopii waits indefinitely, even while the cluster is down
+        /// How long to wait for the lock before giving up with exit code 6. With `--wait 0s`,
+        /// Octopii tries only once. By default, Octopii waits indefinitely, even while the cluster
+        /// is down
         #[arg(long, value_name = "TIME", value_parser = parse::duration)]
         wait: Option<Duration>,
         /// The command and its arguments. If the lock is lost, the command and its child processes
@@ -177,12 +180,12 @@ pub(crate) struct Call {
     /// Peer to call, such as 127.0.0.1:4701 or node1.example.com:4701
     #[arg(value_name = "PEER", value_parser = parse::peer)]
     pub(crate) peer: Address,
-    /// Method to call, such as bank.balance. If you omit it, the methods of the peer are listed.
-    /// With --list, METHOD is a prefix: only the methods that begin with it are listed
+    /// RPC method to call, such as `bank.balance`. If you omit it, the methods of the peer are
+    /// listed. With --list, METHOD is a prefix: only the methods that begin with it are listed
     pub(crate) method: Option<String>,
-    /// The request, as JSON. If the method has no arguments, use null. If it has several, use an
-    /// array, or an object with the argument names as keys. If the method expects a stream of
-    /// requests, they are read from standard input instead, one per line
+    /// The request, as JSON. If the method has no arguments, use `null`. For several arguments, use
+    /// an array such as `[1, 2]`, or name them, as in `{"a": 1, "b": 2}`. If the method expects a
+    /// stream of requests, they are read from standard input instead, one per line
     pub(crate) request: Option<String>,
     /// List the methods of the peer with their request and response types
     #[arg(long)]
@@ -193,7 +196,7 @@ pub(crate) struct Call {
     /// Print the response metadata on standard error
     #[arg(long, short)]
     pub(crate) verbose: bool,
-    /// Time limit; 0 means no limit
+    /// Time limit, or `0` for no limit
     #[arg(long, value_name = "TIME", value_parser = parse::timeout, default_value = "10s")]
     pub(crate) timeout: Duration,
     #[command(flatten)]

@@ -30,12 +30,13 @@ pub(super) fn release(text: &str) -> Result<String, String> {
 #[derive(Debug, Args)]
 pub(crate) struct RightsArgs {
     /// With `--role client`: restrict the client to keys and locks whose names begin with PREFIX;
-    /// repeatable. The client then needs --allow-calls to make RPC calls, and --allow-files to
-    /// transfer files
+    /// repeatable. This also forbids RPC calls and file transfers, unless you add --allow-calls or
+    /// --allow-files
     #[arg(long = "prefix", value_name = "PREFIX")]
     prefixes: Vec<OsString>,
-    /// With `--role client`: let the client only read this release, as with `release follow` (* for
-    /// all releases); repeatable. To allow access to keys as well, add --prefix
+    /// With `--role client`: restrict the client to reading this release, which is enough for
+    /// `release follow` (`*` for all releases); repeatable. To allow access to keys as well, add
+    /// --prefix
     #[arg(long, value_name = "RELEASE", value_parser = release)]
     follow: Vec<String>,
     /// Like --follow, but also let the client publish and change the release. Without --publish,
@@ -123,8 +124,8 @@ pub(crate) enum ClusterCommand {
         #[arg(long, value_name = "ID")]
         may_stop: Option<NodeId>,
     },
-    /// Add a node as a learner, which receives the log but does not vote. The node must be running,
-    /// and must have no data yet
+    /// Add a node as a learner, which receives the Raft log but does not vote. The node must be
+    /// running, and must have no data yet
     Add {
         id: NodeId,
         /// Address at which the other members reach the node, such as 10.0.0.4:4701 or
@@ -132,16 +133,16 @@ pub(crate) enum ClusterCommand {
         #[arg(value_parser = parse::peer)]
         addr: Address,
     },
-    /// Turn a learner into a voter. The learner must have caught up with the log
+    /// Turn a learner into a voter. The learner must have caught up with the leader's Raft log
     Promote { id: NodeId },
     /// Remove a member, unless the cluster would lose its quorum
     Remove {
         /// Id or address of the member
         #[arg(value_parser = member)]
         member: MemberName,
-        /// Remove the member even if this can lose versions of releases (see `octopii release`). By
-        /// default, a majority of the remaining voters must first have a copy of each version. The
-        /// command lists the lost versions
+        /// Remove the member even at the risk of losing versions that were published with `octopii
+        /// release put`. By default, a majority of the remaining voters must first have a copy of
+        /// each version. The command lists any versions that were lost
         #[arg(long)]
         force: bool,
     },
@@ -153,9 +154,9 @@ pub(crate) enum ClusterCommand {
         old: MemberName,
         /// Id of the learner [default: the most up-to-date learner that is running]
         new: Option<NodeId>,
-        /// Replace the member even if this can lose versions of releases (see `octopii release`).
-        /// By default, a majority of the resulting voters must first have a copy of each version.
-        /// The command lists the lost versions
+        /// Replace the member even at the risk of losing versions that were published with `octopii
+        /// release put`. By default, a majority of the voters that remain after the replacement
+        /// must first have a copy of each version. The command lists any versions that were lost
         #[arg(long)]
         force: bool,
     },
@@ -169,17 +170,17 @@ pub(crate) enum ClusterCommand {
     /// Save a consistent snapshot of the cluster's data, such as the key-value store, while the
     /// cluster keeps running
     Backup {
-        /// New file for the backup (mode 0600); - for standard output
+        /// New file for the backup (mode 0600), or `-` for standard output
         file: PathBuf,
-        /// Also copy the versions of all releases into this directory. Later backups into the same
-        /// directory copy only new versions
+        /// Also back up the versions that were published with `octopii release put`, into this
+        /// directory. Later backups into the same directory copy only new versions
         #[arg(long, value_name = "DIR")]
         releases: Option<PathBuf>,
     },
     /// Restore a backup into a new data directory. To start the restored cluster, run `octopii
     /// node` with that directory, and with the node itself as the only --member
     Restore {
-        /// The backup file; - for standard input
+        /// The backup file, or `-` for standard input
         file: PathBuf,
         /// New data directory for the node
         #[arg(long, value_name = "DIR")]
@@ -191,30 +192,31 @@ pub(crate) enum ClusterCommand {
         /// Data directory of the surviving node
         #[arg(long, value_name = "DIR")]
         data_dir: PathBuf,
-        /// If the node has the setting releases.dir, pass its value here. The command needs it to
+        /// If the node has the setting `releases.dir`, pass its value here. The command needs it to
         /// list the release versions that are missing on this node
         #[arg(long, value_name = "DIR")]
         releases_dir: Option<PathBuf>,
-        /// Do not ask for confirmation, even though acknowledged writes can be lost
+        /// Do not ask for confirmation, and accept that acknowledged writes are lost if they never
+        /// reached this node
         #[arg(long)]
         yes: bool,
     },
     /// Transfer leadership to another voter, which must be healthy
     TransferLeader {
         id: NodeId,
-        /// Wait for the election, and fail unless the chosen voter becomes the leader. --timeout
-        /// limits the wait
+        /// Wait for the election, and fail unless the chosen voter becomes the leader. To limit the
+        /// wait, use --timeout
         #[arg(long)]
         wait: bool,
     },
-    /// Create the certificate authority (CA) of a new cluster, and a certificate and key for its
-    /// operator (administrator)
+    /// Create the certificate authority (CA) of a new cluster. Also create a certificate and key
+    /// for the cluster's operator (administrator)
     Init {
-        /// File in which to create the authority (mode 0600). Anyone who can read this file can add
-        /// nodes to the cluster
+        /// New file for the certificate authority and its private key (mode 0600). Anyone who can
+        /// read this file can add nodes to the cluster
         #[arg(long, value_name = "FILE", default_value = "octopii-authority.pem")]
         authority: PathBuf,
-        /// File for the operator's identity (mode 0600)
+        /// File for the operator's certificate and key (mode 0600)
         #[arg(long, value_name = "FILE", default_value = "octopii-operator.pem")]
         operator: PathBuf,
     },
@@ -230,11 +232,12 @@ pub(crate) enum ClusterCommand {
         /// the key to get a new certificate
         #[arg(long, value_name = "HASH")]
         certificate: Option<CertificateHash>,
-        /// Sign the revocation with the certificate authority (CA) in this file. By default, the
-        /// node that runs with --authority signs it
+        /// Sign the revocation with the certificate authority (CA) in this file. By default, it is
+        /// signed by the node that runs as `octopii node --authority`
         #[arg(long, value_name = "FILE")]
         authority: Option<PathBuf>,
-        /// Do not ask for confirmation before revoking a member
+        /// Revoke a member without asking for confirmation, even if the cluster then loses its
+        /// quorum. You cannot undo a revocation
         #[arg(long)]
         yes: bool,
         /// Send the revocation to `recv` or `share` processes instead of to a cluster. List the
@@ -245,8 +248,8 @@ pub(crate) enum ClusterCommand {
     },
     /// List the revoked nodes and certificates
     Revoked,
-    /// List the certificates issued by the node that runs with --authority, each with its node id,
-    /// hash, time of issue, permissions, and the address that requested it
+    /// List the certificates that the cluster's CA node (`octopii node --authority`) has issued.
+    /// For each, show the node id, hash, time of issue, permissions and requester's address
     Issued {
         /// List only the certificates of this node
         id: Option<NodeId>,
@@ -255,7 +258,7 @@ pub(crate) enum ClusterCommand {
     /// the steps for installing them
     #[command(alias = "succeed", after_help = "docs/operations/identity.md describes the steps.")]
     ReplaceAuthority {
-        /// File of the current authority
+        /// File with the current certificate authority
         #[arg(long, value_name = "FILE", default_value = "octopii-authority.pem")]
         authority: PathBuf,
         /// Existing directory in which to create the new files. The files get mode 0600
@@ -286,7 +289,7 @@ pub(crate) enum ClusterCommand {
         /// administrator, or "client" for an application
         #[arg(long, default_value_t = PeerRole::Member)]
         role: PeerRole,
-        /// File for the identity (mode 0600)
+        /// File for the new certificate and key (mode 0600)
         #[arg(long, value_name = "FILE")]
         out: PathBuf,
         #[command(flatten)]
@@ -311,14 +314,14 @@ pub(crate) enum TokenCommand {
         #[arg(long)]
         id: Option<NodeId>,
         /// Address that the joining node contacts to get its certificate (IP:PORT or HOST:PORT);
-        /// repeatable. It must lead to the node that runs with --authority. The default is that
-        /// node's listening address
+        /// repeatable. It must be an address of the cluster's CA node (`octopii node --authority`).
+        /// The default is that node's listening address
         #[arg(long = "address", value_name = "ADDR")]
         addresses: Vec<String>,
         #[command(flatten)]
         rights: RightsArgs,
     },
-    /// List the join tokens, and whether each is waiting to be used, used or expired
+    /// List the join tokens with their states: waiting (not used yet), used or expired
     List,
     /// Revoke a token
     Revoke {

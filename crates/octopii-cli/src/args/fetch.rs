@@ -35,9 +35,9 @@ pub(crate) struct Share {
 
 #[derive(Debug, Args)]
 pub(crate) struct Ls {
-    /// What to list: a path on an ssh host, such as web1:/srv, or a directory that a peer shares,
-    /// such as web1:4700:logs. To list everything that a peer shares, leave out the directory, as
-    /// in `web1:4700:`
+    /// What to list: either a path on an ssh host (`web1:/srv`) or a directory that a peer shares
+    /// (`web1:4700:logs`). To list everything that a peer shares, leave out the directory, as in
+    /// `web1:4700:`
     #[arg(value_name = "HOST:[PATH] | PEER:[PATH]")]
     pub(crate) from: OsString,
     #[command(flatten)]
@@ -55,24 +55,25 @@ pub(crate) struct Get {
     ///   web1:logs/app.log   a path on an ssh host
     ///   'web1:logs/*.log'   all matching paths on that host
     ///   web1:4700:logs/a    a path on a peer, such as a running `octopii share`
-    /// DEST is normally the path of the copy itself. The copy goes inside DEST if DEST ends with a slash, if there are several sources, or if you copy a file to an existing directory. To write to standard output, use - as DEST
+    /// DEST is normally the path of the copy itself. The copy goes inside DEST in three cases: DEST ends with a slash, there are several sources, or you copy a file to an existing directory. To write to standard output, use `-` as DEST
     #[arg(required = true, value_name = "PEER:PATH... [DEST]", verbatim_doc_comment)]
     pub(crate) from: Vec<OsString>,
     /// Fetch the file with this SHA-256 checksum from the first listed peer that has the file
     #[arg(long, value_name = "HEX", value_parser = parse::digest, conflicts_with = "watch")]
     pub(crate) sha256: Option<Digest>,
-    /// What to do if a file or directory with the same name already exists: keep-both, replace,
-    /// skip or refuse. The default is replace over ssh, and keep-both otherwise. keep-both stores
-    /// the new copy under a name such as `report (1).txt`, but updates an earlier copy of the same
-    /// source directory in place. Even with replace, `get web1:site www` does not overwrite an
-    /// unrelated, non-empty directory www: it creates `www (1)`. To update www itself, write `get
-    /// web1:site/ www`
+    /// What to do if a file or directory with the same name already exists: `keep-both`, `replace`,
+    /// `skip` or `refuse`. The default is `replace` over ssh, and `keep-both` otherwise. With
+    /// `keep-both`, the new copy gets a name such as `report (1).txt`. However, an earlier copy of
+    /// the same source directory is updated in place. Even `replace` does not overwrite an
+    /// unrelated directory: if `www` already contains other files, `get web1:site www` creates `www
+    /// (1)`. To update `www` itself, add a slash to the source: `get web1:site/ www`
     #[arg(long, value_name = "POLICY")]
     pub(crate) existing: Option<Existing>,
     /// Store the copy as DEST/NAME
     #[arg(long = "as", value_name = "NAME")]
     pub(crate) name: Option<OsString>,
-    /// Allow --delete even if the source directory is empty. This deletes everything in the copy
+    /// Allow --delete even if the source directory is empty, so that everything in the
+    /// destination's copy is deleted
     #[arg(long, requires = "delete", help_heading = DIRECTORIES)]
     pub(crate) force: bool,
     /// For directories: do not copy any symbolic links. By default, `get` copies the symbolic links

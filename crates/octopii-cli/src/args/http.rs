@@ -51,9 +51,9 @@ pub(crate) enum HttpTokenCommand {
         /// Name to show in `octopii http-token list`
         #[arg(long, default_value = "")]
         name: String,
-        /// Role of the token: client or operator. RPC handlers see this as the caller's role.
-        /// Unlike a client token, an operator token can change keys that are attached to a lease
-        /// created with another token
+        /// Role of the token: `client` or `operator`. RPC handlers see this as the caller's role.
+        /// An operator token can change keys that are attached to another token's lease; a client
+        /// token cannot
         #[arg(long, default_value_t = PeerRole::Client)]
         role: PeerRole,
         /// Time until the token expires
@@ -63,11 +63,11 @@ pub(crate) enum HttpTokenCommand {
         #[arg(long)]
         read_only: bool,
         /// Restrict the token to keys that begin with PREFIX; repeatable. The token then cannot
-        /// make RPC calls or transfer files. To allow a lock called NAME, give a prefix that
-        /// matches the key locks/NAME
+        /// make RPC calls or transfer files. Locks are keys under `locks/`, so `--prefix
+        /// locks/deploy` allows the lock `deploy`
         #[arg(long = "prefix", value_name = "PREFIX")]
         prefixes: Vec<OsString>,
-        /// Restrict the token to reading this release (* for all releases); repeatable. To allow
+        /// Restrict the token to reading this release (`*` for all releases); repeatable. To allow
         /// access to keys as well, add --prefix
         #[arg(long = "release", value_name = "RELEASE", value_parser = super::cluster::release)]
         releases: Vec<String>,

@@ -15,7 +15,7 @@ Environment variables (an option on the command line takes precedence):
   OCTOPII_NODE_ID, OCTOPII_NODE_IDENTITY  --id, --identity
   OCTOPII_AUTHORITY                       --authority
   OCTOPII_JOIN                            the token itself, instead of --join
-  OCTOPII_PROFILE, OCTOPII_RAFT_VOTERS    examples: each setting has a variable";
+  OCTOPII_PROFILE, OCTOPII_RAFT_VOTERS    and so on, one for each setting";
 
 #[derive(Debug, Args)]
 pub(crate) struct Demo {
@@ -84,9 +84,9 @@ pub(crate) struct Node {
     /// Certificate and key of the node, created by `octopii cluster issue`
     #[arg(long, value_name = "FILE")]
     pub(crate) identity: Option<PathBuf>,
-    /// Join a cluster with the token in this file (- for standard input). You can also pass the
+    /// Join a cluster with the token in this file (`-` for standard input). You can also pass the
     /// token in $OCTOPII_JOIN. The node adds itself to the cluster, and becomes a voter if the
-    /// cluster has fewer voters than the setting raft.voters (3 by default). The token is needed
+    /// cluster has fewer voters than the setting `raft.voters` (3 by default). The token is needed
     /// only for the first start
     #[arg(long, value_name = "FILE", conflicts_with = "identity")]
     pub(crate) join: Option<PathBuf>,
@@ -102,8 +102,9 @@ pub(crate) struct Node {
     /// answers `octopii token create`, and issues certificates to joining nodes
     #[arg(long, value_name = "FILE")]
     pub(crate) authority: Option<PathBuf>,
-    /// Initial member of a new cluster. Repeat the option for each member, including this node, and
-    /// give every node the same list. Host names are resolved again for each connection
+    /// Id and address of one initial member of a new cluster. Repeat the option for each member,
+    /// including this node, and give every node the same list. Host names are resolved again for
+    /// each connection
     #[arg(long = "member", value_name = "ID=HOST:PORT", value_parser = parse::member)]
     pub(crate) members: Vec<(NodeId, Address)>,
     /// Never form a new cluster: fail if the data directory is new and there is no join token. Use

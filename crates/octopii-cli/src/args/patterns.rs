@@ -39,7 +39,7 @@ impl Args for PatternArgs {
                  `--include '*.jpg' --exclude '*'` selects only the .jpg files, in all directories",
             ),
             file("exclude_from", "exclude-from")
-                .help("Read patterns for --exclude from a file (- for standard input), one per line; repeatable"),
+                .help("Read patterns for --exclude from a file (`-` for standard input), one per line; repeatable"),
             file("include_from", "include-from").help("Read patterns for --include from a file, like --exclude-from"),
         ])
     }

@@ -12,7 +12,8 @@ use super::parse;
 use super::patterns::PatternArgs;
 
 const HOOKS_HELP: &str = "\
---check and --exec run in sh, in the directory of the version. Their variables:
+The --check and --exec commands run in `sh`, in the directory of the version.
+They get these environment variables:
   OCTOPII_RELEASE_VERSION  number of the version
   OCTOPII_RELEASE_PATH     path of the version's directory, without symlinks";
 
@@ -38,15 +39,17 @@ pub(crate) enum ReleaseCommand {
     /// Upload a directory or a file to the cluster as a new version, and make that version current.
     /// The command returns once a majority of the cluster's voting members has stored the version
     Put(ReleasePut),
-    /// Run a follower until Ctrl-C: download each new current version into DIR, and point the
-    /// symlink DIR/current at it
+    /// Keep a local copy of a release up to date until Ctrl-C. This process, called a follower,
+    /// downloads each version that becomes current into DIR, and points the symlink DIR/current at
+    /// it
     #[command(after_help = HOOKS_HELP)]
     Follow(ReleaseFollow),
-    /// Make an existing version current, such as an older version or one from `put --stage`. To
-    /// resume a halted rollout of version 41, run `release use site 41 --batch 2`. To abandon the
-    /// rollout and switch all followers at once, run `release use site VERSION` without options
+    /// Make an existing version of a release current, such as an older version or one from `put
+    /// --stage`. If a failure has halted a rollout, resume it by giving the same version again, as
+    /// in `release use site 41 --batch 2`. To abandon the rollout and switch all machines at once,
+    /// run `release use site VERSION` without options
     Use {
-        /// Name of the release, such as site
+        /// Name of the release, such as `site`
         #[arg(value_parser = name)]
         name: String,
         version: u64,
@@ -57,27 +60,28 @@ pub(crate) enum ReleaseCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Roll back to the previous version; a second undo reverses that. During a rollout (see `put
-    /// --batch`), undo instead cancels the rollout, and rolls back the followers that have already
-    /// switched
+    /// Roll a release back to its previous version. Running `undo` again reverses the rollback.
+    /// During a rollout (see `put --batch`), `undo` instead cancels the rollout, and rolls back the
+    /// machines that have already switched
     Undo {
-        /// Name of the release, such as site
+        /// Name of the release, such as `site`
         #[arg(value_parser = name)]
         name: String,
-        /// If a follower is still running its `release follow --exec` command from an earlier
-        /// switch, kill that command instead of waiting for it
+        /// If a `release follow` process is still running its --exec command for an earlier
+        /// deployment, kill the --exec command instead of waiting for it
         #[arg(long)]
         interrupt: bool,
-        /// Roll back only this many followers at a time, such as 2 or 25% [default: all at once]
+        /// Roll back only N followers (`release follow` processes) at a time. N is a number or a
+        /// percentage, such as `25%` [default: all at once]
         #[arg(long, value_name = "N", value_parser = parse::batch)]
         batch: Option<Batch>,
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Show the versions of a release, and which members store them. For each follower (a running
-    /// `release follow`), show its version or its error
+    /// Show the versions of a release, and which cluster members store them. For each follower (a
+    /// `release follow` process), show which version it has deployed, or why it has failed
     Status {
-        /// Name of the release, such as site
+        /// Name of the release, such as `site`
         #[arg(value_parser = name)]
         name: String,
     },
@@ -85,7 +89,7 @@ pub(crate) enum ReleaseCommand {
     List,
     /// Copy a version into a new or empty directory
     Get {
-        /// Name of the release, such as site
+        /// Name of the release, such as `site`
         #[arg(value_parser = name)]
         name: String,
         dir: PathBuf,
@@ -95,7 +99,7 @@ pub(crate) enum ReleaseCommand {
     },
     /// Remove a version, or a whole release
     Rm {
-        /// Name of the release, such as site
+        /// Name of the release, such as `site`
         #[arg(value_parser = name)]
         name: String,
         #[arg(required_unless_present = "all")]
@@ -108,7 +112,7 @@ pub(crate) enum ReleaseCommand {
     /// Make every member of the cluster verify its copies of a release's versions, and replace
     /// damaged copies
     Verify {
-        /// Name of the release, such as site
+        /// Name of the release, such as `site`
         #[arg(value_parser = name)]
         name: String,
         /// Version to check [default: all]
@@ -118,7 +122,7 @@ pub(crate) enum ReleaseCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct ReleasePut {
-    /// Name of the release, such as site
+    /// Name of the release, such as `site`
     #[arg(value_parser = name)]
     pub(crate) name: String,
     /// Directory or file to publish
@@ -145,7 +149,7 @@ pub(crate) struct ReleasePut {
     pub(crate) switch: SwitchArgs,
     #[command(flatten)]
     pub(crate) wait: WaitArgs,
-    /// Maximum rate of the upload in bytes per second, such as 500k or 10MB
+    /// Maximum rate of the upload in bytes per second, such as `500k` or `10MB`
     #[arg(long, value_name = "RATE", value_parser = parse::rate)]
     pub(crate) limit_rate: Option<NonZeroU64>,
     #[command(flatten)]
@@ -154,19 +158,19 @@ pub(crate) struct ReleasePut {
 
 #[derive(Debug, Args)]
 pub(crate) struct ReleaseFollow {
-    /// Name of the release, such as site
+    /// Name of the release, such as `site`
     #[arg(value_parser = name)]
     pub(crate) name: String,
     /// New or empty directory for the versions and the symlink DIR/current
     pub(crate) dir: PathBuf,
-    /// Command that checks a version. The follower switches to the version only if this command
-    /// succeeds. A version from `release put --stage` is checked in advance, before it becomes
-    /// current
+    /// Command that tests a downloaded version of the release. DIR/current switches to that version
+    /// only if this command succeeds. A version from `release put --stage` is checked in advance,
+    /// before it becomes current
     #[arg(long, value_name = "COMMAND")]
     pub(crate) check: Option<OsString>,
-    /// Command to run after each switch to another version. It may run more than once for the same
-    /// version. If the command fails, the follower tries it up to five times in total. There are no
-    /// retries if the version is being rolled out with --batch or --undo-on-failure
+    /// Command to run each time DIR/current has switched to another version. It may run more than
+    /// once for the same version. If the command fails, it is run up to five times in total. There
+    /// are no retries if the version is being rolled out with --batch or --undo-on-failure
     #[arg(long, value_name = "COMMAND")]
     pub(crate) exec: Option<OsString>,
     /// Time limit for each run of --check or --exec
@@ -177,10 +181,10 @@ pub(crate) struct ReleaseFollow {
     /// [default: recent]
     #[arg(long, value_name = "N", value_parser = kept_versions)]
     pub(crate) keep: Option<KeptVersions>,
-    /// Name of this follower in `release status` [default: HOST:DIR]
+    /// Name under which `release status` lists this process [default: HOST:DIR]
     #[arg(long, value_name = "TEXT")]
     pub(crate) label: Option<String>,
-    /// Exit as soon as DIR has the current version. With this option, the follower does not appear
+    /// Exit as soon as DIR has the current version. With this option, the process does not appear
     /// in `release status`
     #[arg(long)]
     pub(crate) once: bool,
@@ -189,39 +193,40 @@ pub(crate) struct ReleaseFollow {
 #[derive(Debug, Args)]
 pub(crate) struct GuardArgs {
     /// Continue only if version N is the current version. Otherwise, change nothing, and exit with
-    /// code 6. With 0, continue only if there is no current version
+    /// code 6. With `--if-current 0`, continue only if there is no current version
     #[arg(long, value_name = "N")]
     pub(crate) if_current: Option<u64>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct SwitchArgs {
-    /// Roll the version out to N followers at a time, such as 2 or 25%. A follower is a running
-    /// `release follow`. If a follower fails, for example in its --exec command, the remaining
-    /// batches do not switch
+    /// Roll the version out to N followers (`release follow` processes) at a time. N is a number or
+    /// a percentage, such as `25%`. If a follower fails, for example in its --exec command, the
+    /// remaining batches do not switch
     #[arg(long, value_name = "N", value_parser = parse::batch)]
     pub(crate) batch: Option<Batch>,
-    /// If the new version fails on a follower, roll back all followers that have switched to it.
-    /// The failed followers roll back first, and then the others, in batches if you pass --batch
+    /// If the new version fails on a follower (a `release follow` process), roll back all followers
+    /// that have switched to it. The failed followers roll back first. With --batch, the other
+    /// followers then roll back in batches
     #[arg(long)]
     pub(crate) undo_on_failure: bool,
-    /// If a follower is still running its `release follow --exec` command from an earlier switch,
-    /// kill that command instead of waiting for it
+    /// If a `release follow` process is still running its --exec command for an earlier deployment,
+    /// kill the --exec command instead of waiting for it
     #[arg(long)]
     pub(crate) interrupt: bool,
 }
 
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct WaitArgs {
-    /// Wait until every follower (a running `release follow`) has switched to the version, and its
+    /// Wait until every follower (a `release follow` process) has switched to the version, and its
     /// --exec command has succeeded. With `put --stage`, wait only for the download and --check. If
     /// that takes longer than TIME, fail and list the followers that are not ready
     #[arg(long = "wait", value_name = "TIME", value_parser = parse::timeout)]
     pub(crate) limit: Option<Duration>,
-    /// With --wait: fail unless at least N followers confirm that they have the version. Use it to
-    /// detect followers that are down, which --wait ignores. If you start a rollout (--batch) while
-    /// no follower is running, this option also keeps the old version current until a follower has
-    /// started and switched successfully
+    /// With --wait: fail unless at least N followers (`release follow` processes) confirm that they
+    /// have the version. By itself, --wait ignores followers that are down. This option also delays
+    /// a --batch rollout if no follower is running: the old version stays current until one
+    /// follower has deployed the new version
     #[arg(long, value_name = "N", requires = "limit", value_parser = value_parser!(u16).range(1..))]
     pub(crate) expect: Option<u16>,
 }

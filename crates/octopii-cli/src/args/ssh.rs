@@ -14,8 +14,8 @@ const SSH: &str = "Over ssh";
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct SshArgs {
-    /// The ssh command to use, with its options. For example, 'ssh -p 2222 -i ~/.ssh/deploy_key'
-    /// selects a port and an ssh identity file (private key)
+    /// The ssh command to use, with its options. For example, `-e 'ssh -p 2222 -i
+    /// ~/.ssh/deploy_key'` selects a port and an ssh identity file (private key)
     #[arg(short = 'e', long, value_name = "COMMAND", env = "OCTOPII_SSH", default_value = "ssh", help_heading = SSH)]
     pub(crate) rsh: OsString,
     /// Fail if the host has no compatible version of Octopii. By default, the octopii binary is
@@ -26,9 +26,9 @@ pub(crate) struct SshArgs {
     /// firewall allows only certain ports [default: any free port]
     #[arg(long, value_name = "PORT", env = "OCTOPII_DATA_PORT", value_parser = parse_data_port, help_heading = SSH)]
     pub(crate) data_port: Option<u16>,
-    /// How the data is sent. auto uses UDP if it works. If UDP does not work, a transfer with an
-    /// ssh host falls back to the ssh connection. A transfer without ssh falls back to TCP,
-    /// provided that the other side was started with --tcp
+    /// How the data is sent. With `auto`, Octopii uses UDP if it works. If UDP does not work, a
+    /// transfer with an ssh host falls back to the ssh connection. A transfer without ssh falls
+    /// back to TCP, provided that the other side was started with --tcp
     #[arg(
         long,
         value_parser = transport_among(&["auto", "udp", "tcp", "ssh"]),

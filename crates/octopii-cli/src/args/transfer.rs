@@ -28,15 +28,15 @@ const TICKET: &str = "Printed tickets";
 #[derive(Debug, Clone, Args)]
 #[command(
     override_usage = "octopii send [OPTIONS] <PATH>... <[USER@]HOST:DIR>...\n       octopii send [OPTIONS] --from <HOST> <PATH>... <[USER@]HOST:DIR>...\n       octopii send [OPTIONS] <PATH>... [TICKET]\n       octopii send [OPTIONS] <PATH>... <PEER>...\n       octopii send [OPTIONS] <PATH>... --to-all\n       octopii send [OPTIONS] --exec <COMMAND> <NAME> [HOST:DIR | TICKET | PEER]",
-    after_help = "Both `site` and `site/` are copied to DIR/site. For another name, use --as.\nFor \
-        sudo on the host, use: octopii rsync --rsync-path='sudo rsync'"
+    after_help = "Both `site` and `site/` are copied to DIR/site. For another name, use --as.\nTo \
+        write as root on the host, use: octopii rsync --rsync-path='sudo rsync'"
 )]
 pub(crate) struct Send {
     /// The files and directories to send, followed by the destination, which is one of:
     ///   web1:dir    a directory on an ssh host
     ///   TICKET      a ticket printed by `octopii recv`, or "-" to read one from standard input
     ///   web1:4700   a peer, such as a running `octopii node` or `octopii recv`
-    /// You can name several hosts or peers. Without a destination, the command prints a ticket: a temporary secret that you pass to `octopii recv` on the other machine. If you send a single file over ssh, the destination can also be a file: either an existing file, which is replaced, or a path with the same file name, as in `send a.txt web1:docs/a.txt`. If a local file name looks like an address, put ./ before it, as in ./photo:1
+    /// You can name several hosts or peers. Without a destination, the command prints a ticket: a temporary secret that you pass to `octopii recv` on the other machine. If you send a single file over ssh, the destination can also be a file, as in `send a.txt web1:docs/a.txt`. It is treated as a file if it ends in the source's file name, or if it is an existing file (which is replaced). If a local file name looks like an address, put `./` before it, as in `./photo:1`
     #[arg(required = true, value_name = "PATH... [DESTINATION]", verbatim_doc_comment)]
     pub(crate) paths_and_peers: Vec<OsString>,
     /// Copy from this ssh host instead of from this machine. The paths refer to files on that host,
@@ -46,12 +46,12 @@ pub(crate) struct Send {
     /// Give the copy this name; only for a single file or directory
     #[arg(long = "as", value_name = "NAME", value_parser = parse::name, conflicts_with_all = ["stdin", "exec"])]
     pub(crate) name: Option<String>,
-    /// Allow --delete even if the source directory is empty. This deletes everything in the copy.
-    /// Over ssh, such a transfer is refused unless you pass --force. Without ssh, the files are
-    /// deleted either way, and --force only hides the warning
+    /// Allow --delete even if the source directory is empty, so that everything in the
+    /// destination's copy is deleted. Over ssh, such a transfer is refused unless you pass --force.
+    /// Without ssh, the files are deleted either way, and --force only hides the warning
     #[arg(long, help_heading = DIRECTORIES)]
     pub(crate) force: bool,
-    /// Send to all members of the cluster that --node points to
+    /// Send to all members of a cluster. Select the cluster with --node
     #[arg(long, help_heading = PEERS)]
     pub(crate) to_all: bool,
     /// With --to-all: addresses of the nodes to ask for the list of members
@@ -74,20 +74,22 @@ pub(crate) struct Send {
     #[arg(long, value_name = "COMMAND", conflicts_with_all = ["stdin", "watch", "exclude_from", "include_from", "files_from", "dry_run"],
           help_heading = STREAMS)]
     pub(crate) exec: Option<OsString>,
-    /// How safely the receiver must have stored a file before `send` reports success. `received`
-    /// means that all bytes are verified, but the file still has a temporary name. `verified` means
-    /// that the file has its final name, but could still be lost in a power cut. `durable` means
-    /// that the file is synced to disk. Directory transfers are always durable [default: durable,
-    /// or verified if the peer does not store the data in a file, as with `recv --stdout`]
+    /// How safely the receiver must have stored a file before `send` reports success. With
+    /// `received`, all bytes are verified, but the file still has a temporary name. With
+    /// `verified`, the file has its final name, but could still be lost in a power cut. With
+    /// `durable`, the file is synced to disk. Directory transfers are always durable [default:
+    /// `durable`, or `verified` if the peer does not store the data in a file, as with `recv
+    /// --stdout`]
     #[arg(long, value_enum, value_name = "LEVEL", help_heading = PEERS)]
     pub(crate) ack: Option<Ack>,
     /// Let several machines, such as build servers, update the same directory on a peer. By
-    /// default, a peer updates a directory only if it is sent from the same machine and path as
-    /// before. To lift that rule, give every sender the same --source-id and the same --identity
+    /// default, a peer updates a directory only if the update comes from the same machine and
+    /// source directory as before. To make the peer treat several senders as one, give every sender
+    /// the same --source-id and the same --identity
     #[arg(long, value_name = "NAME", help_heading = DIRECTORIES)]
     pub(crate) source_id: Option<String>,
-    /// Deploy the source as a new version inside the destination directory DIR on each host. Once
-    /// all hosts have the version, point the symlink DIR/current at it
+    /// Deploy the source as a new version, in its own subdirectory of the destination DIR on each
+    /// host. Once all hosts have the version, point the symlink DIR/current at it
     #[arg(long, help_heading = RELEASE, conflicts_with_all = [
         "name", "to_all", "quorum", "stdin", "exec", "ack", "source_id", "watch", "delete", "link_dest", "dry_run", "archive", "timeout",
         "allow_changing",
@@ -97,16 +99,16 @@ pub(crate) struct Send {
     /// in the directory of that version
     #[arg(long, value_name = "COMMAND", requires = "release", help_heading = RELEASE)]
     pub(crate) exec_after: Option<OsString>,
-    /// Switch the hosts to the new version in batches of N, such as 2 or 25%. If the switch or
-    /// --exec-after fails on a host, the remaining batches do not switch
+    /// Switch only N hosts at a time to the new version. N is a number or a percentage, such as
+    /// `25%`. If the switch or --exec-after fails on a host, the remaining batches do not switch
     #[arg(long, value_name = "N", value_parser = parse::batch, requires = "release", help_heading = RELEASE)]
     pub(crate) batch: Option<Batch>,
     /// If the switch or --exec-after fails on a host, roll the hosts back to their last working
-    /// version. The failed hosts roll back first, and then the others, in batches if you pass
-    /// --batch
+    /// version. The failed hosts roll back first. With --batch, the other hosts then roll back in
+    /// batches
     #[arg(long, requires = "release", help_heading = RELEASE)]
     pub(crate) undo_on_failure: bool,
-    /// Time limit of --exec-after
+    /// Time limit for the --exec-after command
     #[arg(long, value_name = "TIME", value_parser = parse::timeout, default_value = "5m", help_heading = RELEASE)]
     pub(crate) hook_timeout: Duration,
     #[command(flatten)]
@@ -118,8 +120,8 @@ pub(crate) struct Send {
 /// Options of both `send` and `get`. `plan.rs` gives them their meaning.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct TransferArgs {
-    /// For a single directory: transfer only the paths listed in this file (- for standard input).
-    /// The paths are relative to the source directory, and are separated by newlines or NUL
+    /// For a single directory: transfer only the paths listed in this file (`-` for standard
+    /// input). The paths are relative to the source directory, and are separated by newlines or NUL
     /// characters
     #[arg(long, value_name = "FILE", help_heading = SELECTION)]
     pub(crate) files_from: Option<PathBuf>,
@@ -129,17 +131,17 @@ pub(crate) struct TransferArgs {
     /// Compare files by SHA-256 instead of size and modification time
     #[arg(long, short, help_heading = DIRECTORIES)]
     pub(crate) checksum: bool,
-    /// Delete the files in the copy that do not exist in the source. If you send without ssh, the
-    /// receiver must allow deletion, for example with `recv --delete`
+    /// Delete files from the destination's copy of a directory if they do not exist in the source.
+    /// If you send without ssh, the receiver must allow deletion, for example with `recv --delete`
     #[arg(long, help_heading = DIRECTORIES)]
     pub(crate) delete: bool,
-    /// With --delete: fail and delete nothing if more than N files, symlinks and subdirectories
-    /// would be deleted from a transferred directory
+    /// With --delete: fail and delete nothing if a transferred directory would lose more than N
+    /// items. Files, symlinks and subdirectories all count
     #[arg(long, value_name = "N", requires = "delete", help_heading = DIRECTORIES)]
     pub(crate) max_delete: Option<u64>,
-    /// Hard-link unchanged files to an older copy in DIR, such as ../yesterday. DIR is relative to
-    /// the new copy. In a transfer without ssh, the older copy must be next to the new copy, so
-    /// write DIR as ../NAME. You can give this option up to 20 times
+    /// Hard-link unchanged files to an older copy in DIR, such as `../yesterday`. DIR is relative
+    /// to the new copy. In a transfer without ssh, both copies must have the same parent directory,
+    /// so write DIR as `../NAME`. You can give this option up to 20 times
     #[arg(long, value_name = "DIR", help_heading = DIRECTORIES)]
     pub(crate) link_dest: Vec<PathBuf>,
     #[command(flatten)]
@@ -152,9 +154,9 @@ pub(crate) struct TransferArgs {
     /// --retries
     #[arg(long, short = 'n', help_heading = OUTPUT)]
     pub(crate) dry_run: bool,
-    /// Also preserve hard links, special files, owners, extended attributes, ACLs, the setuid,
-    /// setgid and sticky bits, and symbolic links inside directories. If you send without ssh, the
-    /// receiver must allow some of these, such as owners and devices, with `recv --privileged`
+    /// Also preserve symbolic links inside directories, hard links, special files, owners, extended
+    /// attributes, ACLs, and special mode bits (setuid, setgid, sticky). If you send without ssh,
+    /// some of these, such as owners and devices, need `recv --privileged` on the receiver
     #[arg(long, short, help_heading = METADATA)]
     pub(crate) archive: bool,
     /// The rsync options -H, -A and -X are accepted together with -a, but have no effect: -a
@@ -175,7 +177,7 @@ pub(crate) struct TransferArgs {
     /// old and new content
     #[arg(long, help_heading = SPEED)]
     pub(crate) allow_changing: bool,
-    /// Time limit for each transfer, such as 90s or 1h30m. 0 means no limit, which is the default.
+    /// Time limit for each transfer, such as `90s` or `1h30m`. The default, `0`, means no limit.
     /// Even without a limit, a transfer times out if it stops making progress
     #[arg(long, value_name = "TIME", value_parser = parse::duration, help_heading = SPEED)]
     pub(crate) timeout: Option<Duration>,
@@ -198,19 +200,20 @@ pub(crate) struct TransferArgs {
     /// Never compress
     #[arg(long, overrides_with = "compress", help_heading = SPEED)]
     pub(crate) no_compress: bool,
-    /// Maximum transfer rate for each peer, in bytes per second, such as 500k or 10MB. The suffixes
-    /// k, M and G are powers of 1024. The suffixes kB, MB and GB are powers of 1000
+    /// Maximum transfer rate for each peer, in bytes per second, such as `500k` or `10MB`. The
+    /// suffixes k, M and G are powers of 1024. The suffixes kB, MB and GB are powers of 1000
     #[arg(long, value_name = "RATE", value_parser = parse::rate, help_heading = SPEED)]
     pub(crate) limit_rate: Option<NonZeroU64>,
-    /// Print only failures, and the ticket if the command creates one
+    /// Print only failures. If the command creates a ticket for the other machine, the ticket is
+    /// still printed
     #[arg(long, short, help_heading = OUTPUT)]
     pub(crate) quiet: bool,
-    /// In a directory transfer, list each path that is copied or deleted, or whose metadata is
-    /// updated. Also print how much of the data was sent over TCP instead of UDP
+    /// In a directory transfer, list each change: copies, deletions and metadata updates. Also
+    /// print how much of the data was sent over TCP instead of UDP
     #[arg(long, short, action = ArgAction::Count, help_heading = OUTPUT)]
     pub(crate) verbose: u8,
-    /// With --json: print a progress event for each peer twice a second. The event has the bytes
-    /// completed, the total size and the transfer rate
+    /// With --json: print a progress event for each peer twice a second. The event reports the
+    /// number of bytes completed, the total size and the transfer rate
     #[arg(long, help_heading = OUTPUT)]
     pub(crate) progress_events: bool,
     /// The rsync options -P, -p and -t are accepted, but have no effect. Octopii always shows
@@ -257,8 +260,8 @@ pub(crate) struct TicketArgs {
     /// UDP address to listen on [default: port 4710 on all addresses]
     #[arg(long, value_name = "ADDR", value_parser = parse::address, help_heading = TICKET)]
     pub(crate) listen: Option<SocketAddr>,
-    /// Address to put in the ticket if this machine is reached through port forwarding, such as the
-    /// public address of your NAT router
+    /// Address to put in the ticket, such as the public address of your NAT router. Use this option
+    /// if the other machine must connect through a forwarded port
     #[arg(long, value_name = "HOST[:PORT]", value_parser = parse::advertised, help_heading = TICKET)]
     pub(crate) advertise: Option<(String, u16)>,
     /// Also listen on TCP, at the same port number, for networks without UDP
@@ -280,9 +283,10 @@ pub(crate) struct Recv {
     /// Directory for received files
     #[arg(default_value = ".")]
     pub(crate) dir: PathBuf,
-    /// The ticket that `octopii send` printed on the other machine; - reads it from standard input.
-    /// If you give no ticket, `recv` prints a new ticket to pass to `octopii send`. Senders on this
-    /// machine can then also connect without the ticket, at 127.0.0.1:4700
+    /// The ticket that `octopii send` printed on the other machine, or `-` to read the ticket from
+    /// standard input. If you give no ticket, `recv` prints a new ticket to pass to `octopii send`.
+    /// In that case, `recv` also listens on 127.0.0.1:4700, where senders on this machine need no
+    /// ticket
     pub(crate) ticket: Option<OsString>,
     #[command(flatten)]
     pub(crate) issued: TicketArgs,
@@ -297,12 +301,12 @@ pub(crate) struct Recv {
     /// Exit after receiving N files or directories
     #[arg(long, value_name = "N")]
     pub(crate) count: Option<u64>,
-    /// What to do if a file or directory with the same name already exists: keep-both, replace,
-    /// skip or refuse. keep-both stores the new copy under a name such as `report (1).txt`, with
-    /// two exceptions: an identical file is not stored twice, and an earlier copy of the same
-    /// source directory is updated in place. Three more values are accepted. `own` is the same as
-    /// keep-both. `update` means keep-both for files, and replace for directories. `fresh` is like
-    /// keep-both, but never updates an existing directory
+    /// What to do if a file or directory with the same name already exists: `keep-both`, `replace`,
+    /// `skip` or `refuse`. With `keep-both`, the new copy gets a name such as `report (1).txt`.
+    /// However, an identical file is not stored twice, and an earlier copy of the same source
+    /// directory is updated in place. You can also give `own` (same as `keep-both`), `update`
+    /// (`keep-both` for files, `replace` for directories) or `fresh` (like `keep-both`, but never
+    /// updates an existing directory)
     #[arg(long, value_name = "POLICY", default_value = "keep-both")]
     pub(crate) existing: ExistingNames,
     /// Allow `send --delete`. A sender can delete files only in a directory that it originally
@@ -310,7 +314,8 @@ pub(crate) struct Recv {
     /// can delete files in any received directory
     #[arg(long)]
     pub(crate) delete: bool,
-    /// Print only failures, and the ticket if the command creates one
+    /// Print only failures. If the command creates a ticket for the other machine, the ticket is
+    /// still printed
     #[arg(long, short)]
     pub(crate) quiet: bool,
     /// For directories: accept symbolic links that point inside the received directory

@@ -86,8 +86,8 @@ macro_rules! keys {
 
 keys! { |draft, value|
     {
-        /// The only value is `synced`: a node always syncs its log to disk before it acknowledges a
-        /// write.
+        /// The only value is `synced`: a node always syncs its write-ahead log to disk before it
+        /// acknowledges a write.
         "durability" => value.synced()?;
         /// Type of the network, which selects the default timeouts and packet size: `loopback`,
         /// `lan` or `wan`. By default, a node uses `loopback` if it listens on a loopback address,
@@ -107,16 +107,17 @@ keys! { |draft, value|
         /// Patterns that extract the node id and the role from a certificate's DNS names or URIs,
         /// such as `node-{id}.example.com`.
         "external_identity.names" => draft.external().names = Some(value.list());
-        /// Role that a node gets if the matching pattern in `names` does not contain `{role}`. If
-        /// unset, the role is `member`.
+        /// Role that a node gets if the matching pattern in `external_identity.names` does not
+        /// contain `{role}`. If unset, the role is `member`.
         "external_identity.role" => draft.external().role = Some(value.word()?);
     }
-    /// The [data directory](configuration.md#the-data-directory).
+    /// Directory in which the node stores its state. See [what the data directory
+    /// contains](configuration.md#the-data-directory).
     config.data_dir = value.path()?;
     /// UDP address to listen on.
     config.bind = value.parse().map_err(|_| "expected an IP address and a port, such as 127.0.0.1:4701")?;
-    /// Id of the node. If unset, the node reads its id from its certificate or its data directory,
-    /// or else picks a random id.
+    /// Id of the node. If unset, the node reads its id from its certificate or its data directory.
+    /// If neither has an id, the node picks a random one.
     config.node_id = Some(value.number(..)?);
     /// PEM file of the certificate authority (CA). Set this only on the node that issues
     /// certificates to joining nodes. That node needs the file at every start.
@@ -129,25 +130,25 @@ keys! { |draft, value|
     config.consensus = value.flag()?;
     /// How long `Peer::send` waits for the application on the other node to receive the message.
     config.call_timeout = value.time(..)?;
-    /// Maximum number of received files that wait for your program to call
-    /// `Peer::recv_chunk_verified`. If the queue overflows, that method skips a file and logs a
-    /// warning. It skips the oldest file from the peer with the most waiting files. The skipped
-    /// file stays on disk, in `inbox/`.
+    /// Maximum number of received files that are queued for your program to collect with
+    /// `Peer::recv_chunk_verified`. If the queue overflows, the peer with the most queued files
+    /// loses its oldest file from the queue, and a warning is logged. That file stays on disk, in
+    /// `inbox/`.
     config.chunk_queue = value.number(COUNT)?;
     /// What to do if a received file has the same name as a file in the node's `inbox/` directory:
     /// `keep-both`, `replace`, `skip` or `refuse`.
     config.existing = value.word()?;
-    /// Directories that peers can [fetch from](../guides/fetching.md).
+    /// Directories from which peers can [download files](../guides/fetching.md).
     config.share = value.list().into_iter().map(expand_home).collect();
     /// Address at which the other members reach this node, such as `node-2.example.com:4701`. Set
-    /// it if they should use a host name or a forwarded port instead of `bind`.
+    /// it if they should use a host name or a forwarded port instead of the address in `bind`.
     settings.advertise = Some(value.parse()?);
     /// Never form a new cluster. Once your cluster exists, set this on nodes that run as a system
     /// service. It keeps a node that has lost its data from forming a second cluster.
     settings.no_form = value.flag()?;
 
-    /// TCP address to listen on. The command-line option is `--http`. Unless this is a loopback
-    /// address, you must also set `http.certificate` and `http.key`.
+    /// TCP address on which the node serves HTTP. The command-line option is `--http`. Unless this
+    /// is a loopback address, you must also set `http.certificate` and `http.key`.
     settings.http.bind = Some(value.parse().map_err(|_| "expected an IP address and a port, such as 127.0.0.1:4780")?);
     /// PEM file with the certificate chain for TLS.
     settings.http.certificate = Some(value.path()?);
@@ -164,9 +165,9 @@ keys! { |draft, value|
     /// files](../operations/troubleshooting.md#open-files), the node accepts fewer connections.
     settings.http.connections = value.number(COUNT)?;
 
-    /// Maximum number of handshakes in progress.
+    /// Maximum number of connection handshakes in progress.
     config.limits.handshakes = value.number(COUNT)?;
-    /// Time limit of a handshake.
+    /// Time limit for the handshake of a new connection.
     config.limits.handshake_timeout = value.time(LEAST_TIMEOUT..)?;
     /// Maximum amount of data that the node buffers for one connection before its handshake starts.
     config.limits.incoming_buffer = value.size(LEAST_BUFFER..)?;
@@ -179,7 +180,7 @@ keys! { |draft, value|
     config.limits.connections = value.number(COUNT)?;
     /// Maximum number of connections per peer.
     config.limits.connections_per_peer = value.number(COUNT)?;
-    /// Maximum number of open streams per connection.
+    /// Maximum number of open QUIC streams per connection.
     config.limits.streams_per_connection = value.number(1..)?;
     /// How long the node waits for the first byte of a new stream.
     config.limits.stream_header_timeout = value.time(LEAST_TIMEOUT..)?;
@@ -196,14 +197,16 @@ keys! { |draft, value|
     config.limits.send_window = value.size(LEAST_SIZE..)?;
 
     // `EndpointSettings::apply` checks these, also for settings from code.
-    /// Largest UDP payload. If unset, it is normally 1,452 B, but 6,500 B with the `loopback`
-    /// profile, and up to 8,952 B on routes with [jumbo frames](configuration.md#network-profiles).
+    /// Largest UDP payload. If unset, it is 1,452 B, or 6,500 B with the `loopback` profile. On
+    /// routes with [jumbo frames](configuration.md#network-profiles), the default rises to as much
+    /// as 8,952 B.
     settings.endpoint.mtu = Some(value.size(..)?);
     /// Congestion control algorithm: `cubic` or `new-reno`. Both tolerate 2 % random packet loss.
     settings.endpoint.congestion = Some(value.congestion()?);
     /// Time limit of an attempt to connect.
     settings.endpoint.connect_timeout = Some(value.time(..)?);
-    /// Idle time after which the node sends a ping. It must be less than `idle_timeout`.
+    /// The node sends a ping on a connection that has been idle for this long. The value must be
+    /// less than `endpoint.idle_timeout`.
     settings.endpoint.keep_alive = Some(value.time(..)?);
     /// A connection is considered lost if no packet arrives from the peer for this long. If the two
     /// sides have different values, the lower value applies.
@@ -211,36 +214,38 @@ keys! { |draft, value|
     /// The node closes a connection that has had no open streams for this long. If unset, unused
     /// connections stay open.
     settings.endpoint.close_unused = Some(value.time(..)?);
-    /// Also accept connections [over TCP](../operations/without-udp.md), at the same address. The
-    /// command-line option is `--tcp`.
+    /// Also accept connections [over TCP](../operations/without-udp.md), at the address and port in
+    /// `bind`. The command-line option is `--tcp`.
     settings.endpoint.tcp = value.flag()?;
-    /// Protocol for outgoing connections: `udp`, `tcp` or `auto`. `auto` prefers UDP, and falls
-    /// back to TCP when UDP does not work. If unset, the node uses `auto`.
+    /// Protocol for outgoing connections: `udp`, `tcp` or `auto`. With `auto`, the node prefers
+    /// UDP, and falls back to TCP when UDP does not work. If unset, the node uses `auto`.
     settings.endpoint.transport = value.word()?;
     /// Let a large transfer on a fast local network [switch from UDP to
     /// TCP](../operations/fast-networks.md), which uses less CPU time. For a transfer between two
-    /// nodes, one of them must also set `endpoint.tcp`. Commands such as `send` open a TCP port
-    /// themselves.
+    /// nodes, one of them must also set `endpoint.tcp`. Commands such as `octopii send` open their
+    /// own TCP port, so they do not need `endpoint.tcp`.
     settings.endpoint.bulk_tcp = value.flag()?;
 
     /// Interval between the leader's heartbeats. This is also how long the leader waits for the
     /// answer to a heartbeat. Choose at least twice the round-trip time between the members.
     config.raft.heartbeat_interval = value.time(..)?;
-    /// Shortest random delay before a follower starts an election.
+    /// Shortest random delay before a Raft follower starts an election.
     config.raft.election_timeout_min = value.time(..)?;
-    /// Longest random delay before a follower starts an election. If the leader stops responding, a
-    /// follower waits for `election_timeout_max` plus its random delay. With the defaults, an
-    /// election therefore starts after 550 to 700 ms.
+    /// Longest random delay before a Raft follower starts an election. If the leader stops
+    /// responding, a follower waits for `election_timeout_max` plus its random delay. With the
+    /// defaults, an election therefore starts after 550 to 700 ms.
     config.raft.election_timeout_max = value.time(..)?;
-    /// Time limit of a write (proposal) or a read (query). Membership changes get 1.5 times as
-    /// long.
+    /// Time limit of a write (proposal) or a read (query). The limit for a membership change is 1.5
+    /// times this value.
     config.raft.request_timeout = value.time(..)?;
-    /// Time limit for a follower to store one batch of log entries. Large batches get extra time.
+    /// Time limit for a Raft follower to store one batch of log entries. Large batches get extra
+    /// time.
     config.raft.append_timeout = value.time(TIMEOUT)?;
     /// Time limit for forming a cluster.
     config.raft.bootstrap_timeout = value.time(TIMEOUT)?;
-    /// Time limit for sending and installing one snapshot. A state machine on disk, such as the
-    /// key-value store, sends its snapshot as several files, and each file gets this much time.
+    /// Time limit for sending and installing one snapshot. If the state machine is stored on disk,
+    /// as the key-value store is, a snapshot consists of several files, and the limit applies to
+    /// each file separately.
     config.raft.snapshot_timeout = value.time(TIMEOUT)?;
     /// Rate at which the leader sends a snapshot, in bytes per second. The higher the rate, the
     /// more a snapshot delays writes.
@@ -269,41 +274,42 @@ keys! { |draft, value|
     /// (queries) can be in progress as well. Further requests wait.
     config.raft.max_in_flight = value.number(COUNT)?;
 
-    /// Size of a segment file. If the disk has less than 1 GiB free, the default is 4 MiB.
+    /// Size of each file (segment) of the write-ahead log. If the disk has less than 1 GiB free,
+    /// the default is 4 MiB.
     settings.wal.segment_size = Some(value.size(32 << 10..=1 << 30)?);
-    /// Maximum amount of appended data that is waiting to be written to disk.
+    /// Maximum amount of data that the write-ahead log buffers until it is written to disk.
     settings.wal.max_pending_bytes = Some(value.size(1 << 20..=1 << 40)?);
-    /// Maximum size of a log entry.
+    /// Maximum size of one entry in the write-ahead log.
     settings.wal.max_entry = Some(value.size(32 << 20..=64 << 20)?);
 
-    /// Maximum number of watches on one node. If one client watches the same keys several times,
-    /// that counts as one watch. A watch on very long keys counts as several: each KiB in the start
-    /// and end keys of its range adds one.
+    /// Maximum number of key-value watches on one node. If one client watches the same keys several
+    /// times, that counts as one watch. Very long keys count extra: add one watch for each full KiB
+    /// in the two keys that bound the watched range.
     settings.watches.max = value.number(COUNT)?;
     /// How many bytes of changes each watch buffers until your program reads them. If the buffer
-    /// overflows, the watch fetches those changes again later. This setting applies in the process
-    /// that is watching.
+    /// overflows, the watch fetches those changes again later. Set this in the program that creates
+    /// the watch.
     settings.watches.buffer = value.size(..=1 << 30)?;
 
     /// Directory in which a member keeps the versions of [releases](releases.md), for example on
     /// another disk. If unset, the member uses `releases/` in its data directory.
     settings.releases.dir = Some(value.path()?);
 
-    /// Maximum number of calls in progress, for all peers together.
+    /// Maximum number of incoming RPC calls in progress, for all peers together.
     config.rpc.concurrent_calls = value.number(COUNT)?;
-    /// Maximum number of calls in progress per peer.
+    /// Maximum number of incoming RPC calls in progress per peer.
     config.rpc.concurrent_calls_per_peer = value.number(COUNT)?;
-    /// Maximum size of a request, or of one message of a stream.
+    /// Maximum size of a request, or of each message in a streaming call.
     config.rpc.max_request = value.size(MESSAGE)?;
     /// Memory limit for requests over 4 KiB, for all peers together.
     config.rpc.request_memory = value.size(MEMORY)?;
     /// Memory limit for requests over 4 KiB, per peer. This includes requests that are still
     /// arriving.
     config.rpc.request_memory_per_peer = value.size(MEMORY)?;
-    /// Time limit for receiving a complete request, or one message of a stream.
+    /// Time limit for receiving a complete request, or each message in a streaming call.
     config.rpc.request_timeout = value.time(TIMEOUT)?;
-    /// How long a streaming call waits for its caller to read a response, or to send the next
-    /// request, before the call fails.
+    /// A streaming call fails if the caller takes longer than this to read a response or to send
+    /// the next request.
     config.rpc.stream_idle = value.time(TIMEOUT)?;
     /// Maximum duration of a unary call (a call without streams).
     config.rpc.max_deadline = value.time(TIMEOUT)?;
@@ -312,12 +318,12 @@ keys! { |draft, value|
     /// How long a node that is shutting down waits for calls in progress to finish.
     config.rpc.drain_timeout = value.time(..=YEAR)?;
 
-    /// Maximum size of a response, or of one message of a stream.
+    /// Maximum size of a response, or of each message in a streaming call.
     settings.client.max_response = value.size(LEAST_SIZE..=u32::MAX.into())?;
     /// Whether calls with requests of up to 4 KiB share one QUIC stream (a *lane*), instead of
     /// opening a stream each. Sharing allows more calls per second.
     settings.client.lanes = value.flag()?;
-    /// Maximum number of attempts for an idempotent call. 1 disables retries.
+    /// Maximum number of attempts for an idempotent call. Set it to `1` to disable retries.
     settings.client.retry.max_attempts = value.number(1..)?;
     /// Pause before the first retry.
     settings.client.retry.initial_backoff = value.time(..)?;
@@ -328,14 +334,14 @@ keys! { |draft, value|
     /// from a flood of retries.
     settings.client.retry.budget = value.number(..)?;
     /// How many retries each successful call adds to the retry budget (`client.retry.budget`). With
-    /// 0.1, ten successful calls earn one retry.
+    /// `0.1`, ten successful calls earn one retry.
     settings.client.retry.deposit = value.fraction()?;
     /// Number of retries that are added to the retry budget every second.
     settings.client.retry.refill_per_second = value.fraction()?;
 
     /// Maximum number of received messages that your program has not read yet. When the queue is
-    /// full, senders wait. Even then, a peer with no message in the queue can add one, so that one
-    /// peer cannot block the others.
+    /// full, senders wait. However, each peer can always have one message in the queue, so that a
+    /// busy peer cannot block the others.
     config.messages.queue = value.number(COUNT)?;
     /// Maximum size of a message.
     config.messages.max_message = value.size(1..=1 << 31)?;
@@ -347,11 +353,11 @@ keys! { |draft, value|
     /// Maximum total size of the running transfers that the node receives into memory instead of
     /// into files.
     config.transfer.max_memory = value.size(..=1 << 40)?;
-    /// Disk space that incoming transfers must leave free, so that the node can still write its log
-    /// and snapshots. You can also set it as the top-level key `min_free_space`.
+    /// Disk space that incoming transfers must leave free, so that the node can still write its
+    /// Raft log and snapshots. You can also set it as the top-level key `min_free_space`.
     config.transfer.min_free_space = value.size(..)?;
-    /// Maximum size of a sparse file, including its holes. A larger file is accepted only if the
-    /// disk has room for its full size.
+    /// The node accepts a sparse file larger than this only if the file would fit on the disk with
+    /// its holes filled in. The size of a file includes its holes.
     config.transfer.max_sparse_size = value.size(..)?;
     /// An incoming transfer fails if no data arrives for this long. The exception is input of
     /// unknown length, as from `send --stdin`: the program that produces it can pause for as long
@@ -369,11 +375,11 @@ keys! { |draft, value|
     config.transfer.state_dir = Some(value.path()?);
     /// How long the partial file of an interrupted transfer is kept.
     config.transfer.partial_file_ttl = value.time(Duration::from_secs(1)..=YEAR)?;
-    /// Maximum number of partial files, left by interrupted transfers, that the node keeps in one
-    /// directory. Beyond this limit, it deletes the oldest.
+    /// Maximum number of partial files (from interrupted transfers) per directory. Beyond this
+    /// limit, it deletes the oldest.
     config.transfer.max_partial_files = value.number(..=*COUNT.end())?;
-    /// Maximum total size of the partial files that interrupted transfers have left in one
-    /// directory. Beyond this limit, the node deletes the oldest.
+    /// Maximum total size of the partial files (from interrupted transfers) per directory. Beyond
+    /// this limit, the node deletes the oldest.
     config.transfer.max_partial_bytes = value.size(..)?;
 }
 
