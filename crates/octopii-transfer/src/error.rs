@@ -277,7 +277,7 @@ pub(crate) fn failed_at_receiver(doing: &str, error: &io::Error) -> String {
         Kind::QuotaExceeded => "free some space there, or raise the quota",
         Kind::FileTooLarge => "split the file, or receive it on another file system",
         Kind::PermissionDenied => GIVE_ACCESS,
-        Kind::IsADirectory => "move or delete the directory that has this name there",
+        Kind::IsADirectory => "move that directory away, or use another name",
         Kind::InvalidFilename | Kind::InvalidInput | Kind::Unsupported => CHECK_SUPPORT,
         Kind::ReadOnlyFilesystem => "receive it on another file system",
         _ => "check the destination there",

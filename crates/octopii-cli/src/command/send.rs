@@ -59,9 +59,7 @@ async fn deliver(
         Some(options) if is_enough => {
             release::send(&mut delivery, &plan.content.items[0], options).boxed_local().await
         }
-        Some(_) => {
-            Err(Failure::failed(format!("{missing}, so no host has switched to the new version")))
-        }
+        Some(_) => Err(Failure::failed(format!("{missing}, so no host has switched in this run"))),
         None if plan.is_watch && is_enough => watch::watch(&mut delivery, plan).await,
         None if plan.is_watch => Err(Failure::failed(format!(
             "{missing}, and --watch starts only if every host is ready"

@@ -186,8 +186,8 @@ fn judge_rollback(subject: &str, name: &str, rollback: &Rollout, followers: &[Fo
     if rollback.turns.is_empty() {
         let text = format!(
             "{subject} waits, because most followers of the release are out of contact. The \
-             rollback continues when they reconnect. To end it now, run `octopii release undo \
-             {name}`"
+             rollback continues when they reconnect. To roll the remaining followers back all at \
+             once, run `octopii release undo {name}`"
         );
         return unmet(text, true);
     }

@@ -20,8 +20,8 @@ use crate::output::progress::TransferBars;
 use crate::output::{Output, bytes, counted};
 use crate::plan::{Item, ReleaseOptions};
 
-const NOT_SWITCHED: &str = "stopped; no host has switched to the new version, so repeat the \
-    command to continue";
+const NOT_SWITCHED: &str =
+    "stopped; no host has switched in this run, so repeat the command to continue";
 const DURING_ROLLBACK: &str = "stopped during the rollback; send the earlier build again with \
     --release to complete the rollback";
 const DURING_SWITCH: &str = "stopped during the switch; repeat the command to complete the switch";
@@ -62,7 +62,7 @@ pub(super) async fn send(
     let peers = delivery.resolve(NOT_SWITCHED).await?;
     if let Some((label, error)) = peers.missing.first() {
         let loss = Failure::from(TransferError::from(error.clone())).naming(label);
-        return Err(Failure::failed(format!("{label}: {loss}; no host has switched")));
+        return Err(Failure::failed(format!("{label}: {loss}; no host has switched in this run")));
     }
 
     let bars =
@@ -92,7 +92,7 @@ pub(super) async fn send(
     }
     if hosts.len() < all {
         return Err(Failure::failed(format!(
-            "{} of {all} hosts failed, so no host has switched to the new version",
+            "{} of {all} hosts failed, so no host has switched in this run",
             all - hosts.len()
         )));
     }

@@ -7,7 +7,7 @@ fn a_missing_destination_in_the_source_is_refused_and_not_left() {
     let scene = Scene::new(&["web1"]);
     for flag in ["-n", "-r"] {
         let output = scene.run(&["send", "--delete", flag, "site", "web1:../../site/new/dir"]);
-        failed(&output, 1, "the destination is new/dir/site inside the source");
+        failed(&output, 1, "the destination is inside the source, at new/dir/site:");
         assert!(!scene.path("site/new").exists());
     }
 }

@@ -247,8 +247,8 @@ pub(in crate::kv) fn refuse_revocation(state: &StateView, lease: u64) -> Applied
     let is_free = state.get(&numbered(b"hl", lease))?.is_none();
     Ok(require(is_free, || {
         format!(
-            "the lease {lease} belongs to a release, so it cannot be revoked: it ends when the \
-             command that created it exits"
+            "the lease {lease} belongs to a release, so it cannot be revoked: it expires after \
+             the command that created it has ended"
         )
     })?)
 }

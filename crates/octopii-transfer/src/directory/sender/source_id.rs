@@ -53,7 +53,7 @@ impl SourceId {
         let installation = shared.options.state_dir.as_ref().and_then(|dir| {
             installation(vfs, dir)
                 .inspect_err(|e| {
-                    tracing::debug!("cannot store the installation id in the state directory: {e}")
+                    tracing::debug!("cannot store the installation id in the state directory: {e}");
                 })
                 .ok()
         });

@@ -320,12 +320,12 @@ async fn destination_in_the_source_must_be_excluded() {
         options
     };
     let error = send_over(&a, &b, &b.inbox(), mirror()).await.unwrap_err();
-    assert!(error.contains("the destination is tree inside the source"), "{error}");
+    assert!(error.contains("the destination is inside the source, at tree:"), "{error}");
     assert_eq!(names(&b.inbox()), ["file"]);
     // With patterns, only the manifest shows whether the destination is left out.
     fs::create_dir(b.inbox().join("tree")).unwrap();
     let error = send_over(&a, &b, &b.inbox(), excluding("*.log")).await.unwrap_err();
-    assert!(error.contains("the destination is tree inside the source"), "{error}");
+    assert!(error.contains("the destination is inside the source, at tree:"), "{error}");
     assert!(send_over(&a, &b, &b.inbox(), excluding("/tree/")).await.unwrap().is_complete());
     assert_eq!(names(&b.inbox().join("tree")), ["file"]);
 }
@@ -384,7 +384,7 @@ async fn destination_behind_a_bind_mount_is_found_in_the_source() {
     for options in [missing, TreeOptions { dry_run: true, ..mirror() }, mirror()] {
         let error =
             a.transfer.send_tree(b.addr(), a.tree(), options).await.unwrap_err().to_string();
-        assert!(error.contains("the destination is backup"), "{error}");
+        assert!(error.contains("inside the source, at backup"), "{error}");
     }
     assert!(
         a.tree().join("backup/tree/kept").exists() && !a.tree().join("backup/tree/file").exists()

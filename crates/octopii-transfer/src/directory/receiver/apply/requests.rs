@@ -114,7 +114,7 @@ impl Requests {
             if wanted.size > room && !(is_small(wanted.size) && may_free) {
                 let mut why = self.lack_of_space(wanted.size, room);
                 if self.is_dry_run && !is_small(wanted.size) {
-                    why.error.message += " (a dry run counts sparse files at their full size)";
+                    why.error.message += " (a dry run counts holes too)";
                 }
                 return Err(why);
             }
