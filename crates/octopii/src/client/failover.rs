@@ -100,8 +100,7 @@ impl Client {
         let is_final = |status: &Status| {
             status.code == Code::PermissionDenied || status.advice == Advice::Never
         };
-        let cause = connections.untrusted.or(connections.failed);
-        cause.filter(is_final).map(|status| status.message)
+        connections.failed.filter(is_final).map(|status| status.message)
     }
 
     /// Moves a member that reaches a quorum to the front, for a request that only one node may
@@ -297,8 +296,8 @@ pub(crate) struct MemberConnections<'a> {
     is_for_issuer: bool,
     /// Error of a node that the client could not reach.
     failed: Option<Status>,
-    /// Error about a rejected certificate. It explains more than that another node is down.
-    untrusted: Option<Status>,
+    /// Latest message about a rejected certificate. The later timeout of a node must not hide it.
+    rejection: Option<String>,
     /// Number of nodes that no later dial can reach either.
     hopeless: usize,
     /// The nodes that belong to another cluster, with their errors.
@@ -329,7 +328,7 @@ impl<'a> MemberConnections<'a> {
             end,
             is_for_issuer: false,
             failed: None,
-            untrusted: None,
+            rejection: None,
             hopeless: 0,
             foreign: Vec::new(),
             revoking: Vec::new(),
@@ -347,8 +346,13 @@ impl<'a> MemberConnections<'a> {
         let Some((last, status)) = self.foreign.pop() else {
             let advice =
                 if self.hopeless < self.nodes.len() { Advice::Default } else { Advice::Never };
-            let cause = self.untrusted.or(self.failed);
-            return cause.map_or_else(no_node, |cause| cause.with_advice(advice));
+            let Some(mut failed) = self.failed else { return no_node() };
+            if let Some(rejection) = self.rejection
+                && rejection != failed.message
+            {
+                failed.message = format!("{rejection}; also, {}", failed.message);
+            }
+            return failed.with_advice(advice);
         };
         // A minority can have lost its data while the others are down. Watches and holders must
         // survive that.
@@ -425,12 +429,14 @@ impl<'a> MemberConnections<'a> {
                 }
                 Some((node, Err(DialError { status, claims_revocation, is_untrusted }))) => {
                     self.hopeless += usize::from(status.advice == Advice::Never);
+                    if is_untrusted {
+                        self.rejection = Some(status.message.clone());
+                    }
                     if claims_revocation {
                         self.revoking.push(node.clone());
                     }
                     match status.code {
                         Code::FailedPrecondition => self.foreign.push((node, status)),
-                        _ if is_untrusted => self.untrusted = Some(status),
                         _ => self.failed = Some(status),
                     }
                     self.dial();

@@ -179,6 +179,7 @@ fn node_that_is_down_does_not_hide_a_rejected_certificate() {
 
         let error = client.query("x".into()).await.unwrap_err();
         assert!(error.message.contains("certificate"), "{error}");
+        assert!(error.message.contains("no answer from"), "{error}");
         // The silent node may accept the certificate when it is back.
         assert_eq!(error.code, Code::Unavailable);
         assert_eq!(error.advice, Advice::Default);
