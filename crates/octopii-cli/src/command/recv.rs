@@ -229,6 +229,7 @@ async fn receive_all(
                     counted(failed.into(), "transfer")
                 )));
             }
+            Err(PairingError::Unused) if has_served => return Ok(()),
             Err(PairingError::Unused) if serves_nodes => {
                 tracing::warn!(
                     "the ticket has expired, but this command still accepts files from your nodes \
@@ -236,7 +237,6 @@ async fn receive_all(
                 );
                 return std::future::pending().await;
             }
-            Err(PairingError::Unused) if has_served => return Ok(()),
             Err(e) => return Err(ticket::failure(e)),
         }
     }
