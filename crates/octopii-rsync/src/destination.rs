@@ -366,7 +366,8 @@ impl Rules for Destination {
             links_moved: self.rules.options.delete && !self.rules.options.inplace,
             updates_together: self.rules.options.delay_updates,
             restored_times: if keeps_times { RestoredTimes::Listed } else { RestoredTimes::None },
-            not_empty: "a directory with this name is not empty: add `--force` to replace it",
+            not_empty: "a directory with this name is not empty: add `--force` to replace it, \
+                        which deletes its contents",
         }
     }
 

@@ -22,7 +22,7 @@ impl Paths {
         let (typed, destination) = match &options.paths[..] {
             [] => return usage("name a source and a destination, or type --help"),
             all if all.iter().any(|path| path.is_empty()) => {
-                return usage("a path is empty: write . for this directory");
+                return usage("a path is empty: write `.` for this directory");
             }
             [_] => (&options.paths[..], ".".as_ref()),
             [sources @ .., last] => (sources, last.as_os_str()),
@@ -133,8 +133,8 @@ pub(super) fn launch(options: &Options) -> Result<Launch, Error> {
         // Such a shell would expand the variables of the script.
         Some("rsync") if has_sudo_shell(before) => Err(Error::new(
             ExitCode::UNSUPPORTED,
-            "--rsync-path cannot have sudo -i or -s before rsync: use sudo -H, or replace the \
-             word rsync with octopii",
+            "--rsync-path cannot have `sudo -i` or `sudo -s` before `rsync`: use `sudo -H`, or \
+             replace the word `rsync` with `octopii`",
         )),
         Some("rsync") => Ok(Launch::Behind(before.to_owned())),
         Some("octopii") => Ok(Launch::Program(line.to_owned())),

@@ -65,7 +65,7 @@ pub(super) fn rate(text: &str) -> Result<NonZeroU64, String> {
 pub(super) fn name(text: &str) -> Result<String, String> {
     match std::path::Path::new(text).file_name() == Some(text.as_ref()) {
         true => Ok(text.to_owned()),
-        false => Err("it should be a name without a slash, such as app".to_owned()),
+        false => Err("it should be a name without a slash, such as `app`".to_owned()),
     }
 }
 

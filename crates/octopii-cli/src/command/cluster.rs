@@ -226,8 +226,9 @@ async fn confirm_for_member(
             "revoking node {id} stops all reads and writes: without it, only {left} of {voters} \
              voters work, which is not enough for a quorum. A revocation cannot be undone"
         );
-        "nothing was revoked: first start the missing voters or replace the node that you want to \
-         revoke, or confirm with --yes"
+        "nothing was revoked: to keep a quorum, first start the missing voters or replace the node \
+         that you want to revoke. To revoke it now and stop all reads and writes, confirm with \
+         --yes"
     } else {
         tracing::warn!(
             target: ADVICE,
@@ -236,7 +237,7 @@ async fn confirm_for_member(
             member.addr
         );
         "nothing was revoked: to revoke only a client that has the same id, pass the client's \
-         certificate with --certificate; otherwise confirm with --yes"
+         certificate with --certificate. To ban the member permanently, confirm with --yes"
     };
     if is_confirmed { Ok(()) } else { confirm("Revoke it anyway?", declined) }
 }

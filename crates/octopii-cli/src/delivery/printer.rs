@@ -128,8 +128,8 @@ impl Printer<'_> {
             _ if is_skipped(error) => format!("skipped: {}", one_line(&message)),
             _ if self.has_one_peer => return self.output.object(&object),
             TransferError::Unfinished => {
-                "stopped, because the other peers had already decided whether the quorum is \
-                 reached; send the file again to continue"
+                "stopped, because the quorum was already reached or had become impossible; send \
+                 the file again to continue"
                     .into()
             }
             _ => format!("failed: {}", one_line(&message)),

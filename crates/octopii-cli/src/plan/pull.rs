@@ -70,7 +70,7 @@ impl Plan<Pull> {
             is_piped || args.name.is_some() || flags.watch || flags.files_from.is_some();
         forbid(
             has_several && needs_one,
-            "--as, --files-from, --watch and the destination - (standard output) work with only \
+            "--as, --files-from, --watch and the destination `-` (standard output) work with only \
              one source",
         )?;
         check_destination(&args, &destination)?;
@@ -237,7 +237,7 @@ fn check_destination(args: &Get, destination: &Path) -> Result<(), Failure> {
         let needs_disk = flags.watch || args.name.is_some() || flags.dry_run || flags.delete;
         return forbid(
             needs_disk,
-            "--as, --delete, --dry-run and --watch need a destination on disk, not - (standard \
+            "--as, --delete, --dry-run and --watch need a destination on disk, not `-` (standard \
              output)",
         );
     }
@@ -245,7 +245,8 @@ fn check_destination(args: &Get, destination: &Path) -> Result<(), Failure> {
     // The file would get a numbered name beside the device, or be refused after connecting.
     if destination.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir()) {
         return Err(Failure::failed(format!(
-            "{} is a device, a pipe or a socket: name a file or a directory as the destination, or - for standard output",
+            "{} is a device, a pipe or a socket: name a file or a directory as the destination, or \
+             `-` for standard output",
             display_path(destination)
         )));
     }

@@ -476,8 +476,8 @@ fn select_listed(
     read: impl FnOnce(&Path) -> Result<Vec<(PathBuf, Depth)>, Failure>,
 ) -> Result<(), Failure> {
     let [Item { path, kind: ItemKind::Directory, options }] = items else {
-        let message = "with --files-from, name one source: the directory that the listed paths \
-            are relative to, such as .";
+        let message = "with --files-from, name one source: the directory that the listed paths are \
+                       relative to, such as `.`";
         return Err(Failure::usage(message));
     };
 

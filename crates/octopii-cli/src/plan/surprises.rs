@@ -40,8 +40,8 @@ pub(crate) fn warn_of_recv(dir: &Path) {
         let dir = display_path(dir);
         tracing::warn!(
             target: ADVICE,
-            "{dir} is created as a local directory: to fetch from a host, use `octopii get`; to \
-             listen on an address, use --bind"
+            "{dir} looks like a host or an address, but is created as a local directory: to fetch \
+             from a host, use `octopii get`; to listen on an address, use --bind"
         );
     }
 }
@@ -54,8 +54,8 @@ pub(super) fn warn_of_port(destination: &Path) {
     {
         tracing::warn!(
             target: ADVICE,
-            "{port} is the local destination, because -P does not set the ssh port as it does in \
-             scp: use -e 'ssh -p {port}'"
+            "{port} is treated as the local destination, because -P does not set the ssh port as \
+             it does in scp: use -e 'ssh -p {port}'"
         );
     }
 }

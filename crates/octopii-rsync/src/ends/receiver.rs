@@ -97,8 +97,8 @@ impl TreePolicy for Receiver {
 
         if *self.is_one_file.get_or_init(|| is_one_file) != is_one_file {
             return Err(Refusal::rejected(
-                "a source changed between file and directory during the transfer: repeat the \
-                 command",
+                "a source changed from a file to a directory, or the reverse, during the transfer: \
+                 repeat the command",
             ));
         }
         if is_one_file && self.parent.is_none() {

@@ -15,7 +15,7 @@ pub(super) async fn run(
 ) -> Result<(), Failure> {
     // An empty prefix is often a shell variable that is not set.
     if prefix.is_empty() && !is_confirmed {
-        let declined = "nothing was removed: give a prefix, or confirm with --yes";
+        let declined = "nothing was removed: give a prefix, or add --yes to remove all keys";
         confirm("The prefix is empty. Remove all keys of the store?", declined)?;
     }
     let done = kv.delete_range(KeyRange::prefix(prefix)).await?;
