@@ -104,8 +104,8 @@ pub enum StartError {
     #[error(
         "the data belongs to a {stored}, but this program runs a {own}: start this node with the \
          program that the rest of its cluster runs. If this is the right program, a wrong program \
-         has used this data directory before: replace the node. Only if the wrong program wrote \
-         nothing (no command, checkpoint or snapshot) can you keep the node: remove the file \
+         has used this data directory before: replace the node. You can keep the node only if the \
+         wrong program wrote no command, checkpoint or snapshot. In that case, remove the file \
          state/machine in the data directory"
     )]
     OtherMachine {

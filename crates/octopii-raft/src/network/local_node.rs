@@ -126,9 +126,9 @@ impl LocalNode {
                 Code::FailedPrecondition,
                 format!(
                     "the request is for node {}, and reached node {}. If these ids differ, the \
-                     sender has the wrong address. If they are equal, the sender knows this node \
-                     with another data directory. A node that lost its data must join under a new \
-                     id",
+                     sender has the wrong address. If they are equal, the receiving node had \
+                     another data directory when it joined the cluster. A node that lost its data \
+                     must join under a new id",
                     header.to, self.node_id
                 ),
             ));

@@ -65,8 +65,7 @@ impl Heads {
         }
         heads.next().map_or(Ok(copies), |_| {
             Err(damaged(
-                "it has an unexpected setting for the size from which values are stored in \
-                 separate (blob) files",
+                "it uses an unexpected size threshold for storing large values in separate files",
             ))
         })
     }

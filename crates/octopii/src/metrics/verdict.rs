@@ -259,8 +259,8 @@ fn member_warnings(standing: &Standing, lag: &BTreeMap<NodeId, u64>) -> Vec<Stri
     }
     for id in &standing.unchecked {
         warnings.push(format!(
-            "node {id} has not said which members it reaches, so it does not count as a working \
-             member: ask another node for the status"
+            "node {id} has not reported which members it can connect to, so it does not count as a \
+             working member: ask another node for the status"
         ));
     }
     warnings

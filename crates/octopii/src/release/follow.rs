@@ -213,8 +213,8 @@ impl Follow {
             let leaving = client.change_release(&self.name, statement.into_change(None));
             if !matches!(client.executor().timeout(LEAVING, leaving).await, Some(Ok(_))) {
                 let warning = "the cluster did not confirm that this process has stopped following \
-                    the release, so an `octopii release` command with `--wait` may wait for it for \
-                    another 30 s";
+                    the release, so an `octopii release` command with `--wait` may spend another \
+                    30 s waiting for this process";
                 (self.on_event)(FollowEvent::Warning(warning.to_owned()));
             }
         }

@@ -159,7 +159,7 @@ impl Observer<'_> {
         let is_hanging = self.network.log.stall() >= DISK_HANGS;
         if is_hanging && !self.is_disk_hanging {
             let message = format!(
-                "the disk of this node has completed no sync for {DISK_HANGS:?}. If the disks of \
+                "the disk of this node has completed no fsync for {DISK_HANGS:?}. If the disks of \
                  a majority of the voters hang, writes stop"
             );
             self.network.endpoint.monitor().record_repeated(EventKind::DiskStalled, message);

@@ -124,7 +124,8 @@ impl TokenRefusal {
             ),
             Self::ForeignKey => (
                 Code::PermissionDenied,
-                "a key has a lease that does not belong to this token: wait for its end, or use the token of an operator",
+                "a key in this request has a lease that does not belong to this token: wait until \
+                 that lease expires or is revoked, or use the token of an operator",
             ),
             Self::LeaseEnded => (Code::NotFound, "the lease has ended: request a new one"),
             Self::KeyReused => (
@@ -133,7 +134,8 @@ impl TokenRefusal {
             ),
             Self::TableFull => (
                 Code::ResourceExhausted,
-                "the table of idempotency keys is full: try again in a few minutes, or send fewer requests with a key",
+                "the table of idempotency keys is full: try again in a few minutes, or send fewer \
+                 requests with an idempotency key",
             ),
         }
     }

@@ -75,7 +75,7 @@ impl Causes {
         }
         for (id, seconds) in &self.hung_disks {
             warnings.push(format!(
-                "the disk of node {id} has completed no sync for {seconds} s, so the node cannot \
+                "the disk of node {id} has completed no fsync for {seconds} s, so the node cannot \
                  store writes: check that disk"
             ));
         }
