@@ -148,8 +148,8 @@ pub enum TransferError {
     Cancelled,
     /// The quorum was decided before this transfer finished. It continues in the background.
     #[error(
-        "the transfer to this peer was still running when the quorum was reached or became \
-         impossible: it continues in the background"
+        "the transfer to this peer continues in the background: the sender stopped waiting, \
+         because the quorum was reached or could no longer be reached"
     )]
     Unfinished,
     /// The sender has started a new transfer of this content, which continues from the received

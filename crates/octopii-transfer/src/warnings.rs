@@ -45,7 +45,8 @@ impl Warnings {
         let cause = if has_room {
             cause
         } else {
-            "some attributes were not set, for more reasons than this report can list"
+            "some attributes were not set; the reason is omitted, because there are too many \
+             warnings"
         };
         match causes.get_mut(cause) {
             Some(affected) => affected.others += u64::from(affected.first != path),

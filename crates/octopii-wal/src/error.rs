@@ -89,9 +89,9 @@ pub enum Error {
     /// Another open cursor with the same name has acknowledged some of these entries. Nothing
     /// changed.
     #[error(
-        "another open cursor named {cursor:?} of topic {topic:?} has already acknowledged these \
-         entries; discard your results for these entries, then stop this consumer or open its \
-         cursor again"
+        "another consumer uses cursor {cursor:?} of topic {topic:?}, and has already acknowledged \
+         these entries; discard your results for these entries, then stop your consumer or open \
+         its cursor again"
     )]
     CursorOvertaken {
         /// Name of the topic.

@@ -245,7 +245,8 @@ fn contents(
         }
     };
     if header.first_frame.wrapping_add(contents.frames) != next.first_frame {
-        let detail = "the sequence numbers of its writes do not continue in the next segment file";
+        let detail = "the next segment file does not start at the sequence number where this file \
+            ends";
         return Err(damaged(file, next.predecessor_end, detail, Vec::new()));
     }
     Ok(contents)

@@ -94,8 +94,8 @@ impl Inquiry {
                 }
                 Err(silence) => {
                     let cause = format!(
-                        "{error}. The server could not be asked whether the difference between \
-                         its response type and the caller's is safe to ignore ({silence})"
+                        "{error}. The caller tried to ask the server whether this mismatch is safe \
+                         to ignore, but that request failed ({silence})"
                     );
                     return Err(Status::new(
                         Code::DataLoss,

@@ -250,10 +250,7 @@ pub(crate) fn decode_offer(version: u8, body: &[u8]) -> Result<OfferBody, Malfor
 
 fn decode_extension(r: &mut Reader<'_>) -> Result<(Extension, Option<Inode>), Malformed> {
     let known = FLAG_ATTRIBUTES | FLAG_SAMPLE | FLAG_REFERENCES | FLAG_INODE | FLAG_DIFFERENCES;
-    let flags = r.flags(
-        known,
-        "reserved flags are set in the extended fields of the request that opens a transfer",
-    )?;
+    let flags = r.flags(known, "the request that opens a transfer has unknown extension flags")?;
     let references = flags & FLAG_REFERENCES != 0;
     let differences = flags & FLAG_DIFFERENCES != 0;
     let mut extension = Extension { references, differences, ..Extension::default() };

@@ -301,8 +301,8 @@ impl Dialer for Shared {
                 }
                 [&first, &consensus].into_iter().for_each(|it| {
                     it.close(
-                        "the two connections to this peer (one for Raft, one for other traffic) \
-                         close together, and one has ended",
+                        "one of the two connections to this peer (for Raft and for other traffic) \
+                         has ended, so the other is closed too",
                     )
                 });
                 shared.connections.leave(&consensus);

@@ -89,7 +89,7 @@ pub(crate) fn replay(
         return Err(damaged(file, offset, bad, lost));
     }
     if limit.is_some_and(|limit| offset != limit) {
-        let detail = "the frames exceed the length in the next segment's header";
+        let detail = "this segment file has more data than the next file's header records for it";
         return Err(damaged(file, offset, detail, Vec::new()));
     }
     let unsynced_from = unsynced.front().map_or(offset, |(_, at)| *at);

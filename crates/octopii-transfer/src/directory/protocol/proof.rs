@@ -102,8 +102,8 @@ pub(crate) fn decode_absent(body: &[u8], count: usize) -> Result<Vec<bool>, Malf
     match body.len() == count && body.iter().all(|answer| *answer <= 1) {
         true => Ok(body.iter().map(|answer| *answer == 1).collect()),
         false => Err(Malformed(
-            "the sender's answers do not match the paths that the receiver asked about before \
-             deleting them",
+            "before deleting files, the receiver asked whether they are gone from the source, and \
+             the sender's answer is malformed",
         )),
     }
 }

@@ -154,8 +154,8 @@ impl ReceiverDisk {
         };
         if listed.has_grown || (size <= listed.size && saved.is_none()) {
             return Err(Malformed(
-                "the sender reported two changes of one file, or reported that a file grew \
-                 although it is no larger",
+                "the sender reported a second change to one file, or said that a file grew but \
+                 gave no larger size",
             ));
         }
         let path = listed.path.clone();
@@ -163,8 +163,8 @@ impl ReceiverDisk {
         if let Some(Saved { mode, modified, inode, is_only_name, content }) = saved {
             if inode.is_some() != listed.metadata.archived.is_some() {
                 return Err(Malformed(
-                    "a file changed during the transfer, and only one of its two versions has the \
-                     metadata for `--archive`",
+                    "the sender sent a file's `--archive` metadata only before or only after the \
+                     file changed",
                 ));
             }
             // The window of the sender does not cover these attributes.
@@ -353,7 +353,7 @@ impl ReceiverDisk {
                 TransferError::Unacceptable(refusal) if refusal.code == FailureCode::TooLarge => {
                     let message =
                         "nothing was removed, because the source is empty: check the source, or \
-                         add `--force`";
+                         add `--force` to delete everything in the copy";
                     TransferError::unacceptable(FailureCode::Rejected, message)
                 }
                 error => error,

@@ -65,7 +65,8 @@ impl Originals {
         match self.0.lock().failed.contains(entry) {
             true => Err(EntryFailure::new(
                 FailureReason::Link,
-                "a hard link to a file that failed to transfer or was replaced during the transfer",
+                "cannot create this hard link: its target failed to transfer, or was replaced \
+                 meanwhile",
             )),
             false => Ok(()),
         }

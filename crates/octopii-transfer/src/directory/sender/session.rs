@@ -208,7 +208,8 @@ impl TreeSender {
             }
             _ => {
                 return Err(TransferError::Protocol(
-                    "the receiver sent another message before it accepted or refused the directory",
+                    "the receiver sent an unexpected message instead of accepting or refusing the \
+                     directory",
                 ));
             }
         };

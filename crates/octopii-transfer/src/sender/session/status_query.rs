@@ -54,7 +54,7 @@ pub(crate) async fn read_acceptance(
         Tag::Refuse => Err(TransferError::from_peer(peer, protocol::decode_refusal(&body)?, false)),
         Tag::Fail => Err(TransferError::from_peer(peer, protocol::decode_refusal(&body)?, true)),
         _ => Err(TransferError::Protocol(
-            "the receiver sent another message before it accepted or refused the transfer",
+            "the receiver sent an unexpected message instead of accepting or refusing the transfer",
         )),
     }
 }

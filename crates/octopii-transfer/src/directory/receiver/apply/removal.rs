@@ -114,7 +114,7 @@ impl Removal {
                 let what = if removed == 0 {
                     "nothing was"
                 } else {
-                    "only directories that other files replace were"
+                    "only directories in the way of new files were"
                 };
                 let message = format!(
                     "{what} removed, because the number of files and directories to remove is over \

@@ -144,8 +144,8 @@ impl Record {
                 Err(e) => {
                     tracing::warn!(
                         dir = %dir.display(),
-                        "cannot record in the state directory which sender a received directory \
-                         came from: {e}"
+                        "cannot write the state file that records who sent a received directory: \
+                         {e}"
                     );
                 }
             }

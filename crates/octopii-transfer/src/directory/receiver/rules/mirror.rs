@@ -202,7 +202,7 @@ impl Mirror {
         if first >= listed.number {
             return Err(EntryFailure::new(
                 FailureReason::Link,
-                "a hard link to a file that comes later in the file list",
+                "the sender listed this hard link before the file that it links to",
             ));
         }
         self.originals.check(first)?;
