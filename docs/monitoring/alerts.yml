@@ -106,7 +106,7 @@ groups:
         expr: octopii_sync_stall_seconds > 10
         labels: { severity: critical }
         annotations:
-          summary: "The disk of {{ $labels.instance }} has completed no sync for more than 10 s."
+          summary: "The disk of {{ $labels.instance }} has completed no fsync for more than 10 s."
           description: "Writes stop if this happens on a majority of the voters. Check the disk."
 
       - alert: OctopiiSlowDisk

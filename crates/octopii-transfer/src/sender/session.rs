@@ -358,8 +358,9 @@ impl SendSession {
         if !is_valid || !is_limit_of_names(&refusal.message) {
             return refusal;
         }
-        let message = "the receiver accepts only names of up to 240 bytes in UTF-8: update \
-                       Octopii there, or send the file inside a directory";
+        let message = "the receiver's older version of Octopii refuses a single file if its name \
+                       is longer than 240 bytes or is not valid UTF-8: update Octopii there, or \
+                       send the directory that contains the file";
         Refusal::new(refusal.code, message)
     }
 

@@ -54,7 +54,7 @@ fn fitting(path: &[u8]) -> &[u8] {
 pub(crate) fn decode_removed(body: &[u8]) -> Result<Vec<(PathBuf, EntryOutcome)>, Malformed> {
     decode_records(body, |r| match (read_path(r)?, r.u8()?) {
         (path, 0) if path.as_os_str().is_empty() => {
-            Err(Malformed("the sent directory itself cannot be removed"))
+            Err(Malformed("the receiver claims to have deleted the destination directory itself"))
         }
         (path, 0) => Ok((path, EntryOutcome::Removed)),
         (path, 1) => Ok((path, EntryOutcome::Failed(r.entry_error()?))),

@@ -16,8 +16,7 @@ use crate::protocol::inode::Inode;
 use crate::{Digest, FailureReason};
 
 const DISORDER: Malformed = Malformed("the names in the sender's file list are not in order");
-const BEHIND_THE_END: Malformed =
-    Malformed("the file list continues after the end of the sent directory");
+const BEHIND_THE_END: Malformed = Malformed("the sender's file list has entries after its end");
 
 /// First byte of a sort key in the order of rsync, where directories follow all other entries.
 const SORTS_FIRST: u8 = 0;
