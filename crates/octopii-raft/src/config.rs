@@ -202,8 +202,7 @@ impl RaftConfig {
             // Without this probe, a leader that lost its quorum could prevent the members it still
             // reaches from electing another one. This affects liveness only.
             quorum_loss_probe_interval: Some(millis(self.election_timeout_max).saturating_mul(2)),
-            // A restarted leader must win an election again. It has lost its lease, and its stored
-            // commit position can be too old for reads.
+            // A restarted leader would otherwise start an election at once, without a pre-vote.
             enable_leader_restore: Some(false),
             // `background::heartbeat` sends the heartbeats.
             enable_tick: false,
