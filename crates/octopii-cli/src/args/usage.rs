@@ -33,8 +33,8 @@ fn without_help(error: clap::Error) -> ArgMatches {
     {
         // Its user may want the help, and must not get a transfer.
         Ok(_) if asks_for_help => exit_with_usage_error(
-            "a separate -h asks for the help, so nothing was transferred: leave it out to \
-             transfer, or type --help",
+            "-h on its own asks for the help, so nothing was transferred: leave out -h to \
+             transfer, or use --help to see the help",
         ),
         Ok(matches) => matches,
         // The help also hides the errors behind the -h, such as an unknown option.

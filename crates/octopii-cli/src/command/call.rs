@@ -68,7 +68,8 @@ async fn call(client: &Client, output: Output, args: &Call) -> Result<(), Failur
     let left = args.timeout.saturating_sub(started.elapsed());
     if left.is_zero() {
         return Err(Failure::unreachable(format!(
-            "the time limit expired before the call of {name}: allow more time with --timeout"
+            "{name} was not called, because the time limit had already expired: allow more time \
+             with --timeout"
         )));
     }
     let mut options = CallOptions::new(left).encoding(Encoding::Json);

@@ -109,8 +109,8 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<KvCommand>) -> Result<(
             if !command.is_empty() {
                 forbid(
                     from.is_some(),
-                    "--from does not work with a command, because the command always runs once \
-                     when the watch starts: leave out --from",
+                    "--from does not work with a command after `--`, because that command always \
+                     runs once when the watch starts: leave out --from",
                 )?;
                 return watch::run(kv, keys, &command, count).await;
             }

@@ -306,13 +306,14 @@ fn check_is_local(destination: &Path, has_several: bool) -> Result<(), Failure> 
     let is_peer = matches!(locate(destination.as_os_str()), Ok(Some(Source::Peers(..))));
     forbid(
         is_peer && has_several,
-        "the last argument is the local destination: add a directory after it",
+        "the last argument looks remote, but is taken as the local destination: add a directory \
+         after it",
     )?;
 
     let shown = display_path(destination);
     let advice = format!(
-        "the last argument is the local destination: add a directory after it, or write ./{shown} \
-         if you meant a local path"
+        "the last argument looks remote, but is taken as the local destination: add a directory \
+         after it, or write ./{shown} if you meant a local path"
     );
     if let Ok(Some(last)) = HostPath::parse(destination.as_os_str()) {
         forbid(last.path.as_os_str().is_empty() || has_several, &advice)?;

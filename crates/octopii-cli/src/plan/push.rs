@@ -535,8 +535,8 @@ fn explain_missing(path: &Path, error: &io::Error, receivers: usize) -> Failure 
         )
     } else if receivers == 0 {
         format!(
-            "{error}; if you meant an ssh host, add a colon, as in web1:; if you meant a peer, \
-             add its port, as in web1:4700"
+            "{error}; if you meant an ssh host, add a colon, as in `web1:`. If you meant a peer, \
+             add its port, as in `web1:4700`"
         )
     } else if looks_remote(path) {
         format!(

@@ -74,9 +74,9 @@ pub(super) async fn check(
         let claim = match found.get(key) {
             Some(found) if found == value => continue,
             Some(other) => {
-                format!("{node} has {key} = {value}, but the value that it returned is {other}")
+                format!("{node} has {key} = {value} (it returned {other})")
             }
-            None => format!("{node} has every acknowledged key, but {key} is missing"),
+            None => format!("{node} has every acknowledged key ({key} is missing)"),
         };
         return Err(claim_failed(claim));
     }

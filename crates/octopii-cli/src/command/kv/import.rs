@@ -81,8 +81,9 @@ pub(super) async fn run(
     let mut bytes = 0;
     let mut done = 0;
     let interrupted = |done, cause: &dyn std::fmt::Display| {
-        let message =
-            format!("at least {done} of {total} keys are imported, so repeat the import: {cause}");
+        let message = format!(
+            "the import failed after at least {done} of {total} keys, so repeat the import: {cause}"
+        );
         Failure::new(Kind::Unknown, message)
     };
     for read in 0..total {

@@ -92,8 +92,8 @@ impl Health {
         let Some(id) = may_stop else { return Ok(()) };
         if let Some(status) = &self.survey_error {
             return Err(Failure::failed(format!(
-                "it is unknown whether node {id} may stop, because the health check of the members \
-                 failed: {}",
+                "it is unknown whether it is safe to stop node {id}, because the health check of \
+                 the members failed: {}",
                 status.message
             )));
         }
@@ -111,7 +111,8 @@ impl Health {
         causes.extend(self.verdict.ailments());
         if causes.is_empty() && self.verdict.standing.is_lag_unknown {
             return Err(Failure::failed(format!(
-                "it is unknown whether node {id} may stop, because the leader has changed during the check: try again"
+                "it is unknown whether it is safe to stop node {id}, because the leader has \
+                 changed during the check: try again"
             )));
         }
         let remedy = match causes.is_empty() {
@@ -229,8 +230,8 @@ fn explain_outage(
             format!("node {id} is revoked")
         } else if verdict.refused.contains(id) {
             format!(
-                "node {id} runs, but it and another member cannot connect, because one refuses the \
-                 other's certificate"
+                "node {id} runs, but cannot connect with another member, because one of them \
+                 refuses the other's certificate"
             )
         } else {
             format!("start node {id} at {addr}")

@@ -132,7 +132,9 @@ fn parse(options: Vec<OsString>) -> Result<(Send, Output), Failure> {
     let parsed = Args::try_parse_from(words).map_err(|error| {
         let error = error.to_string();
         let cause = error.lines().next().unwrap_or_default().trim_start_matches("error: ");
-        Failure::failed(format!("{cause}: run the same version of Octopii on this host"))
+        Failure::failed(format!(
+            "{cause}: run the same version of Octopii on the --from host as on your machine"
+        ))
     })?;
     let Args { json, command: Command::Send(args) } = parsed else {
         return Err(Failure::failed(
