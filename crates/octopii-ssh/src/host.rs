@@ -161,9 +161,9 @@ impl Host {
             let host = &self.target.host;
             tracing::warn!(
                 target: ADVICE,
-                "{host} listens on port {port}, because port {chosen} is in use or needs root: \
-                 choose a port of 1024 or higher, and a different one for each simultaneous \
-                 command"
+                "port {chosen} on {host} is in use or needs root, so this command uses port {port} \
+                 instead. Next time, choose a port of 1024 or higher, and a different one for each \
+                 simultaneous command"
             );
         }
     }

@@ -154,7 +154,7 @@ pub enum TransferError {
     Unfinished,
     /// The sender has started a new transfer of this content, which continues from the received
     /// part.
-    #[error("the sender has started this transfer again, and the new attempt replaces this one")]
+    #[error("this attempt was stopped, because the sender has restarted the transfer")]
     Superseded,
     /// This node is shutting down.
     #[error("this node is shutting down")]
@@ -401,7 +401,7 @@ impl FailureCode {
 impl fmt::Display for FailureCode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = match self {
-            Self::UnknownPurpose => "no policy at the receiver accepts this purpose",
+            Self::UnknownPurpose => "the receiver has no policy for this `purpose` label",
             Self::Rejected => "rejected by policy",
             Self::BadName => "bad name",
             Self::TooLarge => "too large",

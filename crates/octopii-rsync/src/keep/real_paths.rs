@@ -151,8 +151,8 @@ impl RealPaths {
     fn check_unneeded(&self, path: &Path) -> io::Result<()> {
         if self.is_needed(path) {
             return Err(io::Error::other(
-                "cannot remove or replace this path, because --keep-dirlinks has followed a \
-                 symlink whose target depends on the path",
+                "cannot remove or replace this path: that would break a symlink that \
+                 --keep-dirlinks has followed",
             ));
         }
         Ok(())

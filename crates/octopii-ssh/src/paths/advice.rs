@@ -78,8 +78,8 @@ pub(crate) fn warn_of_literal_path(dir: &Path) {
     {
         tracing::warn!(
             target: ADVICE,
-            "{shown} seems to begin with a port number, but is created in the home directory; if \
-             you meant {port} as the ssh port, use -e 'ssh -p {port}'"
+            "{shown} is treated as a path inside the home directory; if you meant {port} as the \
+             ssh port, use -e 'ssh -p {port}'"
         );
     }
 }

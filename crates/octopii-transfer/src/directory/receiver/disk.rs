@@ -163,8 +163,8 @@ impl ReceiverDisk {
         if let Some(Saved { mode, modified, inode, is_only_name, content }) = saved {
             if inode.is_some() != listed.metadata.archived.is_some() {
                 return Err(Malformed(
-                    "the sender sent a file's `--archive` metadata only before or only after the \
-                     file changed",
+                    "the sender sent two versions of a file, and only one of them has `--archive` \
+                     metadata",
                 ));
             }
             // The window of the sender does not cover these attributes.

@@ -344,9 +344,7 @@ impl RelayAssembler {
         let last_was_short =
             self.vouched.back().is_some_and(|(len, _)| *len < self.terms.block_size);
         if len == 0 || len > self.terms.block_size || last_was_short {
-            return Err(TransferError::Protocol(
-                "only the last block may differ from the block size",
-            ));
+            return Err(TransferError::Protocol("a block has the wrong size"));
         }
         if self.vouched.len() >= MAX_AHEAD {
             return Err(TransferError::Protocol(

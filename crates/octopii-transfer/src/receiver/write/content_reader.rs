@@ -75,9 +75,7 @@ pub(crate) async fn read_arrivals(
                     // If the size is unknown, any block can be shorter.
                     let out_of_line = last_was_short && expected.size.is_some();
                     if block.len > expected.block_size as usize || out_of_line {
-                        return Err(TransferError::Protocol(
-                            "only the last block may differ from the block size",
-                        ));
+                        return Err(TransferError::Protocol("a block has the wrong size"));
                     }
                     last_was_short = block.len < expected.block_size as usize;
                     received += block.len as u64;

@@ -179,7 +179,7 @@ impl ExistingFile {
         let is_same =
             || Ok::<_, io::Error>(self.file.version()? == self.version && self.has_its_name()?);
         if !is_same().map_err(failed)? {
-            let message = "the existing file changed while it was compared; send it again";
+            let message = "the receiver's copy changed during the comparison; send the file again";
             return Err(TransferError::unacceptable(FailureCode::Busy, message));
         }
         // Setting equal attributes would change the version, and so fail other transfers of the

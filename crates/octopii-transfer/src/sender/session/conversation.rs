@@ -236,7 +236,7 @@ impl SendSession {
                 }
                 Tag::Again | Tag::Pages if repaired == MAX_REPAIRS => {
                     return Err(TransferError::Protocol(
-                        "the receiver requested too many blocks again",
+                        "the receiver asked for too many blocks to be resent",
                     ));
                 }
                 Tag::Again | Tag::Pages => {

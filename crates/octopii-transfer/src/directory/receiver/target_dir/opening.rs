@@ -341,7 +341,7 @@ impl Opening<'_> {
         match to.existing {
             Existing::Replace => Ok(Access::Granted(found.map(|earlier| self.take_over(earlier)))),
             Existing::KeepBoth => Ok(Access::Denied(
-                own.err().unwrap_or("it is a finished copy that the receiver does not update"),
+                own.err().unwrap_or("the receiver is set never to update a completed copy"),
             )),
             Existing::Skip | Existing::Refuse => Err(to.existing.refusal()),
         }
@@ -363,10 +363,10 @@ impl Opening<'_> {
     fn keep_owner(&self, owner: Owner) -> Result<Access<Option<Owner>>, TransferError> {
         let Self { to, claim, .. } = self;
         if owner.is_doubtful && claim.delete && to.existing != Existing::Replace {
-            let message = "the receiver cannot tell whether this is still the directory that it \
-                 received earlier, so it refuses to delete files in it. The directory has \
-                 changed, and its file system records no creation times. To delete anyway, have \
-                 the receiver use `--existing replace`";
+            let message = "the receiver refuses to delete files in this directory, because the \
+                 directory may have been replaced since the last transfer. The receiver cannot \
+                 check that, because its file system records no creation times. To delete anyway, \
+                 have the receiver use `--existing replace`";
             return Err(TransferError::unacceptable(FailureCode::Rejected, message));
         }
 
