@@ -103,10 +103,10 @@ pub enum StartError {
     /// The data belongs to another kind of state machine.
     #[error(
         "the data belongs to a {stored}, but this program runs a {own}: start this node with the \
-         program that the rest of its cluster runs. If this is the right program, a wrong program \
-         has used this data directory before: replace the node. You can keep the node only if the \
-         wrong program wrote no command, checkpoint or snapshot. In that case, remove the file \
-         state/machine in the data directory"
+         program that the rest of its cluster runs. If you already did, the wrong program has used \
+         this data directory before: replace the node. If the wrong program wrote no command, \
+         checkpoint or snapshot, you can instead remove the file state/machine from the data \
+         directory"
     )]
     OtherMachine {
         /// Kind of state machine that has written the data.
@@ -125,12 +125,12 @@ pub enum StartError {
     /// This node has formed a cluster from an empty log, although it was a member of a cluster that
     /// still exists.
     #[error(
-        "node {node} has formed a second cluster: node {member} knows it as a member of an \
-         earlier cluster, with another data directory. If that directory still exists, start node \
-         {node} with it. Otherwise start a node under a new id, with an empty directory and \
-         without initial members, then run `octopii cluster add ID ADDRESS` and `octopii cluster \
-         replace {node} ID`. To keep the second cluster and give up the earlier one, run `octopii \
-         cluster recover`"
+        "node {node} has formed a second cluster: according to node {member}, node {node} already \
+         joined an earlier cluster with another data directory. If that directory still exists, \
+         start node {node} with it. Otherwise start a node under a new id, with an empty directory \
+         and without initial members, then run `octopii cluster add ID ADDRESS` and `octopii \
+         cluster replace {node} ID`. To keep the second cluster and give up the earlier one, run \
+         `octopii cluster recover`"
     )]
     SecondCluster {
         /// Id of this node.
@@ -316,11 +316,11 @@ pub enum BootstrapError {
     /// The cluster exists already, and its membership contains this node with another incarnation.
     /// This node has lost its data.
     #[error(
-        "node {node} joined the cluster with another data directory, so this node has lost its \
-         votes and acknowledged data. If the original directory still exists, start the node with \
-         it. Otherwise start a node under a new id, with an empty directory and without initial \
-         members, then run `octopii cluster add ID ADDRESS` and `octopii cluster replace {node} \
-         ID`"
+        "node {node} joined the cluster with a different data directory than it uses now, so it \
+         has lost its votes and acknowledged data. If the original directory still exists, start \
+         the node with it. Otherwise start a node under a new id, with an empty directory and \
+         without initial members, then run `octopii cluster add ID ADDRESS` and `octopii cluster \
+         replace {node} ID`"
     )]
     DataLost {
         /// Id of this node.

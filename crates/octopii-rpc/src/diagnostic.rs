@@ -4,7 +4,7 @@
 #[diagnostic::on_unimplemented(
     message = "write `-> T` in `service!`, not `-> Result<T, {Self}>`",
     label = "every method can fail with a `Status`, so its definition names only the response",
-    note = "the implementation of `Service` and the client do return `Result<T, Status>`"
+    note = "the methods of `Service` and of the client still return `Result<T, Status>`"
 )]
 pub trait ErrorInResponse {}
 

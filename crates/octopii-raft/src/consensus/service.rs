@@ -122,8 +122,8 @@ impl Service {
                 Some(permit.map_err(|_| {
                     Status::new(
                         Code::Aborted,
-                        "the leader has restarted replication to this node, so this request is \
-                         outdated"
+                        "the follower refused Raft log entries that arrived out of order; the \
+                         leader resends missing entries automatically"
                             .to_owned(),
                     )
                 })?)

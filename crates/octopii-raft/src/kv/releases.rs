@@ -460,7 +460,7 @@ pub(super) fn check_voters(
                 return Ok(Some(format!(
                     "only node {only} holds version {number} of the release {name}: keep the node \
                      running until `octopii release status {name}` shows a copy on another node. \
-                     If node {only} is gone for good, use --force, and that version is lost"
+                     If node {only} is gone for good, use --force to give up that version"
                 )));
             }
             let force = if removed.is_some() { ", or use --force" } else { "" };

@@ -120,8 +120,8 @@ impl StoreCaller {
         {
             Ok(reply) => Ok(reply.into_vec().into()),
             Err(TokenRefusal::ForeignKey) => denied(
-                "a key in this request is attached to a lease of another holder, that is, of \
-                 another client: wait until that lease expires or is revoked",
+                "a key in this request is attached to a lease of another holder (another client): \
+                 wait until that lease expires or is revoked",
             ),
             Err(_) => denied("the lease belongs to another client: request a lease of your own"),
         }

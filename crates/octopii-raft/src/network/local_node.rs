@@ -125,9 +125,9 @@ impl LocalNode {
             return Err(refused(
                 Code::FailedPrecondition,
                 format!(
-                    "the request is for node {}, and reached node {}. If these ids differ, the \
-                     sender has the wrong address. If they are equal, the receiving node had \
-                     another data directory when it joined the cluster. A node that lost its data \
+                    "a Raft request for node {} was refused by node {}. If these ids differ, the \
+                     sender has the wrong address. If they are equal, the node no longer uses the \
+                     data directory with which it joined the cluster. A node that lost its data \
                      must join under a new id",
                     header.to, self.node_id
                 ),
@@ -141,8 +141,8 @@ impl LocalNode {
             Some(member) if member.incarnation != incarnation => Err(refused(
                 Code::PermissionDenied,
                 format!(
-                    "node {from} joined the cluster with another data directory than it uses now. \
-                     A node that lost its data must join under a new id"
+                    "node {from} no longer uses the data directory with which it joined the \
+                     cluster. A node that lost its data must join under a new id"
                 ),
             )),
             _ => Ok(()),

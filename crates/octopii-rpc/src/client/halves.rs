@@ -119,7 +119,7 @@ impl RawSender {
         if self.broken {
             return Err(Status::new(
                 Code::Cancelled,
-                "an earlier request was sent incompletely: start a new call",
+                "an earlier request on this call was only partly sent: start a new call",
             ));
         }
         Ok(())

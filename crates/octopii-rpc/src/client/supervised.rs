@@ -75,7 +75,7 @@ impl Client {
         let Milestones { is_open, is_accepted, .. } = &call.milestones;
         let latest_failure = &Mutex::new(Status::new(
             Code::Cancelled,
-            "a middleware layer has abandoned a call with a stream of requests, and such a call \
+            "a middleware layer tried to repeat the call, but a call that streams its requests \
              cannot be retried",
         ));
         let attempt = |client: Self, options| {

@@ -233,7 +233,7 @@ async fn read_first(
         }
     };
     timeout(shared.options.request_timeout, reading).await.unwrap_or_else(|_| {
-        Err(Status::new(Code::DeadlineExceeded, "the request did not arrive completely in time")
+        Err(Status::new(Code::DeadlineExceeded, "the server timed out receiving the request")
             .into())
     })
 }
@@ -299,7 +299,7 @@ async fn next_request(
         .map_err(|_| {
             Status::new(
                 Code::DeadlineExceeded,
-                "a request of the stream did not arrive completely in time",
+                "the server timed out receiving one of the call's streamed requests",
             )
         })?
         .map_err(cut_off)?;

@@ -62,7 +62,7 @@ async fn hand_over(leader: &LeaderOperations) -> bool {
     let successors = leader.network.successors_with_room();
     for &to in &successors {
         if leader.transfer(to, Instant::now() + PAUSE).await == Attempt::Done(()) {
-            tracing::warn!("the disk is almost full, so node {to} takes over as the leader");
+            tracing::warn!("this node's disk is almost full, so node {to} is now the leader");
             return true;
         }
     }

@@ -22,8 +22,8 @@ use crate::store::disk_machine::DiskStateMachine;
 type Checked = Result<Command, String>;
 
 const OUTDATED: &str = "the cluster version has changed";
-const AWAITS_ROOM: &str = "a disk is almost full, and the leader is waiting for a voter with \
-     free space to answer or to take over as the leader";
+const AWAITS_ROOM: &str = "the leader cannot accept the write yet, because a member's disk is \
+     almost full: a voter with free space must first answer or become the leader";
 
 impl LeaderOperations {
     /// Commits and applies commands as one entry. The caller must limit the wait for a quorum.

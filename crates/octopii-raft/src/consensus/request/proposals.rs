@@ -26,8 +26,8 @@ const MAX_WAIT: Duration = Duration::from_millis(5);
 /// entries.
 const MAX_BATCHES: usize = 128;
 
-const TOO_LATE: &str = "the command arrived too late for the members to tell whether they have \
-                        already applied it: read the state to find out";
+const TOO_LATE: &str = "the command arrived so late that the members no longer know whether they \
+                        applied an earlier attempt: read the state to find out";
 const NO_OUTCOME: &str = "the command is in the Raft log, but this node has not received its \
     result: read the state to see its effect";
 

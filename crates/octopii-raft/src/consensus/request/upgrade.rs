@@ -84,8 +84,8 @@ impl LeaderOperations {
                 return written.map(|_| Upgraded { since: now.since, obstacle: None });
             } else if (now.number, &now.types) != (upgrade.number, &upgrade.types) {
                 return Attempt::Failed(
-                    "this upgrade of the cluster's data formats had no effect, because an earlier \
-                     leader had already changed them"
+                    "the upgrade failed, because an earlier leader had already changed the \
+                     cluster's data formats: try again"
                         .to_owned(),
                 );
             }
@@ -249,8 +249,8 @@ impl LeaderOperations {
                     && purged < Some(version.since) =>
             {
                 Attempt::Failed(format!(
-                    "the Raft log still has commands with older data types, which node {id} may \
-                     not be able to read"
+                    "node {id} cannot join yet: the Raft log still has commands with older data \
+                     types, which that node may not be able to read"
                 ))
             }
             Ok(()) => Attempt::Done(()),

@@ -120,7 +120,7 @@ impl TokenRefusal {
             Self::Revoked => (Code::PermissionDenied, "the token is revoked"),
             Self::ForeignLease => (
                 Code::PermissionDenied,
-                "the lease does not belong to this token: request one of your own",
+                "the lease does not belong to this token: request a lease of your own",
             ),
             Self::ForeignKey => (
                 Code::PermissionDenied,
