@@ -396,7 +396,7 @@ impl OctopiiNode {
         self.parts.publisher.iter().for_each(Publisher::close);
         let cut_off = self.parts.server.drain(self.parts.config.rpc.drain_timeout).await;
         if cut_off > 0 {
-            tracing::info!("{cut_off} calls did not finish in time and are interrupted");
+            tracing::info!("interrupting {cut_off} calls still running after rpc.drain_timeout");
         }
         let mut releases = &self.parts.releasing;
         if cut_off > 0 && !self.parts.releasable.is_closed() {

@@ -86,8 +86,8 @@ fn explain(error: &Error, usage: &str) -> String {
             between(*not_after, *time)
         ),
         Error::CertNotValidYet { time, not_before } => format!(
-            "it or a CA certificate in its chain becomes valid only in {}: wait, or correct this \
-             machine's clock",
+            "it or a CA certificate in its chain is not valid yet (it becomes valid in {}): wait, \
+             or correct this machine's clock",
             between(*time, *not_before)
         ),
         Error::RequiredEkuNotFoundContext(_) => format!(

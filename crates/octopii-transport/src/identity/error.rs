@@ -19,10 +19,10 @@ pub enum IdentityError {
     )]
     InvalidNodeName,
     /// The text is not the hash of a certificate.
-    #[error("a certificate hash has 64 lowercase hexadecimal digits")]
+    #[error("a certificate hash must have 64 lowercase hexadecimal digits")]
     NotAHash,
     /// The text is not a role.
-    #[error("a role is \"member\", \"operator\" or \"client\"")]
+    #[error("the role must be \"member\", \"operator\" or \"client\"")]
     UnknownRole,
     /// The pattern for names is invalid.
     #[error(

@@ -57,7 +57,7 @@ impl FromStr for Transport {
             "auto" => Ok(Self::Auto),
             "udp" => Ok(Self::Udp),
             "tcp" => Ok(Self::Tcp),
-            _ => Err("a transport is \"auto\", \"udp\" or \"tcp\""),
+            _ => Err("the transport must be \"auto\", \"udp\" or \"tcp\""),
         }
     }
 }

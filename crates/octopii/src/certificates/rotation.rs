@@ -56,8 +56,8 @@ pub enum RotateError {
     RevocationsNotSigned(#[from] RevokeError),
     /// The runtime shut down during the change. The next start uses the identity on disk.
     #[error(
-        "the runtime is shutting down: at its next start, the node will use the identity that is \
-         on disk"
+        "the runtime is shutting down, so the identity may or may not have been replaced: check \
+         the certificate after the node restarts"
     )]
     ShuttingDown,
     /// The new identity is invalid.

@@ -147,8 +147,8 @@ pub(crate) fn check_identity(identity: &Identity, path: &Path) -> Result<(), Dat
             .is_some_and(|end| UNIX_EPOCH.elapsed().is_ok_and(|now| now.as_secs() > end))
         {
             return Err(IdentityError::Unacceptable(format!(
-                "it has expired: run `octopii token create --role client --id {}` with the same \
-                 permissions as the old certificate, and start the node with --join. If the \
+                "it has expired: create a join token that grants the same permissions (`octopii \
+                 token create --role client --id {}`), and start the node with --join. If the \
                  identity file came from `octopii cluster issue`, issue a new file instead",
                 identity.node_id()
             )));

@@ -280,7 +280,7 @@ impl Target {
 }
 
 fn not_requested() -> Refusal {
-    Refusal::rejected("this node has not requested the transfer")
+    Refusal::rejected("the receiver has not requested this transfer")
 }
 
 impl ReceivePolicy for Arrivals {

@@ -69,8 +69,8 @@ impl Fetch {
                 (path.clone(), peer.clone()?)
             }
             _ => {
-                let message = "only a directory can be watched, and a watch cannot be combined with a \
-                     digest, a pipe or a dry run";
+                let message = "a watch needs the path of a directory on a single peer, and cannot \
+                    write to a pipe or be a dry run";
                 return Err(TransferError::InvalidOptions(message).into());
             }
         };

@@ -249,7 +249,7 @@ fn member_warnings(standing: &Standing, lag: &BTreeMap<NodeId, u64>) -> Vec<Stri
         let is_mutual = standing.cuts.contains(&Cut { from: to, to: from });
         let finding = match is_mutual {
             true if from > to => continue,
-            true => format!("node {from} and node {to} do not reach each other"),
+            true => format!("node {from} and node {to} cannot reach each other"),
             false => format!("node {from} does not reach node {to}"),
         };
         warnings.push(format!(
@@ -443,7 +443,7 @@ mod tests {
         assert_eq!((verdict.may_fail, verdict.warnings.len()), (Some(0), 2));
         assert!(verdict.warnings[0].starts_with("node 4 has found damage"), "{verdict:?}");
         assert!(
-            verdict.warnings[1].starts_with("node 2 and node 3 do not reach each other"),
+            verdict.warnings[1].starts_with("node 2 and node 3 cannot reach each other"),
             "{verdict:?}"
         );
     }

@@ -144,8 +144,8 @@ impl Held {
                 Some(_) => Status::new(
                     Code::FailedPrecondition,
                     format!(
-                        "{shown} is a directory or a symlink, so it cannot be downloaded: look it \
-                         up in the file list of this release version"
+                        "{shown} is a directory or a symlink, so it cannot be downloaded: choose a \
+                         regular file from the file list of this release version"
                     ),
                 ),
                 None => Status::new(

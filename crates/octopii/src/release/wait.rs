@@ -185,7 +185,7 @@ fn judge_rollout(known: &Known, rollout: &Rollout, followers: &[Follower]) -> Un
 fn judge_rollback(subject: &str, name: &str, rollback: &Rollout, followers: &[Follower]) -> Unmet {
     if rollback.turns.is_empty() {
         let text = format!(
-            "{subject} waits, because most followers of the release are out of contact. The \
+            "{subject} is paused, because most followers of the release are out of contact. The \
              rollback continues when they reconnect. To roll the remaining followers back all at \
              once, run `octopii release undo {name}`"
         );

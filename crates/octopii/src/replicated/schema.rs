@@ -194,7 +194,9 @@ impl Comparison<'_> {
             (Tuple(own), Tuple(stored)) => self.elements(own, stored, place),
             (Struct(own), Struct(stored)) => self.fields(own, stored, place),
             _ if own == stored => Ok(()),
-            _ => Err(format!("the variant `{place}` has another kind of content")),
+            _ => {
+                Err(format!("the variant `{place}` has a different shape (unit, tuple or struct)"))
+            }
         }
     }
 
@@ -327,7 +329,7 @@ mod tests {
             ),
             (
                 changed!(reads: Open(u8), Paid { amount: u64, by: String }),
-                "::Open` has another kind of content",
+                "::Open` has a different shape",
             ),
             (
                 changed!(reads: Open, Paid { amount: i64, by: String }),

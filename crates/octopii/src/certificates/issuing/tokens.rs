@@ -51,9 +51,9 @@ pub(crate) enum TokenStoreError {
     )]
     NoAddress,
     #[error(
-        "this node's certificate is from an earlier authority, and a join token works with only \
-         one authority: first replace the certificate by running `octopii cluster rotate` with \
-         the address of this node"
+        "cannot create a join token while this node's certificate is from an earlier authority: \
+         first replace the certificate by running `octopii cluster rotate` with the address of \
+         this node"
     )]
     AuthorityChanging,
     #[error("the role must be \"member\", \"operator\" or \"client\"")]

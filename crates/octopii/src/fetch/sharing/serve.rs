@@ -109,7 +109,7 @@ pub(crate) fn register(
     );
     for (method, purpose) in [
         (PULL, "Sends shared content, with options."),
-        (PULL_CHANGING, "Sends shared content, also files in use."),
+        (PULL_CHANGING, "Sends shared content, even files that are changing."),
     ] {
         let pulling = Arc::clone(&server);
         router
@@ -368,8 +368,8 @@ impl ShareServer {
                 }
                 Opened::Directory(..) => {
                     let message = format!(
-                        "{path:?} is not a regular file, so it cannot be downloaded: list \
-                             this path or its parent directory instead"
+                        "{path:?} is not a regular file, so it cannot be downloaded: if it is a \
+                         directory, download the files in it"
                     );
                     return Err(Status::new(Code::FailedPrecondition, message));
                 }

@@ -53,7 +53,7 @@ impl Causes {
             ailments.push(format!("the certificate of node {id} has expired"));
         }
         for (to, (from, _)) in &self.refused {
-            ailments.push(format!("a certificate is refused between node {from} and node {to}"));
+            ailments.push(format!("a certificate check fails between node {from} and node {to}"));
         }
         let nodes: Vec<_> = self.hung_disks.keys().map(|id| format!("node {id}")).collect();
         match &nodes[..] {

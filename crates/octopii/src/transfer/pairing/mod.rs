@@ -376,8 +376,8 @@ impl Pairing {
     #[compile_once]
     async fn reconnect(&self, lost: &Connected) -> Result<Connected, PairingError> {
         tracing::warn!(
-            "lost the connection to {}, and waiting to reconnect: if the command on the other \
-             machine has exited, run it again there to resume",
+            "lost the connection to {}; waiting to reconnect. If the command on the other machine \
+             has exited, run it again there to resume",
             lost.addr
         );
         self.connect().await

@@ -82,7 +82,7 @@ impl RefuseAll {
     fn refusal() -> Refusal {
         Refusal::new(
             FailureCode::UnknownPurpose,
-            "with this ticket, this machine only sends files, and does not accept any",
+            "the destination machine accepts no files: with this ticket, it only sends them",
         )
     }
 }
