@@ -443,8 +443,9 @@ fn items(
 fn report_excluded(excluded: &[PathBuf], left: usize, output: Output) -> Result<(), Failure> {
     if left == 0 {
         return Err(Failure::failed(
-            "the patterns exclude every path, so nothing was sent; to apply the patterns only \
-             inside a directory, make that directory the only source, with a trailing slash",
+            "the patterns exclude every path, so nothing was sent. Patterns also match the \
+             names of the sources: to filter just the contents of a directory, make it the only \
+             source, with a trailing slash",
         ));
     }
     for path in excluded {
