@@ -104,9 +104,9 @@ pub enum StartError {
     #[error(
         "the data belongs to a {stored}, but this program runs a {own}: start this node with the \
          program that the rest of its cluster runs. If you already did, the wrong program has used \
-         this data directory before: replace the node. If the wrong program wrote no command, \
-         checkpoint or snapshot, you can instead remove the file state/machine from the data \
-         directory"
+         this data directory before: replace the node. Removing the file state/machine from the \
+         data directory is enough only if the wrong program wrote no command, checkpoint or \
+         snapshot"
     )]
     OtherMachine {
         /// Kind of state machine that has written the data.

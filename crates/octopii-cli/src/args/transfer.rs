@@ -251,7 +251,7 @@ impl CopyLinkArgs {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct TicketArgs {
     /// Let several machines use the ticket. The command keeps running until you press Ctrl-C, or
-    /// until the time in --ttl has passed
+    /// until it has been idle for twice the time in --ttl
     #[arg(long, help_heading = TICKET)]
     pub(crate) keep: bool,
     /// Time after which the ticket expires [default: 1h, or never with --keep]

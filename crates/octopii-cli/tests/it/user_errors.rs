@@ -161,7 +161,7 @@ fn invalid_addresses_and_configurations_are_errors() {
     assert_eq!(home.run(&["node", "--member", "one"]).status.code(), Some(2));
     assert_eq!(home.run(&["send"]).status.code(), Some(2));
     std::fs::write(home.path().join("file"), b"x").unwrap();
-    failed(&home.run(&["send", "file", "localhost"]), 1, "if you meant a peer, add its port");
+    failed(&home.run(&["send", "file", "localhost"]), 1, "If you meant a peer, add its port");
     assert_eq!(home.run(&[]).status.code(), Some(2));
 }
 

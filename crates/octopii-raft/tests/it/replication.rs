@@ -209,7 +209,7 @@ async fn late_copy_does_not_replace_a_newer_value() {
 
     let error = node.propose_after(seen, old).await.unwrap_err();
     assert!(
-        matches!(&error, ConsensusError::NoQuorum { last, .. } if last.contains("arrived too late")),
+        matches!(&error, ConsensusError::NoQuorum { last, .. } if last.contains("arrived so late")),
         "{error}"
     );
     assert_eq!(nodes[1].get("key").await.as_deref(), Some("new"));

@@ -194,9 +194,9 @@ impl Comparison<'_> {
             (Tuple(own), Tuple(stored)) => self.elements(own, stored, place),
             (Struct(own), Struct(stored)) => self.fields(own, stored, place),
             _ if own == stored => Ok(()),
-            _ => {
-                Err(format!("the variant `{place}` has a different shape (unit, tuple or struct)"))
-            }
+            _ => Err(format!(
+                "the variant `{place}` has a different shape (unit, newtype, tuple or struct)"
+            )),
         }
     }
 

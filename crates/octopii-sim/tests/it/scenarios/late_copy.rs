@@ -107,7 +107,7 @@ fn run(silence: Duration) {
         let value = KvResponse::decode(&finish(scenario, &reading).unwrap()).unwrap();
         assert_eq!(value, KvResponse::Value(Some("new".into())));
         assert!(
-            matches!(&late, Err(ConsensusError::NoQuorum { last, .. }) if last.contains("arrived too late")),
+            matches!(&late, Err(ConsensusError::NoQuorum { last, .. }) if last.contains("arrived so late")),
             "{late:?}"
         );
     });

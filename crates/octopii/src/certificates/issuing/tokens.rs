@@ -51,7 +51,7 @@ pub(crate) enum TokenStoreError {
     )]
     NoAddress,
     #[error(
-        "cannot create a join token while this node's certificate is from an earlier authority: \
+        "join tokens do not work while this node's certificate is from an earlier authority: \
          first replace the certificate by running `octopii cluster rotate` with the address of \
          this node"
     )]

@@ -101,7 +101,7 @@ impl Walk {
             return match as_link {
                 Some(option) => {
                     format!(
-                        "a share never follows symlinks; {option} copies the link; for its target, \
+                        "a share never follows symlinks; {option} copies the link; otherwise \
                          use ssh and {as_content}"
                     )
                 }
