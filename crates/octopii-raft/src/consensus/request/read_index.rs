@@ -4,8 +4,8 @@
 //! began. An election needs the durable votes of a majority. The leader therefore checks that a
 //! majority still has its own vote.
 //!
-//! The read index of openraft is not safe. It can take a late answer to an entry for the answer to
-//! a newer request.
+//! The read index of openraft is slower, because it sends a heartbeat to every member. Here, the
+//! leader asks only a majority, and a follower's request already counts as its confirmation.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
