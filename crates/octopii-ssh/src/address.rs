@@ -138,7 +138,7 @@ mod tests {
             ("-l@web1:dir", "begin with -"),
             ("[-v]:dir", "begin with -"),
             ("ann@web1:2222", "ann@web1:./2222"),
-            ("web1:99999:logs", "web1:4700"),
+            ("web1:99999:logs", "HOST:PORT"),
             ("ssh://web1/srv", "URL"),
             ("web1:~ann/x", "whole path"),
         ] {

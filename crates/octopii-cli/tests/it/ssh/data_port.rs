@@ -34,7 +34,7 @@ fn port_in_use_gives_a_warning_and_the_copy() {
     let port = holder.local_addr().unwrap().port().to_string();
     scene.warns(
         &["send", "--data-port", &port, "site", &format!("{WITH_UDP}:")],
-        &format!("{port} is in use"),
+        &format!("{port} on {WITH_UDP} is in use"),
     );
     assert_eq!(scene.text(format!("hosts/{WITH_UDP}/site/index.html")), "index");
 }
@@ -46,7 +46,7 @@ fn port_that_fails_only_at_the_start_of_the_node_gives_a_warning_too() {
     let _holder = TcpListener::bind(format!("{WITH_UDP}:{port}")).unwrap();
     let args =
         ["send", "--transport", "tcp", "--data-port", &port, "site", &format!("{WITH_UDP}:")];
-    scene.warns(&args, &format!("{port} is in use"));
+    scene.warns(&args, &format!("{port} on {WITH_UDP} is in use"));
 }
 
 #[test]
@@ -76,7 +76,7 @@ fn rsync_reads_the_variable() {
     let output =
         command.env("OCTOPII_DATA_PORT", &port).env("OCTOPII_LOG", "warn").output().unwrap();
     succeeded(&output);
-    assert!(stderr(&output).contains(&format!("{port} is in use")), "{output:?}");
+    assert!(stderr(&output).contains(&format!("{port} on {WITH_UDP} is in use")), "{output:?}");
 }
 
 #[test]
