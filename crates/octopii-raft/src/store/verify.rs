@@ -190,6 +190,8 @@ fn has_valid_trailer(path: &Path) -> io::Result<bool> {
 
 /// Returns whether a keyspace of the store at `dir` has no folder for blob files. fjall creates it
 /// when it opens the store.
+///
+/// That is no proof of damage: a crash or a full disk can interrupt the creation of a keyspace.
 pub(super) fn lacks_blob_folder(dir: &Path) -> bool {
     // fjall keeps its options in keyspace 0.
     let mut keyspaces = std::fs::read_dir(dir.join("keyspaces")).into_iter().flatten().flatten();
@@ -240,7 +242,10 @@ fn verify_references(
     let Some(region) = &table.regions.linked_blob_files else {
         // A table that has just got its heads has no list. fjall notices a missing file itself, but
         // no missing folder.
-        let check = |entry| if decode_pointer(&entry).is_some() { Err(missing()) } else { Ok(()) };
+        let check = |entry| match decode_pointer(&entry) {
+            Some(pointer) if !blob_files.contains(&pointer.file) => Err(missing()),
+            _ => Ok(()),
+        };
         return if lost_folder {
             table.iter().try_for_each(|entry| check(entry.map_err(convert)?))
         } else {
@@ -284,6 +289,7 @@ mod tests {
 
     use super::*;
     use crate::store::lsm::LsmStore;
+    use crate::store::state::Space;
     use crate::store::{Changes, Key, Store};
 
     #[tokio::test]
@@ -327,6 +333,24 @@ mod tests {
     fn missing_blob_files_fail_the_start() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::remove_dir_all(fill(dir.path()).join("blobs")).unwrap();
+        assert_eq!(open_verified(dir.path()).err().unwrap().kind(), ErrorKind::InvalidData);
+    }
+
+    /// The table of an application's key has heads, and so no list of its blob files.
+    #[test]
+    fn half_created_keyspace_is_no_damage() {
+        let dir = tempfile::tempdir().unwrap();
+        let key = [Space::Application as u8];
+        let mut store = LsmStore::open(dir.path(), 1 << 20).unwrap();
+        store.apply(&Changes::unit(Key::new(&key), Some(value(1)))).unwrap();
+        drop(store);
+
+        std::fs::create_dir_all(dir.path().join("keyspaces/2/tables")).unwrap();
+        let store = open_verified(dir.path()).unwrap();
+        assert_eq!(store.view().get(&key).unwrap(), Some(value(1)));
+        drop(store);
+
+        std::fs::remove_dir_all(dir.path().join("keyspaces/1/blobs")).unwrap();
         assert_eq!(open_verified(dir.path()).err().unwrap().kind(), ErrorKind::InvalidData);
     }
 
