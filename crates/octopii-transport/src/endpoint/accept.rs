@@ -303,7 +303,7 @@ impl Dialer for Shared {
                     it.close(
                         "one of the two connections to this peer (for Raft and for other traffic) \
                          has ended, so the other is closed too",
-                    )
+                    );
                 });
                 shared.connections.leave(&consensus);
             });
