@@ -24,9 +24,7 @@ use super::blobs::{self, Collector};
 use super::compactor::{Compactor, idle_strategy, live_table_bytes, table_bytes};
 use super::error::convert;
 use super::heads::{self, Heads};
-use super::verify::{
-    Verifier, explain_failed_open, lacks_blob_folder, verify_files, verify_manifests,
-};
+use super::verify::{Verifier, explain_failed_open, verify_files, verify_manifests};
 use super::views::Views;
 use super::{Changes, Entries, HEADER_KEY, Head, Key, Size, Store, StoreView, damaged, uncached};
 
@@ -70,7 +68,6 @@ impl LsmStore {
             io::Error::other("the working directory is gone: change to another one")
         })?;
         verify_manifests(dir)?;
-        let lacked_folder = lacks_blob_folder(dir);
         let mut database = open_database(dir, cache_bytes)?;
         let outdated = options::outdated(&database)?;
         if !outdated.is_empty() {
@@ -109,8 +106,7 @@ impl LsmStore {
         if store.spare.as_ref().is_some_and(|spare| spare.table_count() > 0) {
             store.renew_spare()?;
         }
-        let lost_folder = lacked_folder && store.keyspace.is_kv_separated();
-        store.verifier.verify(verify_files(&store.keyspace.tree, lost_folder), VERIFY_WAIT)?;
+        store.verifier.verify(verify_files(&store.keyspace.tree), VERIFY_WAIT)?;
         store.compactor.estimate_deleted(&store.keyspace.tree);
         Ok(store)
     }

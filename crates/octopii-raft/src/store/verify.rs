@@ -188,28 +188,16 @@ fn has_valid_trailer(path: &Path) -> io::Result<bool> {
     Ok(u64::from_le_bytes(offset) < len)
 }
 
-/// Returns whether a keyspace of the store at `dir` has no folder for blob files. fjall creates it
-/// when it opens the store.
-///
-/// That is no proof of damage: a crash or a full disk can interrupt the creation of a keyspace.
-pub(super) fn lacks_blob_folder(dir: &Path) -> bool {
-    // fjall keeps its options in keyspace 0.
-    let mut keyspaces = std::fs::read_dir(dir.join("keyspaces")).into_iter().flatten().flatten();
-    keyspaces
-        .any(|keyspace| keyspace.file_name() != "0" && !keyspace.path().join(BLOBS_FOLDER).exists())
-}
-
 /// Verifies one table or blob file of `tree` with each item.
 ///
 /// The checksum of a file is fast, but fjall records a wrong one after a short write. Those of its
 /// parts then decide.
-pub(super) fn verify_files(
-    tree: &AnyTree,
-    lost_folder: bool,
-) -> impl Iterator<Item = io::Result<()>> + use<> {
+pub(super) fn verify_files(tree: &AnyTree) -> impl Iterator<Item = io::Result<()>> + use<> {
     let version = tree.current_version();
     let tables: Vec<_> = version.iter_tables().cloned().collect();
     let blob_files: Vec<_> = version.blob_files.iter().cloned().collect();
+    // Without the folder, fjall forgets all blob files. Each checkpoint writes at least one.
+    let lost_folder = matches!(tree, AnyTree::Blob(_)) && blob_files.is_empty();
     let ids = blob_files.iter().map(BlobFile::id).collect();
     let tables = tables.into_iter().map(move |table| {
         if checksum(&table.path)? != table.checksum().into_u128() {
@@ -242,10 +230,7 @@ fn verify_references(
     let Some(region) = &table.regions.linked_blob_files else {
         // A table that has just got its heads has no list. fjall notices a missing file itself, but
         // no missing folder.
-        let check = |entry| match decode_pointer(&entry) {
-            Some(pointer) if !blob_files.contains(&pointer.file) => Err(missing()),
-            _ => Ok(()),
-        };
+        let check = |entry| if decode_pointer(&entry).is_some() { Err(missing()) } else { Ok(()) };
         return if lost_folder {
             table.iter().try_for_each(|entry| check(entry.map_err(convert)?))
         } else {
@@ -338,19 +323,22 @@ mod tests {
 
     /// The table of an application's key has heads, and so no list of its blob files.
     #[test]
-    fn half_created_keyspace_is_no_damage() {
+    fn only_the_current_keyspace_needs_its_blob_folder() {
         let dir = tempfile::tempdir().unwrap();
         let key = [Space::Application as u8];
         let mut store = LsmStore::open(dir.path(), 1 << 20).unwrap();
         store.apply(&Changes::unit(Key::new(&key), Some(value(1)))).unwrap();
         drop(store);
 
+        // A crash or a full disk has interrupted the creation of a spare keyspace.
         std::fs::create_dir_all(dir.path().join("keyspaces/2/tables")).unwrap();
         let store = open_verified(dir.path()).unwrap();
         assert_eq!(store.view().get(&key).unwrap(), Some(value(1)));
         drop(store);
 
         std::fs::remove_dir_all(dir.path().join("keyspaces/1/blobs")).unwrap();
+        assert_eq!(open_verified(dir.path()).err().unwrap().kind(), ErrorKind::InvalidData);
+        // fjall has created the folder again.
         assert_eq!(open_verified(dir.path()).err().unwrap().kind(), ErrorKind::InvalidData);
     }
 
