@@ -26,6 +26,13 @@ pub(crate) fn record_path(dir: &Path) -> PathBuf {
     dir.join("checkpoint")
 }
 
+/// Encodes a header for the store, with at least [`MIN_HEADER`] bytes.
+fn padded(header: &Header) -> Bytes {
+    let mut encoded = header.encode();
+    encoded.resize(encoded.len().max(MIN_HEADER), 0);
+    encoded.into()
+}
+
 /// A durable state in the store.
 #[derive(Clone)]
 pub(crate) struct Checkpoint {
@@ -115,10 +122,9 @@ impl CheckpointStore {
         {
             self.discard_staged()?;
         }
-        let mut encoded = header.encode();
-        encoded.resize(encoded.len().max(MIN_HEADER), 0);
+        let encoded = padded(&header);
         let header_bytes = encoded.len() as u64;
-        changes.insert(HEADER_KEY.into(), Some(encoded.into()));
+        changes.insert(HEADER_KEY.into(), Some(encoded));
         self.store.apply(changes)?;
         self.record(&header)?;
         Ok(Checkpoint { header, stored: self.store.view(), header_bytes })
@@ -188,7 +194,7 @@ impl CheckpointStore {
         let complete = self.staged.take_if(|staged| staged.last.is_last);
         let Staged { header, .. } =
             complete.ok_or_else(|| io::Error::other("the snapshot is incomplete"))?;
-        self.store.commit_staged(header.encode().into())?;
+        self.store.commit_staged(padded(&header))?;
         self.record(&header)?;
         self.latest()
     }
@@ -247,6 +253,23 @@ mod tests {
             }
         }
         panic!("no write has succeeded");
+    }
+
+    /// A start takes a store without blob files for suspect, and reads every entry.
+    #[test]
+    fn installed_snapshot_keeps_its_header_in_a_blob_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = LsmStore::open(&dir.path().join("store"), 1 << 20).unwrap();
+        let mut store = CheckpointStore::new(Box::new(store), RealVfs::shared(), dir.path());
+        let header = Header { is_store: true, revision: 7, ..Header::default() };
+        store.staged =
+            Some(Staged { header, last: Segment::WHOLE, guard: StagingGuard::default() });
+
+        let installed = store.commit_staged().unwrap();
+
+        assert_eq!(installed.header.revision, 7);
+        let size = installed.stored.size();
+        assert!(size.total > size.tables);
     }
 
     /// See [`MIN_HEADER`].
