@@ -244,7 +244,7 @@ impl Passes<'_> {
             if !options.delete_before {
                 self.removals = self.first_pass(true).await?;
             }
-            self.sent_before = sent_bytes(&outcome);
+            self.sent_before += sent_bytes(&outcome);
             return self.copy().await;
         }
         outcome
