@@ -10,8 +10,8 @@ use crate::change::Change;
 use crate::error::{Error, ExitCode};
 use crate::released_text::{is_mixed_copy, is_own_copy, without_advice};
 
-const NO_SPACE: &str = "the destination's disk is full, and nothing was removed: make room there, \
-    or use --delete-before to remove old files before copying";
+const NO_SPACE: &str = "the destination's disk is full, so its extra files were kept: make room \
+    there, or use --delete-before to remove old files before copying";
 
 pub(super) fn explain_entry(failure: &FailedEntry) -> Event {
     let is_root = failure.path == Path::new("");

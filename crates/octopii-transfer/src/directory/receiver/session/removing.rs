@@ -119,8 +119,9 @@ impl TreeReceiver<'_> {
         let root = self.work.lock().root.path.clone();
         let disk_failure = self.work.lock().disk_failure;
         if let Some(reason) = disk_failure {
-            let why = "nothing was removed, because a file failed to transfer: fix that, and send \
-                again. If the file was renamed, deletion could remove the receiver's only copy";
+            let why = "the destination's extra files were kept, because a file failed to transfer: \
+                fix that, and send again. If the file was renamed, deletion could remove the \
+                receiver's only copy";
             let outcomes = vec![(root, Err(EntryFailure::new(reason, why)))];
             let outcomes = self.with_disk(move |work| work.settle_removed(outcomes)).await;
             return self.tell(protocol::removed(&outcomes)).await;
