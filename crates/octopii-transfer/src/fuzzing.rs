@@ -84,7 +84,9 @@ pub fn message(data: &[u8]) {
         }
         Tag::Vouch => drop(relay::decode_vouch(body).map(|block| same(relay::vouch(&block)))),
         Tag::Supplier => {
-            drop(relay::decode_supplier(body).map(|from| same(relay::supplier(&from))))
+            if let Ok(from) = relay::decode_supplier(body) {
+                same(relay::supplier(&from));
+            }
         }
         Tag::Need => drop(relay::decode_need(body).map(|need| same(relay::need(&need)))),
         Tag::Fetch => drop(relay::decode_fetch(body).map(|fetch| same(relay::fetch(fetch)))),
