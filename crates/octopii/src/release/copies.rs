@@ -1,12 +1,13 @@
 //! Copies of versions outside a follower: downloads, backups, and the check of the holders.
 
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
 use futures_util::future::{BoxFuture, join_all};
 use octopii_macros::compile_once;
 use octopii_raft::internal::releases::{Change, Content};
 use octopii_rpc::{Code, Status};
-use octopii_transfer::display_path;
+use octopii_transfer::{Digest, display_path};
 use octopii_transport::NodeId;
 use octopii_vfs::create_dir_all_durable;
 use serde::Serialize;
@@ -75,10 +76,7 @@ impl Releases {
             let parent = Path::new(".").join(&dir).with_file_name("");
             let taken = refuse("exists: specify a new or empty directory");
             // A later call continues in the same place. Another release has other numbers.
-            let hidden = PathBuf::from(format!(
-                ".octopii-get-{}",
-                own.to_string_lossy().chars().take(50).collect::<String>()
-            ));
+            let hidden = temporary_name(&own);
             let at = dir.clone();
             let below = hidden.clone();
             let open = move |vfs: &std::sync::Arc<dyn octopii_vfs::Vfs>| match vfs.metadata(&at) {
@@ -223,5 +221,32 @@ impl Releases {
             Some(call) => call.finish(None).await,
             None => Ok(()),
         }
+    }
+}
+
+/// Returns the name of the directory for the unfinished download to `destination`. A finished
+/// download removes that directory, so no two destinations may share it.
+fn temporary_name(destination: &OsStr) -> PathBuf {
+    let start: String = destination.to_string_lossy().chars().take(50).collect();
+    if destination == start.as_str() {
+        return format!(".octopii-get-{start}").into();
+    }
+    let digest = Digest::of(destination.as_encoded_bytes()).to_string();
+    format!(".octopii-get-{start}-{}", &digest[..16]).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_destination_has_its_own_temporary_name() {
+        assert_eq!(temporary_name("site".as_ref()), Path::new(".octopii-get-site"));
+
+        let start = "🐙".repeat(60);
+        let blue = temporary_name(format!("{start}-blue").as_ref());
+        let green = temporary_name(format!("{start}-green").as_ref());
+        assert_ne!(blue, green);
+        assert!(green.as_os_str().len() <= 255);
     }
 }
