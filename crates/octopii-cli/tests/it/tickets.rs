@@ -127,7 +127,14 @@ fn the_expiry_of_a_used_ticket_is_no_failure() {
     let from = sender();
     let mut issuer = Issuer::start(&from, &["send", "photos", "--keep", "--ttl", "15s"]);
     succeeded(&Home::new().run(&["recv", issuer.text()]));
+
+    let to = Home::new();
+    let mut receiver = Issuer::start(&to, &["recv", "--keep", "--ttl", "15s"]);
+    succeeded(&sender().run(&["send", "file", "photos", receiver.text()]));
+
     issuer.succeeded();
+    receiver.succeeded();
+    has_received(&to);
 }
 
 #[test]
