@@ -262,7 +262,7 @@ impl OctopiiNode {
         let refusals = consensus.refusals();
         for id in consensus.silent_members() {
             causes.push(if refusals.contains_key(&id) {
-                format!("a certificate check fails between this node and node {id}")
+                format!("this node cannot connect to node {id} because of a refused certificate")
             } else {
                 format!("node {id} does not answer")
             });

@@ -272,8 +272,8 @@ pub(crate) enum ClusterCommand {
         /// certificate
         #[arg(long, value_name = "ADDR", value_parser = parse::peer)]
         issuer: Option<Address>,
-        /// Give new keys to the members with these ids, in this order, instead of to the nodes in
-        /// --node. You then need only one member's address in --node
+        /// Ids of the members that get new keys, in the order given. Default: the nodes in --node.
+        /// You then need only one member's address in --node
         #[arg(long, value_name = "ID", value_delimiter = ',')]
         member: Vec<NodeId>,
     },

@@ -33,8 +33,7 @@ fn without_help(error: clap::Error) -> ArgMatches {
     {
         // Its user may want the help, and must not get a transfer.
         Ok(_) if asks_for_help => exit_with_usage_error(
-            "-h on its own asks for the help, so nothing was transferred: leave out -h to \
-             transfer, or use --help to see the help",
+            "-h means --help here, so nothing was transferred: repeat the command without -h",
         ),
         Ok(matches) => matches,
         // The help also hides the errors behind the -h, such as an unknown option.

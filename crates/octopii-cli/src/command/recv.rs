@@ -56,8 +56,8 @@ pub(crate) async fn run(cx: &mut Context, mut args: Recv) -> Result<(), Failure>
         match inbox.listen(cx).await {
             Err(e) if meeting.is_some() => {
                 tracing::warn!(
-                    "only a sender with the ticket can connect, because this command cannot open \
-                     its port for local senders that have no ticket: {e}"
+                    "cannot open the port for senders on this machine, so they need the ticket \
+                     too: {e}"
                 );
             }
             listening => listening?,

@@ -134,7 +134,8 @@ fn run_verify(output: &Output, dir: &Path) -> Result<(), Failure> {
     match found.damage.len() {
         0 => Ok(()),
         n => Err(Failure::failed(format!(
-            "{}: {MEMBER_ADVICE}; otherwise `{} OUT` copies the readable entries to a new log",
+            "{}: {MEMBER_ADVICE}. If it is not in a cluster, `{} OUT` copies the readable entries \
+             to a new log in the directory OUT",
             counted(n as u64, "damaged place"),
             CommandLine::new("wal salvage").path(dir)
         ))),

@@ -128,8 +128,8 @@ impl Printer<'_> {
             _ if is_skipped(error) => format!("skipped: {}", one_line(&message)),
             _ if self.has_one_peer => return self.output.object(&object),
             TransferError::Unfinished => {
-                "stopped early, because this peer no longer affects whether --quorum is met; to \
-                 complete its copy, send the file again"
+                "stopped early, because the other peers have already decided the outcome of \
+                 --quorum; to complete its copy, send the file again"
                     .into()
             }
             _ => format!("failed: {}", one_line(&message)),

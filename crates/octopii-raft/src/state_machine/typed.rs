@@ -76,8 +76,8 @@ pub(crate) fn check_types(typed: Option<&dyn TypedMachine>, types: &[u8]) -> Res
             )
         }),
         None => Err(
-            "the cluster replicates a type that an application defines: start this node with that \
-             application"
+            "this cluster runs a custom state machine: start this node with the same program as \
+             the other members"
                 .to_owned(),
         ),
     }

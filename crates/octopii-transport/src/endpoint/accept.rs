@@ -301,8 +301,7 @@ impl Dialer for Shared {
                 }
                 [&first, &consensus].into_iter().for_each(|it| {
                     it.close(
-                        "one of the two connections to this peer (for Raft and for other traffic) \
-                         has ended, so the other is closed too",
+                        "closing both connections to this peer, because one of them has ended",
                     );
                 });
                 shared.connections.leave(&consensus);

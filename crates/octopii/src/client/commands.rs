@@ -81,9 +81,9 @@ impl Client {
             }
             // The node would claim that the command was applied.
             Err(status) if status.code == Code::Unknown && proposal.is_overtaken() => {
-                let message = "the cluster stopped tracking this command after later commands from \
-                     this client had overtaken it, so its outcome is unknown: read the state to \
-                     see whether the command was applied";
+                let message = "this command was delayed until the cluster had stopped tracking it, \
+                    so its outcome is unknown: read the state to see whether the command was \
+                    applied";
                 Err(Status::new(Code::Unknown, message).nested())
             }
             answered => answered,

@@ -212,9 +212,8 @@ impl Follow {
             let client = contact.releases().client;
             let leaving = client.change_release(&self.name, statement.into_change(None));
             if !matches!(client.executor().timeout(LEAVING, leaving).await, Some(Ok(_))) {
-                let warning = "the cluster did not confirm that this process has stopped following \
-                    the release, so an `octopii release` command with `--wait` may spend another \
-                    30 s waiting for this process";
+                let warning = "cannot tell the cluster that this release follower has stopped, so \
+                    a rollout with `--wait` may wait up to 30 s for it";
                 (self.on_event)(FollowEvent::Warning(warning.to_owned()));
             }
         }

@@ -82,8 +82,8 @@ impl Intent {
         let invalid = |why: String| Status::new(Code::InvalidArgument, why);
         if self.is_staged && (self.options.terms().is_some() || self.options.interrupts) {
             return Err(invalid(
-                "staging a version of a release does not switch any machine to it, so rollout \
-                 options do not apply: pass them later, when you switch with `release use`"
+                "rollout options do not apply when you only stage a version: pass them later, when \
+                 you switch to it with `release use`"
                     .into(),
             ));
         }

@@ -58,8 +58,8 @@ async fn propose(caller: StoreCaller, is_typed: bool, mut body: Bytes) -> Result
     if position.is_some_and(|seen| !consensus.is_usable_position(seen)) {
         return Err(Status::new(
             Code::Aborted,
-            "the command was refused, because the client's view of the cluster is too old for the \
-             members to detect a duplicate: send the command again",
+            "the command was refused, because it is too old for the cluster to rule out a \
+             duplicate: send the command again",
         ));
     }
     let numbered = caller.numbered(body).await?;

@@ -120,8 +120,8 @@ const LIMITS: &[(&str, &str)] = &[
     ),
     (
         "watch_queue",
-        "the queue of changes for a client that reads its watch too slowly. The client gets those \
-         changes later, from the key-value store's history.",
+        "the size of a watch's event queue, which fills up if the client reads too slowly. The \
+         client gets the remaining events later, from the key-value store's history.",
     ),
     ("watches", "`watches.max`"),
 ];

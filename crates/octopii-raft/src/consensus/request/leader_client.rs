@@ -109,8 +109,8 @@ impl LeaderClient {
                 },
                 () = tokio::time::sleep_until(deadline) => {
                     let silent = match leader == self.network.node_id {
-                        true => "this node is the leader, but a majority has not answered it, or \
-                                 this node itself is slow".to_owned(),
+                        true => "this node is the leader, but it is too slow or has not heard from \
+                            a majority of the voters".to_owned(),
                         false => format!("the leader, node {leader}, did not answer"),
                     };
                     return Err(timeout_error(start, Some(silent)));

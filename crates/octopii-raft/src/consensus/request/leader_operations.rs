@@ -147,8 +147,8 @@ impl LeaderOperations {
             && hello.is_same_sender != Some(true)
         {
             return Err(format!(
-                "node {id} has the data of another cluster, or data from when it was a member \
-                 before: start it with an empty data directory and without initial members"
+                "node {id} has old data, from this or another cluster: start it with an empty data \
+                 directory and without initial members"
             ));
         }
         Ok(Member { addr, incarnation: hello.incarnation })

@@ -101,9 +101,6 @@ pub(crate) fn absent(answers: &[bool]) -> Bytes {
 pub(crate) fn decode_absent(body: &[u8], count: usize) -> Result<Vec<bool>, Malformed> {
     match body.len() == count && body.iter().all(|answer| *answer <= 1) {
         true => Ok(body.iter().map(|answer| *answer == 1).collect()),
-        false => Err(Malformed(
-            "before deleting files, the receiver asked whether they are gone from the source, and \
-             the sender's answer is malformed",
-        )),
+        false => Err(Malformed("the sender's confirmation of the files to delete is malformed")),
     }
 }

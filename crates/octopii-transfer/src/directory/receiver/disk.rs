@@ -154,8 +154,7 @@ impl ReceiverDisk {
         };
         if listed.has_grown || (size <= listed.size && saved.is_none()) {
             return Err(Malformed(
-                "the sender reported a second change to one file, or said that a file grew but \
-                 gave no larger size",
+                "the sender's report of a changed file is a duplicate, or has an invalid size",
             ));
         }
         let path = listed.path.clone();

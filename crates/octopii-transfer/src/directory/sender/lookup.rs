@@ -62,8 +62,8 @@ pub(super) fn look_up(
             )),
             Ok(_) => may_have_moved.then(|| {
                 vanished(
-                    "may have moved in the source during the transfer, so it was not removed at \
-                     the receiver: send again",
+                    "was not removed at the receiver, because it may have moved in the source \
+                     during the transfer: send again",
                 )
             }),
             Err(error) if ViewError::Incomplete.is_cause_of(&error) => Some(vanished("")),

@@ -352,8 +352,8 @@ pub(crate) fn reserve_space(
     let room = temporary.free_space()?.saturating_sub(with.min_free_space);
     if stored.is_some() && size > room && size > with.max_sparse_size {
         let message = format!(
-            "the file has {size} bytes including its holes, more than both the receiver's free \
-             space ({room}) and its limit for sparse files ({})",
+            "the sparse file is too large: it has {size} bytes including its holes, which exceeds \
+             both the receiver's free space ({room}) and its limit for sparse files ({})",
             with.max_sparse_size
         );
         return Err(TransferError::unacceptable(FailureCode::TooLarge, message));

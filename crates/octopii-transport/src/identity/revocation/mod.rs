@@ -23,8 +23,8 @@ pub enum RevokeError {
     /// The list of revocations is full.
     #[error(
         "the list of revocations is full: replace the authority (`octopii cluster \
-         replace-authority`). That makes all old certificates invalid, and removes the \
-         revocations of individual certificates from the list"
+         replace-authority`). Every node and client then needs a new certificate. The old \
+         certificates stop working, so the list no longer needs their entries"
     )]
     Full,
     /// The revocation is in force, but could not be stored. A restart would lose it.

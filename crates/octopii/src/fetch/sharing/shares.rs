@@ -275,8 +275,8 @@ impl Shares {
 
 pub(super) fn nothing_shared(peer: &PeerIdentity) -> Status {
     let message = format!(
-        "nothing is shared with node {}: to share a directory, run `octopii share DIR` on the \
-         machine that has the files",
+        "nothing is shared with you (node {}): run `octopii share DIR` on the machine that has the \
+         files",
         peer.node_id
     );
     Status::new(Code::FailedPrecondition, message)

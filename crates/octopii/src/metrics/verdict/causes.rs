@@ -53,7 +53,10 @@ impl Causes {
             ailments.push(format!("the certificate of node {id} has expired"));
         }
         for (to, (from, _)) in &self.refused {
-            ailments.push(format!("a certificate check fails between node {from} and node {to}"));
+            ailments.push(format!(
+                "node {from} cannot connect to node {to} because of a refused \
+                certificate"
+            ));
         }
         let nodes: Vec<_> = self.hung_disks.keys().map(|id| format!("node {id}")).collect();
         match &nodes[..] {

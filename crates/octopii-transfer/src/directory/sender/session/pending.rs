@@ -170,8 +170,7 @@ impl SenderState {
             let Some(PendingEntry { what, path, stage, .. }) = self.unsettled.get_mut(&entry)
             else {
                 return Err(TransferError::Protocol(
-                    "the receiver answered whether it needs a file, but the sender was not asking \
-                     about that file",
+                    "the receiver requested or declined a file that the sender had not offered",
                 ));
             };
             if let (Verdict::Wanted, PendingKind::File(FileRequest { size, .. })) =
@@ -189,7 +188,7 @@ impl SenderState {
             // limits their number.
             if *stage != Stage::Told {
                 return Err(TransferError::Protocol(
-                    "the receiver answered twice whether it needs a file",
+                    "the receiver requested or declined the same file twice",
                 ));
             }
             if matches!(verdict, Verdict::Wanted | Verdict::Similar | Verdict::Linked) {
@@ -243,7 +242,7 @@ impl SenderState {
                 }
                 _ => {
                     return Err(TransferError::Protocol(
-                        "the receiver gave an impossible answer when asked whether it needs a file",
+                        "the receiver sent an invalid answer to the offer of a file",
                     ));
                 }
             }
