@@ -273,7 +273,7 @@ pub(crate) enum ClusterCommand {
         #[arg(long, value_name = "ADDR", value_parser = parse::peer)]
         issuer: Option<Address>,
         /// Ids of the members that get new keys, in the order given. Default: the nodes in --node.
-        /// You then need only one member's address in --node
+        /// With this option, you need only one member's address in --node
         #[arg(long, value_name = "ID", value_delimiter = ',')]
         member: Vec<NodeId>,
     },

@@ -64,9 +64,10 @@ pub(crate) struct Get {
     /// What to do if a file or directory with the same name already exists: `keep-both`, `replace`,
     /// `skip` or `refuse`. The default is `replace` over ssh, and `keep-both` otherwise. With
     /// `keep-both`, the new copy gets a name such as `report (1).txt`. However, an earlier copy of
-    /// the same source directory is updated in place. Even `replace` does not overwrite an
-    /// unrelated directory: if `www` already contains other files, `get web1:site www` creates `www
-    /// (1)`. To update `www` itself, add a slash to the source: `get web1:site/ www`
+    /// the same source directory is updated in place. With `replace`, `get web1:site` updates any
+    /// existing ./site, as rsync would. But if DEST itself is an unrelated directory with files in
+    /// it, it is left alone: `get web1:site www` creates `www (1)`. To update `www` itself, add a
+    /// slash to the source: `get web1:site/ www`
     #[arg(long, value_name = "POLICY")]
     pub(crate) existing: Option<Existing>,
     /// Store the copy as DEST/NAME

@@ -250,8 +250,8 @@ impl CopyLinkArgs {
 /// Options for the ticket that a command prints.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct TicketArgs {
-    /// Let several machines use the ticket. The command keeps running until you press Ctrl-C, or
-    /// until it has been idle for twice the time in --ttl
+    /// Let several machines use the ticket. It works until you press Ctrl-C, or until it expires
+    /// with --ttl
     #[arg(long, help_heading = TICKET)]
     pub(crate) keep: bool,
     /// Time after which the ticket expires [default: 1h, or never with --keep]

@@ -318,7 +318,7 @@ async fn fetch(delivery: &mut Delivery, plan: &Plan<Pull>, path: String) -> Resu
     let advice = match is_piped {
         true => "stopped; standard output is incomplete",
         false if dry_run || !plan.options.resume() => "stopped before the transfer was complete",
-        false => "stopped; the partial file was kept, so repeat the command to continue",
+        false => "stopped; repeat the command to continue",
     };
     let peers = delivery.resolve(advice).await?;
     let fetch = match (*digest, &peers.found[..], peers.missing.last()) {

@@ -198,7 +198,7 @@ impl Inbox {
     fn stopped(&self, cx: &Context, holds_ticket: bool) -> Result<(), Failure> {
         let count = self.bars.count();
         if count > 0 && self.stdout.is_none() {
-            let advice = "Their partial files were kept: start this command again to continue";
+            let advice = "Start this command again to continue";
             cx.output.line(format_args!("unfinished transfers: {count}. {advice}"));
         }
         if holds_ticket {

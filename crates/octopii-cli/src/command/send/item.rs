@@ -150,9 +150,7 @@ pub(super) fn advice_after_stop(Item { kind, options, .. }: &Item) -> &'static s
         ItemKind::Directory => {
             "stopped; the peers keep the received files, so send the directory again to continue"
         }
-        ItemKind::File if options.resume() => {
-            "stopped; the peers keep the partial file, so send the file again to continue"
-        }
+        ItemKind::File if options.resume() => "stopped; send the file again to continue",
         _ => STOPPED,
     }
 }

@@ -19,9 +19,13 @@ The commands are `octopii send SOURCE web1:DESTINATION`, `octopii get web1:SOURC
 `octopii rsync -a SOURCE web1:DESTINATION`, and `scp -r SOURCE web1:DESTINATION` of OpenSSH 9.2.";
 
 const CONCLUSION: &str = "\
-`send` treats its destination as a directory, unless it is an existing file or ends with the name of
-the source. To rename the copy, use `--as`. `get` does not merge `site` into an unrelated directory
-unless you write `site/`, and adds a number to the name instead.
+`send` copies into its destination, so `send site web1:www/site` creates `www/site/site`. Only a
+single file can have its full path as the destination: an existing file, or a path that ends in the
+source's name. To rename the copy, use `--as`.
+
+If the directory in a cell already exists, such as `dir/site`, the copy updates it, and overwrites
+files with the same names. The numbered cells are the exception: `get web1:site dir` updates `dir`
+only if it is empty or an earlier copy of `site`.
 
 `--delete` removes files from the directory in which the copy lands. For example,
 `get --delete web1:site/ dir` deletes the other file in `dir`. So try `--dry-run` first.
