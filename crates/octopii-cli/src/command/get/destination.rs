@@ -66,12 +66,24 @@ impl<'a> Destination<'a> {
             return warn_of_number(copy);
         }
         let copy = display_path(copy);
-        let advice = self.advise_slash();
+        let into = self.advise_slash();
+        let update = self.advise_update();
         tracing::warn!(
             target: ADVICE,
-            "the name already exists with different content, so the copy is {copy}; {advice}; \
-             {UPDATE}"
+            "the name already exists with different content, so the copy is {copy}; {into}; \
+             {update}"
         );
+    }
+
+    fn advise_update(&self) -> String {
+        let parent = Path::new(".").join(self.typed).with_file_name("");
+        let name = self.typed.file_name().unwrap_or_default();
+        format!(
+            "to overwrite the files in the directory itself, use this destination: {} --as={} \
+             --existing replace",
+            quoted(parent.as_os_str()),
+            quoted(name)
+        )
     }
 
     fn advise_slash(&self) -> String {

@@ -217,6 +217,25 @@ fn a_directory_without_a_slash_is_named_with_the_way_into_it() {
 }
 
 #[test]
+fn the_advice_after_a_numbered_copy_updates_the_directory() {
+    let scene = Scene::new(&["web1"]);
+    scene.put("hosts/web1/logs/today", "new");
+    let address = crate::free_addresses(1)[0].to_string();
+    let _share = scene.0.start(&["share", "hosts/web1/logs", "--bind", &address]);
+
+    for (source, dir) in [("web1:logs", "mine"), (&format!("{address}:logs"), "below/mine")] {
+        let file = format!("{dir}/today");
+        scene.put(&file, "earlier");
+        let warnings = scene.warnings(&["get", source, dir]);
+        let (_, destination) = warnings[0].split_once("use this destination: ").unwrap();
+
+        succeeded(&scene.line(&format!("get {source} {destination}")));
+
+        assert_eq!(fs::read_to_string(scene.path(&file)).unwrap(), "new");
+    }
+}
+
+#[test]
 fn a_refusal_of_the_only_source_names_it() {
     let scene = Scene::new(&["web1"]);
     scene.put("hosts/web1/login/inner", "");
