@@ -123,14 +123,18 @@ fn a_ticket_for_several_machines_can_expire() {
 }
 
 #[test]
-fn the_expiry_of_a_used_ticket_is_no_failure() {
+fn a_used_ticket_expires_for_every_machine_and_without_a_failure() {
     let from = sender();
     let mut issuer = Issuer::start(&from, &["send", "photos", "--keep", "--ttl", "15s"]);
     succeeded(&Home::new().run(&["recv", issuer.text()]));
 
     let to = Home::new();
     let mut receiver = Issuer::start(&to, &["recv", "--keep", "--ttl", "15s"]);
-    succeeded(&sender().run(&["send", "file", "photos", receiver.text()]));
+    let returning = sender();
+    let send = || returning.run(&["send", "file", "photos", receiver.text()]);
+    succeeded(&send());
+    std::thread::park_timeout(Duration::from_secs(15));
+    failed(&send(), 1, "the ticket has expired");
 
     issuer.succeeded();
     receiver.succeeded();

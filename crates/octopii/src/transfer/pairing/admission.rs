@@ -58,13 +58,15 @@ impl TicketAuthority {
 
 impl Admission for TicketAuthority {
     /// Admits the first key that asks, until the ticket expires. The same key can ask again at any
-    /// time: its process may have been killed.
+    /// time: its process may have been killed. A reusable ticket admits every key until it expires,
+    /// and none afterwards, because a returning key could start new transfers for ever.
     fn admit(&self, applicant: &Applicant) -> Result<IssuedCertificate, JoinRefusal> {
         if self.ticket.get() != Some(&applicant.token) {
             return Err(JoinRefusal::Unknown);
         }
         let mut holder = self.holder.lock();
-        if *holder != Some(applicant.public_key) {
+        let is_resuming = !self.reusable && *holder == Some(applicant.public_key);
+        if !is_resuming {
             if holder.is_some() && !self.reusable {
                 return Err(JoinRefusal::Used);
             }
