@@ -275,7 +275,7 @@ fn both_sides_show_progress_on_a_terminal() {
     until("[=");
     // Ctrl-C.
     receiver.stdin.as_mut().unwrap().write_all(b"\x03").unwrap();
-    until("unfinished transfers: 1. Their partial files were kept");
+    until("unfinished transfers: 1. Start this command again");
     assert!(receiver.wait().unwrap().success());
     sender.kill().unwrap();
     sender.wait().unwrap();

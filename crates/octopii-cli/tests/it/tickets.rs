@@ -133,7 +133,7 @@ fn a_used_ticket_expires_for_every_machine_and_without_a_failure() {
     let returning = sender();
     let send = || returning.run(&["send", "file", "photos", receiver.text()]);
     succeeded(&send());
-    std::thread::park_timeout(Duration::from_secs(15));
+    std::thread::sleep(std::time::Duration::from_secs(15));
     failed(&send(), 1, "the ticket has expired");
 
     issuer.succeeded();
