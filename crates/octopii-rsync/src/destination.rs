@@ -168,7 +168,7 @@ impl Destination {
         if offer.dry_run != options.dry_run {
             return Err(Refusal::new(
                 FailureCode::Rejected,
-                "the sender and the receiver disagree about --dry-run",
+                "protocol violation: only one side of the transfer runs with --dry-run",
             ));
         }
 

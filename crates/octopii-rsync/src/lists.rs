@@ -66,8 +66,8 @@ impl Options {
         }
         lists.get(name).cloned().ok_or_else(|| {
             io::Error::other(
-                "the host needs this file list or filter file, but the local command did not send \
-                 it",
+                "the host did not receive this file list or filter file from your machine: run the \
+                 same version of Octopii on both sides, and report a bug if the error persists",
             )
         })
     }

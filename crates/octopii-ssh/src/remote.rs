@@ -94,8 +94,8 @@ pub fn serve<'a>(
 fn check_protocol(protocol: u32) -> Result<(), Error> {
     if !(PROTOCOL..=DELEGATION_PROTOCOL).contains(&protocol) {
         return Err(Error::failed(format!(
-            "this Octopii supports only versions {PROTOCOL} to {DELEGATION_PROTOCOL} of its \
-             protocol over ssh"
+            "Octopii on the remote host supports only versions {PROTOCOL} to {DELEGATION_PROTOCOL} \
+             of its protocol over ssh: run the same version of Octopii on both sides"
         )));
     }
     Ok(())

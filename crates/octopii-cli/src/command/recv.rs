@@ -232,8 +232,9 @@ async fn receive_all(
             Err(PairingError::Unused) if has_served => return Ok(()),
             Err(PairingError::Unused) if serves_nodes => {
                 tracing::warn!(
-                    "the ticket has expired, but this command still accepts files from your nodes \
-                     on this machine"
+                    "the ticket has expired, so only your own commands on this machine can still \
+                     send files here: to receive from another machine, restart this command for a \
+                     new ticket"
                 );
                 return std::future::pending().await;
             }

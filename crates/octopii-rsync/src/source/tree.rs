@@ -319,7 +319,8 @@ impl Tree {
         if status.attributes.kind == EntryKind::Directory && path.ancestors().skip(1).any(is_target)
         {
             return Err(io::Error::other(
-                "the symlink leads to a directory above it: exclude the symlink",
+                "the symlink leads to a directory above it, so following it would loop: exclude \
+                 the symlink",
             ));
         }
         Ok(Found { dir, below, status, ..found })

@@ -33,8 +33,10 @@ pub(crate) async fn read_opening(recv: &mut RecvStream) -> Result<Open, Transfer
     let mut version = [0];
     recv.read_exact(&mut version).await?;
     if version[0] != protocol::VERSION {
-        let message =
-            format!("this node supports version {} of the directory protocol", protocol::VERSION);
+        let message = format!(
+            "the receiver supports only version {} of the directory protocol",
+            protocol::VERSION
+        );
         return Err(TransferError::unacceptable(FailureCode::UnsupportedVersion, message));
     }
     let Message { tag, body } = read_message(recv).await?;

@@ -116,7 +116,7 @@ async fn read_opening(recv: &mut MessageReader) -> Result<Opening, TransferError
     let [version] = version;
     if !(protocol::VERSION..=protocol::EXTENDED_VERSION).contains(&version) {
         let latest = protocol::EXTENDED_VERSION;
-        let message = format!("this node supports the transfer protocol up to version {latest}");
+        let message = format!("the receiver supports the transfer protocol up to version {latest}");
         return Err(TransferError::unacceptable(FailureCode::UnsupportedVersion, message));
     }
     let header = recv.header().await?;

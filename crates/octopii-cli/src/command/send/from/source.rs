@@ -138,7 +138,7 @@ fn parse(options: Vec<OsString>) -> Result<(Send, Output), Failure> {
     })?;
     let Args { json, command: Command::Send(args) } = parsed else {
         return Err(Failure::failed(
-            "the source host of --from was asked to run a command other than `send`",
+            "protocol violation: the --from host was asked to run a command other than `send`",
         ));
     };
 

@@ -252,7 +252,7 @@ impl Mirror {
             ),
             AllowedLinks::Inside if is_inside => Ok(Node::Link(target.to_owned())),
             AllowedLinks::Inside => {
-                let warning = "the receiver shortened symlink targets such as a/../b to b";
+                let warning = "the receiver normalized symlink targets, such as a/../b to b";
                 place.root.warnings.add(path, warning);
                 Ok(Node::Link(direct))
             }

@@ -101,8 +101,8 @@ impl Walk {
             return match as_link {
                 Some(option) => {
                     format!(
-                        "a share never follows symlinks; {option} copies the link; otherwise \
-                         use ssh and {as_content}"
+                        "a share never follows symlinks; {option} copies the link itself; to get \
+                         the content, use ssh and {as_content}"
                     )
                 }
                 None => format!(
