@@ -105,10 +105,12 @@ struct Token {
     expires: Option<u64>,
     read_only: bool,
     /// Key prefixes that the token can access. If `prefixes` and `releases` are both empty, the
-    /// token can access all keys. If only `prefixes` is empty, it can access no keys.
+    /// token can access all keys. If only `prefixes` is empty, or the token comes from
+    /// `--http-token-file`, it can access no keys.
     prefixes: Vec<Data>,
     /// The releases that were allowed with `--release` when the token was created. `*` means all
-    /// releases. A token without any restriction has an empty list, but can read every release.
+    /// releases. If the list is empty, the token can read all releases, unless it has `prefixes`,
+    /// is `read_only` or comes from `--http-token-file`. In those cases, it can read none.
     releases: Vec<String>,
 }
 

@@ -63,7 +63,8 @@ impl MethodTypes {
                 format!("the caller would misread `{field}` of the response: upgrade the caller")
             }
             Ok(Some(field)) => format!(
-                "the caller would lose `{field}` of the response: upgrade the caller, or make the service `extensible`"
+                "the caller would lose `{field}` of the response: upgrade the caller, or make the \
+                 service `extensible` so that callers can ignore unknown fields"
             ),
             Err(error) => format!("its response is malformed: {error}"),
         };

@@ -153,7 +153,7 @@ impl From<SharedFile> for File {
     }
 }
 
-/// Lists the contents of a shared directory, or, without `path`, the shared directories
+/// Lists the contents of a shared directory, or all shared directories if you omit `path`
 #[utoipa::path(
     get, path = "/v1/ls", tag = "files", params(("path" = Option<String>, Query)),
     responses((status = 200, description = "The entries", body = Files))

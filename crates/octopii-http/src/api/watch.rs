@@ -50,8 +50,8 @@ pub(super) struct Event {
             description = "First revision to report. By default, the watch reports only future \
                 changes"),
         ("Last-Event-ID" = Option<Id>, Header,
-            description = "To resume a watch, the last event id that you received. Overrides \
-                `from`"),
+            description = "To resume a watch, send the id of the last event that you received. \
+                Overrides `from`"),
     ),
     responses((status = 200, description = "An endless stream", content(("text/event-stream"))))
 )]

@@ -121,8 +121,9 @@ impl Text {
             .value(verdict.expiring_tokens);
         self.gauge(
             "certificates_expiring",
-            "Certificates of this node, its HTTP port and its connected clients that expire soon, \
-             which normally means within 7 days.",
+            "Certificates of this node, its HTTP port and its connected clients that expire within \
+             7 days. A certificate with a known lifetime of less than 28 days counts only in the \
+             last quarter of that lifetime.",
         )
         .value(verdict.expiring_certificates);
         // Only the leader hears from all members.

@@ -53,7 +53,7 @@ impl Consensus {
         if machine.kind != STORE && machine.serves_store.get() != Some(&true) {
             let reason = format!(
                 "this cluster replicates a {}, not the key-value store. If that state machine \
-                 wraps `KvStore`, it must answer `KvQuery::Revision`{cause}",
+                 wraps `KvStore`, it must pass `KvQuery::Revision` on to the `KvStore`{cause}",
                 machine.kind
             );
             return Err(Rejected::new(reason).into());

@@ -65,7 +65,9 @@ impl LsmStore {
     pub(crate) fn open(dir: &Path, cache_bytes: u64) -> io::Result<Self> {
         // fjall resolves a relative default path, although it does not use it.
         std::env::current_dir().map_err(|_| {
-            io::Error::other("the working directory is gone: change to another one")
+            io::Error::other(
+                "the working directory is gone: start this process from a directory that exists",
+            )
         })?;
         verify_manifests(dir)?;
         let mut database = open_database(dir, cache_bytes)?;

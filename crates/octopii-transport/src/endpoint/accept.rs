@@ -301,7 +301,8 @@ impl Dialer for Shared {
                 }
                 [&first, &consensus].into_iter().for_each(|it| {
                     it.close(
-                        "closing both connections to this peer, because one of them has ended",
+                        "closing both the main connection and the Raft connection to this peer, \
+                         because one of them has ended",
                     );
                 });
                 shared.connections.leave(&consensus);

@@ -232,8 +232,9 @@ keys! { |draft, value|
     /// Shortest random delay before a Raft follower starts an election.
     config.raft.election_timeout_min = value.time(..)?;
     /// Longest random delay before a Raft follower starts an election. If the leader stops
-    /// responding, a follower waits for `election_timeout_max` plus its random delay. With the
-    /// defaults, an election therefore starts after 550 to 700 ms.
+    /// responding, a follower first waits for the full `election_timeout_max`, and then for a
+    /// random delay between `election_timeout_min` and `election_timeout_max`. With the defaults,
+    /// an election therefore starts after 550 to 700 ms.
     config.raft.election_timeout_max = value.time(..)?;
     /// Time limit of a write (proposal) or a read (query). The limit for a membership change is 1.5
     /// times this value.
@@ -283,8 +284,8 @@ keys! { |draft, value|
     settings.wal.max_entry = Some(value.size(32 << 20..=64 << 20)?);
 
     /// Maximum number of key-value watches on one node. If one client watches the same keys several
-    /// times, that counts as one watch. Very long keys count extra: add one watch for each full KiB
-    /// in the two keys that bound the watched range.
+    /// times, that counts as one watch. Very long keys count extra: add up the lengths of the start
+    /// key and the end key of the watched range, and count one more watch for each full KiB.
     settings.watches.max = value.number(COUNT)?;
     /// How many bytes of changes each watch buffers until your program reads them. If the buffer
     /// overflows, the watch fetches those changes again later. Set this in the program that creates
@@ -376,7 +377,7 @@ keys! { |draft, value|
     /// How long the partial file of an interrupted transfer is kept.
     config.transfer.partial_file_ttl = value.time(Duration::from_secs(1)..=YEAR)?;
     /// Maximum number of partial files (from interrupted transfers) per directory. Beyond this
-    /// limit, it deletes the oldest.
+    /// limit, the node deletes the oldest.
     config.transfer.max_partial_files = value.number(..=*COUNT.end())?;
     /// Maximum total size of the partial files (from interrupted transfers) per directory. Beyond
     /// this limit, the node deletes the oldest.

@@ -35,7 +35,7 @@ const MONITORING: [(&str, &str); 5] = [
     ),
     ("/metrics", "The [metrics](metrics.md) of this node."),
     ("/ready", "200 if the node can serve requests, otherwise 503 with the reason."),
-    ("/live", "503 if Raft has stopped on this node, which needs a restart. Otherwise 200."),
+    ("/live", "200 normally, or 503 if Raft has stopped and you need to restart the node."),
 ];
 
 #[test]

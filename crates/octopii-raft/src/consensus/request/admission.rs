@@ -23,7 +23,8 @@ type Checked = Result<Command, String>;
 
 const OUTDATED: &str = "the cluster version has changed";
 const AWAITS_ROOM: &str = "the leader cannot accept the write yet, because a member's disk is \
-     almost full: a voter with free space must first answer or become the leader";
+     almost full: the leader is waiting to hear from a voter, or to transfer the leadership to a \
+     voter with free space";
 
 impl LeaderOperations {
     /// Commits and applies commands as one entry. The caller must limit the wait for a quorum.

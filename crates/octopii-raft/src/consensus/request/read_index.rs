@@ -104,8 +104,8 @@ impl ReadIndex {
                 Ok(id)
             } else {
                 Err(format!(
-                    "node {id} does not confirm this leader: its last vote was for another node, \
-                     or in another election"
+                    "node {id} does not recognize this node as the leader: it last voted for \
+                     another node, or in another term"
                 ))
             }
         };

@@ -349,8 +349,8 @@ fn follow(state: &mut StateWriter<'_>, name: &str, statement: Statement) -> Appl
                 predecessor.is_some() || count(state, &followers_key(name)) < MAX_FOLLOWERS,
                 || {
                     format!(
-                        "a release can have at most {MAX_FOLLOWERS} followers: publish it under a \
-                         second name"
+                        "a release can have at most {MAX_FOLLOWERS} followers: to add more \
+                         followers, also publish the release under a second name"
                     )
                 },
             )?;

@@ -82,7 +82,8 @@ impl RefuseAll {
     fn refusal() -> Refusal {
         Refusal::new(
             FailureCode::UnknownPurpose,
-            "the destination machine accepts no files: with this ticket, it only sends them",
+            "the destination machine accepts no files: this ticket is only for downloading from \
+             that machine",
         )
     }
 }
