@@ -66,9 +66,9 @@ pub(crate) struct Get {
     /// `keep-both`, the new copy gets a name such as `report (1).txt`. However, an earlier copy of
     /// the same source directory is updated in place. With `replace`, `get web1:site` updates any
     /// existing ./site, as rsync would. But if DEST itself is an unrelated directory with files in
-    /// it, it is left alone: `get web1:site www` creates `www (1)`. To update `www` itself, add a
-    /// slash to the source: `get web1:site/ www`
-    #[arg(long, value_name = "POLICY")]
+    /// it, and its name differs from the source's, it is left alone: `get web1:site www` creates
+    /// `www (1)`. To update `www` itself over ssh, add a slash to the source: `get web1:site/ www`
+    #[arg(long, value_name = "POLICY", overrides_with = "existing")]
     pub(crate) existing: Option<Existing>,
     /// Store the copy as DEST/NAME
     #[arg(long = "as", value_name = "NAME")]

@@ -212,8 +212,8 @@ impl Follow {
             let client = contact.releases().client;
             let leaving = client.change_release(&self.name, statement.into_change(None));
             if !matches!(client.executor().timeout(LEAVING, leaving).await, Some(Ok(_))) {
-                let warning = "cannot tell the cluster that this release follower has stopped, so \
-                    a rollout with `--wait` may wait up to 30 s for it";
+                let warning = "the cluster did not confirm that this release follower has stopped, \
+                    so a rollout with `--wait` may wait up to 30 s for it";
                 (self.on_event)(FollowEvent::Warning(warning.to_owned()));
             }
         }

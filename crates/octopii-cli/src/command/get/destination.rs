@@ -76,8 +76,10 @@ impl<'a> Destination<'a> {
     }
 
     fn advise_update(&self) -> String {
-        let parent = Path::new(".").join(self.typed).with_file_name("");
-        let name = self.typed.file_name().unwrap_or_default();
+        // `--as` does not follow a symlink.
+        let real = self.typed.canonicalize().unwrap_or_else(|_| Path::new(".").join(self.typed));
+        let parent = real.with_file_name("");
+        let name = real.file_name().unwrap_or_default();
         format!(
             "to overwrite the files in the directory itself, use this destination: {} --as={} \
              --existing replace",

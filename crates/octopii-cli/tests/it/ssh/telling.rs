@@ -223,13 +223,18 @@ fn the_advice_after_a_numbered_copy_updates_the_directory() {
     let address = crate::free_addresses(1)[0].to_string();
     let _share = scene.0.start(&["share", "hosts/web1/logs", "--bind", &address]);
 
-    for (source, dir) in [("web1:logs", "mine"), (&format!("{address}:logs"), "below/mine")] {
+    scene.put("real/other", "");
+    std::os::unix::fs::symlink("real", scene.path("link")).unwrap();
+
+    for (source, dir) in
+        [("web1:logs", "mine"), ("web1:logs", "link"), (&format!("{address}:logs"), "below/mine")]
+    {
         let file = format!("{dir}/today");
         scene.put(&file, "earlier");
-        let warnings = scene.warnings(&["get", source, dir]);
+        let warnings = scene.warnings(&["get", "--existing", "replace", source, dir]);
         let (_, destination) = warnings[0].split_once("use this destination: ").unwrap();
 
-        succeeded(&scene.line(&format!("get {source} {destination}")));
+        succeeded(&scene.line(&format!("get --existing replace {source} {destination}")));
 
         assert_eq!(fs::read_to_string(scene.path(&file)).unwrap(), "new");
     }
