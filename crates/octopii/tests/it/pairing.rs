@@ -128,6 +128,42 @@ fn a_ticket_works_again_for_its_first_holder_only() {
 }
 
 #[test]
+fn the_machine_after_an_interrupted_one_gets_every_item() {
+    let users = Users::new();
+    users.runtime.block_on(async {
+        let reusable = PairingOptions { reusable: true, ..users.options("issuer") };
+        let issuer = Pairing::issue(&users.runtime, TicketUse::Receive, reusable).await.unwrap();
+        let first = users.join("first", issuer.ticket()).await.unwrap();
+        let second = users.join("second", issuer.ticket()).await.unwrap();
+        let (abandoned, into) = (users.path("abandoned"), users.path("in"));
+        let leave = tokio::sync::Notify::new();
+        let calls = AtomicU32::new(0);
+
+        let paths = ["file", "photos"].map(|name| users.path(name));
+        let sending = issuer.send(&paths, async |peer: Peer, path: &PathBuf| {
+            if calls.fetch_add(1, Ordering::Relaxed) == 1 {
+                leave.notify_one();
+                return std::future::pending().await;
+            }
+            peer.transfer(path).await
+        });
+        let receiving = async {
+            tokio::select! {
+                () = leave.notified() => {}
+                ended = users.receive(&first, &abandoned) => panic!("{ended:?}"),
+            }
+            first.close().await;
+            users.receive(&second, &into).await
+        };
+        let (sent, received) = tokio::join!(sending, receiving);
+
+        assert!(matches!(sent.unwrap()[..], [Ok(_), Ok(_)]));
+        assert_eq!(received.unwrap(), 0);
+        assert!(into.join("file").exists() && into.join("photos/2026/a.jpg").exists());
+    });
+}
+
+#[test]
 fn refused_tickets_have_their_own_errors() {
     let users = Users::new();
     users.runtime.block_on(async {

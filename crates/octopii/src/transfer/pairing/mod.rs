@@ -266,8 +266,10 @@ impl Pairing {
     /// connected.
     ///
     /// Returns the result of each item. After a lost connection, waits for the next one, and calls
-    /// `send` again for the interrupted item. Interrupted files resume. Dropping the future cancels
-    /// the current item, and the other side keeps waiting.
+    /// `send` again for the interrupted item. Interrupted files resume. If another machine connects
+    /// instead, with a reusable ticket, starts again with the first item, and returns the results
+    /// for that machine. Dropping the future cancels the current item, and the other side keeps
+    /// waiting.
     pub async fn send<I, T, E>(
         &self,
         items: &[I],
@@ -299,7 +301,7 @@ impl Pairing {
                 next = self.replacement(&connected) => Some(next),
                 () = self.lost(&connected) => None,
             };
-            connected = match next {
+            let next = match next {
                 Some(next) => next,
                 None if results.len() < items.len() => self.reconnect(&connected).await?,
                 // The other side has everything. It may also have received the end, and stopped.
@@ -308,6 +310,10 @@ impl Pairing {
                     Some(Err(_)) | None => return Ok(results),
                 },
             };
+            if next.node != connected.node {
+                results.clear();
+            }
+            connected = next;
         }
     }
 
