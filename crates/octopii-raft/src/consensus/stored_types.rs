@@ -109,8 +109,8 @@ async fn check_entries(
                 .try_for_each(|command| typed.check(&command.payload, true))
                 .map_err(|reason| {
                     format!(
-                        "in Raft log entry {index}, {reason}. Start this node with the types that \
-                         wrote the entry, or with a migration from those types"
+                        "in Raft log entry {index}, {reason}. Run a build of your program whose \
+                         Rust types match the entry, or add a migration from the entry's types"
                     )
                 }),
             Commands::Batch(_) | Commands::Legacy(_) if !is_marked && commands.peek().is_some() => {

@@ -71,8 +71,8 @@ pub(crate) fn check_types(typed: Option<&dyn TypedMachine>, types: &[u8]) -> Res
         _ if types.is_empty() => Ok(()),
         Some(typed) => typed.reads(typed.supported(), types).map_err(|difference| {
             format!(
-                "{difference}. Start this node with the types that the cluster uses, or with a \
-                 migration from those types"
+                "{difference}. Run a build of your program with the Rust types that the cluster \
+                 uses, or with a migration from those types"
             )
         }),
         None => Err(

@@ -251,7 +251,10 @@ impl<T: Replicated> TypedMachine for Machine<T> {
         let reply_form = if envelope.has_typed_reply { agreed.form() } else { Form::Bincode };
         let applied = state.apply(envelope.value, true, reply_form);
         applied.map_err(|reason| {
-            format!("{reason}. Start this node with the types of the other members")
+            format!(
+                "{reason}. Run a build of your program with the same Rust types as the other \
+                members"
+            )
         })
     }
 
@@ -329,8 +332,8 @@ impl<T: Replicated> TypedMachine for Machine<T> {
             let mut restored = self.codec(&agreed).share();
             restored.restore(&bytes, agreed.is_typed()).map_err(|reason| {
                 format!(
-                    "{reason}. Start this node with the types that wrote the stored state, or add \
-                     a migration from those types"
+                    "{reason}. Run a build of your program whose Rust types match the stored \
+                     state, or add a migration from the stored types"
                 )
             })?;
             let mut state = self.write();

@@ -29,8 +29,8 @@ pub(super) async fn send(
     let send = async |peer: Peer, item: &Item| {
         if item.kind == ItemKind::Stream(Producer::Stdin) && has_read_stdin.replace(true) {
             let failure = Failure::failed(
-                "cannot send standard input again, because it was already read before the \
-                 connection was lost",
+                "cannot send standard input again, because it can be read only once: use --exec, \
+                 or send a file",
             );
             return Err(ItemResult::failed(failure));
         }

@@ -232,7 +232,7 @@ impl ReceiverDisk {
             Tag::Compressed => {
                 let (len, frame) = protocol::decode_compressed(body)?;
                 let unexpected = Malformed(
-                    "a compressed batch of small files arrived, but compression was not agreed on",
+                    "a compressed batch of small files arrived, but compression was not negotiated",
                 );
                 let pack = self.decompressor.as_mut().ok_or(unexpected)?.decompress(&[frame], len);
                 protocol::decode_pack(

@@ -290,7 +290,7 @@ impl RelayAssembler {
             SenderMessage::Supplier(Supplier::Receiver { node, addr, encodings }) => {
                 if !self.terms.encodings.include(encodings) {
                     return Err(TransferError::Protocol(
-                        "the sender announced block encodings that were not agreed on",
+                        "the sender uses a data format that was not negotiated for this transfer",
                     ));
                 }
                 self.suppliers += 1;
