@@ -129,12 +129,21 @@ fn a_ticket_works_again_for_its_first_holder_only() {
 
 #[test]
 fn the_machine_after_an_interrupted_one_gets_every_item() {
+    interrupt_and_continue_as("second");
+}
+
+#[test]
+fn the_clone_of_an_interrupted_machine_gets_every_item() {
+    interrupt_and_continue_as("first");
+}
+
+fn interrupt_and_continue_as(user: &str) {
     let users = Users::new();
     users.runtime.block_on(async {
         let reusable = PairingOptions { reusable: true, ..users.options("issuer") };
         let issuer = Pairing::issue(&users.runtime, TicketUse::Receive, reusable).await.unwrap();
         let first = users.join("first", issuer.ticket()).await.unwrap();
-        let second = users.join("second", issuer.ticket()).await.unwrap();
+        let second = users.join(user, issuer.ticket()).await.unwrap();
         let (abandoned, into) = (users.path("abandoned"), users.path("in"));
         let leave = tokio::sync::Notify::new();
         let calls = AtomicU32::new(0);

@@ -95,7 +95,7 @@ impl Default for PairingOptions {
 
 #[derive(Debug)]
 enum Role {
-    Issuer { patience: Duration },
+    Issuer { patience: Duration, reusable: bool },
     Holder { issuer: SocketAddr },
 }
 
@@ -214,7 +214,8 @@ impl Pairing {
         // After the ticket has expired, refuses it for the same time again. A late machine then
         // gets the reason instead of no answer.
         let patience = lifetime.map_or(Duration::MAX, |lifetime| lifetime.saturating_mul(2));
-        Ok(Self { node, ticket, role: Role::Issuer { patience }, _dir: dir })
+        let role = Role::Issuer { patience, reusable: options.reusable };
+        Ok(Self { node, ticket, role, _dir: dir })
     }
 
     /// Connects to the issuer of a ticket. Tries all its addresses at once. If the future is
@@ -266,9 +267,9 @@ impl Pairing {
     /// connected.
     ///
     /// Returns the result of each item. After a lost connection, waits for the next one, and calls
-    /// `send` again for the interrupted item. Interrupted files resume. If another machine connects
+    /// `send` again for the interrupted item. Interrupted files resume. If another process connects
     /// instead, with a reusable ticket, starts again with the first item, and returns the results
-    /// for that machine. Dropping the future cancels the current item, and the other side keeps
+    /// for that process. Dropping the future cancels the current item, and the other side keeps
     /// waiting.
     pub async fn send<I, T, E>(
         &self,
@@ -310,7 +311,7 @@ impl Pairing {
                     Some(Err(_)) | None => return Ok(results),
                 },
             };
-            if next.node != connected.node {
+            if self.is_new_recipient(&connected, &next) {
                 results.clear();
             }
             connected = next;
@@ -328,7 +329,7 @@ impl Pairing {
     #[compile_once]
     pub async fn receive(&self) -> Result<u32, PairingError> {
         match self.role {
-            Role::Issuer { patience } => loop {
+            Role::Issuer { patience, .. } => loop {
                 let (addr, message) = self.hear(patience).await?;
                 if let Message::End { failed } = message {
                     self.last_word(self.node.parts.endpoint.cached_connection(&addr.into())).await;
@@ -363,6 +364,16 @@ impl Pairing {
         self.node.shutdown().await;
     }
 
+    /// Returns whether `next` may lack what was sent to `previous`. A single-use ticket has one
+    /// recipient, even across restarts. Otherwise the node id cannot tell, because cloned machines
+    /// and shared home directories have the same key.
+    fn is_new_recipient(&self, previous: &Connected, next: &Connected) -> bool {
+        let is_reusable = matches!(self.role, Role::Issuer { reusable: true, .. });
+        let process = next.connection.instance();
+        let is_same_process = process.is_some() && process == previous.connection.instance();
+        is_reusable && !is_same_process
+    }
+
     /// Waits until the connection is closed, and none over another path has taken its place.
     #[compile_once]
     async fn lost(&self, connected: &Connected) {
@@ -393,7 +404,7 @@ impl Pairing {
     #[compile_once]
     async fn connect(&self) -> Result<Connected, PairingError> {
         match self.role {
-            Role::Issuer { patience } => loop {
+            Role::Issuer { patience, .. } => loop {
                 let (addr, message) = self.hear(patience).await?;
                 if message == Message::Ready
                     && let Some(connected) = self.connected(addr).await
