@@ -120,7 +120,11 @@ fn judge(
     let has_given_up = |it: &&Report| it.ordered >= record.ordered && it.refused.contains(&version);
     let (state, verb) = if is_head { ("current", "switched to") } else { ("staged", "checked") };
     let problem = match (others.len(), followers.len()) {
-        (0, 0) => "no follower is running: start `octopii release follow`".to_owned(),
+        (0, 0) => {
+            "no follower is running for this release: start `octopii release follow` on each \
+            machine that needs it"
+                .to_owned()
+        }
         (0, all) if all >= expected => return Ok(()),
         (0, all) => format!(
             "only {all} of the {expected} expected followers are running: `octopii release status \

@@ -378,7 +378,7 @@ fn hidden_command_is_refused_or_stops_the_member_that_lacks_it() {
         let reason =
             tokio::time::timeout(LONG, old.consensus_stopped()).await.expect("the member goes on");
         assert!(
-            reason.contains("Withdraw") && reason.contains("types of the other members"),
+            reason.contains("Withdraw") && reason.contains("types as the other members"),
             "{reason}"
         );
         old.shutdown().await;

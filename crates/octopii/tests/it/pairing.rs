@@ -213,9 +213,9 @@ fn a_side_that_only_sends_receives_nothing() {
         let peer = holder.node().peer(issuer.node().local_addr());
         let error =
             peer.send_chunk_verified(&ChunkSource::File(users.path("file"))).await.unwrap_err();
-        assert!(error.to_string().contains("only sends"), "{error}");
+        assert!(error.to_string().contains("only for downloading"), "{error}");
         let error = peer.transfer(users.path("photos")).await.unwrap_err();
-        assert!(error.to_string().contains("only sends"), "{error}");
+        assert!(error.to_string().contains("only for downloading"), "{error}");
         // Nobody can connect to the holder, not even another holder of a reusable ticket.
         let reusable = PairingOptions { reusable: true, ..users.options("issuer") };
         let issuer = Pairing::issue(&users.runtime, TicketUse::Receive, reusable).await.unwrap();

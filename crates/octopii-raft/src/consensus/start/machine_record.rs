@@ -110,8 +110,8 @@ pub(super) async fn adopt(node: LeaderOperations) {
             return stop(node, other).await;
         } else if !others.is_empty() && !std::mem::replace(&mut has_warned, true) {
             tracing::warn!(
-                "a voter runs a {}, but this node runs a {own}: replace the node that runs the \
-                 wrong program",
+                "the state machines differ: a voter runs a {}, but this node runs a {own}. Replace \
+                 the node that runs the wrong program",
                 others[0]
             );
         }
