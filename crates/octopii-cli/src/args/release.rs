@@ -224,9 +224,9 @@ pub(crate) struct WaitArgs {
     #[arg(long = "wait", value_name = "TIME", value_parser = parse::timeout)]
     pub(crate) limit: Option<Duration>,
     /// With --wait: fail unless at least N followers (`release follow` processes) confirm that they
-    /// have the version. By itself, --wait ignores followers that are down. This option also delays
-    /// a --batch rollout if no follower is running: the old version stays current until one
-    /// follower has deployed the new version
+    /// have the version. By itself, --wait ignores followers that are down. If no follower is
+    /// running, this option also makes a --batch rollout wait for one to start. The new version
+    /// becomes current only after that follower has deployed it
     #[arg(long, value_name = "N", requires = "limit", value_parser = value_parser!(u16).range(1..))]
     pub(crate) expect: Option<u16>,
 }

@@ -198,7 +198,8 @@ async fn open(caller: &Caller, uri: &Uri) -> Result<Download, ApiError> {
         ("Range" = Option<String>, Header, nullable = false, description = "A single byte range, such as bytes=100-"),
         ("If-Range" = Option<String>, Header, nullable = false, description = "Apply the Range header only if the file has this ETag. Otherwise, return the whole file"),
         ("If-Match" = Option<String>, Header, nullable = false, description = "Return the file only if it has one of these ETags"),
-        ("If-None-Match" = Option<String>, Header, nullable = false, description = "Answer 304 if one of these ETags matches"),
+        ("If-None-Match" = Option<String>, Header, nullable = false, description = "You get 304 if \
+            the current ETag is one of these"),
     ),
     responses(
         (status = 200, description = "The file", content(("application/octet-stream"))),

@@ -184,7 +184,8 @@ pub(super) async fn release_status(caller: Caller, uri: Uri) -> Result<Response,
     params(
         ("name" = String, Path, min_length = 1),
         ("version" = String, Path, pattern = "^(current|[0-9]+)$"),
-        ("If-None-Match" = Option<String>, Header, nullable = false, description = "Answer 304 if one of these ETags matches"),
+        ("If-None-Match" = Option<String>, Header, nullable = false, description = "You get 304 if \
+            the current ETag is one of these"),
     ),
     responses(
         (status = 200, description = "The entries", body = Manifest),
@@ -214,7 +215,8 @@ pub(super) async fn list_version(
         ("Range" = Option<String>, Header, nullable = false, description = "A single byte range, such as bytes=100-"),
         ("If-Range" = Option<String>, Header, nullable = false, description = "Apply the Range header only if the version has this ETag. Otherwise, return the whole file"),
         ("If-Match" = Option<String>, Header, nullable = false, description = "Return the file only if the version has one of these ETags"),
-        ("If-None-Match" = Option<String>, Header, nullable = false, description = "Answer 304 if one of these ETags matches"),
+        ("If-None-Match" = Option<String>, Header, nullable = false, description = "You get 304 if \
+            the current ETag is one of these"),
     ),
     responses(
         (status = 200, description = "The file", content(("application/octet-stream"))),

@@ -69,8 +69,8 @@ impl Fetch {
                 (path.clone(), peer.clone()?)
             }
             _ => {
-                let message = "a watch needs the path of a directory on a single peer, and cannot \
-                    write to a pipe or be a dry run";
+                let message = "a watch needs the path of a directory on a single peer. Pipes and \
+                    dry runs are not supported";
                 return Err(TransferError::InvalidOptions(message).into());
             }
         };

@@ -71,8 +71,8 @@ impl Watch {
         let path = match source.path() {
             Some(path) if can_be_watched => path,
             _ => {
-                let message = "only a directory can be watched, and a watch cannot use the quorum \
-                    or dry-run options";
+                let message = "only a directory can be watched. Quorums and dry runs are not \
+                    supported";
                 return Err(TransferError::InvalidOptions(message));
             }
         };

@@ -97,8 +97,8 @@ fn describe_rollout(release: &Release, rollout: &Rollout) -> Vec<String> {
             if followers.iter().any(holds_other_command) {
                 let command = rollout.command(name);
                 lines.push(format!(
-                    "some followers are still running their --exec command for another version: \
-                     `{command} --interrupt` stops those commands"
+                    "some followers are still running --exec for another version: to stop it, run \
+                     `{command} --interrupt`"
                 ));
             }
             lines
