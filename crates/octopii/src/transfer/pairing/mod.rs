@@ -311,8 +311,16 @@ impl Pairing {
                     Some(Err(_)) | None => return Ok(results),
                 },
             };
-            if self.is_new_recipient(&connected, &next) {
+
+            // Cloned machines and shared home directories have the same node id.
+            let is_new_process = next.connection.instance() != connected.connection.instance();
+            if is_new_process && matches!(self.role, Role::Issuer { reusable: true, .. }) {
                 results.clear();
+            } else if is_new_process && !results.is_empty() {
+                tracing::warn!(
+                    "the receiver has restarted, and gets only the unfinished sources: if it now \
+                     uses another directory, the finished ones are still in the earlier directory"
+                );
             }
             connected = next;
         }
@@ -362,16 +370,6 @@ impl Pairing {
     /// Stops the temporary node and closes its connections, like [`OctopiiNode::shutdown`].
     pub async fn close(self) {
         self.node.shutdown().await;
-    }
-
-    /// Returns whether `next` may lack what was sent to `previous`. A single-use ticket has one
-    /// recipient, even across restarts. Otherwise the node id cannot tell, because cloned machines
-    /// and shared home directories have the same key.
-    fn is_new_recipient(&self, previous: &Connected, next: &Connected) -> bool {
-        let is_reusable = matches!(self.role, Role::Issuer { reusable: true, .. });
-        let process = next.connection.instance();
-        let is_same_process = process.is_some() && process == previous.connection.instance();
-        is_reusable && !is_same_process
     }
 
     /// Waits until the connection is closed, and none over another path has taken its place.
