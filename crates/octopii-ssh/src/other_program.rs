@@ -74,8 +74,9 @@ pub(super) enum Unavailable {
     )]
     File { path: PathBuf, flaw: Flaw },
     #[error(
-        "{} belongs to another user, who could use it to run anything on the host: if you trust \
-         that user, set {DIR_VARIABLE} to the directory that contains the binaries to upload",
+        "cannot upload Octopii: {} belongs to another user, who could use it to run anything on \
+         the host. If you trust that user and want to allow the upload, set {DIR_VARIABLE} to the \
+         directory of the binaries",
         .0.display()
     )]
     OtherOwner(PathBuf),

@@ -39,8 +39,8 @@ impl InboxDir {
         let shown = display_path(&path);
         if path.metadata().is_ok_and(|found| !found.is_dir()) {
             return Err(Error::failed(format!(
-                "{shown} is not a directory: to replace this file, use its parent directory as \
-                 the destination, and add --as NAME"
+                "{shown} is not a directory: to replace this file, send to its parent directory, \
+                 and pass the file's name with --as NAME"
             )));
         }
 

@@ -80,8 +80,9 @@ impl Storage {
         }
         if last < log.purged() {
             return Err(StartError::InvalidState(format!(
-                "the Raft log continues from a snapshot that is missing from {}: start the node \
-                 with the state machine that wrote this data, or replace the node",
+                "the Raft log continues from a snapshot that is missing from {}: if a program with \
+                 another state machine wrote this data, start that program. If the snapshot is \
+                 lost, replace the node",
                 self.state_dir.display()
             )));
         }

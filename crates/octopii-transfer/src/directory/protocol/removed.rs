@@ -73,7 +73,9 @@ pub(crate) fn decode_warning(body: &[u8]) -> Result<FailedEntry, Malformed> {
 fn read_path(r: &mut Reader<'_>) -> Result<PathBuf, Malformed> {
     let len = usize::from(r.u16()?);
     if len > MAX_REMOVED {
-        return Err(Malformed("a path is longer than 4,096 bytes"));
+        return Err(Malformed(
+            "one of the paths in this transfer exceeds the limit of 4,096 bytes",
+        ));
     }
     if len == 0 { Ok(PathBuf::new()) } else { plain_path(r.take(len)?) }
 }
