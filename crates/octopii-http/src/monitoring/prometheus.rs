@@ -122,8 +122,8 @@ impl Text {
         self.gauge(
             "certificates_expiring",
             "Certificates of this node, its HTTP port and its connected clients that expire within \
-             7 days. A certificate with a known lifetime of less than 28 days counts only in the \
-             last quarter of that lifetime.",
+             7 days. If the node knows that a certificate is valid for less than 28 days in total, \
+             the threshold is a quarter of that time instead.",
         )
         .value(verdict.expiring_certificates);
         // Only the leader hears from all members.

@@ -149,8 +149,8 @@ impl RemoteSources {
         if found.len() != self.paths.len() || !is_as_typed {
             let login = self.host.login();
             return Err(Failure::failed(format!(
-                "{login} offered different paths than you typed, so nothing was sent: check that \
-                 host"
+                "the source host {login} offered different paths than you typed, so nothing was \
+                 sent: check the Octopii binary on that host"
             )));
         }
         Ok(found.into_iter().flatten().collect())
