@@ -48,7 +48,8 @@ pub(crate) struct Send {
     pub(crate) name: Option<String>,
     /// Allow --delete even if the source directory is empty, so that everything in the
     /// destination's copy is deleted. Over ssh, such a transfer is refused unless you pass --force.
-    /// A transfer that does not use ssh only prints a warning, and --force hides that warning
+    /// A transfer that does not use ssh deletes the files anyway, with a warning, and --force hides
+    /// that warning
     #[arg(long, help_heading = DIRECTORIES)]
     pub(crate) force: bool,
     /// Send to all members of a cluster. Select the cluster with --node
