@@ -224,7 +224,7 @@ fn the_advice_after_a_numbered_copy_updates_the_directory() {
     let _share = scene.0.start(&["share", "hosts/web1/logs", "--bind", &address]);
 
     scene.put("real/other", "");
-    std::os::unix::fs::symlink("real", scene.path("link")).unwrap();
+    symlink("real", scene.path("link")).unwrap();
 
     for (source, dir) in
         [("web1:logs", "mine"), ("web1:logs", "link"), (&format!("{address}:logs"), "below/mine")]
