@@ -168,8 +168,14 @@ impl Server {
     #[compile_once]
     pub async fn drain(&self, limit: Duration) -> usize {
         self.stop();
+        let answered = async {
+            if self.kind == StreamKind::Rpc {
+                self.endpoint.calls_arrived().await;
+            }
+            self.admission.idle().await;
+        };
         // The return value shows whether the time was sufficient.
-        let _ = self.endpoint.executor().timeout(limit, self.admission.idle()).await;
+        let _ = self.endpoint.executor().timeout(limit, answered).await;
         self.admission.active_calls()
     }
 

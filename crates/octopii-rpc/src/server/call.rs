@@ -45,6 +45,7 @@ pub(super) async fn serve(shared: Arc<ServerShared>, incoming: Incoming) {
     let mut deadline = Instant::now();
     // A written response may not have arrived yet. A shutdown waits for it too.
     let flushing = shared.admission.flushing();
+    recv.mark_arrived();
     // After the stop, nothing on this stream is admitted.
     let is_served = !shared.admission.is_stopped();
     if is_served && shared.kind == StreamKind::Rpc {

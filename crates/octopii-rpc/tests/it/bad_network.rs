@@ -19,6 +19,8 @@ pub(crate) struct Proxy {
     pub(crate) addr: SocketAddr,
     lost: Arc<AtomicUsize>,
     passed: Arc<AtomicUsize>,
+    /// The proxy drops datagrams of the client with more bytes than this.
+    pub(crate) longest: Arc<AtomicUsize>,
     tasks: [tokio::task::JoinHandle<()>; 2],
 }
 
@@ -50,14 +52,16 @@ impl Proxy {
                 is_lost
             }
         };
+        let longest = Arc::new(AtomicUsize::new(usize::MAX));
         let towards_server = {
+            let longest = Arc::clone(&longest);
             let (outside, inside, client, dice) =
                 (Arc::clone(&outside), Arc::clone(&inside), Arc::clone(&client), dice.clone());
             tokio::spawn(async move {
                 let mut buffer = vec![0; 65_535];
                 while let Ok((len, from)) = outside.recv_from(&mut buffer).await {
                     *client.lock().unwrap() = Some(from);
-                    if !dice() {
+                    if len <= longest.load(Ordering::Relaxed) && !dice() {
                         let (datagram, inside) = (buffer[..len].to_vec(), Arc::clone(&inside));
                         tokio::spawn(async move {
                             tokio::time::sleep(delay).await;
@@ -84,7 +88,7 @@ impl Proxy {
                 }
             }
         });
-        Self { addr, lost, passed, tasks: [towards_server, towards_client] }
+        Self { addr, lost, passed, longest, tasks: [towards_server, towards_client] }
     }
 }
 

@@ -1,12 +1,14 @@
 //! Shutdown: no new calls, and time for those in progress.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use octopii_rpc::{Advice, Client, Code, Context, ServerOptions};
+use octopii_rpc::{Advice, Client, ClientOptions, Code, Context, ServerOptions};
 use octopii_transport::StreamKind;
 use tokio::sync::Semaphore;
+use tokio::time::sleep;
 
 use crate::bad_network::Proxy;
 use crate::{SOON, pair, serve, until};
@@ -86,4 +88,39 @@ async fn responses_arrive_before_the_endpoint_closes() {
             assert_eq!(answer, vec![round; size]);
         }
     }
+}
+
+/// The end of a connection vouches only for the streams after the last served one. If a lost packet
+/// delays an earlier stream, that stream needs a refusal of its own.
+#[tokio::test]
+async fn an_overtaken_call_is_refused_before_the_endpoint_closes() {
+    let (a, b) = pair();
+    let server = serve(&b, ServerOptions::default(), |router| {
+        router.register_raw("work", |_: Context, _: Bytes| async {
+            sleep(Duration::from_millis(100)).await;
+            Ok(Bytes::new())
+        });
+    });
+    let options = ClientOptions { lanes: false, ..ClientOptions::default() };
+    let client = Client::with_options(&a, StreamKind::Rpc, options);
+    let proxy = Proxy::start(b.local_addr(), u64::MAX, Duration::from_millis(20)).await;
+    let call = |len| client.call_raw(proxy.addr, "work", vec![0; len].into(), SOON);
+    call(0).await.unwrap();
+
+    proxy.longest.store(500, Ordering::Relaxed);
+    let overtake_and_stop = async {
+        sleep(Duration::from_millis(10)).await;
+        call(0).await.unwrap();
+        assert_eq!(server.drain(SOON).await, 0);
+        b.close(SOON).await;
+    };
+    let heal = async {
+        sleep(Duration::from_secs(1)).await;
+        proxy.longest.store(usize::MAX, Ordering::Relaxed);
+    };
+    let (overtaken, (), ()) = tokio::join!(call(800), overtake_and_stop, heal);
+
+    // On a very slow machine, the path heals before the shutdown, and the call succeeds.
+    let code = overtaken.err().map(|status| status.code);
+    assert!(matches!(code, None | Some(Code::Unavailable)), "{code:?}");
 }

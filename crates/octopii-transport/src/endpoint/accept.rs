@@ -368,7 +368,10 @@ async fn serve_streams(shared: Arc<Shared>, connection: Connection) {
 
 async fn accept_streams(shared: &Arc<Shared>, connection: &Connection) {
     while let Ok(streams) = connection.quic().accept_bi().await {
-        let (send, recv) = connection.wrap(streams, None);
+        let (send, mut recv) = connection.wrap(streams, None);
+        if !shared.arriving_calls.is_closed() {
+            recv.arriving = Some(shared.arriving_calls.token());
+        }
         let incoming = Incoming { send, recv, connection: connection.clone() };
         // quinn's limit of open streams also bounds the number of these tasks.
         shared.executor.spawn(deliver(Arc::clone(shared), incoming));
@@ -379,7 +382,12 @@ async fn deliver(shared: Arc<Shared>, mut incoming: Incoming) {
     let mut first = [0];
     let reading =
         timeout(shared.options.limits.stream_header_timeout, incoming.recv.read_exact(&mut first));
-    let known = match reading.await {
+    let outcome = reading.await;
+    if first[0] != StreamKind::Rpc as u8 {
+        incoming.recv.mark_arrived();
+    }
+
+    let known = match outcome {
         // Boxed, so that the task of every other stream stays small.
         Ok(Ok(())) if first[0] >= FIRST_OWN_STREAM => {
             return Box::pin(serve_own(shared, first[0], incoming)).await;

@@ -1,6 +1,5 @@
 //! What calls need from an endpoint, so that few of them end with an unknown outcome.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use octopii_macros::compile_once;
@@ -16,7 +15,18 @@ impl Endpoint {
     /// that when their connection is closed.
     #[doc(hidden)]
     pub fn end_calls(&self) {
-        self.shared.has_ended_calls.store(true, Ordering::SeqCst);
+        self.shared.arriving_calls.close();
+    }
+
+    /// Waits until the server has all calls whose streams were accepted before
+    /// [`end_calls`](Self::end_calls). Cancel-safe.
+    ///
+    /// QUIC accepts streams in order, but a lost packet or a slow task lets a later stream reach
+    /// the server first. The end of the connection says nothing about the overtaken stream, so the
+    /// server has to refuse it.
+    #[doc(hidden)]
+    pub async fn calls_arrived(&self) {
+        self.shared.arriving_calls.wait().await;
     }
 
     /// Waits until the peer of a connection [in doubt](Connection::is_in_doubt) answers there, or

@@ -25,6 +25,7 @@ use std::time::Duration;
 use octopii_macros::compile_once;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use self::accept::accept_connections;
 use self::acceptor::Dispatch;
@@ -155,7 +156,7 @@ impl Endpoint {
             bulk,
             monitor,
             closing: OnceLock::new(),
-            has_ended_calls: false.into(),
+            arriving_calls: TaskTracker::new(),
             ended: CancellationToken::new(),
             closed: tokio::sync::OnceCell::new(),
             node_id: identity.node_id(),

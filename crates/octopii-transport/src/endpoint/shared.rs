@@ -9,6 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use super::acceptor::Dispatch;
 use super::credentials::Credentials;
@@ -42,8 +43,9 @@ pub(crate) struct Shared {
     /// Cancelled when the endpoint begins to close, or its runtime ends.
     pub(super) ended: CancellationToken,
     pub(super) closed: tokio::sync::OnceCell<()>,
-    /// Whether the server of the application starts no more calls.
-    pub(super) has_ended_calls: AtomicBool,
+    /// Incoming streams that may be calls, until the server of the application has them. Closed
+    /// when that server starts no more calls.
+    pub(super) arriving_calls: TaskTracker,
     pub(super) node_id: NodeId,
     pub(super) cluster: ClusterId,
     pub(super) join_server: Option<JoinServer>,
@@ -116,7 +118,7 @@ impl Shared {
         if connection.is_closed() {
             return;
         }
-        if !self.has_ended_calls.load(Ordering::SeqCst) {
+        if !self.arriving_calls.is_closed() {
             return connection.close(reason);
         }
         let first_unserved = connection.state().first_unserved.load(Ordering::SeqCst);

@@ -4,6 +4,7 @@ use std::pin::pin;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use tokio::io::AsyncReadExt;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::detours::{DetourReader, Detours, Read};
 use super::{StreamError, read_error};
@@ -26,6 +27,8 @@ pub struct RecvStream {
     inner: quinn::RecvStream,
     account: Option<RecvAccount>,
     _in_use: Option<InUse>,
+    // Makes `Endpoint::calls_arrived` wait for this stream.
+    pub(crate) arriving: Option<TaskTrackerToken>,
     // Number of bytes read from QUIC.
     offset: u64,
     detours: DetourReader,
@@ -43,6 +46,7 @@ impl RecvStream {
             ready: Bytes::new(),
             partial: BytesMut::new(),
             _in_use: None,
+            arriving: None,
             offset: 0,
             detours: DetourReader::default(),
         }
@@ -56,6 +60,13 @@ impl RecvStream {
     /// Returns the number of streams that the same side has opened before this one.
     pub(crate) fn index(&self) -> u64 {
         self.inner.id().index()
+    }
+
+    /// Ends the wait of [`Endpoint::calls_arrived`](crate::Endpoint::calls_arrived) for this
+    /// stream.
+    #[doc(hidden)]
+    pub fn mark_arrived(&mut self) {
+        self.arriving = None;
     }
 
     /// Reports to the peer how far this side has read. The counterpart of

@@ -39,9 +39,22 @@ async fn a_killed_worker_is_noticed_at_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rolling_restart_leaves_no_call_in_doubt() {
+    restart_under_load(true).await;
+}
+
+/// Large calls have streams of their own, and so do all calls on a path with packet loss.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rolling_restart_leaves_no_call_on_its_own_stream_in_doubt() {
+    restart_under_load(false).await;
+}
+
+async fn restart_under_load(has_lanes: bool) {
     let runtime = OctopiiRuntime::new(2);
     let configs = testing::configs(2);
-    let caller = serve(&configs[0], Router::new(), &OctopiiRuntime::new(2)).await;
+    let mut settings = octopii::Settings::default();
+    settings.client.lanes = has_lanes;
+    let builder = OctopiiNode::builder(alone(&configs[0])).settings(settings);
+    let caller = builder.start(&OctopiiRuntime::new(2)).await.unwrap();
     let mut doubts = Vec::new();
     for _ in 0..10 {
         if !doubts.is_empty() {
