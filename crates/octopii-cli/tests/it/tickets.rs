@@ -243,6 +243,61 @@ fn a_killed_receiver_continues_with_the_same_ticket() {
     assert!(!to.path().join("large (1)").exists());
 }
 
+/// Kills a receiver that has finished `photos` and begun `file`.
+fn interrupt_after_the_directory(from: &Home, to: &Home) -> Issuer {
+    let args = ["send", "photos", "file", "--keep", "--no-compress", "--limit-rate", "500k"];
+    let issuer = Issuer::start(from, &args);
+    let mut receiving = to.command(&["recv", issuer.text()]).stdout(Stdio::null()).spawn().unwrap();
+    let has_partial_file = || {
+        let mut entries = std::fs::read_dir(to.path()).unwrap().flatten();
+        entries.any(|entry| entry.path().extension().is_some_and(|e| e == "part"))
+    };
+    let begun = std::time::Instant::now();
+    while !has_partial_file() {
+        assert!(begun.elapsed().as_secs() < 60, "the file has not begun");
+        assert!(receiving.try_wait().unwrap().is_none(), "the receiver was not interrupted");
+        std::thread::sleep(std::time::Duration::from_millis(10));
+    }
+    receiving.kill().unwrap();
+    receiving.wait().unwrap();
+    issuer
+}
+
+#[test]
+fn a_restarted_receiver_neither_refuses_nor_changes_its_own_directory() {
+    let (from, to) = (sender(), Home::new());
+    let issuer = interrupt_after_the_directory(&from, &to);
+    let photo = to.path().join("photos/a.jpg");
+    std::fs::write(&photo, b"retouched").unwrap();
+
+    succeeded(&to.run(&["recv", "--existing", "refuse", issuer.text()]));
+
+    assert_eq!(std::fs::read(photo).unwrap(), b"retouched");
+    assert_eq!(std::fs::read(to.path().join("file")).unwrap(), vec![7; 3_000_000]);
+}
+
+#[test]
+fn a_restarted_receiver_does_not_take_another_directory_for_its_copy() {
+    let (from, to) = (sender(), Home::new());
+    let issuer = interrupt_after_the_directory(&from, &to);
+    std::fs::create_dir_all(to.path().join("elsewhere/photos/mine")).unwrap();
+
+    let received = to.run(&["recv", "-q", "--existing", "refuse", "elsewhere", issuer.text()]);
+
+    failed(&received, 1, "1 transfer failed");
+}
+
+#[test]
+fn a_restarted_receiver_gets_a_directory_that_it_has_lost() {
+    let (from, to) = (sender(), Home::new());
+    let issuer = interrupt_after_the_directory(&from, &to);
+    std::fs::remove_dir_all(to.path().join("photos")).unwrap();
+
+    succeeded(&to.run(&["recv", "--existing", "refuse", issuer.text()]));
+
+    has_received(&to);
+}
+
 /// Connects two network namespaces by a virtual cable, and runs the printed commands. The kernel
 /// removes the namespaces with their last process.
 const TWO_MACHINES: &str = r#"

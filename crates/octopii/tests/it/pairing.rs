@@ -173,6 +173,30 @@ fn interrupt_and_continue_as(user: &str) {
 }
 
 #[test]
+fn a_process_that_reconnects_gets_only_the_unfinished_items() {
+    let users = Users::new();
+    users.runtime.block_on(async {
+        let reusable = PairingOptions { reusable: true, ..users.options("issuer") };
+        let issuer = Pairing::issue(&users.runtime, TicketUse::Receive, reusable).await.unwrap();
+        let holder = users.join("holder", issuer.ticket()).await.unwrap();
+        let calls = AtomicU32::new(0);
+
+        let sending = issuer.send(&[(), ()], async |peer: Peer, (): &()| {
+            let call = calls.fetch_add(1, Ordering::Relaxed);
+            if call == 1 {
+                peer.disconnect();
+                return Err("lost");
+            }
+            Ok(call)
+        });
+        let (sent, received) = tokio::join!(sending, holder.receive());
+
+        assert_eq!(sent.unwrap(), [Ok(0), Ok(2)]);
+        assert_eq!(received.unwrap(), 0);
+    });
+}
+
+#[test]
 fn refused_tickets_have_their_own_errors() {
     let users = Users::new();
     users.runtime.block_on(async {

@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use octopii::TransferError;
-use octopii::transfer::{Digest, Receipt, Source, SourceError};
+use octopii::transfer::{Digest, Receipt, Source, SourceError, TransferId};
 use tokio::time::Instant;
 
 use crate::delivery::printer::{self, Printer};
@@ -21,6 +21,8 @@ pub(super) const STOPPED: &str = "stopped before every peer had the file; send i
 pub(super) struct ItemResult {
     /// Digest of the file, if a peer has received it.
     pub(super) digest: Option<Digest>,
+    /// Id of the transfer of the directory, for the first peer that has received it.
+    pub(super) directory_transfer: Option<TransferId>,
     /// Whether every peer keeps what it has under this name.
     pub(super) is_skipped: bool,
     /// Whether a dry run has found the file at every peer.
@@ -137,7 +139,12 @@ pub(super) async fn send(
             reports.iter().flat_map(|(_, report)| report.as_deref()),
             options.strict(),
         );
-        return Ok(ItemResult { failure: result.failure.or(entries.err()), ..result });
+        let first = reports.iter().find_map(|(_, report)| report.as_deref().ok());
+        return Ok(ItemResult {
+            directory_transfer: first.map(|report| report.id),
+            failure: result.failure.or(entries.err()),
+            ..result
+        });
     }
     Ok(print_file(&printer, &peers, &bars, &results, quorum))
 }

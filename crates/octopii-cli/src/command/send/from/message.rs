@@ -126,6 +126,7 @@ impl From<Finished> for ItemResult {
         // The summary counts each source once.
         let is_good = finished.fault.is_none();
         Self {
+            directory_transfer: None,
             digest: finished.digest.map(Digest),
             is_skipped: finished.is_skipped && is_good,
             is_unchanged: finished.is_unchanged && is_good && !finished.is_skipped,
