@@ -285,6 +285,25 @@ fn a_restarted_receiver_does_not_take_another_directory_for_its_copy() {
     let received = to.run(&["recv", "-q", "--existing", "refuse", "elsewhere", issuer.text()]);
 
     failed(&received, 1, "1 transfer failed");
+    assert!(to.path().join("elsewhere/file").exists());
+    assert!(!to.path().join("elsewhere/photos/a.jpg").exists());
+}
+
+#[test]
+fn a_receiver_resumes_after_a_late_failure_and_after_another_machine() {
+    let (from, to) = (sender(), Home::new());
+    let issuer = Issuer::start(&from, &["send", "photos", "file", "--keep"]);
+    let receive = |home: &Home| home.run(&["recv", "-q", "--existing", "refuse", issuer.text()]);
+    std::fs::write(to.path().join("file"), b"in the way").unwrap();
+    failed(&receive(&to), 1, "1 transfer failed");
+    succeeded(&receive(&Home::new()));
+
+    std::fs::remove_file(to.path().join("file")).unwrap();
+    succeeded(&receive(&to));
+    has_received(&to);
+
+    // Nothing is left to resume, so the policy applies again.
+    failed(&receive(&to), 1, "1 transfer failed");
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! `octopii send` to the other side of a ticket.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::pin::pin;
 
@@ -37,8 +37,12 @@ pub(super) async fn send(
             );
             return Err(ItemResult::failed(failure));
         }
-        if finished.refuses_own_copy(&peer, item).boxed_local().await {
-            return Ok(ItemResult { is_skipped: true, ..ItemResult::default() });
+        if let Some(id) = finished.refused_copy(&peer, item).boxed_local().await {
+            return Ok(ItemResult {
+                is_skipped: true,
+                directory_transfer: Some(id),
+                ..ItemResult::default()
+            });
         }
 
         let peers = vec![(peer.addr().to_string(), peer.addr().into())];
@@ -70,13 +74,20 @@ pub(super) async fn send(
         if !serves_many {
             return outcome;
         }
-        finished.clear();
-        has_served |= outcome.is_ok();
-        outcome.unwrap_or_else(|failure| output.failure(&failure));
+        match outcome {
+            Ok(()) => {
+                has_served = true;
+                finished.forget(&results);
+            }
+            Err(failure) => output.failure(&failure),
+        }
     }
 }
 
-/// The successful transfers of each directory since a machine last got to the end of the sources.
+/// Maximum number of remembered transfers of one directory. Each can cost a receiver a dry run.
+const MAX_REMEMBERED: usize = 64;
+
+/// The successful transfers of each directory, newest first, to machines that lack other sources.
 ///
 /// With `--keep`, a restarted receiver is offered all sources again, because the sender cannot tell
 /// it from another machine. With `--existing refuse`, it would then fail on its own copy.
@@ -85,35 +96,42 @@ struct FinishedDirectories(RefCell<BTreeMap<PathBuf, Vec<TransferId>>>);
 
 impl FinishedDirectories {
     fn record(&self, item: &Item, result: &ItemResult) {
-        if let Some(id) = result.directory_transfer {
-            self.0.borrow_mut().entry(item.path.clone()).or_default().push(id);
-        }
+        let Some(id) = result.directory_transfer else { return };
+        let mut directories = self.0.borrow_mut();
+        let ids = directories.entry(item.path.clone()).or_default();
+        ids.insert(0, id);
+        ids.truncate(MAX_REMEMBERED);
     }
 
-    fn clear(&self) {
-        self.0.borrow_mut().clear();
+    /// Forgets the transfers to a machine that has everything. Its next run is a new copy.
+    fn forget(&self, results: &[ItemResult]) {
+        let served: BTreeSet<_> = results.iter().filter_map(|it| it.directory_transfer).collect();
+        self.0.borrow_mut().retain(|_, ids| {
+            ids.retain(|id| !served.contains(id));
+            !ids.is_empty()
+        });
     }
 
-    /// Returns whether the peer refuses the item because of a copy from one of these transfers. A
+    /// Returns the transfer whose copy makes the peer refuse the item, if it is one of these. A
     /// receiver admits a repetition of the transfer that made its copy, even if it refuses others.
     ///
-    /// After any other error, returns `false`, so that the real transfer meets and reports it.
-    async fn refuses_own_copy(&self, peer: &Peer, item: &Item) -> bool {
-        let Some(ids) = self.0.borrow().get(&item.path).cloned() else { return false };
+    /// After any other error, returns `None`, so that the real transfer meets and reports it.
+    async fn refused_copy(&self, peer: &Peer, item: &Item) -> Option<TransferId> {
+        let ids = self.0.borrow().get(&item.path).cloned()?;
         let is_refused = matches!(
             offer(peer, item, TransferId::random()).await,
             Err(TransferError::Refused { refusal, .. }) if refusal.code == FailureCode::Exists
         );
         if !is_refused {
-            return false;
+            return None;
         }
 
         for id in ids {
             if offer(peer, item, id).await.is_ok() {
-                return true;
+                return Some(id);
             }
         }
-        false
+        None
     }
 }
 
