@@ -118,20 +118,25 @@ impl FinishedDirectories {
     /// After any other error, returns `None`, so that the real transfer meets and reports it.
     async fn refused_copy(&self, peer: &Peer, item: &Item) -> Option<TransferId> {
         let ids = self.0.borrow().get(&item.path).cloned()?;
-        let is_refused = matches!(
-            offer(peer, item, TransferId::random()).await,
-            Err(TransferError::Refused { refusal, .. }) if refusal.code == FailureCode::Exists
-        );
-        if !is_refused {
+        if !is_name_taken(peer, item).await {
             return None;
         }
 
         for id in ids {
             if offer(peer, item, id).await.is_ok() {
-                return Some(id);
+                // Every id is admitted if a user has moved the other directory away meanwhile.
+                return is_name_taken(peer, item).await.then_some(id);
             }
         }
         None
+    }
+}
+
+/// Returns whether the peer refuses a new transfer of the directory because its name exists.
+async fn is_name_taken(peer: &Peer, item: &Item) -> bool {
+    match offer(peer, item, TransferId::random()).await {
+        Err(TransferError::Refused { refusal, .. }) => refusal.code == FailureCode::Exists,
+        Ok(()) | Err(_) => false,
     }
 }
 
