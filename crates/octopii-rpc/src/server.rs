@@ -174,7 +174,7 @@ impl Server {
             }
             self.admission.idle().await;
         };
-        // The return value shows whether the time was sufficient.
+        // After a timeout, the result counts running calls, but not those that have yet to arrive.
         let _ = self.endpoint.executor().timeout(limit, answered).await;
         self.admission.active_calls()
     }
