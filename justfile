@@ -1,5 +1,11 @@
 # Everyday commands; `just` lists them.
 
+# `just full` runs every other recipe as a suite, without arguments. Suites cover `ci`, `dist`, `dist-check` and `fuzz`.
+not_suites := "default full ci dist dist-check fuzz test-costs reference picture bench*"
+
+# The suites keep their packages apart from those of `just dist`.
+test_packages := '"${CARGO_TARGET_DIR:-target}/test-packages"'
+
 # With a TMPDIR, .cargo/runner keeps the files of the tests out of memory.
 on_disk := 'TMPDIR="${TMPDIR:-/var/tmp}"'
 
@@ -16,6 +22,18 @@ default:
 ci:
     bash .ci/run
 
+# Run every suite or the named ones, or continue an interrupted run. Takes hours, and most suites need root: `just full ssh soak`
+full *args:
+    @exec tests/full/run {{args}}
+
+# Test the runner of `just full` with fake suites
+full-selftest:
+    tests/full/selftest
+
+# Check the workflows for GitHub
+workflows: (_has "actionlint")
+    dist/check workflows
+
 # Check format, lints and documentation
 check:
     cargo fmt --all --check
@@ -26,7 +44,15 @@ check:
 test:
     cargo test
 
-# Run the tests with all their seeds, and with their files on the disk
+# List the tests that take the most processor time
+test-costs *args:
+    tests/costs {{args}}
+
+# Run the tests as an ordinary user, without procps and with a /dev/shm of 64 MiB. Start it as root
+minimal *args:
+    tests/platforms/minimal {{args}}
+
+# Run the tests with their long sweeps and all their seeds, and with their files on the disk
 soak *args:
     OCTOPII_SOAK=1 {{on_disk}} cargo test {{args}}
 
@@ -42,12 +68,24 @@ dist:
 dist-check *parts:
     dist/check {{parts}}
 
+# Build the packages for this processor, and install and use each one, as root
+packages: _root (_has "systemd-analyze") _test-packages
+    DIST_OUT={{test_packages}} dist/check
+
+# Package the crates, and install the command and use the library from the last commit, as root
+source-installs: _root _test-packages
+    DIST_OUT={{test_packages}} dist/check git git-locked library crates
+
+_test-packages: (_needs "ip" "iproute2") (_has "dpkg-deb")
+    rm -rf {{test_packages}}
+    DIST_NATIVE_ONLY=1 DIST_OUT={{test_packages}} dist/build
+
 # Check the API, flags, routes, upgrades and transfers against the releases: `just compat ed3d945 cluster`
 compat *releases_and_parts:
     tests/compat/run {{releases_and_parts}}
 
 # Send, resume, replace and delete on each file system that can be mounted, as root: `just file-systems xfs`
-file-systems *names:
+file-systems *names: _root
     tests/files/file-systems {{names}}
 
 # Run the tests of files, transfers and watches with the file layer of macOS, on Linux
@@ -55,7 +93,7 @@ posix:
     tests/platforms/posix
 
 # Build the packages, and test those for aarch64 under qemu-user, as root. Installs its tools: `just aarch64 ssh::`
-aarch64 *args:
+aarch64 *args: _root
     tests/platforms/aarch64 {{args}}
 
 # Check the command for aarch64-apple-darwin. Installs its tools below the target directory (needs micromamba)
@@ -63,12 +101,12 @@ darwin *args:
     tests/platforms/darwin {{args}}
 
 # Test with a real sshd in namespaces, as root: `just ssh jump_host`
-ssh *cases:
+ssh *cases: _root
     cargo build -p octopii-cli
     bash tests/files/ssh "${CARGO_TARGET_DIR:-target}/debug/octopii" {{cases}}
 
 # Test bulk connections while TCP is dropped, cut and stalled, and clones on XFS, as root: `just bulk stalled`
-bulk *cases: (_needs "nft" "nftables") (_needs "ip" "iproute2") (_needs "mkfs.xfs" "xfsprogs") (_needs "python3" "python3")
+bulk *cases: _root (_needs "nft" "nftables") (_needs "ip" "iproute2") (_needs "mkfs.xfs" "xfsprogs") (_needs "python3" "python3")
     cargo build --release -p octopii-cli
     tests/files/bulk "${CARGO_TARGET_DIR:-target}/release/octopii" {{cases}}
 
@@ -87,9 +125,10 @@ proxies: (_needs "python3" "python3") (_needs "curl" "curl")
     cargo build -p octopii-cli
     tests/http/proxies "${CARGO_TARGET_DIR:-target}/debug/octopii"
 
-# Follow docs/operations/cluster.md on three machines in namespaces, with the package of `just dist`, as root
-cluster package="target/packages/octopii_*_$(dpkg --print-architecture).deb": (_needs "debootstrap" "debootstrap") (_needs "systemd-nspawn" "systemd-container") (_needs "ip" "iproute2") (_needs "pgrep" "procps")
-    tests/cluster/install {{package}}
+# Follow docs/operations/cluster.md on three machines in namespaces, as root. Builds a Debian package unless you name one
+cluster package="": _root (_needs "debootstrap" "debootstrap") (_needs "systemd-nspawn" "systemd-container") (_needs "ip" "iproute2") (_needs "pgrep" "procps")
+    [ -n "{{package}}" ] || just _test-packages
+    tests/cluster/install {{ if package == "" { test_packages + "/*.deb" } else { package } }}
 
 # Check the Python package, and run the manual's examples for curl and Python while a leader is killed, and the contract of all clients
 http:
@@ -97,7 +136,7 @@ http:
     bash tests/http/clients "${CARGO_TARGET_DIR:-target}/debug/octopii"
 
 # Run the contract of all clients while nftables drops UDP, as root
-without-udp: (_needs "nft" "nftables") (_needs "ip" "iproute2")
+without-udp: _root (_needs "nft" "nftables") (_needs "ip" "iproute2")
     cargo build -p octopii-cli --bins --examples
     WITHOUT_UDP=1 bash tests/http/clients "${CARGO_TARGET_DIR:-target}/debug/octopii"
 
@@ -123,9 +162,8 @@ repeat *args: (_needs "python3" "python3")
     tests/repeat {{args}}
 
 # Cut the power of a real ext4 under the log and the store, as root: `just power-cuts 30`
-power-cuts cuts="15": (_needs "mkfs.ext4" "e2fsprogs") (_needs "strace" "strace")
-    if [ "$(id -u)" = 0 ]; then in_namespace="unshare --mount"; fi; \
-    OCTOPII_CUTS={{cuts}} {{on_disk}} ${in_namespace-} cargo test -p octopii-wal -p octopii-raft --tests -- --ignored --nocapture --test-threads 1 power:: power_cuts::
+power-cuts cuts="15": _root (_needs "mkfs.ext4" "e2fsprogs") (_needs "strace" "strace")
+    OCTOPII_CUTS={{cuts}} {{on_disk}} unshare --mount cargo test -p octopii-wal -p octopii-raft --tests -- --ignored --nocapture --test-threads 1 power:: power_cuts::
 
 # Fail the log's system calls one at a time
 strace-faults: (_needs "strace" "strace")
@@ -140,12 +178,12 @@ kills times="20" mib="1024":
     OCTOPII_KILLS={{times}} OCTOPII_KILL_MIB={{mib}} {{on_disk}} cargo test --release -p octopii-cli --test it -- --nocapture --test-threads 1 interrupted::after
 
 # Publish releases while processes are killed, frozen, cut off, damaged and replaced, as root: `just release-rounds 50 --seed 1`
-release-rounds *args: (_needs "python3" "python3") (_needs "ip" "iproute2")
+release-rounds *args: _root (_needs "python3" "python3") (_needs "ip" "iproute2")
     cargo build --release -p octopii-cli
     tests/cluster/release-rounds "${CARGO_TARGET_DIR:-target}/release/octopii" {{args}}
 
 # Roll good and broken versions out to eight web servers behind HAProxy, under constant requests, as root
-web-fleet: (_needs "sshd" "openssh-server") (_needs "python3" "python3") (_needs "ip" "iproute2") (_needs "haproxy" "haproxy")
+web-fleet: _root (_needs "sshd" "openssh-server") (_needs "python3" "python3") (_needs "ip" "iproute2") (_needs "haproxy" "haproxy")
     cargo build -p octopii-cli
     tests/cluster/web-fleet "${CARGO_TARGET_DIR:-target}/debug/octopii"
 
@@ -156,15 +194,20 @@ transfer-syscalls: (_needs "strace" "strace")
 # Deploy a Python environment, /usr/share/doc and a clone with `-a --delete`, and compare them with rsync
 real-trees: (_needs "rsync" "rsync") (_needs "setfacl" "acl") (_needs "setfattr" "attr") (_needs "python3" "python3-venv")
     cargo build -p octopii-cli
-    tests/files/real-trees target/debug/octopii
+    tests/files/real-trees "${CARGO_TARGET_DIR:-target}/debug/octopii"
 
 # Compare `octopii rsync` with rsync on random trees and options, as root: `just rsync-compare 17 --verbose`
-rsync-compare *seeds="0..2000": (_needs "rsync" "rsync")
+rsync-compare *seeds="0..2000": _root (_needs "rsync" "rsync")
     cargo build -p octopii-cli
-    tests/rsync/compare target/debug/octopii {{seeds}}
+    tests/rsync/compare "${CARGO_TARGET_DIR:-target}/debug/octopii" {{seeds}}
+
+# Run `octopii rsync` on small, read-only and hanging disks, in a chroot and under fakeroot, as root
+rsync-surroundings *cases: _root (_needs "ip" "iproute2") (_needs "mkfs.ext4" "e2fsprogs")
+    cargo build -p octopii-cli
+    tests/rsync/surroundings "${CARGO_TARGET_DIR:-target}/debug/octopii" {{cases}}
 
 # Run unchanged Ansible and three backup tools through a link named rsync, as root. Installs two of them below the target directory
-rsync-tools: (_needs "rsnapshot" "rsnapshot") (_needs "backintime" "backintime-common") (_needs "setfacl" "acl") (_needs "sshd" "openssh-server") (_needs "sudo" "sudo") (_needs "ip" "iproute2") (_needs "python3" "python3-venv")
+rsync-tools: _root (_needs "rsnapshot" "rsnapshot") (_needs "backintime" "backintime-common") (_needs "setfacl" "acl") (_needs "sshd" "openssh-server") (_needs "sudo" "sudo") (_needs "ip" "iproute2") (_needs "python3" "python3-venv")
     cargo build -p octopii-cli
     tests/rsync/tools "${CARGO_TARGET_DIR:-target}/debug/octopii"
     tests/rsync/backups "${CARGO_TARGET_DIR:-target}/debug/octopii"
@@ -173,13 +216,34 @@ rsync-tools: (_needs "rsnapshot" "rsnapshot") (_needs "backintime" "backintime-c
 fuzz target="wal" seconds="600":
     tests/fuzz/run {{target}} {{seconds}}
 
-# Remove one rule at a time, and check that its test fails: `just mutants transfer`
-mutants group="wal" *patches:
-    tests/mutants/run {{group}} {{patches}}
+# Fuzz every target: `just fuzz-all 600` for 600 seconds each
+fuzz-all seconds="60": (_needs "c++" "g++")
+    #!/bin/sh
+    status=0
+    for seeds in tests/fuzz/targets/*_seeds.rs; do
+        target=$(basename "$seeds" _seeds.rs)
+        if ! tests/fuzz/run "$target" {{seconds}}; then
+            echo "FAILED: $target"
+            status=1
+        fi
+    done
+    exit $status
+
+# Remove one rule at a time, and check that its test fails. For one group: `just mutants transfer`
+mutants *group_and_patches:
+    tests/mutants/run {{group_and_patches}}
+
+# These three skip a recipe that the machine cannot run, as tests/README.md describes.
+_root:
+    @[ "$(id -u)" = 0 ] || { echo "SKIPPED: needs root"; exit 77; }
+    @unshare --mount --net --pid --fork true || { echo "SKIPPED: needs the permission to create namespaces"; exit 77; }
+
+_has command:
+    @command -v {{command}} >/dev/null || { echo "SKIPPED: needs {{command}}"; exit 77; }
 
 _needs command package:
     @command -v {{command}} >/dev/null || apt-get install -y {{package}} \
-        || { echo "install {{package}}, for {{command}}"; exit 1; }
+        || { echo "SKIPPED: needs {{command}}, of the package {{package}}"; exit 77; }
 
 # Run the benchmarks of docs/reference/benchmarks.md: `just bench --help`
 bench *args:
@@ -232,5 +296,5 @@ picture:
     docs/images/draw-demo target/release/octopii
 
 # Check licences, sources and the direction of dependencies (needs cargo-deny)
-deny:
+deny: (_has "cargo-deny")
     cargo deny check
