@@ -19,12 +19,14 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
-      - run: bash .ci/run
-      - name: Tests with a real sshd, which need root
-        run: sudo bash tests/files/ssh target/debug/octopii
-      - name: Rust tests that need root
-        run: sudo -E env PATH="$PATH" CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false tests/platforms/system
+      - run: .github/scripts/prepare ci
+      - run: .github/scripts/as-root bash .ci/run --no-skips
+      - name: Run the tests as an ordinary user
+        run: .github/scripts/as-root tests/platforms/minimal
+        env:
+          # As in .ci/run, so that nothing is compiled again.
+          CARGO_INCREMENTAL: "0"
+          CARGO_PROFILE_DEV_DEBUG: "false"
 
   oldest-rust:
     runs-on: ubuntu-24.04
