@@ -10,11 +10,11 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use octopii::{Config, IdentitySource, OctopiiNode, OctopiiRuntime, Settings};
+use octopii_testkit::{Machine, Options, Outcome, Scenario};
 use octopii_transport::{ClusterAuthority, DatagramSocket, Identity};
 use tokio::time::{Instant, sleep};
 
 use crate::member::{self, NODES, PORT};
-use crate::simulator::{Machine, Options, Outcome, Scenario};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 const JUMBO: u16 = 8_952;

@@ -4,11 +4,10 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
+use octopii_testkit::{Operation, SimDisk, Trace};
 use octopii_vfs::{
     OpenMode, Vfs, create_dir_all_durable, create_file_durable, read_file, write_file_durable,
 };
-
-use crate::simulator::{Operation, SimDisk, Trace};
 
 fn names(vfs: &dyn Vfs, dir: &str) -> BTreeSet<String> {
     let entries = vfs.read_dir(Path::new(dir)).unwrap();

@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use octopii_testkit::{Machine, Options, Outcome, PacketFaults, Scenario, Uplink};
 use octopii_transfer::{
     ChunkSource, Destination, Offer, ReceivePolicy, ReceivedChunk, Refusal, SendOptions, Transfer,
     TransferOptions,
@@ -11,8 +12,6 @@ use octopii_transport::{
     ClusterAuthority, Congestion, Endpoint, EndpointOptions, Identity, StreamKind,
 };
 use tokio::time::{Instant, sleep};
-
-use crate::simulator::{Machine, Options, Outcome, PacketFaults, Scenario, Uplink};
 
 const PORT: u16 = 7000;
 const MIB: u64 = 1 << 20;

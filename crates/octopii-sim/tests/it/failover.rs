@@ -9,13 +9,13 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use octopii::{Client, Config, IdentitySource, OctopiiNode, OctopiiRuntime, Settings};
+use octopii_testkit::{Machine, Options, Outcome, PacketFaults, Scenario};
 use octopii_transport::{
     ClusterAuthority, DatagramSocket, Endpoint, EndpointOptions, Identity, PeerRole,
 };
 use tokio::time::{Instant, sleep};
 
 use crate::member::{self, NODES, PORT};
-use crate::simulator::{Machine, Options, Outcome, PacketFaults, Scenario};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 

@@ -3,8 +3,7 @@
 
 use octopii::identity::ClusterAuthority;
 use octopii::{Config, IdentitySource, OctopiiNode, OctopiiRuntime, StartError};
-
-use crate::simulator::SimDisk;
+use octopii_testkit::SimDisk;
 
 #[test]
 fn power_cut_during_the_first_start_is_recovered() {

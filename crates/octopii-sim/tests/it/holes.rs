@@ -6,11 +6,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use octopii_testkit::{Operation, SimDisk};
 use octopii_transfer::{ChunkSource, InboxPolicy, Receipt, SendOptions, Transfer, TransferOptions};
 use octopii_transport::{ClusterAuthority, Endpoint, EndpointOptions, Executor};
 use octopii_vfs::{FileHandle, FileLayer, OpenMode, RealVfs, Vfs, VfsFile, VfsLayer, read_file};
-
-use crate::simulator::{Operation, SimDisk};
 
 const INBOX: &str = "/inbox";
 const MIB: usize = 1 << 20;

@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_raft::{AnyStateMachine, Consensus, KvCommand, KvStore, RaftConfig};
+use octopii_testkit::{Machine, Options, Outcome, Scenario};
 use octopii_transport::{ClusterAuthority, Identity, Profile};
 
 use crate::member::{self, NODES};
-use crate::simulator::{Machine, Options, Outcome, Scenario};
 
 const NEVER: Duration = Duration::from_secs(3600);
 
@@ -94,7 +94,7 @@ fn member_is_reached_soon_after_a_partition() {
 fn member_catches_up_over_a_slow_link() {
     let mut options = apart(2);
     options.packet_faults.uplink =
-        Some(crate::simulator::Uplink { rate: 300_000, queue: 10_000, rival: None });
+        Some(octopii_testkit::Uplink { rate: 300_000, queue: 10_000, rival: None });
     assert!(catch_up_time(15, options) > RaftConfig::default().append_timeout);
 }
 

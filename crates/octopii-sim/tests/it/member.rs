@@ -8,11 +8,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use octopii_raft::{AnyStateMachine, Consensus, ConsensusOptions, RaftConfig};
+use octopii_testkit::Machine;
 use octopii_transfer::{Transfer, TransferOptions};
 use octopii_transport::{Endpoint, EndpointOptions, Identity, NodeId};
 use octopii_wal::{CommitDelay, Committer, WriteAheadLog};
-
-use crate::simulator::Machine;
 
 pub(crate) const PORT: u16 = 7000;
 

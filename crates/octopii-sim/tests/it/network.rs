@@ -10,9 +10,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
+use octopii_testkit::{Machine, Options, PacketFaults, Scenario};
 use octopii_transport::DatagramSocket;
-
-use crate::simulator::{Machine, Options, PacketFaults, Scenario};
 
 const PORT: u16 = 9;
 

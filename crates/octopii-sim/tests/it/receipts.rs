@@ -4,11 +4,10 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use octopii_testkit::{Machine, Options, Outcome, PacketFaults, Scenario};
 use octopii_transfer::{Transfer, TransferOptions, TreeInbox, TreeOptions};
 use octopii_transport::{ClusterAuthority, Endpoint, EndpointOptions, Identity};
 use octopii_vfs::{OpenMode, create_dir_all_durable};
-
-use crate::simulator::{Machine, Options, Outcome, PacketFaults, Scenario};
 
 const PORT: u16 = 7000;
 const SIZE: usize = (1 << 20) + 1;

@@ -7,17 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Command, Stdio};
 use std::thread;
 
+use octopii_testkit::seeds::{self, VARIABLE as SEEDS};
+
 use crate::scenarios;
 
 /// Environment variable with the run for this process: `scenario seed`.
 const RUN: &str = "OCTOPII_SIM_RUN";
-
-/// Environment variable with the seeds to run instead of the default ones: `5`, `1,2,3` or
-/// `0..100`.
-const SEEDS: &str = "OCTOPII_SEEDS";
-
-/// Environment variable that makes [`soak`] run all seeds.
-const SOAK: &str = "OCTOPII_SOAK";
 
 /// Environment variable with a file path. Each run writes its last events there, with the process
 /// id appended.
@@ -59,11 +54,11 @@ pub(crate) fn run(scenario: &str, seed: u64) -> Run {
 /// The seeds in `kept` always run: they have found a fault, or they catch a mutant that the first
 /// fifth misses.
 pub(crate) fn soak(scenario: &str, count: u64, kept: &[u64]) {
-    let count = if std::env::var_os(SOAK).is_some() { count } else { count.div_ceil(5) };
+    let count = if seeds::is_soak() { count } else { count.div_ceil(5) };
     let mut chosen: BTreeSet<u64> = (0..count).collect();
     chosen.extend(kept);
     let cores = thread::available_parallelism().map_or(1, usize::from);
-    for together in seeds(chosen).chunks(cores) {
+    for together in seeds::requested_or(chosen).chunks(cores) {
         thread::scope(|scope| {
             for &seed in together {
                 scope.spawn(move || run(scenario, seed));
@@ -72,24 +67,11 @@ pub(crate) fn soak(scenario: &str, count: u64, kept: &[u64]) {
     }
 }
 
-/// Returns the seeds from the environment, or `default`.
-pub(crate) fn seeds(default: impl IntoIterator<Item = u64>) -> Vec<u64> {
-    let Ok(text) = std::env::var(SEEDS) else {
-        return default.into_iter().collect();
-    };
-    let number =
-        |text: &str| text.trim().parse::<u64>().expect("OCTOPII_SEEDS is `5`, `1,2,3` or `0..100`");
-    match text.split_once("..") {
-        Some((first, end)) => (number(first)..number(end)).collect(),
-        None => text.split(',').map(number).collect(),
-    }
-}
-
 /// Runs each seed in two processes and checks that the traces are equal. Different seeds must give
 /// different traces.
 pub(crate) fn check_deterministic(scenario: &str, default_seeds: std::ops::Range<u64>) {
     let mut seen = BTreeMap::new();
-    for seed in seeds(default_seeds) {
+    for seed in seeds::requested_or(default_seeds) {
         let (first, second) = (run(scenario, seed), run(scenario, seed));
         assert_eq!(first, second, "{scenario} with seed {seed} has two different traces");
         if let Some(other) = seen.insert(first.trace, seed) {

@@ -5,13 +5,12 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
+use octopii_testkit::SimDisk;
 use octopii_transfer::{
     EntryOutcome, Transfer, TransferError, TransferOptions, TreeInbox, TreeOptions, TreeReport,
 };
 use octopii_transport::{ClusterAuthority, Endpoint, EndpointOptions, Executor};
 use octopii_vfs::{EntryKind, OpenMode, RealVfs, Vfs, VfsDir, read_file};
-
-use crate::simulator::SimDisk;
 
 const INBOX: &str = "/inbox";
 

@@ -5,13 +5,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use octopii_testkit::SimDisk;
 use octopii_vfs::sim::Survivors;
 use octopii_vfs::{
     OpenMode, RealVfs, Timestamp, Vfs, create_dir_all_durable, create_file_durable, read_file,
     write_file_durable,
 };
-
-use crate::simulator::SimDisk;
 
 /// Runs `script` in an empty directory of each file system and compares the results line by line.
 fn compare(script: impl Fn(&dyn Vfs, &Path) -> Vec<String>) {

@@ -6,11 +6,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use octopii_raft::{AnyStateMachine, Consensus, ConsensusError, KvStore, RaftConfig};
+use octopii_testkit::{Machine, Options, Outcome, Scenario};
 use octopii_transport::{ClusterAuthority, Identity, NodeId};
 use tokio::time::sleep;
 
 use crate::member::{self, PORT, SyncTime};
-use crate::simulator::{Machine, Options, Outcome, Scenario};
 
 /// The machine at position `n` has the id `n + 1`.
 const HOSTS: [&str; 5] = ["node1", "node2", "node3", "node4", "node5"];

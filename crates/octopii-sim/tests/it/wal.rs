@@ -8,11 +8,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use octopii_testkit::seeds;
+use octopii_testkit::{Operation, Rng, SimDisk};
 use octopii_vfs::Vfs;
 use octopii_wal::{Committer, Options, Ticket, WriteAheadLog};
-
-use crate::replay::seeds;
-use crate::simulator::{Operation, Rng, SimDisk};
 
 const TOPICS: [&str; 3] = ["raft", "state", "other"];
 
@@ -180,7 +179,7 @@ fn play(seed: u64, disk: &SimDisk) -> u64 {
 
 #[test]
 fn acknowledged_entries_survive_power_cuts() {
-    let seeds = seeds(0..60);
+    let seeds = seeds::requested_or(0..60);
     let many = seeds.len() > 10;
     let unacknowledged: u64 = seeds.into_iter().map(|seed| play(seed, &SimDisk::new(seed))).sum();
     assert!(

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::{Duration, SystemTime};
 
-use crate::simulator::world;
+use octopii_testkit::world;
 
 /// Draws from every source of randomness that Octopii uses, on a new thread with this seed.
 fn sources(seed: u64) -> Vec<String> {

@@ -18,11 +18,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use octopii_raft::{AnyStateMachine, Consensus, RaftConfig};
+use octopii_testkit::{Machine, Options, Outcome, Rng, Scenario, Trace};
 use octopii_transport::{ClusterAuthority, Identity};
 use tokio::time::sleep;
 
 use self::history::{History, RecordingStore};
-use crate::simulator::{Machine, Options, Outcome, Rng, Scenario, Trace};
 use crate::{member, replay};
 
 /// The first three form the cluster. The others replace members.

@@ -15,11 +15,11 @@ use octopii_raft::{
     AnyStateMachine, Consensus, KvCommand, KvQuery, KvResponse, KvStore, RaftConfig, Rejected,
     SnapshotSource, StateMachine,
 };
+use octopii_testkit::{Machine, Options, Outcome, PacketFaults, Scenario, Trace};
 use octopii_transport::{ClusterAuthority, Identity};
 
 use crate::member::{self, NODES};
 use crate::replay;
-use crate::simulator::{Machine, Options, Outcome, PacketFaults, Scenario, Trace};
 
 /// Keys and values.
 type Contents = BTreeMap<Vec<u8>, Vec<u8>>;

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use octopii_testkit::{Machine, Options, Outcome, PacketFaults, Scenario, Trace};
 use octopii_transport::{ClusterAuthority, Endpoint, EndpointOptions, Identity, StreamKind};
 
 use crate::replay;
-use crate::simulator::{Machine, Options, Outcome, PacketFaults, Scenario, Trace};
 
 const PORT: u16 = 7000;
 const ROUNDS: u32 = 20;

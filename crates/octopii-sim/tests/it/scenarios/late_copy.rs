@@ -13,10 +13,10 @@ use octopii_raft::{
     AnyStateMachine, Consensus, ConsensusError, KvCommand, KvQuery, KvResponse, KvStore, Proposer,
     RaftConfig,
 };
+use octopii_testkit::{Options, Scenario};
 use octopii_transport::ClusterAuthority;
 
 use crate::member::{self, NODES};
-use crate::simulator::{Options, Scenario};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 

@@ -12,13 +12,13 @@ use std::time::Duration;
 
 use octopii::kv::{KeyRange, Lock};
 use octopii::{Code, Config, IdentitySource, Kv, OctopiiNode, OctopiiRuntime, Settings};
+use octopii_testkit::{Machine, Options, Outcome, Rng, Scenario, Trace, world};
 use octopii_transport::{ClusterAuthority, Identity};
 use tokio::time::{sleep, timeout};
 
 use self::record::{LOCK, Record, RecordingStore};
 use crate::member::{self, NODES};
 use crate::replay;
-use crate::simulator::{Machine, Options, Outcome, Rng, Scenario, Trace, world};
 
 const TTL: Duration = Duration::from_millis(200);
 const PATIENCE: Duration = Duration::from_secs(30);

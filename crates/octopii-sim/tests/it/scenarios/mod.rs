@@ -9,7 +9,7 @@ mod releases;
 mod transfers;
 mod watches;
 
-use crate::simulator::{PacketFaults, Rng, Trace};
+use octopii_testkit::{PacketFaults, Rng, Trace};
 
 /// Runs the scenario called `name` and returns its trace.
 pub(crate) fn run(name: &str, seed: u64) -> Trace {

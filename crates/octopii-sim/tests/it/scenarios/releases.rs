@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use octopii_raft::RaftConfig;
+use octopii_testkit::{Machine, Options, Outcome, Rng, Scenario, Trace};
 use octopii_transport::{ClusterAuthority, Identity, PeerRole, Rights};
 use parking_lot::Mutex;
 use tracing_subscriber::filter::Targets;
@@ -26,7 +27,6 @@ use self::machines::SPARE;
 use self::model::{Model, NAME};
 use crate::member::{NODES, PORT};
 use crate::replay;
-use crate::simulator::{Machine, Options, Outcome, Rng, Scenario, Trace};
 
 const FOLLOWERS: [&str; 3] = ["web1", "web2", "web3"];
 const PUBLISHERS: [&str; 2] = ["builder1", "builder2"];
@@ -182,8 +182,8 @@ impl<'a> Run<'a> {
     fn succeed(&mut self) {
         let (before, next) = (self.world.succeeded.get(), Cell::new(Duration::ZERO));
         self.run_until("an order succeeds", |world| {
-            if crate::simulator::world::elapsed() >= next.get() {
-                next.set(crate::simulator::world::elapsed() + Duration::from_secs(3));
+            if octopii_testkit::world::elapsed() >= next.get() {
+                next.set(octopii_testkit::world::elapsed() + Duration::from_secs(3));
                 world.wanted.set(1);
             }
             world.succeeded.get() > before

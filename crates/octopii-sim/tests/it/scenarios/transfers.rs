@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use octopii::transfer::{Existing, InboxPolicy, SharedPath, TreeInbox, TreeReport};
 use octopii::{Config, IdentitySource, OctopiiNode, OctopiiRuntime};
+use octopii_testkit::{Rng, Scenario, Trace};
 use octopii_transport::internal::{BulkRoute, MemoryLink};
 use octopii_transport::{ClusterAuthority, Executor, Identity};
 use octopii_vfs::VfsDir;
@@ -36,7 +37,6 @@ use self::receiver::{COPY, SNAPSHOT, WatchedCopy};
 use self::source::{LiveSource, SOURCE};
 use self::tree::{Tree, is_hidden};
 use crate::replay;
-use crate::simulator::{Rng, Scenario, Trace};
 
 pub(super) fn run(seed: u64) -> Trace {
     run_case(seed, None, None)
@@ -52,7 +52,7 @@ pub(super) fn run_with_detours(seed: u64) -> Trace {
 }
 
 fn run_case(seed: u64, detours: Option<Detours>, fault: Option<Fault>) -> Trace {
-    Scenario::run(seed, crate::simulator::Options::default(), move |scenario| {
+    Scenario::run(seed, octopii_testkit::Options::default(), move |scenario| {
         let machines = Machines { detours, ..Machines::new(scenario, fault) };
         if let Err(violation) = machines.check() {
             panic!("{violation}\n{:#?}\n{:?}", machines.case, machines.detours);

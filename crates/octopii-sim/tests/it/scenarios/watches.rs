@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use octopii::{Client, Config, IdentitySource, Kv, OctopiiNode, OctopiiRuntime, Settings};
 use octopii_raft::RaftConfig;
+use octopii_testkit::{Machine, Options, Outcome, Rng, Scenario, Trace};
 use octopii_transport::{ClusterAuthority, Endpoint, EndpointOptions, Identity, PeerRole};
 
 use crate::member::{self, NODES, PORT};
 use crate::replay;
-use crate::simulator::{Machine, Options, Outcome, Rng, Scenario, Trace};
 
 const CLIENT: &str = "client";
 const FAULTS: usize = 2;

@@ -8,9 +8,9 @@ use bytes::Bytes;
 use octopii_raft::{
     DiskStateMachine, KeyRange, KvCommand, KvReply, KvStore, MachineError, StateView, StateWriter,
 };
+use octopii_testkit::{Machine, world};
 
 use super::linearizability::Access;
-use crate::simulator::{Machine, world};
 
 #[derive(Default)]
 pub(super) struct History {

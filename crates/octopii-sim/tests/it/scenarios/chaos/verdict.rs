@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use octopii_raft::internal::Standing;
 use octopii_raft::{Consensus, KvCommand};
+use octopii_testkit::{Rng, Scenario};
 
 use super::{HOSTS, PATIENCE, World};
-use crate::simulator::{Rng, Scenario};
 
 const ROUNDS: usize = 3;
 

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use octopii_raft::{AnyStateMachine, BootstrapError, KvStore, RaftConfig, StartError};
+use octopii_testkit::{Machine, Outcome, Scenario};
 use octopii_transport::Identity;
 
 use super::{HOSTS, World};
 use crate::member;
-use crate::simulator::{Machine, Outcome, Scenario};
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum State {

@@ -9,11 +9,11 @@ use octopii_raft::{
     Condition, Consensus, KeyRange, KvCommand, KvQuery, KvReply, KvResponse, KvTransaction,
     Operation,
 };
+use octopii_testkit::{Machine, Rng, world};
 use tokio::time::sleep;
 
 use super::history::{Call, History, Request};
 use super::linearizability::Access;
-use crate::simulator::{Machine, Rng, world};
 
 /// Runs the clients until `is_ending`. Then lists the store until all keys with a lease are gone.
 pub(super) async fn run(

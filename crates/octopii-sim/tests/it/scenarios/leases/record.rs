@@ -9,8 +9,7 @@ use octopii_raft::{
     DiskStateMachine, KvCommand, KvEntry, KvQuery, KvResponse, KvStore, MachineError, StateView,
     StateWriter,
 };
-
-use crate::simulator::{Machine, world};
+use octopii_testkit::{Machine, world};
 
 pub(super) const LOCK: &str = "job";
 

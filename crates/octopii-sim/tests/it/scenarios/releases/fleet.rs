@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use octopii_raft::RaftConfig;
+use octopii_testkit::{Machine, Options, Outcome, PacketFaults, Scenario, SimDisk, Uplink};
 use octopii_transport::{ClusterAuthority, DatagramSocket, Identity, PeerRole, Rights};
 use tokio::time::sleep;
 
@@ -18,7 +19,6 @@ use super::machines::{connect, connect_from, start_node};
 use super::model::{NAME, SITE};
 use super::tree::{self, Tree};
 use crate::member::{NODES, PORT};
-use crate::simulator::{Machine, Options, Outcome, PacketFaults, Scenario, SimDisk, Uplink};
 
 const FOLLOWERS: usize = 200;
 
@@ -96,7 +96,7 @@ async fn software(machine: Machine, identity: Identity, world: Rc<World>) -> Out
 #[test]
 #[ignore = "is slow: `just fleet`"]
 fn members_upload_one_copy_for_16_followers() {
-    for seed in crate::replay::seeds(0..1) {
+    for seed in octopii_testkit::seeds::requested_or(0..1) {
         let uplink = Some(Uplink { rate: 12_500_000, queue: 1 << 20, rival: None });
         let (packet_faults, step) =
             (PacketFaults { uplink, ..PacketFaults::default() }, Duration::from_millis(5));

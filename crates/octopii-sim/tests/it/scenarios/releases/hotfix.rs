@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use octopii::release::Release;
 use octopii_raft::RaftConfig;
+use octopii_testkit::{Machine, Options, Outcome, PacketFaults, Scenario, Uplink};
 use octopii_transport::{ClusterAuthority, Identity, PeerRole, Rights};
 use tokio::time::sleep;
 
@@ -14,7 +15,6 @@ use super::machines::{connect, start_node};
 use super::model::NAME;
 use super::tree;
 use crate::member::{NODES, PORT};
-use crate::simulator::{Machine, Options, Outcome, PacketFaults, Scenario, Uplink};
 
 #[test]
 fn small_version_does_not_wait_for_a_large_one() {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use octopii::release::{FollowEvent, Releases};
 use octopii::{Client, Config, IdentitySource, OctopiiNode, OctopiiRuntime, Settings};
 use octopii_raft::RaftConfig;
+use octopii_testkit::{Machine, Outcome};
 use octopii_transfer::TransferOptions;
 use octopii_transport::{Address, DatagramSocket, Endpoint, EndpointOptions, Identity};
 use octopii_vfs::Vfs;
@@ -15,7 +16,6 @@ use tokio::time::sleep;
 
 use super::model::{Model, NAME, SITE};
 use crate::member::{self, NODES, PORT};
-use crate::simulator::{Machine, Outcome};
 
 /// The machine that can replace a member.
 pub(super) const SPARE: &str = "node4";

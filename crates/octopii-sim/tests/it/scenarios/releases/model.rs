@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use octopii::release::Release;
+use octopii_testkit::{Rng, SimDisk, world};
 use octopii_vfs::sim::Survivors;
 use octopii_vfs::{OpenMode, read_file};
 
 use super::tree::{self, BUILD, Entry, Tree};
-use crate::simulator::{Rng, SimDisk, world};
 
 pub(super) const NAME: &str = "site";
 pub(super) const KEEP: u16 = 2;

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use octopii::release::{Release, Releases, Version};
 use octopii::{Code, Status};
+use octopii_testkit::{Machine, Outcome, Rng};
 use octopii_transport::Identity;
 use tokio::time::sleep;
 
 use super::machines::connect;
 use super::model::{KEEP, NAME};
 use super::{PUBLISHERS, World, tree};
-use crate::simulator::{Machine, Outcome, Rng};
 
 const POLL: Duration = Duration::from_millis(50);
 

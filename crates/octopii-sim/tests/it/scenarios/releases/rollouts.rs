@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use octopii::release::{Batch, Release, RolloutState};
+use octopii_testkit::{Options, Rng, Scenario, Trace};
 use octopii_transport::{ClusterAuthority, PeerRole, Rights};
 use parking_lot::Mutex;
 
@@ -21,7 +22,6 @@ use super::model::{NAME, current};
 use super::{PATIENCE, log, node};
 use crate::member::NODES;
 use crate::replay;
-use crate::simulator::{Options, Rng, Scenario, Trace};
 
 const FOLLOWERS: [&str; 4] = ["web1", "web2", "web3", "web4"];
 

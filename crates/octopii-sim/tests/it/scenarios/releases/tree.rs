@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use octopii_testkit::Rng;
 use octopii_vfs::{EntryKind, OpenMode, Timestamp, Vfs, VfsDir};
-
-use crate::simulator::Rng;
 
 /// Entries by their paths, without the root.
 pub(super) type Tree = BTreeMap<PathBuf, Entry>;

@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use octopii_testkit::Rng;
 use octopii_vfs::{EntryKind, Timestamp};
 
 use super::tree::{Entry, Metadata, Tree};
-use crate::simulator::Rng;
 
 /// Name of the files that the option `exclude` leaves out.
 pub(super) const EXCLUDED: &str = "c.log";

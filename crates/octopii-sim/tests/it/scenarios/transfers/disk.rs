@@ -13,6 +13,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use octopii_testkit::{Power, Rng, SimDisk};
 use octopii_vfs::{
     Attributes, DirHandle, EntryKind, ExtendedAttributes, FileHandle, FileKind, FileVersion,
     LockGuard, OpenMode, Status, Timestamp, Vfs, VfsDir, VfsFile, VfsInode, VfsLayer, read_file,
@@ -20,7 +21,6 @@ use octopii_vfs::{
 use parking_lot::Mutex;
 
 use super::tree::{Entry, Metadata, Tree};
-use crate::simulator::{Power, Rng, SimDisk};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Call {

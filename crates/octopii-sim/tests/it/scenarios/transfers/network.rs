@@ -7,12 +7,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use octopii_testkit::Power;
 use octopii_transport::{DatagramSocket, Executor};
 use parking_lot::Mutex;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, sleep_until};
-
-use crate::simulator::Power;
 
 const LATENCY: Duration = Duration::from_millis(1);
 

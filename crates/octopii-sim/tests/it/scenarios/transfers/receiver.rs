@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii::OctopiiNode;
+use octopii_testkit::{Rng, Trace};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -13,7 +14,6 @@ use super::disk::{Call, Disk, Observer};
 use super::properties::{Verdict, name_is_whole};
 use super::source::LiveSource;
 use super::tree::{Tree, is_hidden};
-use crate::simulator::{Rng, Trace};
 
 pub(super) const COPY: &str = "/copy/tree";
 pub(super) const SNAPSHOT: &str = "/copy/yesterday";

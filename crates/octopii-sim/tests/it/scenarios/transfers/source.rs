@@ -6,13 +6,13 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use octopii_testkit::Trace;
 use octopii_vfs::{EntryKind, OpenMode, Status, VfsDir};
 use parking_lot::Mutex;
 
 use super::case::{Case, Change, Edit, Fault};
 use super::disk::{Call, Disk, Mount, Observer, below};
 use super::tree::Tree;
-use crate::simulator::Trace;
 
 pub(super) const SOURCE: &str = "/source/tree";
 

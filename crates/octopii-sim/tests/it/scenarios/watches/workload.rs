@@ -11,9 +11,8 @@ use futures_util::future::join_all;
 use octopii::Kv;
 use octopii::kv::{KeyRange, KvChange, KvEvent, Operation, WatchError};
 use octopii_raft::{DiskStateMachine, KvCommand, KvStore, MachineError, StateView, StateWriter};
+use octopii_testkit::{Machine, Rng};
 use tokio::time::{sleep, timeout};
-
-use crate::simulator::{Machine, Rng};
 
 /// The keys of this workload begin with it.
 const PREFIX: &str = "w/";

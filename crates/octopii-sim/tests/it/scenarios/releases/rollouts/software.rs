@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use octopii::release::{Batch, Installed, Release, Releases, SwitchOptions};
 use octopii::{Code, Status};
+use octopii_testkit::{Machine, Outcome, Rng};
 use octopii_transfer::TransferOptions;
 use octopii_transport::Identity;
 use octopii_vfs::read_file;
@@ -18,7 +19,6 @@ use super::{PAYLOAD, Request, SMALL, World};
 use crate::scenarios::releases::machines::{connect, connect_with};
 use crate::scenarios::releases::model::{KEEP, NAME, SITE};
 use crate::scenarios::releases::tree::{self, BUILD, Entry, Tree};
-use crate::simulator::{Machine, Outcome, Rng};
 
 const POLL: Duration = Duration::from_millis(100);
 

@@ -10,7 +10,7 @@ use std::arch::asm;
 use std::ffi::{c_char, c_int, c_long, c_uint, c_void};
 use std::sync::LazyLock;
 
-use crate::simulator::world;
+use crate::world;
 
 #[cfg(target_arch = "x86_64")]
 mod number {

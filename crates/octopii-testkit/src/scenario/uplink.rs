@@ -8,17 +8,18 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 use turmoil::net::UdpSocket;
 
-use super::{Power, rival};
+use super::rival;
+use crate::Power;
 
 /// Rate and queue of a link.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Uplink {
+pub struct Uplink {
     /// Rate in bytes per second, headers excluded.
-    pub(crate) rate: u64,
+    pub rate: u64,
     /// Size of the queue in bytes. Datagrams that do not fit are lost.
-    pub(crate) queue: u64,
+    pub queue: u64,
     /// Round-trip time of a TCP flow that uses the link too, from the second second on.
-    pub(crate) rival: Option<Duration>,
+    pub rival: Option<Duration>,
 }
 
 impl Uplink {

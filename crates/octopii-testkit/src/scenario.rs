@@ -1,5 +1,10 @@
 //! Simulated machines, the network between them and the simulated time.
 
+mod machine;
+mod rival;
+mod socket;
+mod uplink;
+
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -11,27 +16,30 @@ use std::time::Duration;
 
 use turmoil::Sim;
 
-use super::socket::{BootSockets, ClosedPorts};
-use super::{Machine, PacketFaults, Power, Rng, SimDisk, Trace, world};
+pub use self::machine::Machine;
+pub use self::socket::PacketFaults;
+use self::socket::{BootSockets, ClosedPorts};
+pub use self::uplink::Uplink;
+use crate::{Power, Rng, SimDisk, Trace, world};
 
 /// Result of a machine's software. An error ends the simulation with a panic.
-pub(crate) type Outcome = Result<(), Box<dyn Error>>;
+pub type Outcome = Result<(), Box<dyn Error>>;
 
 /// Options of a [`Scenario`].
 #[derive(Debug, Clone)]
-pub(crate) struct Options {
+pub struct Options {
     /// Shortest delay of a datagram, in whole milliseconds. Default 1 ms.
-    pub(crate) min_latency: Duration,
+    pub min_latency: Duration,
     /// Longest delay of a datagram, in whole milliseconds. Most datagrams take much less. Default
     /// 10 ms.
-    pub(crate) max_latency: Duration,
+    pub max_latency: Duration,
     /// Loss and duplication of datagrams. Default none.
-    pub(crate) packet_faults: PacketFaults,
+    pub packet_faults: PacketFaults,
     /// Number of events that the trace keeps as text. Default 2,000. The digest covers all events.
-    pub(crate) kept_events: usize,
+    pub kept_events: usize,
     /// Length of a step. Datagrams leave only between steps. Default 1 ms; longer ones make idle
     /// time cheaper.
-    pub(crate) step: Duration,
+    pub step: Duration,
 }
 
 impl Default for Options {
@@ -53,7 +61,7 @@ const MAX_SIMULATED_TIME: Duration = Duration::from_secs(24 * 3600);
 const SOCKET_QUEUE: usize = 4096;
 
 /// A running simulation: machines that execute production code, in [steps](Options::step).
-pub(crate) struct Scenario {
+pub struct Scenario {
     sim: Sim<'static>,
     seed: u64,
     packet_faults: PacketFaults,
@@ -79,7 +87,7 @@ struct Boots {
 
 /// The condition of [`Scenario::run_until`] did not hold within the time limit.
 #[derive(Debug)]
-pub(crate) struct TimedOut {
+pub struct TimedOut {
     waited: Duration,
 }
 
@@ -95,28 +103,23 @@ impl Scenario {
     /// Creates a scenario and runs `body` with it on a new thread, so that earlier use of
     /// thread-local generators has no influence.
     ///
-    /// The same seed gives the same run if the process runs nothing else at the same time (see the
-    /// documentation of the crate).
+    /// The same seed gives the same run only in a process of its own, because a process shares
+    /// counters such as tokio's task ids and the seeds of its `select!`.
     ///
     /// # Panics
     ///
     /// Resumes a panic of `body`, after printing the seed and the last events.
-    pub(crate) fn run<T: Send + 'static>(
+    pub fn run<T: Send + 'static>(
         seed: u64,
         options: Options,
         body: impl FnOnce(&mut Self) -> T + Send + 'static,
     ) -> T {
         let simulation = move || {
-            let _world = world::enter(seed);
             let mut scenario = Self::new(seed, &options);
             let _report = ReportOnPanic { seed, trace: scenario.trace.clone() };
             body(&mut scenario)
         };
-        let thread = std::thread::Builder::new()
-            .name(format!("seed {seed}"))
-            .stack_size(16 << 20)
-            .spawn(simulation);
-        match thread.expect("the machine can start a thread").join() {
+        match world::spawn(seed, simulation).join() {
             Ok(result) => result,
             Err(panic) => std::panic::resume_unwind(panic),
         }
@@ -144,22 +147,22 @@ impl Scenario {
     }
 
     /// Returns the seed of this scenario.
-    pub(crate) fn seed(&self) -> u64 {
+    pub fn seed(&self) -> u64 {
         self.seed
     }
 
     /// Returns the record of all events so far.
-    pub(crate) fn trace(&self) -> &Trace {
+    pub fn trace(&self) -> &Trace {
         &self.trace
     }
 
     /// Returns a random number generator for the scenario's own choices, specific to `purpose`.
-    pub(crate) fn rng(&self, purpose: &str) -> Rng {
+    pub fn rng(&self, purpose: &str) -> Rng {
         Rng::labelled(self.seed, &format!("scenario {purpose}"))
     }
 
     /// Adds a machine with an empty disk and boots it. `software` runs once per boot.
-    pub(crate) fn host<F, Fut>(&mut self, name: &str, software: F)
+    pub fn host<F, Fut>(&mut self, name: &str, software: F)
     where
         F: Fn(Machine) -> Fut + 'static,
         Fut: Future<Output = Outcome> + 'static,
@@ -204,13 +207,13 @@ impl Scenario {
     /// # Panics
     ///
     /// Panics if no machine has this name.
-    pub(crate) fn disk(&self, name: &str) -> &SimDisk {
+    pub fn disk(&self, name: &str) -> &SimDisk {
         &self.hosts.get(name).unwrap_or_else(|| panic!("no machine is called {name}")).disk
     }
 
     /// Cuts the power of a machine. Its unsynced data is kept or lost as described for [`SimDisk`].
     /// The machine stays down until [`Scenario::boot`].
-    pub(crate) fn crash(&mut self, name: &str) {
+    pub fn crash(&mut self, name: &str) {
         // First the disk: nothing that the tasks do while they are dropped may reach the disk or
         // the network.
         self.disk(name).crash();
@@ -219,19 +222,19 @@ impl Scenario {
 
     /// Schedules a power cut of a machine during one of its disk operations, as described for
     /// [`SimDisk::crash_after`]. The machine then stays down until [`Scenario::boot`].
-    pub(crate) fn crash_after(&mut self, name: &str, calls: u64) {
+    pub fn crash_after(&mut self, name: &str, calls: u64) {
         self.disk(name).crash_after(calls);
     }
 
     /// Returns whether a machine is up.
-    pub(crate) fn is_up(&self, name: &str) -> bool {
+    pub fn is_up(&self, name: &str) -> bool {
         let boots = self.hosts[name].boots.borrow();
         boots.running && boots.power.is_on()
     }
 
     /// Kills the software of a machine without losing its written data. The machine stays down
     /// until [`Scenario::boot`], and reports its closed ports to the senders of datagrams.
-    pub(crate) fn kill(&mut self, name: &str) {
+    pub fn kill(&mut self, name: &str) {
         self.disk(name).kill();
         self.closed_ports().killed.insert(self.sim.lookup(name));
         self.take_down(name);
@@ -242,7 +245,7 @@ impl Scenario {
     /// # Panics
     ///
     /// Panics if the machine is up.
-    pub(crate) fn boot(&mut self, name: &str) {
+    pub fn boot(&mut self, name: &str) {
         assert!(!self.is_up(name), "{name} is up already");
         self.disk(name).cancel_scheduled_end();
         self.trace.record(name, format_args!("boot"), &[]);
@@ -251,13 +254,13 @@ impl Scenario {
     }
 
     /// Cuts the network between two machines, in both directions.
-    pub(crate) fn partition(&mut self, a: &str, b: &str) {
+    pub fn partition(&mut self, a: &str, b: &str) {
         self.trace.record(a, format_args!("partitioned from {b}"), &[]);
         self.sim.partition(a, b);
     }
 
     /// Lets a firewall of `to` drop the datagrams of `from`, and report a closed port for them.
-    pub(crate) fn reject(&mut self, from: &str, to: &str) {
+    pub fn reject(&mut self, from: &str, to: &str) {
         self.trace.record(to, format_args!("rejects {from}"), &[]);
         self.closed_ports().rejected.insert((self.sim.lookup(from), self.sim.lookup(to)));
     }
@@ -268,7 +271,7 @@ impl Scenario {
 
     /// Repairs the network between two machines: ends a partition, and the rejections in both
     /// directions.
-    pub(crate) fn repair(&mut self, a: &str, b: &str) {
+    pub fn repair(&mut self, a: &str, b: &str) {
         let (one, other) = (self.sim.lookup(a), self.sim.lookup(b));
         self.closed_ports().rejected.retain(|path| ![(one, other), (other, one)].contains(path));
         self.trace.record(a, format_args!("joined with {b}"), &[]);
@@ -276,13 +279,13 @@ impl Scenario {
     }
 
     /// Sets the time that packets take between two hosts. Packets in flight keep their time.
-    pub(crate) fn set_latency(&mut self, a: &str, b: &str, one_way: Duration) {
+    pub fn set_latency(&mut self, a: &str, b: &str, one_way: Duration) {
         self.trace.record(a, format_args!("latency of {one_way:?} to {b}"), &[]);
         self.sim.set_link_latency(a, b, one_way);
     }
 
     /// Returns the simulated time since the start.
-    pub(crate) fn elapsed(&self) -> Duration {
+    pub fn elapsed(&self) -> Duration {
         self.sim.elapsed()
     }
 
@@ -291,7 +294,7 @@ impl Scenario {
     /// # Panics
     ///
     /// Panics if the software of a machine returns an error.
-    pub(crate) fn step(&mut self) {
+    pub fn step(&mut self) {
         world::set_elapsed(self.sim.elapsed());
         if let Err(e) = self.sim.step() {
             panic!("a machine's software failed: {e}");
@@ -315,7 +318,7 @@ impl Scenario {
     }
 
     /// Advances the simulation by `time`.
-    pub(crate) fn run_for(&mut self, time: Duration) {
+    pub fn run_for(&mut self, time: Duration) {
         let end = self.elapsed() + time;
         while self.elapsed() < end {
             self.step();
@@ -323,7 +326,7 @@ impl Scenario {
     }
 
     /// Advances the simulation until `condition` holds. Fails after `limit` of simulated time.
-    pub(crate) fn run_until(
+    pub fn run_until(
         &mut self,
         limit: Duration,
         mut condition: impl FnMut() -> bool,
@@ -339,7 +342,7 @@ impl Scenario {
     }
 
     /// Advances the simulation until a machine is down. Fails after `limit` of simulated time.
-    pub(crate) fn run_until_down(&mut self, name: &str, limit: Duration) -> Result<(), TimedOut> {
+    pub fn run_until_down(&mut self, name: &str, limit: Duration) -> Result<(), TimedOut> {
         let boots = Rc::clone(&self.hosts[name].boots);
         self.run_until(limit, || !boots.borrow().running)
     }

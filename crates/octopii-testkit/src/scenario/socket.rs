@@ -13,22 +13,22 @@ use octopii_transport::DatagramSocket;
 use turmoil::net::UdpSocket;
 
 use super::uplink::{Departures, Uplink};
-use super::{Power, Rng, Trace};
+use crate::{Power, Rng, Trace};
 
 /// Loss and duplication of datagrams. The [`Scenario`](super::Scenario) adds delays and partitions.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct PacketFaults {
+pub struct PacketFaults {
     /// Share of datagrams that the network loses, 0.0 to 1.0. Default 0.
-    pub(crate) loss: f64,
+    pub loss: f64,
     /// Share of datagrams that arrive twice, 0.0 to 1.0. Default 0.
-    pub(crate) duplication: f64,
+    pub duplication: f64,
     /// Link on which the datagrams of a socket leave. Default none: they leave at once.
-    pub(crate) uplink: Option<Uplink>,
+    pub uplink: Option<Uplink>,
     /// Share of datagrams to a closed port that cause no report, 0.0 to 1.0. Default 0.
-    pub(crate) lost_reports: f64,
+    pub lost_reports: f64,
     /// Share of datagrams to an open port that cause a report of a closed one, 0.0 to 1.0.
     /// Default 0.
-    pub(crate) false_reports: f64,
+    pub false_reports: f64,
 }
 
 impl Default for PacketFaults {
