@@ -14,7 +14,7 @@ use octopii_wal::{
 };
 
 use crate::crash::options;
-use crate::waiting::{Count, block_on};
+use crate::waiting::{Count, block_on, eventually};
 
 const BUDGET: usize = 1 << 20;
 /// An entry that uses 1 KiB including its header.
@@ -166,20 +166,12 @@ fn writers_are_admitted_in_order() {
     disk.set_gate_closed(false);
     assert_eq!(too_early, []);
     for (i, (mut appending, waker)) in waiting.into_iter().zip(&wakers).enumerate() {
-        let ticket = loop {
-            match poll(&mut appending, waker) {
-                Poll::Ready(ticket) => break ticket.unwrap(),
-                Poll::Pending => thread::yield_now(),
-            }
-        };
         // The log grants the space before it wakes the writer.
-        let woken = loop {
-            let woken = order.lock().unwrap().clone();
-            if woken.len() > i {
-                break woken;
-            }
-            thread::yield_now();
+        eventually("the next wakeup", || order.lock().unwrap().len() > i);
+        let Poll::Ready(Ok(ticket)) = poll(&mut appending, waker) else {
+            panic!("writer {i} is not admitted")
         };
+        let woken = order.lock().unwrap().clone();
         assert_eq!(woken[..=i], (0..=i).collect::<Vec<_>>());
         let index = ticket.index().unwrap();
         drop(ticket);
@@ -205,9 +197,7 @@ fn dropped_append_future_releases_its_space() {
     disk.set_gate_closed(false);
     // All appended entries are written. The first future has its space, but does not use it.
     log.sync().unwrap().wait().unwrap();
-    while counts[0].get() == 0 {
-        thread::yield_now();
-    }
+    eventually("a wakeup", || counts[0].get() > 0);
     assert_eq!(counts.each_ref().map(|c| c.get()), [1, 0, 0]);
     assert!(poll(&mut third, &wakers[2]).is_pending());
     drop(first);
@@ -239,9 +229,7 @@ fn waiting_writers_fail_when_the_log_stops() {
                 disk.set_fault(disk.calls() + 1, Fault::Fail(io::ErrorKind::Other));
             } else {
                 // The log counts as closing as soon as it refuses operations.
-                while !matches!(log.sync(), Err(Error::Closed)) {
-                    thread::yield_now();
-                }
+                eventually("the log is closing", || matches!(log.sync(), Err(Error::Closed)));
             }
             disk.set_gate_closed(false);
             let outcomes = [block_on(waiting).map(drop), blocked.join().unwrap()];

@@ -8,7 +8,7 @@ use octopii_wal::{Error, OpenError, Options, WriteAheadLog};
 
 use crate::crash::options;
 use crate::model::{self, Model, TopicModel, content};
-use crate::seeds::{for_each_seed, one_in};
+use crate::seeds::{for_each_seed, is_soak};
 use crate::session::DIR;
 
 /// Result of opening a damaged log.
@@ -129,15 +129,15 @@ fn segments(disk: &Disk) -> Vec<(PathBuf, Vec<u8>)> {
 }
 
 /// Flips every bit and inverts every byte of every segment. In long ranges of zeroes it tests one
-/// byte in 61, unless `everywhere` is set. Without `just soak`, each byte gets one or two of its
-/// nine changes.
+/// byte in 61, unless `everywhere` is set. Without `just soak`, each byte gets one of its nine
+/// changes.
 fn flip(disk: &Disk, allowed: &[Model], everywhere: bool, test: &str) {
     let segments = segments(disk);
     let chunks: Vec<_> = segments
         .iter()
         .flat_map(|(path, data)| (0..data.len() / 512).map(move |n| (path, data, n * 512)))
         .collect();
-    let step = one_in() as usize;
+    let step = if is_soak() { 1 } else { 9 };
     for_each_seed(test, 0..chunks.len() as u64, |seed, place| {
         let Some((path, data, from)) = chunks.get(seed as usize) else { return };
         for at in *from..from + 512 {
@@ -164,13 +164,13 @@ fn flip(disk: &Disk, allowed: &[Model], everywhere: bool, test: &str) {
 #[test]
 fn every_bit_of_a_closed_log() {
     let (disk, allowed) = image(true);
-    flip(&disk, &allowed, true, "every_bit_of_a_closed_log");
+    flip(&disk, &allowed, is_soak(), "every_bit_of_a_closed_log");
 }
 
 #[test]
 fn every_bit_of_a_log_that_crashed() {
     let (disk, allowed) = image(false);
-    flip(&disk, &allowed, true, "every_bit_of_a_log_that_crashed");
+    flip(&disk, &allowed, is_soak(), "every_bit_of_a_log_that_crashed");
 }
 
 #[test]

@@ -8,7 +8,7 @@ use octopii_wal::{Committer, Durability, OpenError, Options, Topic, WriteAheadLo
 
 use crate::model::{self, Action};
 use crate::salvage;
-use crate::seeds::{RunPosition, for_each_seed, mix, share_of};
+use crate::seeds::{RunPosition, for_each_seed, mix, sweep};
 use crate::session::{DIR, History, Session, check_inspection};
 
 pub(crate) fn options(disk: &Disk) -> Options {
@@ -191,7 +191,7 @@ fn crash_at_every_call(seed: u64, place: &RunPosition) {
 
 #[test]
 fn power_cut_at_every_call() {
-    for_each_seed("power_cut_at_every_call", share_of(60), crash_at_every_call);
+    for_each_seed("power_cut_at_every_call", sweep(1, 60), crash_at_every_call);
 }
 
 /// Crashes one log ten times in a row.
@@ -219,5 +219,6 @@ fn cycles(seed: u64, place: &RunPosition) {
 
 #[test]
 fn random_crash_cycles() {
-    for_each_seed("random_crash_cycles", share_of(5000), cycles);
+    // Seed 6 catches the mutant `sync-predecessor`, and seed 45 `spare-renamed`.
+    for_each_seed("random_crash_cycles", sweep(100, 5000), cycles);
 }

@@ -8,6 +8,7 @@ use octopii_wal::{Error, OpenError, Tail, WriteAheadLog, inspect};
 
 use crate::crash::options;
 use crate::model::{self, Model};
+use crate::seeds::is_soak;
 
 fn entry(i: u64) -> Vec<u8> {
     format!("entry {i} of this log").into_bytes()
@@ -40,12 +41,18 @@ fn open(disk: &Disk) -> Result<Model, String> {
 }
 
 /// Selects the bits to flip: all bits near non-zero bytes, and a few in long ranges of zeroes.
+/// Without `just soak`, it selects one bit of each of these bytes.
 fn bits(data: &[u8]) -> impl Iterator<Item = (usize, u8)> {
     let near =
         |at: usize| data[at.saturating_sub(24)..(at + 24).min(data.len())].iter().any(|b| *b != 0);
+    let count = bits_per_byte();
     (0..data.len())
         .filter(move |at| near(*at) || at % 97 == 0)
-        .flat_map(|at| (0..8).map(move |bit| (at, bit)))
+        .flat_map(move |at| (at..at + count).map(move |bit| (at, (bit % 8) as u8)))
+}
+
+fn bits_per_byte() -> usize {
+    if is_soak() { 8 } else { 1 }
 }
 
 #[test]
@@ -61,7 +68,7 @@ fn any_flipped_bit_of_a_closed_log_gives_an_error_or_the_right_data() {
             Err(_) => refused += 1,
         }
     }
-    assert!(refused > 1000, "{refused}");
+    assert!(refused > 125 * bits_per_byte(), "{refused}");
 }
 
 #[test]

@@ -8,7 +8,7 @@ use octopii_wal::{Committer, Durability, Error, OpenError, Options, WriteAheadLo
 
 use crate::crash::{any_options, options};
 use crate::model::{self, Action};
-use crate::seeds::{RunPosition, for_each_seed, mix, share_of};
+use crate::seeds::{RunPosition, for_each_seed, mix, sweep};
 use crate::session::{DIR, Failure, History, Session};
 
 const KINDS: [io::ErrorKind; 3] =
@@ -116,8 +116,8 @@ fn fail_every_change(seed: u64, place: &RunPosition) {
 
 #[test]
 fn every_write_call_fails_once() {
-    for_each_seed("every_write_call_fails_once", share_of(40), fail_every_change);
-    // Seed 16 catches the mutant `length-written-again`, which the first fifth misses.
+    for_each_seed("every_write_call_fails_once", sweep(1, 40), fail_every_change);
+    // In seed 16, recovery must write a file's length again, because a failed sync has lost it.
     fail_every_change(16, &RunPosition::default());
 }
 
@@ -141,7 +141,7 @@ fn fail_every_look(seed: u64, place: &RunPosition) {
 
 #[test]
 fn every_read_call_fails_once() {
-    for_each_seed("every_read_call_fails_once", share_of(10), fail_every_look);
+    for_each_seed("every_read_call_fails_once", sweep(1, 10), fail_every_look);
 }
 
 /// After a failed sync, the system considers the cached pages clean, and no later sync writes them.
@@ -221,7 +221,7 @@ fn fill(seed: u64, _: &RunPosition) {
 
 #[test]
 fn full_disk_loses_no_acknowledged_entries() {
-    for_each_seed("full_disk_loses_no_acknowledged_entries", share_of(2000), fill);
+    for_each_seed("full_disk_loses_no_acknowledged_entries", sweep(100, 2000), fill);
 }
 
 #[test]

@@ -5,35 +5,18 @@ use std::io;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::task::{Context, Poll, Wake, Waker};
+use std::task::{Context, Wake, Waker};
 use std::thread;
 
 use octopii_vfs::sim::{Fault, Operation, Rng, SimDisk as Disk};
 use octopii_wal::{Committer, Error, Options, WriteAheadLog};
 
 use crate::crash::options;
+use crate::waiting::{block_on, eventually};
 
 fn threaded(disk: &Disk) -> WriteAheadLog {
     let options = Options { committer: Committer::Thread, segment_size: 16 << 20, ..options(disk) };
     WriteAheadLog::open("/wal", options).unwrap()
-}
-
-/// Runs a future on this thread.
-fn block_on<F: Future>(future: F) -> F::Output {
-    struct Unpark(thread::Thread);
-    impl Wake for Unpark {
-        fn wake(self: Arc<Self>) {
-            self.0.unpark();
-        }
-    }
-    let waker = Waker::from(Arc::new(Unpark(thread::current())));
-    let mut future = pin!(future);
-    loop {
-        if let Poll::Ready(out) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
-            return out;
-        }
-        thread::park();
-    }
 }
 
 #[test]
@@ -60,9 +43,7 @@ fn waiting_writers_share_a_sync() {
                 }
             });
         }
-        while waiting.load(Ordering::SeqCst) < 64 {
-            thread::yield_now();
-        }
+        eventually("all writers have appended", || waiting.load(Ordering::SeqCst) == 64);
         disk.set_gate_closed(false);
     });
     assert_eq!(topic.next_index(), 66);
@@ -119,9 +100,7 @@ fn dropped_tickets_are_still_committed() {
     // No caller waits here, but the thread still commits.
     for _ in 0..100 {
         drop(topic.append("dropped").unwrap());
-        while log.stats().pending_bytes > 0 {
-            thread::yield_now();
-        }
+        eventually("a commit", || log.stats().pending_bytes == 0);
     }
     log.close().unwrap();
     let log = WriteAheadLog::open(
@@ -206,9 +185,7 @@ fn log_can_be_dropped_on_the_commit_thread() {
     let waker = Arc::new(DropLog(std::sync::Mutex::new(Some((log, topic))), AtomicUsize::new(0)));
     let task = Waker::from(Arc::clone(&waker));
     if future.as_mut().poll(&mut Context::from_waker(&task)).is_pending() {
-        while waker.1.load(Ordering::SeqCst) == 0 {
-            thread::yield_now();
-        }
+        eventually("a wakeup", || waker.1.load(Ordering::SeqCst) > 0);
     }
     drop(waker.0.lock().unwrap().take());
     block_on(future).unwrap();

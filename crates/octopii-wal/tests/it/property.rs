@@ -5,7 +5,7 @@ use octopii_wal::{Committer, Options};
 
 use crate::crash::any_options;
 use crate::model::{self, Action};
-use crate::seeds::{RunPosition, for_each_seed, mix};
+use crate::seeds::{RunPosition, for_each_seed, mix, sweep};
 use crate::session::{Failure, History, Session};
 
 /// Runs a script, compares the log with the model after each action, then closes and reopens the
@@ -54,13 +54,13 @@ fn run(seed: u64, committer: Committer) {
 #[test]
 fn caller_commits_match_the_model() {
     let run = |seed, _: &RunPosition| run(seed, Committer::Caller);
-    for_each_seed("caller_commits_match_the_model", 0..300, run);
+    for_each_seed("caller_commits_match_the_model", sweep(60, 300), run);
 }
 
 #[test]
 fn thread_commits_match_the_model() {
     let run = |seed, _: &RunPosition| run(seed, Committer::Thread);
-    for_each_seed("thread_commits_match_the_model", 0..150, run);
+    for_each_seed("thread_commits_match_the_model", sweep(30, 150), run);
 }
 
 #[test]

@@ -52,7 +52,8 @@ fn image() -> (Disk, Model) {
 /// Returns the offset of entry `i` of topic 0 (`a`) or 1 (`b`) in the segment.
 fn place(disk: &Disk, topic: usize, i: u64) -> usize {
     let (_, data) = disk.contents().into_iter().find(|(path, _)| *path == segment(1)).unwrap();
-    let mut places = data.windows(600).enumerate().filter(|(_, window)| *window == entry(i));
+    let entry = entry(i);
+    let mut places = data.windows(600).enumerate().filter(|(_, window)| *window == entry);
     places.nth(topic).unwrap().0
 }
 

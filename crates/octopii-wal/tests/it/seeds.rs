@@ -1,6 +1,6 @@
 //! Runs a test for many seeds on all cores, and reports how to repeat a failure.
 //!
-//! - `OCTOPII_SOAK=1` runs all cases of the long tests, instead of a fifth.
+//! - `OCTOPII_SOAK=1` runs all cases of the long tests, instead of a sample.
 //! - `OCTOPII_SEEDS=0..1000` selects the seeds.
 //! - `OCTOPII_WAL_SEED=17` runs one seed.
 //! - `OCTOPII_WAL_SEED=17:143:5` runs only call 143 and state 5 of that seed. With `-- --nocapture`
@@ -47,15 +47,14 @@ pub(crate) fn is_repeating() -> bool {
     *IS.get_or_init(|| std::env::var_os(SEED).is_some())
 }
 
-/// Returns `n` if a long test runs one in `n` of its cases.
-pub(crate) fn one_in() -> u64 {
-    let runs_all = std::env::var_os("OCTOPII_SOAK").is_some() || is_repeating();
-    if runs_all { 1 } else { 5 }
+/// Returns whether the long tests run all their cases.
+pub(crate) fn is_soak() -> bool {
+    std::env::var_os("OCTOPII_SOAK").is_some() || is_repeating()
 }
 
-/// Returns the seeds for a test that has `count` of them in `just soak`.
-pub(crate) fn share_of(count: u64) -> Range<u64> {
-    0..count.div_ceil(one_in())
+/// Returns the first `quick` seeds, or in `just soak` the first `soak` seeds.
+pub(crate) fn sweep(quick: u64, soak: u64) -> Range<u64> {
+    if is_soak() { 0..soak } else { 0..quick }
 }
 
 /// Derives an independent number from a seed for each purpose.

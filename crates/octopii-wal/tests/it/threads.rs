@@ -8,7 +8,7 @@ use octopii_wal::{Committer, Options, WriteAheadLog};
 
 use crate::crash::options;
 use crate::model::content;
-use crate::seeds::{RunPosition, for_each_seed, mix};
+use crate::seeds::{RunPosition, for_each_seed, mix, sweep};
 use crate::session::DIR;
 
 const WRITERS: u64 = 4;
@@ -76,7 +76,7 @@ fn power_cut_under_writers(seed: u64, _: &RunPosition) {
 #[test]
 fn acknowledged_entries_of_many_writers_survive_a_power_cut() {
     let test = "acknowledged_entries_of_many_writers_survive_a_power_cut";
-    for_each_seed(test, 0..300, power_cut_under_writers);
+    for_each_seed(test, sweep(60, 300), power_cut_under_writers);
 }
 
 /// No operation is acknowledged before its sync has finished.

@@ -171,18 +171,18 @@ fn beside_a_writer(mut look: impl FnMut(&Path, &Arc<dyn Vfs>)) {
     let log = WriteAheadLog::open(dir.path(), options).unwrap();
     let topic = log.topic("t").unwrap();
     topic.append("0").unwrap().wait().unwrap();
-    let (done, is_done) = std::sync::mpsc::channel();
     std::thread::scope(|scope| {
-        scope.spawn(|| {
+        let writer = scope.spawn(|| {
             for i in 1..400u64 {
                 topic.append(vec![1; 3000]).unwrap().wait().unwrap();
                 if i % 10 == 0 {
                     topic.purge(i).unwrap().wait().unwrap();
                 }
             }
-            done.send(()).unwrap();
         });
-        while is_done.try_recv().is_err() {
+        // On a busy machine, the writer can finish before this thread continues.
+        look(dir.path(), &vfs);
+        while !writer.is_finished() {
             look(dir.path(), &vfs);
         }
     });

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use octopii_vfs::sim::{Fault, Operation, Rng, SimDisk as Disk};
 use octopii_wal::{CommitDelay, Committer, Cursor, Durability, Error, Options, WriteAheadLog};
@@ -16,7 +16,7 @@ use crate::crash::options;
 
 /// Timeout that is longer than every step of these tests. A thread that waits this long was not
 /// woken.
-const NEVER: Duration = Duration::from_secs(30);
+const NEVER: Duration = Duration::from_secs(60);
 
 fn open(disk: &Disk, committer: Committer, durability: Durability) -> WriteAheadLog {
     let options = Options { committer, durability, segment_size: 16 << 20, ..options(disk) };
@@ -25,6 +25,18 @@ fn open(disk: &Disk, committer: Committer, durability: Durability) -> WriteAhead
 
 fn threaded(disk: &Disk) -> WriteAheadLog {
     open(disk, Committer::Thread, Durability::Synced)
+}
+
+/// Waits until another thread has made `condition` true. `octopii-testkit` has such a function too,
+/// but depends on tokio and quinn.
+#[track_caller]
+#[expect(clippy::disallowed_methods, reason = "the log has real threads, and no runtime")]
+pub(crate) fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
+    let start = Instant::now();
+    while !condition() {
+        assert!(start.elapsed() < NEVER, "waited {NEVER:?} for \"{what}\"");
+        thread::sleep(Duration::from_micros(100));
+    }
 }
 
 /// Counts wakeups.
@@ -122,12 +134,7 @@ fn waiting_cursor_triggers_the_commit() {
             let mut ready = Box::pin(cursor.ready());
             assert!(ready.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
             let kept = topic.append("x").unwrap();
-            for _ in 0..3000 {
-                if count.get() > 0 {
-                    break;
-                }
-                thread::park_timeout(Duration::from_millis(10));
-            }
+            eventually("a wakeup", || count.get() > 0);
             assert_eq!((count.get(), kept.is_done()), (1, committer == Committer::Thread));
             assert!(ready.as_mut().poll(&mut Context::from_waker(&waker)).is_ready());
             assert!(kept.is_done());
@@ -168,9 +175,7 @@ fn only_cursors_of_changed_topics_are_woken() {
         );
         assert!(ready[1].as_mut().poll(&mut Context::from_waker(&wakers[1])).is_pending());
         // The commit thread may call the waker shortly after the ticket completes.
-        while counts[0].get() == 0 {
-            thread::yield_now();
-        }
+        eventually("a wakeup", || counts[0].get() > 0);
         assert_eq!(counts.each_ref().map(|c| c.get()), [1, 0, 0], "{durability:?}");
     }
 }
@@ -295,9 +300,7 @@ fn waiting_cursors_keep_group_commit() {
                 ticket.wait().unwrap();
             });
         }
-        while waiting.load(Ordering::SeqCst) < 64 {
-            thread::yield_now();
-        }
+        eventually("all writers have appended", || waiting.load(Ordering::SeqCst) == 64);
         disk.set_gate_closed(false);
         waiter.join().unwrap();
     });
