@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use octopii_http::{HttpError, HttpServer};
+use octopii_testkit::{DEADLINE, eventually};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::support::{Cluster, PATIENCE, User, settings};
+use crate::support::{Cluster, User, settings};
 
 /// Sends the start of a request. `HEADERS` stands for the host and the token.
 pub(crate) async fn connect(user: &User, request: &str) -> TcpStream {
@@ -21,7 +22,7 @@ pub(crate) async fn connect(user: &User, request: &str) -> TcpStream {
 /// Reads until the server closes or resets the connection.
 pub(crate) async fn read_all(mut stream: impl AsyncRead + Unpin) -> String {
     let mut bytes = Vec::new();
-    drop(timeout(PATIENCE, stream.read_to_end(&mut bytes)).await.unwrap());
+    drop(timeout(DEADLINE, stream.read_to_end(&mut bytes)).await.unwrap());
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
@@ -119,12 +120,8 @@ async fn strangers_cannot_take_all_connections() {
         watch.expect("change").await;
     }
     watches.pop();
-    let freed = async {
-        while user.ask("GET /v1/token", "").await.status != 200 {
-            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-        }
-    };
-    timeout(PATIENCE, freed).await.unwrap();
+    eventually("a free connection", async || user.ask("GET /v1/token", "").await.status == 200)
+        .await;
 }
 
 #[tokio::test]
@@ -175,9 +172,9 @@ async fn only_a_renewal_replaces_the_certificate_without_a_signal() {
         (Cluster::start(1).await, tempfile::tempdir().unwrap(), settings());
     let path = dir.path().join("tls.pem");
     (settings.certificate, settings.key) = (Some(path.clone()), Some(path.clone()));
+    let now = rcgen::date_time_ymd(1970, 1, 1) + std::time::UNIX_EPOCH.elapsed().unwrap();
     let issue = |name: &str, seconds: u64| {
         let mut params = rcgen::CertificateParams::new([name.to_owned()]).unwrap();
-        let now = rcgen::date_time_ymd(1970, 1, 1) + std::time::UNIX_EPOCH.elapsed().unwrap();
         params.not_after = now + std::time::Duration::from_secs(seconds);
         let key = rcgen::KeyPair::generate().unwrap();
         let certificate = params.self_signed(&key).unwrap();
@@ -203,10 +200,5 @@ async fn only_a_renewal_replaces_the_certificate_without_a_signal() {
     }
 
     let renewed = issue("one.example", 1_000);
-    let taken = async {
-        while !is_served(&renewed).await {
-            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-        }
-    };
-    timeout(PATIENCE, taken).await.unwrap();
+    eventually("the renewal is served", async || is_served(&renewed).await).await;
 }

@@ -1,11 +1,9 @@
 //! Requests for locks that are late or interrupted.
 
-use std::time::Duration;
-
+use octopii_testkit::{DEADLINE, eventually};
 use serde_json::json;
-use tokio::time::{Instant, sleep};
 
-use crate::support::{Answer, Cluster, PATIENCE, User, text};
+use crate::support::{Answer, Cluster, User, text};
 
 async fn lock(user: &User, lease: &str) -> Answer {
     user.ask("POST /v1/locks/l", json!({ "lease": lease, "wait_ms": 600_000 })).await
@@ -20,11 +18,10 @@ async fn hold(user: &User, lease: &str) -> String {
 }
 
 async fn wait_for_waiter(user: &User) {
-    let end = Instant::now() + PATIENCE;
-    while user.ask("GET /v1/kv?prefix=lock-queue/", "").await.ok()["entries"] == json!([]) {
-        assert!(Instant::now() < end);
-        sleep(Duration::from_millis(20)).await;
-    }
+    eventually("a waiter", async || {
+        user.ask("GET /v1/kv?prefix=lock-queue/", "").await.ok()["entries"] != json!([])
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -63,7 +60,7 @@ async fn revoked_waiter_neither_gets_nor_blocks_the_lock() {
 /// Leaves a lease in the queue without a request, as the death of its node does.
 async fn strand(cluster: &Cluster, user: &User, lease: &str) {
     let kv = cluster.nodes[0].kv();
-    let mut waiting = Box::pin(kv.lock_by_lease("l", lease.parse().unwrap(), PATIENCE));
+    let mut waiting = Box::pin(kv.lock_by_lease("l", lease.parse().unwrap(), DEADLINE));
     tokio::select! {
         _ = &mut waiting => panic!("the lock is taken"),
         () = wait_for_waiter(user) => std::mem::forget(waiting),

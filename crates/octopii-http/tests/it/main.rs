@@ -16,6 +16,7 @@ mod reference;
 mod releases;
 mod retries;
 mod rights;
+mod simulated;
 mod store;
 mod support;
 mod third_fixture;

@@ -4,10 +4,10 @@
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::time::{Duration, Instant};
 
 use octopii::{Config, HttpSettings, OctopiiNode, OctopiiRuntime, testing};
 use octopii_http::HttpServer;
+use octopii_testkit::{DEADLINE, eventually_blocking};
 use serde_json::{Value, json};
 
 pub(crate) struct Port {
@@ -45,34 +45,33 @@ impl Port {
         (status, body)
     }
 
+    /// Returns the first scrape that contains `part`.
+    #[track_caller]
+    fn metrics_with(&self, part: &str) -> String {
+        eventually_blocking(part, || {
+            let (_, body) = self.get("/metrics");
+            if body.contains(part) { Ok(body) } else { Err(body) }
+        })
+    }
+
     fn status(&self) -> Value {
         serde_json::from_str(&self.request("/status.json", Some(&self.token)).2).unwrap()
-    }
-}
-
-#[track_caller]
-pub(crate) fn until<T: std::fmt::Debug>(
-    probe: impl Fn() -> T,
-    condition: impl Fn(&T) -> bool,
-) -> T {
-    let begun = Instant::now();
-    loop {
-        let seen = probe();
-        if condition(&seen) {
-            return seen;
-        }
-        assert!(begun.elapsed() < Duration::from_secs(60), "{seen:?}");
-        std::thread::sleep(Duration::from_millis(20));
     }
 }
 
 #[test]
 fn routes_follow_a_cluster_until_it_loses_its_quorum() {
     let runtime = OctopiiRuntime::new(2);
-    let cluster = runtime.block_on(testing::cluster(3, &runtime)).unwrap();
-    let follower = cluster.iter().find(|node| !node.is_leader()).unwrap();
+    let configs = testing::configs(3);
+    let mut cluster = Vec::new();
+    for mut config in configs.iter().cloned() {
+        config.raft.request_timeout = DEADLINE;
+        cluster.push(runtime.block_on(OctopiiNode::start(config, &runtime)).unwrap());
+    }
+    // The first node forms the cluster. All checks also hold if this node takes over.
+    let follower = &cluster[1];
     let port = Port::open(&runtime, follower);
-    until(|| port.get("/ready"), |answer| *answer == (200, "ready\n".to_owned()));
+    eventually_blocking("readiness", || port.get("/ready") == (200, "ready\n".to_owned()));
     runtime.block_on(follower.kv().put("secret-key", "1")).unwrap();
     let (_, text) = port.get("/metrics");
     for line in [
@@ -83,7 +82,7 @@ fn routes_follow_a_cluster_until_it_loses_its_quorum() {
     }
     assert!(!text.contains("secret-key"));
     let watch = runtime.block_on(follower.kv().watch("secret").into_future()).unwrap();
-    until(|| port.get("/metrics").1, |text| text.contains("\noctopii_watches 1\n"));
+    port.metrics_with("\noctopii_watches 1\n");
     drop(watch);
     // A follower gets the lag from its leader.
     let column = |name: &str| -> Value {
@@ -94,11 +93,15 @@ fn routes_follow_a_cluster_until_it_loses_its_quorum() {
             .map(|member| member[name].clone())
             .collect()
     };
-    until(|| column("lag"), |lags| *lags == json!([0, 0, 0]));
-    until(|| column("disk_free"), |free| free.as_array().unwrap().iter().all(Value::is_u64));
-    until(|| port.status()["cluster"]["may_fail"].clone(), |spare| *spare == 1);
-    let shown =
-        until(|| port.status()["cluster"].clone(), |cluster| cluster["ailments"] == json!([]));
+    eventually_blocking("no member lags", || column("lag") == json!([0, 0, 0]));
+    eventually_blocking("the free space of all members", || {
+        column("disk_free").as_array().unwrap().iter().all(Value::is_u64)
+    });
+    let shown = eventually_blocking("a healthy cluster", || {
+        let shown = port.status()["cluster"].clone();
+        let is_healthy = shown["may_fail"] == 1 && shown["ailments"] == json!([]);
+        if is_healthy { Ok(shown) } else { Err(shown) }
+    });
     assert!(
         shown["store_bytes"].as_u64() > Some(0),
         "the key is only in the log, but counts: {shown}"
@@ -121,40 +124,13 @@ fn routes_follow_a_cluster_until_it_loses_its_quorum() {
         runtime.block_on(other.shutdown());
     }
     assert_eq!(port.get("/ready").0, 503);
-    until(|| port.get("/ready"), |(_, reason)| reason.starts_with("not ready: no quorum"));
+    eventually_blocking("the reason", || port.get("/ready").1.starts_with("not ready: no quorum"));
     assert!(port.get("/metrics").1.contains("\noctopii_has_quorum 0\n"));
     assert_eq!(port.status()["cluster"]["may_fail"], Value::Null);
     assert_eq!(port.get("/live"), (200, "live\n".to_owned()));
     assert_eq!(column("answers"), Value::from_iter((1..=3).map(|id| id == follower.node_id())));
     runtime.block_on(follower.shutdown());
     assert_eq!(port.get("/live").0, 503);
-}
-
-/// A new leader has never heard from its predecessor, so it cannot know what that node lacks.
-#[test]
-fn dead_leader_has_no_lag_and_is_not_spare() {
-    let runtime = OctopiiRuntime::new(2);
-    let cluster = runtime.block_on(testing::cluster(3, &runtime)).unwrap();
-    let leader =
-        || until(|| cluster.iter().find(|node| node.is_leader()), Option::is_some).unwrap();
-    let old = leader();
-    until(
-        || octopii_http::prometheus_text(&runtime.block_on(old.metrics())),
-        |text| text.contains("\noctopii_spare_voters 1\n"),
-    );
-    runtime.block_on(old.shutdown());
-    let is_new = |node: &&OctopiiNode| node.node_id() != old.node_id() && node.is_leader();
-    let new = until(|| cluster.iter().find(is_new), Option::is_some).unwrap();
-    let port = Port::open(&runtime, new);
-    let text = until(|| port.get("/metrics").1, |text| text.contains("\noctopii_spare_voters 0\n"));
-    let progress = runtime.block_on(new.metrics()).consensus.unwrap().progress;
-    let is_known =
-        progress.iter().any(|member| member.id == old.node_id() && member.matched.is_some());
-    assert_eq!(
-        text.contains(&format!("lag_entries{{member=\"{}\"}}", old.node_id())),
-        is_known,
-        "{text}"
-    );
 }
 
 #[test]
@@ -175,7 +151,7 @@ fn the_page_is_public_and_its_data_is_not() {
     assert_eq!(port.get(&format!("/status.json?token={}", port.token)).0, 401);
     let status = port.status();
     assert_eq!((&status["node"], &status["cluster"]), (&json!("1"), &Value::Null));
-    assert_eq!(port.get("/ready").0, 200);
+    eventually_blocking("readiness", || port.get("/ready").0 == 200);
 
     node.monitor().hit("a \"limit\"\\\n");
     assert!(
@@ -188,8 +164,7 @@ fn alerts_agree_with_the_metrics() {
     let runtime = OctopiiRuntime::new(1);
     let cluster = runtime.block_on(testing::cluster(1, &runtime)).unwrap();
     let port = Port::open(&runtime, &cluster[0]);
-    let text =
-        until(|| port.get("/metrics").1, |text| text.contains("TYPE octopii_release_followers"));
+    let text = port.metrics_with("TYPE octopii_release_followers");
     let after = |text: &str, start: &str| -> BTreeSet<String> {
         let is_end = |c: char| !c.is_ascii_alphanumeric() && c != '_';
         text.split(start)

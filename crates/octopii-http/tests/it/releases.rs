@@ -6,24 +6,15 @@ use std::fs::{self, Permissions};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::PathBuf;
-use std::time::Duration;
 
 use octopii::Code;
 use octopii::identity::{HttpTokenRequest, PeerRole};
 use octopii::rpc::{CallOptions, Encoding};
 use octopii::transfer::Digest;
+use octopii_testkit::{DEADLINE, eventually};
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep};
 
-use crate::support::{Cluster, PATIENCE, User, text};
-
-async fn until(condition: impl AsyncFn() -> bool) {
-    let end = Instant::now() + PATIENCE;
-    while !condition().await {
-        assert!(Instant::now() < end, "the condition has not held in time");
-        sleep(Duration::from_millis(20)).await;
-    }
-}
+use crate::support::{Cluster, User, text};
 
 /// Publishes a version with the file `index.html`.
 async fn publish(cluster: &Cluster, name: &str, content: &str) -> u64 {
@@ -102,7 +93,7 @@ async fn a_client_reads_one_version_from_any_member() {
     let (user, old) =
         (cluster.user().await, publish(&cluster, "site", "<script>old</script>").await);
     let (other, file) = (user.at(&cluster.servers[2]), "GET /v1/releases/site/current/index.html");
-    until(async || {
+    eventually("both members serve the version", async || {
         user.ask(file, "").await.status == 200 && other.ask(file, "").await.status == 200
     })
     .await;
@@ -123,7 +114,7 @@ async fn a_client_reads_one_version_from_any_member() {
         .fails(412, "condition_failed");
 
     publish(&cluster, "site", "<script>new</script>").await;
-    until(async || other.ask(file, "").await.status == 200).await;
+    eventually("the new version is served", async || other.ask(file, "").await.status == 200).await;
     other.send(file, &[("if-match", tag)], "").await.fails(412, "condition_failed");
     let whole = other.send(file, &[("if-range", tag), ("range", "bytes=8-")], "").await;
     assert_eq!((whole.status, &whole.body[..]), (200, &b"<script>new</script>"[..]));
@@ -178,7 +169,7 @@ async fn an_uncommitted_version_is_not_served() {
     let (client, addr, mut options) = (
         cluster.client(PeerRole::Operator),
         cluster.nodes[0].local_addr(),
-        CallOptions::from(PATIENCE),
+        CallOptions::from(DEADLINE),
     );
     options.encoding = Encoding::Json;
     let pending: u64 =
@@ -219,11 +210,17 @@ async fn a_member_without_a_copy_refers_to_the_others() {
         );
     }
     let lines = ["versions_missing 1", "versions_without_majority 0"];
-    until(async || has_metrics(&other, &lines).await).await;
-    until(async || has_metrics(&user, &["versions_missing 0"]).await).await;
+    eventually("the missing copy is counted", async || has_metrics(&other, &lines).await).await;
+    eventually("the first member has its copy", async || {
+        has_metrics(&user, &["versions_missing 0"]).await
+    })
+    .await;
 
     fs::remove_file(&obstacle).unwrap();
-    until(async || other.ask(file, "").await.body == "content").await;
+    eventually("the third member has its copy", async || {
+        other.ask(file, "").await.body == "content"
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -238,7 +235,10 @@ async fn a_damaged_copy_is_no_missing_file() {
     user.ask("GET /v1/releases/site/current", "").await.fails(503, "unavailable");
 
     cluster.nodes[0].releases().verify("site", None).await.unwrap();
-    until(async || has_metrics(&user, &["versions_without_majority 1"]).await).await;
+    eventually("the damage is counted", async || {
+        has_metrics(&user, &["versions_without_majority 1"]).await
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -294,7 +294,10 @@ async fn followers_appear_in_the_metrics_and_on_the_page() {
     let tasks = followers.map(|follower| tokio::spawn(follower.into_future()));
     let lines =
         ["ok", "behind", "failing"].map(|state| format!("followers{{state=\"{state}\"}} 1"));
-    until(async || has_metrics(&user, &lines.each_ref().map(String::as_str)).await).await;
+    eventually("each follower has its state", async || {
+        has_metrics(&user, &lines.each_ref().map(String::as_str)).await
+    })
+    .await;
 
     let shown =
         async |user: &User| user.ask("GET /status.json", "").await.ok()["releases"][0].clone();

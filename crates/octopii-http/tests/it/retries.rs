@@ -3,15 +3,14 @@
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use octopii::{OctopiiNode, testing};
 use octopii_http::HttpServer;
+use octopii_testkit::{DEADLINE, eventually};
 use octopii_vfs::{RealVfs, Vfs, VfsLayer};
 use serde_json::json;
-use tokio::time::{Instant, sleep};
 
-use crate::support::{Cluster, PATIENCE, settings};
+use crate::support::{Cluster, settings};
 
 #[tokio::test]
 async fn retried_write_is_applied_once_at_any_node() {
@@ -67,8 +66,11 @@ async fn tokens_keys_and_owners_survive_a_restore() {
     }
     assert!(!bytes.windows(user.secret.len()).any(|window| window == user.secret.as_bytes()));
     octopii::raft::restore(&configs[0].data_dir, &mut &bytes[..]).unwrap();
-    let node = OctopiiNode::start(configs[0].clone(), &cluster.runtime).await.unwrap();
-    node.wait_for_leader(PATIENCE).await.unwrap();
+    let mut config = configs[0].clone();
+    config.raft.request_timeout = DEADLINE;
+    let node = OctopiiNode::start(config, &cluster.runtime).await.unwrap();
+    // The lookup of a token would wait only briefly for the node to apply its log.
+    node.kv().revision().await.unwrap();
     let server = HttpServer::start(&node, &settings()).await.unwrap();
     assert_eq!(user.at(&server).send("PUT /v1/kv/a", &key, "1").await.ok(), first);
     other.at(&server).ask(&format!("DELETE /v1/leases/{lease}"), "").await.is_denied();
@@ -93,14 +95,11 @@ impl VfsLayer for Disk {
 async fn full_store_answers_copies_and_deletes_but_stores_no_values_in_replies() {
     let disk = Arc::new(Disk(AtomicU64::new(512 << 20)));
     let cluster = Cluster::with(1, |builder| builder.vfs(Arc::clone(&disk) as Arc<dyn Vfs>)).await;
-    let (user, key, end) =
-        (cluster.user().await, |key| [("idempotency-key", key)], Instant::now() + PATIENCE);
+    let user = cluster.user().await;
+    let key = |key| [("idempotency-key", key)];
     let first = user.send("PUT /v1/kv/a", &key("put"), "1").await.ok();
     disk.0.store(32 << 20, Ordering::Relaxed);
-    while user.ask("PUT /v1/kv/b", "").await.status == 200 {
-        assert!(Instant::now() < end);
-        sleep(Duration::from_millis(50)).await;
-    }
+    eventually("a full store", async || user.ask("PUT /v1/kv/b", "").await.status != 200).await;
     assert_eq!(user.send("PUT /v1/kv/a", &key("put"), "1").await.ok(), first);
     user.send("PUT /v1/kv/a", &key("new"), "1").await.fails(409, "failed_precondition");
 

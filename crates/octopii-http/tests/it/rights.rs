@@ -20,10 +20,11 @@ use octopii::transfer::{
 };
 use octopii::vfs::RealVfs;
 use octopii::{Client, Code, Config, IdentitySource, NodeBuilder, OctopiiNode, Replicated, Status};
+use octopii_testkit::DEADLINE;
 use tempfile::TempDir;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
-use crate::support::{Cluster, PATIENCE};
+use crate::support::Cluster;
 
 /// An issuing node with the share `shared`, and the methods `app` and `open`.
 struct Fixture {
@@ -65,7 +66,7 @@ impl Fixture {
     }
 
     fn client(&self, identity: &Identity) -> Client {
-        Client::new(&self.cluster.runtime, identity, [self.node().local_addr()], PATIENCE).unwrap()
+        Client::new(&self.cluster.runtime, identity, [self.node().local_addr()], DEADLINE).unwrap()
     }
 
     /// Starts a node without consensus, which shares `shared` too.
@@ -78,7 +79,7 @@ impl Fixture {
     }
 }
 
-fn now() -> u64 {
+pub(crate) fn now() -> u64 {
     UNIX_EPOCH.elapsed().unwrap().as_secs()
 }
 
@@ -108,14 +109,14 @@ async fn every_part_of_a_request_stays_within_the_prefixes() {
     denied(kv.transaction().when_absent("secret").commit().await);
     denied(kv.transaction().get("secret").commit().await);
     denied(kv.transaction().otherwise().put("secret", "2").commit().await);
-    denied(kv.try_lock("other", PATIENCE, Duration::ZERO).await);
+    denied(kv.try_lock("other", DEADLINE, Duration::ZERO).await);
     denied(client.query(KeyRange::prefix("").page_end_query()).await);
     denied(
         client.query(KvQuery::Range { start: "app/".into(), end: None, limit: 9 }.encode()).await,
     );
     denied(client.propose(KvCommand::ExpireLease { lease: 1, renewed: 1 }.encode()).await);
     // The command of another certificate.
-    let grant = KvCommand::GrantLease(PATIENCE).encode();
+    let grant = KvCommand::GrantLease(DEADLINE).encode();
     denied(client.propose([&[132][..], &11_u64.to_le_bytes(), &grant].concat().into()).await);
     let waiter = |lock| format!("lock-queue/{lock}/{:020}", 1);
     assert_eq!(kv.get(waiter("app/a")).await.unwrap(), None);
@@ -127,13 +128,13 @@ async fn every_part_of_a_request_stays_within_the_prefixes() {
     // A denied watch does not end the others of its client.
     let (mut inside, mut outside) = (kv.watch("app/").await.unwrap(), kv.watch("").await.unwrap());
     let revision = own.put("app/b", "1").await.unwrap();
-    let refusal = timeout(PATIENCE, outside.next()).await.unwrap().unwrap().unwrap_err();
+    let refusal = timeout(DEADLINE, outside.next()).await.unwrap().unwrap().unwrap_err();
     assert!(
         matches!(&refusal, WatchError::Refused(status) if status.code == Code::PermissionDenied),
         "{refusal}"
     );
     assert_eq!(
-        timeout(PATIENCE, inside.next()).await.unwrap().unwrap().unwrap().revision,
+        timeout(DEADLINE, inside.next()).await.unwrap().unwrap().unwrap().revision,
         revision
     );
 }
@@ -145,12 +146,12 @@ async fn leases_and_locks_belong_to_their_certificate() {
         [10, 11].map(|id| fixture.client(&fixture.limited(id, "prefix=app/,prefix=locks/app/")));
     let (kv, rival) = (owner.kv(), other.kv());
     let (lease, unowned) =
-        (kv.lease(PATIENCE).await.unwrap(), fixture.node().kv().lease(PATIENCE).await.unwrap());
+        (kv.lease(DEADLINE).await.unwrap(), fixture.node().kv().lease(DEADLINE).await.unwrap());
     lease.put("app/held", "1").await.unwrap();
     let before = kv.revision().await.unwrap();
     kv.renew_lease(lease.id()).await.unwrap();
     assert_eq!(kv.revision().await.unwrap(), before, "the renewal has used the log");
-    let lock = kv.lock_with_ttl("app/l", PATIENCE).await.unwrap();
+    let lock = kv.lock_with_ttl("app/l", DEADLINE).await.unwrap();
     let of_lock = kv.entry("locks/app/l").await.unwrap().1.unwrap().lease.unwrap();
     kv.renew_lease(of_lock).await.unwrap();
     for id in [lease.id(), unowned.id(), of_lock] {
@@ -173,7 +174,7 @@ async fn leases_and_locks_belong_to_their_certificate() {
         lock.release().await.unwrap();
     };
     let (next, ()) =
-        timeout(PATIENCE, Box::pin(async { tokio::join!(rival.lock("app/l"), release) }))
+        timeout(DEADLINE, Box::pin(async { tokio::join!(rival.lock("app/l"), release) }))
             .await
             .unwrap();
     assert!(next.unwrap().token() > token);
@@ -187,7 +188,7 @@ async fn one_node_id_shares_leases_only_with_the_same_prefixes() {
     let [owner, other, reissued] =
         ["prefix=a,prefix=b", "prefix=ab", "prefix=b,prefix=a,expires=4000000000"]
             .map(|rights| fixture.client(&fixture.limited(10, rights)));
-    let lease = owner.kv().lease(PATIENCE).await.unwrap();
+    let lease = owner.kv().lease(DEADLINE).await.unwrap();
     lease.put("b", "1").await.unwrap();
     denied(other.kv().renew_lease(lease.id()).await);
     denied(other.kv().revoke_lease(lease.id()).await);
@@ -213,7 +214,7 @@ async fn wrapper_of_the_store_renews_without_the_log() {
     let fixture = Fixture::with(|builder| builder.disk_state_machine(Wrapper)).await;
     fixture.node().upgrade().await.unwrap();
     let kv = fixture.client(&fixture.limited(10, "expires=4000000000")).kv();
-    let lease = kv.lease(PATIENCE).await.unwrap();
+    let lease = kv.lease(DEADLINE).await.unwrap();
     let before = kv.revision().await.unwrap();
     kv.renew_lease(lease.id()).await.unwrap();
     assert_eq!(kv.revision().await.unwrap(), before);
@@ -229,7 +230,7 @@ async fn sessions_belong_to_their_certificate() {
             (fixture.client(&fixture.limited(id, rights)), fixture.node().local_addr());
         let reply = client
             .rpc()
-            .call_raw(addr, "octopii.propose_numbered", numbered, PATIENCE)
+            .call_raw(addr, "octopii.propose_numbered", numbered, DEADLINE)
             .await
             .unwrap();
         KvResponse::decode(&reply).unwrap()
@@ -286,7 +287,7 @@ async fn renewal_keeps_the_rights_and_the_end() {
 }
 
 #[tokio::test]
-async fn certificate_is_announced_and_cut_off_at_its_end() {
+async fn certificate_is_announced_before_its_end() {
     let fixture = Fixture::start().await;
     let expiring = async |count| {
         let text = octopii_http::prometheus_text(&fixture.node().metrics().await);
@@ -305,37 +306,6 @@ async fn certificate_is_announced_and_cut_off_at_its_end() {
         client.kv().revision().await.unwrap();
         expiring(count).await;
     }
-
-    let end = now() + 5;
-    let client = fixture.client(&fixture.limited(10, &format!("expires={end}")));
-    let mut watch = client.kv().watch("key").await.unwrap();
-    let asking = async {
-        while !client
-            .kv()
-            .revision()
-            .await
-            .is_err_and(|status| status.message.contains("this node has expired"))
-        {
-            sleep(Duration::from_millis(100)).await;
-        }
-    };
-    timeout(Duration::from_secs(30), asking)
-        .await
-        .expect("the connection outlives the certificate");
-    assert!(now() > end);
-    let ending = async {
-        loop {
-            match watch.next().await.unwrap().unwrap_err() {
-                WatchError::Interrupted(_) => {}
-                error => return error,
-            }
-        }
-    };
-    let error = timeout(PATIENCE, ending).await.expect("the watch outlives the certificate");
-    assert!(
-        matches!(&error, WatchError::Refused(status) if status.code == Code::PermissionDenied),
-        "{error}"
-    );
 }
 
 #[tokio::test]
@@ -378,10 +348,11 @@ impl Replicated for Counter {
 async fn prefixes_give_nothing_of_another_state_machine() {
     let fixture = Fixture::start().await;
     let configs = octopii::testing::configs(1);
-    let config = Config {
+    let mut config = Config {
         identity: IdentitySource::LocalAuthority(fixture.dir.path().to_owned()),
         ..configs[0].clone()
     };
+    config.raft.request_timeout = DEADLINE;
     let _counter = OctopiiNode::builder(config)
         .replicate(Counter(0))
         .start(&fixture.cluster.runtime)
@@ -392,7 +363,7 @@ async fn prefixes_give_nothing_of_another_state_machine() {
             &fixture.cluster.runtime,
             &fixture.limited(10, rights),
             [configs[0].bind],
-            PATIENCE,
+            DEADLINE,
         )
         .unwrap()
     };
@@ -454,7 +425,7 @@ async fn policies_and_fetches_can_admit_a_limited_sender() {
                 .await
                 .unwrap();
         }
-        let seen: String = peer.peer(addr).call("open", &(), PATIENCE).await.unwrap();
+        let seen: String = peer.peer(addr).call("open", &(), DEADLINE).await.unwrap();
         assert_eq!(seen, rights);
     }
     assert_eq!(std::fs::read(inbox.path().join("shared/file")).unwrap(), b"content");

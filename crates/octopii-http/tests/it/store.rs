@@ -1,9 +1,10 @@
 //! Keys, transactions, watches, leases and locks.
 
+use octopii_testkit::DEADLINE;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use crate::support::{Cluster, PATIENCE, text};
+use crate::support::{Cluster, text};
 
 #[tokio::test]
 async fn keys_and_values_of_any_bytes_survive() {
@@ -96,7 +97,7 @@ async fn idle_watch_reports_a_position_behind_the_changes_of_other_keys() {
     let mut events = user.events("GET /v1/watch?prefix=w/", &[], "").await;
     events.expect("ready").await;
     let other = kv.put("other", "").await.unwrap();
-    timeout(PATIENCE, async { while events.next_id().await < other {} }).await.unwrap();
+    timeout(DEADLINE, async { while events.next_id().await < other {} }).await.unwrap();
     let next = kv.put("w/a", "").await.unwrap();
     assert_eq!(events.expect("change").await["revision"], next.to_string());
     assert_eq!(events.next_id().await, next, "a client would skip or repeat a change");

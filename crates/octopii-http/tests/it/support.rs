@@ -14,11 +14,13 @@ use octopii::{
     Client, Config, HttpSettings, IdentitySource, NodeBuilder, OctopiiNode, OctopiiRuntime,
 };
 use octopii_http::HttpServer;
+use octopii_testkit::{DEADLINE, eventually};
 use serde_json::Value;
 use tokio::net::TcpStream;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+/// A timeout that no test reaches.
+const NEVER: Duration = Duration::from_secs(3600);
 
 pub(crate) fn settings() -> HttpSettings {
     let mut settings = HttpSettings::default();
@@ -51,7 +53,10 @@ impl Cluster {
             (OctopiiRuntime::new(1), configs(count), Vec::new(), Vec::new());
         for config in configs.iter() {
             let mut config = config.clone();
-            config.raft.request_timeout = Duration::from_secs(20);
+            config.raft.request_timeout = DEADLINE;
+            // The first leader stays, however long a busy machine delays its heartbeats.
+            config.raft.election_timeout_min = NEVER / 2;
+            config.raft.election_timeout_max = NEVER;
             adjust(&mut config);
             config.transfer.min_free_space = 0;
             let node = configure(OctopiiNode::builder(config)).start(&runtime).await.unwrap();
@@ -59,25 +64,19 @@ impl Cluster {
             nodes.push(node);
         }
         for node in &nodes {
-            node.wait_for_leader(PATIENCE).await.unwrap();
+            node.wait_for_leader(DEADLINE).await.unwrap();
         }
         Self { servers, nodes, runtime, configs }
     }
 
     /// Returns a client of the first node, with a new token.
     pub(crate) async fn user_with(&self, limit: impl FnOnce(&mut HttpTokenRequest)) -> User {
-        let (mut request, end) = (HttpTokenRequest::default(), Instant::now() + PATIENCE);
+        let mut request = HttpTokenRequest::default();
         limit(&mut request);
-        loop {
-            // On a busy machine, a member can miss the question for its version.
-            match self.nodes[0].create_http_token(&request).await {
-                Ok((secret, token)) => {
-                    return User { addr: self.servers[0].local_addr(), secret, token };
-                }
-                Err(status) => assert!(Instant::now() < end, "{status}"),
-            }
-            sleep(Duration::from_millis(100)).await;
-        }
+        // On a busy machine, a member can miss the question for its version.
+        let create = async || self.nodes[0].create_http_token(&request).await;
+        let (secret, token) = eventually("a token", create).await;
+        User { addr: self.servers[0].local_addr(), secret, token }
     }
 
     pub(crate) async fn user(&self) -> User {
@@ -91,7 +90,7 @@ impl Cluster {
             .unwrap()
             .issue_as(100 + role as u64, role)
             .unwrap();
-        Client::new(&self.runtime, &identity, [self.nodes[0].local_addr()], PATIENCE).unwrap()
+        Client::new(&self.runtime, &identity, [self.nodes[0].local_addr()], DEADLINE).unwrap()
     }
 }
 
@@ -126,7 +125,7 @@ impl User {
                 .headers_mut()
                 .insert(name.parse::<hyper::header::HeaderName>().unwrap(), value.parse().unwrap());
         }
-        timeout(PATIENCE, sender.send_request(request)).await.unwrap().unwrap()
+        timeout(DEADLINE, sender.send_request(request)).await.unwrap().unwrap()
     }
 
     pub(crate) async fn send(
@@ -136,7 +135,7 @@ impl User {
         body: impl Into<Bytes>,
     ) -> Answer {
         let (head, body) = self.open(line, headers, body).await.into_parts();
-        let body = timeout(PATIENCE, body.collect()).await.unwrap().unwrap().to_bytes();
+        let body = timeout(DEADLINE, body.collect()).await.unwrap().unwrap().to_bytes();
         Answer { line: line.to_owned(), status: head.status.as_u16(), headers: head.headers, body }
     }
 
@@ -215,13 +214,13 @@ impl Events {
 
     /// Returns the id of the next event or comment.
     pub(crate) async fn next_id(&mut self) -> u64 {
-        let block = self.next_block(Instant::now() + PATIENCE).await.unwrap();
+        let block = self.next_block(Instant::now() + DEADLINE).await.unwrap();
         block.lines().find_map(|line| line.strip_prefix("id: ")).unwrap().parse().unwrap()
     }
 
     /// Returns name, id and data of the next event.
     pub(crate) async fn next(&mut self) -> Option<(String, Option<String>, Value)> {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + DEADLINE;
         loop {
             let event = self.next_block(end).await?;
             let field =

@@ -11,10 +11,11 @@ use octopii::identity::HttpTokenRequest;
 use octopii::transfer::Digest;
 use octopii::{Config, IdentitySource, OctopiiNode, OctopiiRuntime, testing};
 use octopii_http::HttpServer;
+use octopii_testkit::DEADLINE;
 use serde_json::{Value, json};
 
 use self::unpack::{adopt_copy, hashed, unpack};
-use crate::support::{PATIENCE, User, settings, text};
+use crate::support::{User, settings, text};
 
 const FIXTURE: &str = "data-dir-3";
 
@@ -55,7 +56,7 @@ fn config(home: &Path) -> Config {
         identity: IdentitySource::File(home.join("node1.pem")),
         ..Config::new(home.join("data"))
     };
-    (config.raft.request_timeout, config.transfer.min_free_space) = (PATIENCE, 0);
+    (config.raft.request_timeout, config.transfer.min_free_space) = (DEADLINE, 0);
     config
 }
 
@@ -199,7 +200,7 @@ async fn tokens_idempotency_keys_leases_and_queues_continue() {
 async fn backup_restores_the_early_part() {
     let (home, runtime, configs) = (unpack(FIXTURE), OctopiiRuntime::new(1), testing::configs(1));
     let (mut config, list) = (configs[0].clone(), &expected()["early"]["list"]);
-    config.raft.request_timeout = PATIENCE;
+    config.raft.request_timeout = DEADLINE;
     let mut backup = fs::File::open(home.path().join("store.backup")).unwrap();
     assert_eq!(
         octopii::raft::restore(&config.data_dir, &mut backup).unwrap(),

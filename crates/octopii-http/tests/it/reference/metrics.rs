@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use octopii::{OctopiiRuntime, testing};
 use octopii_http::prometheus_text;
+use octopii_testkit::eventually_blocking;
 
 use super::generated::{check, table};
-use crate::monitoring::{Port, until};
+use crate::monitoring::Port;
 
 const INTRODUCTION: &str = "\
 # Metrics
@@ -147,8 +148,12 @@ fn reference_page_is_current() {
         "store_bytes ",
         "wal_segments ",
     ];
-    let (plain, member) = until(scrape, |(_, text)| {
-        late.iter().all(|name| text.contains(&format!("\noctopii_{name}")))
+    let (plain, member) = eventually_blocking("all metrics", || {
+        let (plain, member) = scrape();
+        match late.iter().find(|name| !member.contains(&format!("\noctopii_{name}"))) {
+            Some(missing) => Err(missing),
+            None => Ok((plain, member)),
+        }
     });
 
     let limits = member.split("{limit=\"").skip(1).map(|rest| rest.split('"').next().unwrap());

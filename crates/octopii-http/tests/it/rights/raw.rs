@@ -2,12 +2,12 @@
 
 use octopii::identity::Identity;
 use octopii::transfer::InboxPolicy;
+use octopii_testkit::DEADLINE;
 use octopii_transport::{Endpoint, EndpointOptions, RecvStream, SendStream, StreamKind};
 use sha2::{Digest, Sha256};
 use tokio::time::timeout;
 
 use super::Fixture;
-use crate::support::PATIENCE;
 
 const BLOCK: [u8; 4096] = [7; 4096];
 /// The relay key and the resume key of every offer.
@@ -73,7 +73,7 @@ impl Raw {
     async fn answer(&mut self) -> u8 {
         loop {
             let mut header = [0; 5];
-            timeout(PATIENCE, self.1.read_exact(&mut header)).await.unwrap().unwrap();
+            timeout(DEADLINE, self.1.read_exact(&mut header)).await.unwrap().unwrap();
             let mut body = vec![0; u32::from_le_bytes(header[1..].try_into().unwrap()) as usize];
             self.1.read_exact(&mut body).await.unwrap();
             if header[0] != 6 {

@@ -10,12 +10,13 @@ use octopii::rpc::{CallOptions, Encoding, METHODS, MethodInfo, RpcClient};
 use octopii::transfer::InboxPolicy;
 use octopii::{Client, Code, IdentitySource, Status};
 use octopii_http::HttpServer;
+use octopii_testkit::DEADLINE;
 use octopii_transport::StreamKind;
 use serde_json::{Value, json};
 
 use super::Fixture;
 use super::raw::Raw;
-use crate::support::{PATIENCE, User, settings, text};
+use crate::support::{User, settings, text};
 
 /// The columns behind those of a member and an operator. All have the role `client`.
 const CLIENTS: [&str; 12] = [
@@ -230,7 +231,7 @@ fn release_changes(content: &Value) -> Vec<(Request, &'static str)> {
 
 async fn call(client: &Client, method: &MethodInfo, request: &Request) -> Result<(), Status> {
     let (rpc, addr, name) = (client.rpc(), &client.nodes()[0], &method.name);
-    let mut options = CallOptions::from(PATIENCE);
+    let mut options = CallOptions::from(DEADLINE);
     let request = match request {
         Request::Raw(body) => {
             return rpc.call_raw(addr, name, Bytes::from(body.clone()), options).await.map(drop);
@@ -258,7 +259,7 @@ async fn every_method_beside_every_certificate() {
     let clients: Vec<_> =
         identities(&fixture).iter().map(|identity| fixture.client(identity)).collect();
     let methods: Vec<MethodInfo> =
-        clients[0].rpc().call(fixture.node().local_addr(), METHODS, &(), PATIENCE).await.unwrap();
+        clients[0].rpc().call(fixture.node().local_addr(), METHODS, &(), DEADLINE).await.unwrap();
     assert_eq!(
         methods.iter().map(|method| &*method.name).collect::<BTreeSet<_>>(),
         rows.iter().map(|(name, ..)| *name).collect(),
@@ -316,7 +317,7 @@ async fn every_kind_of_stream_beside_every_certificate() {
         let endpoint = fixture.endpoint(identity);
         column.push(Raw::is_relayed(&fixture, &endpoint).await);
         let raft = RpcClient::new(&endpoint, StreamKind::Raft);
-        let answer = raft.call_raw(addr, "missing", Bytes::new(), PATIENCE).await;
+        let answer = raft.call_raw(addr, "missing", Bytes::new(), DEADLINE).await;
         column.push(answer.unwrap_err().code == Code::Unimplemented);
     }
     let rows = [
