@@ -5,8 +5,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use octopii_raft::{ConsensusError, RaftConfig};
+use octopii_testkit::{eventually, simulated};
 
-use crate::cluster::{Cluster, Node, eventually, form, leader};
+use crate::cluster::{Cluster, Node, form, leader};
 
 #[track_caller]
 fn assert_refused(result: Result<(), ConsensusError>, expected: &str) {
@@ -32,7 +33,7 @@ async fn alone(cluster: &mut Cluster, id: u64) -> Node {
     node
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn removal_that_loses_the_quorum_is_refused() {
     let (_cluster, mut nodes) = Cluster::of_three(RaftConfig::default()).await;
     let dead = nodes.remove((leader(&nodes).await + 1) % 3);
@@ -49,7 +50,7 @@ async fn removal_that_loses_the_quorum_is_refused() {
 }
 
 /// The learner has caught up before it ends, so its lag does not show the problem.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn dead_learner_gets_no_vote() {
     let (mut cluster, nodes) = Cluster::of_three(RaftConfig::default()).await;
     let learner = cluster.start(4).await;
@@ -64,7 +65,7 @@ async fn dead_learner_gets_no_vote() {
 
 /// Both logs begin with entries of the same positions, so the leader would not replace those of the
 /// other node.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn member_of_another_cluster_is_not_added() {
     let mut cluster = Cluster::new(RaftConfig::default());
     let (ours, theirs) = (alone(&mut cluster, 1).await, alone(&mut cluster, 2).await);
@@ -73,7 +74,7 @@ async fn member_of_another_cluster_is_not_added() {
     assert_eq!(theirs.get("k").await.as_deref(), Some("theirs"));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn wildcard_address_must_be_moved_before_nodes_join() {
     let mut cluster = Cluster::new(RaftConfig::default());
     let (first, second) = (cluster.start(1).await, cluster.start(2).await);
@@ -85,22 +86,15 @@ async fn wildcard_address_must_be_moved_before_nodes_join() {
     second.put("k", "v").await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn member_is_not_moved_to_its_copy() {
     let mut cluster = Cluster::new(RaftConfig::default());
     let (first, second) = (alone(&mut cluster, 1).await, cluster.start(2).await);
     first.consensus.add_learner(2, second.addr()).await.unwrap();
     assert_eq!(second.get("k").await, None);
     second.stop().await;
-    let (dir, copied) = (cluster.dir_of(2), cluster.dir_of(9));
-    assert!(
-        std::process::Command::new("cp")
-            .arg("-a")
-            .args([&dir, &copied])
-            .status()
-            .unwrap()
-            .success()
-    );
+    let copied = cluster.dir_of(9);
+    cluster.copy_files(2, &copied);
     let original = cluster.start(2).await;
     cluster.move_away(2);
     let endpoint = cluster.bind(2).await;
@@ -111,23 +105,25 @@ async fn member_is_not_moved_to_its_copy() {
 }
 
 /// The leader still has a connection to the killed node at this address.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn killed_member_is_replaced_at_its_address() {
     let mut cluster = Cluster::new(RaftConfig::default());
     cluster.idle_timeout = Duration::from_secs(600);
-    let (first, old) = (alone(&mut cluster, 1).await, cluster.start_mortal(2).await);
-    let addr = old.node.addr();
+    let (first, old) = (alone(&mut cluster, 1).await, cluster.start(2).await);
+    let addr = old.addr();
     first.consensus.add_learner(2, addr).await.unwrap();
     first.consensus.remove(2).await.unwrap();
+    let connection = first.endpoint.connect(addr).await.unwrap();
     // The leader sends nothing to a removed node, so only the change itself can find the new one.
     old.kill().await;
+    assert!(!connection.is_closed(), "the leader has noticed the kill");
     cluster.place(3, addr);
     let new = cluster.start(3).await;
     first.consensus.add_learner(3, addr).await.unwrap();
     new.put("k", "v").await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn check_commits_an_entry_but_changes_nothing() {
     let config = RaftConfig { request_timeout: Duration::from_secs(3), ..RaftConfig::default() };
     let (_cluster, mut nodes) = Cluster::of_three(config).await;
@@ -135,7 +131,7 @@ async fn check_commits_an_entry_but_changes_nothing() {
     let revision = node.consensus.current_revision().await.unwrap();
     let applied = node.consensus.status().applied;
     node.consensus.check_commit().await.unwrap();
-    eventually("a new entry", || node.consensus.status().applied > applied).await;
+    eventually("a new entry", async || node.consensus.status().applied > applied).await;
     assert_eq!(node.consensus.current_revision().await.unwrap(), revision);
     for other in nodes {
         other.stop().await;

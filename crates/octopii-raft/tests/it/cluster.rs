@@ -1,4 +1,10 @@
 //! Nodes and clusters for the tests.
+//!
+//! | constructor | clock, network and threads | files and store |
+//! |---|---|---|
+//! | [`Cluster::new`] | simulated | simulated |
+//! | [`Cluster::with_real_files`] | simulated | real |
+//! | [`Cluster::real`] | real | real |
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -12,19 +18,16 @@ use octopii_raft::{
     AnyStateMachine, Consensus, ConsensusError, ConsensusOptions, KvCommand, KvQuery, KvResponse,
     KvStore, RaftConfig, StartError, ensure_incarnation,
 };
+use octopii_testkit::{DEADLINE, SimDisk, eventually, loopback, world};
 use octopii_transfer::{Transfer, TransferOptions};
 use octopii_transport::{
-    ClusterAuthority, Endpoint, EndpointOptions, Executor, Identity, NodeId, Resolve,
+    ClusterAuthority, Endpoint, EndpointOptions, Executor, Identity, NodeId, Profile, Resolve,
 };
 use octopii_vfs::{RealVfs, Vfs};
-use octopii_wal::{Options, WriteAheadLog};
+use octopii_wal::{CommitDelay, Committer, OpenError, Options, WriteAheadLog};
 use tempfile::TempDir;
-use tokio::time::Instant;
 
 use crate::ports::free_addresses;
-
-/// Much longer than any step takes, even on a busy machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A timeout that no test reaches.
 pub(crate) const NEVER: Duration = Duration::from_secs(3600);
@@ -35,7 +38,7 @@ pub(crate) fn without_elections() -> RaftConfig {
     RaftConfig {
         election_timeout_min: NEVER / 2,
         election_timeout_max: NEVER,
-        request_timeout: 2 * PATIENCE,
+        request_timeout: 2 * DEADLINE,
         ..RaftConfig::default()
     }
 }
@@ -47,27 +50,11 @@ pub(crate) struct Node {
     pub(crate) consensus: Consensus,
 }
 
-/// A node with threads of its own.
-pub(crate) struct Mortal {
-    pub(crate) node: Node,
-    threads: tokio::runtime::Runtime,
-}
-
-impl Mortal {
-    /// Ends the node without a notice to its peers, which keep their connections.
-    pub(crate) async fn kill(self) {
-        let Self { node, threads } = self;
-        let tests = Executor::new(tokio::runtime::Handle::current());
-        tests.blocking(move || threads.shutdown_timeout(PATIENCE)).await;
-        drop(node);
-    }
-}
-
 /// Authority, settings and data directories of a cluster.
 pub(crate) struct Cluster {
     pub(crate) authority: ClusterAuthority,
     pub(crate) config: RaftConfig,
-    dir: TempDir,
+    disk: Disk,
     /// Time after which connections to a killed node end.
     pub(crate) idle_timeout: Duration,
     /// Last address of each node. A restarted node binds to it again.
@@ -86,32 +73,79 @@ pub(crate) struct Cluster {
     is_in_memory: bool,
 }
 
+enum Disk {
+    Simulated(SimDisk),
+    Real(TempDir),
+}
+
 impl Cluster {
+    /// Returns a cluster for a simulated test.
     pub(crate) fn new(config: RaftConfig) -> Self {
+        Self::on(Disk::Simulated(SimDisk::new(rand::random())), config)
+    }
+
+    /// Returns a cluster for a simulated test that reads or damages the files of a node. The test
+    /// must not wait for a compaction, because virtual time does not wait for that thread.
+    pub(crate) fn with_real_files(config: RaftConfig) -> Self {
+        world::use_real_calendar();
+        Self::on(Disk::Real(tempfile::tempdir().unwrap()), config)
+    }
+
+    /// Returns a cluster for a test on the real clock, with timeouts that suit a busy machine.
+    /// Unless `config` is [`without_elections`], the leader can change at any time.
+    pub(crate) fn real(config: RaftConfig) -> Self {
+        let slow = RaftConfig::default().with_profile(Profile::Wan);
+        let config = RaftConfig {
+            heartbeat_interval: slow.heartbeat_interval,
+            election_timeout_min: config.election_timeout_min.max(slow.election_timeout_min),
+            election_timeout_max: config.election_timeout_max.max(slow.election_timeout_max),
+            append_timeout: slow.append_timeout,
+            request_timeout: 2 * DEADLINE,
+            bootstrap_timeout: DEADLINE,
+            ..config
+        };
+        Self::on(Disk::Real(tempfile::tempdir().unwrap()), config)
+    }
+
+    fn on(disk: Disk, config: RaftConfig) -> Self {
+        let vfs = match &disk {
+            Disk::Simulated(disk) => disk.vfs(),
+            Disk::Real(_) => RealVfs::shared(),
+        };
+        let mut log =
+            Options { vfs: Arc::clone(&vfs), segment_size: 1 << 20, ..Options::default() };
+        if world::is_entered() {
+            log.committer = Committer::Caller;
+            // Syncs take time, so that commands can meet in a batch, and seeds differ in their order
+            // of events.
+            let sync = || tokio::time::sleep(Duration::from_millis(rand::random_range(1..4)));
+            log.commit_delay = Some(CommitDelay::new(sync));
+        }
+
         Self {
             authority: ClusterAuthority::generate().unwrap(),
             config,
-            dir: tempfile::tempdir().unwrap(),
+            disk,
             idle_timeout: EndpointOptions::default().idle_timeout,
             addresses: BTreeMap::new(),
             identities: BTreeMap::new(),
             incarnations: Mutex::default(),
-            log: Options { segment_size: 1 << 20, ..Options::default() },
+            log,
             resolver: None,
-            vfs: RealVfs::shared(),
+            vfs,
             transfer: TransferOptions::default(),
             is_in_memory: false,
         }
     }
 
-    /// Starts three nodes, forms a cluster and waits for a leader.
+    /// Starts three simulated nodes, forms a cluster and waits for a leader.
     pub(crate) async fn of_three(config: RaftConfig) -> (Self, Vec<Node>) {
         Self::new(config).start_three().await
     }
 
-    /// Returns a cluster with a state machine in memory, which has snapshot files.
+    /// Returns a simulated cluster with a state machine in memory, which has real snapshot files.
     pub(crate) fn in_memory(config: RaftConfig) -> Self {
-        Self { is_in_memory: true, ..Self::new(config) }
+        Self { is_in_memory: true, ..Self::with_real_files(config) }
     }
 
     pub(crate) fn machine(&self) -> AnyStateMachine {
@@ -132,18 +166,15 @@ impl Cluster {
     }
 
     pub(crate) fn dir_of(&self, id: NodeId) -> PathBuf {
-        self.dir.path().join(format!("node-{id}"))
+        let root = match &self.disk {
+            Disk::Simulated(_) => Path::new("/"),
+            Disk::Real(dir) => dir.path(),
+        };
+        root.join(format!("node-{id}"))
     }
 
     pub(crate) async fn start(&mut self, id: NodeId) -> Node {
         self.start_with(id, self.machine()).await
-    }
-
-    /// Starts a node with all its tasks on `executor`. Ending the executor kills the node.
-    pub(crate) async fn start_on(&mut self, id: NodeId, executor: &Executor) -> Node {
-        let endpoint = self.bind_on(id, executor).await;
-        let consensus = self.open(&endpoint, self.machine()).await.unwrap();
-        Node { id, endpoint, consensus }
     }
 
     pub(crate) async fn start_with(&mut self, id: NodeId, machine: AnyStateMachine) -> Node {
@@ -154,24 +185,23 @@ impl Cluster {
 
     /// Binds an endpoint to the last address of the node, or to any port if there is none.
     pub(crate) async fn bind(&mut self, id: NodeId) -> Endpoint {
-        self.bind_on(id, &Executor::new(tokio::runtime::Handle::current())).await
-    }
-
-    async fn bind_on(&mut self, id: NodeId, executor: &Executor) -> Endpoint {
-        let bind = self.addresses.get(&id).copied().unwrap_or_else(|| free_addresses(1)[0]);
-        let (resolver, idle_timeout) = (self.resolver.clone(), self.idle_timeout);
-        let options =
-            EndpointOptions { bind, resolver, idle_timeout, ..EndpointOptions::default() };
+        let bind = self.addresses.get(&id).copied().unwrap_or_else(unused_address);
+        let options = EndpointOptions {
+            bind,
+            resolver: self.resolver.clone(),
+            idle_timeout: self.idle_timeout,
+            ..EndpointOptions::default()
+        };
         let identity =
             self.identities.entry(id).or_insert_with(|| self.authority.issue(id).unwrap());
         // Tasks of the previous endpoint can hold the port for a moment.
-        let start = Instant::now();
-        let endpoint = loop {
-            match Endpoint::bind(executor, identity, options.clone()) {
-                Ok(endpoint) => break endpoint,
-                Err(error) if start.elapsed() > PATIENCE => panic!("{error}"),
-                Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
-            }
+        let endpoint = if world::is_entered() {
+            eventually("a free port", async || loopback::bind(bind).is_ok()).await;
+            loopback::endpoint(identity, options)
+        } else {
+            let executor = Executor::new(tokio::runtime::Handle::current());
+            eventually("a free port", async || Endpoint::bind(&executor, identity, options.clone()))
+                .await
         };
         self.addresses.insert(id, endpoint.local_addr());
         endpoint
@@ -191,15 +221,7 @@ impl Cluster {
         endpoint: &Endpoint,
         machine: AnyStateMachine,
     ) -> Result<Consensus, StartError> {
-        let wal = loop {
-            match WriteAheadLog::open(dir.join("wal"), self.log.clone()) {
-                Ok(wal) => break wal,
-                Err(octopii_wal::OpenError::Locked { .. }) => {
-                    tokio::time::sleep(Duration::from_millis(20)).await;
-                }
-                Err(error) => panic!("{error}"),
-            }
-        };
+        let wal = self.open_log(dir).await;
         let incarnation = ensure_incarnation(&wal, None).unwrap();
         self.incarnations.lock().unwrap().insert(endpoint.node_id(), incarnation);
         let transfer =
@@ -216,6 +238,15 @@ impl Cluster {
         .await
     }
 
+    /// Opens the log in a data directory, as soon as the tasks of a stopped node have released it.
+    pub(crate) async fn open_log(&self, dir: &Path) -> WriteAheadLog {
+        let open = async || match WriteAheadLog::open(dir.join("wal"), self.log.clone()) {
+            Err(OpenError::Locked { .. }) => None,
+            opened => Some(opened.unwrap()),
+        };
+        eventually("the log is closed", open).await
+    }
+
     /// Makes the next start of the node bind to another address.
     pub(crate) fn move_away(&mut self, id: NodeId) {
         self.addresses.remove(&id);
@@ -226,25 +257,41 @@ impl Cluster {
         self.addresses.insert(id, addr);
     }
 
-    /// Starts a node on threads of its own, so that a test can kill it.
-    pub(crate) async fn start_mortal(&mut self, id: NodeId) -> Mortal {
-        let threads = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(1)
-            .enable_all()
-            .build()
-            .unwrap();
-        Mortal { node: self.start_on(id, &Executor::new(threads.handle().clone())).await, threads }
-    }
-
     pub(crate) fn incarnation_of(&self, id: NodeId) -> u64 {
         self.incarnations.lock().unwrap()[&id]
     }
 
     /// Deletes the data directory of the node. Its next start has another key, so it cannot reset
     /// old connections.
-    pub(crate) fn wipe(&mut self, id: NodeId) {
-        std::fs::remove_dir_all(self.dir_of(id)).unwrap();
+    pub(crate) async fn wipe(&mut self, id: NodeId) {
+        self.remove_files(id, "").await;
         self.identities.remove(&id);
+    }
+
+    /// Deletes all files below `part` of a stopped node's data directory.
+    pub(crate) async fn remove_files(&self, id: NodeId, part: &str) {
+        let dir = self.dir_of(id);
+        self.open_log(&dir).await.close().unwrap();
+        for (path, _) in self.simulated_disk().contents() {
+            if path.starts_with(dir.join(part)) {
+                self.vfs.remove_file(&path).unwrap();
+            }
+        }
+    }
+
+    /// Copies the data directory of a stopped node.
+    pub(crate) fn copy_files(&self, id: NodeId, to: &Path) {
+        let disk = self.simulated_disk();
+        for (path, content) in disk.contents() {
+            if let Ok(relative) = path.strip_prefix(self.dir_of(id)) {
+                disk.add(&to.join(relative), &content);
+            }
+        }
+    }
+
+    fn simulated_disk(&self) -> &SimDisk {
+        let Disk::Simulated(disk) = &self.disk else { panic!("the cluster has real files") };
+        disk
     }
 }
 
@@ -253,6 +300,15 @@ impl Node {
     pub(crate) async fn stop(self) {
         self.consensus.shutdown().await;
         self.endpoint.close(Duration::ZERO).await;
+    }
+
+    /// Stops a simulated node without a notice to its peers, which keep their connections.
+    pub(crate) async fn kill(self) {
+        let addr = self.addr();
+        loopback::drop_where(move |from, to, _| from == addr || to == addr);
+        self.endpoint.close(Duration::ZERO).await;
+        self.consensus.shutdown().await;
+        loopback::repair();
     }
 
     pub(crate) fn addr(&self) -> SocketAddr {
@@ -271,6 +327,15 @@ impl Node {
             KvResponse::Value(value) => value.map(|v| String::from_utf8(v).unwrap()),
             other => panic!("{other:?}"),
         }
+    }
+}
+
+/// Returns an address that no node has.
+pub(crate) fn unused_address() -> SocketAddr {
+    if world::is_entered() {
+        loopback::bind(([127, 0, 0, 1], 0).into()).unwrap().local_addr().unwrap()
+    } else {
+        free_addresses(1)[0]
     }
 }
 
@@ -301,34 +366,7 @@ pub(crate) async fn form(nodes: &[Node]) {
 
 /// Waits for a leader and returns its position in `nodes`.
 pub(crate) async fn leader(nodes: &[Node]) -> usize {
-    let start = Instant::now();
-    loop {
-        if let Some(at) = nodes.iter().position(|node| node.consensus.is_leader()) {
-            return at;
-        }
-        assert!(start.elapsed() < PATIENCE, "no leader");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-}
-
-/// Makes a voter the leader. On a busy machine, another one can win the election that a transfer
-/// starts.
-pub(crate) async fn lead(node: &Node) {
-    let start = Instant::now();
-    while !node.consensus.is_leader() {
-        let asked = node.consensus.transfer_leader(node.id).await;
-        assert!(start.elapsed() < PATIENCE, "node {} does not lead: {asked:?}", node.id);
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-}
-
-/// Waits until `condition` is true.
-pub(crate) async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < PATIENCE, "timeout: {what}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    eventually("a leader", async || nodes.iter().position(|node| node.consensus.is_leader())).await
 }
 
 pub(crate) fn put(key: &str, value: &str) -> Bytes {

@@ -5,11 +5,10 @@ use std::pin::pin;
 use std::time::Duration;
 
 use octopii_raft::RaftConfig;
+use octopii_testkit::{DEADLINE, eventually, simulated};
 use tokio::time::timeout;
 
-use crate::cluster::{
-    Cluster, Node, PATIENCE, disconnect, eventually, reconnect, without_elections,
-};
+use crate::cluster::{Cluster, Node, disconnect, reconnect, without_elections};
 
 /// The leader waits eight heartbeat intervals for a member that does not answer.
 const HEARTBEAT: Duration = Duration::from_secs(1);
@@ -43,11 +42,11 @@ impl Scene {
 
     async fn replace_leader(&self) {
         self.first.consensus.transfer_leader(self.second.id).await.unwrap();
-        eventually("the second leader", || self.second.consensus.is_leader()).await;
+        eventually("the second leader", async || self.second.consensus.is_leader()).await;
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn deposed_leader_refuses_no_change() {
     let scene = Scene::start().await;
     // This change needs the third voter, which only the second leader reaches.
@@ -59,10 +58,10 @@ async fn deposed_leader_refuses_no_change() {
     assert!(early.is_err(), "{early:?}");
 
     reconnect(&scene.second, &scene.learner);
-    timeout(PATIENCE, removing).await.unwrap().unwrap();
+    timeout(DEADLINE, removing).await.unwrap().unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn deposed_leader_confirms_no_transfer() {
     let scene = Scene::start().await;
     let mut transferring = pin!(scene.learner.consensus.transfer_leader(scene.third.id));
@@ -74,6 +73,6 @@ async fn deposed_leader_confirms_no_transfer() {
     assert!(early.is_err(), "{early:?}");
 
     reconnect(&scene.second, &scene.learner);
-    timeout(PATIENCE, transferring).await.unwrap().unwrap();
-    eventually("the third leader", || scene.third.consensus.is_leader()).await;
+    timeout(DEADLINE, transferring).await.unwrap().unwrap();
+    eventually("the third leader", async || scene.third.consensus.is_leader()).await;
 }

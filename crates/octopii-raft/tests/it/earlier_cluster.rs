@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use octopii_raft::{BootstrapError, RaftConfig, Role, StartError, Survivor};
-use octopii_wal::WriteAheadLog;
+use octopii_testkit::simulated;
 
-use crate::cluster::{Cluster, Node, eventually, form, leader};
+use crate::cluster::{Cluster, Node, form, leader};
 
 async fn form_alone(node: &Node) -> Result<(), BootstrapError> {
     node.consensus.bootstrap(BTreeMap::from([(node.id, node.addr())])).await
@@ -22,7 +22,7 @@ async fn wiped_with_absent_member() -> Cluster {
     assert_eq!(second.get("k").await.as_deref(), Some("earlier"));
     second.stop().await;
     first.stop().await;
-    cluster.wipe(1);
+    cluster.wipe(1).await;
     cluster
 }
 
@@ -33,38 +33,30 @@ async fn call_first_node(caller: &Node, first: &Node) {
 }
 
 /// The members still have connections to the killed node, on which their requests are lost.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn wiped_node_forms_no_cluster_while_members_run() {
     let mut cluster = Cluster::new(RaftConfig::default());
     cluster.idle_timeout = Duration::from_secs(600);
-    let first = cluster.start_mortal(1).await;
+    let first = cluster.start(1).await;
     let others = [cluster.start(2).await, cluster.start(3).await];
-    form(std::slice::from_ref(&first.node)).await;
+    form(std::slice::from_ref(&first)).await;
     for node in &others {
-        first.node.consensus.add_learner(node.id, node.addr()).await.unwrap();
-        first.node.consensus.promote_learner(node.id).await.unwrap();
+        first.consensus.add_learner(node.id, node.addr()).await.unwrap();
+        first.consensus.promote_learner(node.id).await.unwrap();
     }
     others[1].put("k", "v").await.unwrap();
     first.kill().await;
-    cluster.wipe(1);
+    cluster.wipe(1).await;
 
     let wiped = cluster.start(1).await;
-    // On a busy machine, one wait can be too short.
-    let start = tokio::time::Instant::now();
-    loop {
-        let wait = wiped.consensus.wait_for_earlier_cluster();
-        if tokio::time::timeout(Duration::from_secs(2), wait).await.is_ok() {
-            break;
-        }
-        assert!(start.elapsed() < crate::cluster::PATIENCE, "no member has called");
-    }
+    wiped.consensus.wait_for_earlier_cluster().await;
     assert_eq!(form_alone(&wiped).await, Err(BootstrapError::DataLost { node: 1 }));
     assert_eq!(wiped.consensus.status().last_log, None);
     leader(&others).await;
     assert_eq!(others[0].get("k").await.as_deref(), Some("v"));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn second_cluster_stops_until_it_is_recovered() {
     let mut cluster = wiped_with_absent_member().await;
     let wiped = cluster.start(1).await;
@@ -92,20 +84,16 @@ async fn second_cluster_stops_until_it_is_recovered() {
     drop(endpoint);
 
     // The operator decides for the second cluster.
-    let mut wal = None;
-    eventually("the log is closed", || {
-        wal = WriteAheadLog::open(cluster.dir_of(1).join("wal"), cluster.log.clone()).ok();
-        wal.is_some()
-    })
-    .await;
-    Survivor::form_new_cluster(&wal.take().unwrap(), &addr.into()).unwrap();
+    let wal = cluster.open_log(&cluster.dir_of(1)).await;
+    Survivor::form_new_cluster(&wal, &addr.into()).unwrap();
+    drop(wal);
     let (recovered, earlier) = (cluster.start(1).await, cluster.start(2).await);
     call_first_node(&earlier, &recovered).await;
     assert_eq!(recovered.get("k").await.as_deref(), Some("second"));
     assert_eq!(recovered.consensus.status().role, Role::Leader);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn forgotten_member_does_not_stop_a_rebuilt_cluster() {
     let mut cluster = wiped_with_absent_member().await;
     let (first, added) = (cluster.start(1).await, cluster.start(3).await);

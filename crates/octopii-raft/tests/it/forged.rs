@@ -1,12 +1,10 @@
 //! Tests with an attacker that has a valid certificate and impersonates another node.
 
-use std::time::Duration;
-
 use octopii_raft::RaftConfig;
 use octopii_rpc::{Client, Code, Status, StreamKind};
+use octopii_testkit::{DEADLINE, SimDisk, loopback, simulated};
 use octopii_transfer::{ChunkSource, SendOptions, Transfer, TransferOptions};
-use octopii_transport::{Endpoint, EndpointOptions, Executor};
-use octopii_vfs::RealVfs;
+use octopii_transport::{Endpoint, EndpointOptions};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::{Cluster, leader};
@@ -65,8 +63,6 @@ impl AppendHead {
     }
 }
 
-const DEADLINE: Duration = Duration::from_secs(60);
-
 struct Attack {
     _cluster: Cluster,
     nodes: Vec<crate::cluster::Node>,
@@ -81,9 +77,8 @@ async fn attack() -> (Attack, impl Fn(u64) -> (Endpoint, Client)) {
     let authority =
         octopii_transport::ClusterAuthority::from_pem(&cluster.authority.to_pem()).unwrap();
     let impostor = move |id| {
-        let executor = Executor::new(tokio::runtime::Handle::current());
         let identity = authority.issue(id).unwrap();
-        let endpoint = Endpoint::bind(&executor, &identity, EndpointOptions::default()).unwrap();
+        let endpoint = loopback::endpoint(&identity, EndpointOptions::default());
         let client = Client::new(&endpoint, StreamKind::Raft);
         (endpoint, client)
     };
@@ -139,7 +134,7 @@ impl Attack {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn requests_in_the_name_of_another_node_are_refused() {
     let (attack, impostor) = attack().await;
     let before = attack.terms();
@@ -168,7 +163,7 @@ async fn requests_in_the_name_of_another_node_are_refused() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn requests_with_a_wrong_incarnation_are_refused() {
     let (attack, impostor) = attack().await;
     let before = attack.terms();
@@ -199,7 +194,7 @@ async fn requests_with_a_wrong_incarnation_are_refused() {
     assert!(!reply.granted, "the log of the sender is shorter");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn malformed_requests_are_refused() {
     let (attack, impostor) = attack().await;
     let (_endpoint, client) = impostor(99);
@@ -228,14 +223,14 @@ async fn malformed_requests_are_refused() {
 }
 
 /// A leader of an earlier version does not verify its snapshot before it sends it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn damaged_snapshots_are_refused() {
     let (attack, impostor) = attack().await;
     let third = attack.third();
     let own = attack.nodes[third].id;
     let (endpoint, client) = impostor(own);
     let transfer =
-        Transfer::start(&endpoint, RealVfs::shared(), TransferOptions::default()).unwrap();
+        Transfer::start(&endpoint, SimDisk::new(0).vfs(), TransferOptions::default()).unwrap();
     let victim = &attack.nodes[attack.victim()];
     let chunk = ChunkSource::Memory(bytes::Bytes::from_static(b"OCTOSNAP and no content"));
     let receipt =
@@ -275,7 +270,7 @@ enum ReadReply {
 }
 
 /// The follower may have elected another leader, which has committed more.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn follower_with_another_vote_does_not_confirm_its_read() {
     let (mut attack, impostor) = attack().await;
     let (own, from_incarnation) =
@@ -301,7 +296,7 @@ async fn follower_with_another_vote_does_not_confirm_its_read() {
 }
 
 /// Another instance of the node can open the log and change the vote.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn stopped_node_does_not_report_its_vote() {
     let (attack, impostor) = attack().await;
     let ((_endpoint, client), victim) =

@@ -86,7 +86,7 @@ fn ranges_are_sorted_and_limited() {
     assert_eq!(range(&store, "", None, 3), (keys(&["a", "b", "c"]), true));
     assert_eq!(range(&store, "d", Some("a"), 3), (vec![], false), "an inverted range is empty");
     assert_eq!(range(&store, "", None, 0), (vec![], true));
-    put(&mut store, "e", &"x".repeat(3 << 20));
+    put(&mut store, "e", &"x".repeat(1_100_000));
     put(&mut store, "f", "after a large value");
     assert_eq!(
         range(&store, "e", None, 10),

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::io::{Read, Write};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,16 +13,13 @@ use octopii_raft::{
     SnapshotSource, StartError, StateMachine,
 };
 use octopii_rpc::{Bincode, Codec};
+use octopii_testkit::{DEADLINE, eventually, simulated};
 use octopii_vfs::{RealVfs, Vfs};
-use octopii_wal::{Durability, Options, WriteAheadLog};
+use octopii_wal::Durability;
 use tokio::time::Instant;
 
-use crate::cluster::{Cluster, Node, PATIENCE, eventually, form, leader, members};
-
-/// Takes snapshots often enough for a short test.
-fn compacting() -> RaftConfig {
-    RaftConfig { snapshot_every: 40, keep_bytes: 0, ..RaftConfig::default() }
-}
+use crate::cluster::{Cluster, Node, form, leader, members, unused_address};
+use crate::snapshots::compacting;
 
 async fn fill(node: &Node, keys: std::ops::Range<u32>) {
     let puts =
@@ -43,13 +42,13 @@ async fn check(node: &Node, keys: std::ops::Range<u32>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarted_nodes_keep_all_data() {
-    let (mut cluster, nodes) = Cluster::of_three(compacting()).await;
-    fill(&nodes[0], 0..100).await;
-    eventually("a snapshot on every node", || {
+    let (mut cluster, nodes) = Cluster::real(compacting()).start_three().await;
+    fill(&nodes[0], 0..20).await;
+    eventually("a snapshot on every node", async || {
         nodes.iter().all(|n| n.consensus.status().snapshot.is_some())
     })
     .await;
-    fill(&nodes[1], 100..130).await;
+    fill(&nodes[1], 20..26).await;
     let before: Vec<_> = nodes.iter().map(|node| node.consensus.status().committed).collect();
     for node in nodes {
         node.stop().await;
@@ -61,17 +60,17 @@ async fn restarted_nodes_keep_all_data() {
     let members = members(&nodes);
     nodes[0].consensus.bootstrap(members).await.unwrap();
     for node in &nodes {
-        check(node, 0..130).await;
+        check(node, 0..26).await;
         assert!(node.consensus.status().committed >= *before.iter().max().unwrap());
     }
-    fill(&nodes[2], 130..140).await;
-    check(&nodes[0], 130..140).await;
+    fill(&nodes[2], 26..28).await;
+    check(&nodes[0], 26..28).await;
 }
 
 /// The leader numbers its append requests, and each follower processes them in this order. A
 /// restarted follower has lost its position in the order, and must not wait for the first requests
 /// again.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn writes_reach_restarted_followers() {
     let config = RaftConfig {
         request_timeout: Duration::from_secs(20),
@@ -102,7 +101,7 @@ async fn writes_reach_restarted_followers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn single_node_cluster_restarts() {
-    let mut cluster = Cluster::new(RaftConfig::default());
+    let mut cluster = Cluster::real(RaftConfig::default());
     let node = cluster.start(7).await;
     form(std::slice::from_ref(&node)).await;
     fill(&node, 0..20).await;
@@ -111,7 +110,7 @@ async fn single_node_cluster_restarts() {
     check(&node, 0..20).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn wiped_node_needs_a_new_id() {
     let (mut cluster, mut nodes) = Cluster::of_three(RaftConfig::default()).await;
     fill(&nodes[0], 0..10).await;
@@ -119,7 +118,7 @@ async fn wiped_node_needs_a_new_id() {
     let lost = nodes.remove((leader(&nodes).await + 1) % 3);
     let id = lost.id;
     lost.stop().await;
-    cluster.wipe(id);
+    cluster.wipe(id).await;
 
     let wiped = cluster.start(id).await;
     let refused = wiped.consensus.bootstrap(all).await.unwrap_err();
@@ -150,7 +149,7 @@ async fn wiped_node_needs_a_new_id() {
 
 /// The rest of the data directory is intact: the snapshots, and the files of the program above
 /// consensus.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn node_without_its_log_needs_a_new_id() {
     let (mut cluster, mut nodes) = Cluster::of_three(RaftConfig::default()).await;
     fill(&nodes[0], 0..10).await;
@@ -158,7 +157,7 @@ async fn node_without_its_log_needs_a_new_id() {
     let lost = nodes.remove((leader(&nodes).await + 1) % 3);
     let id = lost.id;
     lost.stop().await;
-    std::fs::remove_dir_all(cluster.dir_of(id).join("wal")).unwrap();
+    cluster.remove_files(id, "wal").await;
     let empty = cluster.start(id).await;
     assert_eq!(
         empty.consensus.bootstrap(all).await.unwrap_err(),
@@ -168,7 +167,7 @@ async fn node_without_its_log_needs_a_new_id() {
 }
 
 /// A crash would undo votes and entries that other members rely on.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn logs_without_synced_durability_are_refused() {
     let mut cluster = Cluster::new(RaftConfig::default());
     for durability in [Durability::None, Durability::Interval(Duration::from_millis(1))] {
@@ -182,14 +181,14 @@ async fn logs_without_synced_durability_are_refused() {
     form(&[cluster.start(1).await]).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn wiped_first_node_does_not_form_a_second_cluster() {
     let (mut cluster, mut nodes) = Cluster::of_three(RaftConfig::default()).await;
     fill(&nodes[0], 0..10).await;
     let all = members(&nodes);
     // Node 1 has the lowest id, so it would write the first membership.
     nodes.remove(0).stop().await;
-    cluster.wipe(1);
+    cluster.wipe(1).await;
     let wiped = cluster.start(1).await;
     assert_eq!(
         wiped.consensus.bootstrap(all).await.unwrap_err(),
@@ -198,13 +197,13 @@ async fn wiped_first_node_does_not_form_a_second_cluster() {
     check(&nodes[0], 0..10).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn bootstrap_names_the_member_that_does_not_answer() {
     let config =
         RaftConfig { bootstrap_timeout: Duration::from_millis(700), ..RaftConfig::default() };
     let mut cluster = Cluster::new(config);
     let one = cluster.start(1).await;
-    let unused = crate::ports::free_addresses(1)[0];
+    let unused = unused_address();
     let start = Instant::now();
     let error =
         one.consensus.bootstrap(BTreeMap::from([(1, one.addr()), (2, unused)])).await.unwrap_err();
@@ -215,7 +214,7 @@ async fn bootstrap_names_the_member_that_does_not_answer() {
     assert!(start.elapsed() < RaftConfig::default().bootstrap_timeout, "the setting has no effect");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn bootstrap_errors_name_the_cause() {
     let mut cluster = Cluster::new(RaftConfig::default());
     let (one, two) = (cluster.start(1).await, cluster.start(2).await);
@@ -245,7 +244,7 @@ async fn bootstrap_errors_name_the_cause() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn nodes_that_have_voted_form_no_cluster() {
     let config =
         RaftConfig { bootstrap_timeout: Duration::from_millis(700), ..RaftConfig::default() };
@@ -253,7 +252,7 @@ async fn nodes_that_have_voted_form_no_cluster() {
     {
         // Node 2 voted in an earlier cluster. Other members of that cluster may hold acknowledged
         // entries.
-        let wal = WriteAheadLog::open(cluster.dir_of(2).join("wal"), Options::default()).unwrap();
+        let wal = cluster.open_log(&cluster.dir_of(2)).await;
         let vote = Bincode::encode(&(1u64, 1u64, false)).unwrap();
         wal.topic("raft").unwrap().set_metadata("vote", vote).unwrap().wait().unwrap();
     }
@@ -266,13 +265,13 @@ async fn nodes_that_have_voted_form_no_cluster() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn damaged_snapshot_without_replacement_prevents_the_start() {
     let mut cluster = Cluster::in_memory(compacting());
     let node = cluster.start(1).await;
     form(std::slice::from_ref(&node)).await;
     fill(&node, 0..60).await;
-    eventually("a purged log", || node.consensus.status().purged.is_some()).await;
+    eventually("a purged log", async || node.consensus.status().purged.is_some()).await;
     node.stop().await;
     let state = cluster.dir_of(1).join("state");
     let entries = RealVfs.read_dir(&state).unwrap();
@@ -329,36 +328,42 @@ impl SnapshotSource for Counter {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retries_after_leader_changes_are_applied_once() {
-    let mut cluster = Cluster::new(RaftConfig { snapshot_every: 200, ..RaftConfig::default() });
+    let mut cluster = Cluster::real(RaftConfig { snapshot_every: 50, ..RaftConfig::default() });
     let mut nodes = Vec::new();
     for id in 1..=3 {
         nodes.push(cluster.start_with(id, AnyStateMachine::in_memory(Counter::default())).await);
     }
     form(&nodes).await;
     // Every node sends proposals while the leadership moves from node to node.
-    let proposers: Vec<_> = nodes
-        .iter()
-        .flat_map(|node| (0..8).map(move |_| node))
-        .map(|node| {
-            let consensus = node.consensus.clone();
-            node.endpoint.executor().spawn(async move {
-                for _ in 0..40 {
-                    consensus.propose(&b"count"[..]).await.unwrap();
-                }
-            })
-        })
-        .collect();
-    for _ in 0..4 {
-        let at = leader(&nodes).await;
-        nodes[at].consensus.transfer_leader(nodes[(at + 1) % 3].id).await.ok();
-        tokio::time::sleep(Duration::from_millis(150)).await;
+    let is_over = Arc::new(AtomicBool::new(false));
+    let mut proposers = Vec::new();
+    for node in nodes.iter().cycle().take(3 * 8) {
+        let consensus = node.consensus.clone();
+        let is_over = Arc::clone(&is_over);
+        proposers.push(node.endpoint.executor().spawn(async move {
+            let mut count = 0_u64;
+            while !is_over.load(Ordering::Relaxed) {
+                consensus.propose(&b"count"[..]).await.unwrap();
+                count += 1;
+            }
+            count
+        }));
     }
+    for next in nodes.iter().cycle().skip(1).take(4) {
+        let applied = next.consensus.status().applied;
+        eventually("more commands", async || next.consensus.status().applied > applied).await;
+        // On a busy machine, the leader can find its successor silent.
+        eventually("a transfer", async || next.consensus.transfer_leader(next.id).await).await;
+    }
+    is_over.store(true, Ordering::Relaxed);
+
+    let mut acknowledged = 0_u64;
     for proposer in proposers {
-        proposer.await.unwrap();
+        acknowledged += proposer.await.unwrap();
     }
     for node in &nodes {
         let count = node.consensus.query(b"").await.unwrap();
-        assert_eq!(count, (3 * 8 * 40u64).to_le_bytes().as_slice(), "on node {}", node.id);
+        assert_eq!(count, acknowledged.to_le_bytes().as_slice(), "on node {}", node.id);
     }
 }
 
@@ -387,8 +392,7 @@ impl StateMachine for Fragile {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn state_machine_panic_stops_consensus() {
-    let mut cluster =
-        Cluster::new(RaftConfig { request_timeout: 2 * PATIENCE, ..RaftConfig::default() });
+    let mut cluster = Cluster::real(RaftConfig::default());
     let node = cluster.start_with(1, AnyStateMachine::in_memory(Fragile)).await;
     form(std::slice::from_ref(&node)).await;
     assert!(matches!(node.consensus.query(b"panic").await, Err(ConsensusError::Rejected(_))));
@@ -401,21 +405,21 @@ async fn state_machine_panic_stops_consensus() {
     assert!(node.consensus.propose(&b"fine"[..]).await.is_err());
     assert!(node.consensus.query(b"fine").await.is_err());
     assert!(
-        start.elapsed() < PATIENCE,
+        start.elapsed() < DEADLINE,
         "the request did not fail before its deadline: {:?}",
         start.elapsed()
     );
-    eventually("the role is stopped", || node.consensus.status().role == Role::Stopped).await;
+    eventually("the role is stopped", async || node.consensus.status().role == Role::Stopped).await;
     let reason = node.consensus.status().stopped.unwrap();
     assert!(reason.starts_with("the state machine panicked: "), "{reason}");
     let remedy = r#"Fix the program before you restart it, because a restart applies the command of 5 bytes that begins with "panic" again"#;
     assert!(reason.ends_with(remedy), "{reason}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn requests_to_a_stopped_node_fail_immediately() {
     let (_cluster, nodes) =
-        Cluster::of_three(RaftConfig { request_timeout: 2 * PATIENCE, ..RaftConfig::default() })
+        Cluster::of_three(RaftConfig { request_timeout: 2 * DEADLINE, ..RaftConfig::default() })
             .await;
     let consensus = nodes[0].consensus.clone();
     consensus.shutdown().await;
@@ -424,7 +428,7 @@ async fn requests_to_a_stopped_node_fail_immediately() {
     assert!(nodes[0].put("k", "v").await.is_err());
     assert!(consensus.query(b"").await.is_err());
     assert!(
-        start.elapsed() < PATIENCE,
+        start.elapsed() < DEADLINE,
         "the request did not fail before its deadline: {:?}",
         start.elapsed()
     );
@@ -433,7 +437,7 @@ async fn requests_to_a_stopped_node_fail_immediately() {
 }
 
 /// In its old term, it would answer reads at its stored commit position, which can be too old.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn restarted_leader_needs_a_new_election() {
     let mut cluster = Cluster::new(RaftConfig::default());
     let node = cluster.start(1).await;

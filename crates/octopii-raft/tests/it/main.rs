@@ -1,4 +1,5 @@
-//! Integration tests with real clusters on loopback: endpoints with mutual TLS, logs and files.
+//! Integration tests with clusters: endpoints with mutual TLS, logs and stores. `cluster.rs`
+//! describes which parts are simulated.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 

@@ -3,49 +3,31 @@
 use std::time::Duration;
 
 use octopii_raft::{BootstrapError, ConsensusError, RaftConfig, Role};
+use octopii_testkit::{eventually, simulated};
 
-use crate::cluster::{Cluster, Node, eventually, leader, members, put, without_elections};
-
-/// Takes snapshots often enough for a short test.
-fn compacting() -> RaftConfig {
-    RaftConfig { snapshot_every: 40, keep_bytes: 0, ..RaftConfig::default() }
-}
-
-async fn fill(node: &Node, keys: std::ops::Range<u32>) {
-    let puts = keys
-        .map(|i| async move { node.put(&format!("key {i}"), &"x".repeat(2000)).await.unwrap() });
-    // Concurrent commands would share entries.
-    for put in puts {
-        put.await;
-    }
-}
-
-async fn check(node: &Node, keys: std::ops::Range<u32>) {
-    for i in keys {
-        assert!(node.get(&format!("key {i}")).await.is_some(), "key {i} on node {}", node.id);
-    }
-}
+use crate::cluster::{Cluster, Node, leader, members, put, unused_address, without_elections};
+use crate::snapshots::{check, compacting, fill};
 
 /// Waits until the leader has purged the beginning of its log.
 async fn purged(nodes: &[Node]) {
     let at = leader(nodes).await;
-    eventually("the leader has purged its log", || nodes[at].consensus.status().purged > Some(100))
-        .await;
+    eventually("the leader has purged its log", async || {
+        nodes[at].consensus.status().purged > Some(20)
+    })
+    .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn new_node_catches_up_by_snapshot_and_is_promoted() {
     let (mut cluster, mut nodes) = Cluster::of_three(compacting()).await;
-    for part in 0..4 {
-        fill(&nodes[0], part * 50..(part + 1) * 50).await;
-    }
+    fill(&nodes[0], 0..40).await;
     purged(&nodes).await;
     let learner = cluster.start(4).await;
     let follower = (leader(&nodes).await + 1) % 3;
     nodes[follower].consensus.add_learner(4, learner.addr()).await.unwrap();
     nodes[follower].consensus.add_learner(4, learner.addr()).await.unwrap();
-    check(&learner, 0..200).await;
-    assert!(learner.consensus.status().snapshot > Some(100), "{:?}", learner.consensus.status());
+    check(&learner, 0..40).await;
+    assert!(learner.consensus.status().snapshot > Some(20), "{:?}", learner.consensus.status());
     assert!(!learner.consensus.status().members[3].voter);
 
     learner.consensus.promote_learner(4).await.unwrap();
@@ -58,49 +40,47 @@ async fn new_node_catches_up_by_snapshot_and_is_promoted() {
     // Three of four voters remain. They are a quorum only if the new voter counts.
     nodes.remove(at).stop().await;
     nodes.push(learner);
-    fill(&nodes[2], 200..210).await;
-    check(&nodes[0], 200..210).await;
+    fill(&nodes[2], 40..42).await;
+    check(&nodes[0], 40..42).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn lagging_follower_catches_up_by_snapshot() {
     let (mut cluster, mut nodes) = Cluster::of_three(compacting()).await;
     fill(&nodes[0], 0..10).await;
     let away = nodes.remove((leader(&nodes).await + 1) % 3);
     let id = away.id;
     away.stop().await;
-    for part in 0..5 {
-        fill(&nodes[0], part * 50..(part + 1) * 50).await;
-    }
+    fill(&nodes[0], 0..50).await;
     purged(&nodes).await;
     let back = cluster.start(id).await;
-    check(&back, 0..250).await;
+    check(&back, 0..50).await;
     // The received snapshot is durable: the node restarts from it.
     let applied = back.consensus.status().applied;
     back.stop().await;
     let back = cluster.start(id).await;
-    assert!(back.consensus.status().snapshot > Some(100));
-    check(&back, 0..250).await;
+    assert!(back.consensus.status().snapshot > Some(20));
+    check(&back, 0..50).await;
     assert!(back.consensus.status().applied >= applied);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn leadership_is_transferred_through_a_follower() {
     let (_cluster, nodes) = Cluster::of_three(without_elections()).await;
     fill(&nodes[0], 0..5).await;
     nodes[2].consensus.transfer_leader(nodes[1].id).await.unwrap();
-    eventually("the leadership is transferred", || nodes[1].consensus.is_leader()).await;
+    eventually("the leadership is transferred", async || nodes[1].consensus.is_leader()).await;
     check(&nodes[1], 0..5).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn leader_is_removed_through_a_follower() {
     let (_cluster, nodes) = Cluster::of_three(RaftConfig::default()).await;
     fill(&nodes[0], 0..5).await;
     let removed = leader(&nodes).await;
     let at = (removed + 2) % 3;
     nodes[at].consensus.remove(nodes[removed].id).await.unwrap();
-    eventually("another node leads", || {
+    eventually("another node leads", async || {
         nodes.iter().enumerate().any(|(i, n)| i != removed && n.consensus.is_leader())
     })
     .await;
@@ -111,12 +91,12 @@ async fn leader_is_removed_through_a_follower() {
 }
 
 /// The new membership lacks the leader, but the leader must still commit it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn leader_can_remove_itself() {
     let (_cluster, nodes) = Cluster::of_three(RaftConfig::default()).await;
     let leading = &nodes[leader(&nodes).await];
     leading.consensus.remove(leading.id).await.unwrap();
-    eventually("another node leads", || {
+    eventually("another node leads", async || {
         nodes.iter().any(|n| n.id != leading.id && n.consensus.is_leader())
     })
     .await;
@@ -125,7 +105,7 @@ async fn leader_can_remove_itself() {
 
 /// The leader stops sending to a removed node, so the log of that node does not contain the
 /// removal.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn removed_node_refuses_requests() {
     // A request that waits for a leader would take this long.
     let config = RaftConfig { request_timeout: Duration::from_secs(300), ..RaftConfig::default() };
@@ -139,8 +119,10 @@ async fn removed_node_refuses_requests() {
     nodes[0].put("k", "v").await.unwrap();
 
     let removed = cluster.start(id).await;
-    eventually("the node detects its removal", || removed.consensus.status().role == Role::Removed)
-        .await;
+    eventually("the node detects its removal", async || {
+        removed.consensus.status().role == Role::Removed
+    })
+    .await;
     assert_eq!(removed.consensus.bootstrap(all).await, Err(BootstrapError::Removed { node: id }));
     assert_eq!(removed.consensus.query(b"").await, Err(ConsensusError::Removed { node: id }));
     assert_eq!(
@@ -151,12 +133,13 @@ async fn removed_node_refuses_requests() {
 
     // The node is a member again when a leader sends to it.
     nodes[1].consensus.add_learner(id, removed.addr()).await.unwrap();
-    eventually("the node is a learner", || removed.consensus.status().role == Role::Learner).await;
+    eventually("the node is a learner", async || removed.consensus.status().role == Role::Learner)
+        .await;
     assert_eq!(removed.get("k").await.as_deref(), Some("v"));
 }
 
 /// The removal must also end a query that waits for the node's own state.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn running_node_detects_its_removal() {
     let config = RaftConfig { request_timeout: Duration::from_secs(300), ..RaftConfig::default() };
     let (_cluster, nodes) = Cluster::of_three(config).await;
@@ -170,11 +153,11 @@ async fn running_node_detects_its_removal() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn impossible_changes_are_refused_with_a_reason() {
     let (mut cluster, nodes) = Cluster::of_three(RaftConfig::default()).await;
     let newcomer = cluster.start(9).await;
-    let unused = crate::ports::free_addresses(1)[0];
+    let unused = unused_address();
     for node in &nodes {
         let consensus = &node.consensus;
         for refused in [

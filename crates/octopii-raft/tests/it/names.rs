@@ -8,9 +8,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use octopii_raft::{BootstrapError, RaftConfig};
+use octopii_testkit::{eventually, simulated};
 use octopii_transport::{Address, NodeId, Resolve};
 
-use crate::cluster::{Cluster, Node, eventually, leader};
+use crate::cluster::{Cluster, Node, leader};
 
 /// Resolver with a table that the test controls.
 #[derive(Debug, Default)]
@@ -39,7 +40,7 @@ fn names(node: &Node) -> Vec<String> {
     node.consensus.status().members.iter().map(|member| member.addr.to_string()).collect()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn host_names_of_members_are_resolved_again() {
     let hosts = Arc::new(Hosts::default());
     let config = RaftConfig { bootstrap_timeout: Duration::from_secs(1), ..RaftConfig::default() };
@@ -66,27 +67,21 @@ async fn host_names_of_members_are_resolved_again() {
     hosts.0.lock().unwrap().insert("node-3.test".to_owned(), nodes[1].addr());
     // After a failed look-up, the endpoint waits up to two seconds before it resolves the name
     // again.
-    let mut errors = Vec::new();
-    while errors.len() < 20
-        && !errors
-            .last()
-            .is_some_and(|last: &String| last.contains("node 2 answers at this address"))
-    {
-        errors.push(nodes[0].consensus.bootstrap(members.clone()).await.unwrap_err().to_string());
-    }
-    assert!(errors.len() < 20, "{errors:?}");
+    eventually("the name resolves to the wrong node", async || {
+        let error = nodes[0].consensus.bootstrap(members.clone()).await.unwrap_err();
+        error.to_string().contains("node 2 answers at this address")
+    })
+    .await;
 
     hosts.resolve_to(&nodes[2]);
-    let forming = nodes.iter().map(|node| async {
-        loop {
-            match node.consensus.bootstrap(members.clone()).await {
-                Ok(()) => return,
-                Err(BootstrapError::Unreachable { .. } | BootstrapError::NotFormed { .. }) => {}
-                Err(e) => panic!("{e}"),
-            }
-        }
-    });
-    futures_util::future::join_all(forming).await;
+    for node in &nodes {
+        let bootstrap = async || match node.consensus.bootstrap(members.clone()).await {
+            Ok(()) => true,
+            Err(BootstrapError::Unreachable { .. } | BootstrapError::NotFormed { .. }) => false,
+            Err(error) => panic!("{error}"),
+        };
+        eventually("the cluster is formed", bootstrap).await;
+    }
     let at = leader(&nodes).await;
     nodes[at].put("before", "1").await.unwrap();
 
@@ -110,7 +105,7 @@ async fn host_names_of_members_are_resolved_again() {
     assert!(refused.to_string().contains("node-4.test:4400 cannot be found"), "{refused}");
     hosts.resolve_to(&fourth);
     nodes[0].consensus.add_learner(4, named(4)).await.unwrap();
-    eventually("the learner has received the membership", || names(&fourth).len() == 4).await;
+    eventually("the learner has received the membership", async || names(&fourth).len() == 4).await;
     assert_eq!(names(&fourth)[3], "node-4.test:4400");
     assert_eq!(fourth.get("before").await.as_deref(), Some("1"));
 }

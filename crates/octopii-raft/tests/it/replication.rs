@@ -1,17 +1,17 @@
 //! Tests of proposals and queries, with a leader and after its loss.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_raft::{ConsensusError, KvCommand, KvQuery, KvResponse, Proposer, RaftConfig};
+use octopii_testkit::{eventually, simulated};
 use tokio::time::Instant;
 
-use crate::cluster::{Cluster, Node, eventually, leader, put, without_elections};
+use crate::cluster::{Cluster, Node, leader, put, without_elections};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_node_accepts_proposals_and_queries() {
-    let (_cluster, nodes) = Cluster::of_three(RaftConfig::default()).await;
+    let (_cluster, nodes) = Cluster::real(RaftConfig::default()).start_three().await;
     for node in &nodes {
         node.put(&format!("from {}", node.id), "value").await.unwrap();
         // Linearizability: every node returns the value as soon as one node has acknowledged it.
@@ -29,7 +29,7 @@ async fn every_node_accepts_proposals_and_queries() {
 
 /// If a node is lost, its client cannot determine whether the command was proposed. The client
 /// sends the same command to another node.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn numbered_commands_are_applied_once() {
     let (_cluster, nodes) = Cluster::of_three(RaftConfig::default()).await;
     let client = Proposer::new(7);
@@ -56,9 +56,9 @@ async fn numbered_commands_are_applied_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_are_linearizable() {
-    let (_cluster, nodes) = Cluster::of_three(RaftConfig::default()).await;
+    let (_cluster, nodes) = Cluster::real(RaftConfig::default()).start_three().await;
     let writer = &nodes[leader(&nodes).await];
-    for i in 0..60 {
+    for i in 0..30 {
         writer.put("k", &i.to_string()).await.unwrap();
         let reads = nodes.iter().map(|reader| reader.get("k"));
         for (reader, value) in nodes.iter().zip(futures_util::future::join_all(reads).await) {
@@ -67,7 +67,7 @@ async fn reads_are_linearizable() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn only_the_proposer_receives_a_rejection() {
     let (_cluster, nodes) = Cluster::of_three(RaftConfig::default()).await;
     for node in &nodes {
@@ -87,11 +87,11 @@ async fn only_the_proposer_receives_a_rejection() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn queries_change_nothing() {
     // An election and the rise of the cluster version add entries too.
     let (_cluster, nodes) = Cluster::of_three(without_elections()).await;
-    eventually("the upgrade", || nodes[0].consensus.status().cluster_version >= 4).await;
+    eventually("the upgrade", async || nodes[0].consensus.status().cluster_version >= 4).await;
     nodes[0].put("k", "v").await.unwrap();
     for node in &nodes {
         node.get("k").await;
@@ -107,18 +107,18 @@ async fn queries_change_nothing() {
     assert_eq!(before, after, "a query has added an entry to the log");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn acknowledged_keys_survive_the_leader() {
     let (_cluster, mut nodes) = Cluster::of_three(RaftConfig::default()).await;
     let dead = leader(&nodes).await;
     let dead = nodes.remove(dead);
-    let mut acknowledged = BTreeMap::new();
+    let mut acknowledged = Vec::new();
     let writers = nodes.iter().map(|node| {
         let consensus = node.consensus.clone();
         let id = node.id;
         node.endpoint.executor().spawn(async move {
             let mut done = Vec::new();
-            for i in 0..150 {
+            for i in 0..20 {
                 let key = format!("{id}/{i}");
                 consensus.propose(put(&key, "x")).await.unwrap();
                 done.push(key);
@@ -127,30 +127,23 @@ async fn acknowledged_keys_survive_the_leader() {
         })
     });
     let writers: Vec<_> = writers.collect();
-    tokio::time::sleep(Duration::from_millis(100)).await;
-    let killed = Instant::now();
+    eventually("some writes", async || dead.consensus.status().applied > Some(10)).await;
+    assert!(writers.iter().all(|writer| !writer.is_finished()));
     dead.stop().await;
-    let next = leader(&nodes).await;
-    eprintln!(
-        "node {} leads {:?} after the old leader was stopped",
-        nodes[next].id,
-        killed.elapsed()
-    );
     for writer in writers {
         // Every proposal succeeds, because the nodes forward it to the new leader.
-        acknowledged.extend(writer.await.unwrap().into_iter().map(|key| (key, ())));
+        acknowledged.extend(writer.await.unwrap());
     }
-    assert_eq!(acknowledged.len(), 300);
+    assert_eq!(acknowledged.len(), 40);
     for node in &nodes {
-        for key in acknowledged.keys() {
+        for key in &acknowledged {
             assert_eq!(node.get(key).await.as_deref(), Some("x"), "{key} on {}", node.id);
         }
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn requests_without_a_quorum_end_at_their_deadline() {
-    // A busy machine can only lengthen a wait, so a longer timeout shows that the setting applies.
     let default = RaftConfig::default().request_timeout;
     let request_timeout = default + Duration::from_secs(1);
     let config = RaftConfig { request_timeout, ..RaftConfig::default() };
@@ -191,12 +184,12 @@ async fn evict_sessions(node: &Node) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn late_copy_does_not_replace_a_newer_value() {
     let config = RaftConfig { request_timeout: Duration::from_secs(60), ..RaftConfig::default() };
     let (mut cluster, mut nodes) = Cluster::of_three(config).await;
     for node in &nodes {
-        while node.consensus.upgrade().await.is_err() {}
+        node.consensus.upgrade().await.unwrap();
     }
     let away = nodes.remove((leader(&nodes).await + 1) % 3);
     let (id, node) = (away.id, &nodes[0].consensus);

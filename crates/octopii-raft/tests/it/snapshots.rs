@@ -8,20 +8,21 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use octopii_raft::{AnyStateMachine, RaftConfig, Rejected, Role, SnapshotSource, StateMachine};
+use octopii_testkit::{eventually, simulated};
 use octopii_transfer::TransferOptions;
 use octopii_vfs::{FileHandle, FileLayer, OpenMode, RealVfs, Vfs, VfsFile, VfsLayer};
 
-use crate::cluster::{Cluster, Node, eventually, form, leader};
+use crate::cluster::{Cluster, Node, form, leader};
 
 /// Takes snapshots often enough for a short test.
 pub(crate) fn compacting() -> RaftConfig {
-    RaftConfig { snapshot_every: 40, keep_bytes: 0, ..RaftConfig::default() }
+    RaftConfig { snapshot_every: 8, keep_bytes: 0, ..RaftConfig::default() }
 }
 
 pub(crate) async fn fill(node: &Node, keys: std::ops::Range<u32>) {
     // Concurrent commands would share entries.
     for i in keys {
-        node.put(&format!("key {i}"), &"x".repeat(2000)).await.unwrap();
+        node.put(&format!("key {i}"), &"x".repeat(10_000)).await.unwrap();
     }
 }
 
@@ -52,20 +53,20 @@ pub(crate) async fn stop_until_snapshot_needed(cluster: &mut Cluster) -> (Vec<No
         nodes.push(cluster.start(id).await);
     }
     form(&nodes).await;
-    fill(&nodes[0], 0..10).await;
+    fill(&nodes[0], 0..2).await;
     let behind = nodes.remove((leader(&nodes).await + 1) % 3);
     let id = behind.id;
     behind.stop().await;
-    for part in 0..5 {
-        fill(&nodes[0], part * 50..(part + 1) * 50).await;
-    }
+    fill(&nodes[0], 0..50).await;
     let at = leader(&nodes).await;
-    eventually("the leader has purged its log", || nodes[at].consensus.status().purged > Some(100))
-        .await;
+    eventually("the leader has purged its log", async || {
+        nodes[at].consensus.status().purged > Some(20)
+    })
+    .await;
     (nodes, id)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn leader_replaces_its_damaged_snapshot() {
     let mut cluster = Cluster::in_memory(compacting());
     let (nodes, behind) = stop_until_snapshot_needed(&mut cluster).await;
@@ -74,8 +75,8 @@ async fn leader_replaces_its_damaged_snapshot() {
     }
     cluster.vfs = Arc::new(RequireSync::default());
     let back = cluster.start(behind).await;
-    check(&back, 0..250).await;
-    fill(&back, 250..260).await;
+    check(&back, 0..50).await;
+    fill(&back, 50..52).await;
     for node in nodes.iter().chain([&back]) {
         assert_ne!(node.consensus.status().role, Role::Stopped, "node {}", node.id);
     }
@@ -83,39 +84,37 @@ async fn leader_replaces_its_damaged_snapshot() {
 
 /// The node's log no longer contains the entries in the snapshot. They are committed, so any other
 /// member can send the state.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn damaged_snapshot_is_replaced_by_another_member() {
     let (mut cluster, mut nodes) = Cluster::in_memory(compacting()).start_three().await;
-    for part in 0..3 {
-        fill(&nodes[0], part * 50..(part + 1) * 50).await;
-    }
-    eventually("every node has purged its log", || {
-        nodes.iter().all(|n| n.consensus.status().purged > Some(50))
+    fill(&nodes[0], 0..30).await;
+    eventually("every node has purged its log", async || {
+        nodes.iter().all(|n| n.consensus.status().purged > Some(10))
     })
     .await;
     let stopped = nodes.remove(1);
     let id = stopped.id;
     stopped.stop().await;
-    fill(&nodes[0], 150..160).await;
+    fill(&nodes[0], 30..32).await;
     flip_a_byte(&newest_snapshot(&cluster.dir_of(id)));
     cluster.vfs = Arc::new(RequireSync::default());
     let back = cluster.start(id).await;
-    check(&back, 0..160).await;
+    check(&back, 0..32).await;
 
     // Two of three voters remain. They are a majority only if the restarted node kept its vote and
     // its log.
     nodes.remove(0).stop().await;
-    fill(&nodes[0], 160..170).await;
-    check(&back, 160..170).await;
+    fill(&nodes[0], 32..34).await;
+    check(&back, 32..34).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn snapshots_may_use_reserved_space() {
     let mut cluster = Cluster::in_memory(compacting());
     cluster.transfer = TransferOptions { min_free_space: 1 << 60, ..TransferOptions::default() };
     let (_nodes, behind) = stop_until_snapshot_needed(&mut cluster).await;
     let back = cluster.start(behind).await;
-    check(&back, 0..250).await;
+    check(&back, 0..50).await;
 }
 
 /// File system that moves only synced files to another directory.
@@ -185,29 +184,28 @@ impl FileLayer for FileOnFullDisk {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn full_disk_only_delays_snapshots() {
     let disk = FullDisk::default();
     let mut cluster = Cluster::in_memory(compacting());
     cluster.vfs = Arc::new(disk.clone());
     let node = cluster.start(1).await;
     form(std::slice::from_ref(&node)).await;
-    fill(&node, 0..50).await;
-    eventually("a snapshot", || node.consensus.status().snapshot.is_some()).await;
+    fill(&node, 0..10).await;
+    eventually("a snapshot", async || node.consensus.status().snapshot.is_some()).await;
     let first = node.consensus.status().snapshot;
 
     disk.0.store(true, Ordering::Relaxed);
-    fill(&node, 50..150).await;
-    fill(&node, 150..250).await;
+    fill(&node, 10..50).await;
     node.stop().await;
     let node = cluster.start(1).await;
-    fill(&node, 250..350).await;
-    check(&node, 0..350).await;
+    fill(&node, 50..70).await;
+    check(&node, 0..70).await;
     assert_eq!(node.consensus.status().snapshot, first, "the last complete snapshot");
 
     disk.0.store(false, Ordering::Relaxed);
-    fill(&node, 350..400).await;
-    eventually("another snapshot", || node.consensus.status().snapshot > first).await;
+    fill(&node, 70..80).await;
+    eventually("another snapshot", async || node.consensus.status().snapshot > first).await;
 }
 
 /// State machine with snapshots that never end.
@@ -242,10 +240,10 @@ impl SnapshotSource for Endless {
 /// The next process of the node may use the directory as soon as `shutdown` returns.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shutdown_interrupts_the_write_of_a_snapshot() {
-    let mut cluster = Cluster::in_memory(compacting());
+    let mut cluster = Cluster::real(compacting());
     let node = cluster.start_with(1, AnyStateMachine::in_memory(Endless)).await;
     form(std::slice::from_ref(&node)).await;
-    fill(&node, 0..50).await;
+    fill(&node, 0..10).await;
     let state = cluster.dir_of(1).join("state");
     let files = || {
         RealVfs
@@ -255,20 +253,21 @@ async fn shutdown_interrupts_the_write_of_a_snapshot() {
             .filter(|entry| entry.name != "incoming" && entry.name != "machine")
             .count()
     };
-    eventually("a snapshot is being written", || files() > 0).await;
+    eventually("a snapshot is being written", async || files() > 0).await;
     node.consensus.shutdown().await;
     assert_eq!(files(), 0);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn snapshot_of_a_leader_that_has_joined_meanwhile_is_accepted() {
     let mut cluster = Cluster::new(compacting());
     let (nodes, away) = stop_until_snapshot_needed(&mut cluster).await;
     let new = cluster.start(4).await;
     nodes[0].consensus.add_learner(4, new.addr()).await.unwrap();
-    eventually("a snapshot", || new.consensus.status().snapshot.is_some()).await;
+    eventually("a snapshot", async || new.consensus.status().snapshot.is_some()).await;
     nodes[0].consensus.promote_learner(4).await.unwrap();
     nodes[0].consensus.transfer_leader(4).await.unwrap();
+    eventually("the new node leads", async || new.consensus.is_leader()).await;
     let back = cluster.start(away).await;
-    eventually("the new membership", || back.consensus.status().members.len() == 4).await;
+    eventually("the new membership", async || back.consensus.status().members.len() == 4).await;
 }

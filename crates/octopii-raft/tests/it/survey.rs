@@ -9,28 +9,26 @@ use std::time::Duration;
 
 use octopii_raft::internal::{DISK_HANGS, Standing};
 use octopii_raft::{KvQuery, RaftConfig};
+use octopii_testkit::{DEADLINE, eventually, simulated};
 use octopii_transport::EventKind;
 use octopii_vfs::{FileHandle, FileLayer, OpenMode, RealVfs, Vfs, VfsFile, VfsLayer};
-use tokio::time::Instant;
+use octopii_wal::CommitDelay;
+use tokio::sync::watch;
 
-use crate::cluster::{Cluster, Node, PATIENCE, eventually, form, leader};
+use crate::cluster::{Cluster, Node, form, leader, without_elections};
 use crate::snapshots::{compacting, fill, stop_until_snapshot_needed};
 
-/// Surveys until the result is `expected`. On a busy machine, a member can miss a probe.
+/// Surveys until the result is `expected`.
 async fn standing(node: &Node, expected: impl Fn(&Standing) -> bool) -> Standing {
-    let begun = Instant::now();
-    loop {
+    eventually("the expected standing", async || {
         let standing = node.consensus.survey().await.unwrap().standing;
-        if expected(&standing) {
-            return standing;
-        }
-        assert!(begun.elapsed() < PATIENCE, "{standing:?}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+        if expected(&standing) { Ok(standing) } else { Err(standing) }
+    })
+    .await
 }
 
 /// The member answers at once, so the leader does not find it silent.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn voter_that_receives_a_snapshot_is_not_spare() {
     let mut cluster = Cluster::new(RaftConfig { snapshot_rate: 1000, ..compacting() });
     let (nodes, id) = stop_until_snapshot_needed(&mut cluster).await;
@@ -42,7 +40,7 @@ async fn voter_that_receives_a_snapshot_is_not_spare() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn stopped_consensus_does_not_count_although_its_node_answers() {
     let (_cluster, nodes) = Cluster::of_three(RaftConfig::default()).await;
     standing(&nodes[0], |now| now.may_fail() == Some(1)).await;
@@ -53,11 +51,11 @@ async fn stopped_consensus_does_not_count_although_its_node_answers() {
     assert_eq!(nodes[0].consensus.survey().await.unwrap().standing.may_fail(), None);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn damage_that_one_member_has_found_is_known_to_all() {
-    let (cluster, nodes) =
-        Cluster::of_three(RaftConfig { history_bytes: 0, ..RaftConfig::default() }).await;
-    fill(&nodes[0], 0..100).await;
+    let config = RaftConfig { history_bytes: 0, ..RaftConfig::default() };
+    let (cluster, nodes) = Cluster::with_real_files(config).start_three().await;
+    fill(&nodes[0], 0..20).await;
     drop(nodes[2].consensus.backup().await.unwrap());
     let blobs = cluster.dir_of(3).join("state/store/keyspaces/1/blobs/0");
     std::fs::File::options()
@@ -71,7 +69,8 @@ async fn damage_that_one_member_has_found_is_known_to_all() {
     let standing = standing(&nodes[0], |now| now.damaged == [3].into() && now.may_stop(3)).await;
     assert_eq!(standing.may_fail(), Some(0));
     let events = || nodes[2].endpoint.monitor().events();
-    eventually("an event", || events().iter().any(|event| event.kind == EventKind::Damaged)).await;
+    eventually("an event", async || events().iter().any(|event| event.kind == EventKind::Damaged))
+        .await;
 }
 
 /// A disk whose syncs can hang.
@@ -112,7 +111,7 @@ impl FileLayer for HangingFile {
         drop(
             self.1
                 .changed
-                .wait_timeout_while(is_hanging, 2 * PATIENCE, |is_hanging| *is_hanging)
+                .wait_timeout_while(is_hanging, 2 * DEADLINE, |is_hanging| *is_hanging)
                 .unwrap(),
         );
         self.0.sync_data()
@@ -120,12 +119,42 @@ impl FileLayer for HangingFile {
 }
 
 /// The followers commit without the leader's disk, so writes go on, and no voter may fail.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn leader_whose_log_hangs_hands_over_and_is_not_spare() {
     let mut cluster = Cluster::new(RaftConfig {
         request_timeout: Duration::from_secs(10),
         ..RaftConfig::default()
     });
+    let is_hanging = [false; 3].map(watch::Sender::new);
+    let mut nodes = Vec::new();
+    for (id, is_hanging) in (1..).zip(is_hanging.clone()) {
+        cluster.log.commit_delay = Some(CommitDelay::new(move || {
+            let mut is_hanging = is_hanging.subscribe();
+            async move {
+                is_hanging.wait_for(|is_hanging| !is_hanging).await.unwrap();
+            }
+        }));
+        nodes.push(cluster.start(id).await);
+    }
+    form(&nodes).await;
+    nodes[0].put("key", "before").await.unwrap();
+    let at = leader(&nodes).await;
+    let other = &nodes[(at + 1) % 3];
+    is_hanging[at].send_replace(true);
+    other.put("key", "while it hangs").await.unwrap();
+    assert!(nodes[at].consensus.is_leader(), "the write has waited for the next leader");
+    eventually("another leader", async || {
+        other.consensus.leader().is_some_and(|(id, _)| id != nodes[at].id)
+    })
+    .await;
+    other.put("key", "afterwards").await.unwrap();
+    assert_stall_is_reported(&nodes[at], other).await;
+}
+
+/// A real sync blocks the log's commit thread. No answer of the node may wait for that thread.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_whose_commit_thread_hangs_still_answers() {
+    let mut cluster = Cluster::real(without_elections());
     let disks: [HangingDisk; 3] = Default::default();
     let mut nodes = Vec::new();
     for (id, disk) in (1..).zip(&disks) {
@@ -136,17 +165,18 @@ async fn leader_whose_log_hangs_hands_over_and_is_not_spare() {
     nodes[0].put("key", "before").await.unwrap();
     let at = leader(&nodes).await;
     let other = &nodes[(at + 1) % 3];
+
     disks[at].set_hanging(true);
     other.put("key", "while it hangs").await.unwrap();
-    eventually("another leader", || {
-        other.consensus.leader().is_some_and(|(id, _)| id != nodes[at].id)
-    })
-    .await;
-    other.put("key", "afterwards").await.unwrap();
-    let standing = standing(other, |now| now.may_stop(nodes[at].id)).await;
-    assert_eq!(standing.may_fail(), Some(0), "{standing:?}");
-    let events = || nodes[at].endpoint.monitor().events();
-    eventually("an event", || events().iter().any(|it| it.kind == EventKind::DiskStalled)).await;
-    assert!(nodes[at].consensus.disk_stall() >= DISK_HANGS);
+    assert_stall_is_reported(&nodes[at], other).await;
     disks[at].set_hanging(false);
+}
+
+async fn assert_stall_is_reported(stalled: &Node, other: &Node) {
+    let events = || stalled.endpoint.monitor().events();
+    eventually("an event", async || events().iter().any(|it| it.kind == EventKind::DiskStalled))
+        .await;
+    assert!(stalled.consensus.disk_stall() >= DISK_HANGS);
+    let standing = standing(other, |now| now.may_stop(stalled.id)).await;
+    assert_eq!(standing.may_fail(), Some(0), "{standing:?}");
 }

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use octopii_raft::{ConsensusError, RaftConfig};
 use octopii_rpc::{Context, Router, Server, ServerOptions, StreamKind};
+use octopii_testkit::{eventually, simulated};
 use octopii_transport::Endpoint;
 
-use crate::cluster::{Cluster, Node, eventually, form};
+use crate::cluster::{Cluster, Node, form};
 
 /// Starts a node that knows only the first request of 0.1.0. It answers all others with
 /// `Unimplemented`.
@@ -28,7 +29,7 @@ fn version(node: &Node) -> u32 {
     node.consensus.status().cluster_version
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn version_rises_only_when_every_member_supports_it() {
     let mut cluster = Cluster::new(config());
     let nodes = [cluster.start(1).await, cluster.start(2).await];
@@ -45,17 +46,12 @@ async fn version_rises_only_when_every_member_supports_it() {
         Err(ConsensusError::Refused(obstacle)) => obstacle,
         other => panic!("{other:?}"),
     };
-    // On a busy machine, a member can miss a request.
-    let obstacles = [obstacle().await, obstacle().await, obstacle().await];
-    assert!(
-        obstacles.contains(&"node 3 runs an older version of Octopii".to_owned()),
-        "{obstacles:?}"
-    );
+    assert_eq!(obstacle().await, "node 3 runs an older version of Octopii");
     let has_logged = |node: &Node, text| {
         node.endpoint.monitor().events().iter().any(|it| it.message.contains(text))
     };
     let held_back = "keeps version 2: node 3 runs an older version of Octopii";
-    eventually("an event", || nodes.iter().any(|node| has_logged(node, held_back))).await;
+    eventually("an event", async || nodes.iter().any(|node| has_logged(node, held_back))).await;
     drop(server);
     older.close(Duration::from_secs(1)).await;
     let obstacle = obstacle().await;
@@ -68,14 +64,14 @@ async fn version_rises_only_when_every_member_supports_it() {
     let nodes = [first, cluster.start(2).await];
     nodes[1].put("k", "w").await.unwrap();
     nodes[0].consensus.remove(3).await.unwrap();
-    eventually("the upgrade", || nodes.each_ref().map(version) == [6, 6]).await;
+    eventually("the upgrade", async || nodes.each_ref().map(version) == [6, 6]).await;
     // A node that has started without data has no older version to return to.
-    eventually("the first version", || has_logged(&nodes[0], "version is 6")).await;
-    eventually("the rise", || has_logged(&nodes[1], "has risen from 2")).await;
+    eventually("the first version", async || has_logged(&nodes[0], "version is 6")).await;
+    eventually("the rise", async || has_logged(&nodes[1], "has risen from 2")).await;
     assert!(!has_logged(&nodes[0], "has risen"));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn older_joiner_is_refused_also_after_a_restart() {
     let mut cluster = Cluster::new(RaftConfig { snapshot_every: 1, keep_bytes: 0, ..config() });
     let node = cluster.start(1).await;
@@ -83,7 +79,7 @@ async fn older_joiner_is_refused_also_after_a_restart() {
     node.consensus.upgrade().await.unwrap();
     node.put("k", "v").await.unwrap();
     let upgraded = node.consensus.status().last_log;
-    eventually("a purge", || node.consensus.status().purged >= upgraded).await;
+    eventually("a purge", async || node.consensus.status().purged >= upgraded).await;
     node.stop().await;
 
     let node = cluster.start(1).await;
@@ -96,7 +92,7 @@ async fn older_joiner_is_refused_also_after_a_restart() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn invalid_and_later_commands_do_not_reach_the_log() {
     let mut cluster = Cluster::new(config());
     let node = cluster.start(1).await;
