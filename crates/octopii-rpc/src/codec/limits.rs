@@ -153,3 +153,20 @@ impl Level<'_> {
         refusal
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Bincode, Codec};
+
+    /// Otherwise, nine bytes could keep the decoder busy for ever.
+    #[test]
+    fn elements_without_a_size_count_as_memory() {
+        let limits = Limits { memory: 1 << 10, ..Limits::UNTRUSTED };
+        let decode =
+            |len: u64| Bincode::decode_within::<Vec<()>>(&Bincode::encode(&len).unwrap(), limits);
+        assert_eq!(decode(10).unwrap().len(), 10);
+        let error = decode(10_000).unwrap_err().to_string();
+        assert!(error.contains("of memory"), "{error}");
+    }
+}

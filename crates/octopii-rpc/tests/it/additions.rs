@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
 use futures_util::{StreamExt, stream};
 use octopii_rpc::{CallOptions, Code, Context, Encoding, ResponseStream, Router, Status};
+use octopii_testkit::simulated;
 use serde::{Deserialize, Serialize};
 
 use crate::SOON;
@@ -75,7 +76,7 @@ echoing!(after {
     spread(first: u8, second: Option<u8>);
 });
 
-#[tokio::test]
+#[simulated]
 async fn a_newer_server_gets_none_for_its_further_arguments() {
     let (Link { client, to, .. }, _) = &link(after::register);
     for encoding in [Encoding::Native, Encoding::Json] {
@@ -93,7 +94,7 @@ async fn a_newer_server_gets_none_for_its_further_arguments() {
     assert_eq!(moved.unwrap_err().code, Code::InvalidArgument);
 }
 
-#[tokio::test]
+#[simulated]
 async fn an_older_server_takes_further_arguments_while_they_are_none() {
     let (Link { client, to, .. }, _) = &link(before::register);
     for encoding in [Encoding::Native, Encoding::Json] {
@@ -166,7 +167,7 @@ fn events() -> Vec<NewEvent> {
     vec![NewEvent::Archived { by: "ann".into() }, NewEvent::Created { text: "a".into(), tries: 1 }]
 }
 
-#[tokio::test]
+#[simulated]
 async fn an_extensible_service_needs_no_inquiry_about_a_tagged_enum() {
     let expected = vec![OldEvent::Other, OldEvent::Created { text: "a".into() }];
     let outcome = to_old_caller!(extensible; Vec<OldEvent>, Vec<NewEvent>, events());
@@ -193,7 +194,7 @@ pub(crate) struct NewStock {
     history: Vec<Vec<u8>>,
 }
 
-#[tokio::test]
+#[simulated]
 async fn twins_in_a_skipped_field_hide_no_merged_keys() {
     fn stock() -> NewStock {
         NewStock { keys: twins().into(), history: vec![Vec::new(); 2] }
@@ -209,7 +210,7 @@ fn strict_twins() -> [StrictKey; 2] {
     [1, 2].map(|store| StrictKey { item: 1, store })
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_skipped_field_merges_no_keys() {
     type Map<K> = BTreeMap<K, u8>;
     fn map<K: Ord>(keys: [K; 2]) -> Map<K> {

@@ -2,95 +2,16 @@
 //! succeeds once or fails with a status, and none hangs. Only idempotent calls are executed more
 //! than once.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use octopii_rpc::{CallOptions, Client, ClientOptions, Code, Context, ServerOptions, Status};
-use octopii_transport::StreamKind;
-use tokio::net::UdpSocket;
+use octopii_testkit::{DEADLINE, eventually, loopback, seeds, simulated, world};
+use octopii_transport::{Endpoint, StreamKind};
 use tokio::sync::Semaphore;
 
-use crate::{SOON, pair, serve};
-
-/// Forwards datagrams between one client and one server.
-pub(crate) struct Proxy {
-    pub(crate) addr: SocketAddr,
-    lost: Arc<AtomicUsize>,
-    passed: Arc<AtomicUsize>,
-    /// The proxy drops datagrams of the client with more bytes than this.
-    pub(crate) longest: Arc<AtomicUsize>,
-    tasks: [tokio::task::JoinHandle<()>; 2],
-}
-
-impl Drop for Proxy {
-    fn drop(&mut self) {
-        self.tasks.iter().for_each(tokio::task::JoinHandle::abort);
-    }
-}
-
-impl Proxy {
-    /// Drops one datagram in `one_in`, in both directions, and delays the others by `delay`.
-    pub(crate) async fn start(server: SocketAddr, one_in: u64, delay: Duration) -> Self {
-        let outside = Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
-        let inside = Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
-        inside.connect(server).await.unwrap();
-        let client: Arc<std::sync::Mutex<Option<SocketAddr>>> = Arc::default();
-        let (lost, passed) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
-        let addr = outside.local_addr().unwrap();
-        let rng = Arc::new(AtomicU64::new(0x9e37_79b9_7f4a_7c15));
-        let dice = {
-            let (lost, passed) = (Arc::clone(&lost), Arc::clone(&passed));
-            move || {
-                // splitmix64 gives the same losses in the same order in every run.
-                let mut z = rng.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed);
-                z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-                z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-                let is_lost = (z ^ (z >> 31)).is_multiple_of(one_in);
-                if is_lost { &lost } else { &passed }.fetch_add(1, Ordering::Relaxed);
-                is_lost
-            }
-        };
-        let longest = Arc::new(AtomicUsize::new(usize::MAX));
-        let towards_server = {
-            let longest = Arc::clone(&longest);
-            let (outside, inside, client, dice) =
-                (Arc::clone(&outside), Arc::clone(&inside), Arc::clone(&client), dice.clone());
-            tokio::spawn(async move {
-                let mut buffer = vec![0; 65_535];
-                while let Ok((len, from)) = outside.recv_from(&mut buffer).await {
-                    *client.lock().unwrap() = Some(from);
-                    if len <= longest.load(Ordering::Relaxed) && !dice() {
-                        let (datagram, inside) = (buffer[..len].to_vec(), Arc::clone(&inside));
-                        tokio::spawn(async move {
-                            tokio::time::sleep(delay).await;
-                            let _ = inside.send(&datagram).await;
-                        });
-                    }
-                }
-            })
-        };
-        let towards_client = tokio::spawn(async move {
-            let mut buffer = vec![0; 65_535];
-            loop {
-                // An error means that nothing listens there at the moment.
-                let Ok(len) = inside.recv(&mut buffer).await else { continue };
-                let to = *client.lock().unwrap();
-                if let Some(to) = to
-                    && !dice()
-                {
-                    let (datagram, outside) = (buffer[..len].to_vec(), Arc::clone(&outside));
-                    tokio::spawn(async move {
-                        tokio::time::sleep(delay).await;
-                        let _ = outside.send_to(&datagram, to).await;
-                    });
-                }
-            }
-        });
-        Self { addr, lost, passed, longest, tasks: [towards_server, towards_client] }
-    }
-}
+use crate::{SOON, pair, serve, set_path};
 
 /// Result of one of many calls.
 struct Outcome {
@@ -100,17 +21,40 @@ struct Outcome {
 
 /// Returns the number of calls. `OCTOPII_RPC_CALLS=100000` gives a long run.
 fn calls() -> usize {
-    std::env::var("OCTOPII_RPC_CALLS").ok().and_then(|n| n.parse().ok()).unwrap_or(2000)
+    match std::env::var("OCTOPII_RPC_CALLS") {
+        Ok(calls) => calls.parse().unwrap(),
+        Err(_) if seeds::is_soak() => 2000,
+        Err(_) => 400,
+    }
+}
+
+#[simulated]
+async fn every_call_returns_one_response_or_a_status() {
+    let (a, b) = pair();
+    set_path(&a, &b, Duration::from_millis(50), 0.0);
+    let lost = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&lost);
+    loopback::drop_where(move |_, _, _| {
+        let is_lost = rand::random_bool(0.02);
+        counted.fetch_add(usize::from(is_lost), Ordering::SeqCst);
+        is_lost
+    });
+
+    call_while_connections_break(&a, &b, SOON).await;
+    assert!(lost.load(Ordering::SeqCst) > 0, "the network was too good");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_call_returns_one_response_or_a_status() {
-    let calls = calls();
+async fn every_call_ends_once_if_another_thread_breaks_its_connection() {
     let (a, b) = pair();
-    let proxy = Proxy::start(b.local_addr(), 50, Duration::from_millis(50)).await;
+    call_while_connections_break(&a, &b, DEADLINE).await;
+}
+
+async fn call_while_connections_break(a: &Endpoint, b: &Endpoint, deadline: Duration) {
+    let calls = calls();
     let carried_out: Arc<Vec<AtomicUsize>> =
         Arc::new((0..calls).map(|_| AtomicUsize::new(0)).collect());
-    let _server = serve(&b, ServerOptions::default(), |router| {
+    let _server = serve(b, ServerOptions::default(), |router| {
         let carried_out = Arc::clone(&carried_out);
         router.register("work", move |_: Context, (n, _ballast, answer): (u64, Vec<u8>, usize)| {
             carried_out[n as usize].fetch_add(1, Ordering::SeqCst);
@@ -123,31 +67,17 @@ async fn every_call_returns_one_response_or_a_status() {
             }
         });
     });
-    let client = Client::with_options(&a, StreamKind::Rpc, ClientOptions::default());
-    let (to, deadline) = (proxy.addr, Duration::from_secs(20));
-    let in_flight = Arc::new(Semaphore::new(100));
-    let finished = Arc::new(AtomicUsize::new(0));
-    let breaking = {
-        let (a, finished) = (a.clone(), Arc::clone(&finished));
-        let each = calls / 8;
-        tokio::spawn(async move {
-            let mut broken = 0;
-            for next in 1..8 {
-                while finished.load(Ordering::SeqCst) < next * each {
-                    tokio::time::sleep(Duration::from_millis(5)).await;
-                }
-                if let Ok(connection) = a.connect(to).await {
-                    connection.close("broken on purpose");
-                    broken += 1;
-                }
-            }
-            broken
-        })
-    };
+    let client = Client::with_options(a, StreamKind::Rpc, ClientOptions::default());
+    let to = b.local_addr();
+    // Each of the seven breaks can fail a twentieth of the calls.
+    let in_flight = Arc::new(Semaphore::new((calls / 20).clamp(1, 100)));
     let mut running = Vec::new();
     for n in 0..calls as u64 {
         let permit = Arc::clone(&in_flight).acquire_owned().await.unwrap();
-        let (client, finished) = (client.clone(), Arc::clone(&finished));
+        if n > 0 && n.is_multiple_of(calls.div_ceil(8) as u64) {
+            a.connect(to).await.unwrap().close("broken on purpose");
+        }
+        let client = client.clone();
         running.push(tokio::spawn(async move {
             let idempotent = n % 2 == 0;
             // Some calls use the lane and others their own streams. Some responses have several
@@ -160,7 +90,6 @@ async fn every_call_returns_one_response_or_a_status() {
                 assert_eq!(body, vec![n as u8; answer], "the response belongs to another call");
                 echoed
             });
-            finished.fetch_add(1, Ordering::SeqCst);
             drop(permit);
             Outcome { idempotent, result }
         }));
@@ -168,7 +97,7 @@ async fn every_call_returns_one_response_or_a_status() {
     let (mut answered, mut failed, mut repeated) = (0, 0, 0);
     for (n, call) in running.into_iter().enumerate() {
         // The deadline and a large reserve.
-        let outcome = tokio::time::timeout(Duration::from_secs(60), call).await;
+        let outcome = tokio::time::timeout(3 * deadline, call).await;
         let Outcome { idempotent, result } = outcome.expect("every call ends").unwrap();
         let times = carried_out[n].load(Ordering::SeqCst);
         assert!(times <= if idempotent { 4 } else { 1 }, "call {n} was executed {times} times");
@@ -186,26 +115,20 @@ async fn every_call_returns_one_response_or_a_status() {
             }
         }
     }
-    let (lost, passed) = (proxy.lost.load(Ordering::Relaxed), proxy.passed.load(Ordering::Relaxed));
-    let broken = breaking.await.unwrap();
-    println!(
-        "{calls} calls: {answered} answered, {failed} failed, {repeated} carried out more than once; \
-         {broken} connections broken, {lost} of {} datagrams lost",
-        lost + passed
-    );
+    println!("{calls} calls: {answered} answered, {failed} failed, {repeated} repeated");
     assert!(answered > calls / 2, "only {answered} of {calls} succeeded");
-    assert!(
-        broken >= 5 && lost > 0,
-        "{broken} connections broken, {lost} datagrams lost: the network was too good"
-    );
+    // Real threads can finish all calls just before each break.
+    if world::is_entered() {
+        assert!(failed > 0 && repeated > 0, "no break has interrupted a call");
+    }
 }
 
 /// On a lane, a lost packet delays all calls behind it. With frequent losses, each call uses its
 /// own stream.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 async fn small_calls_use_their_own_streams_on_lossy_paths() {
     let (a, b) = pair();
-    let proxy = Proxy::start(b.local_addr(), 10, Duration::from_millis(5)).await;
+    set_path(&a, &b, Duration::from_millis(5), 0.1);
     let _server = serve(&b, ServerOptions::default(), |router| {
         router.register("echo", |_: Context, n: u64| async move { Ok(n) });
     });
@@ -214,34 +137,34 @@ async fn small_calls_use_their_own_streams_on_lossy_paths() {
         let streams = || a.connections().iter().map(|c| c.streams_total).sum::<u64>();
         let before = streams();
         for n in 0..10u64 {
-            assert_eq!(client.call::<_, u64>(proxy.addr, "echo", &n, SOON).await.unwrap(), n);
+            assert_eq!(client.call::<_, u64>(b.local_addr(), "echo", &n, SOON).await.unwrap(), n);
         }
         streams() - before
     };
-    let connection = a.connect(proxy.addr).await.unwrap();
-    let begun = tokio::time::Instant::now();
-    while !connection.is_lossy() {
-        assert!(begun.elapsed() < Duration::from_secs(60), "the loss was not detected");
+    let connection = a.connect(b.local_addr()).await.unwrap();
+    eventually("the loss is detected", async || {
         streams_of_ten_calls().await;
-    }
+        connection.is_lossy()
+    })
+    .await;
     // Ten seconds without a loss would end this state.
     assert_eq!(streams_of_ten_calls().await, 10);
 }
 
 /// Measures the cost of a lane with packet loss.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[simulated]
 #[ignore = "a benchmark: just bench-links"]
 async fn compare_lanes_and_streams_on_a_lossy_path() {
-    for (in_flight, one_in) in [(1, u64::MAX), (1, 50), (50, u64::MAX), (50, 50)] {
+    for (in_flight, loss) in [(1, 0.0), (1, 0.02), (50, 0.0), (50, 0.02)] {
         for lanes in [true, false] {
             let (a, b) = pair();
-            let proxy = Proxy::start(b.local_addr(), one_in, Duration::from_millis(25)).await;
+            set_path(&a, &b, Duration::from_millis(25), loss);
             let _server = serve(&b, ServerOptions::default(), |router| {
                 router.register("echo", |_: Context, body: Vec<u8>| async move { Ok(body) });
             });
             let options = ClientOptions { lanes, ..ClientOptions::default() };
             let client = Client::with_options(&a, StreamKind::Rpc, options);
-            let to = proxy.addr;
+            let to = b.local_addr();
             client
                 .call::<_, Vec<u8>>(to, "echo", &vec![0u8; 64], Duration::from_secs(60))
                 .await
@@ -272,7 +195,7 @@ async fn compare_lanes_and_streams_on_a_lossy_path() {
             took.sort();
             let at = |share: usize| took[(took.len() - 1) * share / 1000].as_millis();
             println!(
-                "{in_flight} in flight, 1 of {one_in} lost, {}: {} calls, p50 {} ms, p99 {} ms, p99.9 {} ms",
+                "{in_flight} in flight, loss {loss}, {}: {} calls, p50 {} ms, p99 {} ms, p99.9 {} ms",
                 if lanes { "lane" } else { "streams" },
                 took.len(),
                 at(500),

@@ -13,10 +13,11 @@ use octopii_rpc::{
     Advice, CallOptions, Client, Code, Context, Requests, Router, Server, ServerOptions, Servers,
     Status, StreamKind,
 };
+use octopii_testkit::{eventually, simulated};
 use octopii_transport::{Endpoint, Limits};
 use tokio::time::timeout;
 
-use crate::{SOON, endpoints, serve, until};
+use crate::{SOON, endpoints, serve};
 
 pub(crate) struct Fleet {
     pub(crate) client: Client,
@@ -55,11 +56,10 @@ impl Fleet {
 
     async fn reach_all(&self) {
         let mut seen = BTreeSet::new();
-        let reaching = async {
-            while seen.len() < 3 {
-                seen.insert(self.call("who", SOON).await.unwrap());
-            }
-        };
+        let reaching = eventually("each server has answered", async || {
+            seen.insert(self.call("who", SOON).await.unwrap());
+            seen.len() == 3
+        });
         timeout(SOON, reaching).await.unwrap();
     }
 
@@ -69,7 +69,7 @@ impl Fleet {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn only_an_idempotent_call_moves_after_its_handler() {
     let runs = Arc::new(AtomicUsize::new(0));
     let fleet = Fleet::start(|_, router| {
@@ -88,7 +88,7 @@ async fn only_an_idempotent_call_moves_after_its_handler() {
     assert_eq!(fleet.call("book", CallOptions::new(SOON).idempotent()).await, Ok(2));
 }
 
-#[tokio::test]
+#[simulated]
 async fn any_call_moves_after_a_refusal_before_its_handler() {
     let fleet = Fleet::start(|at, router| {
         if at > 0 {
@@ -111,7 +111,7 @@ async fn any_call_moves_after_a_refusal_before_its_handler() {
     assert_eq!(fleet.call("missing", SOON).await.unwrap_err().code, Code::Unimplemented);
 }
 
-#[tokio::test]
+#[simulated]
 async fn servers_that_stop_in_order_fail_no_call() {
     let fleet = Fleet::start(|_, _| ()).await;
     let calling = join_all((0..16).map(async |_| {
@@ -136,7 +136,7 @@ async fn servers_that_stop_in_order_fail_no_call() {
     );
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_silent_server_is_left_and_later_used_again() {
     let fleet = Fleet::start(|_, _| ()).await;
     fleet.mute(0);
@@ -149,30 +149,39 @@ async fn a_silent_server_is_left_and_later_used_again() {
     fleet.reach_all().await;
 }
 
-#[cfg(target_os = "linux")]
-#[tokio::test]
+#[simulated]
 async fn a_call_at_a_killed_server_ends_and_is_not_repeated() {
     let fleet = Fleet::start(|_, router| {
         _ = router.register("hang", |_: Context, (): ()| pending::<Result<usize, _>>());
     })
     .await;
+    let Fleet { client, servers, mut running, caller, endpoints } = fleet;
+    let mut endpoints = Vec::from(endpoints);
+    eventually("the earlier calls have ended", async || {
+        running.iter().all(|server| server.active_calls() == 0)
+    })
+    .await;
+
     let killing = async {
-        let busy = || fleet.running.iter().position(|server| server.active_calls() > 0);
-        until(|| busy().is_some()).await;
-        let at = busy().unwrap();
-        fleet.mute(at);
-        fleet.endpoints[at].close_now();
+        let busy = async || running.iter().position(|server| server.active_calls() > 0);
+        let at = eventually("a server runs the call", busy).await;
+        // The port closes without a last packet.
+        endpoints[at].block(caller.local_addr());
+        drop(running.remove(at));
+        drop(endpoints.remove(at));
     };
-    let calling =
-        fleet.client.call_raw(&fleet.servers, "hang", Bytes::new(), Duration::from_secs(9));
+    // The deadline ends before the connection does.
+    let calling = client.call_raw(&servers, "hang", Bytes::new(), Duration::from_secs(9));
     let (outcome, ()) = tokio::join!(calling, killing);
     assert_eq!(outcome.unwrap_err().code, Code::Unknown);
-    assert!(join_all((0..9).map(|_| fleet.call("who", SOON))).await.iter().all(Result::is_ok));
+
+    let later = (0..9).map(|_| client.call::<_, usize>(&servers, "who", &(), SOON));
+    assert!(join_all(later).await.iter().all(Result::is_ok));
 }
 
 /// The requests are lost on their way, so only the end of the connection can say that they have not
 /// run.
-#[tokio::test]
+#[simulated]
 async fn the_end_of_a_connection_tells_which_calls_have_started() {
     let [caller, endpoint] = endpoints([(); 2].map(|()| Limits::default()));
     let server = serve(&endpoint, ServerOptions::default(), |router| {
@@ -185,7 +194,7 @@ async fn the_end_of_a_connection_tells_which_calls_have_started() {
             .map(|outcome| outcome.unwrap_err().code)
     };
     let later = async {
-        until(|| server.active_calls() == 1).await;
+        eventually("the first call runs", async || server.active_calls() == 1).await;
         caller.block(endpoint.local_addr());
         let stopping = async {
             server.drain(Duration::from_millis(50)).await;
@@ -199,7 +208,7 @@ async fn the_end_of_a_connection_tells_which_calls_have_started() {
     );
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_list_that_can_never_work_fails_at_once() {
     let [caller] = endpoints([Limits::default()]);
     let [stranger] = endpoints([Limits::default()]);
@@ -218,23 +227,18 @@ async fn a_list_that_can_never_work_fails_at_once() {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn an_unknown_method_names_the_server_that_could_not_be_asked() {
     let fleet = Fleet::start(|_, _| {}).await;
     fleet.endpoints[0].close(SOON).await;
-    let asking = async {
-        while !fleet
-            .call("new", SOON)
-            .await
-            .unwrap_err()
-            .message
-            .contains("is down, and was not asked")
-        {}
-    };
-    timeout(SOON, asking).await.unwrap();
+    eventually("the status names the server", async || {
+        let status = fleet.call("new", SOON).await.unwrap_err();
+        status.message.contains("is down, and was not asked")
+    })
+    .await;
 }
 
-#[tokio::test]
+#[simulated]
 async fn no_error_is_a_fast_answer() {
     for code in [Code::NotFound, Code::InvalidArgument, Code::PermissionDenied] {
         let fleet = Fleet::start(|at, router| {
@@ -259,7 +263,7 @@ async fn no_error_is_a_fast_answer() {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn servers_are_listed_and_picked_while_they_are_up() {
     let fleet = Fleet::start(|_, _| ()).await;
     let all = BTreeSet::from_iter(fleet.endpoints.iter().map(Endpoint::local_addr));
@@ -271,11 +275,9 @@ async fn servers_are_listed_and_picked_while_they_are_up() {
         server.drain(SOON).await;
     }
     fleet.call("who", Duration::from_millis(500)).await.unwrap_err();
-    let status = loop {
-        if let Err(status) = pick(Duration::from_millis(50)).await {
-            break status;
-        }
-    };
+    let status =
+        eventually("no server is picked", async || pick(Duration::from_millis(50)).await.err())
+            .await;
     assert!(
         status.code == Code::Unavailable && status.message.contains("shutting down"),
         "{status}"

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_rpc::{Client, Code, Context, Server, ServerOptions, Shape, Status};
+use octopii_testkit::{DEADLINE, eventually, loopback, simulated};
 use octopii_transport::{Endpoint, Limits, StreamError, StreamKind};
 use serde::{Deserialize, Serialize};
 
-use crate::{SOON, begin_call, pair, pair_with, serve, until};
+use crate::{SOON, begin_call, pair, pair_with, serve, soon};
 
 #[derive(Serialize, Deserialize)]
 struct Sum {
@@ -31,17 +32,20 @@ async fn typed_calls_run_concurrently_and_identify_the_caller() {
         .map(|n| {
             let (client, to) = (client.clone(), b.local_addr());
             tokio::spawn(async move {
-                client.call::<_, u64>(to, "sum", &Sum { numbers: vec![n, 1] }, SOON).await.unwrap()
+                client
+                    .call::<_, u64>(to, "sum", &Sum { numbers: vec![n, 1] }, DEADLINE)
+                    .await
+                    .unwrap()
             })
         })
         .collect();
     for (n, call) in calls.into_iter().enumerate() {
         assert_eq!(call.await.unwrap(), n as u64 + 1);
     }
-    assert_eq!(client.call::<_, u64>(b.local_addr(), "whoami", &(), SOON).await.unwrap(), 1);
+    assert_eq!(client.call::<_, u64>(b.local_addr(), "whoami", &(), DEADLINE).await.unwrap(), 1);
 }
 
-#[tokio::test]
+#[simulated]
 async fn failures_have_codes_and_advice() {
     let (a, b) = pair();
     let options = ServerOptions { max_request: 1000, ..ServerOptions::default() };
@@ -118,7 +122,7 @@ fn serve_slow(endpoint: &Endpoint, counts: &Arc<Counts>) -> Server {
     })
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_deadline_ends_the_call_on_both_sides() {
     let (a, b) = pair();
     let counts = Arc::new(Counts::default());
@@ -129,11 +133,11 @@ async fn a_deadline_ends_the_call_on_both_sides() {
         .await
         .unwrap_err();
     assert_eq!(status.code, Code::DeadlineExceeded);
-    until(|| counts.dropped.load(Ordering::SeqCst) == 1).await;
+    soon("the handler is dropped", || counts.dropped.load(Ordering::SeqCst) == 1).await;
     assert_eq!((counts.begun.load(Ordering::SeqCst), counts.ended.load(Ordering::SeqCst)), (1, 0));
 }
 
-#[tokio::test]
+#[simulated]
 async fn the_server_enforces_the_deadline() {
     let (a, b) = pair();
     let options =
@@ -150,7 +154,7 @@ async fn the_server_enforces_the_deadline() {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn an_incomplete_request_times_out() {
     let (a, b) = pair();
     let options =
@@ -165,7 +169,7 @@ async fn an_incomplete_request_times_out() {
 }
 
 /// A caller that never reads must not make the server store one response after the other.
-#[tokio::test]
+#[simulated]
 async fn an_unread_response_counts_as_an_active_call() {
     let (a, b) = pair_with(Limits { stream_window: 1024, ..Limits::default() }, Limits::default());
     let options = ServerOptions {
@@ -173,7 +177,7 @@ async fn an_unread_response_counts_as_an_active_call() {
         request_timeout: Duration::from_millis(500),
         ..ServerOptions::default()
     };
-    let _server = serve(&b, options, |router| {
+    let server = serve(&b, options, |router| {
         router
             .register_raw(
                 "big",
@@ -183,6 +187,7 @@ async fn an_unread_response_counts_as_an_active_call() {
     });
     let (_send, mut unread) = begin_call(&a, &b, Shape::Unary, "big", 700).await;
     tokio::time::sleep(Duration::from_millis(200)).await;
+    assert_eq!(server.active_calls(), 1);
     let client = Client::new(&a, StreamKind::Rpc);
     let brief = Duration::from_millis(100);
     client
@@ -195,7 +200,7 @@ async fn an_unread_response_counts_as_an_active_call() {
 }
 
 /// The request was executed. A code that permits a retry would cause a second execution.
-#[tokio::test]
+#[simulated]
 async fn an_oversized_response_is_not_retried() {
     let (a, b) = pair();
     let mut acceptor = b.acceptor(StreamKind::Rpc).unwrap();
@@ -211,20 +216,20 @@ async fn an_oversized_response_is_not_retried() {
     drop(answering);
 }
 
-#[tokio::test]
+#[simulated]
 async fn an_active_call_does_not_keep_the_endpoint_open() {
     let (a, b) = pair();
     let counts = Arc::new(Counts::default());
     let server = serve_slow(&b, &counts);
     let addr = b.local_addr();
     let _call = begin_call(&a, &b, Shape::Unary, "slow", 60_000).await;
-    until(|| counts.begun.load(Ordering::SeqCst) == 1).await;
+    eventually("the handler starts", async || counts.begun.load(Ordering::SeqCst) == 1).await;
     drop((server, b));
-    until(|| counts.dropped.load(Ordering::SeqCst) == 1).await;
-    until(|| std::net::UdpSocket::bind(addr).is_ok()).await;
+    soon("the handler is dropped", || counts.dropped.load(Ordering::SeqCst) == 1).await;
+    soon("the port is free", || loopback::bind(addr).is_ok()).await;
 }
 
-#[tokio::test]
+#[simulated]
 async fn dropping_a_call_cancels_its_handler() {
     let (a, b) = pair();
     let counts = Arc::new(Counts::default());
@@ -234,13 +239,13 @@ async fn dropping_a_call_cancels_its_handler() {
     let call = tokio::spawn(async move {
         client.call::<_, ()>(to, "slow", &(), Duration::from_secs(60)).await
     });
-    until(|| counts.begun.load(Ordering::SeqCst) == 1).await;
+    eventually("the handler starts", async || counts.begun.load(Ordering::SeqCst) == 1).await;
     call.abort();
-    until(|| counts.dropped.load(Ordering::SeqCst) == 1).await;
+    soon("the handler is dropped", || counts.dropped.load(Ordering::SeqCst) == 1).await;
     assert_eq!(counts.ended.load(Ordering::SeqCst), 0);
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_call_refused_until_its_deadline_was_not_executed() {
     let (a, b) = pair();
     let options = ServerOptions { concurrent_calls: 2, ..ServerOptions::default() };
@@ -262,20 +267,22 @@ async fn a_call_refused_until_its_deadline_was_not_executed() {
             })
         })
         .collect();
-    until(|| begun.load(Ordering::SeqCst) == 2).await;
+    eventually("the server is full", async || begun.load(Ordering::SeqCst) == 2).await;
     // The outcome is unknown if the deadline passes during another attempt.
     let codes = async || {
         client.call::<_, ()>(to, "slow", &(), Duration::from_millis(200)).await.unwrap_err().code
     };
-    let refused = async { while codes().await != Code::ResourceExhausted {} };
-    tokio::time::timeout(SOON, refused).await.expect("the server refuses a call");
+    eventually("the server refuses a call", async || codes().await == Code::ResourceExhausted)
+        .await;
     assert_eq!(begun.load(Ordering::SeqCst), 2);
     busy.iter().for_each(|call| call.abort());
 }
 
-#[tokio::test]
+#[simulated]
 async fn calls_are_answered_during_bulk_transfers() {
     let (a, b) = pair();
+    // The transfer takes 0.8 s.
+    loopback::set_link(a.local_addr(), loopback::Link { rate: 10_000_000, ..Default::default() });
     let _server = serve(&b, ServerOptions::default(), |router| {
         router.register("echo", |_: Context, n: u64| async move { Ok(n) });
     });
@@ -284,7 +291,7 @@ async fn calls_are_answered_during_bulk_transfers() {
         a.connect(b.local_addr()).await.unwrap().open(StreamKind::Transfer).await.unwrap();
     let sending = tokio::spawn(async move {
         let block = Bytes::from(vec![0u8; 256 << 10]);
-        for _ in 0..400 {
+        for _ in 0..32 {
             send.write_chunk(block.clone()).await.unwrap();
         }
         send.finish().unwrap();
@@ -307,7 +314,7 @@ async fn calls_are_answered_during_bulk_transfers() {
         answered += 1;
     }
     sending.await.unwrap();
-    assert_eq!(receiving.await.unwrap(), 400 * (256 << 10));
-    assert!(answered > 5, "only {answered} calls during 100 MiB");
+    assert_eq!(receiving.await.unwrap(), 32 * (256 << 10));
+    assert!(answered > 5, "only {answered} calls during 8 MiB");
     assert_eq!(a.open_connections(), 1, "the transfer shares the connection");
 }

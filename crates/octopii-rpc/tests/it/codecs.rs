@@ -5,6 +5,7 @@ use std::fmt::Debug;
 
 use octopii_rpc::internal::describe;
 use octopii_rpc::{Bincode, Codec, CodecError, Json, SelfDescribing, TypeInfo};
+use octopii_testkit::seeds;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde::de::DeserializeOwned;
@@ -222,7 +223,10 @@ fn few_bytes_cannot_claim_much_memory() {
     assert_fails(Bincode::decode::<Vec<BTreeMap<u8, Large>>>(&maps), "256 MiB");
 
     let endless = Bincode::encode(&(u64::MAX >> 1)).unwrap();
-    assert_fails(Bincode::decode::<Vec<()>>(&endless), "256 MiB");
+    // This takes 16 million steps. A unit test has the same case with a smaller limit.
+    if seeds::is_soak() {
+        assert_fails(Bincode::decode::<Vec<()>>(&endless), "256 MiB");
+    }
     assert!(Bincode::decode_verified::<String>(&endless).is_err());
     assert!(Bincode::decode_verified::<std::ffi::CString>(&endless).is_err());
 }

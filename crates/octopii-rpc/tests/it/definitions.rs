@@ -1,6 +1,7 @@
 //! `service!` amid ordinary code.
 
 use octopii_rpc::{Context, Status};
+use octopii_testkit::simulated;
 use serde::{Deserialize, Serialize};
 
 use crate::SOON;
@@ -61,7 +62,7 @@ fn link() -> Link {
     })
 }
 
-#[tokio::test]
+#[simulated]
 #[expect(deprecated, reason = "the attribute must reach the client")]
 async fn names_of_the_author_hide_none_of_the_macro() {
     let Link { client, to, .. } = &link();
@@ -71,7 +72,7 @@ async fn names_of_the_author_hide_none_of_the_macro() {
 }
 
 /// Middleware that guards one name must guard both.
-#[tokio::test]
+#[simulated]
 async fn a_raw_identifier_has_two_names_for_callers_and_one_for_the_server() {
     let Link { client, to, .. } = &link();
     let listed: Vec<octopii_rpc::MethodInfo> =

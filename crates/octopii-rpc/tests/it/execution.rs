@@ -8,17 +8,18 @@ use octopii_rpc::{
     Advice, CallOptions, Client, ClientOptions, Code, Context, HandlerService, Messenger,
     MessengerOptions, Reply, Request, Requests, ServerOptions, Status,
 };
+use octopii_testkit::{eventually, simulated};
 use octopii_transport::{Limits, StreamKind};
 use tower::layer::layer_fn;
 use tower::{Service, service_fn};
 
-use crate::{SOON, endpoints, pair, serve, until};
+use crate::{SOON, endpoints, pair, serve, soon};
 
 fn closed() -> Status {
     Status::new(Code::Unavailable, "closed today").with_advice(Advice::Elsewhere)
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_nested_refusal_becomes_an_unknown_outcome() {
     let [caller, middle, last] = endpoints([(); 3].map(|()| Limits::default()));
     let _last = serve(&last, ServerOptions::default(), |router| {
@@ -116,7 +117,7 @@ async fn a_nested_refusal_becomes_an_unknown_outcome() {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn middleware_can_refuse_a_call_only_before_its_handler_has_run() {
     let (a, b) = pair();
     let _server = serve(&b, ServerOptions::default(), |router| {
@@ -173,7 +174,7 @@ async fn middleware_can_refuse_a_call_only_before_its_handler_has_run() {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_long_response_and_a_shutdown_leave_the_outcome_unknown() {
     for lanes in [true, false] {
         let (a, b) = pair();
@@ -187,10 +188,10 @@ async fn a_long_response_and_a_shutdown_leave_the_outcome_unknown() {
         let options = ClientOptions { lanes, max_response: 100, ..ClientOptions::default() };
         let (addr, client) = (b.local_addr(), Client::with_options(&a, StreamKind::Rpc, options));
         let long = client.call_raw(addr, "long", Bytes::new(), SOON).await.unwrap_err();
-        until(|| server.active_calls() == 0).await;
+        soon("no call is active", || server.active_calls() == 0).await;
         let mut quiet = client.server_stream::<_, ()>(addr, "quiet", &(), SOON).await.unwrap();
         let stopping = async {
-            until(|| server.active_calls() == 2).await;
+            eventually("both calls run", async || server.active_calls() == 2).await;
             assert_eq!(server.drain(Duration::from_millis(20)).await, 2);
             b.close(SOON).await;
         };

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use octopii_rpc::{Client, Code, Context, ServerOptions, Shape};
+use octopii_testkit::{eventually, simulated};
 use octopii_transport::{Limits, StreamError, StreamKind};
 
-use crate::{SOON, begin_call, endpoints, pair, request, serve, until};
+use crate::{SOON, begin_call, endpoints, pair, request, serve, soon};
 
 fn slow_and_echo(router: &mut octopii_rpc::Router) {
     router
@@ -16,7 +17,7 @@ fn slow_and_echo(router: &mut octopii_rpc::Router) {
 }
 
 /// An incomplete request occupies a stream and some memory of its sender's share, but no call.
-#[tokio::test]
+#[simulated]
 async fn incomplete_requests_do_not_count_as_calls() {
     let [evil, good, b] = endpoints([Limits::default(), Limits::default(), Limits::default()]);
     let options = ServerOptions {
@@ -61,7 +62,7 @@ async fn incomplete_requests_do_not_count_as_calls() {
     assert_eq!(status.code, Code::InvalidArgument, "a complete request is decoded: {status}");
 }
 
-#[tokio::test]
+#[simulated]
 async fn one_peer_cannot_use_all_calls() {
     let [evil, good, b] = endpoints([Limits::default(), Limits::default(), Limits::default()]);
     let options = ServerOptions {
@@ -74,7 +75,7 @@ async fn one_peer_cannot_use_all_calls() {
     for _ in 0..40 {
         held.push(begin_call(&evil, &b, Shape::Unary, "slow", 60_000).await);
     }
-    until(|| server.active_calls() == 12).await;
+    eventually("the peer has its whole share", async || server.active_calls() == 12).await;
     let client = Client::new(&good, StreamKind::Rpc);
     for n in 0..50u64 {
         assert_eq!(client.call::<_, u64>(b.local_addr(), "echo", &n, SOON).await.unwrap(), n);
@@ -82,7 +83,7 @@ async fn one_peer_cannot_use_all_calls() {
     assert_eq!(server.active_calls(), 12);
 }
 
-#[tokio::test]
+#[simulated]
 async fn oversized_and_malformed_requests_return_errors() {
     let (a, b) = pair();
     let options = ServerOptions { max_request: 1000, ..ServerOptions::default() };
@@ -112,13 +113,13 @@ async fn oversized_and_malformed_requests_return_errors() {
     send.write_all(&[100, 0, 0, 0, 1]).await.unwrap();
     send.finish().unwrap();
     assert_eq!(recv.read_frame(1000).await, Err(StreamError::Reset(1)));
-    until(|| server.active_calls() == 0).await;
+    soon("no call is active", || server.active_calls() == 0).await;
     let client = Client::new(&a, StreamKind::Rpc);
     assert_eq!(client.call::<_, u64>(b.local_addr(), "echo", &7u64, SOON).await.unwrap(), 7);
 }
 
 /// The caller sends a request one byte at a time and never completes it.
-#[tokio::test]
+#[simulated]
 async fn an_incomplete_stream_message_times_out() {
     let (a, b) = pair();
     let options =
@@ -139,6 +140,6 @@ async fn an_incomplete_stream_message_times_out() {
     let answer =
         tokio::time::timeout(SOON, recv.read_frame(1000)).await.expect("the server responds");
     assert_eq!(answer.unwrap().unwrap()[0], Code::DeadlineExceeded as u8);
-    until(|| server.active_calls() == 0).await;
+    soon("no call is active", || server.active_calls() == 0).await;
     dripping.await.unwrap();
 }

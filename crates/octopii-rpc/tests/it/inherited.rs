@@ -9,9 +9,10 @@ use octopii_rpc::{
     CallOptions, Cancellation, Client, Code, Context, Metadata, Server, ServerOptions, Status,
     TraceContext,
 };
+use octopii_testkit::{eventually, simulated};
 use octopii_transport::{Endpoint, Limits, StreamKind};
 
-use crate::{SOON, endpoints, serve, until};
+use crate::{SOON, endpoints, serve};
 
 /// Starts a server on node 2. Its method "outer" calls "inner" on node 3, with the deadline
 /// `inner`.
@@ -32,7 +33,7 @@ fn chain(b: &Endpoint, c: &Endpoint, inner: Duration, spawned: bool) -> Server {
     })
 }
 
-#[tokio::test]
+#[simulated]
 async fn metadata_reaches_only_the_handler() {
     let [a, b, c] = endpoints([Limits::default(), Limits::default(), Limits::default()]);
     let _c = serve(&c, ServerOptions::default(), |router| {
@@ -51,7 +52,7 @@ async fn metadata_reaches_only_the_handler() {
     assert_eq!(nested, "none");
 }
 
-#[tokio::test]
+#[simulated]
 async fn nested_calls_continue_the_trace_with_a_new_span() {
     for spawned in [false, true] {
         let [a, b, c] = endpoints([Limits::default(), Limits::default(), Limits::default()]);
@@ -74,7 +75,7 @@ async fn nested_calls_continue_the_trace_with_a_new_span() {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn nested_calls_inherit_the_earlier_deadline() {
     for spawned in [false, true] {
         let [a, b, c] = endpoints([Limits::default(), Limits::default(), Limits::default()]);
@@ -106,7 +107,7 @@ async fn nested_calls_inherit_the_earlier_deadline() {
     assert!((30_000..=60_000).contains(&own), "{own} ms of a minute");
 }
 
-#[tokio::test]
+#[simulated]
 async fn spawned_work_is_notified_of_the_cancellation() {
     let [a, b] = endpoints([Limits::default(), Limits::default()]);
     let seen: Arc<Mutex<Vec<Cancellation>>> = Arc::default();
@@ -129,7 +130,7 @@ async fn spawned_work_is_notified_of_the_cancellation() {
     let limit = Duration::from_millis(200);
     let status = client.call::<_, ()>(to, "wait", &true, limit).await.unwrap_err();
     assert_eq!(status.code, Code::DeadlineExceeded);
-    until(|| seen.lock().unwrap().len() == 2).await;
+    eventually("both handlers have started", async || seen.lock().unwrap().len() == 2).await;
     let seen = seen.lock().unwrap().clone();
     for cancellation in seen {
         tokio::time::timeout(SOON, cancellation.cancelled()).await.expect("the call has ended");

@@ -7,11 +7,18 @@ use bytes::Bytes;
 use octopii_rpc::{
     CallOptions, Client, ClientOptions, Code, Context, Router, ServerOptions, Shape,
 };
+use octopii_testkit::{DEADLINE, eventually, simulated};
 use octopii_transport::{Address, Endpoint, Limits, RecvStream, SendStream, StreamKind};
 
-use crate::{SOON, pair, pair_with, request, serve, until};
+use crate::{SOON, endpoint, pair, pair_with, request, serve, soon};
 
 const MIB: usize = 1 << 20;
+
+/// Returns the bytes 0 to 255, again and again.
+fn counting_bytes(len: usize) -> Bytes {
+    let period = Vec::from_iter(0..=u8::MAX);
+    Bytes::from(period.repeat(len.div_ceil(period.len()))).slice(..len)
+}
 
 fn methods(router: &mut Router) {
     router
@@ -25,11 +32,11 @@ fn methods(router: &mut Router) {
         })
         .register_raw("big", |_: Context, size: Bytes| async move {
             let size = u32::from_le_bytes(size[..].try_into().unwrap());
-            Ok((0..size).map(|n| n as u8).collect())
+            Ok(counting_bytes(size as usize))
         });
 }
 
-#[tokio::test]
+#[simulated]
 async fn small_calls_share_one_stream_and_large_ones_do_not() {
     let (a, b) = pair();
     let mut acceptor = b.acceptor(StreamKind::Rpc).unwrap();
@@ -62,7 +69,7 @@ async fn small_calls_share_one_stream_and_large_ones_do_not() {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn responses_of_all_sizes_reach_their_callers() {
     let (a, b) = pair();
     let _server = serve(&b, ServerOptions::default(), methods);
@@ -97,12 +104,12 @@ async fn responses_of_all_sizes_reach_their_callers() {
         for (size, call) in big {
             let body = call.await.unwrap();
             assert_eq!(body.len(), size);
-            assert!(body.iter().enumerate().all(|(n, byte)| *byte == n as u8), "{size}");
+            assert!(body == counting_bytes(size), "{size}");
         }
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_response_over_the_limit_fails_alone() {
     let (a, b) = pair();
     let server = serve(&b, ServerOptions::default(), methods);
@@ -122,10 +129,10 @@ async fn a_response_over_the_limit_fails_alone() {
         );
         assert_eq!(small.unwrap(), 7);
     }
-    until(|| server.active_calls() == 0).await;
+    soon("no call is active", || server.active_calls() == 0).await;
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_lost_lane_fails_its_calls_and_is_replaced() {
     let (a, b) = pair();
     let to = b.local_addr();
@@ -154,7 +161,7 @@ async fn a_lost_lane_fails_its_calls_and_is_replaced() {
     assert_eq!(waiting.await.unwrap().unwrap_err().code, Code::Unknown);
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_refused_lane_executes_no_call() {
     let (a, b) = pair();
     let client = Client::new(&a, StreamKind::Rpc);
@@ -174,7 +181,7 @@ fn on_lane(id: u32, request: &[u8]) -> Vec<u8> {
     [&[0][..], &id.to_le_bytes(), request].concat()
 }
 
-#[tokio::test]
+#[simulated]
 async fn golden_bytes_of_a_lane() {
     let (a, b) = pair();
     let server = serve(&b, ServerOptions::default(), methods);
@@ -191,11 +198,11 @@ async fn golden_bytes_of_a_lane() {
     assert_eq!(answer().await[..4], [10, 0, 0, 0]);
     // Repeated cancellation has no effect. Afterwards, the call number is free again.
     send.write_frame(&on_lane(11, &request(Shape::Unary, "never", 60_000, &[]))).await.unwrap();
-    until(|| server.active_calls() == 1).await;
+    eventually("the handler starts", async || server.active_calls() == 1).await;
     for _ in 0..3 {
         send.write_frame(&[1, 11, 0, 0, 0]).await.unwrap();
     }
-    until(|| server.active_calls() == 0).await;
+    soon("no call is active", || server.active_calls() == 0).await;
     send.write_frame(&on_lane(11, &request(Shape::Unary, "echo", 1000, &[1]))).await.unwrap();
     assert_eq!(answer().await, [11, 0, 0, 0, 0, 1][..]);
     // After the response, the caller can reuse the call number at once.
@@ -208,7 +215,7 @@ async fn golden_bytes_of_a_lane() {
     assert_eq!(answer().await[..5], [12, 0, 0, 0, Code::DeadlineExceeded as u8]);
 }
 
-#[tokio::test]
+#[simulated]
 async fn an_invalid_frame_ends_the_lane() {
     let (a, b) = pair();
     let options =
@@ -231,17 +238,17 @@ async fn an_invalid_frame_ends_the_lane() {
     ] {
         let (mut send, mut recv) = open_lane(&a, &b).await;
         send.write_frame(&never).await.unwrap();
-        until(|| server.active_calls() == 1).await;
+        eventually("the handler starts", async || server.active_calls() == 1).await;
         send.write_all(&hostile).await.unwrap();
         let end = tokio::time::timeout(SOON, recv.read_frame(1000)).await.expect("the lane ends");
         assert!(end.is_err(), "{hostile:?}: {end:?}");
-        until(|| server.active_calls() == 0).await;
+        soon("no call is active", || server.active_calls() == 0).await;
     }
     let client = Client::new(&a, StreamKind::Rpc);
     assert_eq!(client.call::<_, u64>(b.local_addr(), "echo", &7u64, SOON).await.unwrap(), 7);
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_lane_ends_if_the_caller_reads_nothing() {
     let (a, b) = pair_with(Limits { stream_window: 1024, ..Limits::default() }, Limits::default());
     let options =
@@ -263,7 +270,7 @@ async fn a_lane_ends_if_the_caller_reads_nothing() {
     .await
     .expect("the lane ends");
     assert!(server.active_calls() <= 100, "the number of unread responses is limited");
-    until(|| server.active_calls() == 0).await;
+    soon("no call is active", || server.active_calls() == 0).await;
 }
 
 /// The client uses an existing lane without a check that its connection is open. If the connection
@@ -276,9 +283,9 @@ async fn a_call_on_a_lost_connection_uses_another() {
     let name: Address = format!("localhost:{}", b.local_addr().port()).parse().unwrap();
     for to in [b.local_addr().into(), name] {
         for n in 0..25u64 {
-            assert_eq!(client.call::<_, u64>(&to, "echo", &n, SOON).await.unwrap(), n);
+            assert_eq!(client.call::<_, u64>(&to, "echo", &n, DEADLINE).await.unwrap(), n);
             a.connect(&to).await.unwrap().close("by the test");
-            assert_eq!(client.call::<_, u64>(&to, "echo", &n, SOON).await.unwrap(), n);
+            assert_eq!(client.call::<_, u64>(&to, "echo", &n, DEADLINE).await.unwrap(), n);
         }
     }
 }
@@ -305,14 +312,16 @@ async fn long_computations_run_in_parallel() {
     let client = Client::new(&a, StreamKind::Rpc);
     let call = |meet: bool| {
         let (client, to) = (client.clone(), b.local_addr());
-        async move { client.call::<_, ()>(to, "compute", &meet, CallOptions::new(SOON)).await.unwrap() }
+        async move {
+            client.call::<_, ()>(to, "compute", &meet, CallOptions::new(DEADLINE)).await.unwrap()
+        }
     };
     call(false).await;
     tokio::join!(call(true), call(true));
 }
 
 /// Unread small responses use memory too.
-#[tokio::test]
+#[simulated]
 async fn unread_small_responses_count_as_calls() {
     let (a, b) = pair_with(Limits { stream_window: 1024, ..Limits::default() }, Limits::default());
     let done = Arc::new(std::sync::atomic::AtomicUsize::new(0));
@@ -339,7 +348,7 @@ async fn unread_small_responses_count_as_calls() {
         lanes.push((send, unread));
     }
     let done = || done.load(std::sync::atomic::Ordering::SeqCst);
-    until(|| done() >= 250).await;
+    eventually("the responses pile up", async || done() >= 250).await;
     tokio::time::sleep(Duration::from_millis(200)).await;
     let lying = server.active_calls();
     // The flow-control windows take a few responses. All others wait in the server, and their
@@ -349,23 +358,23 @@ async fn unread_small_responses_count_as_calls() {
 }
 
 /// An idle lane must not keep a connection open that is otherwise unused.
-#[tokio::test]
+#[simulated]
 async fn a_connection_with_an_idle_lane_counts_as_unused() {
     let authority = octopii_transport::ClusterAuthority::generate().unwrap();
-    let executor = octopii_transport::Executor::new(tokio::runtime::Handle::current());
     let bind = |node| {
         let options = octopii_transport::EndpointOptions {
             close_unused: Some(Duration::from_millis(300)),
             ..octopii_transport::EndpointOptions::default()
         };
-        Endpoint::bind(&executor, &authority.issue(node).unwrap(), options).unwrap()
+        endpoint(&authority, node, options)
     };
     let (a, b) = (bind(1), bind(2));
     let _server = serve(&b, ServerOptions::default(), methods);
     let client = Client::new(&a, StreamKind::Rpc);
     for n in 0..2u64 {
         assert_eq!(client.call::<_, u64>(b.local_addr(), "echo", &n, SOON).await.unwrap(), n);
-        until(|| a.open_connections() == 0 && b.open_connections() == 0).await;
+        soon("the connection is closed", || a.open_connections() == 0 && b.open_connections() == 0)
+            .await;
     }
     // The lane stays open while a call waits.
     let options = CallOptions::new(Duration::from_millis(2500));

@@ -1,4 +1,5 @@
-//! Tests of calls and messages with real endpoints on loopback.
+//! Tests of calls and messages between endpoints. Most run on virtual time. In the others, the
+//! same functions bind real sockets on loopback.
 #![allow(
     clippy::unwrap_used,
     clippy::disallowed_methods,
@@ -17,8 +18,6 @@ mod inherited;
 mod lanes;
 mod messages;
 mod middleware;
-#[path = "../../../octopii/src/testing/ports.rs"]
-mod ports;
 mod refused_streams;
 mod reserves;
 mod response_metadata;
@@ -35,13 +34,14 @@ mod versions;
 use std::time::Duration;
 
 use octopii_rpc::{Router, Server, ServerOptions, Shape};
+use octopii_testkit::{DEADLINE, eventually, loopback, world};
 use octopii_transport::{
     ClusterAuthority, Endpoint, EndpointOptions, Executor, Limits, RecvStream, SendStream,
     StreamKind,
 };
 use tokio::runtime::Handle;
 
-/// Much longer than any step takes, even on a busy machine.
+/// Much longer than any step takes on virtual time. Tests on the real clock use [`DEADLINE`].
 const SOON: Duration = Duration::from_secs(20);
 
 /// Returns two endpoints of one cluster: node 1 and node 2.
@@ -58,14 +58,34 @@ fn pair_with(first: Limits, second: Limits) -> (Endpoint, Endpoint) {
 /// Returns endpoints of one cluster, with node ids from 1 on.
 fn endpoints<const N: usize>(limits: [Limits; N]) -> [Endpoint; N] {
     let authority = ClusterAuthority::generate().unwrap();
-    let executor = Executor::new(Handle::current());
     let mut node = 0;
     limits.map(|limits| {
         node += 1;
-        let bind = ports::free_addresses(1)[0];
-        let options = EndpointOptions { bind, limits, ..EndpointOptions::default() };
-        Endpoint::bind(&executor, &authority.issue(node).unwrap(), options).unwrap()
+        endpoint(&authority, node, EndpointOptions { limits, ..EndpointOptions::default() })
     })
+}
+
+/// Binds an endpoint on the network of the test, which is simulated or real.
+fn endpoint(authority: &ClusterAuthority, node: u64, mut options: EndpointOptions) -> Endpoint {
+    let identity = authority.issue(node).unwrap();
+    if world::is_entered() {
+        return loopback::endpoint(&identity, options);
+    }
+
+    // No test on the real clock waits for these timeouts, and a busy machine must not reach them.
+    options.connect_timeout = DEADLINE;
+    options.idle_timeout = DEADLINE;
+    options.limits.handshake_timeout = DEADLINE;
+    options.limits.stream_header_timeout = DEADLINE;
+    Endpoint::bind(&Executor::new(Handle::current()), &identity, options).unwrap()
+}
+
+/// Sets the latency and the share of lost datagrams, for each direction between two simulated
+/// endpoints.
+fn set_path(a: &Endpoint, b: &Endpoint, latency: Duration, loss: f64) {
+    let link = loopback::Link { latency, loss, ..loopback::Link::default() };
+    loopback::set_link(a.local_addr(), link);
+    loopback::set_link(b.local_addr(), link);
 }
 
 fn serve(endpoint: &Endpoint, options: ServerOptions, build: impl FnOnce(&mut Router)) -> Server {
@@ -74,15 +94,11 @@ fn serve(endpoint: &Endpoint, options: ServerOptions, build: impl FnOnce(&mut Ro
     Server::spawn(endpoint, StreamKind::Rpc, router, options).unwrap()
 }
 
-/// Waits until `condition` is true.
-async fn until(condition: impl Fn() -> bool) {
-    tokio::time::timeout(SOON, async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    })
-    .await
-    .expect("the condition holds in time");
+/// Limits [`eventually`] to five seconds of virtual time. During its whole minute, deadlines would
+/// end a call even without the rule under test.
+async fn soon(what: &str, condition: impl Fn() -> bool) {
+    let waiting = eventually(what, async || condition());
+    tokio::time::timeout(Duration::from_secs(5), waiting).await.expect(what);
 }
 
 /// Encodes a request without its length.

@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_rpc::{Code, Messenger, MessengerOptions};
+use octopii_testkit::simulated;
 
 use octopii_transport::{Limits, StreamKind};
 
 use crate::{SOON, pair, pair_with};
 
-#[tokio::test]
+#[simulated]
 async fn send_returns_after_the_application_has_taken_the_message() {
     let (a, b) = pair();
     let (a, at_b) = (
@@ -25,7 +26,7 @@ async fn send_returns_after_the_application_has_taken_the_message() {
     sending.await.unwrap().unwrap();
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_cancelled_message_is_not_delivered() {
     let (a, b) = pair();
     let (a, at_b) = (
@@ -46,7 +47,7 @@ async fn a_cancelled_message_is_not_delivered() {
     assert_eq!(taken.payload, &b"second"[..]);
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_full_inbox_applies_backpressure() {
     let (a, b) = pair();
     let options = MessengerOptions { queue: 2, ..MessengerOptions::default() };
@@ -72,7 +73,7 @@ async fn a_full_inbox_applies_backpressure() {
     assert_eq!(got, (0..20).collect::<Vec<_>>());
 }
 
-#[tokio::test]
+#[simulated]
 async fn oversized_messages_and_missing_inboxes_return_errors() {
     let (a, b) = pair();
     let to = b.local_addr();
@@ -88,7 +89,7 @@ async fn oversized_messages_and_missing_inboxes_return_errors() {
 
 /// A sender that does not read its acknowledgement must not occupy the place of the message, which
 /// was already taken.
-#[tokio::test]
+#[simulated]
 async fn unread_acknowledgements_do_not_fill_the_inbox() {
     let (a, b) = pair_with(Limits { stream_window: 1, ..Limits::default() }, Limits::default());
     let options = MessengerOptions { queue: 1, ..MessengerOptions::default() };
@@ -106,7 +107,7 @@ async fn unread_acknowledgements_do_not_fill_the_inbox() {
 
 /// Otherwise, every stream of every peer could occupy memory for a whole message, in addition to
 /// the inbox.
-#[tokio::test]
+#[simulated]
 async fn messages_are_read_only_if_the_inbox_has_room() {
     let (a, b) =
         pair_with(Limits::default(), Limits { stream_window: 64 << 10, ..Limits::default() });
@@ -125,7 +126,7 @@ async fn messages_are_read_only_if_the_inbox_has_room() {
     at_b.recv().await;
 }
 
-#[tokio::test]
+#[simulated]
 async fn closing_the_inbox_fails_waiting_senders() {
     let (a, b) = pair();
     let a = Messenger::start(&a, MessengerOptions::default()).unwrap();
@@ -147,7 +148,7 @@ async fn closing_the_inbox_fails_waiting_senders() {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn an_incomplete_message_frees_its_place() {
     let (a, b) = pair();
     let receive_timeout = Duration::from_millis(100);

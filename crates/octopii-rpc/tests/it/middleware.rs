@@ -7,12 +7,13 @@ use std::time::Duration;
 use futures_util::{FutureExt, stream};
 use octopii_rpc::middleware::{CallService, OutgoingCall, Service, layer_fn};
 use octopii_rpc::{Code, Context, Router, Status, TraceContext};
+use octopii_testkit::{DEADLINE, eventually, simulated};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing_subscriber::fmt::format::FmtSpan;
 
+use crate::SOON;
 use crate::values::Link;
-use crate::{SOON, until};
 
 struct User(&'static str);
 
@@ -45,7 +46,7 @@ fn edge(wrap: impl FnOnce(&mut Router)) -> Link {
     })
 }
 
-#[tokio::test]
+#[simulated]
 async fn what_a_layer_sets_reaches_nested_calls() {
     let trace = TraceContext::begin(true);
     let Link { client, to, .. } = &edge(|router| {
@@ -71,7 +72,7 @@ async fn what_a_layer_sets_reaches_nested_calls() {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn the_deadline_of_a_layer_ends_the_handler() {
     let Link { client, to, .. } = &Link::new(|router| {
         router.register("one", |_: Context, (): ()| pending::<Result<(), _>>());
@@ -91,7 +92,7 @@ async fn the_deadline_of_a_layer_ends_the_handler() {
     assert_eq!(outcomes.map(|outcome| outcome.unwrap_err().code), [Code::DeadlineExceeded; 2]);
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_layer_of_a_client_can_repeat_a_call_but_not_deny_that_it_has_run() {
     let Link { client, to, .. } = &Link::new(|router| {
         router.register("token", |context: Context, (): ()| async move {
@@ -141,6 +142,7 @@ impl std::io::Write for Log {
     }
 }
 
+/// Runs on the real clock, because a simulated caller has no span.
 #[tokio::test]
 async fn spans_of_both_sides_and_of_nested_calls_have_one_trace() {
     let log = Arc::<Mutex<String>>::default();
@@ -155,9 +157,12 @@ async fn spans_of_both_sides_and_of_nested_calls_have_one_trace() {
         subscriber.with_writer(move || Log(Arc::clone(&written))).finish(),
     );
     let Link { client, to, .. } = &edge(|_| ());
-    let (id, ..): Seen = client.call(to, "one", &(), SOON).await.unwrap();
+    let (id, ..): Seen = client.call(to, "one", &(), DEADLINE).await.unwrap();
     let trace = format!("trace_id={:032x}", u128::from_be_bytes(id.unwrap()));
-    until(|| log.lock().lines().filter(|line| line.contains(&trace)).count() == 4).await;
+    eventually("all four spans are closed", async || {
+        log.lock().lines().filter(|line| line.contains(&trace)).count() == 4
+    })
+    .await;
     let log = log.lock();
     assert!(log.contains(&format!("server={to}")), "{log}");
     let (_, rest) = log.split_once("parent_id=").unwrap();
@@ -167,7 +172,7 @@ async fn spans_of_both_sides_and_of_nested_calls_have_one_trace() {
     );
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_call_that_a_layer_has_refused_never_starts_later() {
     let (queue, mut queued) = tokio::sync::mpsc::unbounded_channel();
     let Link { client, to, .. } = &Link::new(|router| {

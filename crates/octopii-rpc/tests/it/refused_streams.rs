@@ -12,11 +12,12 @@ use octopii_rpc::{
     CallOptions, Client, Code, Context, Requests, ResponseStream, Responses, Router, Servers,
     Status,
 };
+use octopii_testkit::simulated;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{sleep, timeout};
 
-use crate::SOON;
 use crate::balance::Fleet;
+use crate::{SOON, soon};
 
 /// When a broken handler fails.
 #[derive(Debug, Clone, Copy)]
@@ -94,7 +95,7 @@ fn observed(client: &Client) -> (Client, mpsc::UnboundedReceiver<Option<Code>>) 
     (client.layer(layer), reports)
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_server_whose_streams_fail_gets_no_more_than_its_share() {
     for when in FAILURES {
         let fleet = with_a_broken_server(when, Code::Internal).await;
@@ -107,7 +108,7 @@ async fn a_server_whose_streams_fail_gets_no_more_than_its_share() {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn an_idempotent_stream_moves_until_its_first_response() {
     for when in FAILURES {
         let fleet = with_a_broken_server(when, Code::Unavailable).await;
@@ -119,7 +120,7 @@ async fn an_idempotent_stream_moves_until_its_first_response() {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn only_an_idempotent_stream_is_retried_at_one_server() {
     for when in FAILURES {
         let fleet = Fleet::start(|_, router| drop(watch(router, when, Code::Unavailable, 3))).await;
@@ -131,7 +132,7 @@ async fn only_an_idempotent_stream_is_retried_at_one_server() {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_stream_is_not_retried_after_a_response() {
     let fleet = Fleet::start(|_, router| {
         router.register_server_stream("watch", |_: Context, _: serde_json::Value| {
@@ -145,7 +146,7 @@ async fn a_stream_is_not_retried_after_a_response() {
     assert!(matches!(rest.collect::<Vec<_>>().await[..], [Err(_)]));
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_layer_sees_a_refusal_and_can_repeat_the_call() {
     for when in [Failure::AtOnce, Failure::AfterWaiting] {
         let denied = Code::PermissionDenied;
@@ -164,7 +165,7 @@ async fn a_layer_sees_a_refusal_and_can_repeat_the_call() {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn layers_end_when_a_quiet_stream_is_accepted() {
     let gate = Arc::new(Semaphore::new(0));
     let fleet = Fleet::start(|_, router| {
@@ -199,10 +200,11 @@ async fn layers_end_when_a_quiet_stream_is_accepted() {
             assert_eq!(upload.finish().await, Ok(0));
         }
     }
-    crate::until(|| fleet.running.iter().all(|server| server.active_calls() == 0)).await;
+    soon("no call is active", || fleet.running.iter().all(|server| server.active_calls() == 0))
+        .await;
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_stream_of_requests_is_never_repeated() {
     let runs = Arc::new(AtomicUsize::new(0));
     let fleet = Fleet::start(|_, router| {
@@ -224,7 +226,7 @@ async fn a_stream_of_requests_is_never_repeated() {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_handler_learns_that_its_server_shuts_down() {
     let fleet = Fleet::start(|at, router| {
         router.register_server_stream("watch", move |context: Context, _: serde_json::Value| {

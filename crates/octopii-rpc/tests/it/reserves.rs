@@ -7,13 +7,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use octopii_rpc::{Client, Code, Context, Requests, ServerOptions, Status};
+use octopii_testkit::{eventually, simulated};
 use octopii_transport::{Limits, StreamKind};
 
 use crate::{SOON, pair, pair_with, serve};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-#[tokio::test]
+#[simulated]
 async fn unread_streams_in_both_directions_stop_no_other_call() {
     let limits = || Limits {
         stream_window: 256 << 10,
@@ -55,10 +56,12 @@ async fn unread_streams_in_both_directions_stop_no_other_call() {
             }
         });
     }
-    let mut before = usize::MAX;
-    while std::mem::replace(&mut before, pages.load(Ordering::Relaxed)) != before {
+    eventually("all streams stand still", async || {
+        let before = pages.load(Ordering::Relaxed);
         tokio::time::sleep(Duration::from_millis(300)).await;
-    }
+        before > 0 && pages.load(Ordering::Relaxed) == before
+    })
+    .await;
     for len in [1, 3 << 20] {
         let body = Bytes::from(vec![7; len]);
         assert!(client.call_raw(addr, "echo", body.clone(), SOON).await.unwrap() == body);
@@ -70,7 +73,7 @@ async fn unread_streams_in_both_directions_stop_no_other_call() {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_stream_beyond_the_limit_of_the_server_fails_at_once() {
     let (a, b) = pair();
     let options = ServerOptions { concurrent_calls_per_peer: 8, ..ServerOptions::default() };

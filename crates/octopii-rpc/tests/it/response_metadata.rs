@@ -8,6 +8,7 @@ use octopii_rpc::{
     CallOptions, Client, ClientOptions, Code, Context, MAX_METADATA_ENTRIES, MetadataError,
     ResponseMetadata, ResponseStream, Router, ServerOptions, Status,
 };
+use octopii_testkit::simulated;
 use octopii_transport::StreamKind;
 use tokio::time::timeout;
 
@@ -71,7 +72,7 @@ fn shop_and_more(router: &mut Router) {
     });
 }
 
-#[tokio::test]
+#[simulated]
 async fn responses_and_failures_carry_metadata() {
     let (a, b) = pair();
     let options =
@@ -114,7 +115,7 @@ async fn responses_and_failures_carry_metadata() {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn stream_metadata_arrives_before_its_response() {
     let (a, b) = pair();
     let _server = serve(&b, ServerOptions::default(), shop_and_more);
@@ -131,7 +132,7 @@ async fn stream_metadata_arrives_before_its_response() {
 }
 
 /// A hostile server exceeds the limits of metadata.
-#[tokio::test]
+#[simulated]
 async fn too_much_metadata_fails_the_call() {
     for lanes in [true, false] {
         let (a, b) = pair();

@@ -8,6 +8,7 @@ use octopii_rpc::{
     Advice, CallOptions, Client, ClientOptions, Code, Context, RetryPolicy, Server, ServerOptions,
     Status,
 };
+use octopii_testkit::{loopback, simulated};
 use octopii_transport::{Endpoint, StreamKind};
 
 use crate::{SOON, pair, serve};
@@ -39,7 +40,7 @@ fn client(endpoint: &Endpoint, retry: RetryPolicy) -> Client {
     )
 }
 
-#[tokio::test]
+#[simulated]
 async fn only_idempotent_calls_are_retried() {
     for code in [Code::Unavailable, Code::ResourceExhausted, Code::Unknown] {
         let (a, b) = pair();
@@ -53,7 +54,7 @@ async fn only_idempotent_calls_are_retried() {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn advice_and_final_codes_prevent_retries() {
     let advised = |advice| Status::new(Code::Unavailable, "no").with_advice(advice);
     for status in [
@@ -74,7 +75,7 @@ async fn advice_and_final_codes_prevent_retries() {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn attempts_deadline_and_budget_limit_retries() {
     let (a, b) = pair();
     let (_server, calls) = flaky(&b, u32::MAX, Status::new(Code::Unavailable, "never works"));
@@ -97,7 +98,7 @@ async fn attempts_deadline_and_budget_limit_retries() {
     assert_eq!(taken(&poor, idempotent(SOON)).await, 1);
 }
 
-#[tokio::test]
+#[simulated]
 async fn retries_reach_a_peer_that_starts_late() {
     let (a, b) = pair();
     let client = client(
@@ -114,10 +115,10 @@ async fn retries_reach_a_peer_that_starts_late() {
 }
 
 /// `octopii call` uses this code to distinguish an unreachable node from an unknown outcome.
-#[tokio::test]
+#[simulated]
 async fn no_connection_is_unavailable() {
     let (a, _b) = pair();
-    let nobody = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let nobody = loopback::bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let to = nobody.local_addr().unwrap();
     let client = Client::new(&a, StreamKind::Rpc);
     let short = Duration::from_millis(200);
@@ -128,7 +129,7 @@ async fn no_connection_is_unavailable() {
 }
 
 /// The last attempt was certainly not executed, but an earlier one may have been.
-#[tokio::test]
+#[simulated]
 async fn an_unknown_outcome_stays_unknown_after_retries() {
     let (a, b) = pair();
     let calls = Arc::new(AtomicU32::new(0));

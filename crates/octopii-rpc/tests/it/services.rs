@@ -11,12 +11,13 @@ use octopii_rpc::{
     Bincode, Call, CallOptions, Client, Code, Codec, Context, Encoding, METHODS, MethodInfo, Reply,
     Request, Requests, ResponseStream, Router, ServerOptions, Shape, Status,
 };
+use octopii_testkit::{DEADLINE, simulated};
 use octopii_transport::StreamKind;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tower::{Layer, Service, ServiceBuilder, ServiceExt};
 
-use crate::{SOON, pair, serve};
+use crate::{SOON, endpoints, pair, serve};
 
 /// An item of the shop.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,7 +89,7 @@ fn item(price: u64) -> Item {
     Item { name: "shirt".into(), price: Some(price) }
 }
 
-#[tokio::test]
+#[simulated]
 async fn one_definition_serves_both_sides() {
     let (a, b) = pair();
     let _server =
@@ -110,6 +111,7 @@ async fn one_definition_serves_both_sides() {
     assert_eq!(impatient.ping().await.unwrap_err().code, Code::DeadlineExceeded);
 }
 
+/// The deep request needs the stack of an ordinary thread. The stack of a simulation is larger.
 #[tokio::test]
 async fn every_typed_method_takes_json() {
     let (a, b) = pair();
@@ -118,7 +120,7 @@ async fn every_typed_method_takes_json() {
         router.register_raw("raw", |_: Context, body: Bytes| async move { Ok(body) });
     });
     let (client, to) = (Client::new(&a, StreamKind::Rpc), b.local_addr());
-    let options = CallOptions::new(SOON).encoding(Encoding::Json);
+    let options = CallOptions::new(DEADLINE).encoding(Encoding::Json);
     for (method, request, response) in [
         ("shop.price", json!({ "name": "shirt", "price": 12 }), json!(12)),
         ("shop.ping", json!(null), json!(null)),
@@ -142,7 +144,7 @@ async fn every_typed_method_takes_json() {
     assert_eq!(status.code, Code::InvalidArgument, "{status}");
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_server_describes_its_methods() {
     let (a, b) = pair();
     let _server = serve(&b, ServerOptions::default(), |router| {
@@ -236,9 +238,9 @@ where
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn layers_see_every_call() {
-    let [a, b, c] = crate::endpoints([(); 3].map(|()| octopii_transport::Limits::default()));
+    let [a, b, c] = endpoints([(); 3].map(|()| octopii_transport::Limits::default()));
     let _server = serve(&c, ServerOptions::default(), |router: &mut Router| {
         shop::register(router, Shop { asked: AtomicU64::new(1) });
         router.register("slow", |_: Context, (): ()| std::future::pending::<Result<(), Status>>());
@@ -261,7 +263,7 @@ async fn layers_see_every_call() {
     assert_eq!(status.code, Code::Internal, "tower's timeout: {status}");
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_peer_is_a_service() {
     let (a, b) = pair();
     let _server =

@@ -1,19 +1,19 @@
 //! Shutdown: no new calls, and time for those in progress.
 
+use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_rpc::{Advice, Client, ClientOptions, Code, Context, ServerOptions};
+use octopii_testkit::{eventually, loopback, simulated};
 use octopii_transport::StreamKind;
 use tokio::sync::Semaphore;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
-use crate::bad_network::Proxy;
-use crate::{SOON, pair, serve, until};
+use crate::{SOON, pair, serve, set_path};
 
-#[tokio::test]
+#[simulated]
 async fn drain_finishes_active_calls_and_refuses_new_ones() {
     let (a, b) = pair();
     let gate = Arc::new(Semaphore::new(0));
@@ -35,7 +35,7 @@ async fn drain_finishes_active_calls_and_refuses_new_ones() {
             tokio::spawn(async move { client.call::<_, u64>(to, "gated", &n, SOON).await })
         })
         .collect();
-    until(|| server.active_calls() == 10).await;
+    eventually("all calls run", async || server.active_calls() == 10).await;
     assert_eq!(server.drain(Duration::from_millis(100)).await, 10, "the calls still wait");
     let status = client.call::<_, u64>(to, "gated", &0, SOON).await.unwrap_err();
     assert_eq!((status.code, status.advice), (Code::Unavailable, Advice::Elsewhere));
@@ -49,7 +49,7 @@ async fn drain_finishes_active_calls_and_refuses_new_ones() {
 
 /// A written response may not have arrived yet. An endpoint that closes right after `drain` must
 /// not cut it off.
-#[tokio::test]
+#[simulated]
 async fn responses_arrive_before_the_endpoint_closes() {
     // First with calls on a lane, then with calls on their own streams.
     for (round, ballast) in [(0u8, 10), (1, 5000)] {
@@ -68,15 +68,15 @@ async fn responses_arrive_before_the_endpoint_closes() {
         });
         let client = Client::new(&a, StreamKind::Rpc);
         // The delay makes megabytes take a noticeable time.
-        let proxy = Proxy::start(b.local_addr(), u64::MAX, Duration::from_millis(30)).await;
-        let to = proxy.addr;
+        set_path(&a, &b, Duration::from_millis(30), 0.0);
+        let to = b.local_addr();
         let sizes = [10, 4000, 5 << 20, 3 << 20];
         let running = sizes.map(|size| {
             let client = client.clone();
             let request = [&(size as u32).to_le_bytes()[..], &vec![0; ballast]].concat();
             tokio::spawn(async move { client.call_raw(to, "gated", request.into(), SOON).await })
         });
-        until(|| server.active_calls() == sizes.len()).await;
+        eventually("all calls run", async || server.active_calls() == sizes.len()).await;
         gate.add_permits(sizes.len());
         assert_eq!(server.drain(SOON).await, 0);
         b.close(Duration::from_millis(100)).await;
@@ -92,35 +92,35 @@ async fn responses_arrive_before_the_endpoint_closes() {
 
 /// The end of a connection vouches only for the streams after the last served one. If a lost packet
 /// delays an earlier stream, that stream needs a refusal of its own.
-#[tokio::test]
+#[simulated]
 async fn an_overtaken_call_is_refused_before_the_endpoint_closes() {
     let (a, b) = pair();
+    set_path(&a, &b, Duration::from_millis(20), 0.0);
     let server = serve(&b, ServerOptions::default(), |router| {
-        router.register_raw("work", |_: Context, _: Bytes| async {
-            sleep(Duration::from_millis(100)).await;
-            Ok(Bytes::new())
-        });
+        router.register_raw("work", |_: Context, _: Bytes| async { Ok(Bytes::new()) });
     });
     let options = ClientOptions { lanes: false, ..ClientOptions::default() };
     let client = Client::with_options(&a, StreamKind::Rpc, options);
-    let proxy = Proxy::start(b.local_addr(), u64::MAX, Duration::from_millis(20)).await;
-    let call = |len| client.call_raw(proxy.addr, "work", vec![0; len].into(), SOON);
+    let call = |len| client.call_raw(b.local_addr(), "work", vec![0; len].into(), SOON);
     call(0).await.unwrap();
 
-    proxy.longest.store(500, Ordering::Relaxed);
-    let overtake_and_stop = async {
-        sleep(Duration::from_millis(10)).await;
-        call(0).await.unwrap();
-        assert_eq!(server.drain(SOON).await, 0);
-        b.close(SOON).await;
-    };
-    let heal = async {
-        sleep(Duration::from_secs(1)).await;
-        proxy.longest.store(usize::MAX, Ordering::Relaxed);
-    };
-    let (overtaken, (), ()) = tokio::join!(call(800), overtake_and_stop, heal);
+    // The long request takes the earlier stream, and is lost. The short one leaves before the first
+    // retransmission, and so has a datagram of its own.
+    loopback::drop_where(|_, _, datagram| datagram.len() > 500);
+    let mut overtaken = pin!(call(800));
+    timeout(Duration::from_millis(10), &mut overtaken).await.expect_err("the request is lost");
+    call(0).await.unwrap();
+    // A response without its acknowledgement would also hold up the shutdown.
+    sleep(Duration::from_millis(500)).await;
 
-    // On a very slow machine, the path heals before the shutdown, and the call succeeds.
-    let code = overtaken.err().map(|status| status.code);
-    assert!(matches!(code, None | Some(Code::Unavailable)), "{code:?}");
+    let mut draining = pin!(server.drain(SOON));
+    let pause = Duration::from_millis(250);
+    timeout(pause, &mut draining).await.expect_err("the shutdown waits for the overtaken call");
+    timeout(pause, b.calls_arrived()).await.expect_err("the server knows that a call is missing");
+
+    loopback::repair();
+    assert_eq!(draining.await, 0);
+    b.close(SOON).await;
+    let status = overtaken.await.unwrap_err();
+    assert_eq!((status.code, status.advice), (Code::Unavailable, Advice::Elsewhere), "{status}");
 }

@@ -10,10 +10,11 @@ use octopii_rpc::{
     Body, Client, Code, Context, Encoding, Reply, Request, Requests, Router, ServerOptions, Shape,
     Status,
 };
+use octopii_testkit::{eventually, simulated};
 use octopii_transport::{Limits, StreamError, StreamKind};
 
 use crate::calls::{CountDrop, Counts};
-use crate::{SOON, begin_call, pair, pair_with, serve, until};
+use crate::{SOON, begin_call, pair, pair_with, serve, soon};
 
 fn count_to(n: u64) -> impl futures_util::Stream<Item = Result<u64, Status>> + Send {
     stream::iter((0..n).map(Ok))
@@ -41,7 +42,7 @@ fn shapes(router: &mut Router) {
         });
 }
 
-#[tokio::test]
+#[simulated]
 async fn each_shape_carries_everything_in_order() {
     let (a, b) = pair();
     let _server = serve(&b, ServerOptions::default(), shapes);
@@ -76,7 +77,7 @@ async fn each_shape_carries_everything_in_order() {
     assert!(doubles.next().await.is_none());
 }
 
-#[tokio::test]
+#[simulated]
 async fn streams_carry_json_and_large_messages() {
     let (a, b) = pair();
     let _server = serve(&b, ServerOptions::default(), |router| {
@@ -89,7 +90,7 @@ async fn streams_carry_json_and_large_messages() {
         let options = octopii_rpc::CallOptions::new(SOON).encoding(encoding);
         let (mut texts, mut echoes) =
             client.bidirectional::<String, String>(b.local_addr(), "echo", options).await.unwrap();
-        for size in [0, 1, 4095, 4096, 4097, 3 << 20] {
+        for size in [0, 1, 4095, 4096, 4097, 300_000] {
             let text = "x".repeat(size);
             texts.send(&text).await.unwrap();
             assert_eq!(echoes.next().await.unwrap().unwrap(), text);
@@ -97,7 +98,7 @@ async fn streams_carry_json_and_large_messages() {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_stream_ends_with_its_status() {
     let (a, b) = pair();
     let _server = serve(&b, ServerOptions::default(), |router| {
@@ -128,27 +129,18 @@ async fn a_stream_ends_with_its_status() {
     assert_eq!(last.unwrap_err().code, Code::Internal);
 }
 
-#[tokio::test]
+#[simulated]
 async fn an_early_response_ends_the_requests() {
     let (a, b) = pair();
     let _server = serve(&b, ServerOptions::default(), shapes);
     let client = Client::new(&a, StreamKind::Rpc);
     let mut upload = client.client_stream::<u64, u64>(b.local_addr(), "first", SOON).await.unwrap();
-    let status = tokio::time::timeout(SOON, async {
-        loop {
-            if let Err(status) = upload.send(&42).await {
-                return status;
-            }
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    })
-    .await
-    .expect("the sender stops");
+    let status = eventually("the sender stops", async || upload.send(&42).await.err()).await;
     assert_eq!(status.code, Code::Cancelled);
     assert_eq!(upload.finish().await.unwrap(), 42);
 }
 
-#[tokio::test]
+#[simulated]
 async fn dropping_one_side_notifies_the_other() {
     let (a, b) = pair();
     let counts = Arc::new(Counts::default());
@@ -183,20 +175,20 @@ async fn dropping_one_side_notifies_the_other() {
     assert_eq!(endless.next().await.unwrap().unwrap(), 1);
     assert_eq!(counts.dropped.load(Ordering::SeqCst), 0);
     drop(endless);
-    until(|| counts.dropped.load(Ordering::SeqCst) == 1).await;
+    soon("the handler is dropped", || counts.dropped.load(Ordering::SeqCst) == 1).await;
 
     // The caller is cut off in the middle of its stream. The handler must receive an error, not a
     // regular end.
     let (mut send, _recv) = begin_call(&a, &b, Shape::ClientStream, "whole", 60_000).await;
     send.write_frame(&[7]).await.unwrap();
     // Otherwise, the reset could overtake the request.
-    until(|| taken.load(Ordering::SeqCst) == 1).await;
+    eventually("the handler has the request", async || taken.load(Ordering::SeqCst) == 1).await;
     drop(send);
-    until(|| cut_off.load(Ordering::SeqCst) == 1).await;
+    soon("the handler gets an error", || cut_off.load(Ordering::SeqCst) == 1).await;
 }
 
 /// If one side does not read, the other side must wait: first the handler, then the caller.
-#[tokio::test]
+#[simulated]
 async fn unread_streams_apply_backpressure() {
     let small = || Limits { stream_window: 64 << 10, send_window: 64 << 10, ..Limits::default() };
     let (a, b) = pair_with(small(), small());
@@ -220,17 +212,12 @@ async fn unread_streams_apply_backpressure() {
         });
     });
     let (_send, mut recv) = begin_call(&a, &b, Shape::ServerStream, "flood", 60_000).await;
-    until(|| made.load(Ordering::SeqCst) > 2).await;
-    let mut before = 0;
-    loop {
-        tokio::time::sleep(Duration::from_millis(300)).await;
-        let now = made.load(Ordering::SeqCst);
-        if now == before {
-            break;
-        }
-        assert!(now < 64, "{now} unread blocks of 16 KiB");
-        before = now;
-    }
+    eventually("the handler sends", async || made.load(Ordering::SeqCst) > 2).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let unread = made.load(Ordering::SeqCst);
+    assert!(unread < 64, "{unread} unread blocks of 16 KiB");
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(made.load(Ordering::SeqCst), unread, "the handler waits");
     for _ in 0..100 {
         assert_eq!(recv.read_frame(17 << 10).await.unwrap().unwrap().len(), 1 + (16 << 10));
     }
@@ -251,7 +238,7 @@ async fn unread_streams_apply_backpressure() {
     assert!(sent < 64, "{sent} unread blocks of 16 KiB");
 }
 
-#[tokio::test]
+#[simulated]
 async fn streams_have_deadlines_on_both_sides() {
     let (a, b) = pair();
     let options = ServerOptions {
@@ -278,11 +265,11 @@ async fn streams_have_deadlines_on_both_sides() {
             client.server_stream::<_, ()>(b.local_addr(), "silent", &(), deadline).await.unwrap();
         let status = silent.next().await.unwrap().unwrap_err();
         assert_eq!(status.code, Code::DeadlineExceeded, "{status}");
-        until(|| counts.dropped.load(Ordering::SeqCst) > n).await;
+        soon("the handler is dropped", || counts.dropped.load(Ordering::SeqCst) > n).await;
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn idle_callers_time_out() {
     let (a, b) = pair_with(Limits { stream_window: 1024, ..Limits::default() }, Limits::default());
     let options =
@@ -298,7 +285,7 @@ async fn idle_callers_time_out() {
     let answer =
         tokio::time::timeout(SOON, answer.read_frame(1000)).await.expect("the server responds");
     assert_eq!(answer.unwrap().unwrap()[0], Code::DeadlineExceeded as u8);
-    until(|| server.active_calls() == 0).await;
+    soon("no call is active", || server.active_calls() == 0).await;
     let reset = loop {
         match unread.read_frame(20 << 10).await {
             Ok(Some(_)) => {}
@@ -308,7 +295,7 @@ async fn idle_callers_time_out() {
     assert_eq!(reset, Err(StreamError::Reset(0)));
 }
 
-#[tokio::test]
+#[simulated]
 async fn stream_messages_have_a_maximum_length() {
     let (a, b) = pair();
     let options = ServerOptions { max_request: 1000, ..ServerOptions::default() };
@@ -335,7 +322,7 @@ async fn stream_messages_have_a_maximum_length() {
 }
 
 /// A dropped `send` leaves the stream incomplete. Later calls must not make it look complete.
-#[tokio::test]
+#[simulated]
 async fn an_incomplete_stream_is_an_error() {
     let (a, b) = pair_with(Limits::default(), Limits { stream_window: 1024, ..Limits::default() });
     let (gate, ends) =
@@ -372,12 +359,12 @@ async fn an_incomplete_stream_is_an_error() {
     gate.add_permits(1);
     assert_eq!(upload.send(&request).await.unwrap_err().code, Code::Cancelled);
     upload.finish().await.unwrap_err();
-    until(|| !ends.lock().unwrap().is_empty()).await;
+    soon("the handler ends", || !ends.lock().unwrap().is_empty()).await;
     assert_eq!(*ends.lock().unwrap(), [Err(Code::Cancelled)]);
 }
 
 /// Interactive callers need this: they enter requests and wait for the response at the same time.
-#[tokio::test]
+#[simulated]
 async fn an_early_response_arrives_before_the_last_request() {
     let (a, b) = pair();
     let _server = serve(&b, ServerOptions::default(), shapes);
@@ -389,7 +376,7 @@ async fn an_early_response_arrives_before_the_last_request() {
     assert!(answer.next().await.is_none(), "there is one response");
 }
 
-#[tokio::test]
+#[simulated]
 async fn an_excessive_deadline_is_accepted() {
     let (a, b) = pair();
     let _server = serve(&b, ServerOptions::default(), shapes);

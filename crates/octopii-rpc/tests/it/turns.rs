@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use octopii_rpc::{Advice, Bincode, Client, Code, Codec, Context, Server, ServerOptions, Status};
+use octopii_testkit::simulated;
 use octopii_transport::{Endpoint, StreamKind};
 
 use crate::{SOON, pair, serve};
@@ -37,7 +38,7 @@ fn serve_slow(endpoint: &Endpoint, options: ServerOptions) -> (Server, Arc<Count
     (server, counts)
 }
 
-#[tokio::test]
+#[simulated]
 async fn three_thousand_slow_calls_at_once_all_succeed() {
     let (a, b) = pair();
     let (_server, counts) = serve_slow(&b, ServerOptions::default());
@@ -56,7 +57,7 @@ async fn three_thousand_slow_calls_at_once_all_succeed() {
 }
 
 /// The same limit applies to calls on an existing connection.
-#[tokio::test]
+#[simulated]
 async fn many_calls_share_a_small_limit() {
     let (a, b) = pair();
     let options = ServerOptions { concurrent_calls: 4, ..ServerOptions::default() };
@@ -73,7 +74,7 @@ async fn many_calls_share_a_small_limit() {
 }
 
 /// The first call of a method requests its types from the peer, which also needs a place.
-#[tokio::test]
+#[simulated]
 async fn a_refused_first_call_reports_a_full_peer() {
     let (a, b) = pair();
     let options = ServerOptions { concurrent_calls: 1, ..ServerOptions::default() };
@@ -106,7 +107,7 @@ async fn a_refused_first_call_reports_a_full_peer() {
 
 /// The handler returns the failure of a nested call. Its own call has started, so the client must
 /// not repeat it.
-#[tokio::test]
+#[simulated]
 async fn a_refused_nested_call_does_not_repeat_the_handler() {
     let (a, b) = pair();
     let begun = Arc::new(AtomicUsize::new(0));

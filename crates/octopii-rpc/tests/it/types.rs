@@ -8,6 +8,7 @@ use futures_util::{StreamExt, stream};
 use octopii_rpc::{
     Bincode, Client, Code, Codec, Context, Requests, Router, Server, ServerOptions, Status,
 };
+use octopii_testkit::simulated;
 use octopii_transport::{Endpoint, StreamKind};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -90,7 +91,7 @@ fn assert_refused<T: std::fmt::Debug>(outcome: Result<T, Status>, parts: &[&str]
 }
 
 /// The literal is an `i32`. A `u64` with the same encoding is 1400.
-#[tokio::test]
+#[simulated]
 async fn a_wrong_request_type_is_an_error() {
     let (a, b) = pair();
     let (_server, calls) = serve_bank(&b, true);
@@ -108,7 +109,7 @@ async fn a_wrong_request_type_is_an_error() {
 }
 
 /// An earlier request may not have shown its whole type, so later ones are checked too.
-#[tokio::test]
+#[simulated]
 async fn fields_and_elements_of_a_request_are_checked() {
     #[derive(Serialize)]
     struct Mine {
@@ -151,7 +152,7 @@ async fn fields_and_elements_of_a_request_are_checked() {
 }
 
 /// A newer release of the peer has inserted a variant at the beginning of the enum.
-#[tokio::test]
+#[simulated]
 async fn a_variant_with_another_number_travels_by_its_name() {
     mod older {
         #[derive(Debug, serde::Serialize, serde::Deserialize)]
@@ -174,7 +175,7 @@ async fn a_variant_with_another_number_travels_by_its_name() {
 
 /// Without the check, the peer would execute the method, and the caller could not decode the
 /// result.
-#[tokio::test]
+#[simulated]
 async fn a_wrong_response_type_is_an_error_before_the_call() {
     let (a, b) = pair();
     let (_server, _) = serve_bank(&b, true);
@@ -192,7 +193,7 @@ async fn a_wrong_response_type_is_an_error_before_the_call() {
 
 /// Types with the same encoding are interchangeable. Raw bytes and peers without reflection are not
 /// checked.
-#[tokio::test]
+#[simulated]
 async fn calls_with_the_same_encoding_pass() {
     let (a, b) = pair();
     let (_server, calls) = serve_bank(&b, true);
@@ -224,7 +225,7 @@ async fn calls_with_the_same_encoding_pass() {
 }
 
 /// The check compares `Serialize` of the caller with `Deserialize` of the peer.
-#[tokio::test]
+#[simulated]
 async fn every_type_matches_itself() {
     async fn echo<T>(value: T)
     where

@@ -8,6 +8,7 @@ use octopii_rpc::{
     Bincode, Body, Client, Code, Codec, Context, Request, Requests, Router, Server, ServerOptions,
     Status,
 };
+use octopii_testkit::{DEADLINE, simulated};
 use octopii_transport::{Address, Endpoint, StreamKind};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -91,7 +92,7 @@ async fn random_values_arrive<T: Sample>() {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn random_values_arrive_in_calls_of_every_shape() {
     macro_rules! check {
         ($type:ty) => {
@@ -130,7 +131,7 @@ async fn random_values_arrive_or_fail_in_time<T: Sample>() -> usize {
     failed
 }
 
-#[tokio::test]
+#[simulated]
 async fn with_only_bincode_random_values_arrive_or_fail_before_the_handler() {
     macro_rules! check {
         ($type:ty) => {
@@ -142,7 +143,7 @@ async fn with_only_bincode_random_values_arrive_or_fail_before_the_handler() {
     assert!((1..30).contains(&check!(Vec<Pair>)));
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_response_that_needs_names_prevents_a_call_without_them() {
     let Link { client, to, .. } = &Link::new(|router| {
         with_old_reflection(
@@ -156,7 +157,7 @@ async fn a_response_that_needs_names_prevents_a_call_without_them() {
     );
 }
 
-#[tokio::test]
+#[simulated]
 async fn the_error_of_an_old_server_for_a_json_value_gets_the_remedy() {
     let Link { client, to, .. } = &Link::new(|router| {
         with_old_reflection(router.register("store", |_: Context, _: Value| async { Ok(()) }));
@@ -175,7 +176,7 @@ async fn the_error_of_an_old_server_for_a_json_value_gets_the_remedy() {
 }
 
 /// A client of 0.1.0 sends the same bytes as `call_raw`.
-#[tokio::test]
+#[simulated]
 async fn a_caller_with_only_bincode_receives_no_changed_response() {
     let Link { client, to, .. } = &Link::new(|router| {
         router
@@ -191,7 +192,7 @@ async fn a_caller_with_only_bincode_receives_no_changed_response() {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn middleware_and_raw_handlers_receive_bincode() {
     let bodies = Arc::<Mutex<Vec<Bytes>>>::default();
     let log = Arc::clone(&bodies);
@@ -225,7 +226,7 @@ async fn middleware_and_raw_handlers_receive_bincode() {
     assert_eq!(*bodies.lock().unwrap(), vec![Bincode::encode(&order).unwrap(); 2]);
 }
 
-#[tokio::test]
+#[simulated]
 async fn bincode_that_begins_like_a_self_describing_body_is_not_taken_for_one() {
     let Link { client, to, .. } = &Link::new(|router| {
         router
@@ -248,7 +249,7 @@ async fn bincode_that_begins_like_a_self_describing_body_is_not_taken_for_one() 
     assert_eq!(client.call(to, "get", &(), SOON).await, Ok(224u8));
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_tuple_with_an_omitted_field_is_not_shifted() {
     #[derive(Debug, serde::Serialize, serde::Deserialize)]
     struct Limits(
@@ -267,6 +268,7 @@ async fn a_tuple_with_an_omitted_field_is_not_shifted() {
     assert_eq!(call(Limits(Some(1), 5)).await, Code::DataLoss);
 }
 
+/// Needs the stack of an ordinary thread. The stack of a simulation is larger.
 #[tokio::test]
 async fn a_deeply_nested_request_fails_and_the_server_goes_on() {
     let Link { client, to, .. } = &Link::new(|router| {
@@ -276,8 +278,8 @@ async fn a_deeply_nested_request_fails_and_the_server_goes_on() {
     });
     let nested = [vec![1; 100_000], vec![0]].concat();
     for status in [
-        client.call_raw(to, "search", nested.into(), SOON).await.err(),
-        client.call::<_, Filter>(to, "search", &filter(1025), SOON).await.err(),
+        client.call_raw(to, "search", nested.into(), DEADLINE).await.err(),
+        client.call::<_, Filter>(to, "search", &filter(1025), DEADLINE).await.err(),
     ] {
         let status = status.expect("an error");
         assert!(
@@ -285,10 +287,10 @@ async fn a_deeply_nested_request_fails_and_the_server_goes_on() {
             "{status}"
         );
     }
-    assert!(client.call::<_, Filter>(to, "search", &filter(1024), SOON).await.is_ok());
+    assert!(client.call::<_, Filter>(to, "search", &filter(1024), DEADLINE).await.is_ok());
 }
 
-#[tokio::test]
+#[simulated]
 async fn nine_million_small_numbers_arrive() {
     let Link { client, to, .. } = &Link::new(|router| {
         router
@@ -300,7 +302,7 @@ async fn nine_million_small_numbers_arrive() {
 }
 
 /// Such a request is too long for a lane.
-#[tokio::test]
+#[simulated]
 async fn a_long_value_with_names_follows_a_short_one() {
     let Link { client, to, .. } = &Link::new(|router| {
         echo::<Internal>(router);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use octopii_rpc::{Code, Context, Request, Status};
+use octopii_testkit::simulated;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -57,7 +58,7 @@ struct Noted {
     note: Option<String>,
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_field_can_be_added_but_its_data_is_not_dropped() {
     assert_eq!(
         request::<Noted>(&[Cents { cents: 7 }]).await.unwrap(),
@@ -69,7 +70,7 @@ async fn a_field_can_be_added_but_its_data_is_not_dropped() {
     assert_fails(request::<Cents>(&[noted]).await, Code::InvalidArgument, "no field \"note\"");
 }
 
-#[tokio::test]
+#[simulated]
 async fn another_field_or_variant_at_the_same_position_is_an_error() {
     #[derive(Debug, Default, Deserialize)]
     #[serde(default)]
@@ -108,7 +109,7 @@ async fn another_field_or_variant_at_the_same_position_is_an_error() {
 }
 
 /// Reflection cannot tell the numbers of these variants.
-#[tokio::test]
+#[simulated]
 async fn variants_of_an_open_enum_are_matched_by_name() {
     #[derive(Serialize)]
     enum Before {
@@ -125,7 +126,7 @@ async fn variants_of_an_open_enum_are_matched_by_name() {
 }
 
 /// bincode would turn 7 into 14, and -1 into 1.
-#[tokio::test]
+#[simulated]
 async fn numbers_keep_their_value_in_every_call() {
     assert_eq!(response(7i32).await, Ok(7u64));
     assert_fails(response::<u64>(-1i32).await, Code::DataLoss, "-1");
@@ -173,7 +174,7 @@ impl newer::Service for Bank {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_service_does_not_drop_a_field_of_a_tagged_enum() {
     let Link { client, to, .. } = &Link::new(|router| {
         older::register(router, Bank);
@@ -193,7 +194,7 @@ async fn a_service_does_not_drop_a_field_of_a_tagged_enum() {
     assert_fails(booked, Code::DataLoss, "`note`");
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_call_fails_if_its_types_do_not_arrive() {
     for code in [Code::Unavailable, Code::Internal] {
         let broken = Arc::new(AtomicBool::new(true));
@@ -245,7 +246,7 @@ impl served::Service for Bank {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn an_extensible_service_refuses_a_renamed_field_and_a_missing_one_before_its_handler() {
     let Link { client, to, .. } = &Link::new(|router| {
         served::register(router, Bank);
@@ -264,7 +265,7 @@ async fn an_extensible_service_refuses_a_renamed_field_and_a_missing_one_before_
 }
 
 /// A server before 0.1.3 sends every field.
-#[tokio::test]
+#[simulated]
 async fn an_extensible_caller_skips_a_field_by_itself() {
     let Link { client, to, .. } = &Link::new(|router| {
         router
@@ -283,7 +284,7 @@ pub(crate) struct Remarked {
 octopii_rpc::service! { extensible mod careless = "bank" { fn book(payment: Tagged<Cents>) -> Tagged<Cents>; } }
 octopii_rpc::service! { extensible mod remarked = "bank" { fn book() -> Tagged<Remarked>; } }
 
-#[tokio::test]
+#[simulated]
 async fn an_extensible_caller_skips_neither_a_protected_field_nor_a_renamed_one() {
     let Link { client, to, .. } = &Link::new(|router| {
         newer::register(router, Bank);
