@@ -274,7 +274,8 @@ mod tests {
     #[test]
     fn any_body_is_refused_or_round_trips() {
         let mut accepted = 0;
-        for round in 0..20_000 {
+        let rounds = octopii_testkit::seeds::sweep(2_000, 20_000);
+        for round in rounds.clone() {
             let mut body: Vec<u8> =
                 (0..rand::random_range(0..200)).map(|_| rand::random()).collect();
             if round % 2 == 0 && !body.is_empty() {
@@ -289,7 +290,7 @@ mod tests {
                 accepted += 1;
             }
         }
-        assert!(accepted > 1_000, "{accepted}");
+        assert!(accepted > rounds.end / 20, "{accepted}");
     }
 
     #[test]

@@ -542,7 +542,7 @@ mod tests {
             (ClusterAuthority::generate().unwrap(), ClusterAuthority::generate().unwrap());
         let on = |authority: &ClusterAuthority, node| {
             let options = EndpointOptions {
-                connect_timeout: Duration::from_secs(1),
+                connect_timeout: octopii_testkit::DEADLINE,
                 ..EndpointOptions::default()
             };
             Endpoint::bind(&executor, &authority.issue(node).unwrap(), options).unwrap()
@@ -558,9 +558,14 @@ mod tests {
         let (addr, connection) =
             a.shared().names.first_of(a.shared(), all.clone(), Some(2)).await.unwrap();
         assert_eq!((addr, connection.peer().node_id), (b.local_addr(), 2));
+        // A slow handshake would let the next address win.
+        a.connect(c.local_addr()).await.unwrap();
         let (_, connection) =
             a.shared().names.first_of(a.shared(), all.clone(), None).await.unwrap();
         assert_eq!(connection.peer().node_id, 3);
+
+        // From here on, the clock skips the wait for the silent address.
+        tokio::time::pause();
         let error = a.shared().names.first_of(a.shared(), all, Some(9)).await.unwrap_err();
         assert!(!matches!(error, ConnectError::EndpointClosed), "{error}");
         let error = a.shared().names.first_of(a.shared(), wrong, None).await.unwrap_err();

@@ -2,24 +2,22 @@
 
 use std::time::Duration;
 
+use octopii_testkit::DEADLINE;
 use octopii_transport::{
-    ClusterAuthority, ConnectError, Endpoint, EndpointOptions, Executor, Limits, PeerRole,
-    StreamKind, Transport,
+    ClusterAuthority, ConnectError, Endpoint, EndpointOptions, Limits, PeerRole, StreamKind,
+    Transport,
 };
-use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use crate::balancer::Balancer;
-use crate::endpoint;
 use crate::tcp::{echoes, listening};
+use crate::{bind_with, endpoint};
 
-const PATIENCE: Duration = Duration::from_secs(60);
-
-/// Its connections do not time out within a test.
 fn with_one_port(authority: &ClusterAuthority, role: PeerRole) -> Endpoint {
-    let options = EndpointOptions { idle_timeout: 2 * PATIENCE, ..EndpointOptions::default() };
-    let identity = authority.issue_as(100, role).unwrap();
-    Endpoint::bind(&Executor::new(Handle::current()), &identity, options).unwrap()
+    // A dial tries a new port after a tenth of this time.
+    let connect_timeout = Duration::from_secs(30);
+    let options = EndpointOptions { connect_timeout, ..EndpointOptions::default() };
+    bind_with(&authority.issue_as(100, role).unwrap(), options)
 }
 
 fn client(authority: &ClusterAuthority, role: PeerRole) -> Endpoint {
@@ -43,7 +41,7 @@ async fn client_leaves_a_silent_node_behind_a_balancer() {
     client.allow_temporary_ports();
     assert_eq!(first.peer().node_id, 1);
     balancer.silence_first();
-    timeout(PATIENCE, first.closed()).await.unwrap();
+    timeout(DEADLINE, first.closed()).await.unwrap();
     let second =
         client.cached_connection(&balancer.addr.into()).expect("the replacement comes first");
     assert_eq!((second.peer().node_id, second.remote_addr()), (2, balancer.addr));

@@ -3,17 +3,16 @@
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use octopii_testkit::{DEADLINE, eventually, simulated};
 use octopii_transport::{
     ClusterAuthority, ConnectError, Endpoint, EndpointOptions, Limits, StreamKind,
 };
 
 use crate::limits::{bare_client, dial};
 use crate::{endpoint, endpoint_with};
-
-const SOON: Duration = Duration::from_secs(20);
 
 fn limited(authority: &ClusterAuthority, limits: Limits) -> Endpoint {
     endpoint_with(authority, 1, EndpointOptions { limits, ..EndpointOptions::default() })
@@ -33,12 +32,13 @@ async fn connections_per_node_are_limited() {
     );
     endpoint(&authority, 10).connect(a.local_addr()).await.unwrap();
     first.close("makes room");
-    tokio::time::timeout(SOON, async { while greedy[2].connect(a.local_addr()).await.is_err() {} })
-        .await
-        .expect("a new connection replaces the closed one");
+    eventually("a new connection replaces the closed one", async || {
+        greedy[2].connect(a.local_addr()).await
+    })
+    .await;
 }
 
-#[tokio::test]
+#[simulated]
 async fn open_streams_and_unread_bytes_are_limited() {
     let authority = ClusterAuthority::generate().unwrap();
     let limits = Limits {
@@ -70,10 +70,6 @@ async fn open_streams_and_unread_bytes_are_limited() {
             })
         })
         .collect();
-    let begun = Instant::now();
-    while a.connections()[0].bytes_received < 128 << 10 && begun.elapsed() < SOON {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
     tokio::time::sleep(Duration::from_millis(500)).await;
     let received = a.connections()[0].bytes_received;
     assert!(received > 128 << 10, "nothing was sent: {received}");
@@ -81,12 +77,12 @@ async fn open_streams_and_unread_bytes_are_limited() {
     // Dropping the streams stops the writers.
     drop(unread);
     for writer in writers {
-        tokio::time::timeout(SOON, writer).await.expect("ends").unwrap();
+        tokio::time::timeout(DEADLINE, writer).await.expect("ends").unwrap();
     }
 }
 
 /// Otherwise, one certificate could fill 64 whole windows: 16 GiB.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn further_connections_of_a_node_have_small_windows() {
     let authority = ClusterAuthority::generate().unwrap();
     let a = limited(&authority, Limits { stream_window: 64 << 10, ..Limits::default() });
@@ -102,7 +98,7 @@ async fn further_connections_of_a_node_have_small_windows() {
                 open.push((send, recv));
             }
         };
-        let limit = if n < 4 { SOON } else { Duration::from_millis(500) };
+        let limit = if n < 4 { DEADLINE } else { Duration::from_millis(500) };
         assert_eq!(tokio::time::timeout(limit, filling).await.is_ok(), n < 4, "connection {n}");
     }
 }
@@ -122,7 +118,7 @@ async fn first_packets(authority: &ClusterAuthority, count: usize) -> Vec<Vec<u8
     let (mut packets, mut attempts) = (Vec::new(), Vec::new());
     let begun = Instant::now();
     while packets.len() < count {
-        assert!(begun.elapsed() < SOON, "only {} first packets", packets.len());
+        assert!(begun.elapsed() < DEADLINE, "only {} first packets", packets.len());
         attempts.push(client.connect(recorder.local_addr().unwrap(), &name).unwrap());
         tokio::time::sleep(Duration::from_millis(1)).await;
         let mut buf = [0; 2048];
@@ -133,11 +129,10 @@ async fn first_packets(authority: &ClusterAuthority, count: usize) -> Vec<Vec<u8
     packets
 }
 
-/// Makes calls for at least `time`. Returns the 50th and the 99th percentile of their duration.
-async fn call(from: &Endpoint, to: SocketAddr, time: Duration) -> (Duration, Duration) {
-    let begun = Instant::now();
+/// Makes 100 calls. Returns the 50th and the 99th percentile of their duration.
+async fn call(from: &Endpoint, to: SocketAddr) -> (Duration, Duration) {
     let mut took = Vec::new();
-    while begun.elapsed() < time || took.len() < 200 {
+    for _ in 0..100 {
         let at = Instant::now();
         let (mut send, mut recv) =
             from.connect(to).await.unwrap().open(StreamKind::Rpc).await.unwrap();
@@ -151,21 +146,21 @@ async fn call(from: &Endpoint, to: SocketAddr, time: Duration) -> (Duration, Dur
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forged_handshakes_are_limited_and_block_no_peer() {
-    flood_with_forged_handshakes().await;
+    flood_with_forged_handshakes(2_000).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs a process without other tests: just system-tests"]
 async fn forged_handshakes_use_bounded_memory() {
-    let growth = flood_with_forged_handshakes().await;
+    let growth = flood_with_forged_handshakes(50_000).await;
     // Without a limit in the endpoint, each attempt would cost about 10 KiB.
     assert!(growth < 96 << 10, "memory grew by {growth} KiB");
 }
 
-/// Sends genuine first packets again and again, from many addresses without an answer, and random
-/// bytes between them. Checks the endpoint meanwhile, and returns the growth of this process in
-/// KiB.
-async fn flood_with_forged_handshakes() -> u64 {
+/// Sends genuine first packets at least `count` times, from many addresses without an answer, and
+/// random bytes between them. Checks the endpoint meanwhile, and returns the growth of this process
+/// in KiB.
+async fn flood_with_forged_handshakes(count: usize) -> u64 {
     let authority = ClusterAuthority::generate().unwrap();
     let (a, b) = (endpoint(&authority, 1), endpoint(&authority, 2));
     let mut acceptor = a.acceptor(StreamKind::Rpc).unwrap();
@@ -178,36 +173,37 @@ async fn flood_with_forged_handshakes() -> u64 {
     });
     let packets = first_packets(&authority, 400).await;
     let to = a.local_addr();
-    let idle = call(&b, to, Duration::from_millis(500)).await;
+    let idle = call(&b, to).await;
     let before = resident_kib();
     let stop = Arc::new(AtomicBool::new(false));
+    let total = Arc::new(AtomicUsize::new(0));
     let flood = {
+        let total = Arc::clone(&total);
         let stop = Arc::clone(&stop);
         std::thread::spawn(move || {
             let forged: Vec<_> = (0..64).map(|_| UdpSocket::bind("127.0.0.1:0").unwrap()).collect();
-            let mut sent = 0u64;
             while !stop.load(Ordering::Relaxed) {
-                let packet = &packets[sent as usize % packets.len()];
-                let _ = forged[sent as usize % forged.len()].send_to(packet, to);
+                let sent = total.fetch_add(1, Ordering::Relaxed);
+                let packet = &packets[sent % packets.len()];
+                let _ = forged[sent % forged.len()].send_to(packet, to);
                 let _ = forged[0].send_to(&packet[600..], to);
-                sent += 1;
                 if sent.is_multiple_of(16) {
                     std::thread::sleep(Duration::from_micros(500));
                 }
             }
-            sent
         })
     };
-    let flooded = call(&b, to, Duration::from_secs(2)).await;
+    eventually("the flood is under way", async || total.load(Ordering::Relaxed) >= count).await;
+    let flooded = call(&b, to).await;
     // New peers can still connect during the flood, because they can prove their address.
     endpoint(&authority, 3).connect(to).await.unwrap();
     stop.store(true, Ordering::Relaxed);
-    let sent = flood.join().unwrap();
+    flood.join().unwrap();
+    let sent = total.load(Ordering::Relaxed);
     let after = resident_kib();
     println!(
         "{sent} forged handshakes: resident {before} KiB before, {after} KiB after; calls p50/p99 {idle:?} before, {flooded:?} during"
     );
-    assert!(sent > 500, "sent only {sent} packets");
     assert!(a.open_connections() < 600, "{} handshakes are held", a.open_connections());
     answering.abort();
     after.saturating_sub(before)

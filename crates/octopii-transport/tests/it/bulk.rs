@@ -4,9 +4,10 @@ mod middlebox;
 
 use std::net::SocketAddr;
 use std::sync::LazyLock;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use bytes::Bytes;
+use octopii_testkit::{DEADLINE, eventually, world};
 use octopii_transport::internal::{BulkRoute, BulkTotals, MemoryLink};
 use octopii_transport::{
     ClusterAuthority, Connection, Endpoint, PeerRole, RecvStream, RevocationSubject, Rights,
@@ -16,18 +17,16 @@ use rand::{RngCore, SeedableRng};
 use tokio::time::timeout;
 
 use self::middlebox::{Fault, Middlebox};
-use crate::endpoint;
-use crate::tcp::until;
-
-const PATIENCE: Duration = Duration::from_secs(60);
+use crate::{bind_real, endpoint};
 
 /// Bytes that a test writes before its stream moves.
 const ON_QUIC: usize = 100_000;
 
 static CONTENT: LazyLock<Bytes> = LazyLock::new(|| {
-    let mut content = vec![0; 12 << 20];
-    rand::rngs::StdRng::seed_from_u64(1).fill_bytes(&mut content);
-    content.into()
+    // The period is prime, so a misplaced piece shows.
+    let mut period = vec![0; 1_000_003];
+    rand::rngs::StdRng::seed_from_u64(1).fill_bytes(&mut period);
+    Bytes::from(period.repeat(13)).slice(..12 << 20)
 });
 
 struct Pair {
@@ -88,7 +87,7 @@ impl Stream {
         let both = async {
             tokio::try_join!(write(&mut self.send, len), self.recv.read_exact(&mut arrived))
         };
-        timeout(PATIENCE, both).await.unwrap().unwrap();
+        timeout(DEADLINE, both).await.unwrap().unwrap();
         assert!(arrived == CONTENT[..len], "other bytes have arrived");
     }
 
@@ -104,7 +103,7 @@ impl Stream {
 
     async fn write_until_error(&mut self) -> StreamError {
         loop {
-            if let Err(error) = timeout(PATIENCE, write(&mut self.send, 1 << 20)).await.unwrap() {
+            if let Err(error) = timeout(DEADLINE, write(&mut self.send, 1 << 20)).await.unwrap() {
                 return error;
             }
         }
@@ -118,7 +117,7 @@ async fn write(send: &mut SendStream, len: usize) -> Result<(), StreamError> {
 
 async fn read_to_end(recv: &mut RecvStream) -> Result<usize, StreamError> {
     let mut len = 0;
-    while let Some(chunk) = timeout(PATIENCE, recv.read_chunk(usize::MAX)).await.unwrap()? {
+    while let Some(chunk) = timeout(DEADLINE, recv.read_chunk(usize::MAX)).await.unwrap()? {
         len += chunk.len();
     }
     Ok(len)
@@ -140,7 +139,7 @@ async fn stream_moves_if_either_side_listens() {
         assert!(pair.totals().received > CONTENT.len() as u64 / 2, "{:?}", pair.totals());
         assert!(connection.stats().bytes_sent > CONTENT.len() as u64);
         assert!(pair.receiver.connections()[0].bytes_received > CONTENT.len() as u64);
-        until(|| {
+        eventually("both sides have closed their streams", async || {
             connection.streams_open() == 0 && pair.receiver.connections()[0].streams_open == 0
         })
         .await;
@@ -221,7 +220,7 @@ async fn idle_stream_frees_its_connection_and_moves_again() {
     let mut stream = pair.open().await;
     stream.carry(1 << 20).await;
     // The other one is the control stream.
-    until(|| stream.connection.streams_open() == 1).await;
+    eventually("the bulk connection ends", async || stream.connection.streams_open() == 1).await;
     let before = pair.totals().sent;
     stream.carry(1 << 20).await;
     stream.finish().await;
@@ -290,7 +289,7 @@ async fn frames_keep_their_order_across_many_breaks() {
         send.finish().unwrap();
     });
     for frame in frames() {
-        let arrived = timeout(PATIENCE, recv.read_frame(usize::MAX)).await.unwrap();
+        let arrived = timeout(DEADLINE, recv.read_frame(usize::MAX)).await.unwrap();
         assert!(arrived.unwrap().unwrap() == frame);
     }
     assert_eq!(read_to_end(&mut recv).await, Ok(0));
@@ -300,22 +299,32 @@ async fn frames_keep_their_order_across_many_breaks() {
 
 #[tokio::test]
 async fn a_stream_moves_after_the_certificate_of_its_handshake_was_renewed() {
-    let pair = Pair::new(BulkRoute::Listen, BulkRoute::Listen);
-    let now = || UNIX_EPOCH.elapsed().unwrap().as_secs();
-    let until_second = |end| {
-        pair.authority.issue_with(7, PeerRole::Client, &Rights::default().until(end)).unwrap()
+    // The sockets and timers are real, but the test sets the calendar.
+    let _calendar = world::enter(0);
+    let hour = Duration::from_secs(3600);
+    let authority = ClusterAuthority::generate().unwrap();
+    let valid_for = |time: Duration| {
+        let rights = Rights::default().until((world::EPOCH + time).as_secs());
+        authority.issue_with(7, PeerRole::Client, &rights).unwrap()
     };
-    let expiry = now() + 4;
-    let executor = pair.receiver.executor();
-    let sender = Endpoint::bind(executor, &until_second(expiry), Default::default()).unwrap();
-    sender.set_bulk_route(BulkRoute::Listen);
-    sender.force_bulk_from(ON_QUIC as u64 + 1);
-    let renewed = until_second(expiry + 7200);
-    let pair = Pair { sender, ..pair };
+    let renewed = valid_for(3 * hour);
+    let [sender, receiver] = [valid_for(hour), authority.issue(2).unwrap()].map(|identity| {
+        let node = bind_real(&identity, Default::default());
+        node.set_bulk_route(BulkRoute::Listen);
+        node.force_bulk_from(ON_QUIC as u64 + 1);
+        node
+    });
+    let pair = Pair { authority, sender, receiver };
     let mut stream = pair.open().await;
+    let first = pair.sender.identity();
     pair.sender.set_identity(&renewed).unwrap();
+    // The sender dials again after the receiver has read its proof.
+    timeout(DEADLINE, stream.connection.doubted()).await.unwrap();
 
-    until(|| now() > expiry + 1).await;
-    stream.carry(CONTENT.len()).await;
+    world::set_elapsed(2 * hour);
+    first.check_as_client().expect_err("the first certificate has expired");
+    // Each endpoint checks its peers once a second.
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    stream.carry(1 << 20).await;
     assert!(pair.totals().sent > 0, "the stream has stayed on QUIC");
 }

@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
+use octopii_testkit::DEADLINE;
 use octopii_transport::ClusterAuthority;
 use tokio::time::timeout;
 
 use crate::endpoint;
-
-const PATIENCE: Duration = Duration::from_secs(20);
 
 #[tokio::test]
 async fn closed_connection_is_in_doubt() {
@@ -16,7 +15,7 @@ async fn closed_connection_is_in_doubt() {
     let connection = own.connect(peer.local_addr()).await.unwrap();
     assert!(!connection.is_in_doubt());
     peer.close(Duration::ZERO).await;
-    timeout(PATIENCE, connection.doubted()).await.unwrap();
+    timeout(DEADLINE, connection.doubted()).await.unwrap();
 }
 
 #[tokio::test]
@@ -40,7 +39,7 @@ async fn closed_port_puts_only_its_connection_in_doubt_and_leaves_it_open() {
     killed.block(own.local_addr());
     killed.close(Duration::ZERO).await;
     let _stream = doubted.open(octopii_transport::StreamKind::Rpc).await.unwrap();
-    timeout(PATIENCE, async { tokio::join!(own.port_closed(addr), doubted.doubted()) })
+    timeout(DEADLINE, async { tokio::join!(own.port_closed(addr), doubted.doubted()) })
         .await
         .unwrap();
     assert!(!doubted.is_closed() && !other.is_in_doubt());

@@ -1,15 +1,15 @@
 //! Certificates of an external authority: names that identify a node, and names that do not.
 
+use octopii_testkit::simulated;
 use octopii_transport::{
-    ClusterAuthority, ConnectError, Endpoint, EndpointOptions, Executor, Identity, IdentityError,
-    NameRules, PeerRole,
+    ClusterAuthority, ConnectError, Identity, IdentityError, NameRules, PeerRole,
 };
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     PKCS_ECDSA_P256_SHA256, SanType, date_time_ymd,
 };
-use tokio::runtime::Handle;
 
+use crate::bind;
 use crate::withdrawal::{call_outlives, ends, soon};
 
 /// A typical company authority: it has an intermediate authority, and its keys are of another type
@@ -55,10 +55,6 @@ impl Company {
             params.signed_by(&key, &Issuer::from_params(&self.params, &self.key)).unwrap();
         (certificate.pem() + &self.intermediate, key.serialize_pem())
     }
-}
-
-pub(crate) fn bind(identity: &Identity) -> Endpoint {
-    Endpoint::bind(&Executor::new(Handle::current()), identity, EndpointOptions::default()).unwrap()
 }
 
 fn rules(cluster: &str) -> NameRules {
@@ -179,7 +175,7 @@ fn short_lived(company: &Company) -> Identity {
     Identity::external(&chain, &key, &company.root, rules("prod")).unwrap()
 }
 
-#[tokio::test]
+#[simulated]
 async fn connection_ends_with_the_certificate_of_a_company() {
     let company = Company::new();
     let node = bind(&company.identity(&["node-1.prod.example.com"], &rules("prod")).unwrap());
@@ -187,7 +183,7 @@ async fn connection_ends_with_the_certificate_of_a_company() {
     ends(&peer.connect(node.local_addr()).await.unwrap()).await;
 }
 
-#[tokio::test]
+#[simulated]
 async fn call_outlives_the_certificate_of_a_server_that_has_renewed() {
     let company = Company::new();
     let client = bind(

@@ -4,14 +4,16 @@ use std::net::UdpSocket;
 use std::sync::Arc;
 use std::time::Duration;
 
+use octopii_testkit::{eventually, simulated};
 use octopii_transport::{ClusterAuthority, EndpointOptions, Limits, StreamError, StreamKind};
 use quinn::crypto::rustls::QuicClientConfig;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
+use crate::bare_quic::client_at;
 use crate::{endpoint, endpoint_with};
 
-#[tokio::test]
+#[simulated]
 async fn a_node_of_another_cluster_gets_no_stream() {
     let (ours, theirs) =
         (ClusterAuthority::generate().unwrap(), ClusterAuthority::generate().unwrap());
@@ -29,14 +31,12 @@ async fn a_node_of_another_cluster_gets_no_stream() {
         assert!(nothing.is_err(), "the acceptor received a stream of an unverified peer");
     }
     // quinn keeps a closed connection for a few round trips to answer late packets.
-    while a.open_connections() > 0 {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    eventually("no connection is left", async || a.open_connections() == 0).await;
 }
 
 /// The client has the certificate of the authority, which is not secret, but no certificate of its
 /// own.
-#[tokio::test]
+#[simulated]
 async fn a_client_without_a_certificate_gets_no_stream() {
     let authority = ClusterAuthority::generate().unwrap();
     let a = endpoint(&authority, 1);
@@ -54,7 +54,7 @@ async fn a_client_without_a_certificate_gets_no_stream() {
     .with_no_client_auth();
     tls.alpn_protocols = vec![b"octopii/1".to_vec()];
     let config = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).unwrap()));
-    let client = quinn::Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
+    let client = client_at(1);
     let name = format!("{}.octopii.internal", authority.cluster());
     let connection = client.connect_with(config, a.local_addr(), &name).unwrap().await.unwrap();
     // The client considers itself connected, and opens streams of all kinds at once.
@@ -80,10 +80,11 @@ async fn garbage_and_half_open_handshakes_do_not_block_peers() {
     let mut acceptor = a.acceptor(StreamKind::Message).unwrap();
 
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-    for round in 0..2_000u32 {
+    let noise: Vec<u8> =
+        (0..3200u32).map(|i| (i.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
+    for round in 0..2_000 {
         // Random bytes, and packets that start like a QUIC handshake but never continue.
-        let mut junk: Vec<u8> =
-            (0..1200u32).map(|i| (i.wrapping_mul(2_654_435_761) ^ round) as u8).collect();
+        let mut junk = noise[round..][..1200].to_vec();
         if round % 2 == 0 {
             junk[..6].copy_from_slice(&[0xc0, 0, 0, 0, 1, 8]);
         }

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
+use octopii_testkit::{DEADLINE, simulated};
 use octopii_transport::{
     Admission, Applicant, ClusterAuthority, Endpoint, EndpointOptions, Executor, Identity,
     IssuedCertificate, JoinError, JoinRefusal, JoinToken, Limits, NodeKey, PeerRole, StreamError,
@@ -17,9 +18,8 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use tokio::runtime::Handle;
 
-use crate::{endpoint, endpoint_with};
-
-const SOON: Duration = Duration::from_secs(20);
+use crate::bare_quic::client_at;
+use crate::{bind, bind_with, endpoint, endpoint_with};
 
 /// Issues one certificate for each token.
 #[derive(Debug)]
@@ -38,7 +38,7 @@ impl Desk {
 
     fn token(&self, role: PeerRole, addresses: &[SocketAddr]) -> JoinToken {
         let addresses = addresses.iter().map(ToString::to_string).collect();
-        let expires = SystemTime::now() + Duration::from_secs(60);
+        let expires = SystemTime::now() + 10 * DEADLINE;
         let (cluster, hash) = (self.authority.cluster(), self.authority.hash());
         let token = JoinToken::generate(cluster, hash, role, expires, addresses).unwrap();
         self.tokens.lock().unwrap().insert(token.verifier(), (role, None));
@@ -76,7 +76,7 @@ fn issuing(desk: &Arc<Desk>, identity: &Identity, limits: Limits) -> Endpoint {
         limits,
         ..EndpointOptions::default()
     };
-    Endpoint::bind(&here(), identity, options).unwrap()
+    bind_with(identity, options)
 }
 
 #[tokio::test]
@@ -85,23 +85,24 @@ async fn a_token_admits_one_node() {
     let a = issuing(&desk, &desk.authority.issue(1).unwrap(), Limits::default());
     for role in PeerRole::ALL {
         let token = desk.token(role, &[a.local_addr()]);
-        let identity = join(&here(), &token, SOON).await.unwrap();
+        let identity = join(&here(), &token, DEADLINE).await.unwrap();
         assert_eq!((identity.node_id(), identity.role()), (77, role));
-        let error = join(&here(), &token, SOON).await.unwrap_err();
+        let error = join(&here(), &token, DEADLINE).await.unwrap_err();
         assert!(matches!(error, JoinError::Refused(JoinRefusal::Used)), "{error}");
         // The certificate is valid and has the role of the token.
-        let b = Endpoint::bind(&here(), &identity, EndpointOptions::default()).unwrap();
+        let b = bind(&identity);
         assert_eq!(b.connect(a.local_addr()).await.unwrap().peer().role, PeerRole::Member);
         assert_eq!(a.connect(b.local_addr()).await.unwrap().peer().role, role);
     }
     let mut unknown = desk.token(PeerRole::Member, &[a.local_addr()]);
     desk.tokens.lock().unwrap().clear();
-    let error = join(&here(), &unknown, SOON).await.unwrap_err();
+    let error = join(&here(), &unknown, DEADLINE).await.unwrap_err();
     assert!(matches!(error, JoinError::Refused(JoinRefusal::Unknown)), "{error}");
     // The first address does not answer, so the joining node asks the second one.
     let nobody = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     unknown = desk.token(PeerRole::Member, &[nobody.local_addr().unwrap(), a.local_addr()]);
-    join(&here(), &unknown, Duration::from_secs(8)).await.unwrap();
+    // Each attempt gets a quarter of this time.
+    join(&here(), &unknown, Duration::from_secs(20)).await.unwrap();
 }
 
 #[tokio::test]
@@ -112,7 +113,7 @@ async fn concurrent_joins_with_one_token_admit_one_node() {
     let racing: Vec<_> = (0..8)
         .map(|_| {
             let token = token.clone();
-            tokio::spawn(async move { join(&here(), &token, SOON).await })
+            tokio::spawn(async move { join(&here(), &token, DEADLINE).await })
         })
         .collect();
     let mut admitted = 0;
@@ -148,15 +149,15 @@ async fn impostors_do_not_use_up_the_token() {
     ];
     for impostor in &impostors {
         let token = desk.token(PeerRole::Member, &[impostor.local_addr()]);
-        let error = join(&here(), &token, SOON).await.unwrap_err();
+        let error = join(&here(), &token, DEADLINE).await.unwrap_err();
         assert!(matches!(error, JoinError::NotTrusted(_)), "{error}");
     }
     let closed = endpoint(&desk.authority, 3);
     let token = desk.token(PeerRole::Member, &[closed.local_addr()]);
-    let error = join(&here(), &token, SOON).await.unwrap_err();
+    let error = join(&here(), &token, DEADLINE).await.unwrap_err();
     assert!(matches!(error, JoinError::Closed(_)), "{error}");
     let token = desk.token(PeerRole::Member, &[a.local_addr()]);
-    join(&here(), &token, SOON).await.unwrap();
+    join(&here(), &token, DEADLINE).await.unwrap();
 }
 
 /// A member without the key of the authority answers at the token's address. Its TLS certificate is
@@ -173,7 +174,7 @@ async fn certificates_of_another_authority_are_refused() {
         let member = issuing(&liar, &desk.authority.issue(2).unwrap(), Limits::default());
         let token = desk.token(PeerRole::Member, &[member.local_addr()]);
         liar.tokens.lock().unwrap().insert(token.verifier(), (PeerRole::Member, None));
-        let error = join(&here(), &token, SOON).await.unwrap_err();
+        let error = join(&here(), &token, DEADLINE).await.unwrap_err();
         assert!(matches!(error, JoinError::UnexpectedCertificate), "{error}");
         assert!(
             liar.tokens.lock().unwrap()[&token.verifier()].1.is_some(),
@@ -181,7 +182,7 @@ async fn certificates_of_another_authority_are_refused() {
         );
     }
     let token = desk.token(PeerRole::Member, &[a.local_addr()]);
-    join(&here(), &token, SOON).await.unwrap();
+    join(&here(), &token, DEADLINE).await.unwrap();
 }
 
 /// The id of a cluster is not secret, so an attacker can create an authority with the same id. The
@@ -215,7 +216,7 @@ async fn the_token_pins_the_authority() {
     let impostor = quinn::Endpoint::server(config, "127.0.0.1:0".parse().unwrap()).unwrap();
     let token = desk.token(PeerRole::Member, &[impostor.local_addr().unwrap()]);
     let answering = tokio::spawn(async move { impostor.accept().await.unwrap().await.map(drop) });
-    let error = join(&here(), &token, SOON).await.unwrap_err();
+    let error = join(&here(), &token, DEADLINE).await.unwrap_err();
     assert!(matches!(error, JoinError::NotTrusted(_)), "{error}");
     assert!(answering.await.unwrap().is_err(), "the joining node accepted the impostor");
 }
@@ -258,13 +259,13 @@ async fn stranger_at(
             quinn_proto::ConnectionId::new(&id)
         }));
     }
-    let client = quinn::Endpoint::client(SocketAddr::from(([127, 0, 0, host], 0))).unwrap();
+    let client = client_at(host);
     let name = format!("{}.octopii.internal", authority.cluster());
     let connecting = client.connect_with(config, to, &name).unwrap();
-    tokio::time::timeout(SOON, connecting).await.unwrap().map_err(|e| e.to_string())
+    tokio::time::timeout(DEADLINE, connecting).await.unwrap().map_err(|e| e.to_string())
 }
 
-#[tokio::test]
+#[simulated]
 async fn join_connections_allow_only_a_join_request() {
     let desk = Desk::new(ClusterAuthority::generate().unwrap());
     let a = issuing(&desk, &desk.authority.issue(1).unwrap(), Limits::default());
@@ -290,15 +291,19 @@ async fn join_connections_allow_only_a_join_request() {
         let nothing = tokio::time::timeout(Duration::from_millis(50), acceptor.accept()).await;
         assert!(nothing.is_err(), "the acceptor received a stream of an unverified peer");
     }
-    // The node refuses a request of arbitrary bytes.
     let inside = stranger(&desk.authority, a.local_addr(), b"octopii-join/1", true).await.unwrap();
+    assert_answers_a_request(&inside).await;
+}
+
+/// Sends a request of arbitrary bytes, which the node must read and refuse.
+async fn assert_answers_a_request(inside: &quinn::Connection) {
     let (mut send, mut recv) = inside.open_bi().await.unwrap();
     send.write_all(&[&193u32.to_le_bytes()[..], &[1; 193]].concat()).await.unwrap();
-    let answer = tokio::time::timeout(SOON, recv.read_to_end(100)).await.unwrap().unwrap();
+    let answer = tokio::time::timeout(DEADLINE, recv.read_to_end(100)).await.unwrap().unwrap();
     assert_eq!(answer, [1, 0, 0, 0, 1]);
 }
 
-#[tokio::test]
+#[simulated]
 async fn idle_join_connections_time_out() {
     let desk = Desk::new(ClusterAuthority::generate().unwrap());
     let limits = Limits {
@@ -323,10 +328,11 @@ async fn idle_join_connections_time_out() {
         .await
         .unwrap();
     for connection in &silent {
-        tokio::time::timeout(SOON, connection.closed()).await.expect("the idle connection closes");
+        tokio::time::timeout(Duration::from_secs(4), connection.closed())
+            .await
+            .expect("the idle connection closes");
     }
-    let token = desk.token(PeerRole::Member, &[a.local_addr()]);
-    join(&here(), &token, SOON).await.unwrap();
+    assert_answers_a_request(&from(1).await.unwrap()).await;
 }
 
 /// An attacker with one real address takes as many places as it can get, and keeps them.
@@ -352,10 +358,10 @@ async fn one_address_cannot_take_all_join_permits() {
     }
     from(3).await.unwrap_err();
     let token = desk.token(PeerRole::Member, &[a.local_addr()]);
-    join(&here(), &token, SOON).await.unwrap();
+    join(&here(), &token, DEADLINE).await.unwrap();
 }
 
-#[tokio::test]
+#[simulated]
 async fn only_members_open_raft_streams() {
     let authority = ClusterAuthority::generate().unwrap();
     let a = endpoint(&authority, 1);
@@ -363,7 +369,7 @@ async fn only_members_open_raft_streams() {
         (a.acceptor(StreamKind::Raft).unwrap(), a.acceptor(StreamKind::Rpc).unwrap());
     for role in [PeerRole::Client, PeerRole::Operator] {
         let identity = authority.issue_as(2, role).unwrap();
-        let b = Endpoint::bind(&here(), &identity, EndpointOptions::default()).unwrap();
+        let b = bind(&identity);
         let connection = b.connect(a.local_addr()).await.unwrap();
         let (_send, mut recv) = connection.open(StreamKind::Raft).await.unwrap();
         assert_eq!(recv.read_frame(10).await, Err(StreamError::Reset(1)));

@@ -1,10 +1,10 @@
 //! Limits on the resources that one peer can use. The peer is a plain quinn client.
 
-use std::net::{SocketAddr, UdpSocket};
+use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use octopii_testkit::{DEADLINE, eventually, loopback, simulated};
 use octopii_transport::{
     ClusterAuthority, ConnectError, Endpoint, EndpointOptions, Identity, Limits, StreamError,
     StreamKind,
@@ -13,9 +13,8 @@ use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
+use crate::bare_quic::client_at;
 use crate::{endpoint, endpoint_with};
-
-const SOON: Duration = Duration::from_secs(60);
 
 /// Returns the certificate of a member, its trusted root and its key, as types of rustls.
 fn parts(
@@ -35,6 +34,10 @@ fn provider() -> Arc<rustls::crypto::CryptoProvider> {
 
 /// Returns a plain QUIC client with the certificate of a member.
 pub(crate) fn bare_client(identity: &Identity) -> quinn::Endpoint {
+    bare_client_at(1, identity)
+}
+
+fn bare_client_at(host: u8, identity: &Identity) -> quinn::Endpoint {
     let (node, roots, key) = parts(identity);
     let mut tls = rustls::ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
@@ -43,7 +46,7 @@ pub(crate) fn bare_client(identity: &Identity) -> quinn::Endpoint {
         .with_client_auth_cert(vec![node], key)
         .unwrap();
     tls.alpn_protocols = vec![b"octopii/1".to_vec()];
-    let mut client = quinn::Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
+    let mut client = client_at(host);
     client.set_default_client_config(quinn::ClientConfig::new(Arc::new(
         QuicClientConfig::try_from(tls).unwrap(),
     )));
@@ -62,7 +65,7 @@ fn limited(authority: &ClusterAuthority, limits: Limits) -> Endpoint {
     endpoint_with(authority, 1, EndpointOptions { limits, ..EndpointOptions::default() })
 }
 
-#[tokio::test]
+#[simulated]
 async fn the_welcome_contains_the_instance() {
     let authority = ClusterAuthority::generate().unwrap();
     let a = endpoint(&authority, 1);
@@ -110,10 +113,10 @@ async fn an_unknown_welcome_is_a_version_error() {
     answering.await.unwrap();
 }
 
-#[tokio::test]
+#[simulated]
 async fn streams_without_a_kind_time_out() {
     let authority = ClusterAuthority::generate().unwrap();
-    // A busy machine can only lengthen a wait, so a longer timeout shows that the setting applies.
+    // A timeout above the default shows that the setting applies.
     let stream_header_timeout = Limits::default().stream_header_timeout + Duration::from_secs(1);
     let begun = tokio::time::Instant::now();
     let limits = Limits { stream_header_timeout, ..Limits::default() };
@@ -126,7 +129,7 @@ async fn streams_without_a_kind_time_out() {
     let (mut send, _recv) = connection.open_bi().await.unwrap();
     send.write_all(&[StreamKind::Rpc as u8]).await.unwrap();
     assert!(acceptor.accept().await.is_some());
-    let error = tokio::time::timeout(SOON, answer.read_to_end(10))
+    let error = tokio::time::timeout(DEADLINE, answer.read_to_end(10))
         .await
         .expect("the stream is refused")
         .unwrap_err();
@@ -136,7 +139,7 @@ async fn streams_without_a_kind_time_out() {
     );
 }
 
-#[tokio::test]
+#[simulated]
 async fn streams_beyond_the_accept_queue_are_refused() {
     let authority = ClusterAuthority::generate().unwrap();
     let limits = Limits {
@@ -177,131 +180,80 @@ async fn connections_beyond_the_limit_are_refused() {
     assert!(matches!(&error, ConnectError::Refused { .. }), "{error}");
     assert!(error.to_string().contains("too many connections"), "{error}");
     first.close("makes room");
-    while peers[2].connect(a.local_addr()).await.is_err() {}
+    eventually("the place is free", async || peers[2].connect(a.local_addr()).await).await;
 }
 
-/// Open until dropped. Without an answer, the clients keep dialling, and would take every place
-/// that becomes free.
-struct Way(Arc<AtomicBool>);
-
-impl Way {
-    fn open() -> Self {
-        Self(Arc::new(AtomicBool::new(true)))
-    }
-}
-
-impl Drop for Way {
-    fn drop(&mut self) {
-        self.0.store(false, Ordering::Relaxed);
-    }
-}
-
-/// Forwards datagrams to `to`, from 127.0.0.`host`. Of the responses, it forwards at most the retry
-/// packet.
+/// Starts a handshake from 127.0.0.`host` for each of `hosts`, and lets them all arrive.
 ///
-/// Clients behind it never finish the handshake. They can prove their address only with
-/// `pass_retry`.
-fn one_way(to: SocketAddr, host: u8, pass_retry: bool, way: &Way) -> SocketAddr {
-    let is_open = Arc::clone(&way.0);
-    let front = UdpSocket::bind("127.0.0.1:0").unwrap();
-    let back = UdpSocket::bind(SocketAddr::from(([127, 0, 0, host], 0))).unwrap();
-    let at = front.local_addr().unwrap();
-    std::thread::spawn(move || {
-        for socket in [&front, &back] {
-            socket.set_read_timeout(Some(Duration::from_millis(2))).unwrap();
-        }
-        let mut dialler = None;
-        let mut buf = [0; 2048];
-        while is_open.load(Ordering::Relaxed) {
-            if let Ok((len, from)) = front.recv_from(&mut buf) {
-                dialler = Some(from);
-                back.send_to(&buf[..len], to).unwrap();
-            }
-            if let (Ok((len, _)), Some(dialler)) = (back.recv_from(&mut buf), dialler)
-                && pass_retry
-                && buf[0] & 0xf0 == 0xf0
-            {
-                front.send_to(&buf[..len], dialler).unwrap();
-            }
-        }
+/// The clients get no answer, so they never finish. Only with `pass_retry` do they get the retry
+/// packet, with which they prove their address.
+async fn stall_handshakes(
+    authority: &ClusterAuthority,
+    server: &Endpoint,
+    hosts: &[u8],
+    pass_retry: bool,
+) -> Vec<quinn::Connecting> {
+    let identity = authority.issue(2).unwrap();
+    let name = format!("{}.octopii.internal", authority.cluster());
+    let mut clients = Vec::new();
+    let mut stalled = Vec::new();
+    for host in hosts {
+        let client = bare_client_at(*host, &identity);
+        clients.push(client.local_addr().unwrap());
+        stalled.push(client.connect(server.local_addr(), &name).unwrap());
+    }
+
+    loopback::drop_where(move |_, to, datagram| {
+        let is_retry = datagram[0] & 0xf0 == 0xf0;
+        clients.contains(&to) && !(pass_retry && is_retry)
     });
-    at
+    tokio::time::sleep(Duration::from_millis(300)).await;
+    stalled
 }
 
-#[tokio::test]
+#[simulated]
 async fn half_open_handshakes_are_capped_and_time_out() {
     let authority = ClusterAuthority::generate().unwrap();
-    // Long enough to start all handshakes on a busy machine before the first one times out.
     let limits =
         Limits { handshakes: 4, handshake_timeout: Duration::from_secs(4), ..Limits::default() };
     let a = limited(&authority, limits);
-    let client = bare_client(&authority.issue(2).unwrap());
-    let name = format!("{}.octopii.internal", authority.cluster());
-    let way = Way::open();
     // The clients use several addresses, because one address gets only a share of the places.
-    let stalled: Vec<_> = (0..8)
-        .map(|i| client.connect(one_way(a.local_addr(), 2 + i % 4, true, &way), &name).unwrap())
-        .collect();
+    let stalled = stall_handshakes(&authority, &a, &[2, 3, 4, 5].repeat(2), true).await;
     // Four handshakes take all places. The endpoint refuses the other four.
-    tokio::time::timeout(SOON, async {
-        while a.open_connections() < 4 {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    })
-    .await
-    .expect("the attempts arrive");
     let b = endpoint(&authority, 3);
     let error = b.connect(a.local_addr()).await.unwrap_err();
     assert!(matches!(&error, ConnectError::Refused { .. }), "{error}");
     assert_eq!(a.open_connections(), 4);
-    // The stalled handshakes time out, and other peers get their places.
-    drop(way);
-    tokio::time::timeout(SOON, async { while b.connect(a.local_addr()).await.is_err() {} })
-        .await
-        .expect("the handshakes time out");
+
+    // Without an answer, the clients keep dialling, and would take every place that becomes free.
+    let honest = b.local_addr();
+    loopback::drop_where(move |from, to, _| from != honest && to != honest);
+    tokio::time::sleep(Duration::from_secs(4)).await;
+    b.connect(a.local_addr()).await.expect("the stalled handshakes have timed out");
     drop(stalled);
 }
 
 /// Attackers can forge addresses. Unproven addresses get a quarter of the places, and the rest
 /// stays free for real peers.
-#[tokio::test]
+#[simulated]
 async fn unproven_addresses_do_not_block_real_peers() {
     let authority = ClusterAuthority::generate().unwrap();
     let a = limited(&authority, Limits { handshakes: 4, ..Limits::default() });
-    let client = bare_client(&authority.issue(2).unwrap());
-    let name = format!("{}.octopii.internal", authority.cluster());
-    let way = Way::open();
-    let stalled: Vec<_> = (0..8)
-        .map(|_| client.connect(one_way(a.local_addr(), 1, false, &way), &name).unwrap())
-        .collect();
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    let stalled = stall_handshakes(&authority, &a, &[1; 8], false).await;
     assert_eq!(a.open_connections(), 1);
     endpoint(&authority, 3).connect(a.local_addr()).await.unwrap();
     drop(stalled);
 }
 
 /// An attacker with one real address takes as many places as it can get.
-#[tokio::test]
+#[simulated]
 async fn one_address_does_not_block_others() {
     let authority = ClusterAuthority::generate().unwrap();
     let limits =
         Limits { handshakes: 8, handshake_timeout: Duration::from_secs(60), ..Limits::default() };
     let a = limited(&authority, limits);
-    let client = bare_client(&authority.issue(2).unwrap());
-    let name = format!("{}.octopii.internal", authority.cluster());
-    let way = Way::open();
-    let stalled: Vec<_> = (0..16)
-        .map(|_| client.connect(one_way(a.local_addr(), 2, true, &way), &name).unwrap())
-        .collect();
+    let stalled = stall_handshakes(&authority, &a, &[2; 16], true).await;
     // Two places before the address must be proven, then a quarter of all.
-    tokio::time::timeout(SOON, async {
-        while a.open_connections() < 4 {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    })
-    .await
-    .expect("the attempts arrive");
-    tokio::time::sleep(Duration::from_millis(300)).await;
     assert_eq!(a.open_connections(), 4);
     endpoint(&authority, 3).connect(a.local_addr()).await.unwrap();
     drop(stalled);

@@ -3,24 +3,18 @@
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
+use octopii_testkit::{DEADLINE, eventually, seeds, simulated};
 use octopii_transport::{
     BindError, ClusterAuthority, ConnectError, Endpoint, EndpointOptions, Executor, StreamKind,
 };
 
 use crate::ports::free_addresses;
-use crate::{endpoint, endpoint_with};
-
-/// Much longer than any step takes, even on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+use crate::{bind_with, endpoint, endpoint_with, patient, silent_socket};
 
 /// Options with a port that no other test takes, and an idle timeout that cannot end a wait of a
 /// test.
 fn lasting() -> EndpointOptions {
-    EndpointOptions {
-        bind: free_addresses(1)[0],
-        idle_timeout: 10 * PATIENCE,
-        ..EndpointOptions::default()
-    }
+    patient(EndpointOptions { bind: free_addresses(1)[0], ..EndpointOptions::default() })
 }
 
 #[tokio::test]
@@ -40,9 +34,7 @@ async fn concurrent_callers_and_the_peer_share_one_connection() {
     assert_eq!(a.open_connections(), 1);
 
     // b has not dialled, but reaches a at its listening address.
-    while b.open_connections() == 0 {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    eventually("the peer has the connection", async || b.open_connections() > 0).await;
     let back = b.connect(a.local_addr()).await.unwrap();
     let (_send, _recv) = back.open(StreamKind::Rpc).await.unwrap();
     assert_eq!(at_a.accept().await.unwrap().connection.peer().node_id, 2);
@@ -52,7 +44,7 @@ async fn concurrent_callers_and_the_peer_share_one_connection() {
 async fn a_restarted_peer_is_reconnected_at_once() {
     let authority = ClusterAuthority::generate().unwrap();
     let a = endpoint(&authority, 1);
-    let b = endpoint_with(&authority, 2, lasting());
+    let b = endpoint(&authority, 2);
     let addr = b.local_addr();
     let first = a.connect(addr).await.unwrap();
     let back = b.connect(a.local_addr()).await.unwrap();
@@ -61,7 +53,7 @@ async fn a_restarted_peer_is_reconnected_at_once() {
     first.closed().await;
     // The port is free although a connection, a stream and another handle still exist.
     let options = EndpointOptions { bind: addr, ..EndpointOptions::default() };
-    let again = Endpoint::bind(a.executor(), &authority.issue(2).unwrap(), options).unwrap();
+    let again = bind_with(&authority.issue(2).unwrap(), options);
     let second = a.connect(addr).await.unwrap();
     assert!(!second.is_closed() && again.local_addr() == addr);
 }
@@ -76,7 +68,7 @@ fn kill(threads: tokio::runtime::Runtime) {
 #[tokio::test]
 async fn a_crashed_peer_is_reached_on_its_next_connection() {
     let authority = ClusterAuthority::generate().unwrap();
-    let a = endpoint_with(&authority, 1, lasting());
+    let a = endpoint(&authority, 1);
     let old_threads =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let b = Endpoint::bind(
@@ -90,18 +82,13 @@ async fn a_crashed_peer_is_reached_on_its_next_connection() {
     let old = a.connect(addr).await.unwrap();
     kill(old_threads);
     drop(b);
-    let again = loop {
-        let options = EndpointOptions { bind: addr, ..EndpointOptions::default() };
-        match Endpoint::bind(a.executor(), &authority.issue(2).unwrap(), options) {
-            Ok(endpoint) => break endpoint,
-            Err(_) => tokio::time::sleep(Duration::from_millis(5)).await,
-        }
-    };
+    eventually("the port is free", async || UdpSocket::bind(addr).is_ok()).await;
+    let again = endpoint_with(&authority, 2, EndpointOptions { bind: addr, ..Default::default() });
     let mut acceptor = again.acceptor(StreamKind::Rpc).unwrap();
     again.connect(a.local_addr()).await.unwrap();
     assert!(!old.is_closed(), "the old connection has already ended, so this test checks nothing");
     let (_send, _recv) = a.connect(addr).await.unwrap().open(StreamKind::Rpc).await.unwrap();
-    let reached = tokio::time::timeout(PATIENCE, acceptor.accept()).await;
+    let reached = tokio::time::timeout(DEADLINE, acceptor.accept()).await;
     assert!(reached.expect("the new connection is used").is_some());
 }
 
@@ -111,7 +98,7 @@ async fn a_crashed_peer_is_reached_on_its_next_connection() {
 #[tokio::test]
 async fn a_restarted_peer_resets_the_old_connection() {
     let authority = ClusterAuthority::generate().unwrap();
-    let a = endpoint_with(&authority, 1, lasting());
+    let a = endpoint(&authority, 1);
     let identity = authority.issue(2).unwrap();
     // Tests connections dialled by either side.
     for peer_dials in [false, true] {
@@ -131,18 +118,16 @@ async fn a_restarted_peer_resets_the_old_connection() {
         let (mut send, mut recv) = old.open(StreamKind::Rpc).await.unwrap();
         kill(old_threads);
         drop(b);
-        while UdpSocket::bind(addr).is_err() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        eventually("the port is free", async || UdpSocket::bind(addr).is_ok()).await;
         assert!(
             !old.is_closed(),
             "the old connection has already ended, so this test checks nothing"
         );
         let options = EndpointOptions { bind: addr, ..EndpointOptions::default() };
-        let _again = Endpoint::bind(a.executor(), &identity, options).unwrap();
+        let _again = bind_with(&identity, options);
         // Fails if the restarted peer has already answered a retransmission.
         let _ = send.write_frame(b"are you there?").await;
-        let answer = tokio::time::timeout(PATIENCE, recv.read_frame(100)).await;
+        let answer = tokio::time::timeout(DEADLINE, recv.read_frame(100)).await;
         answer
             .expect("the old connection is reset")
             .expect_err("the peer no longer has this connection");
@@ -150,7 +135,7 @@ async fn a_restarted_peer_resets_the_old_connection() {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn an_unreachable_peer_is_an_error_within_the_timeout() {
     let authority = ClusterAuthority::generate().unwrap();
     let options = EndpointOptions {
@@ -158,8 +143,7 @@ async fn an_unreachable_peer_is_an_error_within_the_timeout() {
         ..EndpointOptions::default()
     };
     let a = endpoint_with(&authority, 1, options);
-    // A bound socket that never answers.
-    let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let silent = silent_socket();
     let addr = silent.local_addr().unwrap();
     let error = a.connect(addr).await.unwrap_err();
     assert!(matches!(error, ConnectError::Unreachable(at) if at == addr), "{error}");
@@ -198,13 +182,13 @@ async fn a_closed_endpoint_returns_an_error() {
 #[tokio::test]
 async fn acceptors_end_with_the_endpoint() {
     let authority = ClusterAuthority::generate().unwrap();
-    let a = endpoint_with(&authority, 1, lasting());
-    let b = endpoint_with(&authority, 2, lasting());
+    let a = endpoint(&authority, 1);
+    let b = endpoint(&authority, 2);
     let mut acceptor = a.acceptor(StreamKind::Rpc).unwrap();
     let waiting = tokio::spawn(async move { acceptor.accept().await.is_none() });
     b.connect(a.local_addr()).await.unwrap();
     a.close(Duration::from_secs(1)).await;
-    let ended = tokio::time::timeout(PATIENCE, waiting).await;
+    let ended = tokio::time::timeout(DEADLINE, waiting).await;
     assert!(ended.expect("waits for streams on a closed endpoint").unwrap());
 }
 
@@ -212,22 +196,15 @@ async fn acceptors_end_with_the_endpoint() {
 #[tokio::test]
 async fn the_last_handle_frees_the_port() {
     let authority = ClusterAuthority::generate().unwrap();
-    let a = endpoint_with(&authority, 1, lasting());
-    let b = endpoint_with(&authority, 2, lasting());
+    let a = endpoint(&authority, 1);
+    let b = endpoint(&authority, 2);
     let addr = a.local_addr();
     let mut acceptor = a.acceptor(StreamKind::Rpc).unwrap();
     a.connect(b.local_addr()).await.unwrap();
     let _stream = b.connect(addr).await.unwrap().open(StreamKind::Rpc).await.unwrap();
     drop(acceptor.accept().await.unwrap());
     drop(a);
-    let begun = std::time::Instant::now();
-    while begun.elapsed() < PATIENCE {
-        if UdpSocket::bind(addr).is_ok() {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    panic!("the port is still in use");
+    eventually("the port is free", async || UdpSocket::bind(addr).is_ok()).await;
 }
 
 /// A socket for both families reports an IPv4 peer by its mapped IPv6 address.
@@ -238,10 +215,10 @@ async fn an_ipv4_peer_has_one_address_at_a_dual_stack_endpoint() {
         EndpointOptions { bind: SocketAddr::from(([0u16; 8], 0)), ..EndpointOptions::default() };
     let (a, b) = (endpoint_with(&authority, 1, options), endpoint(&authority, 2));
     b.connect(SocketAddr::from(([127, 0, 0, 1], a.local_addr().port()))).await.unwrap();
-    while a.open_connections() == 0 {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-    tokio::time::sleep(Duration::from_millis(100)).await;
+    eventually("the peer is known by its IPv4 address", async || {
+        a.cached_connection(&b.local_addr().into())
+    })
+    .await;
     let back = a.connect(b.local_addr()).await.unwrap();
     assert_eq!(a.open_connections(), 1, "the endpoint dialled a second connection");
     assert_eq!(back.remote_addr(), b.local_addr());
@@ -275,13 +252,13 @@ async fn a_connection_survives_an_address_change() {
 
 /// A dial that starts before the peer does waits for its next retransmission. The peer's own dial
 /// succeeds earlier.
-#[tokio::test]
+#[simulated]
 async fn an_incoming_connection_ends_a_pending_dial() {
     let authority = ClusterAuthority::generate().unwrap();
     let options =
         EndpointOptions { connect_timeout: Duration::from_secs(2), ..EndpointOptions::default() };
     let a = endpoint_with(&authority, 1, options);
-    let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let silent = silent_socket();
     let addr = silent.local_addr().unwrap();
     let waiting = {
         let a = a.clone();
@@ -301,7 +278,7 @@ async fn an_incoming_connection_ends_a_pending_dial() {
     at_once.expect("the connection is still known").unwrap();
 }
 
-#[tokio::test]
+#[simulated]
 async fn an_incoming_connection_ends_the_backoff() {
     let (ours, theirs) =
         (ClusterAuthority::generate().unwrap(), ClusterAuthority::generate().unwrap());
@@ -314,20 +291,14 @@ async fn an_incoming_connection_ends_the_backoff() {
     let waiting = {
         let a = a.clone();
         tokio::spawn(async move {
-            let begun = std::time::Instant::now();
+            let begun = tokio::time::Instant::now();
             a.connect(addr).await.map(|_| begun.elapsed())
         })
     };
     tokio::time::sleep(Duration::from_millis(10)).await;
     stranger.close(Duration::ZERO).await;
     drop(stranger);
-    let b = loop {
-        let options = EndpointOptions { bind: addr, ..EndpointOptions::default() };
-        match Endpoint::bind(a.executor(), &ours.issue(2).unwrap(), options) {
-            Ok(endpoint) => break endpoint,
-            Err(_) => tokio::time::sleep(Duration::from_millis(5)).await,
-        }
-    };
+    let b = endpoint_with(&ours, 2, EndpointOptions { bind: addr, ..Default::default() });
     b.connect(a.local_addr()).await.unwrap();
     let waited = waiting.await.unwrap().unwrap();
     assert!(waited < Duration::from_millis(700), "waited for {waited:?}");
@@ -339,9 +310,10 @@ async fn an_incoming_connection_ends_the_backoff() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn close_reaches_peers_of_new_connections() {
     let authority = ClusterAuthority::generate().unwrap();
-    for pause in 0..100 {
-        let a = endpoint_with(&authority, 1, lasting());
-        let b = endpoint_with(&authority, 2, lasting());
+    let step = if seeds::is_soak() { 1 } else { 4 };
+    for pause in (0..100).step_by(step) {
+        let a = endpoint(&authority, 1);
+        let b = endpoint(&authority, 2);
         let mut acceptor = b.acceptor(StreamKind::Message).unwrap();
         let connection = a.connect(b.local_addr()).await.unwrap();
         let (mut send, _recv) = connection.open(StreamKind::Message).await.unwrap();
@@ -352,7 +324,7 @@ async fn close_reaches_peers_of_new_connections() {
         tokio::time::sleep(Duration::from_micros(20 * pause)).await;
         incoming.send.write_frame(b"answer").await.unwrap();
         drop((incoming, acceptor, b));
-        tokio::time::timeout(PATIENCE, connection.closed())
+        tokio::time::timeout(DEADLINE, connection.closed())
             .await
             .expect("the peer receives the close");
     }

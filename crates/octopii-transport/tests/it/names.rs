@@ -8,12 +8,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
+use octopii_testkit::{DEADLINE, eventually, loopback, simulated};
 use octopii_transport::{
     Address, ClusterAuthority, ConnectError, Endpoint, EndpointOptions, Resolve,
 };
 use tokio::time::{Instant, sleep};
 
-use crate::{endpoint, endpoint_with};
+use crate::{endpoint, endpoint_with, patient};
 
 /// A resolver with the names that the test sets.
 #[derive(Debug, Default)]
@@ -53,14 +54,9 @@ impl Resolve for Hosts {
 }
 
 /// Binds an endpoint that uses `hosts`.
-fn with_names(
-    authority: &ClusterAuthority,
-    hosts: &Arc<Hosts>,
-    connect_timeout: Duration,
-) -> Endpoint {
+fn with_names(authority: &ClusterAuthority, hosts: &Arc<Hosts>) -> Endpoint {
     let resolver: Arc<dyn Resolve> = Arc::<Hosts>::clone(hosts);
-    let options =
-        EndpointOptions { resolver: Some(resolver), connect_timeout, ..EndpointOptions::default() };
+    let options = EndpointOptions { resolver: Some(resolver), ..EndpointOptions::default() };
     endpoint_with(authority, 1, options)
 }
 
@@ -68,24 +64,19 @@ fn named(text: &str) -> Address {
     text.parse().unwrap()
 }
 
-const PATIENCE: Duration = Duration::from_secs(20);
-
 /// Connects to node 2 until the connection leads to the address `to`.
 async fn reaches(from: &Endpoint, name: &Address, to: SocketAddr) {
-    let start = Instant::now();
-    loop {
-        match from.connect_to(2, name).await {
-            Ok(connection) if connection.remote_addr() == to => return,
-            other => assert!(start.elapsed() < PATIENCE, "timed out: {other:?}"),
-        }
-        sleep(Duration::from_millis(20)).await;
-    }
+    eventually("the name leads to the address", async || match from.connect_to(2, name).await {
+        Ok(connection) if connection.remote_addr() == to => Ok(()),
+        other => Err(other),
+    })
+    .await;
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_node_at_a_new_address_is_found_by_name() {
     let (authority, hosts) = (ClusterAuthority::generate().unwrap(), Arc::new(Hosts::default()));
-    let (a, b) = (with_names(&authority, &hosts, PATIENCE), endpoint(&authority, 2));
+    let (a, b) = (with_names(&authority, &hosts), endpoint(&authority, 2));
     let name = named("node-2.test:4400");
     let error = a.connect_to(2, &name).await.unwrap_err();
     assert!(
@@ -110,10 +101,10 @@ async fn a_node_at_a_new_address_is_found_by_name() {
 
 /// The old connection is silent, but not timed out yet. The new run of the node dials, which
 /// reveals the new address.
-#[tokio::test]
+#[simulated]
 async fn a_connection_from_a_new_address_causes_a_look_up() {
     let (authority, hosts) = (ClusterAuthority::generate().unwrap(), Arc::new(Hosts::default()));
-    let (a, former) = (with_names(&authority, &hosts, PATIENCE), endpoint(&authority, 2));
+    let (a, former) = (with_names(&authority, &hosts), endpoint(&authority, 2));
     let name = named("node-2.test:4400");
     hosts.set("node-2.test", &[former.local_addr()]);
     let old = a.connect_to(2, &name).await.unwrap();
@@ -126,10 +117,10 @@ async fn a_connection_from_a_new_address_causes_a_look_up() {
 
 /// A node with several addresses dials from one that its name did not lead to. At the same time,
 /// look-ups of the name fail.
-#[tokio::test]
+#[simulated]
 async fn a_live_connection_is_used_while_look_ups_fail() {
     let (authority, hosts) = (ClusterAuthority::generate().unwrap(), Arc::new(Hosts::default()));
-    let (a, two) = (with_names(&authority, &hosts, PATIENCE), endpoint(&authority, 2));
+    let (a, two) = (with_names(&authority, &hosts), endpoint(&authority, 2));
     let name = named("node-2.test:4400");
     hosts.set("node-2.test", &[two.local_addr()]);
     let first = a.connect_to(2, &name).await.unwrap();
@@ -137,67 +128,77 @@ async fn a_live_connection_is_used_while_look_ups_fail() {
     let elsewhere = endpoint(&authority, 2);
     elsewhere.connect(a.local_addr()).await.unwrap();
     // A new look-up shows that the endpoint has noticed the other address.
-    let (asked, start) = (hosts.asked(), Instant::now());
-    while hosts.asked() == asked {
+    let asked = hosts.asked();
+    eventually("the name is looked up again", async || {
         assert_eq!(a.connect_to(2, &name).await.unwrap().remote_addr(), two.local_addr());
-        assert!(start.elapsed() < PATIENCE, "timed out");
-        sleep(Duration::from_millis(10)).await;
-    }
+        hosts.asked() > asked
+    })
+    .await;
     assert_eq!(a.connect_to(2, &name).await.unwrap().remote_addr(), two.local_addr());
     assert!(a.connect_to(3, &name).await.is_err(), "another node answers");
     assert!(!first.is_closed());
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_name_leads_to_its_last_node_while_dns_is_down() {
-    for host in ["node-2.test", "slow"] {
-        let authority = ClusterAuthority::generate().unwrap();
-        let hosts = Arc::new(Hosts::default());
-        let (a, two) = (with_names(&authority, &hosts, PATIENCE), endpoint(&authority, 2));
-        let (name, addr) = (named(&format!("{host}:4400")), two.local_addr());
-        hosts.open();
-        hosts.set(host, &[addr]);
-        let first = a.connect(&name).await.unwrap();
+    lose_dns("node-2.test").await;
+}
 
-        hosts.known.lock().unwrap().clear();
-        *hosts.open.lock().unwrap() = false;
-        first.close("lost");
-        first.closed().await;
-        let second = a.connect(&name).await;
-        let at_once = tokio::time::timeout(Duration::from_millis(900), a.connect(&name)).await;
-        let cached = a.cached_connection(&name);
-        hosts.open();
-        let second = second.unwrap();
-        assert!(host != "slow" || cached.is_some_and(|it| !it.is_closed()));
-        assert_eq!(second.remote_addr(), addr);
-        assert_eq!(at_once.unwrap().unwrap().remote_addr(), addr);
+/// The resolver blocks a real thread.
+#[tokio::test]
+async fn a_name_leads_to_its_last_node_while_dns_hangs() {
+    lose_dns("slow").await;
+}
 
-        // The node is gone, and another one has got its address.
-        two.close(PATIENCE).await;
-        second.closed().await;
-        let options = EndpointOptions { bind: addr, ..EndpointOptions::default() };
-        let _three = endpoint_with(&authority, 3, options);
-        for _ in 0..2 {
-            assert!(matches!(a.connect(&name).await, Err(ConnectError::UnknownHost { .. })));
-        }
+async fn lose_dns(host: &str) {
+    let authority = ClusterAuthority::generate().unwrap();
+    let hosts = Arc::new(Hosts::default());
+    let (a, two) = (with_names(&authority, &hosts), endpoint(&authority, 2));
+    let (name, addr) = (named(&format!("{host}:4400")), two.local_addr());
+    hosts.open();
+    hosts.set(host, &[addr]);
+    let first = a.connect(&name).await.unwrap();
+
+    hosts.known.lock().unwrap().clear();
+    *hosts.open.lock().unwrap() = false;
+    first.close("lost");
+    first.closed().await;
+    let second = a.connect(&name).await;
+    let at_once = tokio::time::timeout(Duration::from_millis(900), a.connect(&name)).await;
+    let cached = a.cached_connection(&name);
+    hosts.open();
+    let second = second.unwrap();
+    assert!(host != "slow" || cached.is_some_and(|it| !it.is_closed()));
+    assert_eq!(second.remote_addr(), addr);
+    assert_eq!(at_once.unwrap().unwrap().remote_addr(), addr);
+
+    // The node is gone, and another one has got its address.
+    two.close(DEADLINE).await;
+    second.closed().await;
+    drop(two);
+    let options = EndpointOptions { bind: addr, ..EndpointOptions::default() };
+    let _three = endpoint_with(&authority, 3, options);
+    for _ in 0..2 {
+        assert!(matches!(a.connect(&name).await, Err(ConnectError::UnknownHost { .. })));
     }
 }
 
 /// DNS is down, and the last address is silent. Then the node returns there, or DNS names another.
-#[tokio::test]
+#[simulated]
 async fn a_dial_without_dns_outlasts_a_restart_or_a_move() {
     for has_moved in [false, true] {
         let authority = ClusterAuthority::generate().unwrap();
         let hosts = Arc::new(Hosts::default());
-        let (a, former) = (with_names(&authority, &hosts, PATIENCE), endpoint(&authority, 2));
+        let (a, former) = (with_names(&authority, &hosts), endpoint(&authority, 2));
         let (name, addr) = (named("node-2.test:4400"), former.local_addr());
         hosts.set("node-2.test", &[addr]);
         let first = a.connect(&name).await.unwrap();
         hosts.known.lock().unwrap().clear();
-        former.close(PATIENCE).await;
+        former.close(DEADLINE).await;
+        drop(former);
         first.closed().await;
 
-        let silent = std::net::UdpSocket::bind(addr).unwrap();
+        let silent = loopback::bind(addr).unwrap();
         let returning = async {
             sleep(Duration::from_millis(1_200)).await;
             if has_moved {
@@ -217,7 +218,7 @@ async fn a_dial_without_dns_outlasts_a_restart_or_a_move() {
 #[tokio::test]
 async fn a_late_answer_still_moves_the_name() {
     let (authority, hosts) = (ClusterAuthority::generate().unwrap(), Arc::new(Hosts::default()));
-    let (a, former) = (with_names(&authority, &hosts, PATIENCE), endpoint(&authority, 2));
+    let (a, former) = (with_names(&authority, &hosts), endpoint(&authority, 2));
     let name = named("slow:4400");
     hosts.open();
     hosts.set("slow", &[former.local_addr()]);
@@ -235,10 +236,10 @@ async fn a_late_answer_still_moves_the_name() {
 }
 
 /// Addresses can be reassigned, so a name can lead to another node.
-#[tokio::test]
+#[simulated]
 async fn another_node_at_the_name_is_refused() {
     let (authority, hosts) = (ClusterAuthority::generate().unwrap(), Arc::new(Hosts::default()));
-    let a = with_names(&authority, &hosts, PATIENCE);
+    let a = with_names(&authority, &hosts);
     let (two, three) = (endpoint(&authority, 2), endpoint(&authority, 3));
     let name = named("node-2.test:4400");
     hosts.set("node-2.test", &[three.local_addr()]);
@@ -255,24 +256,26 @@ async fn another_node_at_the_name_is_refused() {
 #[tokio::test]
 async fn concurrent_callers_share_one_look_up() {
     let (authority, hosts) = (ClusterAuthority::generate().unwrap(), Arc::new(Hosts::default()));
-    let (a, b) = (with_names(&authority, &hosts, PATIENCE), endpoint(&authority, 2));
+    let (a, b) = (with_names(&authority, &hosts), endpoint(&authority, 2));
     hosts.set("slow", &[b.local_addr()]);
     let mut calls = tokio::task::JoinSet::new();
     for _ in 0..100 {
         let a = a.clone();
         calls.spawn(async move { a.connect(named("slow:4400")).await.map(|_| ()) });
     }
-    let start = Instant::now();
-    while hosts.asked() == 0 {
-        assert!(start.elapsed() < PATIENCE);
-        sleep(Duration::from_millis(5)).await;
-    }
+    eventually("the look-up has started", async || hosts.asked() > 0).await;
     hosts.open();
     while let Some(outcome) = calls.join_next().await {
         outcome.unwrap().unwrap();
     }
     assert_eq!(hosts.asked(), 1);
+}
 
+#[simulated]
+async fn failing_look_ups_back_off() {
+    let hosts = Arc::new(Hosts::default());
+    let a = with_names(&ClusterAuthority::generate().unwrap(), &hosts);
+    let mut calls = tokio::task::JoinSet::new();
     // Callers repeat the connection attempt at once, as a heartbeat could.
     let end = Instant::now() + Duration::from_millis(500);
     for _ in 0..50 {
@@ -280,24 +283,30 @@ async fn concurrent_callers_share_one_look_up() {
         calls.spawn(async move {
             while Instant::now() < end {
                 a.connect(named("nobody.test:4400")).await.unwrap_err();
+                // Virtual time stands still while a task is busy.
+                sleep(Duration::from_millis(5)).await;
             }
-            Ok(())
         });
     }
-    while let Some(outcome) = calls.join_next().await {
-        outcome.unwrap().unwrap();
-    }
+    calls.join_all().await;
     // Look-ups start at most 25, 50, 100 and 200 ms after each other, and once more at the end.
-    assert!((2..=12).contains(&(hosts.asked() - 1)), "{}", hosts.asked());
+    assert!((2..=12).contains(&hosts.asked()), "{}", hosts.asked());
 }
 
 #[tokio::test]
 async fn a_blocked_resolver_does_not_delay_other_names() {
     let (authority, hosts) = (ClusterAuthority::generate().unwrap(), Arc::new(Hosts::default()));
-    let (a, b) =
-        (with_names(&authority, &hosts, Duration::from_millis(500)), endpoint(&authority, 2));
+    let (a, b) = (with_names(&authority, &hosts), endpoint(&authority, 2));
     hosts.set("node-2.test", &[b.local_addr()]);
-    let error = a.connect(named("slow:4400")).await.unwrap_err();
+    // The resolver needs a real thread. No connection exists yet that a jump of the clock could end.
+    let expiring = async {
+        eventually("the look-up has started", async || hosts.asked() > 0).await;
+        tokio::time::pause();
+        tokio::time::advance(patient(EndpointOptions::default()).connect_timeout).await;
+        tokio::time::resume();
+    };
+    let (outcome, ()) = tokio::join!(a.connect(named("slow:4400")), expiring);
+    let error = outcome.unwrap_err();
     assert!(
         matches!(&error, ConnectError::UnknownHost { reason, .. } if reason.contains("in time")),
         "{error}"

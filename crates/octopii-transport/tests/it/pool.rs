@@ -1,19 +1,17 @@
 //! The connection pool: simultaneous dials, unused connections, host names, and statistics of
 //! peers.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use octopii_testkit::{DEADLINE, eventually, loopback, simulated};
 use octopii_transport::{
     Address, ClusterAuthority, ConnectError, Connection, Endpoint, EndpointOptions, Health,
     Profile, StreamKind,
 };
 
 use crate::names::Hosts;
-use crate::{endpoint, endpoint_with};
-
-const SOON: Duration = Duration::from_secs(30);
+use crate::{endpoint, endpoint_with, silent_socket};
 
 /// Returns every frame on every stream to its sender.
 fn echo(endpoint: &Endpoint) {
@@ -31,21 +29,13 @@ fn echo(endpoint: &Endpoint) {
     });
 }
 
-async fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    let waiting = async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    assert!(tokio::time::timeout(SOON, waiting).await.is_ok(), "{what}: timed out");
-}
-
 /// Both endpoints dial each other at the same time, and use their connections while one of them is
-/// being replaced. Returns the maximum number of connections.
-async fn cross(a: &Endpoint, b: &Endpoint) -> usize {
+/// being replaced.
+async fn cross(a: &Endpoint, b: &Endpoint) {
     let (from_a, from_b) = tokio::join!(a.connect(b.local_addr()), b.connect(a.local_addr()));
     let connections: [Connection; 2] = [from_a.unwrap(), from_b.unwrap()];
     let crossed = a.open_connections().max(b.open_connections());
+    assert_eq!(crossed, 2, "no simultaneous dials, so this test checks nothing");
     let mut streams = Vec::new();
     for connection in &connections {
         streams.push(connection.open(StreamKind::Rpc).await.unwrap());
@@ -61,35 +51,38 @@ async fn cross(a: &Endpoint, b: &Endpoint) -> usize {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     drop(streams);
-    until("one connection", || a.open_connections() == 1 && b.open_connections() == 1).await;
+    eventually("one connection", async || a.open_connections() == 1 && b.open_connections() == 1)
+        .await;
     // Both endpoints use the remaining connection.
     let (from_a, from_b) =
         (a.connect(b.local_addr()).await.unwrap(), b.connect(a.local_addr()).await.unwrap());
     assert!(!from_a.is_closed() && !from_b.is_closed());
     assert_eq!((a.open_connections(), b.open_connections()), (1, 1));
-    if crossed == 2 {
-        // The node with the lower id has dialled it.
-        assert!(a.connections()[0].dialled && !b.connections()[0].dialled);
-    }
-    crossed
+    // The node with the lower id has dialled it.
+    assert!(a.connections()[0].dialled && !b.connections()[0].dialled);
 }
 
-#[tokio::test]
+#[simulated]
 async fn simultaneous_dials_keep_one_connection() {
     let authority = ClusterAuthority::generate().unwrap();
-    let pairs: Vec<_> =
-        (0..8).map(|_| (endpoint(&authority, 1), endpoint(&authority, 2))).collect();
-    let mut crossing = tokio::task::JoinSet::new();
-    for (a, b) in pairs {
+    for _ in 0..4 {
+        let a = endpoint(&authority, 1);
+        let b = endpoint(&authority, 2);
         echo(&a);
         echo(&b);
-        crossing.spawn(async move { cross(&a, &b).await });
+        // Chance decides which handshake ends first.
+        let link = loopback::Link {
+            latency: Duration::from_millis(10),
+            jitter: Duration::from_millis(3),
+            ..loopback::Link::default()
+        };
+        loopback::set_link(a.local_addr(), link);
+        loopback::set_link(b.local_addr(), link);
+        cross(&a, &b).await;
     }
-    let seen: BTreeSet<usize> = crossing.join_all().await.into_iter().collect();
-    assert!(seen.contains(&2), "no simultaneous dials, so this test checks nothing");
 }
 
-#[tokio::test]
+#[simulated]
 async fn unused_connections_are_closed_and_redialled() {
     let authority = ClusterAuthority::generate().unwrap();
     let options = EndpointOptions {
@@ -105,7 +98,9 @@ async fn unused_connections_are_closed_and_redialled() {
     assert!(recv.read_frame(10).await.unwrap().is_some());
     assert_eq!(connection.streams_open(), 1);
     drop((send, recv));
-    tokio::time::timeout(SOON, connection.closed()).await.expect("the unused connection closes");
+    tokio::time::timeout(DEADLINE, connection.closed())
+        .await
+        .expect("the unused connection closes");
     assert!(!a.connect(b.local_addr()).await.unwrap().is_closed());
 }
 
@@ -128,14 +123,15 @@ async fn profiles_with_different_datagram_sizes_are_compatible() {
         echo(&b);
         let connection = a.connect(b.local_addr()).await.unwrap();
         let (mut send, mut recv) = connection.open(StreamKind::Rpc).await.unwrap();
-        let frame = vec![7; 1 << 20];
-        let growing = async {
-            while connection.stats().mtu < expected {
-                send.write_frame(&frame).await.unwrap();
-                assert_eq!(recv.read_frame(1 << 20).await.unwrap().unwrap().len(), frame.len());
-            }
-        };
-        tokio::time::timeout(SOON, growing).await.expect("MTU discovery finds the larger size");
+        let frame = vec![7; 256 << 10];
+        eventually("MTU discovery finds the larger size", async || {
+            // The last frame is sent with the final size.
+            let mtu = connection.stats().mtu;
+            send.write_frame(&frame).await.unwrap();
+            assert_eq!(recv.read_frame(frame.len()).await.unwrap().unwrap().len(), frame.len());
+            mtu >= expected
+        })
+        .await;
         assert_eq!(connection.stats().mtu, expected);
     }
 }
@@ -145,17 +141,13 @@ async fn loopback_needs_one_probe_for_its_datagram_size() {
     let authority = ClusterAuthority::generate().unwrap();
     let [a, b] = [1, 2].map(|node| endpoint_with(&authority, node, Profile::Loopback.options()));
     let connection = a.connect(b.local_addr()).await.unwrap();
-    let probing = async {
-        while connection.stats().mtu < 6_500 {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(SOON, probing).await.expect("MTU discovery finds the larger size");
+    eventually("MTU discovery finds the larger size", async || connection.stats().mtu >= 6_500)
+        .await;
     // A loaded machine can repeat the handshake. A binary search sends more than 50,000 bytes.
     assert!(connection.stats().bytes_sent < 30_000, "{:?}", connection.stats());
 }
 
-#[tokio::test]
+#[simulated]
 async fn statistics_are_reported_for_each_peer() {
     let authority = ClusterAuthority::generate().unwrap();
     let (a, b) = (endpoint(&authority, 1), endpoint(&authority, 2));
@@ -163,20 +155,19 @@ async fn statistics_are_reported_for_each_peer() {
     assert!(a.connections().is_empty());
     let connection = a.connect(b.local_addr()).await.unwrap();
     let (mut send, mut recv) = connection.open(StreamKind::Rpc).await.unwrap();
-    until("rates", || {
-        let _ = (&mut send, &mut recv);
+    eventually("the connection has an age", async || {
         a.connections()[0].open_for > Duration::from_millis(1)
     })
     .await;
-    let frame = vec![7; 1 << 20];
-    let mut sent = 0u64;
-    // Sends until the statistics cover a full second of traffic.
-    while a.connections()[0].send_rate < 1000 {
+    let frame = vec![7; 16 << 10];
+    let mut sent = 0;
+    eventually("the statistics cover a full second of traffic", async || {
         send.write_frame(&frame).await.unwrap();
-        recv.read_frame(1 << 20).await.unwrap().unwrap();
-        sent += 1 << 20;
-        assert!(sent < 1 << 36, "no rate was reported");
-    }
+        recv.read_frame(frame.len()).await.unwrap().unwrap();
+        sent += frame.len() as u64;
+        a.connections()[0].send_rate >= 1000
+    })
+    .await;
     let told = &a.connections()[0];
     assert_eq!((told.peer.node_id, told.remote, told.dialled), (2, b.local_addr(), true));
     assert_eq!(told.certificate, b.identity().hash());
@@ -188,9 +179,9 @@ async fn statistics_are_reported_for_each_peer() {
     assert_eq!((told.streams_open, told.streams_total), (1, 1));
     assert!((0.0..=1.0).contains(&told.loss) && told.health != Health::Silent, "{told:?}");
     drop((send, recv));
-    until("no stream open", || a.connections()[0].streams_open == 0).await;
+    eventually("no stream open", async || a.connections()[0].streams_open == 0).await;
     connection.close("done");
-    until("no connection", || a.connections().is_empty()).await;
+    eventually("no connection", async || a.connections().is_empty()).await;
 }
 
 #[tokio::test]
@@ -207,13 +198,18 @@ async fn each_new_connection_looks_the_host_name_up() {
     first.close("gone");
     first.closed().await;
     assert!(!a.connect(&name).await.unwrap().is_closed());
-    let unknown: Address = "host.invalid:4701".parse().unwrap();
+
+    // The resolver of the system would ask a name server, which can take long.
+    let options =
+        EndpointOptions { resolver: Some(Arc::new(Hosts::default())), ..Default::default() };
+    let a = endpoint_with(&authority, 3, options);
+    let unknown: Address = "host.invalid:4400".parse().unwrap();
     let error = a.connect(&unknown).await.unwrap_err();
     assert!(
-        matches!(&error, ConnectError::UnknownHost { host, .. } if host == "host.invalid:4701"),
+        matches!(&error, ConnectError::UnknownHost { host, .. } if host == "host.invalid:4400"),
         "{error}"
     );
-    assert!(error.to_string().contains("host.invalid:4701"), "{error}");
+    assert!(error.to_string().contains("host.invalid:4400"), "{error}");
 }
 
 #[tokio::test]
@@ -250,25 +246,22 @@ async fn an_ipv6_peer_is_reached_by_address_and_by_name() {
 
 /// Peers can name addresses to dial. These dials must have a limit, and must not prevent dials to
 /// other nodes.
-#[tokio::test]
+#[simulated]
 async fn concurrent_dials_are_limited() {
     let authority = ClusterAuthority::generate().unwrap();
     let patient =
         EndpointOptions { connect_timeout: Duration::from_secs(300), ..EndpointOptions::default() };
     let a = endpoint_with(&authority, 1, patient);
     let (b, c) = (endpoint(&authority, 2), endpoint(&authority, 3));
-    // No peer answers at any address of this socket.
-    let silent = std::net::UdpSocket::bind("0.0.0.0:0").unwrap();
-    let port = silent.local_addr().unwrap().port();
-    let address =
-        move |n: u16| std::net::SocketAddr::from(([127, 1, (n >> 8) as u8, n as u8], port));
+    let silent: Vec<_> = (0..1025).map(|_| silent_socket()).collect();
     a.connect(b.local_addr()).await.unwrap();
     let mut waiting = tokio::task::JoinSet::new();
-    for n in 0..1025 {
+    for socket in &silent {
+        let addr = socket.local_addr().unwrap();
         let a = a.clone();
-        waiting.spawn(async move { a.connect(address(n)).await.unwrap_err() });
+        waiting.spawn(async move { a.connect(addr).await.unwrap_err() });
     }
-    let refused = tokio::time::timeout(SOON, waiting.join_next()).await;
+    let refused = tokio::time::timeout(DEADLINE, waiting.join_next()).await;
     let error = refused.expect("one dial exceeds the limit").unwrap().unwrap();
     assert!(matches!(error, ConnectError::TooManyDials { limit: 1024, .. }), "{error}");
     let error =
@@ -279,7 +272,7 @@ async fn concurrent_dials_are_limited() {
         "an existing connection needs no dial"
     );
     waiting.shutdown().await;
-    let connecting = tokio::time::timeout(SOON, a.connect(c.local_addr())).await;
+    let connecting = tokio::time::timeout(DEADLINE, a.connect(c.local_addr())).await;
     connecting.expect("an answer").expect("the new dial replaces one without callers");
 }
 
@@ -313,10 +306,5 @@ async fn a_dropped_endpoint_frees_its_port_although_connections_exist() {
         tokio::time::timeout(Duration::from_millis(50), a.connect(silent.local_addr().unwrap()));
     assert!(dialling.await.is_err());
     drop(a);
-    let freeing = async {
-        while std::net::UdpSocket::bind(addr).is_err() {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(60), freeing).await.expect("the port is free");
+    eventually("the port is free", async || std::net::UdpSocket::bind(addr).is_ok()).await;
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
+use octopii_testkit::{loopback, simulated};
 use octopii_transport::{
     Acceptor, ClusterAuthority, Connection, Endpoint, EndpointOptions, Limits, RecvStream,
     SendStream, StreamError, StreamKind,
@@ -11,7 +12,7 @@ use octopii_transport::{
 use tokio::time::timeout;
 
 use crate::limits::{bare_client, dial};
-use crate::{endpoint, endpoint_with};
+use crate::{endpoint, endpoint_with, pattern};
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -35,7 +36,7 @@ fn small_windows() -> Limits {
 
 /// Sends `len` bytes on a new stream, and reads them at the peer.
 async fn pass(connection: &Connection, kind: StreamKind, acceptor: &mut Acceptor, len: usize) {
-    let content: Vec<u8> = (0..len).map(|at| (at % 251) as u8).collect();
+    let content = pattern(len);
     let passing = async {
         let (mut send, _recv) = connection.open(kind).await.unwrap();
         let mut incoming = acceptor.accept().await.unwrap();
@@ -59,7 +60,7 @@ async fn fill(send: &mut SendStream) -> usize {
     written
 }
 
-#[tokio::test]
+#[simulated]
 async fn unread_streams_stop_no_other_stream() {
     let (a, _b, connection) = connected(small_windows()).await;
     let kinds = [StreamKind::Raft, StreamKind::Rpc, StreamKind::Tree];
@@ -80,7 +81,7 @@ async fn unread_streams_stop_no_other_stream() {
     pass(&connection, StreamKind::Tree, &mut acceptors[2], 20_000).await;
 }
 
-#[tokio::test]
+#[simulated]
 async fn unread_messages_leave_window_for_transfers_and_streams_for_calls() {
     let limits = small_windows();
     let (a, _b, connection) = connected(limits.clone()).await;
@@ -107,21 +108,18 @@ async fn unread_messages_leave_window_for_transfers_and_streams_for_calls() {
         .unwrap();
 }
 
-#[tokio::test]
+#[simulated]
 async fn short_backlog_waits_for_the_reader_before_the_window_is_full() {
     let (a, b, connection) = connected(Limits::default()).await;
     let mut acceptor = a.acceptor(StreamKind::Tree).unwrap();
-    let measuring = async {
-        // On a busy machine, the first round trips make the path look long.
-        for round in 0.. {
-            pass(&connection, StreamKind::Tree, &mut acceptor, 100_000).await;
-            if round > 2 && b.connections()[0].min_rtt < Duration::from_millis(2) {
-                break;
-            }
-        }
-    };
-    timeout(SOON, measuring).await.unwrap();
-    let content = Bytes::from_iter((0..12 << 20).map(|at: u32| (at % 251) as u8));
+    // Only a short path has a short backlog.
+    loopback::set_link(
+        a.local_addr(),
+        loopback::Link { latency: Duration::ZERO, ..Default::default() },
+    );
+    pass(&connection, StreamKind::Tree, &mut acceptor, 400_000).await;
+    assert!(b.connections()[0].min_rtt < Duration::from_millis(2));
+    let content = Bytes::from(pattern(12 << 20));
     for is_limited in [true, false] {
         let (mut send, _recv) = connection.open(StreamKind::Tree).await.unwrap();
         let mut incoming = acceptor.accept().await.unwrap();
@@ -141,7 +139,7 @@ async fn short_backlog_waits_for_the_reader_before_the_window_is_full() {
 }
 
 /// Each way in which a stream can end returns its part of the window.
-#[tokio::test]
+#[simulated]
 async fn ended_streams_return_their_window() {
     let (a, _b, connection) = connected(small_windows()).await;
     let mut acceptor = a.acceptor(StreamKind::Transfer).unwrap();
@@ -166,7 +164,7 @@ async fn ended_streams_return_their_window() {
     timeout(SOON, rounds).await.expect("no write waits for an ended stream");
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_writer_that_waits_for_its_share_notices_the_end() {
     let limits = Limits { connection_window: 256 << 10, ..Limits::default() };
     let (a, _b, connection) = connected(limits).await;
@@ -183,7 +181,7 @@ async fn a_writer_that_waits_for_its_share_notices_the_end() {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn each_class_leaves_streams_to_the_next() {
     let (a, _b, connection) = connected(small_windows()).await;
     let mut raft = a.acceptor(StreamKind::Raft).unwrap();
@@ -234,7 +232,7 @@ async fn a_full_send_window_has_room_for_calls_and_consensus() {
 }
 
 /// Such a peer sends no reports, so only the windows of QUIC limit the streams to it.
-#[tokio::test]
+#[simulated]
 async fn a_peer_with_the_short_welcome_receives_bulk_streams() {
     let authority = ClusterAuthority::generate().unwrap();
     let a = endpoint_with(

@@ -5,12 +5,12 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use octopii_testkit::eventually;
 use octopii_transport::{
     ClusterAuthority, Endpoint, EndpointOptions, Revocation, RevocationStore, RevocationSubject,
     RevokeError,
 };
 
-use crate::revoking::until;
 use crate::{endpoint, endpoint_with};
 
 /// A disk that can be full or slow.
@@ -113,7 +113,7 @@ async fn revoke_stores_a_received_revocation_that_failed_before() {
     disk.set_full(true);
     let word = authority.revoke(RevocationSubject::Node(7), 1).unwrap();
     teller.revoke(&word).await.unwrap();
-    until(|| disk.tries() > 0).await;
+    eventually("the node tries to store it", async || disk.tries() > 0).await;
     let outcome = node.revoke(&word).await;
     assert!(is_not_kept(&outcome), "{outcome:?}");
     disk.set_full(false);
@@ -141,9 +141,9 @@ async fn concurrent_revoke_waits_for_the_store() {
         *is_held.lock().unwrap() = true;
         wait.recv().unwrap();
     });
-    until(|| *held.lock().unwrap()).await;
+    eventually("the disk is blocked", async || *held.lock().unwrap()).await;
     let first = revoke();
-    until(|| disk.tries() == 1).await;
+    eventually("the first write has started", async || disk.tries() == 1).await;
     let mut second = revoke();
     let early = tokio::time::timeout(Duration::from_millis(300), &mut second).await;
     assert!(early.is_err(), "returned before the revocation was stored: {early:?}");
@@ -208,5 +208,6 @@ async fn ended_revocations_are_removed_from_the_store() {
     node.revoke(&ended.revoke(RevocationSubject::Certificate(hash), 1).unwrap()).await.unwrap();
     assert_eq!(disk.kept().len(), 2 * Revocation::LEN);
     node.set_identity(&new.without_predecessors().issue(1).unwrap()).unwrap();
-    until(|| disk.kept() == lasting.to_bytes()).await;
+    eventually("only the lasting revocation is stored", async || disk.kept() == lasting.to_bytes())
+        .await;
 }

@@ -1,17 +1,17 @@
 //! Revocations of nodes and certificates, and their distribution.
 
 use std::io;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use octopii_testkit::{DEADLINE, eventually, simulated};
 use octopii_transport::{
     ClusterAuthority, ConnectError, Endpoint, EndpointOptions, PeerRole, Revocation,
     RevocationStore, RevocationSubject, RevokeError, StreamKind,
 };
 
-use crate::{endpoint, endpoint_with};
-
-const SOON: Duration = Duration::from_secs(20);
+use crate::{bind, endpoint, endpoint_with};
 
 #[derive(Debug, Default)]
 struct Keeper(Mutex<Vec<u8>>);
@@ -32,18 +32,9 @@ fn kept_by(authority: &ClusterAuthority, node: u64, keeper: &Arc<Keeper>) -> End
     endpoint_with(authority, node, options)
 }
 
-pub(crate) async fn until(mut condition: impl FnMut() -> bool) {
-    let waiting = async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
-    };
-    tokio::time::timeout(SOON, waiting).await.expect("the condition holds within 20 s");
-}
-
 /// Five nodes form a chain and are connected to their neighbours only. The victim is connected to
 /// all of them.
-#[tokio::test]
+#[simulated]
 async fn a_revoked_node_is_disconnected_everywhere() {
     let authority = ClusterAuthority::generate().unwrap();
     let keepers: Vec<_> = (0..5).map(|_| Arc::new(Keeper::default())).collect();
@@ -64,15 +55,15 @@ async fn a_revoked_node_is_disconnected_everywhere() {
         };
         cut.push(connection);
     }
-    let begun = Instant::now();
+    let begun = tokio::time::Instant::now();
     nodes[0].revoke(&authority.revoke(RevocationSubject::Node(66), 1).unwrap()).await.unwrap();
     for connection in &cut {
-        tokio::time::timeout(SOON, connection.closed()).await.expect("the connection closes");
+        tokio::time::timeout(DEADLINE, connection.closed()).await.expect("the connection closes");
     }
     println!("cut off by five nodes in a row after {:?}", begun.elapsed());
     assert!(begun.elapsed() < Duration::from_secs(10));
     for (node, keeper) in nodes.iter().zip(&keepers) {
-        until(|| !keeper.0.lock().unwrap().is_empty()).await;
+        eventually("the revocation is stored", async || !keeper.0.lock().unwrap().is_empty()).await;
         // Both sides refuse the connection, even after a restart of the endpoint.
         assert_refused(&victim, node).await;
         let again = kept_by(&authority, 40, keeper);
@@ -85,7 +76,7 @@ async fn a_revoked_node_is_disconnected_everywhere() {
     let late = endpoint(&authority, 50);
     let connection = victim.connect(late.local_addr()).await.unwrap();
     late.connect(nodes[3].local_addr()).await.unwrap();
-    tokio::time::timeout(SOON, connection.closed())
+    tokio::time::timeout(DEADLINE, connection.closed())
         .await
         .expect("the new node closes the connection");
 }
@@ -113,11 +104,11 @@ async fn a_node_with_a_revoked_certificate_continues_with_another() {
     a.revoke(&authority.revoke(RevocationSubject::Certificate(stolen.hash()), 1).unwrap())
         .await
         .unwrap();
-    tokio::time::timeout(SOON, old.closed()).await.expect("the old connection closes");
+    tokio::time::timeout(DEADLINE, old.closed()).await.expect("the old connection closes");
     let again = b.connect(a.local_addr()).await.unwrap();
     let _acceptor = a.acceptor(StreamKind::Rpc).unwrap();
     again.open(StreamKind::Rpc).await.unwrap();
-    let thief = Endpoint::bind(a.executor(), &stolen, EndpointOptions::default()).unwrap();
+    let thief = bind(&stolen);
     assert_refused(&thief, &a).await;
 }
 
@@ -172,7 +163,7 @@ async fn unsigned_revocations_are_ignored() {
         // The endpoint may refuse the list before it is complete.
         let _ = send.write_all(&frame).await;
         let _ = send.finish();
-        let _ = tokio::time::timeout(SOON, recv.read_to_end(10)).await.expect("answered");
+        let _ = tokio::time::timeout(DEADLINE, recv.read_to_end(10)).await.expect("answered");
         assert!(a.revocations().is_empty(), "{role}: {} bytes", list.len());
     }
     assert!(!kept.is_closed());
@@ -183,7 +174,7 @@ async fn unsigned_revocations_are_ignored() {
     send.write_all(&[&[REVOCATION_STREAM][..], &105u32.to_le_bytes(), &genuine].concat())
         .await
         .unwrap();
-    tokio::time::timeout(SOON, kept.closed()).await.expect("the connection closes");
+    tokio::time::timeout(DEADLINE, kept.closed()).await.expect("the connection closes");
 }
 
 /// Both sides replace their keys repeatedly, while calls continue and new peers connect. No call
@@ -212,17 +203,17 @@ async fn keys_rotate_under_load_without_a_failed_call() {
         assert_eq!(recv.read_frame(100).await?.as_deref(), Some(&b"ping"[..]));
         Ok(())
     }
-    let stop = Arc::new(std::sync::atomic::AtomicBool::new(false));
+    let stop = Arc::new(AtomicBool::new(false));
+    let calls = Arc::new(AtomicUsize::new(0));
     let load: Vec<_> = (0..4)
         .map(|_| {
             let (b, to, stop) = (b.clone(), a.local_addr(), Arc::clone(&stop));
+            let calls = Arc::clone(&calls);
             tokio::spawn(async move {
-                let mut calls = 0;
-                while !stop.load(std::sync::atomic::Ordering::Relaxed) {
+                while !stop.load(Relaxed) {
                     call(&b, to).await.unwrap();
-                    calls += 1;
+                    calls.fetch_add(1, Relaxed);
                 }
-                calls
             })
         })
         .collect();
@@ -232,24 +223,26 @@ async fn keys_rotate_under_load_without_a_failed_call() {
         hashes.insert(for_a.hash());
         a.set_identity(&for_a).unwrap();
         b.set_identity(&for_b).unwrap();
+        let before = calls.load(Relaxed);
         let newcomer = endpoint(&authority, 100 + round);
         call(&newcomer, a.local_addr()).await.unwrap();
         // The endpoint presents the new certificate.
         let seen = newcomer.connect(a.local_addr()).await.unwrap();
         assert_eq!(*seen.certificate(), for_a.hash());
+        eventually("the calls continue", async || calls.load(Relaxed) > before + 1).await;
     }
-    stop.store(true, std::sync::atomic::Ordering::Relaxed);
-    let mut calls = 0;
+    stop.store(true, Relaxed);
     for task in load {
-        calls += task.await.unwrap();
+        task.await.unwrap();
     }
+    let calls = calls.load(Relaxed);
     println!("{calls} calls through {} rotations of both sides, none failed", hashes.len());
     assert!(calls > 20);
     answering.abort();
 }
 
 /// A change of authorities, one node at a time. In every step, neighbours are one step apart.
-#[tokio::test]
+#[simulated]
 async fn authorities_change_node_by_node_under_load() {
     let old = ClusterAuthority::generate().unwrap();
     let new = old.successor().unwrap();

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use octopii_testkit::simulated;
 use octopii_transport::{ClusterAuthority, StreamError, StreamKind};
 use tokio::time::timeout;
 
-use crate::endpoint;
+use crate::{endpoint, pattern};
 
 #[tokio::test]
 async fn each_kind_reaches_its_own_acceptor() {
@@ -70,13 +71,13 @@ async fn an_abandoned_frame_is_an_error() {
     assert_eq!(incoming.recv.read_frame(100).await, Err(StreamError::UnexpectedEnd));
 }
 
-#[tokio::test]
+#[simulated]
 async fn large_frame_survives_cancelled_reads_and_reports_how_its_stream_ends() {
     let authority = ClusterAuthority::generate().unwrap();
     let (a, b) = (endpoint(&authority, 1), endpoint(&authority, 2));
     let mut acceptor = b.acceptor(StreamKind::Message).unwrap();
     let connection = a.connect(b.local_addr()).await.unwrap();
-    let content: Vec<u8> = (0..200_000_u32).map(|at| (at % 251) as u8).collect();
+    let content = pattern(200_000);
     let frame = [&200_000_u32.to_le_bytes()[..], &content].concat();
     for end in [StreamError::UnexpectedEnd, StreamError::Reset(7)] {
         let (mut send, _recv) = connection.open(StreamKind::Message).await.unwrap();

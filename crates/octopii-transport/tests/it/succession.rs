@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
+use octopii_testkit::{DEADLINE, eventually};
 use octopii_transport::{
     ClusterAuthority, Endpoint, EndpointOptions, PeerRole, Revocation, RevocationStore,
     RevocationSubject, RevokeError,
 };
 
-use crate::revoking::{REVOCATION_STREAM, until};
+use crate::revoking::REVOCATION_STREAM;
 use crate::{endpoint, endpoint_with};
 
 /// More than the number of invalid signatures that a node checks in one list.
@@ -63,7 +63,10 @@ async fn a_new_node_receives_revocations_by_the_new_authority() {
     let veteran = holding(&carrying, 1, &told);
     let newcomer = endpoint(&alone, 2);
     newcomer.connect(veteran.local_addr()).await.unwrap();
-    until(|| revoked(&newcomer) == BTreeSet::from([RevocationSubject::Certificate(hash)])).await;
+    eventually("the new node has the revocation", async || {
+        revoked(&newcomer) == BTreeSet::from([RevocationSubject::Certificate(hash)])
+    })
+    .await;
 }
 
 /// A running node stops trusting the old authority. Its revocations end, so a full list has room
@@ -107,11 +110,14 @@ async fn a_revocation_by_an_old_authority_never_replaces_a_new_one() {
         a.connect(b.local_addr()).await.unwrap();
         let c = holding(&announcing, 3, &[old, again.clone()]);
         a.revoke(&announcing.revoke(RevocationSubject::Node(8), 1).unwrap()).await.unwrap();
-        until(|| b.revocations().len() == 2).await;
+        eventually("both revocations have arrived", async || b.revocations().len() == 2).await;
         for node in [a, b, c] {
             let id = node.node_id();
             node.set_identity(&carrying.issue(id).unwrap()).unwrap();
-            until(|| node.revocations().contains(&again)).await;
+            eventually("the newer revocation is in force", async || {
+                node.revocations().contains(&again)
+            })
+            .await;
             node.set_identity(&alone.issue(id).unwrap()).unwrap();
             assert_eq!(node.revocations(), std::slice::from_ref(&again), "node {id}, {old_at}");
         }
@@ -126,10 +132,11 @@ async fn only_a_few_invalid_signatures_are_checked() {
         (ClusterAuthority::generate().unwrap(), ClusterAuthority::generate().unwrap());
     let a = endpoint(&ours, 1);
     let (good, forged) = (|id: u64| nodes(&ours, [id]), |n: u64| nodes(&theirs, 1000..1000 + n));
+    let many = forged(10 * MANY);
     for (list, taken) in [
         (bytes(&[forged(10), good(20)].concat()), vec![20]),
-        (bytes(&[good(21), forged(4000)].concat()), vec![20, 21]),
-        (bytes(&[forged(4000), good(22)].concat()), vec![20, 21]),
+        (bytes(&[good(21), many.clone()].concat()), vec![20, 21]),
+        (bytes(&[many.clone(), good(22)].concat()), vec![20, 21]),
     ] {
         let client = crate::limits::bare_client(&ours.issue_as(9, PeerRole::Member).unwrap());
         let connection = crate::limits::dial(&client, a.local_addr(), &ours).await;
@@ -138,10 +145,12 @@ async fn only_a_few_invalid_signatures_are_checked() {
             [&[REVOCATION_STREAM][..], &u32::try_from(list.len()).unwrap().to_le_bytes(), &list]
                 .concat();
         send.write_all(&frame).await.unwrap();
-        let answered = tokio::time::timeout(Duration::from_secs(20), recv.read_to_end(10)).await;
+        let answered = tokio::time::timeout(DEADLINE, recv.read_to_end(10)).await;
         answered.expect("answered").unwrap();
-        until(|| revoked(&a) == taken.iter().map(|id| RevocationSubject::Node(*id)).collect())
-            .await;
+        eventually("the valid revocations are in force", async || {
+            revoked(&a) == taken.iter().map(|id| RevocationSubject::Node(*id)).collect()
+        })
+        .await;
     }
 }
 

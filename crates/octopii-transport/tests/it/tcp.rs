@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
+use octopii_testkit::{DEADLINE, eventually};
 use octopii_transport::internal::pipe::{Kind, encode};
 use octopii_transport::{
     Acceptor, BindError, ClusterAuthority, ConnectError, Connection, Endpoint, EndpointOptions,
@@ -14,11 +15,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::task::JoinHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::{endpoint, endpoint_with};
-
-const PATIENCE: Duration = Duration::from_secs(30);
 
 fn server(authority: &ClusterAuthority, limits: Limits) -> Endpoint {
     listening(authority, 1, limits)
@@ -59,29 +58,17 @@ pub(crate) async fn echoes(connection: &Connection, kind: StreamKind, len: usize
         send.write_frame(&content).await?;
         recv.read_frame(len).await
     };
-    timeout(PATIENCE, calling).await.unwrap().is_ok_and(|answer| answer.unwrap() == content)
+    timeout(DEADLINE, calling).await.unwrap().is_ok_and(|answer| answer.unwrap() == content)
 }
 
 fn paths(endpoint: &Endpoint) -> Vec<bool> {
     endpoint.connections().iter().map(|it| it.over_tcp).collect()
 }
 
-pub(crate) async fn until(condition: impl Fn() -> bool) {
-    let waiting = async {
-        while !condition() {
-            sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(PATIENCE, waiting).await.unwrap();
-}
-
+/// Binds one port number for UDP and TCP. No other test takes it when these sockets close.
 pub(crate) async fn both_ports() -> (UdpSocket, TcpListener) {
-    loop {
-        let udp = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        if let Ok(tcp) = TcpListener::bind(udp.local_addr().unwrap()).await {
-            return (udp, tcp);
-        }
-    }
+    let addr = crate::ports::free_addresses(1)[0];
+    (UdpSocket::bind(addr).await.unwrap(), TcpListener::bind(addr).await.unwrap())
 }
 
 /// Forwards TCP connections to `to`. Each task that it reports returns the sockets of one
@@ -115,7 +102,7 @@ impl Forwarded {
 }
 
 async fn is_closed(stream: &mut TcpStream) -> bool {
-    timeout(PATIENCE, stream.read_to_end(&mut Vec::new())).await.is_ok()
+    timeout(DEADLINE, stream.read_to_end(&mut Vec::new())).await.is_ok()
 }
 
 #[tokio::test]
@@ -134,7 +121,7 @@ async fn tcp_carries_calls_in_both_directions_where_udp_is_dropped() {
     assert!(echoes(&server.connect(remote).await.unwrap(), StreamKind::Rpc, 1).await);
 
     let addr = server.local_addr();
-    server.close(PATIENCE).await;
+    server.close(DEADLINE).await;
     TcpListener::bind(addr).await.unwrap();
     connection.closed().await;
 }
@@ -198,11 +185,11 @@ async fn a_link_leaves_udp_when_it_stops_and_returns_when_it_works() {
     let first = client.connect(addr).await.unwrap();
     client.block(addr);
     assert!(!echoes(&first, StreamKind::Rpc, 1).await);
-    until(|| paths(&client) == [true]).await;
+    eventually("TCP replaces UDP", async || paths(&client) == [true]).await;
     assert!(echoes(&client.connect(addr).await.unwrap(), StreamKind::Rpc, 1).await);
 
     client.unblock_all();
-    until(|| paths(&client) == [false]).await;
+    eventually("UDP replaces TCP", async || paths(&client) == [false]).await;
     assert!(echoes(&client.connect(addr).await.unwrap(), StreamKind::Rpc, 1).await);
 }
 
@@ -226,9 +213,9 @@ async fn a_path_that_passes_only_handshakes_counts_as_dead() {
         }
     });
     assert!(!echoes(&client.connect(addr).await.unwrap(), StreamKind::Rpc, 100_000).await);
-    until(|| paths(&client) == [true]).await;
+    eventually("TCP replaces UDP", async || paths(&client) == [true]).await;
     let (connection, before) = (client.connect(addr).await.unwrap(), cuts.load(Relaxed));
-    until(|| cuts.load(Relaxed) > before).await;
+    eventually("a probe of UDP is cut off", async || cuts.load(Relaxed) > before).await;
     assert_eq!(client.connect(addr).await.unwrap().id(), connection.id());
     assert!(echoes(&connection, StreamKind::Rpc, 100_000).await);
 }
@@ -254,7 +241,10 @@ async fn a_stuck_tcp_connection_delays_neither_consensus_nor_another_peer() {
     // The end of a TCP connection is evidence that the peer is gone.
     drop(frozen);
     connection.doubted().await;
-    until(|| paths(&member).is_empty() && paths(&server).len() == 1).await;
+    eventually("both sides drop the connection", async || {
+        paths(&member).is_empty() && paths(&server).len() == 1
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -315,7 +305,10 @@ async fn two_members_return_to_one_connection_over_udp() {
         assert!(node.connect(other).await.unwrap().is_tcp());
     }
     nodes.iter().for_each(Endpoint::unblock_all);
-    until(|| nodes.iter().all(|node| paths(node) == [false])).await;
+    eventually("each node has one connection over UDP", async || {
+        nodes.iter().all(|node| paths(node) == [false])
+    })
+    .await;
     for (node, other) in pairs {
         assert!(echoes(&node.cached_connection(&other.into()).unwrap(), StreamKind::Rpc, 1).await);
     }
@@ -328,6 +321,7 @@ async fn forward_from_a_free_port(to: SocketAddr) -> (SocketAddr, UdpSocket) {
     drop(tcp);
     let (source, listener) =
         (TcpSocket::new_v4().unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap());
+    source.set_reuseaddr(true).unwrap();
     source.bind(udp.local_addr().unwrap()).unwrap();
     let addr = listener.local_addr().unwrap();
     tokio::spawn(async move {
@@ -353,12 +347,12 @@ async fn a_peer_over_tcp_yields_to_one_over_udp_with_the_same_port_number() {
             // An unused connection would end anyway.
             let (mut send, _recv) = displaced.open(StreamKind::Rpc).await.unwrap();
             send.write_all(&[0]).await.unwrap();
-            until(|| holder() == Some(2)).await;
+            eventually("the peer over TCP has the address", async || holder() == Some(2)).await;
             let _connection = over_udp.connect(server.local_addr()).await.unwrap();
-            timeout(PATIENCE, displaced.closed()).await.expect("two peers have one address");
+            timeout(DEADLINE, displaced.closed()).await.expect("two peers have one address");
         } else {
             let _connection = over_udp.connect(server.local_addr()).await.unwrap();
-            until(|| holder() == Some(3)).await;
+            eventually("the peer over UDP has the address", async || holder() == Some(3)).await;
             assert!(matches!(over_tcp.connect(forwarded).await, Err(ConnectError::NoTcp { .. })));
         }
         assert!(

@@ -5,12 +5,15 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
+use octopii_testkit::{eventually, loopback, simulated, world};
 use octopii_transport::internal::{Probe, ProbeSize, Way};
 use octopii_transport::{
     ClusterAuthority, DatagramSocket, Endpoint, EndpointOptions, Executor, StreamKind, Tunnels,
 };
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+
+use crate::{patient, pattern};
 
 /// One end of a tunnel.
 #[derive(Debug)]
@@ -63,15 +66,16 @@ fn pair_with(way: Way) -> ([(Endpoint, Tunnels); 2], Arc<End>) {
 }
 
 fn pair_of(authority: &ClusterAuthority, way: Way) -> ([(Endpoint, Tunnels); 2], Arc<End>) {
-    let executor = Executor::new(Handle::current());
+    let executor =
+        if world::is_entered() { loopback::executor() } else { Executor::new(Handle::current()) };
     let sides = [1, 2].map(|id| {
         let (identity, tunnels) = (authority.issue(id).unwrap(), Tunnels::default());
-        let bound = Endpoint::bind_with_tunnels(
-            &executor,
-            &identity,
-            EndpointOptions::default(),
-            Some(tunnels.clone()),
-        );
+        let mut options = patient(EndpointOptions::default());
+        if world::is_entered() {
+            options.socket = Some(loopback::bind(options.bind).unwrap());
+        }
+        let bound =
+            Endpoint::bind_with_tunnels(&executor, &identity, options, Some(tunnels.clone()));
         (bound.unwrap(), tunnels)
     });
     let ((up, from_client), (down, from_server)) = (unbounded_channel(), unbounded_channel());
@@ -121,7 +125,7 @@ async fn a_stream_continues_when_its_connection_moves_into_a_tunnel() {
     assert_eq!(recv.read_frame(100).await.unwrap().unwrap(), &b"and back"[..]);
 }
 
-#[tokio::test]
+#[simulated]
 async fn the_handshake_in_a_tunnel_is_not_padded_to_its_datagrams() {
     let ([(client, tunnels), (_server, _)], end) = pair();
     tunnels.open(SERVER, end.clone());
@@ -133,7 +137,7 @@ async fn the_handshake_in_a_tunnel_is_not_padded_to_its_datagrams() {
 /// The stream takes the tunnel, UDP, and the tunnel again. The sender is ahead at both changes.
 #[tokio::test]
 async fn a_stream_survives_changes_of_its_path_at_any_byte() {
-    let content: Vec<u8> = (0..8 << 20).map(|n: u32| (n % 251) as u8).collect();
+    let content = pattern(8 << 20);
     for (to_udp, on_udp) in [(0, 1 << 20), (1, 3_000_001), (700_001, 2_000_000)] {
         let ([(client, tunnels), (server, server_tunnels)], end) = pair_with(Way::Undecided);
         tunnels.open_with(SERVER, end.clone(), Way::Undecided);
@@ -171,7 +175,7 @@ async fn a_stream_survives_changes_of_its_path_at_any_byte() {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_connection_that_stays_in_its_tunnel_gets_large_datagrams() {
     let ([(client, tunnels), (server, server_tunnels)], end) = pair_with(Way::Undecided);
     tunnels.open_with(SERVER, end, Way::Undecided);
@@ -187,20 +191,20 @@ async fn a_connection_that_stays_in_its_tunnel_gets_large_datagrams() {
         received.unwrap().unwrap();
     };
 
-    // The first search for the MTU ends meanwhile.
-    while usize::from(connection.stats().mtu) < 1400 {
+    eventually("the first search for the MTU ends", async || {
         exchange().await;
-    }
+        connection.stats().mtu >= 1400
+    })
+    .await;
     assert!(usize::from(connection.stats().mtu) <= UDP_MTU);
 
     tunnels.set_way(SERVER, Way::Tunnel);
     server_tunnels.set_way(CLIENT, Way::Tunnel);
-    let growing = async {
-        while connection.stats().mtu < 16_000 {
-            exchange().await;
-        }
-    };
-    tokio::time::timeout(std::time::Duration::from_secs(30), growing).await.unwrap();
+    eventually("the datagrams grow", async || {
+        exchange().await;
+        connection.stats().mtu >= 16_000
+    })
+    .await;
 }
 
 /// The client has its welcome before the server has seen its certificate.

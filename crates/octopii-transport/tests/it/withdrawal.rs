@@ -3,24 +3,23 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use octopii_testkit::{DEADLINE, eventually, simulated};
 use octopii_transport::{
     ClusterAuthority, Connection, Endpoint, EndpointOptions, Identity, Limits, PeerRole,
     RevocationSubject, Rights, StreamKind,
 };
 use tokio::time::{sleep, timeout};
 
-use crate::external::bind;
+use crate::bind;
 use crate::tcp::{echo, echoes};
 
-const PATIENCE: Duration = Duration::from_secs(60);
-
-/// Returns an end that leaves a busy machine time for a handshake.
+/// Returns an expiry in a few seconds.
 pub(crate) fn soon() -> u64 {
     UNIX_EPOCH.elapsed().unwrap().as_secs() + 4
 }
 
 pub(crate) async fn ends(connection: &Connection) {
-    timeout(PATIENCE, connection.closed()).await.expect("the connection stays open");
+    timeout(DEADLINE, connection.closed()).await.expect("the connection stays open");
 }
 
 /// Opens a call, runs `renew`, and checks that the call outlives `unrenewed`, which depends on the
@@ -51,7 +50,7 @@ fn client_until(authority: &ClusterAuthority, prefix: &str, end: u64) -> Identit
         .unwrap()
 }
 
-#[tokio::test]
+#[simulated]
 async fn replaced_authority_ends_only_the_connections_that_have_not_renewed() {
     let old = ClusterAuthority::generate().unwrap();
     let new = old.successor().unwrap();
@@ -67,7 +66,7 @@ async fn replaced_authority_ends_only_the_connections_that_have_not_renewed() {
     call_outlives(&peer, &node, renew, &stolen).await;
 }
 
-#[tokio::test]
+#[simulated]
 async fn call_of_a_renewed_client_outlives_its_first_certificate() {
     let authority = ClusterAuthority::generate().unwrap();
     let node = bind(&authority.issue(1).unwrap());
@@ -78,7 +77,7 @@ async fn call_of_a_renewed_client_outlives_its_first_certificate() {
     call_outlives(&client, &node, renew, &unrenewed).await;
 }
 
-#[tokio::test]
+#[simulated]
 async fn older_connection_shows_the_end_of_the_renewed_certificate() {
     let authority = ClusterAuthority::generate().unwrap();
     let node = bind(&authority.issue(1).unwrap());
@@ -88,12 +87,12 @@ async fn older_connection_shows_the_end_of_the_renewed_certificate() {
     let _call = old.open(StreamKind::Rpc).await.unwrap();
     let renewed = client_until(&authority, "a/", soon() + 3600);
     client.set_identity(&renewed).unwrap();
-    timeout(PATIENCE, old.doubted()).await.unwrap();
+    timeout(DEADLINE, old.doubted()).await.unwrap();
     let ends: Vec<_> = node.connections().iter().map(|peer| peer.rights.expires()).collect();
     assert_eq!(ends, [renewed.rights().expires(); 2]);
 }
 
-#[tokio::test]
+#[simulated]
 async fn proof_is_sent_again_when_the_connection_has_room() {
     let authority = ClusterAuthority::generate().unwrap();
     let limited = |id, limits| {
@@ -114,21 +113,16 @@ async fn proof_is_sent_again_when_the_connection_has_room() {
     }
     peer.set_identity(&authority.issue(2).unwrap()).unwrap();
     // The peer dials again after its first attempt.
-    timeout(PATIENCE, old.doubted()).await.unwrap();
+    timeout(DEADLINE, old.doubted()).await.unwrap();
     let opened = || peer.connections().iter().map(|it| it.streams_total).max();
     let before = opened();
     for (mut send, _) in streams.drain(1..) {
         send.write_frame(b"end").await.unwrap();
     }
-    let proving = async {
-        while opened() == before {
-            sleep(Duration::from_millis(20)).await;
-        }
-    };
-    timeout(PATIENCE, proving).await.expect("no stream for the proof");
+    eventually("a stream carries the proof", async || opened() != before).await;
 }
 
-#[tokio::test]
+#[simulated]
 async fn renewal_with_other_rights_does_not_extend_the_old_ones() {
     let authority = ClusterAuthority::generate().unwrap();
     let node = bind(&authority.issue(1).unwrap());
@@ -140,7 +134,7 @@ async fn renewal_with_other_rights_does_not_extend_the_old_ones() {
     ends(&old).await;
 }
 
-#[tokio::test]
+#[simulated]
 async fn revocation_of_the_renewed_certificate_ends_the_older_connection() {
     let authority = ClusterAuthority::generate().unwrap();
     let (node, peer) = (bind(&authority.issue(1).unwrap()), bind(&authority.issue(2).unwrap()));
@@ -150,14 +144,14 @@ async fn revocation_of_the_renewed_certificate_ends_the_older_connection() {
     let renewed = authority.issue(2).unwrap();
     peer.set_identity(&renewed).unwrap();
     // The peer dials again after the node has read its proof.
-    timeout(PATIENCE, old.doubted()).await.unwrap();
+    timeout(DEADLINE, old.doubted()).await.unwrap();
     node.revoke(&authority.revoke(RevocationSubject::Certificate(renewed.hash()), 1).unwrap())
         .await
         .unwrap();
     ends(&old).await;
 }
 
-#[tokio::test]
+#[simulated]
 async fn early_proof_counts_when_its_authority_is_trusted() {
     let old = ClusterAuthority::generate().unwrap();
     let new = old.successor().unwrap();
