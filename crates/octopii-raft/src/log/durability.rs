@@ -7,6 +7,7 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use octopii_testkit::{DEADLINE, eventually};
 use octopii_transport::Executor;
 use octopii_vfs::{FileHandle, FileLayer, OpenMode, RealVfs, Vfs, VfsFile, VfsLayer};
 use octopii_wal::{Options, WriteAheadLog};
@@ -77,7 +78,7 @@ fn entry(index: u64, payload: &[u8]) -> Entry {
     Entry { log_id, payload: openraft::EntryPayload::Normal(Commands::Batch([command].into())) }
 }
 
-/// Sufficient for every answer that does not wait for the disk.
+/// Time for a wrong answer to arrive. A busy machine can hide such an answer, but cannot cause one.
 const DELAY: Duration = Duration::from_millis(300);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -105,12 +106,11 @@ async fn votes_and_entries_are_acknowledged_after_their_sync() {
     let mut appending = log.clone();
     let append = executor
         .spawn(async move { appending.append([entry(0, b"x")], IOFlushed::signal(flushed)).await });
+    eventually("the entry is readable before its sync", async || {
+        log.try_get_log_entries(0..1).await.unwrap().len() == 1
+    })
+    .await;
     tokio::time::sleep(DELAY).await;
-    assert_eq!(
-        log.try_get_log_entries(0..1).await.unwrap().len(),
-        1,
-        "entries must be readable immediately"
-    );
     assert!(wait.try_recv().is_err(), "the entry was acknowledged before its sync");
     gate.set_closed(false);
     append.await.unwrap().unwrap();
@@ -138,7 +138,7 @@ async fn slow_disk_delays_only_appends() {
     let watchdog = std::thread::spawn({
         let gate = gate.clone();
         move || {
-            let ran = wait.recv_timeout(Duration::from_secs(20)).is_ok();
+            let ran = wait.recv_timeout(DEADLINE).is_ok();
             gate.set_closed(false);
             ran
         }
@@ -152,10 +152,13 @@ async fn slow_disk_delays_only_appends() {
                 .unwrap();
         }
     });
+    eventually("the first entry", async || {
+        !log.try_get_log_entries(0..1).await.unwrap().is_empty()
+    })
+    .await;
     tokio::time::sleep(DELAY).await;
     let is_waiting = !append.is_finished();
     assert_eq!(log.read_vote().await.unwrap(), Some(vote));
-    assert!(!log.try_get_log_entries(0..1).await.unwrap().is_empty());
     let _ = tasks_ran.send(());
     assert!(watchdog.join().unwrap(), "the writer blocked its thread");
     assert!(is_waiting, "3 MiB are pending, but the limit is 1 MiB");

@@ -271,24 +271,20 @@ mod tests {
     use std::os::unix::fs::FileExt;
 
     use bytes::Bytes;
+    use octopii_testkit::eventually_blocking;
 
     use super::*;
     use crate::store::lsm::LsmStore;
     use crate::store::state::Space;
     use crate::store::{Changes, Key, Store};
 
-    #[tokio::test]
-    async fn damage_found_after_a_start_fails_the_next_one() {
+    #[test]
+    fn damage_found_after_a_start_fails_the_next_one() {
         let dir = tempfile::tempdir().unwrap();
         let ((found, checks), running) = (sync_channel(1), Verifier::new(dir.path()));
         running.verify(checks.into_iter(), Duration::ZERO).unwrap();
         found.send(Err(damaged("a block"))).unwrap();
-        let marked = async {
-            while !running.marker.exists() {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-        };
-        tokio::time::timeout(Duration::from_secs(20), marked).await.unwrap();
+        eventually_blocking("a marker", || running.marker.exists());
 
         let start = |check| Verifier::new(dir.path()).verify(once(check), Duration::ZERO);
         start(Err(damaged("a block"))).unwrap_err();

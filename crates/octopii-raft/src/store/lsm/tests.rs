@@ -8,6 +8,7 @@ use std::os::unix::fs::FileExt;
 
 use fjall::KeyspaceCreateOptions;
 use lsm_tree::compaction::MoveDown;
+use octopii_testkit::eventually_blocking;
 
 use super::*;
 use crate::store::REPLACED;
@@ -38,15 +39,17 @@ fn one_entry(key: &'static str) -> Entries<'static> {
 fn churn(hot: usize, key_len: usize, value_len: usize) -> Vec<u64> {
     let dir = tempfile::tempdir().unwrap();
     let (mut store, mut model) = (open(dir.path()), BTreeMap::new());
+    // `format!` would pad one character at a time.
+    let key = |n: usize| format!("{n:<4}") + &" ".repeat(key_len - 4);
     for round in 0..160 {
         let (mut changes, value) = (Changes::new(), Bytes::from(vec![round as u8; value_len]));
-        for key in (0..hot).chain([hot + round]).map(|n| format!("{n:<key_len$}")) {
+        for key in (0..hot).chain([hot + round]).map(key) {
             changes.insert(key.as_str().into(), Some(value.clone()));
             model.insert(Bytes::from(key), value.clone());
         }
         // The collector must not bring a removed key back.
         if round % 5 == 4 {
-            let key = format!("{:<key_len$}", hot + round / 2);
+            let key = key(hot + round / 2);
             changes.insert(key.as_str().into(), None);
             model.remove(key.as_bytes());
         }
@@ -130,10 +133,7 @@ fn replacement_under_a_reader_is_no_damage() {
     let (readers, old) = (readers(&store), store.keyspace.path().to_owned());
     store.commit_staged("header".into()).unwrap();
     // The thread of fjall can hold the old content for a moment.
-    assert!((0..2000).any(|_| {
-        std::thread::park_timeout(Duration::from_millis(10));
-        !old.exists()
-    }));
+    eventually_blocking("the old content is gone", || !old.exists());
     for mut reader in readers {
         let error = reader.next().unwrap().unwrap_err();
         assert!(error.kind() == REPLACED && error.to_string().contains("snapshot"), "{error}");
