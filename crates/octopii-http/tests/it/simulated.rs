@@ -1,5 +1,5 @@
-//! Tests that depend on timers or elections, on virtual time. Their nodes have no HTTP port, because
-//! a server needs TCP and a thread of its own.
+//! Tests that depend on timers or elections, on virtual time. Their nodes have no HTTP port,
+//! because a server needs TCP and a thread of its own.
 
 use std::net::SocketAddr;
 

@@ -116,8 +116,8 @@ impl Cluster {
             Options { vfs: Arc::clone(&vfs), segment_size: 1 << 20, ..Options::default() };
         if world::is_entered() {
             log.committer = Committer::Caller;
-            // Syncs take time, so that commands can meet in a batch, and seeds differ in their order
-            // of events.
+            // Syncs take time, so that commands can meet in a batch, and seeds differ in their
+            // order of events.
             let sync = || tokio::time::sleep(Duration::from_millis(rand::random_range(1..4)));
             log.commit_delay = Some(CommitDelay::new(sync));
         }
