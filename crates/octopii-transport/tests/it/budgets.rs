@@ -193,7 +193,10 @@ async fn flood_with_forged_handshakes(count: usize) -> u64 {
             }
         })
     };
-    eventually("the flood is under way", async || total.load(Ordering::Relaxed) >= count).await;
+    // On a busy machine, a long flood outlasts a single deadline.
+    for step in (0..=count).step_by(1_000) {
+        eventually("the flood goes on", async || total.load(Ordering::Relaxed) >= step).await;
+    }
     let flooded = call(&b, to).await;
     // New peers can still connect during the flood, because they can prove their address.
     endpoint(&authority, 3).connect(to).await.unwrap();

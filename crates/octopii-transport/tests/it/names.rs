@@ -298,7 +298,7 @@ async fn a_blocked_resolver_does_not_delay_other_names() {
     let (authority, hosts) = (ClusterAuthority::generate().unwrap(), Arc::new(Hosts::default()));
     let (a, b) = (with_names(&authority, &hosts), endpoint(&authority, 2));
     hosts.set("node-2.test", &[b.local_addr()]);
-    // The resolver needs a real thread. No connection exists yet that a jump of the clock could end.
+    // The resolver needs a real thread. There is no connection yet, so the clock can jump.
     let expiring = async {
         eventually("the look-up has started", async || hosts.asked() > 0).await;
         tokio::time::pause();
