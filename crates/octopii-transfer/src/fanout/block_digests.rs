@@ -190,7 +190,9 @@ mod tests {
     /// twice.
     #[tokio::test]
     async fn hashing_starts_at_each_resume_offset() {
-        let content: Vec<u8> = (0..(10 << 20) + 5_u32).map(|i| ((i * 31) >> 7) as u8).collect();
+        let mut content = vec![0; (8 << 20) + BLOCK as usize + 5];
+        octopii_testkit::Rng::new(1).fill(&mut content);
+        let whole = Digest::of(&content);
         let source =
             OpenSource::open(&ChunkSource::Memory(content.clone().into()), &RealVfs::shared())
                 .unwrap();
@@ -211,12 +213,13 @@ mod tests {
                 (expected, expected),
                 "from {from}"
             );
-            assert_eq!(ledger.digest().unwrap(), Some(Digest::of(&content)));
+            assert_eq!(ledger.digest().unwrap(), Some(whole));
         }
-        for i in 0..blocks {
-            let end = content.len().min((i + 1) * BLOCK as usize);
+        let mut hasher = crate::digest::PrefixHasher::default();
+        for (i, bytes) in content.chunks(BLOCK as usize).enumerate() {
+            hasher.update(bytes);
             let block = ledger.block(i as u64 * u64::from(BLOCK)).unwrap();
-            assert_eq!(block.prefix, Digest::of(&content[..end]), "block {i}");
+            assert_eq!(block.prefix, hasher.prefix(), "block {i}");
         }
     }
 }

@@ -475,3 +475,6 @@ impl Recent {
         })
     }
 }
+
+#[cfg(test)]
+mod tests;

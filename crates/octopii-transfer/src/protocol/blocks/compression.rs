@@ -146,24 +146,22 @@ mod tests {
     }
 
     fn noise(len: usize) -> Vec<u8> {
-        let mut state = 0x9e37_79b9_7f4a_7c15_u64;
-        let mut next = || {
-            state ^= state << 13;
-            state ^= state >> 7;
-            state ^= state << 17;
-            state.to_le_bytes()
-        };
-        (0..len.div_ceil(8)).flat_map(|_| next()).take(len).collect()
+        let mut content = vec![0; len];
+        octopii_testkit::Rng::new(1).fill(&mut content);
+        content
     }
 
     /// Reuses each context after a failure.
     #[test]
     fn what_shrinks_comes_back_and_what_does_not_is_left_alone() {
         let mut small = Decompressor::new().unwrap();
-        for level in [*LEVELS.start(), 3, *LEVELS.end()] {
+        let text = text();
+        // The highest level is slow.
+        for (level, len) in [(*LEVELS.start(), LEN), (3, LEN), (*LEVELS.end(), LEN / 16)] {
             let mut compressor = Compressor::new(level).unwrap();
-            for content in [text(), vec![0; LEN], text()[..5000].to_vec(), vec![7; 100]] {
-                assert!(compressor.compress(&noise(LEN)).is_none());
+            for content in [text[..len].to_vec(), vec![0; LEN], text[..5000].to_vec(), vec![7; 100]]
+            {
+                assert!(compressor.compress(&noise(len)).is_none());
                 let frame = compressor.compress(&content).unwrap();
                 assert!(frame.len() < content.len());
                 assert_eq!(

@@ -16,14 +16,7 @@ const MIB: usize = 1 << 20;
 
 fn noise(seed: u64, len: usize) -> Vec<u8> {
     let mut content = vec![0; len];
-    // The generator is slow in a debug build.
-    let mut state = StdRng::seed_from_u64(seed).random::<u64>() | 1;
-    for word in content.as_chunks_mut().0 {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        *word = state.to_le_bytes();
-    }
+    octopii_testkit::Rng::new(seed).fill(&mut content);
     content
 }
 
@@ -59,7 +52,7 @@ async fn encode_late(from: u64, old: &[u8], new: &[u8], late: usize) -> Cost {
     drop(source);
     let executor = Executor::new(tokio::runtime::Handle::current());
     executor.spawn(Arc::clone(&differ).encode_all(executor.clone(), turn, from, blocks, encoded));
-    let (mut cost, mut decoded, mut open) = (Cost::default(), Vec::new(), None::<PieceCutter>);
+    let (mut cost, mut decoded, mut open) = (Cost::default(), 0, None::<PieceCutter>);
     loop {
         tokio::select! {
             biased;
@@ -98,12 +91,13 @@ async fn encode_late(from: u64, old: &[u8], new: &[u8], late: usize) -> Cost {
                     };
                     difference.compose(&mut content, read).unwrap();
                 }
-                decoded.extend_from_slice(&content);
-                memory.add_permits(usize::from(decoded.len() == late));
+                assert!(content == new[decoded..][..content.len()]);
+                decoded += content.len();
+                memory.add_permits(usize::from(decoded == late));
             }
         }
     }
-    assert!(decoded == new);
+    assert_eq!(decoded, new.len());
     cost
 }
 
@@ -180,7 +174,7 @@ async fn dense_changes_are_refined() {
 
 #[tokio::test]
 async fn random_edits_are_decoded_and_cost_little() {
-    for seed in 0..12 {
+    for seed in octopii_testkit::seeds::sweep(3, 12) {
         let mut random = StdRng::seed_from_u64(seed);
         let old = noise(seed, random.random_range(MIB..10 * MIB));
         let (mut new, mut most) = (old.clone(), 1000);
