@@ -4,25 +4,28 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{
-    AckLevel, ChunkSource, Destination, Digest, FailureCode, Location, SendOptions, SourceError,
+    AckLevel, ChunkSource, Destination, FailureCode, Location, SendOptions, SourceError,
     TransferError,
 };
-use octopii_transport::{ConnectError, Executor, StreamKind};
+use octopii_transport::{ConnectError, StreamKind};
 use octopii_vfs::{OpenMode, RealVfs, Vfs};
 
-use crate::nodes::{BLOCK, Node, content, endpoint, endpoint_on, names, quick, read};
+use crate::nodes::{
+    BLOCK, Node, backdate, content, endpoint, names, quick, quick_or_soak, read, sha256,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn files_of_all_sizes_are_verified_and_durable() {
     let (a, b) = (Node::new(1), Node::new(2));
     let arrived = b.open_inbox();
-    for len in [0, 1, BLOCK - 1, BLOCK, BLOCK + 1, 20 * BLOCK] {
+    for len in [0, 1, BLOCK - 1, BLOCK, BLOCK + 1, 18 * BLOCK] {
         let data = content(len);
         let name = format!("f{len}");
         let source = ChunkSource::File(a.source(&name, &data));
         let receipt = a.transfer.send(b.addr(), &source, SendOptions::new("file")).await.unwrap();
-        assert_eq!(receipt.digest, Digest::of(&data));
+        assert_eq!(receipt.digest, sha256(&data));
         assert_eq!((receipt.bytes, receipt.level), (len as u64, AckLevel::Durable));
         let chunk = arrived
             .try_recv()
@@ -37,7 +40,7 @@ async fn files_of_all_sizes_are_verified_and_durable() {
 
 /// Another node can get an address later. It must not receive a file that was meant for the
 /// previous node.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn content_is_sent_only_to_the_expected_node() {
     let (a, b) = (Node::new(1), Node::new(2));
     let arrived = b.open_inbox();
@@ -58,7 +61,7 @@ async fn content_is_sent_only_to_the_expected_node() {
     assert_eq!(names(&b.inbox()), ["secret"]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn memory_is_received_into_memory() {
     let (a, b) = (Node::new(1), Node::new(2));
     let events = b.receive_into("blob", Destination::Memory { limit: 8 << 20 });
@@ -71,7 +74,7 @@ async fn memory_is_received_into_memory() {
         };
         let source = ChunkSource::Memory(data.clone().into());
         let receipt = a.transfer.send(b.addr(), &source, options).await.unwrap();
-        assert_eq!((receipt.digest, receipt.level), (Digest::of(&data), AckLevel::Verified));
+        assert_eq!((receipt.digest, receipt.level), (sha256(&data), AckLevel::Verified));
         let chunk = events.try_recv().unwrap().received();
         assert_eq!(&chunk.offer.meta[..], b"hello");
         assert_eq!(
@@ -83,7 +86,7 @@ async fn memory_is_received_into_memory() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn memory_destination_limits_the_size() {
     let (a, b) = (Node::new(1), Node::new(2));
     let _events = b.receive_into("blob", Destination::Memory { limit: 1000 });
@@ -97,7 +100,7 @@ async fn memory_destination_limits_the_size() {
     a.transfer.send(b.addr(), &source, SendOptions::new("blob")).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn all_memory_destinations_share_a_limit() {
     let a = Node::new(1);
     let b = Node::with(
@@ -121,7 +124,7 @@ async fn all_memory_destinations_share_a_limit() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn unknown_purpose_is_refused() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_inbox();
@@ -133,7 +136,7 @@ async fn unknown_purpose_is_refused() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn node_without_the_service_refuses_transfers() {
     let (a, b) = (Node::new(1), endpoint(2));
     let source = ChunkSource::Memory(content(BLOCK * 5).into());
@@ -146,7 +149,7 @@ async fn node_without_the_service_refuses_transfers() {
     assert!(b.acceptor(StreamKind::Transfer).is_ok());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn only_regular_files_are_sent() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_inbox();
@@ -167,7 +170,7 @@ async fn only_regular_files_are_sent() {
     assert!(names(&b.inbox()).is_empty());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn link_to_a_file_is_sent_as_the_file() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_inbox();
@@ -182,12 +185,13 @@ async fn link_to_a_file_is_sent_as_the_file() {
 /// were whole.
 ///
 /// After the rewrite, only the time of modification differs.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn source_changed_during_the_transfer_is_an_error() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_inbox();
-    for len_after in [BLOCK as u64, 41 * BLOCK as u64, 40 * BLOCK as u64] {
-        let path = a.source("changing", &content(40 * BLOCK));
+    for len_after in [BLOCK as u64, 11 * BLOCK as u64, 10 * BLOCK as u64] {
+        let path = a.source("changing", &content(10 * BLOCK));
+        backdate(&path);
         let file = RealVfs.open(&path, OpenMode::ReadWrite).unwrap();
         let once = Mutex::new(Some(file));
         let progress = Arc::new(move |_| {
@@ -199,12 +203,11 @@ async fn source_changed_during_the_transfer_is_an_error() {
         let options = SendOptions { progress: Some(progress), ..SendOptions::new("file") };
         let error = a.transfer.send(b.addr(), &ChunkSource::File(path), options).await.unwrap_err();
         assert!(matches!(error, TransferError::SourceChanged(_)), "{error}");
-        crate::nodes::eventually("removal of the partial file", || names(&b.inbox()).is_empty())
-            .await;
+        eventually("removal of the partial file", async || names(&b.inbox()).is_empty()).await;
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn last_progress_reports_all_content_as_verified() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_inbox();
@@ -222,7 +225,7 @@ async fn last_progress_reports_all_content_as_verified() {
     assert_eq!(verified.load(Ordering::Relaxed), 5 * BLOCK as u64);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn invalid_options_are_refused_before_connecting() {
     let a = Node::new(1);
     let nowhere = "127.0.0.1:9".parse().unwrap();
@@ -239,7 +242,7 @@ async fn invalid_options_are_refused_before_connecting() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn second_service_on_an_endpoint_is_an_error() {
     let a = Node::new(1);
     assert!(octopii_transfer::Transfer::start(&a.endpoint, RealVfs::shared(), quick()).is_err());
@@ -247,12 +250,11 @@ async fn second_service_on_an_endpoint_is_an_error() {
 
 /// Runs on one thread, with blocking work in place, as in the simulator. No part of a transfer may
 /// block while it waits for another part.
-#[tokio::test]
+#[simulated]
 async fn transfers_work_on_one_thread() {
-    let executor = Executor::simulated(tokio::runtime::Handle::current());
-    let [a, b] = [1, 2].map(|id| Node::on(endpoint_on(id, &executor), RealVfs::shared(), quick()));
+    let (a, b) = (Node::new(1), Node::new(2));
     b.open_inbox();
-    let data = content(40 * BLOCK);
+    let data = content(quick_or_soak(8, 40) * BLOCK);
     let source = ChunkSource::File(a.source("f", &data));
     let results =
         a.transfer.send_to_all(&source, vec![b.addr(), b.addr()], SendOptions::new("file")).await;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use octopii_testkit::{DEADLINE, eventually, simulated};
 use octopii_transfer::{
     ChunkSource, Destination, Existing, SendOptions, TransferError, TransferOptions,
 };
@@ -11,7 +12,7 @@ use octopii_vfs::RealVfs;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::nodes::{BLOCK, Node, content, endpoint, eventually, names, quick};
+use crate::nodes::{BLOCK, Node, content, deaf_socket, endpoint, names, next_event, quick};
 use crate::raw::{ACCEPT, Raw, accept_body, message, read_offer};
 
 /// Returns options, and a signal for the first sent bytes.
@@ -26,7 +27,7 @@ fn noticing(purpose: &str) -> (SendOptions, Arc<Notify>) {
     (SendOptions { progress: Some(progress), ..SendOptions::new(purpose) }, moving)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn dropped_call_cleans_up_both_sides() {
     let a = Node::new(1);
     let b = Node::with(2, RealVfs::shared(), TransferOptions { max_incoming: 1, ..quick() });
@@ -34,7 +35,7 @@ async fn dropped_call_cleans_up_both_sides() {
         "file",
         Destination::File { dir: b.inbox(), name: "f".into(), existing: Existing::KeepBoth },
     );
-    let source = ChunkSource::Memory(content(64 * BLOCK).into());
+    let source = ChunkSource::Memory(content(16 * BLOCK).into());
     let (options, moving) = noticing("file");
     tokio::select! {
         biased;
@@ -42,13 +43,7 @@ async fn dropped_call_cleans_up_both_sides() {
         result = a.transfer.send(b.addr(), &source, options) => panic!("{result:?}"),
     }
     let started = Instant::now();
-    eventually("the receiver's cleaning up", || {
-        events.try_recv().is_ok_and(|e| {
-            assert!(matches!(e.failed(), TransferError::Cancelled));
-            true
-        })
-    })
-    .await;
+    assert!(matches!(next_event(&events).await.failed(), TransferError::Cancelled));
     assert!(
         started.elapsed() < quick().idle_timeout,
         "the receiver must get an error before the idle timeout"
@@ -59,7 +54,7 @@ async fn dropped_call_cleans_up_both_sides() {
     a.transfer.send(b.addr(), &small, SendOptions::new("file")).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn closed_receiver_leaves_no_files() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_inbox();
@@ -68,7 +63,7 @@ async fn closed_receiver_leaves_no_files() {
     let addr = endpoint.local_addr();
     let (options, moving) = noticing("file");
     let sending = tokio::spawn(async move {
-        let source = ChunkSource::Memory(content(64 * BLOCK).into());
+        let source = ChunkSource::Memory(content(16 * BLOCK).into());
         (a.transfer.send(addr, &source, options).await, a)
     });
     moving.notified().await;
@@ -76,11 +71,11 @@ async fn closed_receiver_leaves_no_files() {
     let (result, _a) = sending.await.unwrap();
     let error = result.unwrap_err();
     assert!(matches!(error, TransferError::Lost(_)) && error.is_retryable(), "{error}");
-    eventually("the cleaning", || names(&inbox).is_empty()).await;
+    eventually("the cleaning", async || names(&inbox).is_empty()).await;
     drop((endpoint, dir));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn silent_receiver_times_out() {
     let (a, silent) = (Node::new(1), endpoint(2));
     let mut acceptor = silent.acceptor(StreamKind::Transfer).unwrap();
@@ -115,10 +110,10 @@ async fn silent_receiver_times_out() {
     assert!(matches!(error, TransferError::OutcomeUnknown { .. }), "{error}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn unreachable_peer_is_a_connect_error() {
     let a = Node::new(1);
-    let deaf = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let deaf = deaf_socket();
     let options =
         SendOptions { timeout: Some(Duration::from_millis(300)), ..SendOptions::new("file") };
     let source = ChunkSource::Memory("x".into());
@@ -134,16 +129,17 @@ async fn drained_receiver_reports_all_results() {
         let (a, b) = (Node::new(1), Node::new(2));
         let arrivals = b.open_inbox();
         let to = b.addr();
-        let source = ChunkSource::Memory(content(3 * BLOCK).into());
+        let source = ChunkSource::Memory(content(10_000).into());
+        let transfer = a.transfer.clone();
         let sending =
-            tokio::spawn(
-                async move { a.transfer.send(to, &source, SendOptions::new("file")).await },
-            );
+            tokio::spawn(async move { transfer.send(to, &source, SendOptions::new("file")).await });
         // The receiver calls the policy before it sends the acknowledgement.
-        tokio::task::spawn_blocking(move || arrivals.recv().unwrap()).await.unwrap();
-        b.transfer.drain(Duration::from_secs(5)).await;
-        b.transfer.drain(Duration::from_secs(5)).await;
-        b.endpoint.close(Duration::from_secs(1)).await;
+        tokio::task::spawn_blocking(move || arrivals.recv_timeout(DEADLINE).unwrap())
+            .await
+            .unwrap();
+        b.transfer.drain(DEADLINE).await;
+        b.transfer.drain(DEADLINE).await;
+        b.endpoint.close(DEADLINE).await;
         sending.await.unwrap().expect("acknowledged");
         assert!(b.transfer.is_closed());
     }

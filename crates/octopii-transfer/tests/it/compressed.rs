@@ -2,8 +2,8 @@
 
 use std::num::NonZeroU64;
 use std::path::Path;
-use std::time::Duration;
 
+use octopii_testkit::simulated;
 use octopii_transfer::{
     ChunkSource, Destination, Digest, Location, ReceivedChunk, SendOptions, TransferError,
     TransferOptions,
@@ -11,14 +11,15 @@ use octopii_transfer::{
 use octopii_transport::StreamKind;
 use octopii_vfs::RealVfs;
 
-use crate::nodes::{BLOCK, Node, content, endpoint, names, quick, read};
+use crate::nodes::{
+    BLOCK, CHECKPOINT, Node, content, endpoint, names, next_event, quick, read, sha256,
+};
 use crate::raw::{
     ACCEPT, ACK, AGAIN, FAIL, Raw, ack_body, done, message, opening, read_offer, repair,
 };
 use crate::resume::Scene;
 
 const COMPRESSED: u8 = 18;
-const WAIT: Duration = Duration::from_secs(15);
 
 /// Lines that compress to about a third.
 pub(crate) fn text(len: usize) -> Vec<u8> {
@@ -46,33 +47,35 @@ fn compressing() -> SendOptions {
 }
 
 /// `sent_bytes` counts the bytes that were passed to the network.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn compressible_blocks_are_sent_compressed() {
     let (a, b) = (Node::new(1), Node::new(2));
     let arrived = b.open_inbox();
-    let data = text(10 * BLOCK + 77);
+    let data = text(2 * BLOCK + 77);
     let source = ChunkSource::Memory(data.clone().into());
     let plain = a.transfer.send(b.addr(), &source, SendOptions::new("file"));
     assert_eq!(plain.await.unwrap().sent_bytes, data.len() as u64);
-    let whole = read(path(&arrived.recv_timeout(WAIT).unwrap()));
+    let whole = read(path(&next_event(&arrived).await));
     assert!(whole == data);
-    for level in [1, 3, 19] {
+    // The receiver would not need the same content twice. The highest level is slow.
+    for (level, len) in [(1, data.len()), (3, BLOCK + 1), (19, 100_000)] {
+        let data = data[..len].to_vec();
         let options = SendOptions { compress: Some(level), ..SendOptions::new("file") };
         let source = ChunkSource::File(a.source("text", &data));
         let receipt = a.transfer.send(b.addr(), &source, options.clone()).await.unwrap();
-        assert_eq!((receipt.bytes, receipt.digest), (data.len() as u64, Digest::of(&data)));
+        assert_eq!((receipt.bytes, receipt.digest), (data.len() as u64, sha256(&data)));
         assert!(receipt.sent_bytes < receipt.bytes / 2, "level {level}: {}", receipt.sent_bytes);
-        let chunk = arrived.recv_timeout(WAIT).unwrap();
+        let chunk = next_event(&arrived).await;
         assert!(read(path(&chunk)) == data);
     }
     let stream =
         a.transfer.send_stream(b.addr(), std::io::Cursor::new(data.clone()), compressing());
     let receipt = stream.await.unwrap();
-    assert!(receipt.sent_bytes < receipt.bytes / 2 && receipt.digest == Digest::of(&data));
-    assert!(read(path(&arrived.recv_timeout(WAIT).unwrap())) == data);
+    assert!(receipt.sent_bytes < receipt.bytes / 2 && receipt.digest == sha256(&data));
+    assert!(read(path(&next_event(&arrived).await)) == data);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn incompressible_blocks_are_sent_uncompressed() {
     let (a, b) = (Node::new(1), Node::new(2));
     let events = b.receive_into("file", Destination::Memory { limit: 64 << 20 });
@@ -80,14 +83,14 @@ async fn incompressible_blocks_are_sent_uncompressed() {
     let data = [content(2 * BLOCK), text(BLOCK), content(BLOCK + 5)].concat();
     let source = ChunkSource::Memory(data.clone().into());
     let receipt = a.transfer.send(b.addr(), &source, compressing()).await.unwrap();
-    assert_eq!(receipt.digest, Digest::of(&data));
+    assert_eq!(receipt.digest, sha256(&data));
     let noise = 3 * BLOCK as u64 + 5;
     assert!(
         receipt.sent_bytes > noise && receipt.sent_bytes < noise + BLOCK as u64 / 2,
         "{}",
         receipt.sent_bytes
     );
-    assert_eq!(events.recv_timeout(WAIT).unwrap().received().digest, receipt.digest);
+    assert_eq!(next_event(&events).await.received().digest, receipt.digest);
     for small in [0, 1, 33] {
         let source = ChunkSource::Memory(content(small).into());
         let receipt = a.transfer.send(b.addr(), &source, compressing()).await.unwrap();
@@ -100,7 +103,7 @@ async fn incompressible_blocks_are_sent_uncompressed() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn receiver_can_decline_compression() {
     let a = Node::new(1);
     let b = Node::with(2, RealVfs::shared(), TransferOptions { decompress: false, ..quick() });
@@ -109,7 +112,7 @@ async fn receiver_can_decline_compression() {
     let source = ChunkSource::Memory(data.clone().into());
     let receipt = a.transfer.send(b.addr(), &source, compressing()).await.unwrap();
     assert_eq!(receipt.sent_bytes, receipt.bytes);
-    assert_eq!(arrived.recv_timeout(WAIT).unwrap().digest, Digest::of(&data));
+    assert_eq!(next_event(&arrived).await.digest, sha256(&data));
 }
 
 /// Version and offer, with the flag for compressed blocks.
@@ -121,7 +124,7 @@ fn compressed_opening(id: u128, size: usize) -> Vec<u8> {
 
 /// A compressed block behind `before`, with the stated length `len` and the digest of `content`.
 fn block(before: &[u8], content: &[u8], len: usize, frame: &[u8]) -> Vec<u8> {
-    let prefix = Digest::of(&[before, content].concat());
+    let prefix = sha256(&[before, content].concat());
     let start = [&(before.len() as u64).to_le_bytes()[..], &(len as u32).to_le_bytes()].concat();
     message(COMPRESSED, &[&start, frame, &prefix.0].concat())
 }
@@ -139,10 +142,10 @@ fn bad_frames(content: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
     let good = frame(content);
     let mut flipped = good.clone();
     flipped[good.len() / 2] ^= 1;
-    let bomb = frame(&vec![0; 300 << 20]);
+    let bomb = frame(&vec![0; 32 << 20]);
     // The same frame, with the size of a block in its header.
     let mut wrong_len = bomb.clone();
-    let size = (300u32 << 20).to_le_bytes();
+    let size = (32u32 << 20).to_le_bytes();
     let at = wrong_len.windows(4).position(|bytes| bytes == size).unwrap();
     wrong_len[at..at + 4].copy_from_slice(&(BLOCK as u32).to_le_bytes());
     vec![
@@ -158,35 +161,39 @@ fn bad_frames(content: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
     ]
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn invalid_frame_is_repaired_as_one_block() {
     let (a, b) = (Node::new(1), Node::new(2));
     let arrived = b.open_inbox();
     let whole = text(3 * BLOCK);
     let (first, rest) = whole.split_at(BLOCK);
     let (second, third) = rest.split_at(BLOCK);
-    for (n, (what, bad)) in (0..).zip(bad_frames(second)) {
+    let frames = bad_frames(second);
+    let first_block = block(b"", first, BLOCK, &frame(first));
+    let third_block = block(&whole[..2 * BLOCK], third, BLOCK, &frame(third));
+    let end = done(whole.len() as u64, sha256(&whole));
+    for (n, (what, bad)) in (0..).zip(&frames) {
         let mut raw = Raw::open(&a.endpoint, b.addr()).await;
         raw.write(&compressed_opening(n, whole.len())).await;
         let (tag, body) = raw.read().await;
         assert_eq!((tag, body[0]), (ACCEPT, 2), "the receiver declines compressed blocks");
-        raw.write(&block(b"", first, BLOCK, &frame(first))).await;
-        raw.write(&block(first, second, BLOCK, &bad)).await;
-        raw.write(&block(&whole[..2 * BLOCK], third, BLOCK, &frame(third))).await;
-        raw.write(&done(whole.len() as u64, Digest::of(&whole))).await;
+        raw.write(&first_block).await;
+        raw.write(&block(first, second, BLOCK, bad)).await;
+        raw.write(&third_block).await;
+        raw.write(&end).await;
         let (tag, body) = raw.read().await;
         let asked = [&(BLOCK as u64).to_le_bytes()[..], &(BLOCK as u32).to_le_bytes()].concat();
         assert_eq!((tag, body), (AGAIN, asked), "{what}");
         raw.write(&repair(BLOCK, second)).await;
         assert_eq!(raw.read().await.0, ACK, "{what}");
-        let chunk = arrived.recv_timeout(WAIT).unwrap();
+        let chunk = next_event(&arrived).await;
         assert!(read(path(&chunk)) == whole, "{what}");
     }
     // A block that stays damaged.
     let mut raw = Raw::open(&a.endpoint, b.addr()).await;
     raw.write(&compressed_opening(99, BLOCK)).await;
     raw.read().await;
-    raw.write(&block(b"", first, BLOCK, &bad_frames(first)[5].1)).await;
+    raw.write(&block(b"", first, BLOCK, &frames[5].1)).await;
     for _ in 0..3 {
         assert_eq!(raw.read().await.0, AGAIN);
         raw.write(&repair(0, second)).await;
@@ -194,12 +201,12 @@ async fn invalid_frame_is_repaired_as_one_block() {
     raw.expect_failure(FAIL, 10).await;
     assert_eq!(
         names(&b.inbox()).len(),
-        bad_frames(first).len(),
+        frames.len(),
         "the inbox contains a file of the failed transfer"
     );
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn invalid_compressed_blocks_end_the_transfer() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_inbox();
@@ -230,7 +237,7 @@ async fn invalid_compressed_blocks_end_the_transfer() {
     assert_eq!(names(&b.inbox()), [""; 0]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn repairs_are_uncompressed() {
     let (a, receiver) = (Node::new(1), endpoint(2));
     let mut acceptor = receiver.acceptor(StreamKind::Transfer).unwrap();
@@ -267,21 +274,21 @@ async fn repairs_are_uncompressed() {
 
 /// Another process resumes the transfer. Offsets, digests and the partial file refer to
 /// the uncompressed content.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn compressed_transfer_resumes() {
-    let scene = Scene::of(text(48 * BLOCK));
-    let slowly = SendOptions { rate_limit: NonZeroU64::new(16 * BLOCK as u64), ..compressing() };
-    scene.cut_with(&scene.sender(1), 24 * BLOCK, slowly).await;
+    let scene = Scene::of(text(6 * BLOCK));
+    let slowly = SendOptions { rate_limit: NonZeroU64::new(256 << 10), ..compressing() };
+    scene.cut_with(&scene.sender(1), CHECKPOINT, slowly).await;
     let source = ChunkSource::File(scene.path.clone());
     let receipt =
         scene.sender(3).transfer.send(scene.b.addr(), &source, compressing()).await.unwrap();
-    assert!(receipt.resumed >= 16 << 20, "{}", receipt.resumed);
+    assert!(receipt.resumed >= CHECKPOINT as u64, "{}", receipt.resumed);
     assert!(receipt.sent_bytes < (receipt.bytes - receipt.resumed) / 2, "{}", receipt.sent_bytes);
     scene.arrived_whole(&receipt);
 }
 
 /// A rate limit stands for a slow link.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn automatic_level_compresses_for_a_slow_link() {
     let (a, b) = (Node::new(1), Node::new(2));
     let arrived = b.open_inbox();
@@ -294,5 +301,5 @@ async fn automatic_level_compresses_for_a_slow_link() {
         .await
         .unwrap();
     assert!(receipt.sent_bytes < 3 * BLOCK as u64, "{}", receipt.sent_bytes);
-    assert!(read(path(&arrived.recv_timeout(WAIT).unwrap())) == data);
+    assert!(read(path(&next_event(&arrived).await)) == data);
 }

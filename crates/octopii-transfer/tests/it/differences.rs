@@ -5,11 +5,12 @@ use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
+use octopii_testkit::simulated;
 use octopii_transfer::{ChunkSource, Digest, Existing, InboxPolicy, SendOptions};
 use octopii_transport::StreamKind;
 use octopii_vfs::{FileHandle, FileLayer, OpenMode, RealVfs, Vfs, VfsFile, VfsLayer};
 
-use crate::nodes::{BLOCK, Node, content, endpoint, quick, read};
+use crate::nodes::{BLOCK, Node, content, endpoint, quick, quick_or_soak, read, sha256};
 use crate::older_versions::{nodes, offer};
 use crate::raw::{
     ACCEPT, ACK, AGAIN, FAIL, REFUSE, Raw, accept_body, ack_body, done, message, repair,
@@ -32,16 +33,16 @@ async fn send((a, b): (Node, Node), new: &[u8], compress: Option<i32>) -> (usize
     (receipt.sent_bytes as usize, (stats.bytes_sent + stats.bytes_received) as usize)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn scattered_rows_cost_less_than_a_page_each() {
-    let old = content(20 * BLOCK);
+    let old = content(10 * BLOCK);
     let mut new = old.clone();
     new.chunks_mut(100_000).for_each(|rows| rows[777..877].fill(7));
     let (_, on_network) = send(nodes(&old), &new, None).await;
-    assert!(on_network < 210 * 2500, "{on_network}");
+    assert!(on_network < 105 * 2500, "{on_network}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn appended_log_costs_its_new_bytes_and_is_compressed() {
     let lines =
         |range: std::ops::Range<u32>| range.map(|n| format!("request {n} took {} ms\n", n % 977));
@@ -55,7 +56,7 @@ async fn appended_log_costs_its_new_bytes_and_is_compressed() {
 }
 
 /// The CRC-32C of such a record does not depend on its content.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn records_that_end_in_their_crc_are_told_apart() {
     let seal = |record: &mut [u8]| {
         let (content, crc) = record.split_at_mut(1020);
@@ -105,9 +106,10 @@ impl FileLayer for MisreadFile {
 
 /// Three pieces of the older version have the hash of other content. One is the first damage, one
 /// waits behind it, and one comes after the repairs.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn false_match_is_repaired_and_costs_one_piece() {
-    let (old, offsets) = (content(64 * BLOCK), vec![5000, BLOCK + 77, 60 * BLOCK]);
+    let old = content(quick_or_soak(28, 64) * BLOCK);
+    let offsets = vec![5000, BLOCK + 77, old.len() - 4 * BLOCK];
     let mut new = old[..old.len() - 1].to_vec();
     offsets.iter().for_each(|at| new[*at] ^= 1);
     let misread = Misread(Arc::new(Mutex::new(offsets)));
@@ -135,7 +137,7 @@ fn sign(ranges: &[u8]) -> Vec<u8> {
     message(SIGN, &[&9u64.to_le_bytes()[..], &[8, 0], ranges].concat())
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn messages_have_the_documented_bytes_and_patches_are_verified() {
     let old = content(2 * BLOCK);
     let new = [&old[5..25], b"new"].concat();
@@ -161,7 +163,7 @@ async fn messages_have_the_documented_bytes_and_patches_are_verified() {
     assert_eq!(read(&b.inbox().join("f")), new);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn hostile_requests_are_refused() {
     let old = content(2 * BLOCK);
     let cases = [
@@ -184,11 +186,11 @@ async fn hostile_requests_are_refused() {
 }
 
 /// Version 0.1.0 refuses an offer with an unknown flag.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn released_receiver_gets_an_offer_without_differences() {
     let (a, receiver, data) = (Node::new(1), endpoint(2), content(2 * BLOCK));
     let mut acceptor = receiver.acceptor(StreamKind::Transfer).unwrap();
-    let ack = ack_body(data.len() as u64, Digest::of(&data));
+    let ack = ack_body(data.len() as u64, sha256(&data));
     let receiving = async {
         let mut offers = Vec::new();
         for answer in [message(REFUSE, &[7, 0, 0, 0]), message(ACCEPT, &accept_body(0, b""))] {

@@ -7,13 +7,14 @@ use std::sync::mpsc::Receiver;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{
     ChunkSource, Destination, Existing, FailureCode, InboxPolicy, Progress, SendOptions,
     TransferError, TransferOptions,
 };
 use octopii_vfs::{RealVfs, Vfs};
 
-use crate::nodes::{BLOCK, Event, Node, content, eventually, names, quick};
+use crate::nodes::{BLOCK, Event, Node, content, names, quick};
 use crate::recording::{Op, RecordingVfs};
 
 fn nodes_with(vfs: &RecordingVfs) -> (Node, Node, Receiver<Event>) {
@@ -90,7 +91,7 @@ impl octopii_vfs::VfsLayer for SyncedDirs {
 
 /// A process has created the inbox, and was killed before it synced the name. A power cut would
 /// lose all files in it.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn name_of_an_existing_inbox_is_synced() {
     for content in ["new file", "existing file", "directory"] {
         let synced = Arc::new(SyncedDirs::default());
@@ -115,7 +116,7 @@ async fn name_of_an_existing_inbox_is_synced() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn failed_disk_operation_leaves_no_file() {
     let faults = [
         (Op::Write, 0, ErrorKind::StorageFull),
@@ -157,17 +158,17 @@ async fn failed_disk_operation_leaves_no_file() {
 /// the final sync succeeds.
 ///
 /// Long files are also synced during the transfer.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn an_early_sync_that_fails_fails_the_transfer() {
     let vfs = RecordingVfs::default();
     let (a, b, _events) = nodes_with(&vfs);
     vfs.fail(Op::SyncData, 0, 1, ErrorKind::Other);
-    let error = send(&a, &b, 40 * BLOCK).await.unwrap_err();
+    let error = send(&a, &b, 34 * BLOCK).await.unwrap_err();
     assert!(matches!(error, TransferError::PeerFailed { .. }), "{error}");
     assert_eq!(names(&b.inbox()), [""; 0]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn full_disk_refuses_the_offer() {
     let vfs = RecordingVfs::default();
     let options = TransferOptions { min_free_space: 1000, ..quick() };
@@ -182,7 +183,7 @@ async fn full_disk_refuses_the_offer() {
     send(&a, &b, 1000).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn files_of_a_crash_are_removed_at_the_next_start() {
     let node = Node::new(1);
     let left = format!(".octopii-{:032x}.part", 0xdead);
@@ -191,12 +192,12 @@ async fn files_of_a_crash_are_removed_at_the_next_start() {
         node.source(name, b"half");
     }
     node.transfer.receive("file", InboxPolicy::new(node.dir.path()));
-    eventually("the cleaning", || !names(node.dir.path()).contains(&left)).await;
+    eventually("the cleaning", async || !names(node.dir.path()).contains(&left)).await;
     assert_eq!(names(node.dir.path()), [theirs, "report.part"]);
 }
 
 /// A policy need not list its directories in advance.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn first_transfer_sweeps_the_directory() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.source(&format!(".octopii-{:032x}.part", 1), b"half");
@@ -210,33 +211,28 @@ async fn first_transfer_sweeps_the_directory() {
 }
 
 /// The stream window alone would allow 16 MiB, besides the blocks in the receiver's queues.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn sender_does_not_run_ahead_of_a_blocked_disk() {
     let vfs = RecordingVfs::default();
-    let (a, b, _events) = nodes_with(&vfs);
+    let a = Node::new(1);
+    let b = Node::with_hanging_disk(2, &vfs, quick());
+    b.open_inbox();
     vfs.hang(Op::Write);
     let sent = Arc::new(AtomicU64::new(0));
     let reported = Arc::clone(&sent);
     let progress =
         Arc::new(move |progress: Progress| reported.store(progress.sent, Ordering::Relaxed));
     let options = SendOptions { progress: Some(progress), ..SendOptions::new("file") };
-    let source = ChunkSource::Memory(content(64 * BLOCK).into());
+    let source = ChunkSource::Memory(content(20 * BLOCK).into());
     let sending = a.transfer.send(b.addr(), &source, options);
     let watching = async {
-        eventually("a write", || vfs.hangs()).await;
-        let mut before = 0;
-        // The sender has stopped when a second passes without new content.
-        loop {
-            tokio::time::sleep(Duration::from_secs(1)).await;
-            let now = sent.load(Ordering::Relaxed);
-            if now == std::mem::replace(&mut before, now) {
-                break;
-            }
-        }
+        eventually("a write", async || vfs.hangs()).await;
+        // The link could carry the whole chunk several times in this time.
+        tokio::time::sleep(Duration::from_secs(1)).await;
         vfs.release();
-        before
+        sent.load(Ordering::Relaxed)
     };
     let (receipt, sent) = tokio::join!(sending, watching);
     receipt.unwrap();
-    assert!(sent <= 16 * BLOCK as u64, "{sent} bytes were sent");
+    assert!((8 * BLOCK as u64..=16 * BLOCK as u64).contains(&sent), "{sent} bytes were sent");
 }

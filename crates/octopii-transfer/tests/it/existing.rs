@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 
+use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{
     AckLevel, ChunkSource, Destination, Digest, Existing, FailureCode, InboxPolicy, Receipt,
     SendOptions, TransferError,
@@ -14,7 +15,7 @@ use octopii_transfer::{
 use octopii_transport::StreamKind;
 use octopii_vfs::{Metadata, RealVfs, Vfs, VfsLayer};
 
-use crate::nodes::{BLOCK, Node, content, endpoint, eventually, names, quick};
+use crate::nodes::{BLOCK, Node, backdate, content, endpoint, names, quick, sha256};
 use crate::raw::{
     ACCEPT, ACK, FAIL, REFUSE, Raw, accept_body, ack_body, data, done, message, opening,
 };
@@ -52,7 +53,7 @@ fn code(result: Result<Receipt, TransferError>) -> FailureCode {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn policy_decides_about_existing_files() {
     for existing in ALL {
         let (a, b) = nodes(existing, b"old");
@@ -82,22 +83,16 @@ async fn policy_decides_about_existing_files() {
 }
 
 /// Neither the policy nor the time of the existing file matters.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn existing_content_is_neither_sent_nor_copied() {
     for existing in ALL {
-        for len in [0, 10, 3 * BLOCK + 5] {
+        for len in [0, 10, BLOCK + 5] {
             let whole = content(len);
             let (a, b) = nodes(existing, &whole);
-            let yesterday = SystemTime::now() - Duration::from_secs(86_400);
-            File::options()
-                .write(true)
-                .open(b.inbox().join("f.txt"))
-                .unwrap()
-                .set_modified(yesterday)
-                .unwrap();
+            backdate(&b.inbox().join("f.txt"));
             let receipt = send(&a, &b, &whole).await.unwrap();
             assert_eq!((receipt.sent_bytes, receipt.bytes), (0, len as u64), "{existing} {len}");
-            assert_eq!((receipt.level, receipt.digest), (AckLevel::Durable, Digest::of(&whole)));
+            assert_eq!((receipt.level, receipt.digest), (AckLevel::Durable, sha256(&whole)));
             assert_eq!(receipt.name.as_deref(), path("f.txt"));
             assert_eq!(names(&b.inbox()), ["f.txt"], "{existing} {len}");
         }
@@ -105,7 +100,7 @@ async fn existing_content_is_neither_sent_nor_copied() {
 }
 
 /// A user has removed the first copies.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn newest_of_many_copies_is_not_stored_again() {
     let (a, b) = nodes(Existing::KeepBoth, b"first");
     (5..=300).for_each(|n| put(&b.inbox(), &format!("f ({n}).txt"), n.to_string().as_bytes()));
@@ -117,7 +112,7 @@ async fn newest_of_many_copies_is_not_stored_again() {
     assert_eq!(names(&b.inbox()).len(), 298);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn further_copy_costs_the_same_at_any_count() {
     #[derive(Debug, Default)]
     struct Counting(AtomicUsize);
@@ -150,7 +145,7 @@ async fn further_copy_costs_the_same_at_any_count() {
 }
 
 /// Two files can have the same sample. The digests of the whole files decide.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn different_content_with_equal_sample_is_sent() {
     let new = content(4 * BLOCK);
     let mut old = new.clone();
@@ -179,7 +174,7 @@ fn offer_with_sample(id: u128, content: &[u8]) -> Vec<u8> {
 }
 
 /// The receiver compares the file with the offer, and the sender confirms the digest later.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn existing_file_that_changes_is_not_acknowledged() {
     let (a, b) = nodes(Existing::KeepBoth, b"");
     let path = b.inbox().join("f");
@@ -195,6 +190,7 @@ async fn existing_file_that_changes_is_not_acknowledged() {
     ];
     for (id, (what, change)) in (0..).zip(changes) {
         fs::write(&path, b"same").unwrap();
+        backdate(&path);
         let mut raw = Raw::open(&a.endpoint, b.addr()).await;
         raw.write(&offer_with_sample(id, b"same")).await;
         let accept = [&[4][..], &4u64.to_le_bytes(), &digest.0].concat();
@@ -211,7 +207,7 @@ async fn existing_file_that_changes_is_not_acknowledged() {
 }
 
 /// The name was free when the receiver accepted the offer.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn file_created_during_the_transfer_stays() {
     for (existing, code) in [(Existing::Skip, 18), (Existing::Refuse, 17)] {
         let (a, b) = nodes(existing, b"");
@@ -226,7 +222,7 @@ async fn file_created_during_the_transfer_stays() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn old_file_stays_until_the_new_one_is_durable() {
     let vfs = RecordingVfs::default();
     let (a, b) = (Node::new(1), Node::with(2, vfs.shared(), quick()));
@@ -244,7 +240,7 @@ async fn old_file_stays_until_the_new_one_is_durable() {
 }
 
 /// Set-id and sticky bits are not sent.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn files_keep_their_mode_and_time() {
     let (a, b) = nodes(Existing::KeepBoth, b"");
     let path = a.source("source", b"x");
@@ -257,7 +253,7 @@ async fn files_keep_their_mode_and_time() {
 }
 
 /// A receiver with the first version of the format refuses other versions.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn older_receiver_gets_an_offer_of_its_version() {
     let (a, older) = (Node::new(1), endpoint(2));
     let mut acceptor = older.acceptor(StreamKind::Transfer).unwrap();
@@ -282,7 +278,7 @@ async fn older_receiver_gets_an_offer_of_its_version() {
 
 /// Linux reports a failed writeback once. A second sync succeeds, although the content is only in
 /// memory.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn existing_file_with_a_failed_sync_is_received_again() {
     let vfs = RecordingVfs::default();
     let (a, b) = (Node::new(1), Node::with(2, vfs.shared(), quick()));
@@ -293,7 +289,7 @@ async fn existing_file_with_a_failed_sync_is_received_again() {
     assert_eq!(send(&a, &b, b"same").await.unwrap().sent_bytes, 4);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn equal_content_gets_the_new_mode_only_if_it_is_replaced() {
     for existing in ALL {
         let (a, b) = nodes(existing, b"same");
@@ -328,7 +324,7 @@ async fn links_sockets_and_directories_are_not_replaced() {
             let creating = async {
                 if is_late {
                     vfs.hang_once(Op::SyncData);
-                    eventually("the sync", || vfs.hangs()).await;
+                    eventually("the sync", async || vfs.hangs()).await;
                 }
                 create(&path);
                 vfs.release();

@@ -1,11 +1,11 @@
 //! Destinations on file systems that lack features. `just file-systems` uses real ones.
 
 use std::io::{self, ErrorKind};
-use std::num::NonZeroU64;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{
     ChunkSource, Existing, FailureCode, InboxPolicy, SendOptions, TransferError, TransferOptions,
 };
@@ -13,7 +13,7 @@ use octopii_vfs::{
     FileHandle, FileLayer, LockGuard, OpenMode, RealVfs, Timestamp, Vfs, VfsFile, VfsLayer,
 };
 
-use crate::nodes::{BLOCK, Node, content, eventually, names, quick, read, send_and_cut};
+use crate::nodes::{BLOCK, CHECKPOINT, Node, content, names, quick, read, send_and_cut, slowly};
 use crate::recording::{Op, RecordingVfs};
 
 /// A share with mandatory locks. It has no size, no modes, no reservations and no sync of
@@ -65,7 +65,7 @@ impl FileLayer for SharedFile {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn share_with_mandatory_locks_resumes_and_replaces() {
     let b = Node::with(2, Arc::new(Share), TransferOptions::default());
     b.transfer.receive("file", InboxPolicy::new(b.inbox()).existing(Existing::Replace));
@@ -77,12 +77,11 @@ async fn share_with_mandatory_locks_resumes_and_replaces() {
             TransferOptions { state_dir: state_dir.clone(), ..quick() },
         )
     };
-    let path = b.source("f", &content(32 * BLOCK));
-    let slow =
-        SendOptions { rate_limit: NonZeroU64::new(24 * BLOCK as u64), ..SendOptions::new("file") };
-    send_and_cut(&sender(1), &path, &b, 6 * BLOCK, slow).await;
+    let path = b.source("f", &content(6 * BLOCK));
+
+    send_and_cut(&sender(1), &path, &b, CHECKPOINT, slowly()).await;
     let journal = || names(&b.inbox()).into_iter().find(|name| name.ends_with(".journal"));
-    eventually("a record", || {
+    eventually("a record", async || {
         journal().is_some_and(|name| read(&b.inbox().join(name)).len() > 100)
     })
     .await;
@@ -90,7 +89,7 @@ async fn share_with_mandatory_locks_resumes_and_replaces() {
     assert!(
         a.transfer.send(b.addr(), &source, SendOptions::new("file")).await.unwrap().resumed > 0
     );
-    assert!(read(&b.inbox().join("f")) == content(32 * BLOCK));
+    assert!(read(&b.inbox().join("f")) == content(6 * BLOCK));
     b.source("f", b"short");
     a.transfer.send(b.addr(), &source, SendOptions::new("file")).await.unwrap();
     assert_eq!(
@@ -100,7 +99,7 @@ async fn share_with_mandatory_locks_resumes_and_replaces() {
 }
 
 /// Another program takes the space after the receiver has accepted the offer.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn file_without_a_reservation_leaves_the_free_space() {
     #[derive(Debug)]
     struct Filling(AtomicU64);
@@ -124,7 +123,7 @@ async fn file_without_a_reservation_leaves_the_free_space() {
     assert!(matches!(error, TransferError::StorageFull(_)), "{error}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn errors_of_the_disk_name_cause_and_remedy() {
     let vfs = RecordingVfs::default();
     let options = TransferOptions { min_free_space: 1000, ..quick() };

@@ -7,13 +7,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
+use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{
     ChunkSource, Distribution, FailureReason, SendOptions, SharedDir, Topology, TransferError,
     TreeLimits, TreeOptions, TreeRequest,
 };
 use octopii_vfs::{DirHandle, FileHandle, FileLayer, OpenMode, RealVfs, Vfs, VfsFile, VfsLayer};
 
-use crate::nodes::{BLOCK, Node, content, eventually, names, quick, read};
+use crate::nodes::{BLOCK, Node, backdate, content, names, quick, read, slowly};
 use crate::recording::{Op, RecordingVfs};
 use crate::tree::{chmod, failures, put, read_tree, read_tree_entry};
 
@@ -29,7 +30,7 @@ fn rewrite(path: &Path) {
         .for_each(|at| file.write_all_at(b"new", at).unwrap());
 }
 
-const SIZE: usize = 9 * BLOCK + 5;
+const SIZE: usize = 5 * BLOCK + 5;
 
 type Change = Box<dyn FnOnce() + Send>;
 
@@ -93,7 +94,7 @@ fn sender(change: impl FnOnce(&Path) + Send + 'static) -> (Node, PathBuf) {
     (node, path)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn growing_file_arrives_up_to_its_length_at_the_start() {
     let rotate = |path: &Path| {
         append(path);
@@ -128,10 +129,10 @@ async fn assert_is_not_stored(a: &Node, path: PathBuf) {
         .await
         .unwrap_err();
     assert!(matches!(error, TransferError::SourceChanged(_)), "{error}");
-    eventually("removal of the partial file", || names(&b.inbox()).is_empty()).await;
+    eventually("removal of the partial file", async || names(&b.inbox()).is_empty()).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn file_that_grows_and_is_rewritten_is_not_stored() {
     let (a, path) = sender(|path| {
         rewrite(path);
@@ -144,7 +145,7 @@ async fn file_that_grows_and_is_rewritten_is_not_stored() {
 
 /// FAT stores every second second. The time lies in the future, so that it stays recent on a slow
 /// machine.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn rewrite_within_a_coarse_time_is_detected() {
     let time = SystemTime::UNIX_EPOCH
         + Duration::from_secs(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() + 600);
@@ -167,8 +168,7 @@ fn tree_sender(change: fn(&Path)) -> Node {
     let tree = node.tree();
     for (name, len) in LOGS {
         put(&tree, name, &content(len));
-        let yesterday = SystemTime::now() - Duration::from_secs(86_400);
-        File::open(tree.join(name)).unwrap().set_modified(yesterday).unwrap();
+        backdate(&tree.join(name));
     }
     // The first call opens the directory. The second one is for its mark. The third one ends the
     // walk.
@@ -181,7 +181,7 @@ fn tree_sender(change: fn(&Path)) -> Node {
 const LOGS: [(&str, usize); 3] = [("large", 2 * BLOCK + 5), ("limit", BLOCK), ("small", 100)];
 
 /// The beginning of a rewritten file would be a damaged one.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn idle_files_of_a_directory_that_become_longer_arrive_whole() {
     let rewrite = |path: &Path| fs::write(path, content(read(path).len() + 20)).unwrap();
     for (change, checksum) in [(append as fn(&Path), false), (append, true), (rewrite, false)] {
@@ -199,26 +199,25 @@ async fn idle_files_of_a_directory_that_become_longer_arrive_whole() {
     }
 }
 
-/// The disk of the receiver holds up the transfer while the file changes.
-#[tokio::test(flavor = "multi_thread")]
+/// A rate limit holds up the transfer while the file changes.
+#[simulated]
 async fn large_file_of_a_directory_that_begins_to_grow_is_sent_once() {
-    let listed = content(32 * BLOCK);
+    let listed = content(12 * BLOCK);
     for is_rewritten in [false, true] {
         let disk = RecordingVfs::default();
         let (a, b) = (Node::new(1), Node::with(2, disk.shared(), quick()));
         let (_trees, path) = (b.open_trees(|inbox| inbox), a.tree().join("log"));
         put(&a.tree(), "log", &listed);
-        disk.hang(Op::Write);
+
         let changing = async {
-            eventually("a write", || disk.hangs()).await;
+            eventually("a write", async || disk.record().contains(&Op::Write)).await;
             if is_rewritten {
                 rewrite(&path);
             }
             append(&path);
-            disk.release();
         };
         // Without a journal, the first write is content that the sender has read.
-        let options = SendOptions { resume: false, ..SendOptions::new("tree") };
+        let options = SendOptions { resume: false, purpose: "tree".into(), ..slowly() };
         let (report, ()) = tokio::join!(
             a.transfer.send_tree(b.addr(), a.tree(), TreeOptions::from(options)),
             changing
@@ -245,7 +244,7 @@ fn save(path: &Path, content: &[u8]) {
     fs::rename(new, path).unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn saved_files_of_a_directory_arrive() {
     let changes: [fn(&Path); 5] = [
         |path| fs::write(path, "short").unwrap(),
@@ -285,7 +284,7 @@ async fn saved_files_of_a_directory_arrive() {
 }
 
 /// With the listed length and the listed time, the copy of the edit would stay for ever.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn listed_version_that_returns_replaces_the_saved_one() {
     fn backup(path: &Path) -> PathBuf {
         path.parent().unwrap().with_file_name(path.file_name().unwrap())
@@ -305,7 +304,7 @@ async fn listed_version_that_returns_replaces_the_saved_one() {
 }
 
 /// The other name still has the listed version, so a link would give it content that it never had.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn hard_link_does_not_follow_a_replaced_first_name() {
     let (a, b) = (tree_sender(|path| save(path, &[7; 200])), Node::new(2));
     let _trees = b.open_trees(|inbox| inbox.delete(true));
@@ -316,7 +315,7 @@ async fn hard_link_does_not_follow_a_replaced_first_name() {
 }
 
 /// Each version is gone before a verdict could return.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn files_that_are_saved_all_the_time_reach_several_peers() {
     let a = Node::new(1);
     let (tree, peers) = (a.tree(), [Node::new(2), Node::new(3)]);
@@ -343,7 +342,7 @@ async fn files_that_are_saved_all_the_time_reach_several_peers() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn growth_counts_for_the_limit_of_the_receiver() {
     let (a, b) = (tree_sender(append), Node::new(2));
     let bytes = LOGS.iter().map(|(_, len)| *len as u64).sum();
@@ -357,7 +356,7 @@ async fn growth_counts_for_the_limit_of_the_receiver() {
 }
 
 /// The peers share a chunk of packs, which lacks one of their files.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn file_that_grows_among_shared_ones_reaches_every_peer() {
     let vfs = Interfering::default();
     let (a, peers) = (Node::with(1, Arc::new(vfs.clone()), quick()), [Node::new(2), Node::new(3)]);

@@ -1,26 +1,27 @@
 //! Files with holes. Holes are neither sent nor stored.
 
 use std::net::SocketAddr;
-use std::num::NonZeroU64;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Duration;
 
+use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{
-    ChunkSource, Destination, Digest, Distribution, FailureCode, Location, Receipt, SendOptions,
-    Topology, TransferError,
+    ChunkSource, Destination, Distribution, FailureCode, Location, Receipt, SendOptions, Topology,
+    TransferError,
 };
 use octopii_vfs::{OpenMode, RealVfs, Vfs};
 
 use crate::compressed::text;
-use crate::nodes::{BLOCK, Node, content, eventually, names, quick, read};
+use crate::nodes::{
+    BLOCK, CHECKPOINT, Node, backdate, content, names, next_event, quick, quick_or_soak, read,
+    sha256, slowly,
+};
 use crate::recording::{Op, RecordingVfs};
 use crate::resume::Scene;
 
 pub(crate) const PAGE: usize = 4096;
-const WAIT: Duration = Duration::from_secs(15);
 /// Disk space that a file system can need to describe the positions of the content.
 pub(crate) const SLACK: u64 = 64 << 10;
 
@@ -60,16 +61,16 @@ pub(crate) fn taken(path: &Path) -> u64 {
     std::fs::metadata(path).unwrap().blocks() * 512
 }
 
-/// Returns the number of bytes in pages with content.
-pub(crate) fn in_pages(content: &[u8]) -> u64 {
-    content
-        .chunks(PAGE)
-        .filter(|page| page.iter().any(|byte| *byte != 0))
-        .map(|page| page.len() as u64)
-        .sum()
+pub(crate) fn is_zero(page: &[u8]) -> bool {
+    page == &[0; PAGE][..page.len()]
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// Returns the number of bytes in pages with content.
+pub(crate) fn in_pages(content: &[u8]) -> u64 {
+    content.chunks(PAGE).filter(|page| !is_zero(page)).map(|page| page.len() as u64).sum()
+}
+
+#[simulated]
 async fn holes_are_neither_sent_nor_stored() {
     let a = Node::new(1).on_disk();
     let b = Node::new(2).on_disk();
@@ -103,7 +104,7 @@ async fn holes_are_neither_sent_nor_stored() {
         let source = sparse(&a, name, len, &stretches);
         let whole = read(&source);
         let receipt = send(&a, &b, &source).await.unwrap();
-        assert_eq!((receipt.bytes, receipt.digest), (len as u64, Digest::of(&whole)), "{name}");
+        assert_eq!((receipt.bytes, receipt.digest), (len as u64, sha256(&whole)), "{name}");
         assert_eq!(receipt.sent_bytes, in_pages(&whole), "{name}");
         let stored = b.inbox().join(name);
         assert!(read(&stored) == whole, "{name}");
@@ -117,15 +118,15 @@ async fn holes_are_neither_sent_nor_stored() {
 }
 
 /// The callback for progress must not run for every piece.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn progress_is_reported_per_block() {
     let a = Node::new(1).on_disk();
     let b = Node::new(2).on_disk();
     let _arrived = b.open_inbox();
     let page = content(PAGE);
     let stretches: Stretches<'_> =
-        (0..8 * BLOCK).step_by(2 * PAGE).map(|at| (at, &page[..])).collect();
-    let source = sparse(&a, "f", 8 * BLOCK, &stretches);
+        (0..4 * BLOCK).step_by(2 * PAGE).map(|at| (at, &page[..])).collect();
+    let source = sparse(&a, "f", 4 * BLOCK, &stretches);
     let calls = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&calls);
     let progress = Arc::new(move |_: octopii_transfer::Progress| {
@@ -133,13 +134,13 @@ async fn progress_is_reported_per_block() {
     });
     let options = SendOptions { progress: Some(progress), ..SendOptions::new("file") };
     let receipt = a.transfer.send(b.addr(), &ChunkSource::File(source), options).await.unwrap();
-    assert_eq!(receipt.sent_bytes, 4 * BLOCK as u64);
+    assert_eq!(receipt.sent_bytes, 2 * BLOCK as u64);
     let calls = calls.load(Ordering::Relaxed);
     assert!(calls < stretches.len() / 4, "{calls} calls for {} pieces", stretches.len());
 }
 
 /// Written zeroes take disk space at the source, so they also take it at the receiver.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn written_zeroes_are_stored_but_not_sent() {
     let a = Node::new(1).on_disk();
     let b = Node::new(2).on_disk();
@@ -148,14 +149,14 @@ async fn written_zeroes_are_stored_but_not_sent() {
     let options = |name: &str| SendOptions { name: Some(name.into()), ..SendOptions::new("file") };
     let file = ChunkSource::File(a.source("source", &whole));
     let receipt = a.transfer.send(b.addr(), &file, options("file")).await.unwrap();
-    assert_eq!((receipt.digest, receipt.sent_bytes), (Digest::of(&whole), in_pages(&whole)));
+    assert_eq!((receipt.digest, receipt.sent_bytes), (sha256(&whole), in_pages(&whole)));
     let memory = ChunkSource::Memory(whole.clone().into());
     let receipt = a.transfer.send(b.addr(), &memory, options("memory")).await.unwrap();
-    assert_eq!((receipt.digest, receipt.sent_bytes), (Digest::of(&whole), in_pages(&whole)));
+    assert_eq!((receipt.digest, receipt.sent_bytes), (sha256(&whole), in_pages(&whole)));
     let stream =
         a.transfer.send_stream(b.addr(), std::io::Cursor::new(whole.clone()), options("stream"));
     let receipt = stream.await.unwrap();
-    assert_eq!(receipt.digest, Digest::of(&whole));
+    assert_eq!(receipt.digest, sha256(&whole));
     assert!(receipt.sent_bytes < 2 * BLOCK as u64, "{}", receipt.sent_bytes);
     for name in ["file", "memory", "stream"] {
         assert!(read(&b.inbox().join(name)) == whole, "{name}");
@@ -163,7 +164,7 @@ async fn written_zeroes_are_stored_but_not_sent() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn holes_are_zeroes_in_memory() {
     let a = Node::new(1).on_disk();
     let b = Node::new(2).on_disk();
@@ -172,7 +173,7 @@ async fn holes_are_zeroes_in_memory() {
         sparse(&a, "f", 5 * BLOCK + 1, &[(BLOCK + 1, b"here"), (3 * BLOCK, &content(BLOCK))]);
     let receipt = send(&a, &b, &source).await.unwrap();
     assert_eq!(receipt.sent_bytes, (PAGE + BLOCK) as u64);
-    let chunk = events.recv_timeout(WAIT).unwrap().received();
+    let chunk = next_event(&events).await.received();
     assert!(matches!(chunk.location, Location::Memory(bytes) if bytes == read(&source)));
     // Holes take memory, and count towards the limit.
     let large = sparse(&a, "large", 65 << 20, &[]);
@@ -184,29 +185,32 @@ async fn holes_are_zeroes_in_memory() {
 }
 
 /// The transfer and the disk space are much smaller than the length of the file.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn large_sparse_file_is_a_small_transfer() {
-    const LEN: usize = 1 << 30;
+    // The receiver syncs a file with holes once in this many bytes.
+    const SYNC_STEP: usize = 256 * BLOCK;
+    let steps = quick_or_soak(1, 4);
+    let len = steps * SYNC_STEP + 4 * BLOCK;
     let (disk, other) = (RecordingVfs::default(), RecordingVfs::default());
     let (a, b) = (Node::with(1, disk.shared(), quick()), Node::with(2, other.shared(), quick()));
     let _arrived = b.open_inbox();
     let some = content(BLOCK + 9);
-    let source = sparse(&a, "f", LEN, &[(LEN / 3, &some), (LEN - 100, &some[..100])]);
+    let source = sparse(&a, "f", len, &[(len / 3, &some), (len - 100, &some[..100])]);
     // If the sender reads the hole, it gets another byte, and `lies` counts that.
-    disk.rot(LEN as u64 / 2, 0, usize::MAX);
+    disk.rot(len as u64 / 2, 0, usize::MAX);
     let receipt = send(&a, &b, &source).await.unwrap();
-    assert_eq!((receipt.bytes, disk.lies()), (LEN as u64, 0), "the sender has read a hole");
+    assert_eq!((receipt.bytes, disk.lies()), (len as u64, 0), "the sender has read a hole");
     let bytes_sent = a.endpoint.connect(b.addr()).await.unwrap().stats().bytes_sent;
     assert!(bytes_sent < 2 * BLOCK as u64, "{bytes_sent} bytes of packets");
     let stored = b.inbox().join("f");
-    assert_eq!(std::fs::metadata(&stored).unwrap().len(), LEN as u64);
+    assert_eq!(std::fs::metadata(&stored).unwrap().len(), len as u64);
     assert!(taken(&stored) < 2 * BLOCK as u64, "{}", taken(&stored));
     // A killed receiver must lose only the latest content. But a long hole must not cause a
     // sync every few milliseconds.
     let syncs = other.record().iter().filter(|op| **op == Op::SyncData).count();
-    assert!((4..40).contains(&syncs), "{syncs}");
+    assert!((steps + 1..10 * steps).contains(&syncs), "{syncs}");
     let file = RealVfs.open(&stored, OpenMode::Read).unwrap();
-    for (at, expected) in [(LEN / 3, &some[..]), (LEN - 100, &some[..100])] {
+    for (at, expected) in [(len / 3, &some[..]), (len - 100, &some[..100])] {
         let mut found = vec![0; expected.len()];
         file.read_exact_at(&mut found, at as u64).unwrap();
         assert!(found == expected);
@@ -214,26 +218,27 @@ async fn large_sparse_file_is_a_small_transfer() {
 }
 
 /// The content then differs from the hashed content.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn filled_hole_changes_the_source() {
     let a = Node::new(1).on_disk();
     let b = Node::new(2).on_disk();
     let _arrived = b.open_inbox();
-    let source = sparse(&a, "f", 64 * BLOCK, &[(0, &content(20 * BLOCK))]);
+    let source = sparse(&a, "f", 12 * BLOCK, &[(0, &content(4 * BLOCK))]);
+    backdate(&source);
     let (filled, path) = (AtomicBool::new(false), source.clone());
     let progress = Arc::new(move |_: octopii_transfer::Progress| {
         if !filled.swap(true, Ordering::Relaxed) {
             RealVfs
                 .open(&path, OpenMode::ReadWrite)
                 .unwrap()
-                .write_all_at(b"x", 50 * BLOCK as u64)
+                .write_all_at(b"x", 11 * BLOCK as u64)
                 .unwrap();
         }
     });
     let options = SendOptions { progress: Some(progress), ..SendOptions::new("file") };
     let error = a.transfer.send(b.addr(), &ChunkSource::File(source), options).await.unwrap_err();
     assert!(matches!(error, TransferError::SourceChanged(_)), "{error}");
-    eventually("removal of the partial file", || names(&b.inbox()).is_empty()).await;
+    eventually("removal of the partial file", async || names(&b.inbox()).is_empty()).await;
 }
 
 /// Returns content in which every second block is a hole. The other blocks begin and
@@ -256,7 +261,7 @@ fn striped(blocks: usize) -> Vec<u8> {
 fn scene(data: &[u8]) -> Scene {
     let scene = Scene::at(Node::new(2).on_disk(), data.to_vec());
     let file = RealVfs.open(&scene.path, OpenMode::ReadWrite).unwrap();
-    let pages = data.chunks(PAGE).map(|page| page.iter().all(|byte| *byte == 0));
+    let pages = data.chunks(PAGE).map(is_zero);
     let pages: Vec<_> = pages.enumerate().collect();
     for run in pages.chunk_by(|a, b| a.1 == b.1).filter(|run| run[0].1) {
         file.punch_hole((run[0].0 * PAGE) as u64, (run.len() * PAGE) as u64).unwrap();
@@ -266,30 +271,23 @@ fn scene(data: &[u8]) -> Scene {
 
 /// Old content of the partial file must not show through a hole, neither in the resumed part nor
 /// behind it.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn interrupted_sparse_file_resumes() {
     for stale in [false, true] {
-        let whole = striped(96);
+        let whole = striped(12);
         let scene = scene(&whole);
-        let rate_limit = NonZeroU64::new(24 * BLOCK as u64);
-        scene
-            .cut_with(
-                &scene.sender(1),
-                48 * BLOCK,
-                SendOptions { rate_limit, ..SendOptions::new("file") },
-            )
-            .await;
+        scene.cut_with(&scene.sender(1), 2 * CHECKPOINT, slowly()).await;
         let part = scene.left(".part");
         assert!(taken(&part) < RealVfs.open(&part, OpenMode::Read).unwrap().len().unwrap() * 3 / 4);
         if stale {
             let file = RealVfs.open(&part, OpenMode::ReadWrite).unwrap();
             // In a hole, at the edge of one, and around the end of the synced content.
-            for (at, blocks) in [(2 * BLOCK + 5, 1), (5 * BLOCK - 3, 1), (30 * BLOCK + 7, 60)] {
+            for (at, blocks) in [(2 * BLOCK + 5, 1), (5 * BLOCK - 3, 1), (7 * BLOCK + 7, 4)] {
                 file.write_all_at(&vec![0xee; blocks * BLOCK], at as u64).unwrap();
             }
         }
         let receipt = send(&scene.sender(3), &scene.b, &scene.path).await.unwrap();
-        assert!(receipt.resumed >= 32 << 20, "{}", receipt.resumed);
+        assert!(receipt.resumed >= 2 * CHECKPOINT as u64, "{}", receipt.resumed);
         scene.arrived_whole(&receipt);
         let (stored, source) = (taken(&scene.b.inbox().join("source")), taken(&scene.path));
         assert!(stored <= source + SLACK, "{stored} for {source}, stale: {stale}");
@@ -297,13 +295,13 @@ async fn interrupted_sparse_file_resumes() {
 }
 
 /// Relays omit holes, as the sender does.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn relays_omit_holes() {
     let a = Node::new(1).on_disk();
     let peers: Vec<_> = (2..5).map(Node::new).map(Node::on_disk).collect();
     let _inboxes: Vec<_> = peers.iter().map(Node::open_inbox).collect();
-    let some = content(2 * BLOCK);
-    let source = sparse(&a, "f", 64 * BLOCK, &[(3 * BLOCK + 7, &some), (40 * BLOCK, &some)]);
+    let some = content(BLOCK / 4);
+    let source = sparse(&a, "f", 8 * BLOCK, &[(3 * BLOCK + 7, &some), (5 * BLOCK, &some)]);
     let chunk = ChunkSource::File(source.clone());
     let addrs: Vec<_> = peers.iter().map(Node::addr).collect();
     let chain = Distribution { topology: Topology::Chain, ..SendOptions::new("file").into() };
@@ -321,11 +319,11 @@ async fn relays_omit_holes() {
             sum += node.endpoint.connect(addr).await.unwrap().stats().bytes_sent;
         }
     }
-    assert!(sum < 40 * BLOCK as u64, "{sum} bytes for 4 MiB to 3 peers");
+    assert!(sum < 5 * BLOCK as u64, "{sum} bytes for 512 KiB to 3 peers");
 }
 
 /// A block is compressed only if the frame is smaller than the block without its pages of zeroes.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn sparse_blocks_are_compressed_if_smaller() {
     let a = Node::new(1).on_disk();
     let b = Node::new(2).on_disk();
@@ -337,7 +335,7 @@ async fn sparse_blocks_are_compressed_if_smaller() {
     let options = SendOptions { compress: Some(3), ..SendOptions::new("file") };
     let receipt =
         a.transfer.send(b.addr(), &ChunkSource::File(source.clone()), options).await.unwrap();
-    assert_eq!(receipt.digest, Digest::of(&whole));
+    assert_eq!(receipt.digest, sha256(&whole));
     let least = noise.len() as u64;
     assert!(
         (least..least + BLOCK as u64 / 2).contains(&receipt.sent_bytes),
@@ -354,15 +352,15 @@ async fn sparse_blocks_are_compressed_if_smaller() {
 }
 
 /// A large file of a directory is sent as a chunk.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn directories_keep_the_holes_of_large_files() {
     let a = Node::new(1).on_disk();
     let b = Node::new(2).on_disk();
     let trees = b.open_trees(|inbox| inbox);
-    sparse(&a, "large", 40 * BLOCK, &[(20 * BLOCK + 1, b"here")]);
+    sparse(&a, "large", 4 * BLOCK, &[(2 * BLOCK + 1, b"here")]);
     std::fs::rename(a.dir.path().join("large"), a.tree().join("large")).unwrap();
     a.send_tree(&b).await.unwrap();
-    trees.recv_timeout(WAIT).unwrap();
+    next_event(&trees).await;
     let stored = b.inbox().join("tree/large");
     assert!(read(&stored) == read(&a.tree().join("large")));
     assert!(taken(&stored) < SLACK, "{}", taken(&stored));

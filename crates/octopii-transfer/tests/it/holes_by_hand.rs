@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use octopii_testkit::simulated;
 use octopii_transfer::{Digest, FailureCode, TransferError, TransferOptions};
 use octopii_transport::StreamKind;
 use sha2::{Digest as _, Sha256};
 
-use crate::holes::{PAGE, SLACK, in_pages, send, send_to, sparse, taken};
-use crate::nodes::{BLOCK, Node, content, endpoint, names, quick, read};
+use crate::holes::{PAGE, SLACK, in_pages, is_zero, send, send_to, sparse, taken};
+use crate::nodes::{BLOCK, Node, content, endpoint, names, quick, read, sha256};
 use crate::raw::{
     ACCEPT, ACK, AGAIN, FAIL, REFUSE, Raw, accept_body, data, done, message, opening, read_offer,
     repair,
@@ -36,16 +37,16 @@ fn block(before: &[u8], content: &[u8]) -> Vec<u8> {
     let mut map = vec![0; content.len().div_ceil(PAGE).div_ceil(8)];
     let mut rest = Vec::new();
     for (n, page) in content.chunks(PAGE).enumerate() {
-        if page.iter().any(|byte| *byte != 0) {
+        if !is_zero(page) {
             map[n / 8] |= 1 << (n % 8);
             rest.extend_from_slice(page);
         }
     }
-    let prefix = Digest::of(&[before, content].concat());
+    let prefix = sha256(&[before, content].concat());
     message(SPARSE, &block_body(before.len(), content.len(), &map, &rest, prefix))
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn sparse_blocks_follow_the_documented_format() {
     let a = Node::new(1);
     let b = Node::new(2).on_disk();
@@ -55,6 +56,15 @@ async fn sparse_blocks_follow_the_documented_format() {
     whole[2 * BLOCK..2 * BLOCK + PAGE].fill(0);
     whole[4 * BLOCK - PAGE..6 * BLOCK + 3 * PAGE].fill(0);
     whole[8 * BLOCK..8 * BLOCK + PAGE].fill(0);
+    let mut messages = Vec::new();
+    for (n, next) in whole.chunks(BLOCK).enumerate() {
+        let before = &whole[..n * BLOCK];
+        // A block with pages of zeroes can also be sent as data.
+        let is_sparse = n % 4 != 1 && n != 7;
+        messages.extend(if is_sparse { block(before, next) } else { data(before, next) });
+    }
+    messages.extend(done(whole.len() as u64, sha256(&whole)));
+
     // With holes in the source, without holes, and with an unknown size.
     for (id, opening) in [
         (1, sparse_opening(1, whole.len(), BLOCK, 0)),
@@ -64,13 +74,7 @@ async fn sparse_blocks_follow_the_documented_format() {
         let mut raw = Raw::open(&a.endpoint, b.addr()).await;
         raw.write(&opening).await;
         raw.expect_accept().await;
-        for (n, next) in whole.chunks(BLOCK).enumerate() {
-            let before = &whole[..n * BLOCK];
-            // A block with pages of zeroes can also be sent as data.
-            let is_sparse = n % 4 != 1 && n != 7;
-            raw.write(&if is_sparse { block(before, next) } else { data(before, next) }).await;
-        }
-        raw.write(&done(whole.len() as u64, Digest::of(&whole))).await;
+        raw.write(&messages).await;
         assert_eq!(raw.read().await.0, ACK, "{id}");
         let name = if id == 1 { "f".to_owned() } else { format!("f ({})", id - 1) };
         let stored = b.inbox().join(name);
@@ -83,7 +87,7 @@ async fn sparse_blocks_follow_the_documented_format() {
 }
 
 /// If an omitted page is not zero, its block is damaged like any other.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn omitted_content_damages_its_block() {
     let a = Node::new(1);
     let b = Node::new(2).on_disk();
@@ -94,12 +98,12 @@ async fn omitted_content_damages_its_block() {
     let at = |n: usize| n * BLOCK..(n + 1) * BLOCK;
     let good = |n: usize| block_or_data(&whole[..n * BLOCK], &whole[at(n)]);
     let lie = |n: usize| {
-        let prefix = Digest::of(&whole[..(n + 1) * BLOCK]);
+        let prefix = sha256(&whole[..(n + 1) * BLOCK]);
         message(SPARSE, &block_body(n * BLOCK, BLOCK, &[0; 32], b"", prefix))
     };
     // Content in place of a hole.
     let other = |n: usize| {
-        let prefix = Digest::of(&whole[..(n + 1) * BLOCK]);
+        let prefix = sha256(&whole[..(n + 1) * BLOCK]);
         let body = [&((n * BLOCK) as u64).to_le_bytes()[..], &whole[at(0)], &prefix.0];
         message(4, &body.concat())
     };
@@ -112,7 +116,7 @@ async fn omitted_content_damages_its_block() {
     for bytes in [good(0), lie(1), other(2), lie(3), good(4), other(5)] {
         raw.write(&bytes).await;
     }
-    raw.write(&done(whole.len() as u64, Digest::of(&whole))).await;
+    raw.write(&done(whole.len() as u64, sha256(&whole))).await;
     for n in [1, 2, 3, 5] {
         assert_eq!(raw.read().await, (AGAIN, asked(n)));
         raw.write(&repair(n * BLOCK, &whole[at(n)])).await;
@@ -139,12 +143,13 @@ async fn omitted_content_damages_its_block() {
 }
 
 /// During a repair, gigabytes of holes can arrive.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn holes_of_any_length_wait_for_a_repair() {
     let a = Node::new(1);
     let b = Node::new(2).on_disk();
     let _arrived = b.open_inbox();
-    let mut whole = vec![0; 100 * BLOCK];
+    // At most 64 MiB of other content can wait.
+    let mut whole = vec![0; 68 * BLOCK];
     whole[..BLOCK].copy_from_slice(&content(BLOCK));
     let mut raw = Raw::open(&a.endpoint, b.addr()).await;
     raw.write(&sparse_opening(1, whole.len(), BLOCK, 0)).await;
@@ -153,12 +158,12 @@ async fn holes_of_any_length_wait_for_a_repair() {
     damaged[99] ^= 1;
     raw.write(&damaged).await;
     let mut hasher = Sha256::new_with_prefix(&whole[..BLOCK]);
-    for n in 1..100 {
+    for n in 1..68 {
         hasher.update(&whole[n * BLOCK..(n + 1) * BLOCK]);
         let prefix = Digest(hasher.clone().finalize().into());
         raw.write(&message(SPARSE, &block_body(n * BLOCK, BLOCK, &[0; 32], b"", prefix))).await;
     }
-    raw.write(&done(whole.len() as u64, Digest::of(&whole))).await;
+    raw.write(&done(whole.len() as u64, Digest(hasher.finalize().into()))).await;
     assert_eq!(raw.read().await.0, AGAIN);
     raw.write(&repair(0, &whole[..BLOCK])).await;
     assert_eq!(raw.read().await.0, ACK);
@@ -166,7 +171,10 @@ async fn holes_of_any_length_wait_for_a_repair() {
 }
 
 /// A sender must not send holes without limit to a receiver that reports no progress.
-#[tokio::test(flavor = "multi_thread")]
+///
+/// A unit test of `BlockQueue` checks the same limit without a file.
+#[simulated]
+#[ignore = "hashes 2 GiB: just soak"]
 async fn sender_waits_for_progress_of_the_receiver() {
     const AHEAD: usize = 2 << 30;
     let (a, by_hand) = (Node::new(1), endpoint(2));
@@ -195,14 +203,10 @@ async fn sender_waits_for_progress_of_the_receiver() {
 }
 
 fn block_or_data(before: &[u8], content: &[u8]) -> Vec<u8> {
-    if content.chunks(PAGE).any(|page| page.iter().all(|byte| *byte == 0)) {
-        block(before, content)
-    } else {
-        data(before, content)
-    }
+    if content.chunks(PAGE).any(is_zero) { block(before, content) } else { data(before, content) }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn invalid_sparse_blocks_end_the_transfer() {
     let a = Node::new(1);
     let b = Node::new(2).on_disk();
@@ -290,13 +294,13 @@ async fn invalid_sparse_blocks_end_the_transfer() {
 }
 
 /// A file with holes needs disk space only for its content.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn sparse_file_needs_space_for_its_content_only() {
     let disk = RecordingVfs::default();
-    let options = TransferOptions { min_free_space: 1000, max_sparse_size: 64 << 20, ..quick() };
+    let options = TransferOptions { min_free_space: 1000, max_sparse_size: 6 << 20, ..quick() };
     let (a, b) = (Node::new(1), Node::with(2, disk.shared(), options));
     let _arrived = b.open_inbox();
-    let source = sparse(&a, "f", 64 << 20, &[(9 * BLOCK, &content(3 * BLOCK))]);
+    let source = sparse(&a, "f", 6 << 20, &[(2 * BLOCK, &content(3 * BLOCK))]);
     disk.set_free(taken(&source) + 999);
     let error = send(&a, &b, &source).await.unwrap_err();
     assert!(matches!(error, TransferError::StorageFull(_)), "{error}");
@@ -310,7 +314,7 @@ async fn sparse_file_needs_space_for_its_content_only() {
     send(&a, &b, &source).await.unwrap();
     assert!(!disk.record().contains(&Op::Allocate));
     // Holes cost their sender nothing, so the size of such a file is limited.
-    let long = sparse(&a, "long", (64 << 20) + 1, &[]);
+    let long = sparse(&a, "long", (6 << 20) + 1, &[]);
     let error = send(&a, &b, &long).await.unwrap_err();
     assert!(
         matches!(&error, TransferError::Refused { refusal, .. } if refusal.code == FailureCode::TooLarge),
@@ -342,7 +346,7 @@ async fn sparse_file_needs_space_for_its_content_only() {
 }
 
 /// The disk returns an error when the receiver makes a hole.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn failed_hole_leaves_no_file() {
     let disk = RecordingVfs::default();
     let (a, b) = (Node::new(1), Node::with(2, disk.shared(), quick()));
@@ -353,7 +357,7 @@ async fn failed_hole_leaves_no_file() {
     raw.write(&sparse_opening(1, whole.len(), BLOCK, 0)).await;
     raw.expect_accept().await;
     // The wrong block is stored without verification. Its repair must replace it with a hole.
-    let prefix = Digest::of(&whole);
+    let prefix = sha256(&whole);
     let mut damaged = data(b"", &whole[..BLOCK]);
     damaged[99] ^= 1;
     let wrong = [&(BLOCK as u64).to_le_bytes()[..], &whole[..BLOCK], &prefix.0].concat();

@@ -3,6 +3,7 @@
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
+use octopii_testkit::simulated;
 use octopii_transfer::{
     ChunkSource, Destination, Digest, Existing, FailureCode, SendOptions, TransferError,
     TransferOptions,
@@ -11,7 +12,9 @@ use octopii_transport::Endpoint;
 use octopii_vfs::RealVfs;
 use tokio::time::Instant;
 
-use crate::nodes::{BLOCK, Event, Node, content, endpoint, impatient, names, quick, read};
+use crate::nodes::{
+    BLOCK, Event, Node, content, endpoint, impatient, names, next_event, quick, read, sha256,
+};
 use crate::raw::{ACCEPT, ACK, FAIL, REFUSE, Raw, data, done, message, opening};
 
 const SMALL: u32 = 4096;
@@ -60,7 +63,7 @@ impl Scene {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn wrong_final_digest_is_detected() {
     let scene = scene();
     let mut raw = scene.accepted(1, "file", Some(3)).await;
@@ -69,7 +72,7 @@ async fn wrong_final_digest_is_detected() {
     scene.is_well().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn wrong_sizes_are_detected() {
     let scene = scene();
     // Fewer bytes than announced, more bytes than announced, and a wrong size at the end.
@@ -85,7 +88,7 @@ async fn wrong_sizes_are_detected() {
     scene.is_well().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn enormous_sizes_are_refused() {
     let scene = scene();
     for size in [u64::MAX, 1 << 63, i64::MAX as u64] {
@@ -99,7 +102,7 @@ async fn enormous_sizes_are_refused() {
     scene.is_well().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn memory_is_given_up_at_its_limit() {
     let scene = scene();
     let mut raw = scene.accepted(1, "blob", None).await;
@@ -112,7 +115,7 @@ async fn memory_is_given_up_at_its_limit() {
     scene.is_well().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn protocol_violations_are_refused() {
     let good = opening(1, "file", Some(3), SMALL);
     let changed = |at: usize, to: &[u8]| {
@@ -165,7 +168,7 @@ async fn protocol_violations_are_refused() {
     scene.is_well().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn a_stream_that_ends_early_leaves_nothing() {
     let scene = scene();
     for (id, finish) in [(1, true), (2, false)] {
@@ -181,7 +184,7 @@ async fn a_stream_that_ends_early_leaves_nothing() {
     scene.is_well().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn stalled_sender_times_out() {
     let scene = scene_with(impatient());
     let idle = impatient().idle_timeout;
@@ -198,7 +201,7 @@ async fn stalled_sender_times_out() {
 }
 
 /// A sender must not keep a transfer and its slot with single bytes.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn trickling_sender_times_out() {
     let scene = scene_with(TransferOptions { idle_timeout: Duration::from_millis(100), ..quick() });
     let mut raw = scene.accepted(1, "file", Some(10_000)).await;
@@ -218,7 +221,7 @@ async fn trickling_sender_times_out() {
     scene.is_well().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn stream_without_offer_times_out() {
     let scene =
         scene_with(TransferOptions { offer_timeout: Duration::from_millis(200), ..quick() });
@@ -228,7 +231,7 @@ async fn stream_without_offer_times_out() {
     scene.is_well().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn a_transfer_to_a_busy_receiver_fails_after_the_idle_timeout() {
     let scene = scene_with(TransferOptions { max_incoming: 1, ..quick() });
     let _holding = scene.accepted(1, "file", Some(10)).await;
@@ -244,18 +247,18 @@ async fn a_transfer_to_a_busy_receiver_fails_after_the_idle_timeout() {
 }
 
 /// The stalled transfer fails after the idle timeout of the receiver.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn a_transfer_waits_until_a_stalled_one_ends() {
     let scene = scene_with(TransferOptions { max_incoming: 1, ..impatient() });
     let _holding = scene.accepted(1, "blob", Some(10)).await;
     let honest = Node::new(3);
     let source = ChunkSource::Memory("abc".into());
     honest.transfer.send(scene.node.addr(), &source, SendOptions::new("file")).await.unwrap();
-    scene.blobs.recv_timeout(Duration::from_secs(15)).unwrap().failed();
+    next_event(&scene.blobs).await.failed();
     assert_eq!(names(&scene.node.inbox()), ["f"]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn an_id_cannot_be_used_twice_at_once() {
     let scene = scene();
     let _first = scene.accepted(7, "file", Some(10)).await;
@@ -269,7 +272,7 @@ async fn an_id_cannot_be_used_twice_at_once() {
 }
 
 /// The receiver combines short pieces. The result must still be the same block.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn blocks_in_tiny_pieces_arrive() {
     let scene = scene();
     let content = content(2 * BLOCK);
@@ -285,7 +288,7 @@ async fn blocks_in_tiny_pieces_arrive() {
         }
         raw.write(&bytes[20_000..]).await;
     }
-    raw.write(&done(content.len() as u64, Digest::of(&content))).await;
+    raw.write(&done(content.len() as u64, sha256(&content))).await;
     assert_eq!(raw.read().await.0, ACK);
     assert!(read(&scene.node.inbox().join("f")) == content);
 }

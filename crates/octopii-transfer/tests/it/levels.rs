@@ -5,6 +5,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use octopii_testkit::{DEADLINE, eventually, seeds, simulated};
 use octopii_transfer::{
     AckLevel, ChunkSource, Destination, Digest, Distribution, Existing, FailureCode, Location,
     Offer, ReceivePolicy, ReceivedChunk, Refusal, SendOptions, Topology, TransferError, TransferId,
@@ -13,11 +14,9 @@ use octopii_transfer::{
 use octopii_transport::StreamKind;
 use octopii_vfs::{RealVfs, Vfs};
 
-use crate::nodes::{BLOCK, Node, content, endpoint, eventually, names, quick, read};
+use crate::nodes::{BLOCK, Node, content, endpoint, names, next_event, quick, read, sha256};
 use crate::raw::acknowledge;
 use crate::recording::{Op, RecordingVfs};
-
-const WAIT: Duration = Duration::from_secs(15);
 
 /// A policy that records its calls. If it has a `door`, it waits there for a signal.
 struct Noting {
@@ -35,7 +34,7 @@ impl ReceivePolicy for Noting {
 
     fn received(&self, received: ReceivedChunk) {
         if let Some(door) = &self.door {
-            let _ = door.lock().unwrap().recv_timeout(WAIT);
+            door.lock().unwrap().recv_timeout(DEADLINE).unwrap();
         }
         self.vfs.note(Op::Received);
         let _ = self.heard.send(received);
@@ -76,7 +75,7 @@ fn asking(level: impl Into<Option<AckLevel>>) -> SendOptions {
 
 /// Lower levels omit only the syncs. At every level, the file gets its name after its digest was
 /// verified.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn ack_level_determines_syncs() {
     use AckLevel::{Durable, Received, Verified};
     let synced = [
@@ -102,8 +101,10 @@ async fn ack_level_determines_syncs() {
         (Some(Received), Received, true, Durable, &synced),
     ];
     for (wanted, least, replace, reached, expected) in cases {
-        // The larger chunk would also be synced in the background.
-        for blocks in [2, 20] {
+        // The larger chunk would also be synced in the background. One case of each level has it.
+        let is_plain = wanted.is_some() && least == Received && !replace;
+        let sizes: &[usize] = if is_plain || seeds::is_soak() { &[1, 18] } else { &[1] };
+        for &blocks in sizes {
             let scene = scene(least, replace, false);
             let data = content(blocks * BLOCK);
             let source = ChunkSource::Memory(data.clone().into());
@@ -112,18 +113,18 @@ async fn ack_level_determines_syncs() {
             scene.vfs.note(Op::Acknowledged);
             assert_eq!(
                 (receipt.level, receipt.digest),
-                (reached, Digest::of(&data)),
+                (reached, sha256(&data)),
                 "{wanted:?} {least:?}"
             );
             let mut record = scene.vfs.record();
-            if blocks == 20 && reached == Durable {
+            if blocks > 1 && reached == Durable {
                 let last = record.iter().rposition(|op| *op == Op::Write).unwrap();
                 let mut at = 0..;
                 record.retain(|op| at.next() >= Some(last) || *op != Op::SyncData);
                 record.dedup();
             }
             assert_eq!(record, expected, "{wanted:?} {least:?} {replace} {blocks}");
-            assert_eq!(scene.heard.recv_timeout(WAIT).unwrap().level, reached);
+            assert_eq!(next_event(&scene.heard).await.level, reached);
             assert!(read(&scene.b.inbox().join("f")) == data);
         }
     }
@@ -143,25 +144,18 @@ async fn received_is_acknowledged_before_the_policy_returns() {
     let status = scene.a.transfer.status(scene.b.addr(), id).await.unwrap();
     assert_eq!(status, TransferStatus::Receiving { verified: receipt.bytes });
     scene.door.send(()).unwrap();
-    assert_eq!(scene.heard.recv_timeout(WAIT).unwrap().level, AckLevel::Verified);
+    assert_eq!(next_event(&scene.heard).await.level, AckLevel::Verified);
     let finished = async || match scene.a.transfer.status(scene.b.addr(), id).await.unwrap() {
         TransferStatus::Finished(ack) => Some(ack),
         _ => None,
     };
-    let mut ack = None;
-    for _ in 0..1000 {
-        ack = finished().await;
-        if ack.is_some() {
-            break;
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    assert_eq!(ack.map(|ack| (ack.level, ack.digest)), Some((AckLevel::Verified, receipt.digest)));
+    let ack = eventually("the final status", finished).await;
+    assert_eq!((ack.level, ack.digest), (AckLevel::Verified, receipt.digest));
     assert_eq!(names(&scene.b.inbox()), ["f"]);
 }
 
 /// If storing fails after the acknowledgement, the status reports the error. No file is left.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn failure_after_received_is_recorded() {
     let scene = scene(AckLevel::Received, false, false);
     scene.vfs.fail(Op::Rename, 0, usize::MAX, std::io::ErrorKind::PermissionDenied);
@@ -171,23 +165,19 @@ async fn failure_after_received_is_recorded() {
     let receipt = scene.a.transfer.send(scene.b.addr(), &source, options).await.unwrap();
     assert_eq!(receipt.level, AckLevel::Received);
     let inbox = scene.b.inbox();
-    eventually("the end", || names(&inbox).is_empty()).await;
-    let mut status = TransferStatus::Unknown;
-    for _ in 0..1000 {
-        status = scene.a.transfer.status(scene.b.addr(), id).await.unwrap();
-        if matches!(status, TransferStatus::Failed(_)) {
-            break;
+    eventually("the end", async || names(&inbox).is_empty()).await;
+    let refusal = eventually("the final status", async || {
+        match scene.a.transfer.status(scene.b.addr(), id).await.unwrap() {
+            TransferStatus::Failed(refusal) => Ok(refusal),
+            other => Err(other),
         }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    assert!(
-        matches!(&status, TransferStatus::Failed(refusal) if refusal.code == FailureCode::Io),
-        "{status:?}"
-    );
+    })
+    .await;
+    assert_eq!(refusal.code, FailureCode::Io);
 }
 
 /// Chunks in memory are never durable. If the sender requires that, the receiver refuses the offer.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn memory_is_never_durable() {
     let (a, b) = (Node::new(1), Node::new(2));
     let events = b.receive_into("file", Destination::Memory { limit: 100 });
@@ -199,7 +189,7 @@ async fn memory_is_never_durable() {
     ] {
         let receipt = a.transfer.send(b.addr(), &source, asking(wanted)).await.unwrap();
         assert_eq!(receipt.level, reached);
-        let chunk = events.recv_timeout(WAIT).unwrap().received();
+        let chunk = next_event(&events).await.received();
         assert_eq!(
             (chunk.level, chunk.location),
             (AckLevel::Verified, Location::Memory("abc".into()))
@@ -214,7 +204,7 @@ async fn memory_is_never_durable() {
 }
 
 /// An acknowledgement below the requested level is an error.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn insufficient_ack_level_is_an_error() {
     use AckLevel::{Durable, Received, Verified};
     for (wanted, told, is_enough) in [
@@ -242,13 +232,13 @@ async fn insufficient_ack_level_is_an_error() {
 }
 
 /// This applies to chains too.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn every_receiver_of_many_is_asked() {
     let a = Node::new(1);
     let receivers: Vec<_> = (2..5).map(Node::new).collect();
     let heard: Vec<_> = receivers.iter().map(Node::open_inbox).collect();
     for (topology, name) in [(Topology::Direct, "direct"), (Topology::Chain, "chain")] {
-        let source = ChunkSource::File(a.source(name, &content(9 * BLOCK)));
+        let source = ChunkSource::File(a.source(name, &content(BLOCK)));
         let how = Distribution { topology, ..asking(AckLevel::Verified).into() };
         let peers = receivers.iter().map(Node::addr).collect();
         for result in a.transfer.send_to_all(&source, peers, how).await {
@@ -256,14 +246,14 @@ async fn every_receiver_of_many_is_asked() {
             assert_eq!(level, Some(AckLevel::Verified), "{:?}", result.error);
         }
         for heard in &heard {
-            assert_eq!(heard.recv_timeout(WAIT).unwrap().level, AckLevel::Verified);
+            assert_eq!(next_event(heard).await.level, AckLevel::Verified);
         }
     }
 }
 
 /// After a restart, the receiver remembers only durable transfers. Other files can be lost in a
 /// power cut.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn restarted_receiver_reports_durable_chunks_only() {
     let state = tempfile::tempdir().unwrap();
     let options = || TransferOptions { state_dir: Some(state.path().to_owned()), ..quick() };

@@ -1,4 +1,8 @@
-//! Transfers between real endpoints on loopback.
+//! Transfers between nodes in one process, with real files.
+//!
+//! Most tests run on virtual time. Those with `tokio::test` use real threads and sockets, because
+//! they block a disk or a policy, look for a race, or depend on the age of files. Each kind of
+//! transfer also has one such test.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 #![expect(clippy::disallowed_methods, reason = "tests spawn as an application does")]
 
@@ -20,8 +24,6 @@ mod names;
 mod nodes;
 mod older_versions;
 mod pipes;
-#[path = "../../../octopii/src/testing/ports.rs"]
-mod ports;
 mod raw;
 mod receivers_by_hand;
 mod recording;

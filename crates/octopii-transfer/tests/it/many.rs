@@ -5,6 +5,7 @@ use std::num::NonZeroU64;
 use std::sync::{Arc, Barrier};
 use std::time::Duration;
 
+use octopii_testkit::{DEADLINE, simulated};
 use octopii_transfer::{
     ChunkSource, Destination, Digest, Existing, Offer, ReceivePolicy, ReceivedChunk, Refusal,
     SendOptions, SourceError, TransferError,
@@ -12,7 +13,7 @@ use octopii_transfer::{
 use octopii_transport::EndpointOptions;
 use octopii_vfs::RealVfs;
 
-use crate::nodes::{BLOCK, Node, content, endpoint_with, quick, read};
+use crate::nodes::{BLOCK, Node, content, deaf_socket, endpoint_with, quick, read, sha256};
 
 /// Accepts an offer only after all other peers have got one. This succeeds only if the
 /// transfers run at the same time.
@@ -37,7 +38,7 @@ async fn peers_receive_at_the_same_time() {
             Destination::File { dir: peer.inbox(), name: "f".into(), existing: Existing::KeepBoth };
         peer.transfer.receive("file", Together(Arc::clone(&barrier), destination));
     }
-    let data = content(4 * BLOCK + 5);
+    let data = content(BLOCK + 5);
     let source = ChunkSource::File(a.source("f", &data));
     let addrs: Vec<_> = peers.iter().map(Node::addr).collect();
     let results = a.transfer.send_to_all(&source, addrs.clone(), SendOptions::new("file")).await;
@@ -47,15 +48,15 @@ async fn peers_receive_at_the_same_time() {
         assert!(result.success && result.checksum_verified && result.error.is_none(), "{result:?}");
         assert_eq!(result.bytes_transferred, data.len() as u64);
         assert!(!result.duration.is_zero());
-        assert_eq!(Digest::of(&read(&peer.inbox().join("f"))), Digest::of(&data));
+        assert_eq!(Digest::of(&read(&peer.inbox().join("f"))), sha256(&data));
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn results_have_the_order_of_the_peers() {
     let (a, good, unwilling) = (Node::new(1), Node::new(2), Node::new(3));
     good.open_inbox();
-    let deaf = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let deaf = deaf_socket();
     let peers = vec![deaf.local_addr().unwrap(), good.addr(), unwilling.addr(), good.addr()];
     let options = SendOptions { timeout: Some(Duration::from_secs(3)), ..SendOptions::new("file") };
     let source = ChunkSource::Memory("abc".into());
@@ -68,7 +69,7 @@ async fn results_have_the_order_of_the_peers() {
     assert!(a.transfer.send_to_all(&source, vec![], SendOptions::new("file")).await.is_empty());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn unreadable_source_fails_for_each_peer() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_inbox();
@@ -104,7 +105,7 @@ async fn node_with_two_addresses_gets_both_transfers() {
         rate_limit: NonZeroU64::new(16 << 20),
         ..SendOptions::new("file")
     };
-    let source = ChunkSource::Memory(content(12 << 20).into());
+    let source = ChunkSource::Memory(content(8 << 20).into());
     let results = a.transfer.send_to_all(&source, addresses, options).await;
     assert!(results.iter().all(|result| result.success), "{results:?}");
 }
@@ -120,7 +121,7 @@ fn calls_work_from_any_executor() {
     foreign.block_on(async {
         let options = SendOptions {
             name: Some("f".into()),
-            timeout: Some(Duration::from_secs(15)),
+            timeout: Some(DEADLINE),
             ..SendOptions::new("file")
         };
         let receipt = a

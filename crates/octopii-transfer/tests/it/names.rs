@@ -6,15 +6,16 @@ use std::os::unix::ffi::OsStrExt;
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
+use octopii_testkit::{DEADLINE, simulated};
 use octopii_transfer::{
     ChunkSource, Destination, Existing, FailureCode, InboxPolicy, Offer, ReceivePolicy, Refusal,
     SendOptions, TransferError,
 };
 
-use crate::nodes::{BLOCK, Node, content, names, quick, read};
+use crate::nodes::{BLOCK, CHECKPOINT, Node, content, names, quick, read};
 use crate::recording::{Op, RecordingVfs};
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn inbox_refuses_unsafe_names() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_inbox();
@@ -46,7 +47,7 @@ async fn inbox_refuses_unsafe_names() {
 }
 
 /// Files keep their names. Only the output of programs needs escapes.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn unusual_characters_in_names_arrive_unchanged() {
     let vfs = RecordingVfs::default();
     let (a, b) = (Node::new(1), Node::with(2, vfs.shared(), quick()));
@@ -68,7 +69,7 @@ async fn unusual_characters_in_names_arrive_unchanged() {
 }
 
 /// The content is long enough for a partial file with a journal.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn names_of_255_bytes_in_any_encoding_arrive_and_get_numbers() {
     let (a, b) = (Node::new(1), Node::new(2));
     let _received = b.open_inbox();
@@ -93,7 +94,7 @@ async fn names_of_255_bytes_in_any_encoding_arrive_and_get_numbers() {
 
 /// If a policy returns the name of the sender without a check, the file must still stay in its
 /// directory.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn destination_name_cannot_leave_its_directory() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.receive_into(
@@ -160,10 +161,7 @@ impl ReceivePolicy for Meeting {
         let mut come = self.come.lock().unwrap();
         *come += 1;
         self.changed.notify_all();
-        let waited = self
-            .changed
-            .wait_timeout_while(come, Duration::from_secs(30), |come| *come < 2)
-            .unwrap();
+        let waited = self.changed.wait_timeout_while(come, DEADLINE, |come| *come < 2).unwrap();
         if waited.1.timed_out() {
             return Err(Refusal::rejected("nobody else has come"));
         }
@@ -190,7 +188,7 @@ async fn concurrent_files_with_one_name_never_mix() {
         };
         let (come, changed) = (Mutex::new(0), Condvar::new());
         b.transfer.receive("file", Meeting { destination: Box::new(destination), come, changed });
-        let contents = Arc::new([content(6 * BLOCK), content(7 * BLOCK + 1)]);
+        let contents = Arc::new([content(CHECKPOINT + 1), content(CHECKPOINT + 5000)]);
         let sending: Vec<_> = senders
             .into_iter()
             .zip(contents.iter())
@@ -230,7 +228,7 @@ async fn concurrent_files_with_one_name_never_mix() {
 }
 
 /// The receiver neither follows nor replaces a link that is already in the inbox.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn existing_link_is_not_followed() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_inbox();
@@ -243,7 +241,7 @@ async fn existing_link_is_not_followed() {
     assert_eq!(read(&b.inbox().join("f (1)")), b"new");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn inbox_limits_the_size() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.transfer.receive("file", InboxPolicy::new(b.inbox()).max_size(10));

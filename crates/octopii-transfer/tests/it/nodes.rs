@@ -1,19 +1,30 @@
 //! Nodes of one cluster in this process, each with a transfer service and a directory.
+//!
+//! In a simulated test, they use its network and clock. In other tests, they use real sockets.
 
+use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
+use octopii_testkit::{eventually, loopback, seeds, world};
 use octopii_transfer::{
-    ChunkSource, Destination, InboxPolicy, Offer, Progress, ReceivePolicy, ReceivedChunk, Refusal,
-    SendOptions, Transfer, TransferError, TransferOptions,
+    ChunkSource, Destination, Digest, InboxPolicy, Offer, Progress, ReceivePolicy, ReceivedChunk,
+    Refusal, SendOptions, Transfer, TransferError, TransferOptions,
 };
-use octopii_transport::{ClusterAuthority, Endpoint, EndpointOptions, Executor, PeerRole};
+use octopii_transport::{
+    ClusterAuthority, DatagramSocket, Endpoint, EndpointOptions, Executor, PeerRole,
+};
 use octopii_vfs::{RealVfs, Vfs};
+use tokio::sync::watch;
+
+use crate::recording::RecordingVfs;
 
 pub(crate) const BLOCK: usize = 1 << 20;
+
+/// Transfers resume at multiples of this offset.
+pub(crate) const CHECKPOINT: usize = 4 * BLOCK;
 
 pub(crate) struct Node {
     pub(crate) endpoint: Endpoint,
@@ -30,10 +41,25 @@ impl Node {
         Self::on(endpoint(id), vfs, options)
     }
 
-    /// Creates a node that does its blocking work between two steps of [`step_clock`].
-    pub(crate) fn stepped(id: u64, options: TransferOptions) -> Self {
-        let executor = Executor::simulated(tokio::runtime::Handle::current());
-        Self::on(endpoint_on(id, &executor), RealVfs::shared(), options)
+    /// Creates a node for a simulated test in which `disk` hangs. Its blocking work has threads.
+    ///
+    /// Virtual time stands still during such work, so a task advances it while a call hangs. The
+    /// test must not wait for other blocking work of this node meanwhile.
+    pub(crate) fn with_hanging_disk(
+        id: u64,
+        disk: &RecordingVfs,
+        options: TransferOptions,
+    ) -> Self {
+        let watched = disk.clone();
+        tokio::spawn(async move {
+            watched.hanging_call().await;
+            while watched.hangs() {
+                tokio::time::advance(Duration::from_millis(1)).await;
+            }
+        });
+        let executor = Executor::new(tokio::runtime::Handle::current());
+        let endpoint = bind(id, PeerRole::Member, &executor, EndpointOptions::default());
+        Self::on(endpoint, disk.shared(), options)
     }
 
     pub(crate) fn on(endpoint: Endpoint, vfs: Arc<dyn Vfs>, options: TransferOptions) -> Self {
@@ -123,20 +149,22 @@ impl ReceivePolicy for Fixed {
     }
 }
 
-/// Makes time independent of the load of the machine. For tests with `start_paused` and
-/// [`Node::stepped`].
-///
-/// The clock advances by a fixed step each time that all ready tasks have run. Left alone, a paused
-/// clock would jump to the next timer while a datagram waits in a socket.
-pub(crate) fn step_clock() {
-    tokio::spawn(async {
-        loop {
-            tokio::time::advance(Duration::from_micros(100)).await;
-        }
-    });
+/// Waits for the next report of a policy, without blocking the thread.
+pub(crate) async fn next_event<T>(events: &Receiver<T>) -> T {
+    eventually("a call of the policy", async || events.try_recv()).await
 }
 
-/// Options for a small disk and a busy machine.
+/// Returns `quick`, or in `just soak` the costlier value `soak`.
+pub(crate) fn quick_or_soak<T>(quick: T, soak: T) -> T {
+    if seeds::is_soak() { soak } else { quick }
+}
+
+/// Options for a file whose receiver reports each block before the next one is sent in full.
+pub(crate) fn slowly() -> SendOptions {
+    SendOptions { rate_limit: NonZeroU64::new(2 * BLOCK as u64), ..SendOptions::new("file") }
+}
+
+/// Options for a small disk.
 pub(crate) fn quick() -> TransferOptions {
     TransferOptions { min_free_space: 0, ..TransferOptions::default() }
 }
@@ -147,30 +175,44 @@ pub(crate) fn impatient() -> TransferOptions {
 }
 
 pub(crate) fn endpoint(id: u64) -> Endpoint {
-    endpoint_on(id, &Executor::new(tokio::runtime::Handle::current()))
-}
-
-pub(crate) fn endpoint_on(id: u64, executor: &Executor) -> Endpoint {
-    bind(id, PeerRole::Member, executor, EndpointOptions::default())
+    endpoint_with(id, EndpointOptions::default())
 }
 
 pub(crate) fn endpoint_with(id: u64, options: EndpointOptions) -> Endpoint {
-    bind(id, PeerRole::Member, &Executor::new(tokio::runtime::Handle::current()), options)
+    bind(id, PeerRole::Member, &executor(), options)
 }
 
 pub(crate) fn operators_endpoint(id: u64) -> Endpoint {
-    let executor = Executor::new(tokio::runtime::Handle::current());
-    bind(id, PeerRole::Operator, &executor, EndpointOptions::default())
+    bind(id, PeerRole::Operator, &executor(), EndpointOptions::default())
+}
+
+/// Returns a socket of a simulated test that never answers.
+pub(crate) fn deaf_socket() -> Arc<dyn DatagramSocket> {
+    loopback::bind(([127, 0, 0, 1], 0).into()).unwrap()
+}
+
+fn executor() -> Executor {
+    if world::is_entered() {
+        loopback::executor()
+    } else {
+        Executor::new(tokio::runtime::Handle::current())
+    }
 }
 
 fn bind(id: u64, role: PeerRole, executor: &Executor, mut options: EndpointOptions) -> Endpoint {
     static AUTHORITY: OnceLock<ClusterAuthority> = OnceLock::new();
-    let identity =
-        AUTHORITY.get_or_init(|| ClusterAuthority::generate().unwrap()).issue_as(id, role).unwrap();
-    // With port 0, a node of another test could answer in the place of one that has ended.
+
     if options.bind == EndpointOptions::default().bind {
-        options.bind = crate::ports::free_addresses(1)[0];
+        options.bind = ([127, 0, 0, 1], 0).into();
     }
+    if world::is_entered() {
+        // The files are real. By the simulated calendar, every partial file would have expired.
+        world::use_real_calendar();
+        options.socket = Some(loopback::bind(options.bind).unwrap());
+    }
+
+    let authority = AUTHORITY.get_or_init(|| ClusterAuthority::generate().unwrap());
+    let identity = authority.issue_as(id, role).unwrap();
     Endpoint::bind(executor, &identity, options).unwrap()
 }
 
@@ -192,15 +234,17 @@ pub(crate) fn read(path: &Path) -> Vec<u8> {
     octopii_vfs::read_file(&RealVfs, path, 1 << 30).unwrap()
 }
 
-/// Waits until the condition is true, for effects that a peer has in its own time.
-pub(crate) async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    for _ in 0..6000 {
-        if condition() {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    panic!("{what} did not happen within 60 s");
+/// Hashes with another implementation than the crate's, which is also faster on old processors.
+pub(crate) fn sha256(content: &[u8]) -> Digest {
+    let digest = ring::digest::digest(&ring::digest::SHA256, content);
+    Digest(digest.as_ref().try_into().unwrap())
+}
+
+/// Makes a file a day old. A write then changes its time, even within one tick of the system's
+/// clock.
+pub(crate) fn backdate(path: &Path) {
+    let yesterday = SystemTime::now() - Duration::from_secs(86_400);
+    std::fs::File::open(path).unwrap().set_modified(yesterday).unwrap();
 }
 
 /// Sends a file until about `bytes` are verified, then closes the connection. Returns the verified
@@ -212,25 +256,22 @@ pub(crate) async fn send_and_cut(
     bytes: usize,
     options: SendOptions,
 ) -> u64 {
-    let verified = Arc::new(AtomicU64::new(0));
-    let seen = Arc::clone(&verified);
-    let progress = Arc::new(move |p: Progress| {
-        seen.fetch_max(p.verified, Ordering::Relaxed);
+    let (reports, mut verified) = watch::channel(0);
+    let progress = Arc::new(move |now: Progress| {
+        reports.send_modify(|most| *most = now.verified.max(*most));
     });
     let options = SendOptions { progress: Some(progress), ..options };
     let source = ChunkSource::File(path.to_owned());
     let cutting = async {
-        while verified.load(Ordering::Relaxed) < bytes as u64 {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        verified.wait_for(|verified| *verified >= bytes as u64).await.unwrap();
         sender.endpoint.close(Duration::from_secs(5)).await;
         std::future::pending::<()>().await;
     };
-    tokio::select! {
+    tokio::select! { biased;
         result = sender.transfer.send(to.addr(), &source, options) => {
             assert!(matches!(result, Err(TransferError::Lost(_))), "{result:?}");
         }
         () = cutting => {}
     }
-    verified.load(Ordering::Relaxed)
+    *verified.borrow()
 }

@@ -4,9 +4,10 @@ use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use octopii_testkit::simulated;
 use octopii_transfer::{ChunkSource, Digest, Existing, InboxPolicy, Receipt, SendOptions};
 
-use crate::nodes::{BLOCK, Node, content, names, read};
+use crate::nodes::{BLOCK, Node, content, names, quick_or_soak, read, sha256};
 use crate::raw::{ACCEPT, ACK, AGAIN, FAIL, Raw, ack_body, data, done, message, opening, repair};
 use crate::tree::put;
 
@@ -29,7 +30,7 @@ async fn send(old: &[u8], new: &[u8], options: SendOptions) -> Receipt {
     let (a, b) = nodes(old);
     let source = ChunkSource::File(a.source("f", new));
     let receipt = a.transfer.send(b.addr(), &source, options).await.unwrap();
-    assert_eq!(receipt.digest, Digest::of(new));
+    assert_eq!(receipt.digest, sha256(new));
     assert!(read(&b.inbox().join("f")) == new);
     assert_eq!(names(&b.inbox()), ["f"]);
     receipt
@@ -40,38 +41,39 @@ fn file() -> SendOptions {
 }
 
 /// 1 % of the file changes, in parts of 100 KiB.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn changes_of_one_percent_send_at_most_three() {
-    let old = content(64 * BLOCK);
+    let places = quick_or_soak(1, 6);
+    let old = content(places * 10 * BLOCK);
     let mut new = old.clone();
-    for place in 0..6 {
+    for place in 0..places {
         let at = (place * 10 + 3) * BLOCK + 12_345;
         new[at..at + (100 << 10)].copy_from_slice(&content(100 << 10));
     }
     let receipt = send(&old, &new, file()).await;
     assert!(
-        (600 << 10..new.len() as u64 * 3 / 100).contains(&receipt.sent_bytes),
+        (places as u64 * (100 << 10)..new.len() as u64 * 3 / 100).contains(&receipt.sent_bytes),
         "{}",
         receipt.sent_bytes
     );
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn insertion_at_the_start_sends_only_itself() {
-    let old = content(64 * BLOCK);
+    let old = content(quick_or_soak(10, 64) * BLOCK);
     let new = [content(BLOCK), old.clone()].concat();
     let receipt = send(&old, &new, file()).await;
     assert!(receipt.sent_bytes <= (BLOCK + 2 * MARGIN) as u64, "{}", receipt.sent_bytes);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn large_files_of_updated_directories_send_only_changes() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox);
-    let old = content(16 * BLOCK);
+    let old = content(4 * BLOCK);
     put(&a.tree(), "sub/large", &old);
     a.send_tree(&b).await.unwrap();
-    let new = [&old[..5 * BLOCK], b"new", &old[5 * BLOCK..]].concat();
+    let new = [&old[..BLOCK], b"new", &old[BLOCK..]].concat();
     put(&a.tree(), "sub/large", &new);
     let report = a.send_tree(&b).await.unwrap();
     assert_eq!((report.stored, report.is_complete()), (1, true));
@@ -79,12 +81,14 @@ async fn large_files_of_updated_directories_send_only_changes() {
     assert!(read(&b.inbox().join("tree/sub/large")) == new);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn edited_files_arrive_as_they_are() {
-    let old = content(24 * BLOCK + 777);
-    let part = |from: usize, to: usize| &old[from * BLOCK + 99..to * BLOCK + 99];
-    let added = content(2 * BLOCK + 5);
-    let zeroes = vec![0; 3 * BLOCK];
+    // The shortest case must exceed 1 MiB, or the sender would not look for differences.
+    let unit = quick_or_soak(160 << 10, BLOCK);
+    let old = content(24 * unit + 777);
+    let part = |from: usize, to: usize| &old[from * unit + 99..to * unit + 99];
+    let added = content(2 * unit + 5);
+    let zeroes = vec![0; 3 * unit];
     let cases: [(&str, Vec<&[u8]>, usize); 7] = [
         ("inserted", vec![part(0, 9), &added, part(9, 24)], added.len()),
         ("removed", vec![part(0, 5), part(12, 24)], 0),
@@ -104,16 +108,17 @@ async fn edited_files_arrive_as_they_are() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn other_content_is_sent_whole() {
-    let new = content(40 * BLOCK);
-    let receipt = send(&content(40 * BLOCK + 1), &new, file()).await;
+    let new = content(quick_or_soak(10, 40) * BLOCK);
+    let receipt = send(&content(new.len() + 1), &new, file()).await;
     assert_eq!(receipt.sent_bytes, new.len() as u64);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn older_version_can_change_during_the_transfer() {
-    let old = content(64 * BLOCK);
+    // The sender gives up the older version after 32 damaged blocks.
+    let old = content(44 * BLOCK);
     let new = [content(3 * BLOCK), old.clone()].concat();
     let (a, b) = nodes(&old);
     let (path, is_cut) = (b.inbox().join("f"), AtomicBool::new(false));
@@ -124,7 +129,8 @@ async fn older_version_can_change_during_the_transfer() {
     };
     let options = SendOptions { progress: Some(Arc::new(cutting)), ..file() };
     let source = ChunkSource::File(a.source("f", &new));
-    a.transfer.send(b.addr(), &source, options).await.unwrap();
+    let receipt = a.transfer.send(b.addr(), &source, options).await.unwrap();
+    assert!(receipt.sent_bytes > 35 * BLOCK as u64, "{}", receipt.sent_bytes);
     assert!(read(&b.inbox().join("f")) == new);
 }
 
@@ -177,7 +183,7 @@ async fn begin(a: &Node, b: &Node, id: u128, size: usize, old: &[u8]) -> Raw {
 }
 
 /// The digest of a composed block decides, not the reference.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn composed_block_is_verified() {
     let old = content(3 * BLOCK + 5);
     let new = [&old[7..4007], b"new", &old[5000..5093]].concat();
@@ -203,7 +209,7 @@ async fn composed_block_is_verified() {
 /// Name, parts and literal content of a block.
 type Case<'a> = (&'static str, &'a [(u64, u32)], &'a [u8]);
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn hostile_references_are_refused() {
     let old = content(2 * BLOCK);
     let end = old.len() as u64;

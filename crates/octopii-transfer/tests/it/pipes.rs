@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{
     AckLevel, ChunkSource, Destination, Digest, Offer, Pipe, ReceivePolicy, ReceivedChunk, Refusal,
     SendOptions, TransferError, TransferOptions,
@@ -11,7 +12,7 @@ use tokio::io::{AsyncReadExt, DuplexStream, duplex};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use crate::nodes::{BLOCK, Node, content, endpoint, eventually, impatient, names, quick};
+use crate::nodes::{BLOCK, Node, content, endpoint, impatient, names, quick, sha256};
 use crate::raw::{
     ACCEPT, ACK, AGAIN, FAIL, Raw, accept_body, data, done, opening, opening_with, repair,
 };
@@ -62,12 +63,12 @@ async fn send_part(raw: &mut Raw, content: &[u8], block: usize, (from, to): (usi
 
 /// Ends a transfer after the pipe has written `bytes`.
 async fn interrupt(raw: Raw, pipe: &Pipe, bytes: usize) {
-    eventually("the write", || pipe.written() == bytes as u64).await;
+    eventually("the write", async || pipe.written() == bytes as u64).await;
     drop(raw);
     pipe.released().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn every_kind_of_content_reaches_the_writer() {
     let sender = Node::new(1);
     for (len, compress) in [(0, None), (1, None), (3 * BLOCK + 5, None), (2 * BLOCK, Some(1))] {
@@ -76,13 +77,13 @@ async fn every_kind_of_content_reaches_the_writer() {
         let (read, source) = (read_all(reader), ChunkSource::File(sender.source("f", &content)));
         let options = SendOptions { compress, ..SendOptions::new("pipe") };
         let receipt = sender.transfer.send(node.addr(), &source, options).await.unwrap();
-        assert_eq!((receipt.level, receipt.digest), (AckLevel::Verified, Digest::of(&content)));
+        assert_eq!((receipt.level, receipt.digest), (AckLevel::Verified, sha256(&content)));
         assert!(read.await.unwrap() == content, "{len}");
         assert_eq!(names(node.dir.path()), [""; 0]);
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn damaged_block_and_those_behind_it_wait_for_the_repair() {
     let (sender, (node, pipe, reader)) = (endpoint(1), receiver(quick()));
     let (content, read) = (content(10_000), read_all(reader));
@@ -105,7 +106,7 @@ async fn damaged_block_and_those_behind_it_wait_for_the_repair() {
 
 /// The second attempt has other content, the third one less, and the fourth one another size of
 /// blocks.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn later_attempts_add_only_the_rest_of_the_same_content() {
     let (sender, (node, pipe, reader)) = (endpoint(1), receiver(quick()));
     let (content, read) = (content(30_000), read_all(reader));
@@ -129,7 +130,7 @@ async fn later_attempts_add_only_the_rest_of_the_same_content() {
     assert!(read.await.unwrap() == content);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn sender_resumes_at_the_last_checkpoint() {
     let (sender, (node, pipe, reader)) = (endpoint(1), receiver(quick()));
     let (content, read) = (content(6 * BLOCK), read_all(reader));
@@ -149,10 +150,10 @@ async fn sender_resumes_at_the_last_checkpoint() {
 }
 
 /// Without the reader's wait, the receiver would give up after 0.8 s, and the sender after 7 s.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn stalled_reader_stops_the_sender_without_a_timeout() {
     let (sender, (node, pipe, reader)) = (Node::new(1), receiver(impatient()));
-    let content = content(40 * BLOCK);
+    let content = content(16 * BLOCK);
     let source = ChunkSource::Memory(content.clone().into());
     let (reports, progress) = tokio::sync::watch::channel(0);
     let options = SendOptions {
@@ -163,7 +164,7 @@ async fn stalled_reader_stops_the_sender_without_a_timeout() {
         ..SendOptions::new("pipe")
     };
     let stalling = async {
-        eventually("a full pipe", || pipe.written() > 0).await;
+        eventually("a full pipe", async || pipe.written() > 0).await;
         sleep(Duration::from_secs(9)).await;
     };
     let mut sending = std::pin::pin!(sender.transfer.send(node.addr(), &source, options));
@@ -176,7 +177,7 @@ async fn stalled_reader_stops_the_sender_without_a_timeout() {
     assert!(read.await.unwrap() == content);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn closed_reader_fails_the_sender() {
     let (sender, (node, _, mut reader)) = (Node::new(1), receiver(quick()));
     let source = ChunkSource::Memory(content(20 * BLOCK).into());

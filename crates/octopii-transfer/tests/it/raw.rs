@@ -4,11 +4,13 @@
 //! and decoders of the crate.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
+use octopii_testkit::DEADLINE;
 use octopii_transfer::{Digest, TransferId};
 use octopii_transport::{Acceptor, Connection, Endpoint, RecvStream, SendStream, StreamKind};
 use tokio::time::timeout;
+
+use crate::nodes::sha256;
 
 pub(crate) const ACCEPT: u8 = 2;
 pub(crate) const REFUSE: u8 = 3;
@@ -34,7 +36,7 @@ impl Raw {
     }
 
     pub(crate) async fn accept(acceptor: &mut Acceptor) -> Self {
-        let incoming = timeout(Duration::from_secs(60), acceptor.accept()).await.unwrap().unwrap();
+        let incoming = timeout(DEADLINE, acceptor.accept()).await.unwrap().unwrap();
         Self { connection: incoming.connection, send: incoming.send, recv: incoming.recv }
     }
 
@@ -69,7 +71,7 @@ impl Raw {
                 }
             }
         };
-        timeout(Duration::from_secs(15), reading).await.expect("an answer within 15 s")
+        timeout(DEADLINE, reading).await.expect("an answer")
     }
 
     pub(crate) async fn expect_failure(&mut self, tag: u8, code: u16) {
@@ -90,7 +92,7 @@ impl Raw {
 
 /// Body of the acceptance by a receiver that has the first `have` bytes, equal to `content`.
 pub(crate) fn accept_body(have: u64, content: &[u8]) -> Vec<u8> {
-    let digest = Digest::of(content).0;
+    let digest = sha256(content).0;
     [&[0][..], &have.to_le_bytes(), if have > 0 { &digest } else { &[] }].concat()
 }
 
@@ -130,7 +132,7 @@ pub(crate) fn opening_with(
 
 /// A data message with the correct digest of `before` and `content`.
 pub(crate) fn data(before: &[u8], content: &[u8]) -> Vec<u8> {
-    let prefix = Digest::of(&[before, content].concat());
+    let prefix = sha256(&[before, content].concat());
     message(4, &[&(before.len() as u64).to_le_bytes()[..], content, &prefix.0].concat())
 }
 

@@ -5,6 +5,7 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
+use octopii_testkit::{loopback, simulated};
 use octopii_transfer::{
     AckLevel, ChunkSource, Digest, Distribution, SendOptions, Topology, TransferError, TransferId,
     TransferResult,
@@ -12,7 +13,7 @@ use octopii_transfer::{
 use octopii_transport::{Acceptor, Endpoint, StreamKind};
 use tokio::sync::Notify;
 
-use crate::nodes::{Node, content, endpoint};
+use crate::nodes::{Node, content, endpoint, sha256};
 use crate::raw::{
     ACCEPT, ACK, AGAIN, Raw, accept_body, ack_body, answer_status, message, opening_with,
     read_offer,
@@ -86,12 +87,12 @@ fn receiving(verified: u64) -> Vec<u8> {
 }
 
 fn whole() -> Vec<u8> {
-    ack_body(SIZE as u64, Digest::of(&content(SIZE)))
+    ack_body(SIZE as u64, sha256(&content(SIZE)))
 }
 
 /// After the sender has lost a receiver, other receivers can supply the rest. The sender queries
 /// the status until it is final. Meanwhile, it must not offer the chunk again.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn lost_receiver_is_queried_before_retry() {
     for (topology, retries) in [(Topology::Direct, 3), (Topology::Chain, 0)] {
         let (result, _) = scene(topology)
@@ -110,7 +111,7 @@ async fn lost_receiver_is_queried_before_retry() {
 }
 
 /// An unknown outcome must not be reported as a failure.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn unresolved_result_is_outcome_unknown() {
     // The receiver has restarted, does not answer, or makes no progress.
     let cases = [
@@ -144,7 +145,7 @@ async fn unresolved_result_is_outcome_unknown() {
 }
 
 /// If the transfer failed at the receiver, the receiver does not have the chunk.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn failed_transfer_is_offered_again() {
     // Both codes can report the lost connection: stalled and cancelled.
     for (topology, code) in
@@ -172,7 +173,7 @@ async fn failed_transfer_is_offered_again() {
 
 /// A receiver that had all content can have stored the chunk before its restart. With another
 /// offer, it could store the chunk twice.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn restarted_receiver_with_all_content_gets_no_other_offer() {
     for topology in TOPOLOGIES {
         let options = SendOptions { idle_timeout: Duration::from_millis(1500), ..retrying(3) };
@@ -189,18 +190,13 @@ async fn restarted_receiver_with_all_content_gets_no_other_offer() {
 
 /// The receiver dies while the sender still writes. The stream takes the rest, but cannot transmit
 /// it.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn content_that_was_never_transmitted_is_offered_again() {
-    let (a, executor) = (
-        Node::new(1),
-        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap(),
-    );
-    let receiver =
-        crate::nodes::endpoint_on(2, &octopii_transport::Executor::new(executor.handle().clone()));
+    let (a, receiver) = (Node::new(1), endpoint(2));
     let mut acceptor = receiver.acceptor(StreamKind::Transfer).unwrap();
     let (content, has_written) = (content(2 << 20), Arc::new(Notify::new()));
     let (size, digest, written) =
-        (content.len() as u64, Digest::of(&content), Arc::clone(&has_written));
+        (content.len() as u64, sha256(&content), Arc::clone(&has_written));
     let progress = Arc::new(move |now: octopii_transfer::Progress| {
         if now.sent == size {
             written.notify_one();
@@ -216,25 +212,22 @@ async fn content_that_was_never_transmitted_is_offered_again() {
         read_offer(&mut raw).await;
         raw.write(&message(ACCEPT, &accept_body(0, b""))).await;
         raw.recv.read_exact(&mut [0]).await.unwrap();
-        // The only thread of the receiver stands still, so that it acknowledges no packet.
-        let (thaw, frozen) = std::sync::mpsc::channel::<()>();
-        executor.spawn(async move { frozen.recv() });
+        loopback::drop_where(|_, _, _| true);
         has_written.notified().await;
         tokio::time::sleep(Duration::from_millis(100)).await;
         a.endpoint.connect(receiver.local_addr()).await.unwrap().close("lost");
-        drop(thaw);
+        loopback::repair();
         take_and_acknowledge(&mut acceptor, &ack_body(size, digest)).await;
     };
     let source = ChunkSource::Memory(content.into());
     let (sent, ()) =
         tokio::join!(a.transfer.send(receiver.local_addr(), &source, options), receiving);
     assert_eq!(sent.unwrap().digest, digest);
-    executor.shutdown_background();
 }
 
 /// The sender sends its last message early to a receiver with another supplier. That receiver can
 /// still lack content when it restarts.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn restarted_receiver_without_all_content_gets_another_offer() {
     let Scene { a, receiver: relay, acceptor: mut at_relay, .. } = scene(Topology::Chain);
     let receiver = endpoint(3);
@@ -261,7 +254,7 @@ async fn restarted_receiver_without_all_content_gets_another_offer() {
 }
 
 /// The number of requests from one receiver is limited.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn receiver_requests_are_limited() {
     let need = message(NEED, &[&0u64.to_le_bytes()[..], &14u16.to_le_bytes()].concat());
     let again = message(AGAIN, &[&0u64.to_le_bytes()[..], &10u32.to_le_bytes()].concat());
@@ -293,7 +286,7 @@ async fn receiver_requests_are_limited() {
 }
 
 /// A receiver must not be able to use its resume key at another receiver.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn resume_key_is_bound_to_receiver() {
     let Scene { a, receiver, mut acceptor, .. } = scene(Topology::Chain);
     let other = Node::new(3);
@@ -328,7 +321,7 @@ async fn resume_key_is_bound_to_receiver() {
         thief.write(&opening_with(9, Some(key), "file", Some(data.len() as u64), 256 << 10)).await;
         thief.expect_accept().await;
         while raw.read().await.0 != DONE {}
-        raw.write(&message(ACK, &ack_body(data.len() as u64, Digest::of(&data)))).await;
+        raw.write(&message(ACK, &ack_body(data.len() as u64, sha256(&data)))).await;
         let _ = raw.send.finish();
         let _ = raw.send.stopped().await;
     };
@@ -337,9 +330,9 @@ async fn resume_key_is_bound_to_receiver() {
 }
 
 /// The sender must reject an acknowledgement with a lower level, another size or another digest.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn invalid_ack_is_rejected() {
-    let (right, size) = (Digest::of(&content(SIZE)), SIZE as u64);
+    let (right, size) = (sha256(&content(SIZE)), SIZE as u64);
     let body = |level: u8, size: u64, digest: Digest| {
         [&[level][..], &size.to_le_bytes(), &digest.0].concat()
     };

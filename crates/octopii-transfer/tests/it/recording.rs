@@ -6,9 +6,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use octopii_testkit::{eventually_blocking, world};
 use octopii_vfs::{
     DirHandle, FileHandle, FileLayer, LockGuard, OpenMode, RealVfs, Vfs, VfsFile, VfsLayer,
 };
+use tokio::sync::Notify;
 
 use crate::tree::recording::RecordingDir;
 
@@ -51,6 +53,7 @@ struct State {
     read_delay: Duration,
     // The operation that hangs, the number of calls that hang, and the number of calls so far.
     hanging: Option<(Op, usize, usize)>,
+    call_hangs: Arc<Notify>,
     // Directories have a name of 300 bytes, and links have a target of 5,000 bytes.
     odd: bool,
     // Names in open directories are not case-sensitive.
@@ -125,6 +128,12 @@ impl RecordingVfs {
     /// Returns whether a call hangs.
     pub(crate) fn hangs(&self) -> bool {
         self.0.lock().unwrap().hanging.is_some_and(|(_, _, calls)| calls > 0)
+    }
+
+    /// Waits until a call hangs. Needs no clock.
+    pub(crate) async fn hanging_call(&self) {
+        let call_hangs = Arc::clone(&self.0.lock().unwrap().call_hangs);
+        call_hangs.notified().await;
     }
 
     pub(crate) fn release(&self) {
@@ -278,12 +287,12 @@ impl RecordingVfs {
             }
             _ => false,
         };
-        // The wait is limited, so that a failed test ends.
-        for _ in 0..4000 {
-            if !hangs || self.0.lock().unwrap().hanging.is_none_or(|(at, ..)| at != op) {
-                break;
-            }
-            std::thread::park_timeout(Duration::from_millis(5));
+        if hangs {
+            assert!(!world::is_entered(), "this call would block the only thread of the test");
+            self.0.lock().unwrap().call_hangs.notify_one();
+            eventually_blocking("the release of the disk", || {
+                self.0.lock().unwrap().hanging.is_none_or(|(at, ..)| at != op)
+            });
         }
         let result = work();
         self.note(op);
@@ -312,14 +321,10 @@ impl RecordingVfs {
 
     /// Applies the simulated errors and delays to the result of a read.
     pub(crate) fn read(&self, read: &mut [u8], offset: u64) {
-        // The wait is limited, so that a failed test ends.
-        for _ in 0..12_000 {
-            if read.len() < 64 << 10
-                || self.0.lock().unwrap().readable_below.is_none_or(|end| offset < end)
-            {
-                break;
-            }
-            std::thread::park_timeout(Duration::from_millis(5));
+        if read.len() >= 64 << 10 {
+            eventually_blocking("the release of the disk", || {
+                self.0.lock().unwrap().readable_below.is_none_or(|end| offset < end)
+            });
         }
         let mut state = self.0.lock().unwrap();
         // Shorter reads are not blocks of content.

@@ -3,19 +3,22 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::Receiver;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use octopii_testkit::{eventually, loopback, simulated};
 use octopii_transfer::{
-    AckLevel, ChunkSource, Destination, Distribution, Existing, Offer, ReceivePolicy,
-    ReceivedChunk, Refusal, SendOptions, Topology, TransferError, TransferOptions, TransferResult,
-    TransferStatus,
+    AckLevel, ChunkSource, Destination, Distribution, Existing, SendOptions, Topology,
+    TransferError, TransferOptions, TransferResult, TransferStatus,
 };
 use octopii_vfs::{OpenMode, RealVfs, Vfs};
 
-use crate::nodes::{BLOCK, Node, content, eventually, names, quick, read, step_clock};
+use crate::nodes::{
+    BLOCK, CHECKPOINT, Event, Node, backdate, content, names, next_event, quick, quick_or_soak,
+    read, slowly,
+};
 use crate::recording::RecordingVfs;
 
 fn chain(send: SendOptions) -> Distribution {
@@ -44,15 +47,12 @@ fn assert_all_have(peers: &[Node], results: &[TransferResult], data: &[u8]) {
     }
 }
 
-/// The sender bypasses a relay that is slow or silent for some seconds. With a real clock, load
-/// would cause that.
-#[tokio::test(start_paused = true)]
+#[simulated]
 async fn sender_uploads_chunk_about_once() {
-    step_clock();
-    let a = Node::stepped(1, quick());
-    let peers: Vec<_> = (2..7).map(|id| Node::stepped(id, quick())).collect();
+    let a = Node::new(1);
+    let peers: Vec<_> = (2..quick_or_soak(5, 7)).map(Node::new).collect();
     let _inboxes: Vec<_> = peers.iter().map(Node::open_inbox).collect();
-    for len in [12 * BLOCK + 77, 8 * BLOCK] {
+    for len in [quick_or_soak(8, 12) * BLOCK + 77, 8 * BLOCK] {
         for peer in &peers {
             let _ = std::fs::remove_file(peer.inbox().join("f"));
         }
@@ -73,7 +73,7 @@ async fn small_and_empty_chunks_are_relayed() {
     let a = Node::new(1);
     let peers: Vec<_> = (2..5).map(Node::new).collect();
     let _inboxes: Vec<_> = peers.iter().map(Node::open_inbox).collect();
-    for len in [0, 1, 256 << 10, (256 << 10) + 1] {
+    for len in [0, 1, 256 << 10, (256 << 10) + 1, 3 * BLOCK] {
         for peer in &peers {
             let _ = std::fs::remove_file(peer.inbox().join("f"));
         }
@@ -85,11 +85,11 @@ async fn small_and_empty_chunks_are_relayed() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn receivers_into_memory_do_not_relay() {
     let a = Node::new(1);
     let peers: Vec<_> = (2..5).map(Node::new).collect();
-    let data = content(9 * BLOCK);
+    let data = content(BLOCK);
     let arrivals: Vec<_> = peers
         .iter()
         .map(|peer| peer.receive_into("file", Destination::Memory { limit: 64 << 20 }))
@@ -99,7 +99,7 @@ async fn receivers_into_memory_do_not_relay() {
         a.transfer.send_to_all(&source, addrs(&peers), chain(SendOptions::new("file"))).await;
     for (result, arrival) in results.iter().zip(arrivals) {
         assert!(result.success, "{result:?}");
-        let chunk = arrival.recv().unwrap().received();
+        let chunk = next_event(&arrival).await.received();
         assert!(
             matches!(chunk.location, octopii_transfer::Location::Memory(bytes) if bytes == data)
         );
@@ -118,7 +118,7 @@ async fn traffic(nodes: &[&Node], to: &[SocketAddr]) -> u64 {
 
 /// A receiver detects wrong bytes at the end of their block. They cost this block and the blocks in
 /// flight behind it, and no file is wrong.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn corrupt_relay_block_is_detected() {
     let a = Node::new(1);
     let disks: Vec<_> = (0..3).map(|_| RecordingVfs::default()).collect();
@@ -126,8 +126,8 @@ async fn corrupt_relay_block_is_detected() {
     let peers: Vec<_> = nodes.map(|(disk, id)| Node::with(id, disk.shared(), quick())).collect();
     let _inboxes: Vec<_> = peers.iter().map(Node::open_inbox).collect();
     // The files of the relays are correct. Only the reads for other receivers return a wrong byte.
-    disks.iter().for_each(|disk| disk.rot(5 * BLOCK as u64 + 1234, 0, usize::MAX));
-    let data = content(48 * BLOCK);
+    disks.iter().for_each(|disk| disk.rot(BLOCK as u64 + 123_456, 0, usize::MAX));
+    let data = content(12 * BLOCK);
     let source = ChunkSource::File(a.source("f", &data));
     let results =
         a.transfer.send_to_all(&source, addrs(&peers), chain(SendOptions::new("file"))).await;
@@ -136,22 +136,23 @@ async fn corrupt_relay_block_is_detected() {
     let everyone: Vec<_> = peers.iter().chain([&a]).collect();
     let sent = traffic(&everyone, &addrs(&peers)).await;
     assert!(
-        sent < 3 * data.len() as u64 + 24 * BLOCK as u64,
+        sent < 3 * data.len() as u64 + 6 * BLOCK as u64,
         "{sent} bytes for 3 receivers of {}",
         data.len()
     );
 }
 
 /// The sender reads each block twice: to hash it, and to send it.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn source_read_error_is_detected() {
     for times in [1, usize::MAX] {
         let disk = RecordingVfs::default();
         let a = Node::with(1, disk.shared(), quick());
         let peers: Vec<_> = (2..4).map(Node::new).collect();
         let _inboxes: Vec<_> = peers.iter().map(Node::open_inbox).collect();
+        // The blocks in flight behind the wrong one are lost. The chunk must be much longer.
         let data = content(20 * BLOCK);
-        disk.rot(5 * BLOCK as u64 + 1234, 1, times);
+        disk.rot(BLOCK as u64 + 123_456, 1, times);
         let source = ChunkSource::File(a.source("f", &data));
         let results =
             a.transfer.send_to_all(&source, addrs(&peers), chain(SendOptions::new("file"))).await;
@@ -165,12 +166,12 @@ async fn source_read_error_is_detected() {
         for (peer, result) in peers.iter().zip(results) {
             let error = result.error.expect("the source has no correct block");
             assert!(matches!(error, TransferError::DigestMismatch(_)), "{error}");
-            eventually("the cleaning", || names(&peer.inbox()).is_empty()).await;
+            eventually("the cleaning", async || names(&peer.inbox()).is_empty()).await;
         }
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn lost_relay_is_bypassed() {
     for victim in 0..3 {
         let a = Node::new(1);
@@ -179,9 +180,8 @@ async fn lost_relay_is_bypassed() {
         let to = addrs(&peers);
         let doomed = peers.remove(victim);
         let (doomed_addr, doomed) = (doomed.addr(), Mutex::new(Some(doomed)));
-        let is_dead = Arc::new(AtomicBool::new(false));
-        let told = Arc::clone(&is_dead);
-        let data = content(48 * BLOCK);
+
+        let data = content(2 * BLOCK);
         let source = ChunkSource::File(a.source("f", &data));
         let options = SendOptions {
             // When the receiver has a part of the chunk, its endpoint ends without closing the
@@ -192,131 +192,72 @@ async fn lost_relay_is_bypassed() {
                     && let Some(node) = doomed.lock().unwrap().take()
                 {
                     drop(node);
-                    told.store(true, Ordering::Relaxed);
                 }
             })),
-            ..SendOptions::new("file")
+            ..slowly()
         };
         let mut results = a.transfer.send_to_all(&source, to, chain(options)).await;
         let lost = results.remove(victim);
-        if is_dead.load(Ordering::Relaxed) && !lost.success {
-            assert!(lost.error.is_some() && !lost.checksum_verified, "{lost:?}");
-        }
+        assert!(!lost.success && lost.error.is_some() && !lost.checksum_verified, "{lost:?}");
         assert_all_have(&peers, &results, &data);
     }
 }
 
-/// The relay receives at full speed, but sends very slowly.
-#[tokio::test(flavor = "multi_thread")]
-async fn slow_relay_is_bypassed() {
-    let a = Node::new(1);
-    let disks: Vec<_> = (0..3).map(|_| RecordingVfs::default()).collect();
-    let nodes = disks.iter().zip(2..);
-    let peers: Vec<_> = nodes.map(|(disk, id)| Node::with(id, disk.shared(), quick())).collect();
-    let _inboxes: Vec<_> = peers.iter().map(Node::open_inbox).collect();
-    // 256 reads would take 154 s. The relay must be much slower than the others on a busy machine
-    // too, but a block must take less than the 3 s of a stall.
-    disks[0].set_read_delay(Duration::from_millis(600));
-    let data = content(64 * BLOCK);
-    let source = ChunkSource::File(a.source("f", &data));
-    let options =
-        SendOptions { timeout: Some(Duration::from_secs(96)), ..SendOptions::new("file") };
-    let results = a.transfer.send_to_all(&source, addrs(&peers), chain(options)).await;
-    assert_all_have(&peers, &results, &data);
+/// Lets a peer receive the file `f`, but delays each of its answers by a second.
+fn receive_late(peer: &Node) -> Receiver<Event> {
+    let link = loopback::Link { latency: Duration::from_secs(1), ..loopback::Link::default() };
+    loopback::set_link(peer.addr(), link);
+    let destination =
+        Destination::File { dir: peer.inbox(), name: "f".into(), existing: Existing::KeepBoth };
+    peer.receive_into("file", destination)
 }
 
-/// Accepts its offer only after a signal.
-struct Late {
-    go: Mutex<Receiver<()>>,
-    destination: Destination,
-    /// Gets the number of received bytes, or `None` after a failure.
-    ended: Sender<Option<u64>>,
-}
-
-impl ReceivePolicy for Late {
-    fn accept(&self, _: &Offer) -> Result<Destination, Refusal> {
-        self.go
-            .lock()
-            .unwrap()
-            .recv_timeout(Duration::from_secs(30))
-            .map_err(|_| Refusal::rejected("no word"))?;
-        Ok(self.destination.clone())
-    }
-
-    fn received(&self, chunk: ReceivedChunk) {
-        let _ = self.ended.send(Some(chunk.size));
-    }
-
-    fn failed(&self, _: &Offer, _: &TransferError) {
-        let _ = self.ended.send(None);
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn call_returns_with_quorum_and_others_continue() {
     for topology in [Topology::Direct, Topology::Chain] {
         let a = Node::new(1);
         let peers: Vec<_> = (2..5).map(Node::new).collect();
         let _inboxes: Vec<_> = peers[..2].iter().map(Node::open_inbox).collect();
-        let ((go, wait), (tx, rx)) = (channel(), channel());
-        let destination = Destination::File {
-            dir: peers[2].inbox(),
-            name: "f".into(),
-            existing: Existing::KeepBoth,
-        };
-        peers[2].transfer.receive("file", Late { go: Mutex::new(wait), destination, ended: tx });
-        let data = content(9 * BLOCK);
+        let events = receive_late(&peers[2]);
+        let data = content(BLOCK);
         let source = ChunkSource::File(a.source("f", &data));
         let how = Distribution { topology, quorum: Some(2), ..SendOptions::new("file").into() };
         let results = a.transfer.send_to_all(&source, addrs(&peers), how).await;
         assert_all_have(&peers[..2], &results[..2], &data);
         assert!(matches!(results[2].error, Some(TransferError::Unfinished)), "{results:?}");
-        go.send(()).unwrap();
-        let size = tokio::task::spawn_blocking(move || rx.recv_timeout(Duration::from_secs(30)))
-            .await
-            .unwrap();
-        assert_eq!(size, Ok(Some(data.len() as u64)));
+        assert_eq!(next_event(&events).await.received().size, data.len() as u64);
         assert!(read(&peers[2].inbox().join("f")) == data);
     }
 }
 
 /// The remaining transfers must not keep the service running after its last handle.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn background_transfers_end_with_service() {
     for topology in [Topology::Direct, Topology::Chain] {
         let a = Node::new(1);
         let peers: Vec<_> = (2..4).map(Node::new).collect();
         let _inbox = peers[0].open_inbox();
-        let ((go, wait), (tx, rx)) = (channel(), channel());
-        let destination = Destination::File {
-            dir: peers[1].inbox(),
-            name: "f".into(),
-            existing: Existing::KeepBoth,
-        };
-        peers[1].transfer.receive("file", Late { go: Mutex::new(wait), destination, ended: tx });
-        let source = ChunkSource::Memory(content(9 * BLOCK).into());
+        let events = receive_late(&peers[1]);
+        let source = ChunkSource::Memory(content(BLOCK).into());
         let send = SendOptions { name: Some("f".into()), ..SendOptions::new("file") };
         let how = Distribution { topology, quorum: Some(1), ..send.into() };
         let results = a.transfer.send_to_all(&source, addrs(&peers), how).await;
         assert!(matches!(results[1].error, Some(TransferError::Unfinished)), "{results:?}");
+
+        // The call can return before the offer arrives, and without an offer nothing fails.
+        eventually("the partial file", async || !parts(&peers[1].inbox()).is_empty()).await;
         let Node { endpoint: _open, transfer, .. } = a;
         drop(transfer);
-        go.send(()).unwrap();
-        let ended = tokio::task::spawn_blocking(move || rx.recv_timeout(Duration::from_secs(30)))
-            .await
-            .unwrap();
-        assert_eq!(ended, Ok(None), "{topology:?}");
+        let ended = next_event(&events).await;
+        assert!(matches!(ended, Event::Failed(_)), "{topology:?}: {ended:?}");
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn call_returns_if_quorum_is_impossible() {
     let a = Node::new(1);
     let peers: Vec<_> = (2..5).map(Node::new).collect();
-    let ((_go, wait), (tx, _rx)) = (channel(), channel());
-    let destination =
-        Destination::File { dir: peers[2].inbox(), name: "f".into(), existing: Existing::KeepBoth };
-    peers[2].transfer.receive("file", Late { go: Mutex::new(wait), destination, ended: tx });
+    receive_late(&peers[2]);
     let source = ChunkSource::Memory("abc".into());
     let how = Distribution { quorum: Some(2), ..SendOptions::new("file").into() };
     let results = a.transfer.send_to_all(&source, addrs(&peers), how).await;
@@ -325,37 +266,25 @@ async fn call_returns_if_quorum_is_impossible() {
 }
 
 /// Dropping the call ends the transfers to all receivers.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn dropped_call_leaves_no_partial_files() {
     let a = Node::new(1);
     let peers: Vec<_> = (2..5).map(Node::new).collect();
     let _inboxes: Vec<_> = peers.iter().map(Node::open_inbox).collect();
-    let most = Arc::new(AtomicU64::new(0));
-    let seen = Arc::clone(&most);
-    let options = SendOptions {
-        progress: Some(Arc::new(move |progress| {
-            seen.fetch_max(progress.verified, Ordering::Relaxed);
-        })),
-        ..SendOptions::new("file")
-    };
-    let source = ChunkSource::File(a.source("f", &content(64 * BLOCK)));
-    let to = addrs(&peers);
-    {
-        let sending = a.transfer.send_to_all(&source, to, chain(options));
-        tokio::pin!(sending);
-        while most.load(Ordering::Relaxed) == 0 {
-            tokio::select! {
-                _ = &mut sending => return,
-                () = tokio::time::sleep(Duration::from_millis(5)) => {}
-            }
-        }
+    let watch = Watch::default();
+    let source = ChunkSource::File(a.source("f", &content(6 * BLOCK)));
+    let has_begun = async || peers.iter().all(|peer| watch.of(peer.addr()).1 > 0);
+    let sending = a.transfer.send_to_all(&source, addrs(&peers), chain(watch.options()));
+    tokio::select! {
+        results = sending => panic!("{results:?}"),
+        () = eventually("content at every peer", has_begun) => {}
     }
     for peer in &peers {
-        eventually("cleaning up", || names(&peer.inbox()).iter().all(|name| name == "f")).await;
+        eventually("cleaning up", async || names(&peer.inbox()).is_empty()).await;
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn chosen_id_applies_to_first_peer() {
     let a = Node::new(1);
     let peers: Vec<_> = (2..4).map(Node::new).collect();
@@ -387,22 +316,20 @@ impl Watch {
     fn options(&self) -> SendOptions {
         let seen = self.clone();
         SendOptions {
-            // Receivers report their progress five times a second.
-            rate_limit: std::num::NonZeroU64::new(40 * BLOCK as u64),
             progress: Some(Arc::new(move |p| {
                 seen.0.lock().unwrap().insert(p.peer, (p.resumed, p.verified));
             })),
-            ..SendOptions::new("file")
+            ..slowly()
         }
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn interrupted_receiver_resumes() {
     let a = Node::new(1);
     let peers: Vec<_> = (2..5).map(Node::new).collect();
     let _inboxes: Vec<_> = peers.iter().map(Node::open_inbox).collect();
-    let data = content(48 * BLOCK);
+    let data = content(6 * BLOCK);
     let source = ChunkSource::File(a.source("f", &data));
     for victim in addrs(&peers) {
         for peer in &peers {
@@ -411,23 +338,21 @@ async fn interrupted_receiver_resumes() {
         let watch = Watch::default();
         let how = chain(SendOptions { retries: 3, ..watch.options() });
         let cutting = async {
-            while watch.of(victim).1 < 24 * BLOCK as u64 {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
+            eventually("a checkpoint", async || watch.of(victim).1 >= CHECKPOINT as u64).await;
             a.endpoint.connect(victim).await.unwrap().close("cut");
         };
         let sending = a.transfer.send_to_all(&source, addrs(&peers), how);
         let (results, ()) = tokio::join!(sending, cutting);
         assert_all_have(&peers, &results, &data);
         assert!(
-            watch.of(victim).0 >= 16 << 20,
+            watch.of(victim).0 >= CHECKPOINT as u64,
             "the receiver did not resume: {:?}",
             watch.of(victim)
         );
     }
 }
 
-/// A distribution of 48 MiB that was interrupted when each of its two receivers had half of it.
+/// A distribution that was interrupted when each of its two receivers had passed a checkpoint.
 struct CutOff {
     state: tempfile::TempDir,
     peers: Vec<Node>,
@@ -439,26 +364,23 @@ impl CutOff {
     async fn new() -> Self {
         let peers: Vec<_> = (2..4).map(Node::new).collect();
         peers.iter().for_each(|peer| drop(peer.open_inbox()));
-        let data = content(48 * BLOCK);
+        let data = content(6 * BLOCK);
         let source = ChunkSource::File(peers[0].source("f", &data));
         let new = Self { state: tempfile::tempdir().unwrap(), peers, data, source };
-        // The relay must not finish while the receiver behind it is slow.
-        let disk = RecordingVfs::default();
-        disk.hang_reads_from(Some(40 * BLOCK as u64));
-        let first = new.sender(1, disk.shared());
+
+        let first = new.sender(1, RealVfs::shared());
         let watch = Watch::default();
         let sending =
             first.transfer.send_to_all(&new.source, addrs(&new.peers), chain(watch.options()));
         let cutting = async {
-            while addrs(&new.peers).into_iter().any(|peer| watch.of(peer).1 < 24 * BLOCK as u64) {
-                tokio::time::sleep(Duration::from_millis(5)).await;
+            for peer in addrs(&new.peers) {
+                eventually("a checkpoint", async || watch.of(peer).1 >= CHECKPOINT as u64).await;
             }
             first.endpoint.close(Duration::from_secs(5)).await;
-            disk.hang_reads_from(None);
         };
         tokio::join!(sending, cutting);
         for inbox in new.inboxes() {
-            eventually("letting go", || {
+            eventually("letting go", async || {
                 parts(&inbox).iter().any(|name| RealVfs.lock(&inbox.join(name)).is_ok())
             })
             .await;
@@ -492,7 +414,7 @@ fn parts(inbox: &Path) -> Vec<String> {
 
 /// Another process sends the same file again. The receivers detect and repair a block that was
 /// damaged on their disks in the meantime.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn interrupted_distribution_resumes() {
     let cut_off = CutOff::new().await;
     for inbox in cut_off.inboxes() {
@@ -502,38 +424,38 @@ async fn interrupted_distribution_resumes() {
         file.write_all_at(&[byte[0] ^ 1], 3 << 20).unwrap();
     }
     let had = cut_off.go_on(&cut_off.sender(9, RealVfs::shared())).await;
-    assert!(had >= 16 << 20, "the receivers did not resume: {had}");
+    assert!(had >= CHECKPOINT as u64, "the receivers did not resume: {had}");
 }
 
 /// The sender must not hash content that all receivers have. For a large file, that
 /// takes longer than they wait.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn resumed_distribution_hashes_only_missing_content() {
     let (cut_off, disk) = (CutOff::new().await, RecordingVfs::default());
     let had = cut_off.go_on(&cut_off.sender(9, disk.shared())).await;
-    assert!(had >= 16 << 20, "the receivers did not resume: {had}");
+    assert!(had >= CHECKPOINT as u64, "the receivers did not resume: {had}");
     assert_eq!(disk.lowest_read(), Some(had));
 }
 
 /// The sender has vouched for the hashed content. If the source changes afterwards, it must not
 /// send the new content again and again.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn change_after_hashing_is_an_error() {
     let a = Node::new(1);
     let peers: Vec<_> = (2..4).map(Node::new).collect();
     let _inboxes: Vec<_> = peers.iter().map(Node::open_inbox).collect();
-    let path = a.source("f", &content(24 * BLOCK));
+    let path = a.source("f", &content(6 * BLOCK));
+    backdate(&path);
     let changing = path.clone();
     let done = AtomicBool::new(false);
     let progress = Arc::new(move |p: octopii_transfer::Progress| {
         if p.verified > 0 && !done.swap(true, Ordering::Relaxed) {
             let file = RealVfs.open(&changing, OpenMode::ReadWrite).unwrap();
-            file.write_all_at(b"another", 20 * BLOCK as u64).unwrap();
+            file.write_all_at(b"another", 5 * BLOCK as u64).unwrap();
         }
     });
-    let rate_limit = std::num::NonZeroU64::new(16 * BLOCK as u64);
-    let how =
-        chain(SendOptions { progress: Some(progress), rate_limit, ..SendOptions::new("file") });
+
+    let how = chain(SendOptions { progress: Some(progress), ..slowly() });
     let results = a.transfer.send_to_all(&ChunkSource::File(path), addrs(&peers), how).await;
     for result in results {
         assert!(matches!(result.error, Some(TransferError::SourceChanged(_))), "{result:?}");

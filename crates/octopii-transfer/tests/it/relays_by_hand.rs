@@ -3,16 +3,14 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{
-    ChunkSource, Destination, Digest, Distribution, Existing, SendOptions, Topology,
-    TransferOptions,
+    ChunkSource, Destination, Distribution, Existing, SendOptions, Topology, TransferOptions,
 };
 use octopii_transport::{Acceptor, Endpoint, EndpointOptions, Limits, StreamError, StreamKind};
 use octopii_vfs::{OpenMode, RealVfs, Vfs};
 
-use crate::nodes::{
-    Node, content, endpoint, endpoint_with, eventually, impatient, names, quick, read,
-};
+use crate::nodes::{Node, content, endpoint, endpoint_with, impatient, names, quick, read, sha256};
 use crate::raw::{ACCEPT, ACK, AGAIN, FAIL, REFUSE, Raw, accept_body, done, message, repair};
 
 const BLOCK: u32 = 4096;
@@ -73,7 +71,7 @@ fn offer_with(
 fn vouch(data: &[u8], offset: usize) -> Vec<u8> {
     let end = data.len().min(offset + BLOCK as usize);
     let len = (end - offset) as u32;
-    let prefix = Digest::of(&data[..end]);
+    let prefix = sha256(&data[..end]);
     message(11, &[&(offset as u64).to_le_bytes()[..], &len.to_le_bytes(), &prefix.0].concat())
 }
 
@@ -140,12 +138,12 @@ async fn expect_need(raw: &mut Raw, offset: u64, code: u16) {
 
 /// The first relay sends wrong bytes, and the second one disconnects. Then the sender supplies the
 /// receiver, with blocks left over from an earlier supplier.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn a_receiver_gets_what_the_sender_vouches_for_whoever_supplies_it() {
     let mut scene = scene();
     let data = content(5 * BLOCK as usize + 10);
     let mut raw = scene.offered(1, "file", data.len(), true).await;
-    raw.write(&[vouch_for_all(&data), done(data.len() as u64, Digest::of(&data))].concat()).await;
+    raw.write(&[vouch_for_all(&data), done(data.len() as u64, sha256(&data))].concat()).await;
     raw.write(&supplied_by(&scene.relay)).await;
     let (mut feed, from) = scene.fetched().await;
     assert_eq!(from, 0);
@@ -179,7 +177,7 @@ async fn a_receiver_gets_what_the_sender_vouches_for_whoever_supplies_it() {
     assert!(read(&scene.node.inbox().join("f")) == data);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn contradictory_relay_messages_are_rejected() {
     let scene = scene();
     let data = content(3 * BLOCK as usize);
@@ -205,10 +203,10 @@ async fn contradictory_relay_messages_are_rejected() {
         ("another block than was vouched for", [vouch(&data, 0), block(&other, 0)].concat(), 7),
         (
             "an end before everything",
-            [vouch(&data, 0), done(data.len() as u64, Digest::of(&data))].concat(),
+            [vouch(&data, 0), done(data.len() as u64, sha256(&data))].concat(),
             11,
         ),
-        ("another size", [vouch_for_all(&data), done(1, Digest::of(&data))].concat(), 11),
+        ("another size", [vouch_for_all(&data), done(1, sha256(&data))].concat(), 11),
         ("an unknown supplier", message(12, &[9]), 7),
     ];
     for (id, (what, bytes, code)) in wrongs.into_iter().enumerate() {
@@ -217,11 +215,11 @@ async fn contradictory_relay_messages_are_rejected() {
         let (tag, body) = raw.read().await;
         assert_eq!((tag, u16::from_le_bytes([body[0], body[1]])), (FAIL, code), "{what}");
     }
-    eventually("cleaning up", || names(&scene.node.inbox()).is_empty()).await;
+    eventually("cleaning up", async || names(&scene.node.inbox()).is_empty()).await;
 }
 
 /// Digests take memory until their content arrives, so their number is limited.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn nobody_vouches_without_end() {
     let scene = scene();
     let blocks = 4097_usize;
@@ -237,7 +235,7 @@ async fn nobody_vouches_without_end() {
 }
 
 /// Each supplier can cause a connection, so their number is limited.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn supplier_messages_are_limited() {
     let mut scene = scene();
     let data = content(BLOCK as usize);
@@ -258,7 +256,7 @@ async fn supplier_messages_are_limited() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn only_who_knows_the_key_may_fetch() {
     let scene = scene();
     let data = content(2 * BLOCK as usize + 7);
@@ -281,7 +279,7 @@ async fn only_who_knows_the_key_may_fetch() {
         assert_eq!((tag, &body[..8]), (CONTENT, &(offset as u64).to_le_bytes()[..]));
         assert_eq!(&body[8..], &data[offset..end]);
     }
-    raw.write(&done(data.len() as u64, Digest::of(&data))).await;
+    raw.write(&done(data.len() as u64, sha256(&data))).await;
     let (tag, _) = raw.read().await;
     assert_eq!(tag, ACK);
     // Other nodes can fetch the finished chunk until the sender ends its stream. The pause gives a
@@ -291,30 +289,28 @@ async fn only_who_knows_the_key_may_fetch() {
     late.write(&fetch(KEY, u64::from(BLOCK))).await;
     assert_eq!(late.read().await.0, CONTENT);
     drop(raw);
-    let begun = tokio::time::Instant::now();
-    loop {
+    let dropped = tokio::time::Instant::now();
+    eventually("the refusal of a fetch", async || {
         let mut late = Raw::open(&scene.relay, scene.node.addr()).await;
         late.write(&fetch(KEY, 0)).await;
-        if late.read().await.0 == REFUSE {
-            break;
-        }
-        assert!(begun.elapsed() < Duration::from_secs(15), "it can still be fetched");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+        late.read().await.0 == REFUSE
+    })
+    .await;
+    assert!(dropped.elapsed() < Duration::from_secs(1), "only a timeout has removed the chunk");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn a_chunk_in_memory_is_not_shared_and_needs_no_relay() {
     let scene = scene();
     let data = content(2 * BLOCK as usize);
     let mut raw = scene.offered(1, "blob", data.len(), false).await;
     raw.write(&[block(&data, 0), block(&data, BLOCK as usize)].concat()).await;
-    raw.write(&done(data.len() as u64, Digest::of(&data))).await;
+    raw.write(&done(data.len() as u64, sha256(&data))).await;
     assert_eq!(raw.read().await.0, ACK);
 }
 
 /// A peer that fetches content but does not read must not take a place forever.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn a_fetch_that_nobody_reads_ends() {
     let mut scene = scene();
     let options = TransferOptions { max_incoming: 1, ..impatient() };
@@ -332,7 +328,7 @@ async fn a_fetch_that_nobody_reads_ends() {
     for offset in (0..data.len()).step_by(BLOCK as usize) {
         raw.write(&block(&data, offset)).await;
     }
-    raw.write(&done(data.len() as u64, Digest::of(&data))).await;
+    raw.write(&done(data.len() as u64, sha256(&data))).await;
     assert_eq!(raw.read().await.0, ACK);
     let limits = Limits { stream_window: 64 << 10, ..Limits::default() };
     let slow = endpoint_with(5, EndpointOptions { limits, ..EndpointOptions::default() });
@@ -362,7 +358,7 @@ async fn a_fetch_that_nobody_reads_ends() {
 
 /// A peer that waits for new content and disconnects frees its place at once, not with the next
 /// block.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn disconnected_fetch_frees_its_slot() {
     let mut scene = scene();
     scene.node = Node::with(4, RealVfs::shared(), TransferOptions { max_incoming: 1, ..quick() });
@@ -394,20 +390,20 @@ async fn disconnected_fetch_frees_its_slot() {
     };
     assert_eq!((refused, waiting.len()), (REFUSE, 3));
     drop(waiting);
-    let begun = tokio::time::Instant::now();
-    let mut late = loop {
+    let dropped = tokio::time::Instant::now();
+    let mut late = eventually("a free place", async || {
         let mut late = fetched().await;
-        if tokio::time::timeout(Duration::from_millis(300), late.read()).await.is_err() {
-            break late;
-        }
-        assert!(begun.elapsed() < Duration::from_secs(15), "their places are taken");
-    };
+        let refusal = tokio::time::timeout(Duration::from_millis(300), late.read()).await;
+        refusal.is_err().then_some(late)
+    })
+    .await;
+    assert!(dropped.elapsed() < Duration::from_secs(1), "only a timeout has freed the place");
     raw.write(&block(&data, 0)).await;
     assert_eq!(late.read().await.0, CONTENT);
 }
 
 /// The time limit of a block also applies to a repair.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn trickling_repair_times_out() {
     let mut scene = scene();
     let options = TransferOptions { idle_timeout: Duration::from_millis(300), ..quick() };
@@ -438,14 +434,14 @@ async fn trickling_repair_times_out() {
 }
 
 /// The sender can repair a block on the receiver's disk while a relay sends a wrong block.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn a_relay_that_errs_does_not_get_in_the_way_of_repairs() {
     const BLOCK: usize = 256 << 10;
     let mut scene = scene();
     let data = content(24 * BLOCK);
     let vouch = |from: usize| -> Vec<u8> {
         let block = |i: usize| {
-            let prefix = Digest::of(&data[..(i + 1) * BLOCK]);
+            let prefix = sha256(&data[..(i + 1) * BLOCK]);
             let offset = ((i * BLOCK) as u64).to_le_bytes();
             message(11, &[&offset[..], &(BLOCK as u32).to_le_bytes(), &prefix.0].concat())
         };
@@ -468,8 +464,10 @@ async fn a_relay_that_errs_does_not_get_in_the_way_of_repairs() {
     raw.connection.close("cut");
     let inbox = scene.node.inbox();
     let part = || names(&inbox).into_iter().find(|name| name.ends_with(".part"));
-    eventually("keeping", || part().is_some_and(|name| RealVfs.lock(&inbox.join(name)).is_ok()))
-        .await;
+    eventually("keeping", async || {
+        part().is_some_and(|name| RealVfs.lock(&inbox.join(name)).is_ok())
+    })
+    .await;
     let file = RealVfs.open(&inbox.join(part().unwrap()), OpenMode::ReadWrite).unwrap();
     file.write_all_at(b"damaged", 3 * BLOCK as u64).unwrap();
     let mut raw = Raw::open(&scene.sender, scene.node.addr()).await;
@@ -480,8 +478,7 @@ async fn a_relay_that_errs_does_not_get_in_the_way_of_repairs() {
     let damaged = [&(3 * BLOCK as u64).to_le_bytes()[..], &(BLOCK as u32).to_le_bytes()].concat();
     assert_eq!(raw.read().await, (AGAIN, damaged));
     raw.write(
-        &[vouch(16), done(data.len() as u64, Digest::of(&data)), supplied_by(&scene.relay)]
-            .concat(),
+        &[vouch(16), done(data.len() as u64, sha256(&data)), supplied_by(&scene.relay)].concat(),
     )
     .await;
     let (mut feed, _) = scene.fetched().await;
@@ -500,7 +497,7 @@ async fn a_relay_that_errs_does_not_get_in_the_way_of_repairs() {
 }
 
 /// The receiver must not fetch from a node with another id than the sender has named.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn a_relay_must_be_who_the_sender_says() {
     let scene = scene();
     let data = content(BLOCK as usize);
@@ -512,7 +509,7 @@ async fn a_relay_must_be_who_the_sender_says() {
     raw.write(&message(12, &body.concat())).await;
     let (tag, body) = raw.read().await;
     assert_eq!((tag, &body[..8]), (NEED, &[0; 8][..]));
-    raw.write(&[crate::raw::data(b"", &data), done(data.len() as u64, Digest::of(&data))].concat())
+    raw.write(&[crate::raw::data(b"", &data), done(data.len() as u64, sha256(&data))].concat())
         .await;
     assert_eq!(raw.read().await.0, ACK);
 }
@@ -520,13 +517,13 @@ async fn a_relay_must_be_who_the_sender_says() {
 /// A receiver requests its first block again, after the sender has stopped at its limit of content
 /// in transit. The receiver can verify nothing without this block, so the sender must not wait for
 /// progress.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn a_sender_that_waits_for_room_sends_a_damaged_block_again() {
     const DATA: u8 = 4;
     let (sender, receivers) = (Node::new(1), [endpoint(2), endpoint(3)]);
     let mut acceptors =
         receivers.each_ref().map(|receiver| receiver.acceptor(StreamKind::Transfer).unwrap());
-    let source = ChunkSource::Memory(vec![7; 48 << 20].into());
+    let source = ChunkSource::Memory(vec![7; 20 << 20].into());
     let options = Distribution { topology: Topology::Chain, ..SendOptions::new("file").into() };
     let sending = sender.transfer.send_to_all(
         &source,
@@ -541,12 +538,10 @@ async fn a_sender_that_waits_for_room_sends_a_damaged_block_again() {
         assert_eq!(raw.read().await.0, DATA);
         let received = AtomicUsize::new(0);
         let requesting = async {
-            let mut before = 0;
-            while std::mem::replace(&mut before, received.load(Ordering::Relaxed)) != before
-                || before < 7 << 20
-            {
-                tokio::time::sleep(Duration::from_millis(300)).await;
-            }
+            // The link could carry the whole chunk several times in this time.
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            let bytes = received.load(Ordering::Relaxed);
+            assert!((7 << 20..19 << 20).contains(&bytes), "the sender has stopped at {bytes}");
             let need = [&0u64.to_le_bytes()[..], &10u16.to_le_bytes()].concat();
             raw.send.write_all(&message(NEED, &need)).await.unwrap();
         };

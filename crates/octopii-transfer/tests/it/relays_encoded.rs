@@ -5,15 +5,15 @@ use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::sync::{Arc, Mutex};
 
+use octopii_testkit::simulated;
 use octopii_transfer::{
-    ChunkSource, Digest, Distribution, Existing, InboxPolicy, SendOptions, Topology,
-    TransferOptions,
+    ChunkSource, Distribution, Existing, InboxPolicy, SendOptions, Topology, TransferOptions,
 };
 use octopii_transport::StreamKind;
 use octopii_vfs::RealVfs;
 
 use crate::compressed::text;
-use crate::nodes::{BLOCK, Node, content, endpoint, names, quick, read};
+use crate::nodes::{BLOCK, Node, content, endpoint, names, quick, read, sha256};
 use crate::raw::{ACCEPT, ACK, REFUSE, Raw, accept_body, ack_body, message};
 use crate::tree::{put, read_tree};
 
@@ -37,11 +37,16 @@ fn options(compress: Option<i32>) -> SendOptions {
     SendOptions { compress, ..SendOptions::new("file") }
 }
 
+/// Requires relays for a chunk of any size.
+fn chain(options: SendOptions) -> Distribution {
+    Distribution { topology: Topology::Chain, ..options.into() }
+}
+
 /// Sends `new` to all peers, and checks their files. Returns the content bytes that the sender has
 /// uploaded.
-async fn distribute(a: &Node, peers: &[Node], new: &[u8], options: SendOptions) -> usize {
+async fn distribute(a: &Node, peers: &[Node], new: &[u8], how: Distribution) -> usize {
     let source = ChunkSource::File(a.source("f", new));
-    let results = a.transfer.send_to_all(&source, addrs(peers), options).await;
+    let results = a.transfer.send_to_all(&source, addrs(peers), how).await;
     for (peer, result) in peers.iter().zip(&results) {
         assert!(result.success, "{result:?}");
         assert!(read(&peer.inbox().join("f")) == new);
@@ -59,26 +64,26 @@ fn relayed(peers: &[Node]) -> usize {
         .sum()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn compressed_chunk_is_uploaded_once_and_stays_compressed() {
     let (a, peers) = (Node::new(1), [2, 3, 4, 5].map(|id| peer(id, None)));
-    let data = text(12 * BLOCK + 5);
-    let uploaded = distribute(&a, &peers, &data, options(Some(3))).await;
+    let data = text(8 * BLOCK + 5);
+    let uploaded = distribute(&a, &peers, &data, options(Some(3)).into()).await;
     assert!(uploaded < data.len() / 3, "{uploaded}");
     let relayed = relayed(&peers);
     assert!((2 * uploaded..4 * uploaded).contains(&relayed), "{relayed} for {uploaded}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn peer_that_declines_compression_gets_plain_blocks() {
     let declining =
         Node::with(3, RealVfs::shared(), TransferOptions { decompress: false, ..quick() });
     let peers = [peer(2, None), with_inbox(declining, None), peer(4, None)];
-    let data = text(9 * BLOCK);
-    assert!(distribute(&Node::new(1), &peers, &data, options(Some(1))).await <= data.len());
+    let data = text(2 * BLOCK);
+    assert!(distribute(&Node::new(1), &peers, &data, chain(options(Some(1)))).await <= data.len());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn directory_is_compressed_and_uploaded_once() {
     let (a, peers) = (Node::new(1), [2, 3, 4].map(Node::new));
     peers.iter().for_each(|peer| drop(peer.open_trees(|inbox| inbox)));
@@ -97,7 +102,7 @@ async fn directory_is_compressed_and_uploaded_once() {
 }
 
 /// Version 0.1.0 refuses a relayed chunk with compression as a protocol violation.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn released_receiver_gets_a_plain_offer() {
     let (a, receiver) = (Node::new(1), endpoint(2));
     let mut acceptor = receiver.acceptor(StreamKind::Transfer).unwrap();
@@ -115,11 +120,11 @@ async fn released_receiver_gets_a_plain_offer() {
             assert_eq!(raw.read().await.0, 4, "data");
         }
         assert_eq!(raw.read().await.0, 5, "done");
-        raw.write(&message(ACK, &ack_body(data.len() as u64, Digest::of(&data)))).await;
+        raw.write(&message(ACK, &ack_body(data.len() as u64, sha256(&data)))).await;
         raw
     };
     let source = ChunkSource::Memory(data.clone().into());
-    let how = Distribution { topology: Topology::Chain, ..options(Some(3)).into() };
+    let how = chain(options(Some(3)));
     let (results, _raw) =
         tokio::join!(a.transfer.send_to_all(&source, vec![receiver.local_addr()], how), receiving);
     assert!(results[0].success, "{results:?}");
@@ -137,19 +142,19 @@ fn changed(old: &[u8], new: &[u8]) -> Vec<u8> {
     content
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn peers_with_the_same_version_share_one_difference() {
-    let old = content(12 * BLOCK + 9);
-    for (compress, most) in [(None, 18 * CHANGE), (Some(SendOptions::COMPRESS_AUTO), 12 * CHANGE)] {
+    let old = content(8 * BLOCK + 9);
+    for (compress, most) in [(None, 12 * CHANGE), (Some(SendOptions::COMPRESS_AUTO), 8 * CHANGE)] {
         let new = [b"moved", &changed(&old, &text(BLOCK))[..]].concat();
         let peers = [2, 3, 4, 5].map(|id| peer(id, Some(&old)));
-        let uploaded = distribute(&Node::new(1), &peers, &new, options(compress)).await;
+        let uploaded = distribute(&Node::new(1), &peers, &new, options(compress).into()).await;
         assert!(uploaded < most, "{compress:?}: {uploaded}");
         assert!(relayed(&peers) < 4 * most, "{compress:?}: {}", relayed(&peers));
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn large_files_of_a_directory_share_one_difference() {
     let (a, peers) = (Node::new(1), [2, 3, 4].map(Node::new));
     peers.iter().for_each(|peer| drop(peer.open_trees(|inbox| inbox)));
@@ -167,10 +172,10 @@ async fn large_files_of_a_directory_share_one_difference() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn peers_with_other_versions_get_the_right_file() {
-    let old = content(9 * BLOCK);
-    let (new, unrelated) = (changed(&old, &content(BLOCK)), content(9 * BLOCK + 1));
+    let old = content(3 * BLOCK);
+    let (new, unrelated) = (changed(&old, &content(BLOCK)), content(3 * BLOCK + 1));
     let versions = [
         Some(&old[..]),
         None,
@@ -181,13 +186,13 @@ async fn peers_with_other_versions_get_the_right_file() {
         Some(b"x"),
     ];
     let peers: Vec<_> = (2..).zip(versions).map(|(id, old)| peer(id, old)).collect();
-    let uploaded = distribute(&Node::new(1), &peers, &new, options(Some(1))).await;
+    let uploaded = distribute(&Node::new(1), &peers, &new, chain(options(Some(1)))).await;
     assert!(uploaded < 3 * new.len(), "{uploaded}");
 }
 
 /// Both versions have the same length and sample. Each differs from the new one where the other
 /// does not, so neither can use the difference of the other.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn versions_that_look_equal_get_a_difference_each() {
     let new = content(12 * BLOCK);
     let version = |first: usize| {
@@ -201,13 +206,13 @@ async fn versions_that_look_equal_get_a_difference_each() {
         let file = fs::File::options().write(true).open(peer.inbox().join("f")).unwrap();
         file.set_modified(std::time::UNIX_EPOCH).unwrap();
     }
-    let uploaded = distribute(&Node::new(1), &peers, &new, options(None)).await;
+    let uploaded = distribute(&Node::new(1), &peers, &new, options(None).into()).await;
     assert!((BLOCK / 4..3 * BLOCK).contains(&uploaded), "{uploaded}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn difference_passes_a_lost_relay() {
-    let old = content(12 * BLOCK);
+    let old = content(4 * BLOCK);
     let new = changed(&old, &content(BLOCK));
     for victim in 0..3 {
         let (a, mut peers) = (Node::new(1), Vec::from([2, 3, 4].map(|id| peer(id, Some(&old)))));
@@ -220,14 +225,16 @@ async fn difference_passes_a_lost_relay() {
         });
         let options = SendOptions {
             progress: Some(progress),
-            rate_limit: NonZeroU64::new(400_000),
+            rate_limit: NonZeroU64::new(130_000),
             ..options(None)
         };
-        let mut results =
-            a.transfer.send_to_all(&ChunkSource::File(a.source("f", &new)), to, options).await;
+        let mut results = a
+            .transfer
+            .send_to_all(&ChunkSource::File(a.source("f", &new)), to, chain(options))
+            .await;
         let uploaded: u64 = results.iter().map(|result| result.sent_bytes).sum();
-        assert!(uploaded < 2 * BLOCK as u64, "{uploaded}");
-        results.remove(victim);
+        assert!(uploaded < 2 * BLOCK as u64 / 3, "{uploaded}");
+        assert!(!results.remove(victim).success, "the relay was lost too late");
         assert!(results.iter().all(|result| result.success), "{results:?}");
         assert!(peers.iter().all(|peer| read(&peer.inbox().join("f")) == new));
     }
@@ -235,7 +242,7 @@ async fn difference_passes_a_lost_relay() {
 
 /// The receiver has signed its file before the change, so the sender must search again behind the
 /// damaged block.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn older_version_can_change_while_its_difference_is_relayed() {
     let old = content(12 * BLOCK);
     let new = changed(&old, &content(BLOCK));
@@ -256,6 +263,6 @@ async fn older_version_can_change_while_its_difference_is_relayed() {
         rate_limit: NonZeroU64::new(1_000_000),
         ..options(None)
     };
-    let uploaded = distribute(&Node::new(1), &peers, &new, options).await;
+    let uploaded = distribute(&Node::new(1), &peers, &new, options.into()).await;
     assert!((BLOCK / 4 + 11 * CHANGE..2 * BLOCK).contains(&uploaded), "{uploaded}");
 }

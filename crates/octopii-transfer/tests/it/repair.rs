@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
+use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{
     ChunkSource, Destination, Digest, Existing, FailureCode, SendOptions, TransferError, TransferId,
 };
 use octopii_transport::StreamKind;
 use octopii_vfs::{OpenMode, RealVfs, Vfs};
+use sha2::{Digest as _, Sha256};
 
-use crate::nodes::{BLOCK, Node, content, endpoint, eventually, names, read};
+use crate::nodes::{BLOCK, Node, content, endpoint, names, read, sha256};
 use crate::raw::{
     ACCEPT, ACK, AGAIN, FAIL, Raw, accept_body, ack_body, data, done, message, opening,
     opening_with, query, read_offer, repair,
@@ -23,8 +25,12 @@ fn ask(offset: usize, len: usize) -> Vec<u8> {
 /// Encodes `content` in small blocks. The blocks in `damaged` have a flipped bit.
 fn blocks(content: &[u8], damaged: &[usize]) -> Vec<u8> {
     let mut out = Vec::new();
+    let mut hasher = Sha256::new();
     for (i, block) in content.chunks(SMALL).enumerate() {
-        let mut bytes = data(&content[..i * SMALL], block);
+        hasher.update(block);
+        let offset = ((i * SMALL) as u64).to_le_bytes();
+        let prefix = hasher.clone().finalize();
+        let mut bytes = message(4, &[&offset[..], block, &prefix[..]].concat());
         if damaged.contains(&i) {
             bytes[5 + 8 + block.len() / 2] ^= 1;
         }
@@ -43,7 +49,7 @@ fn receiver() -> Node {
     node
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn only_damaged_blocks_are_requested_again() {
     let (hostile, node) = (endpoint(1), receiver());
     let content = content(10_000);
@@ -54,7 +60,7 @@ async fn only_damaged_blocks_are_requested_again() {
             raw.write(&opening(id, purpose, Some(10_000), SMALL as u32)).await;
             raw.expect_accept().await;
             raw.write(&blocks(&content, damaged)).await;
-            raw.write(&done(10_000, Digest::of(&content))).await;
+            raw.write(&done(10_000, sha256(&content))).await;
             for &i in damaged {
                 let block = &content[i * SMALL..content.len().min((i + 1) * SMALL)];
                 assert_eq!(
@@ -69,14 +75,14 @@ async fn only_damaged_blocks_are_requested_again() {
             }
             let (tag, body) = raw.read().await;
             assert_eq!(tag, ACK);
-            assert_eq!(body[1..], ack_body(10_000, Digest::of(&content))[1..]);
+            assert_eq!(body[1..], ack_body(10_000, sha256(&content))[1..]);
         }
         let name = if n == 0 { "f".to_owned() } else { format!("f ({n})") };
         assert!(read(&node.inbox().join(name)) == content);
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn repeatedly_damaged_block_ends_the_transfer() {
     let (hostile, node) = (endpoint(1), receiver());
     let content = content(10_000);
@@ -92,7 +98,7 @@ async fn repeatedly_damaged_block_ends_the_transfer() {
     assert_eq!(names(&node.inbox()), [""; 0]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn unrequested_repairs_end_the_transfer() {
     let (hostile, node) = (endpoint(1), receiver());
     let content = content(10_000);
@@ -120,7 +126,7 @@ async fn unrequested_repairs_end_the_transfer() {
 }
 
 /// The number of repairs in one transfer is limited.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn repairs_are_limited() {
     let (hostile, node) = (endpoint(1), receiver());
     let content = content(300 * SMALL);
@@ -144,7 +150,7 @@ async fn repairs_are_limited() {
 }
 
 /// A receiver by hand requests blocks that it has received.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn sender_repairs_requested_blocks() {
     let (a, by_hand) = (Node::new(1), endpoint(2));
     let content = content(3 * BLOCK + 10);
@@ -176,7 +182,7 @@ async fn sender_repairs_requested_blocks() {
     receiving.await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn source_changed_before_a_repair_is_an_error() {
     let content = content(2 * BLOCK);
     for case in ["same modification time", "beyond the end"] {
@@ -216,7 +222,7 @@ async fn source_changed_before_a_repair_is_an_error() {
 }
 
 /// The connection is lost before a repair, and the transfer cannot be resumed. No file may be left.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn irreparable_damage_leaves_no_file() {
     let (hostile, node) = (endpoint(1), receiver());
     let content = content(10_000);
@@ -224,10 +230,10 @@ async fn irreparable_damage_leaves_no_file() {
     raw.write(&opening(1, "file", Some(10_000), SMALL as u32)).await;
     raw.expect_accept().await;
     raw.write(&blocks(&content, &[1])).await;
-    raw.write(&done(10_000, Digest::of(&content))).await;
+    raw.write(&done(10_000, sha256(&content))).await;
     assert_eq!(raw.read().await.0, AGAIN);
     raw.connection.close("cut");
-    eventually("removal of the partial file", || names(&node.inbox()).is_empty()).await;
+    eventually("removal of the partial file", async || names(&node.inbox()).is_empty()).await;
     let honest = Node::new(3);
     let source = ChunkSource::Memory("abc".into());
     let options =
@@ -242,7 +248,7 @@ async fn irreparable_damage_leaves_no_file() {
 
 /// The connection is lost before a repair, but the transfer can be resumed. The verified blocks
 /// stay, and the status reports that a retry is useful.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn verified_blocks_stay_if_the_connection_is_lost_before_a_repair() {
     let (hostile, node) = (endpoint(1), receiver());
     let content = content(6 * BLOCK);
@@ -256,23 +262,18 @@ async fn verified_blocks_stay_if_the_connection_is_lost_before_a_repair() {
         bytes[100] ^= u8::from(i == 5);
         raw.write(&bytes).await;
     }
-    raw.write(&done(content.len() as u64, Digest::of(&content))).await;
+    raw.write(&done(content.len() as u64, sha256(&content))).await;
     assert_eq!(raw.read().await, (AGAIN, ask(5 * BLOCK, BLOCK)));
     raw.connection.close("cut");
-    let mut ended = false;
-    for _ in 0..1000 {
+    let failed = eventually("the end of the transfer", async || {
         let mut asking = Raw::open(&hostile, node.addr()).await;
         asking.write(&query(id)).await;
         let (tag, body) = asking.read().await;
         assert_eq!(tag, 10);
-        if body[0] == 3 {
-            assert_eq!(body[1], 13, "stalled: {}", String::from_utf8_lossy(&body[5..]));
-            ended = true;
-            break;
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    assert!(ended, "the transfer is still in progress");
+        (body[0] == 3).then_some(body)
+    })
+    .await;
+    assert_eq!(failed[1], 13, "stalled: {}", String::from_utf8_lossy(&failed[5..]));
     let mut raw = Raw::open(&hostile, node.addr()).await;
     raw.write(&offer(2)).await;
     let kept = &content[..4 * BLOCK];
@@ -281,12 +282,12 @@ async fn verified_blocks_stay_if_the_connection_is_lost_before_a_repair() {
 
 /// The sender has passed all content to the network, but the connection is lost before it was
 /// delivered.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn sender_retries_if_the_connection_is_lost_after_the_last_block() {
     let (a, by_hand) = (Node::new(1), endpoint(2));
     let content = content(BLOCK);
     let mut acceptor = by_hand.acceptor(StreamKind::Transfer).unwrap();
-    let digest = Digest::of(&content);
+    let digest = sha256(&content);
     let receiving = tokio::spawn(async move {
         let mut raw = Raw::accept(&mut acceptor).await;
         read_offer(&mut raw).await;

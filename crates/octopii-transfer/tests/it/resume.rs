@@ -5,18 +5,25 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{
-    AckLevel, ChunkSource, Destination, Digest, Existing, InboxPolicy, Offer, Receipt,
-    ReceivePolicy, ReceivedChunk, Refusal, SendOptions, Transfer, TransferError, TransferId,
-    TransferOptions, TransferStatus,
+    AckLevel, ChunkSource, Destination, Existing, InboxPolicy, Offer, Receipt, ReceivePolicy,
+    ReceivedChunk, Refusal, SendOptions, Transfer, TransferError, TransferId, TransferOptions,
+    TransferStatus,
 };
 use octopii_vfs::{OpenMode, RealVfs, Vfs};
 
-use crate::nodes::{BLOCK, Node, content, endpoint, eventually, names, quick, read, send_and_cut};
+use crate::nodes::{
+    BLOCK, CHECKPOINT, Node, backdate, content, endpoint, names, quick, quick_or_soak, read,
+    send_and_cut, sha256, slowly,
+};
 use crate::raw::{ACCEPT, ACK, AGAIN, Raw, accept_body, data, done, opening_with, repair};
 use crate::recording::{Op, RecordingVfs};
 
-const SIZE: usize = 48 * BLOCK;
+const SIZE: usize = CHECKPOINT + 2 * BLOCK;
+
+/// A lifetime of partial files that no test reaches in real time.
+const TTL: Duration = Duration::from_secs(600);
 
 /// A receiver, a file, and the state directory of its senders.
 pub(crate) struct Scene {
@@ -44,22 +51,24 @@ impl Scene {
 
     /// Starts a sender with the shared state, like another process.
     pub(crate) fn sender(&self, id: u64) -> Node {
-        let state_dir = Some(self.state.path().join("state"));
-        Node::with(id, RealVfs::shared(), TransferOptions { state_dir, ..quick() })
+        self.sender_with(id, RealVfs::shared())
     }
 
-    /// Sends until about `bytes` are verified, then closes the connection.
-    async fn cut_at(&self, sender: &Node, bytes: usize) {
-        // The receiver reports its progress five times a second.
-        let rate_limit = std::num::NonZeroU64::new(60 * BLOCK as u64);
-        self.cut_with(sender, bytes, SendOptions { rate_limit, ..SendOptions::new("file") }).await;
+    fn sender_with(&self, id: u64, vfs: Arc<dyn Vfs>) -> Node {
+        let state_dir = Some(self.state.path().join("state"));
+        Node::with(id, vfs, TransferOptions { state_dir, ..quick() })
+    }
+
+    /// Sends until the first checkpoint is verified, then closes the connection.
+    pub(crate) async fn interrupt(&self) {
+        self.cut_with(&self.sender(1), CHECKPOINT, slowly()).await;
     }
 
     pub(crate) async fn cut_with(&self, sender: &Node, bytes: usize, options: SendOptions) {
         send_and_cut(sender, &self.path, &self.b, bytes, options).await;
         // Waits until the receiver has released the partial file.
         let inbox = self.b.inbox();
-        eventually("letting go", || {
+        eventually("letting go", async || {
             names(&inbox)
                 .iter()
                 .any(|name| name.ends_with(".part") && RealVfs.lock(&inbox.join(name)).is_ok())
@@ -82,7 +91,7 @@ impl Scene {
     }
 
     pub(crate) fn arrived_whole(&self, receipt: &Receipt) {
-        assert_eq!(receipt.digest, Digest::of(&self.data));
+        assert_eq!(receipt.digest, sha256(&self.data));
         assert_eq!(names(&self.b.inbox()), ["source"]);
         assert!(read(&self.b.inbox().join("source")) == self.data);
     }
@@ -98,15 +107,21 @@ fn flip(path: &std::path::Path, at: u64) {
 /// The new sender can have another process and another node id.
 #[tokio::test(flavor = "multi_thread")]
 async fn another_process_goes_on_from_what_was_synced() {
-    let scene = scene();
-    scene.cut_at(&scene.sender(1), 24 * BLOCK).await;
+    let scene = Scene::of(content(4 * CHECKPOINT));
+    // The first sender cannot finish, however late the cut comes.
+    let disk = RecordingVfs::default();
+    disk.hang_reads_from(Some(3 * CHECKPOINT as u64));
+    let first = scene.sender_with(1, disk.shared());
+    scene.cut_with(&first, 2 * CHECKPOINT, SendOptions::new("file")).await;
+    disk.hang_reads_from(None);
+
     let receipt = scene.send(&scene.sender(3)).await;
-    assert!(receipt.resumed >= 16 << 20, "{}", receipt.resumed);
+    assert!(receipt.resumed >= 2 * CHECKPOINT as u64, "{}", receipt.resumed);
     scene.arrived_whole(&receipt);
 }
 
 /// Every other MiB is new.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn resumed_transfer_refers_to_the_older_version() {
     let scene = Scene::of(content(2 * SIZE));
     let mut old = scene.data.clone();
@@ -114,9 +129,9 @@ async fn resumed_transfer_refers_to_the_older_version() {
     scene.b.transfer.receive("file", InboxPolicy::new(scene.b.inbox()).existing(Existing::Replace));
     std::fs::create_dir(scene.b.inbox()).unwrap();
     std::fs::write(scene.b.inbox().join("source"), &old).unwrap();
-    scene.cut_at(&scene.sender(1), 24 * BLOCK).await;
+    scene.interrupt().await;
     let receipt = scene.send(&scene.sender(3)).await;
-    assert!(receipt.resumed >= 16 << 20, "{}", receipt.resumed);
+    assert!(receipt.resumed >= CHECKPOINT as u64, "{}", receipt.resumed);
     let missing = receipt.bytes - receipt.resumed;
     assert!(receipt.sent_bytes <= missing / 4 * 3, "{} of {missing}", receipt.sent_bytes);
     scene.arrived_whole(&receipt);
@@ -124,9 +139,9 @@ async fn resumed_transfer_refers_to_the_older_version() {
 
 /// Every long piece has a change, and the sender disappears while it still refines the rest of the
 /// file.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn transfer_resumes_after_a_cut_during_refinement() {
-    let scene = Scene::of(content(2 * SIZE));
+    let scene = Scene::of(content(quick_or_soak(28, 96) * BLOCK));
     let mut old = scene.data.clone();
     old.iter_mut().step_by(50_000).for_each(|byte| *byte ^= 1);
     scene.b.transfer.receive("file", InboxPolicy::new(scene.b.inbox()).existing(Existing::Replace));
@@ -144,29 +159,29 @@ async fn transfer_resumes_after_a_cut_during_refinement() {
 }
 
 /// Files that can be resumed are synced during the transfer, at every requested level.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn files_below_durable_resume() {
     for level in [AckLevel::Received, AckLevel::Verified] {
         let scene = scene();
         let sender = scene.sender(1);
-        let options = SendOptions { ack: Some(level), ..SendOptions::new("file") };
-        let rate_limit = std::num::NonZeroU64::new(60 * BLOCK as u64);
-        scene.cut_with(&sender, 24 * BLOCK, SendOptions { rate_limit, ..options.clone() }).await;
+        let options = SendOptions { ack: Some(level), ..slowly() };
+
+        scene.cut_with(&sender, CHECKPOINT, options.clone()).await;
         let (sender, source) = (scene.sender(3), ChunkSource::File(scene.path.clone()));
         let receipt = sender.transfer.send(scene.b.addr(), &source, options).await.unwrap();
-        assert!(receipt.resumed >= 16 << 20, "{}", receipt.resumed);
+        assert!(receipt.resumed >= CHECKPOINT as u64, "{}", receipt.resumed);
         assert_eq!(receipt.level, level);
         let inbox = scene.b.inbox();
-        eventually("its name", || names(&inbox) == ["source"]).await;
+        eventually("its name", async || names(&inbox) == ["source"]).await;
         scene.arrived_whole(&receipt);
     }
 }
 
 /// The tasks of the receiver are dropped during the transfer. The content in its journal must stay,
 /// including the latest sync.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn a_receiver_that_ends_in_the_middle_leaves_what_was_synced() {
-    let Scene { state, b, data, path } = scene();
+    let Scene { state, b, data, path } = Scene::of(content(20 * BLOCK));
     let Node { endpoint, transfer, dir } = b;
     let inbox = dir.path().join("inbox");
     let a = Node::with(
@@ -174,22 +189,20 @@ async fn a_receiver_that_ends_in_the_middle_leaves_what_was_synced() {
         RealVfs::shared(),
         TransferOptions { state_dir: Some(state.path().join("state")), ..quick() },
     );
-    let rate_limit = std::num::NonZeroU64::new(24 * BLOCK as u64);
-    let options = SendOptions { rate_limit, ..SendOptions::new("file") };
+
     let source = ChunkSource::File(path.clone());
     let dropping = async {
         // With one record in the journal. The file must be kept before the second sync starts.
         let journal = || names(&inbox).into_iter().find(|name| name.ends_with(".journal"));
-        eventually("the first sync", || {
+        eventually("the first sync", async || {
             journal().is_some_and(|name| read(&inbox.join(name)).len() > 400)
         })
         .await;
-        // Waits until the record is synced, too, but not until the second sync.
-        tokio::time::sleep(Duration::from_millis(200)).await;
+
         drop(transfer);
     };
     let (sent, ()) =
-        tokio::join!(a.transfer.send(endpoint.local_addr(), &source, options), dropping);
+        tokio::join!(a.transfer.send(endpoint.local_addr(), &source, slowly()), dropping);
     assert!(matches!(sent, Err(TransferError::Lost(_))), "{sent:?}");
     endpoint.close(Duration::from_secs(5)).await;
     let again = Node { dir, ..Node::new(2) };
@@ -199,38 +212,38 @@ async fn a_receiver_that_ends_in_the_middle_leaves_what_was_synced() {
     assert!(read(&inbox.join("source")) == data);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn a_lost_connection_is_made_again_and_the_transfer_goes_on() {
-    let scene = scene();
+    let scene = Scene::of(content(SIZE + CHECKPOINT));
     // The content is in memory, and there is no state directory.
     let a = Node::new(1);
     let endpoint = a.endpoint.clone();
     let (to, cut) = (scene.b.addr(), Arc::new(AtomicU64::new(0)));
     let cuts = Arc::clone(&cut);
     let progress = Arc::new(move |p: octopii_transfer::Progress| {
-        let next = (cuts.load(Ordering::Relaxed) + 1) * 18 * BLOCK as u64;
-        if p.verified >= next && p.verified < SIZE as u64 {
+        let next = (cuts.load(Ordering::Relaxed) + 1) * CHECKPOINT as u64;
+        if p.verified >= next {
             cuts.fetch_add(1, Ordering::Relaxed);
             let endpoint = endpoint.clone();
             tokio::spawn(async move { endpoint.connect(to).await.unwrap().close("cut") });
         }
     });
-    let rate_limit = std::num::NonZeroU64::new(40 * BLOCK as u64);
+
     let options = SendOptions {
         progress: Some(progress),
-        rate_limit,
+
         retries: 3,
         name: Some("source".into()),
-        ..SendOptions::new("file")
+        ..slowly()
     };
     let source = ChunkSource::Memory(scene.data.clone().into());
     let receipt = a.transfer.send(to, &source, options).await.unwrap();
-    assert!(cut.load(Ordering::Relaxed) > 0 && receipt.resumed > 0, "{receipt:?}");
+    assert_eq!((cut.load(Ordering::Relaxed), receipt.resumed), (2, 2 * CHECKPOINT as u64));
     scene.arrived_whole(&receipt);
 }
 
 /// The new transfer begins before the receiver has detected the end of the old one.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn the_latest_sender_of_a_content_takes_over() {
     let scene = scene();
     let (first, second) = (scene.sender(1), scene.sender(3));
@@ -243,8 +256,8 @@ async fn the_latest_sender_of_a_content_takes_over() {
             let _ = started.send(());
         }
     });
-    let rate_limit = std::num::NonZeroU64::new(20 * BLOCK as u64);
-    let options = SendOptions { progress: Some(progress), rate_limit, ..SendOptions::new("file") };
+
+    let options = SendOptions { progress: Some(progress), ..slowly() };
     let source = ChunkSource::File(scene.path.clone());
     let sending = first.transfer.send(scene.b.addr(), &source, options);
     let taking_over = async {
@@ -257,26 +270,26 @@ async fn the_latest_sender_of_a_content_takes_over() {
     scene.arrived_whole(&receipt);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn resume_repairs_damaged_block() {
     let scene = scene();
-    scene.cut_at(&scene.sender(1), 24 * BLOCK).await;
-    flip(&scene.left(".part"), 5 * BLOCK as u64 + 7);
+    scene.interrupt().await;
+    flip(&scene.left(".part"), 2 * BLOCK as u64 + 7);
     let again = scene.sender(3);
     let receipt = scene.send(&again).await;
-    assert!(receipt.resumed >= 16 << 20, "{}", receipt.resumed);
+    assert!(receipt.resumed >= CHECKPOINT as u64, "{}", receipt.resumed);
     scene.arrived_whole(&receipt);
     // The rest, the damaged block, and the overhead of the packets.
     let sent = again.endpoint.connect(scene.b.addr()).await.unwrap().stats().bytes_sent;
     let needed = SIZE as u64 - receipt.resumed + BLOCK as u64;
     assert!(
-        (needed..needed + 6 * BLOCK as u64).contains(&sent),
+        (needed..needed + BLOCK as u64 / 2).contains(&sent),
         "{sent} bytes, {needed} were needed"
     );
 }
 
 /// If the partial file or its journal is damaged, the content is sent again from the beginning.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn what_cannot_be_believed_is_sent_again() {
     type Damage = fn(&Scene);
     let cases: [(&str, Damage); 5] = [
@@ -297,7 +310,7 @@ async fn what_cannot_be_believed_is_sent_again() {
     ];
     for (what, damage) in cases {
         let scene = scene();
-        scene.cut_at(&scene.sender(1), 17 * BLOCK).await;
+        scene.interrupt().await;
         damage(&scene);
         let receipt = scene.send(&scene.sender(3)).await;
         assert_eq!(receipt.resumed, 0, "{what}");
@@ -306,10 +319,10 @@ async fn what_cannot_be_believed_is_sent_again() {
 }
 
 /// A resume key belongs to one version of the source.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn a_source_that_changed_begins_anew() {
     let mut scene = scene();
-    scene.cut_at(&scene.sender(1), 17 * BLOCK).await;
+    scene.interrupt().await;
     let modified = RealVfs.open(&scene.path, OpenMode::Read).unwrap().modified().unwrap().unwrap();
     flip(&scene.path, 1);
     scene.data[1] ^= 1;
@@ -324,11 +337,11 @@ async fn a_source_that_changed_begins_anew() {
     assert!(read(&scene.b.inbox().join("source")) == scene.data);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn a_source_that_grew_resumes_unless_its_beginning_changed() {
     for is_rewritten in [false, true] {
         let mut scene = scene();
-        scene.cut_at(&scene.sender(1), 17 * BLOCK).await;
+        scene.interrupt().await;
         RealVfs
             .open(&scene.path, OpenMode::ReadWrite)
             .unwrap()
@@ -346,10 +359,10 @@ async fn a_source_that_grew_resumes_unless_its_beginning_changed() {
 }
 
 /// The sender compares the digest of the receiver's content with its own.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn another_content_under_the_same_key_is_not_gone_on_with() {
     let scene = scene();
-    scene.cut_at(&scene.sender(1), 17 * BLOCK).await;
+    scene.interrupt().await;
     // Leaves a partial file with other content under the same key, as if the source had
     // changed without a trace.
     let a = scene.sender(3);
@@ -364,75 +377,67 @@ async fn another_content_under_the_same_key_is_not_gone_on_with() {
     raw.write(&opening_with(9, Some(key), "file", Some(SIZE as u64), BLOCK as u32)).await;
     assert_eq!(raw.read().await.0, ACCEPT);
     let mut bytes = Vec::new();
-    for i in 0..16 {
+    for i in 0..4 {
         bytes.extend_from_slice(&data(&other[..i * BLOCK], &other[i * BLOCK..(i + 1) * BLOCK]));
     }
     raw.write(&bytes).await;
-    let inbox = scene.b.inbox();
-    let journal = || names(&inbox).into_iter().find(|name| name.ends_with(".journal"));
-    eventually("the first sync", || {
-        journal().is_some_and(|name| read(&inbox.join(name)).len() > 400)
-    })
-    .await;
+
+    wait_until_verified(&a, &scene.b, TransferId(9), CHECKPOINT).await;
     raw.connection.close("cut");
     drop(raw);
-    eventually("letting go", || RealVfs.lock(&scene.left(".part")).is_ok()).await;
+    eventually("letting go", async || RealVfs.lock(&scene.left(".part")).is_ok()).await;
     let receipt = scene.send(&scene.sender(4)).await;
-    assert_eq!((receipt.resumed, receipt.digest), (0, Digest::of(&scene.data)));
+    assert_eq!((receipt.resumed, receipt.digest), (0, sha256(&scene.data)));
     assert!(read(&scene.b.inbox().join("source")) == scene.data);
 }
 
 /// The receiver requests a damaged block on its disk as `docs/formats/transfer.md` describes,
 /// and verifies the repair.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn a_damaged_block_of_an_earlier_transfer_is_asked_for_by_itself() {
     let scene = scene();
-    let (by_hand, key) = (endpoint(1), Some([5; 16]));
-    let size = 20 * BLOCK;
-    let offer = |id| opening_with(id, key, "file", Some(size as u64), BLOCK as u32);
+    let (by_hand, key) = (Node::new(1), Some([5; 16]));
+
+    let offer = |id| opening_with(id, key, "file", Some(SIZE as u64), BLOCK as u32);
     let block = |i: usize| data(&scene.data[..i * BLOCK], &scene.data[i * BLOCK..(i + 1) * BLOCK]);
-    let mut raw = Raw::open(&by_hand, scene.b.addr()).await;
+    let mut raw = Raw::open(&by_hand.endpoint, scene.b.addr()).await;
     raw.write(&offer(1)).await;
     assert_eq!(raw.read().await.0, ACCEPT);
-    for i in 0..17 {
+    for i in 0..5 {
         raw.write(&block(i)).await;
     }
     let inbox = scene.b.inbox();
-    let journal = || names(&inbox).into_iter().find(|name| name.ends_with(".journal"));
-    eventually("the first sync", || {
-        journal().is_some_and(|name| read(&inbox.join(name)).len() > 400)
-    })
-    .await;
+    wait_until_verified(&by_hand, &scene.b, TransferId(1), 5 * BLOCK).await;
     raw.connection.close("cut");
     drop(raw);
-    eventually("letting go", || RealVfs.lock(&scene.left(".part")).is_ok()).await;
+    eventually("letting go", async || RealVfs.lock(&scene.left(".part")).is_ok()).await;
     flip(&scene.left(".part"), 3 * BLOCK as u64);
 
-    let mut raw = Raw::open(&by_hand, scene.b.addr()).await;
+    let mut raw = Raw::open(&by_hand.endpoint, scene.b.addr()).await;
     raw.write(&offer(2)).await;
     let (tag, body) = raw.read().await;
     assert_eq!((tag, body.len()), (ACCEPT, 41));
     let have = u64::from_le_bytes(body[1..9].try_into().unwrap()) as usize;
-    assert!(have >= 16 * BLOCK && have.is_multiple_of(4 << 20), "{have}");
-    assert_eq!(body[9..], Digest::of(&scene.data[..have]).0);
-    for i in have / BLOCK..20 {
+    assert_eq!(have, CHECKPOINT);
+    assert_eq!(body[9..], sha256(&scene.data[..have]).0);
+    for i in have / BLOCK..SIZE / BLOCK {
         raw.write(&block(i)).await;
     }
-    raw.write(&done(size as u64, Digest::of(&scene.data[..size]))).await;
+    raw.write(&done(SIZE as u64, sha256(&scene.data))).await;
     let (tag, body) = raw.read().await;
     assert_eq!((tag, &body[..8]), (AGAIN, &(3 * BLOCK as u64).to_le_bytes()[..]));
     raw.write(&repair(3 * BLOCK, &vec![0; BLOCK])).await;
     assert_eq!(raw.read().await.0, AGAIN);
     raw.write(&repair(3 * BLOCK, &scene.data[3 * BLOCK..4 * BLOCK])).await;
     assert_eq!(raw.read().await.0, ACK);
-    assert!(read(&inbox.join("f")) == scene.data[..size]);
+    assert!(read(&inbox.join("f")) == scene.data);
     assert_eq!(names(&inbox), ["f"]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn who_does_not_want_it_begins_anew_and_leaves_nothing() {
     let scene = scene();
-    scene.cut_at(&scene.sender(1), 17 * BLOCK).await;
+    scene.interrupt().await;
     let a = scene.sender(3);
     let source = ChunkSource::File(scene.path.clone());
     let options = SendOptions { resume: false, ..SendOptions::new("file") };
@@ -448,33 +453,33 @@ async fn who_does_not_want_it_begins_anew_and_leaves_nothing() {
 }
 
 /// The options of the receiver limit the partial files, at each start and after each interruption.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn abandoned_partial_files_are_removed() {
     let scene = scene();
-    scene.cut_at(&scene.sender(1), 17 * BLOCK).await;
+    scene.interrupt().await;
     let options = TransferOptions { partial_file_ttl: Duration::ZERO, ..quick() };
     let later = endpoint(2);
     let transfer = Transfer::start(&later, RealVfs::shared(), options).unwrap();
     transfer.receive("file", InboxPolicy::new(scene.b.inbox()));
-    eventually("the cleaning", || names(&scene.b.inbox()).is_empty()).await;
+    eventually("the cleaning", async || names(&scene.b.inbox()).is_empty()).await;
 }
 
 /// Content below the first checkpoint is not kept. Other partial files expire, even if nothing else
 /// happens.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn what_is_of_no_use_any_more_goes() {
-    let partial_file_ttl = Duration::from_secs(4);
     let (cut, b) = (
         Cut::new(),
-        Node::with(2, RealVfs::shared(), TransferOptions { partial_file_ttl, ..quick() }),
+        Node::with(2, RealVfs::shared(), TransferOptions { partial_file_ttl: TTL, ..quick() }),
     );
     b.open_inbox();
     for (blocks, is_kept) in [(1, false), (5, true)] {
         cut.send(&b, "file", 0, blocks).await.connection.close("cut");
         if is_kept {
             kept(&b.inbox()).await;
+            let_expire(&b.inbox()).await;
         }
-        eventually("cleaning up", || names(&b.inbox()).is_empty()).await;
+        eventually("cleaning up", async || names(&b.inbox()).is_empty()).await;
     }
 }
 
@@ -501,23 +506,37 @@ impl Cut {
         for (i, block) in self.data.chunks(BLOCK).enumerate().take(blocks).skip(have) {
             raw.write(&data(&self.data[..i * BLOCK], block)).await;
         }
-        let wanted = TransferStatus::Receiving { verified: (blocks * BLOCK) as u64 };
-        while self.sender.transfer.status(to.addr(), id).await.unwrap() != wanted {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        wait_until_verified(&self.sender, to, id, blocks * BLOCK).await;
         raw
     }
 }
 
+async fn wait_until_verified(sender: &Node, to: &Node, id: TransferId, bytes: usize) {
+    let wanted = TransferStatus::Receiving { verified: bytes as u64 };
+    eventually("the verification", async || {
+        sender.transfer.status(to.addr(), id).await.unwrap() == wanted
+    })
+    .await;
+}
+
+/// Lets [`TTL`] pass. The files in `dir` have real times, which virtual time does not affect.
+async fn let_expire(dir: &std::path::Path) {
+    for name in names(dir) {
+        backdate(&dir.join(name));
+    }
+    tokio::time::sleep(TTL).await;
+}
+
 async fn kept(dir: &std::path::Path) {
     let unlocked = |name: &String| RealVfs.lock(&dir.join(name)).is_ok();
-    eventually("keeping", || names(dir).iter().any(|n| n.ends_with(".part") && unlocked(n))).await;
+    eventually("keeping", async || names(dir).iter().any(|n| n.ends_with(".part") && unlocked(n)))
+        .await;
     assert_eq!(names(dir).len(), 2);
 }
 
 /// Later syncs do not report the content that a failed sync has lost. No transfer may resume from
 /// this file.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn partial_file_is_removed_after_failed_sync() {
     let disk = RecordingVfs::default();
     let (cut, b) = (Cut::new(), Node::with(2, disk.shared(), quick()));
@@ -528,12 +547,12 @@ async fn partial_file_is_removed_after_failed_sync() {
     disk.fail(Op::SyncData, 0, 1, std::io::ErrorKind::Other);
     raw.connection.close("cut");
     let inbox = b.inbox();
-    eventually("cleaning up", || names(&inbox).is_empty()).await;
+    eventually("cleaning up", async || names(&inbox).is_empty()).await;
     cut.send(&b, "file", 0, 1).await;
 }
 
 /// Partial files expire in every directory, for any number of directories.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn partial_files_expire_in_every_directory() {
     struct Many(Vec<PathBuf>);
     impl ReceivePolicy for Many {
@@ -545,10 +564,10 @@ async fn partial_files_expire_in_every_directory() {
             self.0.clone()
         }
     }
-    let partial_file_ttl = Duration::from_secs(3);
+
     let (cut, b) = (
         Cut::new(),
-        Node::with(2, RealVfs::shared(), TransferOptions { partial_file_ttl, ..quick() }),
+        Node::with(2, RealVfs::shared(), TransferOptions { partial_file_ttl: TTL, ..quick() }),
     );
     let last = b.dir.path().join("last");
     RealVfs.create_dir_all(&last).unwrap();
@@ -556,7 +575,7 @@ async fn partial_files_expire_in_every_directory() {
     octopii_vfs::write_file_durable(&RealVfs, &left, b"of a crashed process").unwrap();
     let many = (0..1100).map(|n| b.dir.path().join(n.to_string())).chain([last.clone()]);
     b.transfer.receive("many", Many(many.collect()));
-    eventually("the sweep of the last directory", || names(&last).is_empty()).await;
+    eventually("the sweep of the last directory", async || names(&last).is_empty()).await;
     let late = b.dir.path().join("late");
     b.receive_into(
         "late",
@@ -564,17 +583,18 @@ async fn partial_files_expire_in_every_directory() {
     );
     cut.send(&b, "late", 0, 5).await.connection.close("cut");
     kept(&late).await;
-    eventually("its end", || names(&late).is_empty()).await;
+    let_expire(&late).await;
+    eventually("its end", async || names(&late).is_empty()).await;
 }
 
 /// Without its name, the synced content would be lost after a power cut.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn first_checkpoint_syncs_the_directory() {
     let disk = RecordingVfs::default();
     let (a, b) = (Node::new(1), Node::with(2, disk.shared(), quick()));
     std::fs::create_dir(b.inbox()).unwrap();
     b.open_inbox();
-    let source = ChunkSource::File(a.source("f", &content(42 * BLOCK)));
+    let source = ChunkSource::File(a.source("f", &content(35 * BLOCK)));
     a.transfer.send(b.addr(), &source, SendOptions::new("file")).await.unwrap();
     let mut syncs = disk.record();
     syncs.retain(|op| [Op::SyncData, Op::SyncDir, Op::Rename].contains(op));

@@ -3,11 +3,13 @@
 use std::fs;
 use std::time::Duration;
 
+use octopii_testkit::simulated;
 use octopii_transfer::{ChunkSource, Distribution, Existing, InboxPolicy, SendOptions, Topology};
 use octopii_transport::StreamKind;
+use octopii_vfs::RealVfs;
 use tokio::time::{sleep, timeout};
 
-use crate::nodes::{BLOCK, Node, content, endpoint, impatient, read, step_clock};
+use crate::nodes::{BLOCK, Node, content, endpoint, impatient, read};
 use crate::raw::{ACCEPT, Raw, message, read_offer};
 
 const SIZE: usize = 8 * BLOCK;
@@ -18,7 +20,7 @@ fn options() -> SendOptions {
 
 /// Returns a peer with an older version of the file `f`.
 fn peer(id: u64) -> Node {
-    let node = Node::stepped(id, impatient());
+    let node = Node::with(id, RealVfs::shared(), impatient());
     node.transfer.receive("file", InboxPolicy::new(node.inbox()).existing(Existing::Replace));
     fs::create_dir(node.inbox()).unwrap();
     fs::write(node.inbox().join("f"), content(SIZE)).unwrap();
@@ -59,11 +61,13 @@ async fn while_occupied(a: &Node, test: impl Future<Output = ()>) {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[simulated]
 async fn search_waits_for_memory_beyond_the_idle_timeout() {
-    step_clock();
-    let (a, b, source) =
-        (Node::stepped(1, impatient()), peer(2), ChunkSource::Memory(newer().into()));
+    let (a, b, source) = (
+        Node::with(1, RealVfs::shared(), impatient()),
+        peer(2),
+        ChunkSource::Memory(newer().into()),
+    );
     let sending = a.transfer.send(b.addr(), &source, options());
     tokio::pin!(sending);
     while_occupied(&a, async {
@@ -78,10 +82,9 @@ async fn search_waits_for_memory_beyond_the_idle_timeout() {
     assert!(read(&b.inbox().join("f")) == newer());
 }
 
-#[tokio::test(start_paused = true)]
+#[simulated]
 async fn transfers_end_without_memory_for_a_search() {
-    step_clock();
-    let (a, peers) = (Node::stepped(1, impatient()), [2, 3, 4].map(peer));
+    let (a, peers) = (Node::with(1, RealVfs::shared(), impatient()), [2, 3, 4].map(peer));
     let source = ChunkSource::Memory(newer().into());
     Box::pin(while_occupied(&a, async {
         let chain =

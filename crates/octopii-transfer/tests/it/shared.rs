@@ -6,13 +6,16 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use octopii_testkit::simulated;
 use octopii_transfer::{
     ChunkSource, Destination, Digest, Existing, Offer, ReceivePolicy, ReceivedChunk, Refusal,
     SendOptions, SharedDir, SourceError, TransferError,
 };
 use octopii_vfs::{DirHandle, RealVfs, Vfs, VfsLayer};
 
-use crate::nodes::{BLOCK, Node, content, names, quick, read, send_and_cut};
+use crate::nodes::{
+    BLOCK, CHECKPOINT, Node, content, names, quick, read, send_and_cut, sha256, slowly,
+};
 use crate::tree::put;
 
 #[test]
@@ -68,7 +71,7 @@ impl VfsLayer for Swap {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn directory_that_becomes_a_link_is_not_sent() {
     let home = tempfile::tempdir().unwrap();
     // Without links on the way to the directory, the layer can compare paths.
@@ -104,11 +107,11 @@ impl ReceivePolicy for Only {
     fn received(&self, _: ReceivedChunk) {}
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn content_with_another_digest_is_discarded() {
     let (a, b) = (Node::new(1), Node::new(2));
     let (right, wrong) = (content(6 * BLOCK), content(6 * BLOCK + 1));
-    b.transfer.receive("file", Only(b.inbox(), Digest::of(&right)));
+    b.transfer.receive("file", Only(b.inbox(), sha256(&right)));
     let send = async |name: &str, data: &[u8]| {
         let source = ChunkSource::File(a.source(name, data));
         a.transfer.send(b.addr(), &source, SendOptions::new("file")).await
@@ -121,21 +124,17 @@ async fn content_with_another_digest_is_discarded() {
 }
 
 /// The first sender has other content than its digest says, so its partial file is useless.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn senders_of_the_same_content_continue_each_others_partial_files() {
-    let (b, data) = (Node::new(2), content(48 * BLOCK));
+    let (b, data) = (Node::new(2), content(6 * BLOCK));
     b.open_inbox();
     let (path, other) =
-        (b.source("source", &data), b.source("other", &content(48 * BLOCK + 1)[1..]));
-    let rate_limit = std::num::NonZeroU64::new(60 * BLOCK as u64);
-    let options = SendOptions {
-        content: Some(Digest::of(&data)),
-        name: Some("source".into()),
-        rate_limit,
-        ..SendOptions::new("file")
-    };
-    send_and_cut(&Node::new(1), &other, &b, 16 * BLOCK, options.clone()).await;
-    let verified = send_and_cut(&Node::new(3), &path, &b, 24 * BLOCK, options.clone()).await;
+        (b.source("source", &data), b.source("other", &content(6 * BLOCK + 1)[1..]));
+
+    let options =
+        SendOptions { content: Some(sha256(&data)), name: Some("source".into()), ..slowly() };
+    send_and_cut(&Node::new(1), &other, &b, CHECKPOINT, options.clone()).await;
+    let verified = send_and_cut(&Node::new(3), &path, &b, CHECKPOINT, options.clone()).await;
     let receipt =
         Node::new(4).transfer.send(b.addr(), &ChunkSource::File(path), options).await.unwrap();
     // Transfers resume at multiples of 4 MiB.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use octopii_testkit::{eventually, loopback, simulated};
 use octopii_transfer::{
     ChunkSource, Destination, Digest, Location, Phase, ProgressStream, SendOptions, TransferError,
     TransferOptions,
@@ -17,14 +18,15 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, ReadBuf};
 use tokio::time::Instant;
 
 use crate::nodes::{
-    BLOCK, Node, content, endpoint_with, eventually, impatient, names, quick, read, send_and_cut,
+    BLOCK, CHECKPOINT, Node, content, endpoint_with, impatient, names, next_event, quick,
+    quick_or_soak, read, send_and_cut, sha256, slowly,
 };
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn stream_of_unknown_length_arrives() {
     let (a, b) = (Node::new(1), Node::new(2));
     let arrived = b.open_inbox();
-    for len in [0, 1, BLOCK, 3 * BLOCK + 5, 40 * BLOCK] {
+    for len in [0, 1, BLOCK, 3 * BLOCK + 5, quick_or_soak(17, 40) * BLOCK] {
         let data = content(len);
         // In pieces that do not match the blocks.
         let (mut write, read_half) = tokio::io::duplex(70_000);
@@ -32,7 +34,7 @@ async fn stream_of_unknown_length_arrives() {
         tokio::spawn(async move { write.write_all(&feeding).await });
         let options = SendOptions { name: Some(format!("s{len}")), ..SendOptions::new("file") };
         let receipt = a.transfer.send_stream(b.addr(), read_half, options).await.unwrap();
-        assert_eq!((receipt.bytes, receipt.digest), (len as u64, Digest::of(&data)));
+        assert_eq!((receipt.bytes, receipt.digest), (len as u64, sha256(&data)));
         let chunk = arrived.try_recv().unwrap();
         assert_eq!(chunk.offer.size, None);
         let Location::File(path) = chunk.location else { panic!("into a file") };
@@ -41,7 +43,7 @@ async fn stream_of_unknown_length_arrives() {
 }
 
 /// Small amounts of data are sent without waiting for a full block.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn slow_stream_arrives_without_delay() {
     let a = Node::new(1);
     let idle_timeout = Duration::from_secs(2);
@@ -61,7 +63,7 @@ async fn slow_stream_arrives_without_delay() {
 }
 
 /// The second pause exceeds the ten idle timeouts that a sender waits for progress.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn silent_source_keeps_its_stream() {
     let a = Node::new(1);
     let b = Node::with(2, RealVfs::shared(), impatient());
@@ -80,47 +82,38 @@ async fn silent_source_keeps_its_stream() {
     assert_eq!(read(&b.inbox().join("s")), b"head tail");
 }
 
-/// The runtime of the sender stops, so it neither closes its connection nor answers pings.
-#[tokio::test(flavor = "multi_thread")]
+/// The sender neither closes its connection nor answers pings.
+#[simulated]
 async fn dead_sender_of_a_silent_stream_is_detected() {
     let (keep_alive, idle_timeout) = (Duration::from_millis(200), Duration::from_secs(3));
     let options = EndpointOptions { keep_alive, idle_timeout, ..EndpointOptions::default() };
     let b = Node::on(endpoint_with(2, options), RealVfs::shared(), impatient());
     let events = b.receive_into("file", Destination::Memory { limit: 100 });
-    let (addr, (thaw, frozen)) = (b.addr(), std::sync::mpsc::channel::<()>());
-    let sender = std::thread::spawn(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(async {
-            let (a, (progress, mut reports)) = (Node::new(1), ProgressStream::new());
-            let (mut write, read_half) = tokio::io::duplex(100);
-            write.write_all(b"head").await.unwrap();
-            let options =
-                SendOptions { progress: Some(Arc::new(progress)), ..SendOptions::new("file") };
-            let freezing = async {
-                while reports.next().await.unwrap().verified < 4 {}
-                frozen.recv().unwrap_err();
-            };
-            tokio::select! {
-                sent = a.transfer.send_stream(addr, read_half, options) => panic!("{sent:?}"),
-                () = freezing => {}
-            }
-        });
-    });
-    let error = events.recv_timeout(Duration::from_secs(60)).unwrap().failed();
+    let a = Node::new(1);
+    let (progress, mut reports) = ProgressStream::new();
+    let (mut write, read_half) = tokio::io::duplex(100);
+    write.write_all(b"head").await.unwrap();
+    let options = SendOptions { progress: Some(Arc::new(progress)), ..SendOptions::new("file") };
+
+    let dying = async {
+        while reports.next().await.unwrap().verified < 4 {}
+        loopback::drop_where(|_, _, _| true);
+        next_event(&events).await.failed()
+    };
+    let (sent, error) = tokio::join!(a.transfer.send_stream(b.addr(), read_half, options), dying);
+    sent.unwrap_err();
     assert!(matches!(error, TransferError::Lost(_)), "{error}");
-    drop(thaw);
-    sender.join().unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn asking_a_receiver_keeps_its_partial_file() {
     let (a, b, c) = (Node::new(1), Node::new(2), Node::new(3));
     b.open_inbox();
-    let data = content(24 * BLOCK);
-    let options = SendOptions { content: Some(Digest::of(&data)), ..SendOptions::new("file") };
-    let slow = SendOptions { rate_limit: NonZeroU64::new(4 * BLOCK as u64), ..options.clone() };
+    let data = content(6 * BLOCK);
+    let options = SendOptions { content: Some(sha256(&data)), ..slowly() };
+
     let path = a.source("big", &data);
-    send_and_cut(&a, &path, &b, 5 * BLOCK, slow).await;
+    send_and_cut(&a, &path, &b, CHECKPOINT, options.clone()).await;
     let source = ChunkSource::File(path);
     assert!(c.transfer.would_send(b.addr(), &source, options.clone()).await.unwrap());
     assert!(c.transfer.send(b.addr(), &source, options.clone()).await.unwrap().resumed > 0);
@@ -128,7 +121,7 @@ async fn asking_a_receiver_keeps_its_partial_file() {
 }
 
 /// No space can be reserved for a stream of unknown length.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn stream_does_not_fill_the_disk() {
     let a = Node::new(1);
     let b =
@@ -137,7 +130,7 @@ async fn stream_does_not_fill_the_disk() {
     let error =
         a.transfer.send_stream(b.addr(), &b"abc"[..], SendOptions::new("file")).await.unwrap_err();
     assert!(matches!(error, TransferError::StorageFull(_)), "{error}");
-    eventually("the cleaning", || names(&b.inbox()).is_empty()).await;
+    eventually("the cleaning", async || names(&b.inbox()).is_empty()).await;
 }
 
 struct Broken;
@@ -152,7 +145,7 @@ impl AsyncRead for Broken {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn broken_stream_leaves_no_file() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_inbox();
@@ -163,11 +156,10 @@ async fn broken_stream_leaves_no_file() {
         matches!(&error, TransferError::Stream(e) if e.kind() == io::ErrorKind::BrokenPipe),
         "{error}"
     );
-    eventually("the cleaning", || names(&b.inbox()).is_empty()).await;
+    eventually("the cleaning", async || names(&b.inbox()).is_empty()).await;
 }
 
-/// Checks only a lower bound, because a busy machine can exceed any upper bound.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn rate_limit_is_kept() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_inbox();
@@ -176,10 +168,10 @@ async fn rate_limit_is_kept() {
     let options = SendOptions { rate_limit, ..SendOptions::new("file") };
     let begun = Instant::now();
     a.transfer.send(b.addr(), &source, options).await.unwrap();
-    assert!(begun.elapsed() >= Duration::from_millis(440), "{:?}", begun.elapsed());
+    assert!((440..600).contains(&begun.elapsed().as_millis()), "{:?}", begun.elapsed());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn progress_stream_ends_with_transfer() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_inbox();

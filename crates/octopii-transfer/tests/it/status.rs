@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{
     AckLevel, ChunkSource, Destination, Digest, Existing, FailureCode, Offer, ReceivePolicy,
     ReceivedChunk, Refusal, SendOptions, TransferError, TransferId, TransferOptions,
@@ -11,7 +12,7 @@ use octopii_transport::{Acceptor, StreamKind};
 
 use octopii_vfs::RealVfs;
 
-use crate::nodes::{Node, content, endpoint, eventually, names, quick};
+use crate::nodes::{Node, content, endpoint, names, next_event, quick, sha256};
 use crate::raw::{
     ACCEPT, ACK, Raw, accept_body, ack_body, acknowledge, answer_status, data, done, message,
     opening, query, read_offer,
@@ -19,7 +20,7 @@ use crate::raw::{
 
 /// The sender loses its connection after the last byte. The status must report that the
 /// receiver has the whole chunk.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn status_of_lost_transfer_is_finished() {
     let (a, b) = (Node::new(1), Node::new(2));
     let arrived = b.open_inbox();
@@ -34,16 +35,14 @@ async fn status_of_lost_transfer_is_finished() {
     // All content is delivered, but the connection is closed before the acknowledgement.
     let _ = raw.send.stopped().await;
     raw.connection.close("cut");
-    arrived.recv_timeout(Duration::from_secs(15)).unwrap();
-    let mut status = TransferStatus::Unknown;
-    for _ in 0..1000 {
-        status = a.transfer.status(b.addr(), id).await.unwrap();
-        if matches!(status, TransferStatus::Finished(_)) {
-            break;
+    next_event(&arrived).await;
+    let ack = eventually("the final status", async || {
+        match a.transfer.status(b.addr(), id).await.unwrap() {
+            TransferStatus::Finished(ack) => Ok(ack),
+            other => Err(other),
         }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    let TransferStatus::Finished(ack) = status else { panic!("{status:?}") };
+    })
+    .await;
     assert_eq!((ack.level, ack.size, ack.digest), (AckLevel::Durable, 3, Digest::of(b"abc")));
     assert_eq!(names(&b.inbox()), ["f"]);
 
@@ -64,7 +63,7 @@ async fn status_of_lost_transfer_is_finished() {
 }
 
 /// The acknowledgement can be lost because the receiver ends after it has stored the file.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn finished_status_survives_restart() {
     let state = tempfile::tempdir().unwrap();
     let options = || TransferOptions { state_dir: Some(state.path().to_owned()), ..quick() };
@@ -89,7 +88,7 @@ async fn finished_status_survives_restart() {
 }
 
 /// The file is stored. If the sender got an error, it would send the file again.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn chunk_is_acknowledged_if_policy_panics() {
     struct Panics(Destination);
     impl ReceivePolicy for Panics {
@@ -120,7 +119,7 @@ async fn chunk_is_acknowledged_if_policy_panics() {
 }
 
 /// Records of refused offers would displace the records of accepted transfers.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn refused_offers_are_not_recorded() {
     let (a, c) = (Node::new(1), Node::new(3));
     let b = Node::with(2, RealVfs::shared(), TransferOptions { max_finished: 2, ..quick() });
@@ -150,7 +149,7 @@ async fn refused_offers_are_not_recorded() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn failed_status_is_recorded() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_inbox();
@@ -159,17 +158,17 @@ async fn failed_status_is_recorded() {
     raw.write(&opening(id.0, "file", Some(3), 4096)).await;
     raw.expect_accept().await;
     raw.send.reset(0);
-    eventually("the receiver's cleaning up", || names(&b.inbox()).is_empty()).await;
-    for _ in 0..1000 {
-        if let TransferStatus::Failed(refusal) = a.transfer.status(b.addr(), id).await.unwrap() {
-            assert_eq!(refusal.code, FailureCode::Cancelled);
-            let options = SendOptions { id: Some(id), ..SendOptions::new("file") };
-            a.transfer.send(b.addr(), &ChunkSource::Memory("again".into()), options).await.unwrap();
-            return;
+    eventually("the receiver's cleaning up", async || names(&b.inbox()).is_empty()).await;
+    let refusal = eventually("the final status", async || {
+        match a.transfer.status(b.addr(), id).await.unwrap() {
+            TransferStatus::Failed(refusal) => Ok(refusal),
+            other => Err(other),
         }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    panic!("the failure was forgotten");
+    })
+    .await;
+    assert_eq!(refusal.code, FailureCode::Cancelled);
+    let options = SendOptions { id: Some(id), ..SendOptions::new("file") };
+    a.transfer.send(b.addr(), &ChunkSource::Memory("again".into()), options).await.unwrap();
 }
 
 /// Receives a whole transfer, and closes the connection instead of sending an acknowledgement.
@@ -183,7 +182,7 @@ async fn take_and_cut(acceptor: &mut Acceptor) -> TransferId {
     id
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn lost_acknowledgement_is_queried() {
     let receiving = [&[1][..], &0u64.to_le_bytes()].concat();
     let digest = Digest::of(b"abc");
@@ -214,7 +213,7 @@ async fn lost_acknowledgement_is_queried() {
 
 /// If the caller has chosen the id, a retry can arrive before the receiver has ended the first
 /// attempt.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn retry_waits_for_end_of_previous_attempt() {
     let (a, receiver) = (Node::new(1), endpoint(2));
     let mut acceptor = receiver.acceptor(StreamKind::Transfer).unwrap();
@@ -244,17 +243,17 @@ async fn retry_waits_for_end_of_previous_attempt() {
 }
 
 /// An acknowledgement is invalid before all content was sent.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn early_acknowledgement_is_rejected() {
     let (a, receiver) = (Node::new(1), endpoint(2));
     let mut acceptor = receiver.acceptor(StreamKind::Transfer).unwrap();
-    let content = content(32 << 20);
-    let digest = Digest::of(&content);
+    let content = content(16 << 20);
+    let digest = sha256(&content);
     tokio::spawn(async move {
         let mut raw = Raw::accept(&mut acceptor).await;
         read_offer(&mut raw).await;
         raw.write(
-            &[message(ACCEPT, &accept_body(0, b"")), message(ACK, &ack_body(32 << 20, digest))]
+            &[message(ACCEPT, &accept_body(0, b"")), message(ACK, &ack_body(16 << 20, digest))]
                 .concat(),
         )
         .await;
@@ -270,7 +269,7 @@ async fn early_acknowledgement_is_rejected() {
     assert!(matches!(error, TransferError::Protocol(_)), "{error}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn query_without_transfer_returns_unknown() {
     let (a, b) = (Node::new(1), Node::new(2));
     let mut raw = Raw::open(&a.endpoint, b.addr()).await;

@@ -4,12 +4,13 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{
     ChunkSource, Existing, InboxPolicy, SendOptions, TransferOptions, TreeInbox, TreeOptions,
 };
 use octopii_vfs::{RealVfs, Vfs};
 
-use crate::nodes::{BLOCK, Node, content, eventually, names, quick, read};
+use crate::nodes::{BLOCK, Node, content, names, quick, read};
 use crate::recording::{Op, RecordingVfs};
 use crate::resume::Scene;
 use crate::tree::put;
@@ -27,17 +28,6 @@ fn command(scene: &Scene, vfs: Arc<dyn Vfs>) -> Node {
     node
 }
 
-async fn interrupt(scene: &Scene) {
-    let rate_limit = std::num::NonZeroU64::new(20 * BLOCK as u64);
-    scene
-        .cut_with(
-            &scene.sender(1),
-            8 * BLOCK,
-            SendOptions { rate_limit, ..SendOptions::new("file") },
-        )
-        .await;
-}
-
 async fn send(scene: &Scene, path: &Path, to: &Node) -> u64 {
     let source = ChunkSource::File(path.to_owned());
     scene
@@ -49,10 +39,10 @@ async fn send(scene: &Scene, path: &Path, to: &Node) -> u64 {
         .resumed
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn first_sweep_spares_the_offered_file() {
-    let scene = Scene::of(content(24 * BLOCK));
-    interrupt(&scene).await;
+    let scene = Scene::of(content(6 * BLOCK));
+    scene.interrupt().await;
     let restarted = Node::with(2, RealVfs::shared(), strict());
     let (dir, name) = (scene.b.inbox(), "copy".to_owned());
     restarted.receive_into(
@@ -62,12 +52,12 @@ async fn first_sweep_spares_the_offered_file() {
     assert!(send(&scene, &scene.path, &restarted).await >= 4 << 20);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn command_keeps_a_partial_file_of_any_size_and_sweeps_only_those_of_others() {
     let b = Node::with(2, RealVfs::shared(), strict());
     b.transfer.defer_sweeps();
-    let scene = Scene::at(b, content(24 * BLOCK));
-    interrupt(&scene).await;
+    let scene = Scene::at(b, content(6 * BLOCK));
+    scene.interrupt().await;
     scene.b.transfer.sweep().await;
     assert_eq!(names(&scene.b.inbox()).len(), 2);
 
@@ -78,10 +68,10 @@ async fn command_keeps_a_partial_file_of_any_size_and_sweeps_only_those_of_other
     assert_eq!(names(&scene.b.inbox()), ["other"]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn full_disk_sweeps_other_files_but_not_the_offered_one() {
-    let scene = Scene::of(content(24 * BLOCK));
-    interrupt(&scene).await;
+    let scene = Scene::of(content(6 * BLOCK));
+    scene.interrupt().await;
     let disk = RecordingVfs::default();
     disk.set_free(0);
     for (path, left) in [(scene.path.clone(), 2), (scene.b.source("other", &content(2 * BLOCK)), 0)]
@@ -102,7 +92,7 @@ async fn abort_during<T>(
 ) -> T {
     disk.hang(op);
     let aborting = async {
-        eventually("the sync", || disk.hangs()).await;
+        eventually("the sync", async || disk.hangs()).await;
         receiver.transfer.abort();
         disk.release();
     };
@@ -150,7 +140,7 @@ async fn stop_before_the_rename(is_killed: bool) {
     let b = Node::with(2, disk.shared(), quick());
     b.open_trees(|inbox| inbox.existing(Existing::Replace));
     put(&b.inbox(), "tree/f", b"old");
-    put(&a.tree(), "f", &content(42 * BLOCK));
+    put(&a.tree(), "f", &content(18 * BLOCK));
     abort_during(&disk, Op::TreeSync, &b, a.send_tree(&b)).await.unwrap_err();
     assert_eq!(read(&b.inbox().join("tree/f")), b"old");
 
@@ -166,7 +156,7 @@ async fn stop_before_the_rename(is_killed: bool) {
     restarted.transfer.defer_sweeps();
     restarted.transfer.receive_trees("tree", TreeInbox::new(b.inbox()).existing(Existing::Replace));
     assert!(a.send_tree(&restarted).await.unwrap().resumed_bytes >= 4 << 20);
-    assert!(read(&b.inbox().join("tree/f")) == content(42 * BLOCK));
+    assert!(read(&b.inbox().join("tree/f")) == content(18 * BLOCK));
     assert_eq!(b.hidden(true), [] as [String; 0]);
 }
 

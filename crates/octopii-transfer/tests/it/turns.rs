@@ -1,5 +1,6 @@
 //! More chunks than the receiver accepts at once.
 
+use octopii_testkit::simulated;
 use octopii_transfer::{ChunkSource, SendOptions, TransferOptions};
 use octopii_vfs::RealVfs;
 use tokio::task::JoinSet;
@@ -30,7 +31,7 @@ async fn hundred_concurrent_chunks_arrive() {
 }
 
 /// A sender gets no signal when a chunk of another sender ends, so it must retry.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn two_senders_share_slots() {
     let (a, b) = (Node::new(1), Node::new(2));
     let c = Node::with(3, RealVfs::shared(), TransferOptions { max_incoming: 2, ..quick() });

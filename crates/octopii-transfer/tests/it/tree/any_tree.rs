@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use octopii_testkit::{seeds, simulated};
 use octopii_vfs::SpecialFile;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -134,7 +135,7 @@ async fn run(seed: u64) {
     let mut editor =
         Editor { rng: StdRng::seed_from_u64(seed), outside: outside.clone(), clock: 1_000_000 };
     for round in 0..6 {
-        let context = format!("seed {seed}, round {round}");
+        let context = format!("edits {seed}, round {round}");
         (0..if round == 0 { 60 } else { 20 }).for_each(|_| editor.edit(&a.tree()));
         if round > 0 {
             // Users of the receiver make changes too, and keep a backup with hard links.
@@ -179,12 +180,9 @@ async fn run(seed: u64) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn copy_equals_source_after_any_edits() {
-    let seeds = std::env::var("OCTOPII_SEEDS").unwrap_or("0..4".to_owned());
-    let (first, end) =
-        seeds.split_once("..").expect("OCTOPII_SEEDS must be a range such as 0..200");
-    for seed in first.parse().unwrap()..end.parse().unwrap() {
-        run(seed).await;
+    for _ in seeds::sweep(2, 4) {
+        run(rand::random()).await;
     }
 }

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use octopii_testkit::simulated;
 use octopii_transfer::{
     Existing, FailureReason, InboxPolicy, Links, ReceivedTree, Refusal, SendOptions,
     TreeDestination, TreeInbox, TreeOffer, TreePolicy, TreeReport,
@@ -31,7 +32,7 @@ fn nodes(adjust: impl FnOnce(TreeInbox) -> TreeInbox) -> (Node, Node) {
     (a, b)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn dangerous_metadata_needs_privilege() {
     let (a, b) = nodes(|inbox| inbox.links(true));
     let (tree, copy) = (a.tree(), b.inbox().join("tree"));
@@ -73,7 +74,7 @@ async fn dangerous_metadata_needs_privilege() {
     assert_same(&snapshot(&tree), &snapshot(&copy), "privileged");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn acl_does_not_exceed_the_mode_mask() {
     let (a, b) = nodes(|inbox| inbox.mode_mask(0o700));
     put(&a.tree(), "f", b"");
@@ -87,7 +88,7 @@ async fn acl_does_not_exceed_the_mode_mask() {
 }
 
 /// A backup with `cp -al` shares its files with the received directory.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn new_mode_does_not_reach_outer_hard_links() {
     for archive in [false, true] {
         let (a, b) = nodes(|inbox| inbox);
@@ -109,7 +110,7 @@ async fn new_mode_does_not_reach_outer_hard_links() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn hard_links_are_joined_and_split() {
     let (a, b) = nodes(|inbox| inbox);
     let (tree, copy) = (a.tree(), b.inbox().join("tree"));
@@ -128,7 +129,7 @@ async fn hard_links_are_joined_and_split() {
 }
 
 /// The recording file system has neither hard links nor owners.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn content_arrives_without_support_for_its_metadata() {
     let vfs = RecordingVfs::default();
     let (a, b) = (Node::new(1), Node::with(2, vfs.shared(), quick()));
@@ -148,7 +149,7 @@ async fn content_arrives_without_support_for_its_metadata() {
 }
 
 /// The attributes of all files together exceed the window of the receiver.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn many_attributes_arrive() {
     let (a, b) = nodes(|inbox| inbox);
     for n in 0..2500 {
@@ -159,7 +160,7 @@ async fn many_attributes_arrive() {
     assert_same(&snapshot(&a.tree()), &snapshot(&b.inbox().join("tree")), "");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn links_arrive_in_any_spelling() {
     let (a, b) = nodes(|inbox| inbox.links(true));
     put(&a.tree(), "d/e/f", b"");
@@ -188,7 +189,7 @@ async fn links_arrive_in_any_spelling() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn single_file_keeps_its_metadata() {
     let (a, b) = (Node::new(1), Node::new(2));
     let path = a.tree().join("f");
@@ -232,7 +233,7 @@ fn plain(entry: Vec<u8>) -> Vec<u8> {
     [entry, vec![0]].concat()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn hard_links_do_not_lead_outside() {
     let (a, b) = nodes(|inbox| inbox.links(true));
     put(&a.tree(), "f", b"");
@@ -257,7 +258,7 @@ async fn hard_links_do_not_lead_outside() {
 }
 
 /// No file can get the highest user id. The program would run with the rights of the receiver.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn set_id_bits_need_the_owner() {
     let (a, b) = nodes(|inbox| inbox.privileged(true));
     let (mut hand, _) = RawTree::open_with(&a, &b, 0b10_0000, 7, "tree").await;
@@ -271,7 +272,7 @@ async fn set_id_bits_need_the_owner() {
 }
 
 /// The files never arrive, so the receiver would hold all their attributes.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn attributes_in_progress_are_limited() {
     let (a, b) = nodes(|inbox| inbox);
     let (mut hand, _) = RawTree::open_with(&a, &b, 0b10_0000, 7, "tree").await;
@@ -286,7 +287,7 @@ async fn attributes_in_progress_are_limited() {
 
 /// Version 0.1.0 refuses flags that it does not know. It must not get an archive without its
 /// metadata.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn older_receiver_refuses_an_archive() {
     let (a, old) = (Node::new(1), Node::new(2));
     let old = Node { endpoint: crate::nodes::endpoint(2), ..old };
@@ -303,7 +304,7 @@ async fn older_receiver_refuses_an_archive() {
 }
 
 /// No file can get the highest user id, so a new copy would be no better than the old one.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn hard_links_stay_if_their_owner_cannot_be_set() {
     let (a, b) = nodes(|inbox| inbox.privileged(true));
     for (mode, is_sent) in [(0o644_u16, true), (0o644, false), (0o600, true), (0o600, false)] {
@@ -344,7 +345,7 @@ impl TreePolicy for Corrections {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn owner_that_cannot_be_set_is_no_correction() {
     let (a, b, count) = (Node::new(1), Node::new(2), Arc::new(AtomicUsize::new(0)));
     b.transfer.receive_trees("tree", Corrections(TreeInbox::new(b.inbox()), Arc::clone(&count)));
@@ -368,7 +369,7 @@ async fn owner_that_cannot_be_set_is_no_correction() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn copies_in_place_of_hard_links_stay() {
     let (a, b) = (Node::new(1), Node::with(2, RecordingVfs::default().shared(), quick()));
     b.open_trees(|inbox| inbox.delete(true));

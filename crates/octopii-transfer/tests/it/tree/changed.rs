@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 
+use octopii_testkit::simulated;
 use octopii_transfer::{FailureCode, TransferError, TreeOptions, TreeReport};
 use octopii_vfs::ChangedDirs;
 
@@ -27,7 +28,7 @@ async fn in_step() -> (Node, Node) {
     (a, b)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn other_directories_keep_their_content() {
     let (a, b) = in_step().await;
     fs::remove_file(a.tree().join("d/e/1")).unwrap();
@@ -47,7 +48,7 @@ async fn other_directories_keep_their_content() {
 
 /// The user of the receiver has removed a directory. The sender must send it again before anything
 /// is removed.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn missing_directory_ends_the_transfer() {
     let (a, b) = in_step().await;
     let tree = b.inbox().join("tree");

@@ -2,6 +2,7 @@
 
 use std::os::unix::fs::symlink;
 
+use octopii_testkit::simulated;
 use octopii_transfer::{TransferError, TreeOptions, TreeReport};
 use octopii_transport::StreamKind;
 
@@ -52,7 +53,7 @@ fn removed(path: &[u8], outcome: &[u8]) -> Vec<u8> {
 }
 
 /// The receiver must refuse omitted entries.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn omitted_entries_must_be_refused() {
     let a = Node::new(1);
     symlink("elsewhere", a.tree().join("l")).unwrap();
@@ -63,7 +64,7 @@ async fn omitted_entries_must_be_refused() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn wrong_counts_are_rejected() {
     let a = Node::new(1);
     put(&a.tree(), "f", b"abc");
@@ -78,7 +79,7 @@ async fn wrong_counts_are_rejected() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn invalid_removals_are_rejected() {
     let a = Node::new(1);
     put(&a.tree(), "f", b"abc");

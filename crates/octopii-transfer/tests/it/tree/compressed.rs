@@ -4,6 +4,7 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use octopii_testkit::simulated;
 use octopii_transfer::{
     Digest, EntryOutcome, SendOptions, TransferError, TransferOptions, TreeOptions, TreeReport,
 };
@@ -13,7 +14,7 @@ use octopii_vfs::RealVfs;
 use super::raw_tree::{READY, RawTree, content, content_with, end, file};
 use super::{counts, put, read_tree};
 use crate::compressed::{frame, text};
-use crate::nodes::{Node, content as noise, endpoint, names, quick};
+use crate::nodes::{Node, content as noise, endpoint, names, quick, quick_or_soak};
 use crate::raw::message;
 
 const MIB: usize = 1 << 20;
@@ -35,20 +36,20 @@ async fn send(a: &Node, b: &Node, options: impl Into<TreeOptions>) -> TreeReport
 
 /// Creates small files and a large one, all with text. Returns their total size.
 fn create_files(a: &Node) -> u64 {
-    let text = text(200 * 20_000);
+    let text = text(200 * 5500);
     (0..200)
-        .zip(text.chunks(20_000))
+        .zip(text.chunks(5500))
         .for_each(|(n, text)| put(&a.tree(), &format!("d{}/{n}", n % 7), text));
     put(&a.tree(), "large", &text);
     2 * text.len() as u64
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn what_shrinks_travels_smaller() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox);
     let bytes = create_files(&a);
-    for level in [1, 3, 19] {
+    for level in [1, 3, quick_or_soak(6, 19)] {
         let report = send(&a, &b, SendOptions { compress: Some(level), ..compressing() }).await;
         assert_eq!((report.stored, report.stored_bytes), (201, bytes));
         assert!(
@@ -69,7 +70,7 @@ async fn what_shrinks_travels_smaller() {
     assert!(after - between < (between - before) / 2, "{before} {between} {after}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn what_does_not_shrink_travels_as_it_is() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox);
@@ -86,7 +87,7 @@ async fn what_does_not_shrink_travels_as_it_is() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn a_receiver_need_not_decompress() {
     let a = Node::new(1);
     let b = Node::with(2, RealVfs::shared(), TransferOptions { decompress: false, ..quick() });
@@ -99,7 +100,7 @@ async fn a_receiver_need_not_decompress() {
 
 /// Reads packs without the crate's decoder. The sender uses an uncompressed pack if compression was
 /// not agreed.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn packs_are_frames_of_packs() {
     let a = Node::new(1);
     put(&a.tree(), "noise", &noise(100_000));
@@ -168,18 +169,17 @@ fn pack(record: &[u8]) -> Vec<u8> {
     [&1u16.to_le_bytes()[..], record].concat()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn invalid_frame_ends_the_transfer() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox);
     let text = text(100_000);
     let good = pack(&content(0, &text));
     let small = frame(&good);
-    let bomb = frame(&vec![0; 300 * MIB]);
+    let bomb = frame(&vec![0; 32 * MIB]);
     // The frame header states the size of a valid pack.
     let mut lying = bomb.clone();
-    let at =
-        lying.windows(4).position(|bytes| bytes == ((300 * MIB) as u32).to_le_bytes()).unwrap();
+    let at = lying.windows(4).position(|bytes| bytes == ((32 * MIB) as u32).to_le_bytes()).unwrap();
     lying[at..at + 4].copy_from_slice(&(2 * MIB as u32).to_le_bytes());
     let most = 2 + 4096 * 45 + 2 * MIB;
     let cases = [
@@ -188,7 +188,7 @@ async fn invalid_frame_ends_the_transfer() {
         ("a byte too few", good.len() - 1, small.clone()),
         ("a byte too many", good.len() + 1, small.clone()),
         ("a bomb", 2 * MIB, bomb.clone()),
-        ("an honest bomb", 300 * MIB, bomb),
+        ("an honest bomb", 32 * MIB, bomb),
         ("a lying bomb", 2 * MIB, lying),
         ("as much as a pack, but none", most, frame(&vec![1; most])),
         ("4 GiB", u32::MAX as usize, small.clone()),
@@ -245,13 +245,13 @@ async fn invalid_frame_ends_the_transfer() {
 }
 
 /// The next attempt agrees compression again, and does not send the stored files again.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn compressed_transfer_resumes() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox);
     let bytes = create_files(&a);
     let (endpoint, to, done) = (a.endpoint.clone(), b.addr(), AtomicBool::new(false));
-    let rate_limit = NonZeroU64::new(4 * MIB as u64);
+    let rate_limit = NonZeroU64::new(256 << 10);
     let options = TreeOptions {
         on_entry: Some(Arc::new(move |_, outcome| {
             if matches!(outcome, EntryOutcome::Stored { .. }) && !done.swap(true, Ordering::Relaxed)

@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use octopii_testkit::simulated;
 use octopii_transfer::internal::rules::{
     Action, Content, Conventions, Decision, EntryFailure, EntryPlace, Listed, Node as NewNode,
     Order, RootKind, RuleSet, Rules, SharedRoot,
@@ -97,7 +98,7 @@ fn begin(name: &[u8]) -> Vec<u8> {
     [&[10, name.len() as u8][..], name, &inode()].concat()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn directory_cannot_have_the_name_of_a_link() {
     let (a, b) = nodes();
     let mut hand = offer(&a, &b, 1).await;
@@ -110,7 +111,7 @@ async fn directory_cannot_have_the_name_of_a_link() {
     hand.expect_fail(7).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn shared_root_gets_one_transfer_at_a_time() {
     let (a, b) = nodes();
     let mut first = offer(&a, &b, 1).await;

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use octopii_testkit::simulated;
 use octopii_transfer::{FailureReason, TreeOptions};
 use octopii_transport::StreamKind;
 use octopii_vfs::{OpenMode, RealVfs, Vfs};
@@ -13,7 +14,7 @@ use crate::raw::message;
 
 /// The deepest path is too long for a system call as soon as it has the path of the source or the
 /// inbox before it.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn deepest_directory_is_sent_and_removed() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox.delete(true));
@@ -48,7 +49,7 @@ async fn deepest_directory_is_sent_and_removed() {
 }
 
 /// Version 0.1.0 refuses the origin in the open message, and ends the transfer at the 129th level.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn earlier_receiver_gets_no_origin_and_128_levels() {
     let (a, b) = (Node::new(1), endpoint(2));
     put(&a.tree(), &format!("{}f", "d/".repeat(130)), b"");

@@ -5,6 +5,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::sync::{Arc, Mutex};
 
+use octopii_testkit::simulated;
 use octopii_transfer::{
     EntryOutcome, FailureCode, Links, TransferError, TreeOptions, TreeReport, display_path,
 };
@@ -33,7 +34,7 @@ async fn send(a: &Node, b: &Node, dry_run: bool) -> Result<(TreeReport, Told), T
 }
 
 /// A dry run changes nothing, and its outcomes are those of the following transfer.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn dry_run_predicts_the_transfer_and_changes_nothing() {
     let (a, b) = (Node::new(1), Node::new(2));
     let received = b.open_trees(|inbox| inbox.delete(true).links(true));
@@ -78,7 +79,7 @@ async fn dry_run_predicts_the_transfer_and_changes_nothing() {
 
 /// A dry run cannot read a directory whose mode forbids it. It must fail, and not assume an empty
 /// directory.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn dry_run_fails_at_an_unreadable_directory() {
     let vfs = RecordingVfs::default();
     vfs.set_unprivileged();
@@ -109,7 +110,7 @@ async fn dry_run_fails_at_an_unreadable_directory() {
 }
 
 /// A failed entry does not prevent other removals. The dry run must report the same.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn dry_run_reports_removals_after_a_failure() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox.delete(true));

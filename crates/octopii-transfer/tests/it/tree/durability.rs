@@ -7,14 +7,17 @@ use std::sync::mpsc::{Receiver, Sender};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use octopii_testkit::{DEADLINE, eventually, simulated};
 use octopii_transfer::{
     EntryOutcome, FailureCode, FailureReason, ReceivedTree, Refusal, SendOptions, TransferError,
     TransferOptions, TreeDestination, TreeOffer, TreeOptions, TreePolicy,
 };
 
-use super::raw_tree::{READY, RawTree, content, directory, end, file, opening};
+use super::raw_tree::{READY, RawTree, content, directory, end, file, opening, packs};
 use super::{counts, failures, put, read_tree, read_tree_entry};
-use crate::nodes::{Node, content as bytes, endpoint, eventually, impatient, names, quick};
+use crate::nodes::{
+    BLOCK, CHECKPOINT, Node, content as bytes, endpoint, impatient, names, quick, slowly,
+};
 use crate::raw::message;
 use crate::recording::{Op, RecordingVfs};
 
@@ -79,7 +82,7 @@ async fn ack_follows_the_sync() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn a_file_that_cannot_be_written_is_reported_and_the_others_arrive() {
     for (op, kind, failure) in [
         (Op::TreeWrite, ErrorKind::StorageFull, FailureReason::StorageFull),
@@ -119,7 +122,7 @@ async fn lock_is_released_before_the_result() {
 }
 
 /// The receiver waits a short time for the lock of a directory, then refuses the transfer.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn receiver_waits_briefly_for_the_lock() {
     let vfs = RecordingVfs::default();
     let (a, b) = (Node::new(1), Node::with(2, vfs.shared(), quick()));
@@ -131,7 +134,7 @@ async fn receiver_waits_briefly_for_the_lock() {
     let held = lock();
     let before = vfs.locked_out();
     let letting_go = async {
-        eventually("the offer that finds it locked", || vfs.locked_out() > before).await;
+        eventually("the offer that finds it locked", async || vfs.locked_out() > before).await;
         drop(held);
     };
     let (sent, ()) = tokio::join!(a.send_tree(&b), letting_go);
@@ -147,7 +150,7 @@ async fn receiver_waits_briefly_for_the_lock() {
     let tries = refused - before;
     let options = TreeOptions::from(SendOptions { retries: 100, ..SendOptions::new("tree") });
     let letting_go = async {
-        eventually("a second attempt", || vfs.locked_out() > refused + tries).await;
+        eventually("a second attempt", async || vfs.locked_out() > refused + tries).await;
         drop(held);
     };
     let (sent, ()) = tokio::join!(a.transfer.send_tree(b.addr(), a.tree(), options), letting_go);
@@ -162,27 +165,25 @@ async fn lock_is_held_until_pending_renames_end() {
     let options = TransferOptions { max_incoming: 1, ..impatient() };
     let (a, b) = (Node::new(1), Node::with(2, vfs.shared(), options));
     b.open_trees(|inbox| inbox);
-    let mut hand = RawTree::open(&a, &b).await;
-    hand.page(&[file(b"f", 3), end()]).await;
     vfs.hang(Op::TreeSync);
-    hand.pack(&[content(0, b"one")]).await;
-    eventually("the sync", || vfs.hangs()).await;
+    // All messages leave together, so that the short timeout cannot expire between them.
+    let page = message(4, &[vec![2, 0], file(b"f", 3), end()].concat());
+    let mut hand = RawTree::silent(&a.endpoint, &b).await;
+    hand.write(&[opening(7, b"tree"), page, packs(&[content(0, b"one")])].concat()).await;
+    eventually("the sync", async || vfs.hangs()).await;
     drop(hand);
-    let open = async |id: u128, name: &[u8]| {
+    let open = async |name: &[u8]| {
         let mut hand = RawTree::silent(&a.endpoint, &b).await;
-        hand.write(&opening(id, name)).await;
+        hand.write(&opening(rand::random(), name)).await;
         let (tag, body) = hand.read().await;
         (tag == READY, String::from_utf8_lossy(&body).into_owned())
     };
     let try_until = async |name: &[u8], wanted: &dyn Fn(bool, &str) -> bool| {
-        for id in 100..300 {
-            let (ready, text) = open(id, name).await;
-            if wanted(ready, &text) {
-                return ready;
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-        panic!("{}", String::from_utf8_lossy(name));
+        eventually("the expected answer", async || {
+            let (ready, text) = open(name).await;
+            if wanted(ready, &text) { Ok(ready) } else { Err(text) }
+        })
+        .await
     };
     // There is only one slot. The first transfer holds it until its timeout.
     try_until(b"other", &|ready, _| ready).await;
@@ -207,13 +208,13 @@ async fn complete_directory_does_not_fail() {
     hand.page(&[end()]).await;
     hand.finish_manifest().await;
     let told = || entering.try_recv().ok();
-    eventually("its arrival", || told() == Some("received")).await;
+    eventually("its arrival", async || told() == Some("received")).await;
     drop(hand);
     // No event shows that the receiver has noticed the end. On a slow machine, the test is less
     // strict.
     tokio::time::sleep(Duration::from_millis(200)).await;
     leave.send(()).unwrap();
-    let free = || b.lock_tree().is_some();
+    let free = async || b.lock_tree().is_some();
     eventually("the end of the session", free).await;
     assert_eq!(told(), None);
 }
@@ -232,7 +233,7 @@ impl TreePolicy for Slow {
 
     fn received(&self, _: ReceivedTree) {
         self.entered.lock().unwrap().send("received").unwrap();
-        self.leaving.lock().unwrap().recv_timeout(Duration::from_secs(20)).unwrap();
+        self.leaving.lock().unwrap().recv_timeout(DEADLINE).unwrap();
     }
 
     fn failed(&self, _: &TreeOffer, _: &TransferError) {
@@ -241,7 +242,7 @@ impl TreePolicy for Slow {
 }
 
 /// Alive messages without work must not keep a transfer open, on either side.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn alive_messages_without_work_time_out() {
     let idle = Duration::from_millis(200);
     let options = TransferOptions { idle_timeout: idle, ..quick() };
@@ -253,7 +254,7 @@ async fn alive_messages_without_work_time_out() {
     let mut hand = RawTree::open(&a, &b).await;
     tokio::select! {
         () = hand.idle() => {}
-        () = eventually("the end", || failures.try_recv() == Ok("failed")) => {}
+        () = eventually("the end", async || failures.try_recv() == Ok("failed")) => {}
     }
     hand.expect_fail(13).await;
 
@@ -279,16 +280,16 @@ async fn alive_messages_without_work_time_out() {
 }
 
 /// While its disk is slow, the receiver reports that it works.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn alive_messages_report_work() {
     let vfs = RecordingVfs::default();
-    let (a, b) = (Node::new(1), Node::with(2, vfs.shared(), quick()));
+    let (a, b) = (Node::new(1), Node::with_hanging_disk(2, &vfs, quick()));
     b.open_trees(|inbox| inbox);
     let mut hand = RawTree::open(&a, &b).await;
     hand.page(&[file(b"f", 3), end()]).await;
     vfs.hang(Op::TreeSync);
     hand.pack(&[content(0, b"abc")]).await;
-    eventually("the sync", || vfs.hangs()).await;
+    eventually("the sync", async || vfs.hangs()).await;
     // The first message can refer to the page.
     hand.works().await;
     assert!(hand.works().await);
@@ -297,10 +298,10 @@ async fn alive_messages_report_work() {
 }
 
 /// While its disk is slow, the receiver reads no messages. It must not treat the sender as stalled.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn a_sender_is_not_given_up_for_a_slow_disk_here() {
     let vfs = RecordingVfs::default();
-    let (a, b) = (Node::new(1), Node::with(2, vfs.shared(), impatient()));
+    let (a, b) = (Node::new(1), Node::with_hanging_disk(2, &vfs, impatient()));
     b.open_trees(|inbox| inbox);
     let mut hand = RawTree::open(&a, &b).await;
     let entries: Vec<_> = (0..6u8).map(|n| file(&[b'a' + n], 3)).chain([end()]).collect();
@@ -309,7 +310,7 @@ async fn a_sender_is_not_given_up_for_a_slow_disk_here() {
     for n in 0..6 {
         hand.pack(&[content(n, b"abc")]).await;
     }
-    eventually("the first write", || vfs.hangs()).await;
+    eventually("the first write", async || vfs.hangs()).await;
     // More than twice the idle timeout.
     tokio::time::sleep(Duration::from_millis(2000)).await;
     vfs.release();
@@ -319,7 +320,7 @@ async fn a_sender_is_not_given_up_for_a_slow_disk_here() {
 
 /// After a failed sync, the state of the written files is unknown. The receiver must not
 /// acknowledge them. If the first sync fails, it must not rename them either.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn failed_sync_ends_the_directory_transfer() {
     for after in [0, 1] {
         let vfs = RecordingVfs::default();
@@ -349,7 +350,7 @@ async fn failed_sync_ends_the_directory_transfer() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn too_large_files_are_refused_before_they_are_sent() {
     let vfs = RecordingVfs::default();
     let options = TransferOptions { min_free_space: 1000, ..quick() };
@@ -366,7 +367,7 @@ async fn too_large_files_are_refused_before_they_are_sent() {
 
 /// The sender disconnects during the transfer. The next attempt must send only the files without an
 /// acknowledgement.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn interrupted_directory_resumes() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox);
@@ -378,7 +379,7 @@ async fn interrupted_directory_resumes() {
     hand.pack(&[content(2, b"two")]).await;
     drop(hand);
     // The lock is released when the first session has cleaned up.
-    let free = || b.lock_tree().is_some();
+    let free = async || b.lock_tree().is_some();
     eventually("the end of the first session", free).await;
     assert_eq!(b.hidden(false), [""; 0]);
 
@@ -398,25 +399,25 @@ async fn interrupted_directory_resumes() {
 }
 
 /// Dropping the future ends the tasks of both sides and releases the lock.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn cancelled_directory_keeps_complete_files_only() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox);
     for n in 0..200 {
-        put(&a.tree(), &format!("{n}"), &bytes(20_000));
+        put(&a.tree(), &format!("{n}"), &bytes(10_000));
     }
-    put(&a.tree(), "large", &bytes(30_000_000));
+    put(&a.tree(), "large", &bytes(3_000_000));
     let begun = Arc::new(tokio::sync::Notify::new());
     let beginning = Arc::clone(&begun);
     let options = TreeOptions {
         on_entry: Some(Arc::new(move |_, _| beginning.notify_one())),
-        ..TreeOptions::new("tree")
+        ..SendOptions { purpose: "tree".into(), ..slowly() }.into()
     };
     tokio::select! {
-        ended = a.transfer.send_tree(b.addr(), a.tree(), options) => drop(ended),
+        ended = a.transfer.send_tree(b.addr(), a.tree(), options) => panic!("{ended:?}"),
         () = begun.notified() => {}
     }
-    let free = || b.lock_tree().is_some();
+    let free = async || b.lock_tree().is_some();
     eventually("the end of the session", free).await;
     let complete = read_tree(&a.tree());
     for name in
@@ -431,13 +432,13 @@ async fn cancelled_directory_keeps_complete_files_only() {
 }
 
 /// Another process of the sender can resume the large file of an interrupted transfer.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn large_file_of_a_directory_resumes() {
     resume_large_file(|_| {}).await;
 }
 
 /// Version 0.1.0 has the partial files beside the directory.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn large_file_of_the_earlier_version_resumes() {
     resume_large_file(|b| {
         let beside = super::owners::beside(b);
@@ -449,25 +450,24 @@ async fn large_file_of_the_earlier_version_resumes() {
 }
 
 async fn resume_large_file(meanwhile: impl FnOnce(&Node)) {
-    let (state, slow, b) = (tempfile::tempdir().unwrap(), RecordingVfs::default(), Node::new(2));
+    let state = tempfile::tempdir().unwrap();
+    let b = Node::new(2);
     let options = || TransferOptions { state_dir: Some(state.path().join("state")), ..quick() };
-    let a = Node::with(1, slow.shared(), options());
+    let a = Node::with(1, octopii_vfs::RealVfs::shared(), options());
     b.open_trees(|inbox| inbox);
-    put(&a.tree(), "large", &bytes(48 << 20));
-    slow.set_read_delay(Duration::from_millis(10));
-    // The journal grows after each sync.
-    let journal = || {
-        let hidden = b.staging();
-        let name = names(&hidden).into_iter().find(|name| name.ends_with(".journal"))?;
-        Some(fs::metadata(hidden.join(name)).ok()?.len())
-    };
+    put(&a.tree(), "large", &bytes(CHECKPOINT + 3 * BLOCK));
+    let connection = a.endpoint.connect(b.addr()).await.unwrap();
     let cutting = async {
-        eventually("the first sync", || journal().is_some_and(|len| len > 200)).await;
+        eventually("a checkpoint", async || {
+            connection.stats().bytes_sent > (CHECKPOINT + BLOCK) as u64
+        })
+        .await;
         a.endpoint.close(Duration::from_secs(5)).await;
     };
-    let (cut, ()) = tokio::join!(a.send_tree(&b), cutting);
+    let slow = SendOptions { purpose: "tree".into(), ..slowly() };
+    let (cut, ()) = tokio::join!(a.transfer.send_tree(b.addr(), a.tree(), slow), cutting);
     assert!(cut.is_err(), "{cut:?}");
-    let free = || b.lock_tree().is_some();
+    let free = async || b.lock_tree().is_some();
     eventually("the end of the session", free).await;
     assert_eq!(
         names(&b.inbox().join("tree")),
@@ -480,7 +480,7 @@ async fn resume_large_file(meanwhile: impl FnOnce(&Node)) {
     let report =
         again.transfer.send_tree(b.addr(), a.tree(), TreeOptions::new("tree")).await.unwrap();
     assert!(report.is_complete() && report.stored == 1, "{report:?}");
-    assert!(report.resumed_bytes >= 16 << 20, "{report:?}");
+    assert!(report.resumed_bytes >= CHECKPOINT as u64, "{report:?}");
     assert_eq!(read_tree(&b.inbox().join("tree")), read_tree(&a.tree()));
     assert_eq!(b.hidden(true), [""; 0]);
 }

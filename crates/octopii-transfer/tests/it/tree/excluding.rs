@@ -5,6 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use octopii_testkit::simulated;
 use octopii_transfer::{Exclude, TreeOptions};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -15,7 +16,7 @@ use crate::nodes::{Node, names, quick};
 use crate::recording::RecordingVfs;
 
 /// Editors on Windows write such lists, and `$(cat list)` removes the last line feed.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn list_with_crlf_and_bom_keeps_its_patterns() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox.delete(true));
@@ -34,7 +35,7 @@ async fn list_with_crlf_and_bom_keeps_its_patterns() {
 
 /// The type of the entry is unknown. As a file it would be excluded, but the receiver has it as an
 /// included directory.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn unreadable_directory_is_not_taken_for_an_excluded_file() {
     let vfs = RecordingVfs::default();
     vfs.set_unprivileged();

@@ -5,11 +5,12 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use octopii_testkit::simulated;
 use octopii_transfer::{FailureReason, TreeOptions};
 
 use super::limited_dir::Limited;
 use super::{counts, failures, put};
-use crate::nodes::{Node, content, quick};
+use crate::nodes::{Node, content, next_event, quick};
 use crate::recording::{Op, RecordingVfs};
 
 fn nodes(vfs: &Limited) -> (Node, Node) {
@@ -20,7 +21,7 @@ fn nodes(vfs: &Limited) -> (Node, Node) {
     (a, b)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn refused_attributes_are_one_warning() {
     for kind in [ErrorKind::PermissionDenied, ErrorKind::Unsupported] {
         let (a, b) = nodes(&Limited { refuses: Some(kind), ..Limited::default() });
@@ -35,14 +36,14 @@ async fn refused_attributes_are_one_warning() {
             warnings,
             [format!("the receiver cannot set mode or time: {kind}; the same applies to 3 more")]
         );
-        assert_eq!(received.recv().unwrap().report.failures, report.failures);
+        assert_eq!(next_event(&received).await.report.failures, report.failures);
         assert_eq!(fs::read(b.inbox().join("tree/d/small")).unwrap(), b"small");
         assert!(fs::read(b.inbox().join("tree/large")).unwrap() == content(1_500_000));
     }
 }
 
 /// A network file system can report a failed write when the time is set.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn other_errors_of_attributes_are_failures() {
     let (a, b) = nodes(&Limited { refuses: Some(ErrorKind::StorageFull), ..Limited::default() });
     let report = a.send_tree(&b).await.unwrap();
@@ -54,7 +55,7 @@ fn set_time(a: &Node, path: &str, milliseconds: u64) {
     file.set_modified(UNIX_EPOCH + Duration::from_millis(milliseconds)).unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn coarse_times_send_only_changes() {
     let (a, b) = nodes(&Limited { is_coarse: true, ..Limited::default() });
     put(&a.tree(), "from 1970", b"");
@@ -72,7 +73,7 @@ async fn coarse_times_send_only_changes() {
 }
 
 /// The first version has a whole second, as after unpacking an archive.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn fine_times_are_compared_exactly() {
     let (a, b) = nodes(&Limited::default());
     set_time(&a, "d/small", 1_700_000_000_000);
@@ -83,7 +84,7 @@ async fn fine_times_are_compared_exactly() {
     assert_eq!(fs::read(b.inbox().join("tree/d/small")).unwrap(), b"other");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn name_in_another_case_does_not_overwrite() {
     let (a, vfs) = (Node::new(1), RecordingVfs::default());
     vfs.set_folding();
@@ -106,7 +107,7 @@ async fn name_in_another_case_does_not_overwrite() {
 }
 
 /// APFS treats the composed and the decomposed form of a letter as equal.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn names_that_differ_in_normalization_do_not_replace_each_other() {
     let (a, vfs) = (Node::new(1), RecordingVfs::default());
     vfs.set_folding();
@@ -127,7 +128,7 @@ async fn names_that_differ_in_normalization_do_not_replace_each_other() {
 }
 
 /// The probe for `A` and `a` fails.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn failed_probe_is_repeated() {
     let (a, vfs) = (Node::new(1), RecordingVfs::default());
     vfs.set_folding();
@@ -140,7 +141,7 @@ async fn failed_probe_is_repeated() {
     assert_eq!(fs::read(b.inbox().join("tree/e/B")).unwrap(), b"e/B");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn unchanged_directories_are_not_written() {
     let (a, vfs) = (Node::new(1), RecordingVfs::default());
     let b = Node::with(2, vfs.shared(), quick());

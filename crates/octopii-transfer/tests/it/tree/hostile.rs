@@ -3,6 +3,7 @@
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 
+use octopii_testkit::simulated;
 use octopii_transfer::{
     ChunkSource, Digest, Existing, FailureCode, SendOptions, TransferError, TransferId, TreeInbox,
     TreeLimits, TreeOptions,
@@ -35,7 +36,7 @@ fn untouched(b: &Node) {
     assert_eq!(names(b.dir.path()), ["inbox", "outside"]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn unsafe_names_are_refused() {
     let (a, b) = nodes();
     let mut hand = RawTree::open(&a, &b).await;
@@ -75,7 +76,7 @@ async fn unsafe_names_are_refused() {
     untouched(&b);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn format_violations_end_the_transfer() {
     let (a, b) = nodes();
     let wanted = [file(b"f", 3), end()];
@@ -141,7 +142,7 @@ async fn format_violations_end_the_transfer() {
     untouched(&b);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn wrong_content_fails_only_that_file() {
     let (a, b) = nodes();
     let mut hand = RawTree::open(&a, &b).await;
@@ -173,7 +174,7 @@ async fn wrong_content_fails_only_that_file() {
     assert_eq!(b.hidden(false), [""; 0]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn depth_number_and_bytes_are_limited() {
     let limits = TreeLimits { entries: 40, bytes: 100, depth: 3 };
     let (a, b) = nodes_with(|inbox| inbox.limits(limits));
@@ -193,7 +194,7 @@ async fn depth_number_and_bytes_are_limited() {
 }
 
 /// Refused directories take memory until their end, so their depth and length are limited too.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn refused_directories_have_a_depth_limit() {
     let (a, b) = nodes();
     let mut hand = RawTree::open(&a, &b).await;
@@ -218,7 +219,7 @@ async fn refused_directories_have_a_depth_limit() {
     untouched(&b);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn unsettled_entries_are_limited() {
     let (a, b) = nodes();
     let mut hand = RawTree::open(&a, &b).await;
@@ -236,7 +237,7 @@ async fn unsettled_entries_are_limited() {
 
 /// Another user creates links in the destination during a transfer. The receiver must not write
 /// through them.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn links_created_during_transfer_are_not_followed() {
     let (a, b) = nodes_with(|inbox| inbox.existing(Existing::Replace));
     let (tree, outside) = (b.inbox().join("tree"), b.dir.path().join("outside"));
@@ -282,7 +283,7 @@ async fn links_created_during_transfer_are_not_followed() {
     untouched(&b);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn links_must_be_allowed_and_stay_inside() {
     let (a, b) = nodes();
     let hostile: [&[u8]; 6] =
@@ -303,7 +304,7 @@ async fn links_must_be_allowed_and_stay_inside() {
     assert_eq!(names(&b.inbox().join("with links")), ["6"]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn directory_with_content_is_not_replaced() {
     let (a, b) = nodes_with(|inbox| inbox.existing(Existing::Replace));
     put(&b.inbox(), "tree/dir/mine", b"");
@@ -315,7 +316,7 @@ async fn directory_with_content_is_not_replaced() {
     assert_eq!(names(&b.inbox().join("tree/dir")), ["mine"]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn unrequested_large_files_are_refused() {
     let (a, b) = nodes();
     let mut hand = RawTree::open(&a, &b).await;
@@ -346,7 +347,7 @@ async fn unrequested_large_files_are_refused() {
     assert_eq!(b.hidden(false), [""; 0]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn directory_in_transfer_is_busy() {
     let (a, b) = nodes();
     let mut hand = RawTree::open(&a, &b).await;
@@ -358,7 +359,7 @@ async fn directory_in_transfer_is_busy() {
     assert_eq!(hand.expect_done().await, [0, 0, 0, 1, 0]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn silent_sender_releases_the_directory() {
     let (a, b) = (Node::new(1), Node::with(2, octopii_vfs::RealVfs::shared(), impatient()));
     b.open_trees(|inbox| inbox);
@@ -372,7 +373,7 @@ async fn silent_sender_releases_the_directory() {
 }
 
 /// The sender must detect contradictory answers.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn contradictory_answers_are_rejected() {
     let a = Node::new(1);
     put(&a.tree(), "f", b"abc");
@@ -416,7 +417,7 @@ async fn contradictory_answers_are_rejected() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn file_grows_only_once() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox);

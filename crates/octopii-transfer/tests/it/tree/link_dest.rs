@@ -3,6 +3,7 @@
 use std::fs;
 use std::os::unix::fs::{MetadataExt, symlink};
 
+use octopii_testkit::simulated;
 use octopii_transfer::{Existing, FailureCode, TransferError, TransferPlan, TreeReport};
 
 use super::snapshot::{set_attribute, snapshot};
@@ -32,7 +33,7 @@ fn is_shared(b: &Node, first: &str, second: &str) -> bool {
     id(first) == id(second)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn only_equal_files_are_linked_and_the_older_copy_never_changes() {
     for archive in [false, true] {
         let (a, b) = (Node::new(1), Node::new(2));
@@ -66,7 +67,7 @@ async fn only_equal_files_are_linked_and_the_older_copy_never_changes() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn archive_links_no_file_with_other_attributes_names_or_content() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox);
@@ -89,7 +90,7 @@ async fn archive_links_no_file_with_other_attributes_names_or_content() {
     assert!(is_shared(&b, "1/a", "2/a"));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn sender_links_only_from_what_it_could_update() {
     let (a, b, other) = (Node::new(1), Node::new(2), Node::new(3));
     b.open_trees(|inbox| inbox);

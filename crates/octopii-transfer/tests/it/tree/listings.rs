@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::{fs, io};
 
+use octopii_testkit::simulated;
 use octopii_transfer::TreeOptions;
 use octopii_vfs::{
     Attributes, ChangedDirs, DirHandle, FileHandle, OpenMode, RealVfs, Timestamp, Vfs, VfsDir,
@@ -82,7 +83,7 @@ fn pictures(delete: bool) -> TreeOptions {
     options
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn repeated_and_missed_names_arrive_once() {
     let (a, b, _) = nodes();
     ["d/f", "saved"].iter().for_each(|path| put(&a.tree(), path, b"x"));
@@ -90,7 +91,7 @@ async fn repeated_and_missed_names_arrive_once() {
 }
 
 /// Each level also has a directory with a picture before the next level, and one without.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn search_lists_each_directory_a_few_times() {
     let (a, b, listings) = nodes();
     for depth in 0..30 {
@@ -102,7 +103,7 @@ async fn search_lists_each_directory_a_few_times() {
     assert!(listings.load(Ordering::Relaxed) <= 2 * 90, "{listings:?}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn changed_picture_needs_no_search_of_other_directories() {
     for delete in [false, true] {
         let (a, b, listings) = nodes();
@@ -130,7 +131,7 @@ async fn changed_picture_needs_no_search_of_other_directories() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn change_without_a_picture_needs_no_search_below_it() {
     use std::os::unix::fs::PermissionsExt;
     for delete in [false, true] {

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::time::Duration;
 
+use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{
     FailureCode, Offer, Refusal, SendOptions, TransferError, TransferOptions, TreeOptions,
 };
@@ -14,7 +15,7 @@ use octopii_vfs::RealVfs;
 use super::raw_tree::{READY, RawTree, verdicts};
 use super::{counts, put, read_tree};
 use crate::compressed::text;
-use crate::nodes::{Node, content, endpoint, quick, step_clock};
+use crate::nodes::{Node, content, endpoint, quick, quick_or_soak};
 use crate::raw::{ACCEPT, Raw, accept_body, message, read_offer};
 
 const MIB: usize = 1 << 20;
@@ -41,22 +42,18 @@ fn create_files(a: &Node) -> (u64, u64) {
         bytes += len as u64;
     };
     for n in 0..300 {
-        add(format!("small/{}/{n}", n % 7), 25_000 + 37 * n);
+        add(format!("small/{}/{n}", n % 7), 9000 + 37 * n);
     }
-    add("d/medium".to_owned(), 2 * MIB);
-    add("d/large".to_owned(), 9 * MIB + 5);
+    add("d/medium".to_owned(), MIB + 1);
+    add("d/large".to_owned(), quick_or_soak(2, 9) * MIB + 5);
     (302, bytes)
 }
 
 /// Four separate transfers would upload four times as much.
-///
-/// A peer that is some seconds late gets its files directly. With a real clock, load would cause
-/// that.
-#[tokio::test(start_paused = true)]
+#[simulated]
 async fn directory_is_uploaded_about_once() {
-    step_clock();
-    let a = Node::stepped(1, quick());
-    let peers: Vec<_> = (2..6).map(|id| Node::stepped(id, quick())).collect();
+    let a = Node::new(1);
+    let peers: Vec<_> = (2..6).map(Node::new).collect();
     peers.iter().for_each(|peer| drop(peer.open_trees(|inbox| inbox)));
     let (files, bytes) = create_files(&a);
     let addrs: Vec<_> = peers.iter().map(Node::addr).collect();
@@ -104,13 +101,11 @@ async fn directory_is_uploaded_about_once() {
     }
 }
 
-/// A peer stops while it relays files. With the real clock, a busy machine would make other relays
-/// look lost too.
-#[tokio::test(start_paused = true)]
+/// A peer stops while it relays files.
+#[simulated]
 async fn lost_relay_causes_no_second_upload() {
-    step_clock();
-    let a = Node::stepped(1, quick());
-    let peers: Vec<_> = (2..7).map(|id| Node::stepped(id, quick())).collect();
+    let a = Node::new(1);
+    let peers: Vec<_> = (2..7).map(Node::new).collect();
     peers.iter().for_each(|peer| drop(peer.open_trees(|inbox| inbox)));
     let (files, bytes) = create_files(&a);
     let addrs: Vec<_> = peers.iter().map(Node::addr).collect();
@@ -120,15 +115,13 @@ async fn lost_relay_causes_no_second_upload() {
     }
     let sent = || connections.iter().map(|connection| connection.stats().bytes_sent).sum::<u64>();
     let slowly = |addr: &SocketAddr| {
-        let rate_limit = NonZeroU64::new(8 * MIB as u64);
+        let rate_limit = NonZeroU64::new(2 * MIB as u64);
         (*addr, SendOptions { rate_limit, ..SendOptions::new("tree") }.into())
     };
     let sending = a.transfer.send_tree_to_all(a.tree(), addrs.iter().map(slowly).collect());
     let killing = async {
         // At this rate, the transfer takes at least another second.
-        while sent() < 3 * MIB as u64 {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        eventually("the first files", async || sent() >= MIB as u64).await;
         peers[1].endpoint.close(Duration::ZERO).await;
     };
     let (results, ()) = tokio::join!(sending, killing);
@@ -146,7 +139,7 @@ async fn lost_relay_causes_no_second_upload() {
 }
 
 /// Packs are compressed only if all peers accept it.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn shared_packs_are_compressed() {
     let a = Node::new(1);
     let all = |decompress: &'static [bool]| {
@@ -158,8 +151,8 @@ async fn shared_packs_are_compressed() {
         };
         (2..).zip(decompress).map(with).collect::<Vec<_>>()
     };
-    let text = text(100 * 50_000);
-    for (n, text) in text.chunks(50_000).enumerate() {
+    let text = text(100 * 10_000);
+    for (n, text) in text.chunks(10_000).enumerate() {
         put(&a.tree(), &n.to_string(), text);
     }
     for (decompress, smaller) in [(&[true, true, true][..], true), (&[true, false, true], false)] {
@@ -215,11 +208,11 @@ async fn crawl(mut chunks: Acceptor, mut trees: Acceptor) {
 
 /// A peer gets small files directly if it refuses shared packs or is too slow. This also works if
 /// no peer accepts shared packs.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn unsuitable_peers_get_files_directly() {
     let a = Node::new(1);
     for n in 0..100 {
-        put(&a.tree(), &n.to_string(), &content(50_000 + n));
+        put(&a.tree(), &n.to_string(), &content(10_000 + n));
     }
     for refusing in [&[1][..], &[0, 1, 2]] {
         let peers: Vec<_> = (2..5).map(Node::new).collect();
@@ -235,7 +228,7 @@ async fn unsuitable_peers_get_files_directly() {
         // A shared chunk uses the shortest idle timeout of its peers.
         to.iter_mut().for_each(|(_, options)| options.send.idle_timeout = Duration::from_secs(5));
         to[3].1.send.idle_timeout = Duration::from_secs(60);
-        // The acceptors must exist before the transfer starts on other threads.
+
         let [chunks, trees] =
             [StreamKind::Transfer, StreamKind::Tree].map(|kind| crawler.acceptor(kind).unwrap());
         let (results, ()) =
@@ -246,21 +239,21 @@ async fn unsuitable_peers_get_files_directly() {
         }
         assert!(results[3].is_err());
         let sent_bytes: Vec<_> = results.iter().flatten().map(|report| report.sent_bytes).collect();
-        assert!(refusing.iter().all(|peer| sent_bytes[*peer] >= 5_000_000), "{sent_bytes:?}");
+        assert!(refusing.iter().all(|peer| sent_bytes[*peer] >= 1_000_000), "{sent_bytes:?}");
         if refusing.len() == 1 {
             // The other peers share one upload.
-            assert!(sent_bytes.iter().sum::<u64>() < 11_000_000, "{sent_bytes:?}");
+            assert!(sent_bytes.iter().sum::<u64>() < 2_200_000, "{sent_bytes:?}");
         }
     }
 }
 
 /// One peer is unreachable, one refuses the directory, and one address occurs twice. The other
 /// transfers must succeed.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn each_peer_has_its_own_result() {
     let (a, b, closed) = (Node::new(1), Node::new(2), Node::new(3));
     b.open_trees(|inbox| inbox);
-    put(&a.tree(), "large", &content(9 * MIB));
+    put(&a.tree(), "large", &content(2 * MIB));
     let gone = Node::new(4).addr();
     let addrs = [closed.addr(), b.addr(), gone, b.addr()];
     let mut peers = to(&addrs);

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{
     FailureCode, FailureReason, TransferError, TreeOptions, TreeReport, TreeRequest,
 };
@@ -9,7 +10,7 @@ use octopii_transport::StreamKind;
 
 use super::raw_tree::{REFUSE, RawTree};
 use super::{failures, put};
-use crate::nodes::{Node, endpoint, eventually, names, quick};
+use crate::nodes::{Node, endpoint, names, quick};
 use crate::raw::message;
 use crate::recording::{Op, RecordingVfs};
 
@@ -36,7 +37,7 @@ async fn nodes(vfs: &RecordingVfs, extra: &[&str]) -> (Node, Node) {
 }
 
 /// The content of a directory counts too. Excluded files, and the directories above them, do not.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn nothing_is_removed_over_the_limit() {
     let (a, b) = nodes(&RecordingVfs::default(), &["a", "d/1", "d/2", "logs/x.log"]).await;
     let tree = b.inbox().join("tree");
@@ -59,7 +60,7 @@ async fn limit_holds_if_entries_appear_after_the_count() {
     let (a, b) = nodes(&vfs, &["d/1", "e/1"]).await;
     vfs.hang_once(Op::TreeRemove);
     let adding = async {
-        eventually("the removal of d", || vfs.hangs()).await;
+        eventually("the removal of d", async || vfs.hangs()).await;
         ["tree/e/2", "tree/e/3"].iter().for_each(|path| put(&b.inbox(), path, b""));
         vfs.release();
     };
@@ -70,7 +71,7 @@ async fn limit_holds_if_entries_appear_after_the_count() {
 }
 
 /// Version 0.1.0 knows the flags 0 to 3, and refuses an open message with another one.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn older_receiver_refuses_the_limit() {
     let (a, old) = (Node::new(1), endpoint(2));
     let mut acceptor = old.acceptor(StreamKind::Tree).unwrap();

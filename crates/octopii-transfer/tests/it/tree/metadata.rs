@@ -7,6 +7,7 @@ use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Once};
 
+use octopii_testkit::simulated;
 use octopii_transfer::{ChunkSource, Existing, InboxPolicy, Receipt, SendOptions, TransferError};
 use octopii_vfs::{FileHandle, FileLayer, OpenMode, RealVfs, Timestamp, Vfs, VfsFile, VfsLayer};
 use tracing::span::{Attributes, Id, Record};
@@ -76,7 +77,7 @@ async fn send(a: &Node, b: &Node, path: &Path, archive: bool) -> Result<Receipt,
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn metadata_is_durable_before_the_name() {
     for (archive, mode) in [(false, 0o644), (false, 0o444), (true, 0o644), (true, 0o400)] {
         let disk = Disk::default();
@@ -103,7 +104,7 @@ async fn metadata_is_durable_before_the_name() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn disk_error_while_setting_the_mode_fails_the_file() {
     let (a, b) =
         nodes(&Disk { fails: Some(io::ErrorKind::Other), ..Disk::default() }, Existing::Replace);
@@ -111,7 +112,7 @@ async fn disk_error_while_setting_the_mode_fails_the_file() {
     assert_eq!(names(&b.inbox()), [""; 0]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn another_mode_is_another_copy_if_the_file_system_has_modes() {
     let without_modes = Disk { fails: Some(io::ErrorKind::Unsupported), ..Disk::default() };
     for (disk, archive) in
@@ -129,7 +130,7 @@ async fn another_mode_is_another_copy_if_the_file_system_has_modes() {
     }
 }
 
-/// Collects the advice of all tests, because the receiver logs on its blocking threads.
+/// Collects the advice of this process.
 struct Advice;
 
 static ADVICE: Mutex<Vec<String>> = Mutex::new(Vec::new());
@@ -164,7 +165,7 @@ impl tracing::Subscriber for Advice {
     fn exit(&self, _: &Id) {}
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn wider_mode_and_lost_acl_cause_one_warning_on_each_side() {
     Advice::take("guarded");
     for (is_tree, is_changed) in [(false, false), (false, true), (true, false), (true, true)] {

@@ -3,6 +3,7 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 
+use octopii_testkit::simulated;
 use octopii_transfer::Exclude;
 
 use super::snapshot::set_time;
@@ -11,10 +12,12 @@ use crate::nodes::{BLOCK, Node, quick};
 use crate::recording::RecordingVfs;
 
 fn content(len: usize, seed: u8) -> Vec<u8> {
-    crate::nodes::content(len).iter().map(|byte| byte ^ seed).collect()
+    let mut content = vec![0; len];
+    octopii_testkit::Rng::labelled(seed.into(), &len.to_string()).fill(&mut content);
+    content
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn renamed_files_and_directories_do_not_travel() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox.delete(true));
@@ -42,7 +45,7 @@ async fn renamed_files_and_directories_do_not_travel() {
     assert_eq!(b.hidden(true), [""; 0]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn file_with_the_same_size_and_time_but_other_content_is_sent() {
     let (a, b, c) = (Node::new(1), Node::new(2), Node::new(3));
     let _open = [&b, &c].map(|peer| peer.open_trees(|inbox| inbox));
@@ -65,7 +68,7 @@ async fn file_with_the_same_size_and_time_but_other_content_is_sent() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn search_reads_no_excluded_entry() {
     let vfs = RecordingVfs::default();
     let (a, b) = (Node::new(1), Node::with(2, vfs.shared(), quick()));
@@ -83,7 +86,7 @@ async fn search_reads_no_excluded_entry() {
     assert_eq!(a.send_plan(&b, |plan| plan.set_exclude(exclude)).await.unwrap().sent_bytes, 700);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn swapped_rotated_and_overwritten_names_do_not_travel() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox.delete(true));
@@ -116,7 +119,7 @@ async fn swapped_rotated_and_overwritten_names_do_not_travel() {
     assert_eq!(b.hidden(true), [""; 0]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn directory_that_takes_the_name_of_another_one_does_not_travel() {
     replace_directory(None).await;
     // A new name near the end of a page begins a new search.
@@ -141,7 +144,7 @@ async fn replace_directory(further_file: Option<&str>) {
     assert!(read_tree(&b.inbox().join("tree")) == read_tree(&a.tree()));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn new_snapshot_takes_moved_files_from_the_older_one() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox);
@@ -168,7 +171,7 @@ async fn new_snapshot_takes_moved_files_from_the_older_one() {
 }
 
 /// `split`, tar and reproducible builds give many files one size and time.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn shards_are_told_apart_by_their_names() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox.delete(true));

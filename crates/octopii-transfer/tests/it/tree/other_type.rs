@@ -3,11 +3,12 @@
 use std::fs;
 use std::os::unix::fs::symlink;
 
+use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{FailureReason, TreeOptions};
 
 use super::snapshot::{assert_same, snapshot};
 use super::{failures, put};
-use crate::nodes::{Node, eventually, names, quick};
+use crate::nodes::{Node, names, quick};
 use crate::recording::{Op, RecordingVfs};
 
 /// The receiver has the directory `d` with two files. The source has a file there.
@@ -21,7 +22,7 @@ async fn directory_became_file() -> (Node, Node) {
     (a, b)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn directory_with_content_needs_removal() {
     let (a, b) = directory_became_file().await;
     let copy = b.inbox().join("tree");
@@ -36,7 +37,7 @@ async fn directory_with_content_needs_removal() {
     assert_same(&snapshot(&a.tree()), &snapshot(&copy), "");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn replaced_directory_counts_for_the_limit() {
     let (a, b) = directory_became_file().await;
     let copy = b.inbox().join("tree");
@@ -54,7 +55,7 @@ async fn replaced_directory_counts_for_the_limit() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn excluded_content_keeps_its_directory() {
     let (a, b) = directory_became_file().await;
     let report = a.send_archive(&b, |request| request.options.exclude.add("2")).await.unwrap();
@@ -62,7 +63,7 @@ async fn excluded_content_keeps_its_directory() {
     assert_eq!(names(&b.inbox().join("tree/d")), ["2"]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn other_types_are_replaced_without_removal() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox);
@@ -93,7 +94,7 @@ async fn file_that_vanishes_after_the_listing_is_omitted() {
     symlink("small", a.tree().join("link")).unwrap();
     vfs.hang_once(Op::TreeWrite);
     let removing = async {
-        eventually("the link", || vfs.hangs()).await;
+        eventually("the link", async || vfs.hangs()).await;
         ["small", "large"].iter().for_each(|name| fs::remove_file(a.tree().join(name)).unwrap());
         vfs.release();
     };
@@ -103,7 +104,7 @@ async fn file_that_vanishes_after_the_listing_is_omitted() {
 }
 
 /// The receiver can store neither files nor links. The hard link depends on `file`.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn directory_stays_if_its_replacement_does_not_arrive() {
     let vfs = RecordingVfs::default();
     let (a, b) = (Node::new(1), Node::with(2, vfs.shared(), quick()));

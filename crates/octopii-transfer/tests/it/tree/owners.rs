@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::UNIX_EPOCH;
 
+use octopii_testkit::simulated;
 use octopii_transfer::{
     Digest, Existing, TransferError, TransferOptions, TreeInbox, TreeOptions, TreeReport,
 };
@@ -33,7 +34,7 @@ async fn mirror(a: &Node, path: &Path, b: &Node) -> Result<TreeReport, TransferE
 }
 
 /// Each transfer has a new receiver with another id.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn record_survives_a_restart_with_and_without_state() {
     let (a, home) = (Node::new(1), tempfile::tempdir().unwrap());
     put(&a.tree(), "f", b"x");
@@ -59,7 +60,7 @@ async fn record_survives_a_restart_with_and_without_state() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn record_follows_a_moved_parent() {
     let (a, state) = (Node::new(1), tempfile::tempdir().unwrap());
     let b = with_state(2, RealVfs::shared(), state.path());
@@ -72,7 +73,7 @@ async fn record_follows_a_moved_parent() {
 }
 
 /// The file system can give the new directory the inode of the removed one.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn replaced_directory_is_not_updated() {
     let (a, state) = (Node::new(1), tempfile::tempdir().unwrap());
     let b = with_state(2, RealVfs::shared(), state.path()).on_disk();
@@ -85,7 +86,7 @@ async fn replaced_directory_is_not_updated() {
     assert_eq!(fs::read(b.inbox().join("tree/f")).unwrap(), b"mine");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn switched_link_updates_the_same_directory() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox.delete(true));
@@ -104,7 +105,7 @@ async fn switched_link_updates_the_same_directory() {
     assert_eq!(names(&b.inbox()), ["current"]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn directory_belongs_to_the_source_that_has_replaced_it() {
     let (first, second, b) = (Node::new(1), Node::new(3), Node::new(2));
     b.open_trees(|inbox| inbox.existing(Existing::Replace).delete(true));
@@ -133,7 +134,7 @@ impl VfsLayer for Machine {
 }
 
 /// All senders have the same node id and path.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn other_machine_does_not_update() {
     let (b, home) = (Node::new(2), tempfile::tempdir().unwrap());
     b.open_trees(|inbox| inbox.delete(true));
@@ -161,7 +162,7 @@ async fn other_machine_does_not_update() {
 }
 
 /// This file system has no creation times, and new inodes after each mount.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn directory_is_recognized_by_its_content_after_a_new_mount() {
     let (a, vfs) = (Node::new(1), Limited::default());
     // Without a state directory and without notes, the record is beside the directory.
@@ -181,7 +182,7 @@ async fn directory_is_recognized_by_its_content_after_a_new_mount() {
 
 /// `octopii send /srv/tree` of 6830065 has caused this record. Only the creation time is that of
 /// this directory: the inode is another one, as after a new mount.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn record_of_6830065_matches_and_moves_into_the_state() {
     let (a, state) =
         (Node::on(operators_endpoint(1), RealVfs::shared(), quick()), tempfile::tempdir().unwrap());
@@ -210,7 +211,7 @@ async fn record_of_6830065_matches_and_moves_into_the_state() {
 }
 
 /// Receivers of 6830065 have recorded these digests.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn sources_are_those_of_6830065() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox);
@@ -229,7 +230,7 @@ async fn sources_are_those_of_6830065() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn longest_name_gets_a_number_too() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox);
@@ -259,7 +260,7 @@ impl VfsLayer for Counting {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn numbered_directories_of_other_sources_are_not_examined() {
     let (a, state, vfs) =
         (Node::new(1), tempfile::tempdir().unwrap(), Arc::new(Counting::default()));

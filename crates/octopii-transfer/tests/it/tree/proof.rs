@@ -1,10 +1,14 @@
 //! The receiver removes only what the source is known to lack.
+//!
+//! The sender compares the age of a file with the duration of its walk. Tests that change the
+//! source during the walk therefore need the real clock.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
+use octopii_testkit::simulated;
 use octopii_transfer::{
     Digest, EntryOutcome, Existing, FailureReason, ReceivedTree, Refusal, TransferError,
     TreeDestination, TreeInbox, TreeOffer, TreeOptions, TreePolicy, TreeReport, TreeRequest,
@@ -141,7 +145,7 @@ async fn name_that_the_listing_has_missed_keeps_its_copy() {
 }
 
 /// The directory has not vanished, so the copy is incomplete even if nothing changes at the source.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn directory_that_only_its_listing_cannot_find_fails() {
     let vfs = RecordingVfs::default();
     let (a, b) = (Node::with(1, vfs.shared(), quick()), Node::new(2));
@@ -156,7 +160,7 @@ async fn directory_that_only_its_listing_cannot_find_fails() {
 }
 
 /// A lookup finds the old spelling too.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn old_spelling_is_removed_if_the_source_ignores_case() {
     let vfs = RecordingVfs::default();
     vfs.set_folding();
@@ -168,7 +172,7 @@ async fn old_spelling_is_removed_if_the_source_ignores_case() {
 }
 
 /// The receiver of a fetch chooses its questions.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn lookup_discloses_no_excluded_entry() {
     let (a, b) = (Node::new(1), endpoint(2));
     ["open", "secret/key", ".octopii-own/file"].iter().for_each(|path| put(&a.tree(), path, b""));
@@ -199,7 +203,7 @@ async fn lookup_discloses_no_excluded_entry() {
 }
 
 /// The files of a renamed directory are new ones. If they fail, the old ones are their only copy.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn nothing_is_removed_after_a_failure_of_the_disk() {
     for reason in [FailureReason::StorageFull, FailureReason::Io] {
         let vfs = RecordingVfs::default();
@@ -225,7 +229,7 @@ async fn nothing_is_removed_after_a_failure_of_the_disk() {
 }
 
 /// A file of root, or a name that FAT does not take, fails in every transfer.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn entry_that_a_healthy_disk_refuses_does_not_stop_removals() {
     use io::ErrorKind::{InvalidInput, PermissionDenied};
     let large = crate::nodes::BLOCK + 1;
@@ -245,7 +249,7 @@ async fn entry_that_a_healthy_disk_refuses_does_not_stop_removals() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn limit_shows_its_entries_in_a_dry_run_and_leaves_no_hidden_files() {
     let (a, b) = (Node::new(1), Node::new(2));
     let copy = mirrored(&a, &b, &["1", "2", "d/3"]).await;
@@ -288,7 +292,7 @@ async fn send_over(
     a.transfer.send_tree(b.addr(), source, options).await.map_err(|error| error.to_string())
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn source_in_the_destination_is_refused() {
     let (a, b) = (Node::new(1), Node::new(2));
     let tree = b.inbox().join("tree");
@@ -310,7 +314,7 @@ async fn source_in_the_destination_is_refused() {
     assert!(tree.join("build/deep/index").exists());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn destination_in_the_source_must_be_excluded() {
     let (a, b) = (Node::new(1), Node::new(2));
     put(&b.inbox(), "file", b"");
@@ -344,7 +348,7 @@ impl VfsLayer for Volume {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn source_behind_a_bind_mount_is_left_alone() {
     let b = Node::new(2);
     put(&b.inbox(), "tree/build/index", b"");
@@ -372,7 +376,7 @@ impl VfsLayer for Hiding {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn destination_behind_a_bind_mount_is_found_in_the_source() {
     let a = Node::new(1);
     ["backup/tree/kept", "file"].iter().for_each(|path| put(&a.tree(), path, b""));
@@ -392,7 +396,7 @@ async fn destination_behind_a_bind_mount_is_found_in_the_source() {
 }
 
 /// Such a receiver takes the greeting for a comment, and removes without a question.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn earlier_receiver_gets_no_manifest_if_its_destination_holds_the_source() {
     let (a, b) = (Node::new(1), endpoint(2));
     put(&a.tree(), "build/index", b"");
@@ -415,7 +419,7 @@ async fn earlier_receiver_gets_no_manifest_if_its_destination_holds_the_source()
     assert!(error.contains("the source is the destination, or lies inside it"), "{error}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn lock_above_the_source_is_no_overlap() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox.delete(true));
@@ -427,7 +431,7 @@ async fn lock_above_the_source_is_no_overlap() {
 }
 
 /// Such a sender has no greeting, but its origin names the directory.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn source_of_an_earlier_sender_is_not_removed() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox.delete(true).existing(Existing::Replace));

@@ -4,18 +4,18 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt, symlink};
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
+use octopii_testkit::simulated;
 use octopii_transfer::{
     EntryOutcome, Exclude, Existing, FailureCode, FailureReason, Links, SourceError, TransferError,
     TreeLimits, TreeOptions, TreeReport,
 };
 
 use super::raw_tree::{RawTree, directory, end};
-use super::{chmod, counts, failures, put, read_tree};
-use crate::nodes::{Node, eventually, names, operators_endpoint, quick};
+use super::{chmod, counts, failures, put, read_tree, read_tree_entry};
+use crate::nodes::{Node, names, operators_endpoint, quick};
 use crate::recording::{Op, RecordingVfs};
 
 /// Sends the directory with removal. Also returns the paths that were reported as removed.
@@ -57,7 +57,7 @@ fn nodes() -> (Node, Node) {
     (a, b)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn removal_is_limited_to_unlisted_files() {
     let (a, b) = nodes();
     send(&a, &b).await.unwrap();
@@ -92,7 +92,7 @@ async fn removal_is_limited_to_unlisted_files() {
 }
 
 /// The patterns also apply to files that only the receiver has.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn excluded_files_are_neither_sent_nor_removed() {
     let (a, b) = nodes();
     let excluding = |options: TreeOptions| {
@@ -139,7 +139,7 @@ async fn excluded_files_are_neither_sent_nor_removed() {
 }
 
 /// After the source's file system is unmounted, its mount point is an empty directory.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn other_file_system_removes_nothing() {
     let (a, b) = nodes();
     let device = fs::metadata(a.tree()).unwrap().dev();
@@ -152,7 +152,7 @@ async fn other_file_system_removes_nothing() {
 }
 
 /// The source has an omitted link in place of one directory, and the receiver refuses another one.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn failed_entry_protects_only_its_own_content() {
     let (a, b) = nodes();
     send(&a, &b).await.unwrap();
@@ -172,7 +172,7 @@ async fn failed_entry_protects_only_its_own_content() {
 
 /// The sender marks a directory that was replaced while it was read. Senders of version 0.1.0 omit
 /// an entry.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn incomplete_listing_removes_nothing() {
     for is_extended in [true, false] {
         let (a, b) = (Node::new(1), Node::new(2));
@@ -197,7 +197,7 @@ async fn incomplete_listing_removes_nothing() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn removal_needs_both_sides() {
     let (a, b) = nodes();
     send(&a, &b).await.unwrap();
@@ -213,7 +213,7 @@ async fn removal_needs_both_sides() {
     assert_eq!(now.keys().collect::<Vec<_>>(), before.keys().collect::<Vec<_>>());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn failed_removals_are_reported() {
     let vfs = RecordingVfs::default();
     let (a, b) = (Node::new(1), Node::with(2, vfs.shared(), quick()));
@@ -236,7 +236,7 @@ async fn failed_removals_are_reported() {
 }
 
 /// Mounted file systems do not belong to the received directory.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn mount_points_are_not_removed() {
     let vfs = RecordingVfs::default();
     let (a, b) = (Node::new(1), Node::with(2, vfs.shared(), quick()));
@@ -259,7 +259,7 @@ async fn mount_points_are_not_removed() {
 
 /// On this file system, names are not case-sensitive. After a rename at the source, the receiver
 /// still lists the old name. Removing it would delete the renamed file.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn case_insensitive_rename_removes_nothing() {
     let vfs = RecordingVfs::default();
     vfs.set_folding();
@@ -291,7 +291,7 @@ fn is_refused(sent: Result<(TreeReport, BTreeSet<String>), TransferError>) -> bo
 
 /// A sender chooses its source, but not its node id. Another node that names the same source gets a
 /// directory of its own.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn only_creator_and_operators_update_directory() {
     let (a, b, liar) = (Node::new(1), Node::new(2), Node::new(3));
     let operator = Node::on(operators_endpoint(4), octopii_vfs::RealVfs::shared(), quick());
@@ -339,7 +339,7 @@ async fn only_creator_and_operators_update_directory() {
 }
 
 /// A user of the receiver created this directory. The sender was allowed to update it once.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn update_does_not_change_the_owner() {
     let (a, b) = (Node::new(1), Node::new(2));
     put(&b.inbox(), "tree/precious", b"");
@@ -355,7 +355,7 @@ async fn update_does_not_change_the_owner() {
 
 /// Without creation times, a directory with the same inode and nothing else in common can be a new
 /// one.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn removal_requires_more_than_the_inode() {
     let vfs = RecordingVfs::default();
     vfs.set_ageless();
@@ -377,7 +377,7 @@ async fn removal_requires_more_than_the_inode() {
 }
 
 /// Here, the root of the received directory is affected.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn unrestored_directory_time_is_reported() {
     let vfs = RecordingVfs::default();
     let (a, b) = (Node::new(1), Node::with(2, vfs.shared(), quick()));
@@ -411,7 +411,7 @@ async fn interrupted_removal_continues() {
         if *outcome == EntryOutcome::Removed && !is_cut.swap(true, Ordering::Relaxed) {
             let (endpoint, slow) = (endpoint.clone(), slow.clone());
             tokio::spawn(async move {
-                eventually("the second step", || slow.hangs()).await;
+                slow.hanging_call().await;
                 endpoint.connect(addr).await.unwrap().close("cut");
                 slow.release();
             });
@@ -431,7 +431,7 @@ async fn interrupted_removal_continues() {
 
 /// The receiver changes the mode of the directory to remove its content. One entry cannot be
 /// removed, so the mode must be restored.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn mode_is_restored_after_failed_removal() {
     let vfs = RecordingVfs::default();
     let (a, b) = (Node::new(1), Node::with(2, vfs.shared(), quick()));
@@ -442,7 +442,7 @@ async fn mode_is_restored_after_failed_removal() {
     put(&closed, "mounted/precious", b"precious");
     put(&closed, "extra", b"");
     chmod(&closed, 0o2050);
-    let before = read_tree(&b.inbox())[&PathBuf::from("tree/closed")].clone();
+    let before = read_tree_entry(&closed);
     vfs.mount("tree/closed/mounted");
     let (report, removed) = send(&a, &b).await.unwrap();
     let failed = failures(&report).into_iter().map(|(path, _)| path).collect::<Vec<_>>();
@@ -450,5 +450,7 @@ async fn mode_is_restored_after_failed_removal() {
         (failed, removed),
         (vec!["closed".into(), "closed/mounted".into()], ["closed/extra".into()].into())
     );
-    assert_eq!(read_tree(&b.inbox())[&PathBuf::from("tree/closed")], before);
+    assert_eq!(read_tree_entry(&closed), before);
+    // Otherwise, only root could remove the temporary directory.
+    chmod(&closed, 0o700);
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{
     ChunkSource, EntryOutcome, Existing, SendOptions, SourceError, TransferError, TransferId,
     TreeInbox, TreeOptions,
@@ -13,7 +14,7 @@ use octopii_transfer::{
 
 use super::raw_tree::{RawTree, content, end, file, file_with, large_meta, opening};
 use super::{put, read_tree};
-use crate::nodes::{Node, content as bytes, eventually, names, quick};
+use crate::nodes::{Node, content as bytes, names, quick};
 use crate::recording::{Op, RecordingVfs};
 
 const MIB: u64 = 1 << 20;
@@ -23,7 +24,7 @@ const MIB: u64 = 1 << 20;
 fn once_stored(retries: u32, act: impl Fn() + Send + Sync + 'static) -> TreeOptions {
     let done = AtomicBool::new(false);
     let send =
-        SendOptions { retries, rate_limit: NonZeroU64::new(12 * MIB), ..SendOptions::new("tree") };
+        SendOptions { retries, rate_limit: NonZeroU64::new(MIB), ..SendOptions::new("tree") };
     TreeOptions {
         on_entry: Some(Arc::new(move |_, outcome| {
             if matches!(outcome, EntryOutcome::Stored { .. }) && !done.swap(true, Ordering::Relaxed)
@@ -48,16 +49,16 @@ fn source(a: &Node) {
     for n in 0..20 {
         put(&a.tree(), &format!("small/{n}"), &bytes(1000 + n));
     }
-    put(&a.tree(), "large", &bytes(12 << 20));
+    put(&a.tree(), "large", &bytes((1 << 20) + 1));
 }
 
 /// Like [`source`], with a file that travels for two more seconds after the first one.
 fn long_source(a: &Node) {
     source(a);
-    put(&a.tree(), "larger", &bytes(24 << 20));
+    put(&a.tree(), "larger", &bytes(2 << 20));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn directory_transfer_resumes_after_lost_connection() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox);
@@ -79,7 +80,7 @@ async fn directory_transfer_resumes_after_lost_connection() {
 
 /// An open handle to a removed directory lists no names. With this listing, the next attempt would
 /// remove all files at the receiver.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn replaced_source_removes_nothing() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox.delete(true));
@@ -87,8 +88,8 @@ async fn replaced_source_removes_nothing() {
     a.send_tree(&b).await.unwrap();
     let before = read_tree(&b.inbox().join("tree")).into_keys().collect::<Vec<_>>();
     // With a rate limit, the files are sent one after the other.
-    put(&a.tree(), "large", &bytes(3 << 20));
-    put(&a.tree(), "larger", &bytes(12 << 20));
+    put(&a.tree(), "large", &bytes((1 << 20) + 2));
+    put(&a.tree(), "larger", &bytes(2 << 20));
     let (tree, cut) = (a.tree(), cut(&a, &b));
     let make_anew = move || {
         fs::remove_dir_all(&tree).unwrap();
@@ -104,7 +105,7 @@ async fn replaced_source_removes_nothing() {
 }
 
 /// The timeout covers all attempts together.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn time_limit_includes_all_attempts() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox);
@@ -122,7 +123,7 @@ async fn time_limit_includes_all_attempts() {
 
 /// A sender can start again before the receiver has noticed the lost connection. The new attempt
 /// must end the old one, but no other transfer.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn new_attempt_replaces_previous_one() {
     let (a, b, c) = (Node::new(1), Node::new(2), Node::new(3));
     b.open_trees(|inbox| inbox);
@@ -174,7 +175,7 @@ async fn late_chunk_is_not_stored_as_newer_version() {
     assert_eq!(first.page(&[entry(1)]).await, [(2, 0)]);
     vfs.hang_once(Op::SyncData);
     let sending = send(&old);
-    eventually("the sync", || vfs.hangs()).await;
+    eventually("the sync", async || vfs.hangs()).await;
 
     let mut second = RawTree::open(&a, &b).await;
     assert_eq!(second.page(&[entry(2), end()]).await, [(2, 0); 2]);
@@ -191,18 +192,13 @@ async fn late_chunk_is_not_stored_as_newer_version() {
 
 /// The sender loses the last acknowledgement. Its next attempt updates the complete directory. For
 /// another transfer, the name is not available.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn retry_after_lost_ack_updates_same_directory() {
     for existing in [Existing::Refuse, Existing::Skip] {
         let (a, b) = (Node::new(1), Node::new(2));
-        let (endpoint, addr, runtime) =
-            (a.endpoint.clone(), b.addr(), tokio::runtime::Handle::current());
-        let is_cut = AtomicBool::new(false);
-        let inbox = TreeInbox::new(b.inbox()).existing(existing).on_received(move |_| {
-            if !is_cut.swap(true, Ordering::Relaxed) {
-                runtime.block_on(async { endpoint.connect(addr).await.unwrap().close("cut") });
-            }
-        });
+        let first = a.endpoint.connect(b.addr()).await.unwrap();
+        let inbox =
+            TreeInbox::new(b.inbox()).existing(existing).on_received(move |_| first.close("cut"));
         b.transfer.receive_trees("tree", inbox);
         put(&a.tree(), "f", b"x");
         let options = SendOptions { retries: 5, ..SendOptions::new("tree") };

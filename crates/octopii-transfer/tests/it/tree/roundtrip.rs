@@ -7,13 +7,14 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
+use octopii_testkit::simulated;
 use octopii_transfer::{
     EntryOutcome, Existing, FailureCode, FailureReason, Links, Phase, SendOptions, SourceError,
     TransferError, TreeOptions, TreeReport,
 };
 
 use super::{chmod, counts, failures, put, read_tree};
-use crate::nodes::{Node, content, names};
+use crate::nodes::{Node, content, names, next_event};
 
 /// Creates files with sizes around the limits, empty directories, and unusual names, modes and
 /// times. Returns the number of files.
@@ -69,7 +70,7 @@ async fn directory_arrives_unchanged_and_is_sent_once() {
     // Set-id and sticky bits are not transferred.
     wanted.values_mut().for_each(|(_, mode, ..)| *mode &= 0o777);
     assert_eq!(read_tree(&b.inbox().join("tree")), wanted);
-    let theirs = received.recv().unwrap();
+    let theirs = next_event(&received).await;
     assert_eq!(theirs.path, b.inbox().join("tree"));
     let TreeReport { duration, sent_bytes, .. } = report;
     assert_eq!(TreeReport { duration, sent_bytes, ..theirs.report }, report);
@@ -129,7 +130,7 @@ async fn many_small_files_arrive() {
     assert_eq!(last.found_bytes, last.settled_bytes);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn what_is_not_sent_is_reported() {
     let (a, b) = (Node::new(1), Node::new(2));
     let received = b.open_trees(|inbox| inbox.links(true));
@@ -151,7 +152,7 @@ async fn what_is_not_sent_is_reported() {
     let expected = [&always[..], &links, std::slice::from_ref(&special)].concat();
     assert_eq!(failures(&report), expected);
     assert_eq!((counts(&report), report.is_complete()), ((2, 0, 2, 5), false));
-    let theirs = received.recv().unwrap().report;
+    let theirs = next_event(&received).await.report;
     assert_eq!(failures(&theirs), expected, "the receiver knows what it did not get");
 
     let options = TreeOptions { links: Links::KeepInside, ..TreeOptions::new("tree") };
@@ -165,9 +166,9 @@ async fn what_is_not_sent_is_reported() {
     assert_eq!(counts(&again), (0, 4, 2, 3));
 }
 
-#[tokio::test]
+#[simulated]
 async fn what_cannot_be_read_ends_the_tree_only_if_asked() {
-    // Root then obeys modes, on this thread and on the blocking threads that it starts.
+    // Root then obeys modes, on the only thread of this test.
     #[cfg(target_os = "linux")]
     {
         let mut rights = rustix::thread::capabilities(None).unwrap();
@@ -190,7 +191,7 @@ async fn what_cannot_be_read_ends_the_tree_only_if_asked() {
 
 /// With checksums, the receiver detects changes that keep size and time. If only the time differs,
 /// the file is not sent.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn checksums_detect_changes_with_equal_times() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox);
@@ -215,7 +216,7 @@ async fn checksums_detect_changes_with_equal_times() {
 }
 
 /// By default, the receiver updates only directories from the same source.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn only_directories_of_the_same_source_are_updated() {
     let (a, b, c) = (Node::new(1), Node::new(2), Node::new(3));
     b.open_trees(|inbox| inbox);
@@ -249,7 +250,7 @@ async fn only_directories_of_the_same_source_are_updated() {
     assert_eq!(names(&b.inbox().join("tree")), ["f", "mine"]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn read_only_directories_are_updated() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox.mode_mask(0o770));
@@ -266,7 +267,7 @@ async fn read_only_directories_are_updated() {
     assert_eq!((mode("tree/d"), mode("tree/d/f")), (0o550, 0o440));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn only_directories_are_trees_and_somebody_must_take_them() {
     let (a, b) = (Node::new(1), Node::new(2));
     let error = a.send_tree(&b).await.unwrap_err();
@@ -288,7 +289,7 @@ async fn only_directories_are_trees_and_somebody_must_take_them() {
 }
 
 /// The limit applies to small and large files together.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn a_limited_rate_is_kept() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox);
@@ -300,11 +301,11 @@ async fn a_limited_rate_is_kept() {
     let options = SendOptions { rate_limit, ..SendOptions::new("tree") };
     let report = a.transfer.send_tree(b.addr(), a.tree(), options).await.unwrap();
     assert_eq!((report.stored, report.stored_bytes), (21, 3_000_000));
-    // This is a lower bound, so load on the machine does not affect it.
+
     assert!(report.duration > Duration::from_millis(850), "{:?}", report.duration);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn progress_moves_within_a_large_file() {
     let (a, b, c) = (Node::new(1), Node::new(2), Node::new(3));
     let _open = [&b, &c].map(|peer| peer.open_trees(|inbox| inbox));

@@ -5,11 +5,12 @@ use std::io::ErrorKind;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
+use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{FailureCode, Links, TransferError, TreeOptions};
 
 use super::raw_tree::{RawTree, content, directory, file};
 use super::{counts, failures, put, read_tree};
-use crate::nodes::{Node, content as bytes, eventually, names, quick};
+use crate::nodes::{Node, content as bytes, names, quick};
 use crate::recording::{Op, RecordingVfs};
 
 /// The receiver's file system also refuses to rename an unsynced file.
@@ -30,7 +31,7 @@ fn unsynced(vfs: &RecordingVfs) -> Vec<PathBuf> {
         .collect()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn each_file_and_directory_is_synced() {
     let (a, b, vfs) = nodes();
     put(&a.tree(), "d/e/small", b"small");
@@ -44,7 +45,7 @@ async fn each_file_and_directory_is_synced() {
 }
 
 /// A file has its result before the ends of its directories have arrived.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn result_follows_the_syncs_of_new_directories() {
     let (a, b, vfs) = nodes();
     let mut hand = RawTree::open(&a, &b).await;
@@ -54,7 +55,7 @@ async fn result_follows_the_syncs_of_new_directories() {
 }
 
 /// Another program can have written the file a moment ago.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn unchanged_files_are_synced() {
     let (a, b, vfs) = nodes();
     put(&a.tree(), "f", b"x");
@@ -81,7 +82,7 @@ async fn removals_are_synced() {
     put(&b.inbox(), "tree/old/gone", b"");
     vfs.hang_once(Op::TreeRemove);
     let failing = async {
-        eventually("the removal", || vfs.hangs()).await;
+        eventually("the removal", async || vfs.hangs()).await;
         vfs.fail(Op::TreeSyncEntry, 0, 1, ErrorKind::Other);
         vfs.release();
     };
@@ -89,7 +90,7 @@ async fn removals_are_synced() {
     assert!(is_io(&sent.unwrap_err()));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn failed_syncs_are_not_acknowledged() {
     let (a, b, vfs) = nodes();
     put(&a.tree(), "f", b"x");
@@ -115,7 +116,7 @@ fn is_io(error: &TransferError) -> bool {
 }
 
 /// Such a file system can report a failed write only to the handle that has made it.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn large_file_is_synced_through_its_own_handle() {
     let (a, b, vfs) = nodes();
     put(&a.tree(), "large", &bytes(2 << 20));

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
+use octopii_testkit::simulated;
 use octopii_transfer::{FailureReason, Links, TransferError, TreeOptions};
 use octopii_transport::StreamKind;
 
@@ -20,7 +21,7 @@ const END: u8 = 8;
 
 /// Another user replaces a file or directory of the source by a link, after the sender has listed
 /// it. The sender must not send the target, even if its size and time are equal.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn target_of_a_new_link_is_not_sent() {
     for (len, of_directory) in [(10, true), (10, false), (3_000_000, true), (3_000_000, false)] {
         let (a, b) = (Node::new(1), endpoint(2));
@@ -76,7 +77,7 @@ async fn target_of_a_new_link_is_not_sent() {
 }
 
 /// The file keeps its size, but has another time than in the manifest.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn large_file_changed_after_walk_is_reported() {
     let (a, b) = (Node::new(1), endpoint(2));
     put(&a.tree(), "f", &content(3_000_000));
@@ -114,7 +115,7 @@ async fn large_file_changed_after_walk_is_reported() {
 
 /// Some file systems support names and link targets that are too long for the format. The sender
 /// reports them and sends the rest.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn too_long_name_is_reported() {
     let odd = RecordingVfs::default();
     let (a, b) = (Node::with(1, odd.shared(), quick()), Node::new(2));

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use octopii_testkit::simulated;
 use octopii_transfer::{FailureReason, TransferOptions, TreeOptions};
 use octopii_vfs::{RealVfs, Vfs, VfsLayer};
 
@@ -54,7 +55,7 @@ fn nodes(capacity: u64) -> (Node, Node, Arc<SmallDisk>) {
 }
 
 /// Each new version frees the space of the old one, so room for one more file is enough.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn update_needs_room_for_one_file() {
     let (small, large) = (MIB / 4, MIB + MIB / 4);
     for sizes in [[small; 4], [large; 4], [large, MIB, large, MIB]] {
@@ -82,7 +83,7 @@ async fn update_needs_room_for_one_file() {
 }
 
 /// Files that do not fit must not wait for each other, and their content is not sent.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn files_that_never_fit_fail_and_the_others_arrive() {
     let (a, b, _) = nodes(2 * MIB);
     for name in ["a", "b", "c"] {
@@ -97,7 +98,7 @@ async fn files_that_never_fit_fail_and_the_others_arrive() {
 }
 
 /// The disk fills up between the verdict and the content.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn small_file_leaves_the_reserve_when_it_is_written() {
     let (a, b, _) = nodes(MIB / 2);
     let mut hand = RawTree::open(&a, &b).await;
@@ -108,7 +109,7 @@ async fn small_file_leaves_the_reserve_when_it_is_written() {
     assert_eq!(hand.results().await, [(0, (1, 4))]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn holes_need_no_room() {
     let (a, b, _) = nodes(2 * MIB);
     let image = fs::File::create(a.tree().join("image")).unwrap();

@@ -3,12 +3,13 @@
 use std::fs;
 use std::os::unix::fs::{MetadataExt, symlink};
 
+use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{Existing, TransferOptions, TreeOptions};
 use octopii_vfs::{RealVfs, staging_name};
 
 use super::raw_tree::{RawTree, content, directory, file};
 use super::{chmod, counts, put, read_tree};
-use crate::nodes::{Node, content as bytes, eventually, names, quick};
+use crate::nodes::{Node, content as bytes, names, quick};
 use crate::recording::{Op, RecordingVfs};
 
 const PART: &str = ".octopii-00000000000000000000000000000007.part";
@@ -33,7 +34,7 @@ async fn received() -> (Node, Node) {
     (a, b)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn next_transfer_removes_the_files_of_a_crash() {
     let (a, b) = received().await;
     leave_files(&b);
@@ -44,7 +45,7 @@ async fn next_transfer_removes_the_files_of_a_crash() {
 }
 
 /// An error in one directory must not affect the others.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn next_start_removes_the_files_of_a_crash() {
     let (_, b) = received().await;
     leave_files(&b);
@@ -52,12 +53,13 @@ async fn next_start_removes_the_files_of_a_crash() {
     let earlier = super::owners::beside(&b);
     ["lock", "s1", PART].iter().for_each(|name| put(&earlier, name, b"0.1.0"));
     b.open_trees(|inbox| inbox);
-    eventually("the cleaning", || names(&earlier) == ["lock"] && b.hidden(false).len() == 3).await;
+    eventually("the cleaning", async || names(&earlier) == ["lock"] && b.hidden(false).len() == 3)
+        .await;
     assert_eq!(fs::read(b.inbox().join("tree/d/f")).unwrap(), b"x");
 }
 
 /// The directory `tree/d` is the root of another transfer.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn files_of_a_running_transfer_stay() {
     let (a, b) = received().await;
     leave_files(&b);
@@ -80,8 +82,10 @@ async fn file_is_written_in_its_own_directory() {
     let (tree, own) = (b.inbox().join("tree"), staging_name());
     let looking = async {
         let has_small = || names(&tree.join("d")).iter().any(|name| name.ends_with(".new"));
-        eventually("both files", || has_small() && !names(&tree.join("e").join(&own)).is_empty())
-            .await;
+        eventually("both files", async || {
+            has_small() && !names(&tree.join("e").join(&own)).is_empty()
+        })
+        .await;
         vfs.release();
     };
     let (sent, ()) = tokio::join!(a.send_tree(&b), looking);
@@ -92,7 +96,7 @@ async fn file_is_written_in_its_own_directory() {
     assert_eq!(read_tree(&tree), read_tree(&a.tree()));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn shared_directory_keeps_its_bits_and_its_parent_is_untouched() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox.existing(Existing::Replace));
@@ -109,7 +113,7 @@ async fn shared_directory_keeps_its_bits_and_its_parent_is_untouched() {
 }
 
 /// The receivers share nothing but the destination.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn second_receiver_is_locked_out() {
     let (a, b, c) = (Node::new(1), Node::new(2), Node::new(3));
     b.open_trees(|inbox| inbox);
@@ -126,7 +130,7 @@ async fn second_receiver_is_locked_out() {
 }
 
 /// Any user who can write to the destination can create this link.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn staging_directory_is_not_followed_as_a_link() {
     let (a, b) = received().await;
     put(&a.tree(), "d/large", &bytes(1_500_000));
@@ -138,7 +142,7 @@ async fn staging_directory_is_not_followed_as_a_link() {
 }
 
 /// The source is itself a directory that a receiver of either version has written to.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn own_files_in_the_source_are_ignored() {
     let (a, b) = received().await;
     b.open_trees(|inbox| inbox.delete(true));
@@ -152,7 +156,7 @@ async fn own_files_in_the_source_are_ignored() {
 
 /// With `max_incoming: 1`, the directory takes the only slot. Its large files must not need another
 /// one.
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn directory_and_its_files_share_a_slot() {
     let options = TransferOptions { max_incoming: 1, ..quick() };
     let (a, b) = (Node::new(1), Node::with(2, RealVfs::shared(), options));

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use octopii_testkit::{DEADLINE, eventually, simulated};
 use octopii_transfer::{Existing, SendOptions, TransferError};
 use octopii_transport::StreamKind;
 use tokio::time::{sleep, timeout};
 
 use super::put;
 use super::raw_tree::{READY, RawTree, end, file, opening, verdicts};
-use crate::nodes::{Node, endpoint, eventually, quick};
+use crate::nodes::{Node, endpoint, quick};
 use crate::raw::{ACCEPT, Raw, accept_body, message, read_offer};
 use crate::recording::RecordingVfs;
 
@@ -25,11 +26,11 @@ async fn lost_sender_releases_lock() {
         put(&b.inbox(), &format!("tree/{n:03}"), &vec![0; size]);
         entries.push([&file(format!("{n:03}").as_bytes(), size as u64)[..], &[0; 32]].concat());
     }
-    // The receiver reads each file in two steps, which takes 20 s in total.
-    vfs.set_read_delay(Duration::from_millis(50));
+    // The receiver reads each file in two steps, which takes longer than the deadline in total.
+    vfs.set_read_delay(DEADLINE / 300);
     let (mut first, _) = RawTree::open_with(&a, &b, 1, 7, "tree").await;
     first.tell(&entries).await;
-    eventually("the first read", || vfs.lowest_read().is_some()).await;
+    eventually("the first read", async || vfs.lowest_read().is_some()).await;
 
     // The same sender starts again.
     let (mut second, _) = RawTree::open_with(&a, &b, 1, 7, "tree").await;
@@ -42,26 +43,19 @@ async fn lost_sender_releases_lock() {
     sleep(Duration::from_millis(300)).await;
     drop(second);
     // Another transfer follows. The receiver waits a second for the lock, then refuses it.
-    let following = async {
-        loop {
-            let mut third = RawTree::silent(&a.endpoint, &b).await;
-            third.write(&opening(8, b"tree")).await;
-            if third.read().await.0 == READY {
-                return third;
-            }
-            sleep(Duration::from_millis(50)).await;
-        }
-    };
-    let mut third =
-        timeout(Duration::from_secs(12), following).await.expect("the tree is still locked");
+    let mut third = eventually("the release of the lock", async || {
+        let mut third = RawTree::silent(&a.endpoint, &b).await;
+        third.write(&opening(8, b"tree")).await;
+        (third.read().await.0 == READY).then_some(third)
+    })
+    .await;
     third.page(&[end()]).await;
     third.finish_manifest().await;
     third.expect_done().await;
 }
 
-/// The receiver repeats its progress and reports that it works, but has no result. The test takes
-/// some seconds, because it waits for both limits.
-#[tokio::test(flavor = "multi_thread")]
+/// The receiver repeats its progress and reports that it works, but has no result.
+#[simulated]
 async fn receiver_without_results_times_out() {
     let a = Node::new(1);
     let size = (1 << 20) + 1;

@@ -3,6 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
+use octopii_testkit::simulated;
 use octopii_transfer::{
     ChunkSource, Digest, FailureCode, Receipt, SendOptions, TransferError, TransferId,
 };
@@ -50,7 +51,7 @@ fn beside(b: &Node) -> Vec<String> {
     b.hidden(false)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn unpack_assigns_files_to_entries() {
     let (a, b) = nodes();
     let (mut hand, _) = RawTree::open_with(&a, &b, 8, 7, "tree").await;
@@ -83,7 +84,7 @@ async fn unpack_assigns_files_to_entries() {
     assert!(beside(&b).is_empty(), "{:?}", beside(&b));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn unrequested_packs_are_refused() {
     let (a, b) = nodes();
     let c = Node::new(3);
@@ -111,7 +112,7 @@ async fn unrequested_packs_are_refused() {
     assert!(beside(&b).is_empty(), "{:?}", beside(&b));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn invalid_unpack_ends_the_transfer() {
     let (a, b) = nodes();
     let one = packs(&[content(0, b"one")]);
