@@ -1,7 +1,15 @@
 //! Tests of the option values and JSON fields of earlier releases.
 
+// The tests of `octopii` compile the other released examples, but lack `octopii-http`.
+#[allow(warnings, reason = "released code cannot change")]
+#[rustfmt::skip]
+#[path = "../../../octopii/tests/fixtures/examples-2a6c048/greeter.rs"]
+mod greeter_2a6c048;
+
 use std::fs;
 
+use octopii_testkit::eventually_blocking;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
 use crate::{Home, Running, free_addresses, succeeded};
@@ -60,12 +68,13 @@ fn fresh_continues_an_interrupted_directory() {
         "--limit-rate",
         "16k",
     ]));
-    while !home.path().join("in/photos").exists() {
+    eventually_blocking("the directory at the receiver", || {
         assert!(sender.child.try_wait().unwrap().is_none());
-        std::thread::sleep(std::time::Duration::from_millis(10));
-    }
-    let stop = home.program("kill", &["-INT", &sender.child.id().to_string()]).status();
-    assert!(stop.unwrap().success() && !sender.child.wait().unwrap().success());
+        home.path().join("in/photos").exists()
+    });
+    kill_process(Pid::from_child(&sender.child), Signal::INT).unwrap();
+    assert!(!sender.child.wait().unwrap().success());
+
     assert_eq!(send(&home, "photos", &address)["name"], "photos");
     assert_eq!(send(&home, "photos", &address)["name"], "photos (1)");
 }

@@ -1,6 +1,7 @@
 //! Tests that programs of earlier releases still compile, and that their names keep their meaning.
 
 mod examples;
+mod names_2a6c048;
 mod names_3d68cae;
 mod names_5af57d0;
 mod names_5c5066d;
@@ -11,10 +12,11 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 
+use octopii::transfer::{Digest, FetchError, NotADigest, TransferError};
 use octopii::{
     Advice, ClusterAuthority, Config, EntryFailure, ExistingTree, INBOX, IdentitySource, Links,
-    OctopiiNode, OctopiiRuntime, RealVfs, Revoked, Settings, TreeInbox, TreeOptions, TreeReport,
-    Vfs,
+    OctopiiNode, OctopiiRuntime, RealVfs, Revoked, Settings, Status, TreeInbox, TreeOptions,
+    TreeReport, Vfs,
 };
 use octopii_vfs::OpenMode;
 use tempfile::tempdir;
@@ -89,4 +91,15 @@ fn waits_for_a_signal_are_send_and_sync(node: &OctopiiNode, lock: &octopii::kv::
     fn check(_: impl Future + Send + Sync) {}
     check(node.joined());
     check(lock.lost());
+}
+
+/// Commit 2a6c048 has added these implementations of traits, which no path names.
+#[expect(dead_code, reason = "it only has to compile")]
+fn calls_carry_chunks_and_their_errors(transfer: TransferError, fetch: FetchError) -> [Status; 2] {
+    fn has_serde<T: serde::Serialize + serde::de::DeserializeOwned>() {}
+    fn parses<T: std::str::FromStr<Err = NotADigest>>() {}
+    has_serde::<Digest>();
+    has_serde::<bytes::Bytes>();
+    parses::<Digest>();
+    [transfer.into(), fetch.into()]
 }

@@ -1,7 +1,8 @@
 //! The examples of the releases, as unchanged copies. They only have to compile.
 //!
 //! An example that a release has not changed is here once, under the earlier release.
-//! `tests/compat/run examples` checks that.
+//! `tests/compat/run examples` checks that. `greeter` needs `octopii-http`, so the tests of the
+//! command compile it.
 //!
 //! Three examples of 5af57d0 are missing: `distribute`, `file_transfer` and `transfers` call
 //! `node.transfer()` without arguments, and 6830065 gave that name to another method.
@@ -98,3 +99,49 @@ mod graceful_service_3d68cae;
 #[rustfmt::skip]
 #[path = "../../fixtures/examples-3d68cae/job_queue.rs"]
 mod job_queue_3d68cae;
+
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-2a6c048/authentication.rs"]
+mod authentication_2a6c048;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-2a6c048/chunk_workers.rs"]
+mod chunk_workers_2a6c048;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-2a6c048/custom_state_machine.rs"]
+mod custom_state_machine_2a6c048;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-2a6c048/disk_state_machine.rs"]
+mod disk_state_machine_2a6c048;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-2a6c048/file_transfer.rs"]
+mod file_transfer_2a6c048;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-2a6c048/graceful_service.rs"]
+mod graceful_service_2a6c048;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-2a6c048/job_queue.rs"]
+mod job_queue_2a6c048;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-2a6c048/join_and_revoke.rs"]
+mod join_and_revoke_2a6c048;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-2a6c048/partition_test.rs"]
+mod partition_test_2a6c048;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-2a6c048/release.rs"]
+mod release_2a6c048;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-2a6c048/rpc_beside_transfer.rs"]
+mod rpc_beside_transfer_2a6c048;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-2a6c048/rpc_service.rs"]
+mod rpc_service_2a6c048;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-2a6c048/sync_directory.rs"]
+mod sync_directory_2a6c048;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-2a6c048/two_topics.rs"]
+mod two_topics_2a6c048;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-2a6c048/wal_alone.rs"]
+mod wal_alone_2a6c048;
