@@ -1,20 +1,21 @@
 //! Opens the fixtures that the command has written, from cluster version 4 on.
 
+mod followers;
+pub(crate) mod rollouts;
 mod unpack;
 
 use std::fs;
 use std::process::{Command, Output};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
+pub(crate) use self::followers::adopt_follower;
 pub(crate) use self::unpack::unpack;
 use crate::{Home, Running, free_addresses, succeeded};
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
-
 /// Time after a start for which a node keeps the records of a dead publisher and a dead follower.
-pub(crate) const LEASE: Duration = Duration::from_secs(30);
+const LEASE: Duration = Duration::from_secs(30);
 
 pub(crate) fn objects(output: &Output) -> Vec<Value> {
     succeeded(output).lines().map(|line| serde_json::from_str(line).unwrap()).collect()
@@ -45,6 +46,7 @@ pub(crate) fn assert_same(found: &Value, released: &Value) {
 pub(crate) struct Node<'a> {
     pub(crate) home: &'a Home,
     addr: String,
+    started: Instant,
     _process: Running,
 }
 
@@ -66,13 +68,20 @@ impl<'a> Node<'a> {
     }
 
     fn start(home: &'a Home, options: &str) -> Self {
+        let started = Instant::now();
         let mut command = home.command(&["node", "--identity", "node1.pem"]);
         let mut process = Running::spawn(command.args(options.split(' ')));
         let addr = process.line()["addr"].as_str().unwrap().to_owned();
-        let node = Self { home, addr, _process: process };
+        let node = Self { home, addr, started, _process: process };
         // The read waits until the node has applied its log.
         node.ask_all("kv list");
         node
+    }
+
+    /// Returns whether the machine has stalled for so long that the leases of the killed processes
+    /// can have expired.
+    pub(crate) fn may_have_lost_leases(&self) -> bool {
+        self.started.elapsed() >= LEASE
     }
 
     pub(crate) fn command(&self, identity: &str, line: &str) -> Command {

@@ -5,17 +5,20 @@ use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::Path;
 use std::process::Output;
-use std::time::{Duration, Instant};
 
+use octopii_testkit::eventually_blocking;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use crate::fixture::{LEASE, Node, PATIENCE, assert_same, is_same, objects, unpack};
+use crate::fixture::{Node, adopt_follower, assert_same, is_same, objects, unpack};
 use crate::ssh::add_hosts;
-use crate::{Home, Running, failed, succeeded};
+use crate::{Home, Running, failed, succeeded, words};
 
 /// Records each switch in the file `reloads`, beside the directory with the versions.
 const RELOAD: &str = "echo $(cat page) >>../../../../reloads";
+
+/// The id of the killed follower, as its reports in the log have it.
+const FOLLOWER_ID: u64 = 0xc45c_dc9d_1eb8_e1ef;
 
 /// Returns the answers of the release.
 fn expected() -> Value {
@@ -31,6 +34,7 @@ fn version(page: &str) -> u64 {
 fn unpacked() -> Home {
     let home = Home::new();
     unpack("data-dir-4", home.path());
+    adopt_follower(&home, "follower", FOLLOWER_ID);
     home
 }
 
@@ -148,12 +152,11 @@ fn limited_certificate_keeps_its_rights() {
 #[test]
 fn member_has_its_records_and_versions() {
     let home = unpacked();
-    let start = Instant::now();
     let node = Node::open(&home);
     let mut found = node.ask("release status site");
     let mut released = expected()["late"]["release"].take();
     // On a stalled machine, the leases can end before the first answer.
-    if start.elapsed() >= LEASE {
+    if node.may_have_lost_leases() {
         for status in [&mut found, &mut released] {
             status["followers"] = json!([]);
             status["versions"]
@@ -177,7 +180,7 @@ fn unfinished_upload_continues() {
     let upload = fs::read_dir(shelf.join("incoming")).unwrap().next().unwrap().unwrap().path();
     let arrived = File::open(upload.join("files/page")).unwrap();
     build(&home, "unfinished");
-    let video: Vec<u8> = (0..1_u32 << 16).flat_map(|n| Sha256::digest(n.to_string())).collect();
+    let video = words::<32>(1 << 16, |n| Sha256::digest(n.to_string()).into());
     let source = home.path().join("unfinished/video");
     fs::write(&source, &video).unwrap();
     fs::set_permissions(&source, Permissions::from_mode(0o644)).unwrap();
@@ -200,7 +203,8 @@ fn follower_continues_with_its_versions() {
     let staged = home.path().join(format!("follower/versions/{}/files/page", version("staged")));
     let staged = File::open(staged).unwrap();
     let node = Node::open(&home);
-    let _follower = node.follow();
+    let mut follower = node.follow();
+    assert_eq!(follower.line()["event"], "current");
 
     node.switch(&format!("use site {}", version("current")), "current");
     node.switch("undo site", "previous");
@@ -258,11 +262,10 @@ fn backup_restores_the_early_part_with_its_releases() {
     node.check_metadata("early");
 
     // The node becomes the holder of each version when it has verified its copy.
-    let end = Instant::now() + PATIENCE;
-    while !is_same(&node.ask("release list"), &early["release"]) && Instant::now() < end {
-        std::thread::sleep(Duration::from_millis(50));
-    }
-    assert_same(&node.ask("release list"), &early["release"]);
+    eventually_blocking("the release of the backup", || {
+        let found = node.ask("release list");
+        if is_same(&found, &early["release"]) { Ok(()) } else { Err(found) }
+    });
     node.check_copies(&["previous", "current"]);
 
     // The follower would refuse a cluster with another formation id.
