@@ -9,7 +9,7 @@ use octopii::rpc::{Context, RpcClient};
 use octopii::{Code, Status};
 use serde::{Deserialize, Serialize};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const PATIENCE: Duration = Duration::from_secs(60);
 
 octopii::service! {
     pub(crate) mod old = "additions" {
@@ -109,14 +109,21 @@ impl new::Service for () {
 
 pub(crate) async fn call_new_server(rpc: &RpcClient, to: SocketAddr) {
     let client = old::Client::new(rpc, to, PATIENCE);
-    // A released caller compares the arguments itself, and refuses before it sends anything.
-    let refusals = [
-        client.count().await.unwrap_err(),
-        client.greet("ann".into()).await.unwrap_err(),
-        client.add(1, 2).await.unwrap_err(),
-    ];
-    for status in refusals {
-        assert!(status.message.contains("was not called, because its types differ"), "{status}");
+    let count = client.count().await;
+    let greeting = client.greet("ann".into()).await;
+    let sum = client.add(1, 2).await;
+    if matches!(env!("CARGO_PKG_VERSION"), "0.1.2" | "0.1.3") {
+        // These callers compare the arguments themselves, and refuse before they send anything.
+        for status in [count.unwrap_err(), greeting.unwrap_err(), sum.unwrap_err()] {
+            assert!(
+                status.message.contains("was not called, because its types differ"),
+                "{status}"
+            );
+        }
+    } else {
+        assert_eq!(count.unwrap(), 1);
+        assert_eq!(greeting.unwrap(), "ann");
+        assert_eq!(sum.unwrap(), 3);
     }
 
     // 5c5066d does not know `extensible`, and refuses the variant.

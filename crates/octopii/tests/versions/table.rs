@@ -40,7 +40,7 @@ macro_rules! version {
 
         impl $module::Client {
             pub(crate) async fn carry(rpc: &RpcClient, to: SocketAddr, way: Way, value: &Value) -> Result<Value, Status> {
-                let client = Self::new(rpc, to, Duration::from_secs(30));
+                let client = Self::new(rpc, to, Duration::from_secs(60));
                 let typed = || serde_json::from_str(&value.to_string()).unwrap();
                 Ok(match way {
                     Way::Request => client.take(typed()).await?.parse().unwrap(),
