@@ -113,8 +113,9 @@ mod tests {
         let mut text = || -> String {
             (0..rng.random_range(1..7)).map(|_| parts[rng.random_range(0..parts.len())]).collect()
         };
-        let valid: usize = (0..50_000).map(|_| parse_values(&text())).sum();
-        assert!(valid > 1000, "{valid}");
+        let count = if octopii_testkit::seeds::is_soak() { 50_000 } else { 5_000 };
+        let valid: usize = (0..count).map(|_| parse_values(&text())).sum();
+        assert!(valid > count / 50, "{valid}");
     }
 
     #[test]

@@ -2,10 +2,9 @@
 //! `octopii cluster replace-authority`.
 
 use std::path::Path;
-use std::time::Duration;
 
 use octopii::identity::{ClusterAuthority, RevocationSubject};
-use octopii::{Config, DataDirError, OctopiiNode, OctopiiRuntime, StartError};
+use octopii::{Config, OctopiiNode, OctopiiRuntime};
 use tempfile::tempdir;
 
 /// Starts the issuing node with the given authority.
@@ -14,23 +13,14 @@ fn issuing(runtime: &OctopiiRuntime, home: &Path, authority: &ClusterAuthority) 
     let file = home.join("authority.pem");
     std::fs::write(&file, authority.to_pem()).unwrap();
     std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600)).unwrap();
-    // Tasks can hold the directory for a moment after the previous node was dropped.
-    for _ in 0..1000 {
-        let config = Config {
-            authority: Some(file.clone()),
-            node_id: Some(1),
-            consensus: false,
-            ..Config::new(home.join("node"))
-        };
-        match runtime.block_on(OctopiiNode::start(config, runtime)) {
-            Ok(node) => return node,
-            Err(StartError::DataDir(DataDirError::Locked { .. })) => {
-                std::thread::sleep(Duration::from_millis(10));
-            }
-            Err(e) => panic!("{e}"),
-        }
-    }
-    panic!("the directory remains locked");
+
+    let config = Config {
+        authority: Some(file),
+        node_id: Some(1),
+        consensus: false,
+        ..Config::new(home.join("node"))
+    };
+    crate::until_unlocked(|| runtime.block_on(OctopiiNode::start(config.clone(), runtime))).unwrap()
 }
 
 /// The old authority has revoked a node. When the cluster no longer trusts this authority, its

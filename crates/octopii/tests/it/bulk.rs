@@ -5,21 +5,23 @@ use std::path::Path;
 
 use octopii::identity::ClusterAuthority;
 use octopii::transfer::{INBOX, InboxPolicy, SharedPath};
-use octopii::{Config, IdentitySource, OctopiiNode, OctopiiRuntime, Settings};
+use octopii::{Config, IdentitySource, OctopiiRuntime, Settings};
+
+use crate::fixture;
 
 /// Sends a file, and fetches its directory back. Returns the bytes that the first node has sent and
 /// received over TCP.
 fn send_and_fetch(change: impl Fn(&mut Settings)) -> [u64; 2] {
     let home = tempfile::tempdir().unwrap();
     let path = |name: &str| home.path().join(name);
-    let content: Vec<u8> = (0..3 << 20).map(|n| (n % 251) as u8).collect();
+    let content = crate::fetch::content(3 << 20);
     fs::write(path("file"), &content).unwrap();
     fs::create_dir(path("inbox")).unwrap();
     let authority = ClusterAuthority::generate().unwrap();
     let builder = |id, dir: &Path| {
         let identity = IdentitySource::Identity(authority.issue(id).unwrap());
         let bind = "127.0.0.1:0".parse().unwrap();
-        OctopiiNode::builder(Config { bind, identity, consensus: false, ..Config::new(dir) })
+        fixture::builder(Config { bind, identity, consensus: false, ..Config::new(dir) })
     };
     let mut settings = Settings::default();
     change(&mut settings);

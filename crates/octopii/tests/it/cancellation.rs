@@ -12,11 +12,13 @@ use octopii::{
     Bytes, Client, Code, Config, IdentitySource, Kv, OctopiiNode, OctopiiRuntime, Status,
 };
 use octopii_rpc::{Server, StreamKind};
-use octopii_transport::{Endpoint, EndpointOptions, Executor};
+use octopii_testkit::{eventually, loopback, simulated};
+use octopii_transport::EndpointOptions;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use crate::evolution::{configs, eventually};
+use crate::evolution::configs;
+use crate::fixture;
 use crate::kv::with_cluster;
 
 const LONG: Duration = Duration::from_secs(3600);
@@ -32,8 +34,8 @@ async fn overwrite_abandoned_puts(kv: &Kv, task: u64) {
     }
 }
 
-#[test]
-fn cancelled_put_does_not_overtake_a_later_one() {
+#[tokio::test]
+async fn cancelled_put_does_not_overtake_a_later_one() {
     with_cluster(3, async |nodes, client| {
         client.kv().put("ready", "").await.unwrap();
         let follower = nodes.iter().find(|node| !node.is_leader()).unwrap();
@@ -47,55 +49,50 @@ fn cancelled_put_does_not_overtake_a_later_one() {
                 "{key} has the older value"
             );
         }
-    });
+    })
+    .await;
 }
 
 /// The node never answers `slow`, and has no reply for `lost`.
-#[test]
-fn client_settles_a_command_with_an_unknown_outcome_before_later_ones() {
-    let (runtime, authority) = (OctopiiRuntime::new(2), ClusterAuthority::generate().unwrap());
-    runtime.block_on(async {
-        let executor = Executor::new(tokio::runtime::Handle::current());
-        let node =
-            Endpoint::bind(&executor, &authority.issue(1).unwrap(), EndpointOptions::default())
-                .unwrap();
-        let (mut router, received) = (Router::new(), Arc::new(Mutex::new(Vec::new())));
-        let recording = Arc::clone(&received);
-        router.register_raw("octopii.propose_numbered", move |_: Context, command: Bytes| {
-            let number = |at: usize| u64::from_le_bytes(command[at..at + 8].try_into().unwrap());
-            recording.lock().push((number(16), number(24)));
-            async move {
-                match &command[32..] {
-                    b"slow" => std::future::pending().await,
-                    b"lost" => Err(Status::new(Code::Unknown, "no reply")),
-                    _ => Ok(Bytes::new()),
-                }
+#[simulated]
+async fn client_settles_a_command_with_an_unknown_outcome_before_later_ones() {
+    let authority = ClusterAuthority::generate().unwrap();
+    let node = loopback::endpoint(&authority.issue(1).unwrap(), EndpointOptions::default());
+    let (mut router, received) = (Router::new(), Arc::new(Mutex::new(Vec::new())));
+    let recording = Arc::clone(&received);
+    router.register_raw("octopii.propose_numbered", move |_: Context, command: Bytes| {
+        let number = |at: usize| u64::from_le_bytes(command[at..at + 8].try_into().unwrap());
+        recording.lock().push((number(16), number(24)));
+        async move {
+            match &command[32..] {
+                b"slow" => std::future::pending().await,
+                b"lost" => Err(Status::new(Code::Unknown, "no reply")),
+                _ => Ok(Bytes::new()),
             }
-        });
-        router.register_raw("octopii.quorum", |_: Context, _: Bytes| async { Ok(Bytes::new()) });
-        let _server =
-            Server::spawn(&node, StreamKind::Rpc, router, ServerOptions::default()).unwrap();
-        let identity = authority.issue_as(9, PeerRole::Client).unwrap();
-        let client = Client::new(&runtime, &identity, [node.local_addr()], LONG).unwrap();
-
-        let mut parked = Box::pin(client.propose("slow".into()));
-        eventually("the first command", async || {
-            (&mut parked).now_or_never().is_none() && received.lock().len() == 1
-        })
-        .await;
-        client.propose("concurrent".into()).await.unwrap();
-        client.propose("lost".into()).await.unwrap_err();
-        client.propose("later".into()).await.unwrap();
-        assert_eq!(
-            *received.lock(),
-            [(0, 0), (1, 0), (2, 0), (3, 3)],
-            "sequence numbers, and what they settle"
-        );
+        }
     });
+    router.register_raw("octopii.quorum", |_: Context, _: Bytes| async { Ok(Bytes::new()) });
+    let _server = Server::spawn(&node, StreamKind::Rpc, router, ServerOptions::default()).unwrap();
+    let identity = authority.issue_as(9, PeerRole::Client).unwrap();
+    let client = fixture::client(&identity, [node.local_addr()], LONG);
+
+    let mut parked = Box::pin(client.propose("slow".into()));
+    eventually("the first command", async || {
+        (&mut parked).now_or_never().is_none() && received.lock().len() == 1
+    })
+    .await;
+    client.propose("concurrent".into()).await.unwrap();
+    client.propose("lost".into()).await.unwrap_err();
+    client.propose("later".into()).await.unwrap();
+    assert_eq!(
+        *received.lock(),
+        [(0, 0), (1, 0), (2, 0), (3, 3)],
+        "sequence numbers, and what they settle"
+    );
 }
 
-#[test]
-fn dropped_lock_is_released_only_on_request() {
+#[simulated]
+async fn dropped_lock_is_released_only_on_request() {
     with_cluster(1, async |nodes, client| {
         for (name, kv) in [("own", nodes[0].kv()), ("remote", client.kv())] {
             drop(kv.lock_with_ttl(name, LONG).await.unwrap().release_on_drop());
@@ -107,11 +104,12 @@ fn dropped_lock_is_released_only_on_request() {
             drop(kv.lock_with_ttl(name, LONG).await.unwrap());
             assert!(kv.try_lock(name, LONG, Duration::from_millis(200)).await.unwrap().is_none());
         }
-    });
+    })
+    .await;
 }
 
-#[test]
-fn watches_leases_and_locks_end_with_their_client_or_node() {
+#[simulated]
+async fn watches_leases_and_locks_end_with_their_client_or_node() {
     with_cluster(1, async |nodes, client| {
         for (name, kv) in [("remote", client.kv()), ("own", nodes[0].kv())] {
             let (lease, lock) =
@@ -153,7 +151,7 @@ fn watches_leases_and_locks_end_with_their_client_or_node() {
             );
             assert!(kv.renew_lease(rival).await.is_err() && lock.release().await.is_err());
         }
-    });
+    }).await;
 }
 
 #[test]

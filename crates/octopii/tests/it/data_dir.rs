@@ -10,10 +10,10 @@ use octopii::identity::ClusterAuthority;
 use octopii::network::BindError;
 use octopii::raft::BootstrapError;
 use octopii::rpc::{Context, Router};
-use octopii::wal::OpenError;
 use octopii::{
     Address, Config, DataDirError, IdentitySource, NodeId, OctopiiNode, OctopiiRuntime, StartError,
 };
+use octopii_testkit::eventually_blocking;
 use tempfile::tempdir;
 
 use crate::{config, until_unlocked, write_secret};
@@ -49,12 +49,8 @@ fn second_node_in_a_directory_is_refused() {
     let id = first.node_id();
     runtime.block_on(first.shutdown());
     drop(first);
-    // Tasks can hold the lock for a moment after the node is dropped.
-    let again = (0..200).find_map(|_| {
-        std::thread::sleep(Duration::from_millis(10));
-        start(&runtime, config(home.path(), "node")).ok()
-    });
-    assert_eq!(again.expect("the directory remains locked").node_id(), id);
+    let again = until_unlocked(|| start(&runtime, config(home.path(), "node")));
+    assert_eq!(again.unwrap().node_id(), id);
 }
 
 /// An endless call of a peer keeps the request handlers alive. Some of them hold handles to every
@@ -71,8 +67,7 @@ fn dropping_a_node_ends_its_calls() {
         router.register_server_stream("watch", |_: Context, (): ()| async {
             Ok(stream::once(async { Ok(7u64) }).chain(stream::pending()))
         });
-        let builder =
-            OctopiiNode::builder(with(SocketAddr::from(([127, 0, 0, 1], 0)))).router(router);
+        let builder = OctopiiNode::builder(with(crate::free_address())).router(router);
         let node = runtime.block_on(builder.start(&runtime)).unwrap();
         let (id, addr) = (node.node_id(), node.local_addr());
         let mut watched = runtime
@@ -85,19 +80,7 @@ fn dropping_a_node_ends_its_calls() {
             .unwrap();
         assert_eq!(runtime.block_on(watched.next()).unwrap().unwrap(), 7);
         drop(node);
-        let again = (0..2000).find_map(|_| match start(&runtime, with(addr)) {
-            Ok(node) => Some(node),
-            Err(
-                StartError::Bind(BindError::AddressInUse(_))
-                | StartError::DataDir(DataDirError::Locked { .. })
-                | StartError::Wal(OpenError::Locked { .. }),
-            ) => {
-                std::thread::sleep(Duration::from_millis(10));
-                None
-            }
-            Err(e) => panic!("{e}"),
-        });
-        let again = again.expect("the port, the directory or the log remains in use");
+        let again = until_unlocked(|| start(&runtime, with(addr))).unwrap();
         assert_eq!((again.node_id(), again.local_addr()), (id, addr));
         runtime
             .block_on(watched.next())
@@ -121,12 +104,7 @@ fn directories_of_other_nodes_are_refused_unchanged() {
     let others =
         [authority.issue(8).unwrap(), ClusterAuthority::generate().unwrap().issue(7).unwrap()];
     for identity in others {
-        let error = loop {
-            match start(&runtime, with(identity.clone())).unwrap_err() {
-                StartError::DataDir(DataDirError::Locked { .. }) => std::thread::yield_now(),
-                error => break error,
-            }
-        };
+        let error = until_unlocked(|| start(&runtime, with(identity.clone()))).unwrap_err();
         assert!(matches!(error, StartError::DataDir(DataDirError::OtherOwner { .. })), "{error}");
     }
     assert_eq!(std::fs::read(dir.join("node.toml")).unwrap(), before);
@@ -252,9 +230,7 @@ fn restarted_node_keeps_its_address() {
         runtime.block_on(node.shutdown());
         drop(node);
         // Tasks can hold the port for a moment, and the next start would choose another one.
-        while std::net::UdpSocket::bind(found.0).is_err() {
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        drop(eventually_blocking("the port is free", || std::net::UdpSocket::bind(found.0)));
         found
     };
     let plain = config(home.path(), "node");

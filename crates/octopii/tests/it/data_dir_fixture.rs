@@ -10,7 +10,7 @@ use octopii::identity::RevocationSubject;
 use octopii::{Config, DataDirError, IdentitySource, OctopiiNode, OctopiiRuntime, StartError};
 use tempfile::tempdir;
 
-use crate::until_unlocked;
+use crate::{fixture, until_unlocked};
 
 /// Copies a directory and sets the file modes that a node uses. A checkout does not preserve them.
 fn copy(from: &Path, to: &Path) {
@@ -30,11 +30,11 @@ fn copy(from: &Path, to: &Path) {
 /// Copies the fixture, and returns the configuration for its node.
 fn config(home: &Path) -> Config {
     copy(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/data-dir-1"), home);
-    Config {
+    fixture::patient(Config {
         identity: IdentitySource::File(home.join("node1.pem")),
         authority: Some(home.join("octopii-authority.pem")),
         ..Config::new(home.join("data"))
-    }
+    })
 }
 
 #[test]

@@ -10,11 +10,12 @@ use octopii::rpc::{Context, Router, Status};
 use octopii::{
     ChunkSource, Code, Config, OctopiiNode, OctopiiRuntime, Replica, Replicated, testing,
 };
+use octopii_testkit::{eventually, simulated};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, SetOnce};
 
-use crate::evolution::{configs, lead, start};
-use crate::{SOON, plain_node, soon};
+use crate::evolution::{configs, start};
+use crate::{SOON, fixture, plain_node, soon};
 
 #[derive(Default, Clone, Serialize, Deserialize)]
 struct Bank {
@@ -34,10 +35,10 @@ impl Replicated for Bank {
     }
 }
 
-async fn bank(balance: u64, config: &Config, runtime: &OctopiiRuntime) -> Replica<Bank> {
+async fn bank(balance: u64, config: &Config) -> Replica<Bank> {
     let initial =
         Bank { accounts: (0..20).map(|account| (account, balance)).collect(), is_given: true };
-    OctopiiNode::builder(config.clone()).replicate(initial).start(runtime).await.unwrap()
+    fixture::builder(config.clone()).replicate(initial).start(&fixture::runtime()).await.unwrap()
 }
 
 #[derive(Default, Clone, Serialize, Deserialize)]
@@ -52,13 +53,13 @@ impl Replicated for Sum {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn initial_members_with_other_types_form_no_cluster() {
     // Only the first member writes the membership.
     for odd in [0, 1] {
-        let (runtime, (configs, _dirs)) = (OctopiiRuntime::new(2), configs(2, 100_000));
-        let sum = start::<Sum>(&configs[odd], &runtime).await;
-        let other = start::<Bank>(&configs[1 - odd], &runtime).await;
+        let (configs, _dirs) = configs(2, 100_000);
+        let sum = start::<Sum>(&configs[odd]).await;
+        let other = start::<Bank>(&configs[1 - odd]).await;
         for node in [&*sum, &*other] {
             let error = soon("the refusal", node.joined()).await.unwrap_err();
             assert!(
@@ -69,33 +70,32 @@ async fn initial_members_with_other_types_form_no_cluster() {
         }
         sum.shutdown().await;
         other.shutdown().await;
-        let corrected =
-            [start::<Sum>(&configs[0], &runtime).await, start(&configs[1], &runtime).await];
+        let corrected = [start::<Sum>(&configs[0]).await, start(&configs[1]).await];
         assert_eq!(corrected[0].propose(1).await, Ok(()));
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_restart_keeps_the_first_initial_state() {
-    let (runtime, (configs, _dirs)) = (OctopiiRuntime::new(2), configs(1, 100_000));
+    let (configs, _dirs) = configs(1, 100_000);
     // A node without a cluster can still change its mind.
     let alone = Config { members: Default::default(), ..configs[0].clone() };
-    bank(5, &alone, &runtime).await.shutdown().await;
-    let node = bank(100, &configs[0], &runtime).await;
+    bank(5, &alone).await.shutdown().await;
+    let node = bank(100, &configs[0]).await;
     assert_eq!(node.propose(30).await, Ok(70));
     node.shutdown().await;
     for balance in [50, 100] {
-        let node = bank(balance, &configs[0], &runtime).await;
+        let node = bank(balance, &configs[0]).await;
         let state = node.read(|bank| (bank.accounts[&0], bank.accounts[&1], bank.is_given)).await;
         assert_eq!(state, Ok((70, 100, balance == 100)));
         node.shutdown().await;
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_panic_of_apply_is_reported_with_its_text_and_command() {
-    let (runtime, (configs, _dirs)) = (OctopiiRuntime::new(2), configs(1, 100_000));
-    let node = bank(1, &configs[0], &runtime).await;
+    let (configs, _dirs) = configs(1, 100_000);
+    let node = bank(1, &configs[0]).await;
     let error = node.propose(2).await.unwrap_err().to_string();
     assert!(!error.contains("LogId"), "{error}");
     let reason = soon("the stop", node.consensus_stopped()).await;
@@ -179,9 +179,9 @@ async fn every_time_limit_can_be_the_longest_duration() {
     soon("the operations", Box::pin(using)).await;
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_shutdown_releases_the_lock_of_an_interrupted_handler() {
-    let (runtime, (mut configs, _dirs)) = (OctopiiRuntime::new(2), configs(3, 100_000));
+    let (mut configs, _dirs) = configs(3, 100_000);
     configs[0].rpc.drain_timeout = Duration::from_millis(50);
     let (shared, mut router) =
         (Arc::new((SetOnce::<OctopiiNode>::new(), Notify::new())), Router::new());
@@ -195,12 +195,15 @@ async fn a_shutdown_releases_the_lock_of_an_interrupted_handler() {
             std::future::pending::<Result<(), Status>>().await
         }
     });
-    let holder =
-        OctopiiNode::builder(configs[0].clone()).router(router).start(&runtime).await.unwrap();
+    let holder = fixture::builder(configs[0].clone())
+        .router(router)
+        .start(&fixture::runtime())
+        .await
+        .unwrap();
     shared.0.set(holder.clone()).unwrap();
-    let leader = OctopiiNode::start(configs[1].clone(), &runtime).await.unwrap();
-    let _third = OctopiiNode::start(configs[2].clone(), &runtime).await.unwrap();
-    lead(&leader).await;
+    let leader = fixture::start(configs[1].clone()).await.unwrap();
+    let _third = fixture::start(configs[2].clone()).await.unwrap();
+    fixture::lead(&leader).await;
     let peer = leader.peer(holder.local_addr());
     let stopping = async {
         soon("the lock", shared.1.notified()).await;
@@ -211,31 +214,34 @@ async fn a_shutdown_releases_the_lock_of_an_interrupted_handler() {
     assert!(leader.kv().try_lock("job", SOON, SOON).await.unwrap().is_some());
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_node_that_cannot_propose_says_that_nothing_has_happened() {
-    let (home, runtime) = (tempfile::tempdir().unwrap(), OctopiiRuntime::new(2));
-    let cluster = testing::cluster(1, &runtime).await.unwrap();
+    let home = tempfile::tempdir().unwrap();
+    let cluster = fixture::cluster(1).await;
     cluster[0].joined().await.unwrap();
     cluster[0].shutdown().await;
-    for node in [&cluster[0], &plain_node(home.path(), "plain").start(&runtime).await.unwrap()] {
+    for node in
+        [&cluster[0], &plain_node(home.path(), "plain").start(&fixture::runtime()).await.unwrap()]
+    {
         assert_eq!(node.kv().put("key", "value").await.unwrap_err().code, Code::Unavailable);
     }
     assert_eq!(cluster[0].wait_for_leader(SOON).await, None);
     assert!(matches!(cluster[0].joined().await, Err(BootstrapError::Stopped(_))));
 }
 
-#[tokio::test]
+#[simulated]
 async fn errors_name_the_missing_member_and_the_missing_majority() {
-    let (runtime, (mut configs, _dirs)) = (OctopiiRuntime::new(2), configs(2, 100_000));
+    let (mut configs, _dirs) = configs(2, 100_000);
     configs[0].raft.request_timeout = Duration::from_millis(300);
-    let node = OctopiiNode::start(configs[0].clone(), &runtime).await.unwrap();
+    let node = fixture::start(configs[0].clone()).await.unwrap();
     let missing = format!("from node 2 at {}", configs[1].bind);
-    let naming =
-        async { while !node.kv().get("key").await.unwrap_err().message.contains(&missing) {} };
-    soon("the name of the member", naming).await;
+    eventually("the name of the member", async || {
+        node.kv().get("key").await.unwrap_err().message.contains(&missing)
+    })
+    .await;
 
-    let other = OctopiiNode::start(configs[1].clone(), &runtime).await.unwrap();
-    lead(&node).await;
+    let other = fixture::start(configs[1].clone()).await.unwrap();
+    fixture::lead(&node).await;
     testing::partition([&node], [&other]);
     let message = node.kv().get("key").await.unwrap_err().message;
     assert!(

@@ -6,8 +6,11 @@ use std::time::Duration;
 use octopii::raft::Migration;
 use octopii::rpc::{Bincode, Codec};
 use octopii::testing::{self, Configs};
-use octopii::{Config, ConsensusError, OctopiiNode, OctopiiRuntime, Replica, Replicated};
+use octopii::{Config, ConsensusError, OctopiiNode, Replica, Replicated};
+use octopii_testkit::{eventually, simulated};
 use serde::{Deserialize, Serialize};
+
+use crate::fixture::{self, lead, upgrade};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -95,15 +98,17 @@ pub(crate) fn configs(count: usize, snapshot_every: u64) -> (Vec<Config>, Config
     (configs, dirs)
 }
 
-pub(crate) async fn start<T: Replicated + Default>(
-    config: &Config,
-    runtime: &OctopiiRuntime,
-) -> Replica<T> {
-    OctopiiNode::builder(config.clone()).replicate(T::default()).start(runtime).await.unwrap()
+pub(crate) async fn start<T: Replicated + Default>(config: &Config) -> Replica<T> {
+    fixture::builder(config.clone())
+        .replicate(T::default())
+        .start(&fixture::runtime())
+        .await
+        .unwrap()
 }
 
-async fn refusal<T: Replicated + Default>(config: &Config, runtime: &OctopiiRuntime) -> String {
-    let started = OctopiiNode::builder(config.clone()).replicate(T::default()).start(runtime).await;
+async fn refusal<T: Replicated + Default>(config: &Config) -> String {
+    let started =
+        fixture::builder(config.clone()).replicate(T::default()).start(&fixture::runtime()).await;
     started.unwrap_err().to_string()
 }
 
@@ -116,138 +121,102 @@ pub(crate) fn assert_rejected<R: std::fmt::Debug>(
     assert!(parts.iter().all(|part| rejected.reason().contains(part)), "{rejected}");
 }
 
-pub(crate) async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let waiting = async {
-        while !condition().await {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(LONG, waiting).await.unwrap_or_else(|_| panic!("not in time: {what}"));
-}
-
-pub(crate) async fn lead(node: &OctopiiNode) {
-    eventually("the transfer", async || {
-        node.is_leader()
-            || node.transfer_leader(node.node_id()).await.is_ok_and(|()| node.is_leader())
-    })
-    .await;
-}
-
-/// On a busy machine, a member can miss the first request.
-pub(crate) async fn upgrade(node: &OctopiiNode) {
-    eventually("the upgrade", async || node.upgrade().await.is_ok()).await;
-}
-
-#[test]
-fn additions_wait_for_the_last_member_and_start_equal() {
-    let (runtime, (mut configs, _dirs)) = (OctopiiRuntime::new(2), configs(3, 100_000));
+#[simulated]
+async fn additions_wait_for_the_last_member_and_start_equal() {
+    let (mut configs, _dirs) = configs(3, 100_000);
     // Only the second member has a snapshot, so the upgraded members replay different commands.
     configs[1].raft.snapshot_every = 1;
-    runtime.block_on(async {
-        let mut old = Vec::new();
-        for config in &configs {
-            old.push(start::<Old>(config, &runtime).await);
-        }
-        upgrade(&old[0]).await;
-        assert_eq!(old[0].propose(OldCommand::Deposit { amount: 100 }).await, Ok(100));
-        eventually("a snapshot", async || old[1].consensus_status().unwrap().snapshot.is_some())
-            .await;
-        let mut new = Vec::new();
-        for at in 0..2 {
-            old[at].shutdown().await;
-            new.push(start::<New>(&configs[at], &runtime).await);
-        }
-        for leader in [&*new[0], &*old[2]] {
-            lead(leader).await;
-            assert_rejected(
-                new[1].propose(NewCommand::Withdraw(30)).await,
-                &["`Withdraw`", "node 3"],
-            );
-            assert_rejected(new[1].propose(deposit(1, Some("tip"))).await, &["note`", "node 3"]);
-            new[1].propose(deposit(1, None)).await.unwrap();
-            old[2].propose(OldCommand::Deposit { amount: 1 }).await.unwrap();
-        }
-        // The new types would read this deposit of a client as a withdrawal.
-        let raw = Bincode::encode(&OldCommand::Deposit { amount: 1 }).unwrap();
-        lead(&new[0]).await;
-        assert_rejected(old[2].deref().propose(raw.clone()).await, &["ambiguous"]);
-        assert_eq!(old[2].read(|state| state.balance).await, Ok(104));
+    let mut old = Vec::new();
+    for config in &configs {
+        old.push(start::<Old>(config).await);
+    }
+    upgrade(&old[0]).await;
+    assert_eq!(old[0].propose(OldCommand::Deposit { amount: 100 }).await, Ok(100));
+    eventually("a snapshot", async || old[1].consensus_status().unwrap().snapshot.is_some()).await;
+    let mut new = Vec::new();
+    for at in 0..2 {
+        old[at].shutdown().await;
+        new.push(start::<New>(&configs[at]).await);
+    }
+    for leader in [&*new[0], &*old[2]] {
+        lead(leader).await;
+        assert_rejected(new[1].propose(NewCommand::Withdraw(30)).await, &["`Withdraw`", "node 3"]);
+        assert_rejected(new[1].propose(deposit(1, Some("tip"))).await, &["note`", "node 3"]);
+        new[1].propose(deposit(1, None)).await.unwrap();
+        old[2].propose(OldCommand::Deposit { amount: 1 }).await.unwrap();
+    }
+    // The new types would read this deposit of a client as a withdrawal.
+    let raw = Bincode::encode(&OldCommand::Deposit { amount: 1 }).unwrap();
+    lead(&new[0]).await;
+    assert_rejected(old[2].deref().propose(raw.clone()).await, &["ambiguous"]);
+    assert_eq!(old[2].read(|state| state.balance).await, Ok(104));
 
-        old[2].shutdown().await;
-        assert_rejected(
-            new[0].propose(NewCommand::Withdraw(30)).await,
-            &["node 3 does not answer"],
+    old[2].shutdown().await;
+    assert_rejected(new[0].propose(NewCommand::Withdraw(30)).await, &["node 3 does not answer"]);
+    new.push(start::<New>(&configs[2]).await);
+    upgrade(&new[2]).await;
+    assert_rejected(new[0].deref().propose(raw).await, &["ambiguous"]);
+    assert_eq!(new[0].propose(NewCommand::Withdraw(30)).await, Ok(74));
+    assert_eq!(new[1].propose(deposit(6, Some("tip"))).await, Ok(80));
+    for node in &new {
+        assert_eq!(
+            node.read(New::clone).await,
+            Ok(New { notes: vec![Some("tip".into())], balance: 80 })
         );
-        new.push(start::<New>(&configs[2], &runtime).await);
-        upgrade(&new[2]).await;
-        assert_rejected(new[0].deref().propose(raw).await, &["ambiguous"]);
-        assert_eq!(new[0].propose(NewCommand::Withdraw(30)).await, Ok(74));
-        assert_eq!(new[1].propose(deposit(6, Some("tip"))).await, Ok(80));
-        for node in &new {
-            assert_eq!(
-                node.read(New::clone).await,
-                Ok(New { notes: vec![Some("tip".into())], balance: 80 })
-            );
-        }
+    }
 
-        new[2].shutdown().await;
-        let refused = refusal::<Old>(&configs[2], &runtime).await;
-        assert!(refused.contains("`state.notes` is missing"), "{refused}");
-    });
+    new[2].shutdown().await;
+    let refused = refusal::<Old>(&configs[2]).await;
+    assert!(refused.contains("`state.notes` is missing"), "{refused}");
 }
 
-#[test]
-fn upgraded_member_can_return_until_the_cluster_has_switched() {
-    let (runtime, (configs, _dirs)) = (OctopiiRuntime::new(2), configs(2, 3));
-    runtime.block_on(async {
-        let (new, old) =
-            (start::<New>(&configs[0], &runtime).await, start::<Old>(&configs[1], &runtime).await);
-        upgrade(&old).await;
-        let mut balance = 0;
-        eventually("a purge", async || {
-            balance = new.propose(deposit(1, None)).await.unwrap();
-            new.consensus_status().unwrap().purged.is_some()
-        })
-        .await;
-        new.shutdown().await;
-        let returned = start::<Old>(&configs[0], &runtime).await;
-        assert_eq!(returned.read(|state| state.balance).await, Ok(balance));
-    });
+#[simulated]
+async fn upgraded_member_can_return_until_the_cluster_has_switched() {
+    let (configs, _dirs) = configs(2, 3);
+    let (new, old) = (start::<New>(&configs[0]).await, start::<Old>(&configs[1]).await);
+    upgrade(&old).await;
+    let mut balance = 0;
+    eventually("a purge", async || {
+        balance = new.propose(deposit(1, None)).await.unwrap();
+        new.consensus_status().unwrap().purged.is_some()
+    })
+    .await;
+    new.shutdown().await;
+    let returned = start::<Old>(&configs[0]).await;
+    assert_eq!(returned.read(|state| state.balance).await, Ok(balance));
 }
 
-#[test]
-fn undeclared_change_is_refused_at_the_start() {
+#[simulated]
+async fn undeclared_change_is_refused_at_the_start() {
     // The first node has its state in the log, and the second one in a snapshot.
     for snapshot_every in [100_000, 1] {
-        let (runtime, (configs, _dirs)) = (OctopiiRuntime::new(2), configs(1, snapshot_every));
-        runtime.block_on(async {
-            let node = start::<Old>(&configs[0], &runtime).await;
-            node.propose(OldCommand::Deposit { amount: 100 }).await.unwrap();
-            eventually("a snapshot", async || {
-                snapshot_every > 1 || node.consensus_status().unwrap().snapshot.is_some()
-            })
-            .await;
-            node.shutdown().await;
-            let refused = refusal::<Cents<0>>(&configs[0], &runtime).await;
-            assert!(
-                refused.contains("`state.balance` is missing") && !refused.contains("damaged"),
-                "{refused}"
-            );
-            let refused = refusal::<Cents<1>>(&configs[0], &runtime).await;
-            assert!(
-                refused.contains("version 1 instead of 0") && refused.contains("migration"),
-                "{refused}"
-            );
+        let (configs, _dirs) = configs(1, snapshot_every);
+        let node = start::<Old>(&configs[0]).await;
+        node.propose(OldCommand::Deposit { amount: 100 }).await.unwrap();
+        eventually("a snapshot", async || {
+            snapshot_every > 1 || node.consensus_status().unwrap().snapshot.is_some()
+        })
+        .await;
+        node.shutdown().await;
+        let refused = refusal::<Cents<0>>(&configs[0]).await;
+        assert!(
+            refused.contains("`state.balance` is missing") && !refused.contains("damaged"),
+            "{refused}"
+        );
+        let refused = refusal::<Cents<1>>(&configs[0]).await;
+        assert!(
+            refused.contains("version 1 instead of 0") && refused.contains("migration"),
+            "{refused}"
+        );
 
-            let node = start::<New>(&configs[0], &runtime).await;
-            assert_eq!(node.propose(NewCommand::Withdraw(1)).await, Ok(99));
-        });
+        let node = start::<New>(&configs[0]).await;
+        assert_eq!(node.propose(NewCommand::Withdraw(1)).await, Ok(99));
     }
 }
 
-#[test]
-fn migration_converts_all_members_at_one_position() {
-    let (runtime, (configs, _dirs)) = (OctopiiRuntime::new(2), configs(3, 100_000));
+#[simulated]
+async fn migration_converts_all_members_at_one_position() {
+    let (configs, _dirs) = configs(3, 100_000);
     let migrating = async |config: &Config| {
         let migration =
             Migration::new(Old::default(), |old| Cents::<1> { cents: 100 * old.balance })
@@ -257,78 +226,71 @@ fn migration_converts_all_members_at_one_position() {
                     },
                     |balance| 100 * balance,
                 );
-        OctopiiNode::builder(config.clone())
+        fixture::builder(config.clone())
             .replicate(Cents::default())
             .migration(migration)
-            .start(&runtime)
+            .start(&fixture::runtime())
             .await
             .unwrap()
     };
-    runtime.block_on(async {
-        let mut old = Vec::new();
-        for config in &configs {
-            old.push(start::<Old>(config, &runtime).await);
+    let mut old = Vec::new();
+    for config in &configs {
+        old.push(start::<Old>(config).await);
+    }
+    upgrade(&old[0]).await;
+    let mut new = Vec::new();
+    for (at, config) in (0..).zip(&configs) {
+        assert_eq!(old[2].propose(OldCommand::Deposit { amount: 1 }).await, Ok(3 * at + 1));
+        old[at as usize].shutdown().await;
+        new.push(migrating(config).await);
+        assert_eq!(new[0].propose(200).await, Ok(300 * at + 300));
+        assert_eq!(new[0].read(|state| state.cents).await, Ok(300 * at + 300));
+        if at < 2 {
+            assert_rejected(new[0].propose(1).await, &["version 0", "node"]);
         }
-        upgrade(&old[0]).await;
-        let mut new = Vec::new();
-        for (at, config) in (0..).zip(&configs) {
-            assert_eq!(old[2].propose(OldCommand::Deposit { amount: 1 }).await, Ok(3 * at + 1));
-            old[at as usize].shutdown().await;
-            new.push(migrating(config).await);
-            assert_eq!(new[0].propose(200).await, Ok(300 * at + 300));
-            assert_eq!(new[0].read(|state| state.cents).await, Ok(300 * at + 300));
-            if at < 2 {
-                assert_rejected(new[0].propose(1).await, &["version 0", "node"]);
-            }
-        }
-        for node in &new {
-            upgrade(node).await;
-        }
-        // A command in bincode can be from before the migration.
-        assert_rejected(
-            new[0].deref().propose(Bincode::encode(&5i64).unwrap()).await,
-            &["ambiguous"],
-        );
-        assert_eq!(new[0].propose(1).await, Ok(901));
-        for node in &new {
-            node.shutdown().await;
-        }
-        let mut later = Vec::new();
-        for config in &configs {
-            later.push(start::<Cents<1>>(config, &runtime).await);
-        }
-        for node in &later {
-            assert_eq!(node.read(|state| state.cents).await, Ok(901));
-        }
-    });
+    }
+    for node in &new {
+        upgrade(node).await;
+    }
+    // A command in bincode can be from before the migration.
+    assert_rejected(new[0].deref().propose(Bincode::encode(&5i64).unwrap()).await, &["ambiguous"]);
+    assert_eq!(new[0].propose(1).await, Ok(901));
+    for node in &new {
+        node.shutdown().await;
+    }
+    let mut later = Vec::new();
+    for config in &configs {
+        later.push(start::<Cents<1>>(config).await);
+    }
+    for node in &later {
+        assert_eq!(node.read(|state| state.cents).await, Ok(901));
+    }
 }
 
-#[test]
-fn joiner_needs_the_types_of_the_cluster_but_not_their_history() {
-    let (runtime, (configs, _dirs)) = (OctopiiRuntime::new(2), configs(3, 100_000));
+#[simulated]
+async fn joiner_needs_the_types_of_the_cluster_but_not_their_history() {
+    let (configs, _dirs) = configs(3, 100_000);
     let with_members = |at: usize, count| Config {
         members: configs[0].members.clone().into_iter().take(count).collect(),
         ..configs[at].clone()
     };
-    runtime.block_on(async {
-        let first = start::<Old>(&with_members(0, 1), &runtime).await;
-        first.propose(OldCommand::Deposit { amount: 1 }).await.unwrap();
-        first.shutdown().await;
-        let migration = Migration::new(Old::default(), |old| Cents::<1> { cents: 100 * old.balance });
-        let builder = OctopiiNode::builder(with_members(0, 1)).replicate(Cents::default());
-        let first = builder.migration(migration).start(&runtime).await.unwrap();
-        assert_eq!(first.propose(5).await, Ok(105));
+    let first = start::<Old>(&with_members(0, 1)).await;
+    first.propose(OldCommand::Deposit { amount: 1 }).await.unwrap();
+    first.shutdown().await;
+    let migration = Migration::new(Old::default(), |old| Cents::<1> { cents: 100 * old.balance });
+    let builder = fixture::builder(with_members(0, 1)).replicate(Cents::default());
+    let first = builder.migration(migration).start(&fixture::runtime()).await.unwrap();
+    assert_eq!(first.propose(5).await, Ok(105));
 
-        let older = start::<Old>(&with_members(1, 0), &runtime).await;
-        let refused = first.add_learner(2, older.local_addr()).await.unwrap_err();
-        assert!(
-            matches!(&refused, ConsensusError::Refused(why) if why.contains("version 0 instead of 1")),
-            "{refused}"
-        );
-        let newer = start::<Cents<1>>(&with_members(2, 0), &runtime).await;
-        first.add_learner(3, newer.local_addr()).await.unwrap();
-        assert_eq!(newer.read(|state| state.cents).await, Ok(105));
-    });
+    let older = start::<Old>(&with_members(1, 0)).await;
+    let refused = first.add_learner(2, older.local_addr()).await.unwrap_err();
+    assert!(
+        matches!(&refused, ConsensusError::Refused(why) if why.contains("version 0 instead of 1")),
+        "{refused}"
+    );
+    let newer = start::<Cents<1>>(&with_members(2, 0)).await;
+    first.add_learner(3, newer.local_addr()).await.unwrap();
+    assert_eq!(newer.read(|state| state.cents).await, Ok(105));
 }
 
 /// Defines a balance with commands that reflection cannot see.
@@ -355,46 +317,37 @@ macro_rules! tagged {
 tagged!(OldTagged, OldTag, Deposit => 1);
 tagged!(NewTagged, NewTag, Deposit => 1, Withdraw => -1);
 
-#[test]
-fn hidden_command_is_refused_or_stops_the_member_that_lacks_it() {
-    let (runtime, (configs, _dirs)) = (OctopiiRuntime::new(2), configs(3, 100_000));
-    runtime.block_on(async {
-        let new = [
-            start::<NewTagged>(&configs[0], &runtime).await,
-            start::<NewTagged>(&configs[1], &runtime).await,
-        ];
-        let old = start::<OldTagged>(&configs[2], &runtime).await;
-        upgrade(&old).await;
-        for leader in [&*old, &*new[0]] {
-            lead(leader).await;
-            old.propose(OldTag::Deposit { amount: 50 }).await.unwrap();
-            old.read(|_| ()).await.unwrap();
-            assert_rejected(new[1].propose(NewTag::Withdraw { amount: 30 }).await, &["Withdraw"]);
-        }
-        old.shutdown().await;
-        assert_eq!(new[1].propose(NewTag::Withdraw { amount: 30 }).await, Ok(70));
+#[simulated]
+async fn hidden_command_is_refused_or_stops_the_member_that_lacks_it() {
+    let (configs, _dirs) = configs(3, 100_000);
+    let new = [start::<NewTagged>(&configs[0]).await, start::<NewTagged>(&configs[1]).await];
+    let old = start::<OldTagged>(&configs[2]).await;
+    upgrade(&old).await;
+    for leader in [&*old, &*new[0]] {
+        lead(leader).await;
+        old.propose(OldTag::Deposit { amount: 50 }).await.unwrap();
+        old.read(|_| ()).await.unwrap();
+        assert_rejected(new[1].propose(NewTag::Withdraw { amount: 30 }).await, &["Withdraw"]);
+    }
+    old.shutdown().await;
+    assert_eq!(new[1].propose(NewTag::Withdraw { amount: 30 }).await, Ok(70));
 
-        let old = start::<OldTagged>(&configs[2], &runtime).await;
-        let reason =
-            tokio::time::timeout(LONG, old.consensus_stopped()).await.expect("the member goes on");
-        assert!(
-            reason.contains("Withdraw") && reason.contains("types as the other members"),
-            "{reason}"
-        );
-        old.shutdown().await;
-        let refused = refusal::<OldTagged>(&configs[2], &runtime).await;
-        assert!(refused.contains("Withdraw"), "{refused}");
-        assert_eq!(
-            start::<NewTagged>(&configs[2], &runtime).await.read(|state| state.0).await,
-            Ok(70)
-        );
-    });
+    let old = start::<OldTagged>(&configs[2]).await;
+    let reason =
+        tokio::time::timeout(LONG, old.consensus_stopped()).await.expect("the member goes on");
+    assert!(
+        reason.contains("Withdraw") && reason.contains("types as the other members"),
+        "{reason}"
+    );
+    old.shutdown().await;
+    let refused = refusal::<OldTagged>(&configs[2]).await;
+    assert!(refused.contains("Withdraw"), "{refused}");
+    assert_eq!(start::<NewTagged>(&configs[2]).await.read(|state| state.0).await, Ok(70));
 }
 
 /// A member that has not answered a new leader yet is not down. The command would stop it.
-#[test]
-fn new_leader_asks_every_member_about_a_hidden_command() {
-    let runtime = OctopiiRuntime::new(2);
+#[simulated]
+async fn new_leader_asks_every_member_about_a_hidden_command() {
     let (mut configs, _dirs) = configs(3, 100_000);
     for Config { raft, .. } in &mut configs {
         // No member starts an election, or replaces a silent connection.
@@ -402,26 +355,24 @@ fn new_leader_asks_every_member_about_a_hidden_command() {
         raft.election_timeout_min = LONG;
         raft.election_timeout_max = 2 * LONG;
     }
-    runtime.block_on(async {
-        let first = start::<NewTagged>(&configs[0], &runtime).await;
-        let second = start::<NewTagged>(&configs[1], &runtime).await;
-        let old = start::<OldTagged>(&configs[2], &runtime).await;
-        upgrade(&old).await;
-        first.transfer_leader(2).await.unwrap();
-        eventually("the second leader", async || second.is_leader()).await;
-        first.propose(NewTag::Deposit { amount: 50 }).await.unwrap();
-        first.read(|_| ()).await.unwrap();
+    let first = start::<NewTagged>(&configs[0]).await;
+    let second = start::<NewTagged>(&configs[1]).await;
+    let old = start::<OldTagged>(&configs[2]).await;
+    upgrade(&old).await;
+    first.transfer_leader(2).await.unwrap();
+    eventually("the second leader", async || second.is_leader()).await;
+    first.propose(NewTag::Deposit { amount: 50 }).await.unwrap();
+    first.read(|_| ()).await.unwrap();
 
-        testing::partition([&*first], [&*old]);
-        second.transfer_leader(1).await.unwrap();
-        eventually("the third term", async || first.is_leader()).await;
-        let mut withdrawing = std::pin::pin!(first.propose(NewTag::Withdraw { amount: 30 }));
-        let early = tokio::time::timeout(Duration::from_secs(1), &mut withdrawing).await;
-        assert!(early.is_err(), "{early:?}");
+    testing::partition([&*first], [&*old]);
+    second.transfer_leader(1).await.unwrap();
+    eventually("the third term", async || first.is_leader()).await;
+    let mut withdrawing = std::pin::pin!(first.propose(NewTag::Withdraw { amount: 30 }));
+    let early = tokio::time::timeout(Duration::from_secs(1), &mut withdrawing).await;
+    assert!(early.is_err(), "{early:?}");
 
-        testing::heal([&*first, &*old]);
-        assert_rejected(withdrawing.await, &["on node 3", "Withdraw"]);
-    });
+    testing::heal([&*first, &*old]);
+    assert_rejected(withdrawing.await, &["on node 3", "Withdraw"]);
 }
 
 /// Stands for a member of 0.1.0: it has no types, and applies any bytes.
@@ -445,71 +396,64 @@ impl octopii::raft::StateMachine for Untyped {
     }
 }
 
-async fn untyped(config: &Config, runtime: &OctopiiRuntime) -> OctopiiNode {
-    OctopiiNode::builder(config.clone()).state_machine(Untyped).start(runtime).await.unwrap()
+async fn untyped(config: &Config) -> OctopiiNode {
+    fixture::builder(config.clone())
+        .state_machine(Untyped)
+        .start(&fixture::runtime())
+        .await
+        .unwrap()
 }
 
-#[test]
-fn undecodable_unmarked_command_refuses_the_start_until_a_remedy_is_used() {
-    let (runtime, (configs, _dirs)) = (OctopiiRuntime::new(2), configs(1, 100_000));
-    runtime.block_on(async {
-        let node = untyped(&configs[0], &runtime).await;
-        node.propose(Bincode::encode(&OldCommand::Deposit { amount: 100 }).unwrap()).await.unwrap();
-        node.propose("junk").await.unwrap();
-        node.shutdown().await;
+#[simulated]
+async fn undecodable_unmarked_command_refuses_the_start_until_a_remedy_is_used() {
+    let (configs, _dirs) = configs(1, 100_000);
+    let node = untyped(&configs[0]).await;
+    node.propose(Bincode::encode(&OldCommand::Deposit { amount: 100 }).unwrap()).await.unwrap();
+    node.propose("junk").await.unwrap();
+    node.shutdown().await;
 
-        let refused = refusal::<Old>(&configs[0], &runtime).await;
-        assert!(
-            refused.contains("previous types") && refused.contains("reject_undecodable_commands"),
-            "{refused}"
-        );
-        let builder = OctopiiNode::builder(configs[0].clone()).replicate(Old::default());
-        let node = builder.reject_undecodable_commands().start(&runtime).await.unwrap();
-        upgrade(&node).await;
-        node.shutdown().await;
-        assert_eq!(
-            start::<New>(&configs[0], &runtime).await.read(|state| state.balance).await,
-            Ok(100)
-        );
-    });
+    let refused = refusal::<Old>(&configs[0]).await;
+    assert!(
+        refused.contains("previous types") && refused.contains("reject_undecodable_commands"),
+        "{refused}"
+    );
+    let builder = fixture::builder(configs[0].clone()).replicate(Old::default());
+    let node = builder.reject_undecodable_commands().start(&fixture::runtime()).await.unwrap();
+    upgrade(&node).await;
+    node.shutdown().await;
+    assert_eq!(start::<New>(&configs[0]).await.read(|state| state.balance).await, Ok(100));
 }
 
-#[test]
-fn types_stay_as_recorded_while_a_member_has_none() {
-    let (runtime, (configs, _dirs)) = (OctopiiRuntime::new(2), configs(2, 100_000));
-    runtime.block_on(async {
-        let (earlier, other) =
-            (untyped(&configs[0], &runtime).await, untyped(&configs[1], &runtime).await);
-        earlier.joined().await.unwrap();
-        earlier.shutdown().await;
-        let node = start::<Cents<0>>(&configs[0], &runtime).await;
-        lead(&other).await;
-        assert_rejected(node.deref().propose("junk").await, &["does not fit"]);
-        // The leader does not check it. The member rejects it, now and after a restart.
-        other.propose("junk").await.unwrap();
-        lead(&node).await;
-        assert_eq!(node.propose(100).await, Ok(100));
-        node.shutdown().await;
+#[simulated]
+async fn types_stay_as_recorded_while_a_member_has_none() {
+    let (configs, _dirs) = configs(2, 100_000);
+    let (earlier, other) = (untyped(&configs[0]).await, untyped(&configs[1]).await);
+    earlier.joined().await.unwrap();
+    earlier.shutdown().await;
+    let node = start::<Cents<0>>(&configs[0]).await;
+    lead(&other).await;
+    assert_rejected(node.deref().propose("junk").await, &["does not fit"]);
+    // The leader does not check it. The member rejects it, now and after a restart.
+    other.propose("junk").await.unwrap();
+    lead(&node).await;
+    assert_eq!(node.propose(100).await, Ok(100));
+    node.shutdown().await;
 
-        /// Decodes the same bytes as other numbers.
-        #[derive(Default, Clone, Serialize, Deserialize)]
-        struct Unsigned {
-            cents: i64,
-        }
-        impl Replicated for Unsigned {
-            type Command = u64;
-            type Reply = i64;
+    /// Decodes the same bytes as other numbers.
+    #[derive(Default, Clone, Serialize, Deserialize)]
+    struct Unsigned {
+        cents: i64,
+    }
+    impl Replicated for Unsigned {
+        type Command = u64;
+        type Reply = i64;
 
-            fn apply(&mut self, cents: u64) -> i64 {
-                self.cents += cents as i64;
-                self.cents
-            }
+        fn apply(&mut self, cents: u64) -> i64 {
+            self.cents += cents as i64;
+            self.cents
         }
-        let refused = refusal::<Unsigned>(&configs[0], &runtime).await;
-        assert!(refused.contains("`command` is u64 instead of i64"), "{refused}");
-        assert_eq!(
-            start::<Cents<0>>(&configs[0], &runtime).await.read(|state| state.cents).await,
-            Ok(100)
-        );
-    });
+    }
+    let refused = refusal::<Unsigned>(&configs[0]).await;
+    assert!(refused.contains("`command` is u64 instead of i64"), "{refused}");
+    assert_eq!(start::<Cents<0>>(&configs[0]).await.read(|state| state.cents).await, Ok(100));
 }

@@ -6,6 +6,7 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
 use octopii::{OctopiiNode, OctopiiRuntime, RuntimeOptions};
+use octopii_testkit::{DEADLINE, eventually_blocking};
 use tempfile::tempdir;
 
 use crate::config;
@@ -20,11 +21,9 @@ impl Gate {
         self.1.notify_all();
     }
 
-    /// Blocks the thread until the gate opens. Returns false after 30 s.
+    /// Blocks the thread until the gate opens. Returns false if it stays closed.
     fn block(&self) -> bool {
-        let opened =
-            self.1
-                .wait_timeout_while(self.0.lock().unwrap(), Duration::from_secs(30), |open| !*open);
+        let opened = self.1.wait_timeout_while(self.0.lock().unwrap(), 2 * DEADLINE, |open| !*open);
         *opened.unwrap().0
     }
 }
@@ -46,7 +45,7 @@ fn blocked_application_does_not_stop_calls() {
     });
     let peer = a.peer(b.local_addr());
     let echo = |peer: octopii::Peer| async move {
-        peer.call::<_, ()>(octopii::rpc::ECHO, &(), Duration::from_secs(20)).await
+        peer.call::<_, ()>(octopii::rpc::ECHO, &(), DEADLINE).await
     };
     application.block_on(echo(peer.clone())).unwrap();
 
@@ -65,9 +64,7 @@ fn blocked_application_does_not_stop_calls() {
             }
         })
         .collect();
-    while blocked.load(Ordering::SeqCst) < 3 {
-        std::thread::sleep(Duration::from_millis(1));
-    }
+    eventually_blocking("all threads block", || blocked.load(Ordering::SeqCst) == 3);
     // A connection without answered pings ends only after ten seconds. Calls and the health of the
     // connections show a problem earlier.
     let working = runtime.spawn(async move {
@@ -77,14 +74,10 @@ fn blocked_application_does_not_stop_calls() {
         }
         peer
     });
-    runtime.block_on(async {
-        tokio::time::timeout(Duration::from_secs(20), working).await.unwrap().unwrap()
+    runtime.block_on(async { tokio::time::timeout(DEADLINE, working).await.unwrap().unwrap() });
+    eventually_blocking("the connections are healthy", || {
+        a.connections().iter().all(|c| c.health == octopii::network::Health::Good)
     });
-    assert!(
-        a.connections().iter().all(|c| c.health == octopii::network::Health::Good),
-        "{:?}",
-        a.connections()
-    );
     gate.open();
     for stuck in stuck {
         assert!(
@@ -108,9 +101,7 @@ fn saturated_runtime_does_not_stop_the_application() {
             })
         })
         .collect();
-    while blocked.load(Ordering::SeqCst) < 2 {
-        std::thread::sleep(Duration::from_millis(1));
-    }
+    eventually_blocking("all threads block", || blocked.load(Ordering::SeqCst) == 2);
     let application = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     application.block_on(async {
         let mut ticks = tokio::time::interval(Duration::from_millis(5));
@@ -140,12 +131,7 @@ fn threads_follow_the_runtime_options() {
         )
         .unwrap();
     assert!(name.starts_with("storage-"), "{name}");
-    for _ in 0..1000 {
-        if prepared.load(Ordering::SeqCst) == 3 {
-            break;
-        }
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    eventually_blocking("the threads have started", || prepared.load(Ordering::SeqCst) == 3);
     let named = std::fs::read_dir("/proc/self/task")
         .unwrap()
         .filter(|task| {

@@ -2,7 +2,6 @@
 //! directory.
 
 use std::path::Path;
-use std::time::Duration;
 
 use octopii::identity::{
     ClusterAuthority, JoinClusterError, JoinToken, PeerRole, RevocationSubject, RevokeRequest,
@@ -11,6 +10,7 @@ use octopii::identity::{
 use octopii::{
     Client, Code, Config, DataDirError, IdentitySource, OctopiiNode, OctopiiRuntime, StartError,
 };
+use octopii_testkit::{DEADLINE, eventually};
 use octopii_transport::{Executor, NodeKey};
 use tempfile::{TempDir, tempdir};
 
@@ -67,7 +67,7 @@ fn client(
     role: PeerRole,
 ) -> Client {
     let identity = authority.issue_as(1 << 61, role).unwrap();
-    Client::new(runtime, &identity, vec![node.local_addr()], Duration::from_secs(20)).unwrap()
+    Client::new(runtime, &identity, vec![node.local_addr()], DEADLINE).unwrap()
 }
 
 fn joining(dir: &Path, token: &JoinToken, consensus: bool) -> Config {
@@ -122,14 +122,13 @@ fn directory_without_its_identity_accepts_no_other_node() {
         let lost = std::fs::read_to_string(&identity).unwrap();
         std::fs::remove_file(&identity).unwrap();
         let another = cluster.token(PeerRole::Member).await;
-        let error = loop {
+        let error = eventually("the directory is free", async || {
             match OctopiiNode::start(joining(&dir, &another, false), &runtime).await.unwrap_err() {
-                StartError::Join(JoinClusterError::DataDir(DataDirError::Locked { .. })) => {
-                    tokio::time::sleep(Duration::from_millis(10)).await;
-                }
-                error => break error,
+                StartError::Join(JoinClusterError::DataDir(DataDirError::Locked { .. })) => None,
+                error => Some(error),
             }
-        };
+        })
+        .await;
         let told = matches!(
             error,
             StartError::Join(JoinClusterError::DataDir(DataDirError::IdentityLost { .. }))
@@ -223,7 +222,7 @@ fn only_a_client_with_an_end_gets_a_second_token() {
             (9, member, &all),
         ] {
             let (token, key) = (ask(id, role, rights).await.unwrap(), NodeKey::generate().unwrap());
-            octopii_transport::join(&executor, &token, key, Duration::from_secs(20)).await.unwrap();
+            octopii_transport::join(&executor, &token, key, DEADLINE).await.unwrap();
         }
         cluster.operator.revoke(&RevokeRequest::Node(6)).await.unwrap();
         ask(10, client, &ending).await.unwrap();

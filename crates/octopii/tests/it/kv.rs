@@ -3,42 +3,39 @@
 use std::io::Read;
 use std::time::Duration;
 
-use futures_util::TryStreamExt;
 use futures_util::future::join_all;
+use futures_util::{StreamExt, TryStreamExt};
 use octopii::identity::{PeerRole, local_authority};
 use octopii::kv::{KeyRange, KvEntry, KvEvent, WatchError};
 use octopii::raft::testing::check_replicated;
 use octopii::raft::{RestoreError, restore};
 use octopii::vfs::RealVfs;
-use octopii::{
-    Client, Code, Config, IdentitySource, OctopiiNode, OctopiiRuntime, Replicated, testing,
-};
+use octopii::{Client, Code, Config, IdentitySource, OctopiiNode, Replicated, testing};
+use octopii_testkit::{eventually, simulated};
 use serde::{Deserialize, Serialize};
 
+use crate::fixture;
+
 /// Runs a test with a cluster and a client of all its nodes.
-pub(crate) fn with_cluster(count: usize, test: impl AsyncFnOnce(&[OctopiiNode], Client)) {
-    let runtime = OctopiiRuntime::new(2);
-    runtime.block_on(async {
-        let (configs, mut nodes, patience) =
-            (testing::configs(count), Vec::new(), Duration::from_secs(60));
-        for mut config in configs.iter().cloned() {
-            (config.raft.snapshot_every, config.raft.history_bytes, config.raft.request_timeout) =
-                (20, 100_000, patience);
-            nodes.push(OctopiiNode::start(config, &runtime).await.unwrap());
-        }
-        let IdentitySource::LocalAuthority(dir) = &configs[0].identity else { panic!() };
-        let identity =
-            local_authority(&RealVfs, dir).unwrap().issue_as(99, PeerRole::Client).unwrap();
-        let client =
-            Client::new(&runtime, &identity, nodes.iter().map(OctopiiNode::local_addr), patience)
-                .unwrap();
-        tokio::time::timeout(2 * patience, test(&nodes, client)).await.expect("the test ends");
-        join_all(nodes.iter().map(OctopiiNode::shutdown)).await;
-    });
+pub(crate) async fn with_cluster(count: usize, test: impl AsyncFnOnce(&[OctopiiNode], Client)) {
+    let (configs, mut nodes, patience) =
+        (testing::configs(count), Vec::new(), Duration::from_secs(60));
+    for mut config in configs.iter().cloned() {
+        (config.raft.snapshot_every, config.raft.history_bytes, config.raft.request_timeout) =
+            (20, 100_000, patience);
+        nodes.push(fixture::start(config).await.unwrap());
+    }
+    let IdentitySource::LocalAuthority(dir) = &configs[0].identity else { panic!() };
+    let identity = local_authority(&RealVfs, dir).unwrap().issue_as(99, PeerRole::Client).unwrap();
+    let client = fixture::client(&identity, nodes.iter().map(OctopiiNode::local_addr), patience);
+    tokio::time::timeout(2 * patience, Box::pin(test(&nodes, client)))
+        .await
+        .expect("the test ends");
+    join_all(nodes.iter().map(OctopiiNode::shutdown)).await;
 }
 
-#[test]
-fn transactions_take_effect_together_or_not_at_all() {
+#[simulated]
+async fn transactions_take_effect_together_or_not_at_all() {
     with_cluster(1, async |_, client| {
         let kv = client.kv();
         let created = kv.put("a", "1").await.unwrap();
@@ -78,11 +75,12 @@ fn transactions_take_effect_together_or_not_at_all() {
         let searches = (0..17).fold(kv.transaction(), |steps, _| steps.delete_range("x".into()));
         assert!(searches.commit().await.unwrap_err().message.contains("at most 16 ranges"));
         assert_eq!(client.backup().await.err().unwrap().code, Code::PermissionDenied);
-    });
+    })
+    .await;
 }
 
-#[test]
-fn range_is_removed_atomically_up_to_the_limit_and_else_in_steps() {
+#[simulated]
+async fn range_is_removed_atomically_up_to_the_limit_and_else_in_steps() {
     with_cluster(1, async |nodes, client| {
         // 70 of these keys fit into a transaction.
         let key = |n: u64| format!("k/{n:060000}");
@@ -100,11 +98,12 @@ fn range_is_removed_atomically_up_to_the_limit_and_else_in_steps() {
                 kv.list("").await.unwrap().map_ok(|entry| entry.key).try_collect().await.unwrap();
             assert_eq!(left, [b"k.", b"k0"]);
         }
-    });
+    })
+    .await;
 }
 
-#[test]
-fn list_ends_at_its_limit() {
+#[simulated]
+async fn list_ends_at_its_limit() {
     with_cluster(1, async |nodes, client| {
         for key in ["k/a", "k/b", "k/c", "l"] {
             client.kv().put(key, "").await.unwrap();
@@ -116,11 +115,12 @@ fn list_ends_at_its_limit() {
                 assert_eq!(keys, [b"k/a", b"k/b", b"k/c"][..limit.min(3)]);
             }
         }
-    });
+    })
+    .await;
 }
 
-#[test]
-fn list_stays_at_its_revision() {
+#[simulated]
+async fn list_stays_at_its_revision() {
     with_cluster(1, async |nodes, client| {
         for kv in [nodes[0].kv(), client.kv()] {
             let mut last = kv.put("k0", "outside").await.unwrap();
@@ -135,11 +135,12 @@ fn list_stays_at_its_revision() {
             let values: Vec<u8> = list.map_ok(|entry| entry.value[0]).try_collect().await.unwrap();
             assert_eq!(values, Vec::from_iter(10..60));
         }
-    });
+    })
+    .await;
 }
 
-#[test]
-fn watch_continues_on_another_node_and_ends_if_it_is_too_slow() {
+#[simulated]
+async fn watch_continues_on_another_node_and_ends_if_it_is_too_slow() {
     with_cluster(3, async |nodes, client| {
         let (kv, mut changes) = (nodes[2].kv(), client.kv().watch("k/").await.unwrap());
         for n in 0..10 {
@@ -165,11 +166,12 @@ fn watch_continues_on_another_node_and_ends_if_it_is_too_slow() {
             kv.watch("k/").from(first).await.unwrap().next().await.unwrap().unwrap().revision,
             first
         );
-    });
+    })
+    .await;
 }
 
-#[test]
-fn keys_of_a_lease_stay_until_its_holder_is_gone() {
+#[simulated]
+async fn keys_of_a_lease_stay_until_its_holder_is_gone() {
     with_cluster(1, async |_, client| {
         let (kv, ttl) = (client.kv(), Duration::from_secs(4));
         let lease = kv.lease(ttl).await.unwrap();
@@ -185,11 +187,12 @@ fn keys_of_a_lease_stay_until_its_holder_is_gone() {
         drop(lease);
         let removed = ["a", "b"].map(|key| KvEvent { key: key.into(), value: None });
         assert_eq!(changes.next().await.unwrap().unwrap().events, removed);
-    });
+    })
+    .await;
 }
 
-#[test]
-fn lock_has_one_holder_and_fences_the_previous_one() {
+#[simulated]
+async fn lock_has_one_holder_and_fences_the_previous_one() {
     with_cluster(1, async |nodes, client| {
         let kv = &nodes[0].kv();
         let count = |_| async {
@@ -219,12 +222,13 @@ fn lock_has_one_holder_and_fences_the_previous_one() {
                 is_held
             );
         }
-    });
+    })
+    .await;
 }
 
 /// The lease of these locks lasts, so only their key shows the loss.
-#[test]
-fn lock_is_lost_with_its_key() {
+#[simulated]
+async fn lock_is_lost_with_its_key() {
     with_cluster(1, async |nodes, client| {
         let ttl = Duration::from_secs(3600);
         for kv in [nodes[0].kv(), client.kv()] {
@@ -246,23 +250,26 @@ fn lock_is_lost_with_its_key() {
             assert_eq!(removed.remaining(), Duration::ZERO);
             kv.delete("locks/b").await.unwrap();
         }
-    });
+    })
+    .await;
 }
 
-#[test]
-fn wait_for_a_lock_ends_with_its_client_or_node() {
+#[simulated]
+async fn wait_for_a_lock_ends_with_its_client_or_node() {
     with_cluster(1, async |nodes, client| {
         let (own, remote, long) = (nodes[0].kv(), client.kv(), Duration::from_secs(3600));
         let _held = own.lock_with_ttl("job", long).await.unwrap();
         let ending = async {
-            tokio::time::sleep(Duration::from_millis(300)).await;
+            let waiters = async || own.list("lock-queue/job/").await.unwrap().count().await;
+            eventually("both waiters", async || waiters().await == 2).await;
             client.close().await;
             nodes[0].shutdown().await;
         };
         let (own, remote, ()) =
             tokio::join!(own.lock("job"), remote.try_lock("job", long, long), ending);
         assert!(own.is_err() && remote.is_err(), "{own:?} {remote:?}");
-    });
+    })
+    .await;
 }
 
 #[derive(Debug, Default, Clone, Serialize, Deserialize)]
@@ -278,43 +285,35 @@ impl Replicated for Numbers {
     }
 }
 
-#[test]
-fn state_machine_in_memory_is_restored_from_an_intact_backup_only() {
+#[simulated]
+async fn state_machine_in_memory_is_restored_from_an_intact_backup_only() {
     check_replicated(&Numbers::default(), &[1, 2, 3], |numbers| format!("{numbers:?}")).unwrap();
-    let runtime = OctopiiRuntime::new(2);
-    runtime.block_on(async {
-        let start = |config: &Config| {
-            OctopiiNode::builder(config.clone()).replicate(Numbers::default()).start(&runtime)
-        };
-        let old = testing::configs(1);
-        let node = start(&old[0]).await.unwrap();
-        node.propose(7).await.unwrap();
-        let (mut backup, mut bytes) = (node.backup().await.unwrap(), Vec::new());
-        node.propose(8).await.unwrap();
-        while let Some(part) = backup.next().await.unwrap() {
-            bytes.extend(part);
-        }
+    let start = async |config: &Config| {
+        let builder = fixture::builder(config.clone()).replicate(Numbers::default());
+        builder.start(&fixture::runtime()).await
+    };
+    let old = testing::configs(1);
+    let node = start(&old[0]).await.unwrap();
+    node.propose(7).await.unwrap();
+    let (mut backup, mut bytes) = (node.backup().await.unwrap(), Vec::new());
+    node.propose(8).await.unwrap();
+    while let Some(part) = backup.next().await.unwrap() {
+        bytes.extend(part);
+    }
+    node.shutdown().await;
+    let new = testing::configs(1);
+    assert!(matches!(restore(&old[0].data_dir, &mut &bytes[..]), Err(RestoreError::NotEmpty(_))));
+    assert!(matches!(restore(&new[0].data_dir, &mut &bytes[1..]), Err(RestoreError::Damaged(_))));
+    let mut image = std::io::repeat(0).take(64 << 20);
+    assert!(matches!(restore(&new[0].data_dir, &mut image), Err(RestoreError::NotABackup(_))));
+    assert!(image.limit() > 63 << 20, "the wrong file was copied");
+    let newer = [&bytes[..8], &[99], &bytes[9..]].concat();
+    let error = restore(&new[0].data_dir, &mut &newer[..]).unwrap_err().to_string();
+    assert!(error.contains("format version 99"), "{error}");
+    assert_eq!(restore(&new[0].data_dir, &mut &bytes[..]).unwrap(), backup.revision());
+    for expected in [2, 3] {
+        let node = start(&new[0]).await.unwrap();
+        assert_eq!(node.propose(9).await.unwrap(), expected);
         node.shutdown().await;
-        let new = testing::configs(1);
-        assert!(matches!(
-            restore(&old[0].data_dir, &mut &bytes[..]),
-            Err(RestoreError::NotEmpty(_))
-        ));
-        assert!(matches!(
-            restore(&new[0].data_dir, &mut &bytes[1..]),
-            Err(RestoreError::Damaged(_))
-        ));
-        let mut image = std::io::repeat(0).take(64 << 20);
-        assert!(matches!(restore(&new[0].data_dir, &mut image), Err(RestoreError::NotABackup(_))));
-        assert!(image.limit() > 63 << 20, "the wrong file was copied");
-        let newer = [&bytes[..8], &[99], &bytes[9..]].concat();
-        let error = restore(&new[0].data_dir, &mut &newer[..]).unwrap_err().to_string();
-        assert!(error.contains("format version 99"), "{error}");
-        assert_eq!(restore(&new[0].data_dir, &mut &bytes[..]).unwrap(), backup.revision());
-        for expected in [2, 3] {
-            let node = start(&new[0]).await.unwrap();
-            assert_eq!(node.propose(9).await.unwrap(), expected);
-            node.shutdown().await;
-        }
-    });
+    }
 }

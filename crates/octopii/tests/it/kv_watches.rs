@@ -10,57 +10,52 @@ use octopii::identity::{ClusterAuthority, PeerRole, local_authority};
 use octopii::kv::{KeyRange, KeyWatch, KvChange, WatchError};
 use octopii::rpc::{Context, ECHO, Router, ServerOptions};
 use octopii::vfs::RealVfs;
-use octopii::{Client, Code, IdentitySource, Kv, OctopiiNode, OctopiiRuntime, Settings, testing};
+use octopii::{Client, Code, IdentitySource, Kv, OctopiiNode, Settings, testing};
 use octopii_rpc::{Server, StreamKind};
-use octopii_transport::{Endpoint, EndpointOptions};
-use tokio::time::{sleep, timeout};
+use octopii_testkit::{eventually, loopback, simulated};
+use octopii_transport::EndpointOptions;
+use tokio::time::timeout;
+
+use crate::fixture;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
 struct Setup {
-    runtime: OctopiiRuntime,
     authority: ClusterAuthority,
     nodes: Vec<OctopiiNode>,
 }
 
 /// Runs a test with nodes that serve `max` watches each.
-fn with_nodes(count: usize, max: usize, test: impl AsyncFnOnce(&Setup)) {
-    let runtime = OctopiiRuntime::new(2);
-    runtime.block_on(async {
-        let (configs, mut nodes, mut settings) =
-            (testing::configs(count), Vec::new(), Settings::default());
-        settings.watches.max = max;
-        for mut config in configs.iter().cloned() {
-            (config.raft.history_bytes, config.raft.request_timeout) = (4 << 20, PATIENCE);
-            // A shutdown must not wait for the streams of watches.
-            config.rpc.drain_timeout = 10 * PATIENCE;
-            nodes.push(
-                OctopiiNode::builder(config)
-                    .settings(settings.clone())
-                    .start(&runtime)
-                    .await
-                    .unwrap(),
-            );
-        }
-        let IdentitySource::LocalAuthority(dir) = &configs[0].identity else { panic!() };
-        let setup = Setup {
-            runtime: runtime.clone(),
-            authority: local_authority(&RealVfs, dir).unwrap(),
-            nodes,
-        };
-        let running = async {
-            test(&setup).await;
-            join_all(setup.nodes.iter().map(OctopiiNode::shutdown)).await;
-        };
-        timeout(2 * PATIENCE, Box::pin(running)).await.expect("the test ends");
-    });
+async fn with_nodes(count: usize, max: usize, test: impl AsyncFnOnce(&Setup)) {
+    let (configs, mut nodes, mut settings) =
+        (testing::configs(count), Vec::new(), Settings::default());
+    settings.watches.max = max;
+    for mut config in configs.iter().cloned() {
+        (config.raft.history_bytes, config.raft.request_timeout) = (4 << 20, PATIENCE);
+        // A shutdown must not wait for the streams of watches.
+        config.rpc.drain_timeout = 10 * PATIENCE;
+        nodes.push(
+            fixture::builder(config)
+                .settings(settings.clone())
+                .start(&fixture::runtime())
+                .await
+                .unwrap(),
+        );
+    }
+    let IdentitySource::LocalAuthority(dir) = &configs[0].identity else { panic!() };
+    let setup = Setup { authority: local_authority(&RealVfs, dir).unwrap(), nodes };
+    let running = async {
+        test(&setup).await;
+        join_all(setup.nodes.iter().map(OctopiiNode::shutdown)).await;
+    };
+    timeout(2 * PATIENCE, Box::pin(running)).await.expect("the test ends");
 }
 
 impl Setup {
     fn client_of(&self, nodes: impl IntoIterator<Item = SocketAddr>) -> Client {
         let identity =
             self.authority.issue_as(rand::random_range(100..1 << 40), PeerRole::Client).unwrap();
-        Client::new(&self.runtime, &identity, nodes, PATIENCE).unwrap()
+        fixture::client(&identity, nodes, PATIENCE)
     }
 
     fn client(&self) -> Kv {
@@ -68,9 +63,10 @@ impl Setup {
     }
 
     async fn wait_for_watches(&self, node: usize, count: u64) {
-        while self.nodes[node].watch_stats().watches != count {
-            sleep(Duration::from_millis(5)).await;
-        }
+        eventually("the number of watches", async || {
+            self.nodes[node].watch_stats().watches == count
+        })
+        .await;
     }
 }
 
@@ -78,8 +74,8 @@ async fn next(watch: &mut KeyWatch) -> KvChange {
     watch.next().await.unwrap().unwrap()
 }
 
-#[test]
-fn change_travels_once_for_all_watches_of_a_client() {
+#[simulated]
+async fn change_travels_once_for_all_watches_of_a_client() {
     with_nodes(1, 1000, async |setup| {
         let (node, kv, key) = (&setup.nodes[0], setup.client(), "k".repeat(100));
         let (from, mut watches) = (kv.revision().await.unwrap() + 1, Vec::new());
@@ -99,11 +95,12 @@ fn change_travels_once_for_all_watches_of_a_client() {
         assert!(sent() - before < 200_000, "{} bytes", sent() - before);
         drop(watches);
         setup.wait_for_watches(0, 0).await;
-    });
+    })
+    .await;
 }
 
-#[test]
-fn watches_from_different_revisions_become_one() {
+#[simulated]
+async fn watches_from_different_revisions_become_one() {
     with_nodes(1, 1000, async |setup| {
         for kv in [setup.nodes[0].kv(), setup.client()] {
             let (mut revisions, mut watches) = (Vec::new(), Vec::new());
@@ -123,12 +120,13 @@ fn watches_from_different_revisions_become_one() {
                 setup.wait_for_watches(0, 1).await;
             }
         }
-    });
+    })
+    .await;
 }
 
 /// The node applies commands while it reads the history, so they are also in the queue.
-#[test]
-fn watch_from_the_past_repeats_nothing_in_a_busy_store() {
+#[tokio::test]
+async fn watch_from_the_past_repeats_nothing_in_a_busy_store() {
     with_nodes(1, 1000, async |setup| {
         let kv = &setup.nodes[0].kv();
         let start = kv.put("other", "").await.unwrap();
@@ -150,11 +148,12 @@ fn watch_from_the_past_repeats_nothing_in_a_busy_store() {
             () = watching => {}
             _ = join_all((0..4).map(write)) => {}
         }
-    });
+    })
+    .await;
 }
 
-#[test]
-fn full_node_refuses_new_watches_and_serves_the_others() {
+#[simulated]
+async fn full_node_refuses_new_watches_and_serves_the_others() {
     with_nodes(1, 3, async |setup| {
         let (own, remote) = (setup.nodes[0].kv(), setup.client());
         // Long keys count more.
@@ -182,21 +181,21 @@ fn full_node_refuses_new_watches_and_serves_the_others() {
         drop(long);
         let mut accepted = remote.watch("a").from(revision).await.unwrap();
         assert_eq!(next(&mut accepted).await.revision, revision);
-    });
+    })
+    .await;
 }
 
-#[test]
-fn watch_waits_for_room_on_the_next_node() {
+#[simulated]
+async fn watch_waits_for_room_on_the_next_node() {
     with_nodes(3, 1, async |setup| {
         let nodes = &setup.nodes;
         let kv = setup.client_of([nodes[0].local_addr(), nodes[1].local_addr()]).kv();
         let (mut watch, writer) = (kv.watch("k").await.unwrap(), nodes[2].kv());
         assert_eq!(writer.put("k", "").await.unwrap(), next(&mut watch).await.revision);
-        // A client on a busy machine may have moved to its second node.
-        let first = nodes.iter().position(|node| node.watch_stats().watches == 1).unwrap();
-        let other = nodes[1 - first].kv().watch("other").await.unwrap();
-        setup.wait_for_watches(1 - first, 1).await;
-        nodes[first].shutdown().await;
+        assert_eq!(nodes[0].watch_stats().watches, 1);
+        let other = nodes[1].kv().watch("other").await.unwrap();
+        setup.wait_for_watches(1, 1).await;
+        nodes[0].shutdown().await;
         let revision = writer.put("k", "").await.unwrap();
         let Some(Err(WatchError::Interrupted(status))) = watch.next().await else {
             panic!("not interrupted")
@@ -210,11 +209,12 @@ fn watch_waits_for_room_on_the_next_node() {
             }
         };
         assert_eq!(change.revision, revision);
-    });
+    })
+    .await;
 }
 
-#[test]
-fn slow_watch_reads_the_history_and_returns() {
+#[simulated]
+async fn slow_watch_reads_the_history_and_returns() {
     with_nodes(1, 1000, async |setup| {
         for kv in [setup.nodes[0].kv(), setup.client()] {
             let (mut slow, mut prompt) =
@@ -234,11 +234,12 @@ fn slow_watch_reads_the_history_and_returns() {
             drop((slow, prompt));
             setup.wait_for_watches(0, 0).await;
         }
-    });
+    })
+    .await;
 }
 
-#[test]
-fn revision_beyond_the_queue_of_the_node_arrives_whole() {
+#[simulated]
+async fn revision_beyond_the_queue_of_the_node_arrives_whole() {
     with_nodes(1, 1000, async |setup| {
         let kv = setup.client();
         for part in 0..3 {
@@ -253,11 +254,12 @@ fn revision_beyond_the_queue_of_the_node_arrives_whole() {
         assert_eq!(next(&mut watch).await.events.len(), 6000);
         assert_eq!(next(&mut watch).await.revision, revision);
         assert_eq!(setup.nodes[0].watch_stats().overflows, 1);
-    });
+    })
+    .await;
 }
 
-#[test]
-fn idle_watch_continues_on_another_node_after_the_history_was_replaced() {
+#[simulated]
+async fn idle_watch_continues_on_another_node_after_the_history_was_replaced() {
     with_nodes(3, 1000, async |setup| {
         let (kv, writer) = (setup.client(), setup.nodes[2].kv());
         let (mut idle, mut busy) =
@@ -268,11 +270,12 @@ fn idle_watch_continues_on_another_node_after_the_history_was_replaced() {
         }
         setup.nodes[0].shutdown().await;
         assert_eq!(writer.put("idle", "").await.unwrap(), next(&mut idle).await.revision);
-    });
+    })
+    .await;
 }
 
-#[test]
-fn bounds_beyond_the_size_of_a_request_select_the_same_keys() {
+#[simulated]
+async fn bounds_beyond_the_size_of_a_request_select_the_same_keys() {
     with_nodes(1, 1000, async |setup| {
         let (kv, longest) = (setup.client(), vec![b'k'; 65_000]);
         let mut before =
@@ -284,12 +287,13 @@ fn bounds_beyond_the_size_of_a_request_select_the_same_keys() {
             [next(&mut before).await.revision, next(&mut after).await.revision],
             [first, second]
         );
-    });
+    })
+    .await;
 }
 
 /// The proxy has only the methods of an earlier release.
-#[test]
-fn client_polls_a_node_that_does_not_push() {
+#[simulated]
+async fn client_polls_a_node_that_does_not_push() {
     with_nodes(1, 1000, async |setup| {
         let (node, mut router) = (&setup.nodes[0], Router::new());
         for method in [ECHO, "octopii.watch_keys"] {
@@ -302,7 +306,7 @@ fn client_polls_a_node_that_does_not_push() {
         let options =
             EndpointOptions { bind: ([127, 0, 0, 1], 0).into(), ..EndpointOptions::default() };
         let proxy =
-            Endpoint::bind(node.executor(), &setup.authority.issue(50).unwrap(), options).unwrap();
+            loopback::endpoint(&setup.authority.issue(50).unwrap(), options);
         let _server =
             Server::spawn(&proxy, StreamKind::Rpc, router, ServerOptions::default()).unwrap();
         let first = node.kv().put("k", "").await.unwrap();
@@ -311,5 +315,5 @@ fn client_polls_a_node_that_does_not_push() {
         assert_eq!(next(&mut watch).await.revision, first);
         assert_eq!(node.kv().put("k", "").await.unwrap(), next(&mut watch).await.revision);
         assert_eq!(node.watch_stats().watches, 0);
-    });
+    }).await;
 }

@@ -6,13 +6,12 @@ use futures_util::{StreamExt, stream};
 use octopii::identity::{ClusterAuthority, PeerRole};
 use octopii::rpc::{ClientOptions, Context, ECHO, Router};
 use octopii::transfer::TreeLimits;
-use octopii::{
-    Client, Config, IdentitySource, OctopiiNode, OctopiiRuntime, RuntimeOptions, testing, wal,
-};
+use octopii::{Config, IdentitySource, OctopiiRuntime, RuntimeOptions, testing, wal};
+use octopii_testkit::simulated;
 use octopii_transport::EndpointOptions;
 use tempfile::tempdir;
 
-use crate::{SOON, plain_node};
+use crate::{SOON, fixture, plain_node};
 
 /// Asserts that each limit is at least the value after its arrow.
 macro_rules! at_least {
@@ -122,9 +121,9 @@ async fn a_server_holds_1024_streams_of_each_of_four_peers() {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_refused_client_learns_the_name_of_the_limit() {
-    let (runtime, authority) = (OctopiiRuntime::new(2), ClusterAuthority::generate().unwrap());
+    let authority = ClusterAuthority::generate().unwrap();
     let identity = authority.issue_as(9, PeerRole::Client).unwrap();
     for name in ["limits.connections_per_peer ", "limits.connections "] {
         let configs = testing::configs(1);
@@ -134,8 +133,8 @@ async fn a_refused_client_learns_the_name_of_the_limit() {
             true => config.limits.connections_per_peer = 1,
             false => config.limits.connections = 1,
         }
-        let node = OctopiiNode::start(config, &runtime).await.unwrap();
-        let client = || Client::new(&runtime, &identity, [node.local_addr()], SOON).unwrap();
+        let node = fixture::start(config).await.unwrap();
+        let client = || fixture::client(&identity, [node.local_addr()], SOON);
         let first = client();
         first.status_of(node.local_addr()).await.unwrap();
         let status = client().kv().put("key", "value").await.unwrap_err();

@@ -5,36 +5,35 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use futures_util::future::{join_all, try_join_all};
-use octopii::{Code, Kv, OctopiiNode, OctopiiRuntime, testing};
+use octopii::{Code, Kv, OctopiiNode, testing};
 use octopii_raft::{
     DiskStateMachine, KvCommand, KvQuery, KvStore, MachineError, Rejected, StateView, StateWriter,
 };
-use tokio::time::sleep;
+use octopii_testkit::{eventually, simulated};
 
+use crate::fixture;
 use crate::kv::with_cluster;
 
 const LONG: Duration = Duration::from_secs(3600);
 
 /// Waits until the lock has `count` waiters, and returns their leases.
 async fn waiters(kv: &Kv, name: &str, count: usize) -> Vec<u64> {
-    loop {
+    eventually("the waiters", async || {
         let list = kv.list(&*format!("lock-queue/{name}/0")).await.unwrap();
         let leases: Vec<_> = list.map_ok(|entry| entry.lease.unwrap()).try_collect().await.unwrap();
-        if leases.len() == count {
-            return leases;
-        }
-        sleep(Duration::from_millis(10)).await;
-    }
+        if leases.len() == count { Ok(leases) } else { Err(leases) }
+    })
+    .await
 }
 
 async fn upgrade(nodes: &[OctopiiNode]) {
     for node in nodes {
-        while node.upgrade().await.is_err() {}
+        fixture::upgrade(node).await;
     }
 }
 
-#[test]
-fn renewals_need_no_command() {
+#[simulated]
+async fn renewals_need_no_command() {
     with_cluster(3, async |nodes, client| {
         upgrade(nodes).await;
         let kv = client.kv();
@@ -51,11 +50,12 @@ fn renewals_need_no_command() {
             renewed.into_iter().map(|renewed| renewed.err().map(|status| status.code)).collect();
         let ended = Some(Code::FailedPrecondition);
         assert_eq!(codes, [ended, None, ended, ended]);
-    });
+    })
+    .await;
 }
 
-#[test]
-fn waiters_get_the_lock_in_order_with_one_command_each() {
+#[simulated]
+async fn waiters_get_the_lock_in_order_with_one_command_each() {
     with_cluster(1, async |nodes, client| {
         upgrade(nodes).await;
         let kv = &client.kv();
@@ -81,11 +81,12 @@ fn waiters_get_the_lock_in_order_with_one_command_each() {
         assert!(token < before);
         assert_eq!(tokens, Vec::from_iter(before + 1..=before + 6));
         assert_eq!(kv.get("locks/job").await.unwrap(), None);
-    });
+    })
+    .await;
 }
 
-#[test]
-fn waiter_leaves_the_queue_when_it_gives_up_or_dies() {
+#[simulated]
+async fn waiter_leaves_the_queue_when_it_gives_up_or_dies() {
     with_cluster(1, async |nodes, client| {
         upgrade(nodes).await;
         let (kv, short) = (client.kv(), Duration::from_millis(200));
@@ -119,12 +120,13 @@ fn waiter_leaves_the_queue_when_it_gives_up_or_dies() {
         );
         kv.revoke_lease(holder).await.unwrap();
         assert_eq!(kv.get("locks/job").await.unwrap(), None);
-    });
+    })
+    .await;
 }
 
 /// Clients of 0.1.0 take a lock with a transaction.
-#[test]
-fn queue_and_transactions_exclude_each_other() {
+#[simulated]
+async fn queue_and_transactions_exclude_each_other() {
     with_cluster(1, async |nodes, client| {
         upgrade(nodes).await;
         let kv = client.kv();
@@ -157,7 +159,8 @@ fn queue_and_transactions_exclude_each_other() {
         assert!(third.succeeded && third.revision > token);
         let invalid = kv.lock_with_ttl("job", 25 * LONG).await.unwrap_err();
         assert!(invalid.message.contains("between 100 ms and 24 h"), "{invalid}");
-    });
+    })
+    .await;
 }
 
 /// Rejects the commands and queries that 0.1.0 lacks.
@@ -175,60 +178,54 @@ impl DiskStateMachine for EarlierStore {
     }
 }
 
-#[test]
-fn earlier_store_removes_a_range_in_steps() {
-    let runtime = OctopiiRuntime::new(2);
-    runtime.block_on(async {
-        let configs = testing::configs(1);
-        let mut config = configs[0].clone();
-        config.raft.request_timeout = Duration::from_secs(60);
-        let node = OctopiiNode::builder(config)
-            .disk_state_machine(EarlierStore)
-            .start(&runtime)
-            .await
-            .unwrap();
-        let kv = &node.kv();
-        try_join_all((0..71).map(|n| kv.put(format!("{n:060000}"), ""))).await.unwrap();
-        let done = kv.delete_range("").await.unwrap();
-        assert_eq!((done.deleted, done.steps), (71, 4));
-        node.shutdown().await;
-    });
+#[simulated]
+async fn earlier_store_removes_a_range_in_steps() {
+    let configs = testing::configs(1);
+    let mut config = configs[0].clone();
+    config.raft.request_timeout = Duration::from_secs(60);
+    let node = fixture::builder(config)
+        .disk_state_machine(EarlierStore)
+        .start(&fixture::runtime())
+        .await
+        .unwrap();
+    let kv = &node.kv();
+    try_join_all((0..71).map(|n| kv.put(format!("{n:060000}"), ""))).await.unwrap();
+    let done = kv.delete_range("").await.unwrap();
+    assert_eq!((done.deleted, done.steps), (71, 4));
+    node.shutdown().await;
 }
 
-#[test]
-fn locks_work_without_the_queue() {
-    let runtime = OctopiiRuntime::new(2);
-    runtime.block_on(async {
-        let configs = testing::configs(1);
-        let mut config = configs[0].clone();
-        config.raft.request_timeout = Duration::from_secs(60);
-        let node = OctopiiNode::builder(config)
-            .disk_state_machine(EarlierStore)
-            .start(&runtime)
-            .await
-            .unwrap();
-        let kv = &node.kv();
-        let count = async |_| {
-            let lock = kv.lock_with_ttl("job", LONG).await.unwrap();
-            let before = kv.get("count").await.unwrap().unwrap_or_default();
-            assert!(kv.try_lock("job", LONG, Duration::ZERO).await.unwrap().is_none());
-            kv.put("count", [before, vec![1]].concat()).await.unwrap();
-            lock.release().await.unwrap();
-        };
-        join_all((0..4).map(count)).await;
-        assert_eq!(kv.get("count").await.unwrap().unwrap().len(), 4);
-        let (holder, rival) =
-            (kv.grant_lease(LONG).await.unwrap(), kv.grant_lease(LONG).await.unwrap());
-        let token = kv.lock_by_lease("job", holder, LONG).await.unwrap();
-        assert_eq!(kv.lock_by_lease("job", holder, LONG).await.unwrap(), token);
-        assert_eq!(kv.lock_by_lease("job", rival, Duration::from_millis(50)).await.unwrap(), None);
-        assert!(kv.unlock("job", holder, token.unwrap()).await.unwrap());
-        node.shutdown().await;
-    });
+#[simulated]
+async fn locks_work_without_the_queue() {
+    let configs = testing::configs(1);
+    let mut config = configs[0].clone();
+    config.raft.request_timeout = Duration::from_secs(60);
+    let node = fixture::builder(config)
+        .disk_state_machine(EarlierStore)
+        .start(&fixture::runtime())
+        .await
+        .unwrap();
+    let kv = &node.kv();
+    let count = async |_| {
+        let lock = kv.lock_with_ttl("job", LONG).await.unwrap();
+        let before = kv.get("count").await.unwrap().unwrap_or_default();
+        assert!(kv.try_lock("job", LONG, Duration::ZERO).await.unwrap().is_none());
+        kv.put("count", [before, vec![1]].concat()).await.unwrap();
+        lock.release().await.unwrap();
+    };
+    join_all((0..4).map(count)).await;
+    assert_eq!(kv.get("count").await.unwrap().unwrap().len(), 4);
+    let (holder, rival) =
+        (kv.grant_lease(LONG).await.unwrap(), kv.grant_lease(LONG).await.unwrap());
+    let token = kv.lock_by_lease("job", holder, LONG).await.unwrap();
+    assert_eq!(kv.lock_by_lease("job", holder, LONG).await.unwrap(), token);
+    assert_eq!(kv.lock_by_lease("job", rival, Duration::from_millis(50)).await.unwrap(), None);
+    assert!(kv.unlock("job", holder, token.unwrap()).await.unwrap());
+    node.shutdown().await;
 }
 
-#[test]
-fn release_tells_whether_the_lock_has_lasted() {
+#[simulated]
+async fn release_tells_whether_the_lock_has_lasted() {
     with_cluster(1, async |_, client| {
         let kv = client.kv();
         let first = kv.lock_with_ttl("job", LONG).await.unwrap();
@@ -237,5 +234,6 @@ fn release_tells_whether_the_lock_has_lasted() {
         assert!(!first.release_checked().await.unwrap());
         assert!(second.release_checked().await.unwrap());
         assert_eq!(kv.get("locks/job").await.unwrap(), None);
-    });
+    })
+    .await;
 }

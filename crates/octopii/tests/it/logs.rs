@@ -1,18 +1,26 @@
 //! What an application with an ordinary subscriber sees in its log.
 
+use std::fs::{self, File};
 use std::process::Command;
+use std::sync::Arc;
 
 use octopii::raft::{DiskStateMachine, MachineError, StateView, StateWriter};
 use octopii::{Bytes, ChunkSource, Config, OctopiiNode, OctopiiRuntime, testing};
+use octopii_testkit::eventually;
 
-use crate::{plain_node, soon};
+use crate::{fixture, plain_node, soon};
+
+/// Environment variable that gives the child process the path of its log.
+const LOG_FILE: &str = "OCTOPII_TEST_LOG";
 
 /// Returns the log of `scenario`. The subscriber is global, so the current test runs again in a
 /// child process.
 fn log_of(filter: &str, scenario: impl AsyncFnOnce(&OctopiiRuntime)) -> String {
-    const CHILD: &str = "OCTOPII_TEST_LOG";
-    if std::env::var_os(CHILD).is_some() {
-        tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
+    if let Some(path) = std::env::var_os(LOG_FILE) {
+        tracing_subscriber::fmt()
+            .with_env_filter(filter)
+            .with_writer(Arc::new(File::create(path).unwrap()))
+            .init();
         let runtime = OctopiiRuntime::new(2);
         runtime.block_on(scenario(&runtime));
         std::process::exit(0);
@@ -20,17 +28,18 @@ fn log_of(filter: &str, scenario: impl AsyncFnOnce(&OctopiiRuntime)) -> String {
     let (mut child, temporary) =
         (Command::new(std::env::current_exe().unwrap()), tempfile::tempdir().unwrap());
     child.args(["--exact", std::thread::current().name().unwrap(), "--nocapture"]);
-    let output = child.env(CHILD, "1").env("TMPDIR", temporary.path()).output().unwrap();
-    let log = String::from_utf8(output.stderr).unwrap();
+    let path = temporary.path().join("log");
+    let output = child.env(LOG_FILE, &path).env("TMPDIR", temporary.path()).output().unwrap();
+    let log = fs::read_to_string(path).unwrap() + &String::from_utf8(output.stderr).unwrap();
     assert!(output.status.success(), "{log}");
     log
 }
 
 #[test]
 fn a_clean_life_cycle_logs_events_but_no_errors_and_no_internals() {
-    let log = log_of("info", async |runtime| {
+    let log = log_of("info", async |_| {
         for leader_first in [false, true] {
-            let cluster = testing::cluster(3, runtime).await.unwrap();
+            let cluster = fixture::cluster(3).await;
             cluster[0].kv().put("key", "value").await.unwrap();
             let first = cluster.iter().find(|node| node.is_leader() == leader_first);
             first.unwrap_or(&cluster[0]).shutdown().await;
@@ -63,20 +72,21 @@ fn the_lines_of_a_state_machine_and_its_failure_are_logged() {
             Ok(Bytes::new())
         }
     }
+    let reports_stop = |log: &str| {
+        log.lines().any(|line| line.contains("ERROR") && line.contains("consensus has stopped"))
+    };
     let log = log_of("info", async |runtime| {
         let configs = testing::configs(1);
-        let node = OctopiiNode::builder(configs[0].clone()).disk_state_machine(Failing);
+        let node = fixture::builder(configs[0].clone()).disk_state_machine(Failing);
         let node = node.start(runtime).await.unwrap();
         node.propose("command").await.unwrap_err();
         soon("the stop", node.consensus_stopped()).await;
         // Another task logs the stop.
-        tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+        let path = std::env::var_os(LOG_FILE).unwrap();
+        eventually("the line", async || reports_stop(&fs::read_to_string(&path).unwrap())).await;
     });
     assert!(log.contains("a line of the application"), "{log}");
-    assert!(
-        log.lines().any(|line| line.contains("ERROR") && line.contains("consensus has stopped")),
-        "{log}"
-    );
+    assert!(reports_stop(&log), "{log}");
 }
 
 #[test]
@@ -120,7 +130,7 @@ fn a_reserved_handler_is_logged_but_an_abandoned_command_is_not() {
         // passes meanwhile.
         for _ in 0..2 {
             drop(node.propose("command").await);
-            soon("the command", async { while node.query(b"").await.is_err() {} }).await;
+            eventually("the command", async || node.query(b"").await).await;
         }
     });
     assert!(

@@ -1,4 +1,4 @@
-//! Integration tests of complete nodes on loopback.
+//! Integration tests of complete nodes on loopback, or on a simulated network.
 #![allow(
     clippy::unwrap_used,
     clippy::disallowed_methods,
@@ -17,6 +17,7 @@ mod embedding;
 mod evolution;
 mod executors;
 mod fetch;
+mod fixture;
 mod isolation;
 mod joining;
 mod kv;
@@ -57,7 +58,8 @@ use std::time::Duration;
 use octopii::network::BindError;
 use octopii::vfs::{RealVfs, create_file_durable};
 use octopii::wal::OpenError;
-use octopii::{Config, DataDirError, IdentitySource, NodeBuilder, OctopiiNode, StartError};
+use octopii::{Config, DataDirError, IdentitySource, NodeBuilder, StartError};
+use octopii_testkit::eventually_blocking;
 
 /// Writes a key with the file mode that `octopii cluster` uses: only the owner can read it.
 fn write_secret(path: &Path, pem: &str) {
@@ -71,19 +73,14 @@ fn free_address() -> std::net::SocketAddr {
 
 /// Repeats a start while tasks of a dropped node still hold its port or its locks.
 fn until_unlocked<T>(mut start: impl FnMut() -> Result<T, StartError>) -> Result<T, StartError> {
-    for _ in 0..1_000 {
-        match start() {
-            Err(
-                StartError::DataDir(DataDirError::Locked { .. })
-                | StartError::Wal(OpenError::Locked { .. })
-                | StartError::Bind(BindError::AddressInUse(_)),
-            ) => {
-                std::thread::sleep(Duration::from_millis(10));
-            }
-            outcome => return outcome,
-        }
-    }
-    start()
+    eventually_blocking("the port and the locks are free", || match start() {
+        Err(
+            error @ (StartError::DataDir(DataDirError::Locked { .. })
+            | StartError::Wal(OpenError::Locked { .. })
+            | StartError::Bind(BindError::AddressInUse(_))),
+        ) => Err(error),
+        outcome => Ok(outcome),
+    })
 }
 
 /// Much longer than any step takes, even on a busy machine.
@@ -96,26 +93,16 @@ async fn soon<F: IntoFuture>(what: &str, future: F) -> F::Output {
         .unwrap_or_else(|_| panic!("no end after {SOON:?}: {what}"))
 }
 
-/// Waits until `condition` is true.
-async fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    let waiting = async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    soon(what, waiting).await;
-}
-
 /// Returns a builder for a node without consensus.
 fn plain_node(home: &Path, name: &str) -> NodeBuilder {
-    OctopiiNode::builder(Config { consensus: false, ..config(home, name) })
+    fixture::builder(Config { consensus: false, ..config(home, name) })
 }
 
 /// Returns a configuration with the authority in the directory of the test, not in that of the
 /// user.
 fn config(home: &Path, name: &str) -> Config {
-    Config {
+    fixture::patient(Config {
         identity: IdentitySource::LocalAuthority(home.join("authority")),
         ..Config::new(home.join(name))
-    }
+    })
 }

@@ -4,7 +4,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use octopii::rpc::{Context, Router};
-use octopii::{Client, Code, OctopiiNode, OctopiiRuntime, Status, testing};
+use octopii::{Client, Code, OctopiiNode, Status, testing};
+use octopii_testkit::simulated;
+
+use crate::fixture;
 
 const SOON: Duration = Duration::from_secs(60);
 
@@ -32,9 +35,9 @@ async fn operate(
 }
 
 /// The node is the only running member of three, so it has no leader.
-#[test]
-fn only_the_operation_itself_was_not_executed() {
-    let (runtime, configs) = (OctopiiRuntime::new(2), testing::configs(3));
+#[simulated]
+async fn only_the_operation_itself_was_not_executed() {
+    let configs = testing::configs(3);
     let mut config = configs[0].clone();
     config.raft.request_timeout = Duration::from_millis(50);
     let started = Arc::new(OnceLock::<(OctopiiNode, Client)>::new());
@@ -43,26 +46,20 @@ fn only_the_operation_itself_was_not_executed() {
         let (node, client) = handles.get().unwrap().clone();
         async move { Box::pin(operate(is_local.then_some(&node), &client, &operation)).await }
     });
-    runtime.block_on(async {
-        let node = OctopiiNode::builder(config).router(router).start(&runtime).await.unwrap();
-        let client = Client::new(&runtime, &node.identity(), [node.local_addr()], SOON).unwrap();
-        started.set((node.clone(), client.clone())).unwrap();
-        for request in
-            OPERATIONS.into_iter().flat_map(|operation| [(true, operation), (false, operation)])
-        {
-            // A client asks the next node only after this code, so the node's own handlers must
-            // keep it.
-            let direct = Box::pin(operate(request.0.then_some(&node), &client, request.1))
-                .await
-                .unwrap_err();
-            assert_eq!(direct.code, Code::Unavailable, "{request:?}: {direct}");
-            let passed = client
-                .rpc()
-                .call::<_, ()>(node.local_addr(), "pay", &request, SOON)
-                .await
-                .unwrap_err();
-            assert_eq!(passed.code, Code::Unknown, "{request:?}: {passed}");
-        }
-        node.shutdown().await;
-    });
+    let node = fixture::builder(config).router(router).start(&fixture::runtime()).await.unwrap();
+    let client = fixture::client(&node.identity(), [node.local_addr()], SOON);
+    started.set((node.clone(), client.clone())).unwrap();
+    for request in
+        OPERATIONS.into_iter().flat_map(|operation| [(true, operation), (false, operation)])
+    {
+        // A client asks the next node only after this code, so the node's own handlers must
+        // keep it.
+        let direct =
+            Box::pin(operate(request.0.then_some(&node), &client, request.1)).await.unwrap_err();
+        assert_eq!(direct.code, Code::Unavailable, "{request:?}: {direct}");
+        let passed =
+            client.rpc().call::<_, ()>(node.local_addr(), "pay", &request, SOON).await.unwrap_err();
+        assert_eq!(passed.code, Code::Unknown, "{request:?}: {passed}");
+    }
+    node.shutdown().await;
 }

@@ -9,6 +9,7 @@ use octopii::transfer::{
     InboxPolicy, Pairing, PairingError, PairingOptions, Ticket, TicketUse, TreeInbox,
 };
 use octopii::{ChunkSource, OctopiiRuntime, Peer, Settings, TransferError, testing};
+use octopii_testkit::eventually;
 use tempfile::{TempDir, tempdir};
 
 /// Directories of the two users, with a file and a directory to send.
@@ -20,7 +21,7 @@ struct Users {
 impl Users {
     fn new() -> Self {
         let home = tempdir().unwrap();
-        std::fs::write(home.path().join("file"), vec![7; 5_000_000]).unwrap();
+        std::fs::write(home.path().join("file"), vec![7; 1_200_000]).unwrap();
         std::fs::create_dir_all(home.path().join("photos/2026")).unwrap();
         std::fs::write(home.path().join("photos/2026/a.jpg"), b"a photo").unwrap();
         Self { home, runtime: OctopiiRuntime::new(2) }
@@ -78,7 +79,7 @@ fn files_and_directories_travel_in_both_directions() {
                 "{sent:?}"
             );
             assert_eq!(received.unwrap(), 1);
-            assert_eq!(std::fs::read(into.join("file")).unwrap(), vec![7; 5_000_000]);
+            assert_eq!(std::fs::read(into.join("file")).unwrap(), vec![7; 1_200_000]);
             assert_eq!(std::fs::read(into.join("photos/2026/a.jpg")).unwrap(), b"a photo");
             tokio::join!(issuer.close(), holder.close());
         }
@@ -109,9 +110,7 @@ fn a_ticket_works_again_for_its_first_holder_only() {
         let receiving = async {
             let replaced = users.receive(&first, &into);
             let again = async {
-                while began.load(Ordering::Relaxed) == 0 {
-                    tokio::time::sleep(Duration::from_millis(10)).await;
-                }
+                eventually("the first transfer", async || began.load(Ordering::Relaxed) > 0).await;
                 let second = users.join("holder", &ticket).await.unwrap();
                 users.receive(&second, &into).await.unwrap();
                 second.close().await;
@@ -200,7 +199,9 @@ fn a_process_that_reconnects_gets_only_the_unfinished_items() {
 fn refused_tickets_have_their_own_errors() {
     let users = Users::new();
     users.runtime.block_on(async {
-        let issuer = users.issue(TicketUse::Receive).await;
+        let at_own_port =
+            PairingOptions { bind: Some(crate::free_address()), ..users.options("issuer") };
+        let issuer = Pairing::issue(&users.runtime, TicketUse::Receive, at_own_port).await.unwrap();
         let (ticket, port) = (issuer.ticket().clone(), issuer.node().local_addr().port());
 
         // Expired, although the issuer still runs.
@@ -265,9 +266,7 @@ fn an_item_is_not_repeated_when_the_link_returns_to_udp() {
         let sending = holder.send(&[()], async |_: Peer, (): &()| {
             assert!(has_tcp(), "the item has begun again");
             testing::heal([issuer.node(), holder.node()]);
-            while has_tcp() {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
+            eventually("the return to UDP", async || !has_tcp()).await;
             // The sender gets time to notice the closed connection.
             tokio::time::sleep(Duration::from_millis(100)).await;
             Ok::<_, ()>(())

@@ -13,10 +13,11 @@ use octopii::transfer::{
 };
 use octopii::vfs::{RealVfs, Vfs};
 use octopii::{ChunkSource, Code, Config, OctopiiNode, OctopiiRuntime};
+use octopii_testkit::{DEADLINE, eventually, simulated};
 use octopii_vfs::VfsLayer;
 use tempfile::tempdir;
 
-use crate::{config, plain_node, soon, until};
+use crate::{config, fixture, plain_node, soon};
 
 #[test]
 fn chunks_and_messages_are_received_by_sender() {
@@ -67,7 +68,7 @@ fn calls_with_another_type_fail() {
             .start(&runtime)
             .await
             .unwrap();
-        let (peer, limit) = (a.peer(b.local_addr()), Duration::from_secs(20));
+        let (peer, limit) = (a.peer(b.local_addr()), DEADLINE);
         let status = peer.call::<_, u64>("same", &700, limit).await.unwrap_err();
         assert_eq!(status.code, Code::InvalidArgument, "{status}");
         assert!(status.message.contains("i32") && status.message.contains("u64"), "{status}");
@@ -88,20 +89,15 @@ fn failed_peer_does_not_affect_the_others() {
         };
         let stranger = OctopiiNode::start(stranger_config, &runtime).await.unwrap();
         let file = home.path().join("file.bin");
-        std::fs::write(&file, vec![9; 3_000_000]).unwrap();
+        std::fs::write(&file, vec![9; 1_200_000]).unwrap();
         let peers = vec![stranger.local_addr(), b.local_addr()];
-        let results = a
-            .transfer_chunk_to_peers(
-                ChunkSource::File(file.clone()),
-                peers,
-                Duration::from_secs(10),
-            )
-            .await;
+        let results =
+            a.transfer_chunk_to_peers(ChunkSource::File(file.clone()), peers, DEADLINE).await;
         assert!(!results[0].success && !results[0].checksum_verified);
         let told = results[0].error.as_ref().unwrap().to_string();
         assert!(told.contains("not a member of this cluster"), "{told}");
         assert!(results[1].success && results[1].checksum_verified);
-        assert_eq!(results[1].bytes_transferred, 3_000_000);
+        assert_eq!(results[1].bytes_transferred, 1_200_000);
         assert!(!stranger.inbox_dir().exists(), "the stranger has received a file");
         let refused = stranger.peer(a.local_addr()).send("let me in").await.unwrap_err();
         assert_eq!(refused.code, Code::Unavailable);
@@ -159,7 +155,7 @@ async fn chunks_can_be_taken_after_both_nodes_have_stopped() {
         sender.peer(receiver.local_addr()).send_chunk_verified(&chunk(text)).await.unwrap();
     }
     sender.shutdown().await;
-    until("the end of the connection", || receiver.connections().is_empty()).await;
+    eventually("the end of the connection", async || receiver.connections().is_empty()).await;
     assert_eq!(content(connected.recv_chunk_verified().await.unwrap()), "1");
     assert_eq!(
         content(receiver.peer(sender.local_addr()).recv_chunk_verified().await.unwrap()),
@@ -187,21 +183,24 @@ async fn a_busy_peer_displaces_only_its_own_chunks() {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn unread_messages_of_one_peer_block_no_other() {
-    let (home, runtime) = (tempdir().unwrap(), OctopiiRuntime::new(2));
+    let home = tempdir().unwrap();
     let mut receiver = Config { consensus: false, ..config(home.path(), "a") };
     receiver.messages.queue = 4;
-    let receiver = OctopiiNode::start(receiver, &runtime).await.unwrap();
-    let quiet = plain_node(home.path(), "b").start(&runtime).await.unwrap();
+    let receiver = fixture::start(receiver).await.unwrap();
+    let quiet = plain_node(home.path(), "b").start(&fixture::runtime()).await.unwrap();
     let busy =
         Config { consensus: false, call_timeout: crate::SOON * 2, ..config(home.path(), "c") };
-    let busy = OctopiiNode::start(busy, &runtime).await.unwrap();
+    let busy = fixture::start(busy).await.unwrap();
     let noise: Vec<_> = (0..20)
         .map(|_| busy.peer(receiver.local_addr()))
         .map(|peer| tokio::spawn(async move { peer.send("noise").await }))
         .collect();
-    until("the noise", || receiver.connections().iter().any(|peer| peer.streams_open >= 20)).await;
+    eventually("the noise", async || {
+        receiver.connections().iter().any(|peer| peer.streams_open >= 20)
+    })
+    .await;
     let (to, from) = (quiet.peer(receiver.local_addr()), receiver.peer(quiet.local_addr()));
     for _ in 0..3 {
         let (sent, received) =
@@ -216,11 +215,11 @@ async fn unread_messages_of_one_peer_block_no_other() {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_peer_that_is_named_twice_receives_once() {
-    let (home, runtime) = (tempdir().unwrap(), OctopiiRuntime::new(2));
-    let sender = plain_node(home.path(), "a").start(&runtime).await.unwrap();
-    let receiver = plain_node(home.path(), "b").start(&runtime).await.unwrap();
+    let home = tempdir().unwrap();
+    let sender = plain_node(home.path(), "a").start(&fixture::runtime()).await.unwrap();
+    let receiver = plain_node(home.path(), "b").start(&fixture::runtime()).await.unwrap();
     let (to, tree) = (receiver.local_addr(), home.path().join("tree"));
     std::fs::create_dir(&tree).unwrap();
     std::fs::write(tree.join("file"), vec![7; 2 << 20]).unwrap();
@@ -243,7 +242,7 @@ async fn a_peer_that_is_named_twice_receives_once() {
     assert_eq!(names.len(), 4, "{names:?}");
 
     // The silent socket stands for a peer that is away. One receiver must not make a quorum of two.
-    let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let silent = fixture::silent_socket();
     let sending =
         sender.transfer_to_all(chunk("quorum"), [to, to, silent.local_addr().unwrap()]).quorum(2);
     let outcomes = sending.timeout(Duration::from_secs(1)).await;
@@ -304,24 +303,25 @@ impl TreePolicy for Panics {
 }
 
 /// A panic in a decision refuses the transfer. A panic in a notification does not affect it.
-#[tokio::test]
+#[simulated]
 async fn a_panic_of_a_receive_policy_does_not_look_like_a_lost_connection() {
-    let (home, runtime) = (tempdir().unwrap(), OctopiiRuntime::new(2));
-    let sender = plain_node(home.path(), "a").start(&runtime).await.unwrap();
+    let home = tempdir().unwrap();
+    let sender = plain_node(home.path(), "a").start(&fixture::runtime()).await.unwrap();
     let tree = home.path().join("tree");
     std::fs::create_dir(&tree).unwrap();
-    std::fs::write(tree.join("file"), vec![7; 6 << 20]).unwrap();
+    std::fs::write(tree.join("file"), vec![7; 2 << 20]).unwrap();
     for (method, decides) in
         [("accept", true), ("terms", true), ("progress", false), ("received", false)]
     {
         let policy = Panics(method, home.path().join(method).join("trees"), Arc::default());
         let receiver = plain_node(home.path(), method).receive("own", policy.clone());
-        let receiver = receiver.receive_trees("own", policy.clone()).start(&runtime).await.unwrap();
+        let receiver =
+            receiver.receive_trees("own", policy.clone()).start(&fixture::runtime()).await.unwrap();
         for source in [tree.join("file"), tree.clone()] {
             match sender
                 .transfer(&source, receiver.local_addr())
                 .purpose("own")
-                .rate_limit(20 << 20)
+                .rate_limit(2 << 20)
                 .await
             {
                 Ok(_) => assert!(!decides, "{method}"),

@@ -11,13 +11,14 @@ use std::time::Duration;
 
 use octopii::rpc::Code;
 use octopii::transfer::{Digest, EntryOutcome, FetchEvent, FetchWatch, SharedKind, SharedPath};
-use octopii::{Config, OctopiiNode, OctopiiRuntime};
+use octopii::{Config, OctopiiNode};
+use octopii_testkit::simulated;
 use tempfile::tempdir;
 use tokio::io::{AsyncReadExt, duplex};
 use tokio::time::timeout;
 
 use crate::config;
-use crate::fetch::{code, content, list, put, start};
+use crate::fetch::{CHECKPOINT, SLOW, code, content, list, put, start};
 
 /// Returns the paths of all files and links below `root`, without Octopii's own.
 pub(crate) fn files(root: &Path) -> String {
@@ -36,21 +37,18 @@ pub(crate) fn files(root: &Path) -> String {
 }
 
 /// Runs a test with a home directory, a node that shares `site` in it, and a node that fetches.
-fn with_site(test: impl AsyncFnOnce(&Path, OctopiiNode, OctopiiNode)) {
-    let (home, runtime) = (tempdir().unwrap(), OctopiiRuntime::new(2));
+async fn with_site(test: impl AsyncFnOnce(&Path, OctopiiNode, OctopiiNode)) {
+    let home = tempdir().unwrap();
     for path in ["site/a", "site/b", "site/sub/c"] {
         put(home.path(), path, b"1");
     }
-    runtime.block_on(async {
-        let holder =
-            start(&runtime, config(home.path(), "a"), |n| n.share(home.path().join("site"))).await;
-        let node = start(&runtime, config(home.path(), "b"), |node| node).await;
-        test(home.path(), holder, node).await;
-    });
+    let holder = start(config(home.path(), "a"), |n| n.share(home.path().join("site"))).await;
+    let node = start(config(home.path(), "b"), |node| node).await;
+    Box::pin(test(home.path(), holder, node)).await;
 }
 
-#[test]
-fn delete_mirrors_the_directory_within_its_limits() {
+#[tokio::test]
+async fn delete_mirrors_the_directory_within_its_limits() {
     with_site(async |home, holder, node| {
         let fetch = || node.fetch(holder.local_addr(), "site", home.join("backups/"));
         let copy = home.join("backups/site");
@@ -66,11 +64,12 @@ fn delete_mirrors_the_directory_within_its_limits() {
         assert_eq!(files(&copy), "a b mine.key old/y sub/c x");
         assert_eq!(mirror().max_delete(3).await.unwrap().tree.unwrap().removed, 3);
         assert_eq!(files(&copy), "a b mine.key sub/c");
-    });
+    })
+    .await;
 }
 
-#[test]
-fn empty_source_removes_nothing_without_force() {
+#[tokio::test]
+async fn empty_source_removes_nothing_without_force() {
     with_site(async |home, holder, node| {
         let fetch = || node.fetch(holder.local_addr(), "site/sub", home.join("copy")).delete();
         fetch().await.unwrap();
@@ -82,11 +81,12 @@ fn empty_source_removes_nothing_without_force() {
         assert_eq!(files(&home.join("copy")), "");
         // Now there is nothing to lose.
         fetch().await.unwrap();
-    });
+    })
+    .await;
 }
 
-#[test]
-fn empty_destination_is_used_and_then_updated() {
+#[tokio::test]
+async fn empty_destination_is_used_and_then_updated() {
     with_site(async |home, holder, node| {
         let copy = home.join("copies/new");
         fs::create_dir_all(&copy).unwrap();
@@ -95,11 +95,12 @@ fn empty_destination_is_used_and_then_updated() {
             assert_eq!(fetch.await.unwrap().path, copy);
         }
         assert_eq!(files(&home.join("copies")), "new/a new/b new/sub/c");
-    });
+    })
+    .await;
 }
 
-#[test]
-fn dry_run_lists_the_changes_and_makes_none() {
+#[tokio::test]
+async fn dry_run_lists_the_changes_and_makes_none() {
     with_site(async |home, holder, node| {
         let fetch = || node.fetch(holder.local_addr(), "site", home.join("deep/down/")).delete();
         let copy = home.join("deep/down/site");
@@ -129,11 +130,12 @@ fn dry_run_lists_the_changes_and_makes_none() {
             assert_eq!((file.bytes, file.resumed), (1, resumed), "{path}");
         }
         assert_eq!(files(&copy), "a b old sub/c");
-    });
+    })
+    .await;
 }
 
-#[test]
-fn checksum_and_links_reach_the_sharing_node() {
+#[tokio::test]
+async fn checksum_and_links_reach_the_sharing_node() {
     with_site(async |home, holder, node| {
         let fetch = || node.fetch(holder.local_addr(), "site", home.join("copy"));
         symlink("a", home.join("site/link")).unwrap();
@@ -147,60 +149,57 @@ fn checksum_and_links_reach_the_sharing_node() {
             fetch.await.unwrap();
             assert_eq!(fs::read(home.join("copy/link")).unwrap(), expected);
         }
-    });
+    })
+    .await;
 }
 
-#[test]
-fn archive_needs_the_permission_of_the_share() {
+#[tokio::test]
+async fn archive_needs_the_permission_of_the_share() {
     with_site(async |home, holder, node| {
         let error =
             node.fetch(holder.local_addr(), "site", home.join("copy")).archive().await.unwrap_err();
         assert_eq!(code(&error), Some(Code::PermissionDenied), "{error}");
         assert!(!home.join("copy").exists());
-    });
+    })
+    .await;
 }
 
-#[test]
-fn one_path_is_shared_without_its_siblings() {
-    let (home, runtime) = (tempdir().unwrap(), OctopiiRuntime::new(2));
+#[tokio::test]
+async fn one_path_is_shared_without_its_siblings() {
+    let home = tempdir().unwrap();
     let (home, odd) = (home.path(), OsStr::from_bytes(b"caf\xe9"));
     put(home, "etc/secret", b"secret");
     put(&home.join("etc").join(odd), "menu", b"menu");
     put(home, "etc/target", b"target");
     symlink("target", home.join("etc/link")).unwrap();
-    runtime.block_on(async {
-        let holder = start(&runtime, config(home, "a"), |node| {
-            node.share(home.join("etc/link"))
-                .share_path(SharedPath::new(home.join("etc").join(odd)).name("odd"))
-                .share_path(SharedPath::new("/").name("root"))
-        })
-        .await;
-        let node = start(&runtime, config(home, "b"), |node| node).await;
-        let fetch = |path: &str| node.fetch(holder.local_addr(), path, home.join("copies/"));
-        assert_eq!(
-            list(&node, &holder, "").await.keys().collect::<Vec<_>>(),
-            ["link", "odd", "root"]
-        );
-        assert_eq!(
-            list(&node, &holder, "link").await,
-            [("link".to_owned(), (SharedKind::File, 6))].into()
-        );
-        assert_eq!(fs::read(fetch("link").await.unwrap().path).unwrap(), b"target");
-        fetch("odd").name(odd).await.unwrap();
-        assert_eq!(fs::read(home.join("copies").join(odd).join("menu")).unwrap(), b"menu");
-        for path in ["secret", "target", "link/secret", "link/../secret", "odd/../secret"] {
-            assert_eq!(code(&fetch(path).await.unwrap_err()), Some(Code::NotFound), "{path}");
-        }
-        // Only the test's own directory is included.
-        let home = home.canonicalize().unwrap();
-        let mut patterns = String::new();
-        for dir in home.join("etc").ancestors().collect::<Vec<_>>().into_iter().rev().skip(1) {
-            let above = dir.parent().unwrap().join("*");
-            patterns += &format!("{}\n!{}\n", above.display(), dir.display());
-        }
-        let root = fetch("root").exclude(patterns).await.unwrap().path;
-        assert!(root.join(home.strip_prefix("/").unwrap()).join("etc/secret").exists());
-    });
+    let holder = start(config(home, "a"), |node| {
+        node.share(home.join("etc/link"))
+            .share_path(SharedPath::new(home.join("etc").join(odd)).name("odd"))
+            .share_path(SharedPath::new("/").name("root"))
+    })
+    .await;
+    let node = start(config(home, "b"), |node| node).await;
+    let fetch = |path: &str| node.fetch(holder.local_addr(), path, home.join("copies/"));
+    assert_eq!(list(&node, &holder, "").await.keys().collect::<Vec<_>>(), ["link", "odd", "root"]);
+    assert_eq!(
+        list(&node, &holder, "link").await,
+        [("link".to_owned(), (SharedKind::File, 6))].into()
+    );
+    assert_eq!(fs::read(fetch("link").await.unwrap().path).unwrap(), b"target");
+    fetch("odd").name(odd).await.unwrap();
+    assert_eq!(fs::read(home.join("copies").join(odd).join("menu")).unwrap(), b"menu");
+    for path in ["secret", "target", "link/secret", "link/../secret", "odd/../secret"] {
+        assert_eq!(code(&fetch(path).await.unwrap_err()), Some(Code::NotFound), "{path}");
+    }
+    // Only the test's own directory is included.
+    let home = home.canonicalize().unwrap();
+    let mut patterns = String::new();
+    for dir in home.join("etc").ancestors().collect::<Vec<_>>().into_iter().rev().skip(1) {
+        let above = dir.parent().unwrap().join("*");
+        patterns += &format!("{}\n!{}\n", above.display(), dir.display());
+    }
+    let root = fetch("root").exclude(patterns).await.unwrap().path;
+    assert!(root.join(home.strip_prefix("/").unwrap()).join("etc/secret").exists());
 }
 
 /// Reads events until the copy has these files.
@@ -214,107 +213,97 @@ async fn until_synced(watch: &mut FetchWatch, copy: &Path, expected: &str) {
     }
 }
 
-#[test]
-fn watch_follows_changes_and_a_restart_of_the_sharing_node() {
-    let (home, runtime) = (tempdir().unwrap(), OctopiiRuntime::new(2));
+#[tokio::test]
+async fn watch_follows_changes_and_a_restart_of_the_sharing_node() {
+    let home = tempdir().unwrap();
     let (site, copy) = (home.path().join("site"), home.path().join("copy"));
     put(&site, "sub/a", b"");
     put(&site, "other/b", b"");
-    runtime.block_on(async {
-        let at_port =
-            |port| Config { bind: ([127, 0, 0, 1], port).into(), ..config(home.path(), "a") };
-        let holder =
-            start(&runtime, at_port(crate::free_address().port()), |node| node.share(&site)).await;
-        let node = start(&runtime, config(home.path(), "b"), |node| node).await;
-        let peer = holder.local_addr();
-        for (path, expected) in
-            [("site/sub/a", Code::FailedPrecondition), ("site/none", Code::NotFound)]
-        {
-            let mut watch = node.fetch(peer, path, &copy).watch().unwrap();
-            assert_eq!(code(&watch.next().await.unwrap().unwrap_err()), Some(expected));
-            assert!(watch.next().await.is_none());
+    let at_port = |port| Config { bind: ([127, 0, 0, 1], port).into(), ..config(home.path(), "a") };
+    let holder = start(at_port(crate::free_address().port()), |node| node.share(&site)).await;
+    let node = start(config(home.path(), "b"), |node| node).await;
+    let peer = holder.local_addr();
+    for (path, expected) in
+        [("site/sub/a", Code::FailedPrecondition), ("site/none", Code::NotFound)]
+    {
+        let mut watch = node.fetch(peer, path, &copy).watch().unwrap();
+        assert_eq!(code(&watch.next().await.unwrap().unwrap_err()), Some(expected));
+        assert!(watch.next().await.is_none());
+    }
+    let mut watch = node.fetch(peer, "site", &copy).delete().exclude("*.tmp").watch().unwrap();
+    until_synced(&mut watch, &copy, "other/b sub/a").await;
+    put(&site, "sub/new/c", b"");
+    put(&site, "sub/x.tmp", b"");
+    fs::remove_file(site.join("sub/a")).unwrap();
+    until_synced(&mut watch, &copy, "other/b sub/new/c").await;
+    // Only the event shows this change.
+    for content in [b"1", b"2"] {
+        let next = home.path().join("next");
+        fs::write(&next, content).unwrap();
+        fs::File::open(&next).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        fs::rename(&next, site.join("other/b")).unwrap();
+        while fs::read(copy.join("other/b")).unwrap() != content {
+            until_synced(&mut watch, &copy, "other/b sub/new/c").await;
         }
-        let mut watch = node.fetch(peer, "site", &copy).delete().exclude("*.tmp").watch().unwrap();
-        until_synced(&mut watch, &copy, "other/b sub/a").await;
-        put(&site, "sub/new/c", b"");
-        put(&site, "sub/x.tmp", b"");
-        fs::remove_file(site.join("sub/a")).unwrap();
-        until_synced(&mut watch, &copy, "other/b sub/new/c").await;
-        // Only the event shows this change.
-        for content in [b"1", b"2"] {
-            let next = home.path().join("next");
-            fs::write(&next, content).unwrap();
-            fs::File::open(&next).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
-            fs::rename(&next, site.join("other/b")).unwrap();
-            while fs::read(copy.join("other/b")).unwrap() != content {
-                until_synced(&mut watch, &copy, "other/b sub/new/c").await;
-            }
-        }
-        // A fetch of the changed directories alone cannot repair this.
-        fs::remove_dir_all(copy.join("other")).unwrap();
-        put(&site, "sub/d", b"");
-        until_synced(&mut watch, &copy, "other/b sub/d sub/new/c").await;
-        holder.shutdown().await;
-        fs::remove_dir_all(site.join("sub")).unwrap();
-        let _holder = start(&runtime, at_port(peer.port()), |node| node.share(&site)).await;
-        until_synced(&mut watch, &copy, "other/b").await;
-    });
+    }
+    // A fetch of the changed directories alone cannot repair this.
+    fs::remove_dir_all(copy.join("other")).unwrap();
+    put(&site, "sub/d", b"");
+    until_synced(&mut watch, &copy, "other/b sub/d sub/new/c").await;
+    holder.shutdown().await;
+    fs::remove_dir_all(site.join("sub")).unwrap();
+    let _holder = start(at_port(peer.port()), |node| node.share(&site)).await;
+    until_synced(&mut watch, &copy, "other/b").await;
 }
 
 /// The file appears after the listing of its directory, and the fetch ends before the peer reports
 /// it.
-#[test]
-fn watch_is_not_in_sync_while_the_peer_holds_a_change_back() {
-    let (home, runtime) = (tempdir().unwrap(), OctopiiRuntime::new(2));
+#[tokio::test]
+async fn watch_is_not_in_sync_while_the_peer_holds_a_change_back() {
+    let home = tempdir().unwrap();
     let (site, copy) = (home.path().join("site"), home.path().join("copy"));
     put(&site, "early", b"");
-    runtime.block_on(async {
-        let holder = start(&runtime, config(home.path(), "a"), |node| node.share(&site)).await;
-        let node = start(&runtime, config(home.path(), "b"), |node| node).await;
-        let fetch = node.fetch(holder.local_addr(), "site", &copy).on_entry(move |path, _| {
-            if path == Path::new("early") && !site.join("late").exists() {
-                put(&site, "late", b"");
-            }
-        });
-        let mut watch = fetch.watch().unwrap();
-        let mut next = async || {
-            timeout(Duration::from_secs(60), watch.next()).await.unwrap().unwrap().unwrap()
-        };
-        while !matches!(next().await, FetchEvent::Fetched { in_sync: true, .. }) {}
-        assert_eq!(files(&copy), "early late");
+    let holder = start(config(home.path(), "a"), |node| node.share(&site)).await;
+    let node = start(config(home.path(), "b"), |node| node).await;
+    let fetch = node.fetch(holder.local_addr(), "site", &copy).on_entry(move |path, _| {
+        if path == Path::new("early") && !site.join("late").exists() {
+            put(&site, "late", b"");
+        }
     });
+    let mut watch = fetch.watch().unwrap();
+    let mut next =
+        async || timeout(Duration::from_secs(60), watch.next()).await.unwrap().unwrap().unwrap();
+    while !matches!(next().await, FetchEvent::Fetched { in_sync: true, .. }) {}
+    assert_eq!(files(&copy), "early late");
 }
 
-#[test]
-fn writer_gets_each_byte_once_across_a_restart_of_the_sharing_node() {
-    let (home, runtime) = (tempdir().unwrap(), OctopiiRuntime::new(2));
-    let (dumps, data) = (home.path().join("dumps"), content(40 << 20));
+#[simulated]
+async fn writer_gets_each_byte_once_across_a_restart_of_the_sharing_node() {
+    let home = tempdir().unwrap();
+    let (dumps, data) = (home.path().join("dumps"), content(6 << 20));
     put(&dumps, "big", &data);
-    runtime.block_on(async {
-        let at_port =
-            |port| Config { bind: ([127, 0, 0, 1], port).into(), ..config(home.path(), "a") };
-        let holder =
-            start(&runtime, at_port(crate::free_address().port()), |node| node.share(&dumps)).await;
-        let node = start(&runtime, config(home.path(), "b"), |node| node).await;
-        let (peer, (writer, mut reader)) = (holder.local_addr(), duplex(1 << 20));
-        let fetching = node.fetch_into(peer, "dumps/big", writer).retries(100).into_future();
-        let reading = async {
-            let mut read = vec![0; 6 << 20];
-            reader.read_exact(&mut read).await.unwrap();
-            holder.shutdown().await;
-            let holder = start(&runtime, at_port(peer.port()), |node| node.share(&dumps)).await;
-            reader.read_to_end(&mut read).await.unwrap();
-            (read, holder)
-        };
-        let (fetched, (read, _holder)) = tokio::join!(fetching, reading);
-        let fetched = fetched.unwrap();
-        assert!(read == data && fetched.digest == Digest::of(&data));
-        assert!(fetched.resumed >= 4 << 20, "{}", fetched.resumed);
+    let at_port = |port| Config { bind: ([127, 0, 0, 1], port).into(), ..config(home.path(), "a") };
+    let holder = start(at_port(crate::free_address().port()), |node| node.share(&dumps)).await;
+    let node = start(config(home.path(), "b"), |node| node).await;
+    let (peer, (writer, mut reader)) = (holder.local_addr(), duplex(1 << 20));
+    let fetching =
+        node.fetch_into(peer, "dumps/big", writer).rate_limit(SLOW).retries(100).into_future();
+    let reading = async {
+        let mut read = vec![0; CHECKPOINT as usize];
+        reader.read_exact(&mut read).await.unwrap();
+        holder.shutdown().await;
+        let holder = start(at_port(peer.port()), |node| node.share(&dumps)).await;
+        reader.read_to_end(&mut read).await.unwrap();
+        (read, holder)
+    };
+    let (fetched, (read, _holder)) = tokio::join!(fetching, reading);
+    let fetched = fetched.unwrap();
+    assert!(read == data && fetched.digest == Digest::of(&data));
+    assert!(fetched.resumed >= CHECKPOINT, "{}", fetched.resumed);
 
-        let error = node.fetch_into(peer, "dumps", tokio::io::sink()).await.unwrap_err();
-        assert!(error.to_string().contains("a directory cannot be written to a pipe"), "{error}");
-        let (closed, _) = duplex(1);
-        let error = node.fetch_into(peer, "dumps/big", closed).retries(5).await.unwrap_err();
-        assert!(error.to_string().contains("has closed it"), "{error}");
-    });
+    let error = node.fetch_into(peer, "dumps", tokio::io::sink()).await.unwrap_err();
+    assert!(error.to_string().contains("a directory cannot be written to a pipe"), "{error}");
+    let (closed, _) = duplex(1);
+    let error = node.fetch_into(peer, "dumps/big", closed).retries(5).await.unwrap_err();
+    assert!(error.to_string().contains("has closed it"), "{error}");
 }

@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use futures_util::stream::empty;
+use octopii::OctopiiNode;
 use octopii::identity::{PeerRole, local_authority};
 use octopii::transfer::{Fetch, TransferId};
 use octopii::vfs::RealVfs;
-use octopii::{OctopiiNode, OctopiiRuntime};
 use octopii_rpc::{Code, Context, Router, Server, ServerOptions, Status, StreamKind};
 use octopii_transfer::{Links, Transfer, TransferOptions, TreeOptions, TreeRequest};
 use octopii_transport::{Endpoint, EndpointOptions, Executor};
@@ -115,42 +115,40 @@ impl Pair<'_> {
     }
 }
 
-fn with_holder(is_old: bool, test: impl AsyncFnOnce(Pair<'_>)) {
-    let (home, runtime) = (tempdir().unwrap(), OctopiiRuntime::new(2));
+async fn with_holder(is_old: bool, test: impl AsyncFnOnce(Pair<'_>)) {
+    let home = tempdir().unwrap();
     let home = home.path();
     put(home, "site/a", b"theirs");
-    runtime.block_on(async {
-        let node = start(&runtime, config(home, "b"), |node| node).await;
-        let authority = local_authority(&RealVfs, &home.join("authority")).unwrap();
-        let identity = authority.issue_as(77, PeerRole::Member).unwrap();
-        let executor = Executor::new(tokio::runtime::Handle::current());
-        let endpoint = Endpoint::bind(&executor, &identity, EndpointOptions::default()).unwrap();
-        let transfer =
-            Transfer::start(&endpoint, RealVfs::shared(), TransferOptions::default()).unwrap();
-        let holder = Holder { transfer, source: home.join("site"), script: Arc::default() };
-        let (mut router, serving) = (Router::new(), holder.clone());
-        let serve = move |context: Context, request| {
-            let sending = serving.clone().send(context.remote_addr, request);
-            async move { sending.await.map(|()| empty::<Result<(), Status>>()) }
-        };
-        match is_old {
-            true => router.register_server_stream("octopii.fetch", serve),
-            false => router
-                .register_server_stream("octopii.pull", move |context, request: PullRequest| {
-                    serve(context, request.fetch)
-                }),
-        };
-        let _server =
-            Server::spawn(&endpoint, StreamKind::Rpc, router, ServerOptions::default()).unwrap();
-        test(Pair { home, node, holder, addr: endpoint.local_addr() }).await;
-    });
+    let node = start(config(home, "b"), |node| node).await;
+    let authority = local_authority(&RealVfs, &home.join("authority")).unwrap();
+    let identity = authority.issue_as(77, PeerRole::Member).unwrap();
+    let executor = Executor::new(tokio::runtime::Handle::current());
+    let endpoint = Endpoint::bind(&executor, &identity, EndpointOptions::default()).unwrap();
+    let transfer =
+        Transfer::start(&endpoint, RealVfs::shared(), TransferOptions::default()).unwrap();
+    let holder = Holder { transfer, source: home.join("site"), script: Arc::default() };
+    let (mut router, serving) = (Router::new(), holder.clone());
+    let serve = move |context: Context, request| {
+        let sending = serving.clone().send(context.remote_addr, request);
+        async move { sending.await.map(|()| empty::<Result<(), Status>>()) }
+    };
+    match is_old {
+        true => router.register_server_stream("octopii.fetch", serve),
+        false => router
+            .register_server_stream("octopii.pull", move |context, request: PullRequest| {
+                serve(context, request.fetch)
+            }),
+    };
+    let _server =
+        Server::spawn(&endpoint, StreamKind::Rpc, router, ServerOptions::default()).unwrap();
+    Box::pin(test(Pair { home, node, holder, addr: endpoint.local_addr() })).await;
 }
 
 const PLAIN: Step = |_| {};
 const DELETE: Step = |options| options.delete = true;
 
-#[test]
-fn older_node_serves_plain_fetches_and_names_the_missing_option() {
+#[tokio::test]
+async fn older_node_serves_plain_fetches_and_names_the_missing_option() {
     with_holder(true, async |pair| {
         let error = pair.fetch(&[PLAIN]).exclude("a").await.unwrap_err();
         assert_eq!(code(&error), Some(Code::Unimplemented));
@@ -160,11 +158,12 @@ fn older_node_serves_plain_fetches_and_names_the_missing_option() {
         assert_eq!(pair.copies(), "");
         pair.fetch(&[PLAIN]).await.unwrap();
         assert_eq!(pair.copies(), "site/a");
-    });
+    })
+    .await;
 }
 
-#[test]
-fn peer_removes_only_what_the_caller_allows() {
+#[tokio::test]
+async fn peer_removes_only_what_the_caller_allows() {
     with_holder(false, async |pair| {
         pair.fetch(&[PLAIN]).await.unwrap();
         for path in ["copies/site/x", "copies/site/y.key"] {
@@ -176,11 +175,12 @@ fn peer_removes_only_what_the_caller_allows() {
         assert_eq!(pair.copies(), "site/a site/x site/y.key");
         pair.fetch(&[DELETE]).delete().exclude("*.key").await.unwrap();
         assert_eq!(pair.copies(), "site/a site/y.key");
-    });
+    })
+    .await;
 }
 
-#[test]
-fn peer_writes_only_what_the_caller_allows() {
+#[tokio::test]
+async fn peer_writes_only_what_the_caller_allows() {
     with_holder(false, async |pair| {
         // A dry run of the peer is no success.
         pair.fetch(&[|options| options.dry_run = true]).await.unwrap_err();
@@ -192,11 +192,12 @@ fn peer_writes_only_what_the_caller_allows() {
         put(pair.home, "copies/site/a", b"mine");
         pair.fetch(&[PLAIN]).exclude("a").await.unwrap_err();
         assert_eq!(std::fs::read(pair.home.join("copies/site/a")).unwrap(), b"mine");
-    });
+    })
+    .await;
 }
 
-#[test]
-fn peer_sends_an_archive_only_on_request() {
+#[tokio::test]
+async fn peer_sends_an_archive_only_on_request() {
     with_holder(false, async |pair| {
         let archive: Step = |options| options.send.meta = "archive".into();
         let (source, copy) = (pair.home.join("site"), pair.home.join("copies/site"));
@@ -207,5 +208,6 @@ fn peer_sends_an_archive_only_on_request() {
         assert_eq!(pair.copies(), "site/a site/b");
         pair.fetch(&[archive]).archive().await.unwrap();
         assert_eq!(copy.join("link").read_link().unwrap(), Path::new("/outside"));
-    });
+    })
+    .await;
 }

@@ -19,13 +19,14 @@ use octopii::rpc::{Context, ECHO, Requests, Router};
 use octopii::testing::{self, Configs};
 use octopii::transfer::Digest;
 use octopii::{ChunkSource, OctopiiNode, OctopiiRuntime, RuntimeOptions, Settings};
+use octopii_testkit::{eventually, seeds};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use crate::{soon, until};
+use crate::soon;
 
 /// Timeout of all operations, so that a missing node does not use up the time of the test.
 const LIMIT: Duration = Duration::from_millis(500);
@@ -45,11 +46,8 @@ fn nothing_hangs_panics_leaks_or_overtakes() {
         }
         print(panic);
     }));
-    let seeds = std::env::var("OCTOPII_SEEDS").unwrap_or("0..1".to_owned());
-    let (first, end) =
-        seeds.split_once("..").expect("OCTOPII_SEEDS must be a range such as 0..200");
-    for seed in first.parse::<u64>().unwrap()..end.parse().unwrap() {
-        println!("OCTOPII_SEEDS={seed}..{}", seed + 1);
+    for seed in seeds::requested_or(seeds::sweep(1, 20)) {
+        println!("{}={seed}", seeds::VARIABLE);
         let application =
             tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         application.block_on(Box::pin(run(seed)));
@@ -74,17 +72,8 @@ async fn run(seed: u64) {
     let keys = acknowledged.concat();
     assert!(!keys.is_empty(), "no put has succeeded");
     for key in keys {
-        let read = async {
-            loop {
-                if let Ok(value) = world.node(0).kv().get(&key).await {
-                    break value;
-                }
-            }
-        };
-        assert!(
-            soon("a read", read).await.as_deref() == Some(b"new"),
-            "{key} is lost or overtaken"
-        );
+        let value = eventually("a read", async || world.node(0).kv().get(&key).await).await;
+        assert!(value.as_deref() == Some(b"new"), "{key} is lost or overtaken");
     }
 
     for at in 0..3 {
@@ -94,7 +83,7 @@ async fn run(seed: u64) {
     let World { nodes, configs: _configs, files: _files, canary, .. } = world;
     drop(nodes);
     let tasks = runtime.block_on(async { tokio::runtime::Handle::current().metrics() });
-    until("the end of all tasks", || tasks.num_alive_tasks() == 0).await;
+    eventually("the end of all tasks", async || tasks.num_alive_tasks() == 0).await;
     assert_eq!(Arc::strong_count(&canary), 1, "a router is still alive");
 }
 
@@ -105,6 +94,7 @@ struct World {
     loops: Mutex<[Option<JoinHandle<()>>; 3]>,
     /// Every router holds a clone.
     canary: Arc<()>,
+    has_written: AtomicBool,
     is_over: AtomicBool,
     runtime: OctopiiRuntime,
     configs: Configs,
@@ -118,8 +108,16 @@ impl World {
         for (name, len) in [("small", 100), ("large", 1_200_000)] {
             std::fs::write(files.path().join("shared").join(name), vec![7; len]).unwrap();
         }
-        let (nodes, loops, canary, is_over) = Default::default();
-        Self { nodes, loops, canary, is_over, runtime, configs: testing::configs(3), files }
+        Self {
+            nodes: Mutex::default(),
+            loops: Mutex::default(),
+            canary: Arc::default(),
+            has_written: AtomicBool::new(false),
+            is_over: AtomicBool::new(false),
+            runtime,
+            configs: testing::configs(3),
+            files,
+        }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -166,8 +164,7 @@ impl World {
     /// Waits until every node can write.
     async fn settle(&self) {
         for at in 0..3 {
-            soon("a leader", async { while self.node(at).kv().put("ready", "").await.is_err() {} })
-                .await;
+            eventually("a leader", async || self.node(at).kv().put("ready", "").await).await;
         }
     }
 
@@ -187,6 +184,8 @@ impl World {
                 self.start(at).await;
             }
         }
+        // On a busy machine, all puts so far can have timed out.
+        eventually("a put succeeds", async || self.has_written.load(Ordering::Relaxed)).await;
         self.is_over.store(true, Ordering::Relaxed);
     }
 
@@ -209,6 +208,7 @@ impl World {
                 .await;
                 if soon("a put", kv.put(&name, "new")).await.is_ok() {
                     acknowledged.push(name);
+                    self.has_written.store(true, Ordering::Relaxed);
                 }
             } else {
                 let (kind, to) = (rng.random_range(0..OPERATIONS), rng.random_range(0..3));

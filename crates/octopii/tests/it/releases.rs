@@ -23,13 +23,12 @@ use octopii::testing::{self, Configs};
 use octopii::transfer::TransferPlan;
 use octopii::vfs::RealVfs;
 use octopii::{Client, Code, IdentitySource, OctopiiNode, OctopiiRuntime};
-use rand::RngCore;
+use octopii_testkit::{eventually, simulated, world};
 use tempfile::TempDir;
 
-use crate::{SOON, plain_node, soon, until};
+use crate::{SOON, fixture, plain_node, soon};
 
 struct World {
-    runtime: OctopiiRuntime,
     nodes: Vec<OctopiiNode>,
     configs: Configs,
     home: TempDir,
@@ -37,29 +36,28 @@ struct World {
     releases: Releases,
 }
 
-fn run(members: usize, test: impl AsyncFnOnce(&World)) {
-    let (runtime, configs) = (OctopiiRuntime::new(2), testing::configs(members));
-    runtime.block_on(Box::pin(async {
-        let mut nodes = Vec::new();
-        for config in configs.iter() {
-            nodes.push(OctopiiNode::start(config.clone(), &runtime).await.unwrap());
-        }
-        nodes[0].wait_for_leader(SOON).await.unwrap();
-        let releases =
-            client(&runtime, &configs, PeerRole::Operator, &Rights::default()).releases();
-        let home = tempfile::tempdir().unwrap();
-        let world = World { runtime: runtime.clone(), nodes, configs, home, releases };
-        tokio::time::timeout(4 * SOON, Box::pin(test(&world))).await.unwrap();
-        for node in &world.nodes {
-            node.shutdown().await;
-        }
-    }));
+async fn run(members: usize, test: impl AsyncFnOnce(&World)) {
+    // Members and followers compare the calendar with the times of real files.
+    world::use_real_calendar();
+    let configs = testing::configs(members);
+    let mut nodes = Vec::new();
+    for config in configs.iter() {
+        nodes.push(fixture::start(config.clone()).await.unwrap());
+    }
+    nodes[0].wait_for_leader(SOON).await.unwrap();
+    let releases = client(&configs, PeerRole::Operator, &Rights::default()).releases();
+    let home = tempfile::tempdir().unwrap();
+    let world = World { nodes, configs, home, releases };
+    tokio::time::timeout(4 * SOON, Box::pin(test(&world))).await.unwrap();
+    for node in &world.nodes {
+        node.shutdown().await;
+    }
 }
 
-fn client(runtime: &OctopiiRuntime, configs: &Configs, role: PeerRole, rights: &Rights) -> Client {
+fn client(configs: &Configs, role: PeerRole, rights: &Rights) -> Client {
     let IdentitySource::LocalAuthority(dir) = &configs[0].identity else { unreachable!() };
     let identity = local_authority(&RealVfs, dir).unwrap().issue_with(100, role, rights).unwrap();
-    Client::new(runtime, &identity, configs.iter().map(|config| config.bind), SOON).unwrap()
+    fixture::client(&identity, configs.iter().map(|config| config.bind), SOON)
 }
 
 impl World {
@@ -78,7 +76,7 @@ impl World {
     }
 
     fn with(&self, rights: &Rights) -> Releases {
-        client(&self.runtime, &self.configs, PeerRole::Client, rights).releases()
+        client(&self.configs, PeerRole::Client, rights).releases()
     }
 
     /// Publishes `build`, with `text` in two files.
@@ -102,15 +100,11 @@ impl World {
     }
 
     async fn until(&self, what: &str, condition: impl Fn(&Release) -> bool) -> Release {
-        let waiting = async {
-            loop {
-                match self.releases.status("site").await {
-                    Ok(release) if condition(&release) => return release,
-                    _ => tokio::time::sleep(Duration::from_millis(20)).await,
-                }
-            }
+        let check = async || match self.releases.status("site").await {
+            Ok(release) if condition(&release) => Ok(release),
+            other => Err(other),
         };
-        soon(what, Box::pin(waiting)).await
+        soon(what, Box::pin(eventually(what, check))).await
     }
 
     async fn until_all_hold(&self) {
@@ -155,18 +149,14 @@ fn overwrite(path: &Path, content: &str) {
     fs::set_permissions(path, before.permissions()).unwrap();
 }
 
-/// A member can create the directory again between the two steps.
 fn replace_with_a_file(dir: &Path) {
-    let is_replaced = |attempt| {
-        fs::rename(dir, dir.with_extension(format!("gone{attempt}"))).unwrap();
-        fs::write(dir, "").is_ok()
-    };
-    assert!((0..100).any(is_replaced));
+    fs::remove_dir_all(dir).unwrap();
+    fs::write(dir, "").unwrap();
 }
 
 fn noise(len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
-    rand::rng().fill_bytes(&mut bytes);
+    octopii_testkit::Rng::labelled(rand::random(), "noise").fill(&mut bytes);
     bytes
 }
 
@@ -176,8 +166,8 @@ fn slowly(bytes_per_second: u64) -> TransferPlan {
     plan
 }
 
-#[test]
-fn acknowledged_version_outlives_a_member_and_stays_out_of_the_log() {
+#[tokio::test]
+async fn acknowledged_version_outlives_a_member_and_stays_out_of_the_log() {
     run(3, async |world| {
         let (model, build) = (noise(1_500_000), world.path("build"));
         world.write("build/model", &model);
@@ -209,16 +199,19 @@ fn acknowledged_version_outlives_a_member_and_stays_out_of_the_log() {
             .into_iter()
             .filter(|(path, _)| !path.starts_with("releases"));
         for (path, content) in outside {
-            assert!(
-                content.len() < model.len() || !content.windows(16).any(|it| *it == model[..16]),
-                "{path:?}"
-            );
+            if content.len() < model.len() {
+                continue;
+            }
+            // Most of a log is preallocated, and a search of its zeros would take seconds.
+            let written: Vec<_> = content.chunks(4096).filter(|page| *page != [0; 4096]).collect();
+            assert!(!written.concat().windows(16).any(|it| *it == model[..16]), "{path:?}");
         }
-    });
+    })
+    .await;
 }
 
-#[test]
-fn head_moves_only_when_a_majority_holds_the_version() {
+#[simulated]
+async fn head_moves_only_when_a_majority_holds_the_version() {
     run(3, async |world| {
         let first = world.put("1").await;
         world.until_all_hold().await;
@@ -234,11 +227,12 @@ fn head_moves_only_when_a_majority_holds_the_version() {
         );
         let release = world.releases.status("site").await.unwrap();
         assert_eq!((release.current(), release.versions().len()), (Some(first), 1));
-    });
+    })
+    .await;
 }
 
-#[test]
-fn content_decides_and_not_size_and_time() {
+#[tokio::test]
+async fn content_decides_and_not_size_and_time() {
     run(1, async |world| {
         let model = noise(300_000);
         let (path, source) = (world.write("build/model", &model), world.path("build"));
@@ -270,11 +264,12 @@ fn content_decides_and_not_size_and_time() {
         assert_eq!(world.releases.put("site", &source).await.unwrap().sent_bytes(), 0);
         world.follow().once().await.unwrap();
         assert!(tree(&world.path("srv/current")) == tree(&source));
-    });
+    })
+    .await;
 }
 
-#[test]
-fn moved_and_changed_files_travel_little_with_any_times() {
+#[simulated]
+async fn moved_and_changed_files_travel_little_with_any_times() {
     run(1, async |world| {
         let write = |name: &str, content: &[u8], seconds| {
             let file = fs::File::open(world.write(&format!("build/{name}"), content)).unwrap();
@@ -299,11 +294,12 @@ fn moved_and_changed_files_travel_little_with_any_times() {
         assert_eq!(put().await, 0);
         world.follow().once().await.unwrap();
         assert!(tree(&world.path("srv/current")) == tree(&world.path("build")));
-    });
+    })
+    .await;
 }
 
-#[test]
-fn collection_spares_an_upload_in_progress() {
+#[simulated]
+async fn collection_spares_an_upload_in_progress() {
     run(1, async |world| {
         let first = world.put("0").await;
         world.write("slow/model", noise(600_000));
@@ -313,7 +309,7 @@ fn collection_spares_an_upload_in_progress() {
             for text in ["1", "2", "3"] {
                 world.put(text).await;
             }
-            until("the removal", || !world.copy(0, first).exists()).await;
+            eventually("the removal", async || !world.copy(0, first).exists()).await;
         };
         let (published, ()) = tokio::join!(slow.into_future(), rivals);
         world
@@ -322,11 +318,12 @@ fn collection_spares_an_upload_in_progress() {
             .await
             .unwrap();
         assert!(tree(&world.path("copy")) == tree(&world.path("slow")));
-    });
+    })
+    .await;
 }
 
-#[test]
-fn bad_input_changes_nothing() {
+#[simulated]
+async fn bad_input_changes_nothing() {
     run(1, async |world| {
         let (first, releases) = (world.put("1").await, &world.releases);
         fs::create_dir_all(world.path("empty/sub")).unwrap();
@@ -373,11 +370,12 @@ fn bad_input_changes_nothing() {
         assert_eq!(tree(&world.path("srv")), [("index.html".into(), b"mine".to_vec())].into());
         let release = releases.status("site").await.unwrap();
         assert_eq!((release.current(), release.versions().len()), (Some(first), 1));
-    });
+    })
+    .await;
 }
 
-#[test]
-fn damaged_copy_is_never_passed_on_and_is_replaced() {
+#[simulated]
+async fn damaged_copy_is_never_passed_on_and_is_replaced() {
     run(3, async |world| {
         let version = world.put("right").await;
         world.until_all_hold().await;
@@ -399,11 +397,12 @@ fn damaged_copy_is_never_passed_on_and_is_replaced() {
         for member in 0..3 {
             assert_eq!(tree(&world.copy(member, version)), tree(&world.path("build")));
         }
-    });
+    })
+    .await;
 }
 
-#[test]
-fn publishing_and_following_are_rights_of_their_own() {
+#[simulated]
+async fn publishing_and_following_are_rights_of_their_own() {
     run(1, async |world| {
         let (version, build) = (world.put("1").await, world.path("build"));
         world.releases.put("secret", &build).await.unwrap();
@@ -434,11 +433,12 @@ fn publishing_and_following_are_rights_of_their_own() {
         // No key leads to a record.
         world.nodes[0].kv().delete_range(KeyRange::prefix("")).await.unwrap();
         assert_eq!(world.releases.list().await.unwrap().len(), 3);
-    });
+    })
+    .await;
 }
 
-#[test]
-fn holder_stays_while_a_version_needs_it() {
+#[simulated]
+async fn holder_stays_while_a_version_needs_it() {
     run(3, async |world| {
         fs::write(world.configs[2].data_dir.join("releases"), "").unwrap();
         world.write("build/a", "1");
@@ -449,7 +449,8 @@ fn holder_stays_while_a_version_needs_it() {
         fs::remove_file(world.configs[2].data_dir.join("releases")).unwrap();
         world.until_all_hold().await;
         world.nodes[0].remove_member(2).await.unwrap();
-    });
+    })
+    .await;
 }
 
 #[test]
@@ -473,8 +474,8 @@ fn source_that_changes_after_its_digest_gives_no_version() {
     }));
 }
 
-#[test]
-fn source_that_changes_behind_the_upload_gives_no_version() {
+#[simulated]
+async fn source_that_changes_behind_the_upload_gives_no_version() {
     run(1, async |world| {
         for (changed, text, is_published) in
             [("a", "new", false), ("added", "", false), ("a", "old", true)]
@@ -493,11 +494,12 @@ fn source_that_changes_behind_the_upload_gives_no_version() {
                 outcome.err().is_none_or(|error| error.message.contains("the source has changed"))
             );
         }
-    });
+    })
+    .await;
 }
 
-#[test]
-fn member_with_a_broken_disk_stops_nobody() {
+#[simulated]
+async fn member_with_a_broken_disk_stops_nobody() {
     run(3, async |world| {
         fs::write(world.configs[0].data_dir.join("releases"), "").unwrap();
         // This handle knows only the broken member.
@@ -505,12 +507,13 @@ fn member_with_a_broken_disk_stops_nobody() {
         let version = releases.put("site", source).await.unwrap().version();
         assert_eq!(releases.get("site", None, world.path("copy")).await, Ok(version));
         world.until("the reason", |it| it.versions()[0].errors().contains_key(&1)).await;
-    });
+    })
+    .await;
 }
 
 /// The transfer verifies such a file only against the digest of its sender.
-#[test]
-fn large_file_of_a_damaged_holder_is_refused() {
+#[simulated]
+async fn large_file_of_a_damaged_holder_is_refused() {
     run(1, async |world| {
         let path = world.write("build/model", "right".repeat(400_000));
         let version = world.releases.put("site", path).await.unwrap().version();
@@ -524,11 +527,12 @@ fn large_file_of_a_damaged_holder_is_refused() {
         fs::create_dir(world.path("clean")).unwrap();
         assert_eq!(world.releases.get("site", None, world.path("clean/copy")).await, Err(error));
         assert_eq!(fs::read_dir(world.path("clean")).unwrap().count(), 0);
-    });
+    })
+    .await;
 }
 
-#[test]
-fn put_outlives_the_only_node_of_its_client() {
+#[simulated]
+async fn put_outlives_the_only_node_of_its_client() {
     run(3, async |world| {
         let IdentitySource::LocalAuthority(dir) = &world.configs[0].identity else {
             unreachable!()
@@ -537,9 +541,7 @@ fn put_outlives_the_only_node_of_its_client() {
             .unwrap()
             .issue_with(101, PeerRole::Operator, &Rights::default())
             .unwrap();
-        let releases = Client::new(&world.runtime, &identity, [world.configs[2].bind], SOON)
-            .unwrap()
-            .releases();
+        let releases = fixture::client(&identity, [world.configs[2].bind], SOON).releases();
         let put = releases.put("site", world.write("model", noise(400_000))).plan(&slowly(200_000));
         let stopping = async {
             world.until("the pin", |it| it.versions().len() == 1).await;
@@ -550,11 +552,12 @@ fn put_outlives_the_only_node_of_its_client() {
             world.releases.status("site").await.unwrap().current(),
             Some(published.unwrap().version())
         );
-    });
+    })
+    .await;
 }
 
-#[test]
-fn member_with_a_failed_disk_is_no_holder() {
+#[simulated]
+async fn member_with_a_failed_disk_is_no_holder() {
     run(3, async |world| {
         let version = world.put("1").await;
         world.until_all_hold().await;
@@ -569,11 +572,12 @@ fn member_with_a_failed_disk_is_no_holder() {
         world.until("the withdrawal", |it| it.versions()[0].holders() == [3]).await;
         let error = world.nodes[0].remove_member(3).await.unwrap_err().to_string();
         assert!(error.contains("only node 3 holds"), "{error}");
-    });
+    })
+    .await;
 }
 
-#[test]
-fn forced_removal_names_the_versions_that_it_loses() {
+#[simulated]
+async fn forced_removal_names_the_versions_that_it_loses() {
     run(3, async |world| {
         let version = world.put("1").await;
         world.until_all_hold().await;
@@ -588,11 +592,12 @@ fn forced_removal_names_the_versions_that_it_loses() {
         assert_eq!(world.releases.give_up(3).await.unwrap(), [("site".to_owned(), version)]);
         world.nodes[0].remove_member(3).await.unwrap();
         world.until("the loss", |it| it.versions()[0].holders().is_empty()).await;
-    });
+    })
+    .await;
 }
 
-#[test]
-fn recovery_keeps_the_copies_of_the_survivor_and_names_the_others() {
+#[simulated]
+async fn recovery_keeps_the_copies_of_the_survivor_and_names_the_others() {
     run(3, async |world| {
         let (lost, kept) = (world.put("1").await, world.put("2").await);
         world.until_all_hold().await;
@@ -611,7 +616,7 @@ fn recovery_keeps_the_copies_of_the_survivor_and_names_the_others() {
         recovery.missing_versions(None).unwrap_err();
         fs::write(&record, intact).unwrap();
         recovery.commit().unwrap();
-        let survivor = OctopiiNode::start(world.configs[0].clone(), &world.runtime).await.unwrap();
+        let survivor = fixture::start(world.configs[0].clone()).await.unwrap();
         let is_settled = |it: &Release| {
             let [older, newer] = it.versions() else { return false };
             older.holders().is_empty() && older.errors().contains_key(&1) && newer.holders() == [1]
@@ -624,5 +629,6 @@ fn recovery_keeps_the_copies_of_the_survivor_and_names_the_others() {
         world.write("build/a", "3");
         assert!(releases.put("site", world.path("build")).await.unwrap().version() > kept);
         survivor.shutdown().await;
-    });
+    })
+    .await;
 }

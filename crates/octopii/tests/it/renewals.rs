@@ -9,7 +9,10 @@ use futures_util::future::join_all;
 use octopii::raft::Role;
 use octopii::{Code, OctopiiNode, OctopiiRuntime, testing};
 use octopii_raft::{DiskStateMachine, KvStore, MachineError, StateView, StateWriter};
+use octopii_testkit::eventually;
 use tokio::time::{sleep, timeout};
+
+use crate::fixture;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -24,9 +27,7 @@ impl Gate {
     }
 
     async fn reached(&self) {
-        while self.0.0.lock().unwrap().1 == 0 {
-            sleep(Duration::from_millis(10)).await;
-        }
+        eventually("a command waits at the gate", async || self.0.0.lock().unwrap().1 > 0).await;
     }
 }
 
@@ -75,7 +76,7 @@ fn with_gates(test: impl AsyncFnOnce(&[OctopiiNode], &[Gate])) {
             );
         }
         for node in &nodes {
-            while node.upgrade().await.is_err() {}
+            fixture::upgrade(node).await;
             // The first request checks the kind of the state machine. A closed gate would delay it,
             // and hide a wrong renewal.
             node.kv().revision().await.unwrap();
@@ -111,11 +112,7 @@ fn renewals_pass_a_long_command() {
             join_all(gates.iter().map(Gate::reached)).await;
             for node in nodes {
                 // A new leader has to wait, and a loaded machine can cause an election.
-                let elected = async {
-                    while terms() == term {
-                        sleep(Duration::from_millis(10)).await;
-                    }
-                };
+                let elected = eventually("an election", async || terms() != term);
                 let kv = node.kv();
                 tokio::select! {
                     renewed = kv.renew_lease(lease) => renewed.unwrap(),
@@ -136,12 +133,9 @@ fn new_leader_renews_nothing_before_it_has_applied_earlier_expiries() {
         let lease = nodes[first].kv().grant_lease(Duration::from_millis(100)).await.unwrap();
         join_all(gates.iter().map(Gate::reached)).await;
         nodes[first].shutdown().await;
-        let next = loop {
-            match leaders(nodes).into_iter().find(|at| *at != first) {
-                Some(next) => break nodes[next].kv(),
-                None => sleep(Duration::from_millis(10)).await,
-            }
-        };
+        let other_leader = || leaders(nodes).into_iter().find(|at| *at != first);
+        let next = eventually("the next leader", async || other_leader()).await;
+        let next = nodes[next].kv();
         let opening = async {
             sleep(Duration::from_millis(700)).await;
             gates.iter().for_each(|gate| gate.set_closed(false));
@@ -166,9 +160,8 @@ fn lagging_leader_renews_no_lease_whose_end_a_follower_has_shown() {
             follower.revoke_lease(lease).await.unwrap();
         };
         let renewing = async {
-            while follower.get("key").await.unwrap().is_some() {
-                sleep(Duration::from_millis(10)).await;
-            }
+            eventually("the key is gone", async || follower.get("key").await.unwrap().is_none())
+                .await;
             let opening = async {
                 sleep(Duration::from_millis(300)).await;
                 gates[first].set_closed(false);

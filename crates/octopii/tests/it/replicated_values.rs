@@ -10,7 +10,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use octopii::rpc::{Bincode, Codec};
-use octopii::{ConsensusError, OctopiiRuntime, Replicated};
+use octopii::{ConsensusError, Replicated};
+use octopii_testkit::{eventually, simulated};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serde::de::DeserializeOwned;
@@ -20,7 +21,8 @@ use serde::{Deserialize, Serialize, Serializer};
 use self::samples::{
     Adjacent, Exotic, External, Flat, Internal, Labelled, OneWay, Order, Pair, Sample, Untagged,
 };
-use crate::evolution::{assert_rejected, configs, eventually, lead, start};
+use crate::evolution::{assert_rejected, configs, start};
+use crate::fixture;
 
 /// Keeps every command, and returns it as the reply.
 #[derive(Clone, Serialize, Deserialize)]
@@ -42,8 +44,8 @@ impl<T: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> Replicated
     }
 }
 
-#[test]
-fn random_values_arrive_equal_and_survive_a_snapshot() {
+#[simulated]
+async fn random_values_arrive_equal_and_survive_a_snapshot() {
     type All = (
         Order,
         Flat,
@@ -59,22 +61,19 @@ fn random_values_arrive_equal_and_survive_a_snapshot() {
     fn any<T: Sample>(rng: &mut StdRng) -> T {
         T::random(rng)
     }
-    let (runtime, (configs, _dirs), r) =
-        (OctopiiRuntime::new(2), configs(1, 10), &mut StdRng::seed_from_u64(23));
-    runtime.block_on(async {
-        let (node, mut sent) = (start::<List<All>>(&configs[0], &runtime).await, Vec::new());
-        eventually("a purge", async || {
-            let value: All =
-                (any(r), any(r), any(r), any(r), any(r), any(r), any(r), any(r), any(r), any(r));
-            assert_eq!(node.propose(value.clone()).await.as_ref(), Ok(&value));
-            sent.push(value);
-            sent.len() >= 100 && node.consensus_status().unwrap().purged.is_some()
-        })
-        .await;
-        node.shutdown().await;
-        let node = start::<List<All>>(&configs[0], &runtime).await;
-        assert_eq!(node.read(|list| list.0.clone()).await, Ok(sent));
-    });
+    let (configs, _dirs) = configs(1, 10);
+    let r = &mut StdRng::seed_from_u64(23);
+    let (node, mut sent) = (start::<List<All>>(&configs[0]).await, Vec::new());
+    for _ in 0..100 {
+        let value: All =
+            (any(r), any(r), any(r), any(r), any(r), any(r), any(r), any(r), any(r), any(r));
+        assert_eq!(node.propose(value.clone()).await.as_ref(), Ok(&value));
+        sent.push(value);
+    }
+    eventually("a purge", async || node.consensus_status().unwrap().purged).await;
+    node.shutdown().await;
+    let node = start::<List<All>>(&configs[0]).await;
+    assert_eq!(node.read(|list| list.0.clone()).await, Ok(sent));
 }
 
 /// Decoding takes the first variant for both, and drops `note`.
@@ -95,50 +94,40 @@ enum Filter {
     Not(Box<Filter>),
 }
 
-#[test]
-fn bad_commands_have_no_effect() {
-    let (runtime, (configs, _dirs)) = (OctopiiRuntime::new(2), configs(1, 100_000));
-    runtime.block_on(async {
-        type Command = Result<Filter, (Ambiguous, Pair)>;
-        let node = start::<List<Command>>(&configs[0], &runtime).await;
-        // A client outside the cluster sends and receives bincode.
-        let all = Bincode::encode(&Command::Ok(Filter::All)).unwrap();
-        assert_eq!(node.deref().propose(all.clone()).await.unwrap(), all);
-        node.propose(Ok(Filter::All)).await.unwrap().unwrap();
+#[simulated]
+async fn bad_commands_have_no_effect() {
+    let (configs, _dirs) = configs(1, 100_000);
+    type Command = Result<Filter, (Ambiguous, Pair)>;
+    let node = start::<List<Command>>(&configs[0]).await;
+    // A client outside the cluster sends and receives bincode.
+    let all = Bincode::encode(&Command::Ok(Filter::All)).unwrap();
+    assert_eq!(node.deref().propose(all.clone()).await.unwrap(), all);
+    node.propose(Ok(Filter::All)).await.unwrap().unwrap();
 
-        let before = node.consensus_status().unwrap().last_log;
-        assert_rejected(node.propose(Err((noted(), Pair(1, Some(2))))).await, &["note"]);
-        assert_rejected(
-            node.propose(Err((Ambiguous::Plain { amount: 1 }, Pair(1, None)))).await,
-            &["tuple"],
-        );
-        assert_rejected(
-            node.deref().propose([vec![0], vec![1; 100_000], vec![0]].concat()).await,
-            &["nested"],
-        );
-        assert_rejected(node.deref().propose("junk").await, &["does not fit"]);
-        assert_eq!(node.consensus_status().unwrap().last_log, before);
-        node.shutdown().await;
-        assert_eq!(
-            start::<List<Command>>(&configs[0], &runtime).await.read(|list| list.0.len()).await,
-            Ok(2)
-        );
-    });
+    let before = node.consensus_status().unwrap().last_log;
+    assert_rejected(node.propose(Err((noted(), Pair(1, Some(2))))).await, &["note"]);
+    assert_rejected(
+        node.propose(Err((Ambiguous::Plain { amount: 1 }, Pair(1, None)))).await,
+        &["tuple"],
+    );
+    assert_rejected(
+        node.deref().propose([vec![0], vec![1; 100_000], vec![0]].concat()).await,
+        &["nested"],
+    );
+    assert_rejected(node.deref().propose("junk").await, &["does not fit"]);
+    assert_eq!(node.consensus_status().unwrap().last_log, before);
+    node.shutdown().await;
+    assert_eq!(start::<List<Command>>(&configs[0]).await.read(|list| list.0.len()).await, Ok(2));
 }
 
-#[test]
-fn size_limit_is_that_of_bincode() {
-    let (runtime, (configs, _dirs)) = (OctopiiRuntime::new(2), configs(1, 100_000));
+#[simulated]
+async fn size_limit_is_that_of_bincode() {
+    let (configs, _dirs) = configs(1, 100_000);
     let mut config = configs[0].clone();
     config.raft.max_command = 1000;
-    runtime.block_on(async {
-        let node = start::<List<Vec<u8>>>(&config, &runtime).await;
-        assert_eq!(node.propose(vec![255; 990]).await, Ok(vec![255; 990]));
-        assert!(matches!(
-            node.propose(vec![255; 1001]).await,
-            Err(ConsensusError::TooLarge { .. })
-        ));
-    });
+    let node = start::<List<Vec<u8>>>(&config).await;
+    assert_eq!(node.propose(vec![255; 990]).await, Ok(vec![255; 990]));
+    assert!(matches!(node.propose(vec![255; 1001]).await, Err(ConsensusError::TooLarge { .. })));
 }
 
 /// Builds values that its own types cannot carry.
@@ -164,25 +153,23 @@ impl Replicated for Careless {
     }
 }
 
-#[test]
-fn bad_reply_fails_its_caller_and_bad_snapshot_keeps_the_log() {
-    let (runtime, (configs, _dirs)) = (OctopiiRuntime::new(2), configs(1, 2));
-    runtime.block_on(async {
-        let node = start::<Careless>(&configs[0], &runtime).await;
-        for _ in 0..20 {
-            let error = node.propose(()).await.unwrap_err();
-            assert!(
-                matches!(&error, ConsensusError::UnknownReply(why) if why.contains("secret")),
-                "{error}"
-            );
-            // The node looks for a due snapshot every 20 ms.
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-        assert_eq!(node.consensus_status().unwrap().purged, None);
-        node.shutdown().await;
-        let node = start::<Careless>(&configs[0], &runtime).await;
-        assert_eq!(node.read(|state| state.0.clone()).await, Ok(vec![noted(); 20]));
-    });
+#[simulated]
+async fn bad_reply_fails_its_caller_and_bad_snapshot_keeps_the_log() {
+    let (configs, _dirs) = configs(1, 2);
+    let node = start::<Careless>(&configs[0]).await;
+    for _ in 0..20 {
+        let error = node.propose(()).await.unwrap_err();
+        assert!(
+            matches!(&error, ConsensusError::UnknownReply(why) if why.contains("secret")),
+            "{error}"
+        );
+        // The node looks for a due snapshot every 20 ms.
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    assert_eq!(node.consensus_status().unwrap().purged, None);
+    node.shutdown().await;
+    let node = start::<Careless>(&configs[0]).await;
+    assert_eq!(node.read(|state| state.0.clone()).await, Ok(vec![noted(); 20]));
 }
 
 #[derive(Default, Clone, Serialize, Deserialize)]
@@ -199,33 +186,21 @@ impl Replicated for Gated {
     }
 }
 
-#[test]
+#[tokio::test]
 #[expect(clippy::await_holding_lock, reason = "the lock blocks the leader")]
-fn leader_with_a_blocked_apply_hands_over() {
-    let (runtimes, (mut configs, _dirs)) =
-        ([(); 3].map(|()| OctopiiRuntime::new(2)), configs(3, 100_000));
+async fn leader_with_a_blocked_apply_hands_over() {
+    let (mut configs, _dirs) = configs(3, 100_000);
     configs[0].raft.request_timeout = Duration::from_secs(2);
-    runtimes[1].block_on(async {
-        let mut nodes = Vec::new();
-        for (config, runtime) in configs.iter().zip(&runtimes) {
-            nodes.push(start::<Gated>(config, runtime).await);
-        }
-        assert_eq!(nodes[1].propose(()).await, Ok(1));
-        lead(&nodes[0]).await;
-        let mut gate = None;
-        eventually("a read", async || {
-            gate = nodes[0].read(|state| Arc::clone(&state.1)).await.ok();
-            gate.is_some()
-        })
-        .await;
-        let gate = gate.unwrap();
-        let held = gate.lock().unwrap();
-        assert_eq!(
-            nodes[1].propose(()).await,
-            Ok(2),
-            "the retry at the next leader is applied once"
-        );
-        drop(held);
-        eventually("the old leader", async || nodes[0].read(|state| state.0).await == Ok(2)).await;
-    });
+    let mut nodes = Vec::new();
+    for config in &configs {
+        nodes.push(start::<Gated>(config).await);
+    }
+    assert_eq!(nodes[1].propose(()).await, Ok(1));
+    fixture::lead(&nodes[0]).await;
+    let gate =
+        eventually("a read", async || nodes[0].read(|state| Arc::clone(&state.1)).await).await;
+    let held = gate.lock().unwrap();
+    assert_eq!(nodes[1].propose(()).await, Ok(2), "the retry at the next leader is applied once");
+    drop(held);
+    eventually("the old leader", async || nodes[0].read(|state| state.0).await == Ok(2)).await;
 }

@@ -8,13 +8,16 @@ use futures_util::{StreamExt, stream};
 use octopii::network::Profile;
 use octopii::rpc::{Context, ECHO, Router};
 use octopii::testing::{self, Configs};
-use octopii::{Bytes, Code, OctopiiNode, OctopiiRuntime};
+use octopii::{Bytes, Code, OctopiiNode};
+use octopii_testkit::{eventually, simulated};
+
+use crate::fixture;
 
 const SOON: Duration = Duration::from_secs(60);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// Starts two members, so every write needs their connection.
-async fn members(configs: &Configs, runtime: &OctopiiRuntime, router: &Router) -> Vec<OctopiiNode> {
+async fn members(configs: &Configs, router: &Router) -> Vec<OctopiiNode> {
     let mut nodes = Vec::new();
     for config in configs.iter() {
         let mut config = config.clone();
@@ -23,7 +26,11 @@ async fn members(configs: &Configs, runtime: &OctopiiRuntime, router: &Router) -
         config.limits.connection_window = 16 << 20;
         config.profile = Some(Profile::Wan);
         nodes.push(
-            OctopiiNode::builder(config).router(router.clone()).start(runtime).await.unwrap(),
+            fixture::builder(config)
+                .router(router.clone())
+                .start(&fixture::runtime())
+                .await
+                .unwrap(),
         );
     }
     nodes[0].kv().put("before", "1").await.unwrap();
@@ -42,9 +49,9 @@ async fn assert_both_work(nodes: &[OctopiiNode]) {
     }
 }
 
-#[test]
-fn unread_downloads_stop_neither_calls_nor_consensus() {
-    let (runtime, configs) = (OctopiiRuntime::new(2), testing::configs(2));
+#[simulated]
+async fn unread_downloads_stop_neither_calls_nor_consensus() {
+    let configs = testing::configs(2);
     let (pages, mut router) = (Arc::new(AtomicUsize::new(0)), Router::new());
     let counted = Arc::clone(&pages);
     router.register_server_stream("export", move |_: Context, (): ()| {
@@ -54,56 +61,48 @@ fn unread_downloads_stop_neither_calls_nor_consensus() {
             Ok("x".repeat(64 << 10))
         })))
     });
-    runtime.block_on(async {
-        let nodes = members(&configs, &runtime, &router).await;
-        let mut unread = Vec::new();
-        for _ in 0..20 {
-            let opening = nodes[0].rpc().server_stream::<_, String>(
-                nodes[1].local_addr(),
-                "export",
-                &(),
-                DAY,
-            );
-            unread.push(opening.await.unwrap());
-        }
-        let mut before = usize::MAX;
-        while std::mem::replace(&mut before, pages.load(Ordering::Relaxed)) != before {
-            tokio::time::sleep(Duration::from_millis(500)).await;
-        }
-        assert_both_work(&nodes).await;
-    });
+    let nodes = members(&configs, &router).await;
+    let mut unread = Vec::new();
+    for _ in 0..20 {
+        let opening =
+            nodes[0].rpc().server_stream::<_, String>(nodes[1].local_addr(), "export", &(), DAY);
+        unread.push(opening.await.unwrap());
+    }
+    eventually("the downloads stall", async || {
+        let before = pages.load(Ordering::Relaxed);
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        before > 0 && pages.load(Ordering::Relaxed) == before
+    })
+    .await;
+    assert_both_work(&nodes).await;
 }
 
-#[test]
-fn subscriptions_fail_at_their_limit_and_leave_room_for_calls_and_consensus() {
-    let (runtime, configs) = (OctopiiRuntime::new(2), testing::configs(2));
+#[simulated]
+async fn subscriptions_fail_at_their_limit_and_leave_room_for_calls_and_consensus() {
+    let configs = testing::configs(2);
     let mut router = Router::new();
     router.register_server_stream("subscribe", |_: Context, (): ()| async {
         Ok(stream::iter([Ok(())]).chain(stream::pending()))
     });
-    runtime.block_on(async {
-        let nodes = members(&configs, &runtime, &router).await;
-        let mut open = Vec::new();
-        for (node, other) in [(&nodes[0], &nodes[1]), (&nodes[1], &nodes[0])] {
-            let subscribe = async || {
-                let mut events = node
-                    .rpc()
-                    .server_stream::<_, ()>(other.local_addr(), "subscribe", &(), DAY)
-                    .await?;
-                events.next().await.unwrap().map(|()| events)
-            };
-            let status = loop {
-                match tokio::time::timeout(SOON, subscribe())
-                    .await
-                    .expect("a subscription never waits")
-                {
-                    Ok(events) => open.push(events),
-                    Err(status) => break status,
-                }
-            };
-            assert_eq!(status.code, Code::ResourceExhausted, "{status}");
-        }
-        assert_eq!(open.len(), 2 * 1040);
-        assert_both_work(&nodes).await;
-    });
+    let nodes = members(&configs, &router).await;
+    let mut open = Vec::new();
+    for (node, other) in [(&nodes[0], &nodes[1]), (&nodes[1], &nodes[0])] {
+        let subscribe = async || {
+            let mut events = node
+                .rpc()
+                .server_stream::<_, ()>(other.local_addr(), "subscribe", &(), DAY)
+                .await?;
+            events.next().await.unwrap().map(|()| events)
+        };
+        let status = loop {
+            match tokio::time::timeout(SOON, subscribe()).await.expect("a subscription never waits")
+            {
+                Ok(events) => open.push(events),
+                Err(status) => break status,
+            }
+        };
+        assert_eq!(status.code, Code::ResourceExhausted, "{status}");
+    }
+    assert_eq!(open.len(), 2 * 1040);
+    assert_both_work(&nodes).await;
 }

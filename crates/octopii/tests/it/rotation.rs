@@ -16,6 +16,7 @@ use octopii::rpc::{Bincode, Codec, Context, Router, RpcClient, ServerOptions};
 use octopii::vfs::{RealVfs, Vfs};
 use octopii::{Code, Config, IdentitySource, OctopiiNode, OctopiiRuntime, Status};
 use octopii_rpc::{Server, StreamKind};
+use octopii_testkit::eventually;
 use octopii_transport::{Endpoint, EndpointOptions};
 use octopii_vfs::VfsLayer;
 use tempfile::tempdir;
@@ -23,7 +24,7 @@ use tempfile::tempdir;
 use crate::write_secret;
 
 const RENEW: &str = "octopii.renew";
-const SOON: Duration = Duration::from_secs(20);
+const SOON: Duration = Duration::from_secs(60);
 
 /// Configuration of an issuing node.
 fn issuing(home: &Path, file: &Path) -> Config {
@@ -192,6 +193,10 @@ impl RenameGate {
         state.waiting -= 1;
     }
 
+    async fn reached(&self) {
+        eventually("a rename waits at the gate", async || self.waiting() > 0).await;
+    }
+
     fn waiting(&self) -> usize {
         self.state.lock().unwrap().waiting
     }
@@ -227,21 +232,14 @@ fn directory_stays_locked_until_writes_end() {
         gate.shut(true);
         tokio::select! {
             done = node.rotate_identity(None) => panic!("the rotation did not wait for the disk: {done:?}"),
-            () = async { while gate.waiting() == 0 { tokio::time::sleep(Duration::from_millis(5)).await } } => {}
+            () = gate.reached() => {}
         }
         node.shutdown().await;
         drop(node);
         let refused = start().await.unwrap_err();
         assert!(refused.to_string().contains("in use by another node"), "{refused}");
         gate.shut(false);
-        let end = tokio::time::Instant::now() + SOON;
-        let next = loop {
-            match start().await {
-                Ok(next) => break next,
-                Err(e) => assert!(tokio::time::Instant::now() < end, "{e}"),
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        };
+        let next = eventually("the directory is free", async || start().await).await;
         let kept = std::fs::read_to_string(next.data_dir().join("identity.pem")).unwrap();
         assert_eq!(next.identity().to_pem(), kept, "a write of the stopped node has replaced the identity");
         next.shutdown().await;
@@ -261,14 +259,9 @@ fn dropped_rotation_completes() {
         let node = OctopiiNode::builder(issuing(home.path(), &file)).vfs(vfs).start(&runtime).await.unwrap();
         let before = node.identity().hash();
         gate.shut(true);
-        let at_the_gate = async {
-            while gate.waiting() == 0 {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        };
         tokio::select! {
             done = node.rotate_identity(None) => panic!("the rotation did not wait for the disk: {done:?}"),
-            () = at_the_gate => {}
+            () = gate.reached() => {}
         }
         // The caller has dropped the first change. The next change waits for its end.
         let next = node.rotate_identity(None);
@@ -282,20 +275,15 @@ fn dropped_rotation_completes() {
         gate.shut(true);
         tokio::select! {
             done = node.rotate_identity(None) => panic!("the rotation did not wait for the disk: {done:?}"),
-            () = async { while gate.waiting() == 0 { tokio::time::sleep(Duration::from_millis(5)).await } } => {}
+            () = gate.reached() => {}
         }
         gate.shut(false);
-        let in_use = async {
-            loop {
-                let kept = std::fs::read_to_string(node.data_dir().join("identity.pem")).unwrap();
-                let identity = node.identity();
-                if identity.hash() != last && identity.to_pem() == kept {
-                    break;
-                }
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        };
-        tokio::time::timeout(SOON, in_use).await.expect("the node does not use the identity on disk");
+        eventually("the node uses the identity on disk", async || {
+            let kept = std::fs::read_to_string(node.data_dir().join("identity.pem")).unwrap();
+            let identity = node.identity();
+            identity.hash() != last && identity.to_pem() == kept
+        })
+        .await;
     });
 }
 

@@ -21,13 +21,14 @@ use octopii::rpc::{CallOptions, Context, Requests, Router};
 use octopii::testing::{self, Configs};
 use octopii::transfer::Digest;
 use octopii::{
-    Address, Bytes, ChunkSource, Client, Code, Config, IdentitySource, OctopiiNode, OctopiiRuntime,
-    Replica, Replicated, Status,
+    Address, Bytes, ChunkSource, Client, Code, Config, IdentitySource, OctopiiNode, Replica,
+    Replicated, Status,
 };
+use octopii_testkit::{eventually, simulated, world};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use crate::{SOON, soon, until};
+use crate::{SOON, fixture, soon};
 
 fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
@@ -38,19 +39,14 @@ fn alone(config: &Config) -> Config {
     Config { consensus: false, members: BTreeMap::new(), ..config.clone() }
 }
 
-async fn serve(config: &Config, router: Router, runtime: &OctopiiRuntime) -> OctopiiNode {
-    OctopiiNode::builder(alone(config)).router(router).start(runtime).await.unwrap()
+async fn serve(config: &Config, router: Router) -> OctopiiNode {
+    fixture::builder(alone(config)).router(router).start(&fixture::runtime()).await.unwrap()
 }
 
 /// Returns a caller, a server, and their directories.
 async fn pair(router: Router) -> (OctopiiNode, OctopiiNode, Configs) {
-    let runtime = OctopiiRuntime::new(2);
     let configs = testing::configs(2);
-    (
-        serve(&configs[0], Router::new(), &runtime).await,
-        serve(&configs[1], router, &runtime).await,
-        configs,
-    )
+    (serve(&configs[0], Router::new()).await, serve(&configs[1], router).await, configs)
 }
 
 fn authority(config: &Config) -> ClusterAuthority {
@@ -60,27 +56,14 @@ fn authority(config: &Config) -> ClusterAuthority {
     octopii::identity::local_authority(&octopii::vfs::RealVfs, dir).unwrap()
 }
 
-fn client(configs: &[Config], id: u64, rights: &Rights, runtime: &OctopiiRuntime) -> Client {
+fn client(configs: &[Config], id: u64, rights: &Rights) -> Client {
     let identity = authority(&configs[0]).issue_with(id, PeerRole::Client, rights).unwrap();
-    Client::new(
-        runtime,
-        &identity,
-        configs.iter().map(|config| config.bind),
-        Duration::from_secs(15),
-    )
-    .unwrap()
+    fixture::client(&identity, configs.iter().map(|config| config.bind), Duration::from_secs(15))
 }
 
 fn noise(len: usize, seed: u64) -> Vec<u8> {
-    let mut state = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
-    let mut bytes = vec![0; len.next_multiple_of(8)];
-    for word in bytes.chunks_exact_mut(8) {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        word.copy_from_slice(&state.to_le_bytes());
-    }
-    bytes.truncate(len);
+    let mut bytes = vec![0; len];
+    octopii_testkit::Rng::labelled(seed, "noise").fill(&mut bytes);
     bytes
 }
 
@@ -131,16 +114,13 @@ impl Replicated for Queue {
     }
 }
 
-async fn replicas<T: Replicated + Default>(
-    configs: &[Config],
-    runtime: &OctopiiRuntime,
-) -> Vec<Replica<T>> {
+async fn replicas<T: Replicated + Default>(configs: &[Config]) -> Vec<Replica<T>> {
     let mut nodes = Vec::new();
     for config in configs {
         nodes.push(
-            OctopiiNode::builder(config.clone())
+            fixture::builder(config.clone())
                 .replicate(T::default())
-                .start(runtime)
+                .start(&fixture::runtime())
                 .await
                 .unwrap(),
         );
@@ -152,17 +132,18 @@ async fn replicas<T: Replicated + Default>(
 }
 
 /// Starts peers that each share a directory `blobs`, and returns these directories too.
-async fn sharing(
-    count: usize,
-    runtime: &OctopiiRuntime,
-) -> (Vec<OctopiiNode>, Vec<PathBuf>, Configs) {
+async fn sharing(count: usize) -> (Vec<OctopiiNode>, Vec<PathBuf>, Configs) {
+    // Partial files expire by their real times.
+    world::use_real_calendar();
     let configs = testing::configs(count);
     let mut nodes = Vec::new();
     let mut dirs = Vec::new();
     for config in configs.iter() {
         let dir = config.data_dir.with_extension("files").join("blobs");
         std::fs::create_dir_all(&dir).unwrap();
-        nodes.push(OctopiiNode::builder(alone(config)).share(&dir).start(runtime).await.unwrap());
+        nodes.push(
+            fixture::builder(alone(config)).share(&dir).start(&fixture::runtime()).await.unwrap(),
+        );
         dirs.push(dir);
     }
     (nodes, dirs, configs)

@@ -15,11 +15,12 @@ use octopii::transfer::{
     TicketUse,
 };
 use octopii::{Config, IdentitySource, NodeId, OctopiiNode, OctopiiRuntime, testing};
+use octopii_testkit::eventually;
 use tempfile::{TempDir, tempdir};
 use tokio::sync::SetOnce;
 use tokio::task::JoinHandle;
 
-use crate::{SOON, plain_node, soon, until};
+use crate::{SOON, fixture, plain_node, soon};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
@@ -111,10 +112,7 @@ fn a_dropped_node_starts_again_after_a_peer_has_restarted() {
     };
     let mut nodes = vec![start(1).unwrap(), start(2).unwrap()];
     for id in [1, 2, 1] {
-        let writing = async { while nodes[1].kv().put("key", "value").await.is_err() {} };
-        runtime
-            .block_on(async { tokio::time::timeout(Duration::from_secs(60), writing).await })
-            .unwrap();
+        runtime.block_on(eventually("a put", async || nodes[1].kv().put("key", "value").await));
         drop(nodes.remove(0));
         nodes.push(start(id).unwrap());
     }
@@ -217,8 +215,7 @@ async fn assert_everything_ends(end: impl AsyncFnOnce(&OctopiiNode, &OctopiiRunt
     let (home, runtimes) = (tempdir().unwrap(), [OctopiiRuntime::new(1), OctopiiRuntime::new(1)]);
     let home = home.path();
     std::fs::create_dir_all(home.join("shared/small")).unwrap();
-    std::fs::write(home.join("shared/large"), (0..4 << 20).map(|n| n as u8).collect::<Vec<_>>())
-        .unwrap();
+    std::fs::write(home.join("shared/large"), crate::fetch::content(4 << 20)).unwrap();
     let mut config = Config { consensus: false, call_timeout: DAY, ..crate::config(home, "node") };
     config.rpc.drain_timeout = Duration::from_millis(50);
     let node =
@@ -227,7 +224,7 @@ async fn assert_everything_ends(end: impl AsyncFnOnce(&OctopiiNode, &OctopiiRunt
     let peer = peer.start(&runtimes[1]).await.unwrap();
 
     let pending = endless_operations(&node, peer.local_addr(), home);
-    until("the watches", || {
+    eventually("the watches", async || {
         home.join("mirror").exists() && peer.inbox_dir().join("small").exists()
     })
     .await;
@@ -287,7 +284,7 @@ async fn a_handler_can_shut_its_node_down() {
     let policy = move |_: &Offer| -> Result<Destination, Refusal> {
         Err(Refusal::new(FailureCode::Rejected, format!("{:?}", for_policy.get())))
     };
-    let mut config = configs[0].clone();
+    let mut config = fixture::patient(configs[0].clone());
     config.rpc.drain_timeout = Duration::from_millis(50);
     let builder = OctopiiNode::builder(config.clone()).router(router).receive("own", policy);
     let node = builder.start(&runtime).await.unwrap();
@@ -306,7 +303,8 @@ async fn a_handler_can_shut_its_node_down() {
         crate::until_unlocked(|| runtime.block_on(OctopiiNode::start(config.clone(), &runtime)))
             .unwrap();
     assert_eq!(again.kv().get("key").await.unwrap().unwrap(), b"value");
-    until("the end of the handler and the policy", || Arc::strong_count(&own) == 1).await;
+    eventually("the end of the handler and the policy", async || Arc::strong_count(&own) == 1)
+        .await;
 }
 
 #[tokio::test]
@@ -322,7 +320,7 @@ async fn a_dropped_shutdown_completes() {
 #[tokio::test]
 async fn an_unread_backup_does_not_hold_the_data_directory() {
     let (runtime, configs) = (OctopiiRuntime::new(2), testing::configs(1));
-    let node = OctopiiNode::start(configs[0].clone(), &runtime).await.unwrap();
+    let node = fixture::builder(configs[0].clone()).start(&runtime).await.unwrap();
     for key in ["a", "b", "c"] {
         node.kv().put(key, vec![7; 900_000]).await.unwrap();
     }

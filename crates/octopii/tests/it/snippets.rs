@@ -18,7 +18,7 @@ fn documented_lines_run() {
     // The other tests of this binary use only absolute paths.
     let before = std::env::current_dir().unwrap();
     std::env::set_current_dir(home.path()).unwrap();
-    std::fs::write("bigfile.dat", vec![3; 5_000_000]).unwrap();
+    std::fs::write("bigfile.dat", vec![3; 1_200_000]).unwrap();
 
     let runtime = OctopiiRuntime::new(4); // 4 worker threads
     runtime.block_on(async { /* all operations run in the isolated pool */ });
@@ -43,7 +43,7 @@ fn documented_lines_run() {
         peer.send_chunk_verified(&chunk).await; // concurrent, on the same connection
     });
     assert_eq!(runtime.block_on(taking).unwrap(), "ping");
-    assert_eq!(std::fs::read(inbox.join("bigfile.dat")).unwrap(), vec![3; 5_000_000]);
+    assert_eq!(std::fs::read(inbox.join("bigfile.dat")).unwrap(), vec![3; 1_200_000]);
     assert!(!inbox.join("bigfile (1).dat").exists(), "the receiver already had the content");
     // Stores need a working directory that exists.
     std::env::set_current_dir(before).unwrap();

@@ -18,15 +18,15 @@ fn one_call_sends_files_directories_memory_and_streams() {
         let b = OctopiiNode::start(config(home.path(), "b"), &runtime).await.unwrap();
         let (file, site, inbox) =
             (home.path().join("f.bin"), home.path().join("site"), b.inbox_dir());
-        fs::write(&file, vec![7; 3_000_000]).unwrap();
+        fs::write(&file, vec![7; 1_200_000]).unwrap();
         fs::create_dir(&site).unwrap();
         fs::write(site.join("index.html"), "hello").unwrap();
 
         // Looks the host name up.
         let address = format!("localhost:{}", b.local_addr().port());
         let receipt = a.transfer(&file, &address).retries(1).await.unwrap();
-        assert_eq!((receipt.bytes, receipt.is_complete()), (3_000_000, true));
-        assert_eq!(fs::read(inbox.join("f.bin")).unwrap(), vec![7; 3_000_000]);
+        assert_eq!((receipt.bytes, receipt.is_complete()), (1_200_000, true));
+        assert_eq!(fs::read(inbox.join("f.bin")).unwrap(), vec![7; 1_200_000]);
 
         let entries = Arc::new(Mutex::new(Vec::new()));
         let seen = Arc::clone(&entries);

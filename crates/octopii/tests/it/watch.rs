@@ -7,8 +7,9 @@ use std::time::{Duration, SystemTime};
 
 use octopii::transfer::{INBOX, TreeInbox, Watch, WatchEvent};
 use octopii::{Config, OctopiiNode, OctopiiRuntime, TransferError};
+use octopii_testkit::eventually;
 use tempfile::tempdir;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use crate::config;
 
@@ -42,10 +43,11 @@ async fn next(watch: &mut Watch) -> WatchEvent {
 
 /// Waits until each copy is equal to `source`. A change of directory times alone causes no event.
 async fn until_equal(watch: &mut Watch, source: &Path, copies: &[PathBuf]) {
-    let started = Instant::now();
-    while copies.iter().any(|copy| read_tree(copy) != read_tree(source)) {
-        assert!(started.elapsed() < LIMIT, "the copies still differ");
-        let _ = timeout(Duration::from_millis(50), watch.next()).await;
+    let are_equal = || copies.iter().all(|copy| read_tree(copy) == read_tree(source));
+    let reading = async { while watch.next().await.is_some() {} };
+    tokio::select! {
+        () = eventually("the copies equal the source", async || are_equal()) => {}
+        () = reading => panic!("the watch has ended"),
     }
 }
 
@@ -91,7 +93,7 @@ fn copies_equal_the_source_after_a_build() {
         let writing = site.clone();
         let writer = std::thread::spawn(move || build(&writing));
         let mut states = BTreeMap::new();
-        while !writer.is_finished()
+        while !site.join("last").exists()
             || states.len() < peers.len()
             || states.values().any(|in_step| !in_step)
         {
@@ -100,6 +102,7 @@ fn copies_equal_the_source_after_a_build() {
                 event => panic!("{event:?}"),
             };
         }
+        writer.join().unwrap();
         until_equal(&mut watch, &site, &copies).await;
     });
 }

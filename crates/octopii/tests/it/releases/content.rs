@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use octopii::Code;
 use octopii::transfer::{Exclude, TransferPlan};
+use octopii_testkit::{eventually, simulated};
 
 use super::{World, noise, run, tree};
 
@@ -17,8 +18,8 @@ fn write_with_fixed_time(world: &World, name: &str, content: impl AsRef<[u8]>) {
     file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(1000)).unwrap();
 }
 
-#[test]
-fn new_version_shares_files_with_every_kept_one() {
+#[simulated]
+async fn new_version_shares_files_with_every_kept_one() {
     run(1, async |world| {
         let put = async || world.releases.put("site", world.path("build")).await.unwrap();
         let inode = |path: std::path::PathBuf| fs::metadata(path.join("weights")).unwrap().ino();
@@ -37,11 +38,12 @@ fn new_version_shares_files_with_every_kept_one() {
         assert!(fix.sent_bytes() < 1000, "{fix:?}");
         assert_eq!(inode(world.copy(0, fix.version())), inode(world.copy(0, first)));
         assert_eq!(inode(world.follow().once().await.unwrap().path().to_owned()), on_follower);
-    });
+    })
+    .await;
 }
 
-#[test]
-fn different_content_never_gets_a_time_that_its_path_has_had() {
+#[simulated]
+async fn different_content_never_gets_a_time_that_its_path_has_had() {
     run(1, async |world| {
         let mut times = BTreeSet::new();
         let mut put = async |text: &str| {
@@ -56,7 +58,7 @@ fn different_content_never_gets_a_time_that_its_path_has_had() {
         let undone = put("2").await;
         world.releases.undo("site").await.unwrap();
         world.releases.remove_version("site", undone).await.unwrap();
-        crate::until("the removal", || !world.copy(0, undone).exists()).await;
+        eventually("the removal", async || !world.copy(0, undone).exists()).await;
         let last = put("3").await;
 
         // No kept version has the path.
@@ -64,13 +66,14 @@ fn different_content_never_gets_a_time_that_its_path_has_had() {
         for text in ["a", "b", "c"] {
             world.put(text).await;
         }
-        crate::until("the removal", || !world.copy(0, last).exists()).await;
+        eventually("the removal", async || !world.copy(0, last).exists()).await;
         put("4").await;
-    });
+    })
+    .await;
 }
 
-#[test]
-fn links_that_leave_the_source_are_named_or_copied() {
+#[simulated]
+async fn links_that_leave_the_source_are_named_or_copied() {
     run(1, async |world| {
         let weights = noise(1_100_000);
         world.write("cache/blobs/1", &weights);
@@ -120,5 +123,6 @@ fn links_that_leave_the_source_are_named_or_copied() {
             );
             fs::remove_file(source.join("bad")).unwrap();
         }
-    });
+    })
+    .await;
 }

@@ -10,13 +10,14 @@ use octopii::identity::{RevocationSubject, local_authority};
 use octopii::release::Follower;
 use octopii::vfs::RealVfs;
 use octopii::{Code, IdentitySource};
+use octopii_testkit::{eventually, simulated};
 use tokio::sync::Notify;
 
 use super::{overwrite, run, tree};
-use crate::{SOON, until};
+use crate::SOON;
 
-#[test]
-fn readers_see_whole_versions_and_keep_an_old_one() {
+#[tokio::test]
+async fn readers_see_whole_versions_and_keep_an_old_one() {
     run(1, async |world| {
         let first = world.put("0").await;
         let running = world.follow().once().await.unwrap();
@@ -50,11 +51,12 @@ fn readers_see_whole_versions_and_keep_an_old_one() {
             Code::NotFound
         );
         assert_eq!(fs::read(running.path().join("a")).unwrap(), b"0");
-    });
+    })
+    .await;
 }
 
-#[test]
-fn failed_check_leaves_the_old_version() {
+#[simulated]
+async fn failed_check_leaves_the_old_version() {
     run(1, async |world| {
         let first = world.put("good").await;
         let follow = world.follow().label("web1").check(async |version| {
@@ -85,11 +87,12 @@ fn failed_check_leaves_the_old_version() {
             world.releases.wait("site", first, SOON).await.unwrap();
         };
         world.beside(follow, publishing).await;
-    });
+    })
+    .await;
 }
 
-#[test]
-fn hook_is_repeated_after_a_crash_but_not_for_ever() {
+#[simulated]
+async fn hook_is_repeated_after_a_crash_but_not_for_ever() {
     run(1, async |world| {
         let (version, has_begun) = (world.put("1").await, Arc::new(Notify::new()));
         let signal = Arc::clone(&has_begun);
@@ -117,11 +120,12 @@ fn hook_is_repeated_after_a_crash_but_not_for_ever() {
             counting(7).once().await.unwrap();
             assert_eq!(runs.load(Ordering::Relaxed), 7);
         }
-    });
+    })
+    .await;
 }
 
-#[test]
-fn write_through_a_hard_link_reaches_no_new_version() {
+#[simulated]
+async fn write_through_a_hard_link_reaches_no_new_version() {
     run(1, async |world| {
         world.write("build/shared", "original");
         world.put("1").await;
@@ -139,11 +143,12 @@ fn write_through_a_hard_link_reaches_no_new_version() {
             [world.text("srv/current/a"), world.text("srv/current/shared")],
             ["1", "original"]
         );
-    });
+    })
+    .await;
 }
 
-#[test]
-fn undo_does_not_wait_for_a_check() {
+#[simulated]
+async fn undo_does_not_wait_for_a_check() {
     run(1, async |world| {
         let (first, has_begun) = (world.put("1").await, Arc::new(Notify::new()));
         world.follow().once().await.unwrap();
@@ -168,17 +173,19 @@ fn undo_does_not_wait_for_a_check() {
             world.releases.wait("site", first, SOON).await.unwrap();
         };
         world.beside(follow, publishing).await;
-    });
+    })
+    .await;
 }
 
 /// A new cluster has the same numbers for other versions.
-#[test]
-fn version_of_another_cluster_is_neither_taken_nor_overwritten() {
+#[simulated]
+async fn version_of_another_cluster_is_neither_taken_nor_overwritten() {
     let earlier = tempfile::tempdir().unwrap();
     run(1, async |world| {
         world.put("old").await;
         world.releases.follow("site", earlier.path()).once().await.unwrap();
-    });
+    })
+    .await;
     run(1, async |world| {
         let version = world.put("new").await;
         let follow = || world.releases.follow("site", earlier.path()).once();
@@ -198,11 +205,12 @@ fn version_of_another_cluster_is_neither_taken_nor_overwritten() {
         let next = world.put("newer").await;
         assert!(next < version + 20);
         assert_eq!(tree(&world.copy(0, next)), tree(&world.path("build")));
-    });
+    })
+    .await;
 }
 
-#[test]
-fn follower_sets_up_a_removed_directory_again() {
+#[simulated]
+async fn follower_sets_up_a_removed_directory_again() {
     run(1, async |world| {
         let publishing = async {
             for (text, removed) in
@@ -219,11 +227,12 @@ fn follower_sets_up_a_removed_directory_again() {
         fs::remove_file(world.path("srv/current")).unwrap();
         world.write("srv/current/mine", "");
         assert!(world.follow().once().await.unwrap_err().message.contains("move it away"));
-    });
+    })
+    .await;
 }
 
-#[test]
-fn follower_restores_its_version_and_runs_the_hook_again() {
+#[simulated]
+async fn follower_restores_its_version_and_runs_the_hook_again() {
     run(1, async |world| {
         let (first, runs, home) =
             (world.put("good").await, Arc::new(AtomicU32::new(0)), world.path("srv"));
@@ -238,8 +247,9 @@ fn follower_restores_its_version_and_runs_the_hook_again() {
         let follow = follow.check(move |it| {
             ready((it.version() == first).then_some(()).ok_or_else(|| "no".to_owned()))
         });
-        let has_run =
-            async |times| until("the hook", || runs.load(Ordering::Relaxed) == times).await;
+        let has_run = async |times| {
+            eventually("the hook", async || runs.load(Ordering::Relaxed) == times).await
+        };
         let removing = async {
             has_run(2).await;
             fs::remove_dir_all(world.path("srv/current/sub")).unwrap();
@@ -264,11 +274,12 @@ fn follower_restores_its_version_and_runs_the_hook_again() {
         };
         world.beside(follow, removing).await;
         assert_eq!(world.text("srv/current/a"), "good");
-    });
+    })
+    .await;
 }
 
-#[test]
-fn repair_of_the_served_version_keeps_added_files() {
+#[simulated]
+async fn repair_of_the_served_version_keeps_added_files() {
     run(1, async |world| {
         let first = world.put("good").await;
         world.follow().once().await.unwrap();
@@ -300,16 +311,17 @@ fn repair_of_the_served_version_keeps_added_files() {
         fs::remove_dir_all(&other).unwrap();
         world.put("bad").await;
         let refusing = world.follow().check(async |_| Err("no".to_owned()));
-        world.beside(refusing, until("the repair", || other.exists())).await;
+        world.beside(refusing, eventually("the repair", async || other.exists())).await;
         assert_eq!(
             [world.text("srv/current/sub/b"), world.text("srv/current/app.db")],
             ["good", "mine"]
         );
-    });
+    })
+    .await;
 }
 
-#[test]
-fn one_client_follows_into_two_directories() {
+#[simulated]
+async fn one_client_follows_into_two_directories() {
     run(1, async |world| {
         let follow = |dir| world.releases.follow("site", world.path(dir));
         let publishing = async {
@@ -318,11 +330,12 @@ fn one_client_follows_into_two_directories() {
         };
         world.beside(follow("one"), world.beside(follow("two"), publishing)).await;
         assert_eq!([world.text("one/current/a"), world.text("two/current/a")], ["1", "1"]);
-    });
+    })
+    .await;
 }
 
-#[test]
-fn revoked_follower_ends() {
+#[simulated]
+async fn revoked_follower_ends() {
     run(1, async |world| {
         let version = world.put("1").await;
         let IdentitySource::LocalAuthority(dir) = &world.configs[0].identity else {
@@ -338,11 +351,12 @@ fn revoked_follower_ends() {
         };
         let (ended, ()) = tokio::join!(world.follow().into_future(), revoking);
         assert_eq!(ended.unwrap_err().code, Code::PermissionDenied);
-    });
+    })
+    .await;
 }
 
-#[test]
-fn stopped_follower_leaves_the_status_but_keeps_its_version() {
+#[simulated]
+async fn stopped_follower_leaves_the_status_but_keeps_its_version() {
     run(1, async |world| {
         let version = world.put("1").await;
         let other = world.releases.follow("site", world.path("other")).label("other");
@@ -365,11 +379,12 @@ fn stopped_follower_leaves_the_status_but_keeps_its_version() {
         // It may only be restarting.
         assert_eq!(world.releases.status("site").await.unwrap().versions()[0].version(), version);
         assert_eq!(world.text("srv/current/a"), "1");
-    });
+    })
+    .await;
 }
 
-#[test]
-fn follower_waits_for_its_predecessor_but_not_for_a_rival() {
+#[simulated]
+async fn follower_waits_for_its_predecessor_but_not_for_a_rival() {
     run(1, async |world| {
         let version = world.put("1").await;
         world.follow().once().await.unwrap();
@@ -385,11 +400,12 @@ fn follower_waits_for_its_predecessor_but_not_for_a_rival() {
         };
         let (installed, ()) = tokio::join!(world.follow().once().into_future(), ending);
         assert_eq!(installed.unwrap().version(), version);
-    });
+    })
+    .await;
 }
 
-#[test]
-fn repaired_version_gets_no_hook_before_it_passes_the_check() {
+#[simulated]
+async fn repaired_version_gets_no_hook_before_it_passes_the_check() {
     run(1, async |world| {
         let (version, runs) = (world.put("1").await, Arc::new(AtomicU32::new(0)));
         let follow = |passes: bool| {
@@ -408,11 +424,12 @@ fn repaired_version_gets_no_hook_before_it_passes_the_check() {
         assert_eq!(runs.load(Ordering::Relaxed), 1);
         follow(true).once().await.unwrap();
         assert_eq!(runs.load(Ordering::Relaxed), 2);
-    });
+    })
+    .await;
 }
 
-#[test]
-fn refusal_stands_while_the_head_is_checked_again() {
+#[simulated]
+async fn refusal_stands_while_the_head_is_checked_again() {
     run(1, async |world| {
         let (good, checks) = (world.put("good").await, Arc::new(AtomicU32::new(0)));
         world.follow().once().await.unwrap();
@@ -431,11 +448,11 @@ fn refusal_stands_while_the_head_is_checked_again() {
             assert_eq!(world.releases.undo("site").await, Ok(good));
         };
         world.beside(follow, publishing).await;
-    });
+    }).await;
 }
 
-#[test]
-fn hidden_files_of_an_interrupted_repair_are_removed() {
+#[simulated]
+async fn hidden_files_of_an_interrupted_repair_are_removed() {
     run(1, async |world| {
         let version = world.put("1").await;
         world.follow().once().await.unwrap();
@@ -448,5 +465,6 @@ fn hidden_files_of_an_interrupted_repair_are_removed() {
         }
         world.follow().once().await.unwrap();
         assert_eq!(tree(&place), before);
-    });
+    })
+    .await;
 }

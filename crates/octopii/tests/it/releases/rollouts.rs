@@ -11,10 +11,12 @@ use futures_util::future::select_all;
 use octopii::Code;
 use octopii::identity::Rights;
 use octopii::release::{Batch, Follow, Installed, RolloutState, SwitchOptions};
+use octopii_testkit::{eventually, simulated};
 use parking_lot::Mutex;
+use tokio::sync::SetOnce;
 
 use super::{World, run};
-use crate::{SOON, until};
+use crate::SOON;
 
 /// What the hooks of several followers have done. The text of a version says how its hook behaves:
 /// it fails for `broken` and `broken on N`, and waits for `hanging` until that is released.
@@ -27,7 +29,7 @@ struct Seen {
     begun: Vec<(usize, String)>,
     running: usize,
     most_at_once: usize,
-    is_released: bool,
+    released: Arc<SetOnce<()>>,
     /// Followers whose hooks fail for every version.
     wrecked: BTreeSet<usize>,
 }
@@ -70,12 +72,17 @@ impl Hooks {
         }
         let _running = Running(self.clone());
         tokio::time::sleep(Duration::from_millis(50)).await;
-        while text == "hanging" && !self.0.lock().is_released {
-            tokio::time::sleep(Duration::from_millis(10)).await;
+        if text == "hanging" {
+            let released = Arc::clone(&self.0.lock().released);
+            released.wait().await;
         }
         let is_broken = text == "broken" || text == format!("broken on {number}");
         let is_wrecked = self.0.lock().wrecked.contains(&number);
         if is_broken || is_wrecked { Err("it is broken".to_owned()) } else { Ok(()) }
+    }
+
+    fn release(&self) {
+        self.0.lock().released.set(()).unwrap();
     }
 
     /// Returns the follower of each hook for this text.
@@ -115,13 +122,13 @@ fn served(world: &World, count: usize) -> Vec<String> {
     (0..count).map(|number| world.text(&format!("web{number}/current/a"))).collect()
 }
 
-#[test]
-fn batches_switch_one_after_the_other_and_outlive_the_leader() {
+#[simulated]
+async fn batches_switch_one_after_the_other_and_outlive_the_leader() {
     run(3, async |world| {
         let hooks = Hooks::default();
         let rollout = async |first| {
             let version = roll_out(world, "hanging", batches(2)).await;
-            until("the first batch", || hooks.runs("hanging").len() == 2).await;
+            eventually("the first batch", async || hooks.runs("hanging").len() == 2).await;
             let release = world.releases.status("site").await.unwrap();
             assert_eq!(
                 (release.current(), release.rollout().unwrap().state()),
@@ -130,25 +137,21 @@ fn batches_switch_one_after_the_other_and_outlive_the_leader() {
             let rival = world.releases.switch_to("site", first, Some(first)).await;
             assert_eq!(rival.unwrap_err().code, Code::Aborted);
 
-            let mut leader = None;
-            until("a leader", || {
-                leader = world.nodes.iter().find(|node| node.is_leader());
-                leader.is_some()
-            })
-            .await;
+            let leader = world.nodes.iter().find(|node| node.is_leader());
             leader.unwrap().shutdown().await;
-            hooks.0.lock().is_released = true;
+            hooks.release();
             assert_eq!(world.releases.wait("site", version, SOON).await, Ok(5));
             assert_eq!(hooks.runs("hanging"), [0, 1, 2, 3, 4]);
             assert_eq!(hooks.0.lock().most_at_once, 2);
             assert_eq!(world.releases.undo("site").await, Ok(first));
         };
         hooks.beside(world, 5, rollout).await;
-    });
+    })
+    .await;
 }
 
-#[test]
-fn broken_version_halts_at_its_first_batch() {
+#[simulated]
+async fn broken_version_halts_at_its_first_batch() {
     run(1, async |world| {
         let hooks = Hooks::default();
         let rollout = async |first| {
@@ -175,11 +178,12 @@ fn broken_version_halts_at_its_first_batch() {
             assert_eq!(hooks.runs("good"), [0, 0, 1, 2, 3]);
         };
         hooks.beside(world, 3, rollout).await;
-    });
+    })
+    .await;
 }
 
-#[test]
-fn failed_rollout_is_taken_back_by_itself() {
+#[simulated]
+async fn failed_rollout_is_taken_back_by_itself() {
     run(1, async |world| {
         let hooks = Hooks::default();
         let rollout = async |first| {
@@ -204,16 +208,17 @@ fn failed_rollout_is_taken_back_by_itself() {
             );
         };
         hooks.beside(world, 4, rollout).await;
-    });
+    })
+    .await;
 }
 
-#[test]
-fn undo_ends_the_hook_of_a_rollout_and_use_overrides_a_halt() {
+#[simulated]
+async fn undo_ends_the_hook_of_a_rollout_and_use_overrides_a_halt() {
     run(1, async |world| {
         let hooks = Hooks::default();
         let rollout = async |first| {
             let version = roll_out(world, "hanging", batches(1)).await;
-            until("the hook", || hooks.runs("hanging") == [0]).await;
+            eventually("the hook", async || hooks.runs("hanging") == [0]).await;
             assert_eq!(world.releases.undo("site").await, Ok(first));
             assert_eq!(world.releases.wait("site", first, SOON).await, Ok(2));
             let error = world.releases.wait("site", version, SOON).await.unwrap_err();
@@ -226,11 +231,12 @@ fn undo_ends_the_hook_of_a_rollout_and_use_overrides_a_halt() {
             assert_eq!(served(world, 2), ["refused by 1", "good"]);
         };
         hooks.beside(world, 2, rollout).await;
-    });
+    })
+    .await;
 }
 
-#[test]
-fn follower_that_restarts_in_its_turn_halts_the_rollout() {
+#[simulated]
+async fn follower_that_restarts_in_its_turn_halts_the_rollout() {
     run(1, async |world| {
         let hooks = Hooks::default();
         let rollout = async |first| {
@@ -238,7 +244,7 @@ fn follower_that_restarts_in_its_turn_halts_the_rollout() {
             let beginning = async {
                 world.releases.wait_expecting("site", first, SOON, 2).await.unwrap();
                 let version = roll_out(world, "hanging", batches(1)).await;
-                until("the hook", || hooks.runs("hanging") == [1]).await;
+                eventually("the hook", async || hooks.runs("hanging") == [1]).await;
                 version
             };
             let version = world.beside(first_in_turn(), beginning).await;
@@ -250,16 +256,17 @@ fn follower_that_restarts_in_its_turn_halts_the_rollout() {
             assert_eq!(served(world, 2), ["good", "hanging"]);
         };
         hooks.beside(world, 1, rollout).await;
-    });
+    })
+    .await;
 }
 
-#[test]
-fn undo_moves_the_link_at_once_and_ends_a_hook_only_on_request() {
+#[simulated]
+async fn undo_moves_the_link_at_once_and_ends_a_hook_only_on_request() {
     run(1, async |world| {
         let hooks = Hooks::default();
         let undoing = async |first| {
             let hanging = world.put("hanging").await;
-            until("the hook", || hooks.runs("hanging") == [0]).await;
+            eventually("the hook", async || hooks.runs("hanging") == [0]).await;
             assert_eq!(world.releases.undo("site").await, Ok(first));
             let is_waiting = |error: &str| error.contains("--interrupt");
             world.until("the link", |it| it.followers()[0].error().is_some_and(is_waiting)).await;
@@ -277,33 +284,35 @@ fn undo_moves_the_link_at_once_and_ends_a_hook_only_on_request() {
             assert_eq!(hooks.runs("good"), [0, 0]);
 
             world.releases.switch_to("site", hanging, None).await.unwrap();
-            until("the next hook", || hooks.runs("hanging").len() == 2).await;
+            eventually("the next hook", async || hooks.runs("hanging").len() == 2).await;
             assert_eq!(world.releases.undo_and_interrupt("site").await, Ok(first));
             world.releases.wait("site", first, SOON).await.unwrap();
         };
         hooks.beside(world, 1, undoing).await;
-    });
+    })
+    .await;
 }
 
-#[test]
-fn later_version_waits_for_a_running_hook() {
+#[simulated]
+async fn later_version_waits_for_a_running_hook() {
     run(1, async |world| {
         let hooks = Hooks::default();
         let publishing = async |_| {
             world.put("hanging").await;
-            until("the hook", || hooks.runs("hanging") == [0]).await;
+            eventually("the hook", async || hooks.runs("hanging") == [0]).await;
             let next = world.put("next").await;
             world.releases.wait("site", next, Duration::from_secs(1)).await.unwrap_err();
             assert_eq!(served(world, 1), ["hanging"]);
-            hooks.0.lock().is_released = true;
+            hooks.release();
             world.releases.wait("site", next, SOON).await.unwrap();
         };
         hooks.beside(world, 1, publishing).await;
-    });
+    })
+    .await;
 }
 
-#[test]
-fn last_good_version_stays_on_cluster_and_follower() {
+#[simulated]
+async fn last_good_version_stays_on_cluster_and_follower() {
     run(1, async |world| {
         let good = world.put("good").await;
         world.beside(world.follow(), world.releases.wait("site", good, SOON)).await.unwrap();
@@ -320,11 +329,12 @@ fn last_good_version_stays_on_cluster_and_follower() {
         assert_eq!(world.text(&format!("srv/versions/{good}/files/a")), "good");
         assert_eq!(world.releases.status("site").await.unwrap().last_good(), Some(good));
         world.releases.switch_to("site", good, None).await.unwrap();
-    });
+    })
+    .await;
 }
 
-#[test]
-fn wait_can_expect_a_number_and_versions_have_their_origin() {
+#[simulated]
+async fn wait_can_expect_a_number_and_versions_have_their_origin() {
     run(1, async |world| {
         let put = world
             .releases
@@ -355,26 +365,28 @@ fn wait_can_expect_a_number_and_versions_have_their_origin() {
         let staged =
             world.releases.put("site", world.path("build")).stage().switch_options(batches(1));
         assert_eq!(staged.await.unwrap_err().code, Code::InvalidArgument);
-    });
+    })
+    .await;
 }
 
-#[test]
-fn rollout_of_a_fix_interrupts_a_hanging_hook_for_good() {
+#[simulated]
+async fn rollout_of_a_fix_interrupts_a_hanging_hook_for_good() {
     run(1, async |world| {
         let hooks = Hooks::default();
         let fixing = async |_| {
             world.put("hanging").await;
-            until("the hooks", || hooks.runs("hanging") == [0, 1]).await;
+            eventually("the hooks", async || hooks.runs("hanging") == [0, 1]).await;
             let fix = roll_out(world, "fix", batches(1).interrupt()).await;
             assert_eq!(world.releases.wait("site", fix, SOON).await, Ok(2));
             assert_eq!(hooks.runs("hanging"), [0, 1]);
         };
         hooks.beside(world, 2, fixing).await;
-    });
+    })
+    .await;
 }
 
-#[test]
-fn rollout_replaces_one_that_hangs_in_its_check() {
+#[simulated]
+async fn rollout_replaces_one_that_hangs_in_its_check() {
     run(1, async |world| {
         let first = world.put("good").await;
         world.releases.follow("site", world.path("cron")).once().await.unwrap();
@@ -387,7 +399,10 @@ fn rollout_replaces_one_that_hangs_in_its_check() {
             let second = world.put("2").await;
             world.releases.wait("site", second, SOON).await.unwrap();
             let hanging = roll_out(world, "hanging", batches(1)).await;
-            until("the check", || world.path(&format!("srv/versions/{hanging}")).exists()).await;
+            eventually("the check", async || {
+                world.path(&format!("srv/versions/{hanging}")).exists()
+            })
+            .await;
             // A directory that is behind does not wait for a turn that it cannot get.
             let once = world.releases.follow("site", world.path("cron")).once();
             assert_eq!(once.await.unwrap().version(), second);
@@ -395,11 +410,12 @@ fn rollout_replaces_one_that_hangs_in_its_check() {
             world.releases.wait("site", fix, SOON).await.unwrap();
         };
         world.beside(follow, replacing).await;
-    });
+    })
+    .await;
 }
 
-#[test]
-fn wait_fails_for_a_staged_version_after_its_rollout_is_overridden() {
+#[simulated]
+async fn wait_fails_for_a_staged_version_after_its_rollout_is_overridden() {
     run(1, async |world| {
         let hooks = Hooks::default();
         let overriding = async |first| {
@@ -413,20 +429,22 @@ fn wait_fails_for_a_staged_version_after_its_rollout_is_overridden() {
             );
         };
         hooks.beside(world, 1, overriding).await;
-    });
+    })
+    .await;
 }
 
-#[test]
-fn interrupted_hook_runs_again_when_the_rollout_is_taken_back() {
+#[simulated]
+async fn interrupted_hook_runs_again_when_the_rollout_is_taken_back() {
     run(1, async |world| {
         let hooks = Hooks::default();
         // No earlier version has run, so the rollback ends at this one.
         world.put("hanging").await;
         let failing = async {
-            until("the hook", || hooks.runs("hanging") == [0]).await;
+            eventually("the hook", async || hooks.runs("hanging") == [0]).await;
             roll_out(world, "refused by 0", batches(1).interrupt().undo_on_failure()).await;
-            until("its repetition", || hooks.runs("hanging") == [0, 0]).await;
+            eventually("its repetition", async || hooks.runs("hanging") == [0, 0]).await;
         };
         world.beside(hooks.follow(world, 0), failing).await;
-    });
+    })
+    .await;
 }

@@ -5,15 +5,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use octopii::Code;
 use octopii::identity::{PeerRole, Rights};
 use octopii::testing;
 use octopii::transfer::TransferOptions;
 use octopii::vfs::{RealVfs, Vfs};
-use octopii::{Code, OctopiiNode, OctopiiRuntime};
+use octopii_testkit::{eventually, simulated, world};
 use octopii_vfs::VfsLayer;
 
 use super::{World, client, noise, run, tree};
-use crate::{SOON, until};
+use crate::{SOON, fixture};
 
 const FILE: usize = 100_000;
 
@@ -58,26 +59,22 @@ fn used(dir: &Path, seen: &mut Vec<u64>) -> usize {
 }
 
 /// Runs a test with one member, which has room for ten files.
-fn run_on_small_disk(test: impl AsyncFnOnce(&World)) {
-    let runtime = OctopiiRuntime::new(2);
+async fn run_on_small_disk(test: impl AsyncFnOnce(&World)) {
+    // The member compares the calendar with the times of real files.
+    world::use_real_calendar();
     let configs = testing::configs(1);
-    runtime.block_on(Box::pin(async {
-        let config = configs[0].clone();
-        let dir = config.data_dir.join("releases");
-        let disk = SmallDisk {
-            dir,
-            capacity: 10 * FILE + FILE / 2,
-            reserve: config.transfer.min_free_space,
-        };
-        let node = OctopiiNode::builder(config).vfs(Arc::new(disk)).start(&runtime).await.unwrap();
-        node.wait_for_leader(SOON).await.unwrap();
-        let releases =
-            client(&runtime, &configs, PeerRole::Operator, &Rights::default()).releases();
-        let home = tempfile::tempdir().unwrap();
-        let world = World { runtime: runtime.clone(), nodes: vec![node], configs, home, releases };
-        tokio::time::timeout(4 * SOON, Box::pin(test(&world))).await.unwrap();
-        world.nodes[0].shutdown().await;
-    }));
+    let config = configs[0].clone();
+    let dir = config.data_dir.join("releases");
+    let disk =
+        SmallDisk { dir, capacity: 10 * FILE + FILE / 2, reserve: config.transfer.min_free_space };
+    let node =
+        fixture::builder(config).vfs(Arc::new(disk)).start(&fixture::runtime()).await.unwrap();
+    node.wait_for_leader(SOON).await.unwrap();
+    let releases = client(&configs, PeerRole::Operator, &Rights::default()).releases();
+    let home = tempfile::tempdir().unwrap();
+    let world = World { nodes: vec![node], configs, home, releases };
+    tokio::time::timeout(4 * SOON, Box::pin(test(&world))).await.unwrap();
+    world.nodes[0].shutdown().await;
 }
 
 fn write_files(world: &World, dir: &str, names: std::ops::Range<usize>) {
@@ -94,8 +91,8 @@ fn abandon_copy(repository: &Path, files: usize) -> PathBuf {
     place
 }
 
-#[test]
-fn version_is_refused_before_it_travels_only_for_the_bytes_that_members_lack() {
+#[simulated]
+async fn version_is_refused_before_it_travels_only_for_the_bytes_that_members_lack() {
     run_on_small_disk(async |world| {
         let put = || world.releases.put("site", world.path("build"));
         write_files(world, "build", 0..8);
@@ -110,11 +107,12 @@ fn version_is_refused_before_it_travels_only_for_the_bytes_that_members_lack() {
         assert!(error.message.contains("node 1 needs 292.97 KiB and has room for 14"), "{error}");
         assert!(tree(&world.configs[0].data_dir.join("releases/site/incoming")).is_empty());
         assert_eq!(world.releases.status("site").await.unwrap().versions().len(), 2);
-    });
+    })
+    .await;
 }
 
-#[test]
-fn leftovers_of_a_member_show_and_give_way_to_another_release() {
+#[simulated]
+async fn leftovers_of_a_member_show_and_give_way_to_another_release() {
     run_on_small_disk(async |world| {
         let version = world.put("1").await;
         let abandoned = abandon_copy(&world.configs[0].data_dir.join("releases/site"), 6);
@@ -128,11 +126,12 @@ fn leftovers_of_a_member_show_and_give_way_to_another_release() {
         world.releases.put("other", world.path("other")).await.unwrap();
         assert!(!abandoned.exists());
         world.until("the new size", |it| it.leftovers().is_empty()).await;
-    });
+    })
+    .await;
 }
 
-#[test]
-fn live_upload_never_gives_way() {
+#[simulated]
+async fn live_upload_never_gives_way() {
     run_on_small_disk(async |world| {
         let repository = world.configs[0].data_dir.join("releases/site");
         write_files(world, "other", 0..6);
@@ -144,7 +143,7 @@ fn live_upload_never_gives_way() {
             || std::fs::read_dir(repository.join("incoming")).into_iter().flatten().flatten();
         tokio::select! {
             ended = slow.into_future() => panic!("{ended:?}"),
-            () = until("the upload", || uploads().count() == 1) => {}
+            () = eventually("the upload", async || uploads().count() == 1) => {}
         }
         let live = uploads().next().unwrap().path();
         let abandoned = abandon_copy(&repository, 3);
@@ -153,21 +152,18 @@ fn live_upload_never_gives_way() {
             world.releases.put("other", world.path("other")).await.unwrap();
         }
         assert!(live.exists() && !abandoned.exists());
-    });
+    })
+    .await;
 }
 
-#[test]
-fn follower_with_a_limit_fits_a_disk_for_two_versions() {
+#[simulated]
+async fn follower_with_a_limit_fits_a_disk_for_two_versions() {
     run(1, async |world| {
         let dir = world.path("srv");
         let disk = Arc::new(SmallDisk { dir: dir.clone(), capacity: 5 * FILE, reserve: 0 });
         let options = TransferOptions { min_free_space: 0, ..TransferOptions::default() };
-        let follows = client(
-            &world.runtime,
-            &world.configs,
-            PeerRole::Client,
-            &Rights::default().with_follow("site"),
-        );
+        let follows =
+            client(&world.configs, PeerRole::Client, &Rights::default().with_follow("site"));
         let follow = follows.releases_on(disk, options).follow("site", &dir).keep(2);
         let publishing = async {
             let mut versions = Vec::new();
@@ -187,11 +183,12 @@ fn follower_with_a_limit_fits_a_disk_for_two_versions() {
             assert!(!abandoned.exists());
         };
         world.beside(follow, publishing).await;
-    });
+    })
+    .await;
 }
 
-#[test]
-fn repeated_upload_waits_for_the_copy_of_its_killed_publisher() {
+#[simulated]
+async fn repeated_upload_waits_for_the_copy_of_its_killed_publisher() {
     run(3, async |world| {
         write_files(world, "build", 0..1);
         // This client always begins with the first member, and knows the others only from the
@@ -207,15 +204,16 @@ fn repeated_upload_waits_for_the_copy_of_its_killed_publisher() {
         };
         tokio::select! {
             ended = put().plan(&super::slowly(10_000)).into_future() => panic!("{ended:?}"),
-            () = until("the upload", || copy().is_some()) => {}
+            () = eventually("the upload", async || copy().is_some()) => {}
         }
         // The transfer of a killed publisher holds this lock until its connection times out.
         let held = copy().unwrap();
-        until("the lock", || held.try_lock().is_ok()).await;
+        eventually("the lock", async || held.try_lock().is_ok()).await;
         let mut repeated = Box::pin(put().into_future());
         let early = tokio::time::timeout(Duration::from_secs(3), &mut repeated).await;
         assert!(early.is_err(), "another member has received everything again");
         held.unlock().unwrap();
         repeated.await.unwrap();
-    });
+    })
+    .await;
 }

@@ -7,21 +7,22 @@ use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use octopii::IdentitySource;
 use octopii::identity::{PeerRole, Rights, local_authority};
 use octopii::release::{Batch, Follow, Release, SwitchOptions};
 use octopii::vfs::RealVfs;
-use octopii::{Client, IdentitySource};
+use octopii_testkit::simulated;
 
 use super::{World, run};
-use crate::SOON;
+use crate::{SOON, fixture};
 
 fn counting(world: &World, runs: &Arc<AtomicU32>) -> Follow {
     let runs = Arc::clone(runs);
     world.follow().exec(move |_| ready(Ok(_ = runs.fetch_add(1, Ordering::Relaxed))))
 }
 
-#[test]
-fn staging_and_rollouts_repair_no_running_version() {
+#[simulated]
+async fn staging_and_rollouts_repair_no_running_version() {
     run(1, async |world| {
         let runs = Arc::new(AtomicU32::new(0));
         let first = world.put("1").await;
@@ -42,11 +43,12 @@ fn staging_and_rollouts_repair_no_running_version() {
             assert!(!world.path(&format!("srv/versions/{first}/files/sub/b")).exists());
         };
         world.beside(counting(world, &runs), staging).await;
-    });
+    })
+    .await;
 }
 
-#[test]
-fn rewritten_bytecode_is_no_damage() {
+#[simulated]
+async fn rewritten_bytecode_is_no_damage() {
     run(1, async |world| {
         let runs = Arc::new(AtomicU32::new(0));
         world.write("build/__pycache__/app.cpython-311.pyc", "stale");
@@ -61,11 +63,12 @@ fn rewritten_bytecode_is_no_damage() {
         world.put("2").await;
         world.follow().once().await.unwrap();
         assert_eq!(world.text("srv/current/__pycache__/app.cpython-311.pyc"), "stale");
-    });
+    })
+    .await;
 }
 
-#[test]
-fn clones_count_each_and_a_restart_counts_once() {
+#[simulated]
+async fn clones_count_each_and_a_restart_counts_once() {
     run(1, async |world| {
         let follow = |dir| {
             world
@@ -89,11 +92,12 @@ fn clones_count_each_and_a_restart_counts_once() {
             world.beside(follow("two").check(async |_| Err("no".to_owned())), publishing).await;
         };
         Box::pin(world.beside(follow("one"), cloning)).await;
-    });
+    })
+    .await;
 }
 
-#[test]
-fn link_that_was_switched_by_hand_shows_and_stays_until_the_next_order() {
+#[simulated]
+async fn link_that_was_switched_by_hand_shows_and_stays_until_the_next_order() {
     run(1, async |world| {
         let runs = Arc::new(AtomicU32::new(0));
         let first = world.put("1").await;
@@ -124,11 +128,12 @@ fn link_that_was_switched_by_hand_shows_and_stays_until_the_next_order() {
             );
         };
         world.beside(counting(world, &runs), meddling).await;
-    });
+    })
+    .await;
 }
 
-#[test]
-fn follower_outlives_the_only_member_that_it_was_given() {
+#[simulated]
+async fn follower_outlives_the_only_member_that_it_was_given() {
     run(3, async |world| {
         let IdentitySource::LocalAuthority(dir) = &world.configs[0].identity else {
             unreachable!()
@@ -138,7 +143,7 @@ fn follower_outlives_the_only_member_that_it_was_given() {
             .unwrap()
             .issue_with(101, PeerRole::Client, &rights)
             .unwrap();
-        let client = Client::new(&world.runtime, &identity, [world.configs[2].bind], SOON).unwrap();
+        let client = fixture::client(&identity, [world.configs[2].bind], SOON);
         let first = world.put("1").await;
         let publishing = async {
             world.releases.wait("site", first, SOON).await.unwrap();
@@ -146,5 +151,6 @@ fn follower_outlives_the_only_member_that_it_was_given() {
             assert_eq!(world.releases.wait("site", world.put("2").await, SOON).await, Ok(1));
         };
         world.beside(client.releases().follow("site", world.path("srv")), publishing).await;
-    });
+    })
+    .await;
 }

@@ -61,8 +61,7 @@ async fn digests_and_bytes_travel_in_every_encoding() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn errors_of_transfers_and_fetches_have_a_true_code() {
-    let runtime = OctopiiRuntime::new(2);
-    let (nodes, dirs, configs) = sharing(3, &runtime).await;
+    let (nodes, dirs, configs) = sharing(3).await;
     let [one, two] = [1, 2].map(|at| nodes[at].local_addr());
     let fetch = async |peers: &[&str]| {
         let fetched = nodes[0].fetch_digest(Digest::of(b"absent"), peers.to_vec(), &dirs[0]).await;
@@ -84,7 +83,7 @@ async fn errors_of_transfers_and_fetches_have_a_true_code() {
         move |_: Context, (): ()| async move { Ok::<(), _>(Err(unreachable())?) },
     );
     nodes[2].shutdown().await;
-    let server = serve(&configs[2], router, &runtime).await;
+    let server = serve(&configs[2], router).await;
     let called = nodes[1].rpc().call::<_, ()>(server.local_addr(), "work", &(), SOON).await;
     assert_eq!(called.unwrap_err().code, Code::Unknown);
 }
@@ -92,7 +91,7 @@ async fn errors_of_transfers_and_fetches_have_a_true_code() {
 /// A search of everything would hash the large file first, which takes minutes.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_chunk_is_found_by_its_name_and_beside_a_search() {
-    let (nodes, dirs, _configs) = sharing(2, &OctopiiRuntime::new(2)).await;
+    let (nodes, dirs, _configs) = sharing(2).await;
     let fetch = |digest| nodes[1].fetch_digest(digest, [nodes[0].local_addr()], &dirs[1]);
     let honest = Digest::of(b"honest");
     fs::write(dirs[0].join(honest.to_string()), "forged").unwrap();
@@ -121,15 +120,14 @@ async fn a_chunk_is_found_by_its_name_and_beside_a_search() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn retries_cover_the_first_dial_of_a_fetch() {
-    let runtime = OctopiiRuntime::new(2);
     let configs = testing::configs(2);
     let dir = site("content");
     let mut impatient = octopii::Settings::default();
     impatient.endpoint.connect_timeout = Some(ms(300));
-    let builder = OctopiiNode::builder(alone(&configs[0])).settings(impatient);
-    let node = builder.start(&runtime).await.unwrap();
+    let builder = fixture::builder(alone(&configs[0])).settings(impatient);
+    let node = builder.start(&fixture::runtime()).await.unwrap();
     let fetch = |peers: &[SocketAddr], name| {
         let to = configs[0].data_dir.with_extension(name);
         node.fetch_digest(Digest::of(b"content"), peers.to_vec(), to)
@@ -139,7 +137,11 @@ async fn retries_cover_the_first_dial_of_a_fetch() {
 
     let starting = async {
         sleep(ms(800)).await;
-        OctopiiNode::builder(alone(&configs[1])).share(dir.path()).start(&runtime).await.unwrap()
+        fixture::builder(alone(&configs[1]))
+            .share(dir.path())
+            .start(&fixture::runtime())
+            .await
+            .unwrap()
     };
     let alone = fetch(&[late], "alone").retries(20).into_future();
     let second = fetch(&[crate::free_address(), late], "second").retries(20).into_future();
@@ -158,22 +160,22 @@ impl octopii::network::Resolve for Dns {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn a_quiet_client_keeps_its_servers_while_dns_is_down() {
-    let runtime = OctopiiRuntime::new(2);
     let configs = testing::configs(2);
-    let server = serve(&configs[1], counting(), &runtime).await;
+    let server = serve(&configs[1], counting()).await;
     let dns = Arc::new(Dns(Mutex::new(Some(server.local_addr()))));
-    let builder = OctopiiNode::builder(alone(&configs[0])).resolver(dns.clone());
-    let caller = builder.start(&runtime).await.unwrap();
+    let builder = fixture::builder(alone(&configs[0])).resolver(dns.clone());
+    let caller = builder.start(&fixture::runtime()).await.unwrap();
     let servers = Servers::new(["workers:4700"]);
     // This starts no probes, so the client is as quiet as one that has rested.
     assert_eq!(servers.addresses(caller.rpc()).await, Ok(vec![server.local_addr()]));
 
     *dns.0.lock().unwrap() = None;
-    while Servers::new(["workers:4700"]).addresses(caller.rpc()).await.is_ok() {
-        sleep(ms(100)).await;
-    }
+    eventually("the cached answer expires", async || {
+        Servers::new(["workers:4700"]).addresses(caller.rpc()).await.is_err()
+    })
+    .await;
     assert_eq!(servers.addresses(caller.rpc()).await, Ok(vec![server.local_addr()]));
     assert_eq!(caller.rpc().call::<_, u64>(&servers, "double", &1u64, SOON).await, Ok(2));
 }

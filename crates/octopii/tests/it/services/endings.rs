@@ -33,7 +33,7 @@ async fn a_handler_can_take_its_requests_in_batches() {
     assert_eq!(upload.finish().await, Ok(25));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn a_slow_reader_learns_of_the_deadline() {
     let mut router = Router::new();
     router.register_server_stream("rows", |_: Context, (): ()| async {
@@ -54,15 +54,17 @@ async fn a_slow_reader_learns_of_the_deadline() {
     assert_eq!(status.code, Code::DeadlineExceeded, "{status}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn an_expired_certificate_is_not_worth_a_retry() {
-    let runtime = OctopiiRuntime::new(2);
     let configs = testing::configs(1);
-    let node =
-        OctopiiNode::builder(configs[0].clone()).router(counting()).start(&runtime).await.unwrap();
+    let node = fixture::builder(configs[0].clone())
+        .router(counting())
+        .start(&fixture::runtime())
+        .await
+        .unwrap();
     node.wait_for_leader(SOON).await.unwrap();
     let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
-    let client = client(&configs, 9, &Rights::default().until(now + 4), &runtime);
+    let client = client(&configs, 9, &Rights::default().until(now + 4));
     let call = async || {
         client
             .rpc()
@@ -76,33 +78,36 @@ async fn an_expired_certificate_is_not_worth_a_retry() {
     assert_eq!([called.code, read.code], [Code::PermissionDenied; 2], "{called}; {read}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn a_follower_of_a_removed_member_ends_or_goes_on() {
-    let nodes = testing::cluster(3, &OctopiiRuntime::new(2)).await.unwrap();
+    let nodes = fixture::cluster(3).await;
     let first = site("1");
     let second = site("22");
     let dir = tempfile::tempdir().unwrap();
     nodes[0].releases().put("site", first.path()).await.unwrap();
     let follower = nodes[2].releases().follow("site", dir.path());
     let follower = tokio::spawn(follower.into_future());
-    until("the first version", || dir.path().join("current").exists()).await;
+    eventually("the first version", async || dir.path().join("current").exists()).await;
     nodes[0].remove_member(3).await.unwrap();
     nodes[0].releases().put("site", second.path()).await.unwrap();
     let page = || std::fs::read_to_string(dir.path().join("current/index.html")).unwrap();
-    until("the second version, or an error", || follower.is_finished() || page() == "22").await;
+    eventually("the second version, or an error", async || {
+        follower.is_finished() || page() == "22"
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn releases_of_a_node_without_consensus_name_the_cause() {
     let configs = testing::configs(1);
-    let node = serve(&configs[0], Router::new(), &OctopiiRuntime::new(2)).await;
+    let node = serve(&configs[0], Router::new()).await;
     let status = node.releases().list().await.unwrap_err();
     assert!(!status.message.contains("upgrade"), "{status}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn a_follower_and_a_wait_end_with_their_node() {
-    let nodes = testing::cluster(1, &OctopiiRuntime::new(2)).await.unwrap();
+    let nodes = fixture::cluster(1).await;
     let releases = nodes[0].releases();
     let source = site("1");
     let dir = tempfile::tempdir().unwrap();
@@ -115,7 +120,7 @@ async fn a_follower_and_a_wait_end_with_their_node() {
     let follower =
         tokio::spawn(releases.follow("site", dir.path()).check_with(check).into_future());
     let waiter = tokio::spawn(async move { releases.wait("other", unfollowed, 10 * SOON).await });
-    until("the first version", || dir.path().join("current").exists()).await;
+    eventually("the first version", async || dir.path().join("current").exists()).await;
     nodes[0].shutdown().await;
     assert_eq!(
         soon("the follower", follower).await.unwrap().unwrap_err().code,
@@ -127,7 +132,7 @@ async fn a_follower_and_a_wait_end_with_their_node() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_for_calls_keeps_its_runtime_and_names_a_dropped_node() {
     let (caller, server, configs) = pair(counting()).await;
-    let rpc = client(&configs[1..], 9, &Rights::default(), &OctopiiRuntime::new(1)).rpc().clone();
+    let rpc = client(&configs[1..], 9, &Rights::default()).rpc().clone();
     assert_eq!(rpc.call(server.local_addr(), "double", &2u64, SOON).await, Ok(4u64));
     let rpc = caller.rpc().clone();
     drop(caller);

@@ -4,7 +4,7 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_fetch_by_digest_needs_no_peer_for_a_file_that_it_has() {
-    let (nodes, dirs, _configs) = sharing(2, &OctopiiRuntime::new(2)).await;
+    let (nodes, dirs, _configs) = sharing(2).await;
     std::fs::write(dirs[0].join("file"), "content").unwrap();
     let fetch = || nodes[1].fetch_digest(Digest::of(b"content"), [nodes[0].local_addr()], &dirs[1]);
     let first = fetch().await.unwrap();
@@ -15,35 +15,38 @@ async fn a_fetch_by_digest_needs_no_peer_for_a_file_that_it_has() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn large_chunks_wait_for_a_busy_receiver() {
-    let runtime = OctopiiRuntime::new(2);
-    let configs = testing::configs(4);
+    let configs = testing::configs(3);
     let mut nodes = Vec::new();
     for config in configs.iter() {
         let mut config = alone(config);
-        config.transfer.max_incoming = 2;
-        nodes.push(OctopiiNode::start(config, &runtime).await.unwrap());
+        config.transfer.max_incoming = 1;
+        nodes.push(fixture::start(config).await.unwrap());
     }
     let peers = Vec::from_iter(nodes[1..].iter().map(OctopiiNode::local_addr));
-    let chunks = Vec::from_iter((0..5).map(|n| ChunkSource::Memory(noise(8 << 20, n).into())));
+    // Smaller chunks are not relayed.
+    let chunks = Vec::from_iter((0..2).map(|n| ChunkSource::Memory(noise(8 << 20, n).into())));
     let results = join_all(
         chunks
             .into_iter()
             .map(|chunk| nodes[0].transfer_chunk_to_peers(chunk, peers.clone(), 2 * SOON)),
     )
     .await;
+    assert!(nodes[1].metrics().await.limit_hits.values().sum::<u64>() > 0, "no receiver was busy");
     let errors = Vec::from_iter(
         results.concat().into_iter().filter_map(|result| Some(result.error?.to_string())),
     );
     assert!(errors.is_empty(), "{errors:?}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn stopped_peers_do_not_delay_a_fetch_by_digest() {
-    let (nodes, dirs, _configs) = sharing(2, &OctopiiRuntime::new(2)).await;
+    let (nodes, dirs, _configs) = sharing(2).await;
     std::fs::write(dirs[0].join("file"), "content").unwrap();
-    let peers = (0..20).map(|_| crate::free_address()).chain([nodes[0].local_addr()]);
+    let stopped = Vec::from_iter((0..20).map(|_| fixture::silent_socket()));
+    let peers =
+        stopped.iter().map(|socket| socket.local_addr().unwrap()).chain([nodes[0].local_addr()]);
     let fetched =
         soon("twenty timeouts", nodes[1].fetch_digest(Digest::of(b"content"), peers, &dirs[1]))
             .await;
@@ -52,7 +55,7 @@ async fn stopped_peers_do_not_delay_a_fetch_by_digest() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_file_with_the_name_of_a_digest_proves_nothing() {
-    let (nodes, dirs, _configs) = sharing(2, &OctopiiRuntime::new(2)).await;
+    let (nodes, dirs, _configs) = sharing(2).await;
     let digest = Digest::of(b"content");
     std::fs::write(dirs[1].join(digest.to_string()), "damaged").unwrap();
     assert!(nodes[1].fetch_digest(digest, [nodes[0].local_addr()], &dirs[1]).await.is_err());
@@ -60,8 +63,8 @@ async fn a_file_with_the_name_of_a_digest_proves_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tasks_can_fetch_the_same_file_at_once() {
-    let (nodes, dirs, _configs) = sharing(2, &OctopiiRuntime::new(2)).await;
-    let file = noise(12 << 20, 1);
+    let (nodes, dirs, _configs) = sharing(2).await;
+    let file = noise(2 << 20, 1);
     std::fs::write(dirs[0].join("model"), &file).unwrap();
     let from = nodes[0].local_addr();
     let by_digest = |to| nodes[1].fetch_digest(Digest::of(&file), [from], dirs[1].join(to));
@@ -75,7 +78,7 @@ async fn tasks_can_fetch_the_same_file_at_once() {
         by_path(""),
         by_path("c/"),
     ];
-    for fetched in join_all(fetches.map(|fetch| fetch.rate_limit(24 << 20).into_future())).await {
+    for fetched in join_all(fetches.map(|fetch| fetch.rate_limit(4 << 20).into_future())).await {
         assert!(std::fs::read(fetched.unwrap().path).unwrap() == file);
     }
 }

@@ -8,7 +8,6 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_value_arrives_whole_or_its_error_names_the_addition() {
-    let runtime = OctopiiRuntime::new(2);
     let configs = testing::configs(3);
     let mut nodes = Vec::new();
     for (config, register) in
@@ -16,10 +15,10 @@ async fn a_value_arrives_whole_or_its_error_names_the_addition() {
     {
         let mut router = Router::new();
         register(&mut router, ());
-        nodes.push(serve(config, router, &runtime).await);
+        nodes.push(serve(config, router).await);
     }
     let [at_old, at_new, at_extensible] = [0, 1, 2].map(|at| nodes[at].local_addr());
-    let rpc = &client(&configs, 9, &Rights::default(), &runtime).rpc().clone();
+    let rpc = &client(&configs, 9, &Rights::default()).rpc().clone();
     for case in table::cases() {
         let value = &case.value;
         for way in REQUESTS {

@@ -2,44 +2,36 @@
 
 use super::*;
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn a_client_query_of_a_replicated_type_is_not_an_empty_success() {
-    let runtime = OctopiiRuntime::new(2);
     let configs = testing::configs(1);
-    let nodes = replicas::<Queue>(&configs, &runtime).await;
+    let nodes = replicas::<Queue>(&configs).await;
     nodes[0].propose(QueueCommand::Push("job".into())).await.unwrap();
-    let answer = client(&configs, 9, &Rights::default(), &runtime).query("waiting".into()).await;
+    let answer = client(&configs, 9, &Rights::default()).query("waiting".into()).await;
     assert_ne!(answer, Ok(Bytes::new()));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn a_large_reply_reaches_a_follower_or_is_called_lost() {
     use octopii::ConsensusError::{ReplyLost, UnknownReply};
-    let runtime = OctopiiRuntime::new(2);
-    let configs = testing::configs(3);
-    let nodes = replicas::<Queue>(&configs, &runtime).await;
-    for _ in 0..25 {
+    let configs = testing::configs(2);
+    let nodes = replicas::<Queue>(&configs).await;
+    // Together, the jobs exceed the 16 MiB of a response.
+    for _ in 0..21 {
         nodes[0].propose(QueueCommand::Push("x".repeat(800_000))).await.unwrap();
     }
     let follower = nodes.iter().find(|node| !node.is_leader()).unwrap();
     let drained = follower.propose(QueueCommand::Drain).await.map(|jobs| jobs.len());
-    assert_eq!(follower.read(|queue| queue.taken).await, Ok(25));
-    assert!(matches!(drained, Ok(25) | Err(ReplyLost | UnknownReply(_))), "{drained:?}");
+    assert_eq!(follower.read(|queue| queue.taken).await, Ok(21));
+    assert!(matches!(drained, Ok(21) | Err(ReplyLost | UnknownReply(_))), "{drained:?}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn a_leader_that_is_cut_off_says_so() {
     let configs = testing::configs(3);
-    let nodes = replicas::<Queue>(&configs, &OctopiiRuntime::new(2)).await;
-    let old = soon("a leader", async {
-        loop {
-            nodes[0].propose(QueueCommand::Pop).await.unwrap();
-            if let Some(leader) = nodes.iter().find(|node| node.is_leader()) {
-                break leader;
-            }
-        }
-    })
-    .await;
+    let nodes = replicas::<Queue>(&configs).await;
+    nodes[0].propose(QueueCommand::Pop).await.unwrap();
+    let old = nodes.iter().find(|node| node.is_leader()).unwrap();
     let mut leaders = old.leader_changes();
     testing::partition_replicas([old], &nodes);
     soon("the loss", async { while leaders.next().await.unwrap().is_some() {} }).await;
@@ -53,10 +45,10 @@ async fn a_leader_that_is_cut_off_says_so() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn a_consumer_misses_no_change_and_ends_with_its_node() {
     let configs = testing::configs(1);
-    let queue = replicas::<Queue>(&configs, &OctopiiRuntime::new(2)).await.remove(0);
+    let queue = replicas::<Queue>(&configs).await.remove(0);
     let other = queue.clone();
     queue.propose(QueueCommand::Push("job".into())).await.unwrap();
     for consumer in [&queue, &other] {
@@ -85,7 +77,7 @@ impl<C: Clone + Serialize + serde::de::DeserializeOwned + 'static> Replicated fo
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn a_typed_command_of_a_client_loses_no_field() {
     #[derive(Default, Clone, Serialize, Deserialize)]
     struct Old {
@@ -98,10 +90,9 @@ async fn a_typed_command_of_a_client_loses_no_field() {
         priority: u8,
     }
 
-    let runtime = OctopiiRuntime::new(2);
     let configs = testing::configs(3);
-    let _nodes = replicas::<Counter<Old>>(&configs, &runtime).await;
-    let client = client(&configs, 9, &Rights::default(), &runtime);
+    let _nodes = replicas::<Counter<Old>>(&configs).await;
+    let client = client(&configs, 9, &Rights::default());
     assert_eq!(client.propose_command::<Counter<Old>>(Old { id: 1 }).await, Ok(1));
     let lossy =
         client.propose_command::<Counter<New>>(New { id: 2, priority: 7 }).await.unwrap_err();

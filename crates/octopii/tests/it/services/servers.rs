@@ -4,18 +4,17 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_worker_is_noticed_at_once() {
-    let runtime = OctopiiRuntime::new(2);
     let config = |dir: &Path, name| {
         let identity = IdentitySource::LocalAuthority(dir.join("authority"));
         Config { identity, ..Config::new(dir.join::<&str>(name)) }
     };
     if let Some(dir) = std::env::var_os("HOME_OF_THE_WORKER").map(PathBuf::from) {
-        let node = serve(&config(&dir, "worker"), counting(), &runtime).await;
+        let node = serve(&config(&dir, "worker"), counting()).await;
         std::fs::write(dir.join("address"), node.local_addr().to_string()).unwrap();
         return sleep(2 * SOON).await;
     }
     let dir = tempfile::tempdir().unwrap();
-    let caller = serve(&config(dir.path(), "caller"), Router::new(), &runtime).await;
+    let caller = serve(&config(dir.path(), "caller"), Router::new()).await;
     let mut worker = std::process::Command::new(std::env::current_exe().unwrap());
     worker
         .args(["--exact", std::thread::current().name().unwrap()])
@@ -23,7 +22,7 @@ async fn a_killed_worker_is_noticed_at_once() {
     let mut worker = worker.stdout(std::process::Stdio::null()).spawn().unwrap();
     let address =
         || std::fs::read_to_string(dir.path().join("address")).ok()?.parse::<SocketAddr>().ok();
-    until("the worker", || address().is_some()).await;
+    eventually("the worker", async || address().is_some()).await;
     let call =
         async |limit| caller.rpc().call::<_, u64>(address().unwrap(), "double", &1u64, limit).await;
     let first = call(SOON).await;
@@ -49,38 +48,42 @@ async fn a_rolling_restart_leaves_no_call_on_its_own_stream_in_doubt() {
 }
 
 async fn restart_under_load(has_lanes: bool) {
-    let runtime = OctopiiRuntime::new(2);
     let configs = testing::configs(2);
     let mut settings = octopii::Settings::default();
     settings.client.lanes = has_lanes;
-    let builder = OctopiiNode::builder(alone(&configs[0])).settings(settings);
-    let caller = builder.start(&OctopiiRuntime::new(2)).await.unwrap();
+    // Calls after the shutdown fail with their dial, and so leave no doubt.
+    settings.endpoint.connect_timeout = Some(ms(200));
+    settings.client.retry.max_attempts = 1;
+    let mut of_server = configs[1].clone();
+    of_server.rpc.drain_timeout = SOON;
+    let builder = fixture::builder(alone(&configs[0])).settings(settings);
+    let caller = builder.start(&fixture::runtime()).await.unwrap();
     let mut doubts = Vec::new();
     for _ in 0..10 {
         if !doubts.is_empty() {
             break;
         }
-        let server = serve(&configs[1], counting(), &runtime).await;
+        let server = serve(&of_server, counting()).await;
         let addr = server.local_addr();
         let stop = Arc::new(AtomicBool::new(false));
-        while caller.rpc().call::<_, u64>(addr, "double", &1u64, SOON).await.is_err() {
-            sleep(ms(50)).await;
-        }
+        eventually("the server answers", async || {
+            caller.rpc().call::<_, u64>(addr, "double", &1u64, SOON).await
+        })
+        .await;
         let tasks = Vec::from_iter((0..16).map(|_| {
             let rpc = caller.rpc().clone();
             let stop = stop.clone();
             tokio::spawn(async move {
                 let mut doubts = Vec::new();
                 while !stop.load(SeqCst) {
-                    let outcome =
-                        rpc.call::<_, u64>(addr, "double", &1u64, Duration::from_secs(2)).await;
+                    let outcome = rpc.call::<_, u64>(addr, "double", &1u64, SOON).await;
                     doubts.extend(outcome.err().filter(|status| !status.code.is_retryable()));
                     sleep(ms(1)).await;
                 }
                 doubts
             })
         }));
-        sleep(ms(50)).await;
+        eventually("the load", async || server.metrics().await.calls.total >= 100).await;
         server.shutdown().await;
         stop.store(true, SeqCst);
         doubts.extend(join_all(tasks).await.into_iter().flat_map(Result::unwrap));
@@ -93,9 +96,8 @@ async fn restart_under_load(has_lanes: bool) {
     );
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn an_idempotent_call_leaves_a_draining_server_of_its_host_name() {
-    let runtime = OctopiiRuntime::new(2);
     let configs = testing::configs(3);
     let mut servers = Vec::new();
     for n in 0..2 {
@@ -104,11 +106,14 @@ async fn an_idempotent_call_leaves_a_draining_server_of_its_host_name() {
         router.register_server_stream("events", |_: Context, (): ()| async {
             Ok(stream::pending::<Result<u8, Status>>())
         });
-        servers.push(serve(&configs[n], router, &runtime).await);
+        servers.push(serve(&configs[n], router).await);
     }
     let names = Arc::new(Names(servers.iter().map(OctopiiNode::local_addr).collect()));
-    let caller =
-        OctopiiNode::builder(alone(&configs[2])).resolver(names).start(&runtime).await.unwrap();
+    let caller = fixture::builder(alone(&configs[2]))
+        .resolver(names)
+        .start(&fixture::runtime())
+        .await
+        .unwrap();
     let name: Address = "workers:4700".parse().unwrap();
     let who = async || {
         caller.rpc().call::<_, usize>(&name, "who", &(), CallOptions::new(SOON).idempotent()).await
@@ -126,10 +131,9 @@ async fn an_idempotent_call_leaves_a_draining_server_of_its_host_name() {
     assert_eq!(answer, Ok(1 - first));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[simulated]
 async fn servers_follow_a_prefix_and_outlast_the_store() {
-    let runtime = OctopiiRuntime::new(2);
-    let store = testing::cluster(1, &runtime).await.unwrap();
+    let store = fixture::cluster(1).await;
     let mut workers = Vec::new();
     for id in [2u64, 3] {
         let mut router = Router::new();
@@ -139,9 +143,9 @@ async fn servers_follow_a_prefix_and_outlast_the_store() {
             identity: first.identity.clone(),
             ..Config::new(first.data_dir.with_extension(id.to_string()))
         };
-        workers.push(serve(&config, router, &runtime).await);
+        workers.push(serve(&config, router).await);
     }
-    let client = client(store.configs(), 9, &Rights::default(), &runtime);
+    let client = client(store.configs(), 9, &Rights::default());
     let servers = octopii::rpc::Servers::from_prefix(client.kv(), "jobs/").await.unwrap();
     let who = async |limit| client.rpc().call::<_, u64>(&servers, "who", &(), limit).await;
     let status = who(ms(50)).await.unwrap_err();
@@ -153,7 +157,7 @@ async fn servers_follow_a_prefix_and_outlast_the_store() {
     assert_eq!(who(SOON).await, Ok(2));
     kv.delete("jobs/a").await.unwrap();
     kv.put("jobs/b", workers[1].local_addr().to_string()).await.unwrap();
-    soon("the second worker", async { while who(SOON).await != Ok(3) {} }).await;
+    eventually("the second worker", async || who(SOON).await == Ok(3)).await;
     store[0].shutdown().await;
     assert_eq!(join_all((0..10).map(|_| who(SOON))).await, vec![Ok(3); 10]);
 }

@@ -1,15 +1,12 @@
 //! Rollbacks, and rollouts that find their followers absent, outdated or busy.
 
-use std::num::NonZeroU64;
-
 use octopii::release::{Delay, Release};
-use octopii::transfer::TransferPlan;
-use rand::RngCore;
 
 use super::*;
+use crate::releases::{noise, slowly};
 
-#[test]
-fn late_failure_is_rolled_back_in_batches_and_absorbs_one_undo() {
+#[simulated]
+async fn late_failure_is_rolled_back_in_batches_and_absorbs_one_undo() {
     run(1, async |world| {
         let oldest = world.put("oldest").await;
         let hooks = Hooks::default();
@@ -26,17 +23,18 @@ fn late_failure_is_rolled_back_in_batches_and_absorbs_one_undo() {
             assert_eq!(world.releases.undo("site").await, Ok(oldest));
         };
         hooks.beside(world, 5, rollout).await;
-    });
+    })
+    .await;
 }
 
-#[test]
-fn two_failures_on_the_way_back_hold_nobody_and_do_not_loop() {
+#[simulated]
+async fn two_failures_on_the_way_back_hold_nobody_and_do_not_loop() {
     run(1, async |world| {
         let hooks = Hooks::default();
         let rollout = async |first| {
             hooks.0.lock().wrecked = [2, 3].into();
             roll_out(world, "next", batches(2).undo_on_failure()).await;
-            until("the last batch", || hooks.runs("next").len() >= 3).await;
+            eventually("the last batch", async || hooks.runs("next").len() >= 3).await;
             let are_back = |it: &Release| {
                 it.followers()[..2].iter().all(|it| it.current() == Some(first) && it.ready())
             };
@@ -45,41 +43,47 @@ fn two_failures_on_the_way_back_hold_nobody_and_do_not_loop() {
             assert!(attempts <= 1 + 1 + 5, "{attempts}");
         };
         hooks.beside(world, 4, rollout).await;
-    });
+    })
+    .await;
 }
 
-#[test]
-fn a_hook_beside_the_failed_one_can_finish() {
+#[simulated]
+async fn a_hook_beside_the_failed_one_can_finish() {
     run(1, async |world| {
         let hooks = Hooks::default();
         let rollout = async |first| {
+            let other_has_begun = Arc::new(SetOnce::new());
             let failing = world.follow().label("web1").exec_with({
-                let hooks = hooks.clone();
+                let other_has_begun = Arc::clone(&other_has_begun);
                 async move |version| {
-                    let is_new = text_of(&version) == "hanging";
-                    until("the other hook", || !is_new || hooks.runs("hanging") == [0]).await;
-                    if is_new { Err("no".to_owned()) } else { Ok(()) }
+                    if text_of(&version) != "hanging" {
+                        return Ok(());
+                    }
+                    other_has_begun.wait().await;
+                    Err("no".to_owned())
                 }
             });
             let observing = async {
                 world.releases.wait_expecting("site", first, SOON, 2).await.unwrap();
                 roll_out(world, "hanging", batches(2).undo_on_failure()).await;
-                until("the hook", || hooks.runs("hanging") == [0]).await;
-                until("the link", || served(world, 1) == ["good"]).await;
+                eventually("the hook", async || hooks.runs("hanging") == [0]).await;
+                other_has_begun.set(()).unwrap();
+                eventually("the link", async || served(world, 1) == ["good"]).await;
                 assert_eq!(hooks.runs("good"), [0]);
                 assert_eq!(hooks.0.lock().running, 1);
-                hooks.0.lock().is_released = true;
+                hooks.release();
                 world.releases.wait_expecting("site", first, SOON, 2).await.unwrap();
             };
             world.beside(failing, observing).await;
         };
         hooks.beside(world, 1, rollout).await;
-    });
+    })
+    .await;
 }
 
 /// The follower keeps as little as it can, restarts, and then refuses every version.
-#[test]
-fn rollback_needs_no_check_and_ends_before_a_refused_head() {
+#[simulated]
+async fn rollback_needs_no_check_and_ends_before_a_refused_head() {
     run(1, async |world| {
         let hooks = Hooks::default();
         let rollout = async |first| {
@@ -109,11 +113,12 @@ fn rollback_needs_no_check_and_ends_before_a_refused_head() {
             assert_eq!(served(world, 2), ["good"; 2]);
         };
         hooks.beside(world, 1, rollout).await;
-    });
+    })
+    .await;
 }
 
-#[test]
-fn untested_version_stays_behind_until_a_follower_has_passed() {
+#[simulated]
+async fn untested_version_stays_behind_until_a_follower_has_passed() {
     run(1, async |world| {
         let first = world.put("good").await;
         let version = roll_out(world, "next", batches(1).require_follower()).await;
@@ -121,11 +126,12 @@ fn untested_version_stays_behind_until_a_follower_has_passed() {
         assert!(error.message.contains("no follower is running"), "{error}");
         assert_eq!(world.releases.status("site").await.unwrap().current(), Some(first));
         world.beside(world.follow(), world.releases.wait("site", version, SOON)).await.unwrap();
-    });
+    })
+    .await;
 }
 
-#[test]
-fn outdated_follower_catches_up_during_a_halt() {
+#[simulated]
+async fn outdated_follower_catches_up_during_a_halt() {
     run(1, async |world| {
         let hooks = Hooks::default();
         world.put("last month").await;
@@ -142,16 +148,17 @@ fn outdated_follower_catches_up_during_a_halt() {
             assert_eq!(served(world, 2), ["broken", "good"]);
         };
         hooks.beside(world, 1, rollout).await;
-    });
+    })
+    .await;
 }
 
-#[test]
-fn status_and_wait_name_what_holds_a_rollout_up() {
+#[simulated]
+async fn status_and_wait_name_what_holds_a_rollout_up() {
     run(1, async |world| {
         let hooks = Hooks::default();
         let rollout = async |_| {
             let hanging = roll_out(world, "hanging", batches(1)).await;
-            until("the hook", || hooks.runs("hanging") == [0]).await;
+            eventually("the hook", async || hooks.runs("hanging") == [0]).await;
             let fix = roll_out(world, "fix", batches(1)).await;
             let delays = |it: &Release| Vec::from_iter(it.followers().iter().map(|it| it.delay()));
             let checking = world.follow().label("web9").check(async |version| {
@@ -178,22 +185,21 @@ fn status_and_wait_name_what_holds_a_rollout_up() {
             world.until("the silence", |it| delays(it).last() == Some(&Some(Delay::Silence))).await;
         };
         hooks.beside(world, 2, rollout).await;
-    });
+    })
+    .await;
 }
 
-#[test]
-fn simultaneous_puts_of_one_build_make_one_version() {
+#[simulated]
+async fn simultaneous_puts_of_one_build_make_one_version() {
     run(1, async |world| {
         let first = world.put("good").await;
-        let mut data = vec![0; 600_000];
-        rand::rng().fill_bytes(&mut data);
-        world.write("build/data", data);
-        let mut plan = TransferPlan::push();
-        plan.set_rate_limit(NonZeroU64::new(300_000));
+        world.write("build/data", noise(600_000));
+        let plan = slowly(300_000);
         let put = || world.releases.put("site", world.path("build")).plan(&plan).into_future();
         let (one, other) = tokio::try_join!(put(), put()).unwrap();
         assert_eq!(one.version(), other.version());
         assert_ne!(one.is_new(), other.is_new());
         assert_eq!(world.releases.undo("site").await, Ok(first));
-    });
+    })
+    .await;
 }
