@@ -4,7 +4,8 @@ use std::fs;
 use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::process::Stdio;
-use std::time::Duration;
+
+use octopii_testkit::eventually_blocking;
 
 use crate::kv::Store;
 use crate::{Home, failed, free_addresses, stderr, succeeded};
@@ -34,12 +35,12 @@ fn backup_leaves_a_damaged_node() {
     let refused = run(format!("cluster backup second --node {a}"));
     assert!(refused.status.code() == Some(4) && stderr(&refused).contains(&cause), "{refused:?}");
     // On a busy machine, the healthy node can answer first.
-    assert!((0..20).any(|_| {
+    eventually_blocking("a backup starts at the damaged node", || {
         let saved = run(format!("cluster backup next --node localhost:{},{down},{b}", a.port()));
         assert!(saved.status.success(), "{saved:?}");
         fs::rename(home.path().join("next"), home.path().join("second")).unwrap();
         stderr(&saved).contains("restarting the backup")
-    }));
+    });
     succeeded(&home.run(&words("cluster restore second --data-dir new")));
     failed(
         &run(format!("cluster backup missing/third --node {b}")),
@@ -62,10 +63,10 @@ fn node_does_not_start_after_an_interrupted_restore() {
         .unwrap();
     let backup = fs::read(home.path().join("file")).unwrap();
     restoring.stdin.as_mut().unwrap().write_all(&backup[..10_000]).unwrap();
-    while fs::read_dir(home.path().join("new/state")).map_or(0, Iterator::count) == 0 {
-        assert!(restoring.try_wait().unwrap().is_none(), "the command has ended");
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    eventually_blocking("the restore begins", || {
+        assert_eq!(restoring.try_wait().unwrap(), None, "the command has ended");
+        fs::read_dir(home.path().join("new/state")).map_or(0, Iterator::count) > 0
+    });
     restoring.kill().unwrap();
     restoring.wait().unwrap();
 

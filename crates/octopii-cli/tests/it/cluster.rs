@@ -4,12 +4,17 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use octopii::vfs::RealVfs;
 use octopii::{Client, OctopiiRuntime};
+use octopii_testkit::{DEADLINE, eventually_blocking};
+use rustix::process::Signal;
 
-use crate::{Home, Running, failed, free_addresses, stderr, stdout, succeeded, three_free_ports};
+use crate::{
+    Home, Running, failed, free_addresses, signal, status_with, stderr, stdout, succeeded,
+    three_free_ports,
+};
 
 struct Cluster {
     home: Home,
@@ -64,38 +69,37 @@ impl Cluster {
     }
 
     fn status(&self, node: u64) -> serde_json::Value {
-        let shown =
-            succeeded(&self.home.run(&["--json", "cluster", "status", "--node", &self.node(node)]));
+        let args = ["--json", "cluster", "status", "--node", &self.node(node)];
+        let shown = status_with(&[&format!("\"node_id\":{node},")], || self.home.run(&args));
         let mut lines =
             shown.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap());
         lines.find(|status| status["node_id"] == node).unwrap()
     }
 
     fn leader(&self) -> u64 {
-        let end = Instant::now() + Duration::from_secs(60);
-        while Instant::now() < end {
-            for id in self.nodes.keys() {
-                if let Some(leader) = self.status(*id)["leader"].as_u64() {
-                    return leader;
-                }
-            }
-        }
-        panic!("no leader within 60 s");
+        eventually_blocking("a node knows the leader", || {
+            self.nodes.keys().find_map(|id| self.status(*id)["leader"].as_u64())
+        })
     }
 
     fn client(&self, runtime: &OctopiiRuntime, nodes: Vec<SocketAddr>) -> Client {
         let authority =
             octopii::identity::local_authority(&RealVfs, &self.home.path().join("state")).unwrap();
-        Client::new(runtime, &authority.issue(1 << 40).unwrap(), nodes, Duration::from_secs(10))
-            .unwrap()
+        Client::new(runtime, &authority.issue(1 << 40).unwrap(), nodes, DEADLINE).unwrap()
     }
 
     /// Checks that one node returns the expected value of every key.
     fn check(&self, runtime: &OctopiiRuntime, node: u64, expected: &BTreeMap<String, String>) {
         let client = self.client(runtime, vec![self.addresses[&node]]);
-        for (key, value) in expected {
-            let found = runtime.block_on(client.get(key.as_bytes())).unwrap();
-            assert_eq!(found.as_deref(), Some(value.as_bytes()), "{key} at node {node}");
+        for batch in Vec::from_iter(expected).chunks(32) {
+            let reads = batch.iter().map(|(key, _)| client.get(key.as_bytes()));
+            for ((key, value), found) in batch.iter().zip(runtime.block_on(join_all(reads))) {
+                assert_eq!(
+                    found.unwrap().as_deref(),
+                    Some(value.as_bytes()),
+                    "{key} at node {node}"
+                );
+            }
         }
     }
 }
@@ -158,11 +162,9 @@ fn acknowledged_keys_survive_leader_kill_and_lost_follower() {
         Arc::clone(&acknowledged),
     );
     let progress = |at_least: usize| {
-        let end = Instant::now() + Duration::from_secs(120);
-        while acknowledged.lock().unwrap().len() < at_least {
-            assert!(Instant::now() < end, "puts are no longer acknowledged");
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        eventually_blocking("more acknowledged puts", || {
+            acknowledged.lock().unwrap().len() >= at_least
+        });
     };
     progress(100);
     cluster.nodes.get_mut(&leader).unwrap().kill();
@@ -213,9 +215,12 @@ fn acknowledged_keys_survive_leader_kill_and_lost_follower() {
     cluster.addresses.insert(4, fresh.parse().unwrap());
     let status = cluster.status(4);
     assert!(status["snapshot"].as_u64().is_some(), "node 4 did not get a snapshot: {status}");
-    let voters: Vec<_> =
-        status["members"].as_array().unwrap().iter().filter(|m| m["voter"] == true).collect();
-    assert_eq!(voters.len(), 3, "{status}");
+    eventually_blocking("node 4 knows three voters", || {
+        let status = cluster.status(4);
+        let members = status["members"].as_array().unwrap();
+        let voters = members.iter().filter(|member| member["voter"] == true).count();
+        if voters == 3 { Ok(()) } else { Err(status) }
+    });
     cluster.check(&runtime, 4, &expected);
 }
 
@@ -240,22 +245,10 @@ fn up_runs_a_cluster_until_it_is_stopped() {
     assert!(status.contains("\"role\":\"leader\""), "reported before it is ready: {status}");
     succeeded(&home.run(&["kv", "put", "greeting", "hello", "--node", &node]));
     // After one node is killed, the others continue, and the command reports the failure.
-    assert!(
-        std::process::Command::new("kill")
-            .args(["-9", &pids[0].to_string()])
-            .status()
-            .unwrap()
-            .success()
-    );
+    signal(pids[0].try_into().unwrap(), Signal::KILL);
     assert_eq!(line()["event"], "down");
     assert_eq!(succeeded(&home.run(&["kv", "get", "greeting", "--node", &node])), "hello\n");
-    assert!(
-        std::process::Command::new("kill")
-            .args(["-INT", &up.id().to_string()])
-            .status()
-            .unwrap()
-            .success()
-    );
+    signal(up.id(), Signal::INT);
     assert!(up.wait().unwrap().success());
     for pid in pids {
         assert!(
@@ -271,11 +264,11 @@ fn up_can_be_stopped_while_its_nodes_start() {
     let home = Home::new();
     let mut command = home.command(&["up", "--base-port", &three_free_ports().to_string()]);
     let mut up = command.stdout(std::process::Stdio::null()).spawn().unwrap();
-    while !home.path().join("octopii-cluster/node1.log").exists() {
-        assert_eq!(up.try_wait().unwrap(), None);
-        std::thread::sleep(Duration::from_millis(2));
-    }
-    succeeded(&home.program("kill", &["-INT", &up.id().to_string()]).output().unwrap());
+    eventually_blocking("a node starts", || {
+        assert_eq!(up.try_wait().unwrap(), None, "the command has ended");
+        home.path().join("octopii-cluster/node1.log").exists()
+    });
+    signal(up.id(), Signal::INT);
     assert!(up.wait().unwrap().success());
 }
 
@@ -288,7 +281,9 @@ fn status_lists_missing_voters() {
     cluster.leader();
     cluster.nodes.remove(&3);
     let asked = format!("{},{addr}", cluster.node(1));
-    let shown = succeeded(&cluster.home.run(&["cluster", "status", "--node", &asked]));
+    let shown = status_with(&["unreachable", "no member"], || {
+        cluster.home.run(&["cluster", "status", "--node", &asked])
+    });
     let row = |id: &str| {
         shown.lines().find(|line| line.starts_with(id)).unwrap_or_else(|| panic!("{shown}"))
     };
@@ -312,14 +307,19 @@ fn status_says_when_a_member_may_stop() {
             .home
             .run(&format!("cluster status --node {all} {options}").split(' ').collect::<Vec<_>>())
     };
-    let shown = crate::with_spare_voter(|| status(&cluster, "--wait 60s --may-stop 3"));
+    let shown = status_with(&["may still fail: 1"], || status(&cluster, "--wait 60s --may-stop 3"));
     assert!(shown.ends_with("voters that may still fail: 1\nnode 3 may stop\n"), "{shown}");
     assert!(shown.contains("\ncluster version: "), "{shown}");
     failed(&status(&cluster, "--wait 1h --may-stop 7"), 1, "node 7 is not a member");
 
     cluster.nodes.remove(&3);
     succeeded(&status(&cluster, "--wait 60s --may-stop 3"));
-    let refused = status(&cluster, "--wait 1s --may-stop 2");
+    // During an election, the refusal has another reason.
+    let refused = eventually_blocking("a verdict on node 2", || {
+        let output = status(&cluster, "--wait 1s --may-stop 2");
+        assert!(!output.status.success(), "{output:?}");
+        if stderr(&output).contains("if you stop") { Ok(output) } else { Err(output) }
+    });
     failed(&refused, 1, "if you stop node 2: node 3 does not answer");
     assert_eq!(stdout(&refused).matches("ADDRESS").count(), 1, "only the last check is printed");
     cluster.start_node(3);
@@ -341,8 +341,9 @@ fn transfer_of_the_leadership_can_be_awaited() {
         &all,
     ];
     // On a busy machine, another voter can win.
-    assert!((0..10).any(|_| cluster.home.run(&transfer).status.success()
-        && cluster.status(next)["role"] == "leader"));
+    eventually_blocking("the chosen node leads", || {
+        cluster.home.run(&transfer).status.success() && cluster.status(next)["role"] == "leader"
+    });
 }
 
 /// The cluster uses only host names, as in environments with changing IP addresses. The names are
@@ -380,7 +381,9 @@ fn cluster_works_with_host_names() {
         succeeded(&home.run(&["kv", "get", "greeting", "--node", &name(4)])),
         "hello again\n"
     );
-    let shown = succeeded(&home.run(&["--json", "cluster", "status", "--node", &name(1)]));
+    let rows = [1, 2, 3, 4].map(|id| format!("\"node_id\":{id},"));
+    let status = || home.run(&["--json", "cluster", "status", "--node", &name(1)]);
+    let shown = status_with(&rows.each_ref().map(String::as_str), status);
     let statuses: Vec<serde_json::Value> =
         shown.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     assert_eq!(statuses.len(), 4, "a member is missing: {shown}");

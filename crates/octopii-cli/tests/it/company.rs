@@ -2,11 +2,12 @@
 
 use std::fs;
 use std::process::Stdio;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
+use octopii_testkit::eventually_blocking;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType};
 
-use crate::{Home, Running, failed, free_addresses, succeeded};
+use crate::{Home, Running, failed, free_addresses, status_with, succeeded};
 
 const NAMES: &str = "spiffe://example.com/octopii/{role}/{id}";
 const DAY: u64 = 24 * 3600;
@@ -63,7 +64,8 @@ impl Node {
         let addr = free_addresses(1)[0].to_string();
         let script = r#"exec "$0" node --config node.toml --data-dir data --bind "$1" --member "1=$1" "$2" 2>log"#;
         let args = ["-c", script, env!("CARGO_BIN_EXE_octopii"), &addr];
-        let running = Running::start(home.program("sh", &args).stdin(Stdio::null()));
+        let mut running = Running::start(home.program("sh", &args).stdin(Stdio::null()));
+        assert_eq!(running.line()["event"], "ready");
         Self { _running: running, addr }
     }
 
@@ -90,13 +92,10 @@ fn run_with_variables(home: &Home, args: &[&str]) -> std::process::Output {
 }
 
 fn wait_for_log(home: &Home, text: &str) {
-    let begun = Instant::now();
-    while let log = fs::read_to_string(home.path().join("log")).unwrap()
-        && !log.contains(text)
-    {
-        assert!(begun.elapsed() < Duration::from_secs(60), "{text:?} is not in {log}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    eventually_blocking(text, || {
+        let log = fs::read_to_string(home.path().join("log")).unwrap();
+        if log.contains(text) { Ok(()) } else { Err(log) }
+    });
 }
 
 #[test]
@@ -209,9 +208,9 @@ fn an_expired_member_is_named_by_itself_and_by_the_status() {
     wait_for_log(&home, "no quorum");
 
     let first = addresses[0].to_string();
-    let args = ["cluster", "status", "--wait", "30s", "--node", &first, "--identity", "me.toml"];
-    let status = succeeded(&home.run(&args));
-    assert!(status.contains("connect to node 3, because one of them refuses"), "{status}");
+    let args = ["cluster", "status", "--node", &first, "--identity", "me.toml"];
+    let status =
+        status_with(&["connect to node 3, because one of them refuses"], || home.run(&args));
     assert!(!status.contains("start it"), "{status}");
     assert!(!fs::read_to_string(home.path().join("log")).unwrap().contains("has risen"));
 }

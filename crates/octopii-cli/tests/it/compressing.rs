@@ -11,8 +11,9 @@ fn slow_transfers_are_compressed_unless_the_user_declines() {
     let home = Home::new();
     let text =
         |lines: u32| (0..lines).map(|n| format!("line {n} of some log\n")).collect::<String>();
+    let large = text(50_000);
     fs::create_dir_all(home.path().join("site")).unwrap();
-    fs::write(home.path().join("site/large"), text(50_000)).unwrap();
+    fs::write(home.path().join("site/large"), &large).unwrap();
     fs::write(home.path().join("site/small"), text(20_000)).unwrap();
     let [to, from] = [0, 1].map({
         let addresses = free_addresses(2);
@@ -45,7 +46,7 @@ fn slow_transfers_are_compressed_unless_the_user_declines() {
             format!("in/{name}/large"),
             format!("{name}/large"),
         ] {
-            assert!(fs::read_to_string(home.path().join(&copy)).unwrap() == text(50_000), "{copy}");
+            assert!(fs::read_to_string(home.path().join(&copy)).unwrap() == large, "{copy}");
         }
     }
 }

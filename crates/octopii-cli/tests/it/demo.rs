@@ -2,14 +2,15 @@
 
 use std::process::Command;
 
-use crate::{Home, failed, stderr, stdout, succeeded};
+use rustix::process::Signal;
+
+use crate::{Home, failed, noise, signal, stderr, stdout, succeeded};
 
 #[test]
 fn demo_succeeds_with_a_given_file() {
     let home = Home::new();
     let file = home.path().join("mine.bin");
-    std::fs::write(&file, (0..3_000_000u32).map(|n| n.wrapping_mul(n) as u8).collect::<Vec<_>>())
-        .unwrap();
+    std::fs::write(&file, noise(3_000_000)).unwrap();
     let output = home.run(&["demo", "--file", "mine.bin"]);
     let shown = succeeded(&output);
     assert_eq!(stderr(&output), "", "log lines would stand between the steps");
@@ -77,9 +78,7 @@ fn interrupted_demo_removes_its_files() {
     let mut lines = std::io::BufReader::new(demo.stdout.take().unwrap());
     std::io::BufRead::read_line(&mut lines, &mut String::new()).unwrap();
     assert_ne!(std::fs::read_dir(&temporary).unwrap().count(), 0);
-    assert!(
-        Command::new("kill").args(["-INT", &demo.id().to_string()]).status().unwrap().success()
-    );
+    signal(demo.id(), Signal::INT);
     failed(&demo.wait_with_output().unwrap(), 130, "stopped before");
     assert_eq!(std::fs::read_dir(&temporary).unwrap().count(), 0);
 }

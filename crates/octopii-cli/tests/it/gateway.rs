@@ -3,9 +3,10 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
+use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::{Home, Running, failed, succeeded, three_free_ports};
+use crate::{Home, Running, failed, signal, succeeded, three_free_ports};
 
 /// Returns the response to a request with the token in the file that `event` names.
 fn ask(home: &Home, event: &Value, line: &str, body: &str) -> String {
@@ -68,7 +69,7 @@ fn up_provides_a_token_and_operators_manage_more() {
     succeeded(&home.run(&["http-token", &node, "revoke", &row[..16]]));
     assert!(ask_with(&nodes[0], &token, "PUT /v1/kv/app/a", "").contains("HTTP/1.1 40"));
     assert!(!succeeded(&home.run(&["http-token", &node, "list"])).contains("app/"));
-    succeeded(&home.program("kill", &["-INT", &up.child.id().to_string()]).output().unwrap());
+    signal(up.child.id(), Signal::INT);
     assert!(up.child.wait().unwrap().success());
 }
 

@@ -33,16 +33,14 @@ fn help_wraps_to_the_terminal_and_ends_with_examples() {
         [&[][..], &["send"], &["get"], &["rsync"], &["node"], &["cluster"], &["release", "put"]]
     {
         let args = [command, &["--help"]].concat();
-        for (columns, limit) in [(80, 80), (300, 100)] {
-            let text = help(&args, columns);
-            assert!(widest(&text) <= limit, "{text}");
+        let narrow = help(&args, 80);
+        let wide = help(&args, 300);
+        for (text, limit) in [(&narrow, 80), (&wide, 100)] {
+            assert!(widest(text) <= limit, "{text}");
             let (_, last) = text.trim_end().rsplit_once("\n\n").unwrap();
             assert!(last.starts_with("Examples:\n  octopii "), "{text}");
         }
-        assert!(
-            help(&args, 80).lines().count() > help(&args, 100).lines().count()
-                || command.is_empty()
-        );
+        assert!(narrow.lines().count() > wide.lines().count() || command.is_empty());
     }
 }
 

@@ -1,7 +1,7 @@
 //! Kills a sender, a receiver or a relay during a transfer. The other processes, or the next one,
 //! must continue.
 //!
-//! By default the tests use a small file and kill each kind of process once or twice. With
+//! By default the tests use a small file and kill each kind of process once. With
 //! `OCTOPII_KILLS=20` they kill each 20 times, at random points of a file of 1 GiB
 //! (`OCTOPII_KILL_MIB`). `just kills` does this. Every second transfer to one receiver uses
 //! compression.
@@ -11,11 +11,11 @@ use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
 use std::process::{Child, ChildStderr, Command, Output, Stdio};
 use std::sync::mpsc::{Receiver, channel};
-use std::time::{Duration, Instant};
 
+use octopii_testkit::{DEADLINE, eventually_blocking, seeds};
 use serde_json::Value;
 
-use crate::{Home, Running, free_addresses, stdout, succeeded};
+use crate::{Home, Running, free_addresses, is_running, noise, stdout, succeeded};
 
 const MIB: u64 = 1 << 20;
 
@@ -34,7 +34,7 @@ fn setting(name: &str, default: u64) -> u64 {
 }
 
 fn kills() -> u64 {
-    setting("OCTOPII_KILLS", 1)
+    setting("OCTOPII_KILLS", if seeds::is_soak() { 2 } else { 1 })
 }
 
 /// Returns the options of the sender in a run.
@@ -53,7 +53,7 @@ struct Scene {
 impl Scene {
     fn new(name: &str, receivers: usize) -> Self {
         let home = Home::new();
-        let size = setting("OCTOPII_KILL_MIB", if kills() > 1 { 1024 } else { 96 }) * MIB;
+        let size = setting("OCTOPII_KILL_MIB", if kills() > 2 { 1024 } else { 96 }) * MIB;
         // Differs for each kill and each run.
         let random = u64::from(std::process::id()) ^ name.len() as u64;
         // Every second range of 64 KiB is compressible.
@@ -127,21 +127,14 @@ impl Scene {
     /// Waits until receiver `i` has written this many bytes. Checks that the final name does not
     /// exist meanwhile.
     fn until(&self, i: usize, written: u64, sender: &mut Child) {
-        let begun = Instant::now();
-        loop {
-            assert!(!self.place(i).exists(), "the incomplete file has its final name");
-            let found = self.part(i);
-            if found >= written {
-                return;
-            }
-            if let Some(status) = sender.try_wait().unwrap() {
-                panic!("the sender ended: {status}");
-            }
-            assert!(
-                begun.elapsed() < Duration::from_secs(120),
-                "{found} of {written} bytes in two minutes"
-            );
-            std::thread::sleep(Duration::from_millis(2));
+        // Each quarter has its own deadline, because the file can be large.
+        for goal in (1..=4).map(|quarters| written * quarters / 4) {
+            eventually_blocking(&format!("{goal} written bytes"), || {
+                assert!(!self.place(i).exists(), "the incomplete file has its final name");
+                assert_eq!(sender.try_wait().unwrap(), None, "the sender has ended");
+                let found = self.part(i);
+                if found >= goal { Ok(()) } else { Err(found) }
+            });
         }
     }
 
@@ -169,14 +162,10 @@ impl Scene {
 
 /// Waits for a process that prints little. Returns its output and the number of bytes that it read.
 fn ended(child: Child) -> (Output, u64) {
-    let proc = PathBuf::from(format!("/proc/{}", child.id()));
-    let begun = Instant::now();
-    // The counters remain available until the process is reaped.
-    while !std::fs::read_to_string(proc.join("stat")).unwrap().contains(") Z ") {
-        assert!(begun.elapsed() < Duration::from_secs(180), "the process does not end");
-        std::thread::sleep(Duration::from_millis(2));
-    }
-    let io = std::fs::read_to_string(proc.join("io")).unwrap();
+    // The counters remain until the process is reaped, but only root can open them after its end.
+    let counters = std::fs::File::open(format!("/proc/{}/io", child.id())).unwrap();
+    eventually_blocking("the process ends", || !is_running(child.id()));
+    let io = std::io::read_to_string(counters).unwrap();
     let read = io.lines().find_map(|line| line.strip_prefix("rchar: ")).unwrap().parse().unwrap();
     (child.wait_with_output().unwrap(), read)
 }
@@ -186,7 +175,7 @@ fn after_sender_kill_the_next_one_resumes() {
     let mut scene = Scene::new("sender", 1);
     let mut receiver = scene.receiver(0);
     let mut most = 0;
-    let runs = kills().max(2);
+    let runs = kills();
     for run in 0..runs {
         let mut sender = scene.sender(options(run));
         let at = scene.point();
@@ -224,9 +213,10 @@ fn after_receiver_kill_the_sender_resumes() {
     let mut scene = Scene::new("receiver", 1);
     let mut receiver = scene.receiver(0);
     let mut most = 0;
-    let runs = kills().max(2);
+    let runs = kills();
     for run in 0..runs {
-        let mut sender = scene.sender(options(run));
+        // With a single kill each, this test compresses and that of the sender does not.
+        let mut sender = scene.sender(options(run + 1));
         let at = scene.point();
         scene.until(0, at, &mut sender);
         receiver.kill();
@@ -271,7 +261,7 @@ impl Supply {
     /// Returns the receivers in the order of the initial chain.
     fn chain(&mut self, receivers: usize) -> Vec<String> {
         while self.from.len() < receivers {
-            let line = self.lines.recv_timeout(Duration::from_secs(60)).unwrap();
+            let line = self.lines.recv_timeout(DEADLINE).unwrap();
             if let Some((peer, from, _)) = supplied(&line) {
                 self.from.entry(peer).or_insert(from);
             }
@@ -376,19 +366,16 @@ fn after_relay_kill_the_others_receive_everything() {
 /// Standard input cannot be read twice and has no known length.
 #[test]
 fn standard_input_is_sent_under_the_given_name() {
-    let scene = Scene::new("stdin", 1);
-    let _receiver = scene.receiver(0);
-    let input = std::fs::File::open(scene.home.path().join("file")).unwrap();
-    let sent = scene
-        .home
-        .command(&["send", "--stdin", "from a pipe", &scene.addresses[0]])
-        .stdin(input)
-        .output()
-        .unwrap();
-    succeeded(&sent);
-    let same = Command::new("cmp")
-        .args(["file", "in0/from a pipe"])
-        .current_dir(scene.home.path())
-        .status();
-    assert!(same.unwrap().success());
+    let home = Home::new();
+    let address = free_addresses(1)[0].to_string();
+    let _receiver = home.start(&["recv", "in", "--bind", &address]);
+    // More than the 40 blocks that the sender of a stream keeps in memory.
+    let content = noise(42 << 20);
+    std::fs::write(home.path().join("file"), &content).unwrap();
+    let input = std::fs::File::open(home.path().join("file")).unwrap();
+
+    let mut command = home.command(&["send", "--stdin", "from a pipe", &address]);
+    succeeded(&command.stdin(input).output().unwrap());
+
+    assert!(std::fs::read(home.path().join("in/from a pipe")).unwrap() == content);
 }

@@ -4,9 +4,11 @@ use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Stdio;
 
+use octopii_testkit::eventually_blocking;
+use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::{Home, Running, failed, free_addresses, stderr, succeeded};
+use crate::{Home, Running, failed, free_addresses, signal, stderr, succeeded};
 
 pub(crate) struct Cluster {
     pub(crate) home: Home,
@@ -50,7 +52,7 @@ impl Cluster {
 
     /// Runs an operator command on the first node.
     pub(crate) fn operator(&self, args: &[&str]) -> std::process::Output {
-        let to = ["--node", &self.first, "--identity", "octopii-operator.pem"];
+        let to = ["--node", &self.first, "--identity", "octopii-operator.pem", "--timeout=60s"];
         self.home.run(&[args, &to].concat())
     }
 
@@ -135,8 +137,7 @@ fn node_joins_with_token_and_rotates_its_key() {
     assert_eq!(identity.metadata().unwrap().permissions().mode() & 0o777, 0o600);
     assert_eq!(node.line()["event"], "ready");
     std::fs::write(&identity, before).unwrap();
-    let pid = node.child.id().to_string();
-    assert!(std::process::Command::new("kill").args(["-HUP", &pid]).status().unwrap().success());
+    signal(node.child.id(), Signal::HUP);
     let printed = node.line();
     assert_eq!(
         (&printed["event"], &printed["changed"]),
@@ -439,8 +440,7 @@ fn expired_node_names_the_way_to_its_next_certificate() {
     let mut node = cluster.home.start(&join);
     while node.line()["event"] != "ready" {}
     replace();
-    let pid = node.child.id().to_string();
-    assert!(std::process::Command::new("kill").args(["-HUP", &pid]).status().unwrap().success());
+    signal(node.child.id(), Signal::HUP);
     assert_eq!(node.line()["changed"], true);
     let status = ["cluster", "status", "--node", &cluster.first, "--identity", "app/identity.pem"];
     assert!(!succeeded(&cluster.home.run(&status)).contains("expires within"));
@@ -490,9 +490,10 @@ fn watches_and_waiters_of_a_revoked_client_end() {
         );
     }
     let mut waiter = start("kv lock job -- true");
-    while succeeded(&cluster.operator(&["kv", "list", "lock-queue/"])).is_empty() {
-        assert_eq!(waiter.try_wait().unwrap(), None);
-    }
+    eventually_blocking("the waiter is in the queue", || {
+        assert_eq!(waiter.try_wait().unwrap(), None, "the command has ended");
+        !succeeded(&cluster.operator(&["kv", "list", "lock-queue/"])).is_empty()
+    });
     succeeded(&cluster.operator(&["cluster", "revoke", "7"]));
     for child in watches.into_iter().chain([waiter]) {
         let output = child.wait_with_output().unwrap();

@@ -7,8 +7,10 @@ use std::time::Duration;
 use octopii::identity::read_identity;
 use octopii::vfs::RealVfs;
 use octopii::{Address, Client, OctopiiRuntime};
+use octopii_testkit::seeds;
+use rustix::process::Signal;
 
-use crate::{Home, Running, failed, free_addresses, stdout, succeeded};
+use crate::{Home, Running, failed, free_addresses, signal, stdout, succeeded};
 
 pub(crate) struct Store {
     pub(crate) node: Running,
@@ -35,6 +37,9 @@ impl Store {
 
     pub(crate) fn command(&self, words: &str) -> Command {
         let mut command = self.home.command(&["kv", "--node", &self.address]);
+        if !words.contains("--timeout") {
+            command.arg("--timeout=60s");
+        }
         command.args(words.split(' '));
         command
     }
@@ -155,16 +160,11 @@ fn paused_holder_loses_its_lock() {
         .stderr(Stdio::piped());
     let mut holder = holder.spawn().unwrap();
     let token = BufReader::new(holder.stdout.take().unwrap()).lines().next().unwrap().unwrap();
-    let signal = |name: &str| {
-        assert!(
-            Command::new("kill").args([name, &holder.id().to_string()]).status().unwrap().success()
-        );
-    };
     let write = format!("txn if revision locks/job {token} then put result 1");
     succeeded(&store.run(&write));
-    signal("-STOP");
+    signal(holder.id(), Signal::STOP);
     let next = store.command("lock job -- sh -c").arg("exit 42").output().unwrap();
-    signal("-CONT");
+    signal(holder.id(), Signal::CONT);
     failed(&next, 42, "the command failed");
     failed(&store.run(&write), 6, "does not hold");
     failed(&holder.wait_with_output().unwrap(), 1, "the lock is lost");
@@ -180,7 +180,7 @@ fn acknowledged_keys_survive_kills_during_checkpoints() {
     let identity =
         read_identity(&RealVfs, &store.home.path().join("data/identity.pem")).unwrap().unwrap();
     let (address, mut acknowledged) = (store.address.parse::<Address>().unwrap(), 0);
-    for round in 0..12 {
+    for round in seeds::sweep(4, 12) {
         store.node.kill();
         store.node = store.home.start(&["node", "--data-dir", "data", "--config", "config"]);
         let kv = Client::new(&runtime, &identity, [address.clone()], Duration::from_secs(30))
@@ -196,14 +196,16 @@ fn acknowledged_keys_survive_kills_during_checkpoints() {
                 (kv.get("count").await.unwrap(), list.revision()),
                 (Some(found.to_string().into()), 2 + found)
             );
+            let commit = async |n: u64| {
+                let transaction = kv.transaction().put(format!("k/{n}"), [7; 2000]);
+                transaction.put("count", n.to_string()).commit().await.unwrap();
+            };
+            // Each round writes something, however slow the machine is.
+            commit(found + 1).await;
+            acknowledged = found + 1;
             let writing = async {
-                for n in found + 1.. {
-                    kv.transaction()
-                        .put(format!("k/{n}"), [7; 2000])
-                        .put("count", n.to_string())
-                        .commit()
-                        .await
-                        .unwrap();
+                for n in found + 2.. {
+                    commit(n).await;
                     acknowledged = n;
                 }
             };
@@ -212,5 +214,4 @@ fn acknowledged_keys_survive_kills_during_checkpoints() {
                 .unwrap_err();
         });
     }
-    assert!(acknowledged > 0);
 }

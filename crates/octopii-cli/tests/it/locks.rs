@@ -4,8 +4,8 @@ use std::io::{BufRead, BufReader};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Stdio};
-use std::time::Duration;
 
+use octopii_testkit::eventually_blocking;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
 use crate::kv::Store;
@@ -43,11 +43,7 @@ impl Job {
     }
 
     fn wait_for_end(&self) {
-        let has_ended = |_| {
-            std::thread::sleep(Duration::from_millis(10));
-            !self.is_running()
-        };
-        assert!((0..3000).any(has_ended), "the command runs without its lock");
+        eventually_blocking("the command ends without its lock", || !self.is_running());
     }
 }
 
@@ -141,9 +137,10 @@ fn interrupted_waiter_leaves_the_queue() {
     let store = Store::start();
     succeeded(&store.run("put locks/job taken"));
     let mut waiter = store.command("lock job -- true").stderr(Stdio::null()).spawn().unwrap();
-    while waiters(&store) == 0 {
-        assert!(waiter.try_wait().unwrap().is_none());
-    }
+    eventually_blocking("the waiter is in the queue", || {
+        assert_eq!(waiter.try_wait().unwrap(), None, "the command has ended");
+        waiters(&store) > 0
+    });
     kill_process(Pid::from_child(&waiter), Signal::TERM).unwrap();
     assert!(!waiter.wait().unwrap().success());
     failed(&store.run("lock job --wait 100ms -- true"), 6, "another process has the lock");
@@ -160,9 +157,10 @@ fn standby_waits_through_an_outage() {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    while waiters(&store) == 0 {
-        assert!(standby.try_wait().unwrap().is_none());
-    }
+    eventually_blocking("the standby is in the queue", || {
+        assert_eq!(standby.try_wait().unwrap(), None, "the command has ended");
+        waiters(&store) > 0
+    });
     store.node.kill();
     let warning = BufReader::new(standby.stderr.take().unwrap()).lines().next().unwrap().unwrap();
     assert!(warning.contains("still waiting for the lock"), "{warning}");

@@ -5,6 +5,7 @@ use std::io::{self, BufRead, BufReader, PipeReader, Write};
 use std::os::fd::OwnedFd;
 use std::process::{Child, Command};
 
+use octopii_testkit::eventually_blocking;
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -57,10 +58,8 @@ fn node_works_without_its_log() {
         let operator = |args: &[&str]| succeeded(&home.run(&[args, &to].concat()));
         let mut process = start_with_log(home.command(&node).env("OCTOPII_LOG", "debug"), log);
         // The node cannot say that it is ready.
-        assert!(
-            (0..6)
-                .any(|_| home.run(&[&["kv", "put", "a", "1"], &to[..]].concat()).status.success())
-        );
+        let put = [&["kv", "put", "a", "1"], &to[..]].concat();
+        eventually_blocking("a write succeeds", || home.run(&put).status.success());
         operator(&["cluster", "revoke", "9"]);
         kill_process(Pid::from_child(&process.0), Signal::TERM).unwrap();
         assert!(process.0.wait().unwrap().success());

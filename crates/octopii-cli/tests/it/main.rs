@@ -40,6 +40,7 @@ mod selecting;
 mod sending;
 mod settings;
 mod sharing;
+mod sixth_fixture;
 mod ssh;
 mod streams;
 mod syscalls;
@@ -52,9 +53,11 @@ mod wrong_files;
 
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Output, Stdio};
 
+use octopii_testkit::{Rng, eventually_blocking, seeds};
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -119,13 +122,8 @@ struct Running {
 
 impl Running {
     fn spawn(command: &mut Command) -> Self {
-        let mut child = command
-            .arg("--json")
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::inherit())
-            .spawn()
-            .unwrap();
+        let mut child =
+            command.arg("--json").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap());
         Self { child, lines }
     }
@@ -156,6 +154,48 @@ impl Drop for Running {
     }
 }
 
+fn signal(process: u32, signal: Signal) {
+    try_signal(process, signal).unwrap();
+}
+
+/// Signals a process that may have ended by itself.
+fn signal_if_running(process: u32, signal: Signal) {
+    let outcome = try_signal(process, signal);
+    assert!(matches!(outcome, Ok(()) | Err(rustix::io::Errno::SRCH)), "{outcome:?}");
+}
+
+fn try_signal(process: u32, signal: Signal) -> rustix::io::Result<()> {
+    kill_process(Pid::from_raw(process.cast_signed()).unwrap(), signal)
+}
+
+fn is_running(process: u32) -> bool {
+    let status = std::fs::read_to_string(format!("/proc/{process}/stat"));
+    status.is_ok_and(|status| !status.contains(") Z "))
+}
+
+/// Returns all entries below `dir`, which a command may be changing.
+fn entries(dir: &Path) -> Vec<PathBuf> {
+    let paths = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    paths.flat_map(|path| [entries(&path), vec![path]].concat()).collect()
+}
+
+/// Returns whether a receiver has synced the first 16 MiB of a file below `dir`.
+fn has_journal_record(dir: &Path) -> bool {
+    const HEADER_LEN: u64 = 44;
+    let mut journals = entries(dir);
+    journals.retain(|path| path.extension().is_some_and(|extension| extension == "journal"));
+    journals.iter().any(|path| path.metadata().is_ok_and(|found| found.len() > HEADER_LEN))
+}
+
+/// Returns pairs in which each value of both lists occurs. `just soak` gets all combinations.
+fn pairs<A: Copy, B: Copy>(left: &[A], right: &[B]) -> Vec<(A, B)> {
+    if seeds::is_soak() {
+        return left.iter().flat_map(|a| right.iter().map(|b| (*a, *b))).collect();
+    }
+    let count = left.len().max(right.len());
+    (0..count).map(|n| (left[n % left.len()], right[n % right.len()])).collect()
+}
+
 fn free_addresses(n: usize) -> Vec<SocketAddr> {
     octopii::testing::configs(n).iter().map(|config| config.bind).collect()
 }
@@ -165,6 +205,13 @@ fn three_free_ports() -> u16 {
     let mut found = (0..50).map(|_| free_addresses(3));
     let consecutive = found.find(|three| three[0].port() + 2 == three[2].port());
     consecutive.unwrap()[0].port()
+}
+
+/// Returns content that neither compresses nor repeats. It is the same in each call.
+fn noise(len: usize) -> Vec<u8> {
+    let mut content = vec![0; len];
+    Rng::new(1).fill(&mut content);
+    content
 }
 
 /// Returns `count` words in a row. In a debug build, `flat_map` takes seconds for a large file.
@@ -207,11 +254,14 @@ fn failed(output: &Output, code: i32, expected: &str) {
     assert!(!all.contains("panicked"), "{all}");
 }
 
-/// Repeats a `status` until it counts a spare voter, and returns its output. On a busy machine, a
-/// member can miss a probe.
-fn with_spare_voter(status: impl Fn() -> Output) -> String {
-    let mut shown = (0..30).map(|_| succeeded(&status()));
-    shown
-        .find(|shown| shown.contains("may still fail: 1"))
-        .expect("a healthy cluster has a spare voter")
+/// Repeats a `cluster status` until it succeeds with all `expected` texts, and returns its output.
+/// On a busy machine, a member can miss a probe, and an election can be under way.
+#[track_caller]
+fn status_with(expected: &[&str], status: impl Fn() -> Output) -> String {
+    eventually_blocking(&format!("a status with {expected:?}"), || {
+        let output = status();
+        let shown = stdout(&output);
+        let is_complete = expected.iter().all(|text| shown.contains(text));
+        if output.status.success() && is_complete { Ok(shown) } else { Err(output) }
+    })
 }

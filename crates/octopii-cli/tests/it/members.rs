@@ -3,9 +3,10 @@
 use std::io::Write;
 use std::process::{Output, Stdio};
 
+use octopii_testkit::eventually_blocking;
 use serde_json::Value;
 
-use crate::{Home, Running, failed, free_addresses, stderr, stdout, succeeded};
+use crate::{Home, Running, failed, free_addresses, status_with, stderr, stdout, succeeded};
 
 /// Starts a node in the directory `dir`, and waits until it is ready.
 fn ready(home: &Home, dir: &str, args: &[&str]) -> Running {
@@ -37,9 +38,8 @@ fn addresses<const N: usize>() -> [String; N] {
 
 /// Returns the address of a member according to the node at `asked`.
 fn listed(home: &Home, asked: &str, id: u64, identity: &[&str]) -> String {
-    let shown = succeeded(
-        &home.run(&[&["--json", "cluster", "status", "--node", asked], identity].concat()),
-    );
+    let args = ["--json", "cluster", "status", "--wait=60s", "--node", asked];
+    let shown = succeeded(&home.run(&[&args, identity].concat()));
     let status: Value = serde_json::from_str(shown.lines().next().unwrap()).unwrap();
     let member = status["members"].as_array().unwrap().iter().find(|member| member["id"] == id);
     member.unwrap()["addr"].as_str().unwrap().to_owned()
@@ -92,13 +92,9 @@ fn status_through_one_member_is_that_of_the_cluster() {
     }
     let status =
         ["cluster", "status", "--transport=tcp", "--wait=60s", "--may-stop=1", "--node", &three];
-    let shown = crate::with_spare_voter(|| home.run(&status));
-    assert!(shown.contains(" leader"), "{shown}");
-    assert!(
-        shown.contains("node 2 answers the other members, but this command does not reach it"),
-        "{shown}"
-    );
-    assert!(shown.contains("may still fail: 1") && !shown.contains("cluster replace"), "{shown}");
+    let unreached = "node 2 answers the other members, but this command does not reach it";
+    let shown = status_with(&["may still fail: 1", " leader", unreached], || home.run(&status));
+    assert!(!shown.contains("cluster replace"), "{shown}");
 
     let [four] = addresses();
     let _spare = ready(&home, "node4", &["--id", "4", "--bind", &four]);
@@ -155,7 +151,7 @@ fn node_joins_with_its_advertised_name() {
     failed(&mistyped, 1, "node 7 is not a member");
     let _second = ready(&home, "node2", &join);
     assert_eq!(listed(&home, &one, 2, &identity), name);
-    let status = operator(&["cluster", "status"]);
+    let status = operator(&["cluster", "status", "--wait=60s"]);
     let shown = succeeded(&status);
     assert!(
         shown.contains(&one) && shown.contains(&name) && !shown.contains("0.0.0.0"),
@@ -224,7 +220,7 @@ fn revoke_needed_voter(decline: impl Fn(&Home, &str)) {
         |words: &str| home.run(&format!("{words} {target}").split(' ').collect::<Vec<_>>());
     std::fs::write(home.path().join("token"), succeeded(&operator("token create --id 2"))).unwrap();
     let _second = ready(&home, "node2", &["--join", "token", "--bind", &two]);
-    let shown = succeeded(&operator("cluster status"));
+    let shown = status_with(&["may still fail"], || operator("cluster status"));
     assert!(
         shown.contains("FREE DISK") && shown.ends_with("voters that may still fail: 0\n"),
         "{shown}"
@@ -248,10 +244,9 @@ fn revoke_needed_voter(decline: impl Fn(&Home, &str)) {
         "cluster revoke --certificate {}",
         issued["certificate"].as_str().unwrap()
     )));
-    assert!((0..100).any(|_| {
-        std::thread::sleep(std::time::Duration::from_millis(200));
+    eventually_blocking("the status shows the revocation", || {
         stdout(&operator("cluster status --timeout 2s")).contains("node 2 is revoked")
-    }));
+    });
 
     let scripted = operator("cluster revoke 2");
     assert!(

@@ -42,7 +42,9 @@ fn node_joins_through_a_balancer_with_its_own_port() {
     let dead = free_addresses(1)[0].to_string();
     let balancer = balance(&runtime, &[&dead, &second, &dead, &second, &cluster.first]);
     let (_third, third) = cluster.join(3, &balancer.addr.to_string());
-    assert!(through(&cluster, &cluster.first, &["cluster", "status"]).contains(&third));
+    assert!(
+        through(&cluster, &cluster.first, &["cluster", "status", "--wait=60s"]).contains(&third)
+    );
 }
 
 #[test]

@@ -9,7 +9,7 @@ use std::thread::JoinHandle;
 
 use serde_json::Value;
 
-use crate::{Home, Running, failed, free_addresses, stderr, succeeded};
+use crate::{Home, Running, failed, free_addresses, noise, stderr, succeeded};
 
 fn put(home: &Home, path: &str, content: impl AsRef<[u8]>) {
     let path = home.path().join(path);
@@ -23,11 +23,6 @@ fn names(dir: &Path) -> String {
     let mut names: Vec<_> = names.filter(|name| !name.starts_with(".octopii")).collect();
     names.sort();
     names.join(" ")
-}
-
-/// Returns content in which no two blocks of 1 MiB are equal.
-fn content(len: usize) -> Vec<u8> {
-    crate::words(len as u32, |n| [(u64::from(n).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as u8])
 }
 
 /// Shares a directory. Returns the command, and the argument that names the directory.
@@ -175,7 +170,7 @@ fn get_watches_a_directory() {
 
 #[test]
 fn get_writes_only_the_content_to_standard_output() {
-    let (home, data) = (Home::new(), content(12 << 20));
+    let (home, data) = (Home::new(), noise(12 << 20));
     put(&home, "dumps/db.sql", &data);
     let (_sharing, dumps) = share(&home, "dumps", &[]);
     let file = format!("{dumps}/db.sql");
@@ -210,7 +205,7 @@ fn receive(home: &Home, args: &[&str], event: &str) -> (Value, JoinHandle<Output
 
 #[test]
 fn recv_writes_one_file_to_standard_output() {
-    let (home, data) = (Home::new(), content(3 << 20));
+    let (home, data) = (Home::new(), noise(3 << 20));
     put(&home, "dir/file", &data);
     let (listening, receiving) = receive(&home, &["--bind", "127.0.0.1:0"], "listening");
     let peer = listening["addr"].as_str().unwrap();

@@ -1,13 +1,15 @@
 //! `octopii release` and `send --release`.
 
 use std::fs;
-use std::process::Output;
-use std::time::{Duration, Instant};
+use std::io::{BufRead, BufReader};
+use std::process::{Output, Stdio};
 
+use octopii_testkit::eventually_blocking;
+use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::ssh::add_hosts;
-use crate::{Home, Running, failed, free_addresses, stderr, stdout, succeeded};
+use crate::ssh::{add_hosts, logins};
+use crate::{Home, Running, failed, free_addresses, signal, stderr, stdout, succeeded};
 
 fn build(home: &Home, page: &str) {
     fs::create_dir_all(home.path().join("build")).unwrap();
@@ -20,6 +22,12 @@ fn page(home: &Home, dir: &str) -> String {
 
 fn first(output: &Output) -> Value {
     serde_json::from_str(succeeded(output).lines().next().unwrap()).unwrap()
+}
+
+/// Reads the standard error of a command, which must be a pipe, up to a line with `text`.
+fn wait_for_log(command: &mut Running, text: &str) {
+    let mut log = BufReader::new(command.child.stderr.as_mut().unwrap()).lines();
+    assert!(log.any(|line| line.unwrap().contains(text)), "the command has ended without {text:?}");
 }
 
 #[test]
@@ -113,35 +121,26 @@ fn a_follower_leaves_at_sigterm_and_takes_a_new_certificate_at_sighup() {
         succeeded(&run(&format!("{issue} --follow {name} --out {name}.pem")));
     }
     let follow = || {
-        let follower = Running::spawn(&mut command("release follow site live --identity site.pem"));
+        let mut following = command("release follow site live --identity site.pem");
+        following.env("OCTOPII_LOG", "octopii::advice=info");
+        let follower = Running::spawn(following.stderr(Stdio::piped()));
         succeeded(&run("release put site build --wait 60s"));
         follower
     };
-    let signal = |name, follower: &Running| {
-        assert!(
-            home.program("kill", &[name, &follower.child.id().to_string()])
-                .status()
-                .unwrap()
-                .success()
-        );
-    };
     let mut follower = follow();
-    signal("-TERM", &follower);
+    signal(follower.child.id(), Signal::TERM);
     assert!(follower.child.wait().unwrap().success());
     assert_eq!(first(&run("release status site --json"))["followers"], serde_json::json!([]));
 
     // Only the new certificate lacks the right, and only a new connection uses it.
     let mut follower = follow();
     fs::rename(home.path().join("other.pem"), home.path().join("site.pem")).unwrap();
-    signal("-HUP", &follower);
-    succeeded(&run("release status site"));
+    signal(follower.child.id(), Signal::HUP);
+    wait_for_log(&mut follower, "the identity in site.pem is in use");
     node.kill();
     let _node = start();
-    let end = Instant::now() + Duration::from_secs(60);
-    while follower.child.try_wait().unwrap().is_none() && Instant::now() < end {
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    assert_eq!(follower.child.try_wait().unwrap().map(|it| it.code()), Some(Some(1)));
+    let status = eventually_blocking("the follower ends", || follower.child.try_wait().unwrap());
+    assert_eq!(status.code(), Some(1));
 }
 
 #[test]
@@ -202,11 +201,7 @@ fn a_hook_shows_its_output_and_its_server_outlives_the_command() {
         output.starts_with("web1: started\nweb1: @") && output.matches('@').count() == 2000,
         "{output}"
     );
-    let end = Instant::now() + Duration::from_secs(30);
-    while !home.path().join("hosts/web1/alive").exists() {
-        assert!(Instant::now() < end, "the server has died");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    eventually_blocking("the server finishes", || home.path().join("hosts/web1/alive").exists());
 }
 
 #[test]
@@ -298,9 +293,15 @@ fn hosts_switch_in_batches_and_go_back_after_a_failure() {
     assert_eq!(pages(), ["two"; 3]);
 }
 
+/// Stops a sender whose standard error is a pipe, and waits until it has handled the signal.
+fn terminate(sender: &mut Running) {
+    signal(sender.child.id(), Signal::TERM);
+    wait_for_log(sender, "waiting for the commands");
+}
+
 #[test]
 fn a_stopped_sender_cuts_no_command_in_half() {
-    for signal in ["-TERM", "-KILL"] {
+    for stop in [terminate, Running::kill] {
         let home = Home::new();
         add_hosts(&home, &["web1", "web2"]);
         build(&home, "one");
@@ -316,24 +317,13 @@ fn a_stopped_sender_cuts_no_command_in_half() {
             "--batch",
             "1",
         ];
-        let mut sender = Running::spawn(home.command(&line).args(["--exec-after", hook]));
-        let wait_for = |name: &str| {
-            let end = Instant::now() + Duration::from_secs(60);
-            while !home.path().join(name).exists() {
-                assert!(Instant::now() < end, "{signal}: {name} is missing");
-                std::thread::sleep(Duration::from_millis(20));
-            }
-        };
-        wait_for("hosts/web1/begun");
-        assert!(
-            home.program("kill", &[signal, &sender.child.id().to_string()])
-                .status()
-                .unwrap()
-                .success()
-        );
-        std::thread::sleep(Duration::from_millis(500));
-        fs::write(home.path().join("hosts/web1/go"), "").unwrap();
-        wait_for("hosts/web1/ended");
+        let mut sender =
+            Running::spawn(home.command(&line).args(["--exec-after", hook]).stderr(Stdio::piped()));
+        let host = home.path().join("hosts/web1");
+        eventually_blocking("the command begins", || host.join("begun").exists());
+        stop(&mut sender);
+        fs::write(host.join("go"), "").unwrap();
+        eventually_blocking("the command ends", || host.join("ended").exists());
         assert!(!sender.child.wait().unwrap().success());
         assert!(!home.path().join("hosts/web2/site/current").exists());
     }
@@ -341,56 +331,42 @@ fn a_stopped_sender_cuts_no_command_in_half() {
 
 /// Sends the build `two` to two hosts, and calls `disturb` while the second one runs its command,
 /// which then ends with `result`.
-fn disturb_last_batch(result: &str, disturb: fn(&Home, &Running)) -> (Option<i32>, [String; 2]) {
+fn disturb_last_batch(
+    result: &str,
+    disturb: fn(&Home, &mut Running),
+) -> (Option<i32>, [String; 2]) {
     let home = Home::new();
     add_hosts(&home, &["web1", "web2"]);
-    fs::write(home.path().join("noted"), "echo $$ >\"pid.$$\"; exec sh login \"$@\"").unwrap();
-    let line = ["send", "-e", "sh noted", "build", "web1:site", "web2:site", "--release"];
+    let line = ["send", "-e", "sh login", "build", "web1:site", "web2:site", "--release"];
     build(&home, "one");
     succeeded(&home.run(&line));
-    logins(&home)
-        .iter()
-        .for_each(|pid| fs::remove_file(home.path().join(format!("pid.{pid}"))).unwrap());
 
     build(&home, "two");
     let hook = format!(
         "[ $(cat page)${{HOME##*/}} = twoweb2 ] || exit 0; cd; touch begun; until [ -e go ]; do sleep 0.05; done; {result}"
     );
     let options = ["--batch", "1", "--undo-on-failure", "--exec-after", &hook];
-    let mut sender = Running::spawn(home.command(&line).args(options));
-    let end = Instant::now() + Duration::from_secs(60);
-    while !home.path().join("hosts/web2/begun").exists() {
-        assert!(Instant::now() < end, "the last batch has not begun");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    disturb(&home, &sender);
-    std::thread::sleep(Duration::from_millis(1500));
+    let mut sender = Running::spawn(home.command(&line).args(options).stderr(Stdio::piped()));
+    eventually_blocking("the last batch begins", || home.path().join("hosts/web2/begun").exists());
+    disturb(&home, &mut sender);
     fs::write(home.path().join("hosts/web2/go"), "").unwrap();
     let code = sender.child.wait().unwrap().code();
     (code, ["web1", "web2"].map(|host| page(&home, &format!("hosts/{host}/site/current"))))
 }
 
-/// Returns the process ids of the logins.
-fn logins(home: &Home) -> Vec<String> {
-    let names = fs::read_dir(home.path()).unwrap().map(|entry| entry.unwrap().file_name());
-    names.filter_map(|name| Some(name.to_str()?.strip_prefix("pid.")?.to_owned())).collect()
-}
-
 #[test]
 fn a_signal_does_not_prevent_the_rollback() {
-    let (code, pages) = disturb_last_batch("false", |home, sender| {
-        let id = sender.child.id().to_string();
-        assert!(home.program("kill", &["-TERM", &id]).status().unwrap().success());
-    });
+    let (code, pages) = disturb_last_batch("false", |_, sender| terminate(sender));
     assert_eq!((code, pages), (Some(1), ["one", "one"].map(str::to_owned)));
 }
 
 #[test]
 fn a_lost_login_is_no_failure_of_the_version() {
     let (code, pages) = disturb_last_batch("true", |home, _| {
-        for pid in logins(home) {
-            home.program("kill", &["-KILL", &pid]).status().unwrap();
+        for host in ["web1", "web2"] {
+            signal(logins(home, host)[1], Signal::KILL);
         }
+        eventually_blocking("a new login", || logins(home, "web2").len() > 2);
     });
     assert_eq!((code, pages), (Some(0), ["two", "two"].map(str::to_owned)));
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::process::Stdio;
 
-use crate::{Home, stderr, stdout, succeeded};
+use crate::{Home, pairs, stderr, stdout, succeeded};
 
 /// Runs `script`, and then gives all files one old time. `put PATH…` writes files that contain
 /// their paths.
@@ -135,34 +135,33 @@ fn hard_link_gets_its_content_if_the_first_name_is_skipped() {
 
 #[test]
 fn new_name_of_a_hard_link_joins_the_existing_file() {
-    for (setup, new, old) in [
+    let trees = [
         ("", "a", "b"),
         ("", "a", "x/b"),
         ("mkdir s/new", "new/a", "x/b"),
         ("mkdir d/a", "a", "b"),
         ("ln -s b d/a", "a", "b"),
         ("mkdir far; rmdir d/x; ln -s ../far d/x", "a", "x/b"),
-    ] {
-        for options in ["-rtHOKi", "-rtHOKic", "-rtHOKi --delete-before", "-rtHOKi --delay-updates"]
-        {
-            let (old_copy, new_copy) = (format!("d/{old}"), format!("d/{new}"));
-            let files =
-                format!("put s/{old}; ln s/{old} s/{new}; cp s/{old} d/{old}; chmod 600 d/{old}");
-            let home = prepared(&format!("mkdir s/x d/x\n{setup}\n{files}"));
-            let (before, line) =
-                (status(&home, &old_copy).ino(), format!("hf+++++++++ {new} => {old}\n"));
-            for dry_run in [" -n", ""] {
-                let (code, lines) = rsync(&home, &format!("{options}{dry_run} s/ d/"));
-                assert_eq!(
-                    (code, lines.replace("cd+++++++++ new/\n", "")),
-                    (0, line.clone()),
-                    "{setup}"
-                );
-            }
-            let found =
-                [old_copy, new_copy].map(|it| status(&home, &it)).map(|it| (it.ino(), it.mode()));
-            assert_eq!(found, [(before, 0o100_600); 2], "{setup} {options}");
+    ];
+    let option_sets = ["-rtHOKi", "-rtHOKic", "-rtHOKi --delete-before", "-rtHOKi --delay-updates"];
+    for ((setup, new, old), options) in pairs(&trees, &option_sets) {
+        let (old_copy, new_copy) = (format!("d/{old}"), format!("d/{new}"));
+        let files =
+            format!("put s/{old}; ln s/{old} s/{new}; cp s/{old} d/{old}; chmod 600 d/{old}");
+        let home = prepared(&format!("mkdir s/x d/x\n{setup}\n{files}"));
+        let (before, line) =
+            (status(&home, &old_copy).ino(), format!("hf+++++++++ {new} => {old}\n"));
+        for dry_run in [" -n", ""] {
+            let (code, lines) = rsync(&home, &format!("{options}{dry_run} s/ d/"));
+            assert_eq!(
+                (code, lines.replace("cd+++++++++ new/\n", "")),
+                (0, line.clone()),
+                "{setup}"
+            );
         }
+        let found =
+            [old_copy, new_copy].map(|it| status(&home, &it)).map(|it| (it.ino(), it.mode()));
+        assert_eq!(found, [(before, 0o100_600); 2], "{setup} {options}");
     }
 }
 
@@ -186,23 +185,21 @@ fn existing_name_of_a_hard_link_is_updated_as_if_it_were_the_first() {
 
 #[test]
 fn new_name_of_a_hard_link_shares_the_file_of_an_older_snapshot() {
-    for (new, old) in [("a", "m"), ("a", "x/y/m"), ("x/a", "x/y/m")] {
-        for options in
-            ["-aHOi s/ next/", "-aHOi s/ next", "-aHOic s/ next/", "-aHOi --delete-before s/ next/"]
-        {
-            let home = prepared(&format!("put s/{old}; cp -R s old; ln s/{old} s/{new}"));
-            for dry_run in [" -n", ""] {
-                let (code, lines) = rsync(&home, &format!("{options}{dry_run} --link-dest=../old"));
-                let files: Vec<_> =
-                    lines.lines().filter(|line| line[1..].starts_with('f')).collect();
-                assert_eq!(
-                    (code, files),
-                    (0, vec![&*format!("hf+++++++++ {new} => {old}")]),
-                    "{options}"
-                );
-            }
-            shell(&home, &format!("test next/{new} -ef old/{old}; test next/{old} -ef old/{old}"));
+    let names = [("a", "m"), ("a", "x/y/m"), ("x/a", "x/y/m")];
+    let option_sets =
+        ["-aHOi s/ next/", "-aHOi s/ next", "-aHOic s/ next/", "-aHOi --delete-before s/ next/"];
+    for ((new, old), options) in pairs(&names, &option_sets) {
+        let home = prepared(&format!("put s/{old}; cp -R s old; ln s/{old} s/{new}"));
+        for dry_run in [" -n", ""] {
+            let (code, lines) = rsync(&home, &format!("{options}{dry_run} --link-dest=../old"));
+            let files: Vec<_> = lines.lines().filter(|line| line[1..].starts_with('f')).collect();
+            assert_eq!(
+                (code, files),
+                (0, vec![&*format!("hf+++++++++ {new} => {old}")]),
+                "{options}"
+            );
         }
+        shell(&home, &format!("test next/{new} -ef old/{old}; test next/{old} -ef old/{old}"));
     }
 }
 

@@ -5,9 +5,11 @@ use std::process::Command;
 use std::sync::mpsc;
 use std::time::Duration;
 
+use octopii_testkit::eventually_blocking;
+use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::{Home, failed, free_addresses, stdout, succeeded};
+use crate::{Home, failed, free_addresses, has_journal_record, noise, signal, stdout, succeeded};
 
 fn sha256sum(path: &std::path::Path) -> String {
     let output = Command::new("sha256sum").arg(path).output().unwrap();
@@ -18,7 +20,8 @@ fn sha256sum(path: &std::path::Path) -> String {
 fn file_reaches_several_receivers_with_correct_digest() {
     let home = Home::new();
     let file = home.path().join("big file.dat");
-    let content = crate::words(5_000_000, |n| n.wrapping_mul(2_654_435_761).to_le_bytes());
+    // Large enough for a relay.
+    let content = noise(9_000_000);
     std::fs::write(&file, &content).unwrap();
     let digest = sha256sum(&file);
     let addresses: Vec<_> = free_addresses(2).iter().map(ToString::to_string).collect();
@@ -52,7 +55,7 @@ fn missing_peer_does_not_stop_the_others() {
     std::fs::create_dir(home.path().join("in")).unwrap();
     let addresses: Vec<_> = free_addresses(2).iter().map(ToString::to_string).collect();
     let _receiver = home.start(&["recv", "in", "--bind", &addresses[0]]);
-    let output = home.run(&["send", "file", &addresses[0], &addresses[1], "--timeout", "3s"]);
+    let output = home.run(&["send", "file", &addresses[0], &addresses[1]]);
     failed(&output, 1, "1 of 2 peers did not receive the file");
     assert!(stdout(&output).contains("durable"), "{}", stdout(&output));
     assert!(home.path().join("in/file").exists());
@@ -86,7 +89,7 @@ fn file_is_sent_over_ipv6() {
 #[test]
 fn interrupted_send_resumes() {
     let home = Home::new();
-    let content = crate::words(64 << 18, |i| i.wrapping_mul(0x9e37_79b9).to_le_bytes());
+    let content = noise(32 << 20);
     std::fs::write(home.path().join("large"), &content).unwrap();
     for dir in ["in", "tmp"] {
         std::fs::create_dir(home.path().join(dir)).unwrap();
@@ -97,30 +100,17 @@ fn interrupted_send_resumes() {
         let entries = std::fs::read_dir(home.path().join(dir)).unwrap();
         entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
     };
-    let journal = || {
-        let name = names("in").into_iter().find(|name| name.ends_with(".journal"))?;
-        Some(std::fs::metadata(home.path().join("in").join(name)).ok()?.len())
-    };
     let mut sending = home
-        .command(&["send", "large", &address, "--no-compress", "--limit-rate", "16M"])
+        .command(&["send", "large", &address, "--no-compress", "--limit-rate", "10M"])
         .env("TMPDIR", home.path().join("tmp"))
         .stderr(std::process::Stdio::piped())
         .spawn()
         .unwrap();
-    // The journal grows when the receiver has synced the first 16 MiB.
-    let begun = std::time::Instant::now();
-    let mut header = None;
-    while header.is_none() || journal() <= header {
-        header = header.or_else(journal);
-        assert!(
-            sending.try_wait().unwrap().is_none() && begun.elapsed().as_secs() < 60,
-            "nothing was synced"
-        );
-        std::thread::sleep(Duration::from_millis(10));
-    }
-    assert!(
-        Command::new("kill").args(["-INT", &sending.id().to_string()]).status().unwrap().success()
-    );
+    eventually_blocking("the first sync", || {
+        assert_eq!(sending.try_wait().unwrap(), None, "the command has ended");
+        has_journal_record(&home.path().join("in"))
+    });
+    signal(sending.id(), Signal::INT);
     failed(&sending.wait_with_output().unwrap(), 130, "send the file again to continue");
     assert!(names("tmp").is_empty(), "{:?} were left", names("tmp"));
     let sent: Value =
@@ -352,7 +342,7 @@ fn several_files_and_directories_reach_several_peers() {
     }
     // One of the peers is missing. The result of each file shows it.
     drop(receivers.pop());
-    let output = home.run(&["send", "one", "two", &addresses[0], &addresses[1], "--timeout", "3s"]);
+    let output = home.run(&["send", "one", "two", &addresses[0], &addresses[1]]);
     failed(&output, 1, "2 of 2 did not reach all peers");
     let printed = stdout(&output);
     assert!(
@@ -360,8 +350,7 @@ fn several_files_and_directories_reach_several_peers() {
         "{printed}"
     );
     // A quorum of one peer is sufficient.
-    let quorum =
-        ["send", "one", "two", &addresses[0], &addresses[1], "--timeout", "3s", "--quorum", "1"];
+    let quorum = ["send", "one", "two", &addresses[0], &addresses[1], "--quorum", "1"];
     let printed = succeeded(&home.run(&quorum));
     assert!(printed.contains("2 of 2 sent to 2 peers") && printed.contains("durable"), "{printed}");
     assert!(
@@ -414,7 +403,7 @@ fn peers_can_be_host_names() {
     let output = home.run(&["send", "dir", &names[0], "192.0.2.1:4700"]);
     failed(&output, 1, "192.0.2.1:4700 is on another machine, so this command needs an identity");
     for what in ["large", "dir"] {
-        let one = ["--json", "send", what, "localhost:9", &names[2], "--timeout", "5s"];
+        let one = ["--json", "send", what, "localhost:9", &names[2]];
         let output = home.run(&one);
         assert_eq!(output.status.code(), Some(1), "{}", crate::stderr(&output));
         let printed: Vec<_> = json_lines(&output)

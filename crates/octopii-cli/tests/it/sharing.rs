@@ -1,23 +1,18 @@
 //! Tests of `share`, `ls` and `get`.
 
 use std::fs;
-use std::time::Duration;
 
 use octopii::transfer::Digest;
+use octopii_testkit::eventually_blocking;
 use serde_json::Value;
 
-use crate::{Home, failed, free_addresses, stdout, succeeded};
-
-/// Returns content in which no two blocks of 1 MiB are equal.
-fn content(len: usize) -> Vec<u8> {
-    crate::words(len as u32, |n| [(u64::from(n).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as u8])
-}
+use crate::{Home, failed, free_addresses, has_journal_record, noise, stdout, succeeded};
 
 #[test]
 fn shared_files_are_listed_and_fetched() {
     let home = Home::new();
     fs::create_dir_all(home.path().join("logs/old")).unwrap();
-    let data = content(3_000_000);
+    let data = noise(3_000_000);
     fs::write(home.path().join("logs/today.log"), &data).unwrap();
     fs::write(home.path().join("logs/old/1.log"), "old").unwrap();
     let peer = free_addresses(1)[0].to_string();
@@ -68,25 +63,20 @@ fn shared_files_are_listed_and_fetched() {
 fn repeated_get_continues_after_both_commands_were_killed() {
     let home = Home::new();
     fs::create_dir(home.path().join("files")).unwrap();
-    let data = content(64 << 20);
+    let data = noise(32 << 20);
     fs::write(home.path().join("files/big"), &data).unwrap();
     let peer = free_addresses(1)[0].to_string();
     let mut sharing = home.start(&["share", "files", "--bind", &peer]);
     let from = format!("{peer}:files/big");
     let get = ["--json", "get", &from, "big"];
     let mut getting = home
-        .command(&[&get[..], &["--no-compress", "--limit-rate", "30M"]].concat())
+        .command(&[&get[..], &["--no-compress", "--limit-rate", "10M"]].concat())
         .spawn()
         .unwrap();
-    let journal = || {
-        let names = fs::read_dir(home.path()).unwrap().map(|entry| entry.unwrap().path());
-        names.into_iter().find(|path| path.extension().is_some_and(|end| end == "journal"))
-    };
-    // With one record, after the first 16 MiB.
-    while journal().and_then(|path| fs::metadata(path).ok()).is_none_or(|found| found.len() < 400) {
-        assert!(getting.try_wait().unwrap().is_none(), "the command has ended");
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    eventually_blocking("the first sync", || {
+        assert_eq!(getting.try_wait().unwrap(), None, "the command has ended");
+        has_journal_record(home.path())
+    });
     getting.kill().unwrap();
     getting.wait().unwrap();
     sharing.kill();
@@ -101,16 +91,15 @@ fn repeated_get_continues_after_both_commands_were_killed() {
 fn continued_directory_shows_how_much_has_travelled() {
     let home = Home::new();
     fs::create_dir(home.path().join("files")).unwrap();
-    fs::write(home.path().join("files/big"), content(64 << 20)).unwrap();
+    fs::write(home.path().join("files/big"), noise(32 << 20)).unwrap();
     let peer = free_addresses(1)[0].to_string();
     let _sharing = home.start(&["share", "files", "--bind", &peer]);
     let get = ["get", &format!("{peer}:files"), "copy", "--no-compress"];
     let mut getting = home.command(&[&get[..], &["--limit-rate", "10M"]].concat()).spawn().unwrap();
-    let find = [".", "-name", "*.journal", "-size", "+399c"];
-    while home.program("find", &find).output().unwrap().stdout.is_empty() {
-        assert!(getting.try_wait().unwrap().is_none(), "the command has ended");
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    eventually_blocking("the first sync", || {
+        assert_eq!(getting.try_wait().unwrap(), None, "the command has ended");
+        has_journal_record(home.path())
+    });
     getting.kill().unwrap();
     getting.wait().unwrap();
     let summary = succeeded(&home.run(&get));

@@ -11,6 +11,7 @@ mod inplace;
 mod overlap;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 mod processors;
+mod program;
 mod progress_events;
 mod resuming;
 mod rsync;
@@ -25,11 +26,17 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use octopii_testkit::eventually_blocking;
+use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::{Home, Running, failed, stderr, stdout, succeeded};
+use self::program::{BUILT, Program, STRIPPED};
+use crate::{
+    Home, Running, failed, is_running, noise, pairs, signal, signal_if_running, stderr, stdout,
+    succeeded,
+};
 
 /// Runs the command in the directory of the host, after its script `profile`. Only the host
 /// [`WITH_UDP`] has an address, so no name is looked up.
@@ -46,10 +53,15 @@ const LOGIN: &str = r#"
 const WITH_UDP: &str = "127.0.0.1";
 
 /// A machine with the directory `site`, and hosts that have Octopii.
-struct Scene(Home);
+struct Scene {
+    home: Home,
+    /// The binary that runs the commands of this machine.
+    program: &'static Program,
+}
 
 /// Creates hosts that have Octopii, for commands in `home` with `-e 'sh login'`.
 pub(crate) fn add_hosts(home: &Home, hosts: &[&str]) {
+    BUILT.remember_digest(home);
     fs::write(home.path().join("login"), LOGIN).unwrap();
     for dir in hosts.iter().map(|host| format!("hosts/{host}")).chain(["bin".to_owned()]) {
         fs::create_dir_all(home.path().join(dir)).unwrap();
@@ -57,17 +69,50 @@ pub(crate) fn add_hosts(home: &Home, hosts: &[&str]) {
     symlink(env!("CARGO_BIN_EXE_octopii"), home.path().join("bin/octopii")).unwrap();
 }
 
+/// Returns the process ids of all logins to a host. They become those of the remote sides.
+pub(crate) fn logins(home: &Home, host: &str) -> Vec<u32> {
+    let logins = fs::read_to_string(home.path().join(format!("logins-{host}"))).unwrap_or_default();
+    logins.lines().map(|line| line.parse().unwrap()).collect()
+}
+
 impl Scene {
     fn new(hosts: &[&str]) -> Self {
-        let scene = Self(Home::new());
-        add_hosts(&scene.0, hosts);
+        let scene = Self::empty(hosts);
         scene.put("site/index.html", "index");
         scene.put("site/css/main.css", "css");
         scene
     }
 
+    /// Returns a machine without `site`.
+    fn empty(hosts: &[&str]) -> Self {
+        let home = Home::new();
+        add_hosts(&home, hosts);
+        Self { home, program: &BUILT }
+    }
+
+    /// Returns a machine whose hosts have no Octopii.
+    fn for_upload(hosts: &[&str]) -> Self {
+        let mut scene = Self::new(hosts);
+        scene.use_stripped_program();
+        scene.put_program("bin/octopii", "exit 2");
+        scene
+    }
+
+    /// Like [`Self::for_upload`], but the hosts have no gzip either. That halves the cost of a test.
+    fn for_plain_upload(hosts: &[&str]) -> Self {
+        let scene = Self::for_upload(hosts);
+        scene.put_program("bin/gzip", "exit 127");
+        scene
+    }
+
+    /// For commands that read their own binary.
+    fn use_stripped_program(&mut self) {
+        self.program = &STRIPPED;
+        self.program.remember_digest(&self.home);
+    }
+
     fn path(&self, path: impl AsRef<Path>) -> PathBuf {
-        self.0.path().join(path)
+        self.home.path().join(path)
     }
 
     fn put(&self, path: impl AsRef<Path>, content: impl AsRef<[u8]>) {
@@ -78,7 +123,7 @@ impl Scene {
     fn put_program(&self, path: &str, script: &str) {
         // A child of another test could inherit a descriptor for writing, and make the file busy.
         let install = "rm -f \"$0\"; printf '#!/bin/sh\\n%s\\n' \"$1\" >\"$0\"; chmod +x \"$0\"";
-        succeeded(&self.0.program("sh", &["-c", install, path, script]).output().unwrap());
+        succeeded(&self.home.program("sh", &["-c", install, path, script]).output().unwrap());
     }
 
     fn text(&self, path: impl AsRef<Path>) -> String {
@@ -87,8 +132,13 @@ impl Scene {
     }
 
     fn command(&self, args: &[&str]) -> Command {
-        let mut command = self.0.command(&args[..1]);
-        command.args(["-e", "sh login"]).args(&args[1..]).stdin(Stdio::null());
+        self.command_through("sh login", args)
+    }
+
+    /// Returns a command that runs `login` in the place of ssh.
+    fn command_through(&self, login: &str, args: &[&str]) -> Command {
+        let mut command = self.home.program(&self.program.path, &args[..1]);
+        command.args(["-e", login]).args(&args[1..]).stdin(Stdio::null());
         command
     }
 
@@ -96,40 +146,13 @@ impl Scene {
         self.command(args).output().unwrap()
     }
 
-    /// Returns the process ids of all logins to a host. They become those of the remote sides.
-    fn logins(&self, host: &str) -> Vec<String> {
-        let logins = fs::read_to_string(self.path(format!("logins-{host}"))).unwrap_or_default();
-        logins.lines().map(str::to_owned).collect()
+    fn logins(&self, host: &str) -> Vec<u32> {
+        logins(&self.home, host)
     }
 
     fn end_login(&self, host: &str) {
-        assert!(
-            Command::new("kill").arg(self.logins(host).pop().unwrap()).status().unwrap().success()
-        );
+        signal(self.logins(host).pop().unwrap(), Signal::TERM);
     }
-}
-
-fn until(what: &str, is_true: impl Fn() -> bool) {
-    let started = Instant::now();
-    while !is_true() {
-        assert!(started.elapsed() < Duration::from_secs(120), "{what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
-
-fn is_running(process: &str) -> bool {
-    fs::read_to_string(format!("/proc/{process}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
-}
-
-/// Returns content that neither compresses nor repeats.
-fn noise(len: usize) -> Vec<u8> {
-    let mut state = 1u64;
-    let mut content = crate::words(len.div_ceil(8) as u32, |_| {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        state.to_le_bytes()
-    });
-    content.truncate(len);
-    content
 }
 
 fn objects(output: &Output) -> Vec<Value> {
@@ -152,7 +175,7 @@ fn a_push_creates_replaces_and_deletes_on_both_paths() {
         let mode = |path| fs::metadata(scene.path(path)).unwrap().permissions().mode();
         assert_eq!(mode(there("")), mode("site".into()), "as mkdir creates it");
         let [login] = &scene.logins(host)[..] else { panic!("more than one login") };
-        assert!(!is_running(login));
+        assert!(!is_running(*login));
 
         scene.put("notes", "second");
         scene.put(there("site/stale"), "");
@@ -174,7 +197,7 @@ fn as_renames_at_hosts_and_peers() {
     assert_eq!(scene.text("hosts/web1/app/index.html"), "index");
     assert!(!scene.path("hosts/web1/app/foreign").exists());
     let address = crate::free_addresses(1)[0].to_string();
-    let _receiver = scene.0.start(&["recv", "inbox", "--bind", &address]);
+    let _receiver = scene.home.start(&["recv", "inbox", "--bind", &address]);
     succeeded(&scene.run(&["send", "site/index.html", &address, "--as", "start.html"]));
     assert_eq!(scene.text("inbox/start.html"), "index");
     for wrong in [&["site", "login", "web1:", "--as", "x"][..], &["site", "web1:", "--as", "../x"]]
@@ -273,7 +296,7 @@ fn each_obstacle_gets_one_line() {
     failed(&scene.run(&["send", "site", "web1:file/below"]), 1, "web1: cannot create file/below");
     failed(&scene.run(&["get", "web1:missing"]), 1, "web1: missing: No such file");
     failed(
-        &scene.0.run(&["ls", "-e", "./no-such-ssh", "web1:"]),
+        &scene.home.run(&["ls", "-e", "./no-such-ssh", "web1:"]),
         1,
         "name another command with -e",
     );
@@ -281,7 +304,7 @@ fn each_obstacle_gets_one_line() {
 
 #[test]
 fn a_host_without_a_suitable_octopii_gets_this_one_once() {
-    let scene = Scene::new(&["web1", "arm"]);
+    let scene = Scene::for_plain_upload(&["web1", "arm"]);
     scene.put_program("bin/octopii", "echo 'octopii 9.9.9'; cat");
     failed(&scene.run(&["send", "site", "web1:", "--no-upload"]), 1, "install Octopii");
     assert!(!scene.path("hosts/web1/.cache").exists());
@@ -309,8 +332,7 @@ fn a_host_without_a_suitable_octopii_gets_this_one_once() {
 
 #[test]
 fn an_upload_that_does_not_fit_is_repeated_in_the_next_place() {
-    let scene = Scene::new(&["web1"]);
-    scene.put_program("bin/octopii", "exit 2");
+    let scene = Scene::for_upload(&["web1"]);
     scene.put("hosts/web1/profile", "mkdir tmp; export TMPDIR=$PWD/tmp");
     // The first place fails in the middle of the upload.
     scene.put_program(
@@ -325,10 +347,8 @@ fn an_upload_that_does_not_fit_is_repeated_in_the_next_place() {
 
 #[test]
 fn a_damaged_upload_is_not_kept() {
-    let scene = Scene::new(&["web1"]);
-    scene.put_program("bin/octopii", "exit 2");
     // The checksum of gzip would find the damage first.
-    scene.put_program("bin/gzip", "exit 127");
+    let scene = Scene::for_plain_upload(&["web1"]);
     // The last bytes of a program describe its sections, so it still runs.
     scene.put_program("bin/head", "dd bs=64k count=$(($2 - 1)) iflag=count_bytes,fullblock status=none; printf x; dd bs=1 count=1 of=/dev/null status=none");
     failed(&scene.run(&["send", "site", "web1:"]), 1, "the uploaded file is damaged");
@@ -365,9 +385,13 @@ fn a_watch_survives_a_lost_login_and_leaves_no_process() {
         scene.end_login(host);
         scene.put("site/new", "new");
         while watching.line()["event"] != "ssh_lost" {}
-        until("the change arrives", || scene.text(format!("hosts/{host}/site/new")) == "new");
+        eventually_blocking("the change arrives", || {
+            scene.text(format!("hosts/{host}/site/new")) == "new"
+        });
         watching.kill();
-        until("the remote side ends", || !scene.logins(host).iter().any(|login| is_running(login)));
+        eventually_blocking("the remote side ends", || {
+            !scene.logins(host).into_iter().any(is_running)
+        });
     }
 }
 
@@ -388,7 +412,9 @@ fn a_file_resumes_after_a_lost_login() {
             .parse::<u64>()
             .ok()
     };
-    until("the part that is worth keeping arrives", || read().is_none_or(|bytes| bytes > 24 << 20));
+    eventually_blocking("the part that is worth keeping arrives", || {
+        read().is_none_or(|bytes| bytes > 24 << 20)
+    });
     scene.end_login("web1");
     let result =
         std::iter::repeat_with(|| sending.line()).find(|line| line["event"].is_null()).unwrap();
@@ -408,9 +434,11 @@ fn many_files_arrive_despite_a_lost_login() {
         ["send"].into_iter().chain(names.iter().map(String::as_str)).chain(["web1:in/"]),
     );
     let mut sending = Running::spawn(&mut scene.command(&args));
-    until("a file of the middle arrives", || scene.path("hosts/web1/in/105").exists());
+    eventually_blocking("a file of the middle arrives", || {
+        scene.path("hosts/web1/in/105").exists()
+    });
     // On a busy machine, the command can have ended.
-    Command::new("kill").arg(&scene.logins("web1")[0]).output().unwrap();
+    signal_if_running(scene.logins("web1")[0], Signal::TERM);
     let summary =
         std::iter::repeat_with(|| sending.line()).find(|line| line["event"] == "summary").unwrap();
     assert!(summary["sent"] == 100 && summary["paths"] == 100, "{summary}");
@@ -509,11 +537,11 @@ fn a_watching_pull_survives_a_lost_login() {
     scene.put("hosts/web1/logs/today", "first");
     let _watching =
         Running::spawn(&mut scene.command(&["get", "--watch", "--retries", "0", "web1:logs"]));
-    until("the directory arrives", || scene.text("logs/today") == "first");
+    eventually_blocking("the directory arrives", || scene.text("logs/today") == "first");
     scene.end_login("web1");
-    until("the next login", || scene.logins("web1").len() > 1);
+    eventually_blocking("the next login", || scene.logins("web1").len() > 1);
     scene.put("hosts/web1/logs/today", "the second");
-    until("the change arrives", || scene.text("logs/today") == "the second");
+    eventually_blocking("the change arrives", || scene.text("logs/today") == "the second");
 }
 
 /// The home directory of a host can have any name, such as `site`.
@@ -587,8 +615,7 @@ fn the_output_names_a_host_and_not_its_internal_address() {
 
 #[test]
 fn without_a_cache_the_upload_is_private_and_temporary() {
-    let scene = Scene::new(&["web1"]);
-    scene.put_program("bin/octopii", "exit 2");
+    let scene = Scene::for_plain_upload(&["web1"]);
     scene.put("hosts/web1/.cache", "no directory");
     scene.put("hosts/web1/profile", "mkdir tmp; export TMPDIR=$PWD/tmp");
     // The script counts the bytes of the upload.
@@ -613,7 +640,7 @@ fn an_ssh_that_stays_for_other_sessions_is_not_ended() {
     let scene = Scene::new(&["web1"]);
     let stays = "sh login \"$@\"; exec >&- 2>&-; for _ in $(seq 600); do [ -e last ] && exec touch stayed; sleep 0.2; done";
     scene.put("master", stays);
-    succeeded(&scene.0.run(&["send", "-e", "sh master", "site", "web1:"]));
+    succeeded(&scene.home.run(&["send", "-e", "sh master", "site", "web1:"]));
     scene.put("last", "");
-    until("ssh ends with its last session", || scene.path("stayed").exists());
+    eventually_blocking("ssh ends with its last session", || scene.path("stayed").exists());
 }

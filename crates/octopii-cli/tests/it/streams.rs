@@ -2,12 +2,13 @@
 
 use std::fs;
 use std::io::Write;
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
+use octopii_testkit::eventually_blocking;
+use rustix::process::Signal;
 
-use crate::{Home, Running, failed, free_addresses, succeeded};
+use crate::{Home, Running, failed, free_addresses, is_running, signal, succeeded};
 
 /// Starts a receiver that replaces files, and has the file `dump`.
 fn receiving() -> (Home, Running, String) {
@@ -22,24 +23,12 @@ fn dump(home: &Home) -> String {
     fs::read_to_string(home.path().join("in/dump")).unwrap()
 }
 
-fn eventually(what: &str, condition: impl Fn() -> bool) {
-    let is_met = (0..6000).any(|_| {
-        std::thread::sleep(Duration::from_millis(10));
-        condition()
-    });
-    assert!(is_met, "{what} is missing");
-}
-
 /// Returns whether the receiver has a partial file with content.
 fn has_partial_file(home: &Home) -> bool {
     let mut entries = fs::read_dir(home.path().join("in")).unwrap().map(Result::unwrap);
     entries.any(|entry| {
         entry.file_name() != "dump" && entry.metadata().is_ok_and(|found| found.len() > 0)
     })
-}
-
-fn signal(child: &Child, signal: Signal) {
-    kill_process(Pid::from_child(child), signal).unwrap();
 }
 
 #[test]
@@ -68,12 +57,12 @@ fn interrupted_pipe_replaces_nothing() {
         let mut sender = command.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let mut pipe = sender.stdin.take().unwrap();
         pipe.write_all(b"cut off").unwrap();
-        eventually("the partial file", || has_partial_file(&home));
+        eventually_blocking("the partial file", || has_partial_file(&home));
         drop(pipe);
         std::thread::sleep(Duration::from_millis(2));
-        signal(&sender, stop);
+        signal(sender.id(), stop);
         failed(&sender.wait_with_output().unwrap(), 130, "stopped");
-        eventually("the end of the transfer", || !has_partial_file(&home));
+        eventually_blocking("the end of the transfer", || !has_partial_file(&home));
         assert_eq!(dump(&home), "good");
     }
 }
@@ -84,8 +73,8 @@ fn stop_sender_with_command() -> Home {
     let script = "sh -c 'echo $$ >pid; echo part; exec sleep 100'; true";
     let mut command = home.command(&["send", "--exec", script, "dump", &address]);
     let mut sender = command.stderr(Stdio::null()).spawn().unwrap();
-    eventually("the partial file", || has_partial_file(&home));
-    signal(&sender, Signal::TERM);
+    eventually_blocking("the partial file", || has_partial_file(&home));
+    signal(sender.id(), Signal::TERM);
     assert_eq!(sender.wait().unwrap().code(), Some(130));
     home
 }
@@ -99,9 +88,6 @@ fn stopped_sender_with_a_command_keeps_the_old_file() {
 #[ignore = "needs the children in /proc: just system-tests"]
 fn stopped_sender_ends_its_command() {
     let home = stop_sender_with_command();
-    let stat =
-        format!("/proc/{}/stat", fs::read_to_string(home.path().join("pid")).unwrap().trim());
-    eventually("the end of `sleep`", || {
-        !fs::read_to_string(&stat).is_ok_and(|stat| !stat.contains(") Z"))
-    });
+    let process = fs::read_to_string(home.path().join("pid")).unwrap().trim().parse().unwrap();
+    eventually_blocking("the end of `sleep`", || !is_running(process));
 }

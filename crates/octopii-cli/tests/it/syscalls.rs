@@ -3,9 +3,11 @@
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
-use crate::{Home, free_addresses, succeeded};
+use octopii_testkit::eventually_blocking;
+use rustix::process::Signal;
+
+use crate::{Home, free_addresses, signal_if_running, succeeded};
 
 /// A finished system call.
 #[derive(Debug)]
@@ -67,29 +69,24 @@ fn calls(trace: &str) -> Vec<Call> {
 }
 
 /// A process under `strace`. Killing only `strace` would leave the process running.
-struct Traced(Child, String);
+struct Traced(Child, u32);
 
 impl Drop for Traced {
     fn drop(&mut self) {
         if self.0.try_wait().is_ok_and(|status| status.is_none()) {
-            let _ = Command::new("kill").args(["-KILL", &self.1]).status();
+            signal_if_running(self.1, Signal::KILL);
             let _ = self.0.wait();
         }
     }
 }
 
 /// Returns the id of the traced process, a child of `strace`.
-fn traced(strace: &Child) -> String {
+fn traced(strace: &Child) -> u32 {
     let children = format!("/proc/{0}/task/{0}/children", strace.id());
-    let begun = Instant::now();
-    loop {
+    eventually_blocking("strace starts the command", || {
         let found = std::fs::read_to_string(&children).unwrap();
-        if let Some(pid) = found.split_whitespace().next() {
-            return pid.to_owned();
-        }
-        assert!(begun.elapsed() < Duration::from_secs(30), "strace does not start the command");
-        std::thread::sleep(Duration::from_millis(5));
-    }
+        found.split_whitespace().next().map(|pid| pid.parse().unwrap())
+    })
 }
 
 fn strace(home: &Home, trace: &Path, more: &[&str], args: &[&str]) -> Command {
@@ -137,8 +134,7 @@ fn acknowledgement_follows_both_syncs() {
         .unwrap();
         let pid = traced(&receiver);
         let mut receiver = Traced(receiver, pid);
-        let begun = Instant::now();
-        let output = loop {
+        let output = eventually_blocking("the receiver answers", || {
             let output = strace(
                 &home,
                 &sending,
@@ -148,10 +144,8 @@ fn acknowledgement_follows_both_syncs() {
             .output()
             .unwrap();
             // Exit code 4: the receiver is not reachable yet.
-            if output.status.code() != Some(4) || begun.elapsed() > Duration::from_secs(60) {
-                break output;
-            }
-        };
+            if output.status.code() == Some(4) { Err(output) } else { Ok(output) }
+        });
         succeeded(&output);
         assert!(receiver.0.wait().unwrap().success());
         let same = Command::new("cmp").args(["file", "in/file"]).current_dir(home.path()).status();

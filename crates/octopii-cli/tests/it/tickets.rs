@@ -4,9 +4,10 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::thread::JoinHandle;
 
+use octopii_testkit::eventually_blocking;
 use serde_json::Value;
 
-use crate::{Home, failed, stderr, succeeded};
+use crate::{Home, failed, has_journal_record, noise, stderr, succeeded};
 
 /// A command that has printed a ticket. Dropping it kills the process.
 struct Issuer {
@@ -18,8 +19,12 @@ struct Issuer {
 
 impl Issuer {
     fn start(home: &Home, args: &[&str]) -> Self {
+        Self::with_log(home, args, "warn")
+    }
+
+    fn with_log(home: &Home, args: &[&str], level: &str) -> Self {
         let mut command = home.command(args);
-        command.args(["--json", "--listen", "127.0.0.1:0"]).env("OCTOPII_LOG", "trace");
+        command.args(["--json", "--listen", "127.0.0.1:0"]).env("OCTOPII_LOG", level);
         let log = std::fs::File::create(home.path().join("log")).unwrap();
         let mut child = command.stdout(Stdio::piped()).stderr(log).spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
@@ -68,7 +73,7 @@ fn log(home: &Home) -> String {
 #[test]
 fn files_travel_in_both_directions_and_no_log_contains_the_ticket() {
     let (from, to) = (sender(), Home::new());
-    let mut issuer = Issuer::start(&from, &["send", "file", "photos"]);
+    let mut issuer = Issuer::with_log(&from, &["send", "file", "photos"], "trace");
     assert_eq!(issuer.ticket["command"], format!("octopii recv {}", issuer.text()));
     let received =
         to.command(&["recv", issuer.text()]).env("OCTOPII_LOG", "trace").output().unwrap();
@@ -80,7 +85,7 @@ fn files_travel_in_both_directions_and_no_log_contains_the_ticket() {
     }
 
     let to = Home::new();
-    let mut issuer = Issuer::start(&to, &["recv"]);
+    let mut issuer = Issuer::with_log(&to, &["recv"], "trace");
     assert_eq!(issuer.ticket["command"], format!("octopii send FILE {}", issuer.text()));
     // From the environment, and not as an argument.
     let mut sending = from.command(&["send", "file", "photos"]);
@@ -206,28 +211,15 @@ fn wrong_tickets_are_refused_with_one_line() {
 #[test]
 fn a_killed_receiver_continues_with_the_same_ticket() {
     let (from, to) = (Home::new(), Home::new());
-    let content = crate::words(48 << 18, |i| i.wrapping_mul(0x9e37_79b9).to_le_bytes());
+    let content = noise(28 << 20);
     std::fs::write(from.path().join("large"), &content).unwrap();
     let mut issuer =
-        Issuer::start(&from, &["send", "large", "--no-compress", "--limit-rate", "24M"]);
+        Issuer::start(&from, &["send", "large", "--no-compress", "--limit-rate", "10M"]);
     let mut receiving = to.command(&["recv", issuer.text()]).stdout(Stdio::null()).spawn().unwrap();
-    let journal = || {
-        let entries = std::fs::read_dir(to.path()).unwrap().map(|entry| entry.unwrap());
-        let journal = entries
-            .into_iter()
-            .find(|entry| entry.path().extension().is_some_and(|e| e == "journal"));
-        journal.and_then(|entry| Some(entry.metadata().ok()?.len())).filter(|len| *len > 0)
-    };
-    // The journal grows when the receiver has synced the first 16 MiB.
-    let (begun, mut header) = (std::time::Instant::now(), None);
-    while header.is_none() || journal() <= header {
-        header = header.or_else(journal);
-        assert!(
-            receiving.try_wait().unwrap().is_none() && begun.elapsed().as_secs() < 60,
-            "nothing was synced"
-        );
-        std::thread::sleep(std::time::Duration::from_millis(10));
-    }
+    eventually_blocking("the first sync", || {
+        assert_eq!(receiving.try_wait().unwrap(), None, "the command has ended");
+        has_journal_record(to.path())
+    });
     let arguments = std::fs::read(format!("/proc/{}/cmdline", receiving.id())).unwrap();
     assert_eq!(arguments.split(|byte| *byte == 0).nth(1), Some(&b"recv"[..]));
     assert!(!String::from_utf8_lossy(&arguments).contains(issuer.text()));
@@ -245,19 +237,17 @@ fn a_killed_receiver_continues_with_the_same_ticket() {
 
 /// Kills a receiver that has finished `photos` and begun `file`.
 fn interrupt_after_the_directory(from: &Home, to: &Home) -> Issuer {
-    let args = ["send", "photos", "file", "--keep", "--no-compress", "--limit-rate", "500k"];
+    let args = ["send", "photos", "file", "--keep", "--no-compress", "--limit-rate", "1M"];
     let issuer = Issuer::start(from, &args);
     let mut receiving = to.command(&["recv", issuer.text()]).stdout(Stdio::null()).spawn().unwrap();
     let has_partial_file = || {
         let mut entries = std::fs::read_dir(to.path()).unwrap().flatten();
         entries.any(|entry| entry.path().extension().is_some_and(|e| e == "part"))
     };
-    let begun = std::time::Instant::now();
-    while !has_partial_file() {
-        assert!(begun.elapsed().as_secs() < 60, "the file has not begun");
-        assert!(receiving.try_wait().unwrap().is_none(), "the receiver was not interrupted");
-        std::thread::sleep(std::time::Duration::from_millis(10));
-    }
+    eventually_blocking("the file begins", || {
+        assert_eq!(receiving.try_wait().unwrap(), None, "the command has ended");
+        has_partial_file()
+    });
     receiving.kill().unwrap();
     receiving.wait().unwrap();
     issuer

@@ -1,9 +1,13 @@
 //! Tests of user errors. Each must cause a single clear line, an exit code other than 0, and no
 //! partial files.
 
+use std::process::{Output, Stdio};
 use std::time::Instant;
 
-use crate::{Home, Running, failed, free_addresses, succeeded};
+use octopii_testkit::eventually_blocking;
+use rustix::process::Signal;
+
+use crate::{Home, Running, failed, free_addresses, signal, succeeded};
 
 #[test]
 fn unsendable_paths_are_refused() {
@@ -64,7 +68,7 @@ fn used_ports_and_invalid_directories_are_errors() {
 #[test]
 fn refused_address_error_shows_working_commands() {
     let home = Home::new();
-    let run_suggested = |output: std::process::Output| {
+    let run_suggested = |output: Output| {
         let error = crate::stderr(&output);
         assert_eq!(output.status.code(), Some(1), "{error}");
         // Ignore the command in "perhaps by another `octopii recv`".
@@ -95,8 +99,7 @@ fn without_home_there_is_no_shared_authority() {
     std::fs::create_dir(&temporary).unwrap();
     let mut command = home.command(&["node", "--data-dir", "one"]);
     command.env_remove("OCTOPII_STATE_DIR").env_remove("XDG_STATE_HOME").env_remove("HOME");
-    let output =
-        command.env("TMPDIR", &temporary).stdin(std::process::Stdio::null()).output().unwrap();
+    let output = command.env("TMPDIR", &temporary).stdin(Stdio::null()).output().unwrap();
     failed(&output, 1, "OCTOPII_STATE_DIR");
     assert_eq!(std::fs::read_dir(&temporary).unwrap().count(), 0);
 }
@@ -120,13 +123,11 @@ fn nodes_ignore_variables_of_client_commands() {
     let mut up = exported(&["up", "--json", "--base-port", &port]);
     // These variables configure a joining node and an issuing node.
     up.env("OCTOPII_JOIN", "octopii-join-none").env("OCTOPII_AUTHORITY", "none.pem");
-    let mut up = up.stdout(std::process::Stdio::piped()).spawn().unwrap();
+    let mut up = up.stdout(Stdio::piped()).spawn().unwrap();
     let mut first = String::new();
     let mut lines = std::io::BufReader::new(up.stdout.take().unwrap());
     std::io::BufRead::read_line(&mut lines, &mut first).unwrap();
-    assert!(
-        std::process::Command::new("kill").arg(up.id().to_string()).status().unwrap().success()
-    );
+    signal(up.id(), Signal::TERM);
     up.wait().unwrap();
     assert!(first.contains("data_dir"), "no node started: {first:?}");
 }
@@ -338,45 +339,30 @@ fn full_disk_leaves_no_partial_secret() {
     succeeded(&home.run(&["cluster", "init"]));
 }
 
+/// Puts large values through `nodes` until `victim` has ended, and returns its status and its log.
+fn fill_log(home: &Home, victim: &mut Running, nodes: &str, check_put: fn(&Output)) -> Output {
+    let value = "v".repeat(100_000);
+    let status = eventually_blocking("the node ends", || {
+        check_put(&home.run(&["kv", "put", "key", &value, "--node", nodes]));
+        victim.child.try_wait().unwrap()
+    });
+    let log = std::io::read_to_string(victim.child.stderr.take().unwrap()).unwrap();
+    Output { status, stdout: Vec::new(), stderr: log.into() }
+}
+
 /// Regression test: the node continued to run, but could not serve its cluster.
 #[test]
 fn node_exits_when_log_fails() {
     let home = Home::new();
     let bind = free_addresses(1)[0].to_string();
     let member = format!("1={bind}");
-    let args =
-        ["--json", "node", "--data-dir", "one", "--id", "1", "--bind", &bind, "--member", &member];
-    create_store(&home, &args[1..]);
+    let args = ["node", "--data-dir", "one", "--id", "1", "--bind", &bind, "--member", &member];
+    create_store(&home, &args);
     let mut command = on_a_full_disk(&home, 4096, &args);
-    let mut node = command
-        .stdout(std::process::Stdio::piped())
-        .stderr(std::process::Stdio::piped())
-        .spawn()
-        .unwrap();
-    let mut lines = std::io::BufReader::new(node.stdout.take().unwrap());
-    for _ in 0..2 {
-        std::io::BufRead::read_line(&mut lines, &mut String::new()).unwrap();
-    }
-    let value = "v".repeat(100_000);
-    let failing = (0..200).find(|n| {
-        let put = home.run(&[
-            "kv",
-            "put",
-            &format!("key{n}"),
-            &value,
-            "--node",
-            &bind,
-            "--timeout",
-            "5s",
-        ]);
-        !put.status.success()
-    });
-    if failing.is_none() {
-        node.kill().unwrap();
-    }
-    let output = node.wait_with_output().unwrap();
-    assert!(failing.is_some(), "the limit was never reached");
-    failed(&output, 1, "start the node again");
+    let mut node = Running::start(command.stderr(Stdio::piped()));
+    assert_eq!(node.line()["event"], "ready");
+
+    failed(&fill_log(&home, &mut node, &bind, |_| {}), 1, "start the node again");
 }
 
 fn member<'a>(id: &'a str, addr: &'a str, members: &'a [String]) -> Vec<&'a str> {
@@ -395,28 +381,11 @@ fn follower_reports_log_failure() {
     let _others =
         [1, 2].map(|id| home.start(&member(&id.to_string(), &addresses[id - 1], &members)));
     let mut command = on_a_full_disk(&home, 4096, &member("3", &addresses[2], &members));
-    let mut third = command
-        .stdout(std::process::Stdio::null())
-        .stderr(std::process::Stdio::piped())
-        .spawn()
-        .unwrap();
-    let value = "v".repeat(100_000);
-    let ended = (0..200).any(|n| {
-        succeeded(&home.run(&[
-            "kv",
-            "put",
-            &format!("key{n}"),
-            &value,
-            "--node",
-            &addresses[..2].join(","),
-        ]));
-        third.try_wait().unwrap().is_some()
-    });
-    if !ended {
-        third.kill().unwrap();
-    }
-    let output = third.wait_with_output().unwrap();
-    assert!(ended, "the limit was never reached");
+    let mut third = Running::start(command.stderr(Stdio::piped()));
+
+    let healthy = addresses[..2].join(",");
+    let output = fill_log(&home, &mut third, &healthy, |put| drop(succeeded(put)));
+
     failed(&output, 1, "no space left for the write-ahead log");
 }
 
@@ -427,7 +396,7 @@ fn closed_pipe_is_success_other_write_errors_fail() {
     let output = home.command(&["cluster", "init"]).stdout(full).output().unwrap();
     failed(&output, 1, "cannot write to standard output");
     let issue = ["cluster", "issue", "--id", "1", "--out", "node.pem"];
-    let mut issuing = home.command(&issue).stdout(std::process::Stdio::piped()).spawn().unwrap();
+    let mut issuing = home.command(&issue).stdout(Stdio::piped()).spawn().unwrap();
     drop(issuing.stdout.take());
     assert!(issuing.wait().unwrap().success());
     assert!(home.path().join("node.pem").exists());
@@ -439,7 +408,7 @@ fn up_detects_nodes_of_another_cluster() {
     let port = crate::three_free_ports().to_string();
     let mut first = home
         .command(&["--json", "up", "--dir", "one", "--base-port", &port])
-        .stdout(std::process::Stdio::piped())
+        .stdout(Stdio::piped())
         .spawn()
         .unwrap();
     let mut lines = std::io::BufReader::new(first.stdout.take().unwrap());
@@ -447,9 +416,7 @@ fn up_detects_nodes_of_another_cluster() {
     // The nodes of the first cluster answer at these addresses. The command must not mistake them
     // for its own.
     let output = home.run(&["up", "--dir", "two", "--base-port", &port]);
-    assert!(
-        std::process::Command::new("kill").arg(first.id().to_string()).status().unwrap().success()
-    );
+    signal(first.id(), Signal::TERM);
     assert!(first.wait().unwrap().success());
     failed(&output, 1, "is already in use");
     assert_eq!(crate::stdout(&output), "");

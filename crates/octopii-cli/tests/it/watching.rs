@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{Child, Stdio};
 
-use crate::{Home, Running, free_addresses};
+use octopii_testkit::eventually_blocking;
+use rustix::process::Signal;
+
+use crate::{Home, Running, free_addresses, signal};
 
 /// A directory that is kept in sync, and its copy.
 struct Scene {
@@ -21,18 +23,6 @@ impl Drop for Sender {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
-    }
-}
-
-impl Sender {
-    fn signal(&self, signal: &str) {
-        assert!(
-            Command::new("kill")
-                .args([signal, &self.0.id().to_string()])
-                .status()
-                .unwrap()
-                .success()
-        );
     }
 }
 
@@ -60,16 +50,12 @@ impl Scene {
 
     /// Waits until the copy has the same files.
     fn until_equal(&self) {
-        let started = Instant::now();
         let (source, copy) = (self.home.path().join("site"), self.home.path().join("in/site"));
-        while read(&source) != read(&copy) {
-            assert!(
-                started.elapsed() < Duration::from_secs(60),
-                "{:?}",
-                (read(&source), read(&copy))
-            );
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        let expected = read(&source);
+        eventually_blocking("the copy is equal", || {
+            let found = read(&copy);
+            if found == expected { Ok(()) } else { Err(found) }
+        });
     }
 }
 
@@ -121,13 +107,13 @@ fn changes_with_lost_events_arrive() {
     scene.put("a/1", "1");
     scene.until_equal();
     let limit = fs::read_to_string("/proc/sys/fs/inotify/max_queued_events").unwrap();
-    sender.signal("-STOP");
+    signal(sender.0.id(), Signal::STOP);
     let file = scene.home.path().join("site/a/file");
     for _ in 0..limit.trim().parse::<usize>().unwrap() / 2 + 1 {
         fs::write(&file, "").unwrap();
         fs::remove_file(&file).unwrap();
     }
     scene.put("b/late", "late");
-    sender.signal("-CONT");
+    signal(sender.0.id(), Signal::CONT);
     scene.until_equal();
 }

@@ -36,7 +36,7 @@ async fn an_unread_stream_holds_up_no_other_one_and_loses_nothing() {
     let (source, mut job) = Streams::new();
     tokio::spawn(source.clone().carry(channel(raw), PATIENCE, None));
 
-    let content: Vec<_> = (0..3 * WINDOW).map(|at| (at % 251) as u8).collect();
+    let content = Vec::from_iter(0..251_u8).repeat((3 * WINDOW).div_ceil(251));
     let output = content.clone();
     let printing = tokio::spawn(async move { job.write_all(&output).await });
     let mut stream = source.open();

@@ -146,7 +146,9 @@ fn the_only_match_of_a_wildcard_does_not_replace_the_destination() {
 
 #[test]
 fn a_command_needs_no_state_directory() {
-    let scene = Scene::new(&["web1"]);
+    let mut scene = Scene::new(&["web1"]);
+    scene.use_stripped_program();
+    fs::remove_dir_all(scene.path("state")).unwrap();
     scene.put("state", "no directory");
     for args in [["send", "login", "web1:"], ["get", "web1:login", "back/"]] {
         let output = scene.run(&args);
@@ -180,7 +182,7 @@ fn get_takes_several_sources_and_wildcards() {
     );
 
     let address = free_addresses(1)[0].to_string();
-    let _sharing = scene.0.start(&["share", "hosts/web1/logs", "--bind", &address]);
+    let _sharing = scene.home.start(&["share", "hosts/web1/logs", "--bind", &address]);
     succeeded(&scene.run(&["get", &format!("{address}:logs/*"), "--exclude", "*.log", "texts"]));
     assert_eq!(scene.names("texts"), "[ab].txt d.txt");
     failed(&scene.run(&["get", &format!("{address}:logs/missing"), "none/below/"]), 1, "missing");
@@ -278,7 +280,7 @@ fn surprising_removals_cause_a_warning() {
     scene.warns(&["send", "--delete", "site/", "web1:www"], "arrives as web1:www/site");
     scene.warns(&["get", "--delete", "web1:www/site/", "back/"], "arrives as back/site");
     let address = free_addresses(1)[0].to_string();
-    let _receiver = scene.0.start(&["recv", "in", "--delete", "--bind", &address]);
+    let _receiver = scene.home.start(&["recv", "in", "--delete", "--bind", &address]);
     let send = ["send", "--delete", "site/css", &address];
     assert_eq!(scene.warnings(&send), [""; 0]);
     fs::remove_file(scene.path("site/css/main.css")).unwrap();
@@ -354,11 +356,14 @@ fn a_fetched_file_is_named_if_only_its_mode_changes() {
 fn a_dry_run_names_no_owner_that_the_receiver_cannot_set() {
     let (scene, address) = (Scene::new(&[]), free_addresses(1)[0].to_string());
     scene.set_mode(".", 0o777);
+    // The other user needs a state directory of its own.
+    fs::remove_dir_all(scene.path("state")).unwrap();
     fs::hard_link(scene.path("site/index.html"), scene.path("site/start.html")).unwrap();
     // Another user may not reach the binary by its path.
     let binary = fs::File::open(env!("CARGO_BIN_EXE_octopii")).unwrap();
     let without_root = |args: &[&str]| {
-        let mut command = scene.0.program(&format!("/proc/self/fd/{}", binary.as_raw_fd()), args);
+        let mut command =
+            scene.home.program(&format!("/proc/self/fd/{}", binary.as_raw_fd()), args);
         if rustix::process::geteuid().is_root() {
             command.uid(65534).gid(65534);
         }
@@ -390,7 +395,7 @@ fn a_dry_run_names_no_owner_that_the_receiver_cannot_set() {
 fn a_file_that_is_shared_alone_is_found_by_its_digest() {
     let (scene, address) = (Scene::new(&[]), free_addresses(1)[0].to_string());
     scene.put("site/secret", "secret");
-    let _sharing = scene.0.start(&["share", "site/index.html", "--bind", &address]);
+    let _sharing = scene.home.start(&["share", "site/index.html", "--bind", &address]);
     let get = |text: &str| {
         let digest = octopii::transfer::Digest::of(text.as_bytes()).to_string();
         scene.run(&["get", "--sha256", &digest, &address, "-"])
@@ -403,12 +408,12 @@ fn a_file_that_is_shared_alone_is_found_by_its_digest() {
 fn a_pasted_ticket_needs_no_end_of_the_input() {
     let scene = Scene::new(&[]);
     let send = ["send", "site", "--listen", "127.0.0.1:0"];
-    let mut sending = Running::spawn(&mut scene.0.command(&send));
+    let mut sending = Running::spawn(&mut scene.home.command(&send));
     let ticket = sending.line()["ticket"].as_str().unwrap().to_owned();
-    let mut receiving = Running::spawn(&mut scene.0.command(&["recv", "in", "-"]));
+    let mut receiving = Running::spawn(&mut scene.home.command(&["recv", "in", "-"]));
     writeln!(receiving.child.stdin.as_mut().unwrap(), "{}\n{}", &ticket[..30], &ticket[30..])
         .unwrap();
-    until("the directory arrives", || scene.text("in/site/index.html") == "index");
+    eventually_blocking("the directory arrives", || scene.text("in/site/index.html") == "index");
 }
 
 /// The shutdown waits some seconds for a fetch in progress. Whether that is enough depends on the
@@ -417,13 +422,13 @@ fn a_pasted_ticket_needs_no_end_of_the_input() {
 fn a_stopped_get_fails_only_without_its_file() {
     let (scene, address) = (Scene::new(&[]), free_addresses(1)[0].to_string());
     scene.put("big", noise(1 << 20));
-    let _sharing = scene.0.start(&["share", "big", "--bind", &address]);
+    let _sharing = scene.home.start(&["share", "big", "--bind", &address]);
     let get = ["get", "--limit-rate", "1M", &format!("{address}:big"), "in/"];
     let mut getting = Running::spawn(&mut scene.command(&get));
-    until("the fetch begins", || {
+    eventually_blocking("the fetch begins", || {
         scene.path("in").read_dir().is_ok_and(|mut names| names.next().is_some())
     });
-    succeeded(&scene.0.program("kill", &[&getting.child.id().to_string()]).output().unwrap());
+    signal(getting.child.id(), Signal::TERM);
     let status = getting.child.wait().unwrap();
     assert_eq!(status.code(), Some(if scene.path("in/big").exists() { 0 } else { 130 }));
 }

@@ -8,6 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::rsync::{WAYS, rsync};
 use super::*;
 
+/// Size of a file that changes during its copy. The sender cannot read all of it in advance.
+const IN_USE: usize = 12 << 20;
+
 fn status(scene: &Scene, path: &str) -> fs::Metadata {
     scene.path(path).metadata().unwrap()
 }
@@ -63,7 +66,7 @@ fn beside_truncation(scene: &Scene, line: &str) -> Output {
 
 #[test]
 fn a_file_that_keeps_shrinking_arrives_padded_with_zeroes() {
-    let content = noise(12 << 20);
+    let content = noise(IN_USE);
     for (line, code) in [
         ("rsync -a --bwlimit=10m vm copy/", 23),
         ("rsync -ac --inplace --bwlimit=10m vm web1:../../copy/", 23),
@@ -84,17 +87,17 @@ fn a_file_that_keeps_shrinking_arrives_padded_with_zeroes() {
             "{line}: {printed}"
         );
         let copy = fs::read(scene.path("copy/vm/disk")).unwrap();
-        let read =
-            copy.iter().zip(&content).take_while(|(copied, original)| copied == original).count();
-        assert!(read as u64 >= status(&scene, "vm/disk").len(), "{line}");
-        assert!(copy[read..].iter().all(|byte| *byte == 0), "{line}");
+        let kept = status(&scene, "vm/disk").len() as usize;
+        assert!(copy[..kept] == content[..kept], "{line}");
+        let rest = (kept..copy.len()).skip_while(|at| content.get(*at) == Some(&copy[*at]));
+        assert!(rest.map(|at| copy[at]).all(|byte| byte == 0), "{line}");
     }
 }
 
 #[test]
 fn by_default_send_and_get_store_no_file_that_keeps_shrinking() {
     let scene = Scene::new(&["web1"]);
-    scene.put("vm/disk", noise(12 << 20));
+    scene.put("vm/disk", noise(IN_USE));
     for line in ["send vm web1:../../copy", "get web1:../../vm/disk copy/vm/"] {
         let output = beside_truncation(&scene, &format!("{line} --limit-rate 10M"));
         assert!(
@@ -107,29 +110,28 @@ fn by_default_send_and_get_store_no_file_that_keeps_shrinking() {
 
 #[test]
 fn files_in_use_end_with_a_warning_unless_something_else_has_failed() {
-    for (from, to) in WAYS {
-        for (more, weight) in [(String::new(), "warning"), (format!(" {from}missing"), "error")] {
-            let scene = Scene::new(&["web1"]);
-            scene.put("vm/disk", noise(12 << 20));
+    for ((from, to), weight) in pairs(&WAYS, &["warning", "error"]) {
+        let more = if weight == "error" { format!(" {from}missing") } else { String::new() };
+        let scene = Scene::new(&["web1"]);
+        scene.put("vm/disk", noise(IN_USE));
 
-            let line = format!("rsync -a --log-file=log --bwlimit=20m {from}vm{more} {to}copy/");
-            let output = beside_writer(&scene, &line);
+        let line = format!("rsync -a --log-file=log --bwlimit=10m {from}vm{more} {to}copy/");
+        let output = beside_writer(&scene, &line);
 
-            let printed = stderr(&output);
-            assert!(
-                output.status.code() == Some(23) && printed.contains("can mix versions"),
-                "{printed}"
-            );
-            let summary = printed.lines().last().unwrap();
-            assert!(
-                summary.starts_with(&format!("rsync {weight}: ")) && summary.contains("(code 23)"),
-                "{printed}"
-            );
-            // rsync-time-backup searches the log for these words.
-            let has_error =
-                ["rsync:", "rsync error:"].iter().any(|words| scene.text("log").contains(words));
-            assert_eq!(has_error, weight == "error", "{line}");
-        }
+        let printed = stderr(&output);
+        assert!(
+            output.status.code() == Some(23) && printed.contains("can mix versions"),
+            "{printed}"
+        );
+        let summary = printed.lines().last().unwrap();
+        assert!(
+            summary.starts_with(&format!("rsync {weight}: ")) && summary.contains("(code 23)"),
+            "{printed}"
+        );
+        // rsync-time-backup searches the log for these words.
+        let has_error =
+            ["rsync:", "rsync error:"].iter().any(|words| scene.text("log").contains(words));
+        assert_eq!(has_error, weight == "error", "{line}");
     }
 }
 
@@ -153,14 +155,14 @@ fn a_file_that_changes_and_then_disappears_has_vanished() {
 
 #[test]
 fn a_file_in_use_arrives_with_a_warning_and_another_time() {
-    let content = noise(24 << 20);
+    let content = noise(IN_USE);
     for (line, code) in [
-        ("rsync -a --bwlimit=20m --remove-source-files vm copy/", 23),
-        ("rsync -a --bwlimit=20m web1:../../vm copy/", 23),
-        ("send --limit-rate 20M --allow-changing vm web1:../../copy", 0),
-        ("send --limit-rate 20M --allow-changing vm/disk web1:../../copy/vm/", 0),
-        ("get --limit-rate 20M --allow-changing web1:../../vm copy/", 0),
-        ("get --limit-rate 20M --allow-changing web1:../../vm/disk copy/vm/", 0),
+        ("rsync -a --bwlimit=10m --remove-source-files vm copy/", 23),
+        ("rsync -a --bwlimit=10m web1:../../vm copy/", 23),
+        ("send --limit-rate 10M --allow-changing vm web1:../../copy", 0),
+        ("send --limit-rate 10M --allow-changing vm/disk web1:../../copy/vm/", 0),
+        ("get --limit-rate 10M --allow-changing web1:../../vm copy/", 0),
+        ("get --limit-rate 10M --allow-changing web1:../../vm/disk copy/vm/", 0),
     ] {
         let scene = Scene::new(&["web1"]);
         scene.put("vm/disk", &content);
@@ -181,13 +183,13 @@ fn a_file_in_use_arrives_with_a_warning_and_another_time() {
 #[test]
 fn by_default_send_and_get_store_no_mix_and_name_the_option() {
     let scene = Scene::new(&["web1"]);
-    scene.put("vm/disk", noise(24 << 20));
+    scene.put("vm/disk", noise(IN_USE));
     for line in [
         "send vm web1:../../copy",
         "send vm/disk web1:../../copy/vm/",
         "get web1:../../vm/disk copy/vm/",
     ] {
-        let output = beside_writer(&scene, &format!("{line} --limit-rate 20M"));
+        let output = beside_writer(&scene, &format!("{line} --limit-rate 10M"));
         assert!(
             output.status.code() == Some(1) && stderr(&output).contains("--allow-changing"),
             "{line}: {}",

@@ -211,17 +211,17 @@ fn every_kind_of_destination_gets_the_content() {
     succeeded(&scene.run(&["send", "-L", "cache/model", "web1:live", "--release"]));
 
     let address = crate::free_addresses(1)[0].to_string();
-    let _receiver = scene.0.start(&["recv", "inbox", "--bind", &address]);
+    let _receiver = scene.home.start(&["recv", "inbox", "--bind", &address]);
     succeeded(&scene.run(&["send", "-L", "cache/model", &address]));
 
-    let mut sender = Running::spawn(&mut scene.0.command(&[
+    let mut sender = Running::spawn(&mut scene.home.command(&[
         "send",
         "-L",
         "cache/model",
         "--listen",
         "127.0.0.1:0",
     ]));
-    succeeded(&scene.0.run(&["recv", "paired", sender.line()["ticket"].as_str().unwrap()]));
+    succeeded(&scene.home.run(&["recv", "paired", sender.line()["ticket"].as_str().unwrap()]));
 
     for copy in [
         "hosts/web1/model",
@@ -239,17 +239,17 @@ fn a_watch_sends_changes_behind_links() {
     for direction in DIRECTIONS {
         let cache = Cache::new(direction);
         let _watch = Running::spawn(&mut cache.command("-L --watch --delete"));
-        until("the first copy", || cache.copy() == everything());
+        eventually_blocking("the first copy", || cache.copy() == everything());
         cache.put("shared/deep/words", "more words");
-        until("a change behind a link", || cache.copy().contains("words=more words"));
+        eventually_blocking("a change behind a link", || cache.copy().contains("words=more words"));
         fs::remove_file(cache.path("shared/deep/words")).unwrap();
-        until("a removal behind a link", || cache.copy().contains("deep()"));
+        eventually_blocking("a removal behind a link", || cache.copy().contains("deep()"));
 
         cache.put("blobs/2", "trained");
         let time = cache.path("blobs/1").metadata().unwrap().modified().unwrap();
         fs::File::open(cache.path("blobs/2")).unwrap().set_modified(time).unwrap();
         cache.link("model/weights", "../blobs/2");
-        until("a new target with the same size and time", || {
+        eventually_blocking("a new target with the same size and time", || {
             cache.copy().contains("weights=trained")
         });
     }
@@ -259,7 +259,7 @@ fn a_watch_sends_changes_behind_links() {
 fn a_share_follows_no_link_and_says_so() {
     let cache = Cache::new(DIRECTIONS[0]);
     let address = crate::free_addresses(1)[0].to_string();
-    let _share = cache.scene.0.start(&["share", "cache/model", "--bind", &address]);
+    let _share = cache.scene.home.start(&["share", "cache/model", "--bind", &address]);
     let source = format!("{address}:model");
     for option in ["-L", "--copy-unsafe-links"] {
         let output = cache.scene.run(&["get", option, &source]);
@@ -276,7 +276,8 @@ fn a_share_follows_no_link_and_says_so() {
 /// Such a host would ignore the option, and omit the links.
 #[test]
 fn a_host_of_version_0_1_3_is_passed_over() {
-    let cache = Cache::new(DIRECTIONS[1]);
+    let mut cache = Cache::new(DIRECTIONS[1]);
+    cache.scene.use_stripped_program();
     let program = env!("CARGO_BIN_EXE_octopii");
     cache.scene.put_program("bin/octopii", &format!("[ \"$2\" -le 2 ] && exec {program} \"$@\""));
     failed(&cache.run("-L --no-upload"), 1, "has no suitable Octopii");
@@ -321,7 +322,7 @@ fn each_advised_option_works_for_its_link() {
 fn a_receiver_names_the_option_that_admits_a_link() {
     let Cache { scene, .. } = Cache::new(DIRECTIONS[0]);
     let address = crate::free_addresses(1)[0].to_string();
-    let _receiver = scene.0.start(&["recv", "inbox", "--bind", &address]);
+    let _receiver = scene.home.start(&["recv", "inbox", "--bind", &address]);
     let printed = stdout(&scene.run(&["send", "-a", "cache/model", &address]));
     for (link, option) in [("alias:", "`--links`"), ("weights:", "`--privileged`")] {
         assert!(

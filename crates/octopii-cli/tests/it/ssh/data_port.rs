@@ -94,8 +94,9 @@ fn hosts_at_two_sites_with_one_address_and_port_both_get_the_copy() {
         r#"sleep 2; PATH=$PATH:/sbin; exec unshare --net sh ../../site-network sh -c "$2""#;
     scene.put("hosts/far/profile", format!("{address}; {elsewhere}"));
 
-    let mut command =
-        scene.0.program("unshare", &["--net", "sh", "site-network", env!("CARGO_BIN_EXE_octopii")]);
+    let mut command = scene
+        .home
+        .program("unshare", &["--net", "sh", "site-network", env!("CARGO_BIN_EXE_octopii")]);
     command.args(["send", "-e", "sh login", "--data-port", "4720", "site", "near:", "far:"]);
     succeeded(&command.output().unwrap());
     for host in ["near", "far"] {

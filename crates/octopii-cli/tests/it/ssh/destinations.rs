@@ -46,8 +46,7 @@ enum Tool {
 
 /// Runs one copy between fresh machines. Returns the cell of the table.
 fn outcome(tool: Tool, source: &str, destination: &str) -> String {
-    let scene = Scene(Home::new());
-    add_hosts(&scene.0, &["web1"]);
+    let scene = Scene::empty(&["web1"]);
     let (from, to) = if tool == Tool::Get { ("hosts/web1", ".") } else { (".", "hosts/web1") };
     scene.put(format!("{from}/a.txt"), CONTENT);
     scene.put(format!("{from}/site/a.txt"), CONTENT);
@@ -61,7 +60,7 @@ fn outcome(tool: Tool, source: &str, destination: &str) -> String {
         Tool::Rsync => scene.run(&["rsync", "-a", source, &remote]),
         Tool::Scp => {
             scene.put_program("sftp", "cd hosts/web1 && exec /usr/lib/openssh/sftp-server");
-            scene.0.program("scp", &["-r", "-D", "./sftp", source, &remote]).output().unwrap()
+            scene.home.program("scp", &["-r", "-D", "./sftp", source, &remote]).output().unwrap()
         }
     };
 

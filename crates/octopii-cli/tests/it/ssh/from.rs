@@ -4,7 +4,7 @@
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::MetadataExt;
 
-use super::resuming::{signal, start};
+use super::resuming::start;
 use super::*;
 
 /// Hosts with UDP between them, and without.
@@ -36,7 +36,7 @@ fn send(scene: &Scene, words: &str) -> Output {
 }
 
 fn has_ended(scene: &Scene) -> bool {
-    ![SOURCE, NEAR, FAR].iter().flat_map(|host| scene.logins(host)).any(|id| is_running(&id))
+    ![SOURCE, NEAR, FAR].iter().flat_map(|host| scene.logins(host)).any(is_running)
 }
 
 #[test]
@@ -195,8 +195,8 @@ fn a_lost_source_host_resumes_and_a_stopped_command_ends_all_hosts() {
     scene.put(source("big"), noise(12 << 20));
     let (mut running, partial) = start(&scene, &line("big web1:../../dst/"));
     scene.end_login(SOURCE);
-    until("a new login", || scene.logins(FAR).len() == 2);
-    signal("-TERM", running.id());
+    eventually_blocking("a new login", || scene.logins(FAR).len() == 2);
+    signal(running.id(), Signal::TERM);
     assert_eq!(running.wait().unwrap().code(), Some(130));
     assert!(has_ended(&scene));
 
@@ -231,8 +231,8 @@ fn a_watch_runs_on_the_source_host() {
     let mut lines = BufReader::new(watch.stdout.take().unwrap()).lines();
     assert!(lines.any(|line| line.unwrap().contains("in sync")));
     scene.put(source("site/new"), "new");
-    until("the change arrives", || scene.text("hosts/web1/site/new") == "new");
-    signal("-TERM", watch.id());
+    eventually_blocking("the change arrives", || scene.text("hosts/web1/site/new") == "new");
+    signal(watch.id(), Signal::TERM);
     assert!(watch.wait().unwrap().success() && has_ended(&scene));
 }
 
@@ -249,8 +249,8 @@ fn a_destination_that_comes_late_gets_the_earlier_sources() {
     let mut running = start_two(&scene, &format!(" {NEAR}:"));
     scene.end_login(SOURCE);
     let page = format!("hosts/{NEAR}/site/index.html");
-    until("the first source arrives", || scene.text(&page) == "index");
-    signal("-TERM", running.id());
+    eventually_blocking("the first source arrives", || scene.text(&page) == "index");
+    signal(running.id(), Signal::TERM);
     running.wait().unwrap();
 }
 
@@ -260,8 +260,8 @@ fn logins_are_repeated_after_the_loss_of_both_hosts() {
     let mut running = start_two(&scene, "");
     scene.put("hosts/web1/profile", "rm profile; exit 255");
     scene.end_login(SOURCE);
-    until("a third login", || scene.logins(FAR).len() == 3);
-    signal("-TERM", running.id());
+    eventually_blocking("a third login", || scene.logins(FAR).len() == 3);
+    signal(running.id(), Signal::TERM);
     assert_eq!(running.wait().unwrap().code(), Some(130));
 }
 
@@ -273,7 +273,9 @@ fn a_destination_that_is_lost_for_good_delays_no_further_source() {
     let words = format!("--retries 0 --limit-rate 2M big site later {NEAR}:../../dst/ web1:");
     let mut command = command(&scene, &words);
     let running = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    until("the first file begins", || scene.path("dst").read_dir().is_ok_and(|it| it.count() > 0));
+    eventually_blocking("the first file begins", || {
+        scene.path("dst").read_dir().is_ok_and(|it| it.count() > 0)
+    });
     scene.end_login(FAR);
 
     let output = running.wait_with_output().unwrap();

@@ -2,6 +2,8 @@
 
 use std::os::unix::fs::{FileExt, MetadataExt};
 
+use octopii_testkit::Rng;
+
 use super::backups::midway;
 use super::rsync::{WAYS, rsync};
 use super::*;
@@ -21,7 +23,7 @@ impl Disks {
         let scene = Scene::new(&["web1"]);
         let old = noise(32 * MIB);
         let mut new = old.clone();
-        new[10 * MIB..].reverse();
+        Rng::new(2).fill(&mut new[10 * MIB..]);
         // Zeroes take no space in the hidden file, like the pieces that stay.
         new[11 * MIB..12 * MIB].fill(0);
         scene.put("vm/disk", &new);
@@ -44,23 +46,13 @@ impl Disks {
         assert_eq!(fs::read_dir(self.scene.path("copy")).unwrap().count(), 1);
     }
 
-    fn has_journal_record(&self) -> bool {
-        const HEADER: u64 = 44;
-        let entries = |dir: PathBuf| {
-            fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
-        };
-        let mut hidden = entries(self.scene.path("copy")).flat_map(entries);
-        hidden.any(|file| {
-            file.extension() == Some("journal".as_ref())
-                && file.metadata().is_ok_and(|found| found.len() > HEADER)
-        })
-    }
-
     fn interrupt(&self, line: &str) {
         // So slow that the rest cannot arrive while the command stops.
         let output = midway(&self.scene, &format!("--bwlimit=2m {line}"), |process| {
-            until("the first 16 MiB are in the journal", || self.has_journal_record());
-            succeeded(&Command::new("kill").args(["-INT", &process.to_string()]).output().unwrap());
+            eventually_blocking("the first 16 MiB are in the journal", || {
+                crate::has_journal_record(&self.scene.path("copy"))
+            });
+            signal(process, Signal::INT);
         });
         assert_eq!(output.status.code(), Some(20), "{output:?}");
         assert!(self.has(&self.old));
@@ -74,21 +66,19 @@ fn literal_bytes(stats: &str) -> usize {
 
 #[test]
 fn an_interrupted_update_resumes_also_after_a_change_of_the_old_file() {
-    for (from, to) in WAYS {
-        for is_changed in [false, true] {
-            let disks = Disks::new();
-            let line = format!("-a --inplace {from}vm/ {to}copy/");
-            disks.interrupt(&line);
-            if is_changed {
-                disks.copy.write_all_at(b"changed", 5).unwrap();
-            }
-
-            let stats = succeeded(&rsync(&disks.scene, &format!("--stats {line}")));
-
-            disks.assert_is_updated();
-            // A new start would send 21 MiB.
-            assert!(literal_bytes(&stats) <= 18 * MIB, "{line}: {stats}");
+    for ((from, to), is_changed) in pairs(&WAYS, &[true, false]) {
+        let disks = Disks::new();
+        let line = format!("-a --inplace {from}vm/ {to}copy/");
+        disks.interrupt(&line);
+        if is_changed {
+            disks.copy.write_all_at(b"changed", 5).unwrap();
         }
+
+        let stats = succeeded(&rsync(&disks.scene, &format!("--stats {line}")));
+
+        disks.assert_is_updated();
+        // A new start would send 21 MiB.
+        assert!(literal_bytes(&stats) <= 18 * MIB, "{line}: {stats}");
     }
 }
 
@@ -177,28 +167,26 @@ fn a_writable_file_in_a_read_only_directory_is_updated() {
 fn a_name_that_the_source_has_separated_is_replaced() {
     let read =
         |scene: &Scene, dir: &str| ["a", "b", "c"].map(|name| scene.text(format!("{dir}/{name}")));
-    for (from, to) in WAYS {
-        for changed in [&["a"][..], &["c"], &["a", "b"]] {
-            let scene = Scene::new(&["web1"]);
-            scene.put("s/a", "one");
-            fs::hard_link(scene.path("s/a"), scene.path("s/b")).unwrap();
-            fs::hard_link(scene.path("s/a"), scene.path("s/c")).unwrap();
-            let line = format!("-aH --inplace {from}s/ {to}copy/");
-            succeeded(&rsync(&scene, &line));
-            let inode = || scene.path("copy/b").metadata().unwrap().ino();
-            let before = inode();
+    for ((from, to), changed) in pairs(&WAYS, &[&["a"][..], &["c"], &["a", "b"]]) {
+        let scene = Scene::new(&["web1"]);
+        scene.put("s/a", "one");
+        fs::hard_link(scene.path("s/a"), scene.path("s/b")).unwrap();
+        fs::hard_link(scene.path("s/a"), scene.path("s/c")).unwrap();
+        let line = format!("-aH --inplace {from}s/ {to}copy/");
+        succeeded(&rsync(&scene, &line));
+        let inode = || scene.path("copy/b").metadata().unwrap().ino();
+        let before = inode();
 
-            scene.put("s/a", "all names");
-            succeeded(&rsync(&scene, &line));
-            assert_eq!((read(&scene, "copy"), inode()), (read(&scene, "s"), before));
+        scene.put("s/a", "all names");
+        succeeded(&rsync(&scene, &line));
+        assert_eq!((read(&scene, "copy"), inode()), (read(&scene, "s"), before));
 
-            for name in changed {
-                fs::remove_file(scene.path("s").join(name)).unwrap();
-                scene.put(format!("s/{name}"), name);
-            }
-            succeeded(&rsync(&scene, &line));
-            assert_eq!(read(&scene, "copy"), read(&scene, "s"), "{line} {changed:?}");
+        for name in changed {
+            fs::remove_file(scene.path("s").join(name)).unwrap();
+            scene.put(format!("s/{name}"), name);
         }
+        succeeded(&rsync(&scene, &line));
+        assert_eq!(read(&scene, "copy"), read(&scene, "s"), "{line} {changed:?}");
     }
 }
 

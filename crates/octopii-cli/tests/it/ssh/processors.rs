@@ -36,8 +36,7 @@ fn file_in(dir: &str) -> String {
 impl Scene {
     /// Returns hosts without Octopii. All but `same` have the other processor.
     fn with_processors(hosts: &[&str]) -> Self {
-        let scene = Self::new(hosts);
-        scene.put_program("bin/octopii", "exit 2");
+        let scene = Self::for_upload(hosts);
         let octopii = env!("CARGO_BIN_EXE_octopii");
         let stand_in = format!(r#"case $* in *--sha256*) exit;; esac; exec '{octopii}' "$@""#);
         scene.put_program("stand-in", &stand_in);
@@ -53,7 +52,7 @@ impl Scene {
 
     fn gzip(&self, content: &[u8]) -> Vec<u8> {
         self.put("plain", content);
-        let output = self.0.program("gzip", &["-1c", "plain"]).output().unwrap();
+        let output = self.home.program("gzip", &["-1c", "plain"]).output().unwrap();
         assert!(output.status.success(), "{output:?}");
         output.stdout
     }
@@ -63,14 +62,14 @@ impl Scene {
         self.put(file_in("prefix/share/octopii"), self.gzip(program));
         let install =
             r#"mkdir prefix/bin && cp "$0" prefix/bin && ln -s prefix/bin/octopii linked"#;
-        let args = ["-c", install, env!("CARGO_BIN_EXE_octopii")];
-        succeeded(&self.0.program("sh", &args).output().unwrap());
+        let args = ["-c", install, &self.program.path];
+        succeeded(&self.home.program("sh", &args).output().unwrap());
     }
 
     fn send_with_package(&self, programs: &str) -> Output {
         let linked = self.path("linked");
         let args = ["send", "-e", "sh login", "site", "other:"];
-        let mut command = self.0.program(linked.to_str().unwrap(), &args);
+        let mut command = self.home.program(linked.to_str().unwrap(), &args);
         command.env("OCTOPII_PROGRAMS", programs).output().unwrap()
     }
 
@@ -78,7 +77,7 @@ impl Scene {
     fn refuse(&self, programs: &str, c_library: &str) -> Output {
         let script = format!("echo octopii-ssh: absent gzip {c_library} Linux {OTHER}; cat >sent");
         self.put("asking", script);
-        let mut command = self.0.command(&["send", "-e", "sh asking", "site", "other:"]);
+        let mut command = self.home.command(&["send", "-e", "sh asking", "site", "other:"]);
         let output = command.env("OCTOPII_PROGRAMS", programs).output().unwrap();
         assert_eq!(self.text("sent"), "");
         output
@@ -89,7 +88,10 @@ impl Scene {
 fn each_host_gets_the_program_for_its_processor_once() {
     let hosts = ["other", "plain", "same"];
     let scene = Scene::with_processors(&hosts);
-    scene.put_program("hosts/plain/gzip", "exit 127");
+    scene.put("hosts/same/profile", "PATH=$HOME:$PATH");
+    for host in ["plain", "same"] {
+        scene.put_program(&format!("hosts/{host}/gzip"), "exit 127");
+    }
     let program = small_program(OTHER_ELF_MACHINE, VERSION);
     let compressed = scene.gzip(&program);
     scene.put(file_in("programs"), &compressed);
@@ -97,10 +99,9 @@ fn each_host_gets_the_program_for_its_processor_once() {
     let mut command = scene.command(&["send", "--json", "site", "other:", "plain:", "same:"]);
     let events = objects(&command.env("OCTOPII_PROGRAMS", "programs").output().unwrap());
     let upload = |host| events.iter().find(|event| event["host"] == host).unwrap();
-    let own_size = fs::metadata(env!("CARGO_BIN_EXE_octopii")).unwrap().len();
     assert_eq!(upload("other")["sent_bytes"], compressed.len());
     assert_eq!(upload("plain")["sent_bytes"], program.len());
-    assert_eq!(upload("same")["bytes"], own_size);
+    assert_eq!(upload("same")["bytes"], scene.program.size());
     for host in ["other", "plain"] {
         assert!(fs::read(scene.path(format!("hosts/{host}/received"))).unwrap() == program);
     }
@@ -200,7 +201,7 @@ fn a_wrong_file_or_directory_fails_before_the_upload() {
 #[test]
 fn the_c_library_must_suit_the_program_that_is_uploaded() {
     let scene = Scene::new(&[]);
-    let own = fs::read(env!("CARGO_BIN_EXE_octopii")).unwrap();
+    let own = fs::read(&STRIPPED.path).unwrap();
     let mut program = for_machine(own, OTHER_ELF_MACHINE);
     let need = program.windows(11).position(|text| text == b"GLIBC_2.17\0").unwrap();
     program[need..][..10].copy_from_slice(b"GLIBC_2.99");

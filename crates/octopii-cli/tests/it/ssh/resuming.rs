@@ -6,21 +6,12 @@ use std::time::SystemTime;
 
 use super::rsync::{WAYS, rsync};
 use super::*;
+use crate::entries;
 
 const SIZE: usize = 9 << 20;
 
 /// A little more than the first 4 MiB, which a transfer needs to resume.
 const RESUMABLE: u64 = 6 << 20;
-
-pub(super) fn signal(name: &str, process: impl ToString) {
-    assert!(Command::new("kill").args([name, &process.to_string()]).status().unwrap().success());
-}
-
-/// Returns all entries below `dir`.
-fn entries(dir: &Path) -> Vec<PathBuf> {
-    let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    paths.flat_map(|path| [entries(&path), vec![path]].concat()).collect()
-}
 
 pub(super) fn hidden(dir: &Path) -> Vec<PathBuf> {
     let mut found = entries(dir);
@@ -37,14 +28,14 @@ pub(super) fn start(scene: &Scene, line: &str) -> (Child, fs::File) {
         let is_long = |path: &PathBuf| path.metadata().is_ok_and(|found| found.len() >= RESUMABLE);
         hidden(&scene.path("dst")).into_iter().find(is_long)
     };
-    until(line, || partial().is_some());
-    (running, fs::File::open(partial().unwrap()).unwrap())
+    let path = eventually_blocking(line, partial);
+    (running, fs::File::open(path).unwrap())
 }
 
 pub(super) fn stop(scene: &Scene, mut running: Child) {
-    signal("-TERM", running.id());
+    signal(running.id(), Signal::TERM);
     running.wait().unwrap();
-    until("the host ends", || !scene.logins("web1").iter().any(|login| is_running(login)));
+    eventually_blocking("the host ends", || !scene.logins("web1").into_iter().any(is_running));
 }
 
 fn interrupt(scene: &Scene, line: &str) -> fs::File {
@@ -56,7 +47,7 @@ fn interrupt(scene: &Scene, line: &str) -> fs::File {
 /// Makes the hidden files and the state of the senders a month old.
 fn let_a_month_pass(scene: &Scene) {
     let then = SystemTime::now() - Duration::from_secs(30 * 24 * 3600);
-    let mut paths = entries(scene.0.path());
+    let mut paths = entries(scene.home.path());
     paths.retain(|path| path.extension().is_some_and(|end| end == "sending"));
     for path in [paths, hidden(&scene.path("dst"))].concat() {
         fs::File::open(path).unwrap().set_modified(then).unwrap();
@@ -166,7 +157,7 @@ fn abandoned_partial_file_is_removed_after_its_time_to_live() {
 fn partial_file_of_a_running_copy_is_neither_taken_nor_removed() {
     let scene = scene();
     let (mut running, partial) = start(&scene, "rsync -a dumps dst/");
-    signal("-STOP", running.id());
+    signal(running.id(), Signal::STOP);
     let_a_month_pass(&scene);
 
     succeeded(&rsync(&scene, "-a dumps/b dst/dumps/"));
@@ -177,7 +168,7 @@ fn partial_file_of_a_running_copy_is_neither_taken_nor_removed() {
     succeeded(&rsync(&scene, "-a --delete site/ dst/"));
     assert_eq!(partial.metadata().unwrap().nlink(), 1);
 
-    signal("-CONT", running.id());
+    signal(running.id(), Signal::CONT);
     assert!(running.wait().unwrap().success());
     assert_continued(&scene, &partial, "dst/dumps/b", "the first run");
 }
@@ -186,9 +177,9 @@ fn partial_file_of_a_running_copy_is_neither_taken_nor_removed() {
 fn run_into_the_parent_directory_disturbs_no_running_copy() {
     let scene = scene();
     let (mut running, partial) = start(&scene, "rsync -a dumps/ dst/css/");
-    signal("-STOP", running.id());
+    signal(running.id(), Signal::STOP);
     succeeded(&rsync(&scene, "-a site/ dst/"));
-    signal("-CONT", running.id());
+    signal(running.id(), Signal::CONT);
     assert!(running.wait().unwrap().success());
     assert_continued(&scene, &partial, "dst/css/b", "the first run");
 }
@@ -197,11 +188,10 @@ fn run_into_the_parent_directory_disturbs_no_running_copy() {
 fn survives_a_suspension(line: &str, suspends_host: bool) {
     let scene = scene();
     let (mut running, partial) = start(&scene, line);
-    let process =
-        if suspends_host { scene.logins("web1").remove(0) } else { running.id().to_string() };
-    signal("-STOP", &process);
+    let process = if suspends_host { scene.logins("web1").remove(0) } else { running.id() };
+    signal(process, Signal::STOP);
     std::thread::sleep(Duration::from_secs(42));
-    signal("-CONT", &process);
+    signal(process, Signal::CONT);
     assert_eq!(running.wait().unwrap().code(), Some(0), "{line}");
     assert!(scene.logins("web1").len() <= 1, "{line}");
     assert_continued(&scene, &partial, "dst/b", line);

@@ -163,15 +163,14 @@ fn a_frozen_host_ends_a_run_with_a_timeout() {
         let mut command = scene.command(&["rsync", "-r", "--timeout=2", "--bwlimit=200k"]);
         command.args([format!("{from}site/"), format!("{to}www")]).stderr(Stdio::null());
         let mut running = command.spawn().unwrap();
-        until("the host runs", || {
-            scene.path("www").exists() || !is_running(&running.id().to_string())
+        eventually_blocking("the host runs", || {
+            scene.path("www").exists() || !is_running(running.id())
         });
-        let signal = |name: &str| {
-            Command::new("kill").args([name, &scene.logins("web1")[0]]).output().unwrap()
-        };
-        signal("-STOP");
-        until("the command ends", || !is_running(&running.id().to_string()));
-        signal("-KILL");
+        // On a busy machine, the time limit can end the login first.
+        let host = eventually_blocking("the login", || scene.logins("web1").first().copied());
+        signal_if_running(host, Signal::STOP);
+        eventually_blocking("the command ends", || !is_running(running.id()));
+        signal_if_running(host, Signal::KILL);
         assert_eq!(running.wait().unwrap().code(), Some(30));
     }
 }
@@ -186,7 +185,7 @@ fn a_list_can_exceed_a_message() {
 
 #[test]
 fn an_older_octopii_on_the_host_is_replaced_or_the_run_fails() {
-    let scene = scene();
+    let scene = Scene::for_plain_upload(&["web1"]);
     scene.put_program("bin/octopii", r#"[ "$*" = "remote 1 --probe" ] && echo octopii-ssh 1"#);
     // On another system, no upload can replace it.
     scene.put_program("bin/uname", "echo Plan9 mips");
@@ -203,7 +202,7 @@ fn a_link_named_rsync_lists_counts_and_logs() {
     symlink(env!("CARGO_BIN_EXE_octopii"), scene.path("rsync")).unwrap();
     let run = |line: &str| {
         let mut command = scene
-            .0
+            .home
             .program(scene.path("rsync").to_str().unwrap(), &line.split(' ').collect::<Vec<_>>());
         succeeded(&command.env("RSYNC_RSH", "sh login").env("TZ", "UTC").output().unwrap())
     };
@@ -237,7 +236,7 @@ fn a_lost_login_continues_without_repeated_lines() {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
         let running = command.spawn().unwrap();
-        until("the transfer begins", || scene.path("www/css").exists());
+        eventually_blocking("the transfer begins", || scene.path("www/css").exists());
         scene.end_login("web1");
         let printed = succeeded(&running.wait_with_output().unwrap());
         let lines: Vec<_> = printed.lines().collect();
@@ -264,7 +263,7 @@ fn a_run_that_could_lose_files_does_not_log_in_again() {
         scene.put("site/css/z", noise(3 << 20));
         let mut command = scene.command(&["rsync", "-r", "--bwlimit=200k"]);
         let running = command.args(words.split(' ')).stderr(Stdio::piped()).spawn().unwrap();
-        until("the transfer begins", || scene.path("www/css").exists());
+        eventually_blocking("the transfer begins", || scene.path("www/css").exists());
         scene.end_login("web1");
         assert_eq!(running.wait_with_output().unwrap().status.code(), Some(12), "{words}");
         assert!(scene.logins("web1").len() == 1 && scene.path("site/css/z").exists(), "{words}");

@@ -10,18 +10,11 @@ const RECORDING: &str = r#"tee up | sh login "$@" | tee down"#;
 impl Scene {
     fn run_recorded(&self, args: &[&str]) -> Output {
         self.put("recording", RECORDING);
-        let mut command = self.0.command(&args[..1]);
-        command.args(["-e", "sh recording"]).args(&args[1..]).stdin(Stdio::null());
-        command.output().unwrap()
+        self.command_through("sh recording", args).output().unwrap()
     }
 
     fn size(&self, path: &str) -> u64 {
         self.path(path).metadata().unwrap().len()
-    }
-
-    fn without_installed_octopii(self) -> Self {
-        self.put_program("bin/octopii", "exit 2");
-        self
     }
 }
 
@@ -38,9 +31,9 @@ fn a_small_file_fits_into_the_first_window_of_tcp() {
 
 #[test]
 fn the_upload_is_compressed_and_the_next_login_finds_it_without_a_question() {
-    let scene = Scene::new(&["web1"]).without_installed_octopii();
+    let scene = Scene::for_upload(&["web1"]);
     let upload = objects(&scene.run_recorded(&["send", "--json", "site", "web1:"])).remove(0);
-    let program = fs::metadata(env!("CARGO_BIN_EXE_octopii")).unwrap().len();
+    let program = scene.program.size();
     let sent = upload["sent_bytes"].as_u64().unwrap();
     assert_eq!(upload["bytes"], program);
     assert!(sent < program / 2 && scene.size("up").abs_diff(sent) < 1 << 20, "{upload}");
@@ -49,7 +42,8 @@ fn the_upload_is_compressed_and_the_next_login_finds_it_without_a_question() {
     assert!(fs::read(scene.path("down")).unwrap().starts_with(b"octopii-ssh: ready\n"));
 
     // A stale digest causes one more upload, which has its true name.
-    let memory = scene.path("state/program-sha256");
+    scene.put_program("bin/gzip", "exit 127");
+    let memory = scene.path("state").join(program::DIGEST_FILE);
     let digest = upload["sha256"].as_str().unwrap();
     fs::write(&memory, scene.text(&memory).replace(digest, &"0".repeat(64))).unwrap();
     assert!(succeeded(&scene.run(&["send", "site", "web1:"])).contains("uploading"));
@@ -59,8 +53,7 @@ fn the_upload_is_compressed_and_the_next_login_finds_it_without_a_question() {
 
 #[test]
 fn a_host_without_gzip_gets_the_plain_program() {
-    let scene = Scene::new(&["web1"]).without_installed_octopii();
-    scene.put_program("bin/gzip", "exit 127");
+    let scene = Scene::for_plain_upload(&["web1"]);
     let upload = objects(&scene.run(&["send", "--json", "site", "web1:"])).remove(0);
     assert_eq!(upload["sent_bytes"], upload["bytes"]);
     assert_eq!(scene.text("hosts/web1/site/index.html"), "index");
@@ -68,21 +61,21 @@ fn a_host_without_gzip_gets_the_plain_program() {
 
 #[test]
 fn a_lost_connection_during_the_upload_asks_for_another_run() {
-    let scene = Scene::new(&["web1"]).without_installed_octopii();
+    let scene = Scene::for_upload(&["web1"]);
     scene.put(
         "breaking",
         r#"echo "octopii-ssh: absent plain unknown $(uname -sm)"; read line; exit 255"#,
     );
-    let output = scene.0.run(&["send", "-e", "sh breaking", "site", "web1:"]);
+    let output = scene.command_through("sh breaking", &["send", "site", "web1:"]).output().unwrap();
     failed(&output, 1, "during the upload of Octopii");
 }
 
 #[test]
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 fn a_host_with_an_older_glibc_gets_no_upload() {
-    let scene = Scene::new(&["web1"]);
+    let scene = Scene::for_upload(&["web1"]);
     scene.put("old", r#"echo "octopii-ssh: absent gzip 2.12 $(uname -sm)"; cat >uploaded"#);
-    let output = scene.0.run(&["send", "-e", "sh old", "site", "web1:"]);
+    let output = scene.command_through("sh old", &["send", "site", "web1:"]).output().unwrap();
     failed(&output, 1, "its C library is glibc 2.12, but the local octopii binary needs glibc 2.");
     assert_eq!(scene.size("uploaded"), 0);
 }

@@ -1,6 +1,6 @@
 //! After a signal, a command removes and replaces nothing more.
 
-use super::resuming::{hidden, signal, stop};
+use super::resuming::{hidden, stop};
 use super::rsync::WAYS;
 use super::*;
 
@@ -15,7 +15,7 @@ fn changes_nothing_after_a_signal(line: &str, copy: &str) {
     let mut command = scene.command(&line.split(' ').collect::<Vec<_>>());
     let running = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     let has_most = |path: &PathBuf| path.metadata().is_ok_and(|found| found.len() >= 8 << 20);
-    until(line, || hidden(&scene.path(copy)).iter().any(has_most));
+    eventually_blocking(line, || hidden(&scene.path(copy)).iter().any(has_most));
 
     stop(&scene, running);
     assert_eq!(scene.text(format!("{copy}/thesis")), "precious", "{line}");
@@ -59,8 +59,8 @@ fn each_file_that_was_replaced_before_a_signal_has_its_line() {
     let mut command = scene.command(&["rsync", "-r", "--out-format=%n", "src/", "dst"]);
     let running = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
     let is_replaced = |name: &str| scene.text(format!("dst/{name}")) == "newer";
-    until("the first replacement", || is_replaced("000"));
-    signal("-INT", running.id());
+    eventually_blocking("the first replacement", || is_replaced("000"));
+    signal(running.id(), Signal::INT);
 
     let printed = stdout(&running.wait_with_output().unwrap());
     let replaced: Vec<_> =
@@ -75,8 +75,8 @@ fn sources_stay_after_a_signal() {
     let mut command =
         scene.command(&["rsync", "-a", "--remove-source-files", "--bwlimit=1m", "site/", "dst"]);
     let mut running = command.stderr(Stdio::null()).spawn().unwrap();
-    until("the first file arrives", || scene.path("dst/index.html").exists());
-    signal("-INT", running.id());
+    eventually_blocking("the first file arrives", || scene.path("dst/index.html").exists());
+    signal(running.id(), Signal::INT);
     assert_eq!(running.wait().unwrap().code(), Some(20));
     assert!(scene.path("site/index.html").exists() && scene.path("site/z").exists());
 }

@@ -13,7 +13,7 @@ impl Scene {
             return self.run(args);
         }
         let launch = ["--bounding-set=-all", "--inh-caps=-all", env!("CARGO_BIN_EXE_octopii")];
-        self.0.program("setpriv", &launch).args(args).args(["-e", "sh login"]).output().unwrap()
+        self.home.program("setpriv", &launch).args(args).args(["-e", "sh login"]).output().unwrap()
     }
 
     /// Lets permissions apply to the login at `web1`, also if the test runs as root.
@@ -134,7 +134,7 @@ fn a_habit_of_scp_gets_the_line_that_works() {
     ] {
         // Without a `PATH`, no mistake can start the real ssh.
         let output = scene
-            .0
+            .home
             .command(&words(typed))
             .env_remove("OCTOPII_SSH")
             .env("PATH", "")
@@ -144,7 +144,7 @@ fn a_habit_of_scp_gets_the_line_that_works() {
         assert!(stderr(&output).contains(&format!("`octopii {suggested}`")), "{output:?}");
     }
     let mut sending =
-        Running::spawn(&mut scene.0.command(&words("send site --listen 127.0.0.1:0")));
+        Running::spawn(&mut scene.home.command(&words("send site --listen 127.0.0.1:0")));
     let output = scene.run(&["get", sending.line()["ticket"].as_str().unwrap()]);
     assert!(stderr(&output).contains("octopii recv"), "{output:?}");
 }
@@ -172,7 +172,7 @@ fn the_bar_of_a_verbose_directory_names_its_file_and_rate() {
     for line in ["send videos web1:", "get web1:videos back/"] {
         let line =
             format!("stty cols 80 rows 24; bin/octopii {line} -v -e 'sh login' --limit-rate 2M");
-        let mut terminal = scene.0.program("script", &["-qefc", &line, "/dev/null"]);
+        let mut terminal = scene.home.program("script", &["-qefc", &line, "/dev/null"]);
         let screen =
             succeeded(&terminal.env("TERM", "xterm").stdin(Stdio::null()).output().unwrap());
         for part in ["[=", "B/s", "B  film", "stored film"] {
@@ -188,7 +188,7 @@ fn a_directory_without_a_slash_is_named_with_the_way_into_it() {
     scene.put("Downloads/other", "");
     scene.put("locked/tmp/other", "");
     let address = crate::free_addresses(1)[0].to_string();
-    let _share = scene.0.start(&["share", "hosts/web1/logs", "--bind", &address]);
+    let _share = scene.home.start(&["share", "hosts/web1/logs", "--bind", &address]);
     let advice =
         |dir: &str| format!("to fetch into the directory, add a trailing slash, as in {dir}/");
 
@@ -221,7 +221,7 @@ fn the_advice_after_a_numbered_copy_updates_the_directory() {
     let scene = Scene::new(&["web1"]);
     scene.put("hosts/web1/logs/today", "new");
     let address = crate::free_addresses(1)[0].to_string();
-    let _share = scene.0.start(&["share", "hosts/web1/logs", "--bind", &address]);
+    let _share = scene.home.start(&["share", "hosts/web1/logs", "--bind", &address]);
 
     scene.put("real/other", "");
     symlink("real", scene.path("link")).unwrap();
@@ -260,28 +260,26 @@ fn lists_and_rule_files_in_utf16_are_named() {
     scene.put("hosts/web1/site/index.html", "");
     let encode =
         |text: &str, order: fn(u16) -> [u8; 2]| Vec::from_iter(text.encode_utf16().flat_map(order));
-    for content in [
+    let contents = [
         encode("\u{feff}index.html\r\n", u16::to_le_bytes),
         encode("\u{feff}index.html\r\n", u16::to_be_bytes),
         encode("index.html\n", u16::to_le_bytes),
         encode("./index.html", u16::to_be_bytes),
-    ] {
+    ];
+    let commands =
+        ["send site web1:in", "get web1:site in", "rsync -r site/ in", "rsync -r0 site/ in"];
+    let inputs = pairs(&contents.each_ref(), &["list", "-"]);
+    for (content, name) in inputs {
         scene.put("list", content);
-        for command in
-            ["send site web1:in", "get web1:site in", "rsync -r site/ in", "rsync -r0 site/ in"]
-        {
+        for command in commands {
             for option in ["--files-from", "--exclude-from", "--include-from"] {
-                for name in ["list", "-"] {
-                    let mut command = scene.command(&words(&format!("{command} {option}={name}")));
-                    let output = command
-                        .stdin(fs::File::open(scene.path("list")).unwrap())
-                        .output()
-                        .unwrap();
-                    assert!(
-                        !output.status.success() && stderr(&output).contains("UTF-16"),
-                        "{command:?}: {output:?}"
-                    );
-                }
+                let mut command = scene.command(&words(&format!("{command} {option}={name}")));
+                let output =
+                    command.stdin(fs::File::open(scene.path("list")).unwrap()).output().unwrap();
+                assert!(
+                    !output.status.success() && stderr(&output).contains("UTF-16"),
+                    "{command:?}: {output:?}"
+                );
             }
         }
         assert!(stderr(&scene.line("rsync -r site/ in --filter=._list")).contains("UTF-16"));
