@@ -75,6 +75,7 @@ mod plan;
 mod protocol;
 mod receipt;
 mod receiver;
+mod recent_addresses;
 mod released_text;
 mod sender;
 mod service;

@@ -101,6 +101,7 @@ impl Transfer {
             options,
             tracker: Default::default(),
             silent_relays: Default::default(),
+            direct_peers: Default::default(),
             abort: Default::default(),
             search_memory: Arc::new(tokio::sync::Semaphore::new(crate::shared::SEARCH_MEMORY)),
         });

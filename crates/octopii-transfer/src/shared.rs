@@ -1,20 +1,17 @@
 //! Options and state that all transfers of a service share.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use octopii_transport::{Endpoint, Executor};
 use octopii_vfs::{FileHandle, LockGuard, Vfs, VfsLayer};
-use parking_lot::Mutex;
 use tokio::sync::Semaphore;
-use tokio::time::Instant;
 
 use crate::protocol::abort::AbortFlag;
+use crate::recent_addresses::RecentAddresses;
 use crate::tracker::Tracker;
 
 /// Options of [`Transfer::start`](crate::Transfer::start).
@@ -105,8 +102,10 @@ pub(crate) struct Shared {
     pub(crate) vfs: Arc<dyn Vfs>,
     pub(crate) options: TransferOptions,
     pub(crate) tracker: Tracker,
-    /// Relays that have not answered a dial, with the time of the failure.
-    pub(crate) silent_relays: Mutex<BTreeMap<SocketAddr, Instant>>,
+    /// Relays that have not answered a dial.
+    pub(crate) silent_relays: RecentAddresses<()>,
+    /// Peers that could not relay a chunk to each other, or only slowly, with its size.
+    pub(crate) direct_peers: RecentAddresses<u64>,
     /// One permit for each MiB of [`SEARCH_MEMORY`].
     pub(crate) search_memory: Arc<Semaphore>,
     pub(crate) abort: AbortFlag,

@@ -87,7 +87,7 @@ impl DistributionContext {
             stored,
             digests: Arc::new(BlockDigests::new(size, block_size)),
             hashing: Mutex::default(),
-            plan: Mutex::new(SupplierPlan::new(peers.len(), block_size)),
+            plan: Mutex::new(SupplierPlan::new(peers.len(), size, block_size)),
             peers: peers
                 .into_iter()
                 .map(|addr| RelayPeer {

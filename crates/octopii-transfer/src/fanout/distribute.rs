@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, interval};
+use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::fanout::context::DistributionContext;
@@ -52,11 +52,17 @@ pub(crate) async fn distribute(
     };
     let size = stored.source.size();
     let context = Arc::new(DistributionContext::new(&shared, stored, peers, started));
+    for (i, peer) in context.peers.iter().enumerate() {
+        // The failure can have passed. For a much larger chunk, another try costs little.
+        if shared.direct_peers.get(peer.addr).is_some_and(|failed_size| size / 4 <= failed_size) {
+            context.plan().start_direct(i);
+        }
+    }
+
     let reviewing = Arc::clone(&context);
     let _reviewing = AbortOnDropHandle::new(shared.executor.spawn(async move {
-        let mut ticks = interval(REVIEW);
         loop {
-            ticks.tick().await;
+            sleep(REVIEW).await;
             let moves = reviewing.plan().review(reviewing.now());
             reviewing.apply_moves(moves);
         }
@@ -72,7 +78,7 @@ pub(crate) async fn distribute(
             let (outcome, stream) =
                 session.run(&mut RelayedContent::new(Arc::clone(&context), i)).await;
             if stream.is_some() {
-                context.plan().finished(i, size);
+                context.plan().finished(i);
             }
             (i, outcome, stream)
         };
@@ -84,6 +90,10 @@ pub(crate) async fn distribute(
     while let Some(joined) = tasks.join_next().await {
         let Ok((i, outcome, stream)) = joined else { continue };
         open.extend(stream);
+        // The last outcome lets the caller begin the next file, or cancel this task.
+        if tasks.is_empty() && context.plan().has_relaying_failed() {
+            context.peers.iter().for_each(|peer| shared.direct_peers.insert(peer.addr, size));
+        }
         let _ = outcomes.send((i, outcome)).await;
     }
 }

@@ -97,7 +97,8 @@ impl Content for RelayedContent {
     }
 
     fn reached(&mut self, connection: &Connection) {
-        self.context.plan().reached(self.i, connection.instance().ok_or(connection.remote_addr()));
+        let process = connection.instance().ok_or(connection.remote_addr());
+        self.context.plan().reached(self.i, process, connection.stats().rtt);
         if let Some(addr) = self.context.relay_addr(connection) {
             *self.context.peers[self.i].relay_addr.lock() = Some(addr);
         }
@@ -241,6 +242,7 @@ impl RelayFeed {
                 }
             }
             match self.direct.clone() {
+                Some(rest) if !rest.is_empty() && !self.has_room_for(rest.start) => {}
                 Some(rest) if !rest.is_empty() => {
                     if !self.is_repair
                         && let Some(differences) = &mut self.differences
@@ -296,6 +298,13 @@ impl RelayFeed {
         }
     }
 
+    /// Returns whether the sender may send the block at `offset` before the receiver verifies more.
+    fn has_room_for(&self, offset: u64) -> bool {
+        let unverified = offset.saturating_sub(*self.verified.borrow());
+        self.is_repair
+            || unverified < self.context.plan().max_unverified(self.i, self.context.now())
+    }
+
     /// Returns the message for the receiver, if it needs one.
     fn change_supplier(&mut self, change: SupplierChange) -> Option<Vec<u8>> {
         let size = self.context.digests.size();
@@ -331,7 +340,7 @@ impl RelayFeed {
         if !self.is_repair {
             self.context.plan().supplied(
                 self.i,
-                block.content.len() as u64,
+                block.offset..block.end(),
                 block.sent_len() as u64,
             );
         }

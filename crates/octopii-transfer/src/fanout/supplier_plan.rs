@@ -5,10 +5,12 @@
 //! late, and the sender uploads the content once.
 //!
 //! A receiver that loses its supplier moves to another receiver with more content, or to the
-//! sender if there is none.
+//! sender if there is none. If relaying is slow, the sender helps: see [`takeover`].
 //!
 //! Receivers with an older version of the file form a chain for each version: see [`versions`].
 
+mod rate_meter;
+mod takeover;
 mod versions;
 
 use std::net::SocketAddr;
@@ -16,28 +18,19 @@ use std::time::Duration;
 
 use octopii_transport::NodeId;
 
+use self::rate_meter::{RateMeter, Sample, WINDOW_BLOCKS};
+use self::takeover::{MIN_LEASE, Trial, TrialHistory};
 use self::versions::{Supplied, Version};
 use crate::FailureCode;
 
-/// Maximum time without new content from a supplier that has more. Then the receiver moves.
+/// Maximum time without new content from a relay that has more, and without a report from a relay.
+/// Receivers report five times a second, and a connection is given up much later.
 const STALL: Duration = Duration::from_secs(3);
-/// Maximum time without a report from a supplier. Receivers report five times a second, and the
-/// connection is given up much later.
-const SILENT: Duration = Duration::from_secs(3);
-/// Time after a move before the new supplier is judged.
+/// Round trips until a new connection has reached its rate, and the limit of that time.
+const SLOW_START_ROUND_TRIPS: u32 = 20;
+const MAX_SLOW_START: Duration = Duration::from_secs(6);
+/// Time after a move in which a report about the previous supplier can still arrive.
 const SETTLE: Duration = Duration::from_secs(3);
-/// Distance at which a supplier is too far behind another receiver. Then the receivers behind it
-/// move. Long chains allow more, because every receiver adds some distance.
-const CRAWL: u64 = 16 << 20;
-const CRAWL_PER_RECEIVER: u64 = 4;
-/// Minimum rate of a receiver that the sender supplies, in bytes per second. Below it, the sender
-/// also supplies the next receiver, which may be faster.
-const SLOW: u64 = 1 << 20;
-/// Time after which this rate is judged.
-const SLOW_FOR: Duration = Duration::from_secs(5);
-/// Maximum number of moves for a receiver that lags behind its suppliers. After that, its
-/// own link is the slow one, unless a supplier that it has left overtakes it.
-const TRIES: u32 = 2;
 /// Number of failed fetches after which a receiver no longer supplies others.
 const STRIKES: u32 = 3;
 
@@ -77,7 +70,9 @@ struct Receiver {
     /// Present if it gets a difference from this version.
     older: Option<Version>,
     supplied: Supplied,
-    /// Whether the sender keeps supplying it, even if another chain could.
+    /// The result of [`SupplierPlan::expansion`] at the last review.
+    expansion: u64,
+    /// Whether the sender keeps supplying it, even if the chain of another version could.
     stays_with_sender: bool,
     /// Whether it has moved because the sender has lost its supplier. Its own report of that loss
     /// can still arrive.
@@ -85,6 +80,13 @@ struct Receiver {
     verified: u64,
     /// Time at which `verified` last grew or the supplier last changed.
     last_progress: Duration,
+    /// Last time at which it had all content of its relay.
+    last_caught_up: Duration,
+    /// Its state when it accepted the offer.
+    start: Sample,
+    /// Time that a new connection to it needs to reach its rate.
+    slow_start: Duration,
+    meter: RateMeter,
     /// Time of the last report.
     last_report: Duration,
     supply: Upstream,
@@ -92,33 +94,81 @@ struct Receiver {
     supplier_since: Duration,
     /// Verified bytes at that time.
     verified_then: u64,
-    /// Distance to the supplier at that time, in bytes.
-    behind_then: u64,
     /// Number of failed fetches from this receiver.
     failed_fetches: u32,
-    /// Number of moves because it lagged behind its supplier.
-    lag_moves: u32,
-    /// The supplier that it has left for being slow, if that was its last move.
-    left_as_slow: Option<usize>,
+    /// The highest rate at which another receiver has got content from it, or 0.
+    relay_rate: f64,
+    /// Minimum time with a relay before it tries another one.
+    relay_pause: Duration,
+    /// Whether its last relay has given it nothing. A firewall is the likely cause, so it tries only
+    /// relays that have worked for others.
+    has_missed_relay: bool,
+    /// Whether another receiver has become faster by leaving it.
+    is_slow_relay: bool,
+    was_taken_over: bool,
+    /// Whether the sender waits for the offset from which to supply it. Until then it must not
+    /// return to a relay, because its answer would look like a failure of that relay.
+    owes_offset: bool,
+    /// Whether relaying has failed in a recent distribution to it.
+    starts_direct: bool,
+    trial: Option<Trial>,
+    /// Minimum time for which the sender supplies it.
+    lease: Duration,
+    /// Its rate with the sender, before it returned to a relay.
+    direct_rate: Option<f64>,
+}
+
+impl Receiver {
+    fn got_since_move(&self) -> u64 {
+        self.verified.saturating_sub(self.verified_then)
+    }
+
+    fn average_block_time(&self, block_size: u64) -> Duration {
+        let blocks = self.verified.saturating_sub(self.start.verified) / block_size;
+        if blocks == 0 {
+            return Duration::ZERO;
+        }
+        self.last_progress.saturating_sub(self.start.at).div_f64(blocks as f64)
+    }
+
+    /// Blocks of the sender can still arrive after a move to a relay.
+    fn has_got_relayed_content(&self) -> bool {
+        self.verified > self.verified_then.max(self.supplied.end)
+    }
 }
 
 /// All receivers of a distribution, by index. Times count from the start of the distribution.
 #[derive(Debug)]
 pub(crate) struct SupplierPlan {
     receivers: Vec<Receiver>,
+    size: u64,
     block_size: u64,
     /// End of the chain: the receiver that supplies the next one.
     tail: Option<usize>,
+    history: TrialHistory,
 }
 
 impl SupplierPlan {
-    pub(crate) fn new(receivers: usize, block_size: u32) -> Self {
-        let receivers = std::iter::repeat_with(Receiver::default).take(receivers).collect();
-        Self { receivers, block_size: block_size.into(), tail: None }
+    pub(crate) fn new(receivers: usize, size: u64, block_size: u32) -> Self {
+        let receiver = || Receiver { lease: MIN_LEASE, expansion: 1, ..Receiver::default() };
+        Self {
+            receivers: std::iter::repeat_with(receiver).take(receivers).collect(),
+            size,
+            block_size: block_size.into(),
+            tail: None,
+            history: TrialHistory::default(),
+        }
     }
 
-    /// Records the process of a receiver. A whole fleet can share one node id.
-    pub(crate) fn reached(&mut self, i: usize, process: Result<u64, SocketAddr>) {
+    /// Lets the sender supply a receiver from the start. It moves to a relay only in a long transfer.
+    pub(crate) fn start_direct(&mut self, i: usize) {
+        self.receivers[i].starts_direct = true;
+        self.receivers[i].stays_with_sender = true;
+    }
+
+    /// Records the process of a receiver, and its distance. A whole fleet can share one node id.
+    pub(crate) fn reached(&mut self, i: usize, process: Result<u64, SocketAddr>, rtt: Duration) {
+        self.receivers[i].slow_start = (rtt * SLOW_START_ROUND_TRIPS).min(MAX_SLOW_START);
         self.receivers[i].process = Some(process);
     }
 
@@ -158,17 +208,27 @@ impl SupplierPlan {
         receiver.phase = ReceiverPhase::Receiving;
         receiver.shares = shares;
         receiver.verified = have;
+        receiver.supplied.end = have;
+        receiver.direct_rate = None;
+        receiver.start = Sample { at: now, verified: have };
         receiver.last_report = now;
         receiver.supply = Upstream::Sender;
-        let supply = self.supplier_of_difference(i, have, now).unwrap_or_else(|| {
-            let behind = self.tail.filter(|&tail| self.may_supply(tail, i, have, now));
-            behind.map_or(Upstream::Sender, Upstream::Receiver)
-        });
+        let supply = self.first_supplier(i, have, now);
         self.supply(i, supply, now);
         if shares {
             self.tail = Some(i);
         }
         supply
+    }
+
+    fn first_supplier(&mut self, i: usize, have: u64, now: Duration) -> Upstream {
+        if self.receivers[i].starts_direct && self.can_compute_difference(i) {
+            return Upstream::Sender;
+        }
+        self.supplier_of_difference(i, have, now).unwrap_or_else(|| {
+            let behind = self.tail.filter(|&tail| self.may_supply(tail, i, have, now));
+            behind.map_or(Upstream::Sender, Upstream::Receiver)
+        })
     }
 
     /// Records the verified bytes that a receiver reports.
@@ -182,15 +242,24 @@ impl SupplierPlan {
     }
 
     /// Records that a receiver has all content.
-    pub(crate) fn finished(&mut self, i: usize, size: u64) {
-        self.receivers[i].phase = ReceiverPhase::Finished;
-        self.receivers[i].verified = size;
+    pub(crate) fn finished(&mut self, i: usize) {
+        self.confirm_takeover(i);
+        self.stop_supplying(i, ReceiverPhase::Finished);
+        self.receivers[i].verified = self.size;
+    }
+
+    /// Returns whether the relays were tried, and the sender has had to upload most of the copies.
+    pub(crate) fn has_relaying_failed(&self) -> bool {
+        let supplied: f64 = self.receivers.iter().map(|it| it.supplied.content as f64).sum();
+        let copies = supplied / self.size as f64;
+        self.receivers.iter().any(|it| it.was_taken_over)
+            && copies >= 0.75 * self.receivers.len() as f64
     }
 
     /// Records the loss of a receiver. Returns the receivers that it supplied, with their new
     /// suppliers.
     pub(crate) fn receiver_lost(&mut self, i: usize, now: Duration) -> Vec<(usize, Upstream)> {
-        self.receivers[i].phase = ReceiverPhase::Gone;
+        self.stop_supplying(i, ReceiverPhase::Gone);
         if self.tail == Some(i) {
             self.tail = None;
         }
@@ -209,126 +278,122 @@ impl SupplierPlan {
         // follows.
         let may_report_loss = std::mem::take(&mut self.receivers[i].may_report_loss);
         let may_be_stale = may_report_loss && now < self.receivers[i].supplier_since + SETTLE;
-        if may_be_stale && !matches!(why, FailureCode::DigestMismatch | FailureCode::Protocol) {
+        let is_wrong = matches!(why, FailureCode::DigestMismatch | FailureCode::Protocol);
+        if may_be_stale && !is_wrong {
             return self.receivers[i].supply;
         }
-        if let Upstream::Receiver(from) = self.receivers[i].supply {
-            self.receivers[i].stays_with_sender = true;
-            if why == FailureCode::DigestMismatch && self.split(i) {
-                return self.change_supplier(i, now);
-            }
-            self.receivers[from].failed_fetches += match why {
-                // A relay that sends wrong bytes is not used again.
-                FailureCode::DigestMismatch | FailureCode::Protocol => STRIKES,
-                _ => 1,
-            };
+        let Some(relay) = self.relay_of(i) else { return Upstream::Sender };
+        self.receivers[i].stays_with_sender = true;
+        if why == FailureCode::DigestMismatch && self.split(i) {
             return self.change_supplier(i, now);
         }
-        Upstream::Sender
+
+        // A relay that sends wrong bytes is not used again.
+        self.receivers[relay].failed_fetches += if is_wrong { STRIKES } else { 1 };
+        if is_wrong || self.receivers[i].has_got_relayed_content() {
+            return self.change_supplier(i, now);
+        }
+        self.receivers[i].has_missed_relay = true;
+        self.leave_dead_relay(i, now)
     }
 
     /// Reviews all receivers. Returns those that move, with their new suppliers. The caller
     /// does this twice a second.
     pub(crate) fn review(&mut self, now: Duration) -> Vec<(usize, Upstream)> {
+        for i in 0..self.receivers.len() {
+            self.measure(i, now);
+        }
         let mut moves = self.merge_costly(now);
         moves.extend(self.regroup(now));
-        // Receivers with a bad supplier come first. Their move also helps the receivers behind
-        // them.
+        moves.extend(self.balance(now));
+
         for i in 0..self.receivers.len() {
-            let Some(from) = self.settled_supplier(i, now) else { continue };
-            if self.is_starved(i, from, now) || self.is_silent(from, now) {
-                self.receivers[from].failed_fetches += 1;
-                moves.push((i, self.change_supplier(i, now)));
-            } else if self.is_left_behind(i, from) {
-                self.receivers[from].failed_fetches += 1;
-                self.receivers[i].lag_moves += 1;
-                moves.push((i, self.move_ahead(i, now)));
+            let Some(relay) = self.relay_of(i) else { continue };
+            if self.receivers[i].verified >= self.size {
+                continue;
             }
-        }
-        for i in 0..self.receivers.len() {
-            let Some(from) = self.settled_supplier(i, now) else { continue };
-            let is_settled = self.receivers[from].supplier_since + SETTLE <= now;
-            if is_settled && self.is_held_up(i, from, now) {
-                moves.push((i, self.move_ahead(i, now)));
-                self.receivers[i].left_as_slow = Some(from);
-            } else if is_settled && self.is_behind_a_slow_head(i, from, now) {
-                self.receivers[i].stays_with_sender = true;
-                self.supply(i, Upstream::Sender, now);
-                moves.push((i, Upstream::Sender));
+            if self.is_silent(relay, now) {
+                moves.push((i, self.change_supplier(i, now)));
+            } else if self.is_stalled(i, relay, now) {
+                moves.push((i, self.leave_dead_relay(i, now)));
             }
         }
         moves
     }
 
-    /// Returns the receiver that supplies `i`, if the last move is old enough to judge it.
-    fn settled_supplier(&self, i: usize, now: Duration) -> Option<usize> {
-        let receiver = &self.receivers[i];
-        match receiver.supply {
-            Upstream::Receiver(from)
-                if receiver.phase == ReceiverPhase::Receiving
-                    && receiver.supplier_since + SETTLE <= now =>
+    fn leave_dead_relay(&mut self, i: usize, now: Duration) -> Upstream {
+        self.try_other_relay(i, 0.0, now).unwrap_or_else(|| self.take_over(i, now))
+    }
+
+    /// Updates the rate of a receiver, and what it shows about its relay.
+    fn measure(&mut self, i: usize, now: Duration) {
+        self.receivers[i].expansion = self.expansion(i);
+        let own = &mut self.receivers[i];
+        own.meter.record(Sample { at: own.last_progress, verified: own.verified });
+
+        let Some(relay) = self.relay_of(i) else { return };
+        let available = self.receivers[relay].verified;
+        let own = &mut self.receivers[i];
+        if own.verified >= available {
+            own.last_caught_up = now;
+        }
+        if own.verified < own.supplied.end {
+            // A move to a relay takes effect only behind the blocks that the sender has queued.
+            self.restart_meter(i, now);
+        } else if own.has_got_relayed_content() {
+            own.has_missed_relay = false;
+            if own.got_since_move() >= WINDOW_BLOCKS * self.block_size
+                && let Some(rate) = own.meter.rate(now)
             {
-                Some(from)
+                self.receivers[relay].relay_rate = self.receivers[relay].relay_rate.max(rate);
             }
-            _ => None,
+        } else if own.verified < available {
+            own.has_missed_relay = true;
         }
     }
 
-    /// Returns whether `i` gets no content although its supplier has more.
-    fn is_starved(&self, i: usize, from: usize, now: Duration) -> bool {
+    fn stop_supplying(&mut self, i: usize, phase: ReceiverPhase) {
+        if self.heads().any(|head| head == i) {
+            self.capacity_freed();
+        }
+        self.receivers[i].phase = phase;
+    }
+
+    /// Returns whether `i` has waited too long for content that its relay has.
+    fn is_stalled(&self, i: usize, relay: usize, now: Duration) -> bool {
         let own = &self.receivers[i];
-        let supplier = &self.receivers[from];
-        // With a small difference, the disk of the receiver is the more likely cause.
-        let stall = STALL * self.expansion(i).min(3) as u32;
-        now > own.last_progress + stall && supplier.verified > own.verified
+        let waited = now.saturating_sub(own.last_progress.max(own.last_caught_up));
+        waited > self.scale(i, self.patience_with(relay))
+    }
+
+    /// On a slow link, a block takes long, and reports wait behind the relayed content.
+    fn patience_with(&self, relay: usize) -> Duration {
+        let block_time = |hop: usize| self.receivers[hop].average_block_time(self.block_size);
+        self.path(relay)
+            .map(|hop| block_time(hop) * WINDOW_BLOCKS as u32)
+            .fold(STALL, Duration::max)
+    }
+
+    /// Extends a time for a distant receiver, and for the receiver of a small difference, whose disk
+    /// makes its progress uneven.
+    fn scale(&self, i: usize, time: Duration) -> Duration {
+        time * self.receivers[i].expansion.min(3) as u32 + self.receivers[i].slow_start
+    }
+
+    fn restart_meter(&mut self, i: usize, now: Duration) {
+        let start = Sample { at: now, verified: self.receivers[i].verified };
+        self.receivers[i].meter = RateMeter::new(start, self.block_size);
     }
 
     /// Returns whether a receiver has stopped reporting before it has finished.
     fn is_silent(&self, from: usize, now: Duration) -> bool {
         self.receivers[from].phase == ReceiverPhase::Receiving
-            && now > self.receivers[from].last_report + SILENT
+            && now > self.receivers[from].last_report + self.patience_with(from)
     }
 
-    /// Returns whether `i` has nearly all content of its supplier, and another receiver is far
-    /// ahead of both.
-    fn is_held_up(&self, i: usize, from: usize, now: Duration) -> bool {
-        let own = self.receivers[i].verified;
-        let supplier = self.receivers[from].verified;
-        supplier.saturating_sub(own) <= CRAWL / 2
-            && self.best(i, supplier + self.far(i), now).is_some()
-    }
-
-    fn far(&self, i: usize) -> u64 {
-        (CRAWL + CRAWL_PER_RECEIVER * self.block_size * self.receivers.len() as u64)
-            * self.expansion(i)
-    }
-
-    /// Returns whether `i` has fallen far behind its supplier, and can still try others.
-    fn is_left_behind(&self, i: usize, from: usize) -> bool {
-        let own = &self.receivers[i];
-        let supplier = &self.receivers[from];
-        let far_ahead = own.verified + self.far(i);
-        // The distance to a supplier that has finished cannot grow, however slowly it sends.
-        let is_overtaken =
-            own.left_as_slow.is_some_and(|left| self.receivers[left].verified > far_ahead);
-        let tolerated = if is_overtaken { 0 } else { own.behind_then };
-        // A return counts as a try, but is allowed without one: the strikes of the supplier limit
-        // the returns.
-        (is_overtaken || own.lag_moves < TRIES) && supplier.verified > far_ahead + tolerated
-    }
-
-    /// Returns whether the supplier of `i` is slow although it gets content from the sender, and
-    /// the sender can supply one more receiver.
-    fn is_behind_a_slow_head(&self, i: usize, from: usize, now: Duration) -> bool {
-        let head = &self.receivers[from];
-        let time = now.saturating_sub(head.supplier_since.max(self.receivers[i].supplier_since));
-        head.supply == Upstream::Sender
-            && head.phase == ReceiverPhase::Receiving
-            && time >= SLOW_FOR
-            && head.verified.saturating_sub(head.verified_then)
-                < (SLOW as f64 * now.saturating_sub(head.supplier_since).as_secs_f64()) as u64
-            && head.verified.saturating_sub(self.receivers[i].verified) <= CRAWL / 2
-            && self.heads().count() < 2
+    /// Returns the recent rate of a receiver, in bytes per second.
+    fn rate(&self, i: usize, now: Duration) -> Option<f64> {
+        self.receivers[i].meter.rate(now)
     }
 
     /// Moves a receiver to another supplier that has the content it needs, or will probably have it
@@ -337,15 +402,6 @@ impl SupplierPlan {
         let has = self.receivers[i].verified;
         let needed =
             if self.best(i, has, now).is_some() { has } else { has.saturating_sub(UNREPORTED) };
-        self.move_to(i, needed, now)
-    }
-
-    /// Moves a receiver to another supplier that is far ahead.
-    fn move_ahead(&mut self, i: usize, now: Duration) -> Upstream {
-        self.move_to(i, self.receivers[i].verified + self.far(i), now)
-    }
-
-    fn move_to(&mut self, i: usize, needed: u64, now: Duration) -> Upstream {
         let supply = self.supplier_of_difference(i, needed, now);
         let supply = supply.unwrap_or_else(|| {
             self.best(i, needed, now).map_or(Upstream::Sender, Upstream::Receiver)
@@ -355,33 +411,45 @@ impl SupplierPlan {
     }
 
     fn supply(&mut self, i: usize, supply: Upstream, now: Duration) {
-        let ahead = match supply {
-            Upstream::Sender => 0,
-            Upstream::Receiver(from) => self.receivers[from].verified,
-        };
         let receiver = &mut self.receivers[i];
         receiver.supply = supply;
-        receiver.left_as_slow = None;
+        receiver.owes_offset = supply == Upstream::Sender;
+        receiver.trial = None;
         receiver.supplier_since = now;
         receiver.last_progress = now;
         receiver.verified_then = receiver.verified;
-        receiver.behind_then = ahead.saturating_sub(receiver.verified);
+
+        // The move also changes the rates of the receivers behind this one.
+        let mut affected = vec![i];
+        while let Some(next) = affected.pop() {
+            self.restart_meter(next, now);
+            affected.extend(self.supplied_by(next));
+        }
     }
 
-    /// Returns the best other supplier with at least `needed` bytes. It supplies the fewest
-    /// receivers and, among equals, has the most content. For a difference, it has the same older
-    /// version.
+    /// Returns the best other relay with at least `needed` bytes.
     fn best(&self, i: usize, needed: u64, now: Duration) -> Option<usize> {
+        self.possible_relays(i, needed, now).min_by_key(|&relay| self.rank_as_relay(relay, now))
+    }
+
+    /// Returns the other relays with at least `needed` bytes. For a difference, they have the same
+    /// older version.
+    fn possible_relays(&self, i: usize, needed: u64, now: Duration) -> impl Iterator<Item = usize> {
         let own = &self.receivers[i];
         (0..self.receivers.len())
-            .filter(|&c| own.supply != Upstream::Receiver(c) && self.may_supply(c, i, needed, now))
-            .filter(|&c| own.older.is_none() || own.older == self.receivers[c].older)
-            .min_by_key(|&c| {
-                (
-                    self.supplied_by(c).filter(|&s| s != i).count(),
-                    std::cmp::Reverse(self.receivers[c].verified),
-                )
-            })
+            .filter(move |&c| own.supply != Upstream::Receiver(c))
+            .filter(move |&c| own.older.is_none() || own.older == self.receivers[c].older)
+            .filter(move |&c| self.may_supply(c, i, needed, now))
+    }
+
+    /// Prefers a relay that is not known to be slow, then the one with the lowest upload rate, then
+    /// the one with the most content.
+    fn rank_as_relay(&self, relay: usize, now: Duration) -> impl Ord {
+        // A receiver without a measured rate counts as very fast.
+        let rate = |i| self.rate(i, now).map_or(u32::MAX, |rate| rate as u32);
+        let load: u64 = self.supplied_by(relay).map(rate).map(u64::from).sum();
+        let relay = &self.receivers[relay];
+        (relay.is_slow_relay, load, std::cmp::Reverse(relay.verified))
     }
 
     fn may_supply(&self, from: usize, to: usize, needed: u64, now: Duration) -> bool {
@@ -389,6 +457,7 @@ impl SupplierPlan {
         matches!(candidate.phase, ReceiverPhase::Receiving | ReceiverPhase::Finished)
             && candidate.shares
             && candidate.failed_fetches < STRIKES
+            && (candidate.relay_rate > 0.0 || !self.receivers[to].has_missed_relay)
             && !self.is_silent(from, now)
             && candidate.verified >= needed
             && !self.can_be_same(from, to)
@@ -397,29 +466,25 @@ impl SupplierPlan {
 
     /// Returns whether `i` gets its content from `on`, directly or through others.
     fn depends_on(&self, i: usize, on: usize) -> bool {
-        let mut at = i;
-        // No receiver depends on itself, so the loop ends.
-        loop {
-            if at == on {
-                return true;
-            }
-            match self.receivers[at].supply {
-                // A finished receiver depends on no other.
-                Upstream::Receiver(from)
-                    if self.receivers[at].phase == ReceiverPhase::Receiving =>
-                {
-                    at = from;
-                }
-                _ => return false,
-            }
+        self.path(i).any(|hop| hop == on)
+    }
+
+    /// Returns `i`, its relay, the relay of that relay, and so on. No receiver depends on itself,
+    /// so the path ends.
+    fn path(&self, i: usize) -> impl Iterator<Item = usize> {
+        std::iter::successors(Some(i), |&hop| self.relay_of(hop))
+    }
+
+    /// Returns the receiver from which `i` is getting content.
+    fn relay_of(&self, i: usize) -> Option<usize> {
+        match (self.receivers[i].phase, self.receivers[i].supply) {
+            (ReceiverPhase::Receiving, Upstream::Receiver(relay)) => Some(relay),
+            _ => None,
         }
     }
 
     fn supplied_by(&self, i: usize) -> impl Iterator<Item = usize> {
-        let supplied = move |r: &Receiver| {
-            r.phase == ReceiverPhase::Receiving && r.supply == Upstream::Receiver(i)
-        };
-        self.receivers.iter().enumerate().filter(move |(_, r)| supplied(r)).map(|(n, _)| n)
+        (0..self.receivers.len()).filter(move |&other| self.relay_of(other) == Some(i))
     }
 }
 

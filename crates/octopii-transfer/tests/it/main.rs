@@ -27,6 +27,7 @@ mod pipes;
 mod raw;
 mod receivers_by_hand;
 mod recording;
+mod relay_links;
 mod relays;
 mod relays_by_hand;
 mod relays_encoded;

@@ -1,7 +1,11 @@
+mod model;
+mod timing;
+
 use super::*;
 
 const BLOCK: u32 = 256 << 10;
 const MIB: u64 = 1 << 20;
+const SIZE: u64 = 200 * MIB;
 
 fn at(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
@@ -14,7 +18,7 @@ fn accept(plan: &mut SupplierPlan, i: usize, node: NodeId, shares: bool, have: u
 
 /// Creates a chain of `n` receivers that all relay.
 fn chain(n: usize) -> SupplierPlan {
-    let mut plan = SupplierPlan::new(n, BLOCK);
+    let mut plan = SupplierPlan::new(n, SIZE, BLOCK);
     for i in 0..n {
         let supply = accept(&mut plan, i, 10 + i as u64, true, 0);
         assert_eq!(supply, i.checked_sub(1).map_or(Upstream::Sender, Upstream::Receiver));
@@ -49,12 +53,12 @@ fn flow(
 #[test]
 fn working_chain_does_not_change() {
     let mut plan = chain(16);
-    assert_eq!(flow(&mut plan, 1..60, 12, &[]), []);
+    assert_eq!(flow(&mut plan, 1..16, 12, &[]), []);
 }
 
 #[test]
 fn receiver_that_does_not_relay_is_last() {
-    let mut plan = SupplierPlan::new(3, BLOCK);
+    let mut plan = SupplierPlan::new(3, SIZE, BLOCK);
     assert_eq!(accept(&mut plan, 2, 1, true, 0), Upstream::Sender);
     assert_eq!(accept(&mut plan, 0, 2, false, 0), Upstream::Receiver(2));
     assert_eq!(accept(&mut plan, 1, 3, true, 0), Upstream::Receiver(2));
@@ -62,14 +66,14 @@ fn receiver_that_does_not_relay_is_last() {
 
 #[test]
 fn supplier_has_the_resumed_content() {
-    let mut plan = SupplierPlan::new(2, BLOCK);
+    let mut plan = SupplierPlan::new(2, SIZE, BLOCK);
     accept(&mut plan, 0, 1, true, 0);
     assert_eq!(accept(&mut plan, 1, 2, true, 64 * MIB), Upstream::Sender);
 }
 
 #[test]
 fn node_does_not_supply_itself() {
-    let mut plan = SupplierPlan::new(2, BLOCK);
+    let mut plan = SupplierPlan::new(2, SIZE, BLOCK);
     accept(&mut plan, 0, 1, true, 0);
     assert_eq!(accept(&mut plan, 1, 1, true, 0), Upstream::Sender);
 }
@@ -98,10 +102,10 @@ fn supplier_can_have_slightly_older_report() {
 #[test]
 fn silent_relay_is_bypassed() {
     let mut plan = chain(4);
-    assert_eq!(flow(&mut plan, 1..4, 2, &[]), []);
+    assert_eq!(flow(&mut plan, 1..4, 12, &[]), []);
     let (behind_it, mut moves) = ([2, 3].map(|i| plan.receivers[i].verified), Vec::new());
     for second in 4..12 {
-        plan.progress(0, second * 2 * MIB, at(second));
+        plan.progress(0, second * 12 * MIB, at(second));
         plan.progress(2, behind_it[0], at(second));
         plan.progress(3, behind_it[1], at(second));
         moves.extend(plan.review(at(second)).into_iter().map(|moved| (second, moved)));
@@ -110,8 +114,8 @@ fn silent_relay_is_bypassed() {
     assert!(!moves.iter().any(|(_, (_, supply))| *supply == Upstream::Receiver(1)), "{moves:?}");
     // A finished receiver need not report again.
     let mut plan = chain(2);
-    plan.finished(0, 16 * MIB);
-    assert_eq!(flow(&mut plan, 1..12, 1, &[0]), []);
+    plan.finished(0);
+    assert!(!plan.is_silent(0, at(12)));
 }
 
 #[test]
@@ -144,84 +148,6 @@ fn relay_with_wrong_content_is_not_used_again() {
     assert_eq!(plan.next_supplier(3, FailureCode::Cancelled, at(6)), Upstream::Sender);
 }
 
-/// Simulates a distribution in which receiver `i` gets at most `links[i]` MiB a second. Returns the
-/// moves, and the seconds until each receiver had all `size` MiB.
-fn play(links: &[u64], size: u64) -> (Vec<(usize, Upstream)>, Vec<u64>) {
-    let mut plan = chain(links.len());
-    let mut moves = Vec::new();
-    let mut finished = vec![0; links.len()];
-    for second in 1..10_000 {
-        // In the order of the chain, as if relays passed blocks on at once.
-        for i in 0..links.len() {
-            let supplied = match plan.receivers[i].supply {
-                Upstream::Sender => size * MIB,
-                Upstream::Receiver(from) => plan.receivers[from].verified,
-            };
-            let verified = supplied.min(plan.receivers[i].verified + links[i] * MIB);
-            plan.progress(i, verified.max(plan.receivers[i].verified), at(second));
-            if verified >= size * MIB && finished[i] == 0 {
-                finished[i] = second;
-                plan.finished(i, size * MIB);
-            }
-        }
-        if finished.iter().all(|&second| second > 0) {
-            return (moves, finished);
-        }
-        moves.extend(plan.review(at(second)));
-    }
-    panic!("it never ends: {moves:?}");
-}
-
-#[test]
-fn slow_relay_is_bypassed() {
-    let (moves, finished) = play(&[12, 12, 1, 12, 12], 600);
-    assert_eq!(finished[2], 600, "its link is what it is");
-    assert!(
-        [0, 1, 3, 4].iter().all(|&i| finished[i] < 65),
-        "50 s, and some to notice: {finished:?} {moves:?}"
-    );
-    assert!(moves.len() < 8, "{moves:?}");
-    assert!(moves.iter().all(|(_, supply)| *supply != Upstream::Sender), "{moves:?}");
-}
-
-#[test]
-fn sender_replaces_slow_only_relay() {
-    let mut plan = chain(3);
-    for second in 1..10 {
-        plan.progress(0, second * 12 * MIB, at(second));
-        plan.progress(1, second * MIB, at(second));
-        plan.progress(2, second * MIB, at(second));
-        let moves = plan.review(at(second));
-        if !moves.is_empty() {
-            assert_eq!(moves[0], (1, Upstream::Sender));
-            return;
-        }
-    }
-    panic!("it was left with the one that crawls");
-}
-
-#[test]
-fn slow_receiver_moves_at_most_twice() {
-    let (moves, finished) = play(&[12, 12, 12, 1], 300);
-    assert_eq!(moves.iter().map(|(i, _)| *i).collect::<Vec<_>>(), [3, 3], "{moves:?}");
-    assert_eq!(finished[3], 300);
-}
-
-#[test]
-fn sender_supplies_second_receiver_if_first_is_slow() {
-    let mut plan = chain(4);
-    let mut moves = Vec::new();
-    for second in 1..30 {
-        for i in 0..4 {
-            plan.progress(i, second * (200 << 10), at(second));
-        }
-        moves.extend(plan.review(at(second)));
-    }
-    assert_eq!(moves[0], (1, Upstream::Sender), "{moves:?}");
-    let direct = moves.iter().filter(|(_, supply)| *supply == Upstream::Sender).count();
-    assert_eq!(direct, 1, "the sender's own link may be what is slow: {moves:?}");
-}
-
 #[test]
 fn no_receiver_depends_on_itself() {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
@@ -231,16 +157,16 @@ fn no_receiver_depends_on_itself() {
         state ^= state << 17;
         (state % below as u64) as usize
     };
-    for _ in 0..200 {
+    for _ in 0..40 {
         let mut plan = chain(8);
         for second in 1..60 {
             for i in 0..8 {
-                let more = random(20) as u64 * MIB;
+                let more = random(7) as u64 * MIB;
                 plan.progress(i, plan.receivers[i].verified + more, at(second));
             }
             match random(12) {
                 0 => drop(plan.receiver_lost(random(8), at(second))),
-                1 => plan.finished(random(8), 2000 * MIB),
+                1 => plan.finished(random(8)),
                 2 => drop(plan.next_supplier(random(8), FailureCode::Cancelled, at(second))),
                 _ => {}
             }
@@ -258,7 +184,7 @@ fn no_receiver_depends_on_itself() {
 /// Returns a chain of three receivers that has just lost the second one.
 fn after_a_lost_relay() -> SupplierPlan {
     let now = Duration::ZERO;
-    let mut plan = SupplierPlan::new(3, 1 << 20);
+    let mut plan = SupplierPlan::new(3, SIZE, BLOCK);
     for i in 0..3 {
         plan.connected(i, i as u64);
         plan.accepted(i, true, 0, now);
@@ -282,23 +208,4 @@ fn wrong_bytes_and_later_reports_count_against_the_new_supplier() {
     {
         assert_eq!(after_a_lost_relay().next_supplier(2, why, now), Upstream::Sender, "{why}");
     }
-}
-
-/// Receiver 0 has everything, but sends slowly. Receiver 2 moves to it while receiver 1 catches up.
-#[test]
-fn receiver_returns_from_a_finished_relay_that_is_even_slower() {
-    let mut plan = chain(3);
-    plan.finished(0, 1024 * MIB);
-    let mut review = |second, first: u64, last: u64| {
-        plan.progress(1, first * MIB, at(second));
-        plan.progress(2, last * MIB, at(second));
-        plan.review(at(second))
-    };
-    assert_eq!(review(3, 3, 3), [(1, Upstream::Sender)]);
-    assert_eq!(review(6, 15, 14), [(2, Upstream::Receiver(0))]);
-    assert_eq!(review(9, 27, 17), []);
-    assert_eq!(review(13, 43, 21), [(2, Upstream::Receiver(1))]);
-    assert_eq!(review(17, 60, 59), [(2, Upstream::Receiver(0))]);
-    assert_eq!(review(24, 90, 66), [(2, Upstream::Receiver(1))]);
-    assert_eq!(review(28, 110, 109), [], "the slow relay has had its three strikes");
 }

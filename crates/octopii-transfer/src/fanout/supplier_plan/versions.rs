@@ -6,6 +6,7 @@
 //! Peers share a difference if the samples of their older versions are equal. A digest would cost
 //! each peer a pass over its file. After a wrong guess, the peer moves to another chain.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use super::{ReceiverPhase, SupplierPlan, UNREPORTED, Upstream};
@@ -39,9 +40,11 @@ pub(super) struct Version {
 /// Content that the sender has supplied to one receiver, in bytes.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Supplied {
-    content: u64,
+    pub(super) content: u64,
     /// The part that was no reference to the older version.
     new: u64,
+    /// Offset behind the last block.
+    pub(super) end: u64,
 }
 
 impl SupplierPlan {
@@ -60,11 +63,12 @@ impl SupplierPlan {
         Encodings { compressed: from.decompresses && to.decompresses, references }
     }
 
-    /// Records that the sender has supplied a block of `len` bytes, of which `new` bytes were no
-    /// references.
-    pub(crate) fn supplied(&mut self, i: usize, len: u64, new: u64) {
+    /// Records that the sender has supplied a block, of which `new` bytes were no references.
+    pub(crate) fn supplied(&mut self, i: usize, block: Range<u64>, new: u64) {
+        self.receivers[i].owes_offset = false;
         let supplied = &mut self.receivers[i].supplied;
-        supplied.content += len;
+        supplied.content += block.end - block.start;
+        supplied.end = block.end;
         supplied.new += new;
     }
 
@@ -110,13 +114,17 @@ impl SupplierPlan {
         if let Some(from) = self.best(i, needed, now).or_else(|| self.best(i, near, now)) {
             return Some(Upstream::Receiver(from));
         }
-        if self.heads().filter(|&head| head != i && self.receivers[head].older.is_some()).count()
-            < MAX_DIFFERENCES
-        {
+        if self.can_compute_difference(i) {
             return Some(Upstream::Sender);
         }
         self.receivers[i].older = None;
         None
+    }
+
+    /// Returns whether the sender has room for the difference of `i`, or `i` needs none.
+    pub(super) fn can_compute_difference(&self, i: usize) -> bool {
+        let others = self.heads().filter(|&head| head != i && self.receivers[head].older.is_some());
+        self.receivers[i].older.is_none() || others.count() < MAX_DIFFERENCES
     }
 
     /// Returns the bytes of content for each byte of the difference that `i` gets, or 1. A large
@@ -145,7 +153,7 @@ impl SupplierPlan {
         for head in heads {
             let own = &self.receivers[head];
             let older = own.older;
-            let Supplied { content, new } = own.supplied;
+            let Supplied { content, new, .. } = own.supplied;
             if own.stays_with_sender || older.is_some() && new <= COSTLY.max(content / 2) {
                 continue;
             }
@@ -185,7 +193,7 @@ mod tests {
 
     /// Accepts one receiver for each letter, which names its older version. A dash stands for none.
     fn fleet(versions: &str) -> (SupplierPlan, Vec<Upstream>) {
-        let mut plan = SupplierPlan::new(versions.len(), 256 << 10);
+        let mut plan = SupplierPlan::new(versions.len(), 1000 * MIB, 256 << 10);
         let accept = |(i, version): (usize, u8)| {
             plan.connected(i, i as u64);
             plan.decodes(i, true, (version != b'-').then(|| Digest::of(&[version])));
@@ -226,13 +234,13 @@ mod tests {
     }
 
     #[test]
-    fn distance_counts_in_bytes_of_the_difference() {
+    fn small_difference_gets_more_time_before_a_takeover() {
         for (new, moves) in [(5 * MIB, 0), (500 * MIB, 1)] {
             let (mut plan, _) = fleet("aa");
             let now = Duration::from_secs(4);
-            plan.supplied(0, 500 * MIB, new);
+            plan.supplied(0, 0..500 * MIB, new);
             plan.progress(0, 500 * MIB, now);
-            plan.progress(1, 100 * MIB, now);
+            plan.progress(1, 300 * MIB, now / 8);
             assert_eq!(plan.review(now).len(), moves, "{new}");
         }
     }
@@ -241,10 +249,10 @@ mod tests {
     fn useless_versions_get_no_upload_of_their_own() {
         let (mut plan, suppliers) = fleet("-abb");
         assert_eq!(suppliers[..3], [Sender; 3]);
-        plan.supplied(1, 100 * MIB, MIB);
-        plan.supplied(2, 6 * MIB, 6 * MIB);
+        plan.supplied(1, 0..100 * MIB, MIB);
+        plan.supplied(2, 0..6 * MIB, 6 * MIB);
         assert_eq!(plan.review(START), [(0, Receiver(1))]);
-        plan.supplied(2, 6 * MIB, 6 * MIB);
+        plan.supplied(2, 6 * MIB..12 * MIB, 6 * MIB);
         assert_eq!(plan.review(START), [(2, Receiver(0))]);
         assert_eq!(plan.review(START), []);
         // The other receiver is unreachable.

@@ -24,11 +24,6 @@ const QUEUE: usize = 2;
 /// Time limit for connecting to a relay.
 const CONNECT: Duration = Duration::from_secs(5);
 
-/// Time for which a relay that has not answered is not dialled again, and the maximum number of
-/// such relays.
-const SILENT_FOR: Duration = Duration::from_secs(120);
-const MAX_SILENT: usize = 1024;
-
 /// Stream of unverified blocks from a relay. Their prefix digests have no meaning. Dropping it ends
 /// the stream.
 #[derive(Debug)]
@@ -81,19 +76,14 @@ async fn connect(
     node: NodeId,
     addr: SocketAddr,
 ) -> Result<Connection, ConnectError> {
-    let silent = || {
-        let mut silent = shared.silent_relays.lock();
-        silent.retain(|_, since| since.elapsed() < SILENT_FOR);
-        silent
-    };
-    if silent().contains_key(&addr) && shared.endpoint.cached_connection(&addr.into()).is_none() {
+    if shared.silent_relays.get(addr).is_some()
+        && shared.endpoint.cached_connection(&addr.into()).is_none()
+    {
         return Err(ConnectError::Unreachable(addr));
     }
     let connected = shared.endpoint.connect_to(node, addr).await;
-    if matches!(connected, Err(ConnectError::Unreachable(_) | ConnectError::NoTcp { .. }))
-        && silent().len() < MAX_SILENT
-    {
-        silent().insert(addr, shared.executor.now());
+    if matches!(connected, Err(ConnectError::Unreachable(_) | ConnectError::NoTcp { .. })) {
+        shared.silent_relays.insert(addr, ());
     }
     connected
 }

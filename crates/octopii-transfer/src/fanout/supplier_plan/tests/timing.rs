@@ -1,0 +1,143 @@
+//! How long distributions take in the model.
+
+use octopii_testkit::{Rng, seeds};
+
+use super::model::{DIAL_TIMEOUT, Fleet, Host};
+use super::{BLOCK, MIB};
+
+const MBIT: f64 = 125_000.0;
+
+/// Returns a sender and hosts whose links all have the same rate.
+fn fleet(hosts: usize, mib: u64, mbit: f64) -> Fleet {
+    let rate = mbit * MBIT;
+    let host = Host { down: rate, up: rate, is_reachable: true, hiccup: 0.0..0.0 };
+    Fleet { size: mib * MIB, sender_up: rate, hosts: vec![host; hosts] }
+}
+
+/// Returns the seconds of one upload, and of one block for each host.
+fn chain_seconds(fleet: &Fleet) -> f64 {
+    (fleet.size + fleet.hosts.len() as u64 * u64::from(BLOCK)) as f64 / fleet.sender_up
+}
+
+/// Returns a number from `low` to `high`. Each order of magnitude is equally likely.
+fn between(rng: &mut Rng, low: f64, high: f64) -> f64 {
+    low * (high / low).powf(rng.below(1001) as f64 / 1000.0)
+}
+
+/// Returns hosts of up to four kinds, and a file that takes a few seconds or minutes.
+fn random_fleet(seed: u64) -> Fleet {
+    let rng = &mut Rng::new(seed);
+    let mut kinds = Vec::new();
+    for _ in 0..=rng.below(4) {
+        kinds.push(Host {
+            down: between(rng, 1.0, 500.0) * MBIT,
+            up: between(rng, 0.2, 500.0) * MBIT,
+            is_reachable: !rng.one_in(8),
+            hiccup: 0.0..0.0,
+        });
+    }
+    let mut fleet = fleet(0, 1, between(rng, 2.0, 500.0));
+    for _ in 0..2 + rng.below(11) {
+        fleet.hosts.push(kinds[rng.below(kinds.len() as u64) as usize].clone());
+    }
+    let mib = between(rng, 2.0, 300.0) / fleet.direct_seconds();
+    fleet.size = (mib as u64).max(8) * MIB;
+    fleet
+}
+
+#[test]
+fn relaying_never_takes_much_longer_than_sending_directly() {
+    for seed in seeds::requested_or(seeds::sweep(40, 3000)) {
+        let fleet = random_fleet(seed);
+        let direct = fleet.direct_seconds();
+        let outcome = fleet.distribute();
+        // Finding the slow links takes some seconds, or on a very slow link some blocks.
+        let slowest = fleet.hosts.iter().map(|host| host.down).fold(f64::MAX, f64::min);
+        let limit = 1.5 * direct + 10.0 + 32.0 * f64::from(BLOCK) / slowest;
+        assert!(outcome.seconds() <= limit, "seed {seed}: {direct} s, {fleet:?} {outcome:?}");
+    }
+}
+
+#[test]
+fn eight_hosts_take_about_the_time_of_one() {
+    for seed in seeds::requested_or(seeds::sweep(14, 500)) {
+        let rng = &mut Rng::new(seed);
+        let mbit = between(rng, 0.3, 500.0);
+        let mib = between(rng, 5.0, 300.0) * mbit / 8.0;
+        let fleet = fleet(8, (mib as u64).max(8), mbit);
+        let outcome = fleet.distribute();
+        assert!(outcome.seconds() <= 1.12 * chain_seconds(&fleet), "seed {seed}: {outcome:?}");
+        assert!(outcome.copies <= 1.15, "seed {seed}: {outcome:?}");
+        assert!(!outcome.has_relaying_failed);
+    }
+}
+
+#[test]
+fn sender_takes_over_from_slow_uplinks() {
+    for (hosts, mib, up) in [(2, 16, 2.0), (6, 48, 4.0), (2, 16, 0.02), (40, 16, 2.0)] {
+        let mut fleet = fleet(hosts, mib, 500.0);
+        fleet.hosts.iter_mut().for_each(|host| host.up = up * MBIT);
+        let outcome = fleet.distribute();
+        assert!(outcome.seconds() <= fleet.direct_seconds() + 5.0, "{hosts}: {outcome:?}");
+        assert!(outcome.has_relaying_failed);
+    }
+}
+
+#[test]
+fn unreachable_hosts_lose_the_time_of_one_failed_relay() {
+    for (hosts, mib) in [(2, 16), (8, 16), (8, 256)] {
+        let mut fleet = fleet(hosts, mib, 100.0);
+        fleet.hosts.iter_mut().for_each(|host| host.is_reachable = false);
+        let outcome = fleet.distribute();
+        assert!(outcome.seconds() <= fleet.direct_seconds() + DIAL_TIMEOUT, "{outcome:?}");
+        assert!(outcome.has_relaying_failed);
+    }
+}
+
+#[test]
+fn slow_host_does_not_hold_up_the_others() {
+    for slow in 0..5 {
+        let mut fleet = fleet(5, 600, 100.0);
+        fleet.hosts[slow].down = 8.0 * MBIT;
+        let mut outcome = fleet.distribute();
+        assert!(outcome.finished.remove(slow) <= 1.02 * fleet.direct_seconds(), "{outcome:?}");
+        assert!(outcome.seconds() <= 1.3 * chain_seconds(&fleet), "{slow}: {outcome:?}");
+        assert!(outcome.copies <= 1.3, "{slow}: {outcome:?}");
+    }
+}
+
+/// A laptop sends to a data center.
+#[test]
+fn one_bad_relay_costs_a_slow_sender_no_second_upload() {
+    // Behind the first host, no relay can show that it works until the sender has helped.
+    for (bad, mib) in [(0, 200), (1, 40), (2, 40), (3, 200)] {
+        for (up, is_reachable) in [(MBIT, true), (500.0 * MBIT, false)] {
+            let mut fleet = Fleet { sender_up: 20.0 * MBIT, ..fleet(5, mib, 500.0) };
+            fleet.hosts[bad].up = up;
+            fleet.hosts[bad].is_reachable = is_reachable;
+            let outcome = fleet.distribute();
+            assert!(outcome.copies <= 1.3, "{bad} {is_reachable}: {outcome:?}");
+        }
+    }
+}
+
+#[test]
+fn hanging_host_is_bypassed_well_before_the_idle_timeout() {
+    for (host, mib, since) in [(0, 8, 0.0), (0, 64, 4.8), (0, 400, 20.0), (2, 64, 1.0)] {
+        let mut fleet = fleet(4, mib, 100.0);
+        fleet.hosts[host].hiccup = since..100.0;
+        let mut outcome = fleet.distribute();
+        outcome.finished.remove(host);
+        assert!(outcome.seconds() <= chain_seconds(&fleet) + 12.0, "{host} {mib}: {outcome:?}");
+    }
+}
+
+#[test]
+fn chain_recovers_from_a_hiccup() {
+    for host in 0..4 {
+        let mut fleet = fleet(4, 2000, 100.0);
+        fleet.hosts[host].hiccup = 20.0..26.0;
+        let outcome = fleet.distribute();
+        assert!(outcome.seconds() <= 1.15 * chain_seconds(&fleet) + 6.0, "{host}: {outcome:?}");
+    }
+}
