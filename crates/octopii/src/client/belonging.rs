@@ -236,9 +236,11 @@ impl Client {
             others.retain(|addr| {
                 *addr != doubtful && (!is_own_name || addr.is_ipv4() == doubtful.is_ipv4())
             });
-            any(others.into_iter().filter(|addr| !is_unused(*addr)).map(is_member))
-                .await
-                .then_some(true)
+            // The ports of this machine say nothing about a simulated network.
+            if !self.executor().is_simulated() {
+                others.retain(|addr| !is_unused(*addr));
+            }
+            any(others.into_iter().map(is_member)).await.then_some(true)
         };
         let searching = any(self.nodes.clone().into_iter().map(any_member));
         self.executor().timeout(patience, searching).await == Some(true)
