@@ -30,7 +30,8 @@ pub struct Link {
     pub rate: u64,
     /// Longest wait for the link. A datagram that would wait longer is lost. Default 100 ms.
     pub queue: Duration,
-    /// Time from departure to arrival. The clock counts whole milliseconds. Default 1 ms.
+    /// Time from the start of a datagram's departure to its arrival. The clock counts whole
+    /// milliseconds. Default 1 ms.
     pub latency: Duration,
     /// Upper limit of a random additional delay, which reorders datagrams. Default none.
     pub jitter: Duration,
@@ -67,8 +68,7 @@ pub fn bind(mut addr: SocketAddr) -> io::Result<Arc<dyn DatagramSocket>> {
     assert!(world::is_entered(), "this network needs a test with the attribute `simulated`");
     let mut network = NETWORK.lock();
     if addr.port() == 0 {
-        network.last_port += 1;
-        addr.set_port(network.last_port);
+        addr = network.unused_port(addr);
     }
     if network.ports.contains_key(&addr) {
         return Err(io::ErrorKind::AddrInUse.into());
@@ -131,6 +131,16 @@ struct Datagram {
 struct PortIsClosed;
 
 impl Network {
+    fn unused_port(&mut self, mut addr: SocketAddr) -> SocketAddr {
+        loop {
+            self.last_port += 1;
+            addr.set_port(self.last_port);
+            if !self.ports.contains_key(&addr) {
+                return addr;
+            }
+        }
+    }
+
     fn port(&mut self, addr: SocketAddr) -> &mut Port {
         self.ports.get_mut(&addr).expect("a socket has this address")
     }

@@ -2,6 +2,7 @@
 
 use std::pin::Pin;
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{OnceLock, mpsc};
 use std::time::Duration;
 
@@ -25,6 +26,9 @@ const MAX_VIRTUAL_TIME: Duration = Duration::from_secs(3600);
 /// Limit for a test that blocks its thread or never waits, so that virtual time stands still.
 const MAX_REAL_TIME: Duration = Duration::from_secs(600);
 
+static EXPECTS_PANICS: AtomicBool = AtomicBool::new(false);
+static HAS_PANICKED: AtomicBool = AtomicBool::new(false);
+
 type Test = fn() -> Pin<Box<dyn Future<Output = ()>>>;
 
 /// Runs the test at `path` on one thread, with seeded randomness and a paused clock. The clock
@@ -40,13 +44,31 @@ pub fn simulate(path: &str, test: Test) {
     let (_crate_name, name) = path.split_once("::").expect("a path begins with its crate");
     if let Ok(seed) = std::env::var(CHILD_SEED) {
         let seed = seed.parse().expect("a seed is a number");
+        record_panics();
         run_on_thread(Rng::labelled(seed, name).next(), test);
+        assert!(!HAS_PANICKED.load(Ordering::Relaxed), "a task has panicked: see above");
         println!("{PASSED}");
         return;
     }
     for seed in seeds::requested_or(seeds::sweep(1, SOAK_SEEDS)) {
         run_in_child(name, seed);
     }
+}
+
+/// Lets a simulated test pass although its tasks panic from now on.
+pub fn expect_panics() {
+    EXPECTS_PANICS.store(true, Ordering::Relaxed);
+}
+
+/// tokio catches the panic of a task, so a test would miss it unless it joins that task.
+fn record_panics() {
+    let print = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        if !EXPECTS_PANICS.load(Ordering::Relaxed) {
+            HAS_PANICKED.store(true, Ordering::Relaxed);
+        }
+        print(panic);
+    }));
 }
 
 fn run_in_child(name: &str, seed: u64) {

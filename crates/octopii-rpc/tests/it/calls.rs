@@ -47,6 +47,7 @@ async fn typed_calls_run_concurrently_and_identify_the_caller() {
 
 #[simulated]
 async fn failures_have_codes_and_advice() {
+    octopii_testkit::expect_panics();
     let (a, b) = pair();
     let options = ServerOptions { max_request: 1000, ..ServerOptions::default() };
     let _server = serve(&b, options, |router| {

@@ -100,6 +100,7 @@ async fn streams_carry_json_and_large_messages() {
 
 #[simulated]
 async fn a_stream_ends_with_its_status() {
+    octopii_testkit::expect_panics();
     let (a, b) = pair();
     let _server = serve(&b, ServerOptions::default(), |router| {
         shapes(router);

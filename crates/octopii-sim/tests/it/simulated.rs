@@ -98,3 +98,16 @@ fn failure_prints_the_seed_that_repeats_it() {
     assert_eq!(failure("7"), failure("7"));
     assert_ne!(failure("7"), failure("8"));
 }
+
+#[simulated]
+#[ignore = "it always fails, for the next test"]
+async fn has_a_task_that_panics() {
+    loopback::executor().spawn(async { panic!("nobody joins this task") });
+    sleep(Duration::from_secs(1)).await;
+}
+
+#[test]
+#[should_panic = "has failed"]
+fn panic_of_a_detached_task_fails_its_test() {
+    has_a_task_that_panics();
+}

@@ -90,6 +90,7 @@ async fn finished_status_survives_restart() {
 /// The file is stored. If the sender got an error, it would send the file again.
 #[simulated]
 async fn chunk_is_acknowledged_if_policy_panics() {
+    octopii_testkit::expect_panics();
     struct Panics(Destination);
     impl ReceivePolicy for Panics {
         fn accept(&self, _: &Offer) -> Result<Destination, Refusal> {

@@ -94,6 +94,7 @@ async fn a_restart_keeps_the_first_initial_state() {
 
 #[simulated]
 async fn a_panic_of_apply_is_reported_with_its_text_and_command() {
+    octopii_testkit::expect_panics();
     let (configs, _dirs) = configs(1, 100_000);
     let node = bank(1, &configs[0]).await;
     let error = node.propose(2).await.unwrap_err().to_string();

@@ -305,6 +305,7 @@ impl TreePolicy for Panics {
 /// A panic in a decision refuses the transfer. A panic in a notification does not affect it.
 #[simulated]
 async fn a_panic_of_a_receive_policy_does_not_look_like_a_lost_connection() {
+    octopii_testkit::expect_panics();
     let home = tempdir().unwrap();
     let sender = plain_node(home.path(), "a").start(&fixture::runtime()).await.unwrap();
     let tree = home.path().join("tree");
