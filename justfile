@@ -54,7 +54,8 @@ minimal *args:
 
 # Run the tests with their long sweeps and all their seeds, and with their files on the disk
 soak *args:
-    OCTOPII_SOAK=1 {{on_disk}} cargo test {{args}}
+    OCTOPII_SOAK=1 {{on_disk}} cargo test --no-fail-fast {{args}}
+    cargo test --tests -- --ignored sender_waits_for_progress_of_the_receiver
 
 # Run the ignored tests that need git, a terminal, IPv6, namespaces or a disk
 system-tests:

@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use octopii_testkit::seeds::sweep;
 use octopii_testkit::{Machine, Options, Outcome, PacketFaults, Scenario, Uplink};
 use octopii_transfer::{
     ChunkSource, Destination, Offer, ReceivePolicy, ReceivedChunk, Refusal, SendOptions, Transfer,
@@ -262,7 +263,7 @@ fn transfer_is_not_stalled_by_the_other_direction() {
     for (round_trip, rate) in [(2, 125_000_000), (50, 12_500_000)] {
         let one_way = Link::new(round_trip, 0.0, rate, 24 * MIB);
         let alone = one_way.measure().transfer;
-        for seed in 1..=3 {
+        for seed in sweep(1, 3).map(|n| n + 1) {
             let both = Link { is_two_way: true, seed, ..one_way }.measure().transfer;
             assert!(
                 both < alone.mul_f64(1.3),

@@ -9,6 +9,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use octopii::{Client, Config, IdentitySource, OctopiiNode, OctopiiRuntime, Settings};
+use octopii_testkit::seeds::sweep;
 use octopii_testkit::{Machine, Options, Outcome, PacketFaults, Scenario};
 use octopii_transport::{
     ClusterAuthority, DatagramSocket, Endpoint, EndpointOptions, Identity, PeerRole,
@@ -99,7 +100,7 @@ fn with_cluster(packet_faults: PacketFaults, test: fn(&mut Cluster<'_>)) {
 
 fn with_nodes(packet_faults: PacketFaults, node: fn() -> Node, test: fn(&mut Cluster<'_>)) {
     let latency = Duration::from_millis(1);
-    for seed in 0..2 {
+    for seed in sweep(1, 2) {
         let options = Options {
             min_latency: latency,
             max_latency: latency,

@@ -1,14 +1,14 @@
-//! Power cuts while a node receives a file with holes. The network is real, the receiver's disk is
-//! simulated.
+//! Power cuts while a node receives a file with holes.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use octopii_testkit::{Operation, SimDisk};
+use octopii_testkit::seeds::sweep;
+use octopii_testkit::{Operation, Rng, SimDisk, loopback, simulated, world};
 use octopii_transfer::{ChunkSource, InboxPolicy, Receipt, SendOptions, Transfer, TransferOptions};
-use octopii_transport::{ClusterAuthority, Endpoint, EndpointOptions, Executor};
+use octopii_transport::{ClusterAuthority, EndpointOptions};
 use octopii_vfs::{FileHandle, FileLayer, OpenMode, RealVfs, Vfs, VfsFile, VfsLayer, read_file};
 
 const INBOX: &str = "/inbox";
@@ -27,16 +27,15 @@ struct Source {
 
 impl Source {
     fn new(len: usize, content: &[(usize, usize)]) -> Self {
+        // The state of the sender is in real files, which expire.
+        world::use_real_calendar();
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("f");
         let file = RealVfs.open(&path, OpenMode::CreateNew).unwrap();
         file.set_len(len as u64).unwrap();
         let mut whole = vec![0; len];
         for &(at, len) in content {
-            whole[at..at + len]
-                .iter_mut()
-                .zip(1..)
-                .for_each(|(byte, n): (_, u32)| *byte = n as u8 | 1);
+            Rng::new(at as u64).fill(&mut whole[at..at + len]);
             file.write_all_at(&whole[at..at + len], at as u64).unwrap();
         }
         file.sync_data().unwrap();
@@ -52,10 +51,9 @@ impl Source {
     /// Sends the file to a receiver on `disk`. Returns the receipt if the receiver acknowledged the
     /// transfer. Every call starts new endpoints.
     async fn send(&self, disk: &SimDisk) -> Option<Receipt> {
-        let executor = Executor::new(tokio::runtime::Handle::current());
         let bind = |id| {
             let identity = self.authority.issue(id).unwrap();
-            Endpoint::bind(&executor, &identity, EndpointOptions::default()).unwrap()
+            loopback::endpoint(&identity, EndpointOptions::default())
         };
         let (a, b) = (bind(1), bind(2));
         let options = TransferOptions { min_free_space: 0, ..TransferOptions::default() };
@@ -142,71 +140,69 @@ async fn send_with_power_cut(
     (acknowledged, is_there)
 }
 
-fn runs(seeds: u64, ignore_syncs: bool) -> Vec<(bool, bool)> {
+async fn runs(seeds: u64, ignore_syncs: bool) -> Vec<(bool, bool)> {
     let source = Source::small();
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    let all: u64 = runtime.block_on(async {
+    let all: u64 = {
         let disk = SimDisk::new(0);
         assert!(source.send(&disk).await.is_some());
         assert_eq!(disk.calls_of(Operation::Allocate), 0, "holes are not reserved");
         disk.calls()
-    });
-    let run = |seed| {
+    };
+    let mut outcomes = Vec::new();
+    for seed in 0..seeds {
         // Spread the power cuts from the first call to a little after the last one.
         let calls = if ignore_syncs { all * 2 } else { (all + all / 4) * seed / seeds };
-        runtime.block_on(send_with_power_cut(&source, seed, calls, ignore_syncs))
-    };
-    (0..seeds).map(run).collect()
+        outcomes.push(send_with_power_cut(&source, seed, calls, ignore_syncs).await);
+    }
+    outcomes
 }
 
-#[test]
-fn a_power_cut_loses_no_acknowledged_file_with_holes() {
-    let seen = runs(12, false);
+#[simulated]
+async fn a_power_cut_loses_no_acknowledged_file_with_holes() {
+    let seen = runs(12, false).await;
     assert!(seen.iter().all(|(acknowledged, is_there)| *is_there || !acknowledged), "{seen:?}");
     assert!(seen.iter().any(|(acknowledged, _)| *acknowledged), "{seen:?}");
     assert!(seen.iter().any(|(acknowledged, _)| !acknowledged), "{seen:?}");
 }
 
 /// Checks that the test above detects missing syncs: a disk that ignores them must lose files.
-#[test]
-fn ignored_syncs_lose_files_with_holes() {
-    assert!(runs(6, true).contains(&(true, false)));
+#[simulated]
+async fn ignored_syncs_lose_files_with_holes() {
+    assert!(runs(6, true).await.contains(&(true, false)));
 }
 
 /// After a power cut, a transfer resumes from the synced content. This includes the holes and the
 /// end of the file.
-#[test]
-fn transfer_with_holes_resumes_after_a_power_cut() {
+#[simulated]
+async fn transfer_with_holes_resumes_after_a_power_cut() {
     // 35 blocks with data in the first 40 MiB, followed by a hole. The receiver syncs twice on the
     // way.
     let content: Vec<_> = (0..40).filter(|n| n % 8 != 2).map(|n| (n * MIB, MIB - 5000)).collect();
     let source = Source::new(56 * MIB + 99, &content);
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    let all: u64 = runtime.block_on(async {
+    let all: u64 = {
         let disk = SimDisk::new(0);
         assert!(source.send(&disk).await.is_some());
         disk.calls()
-    });
+    };
     let mut resumed = 0;
-    for seed in 0..5 {
+    let rounds = sweep(1, 5);
+    for seed in rounds.clone().map(|round| 4 - round) {
         let disk = SimDisk::new(seed);
         let room = disk.vfs().free_space(Path::new("/")).unwrap();
         disk.kill_after(all * (5 + seed) / 10);
         assert!(
-            runtime.block_on(source.send(&disk)).is_none(),
+            source.send(&disk).await.is_none(),
             "seed {seed}: the transfer ended without power"
         );
         // The receiver does not sync the names of its partial files. Without them, it starts again.
         disk.vfs().sync_dir(Path::new(INBOX)).unwrap();
         disk.crash();
-        let receipt = runtime.block_on(source.send(&disk)).unwrap();
+        let receipt = source.send(&disk).await.unwrap();
         resumed += usize::from(receipt.resumed > 0);
         let found = read_file(&*disk.vfs(), &Path::new(INBOX).join("f"), 1 << 30).unwrap();
         assert!(found == source.whole, "seed {seed}, {} resumed", receipt.resumed);
         let used = used(&disk, room);
         assert!(used < 36 * MIB as u64, "seed {seed}: {used} in use");
     }
-    assert!(resumed > 3, "{resumed} of 5");
+    assert!(resumed >= rounds.count().min(4), "only {resumed} have resumed");
 }

@@ -4,6 +4,7 @@
 //! seed.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::process::{Command, Stdio};
 use std::thread;
 
@@ -49,13 +50,10 @@ pub(crate) fn run(scenario: &str, seed: u64) -> Run {
     }
 }
 
-/// Runs a scenario with the first fifth of `count` seeds, or in `just soak` with all of them.
-///
-/// The seeds in `kept` always run: they have found a fault, or they catch a mutant that the first
-/// fifth misses.
-pub(crate) fn soak(scenario: &str, count: u64, kept: &[u64]) {
-    let count = if seeds::is_soak() { count } else { count.div_ceil(5) };
-    let mut chosen: BTreeSet<u64> = (0..count).collect();
+/// Runs a scenario with the seeds of a [sweep](seeds::sweep), and with those in `kept`, which have
+/// found a fault or catch a mutant.
+pub(crate) fn soak(scenario: &str, sweep: Range<u64>, kept: &[u64]) {
+    let mut chosen: BTreeSet<u64> = sweep.collect();
     chosen.extend(kept);
     let cores = thread::available_parallelism().map_or(1, usize::from);
     for together in seeds::requested_or(chosen).chunks(cores) {
@@ -69,7 +67,7 @@ pub(crate) fn soak(scenario: &str, count: u64, kept: &[u64]) {
 
 /// Runs each seed in two processes and checks that the traces are equal. Different seeds must give
 /// different traces.
-pub(crate) fn check_deterministic(scenario: &str, default_seeds: std::ops::Range<u64>) {
+pub(crate) fn check_deterministic(scenario: &str, default_seeds: Range<u64>) {
     let mut seen = BTreeMap::new();
     for seed in seeds::requested_or(default_seeds) {
         let (first, second) = (run(scenario, seed), run(scenario, seed));

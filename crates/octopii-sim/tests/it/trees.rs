@@ -1,15 +1,14 @@
-//! Power cuts while a node receives a directory. The network is real, the receiver's disk is
-//! simulated.
+//! Power cuts while a node receives a directory.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-use octopii_testkit::SimDisk;
+use octopii_testkit::{SimDisk, loopback, simulated};
 use octopii_transfer::{
     EntryOutcome, Transfer, TransferError, TransferOptions, TreeInbox, TreeOptions, TreeReport,
 };
-use octopii_transport::{ClusterAuthority, Endpoint, EndpointOptions, Executor};
+use octopii_transport::{ClusterAuthority, EndpointOptions};
 use octopii_vfs::{EntryKind, OpenMode, RealVfs, Vfs, VfsDir, read_file};
 
 const INBOX: &str = "/inbox";
@@ -58,12 +57,8 @@ async fn send(
     source: &Path,
     acknowledged: &Arc<Mutex<Vec<PathBuf>>>,
 ) -> Result<TreeReport, TransferError> {
-    let executor = Executor::new(tokio::runtime::Handle::current());
     let authority = ClusterAuthority::generate().unwrap();
-    let bind = |id| {
-        Endpoint::bind(&executor, &authority.issue(id).unwrap(), EndpointOptions::default())
-            .unwrap()
-    };
+    let bind = |id| loopback::endpoint(&authority.issue(id).unwrap(), EndpointOptions::default());
     let (a, b) = (bind(1), bind(2));
     let options = TransferOptions { min_free_space: 0, ..TransferOptions::default() };
     let sender = Transfer::start(&a, RealVfs::shared(), options.clone()).unwrap();
@@ -127,34 +122,31 @@ async fn calls_of_a_whole_run(source: &Path) -> u64 {
     disk.calls()
 }
 
-fn runs(seeds: u64, ignore_syncs: bool) -> (usize, usize) {
+async fn runs(seeds: u64, ignore_syncs: bool) -> (usize, usize) {
     let source = tempfile::tempdir().unwrap();
     let source = source.path().join("tree");
     let files = create_source(&source);
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    let all = runtime.block_on(calls_of_a_whole_run(&source));
+    let all = calls_of_a_whole_run(&source).await;
     let (mut lost, mut interrupted) = (0, 0);
     for seed in 0..seeds {
         // Spread the power cuts from the first call to a little after the last one.
         let calls = if ignore_syncs { all * 2 } else { (all + all / 8) * seed / seeds };
-        let (more, early) =
-            runtime.block_on(send_with_power_cut(&source, &files, seed, calls, ignore_syncs));
+        let (more, early) = send_with_power_cut(&source, &files, seed, calls, ignore_syncs).await;
         lost += more;
         interrupted += usize::from(early);
     }
     (lost, interrupted)
 }
 
-#[test]
-fn power_cut_loses_no_acknowledged_file() {
-    let (lost, interrupted) = runs(14, false);
+#[simulated]
+async fn power_cut_loses_no_acknowledged_file() {
+    let (lost, interrupted) = runs(14, false).await;
     assert_eq!(lost, 0);
     assert!((5..14).contains(&interrupted), "{interrupted}: cuts in the middle and after the end");
 }
 
 /// Checks that the test above detects missing syncs: a disk that ignores them must lose files.
-#[test]
-fn ignored_syncs_lose_directories() {
-    assert!(runs(6, true).0 > 0);
+#[simulated]
+async fn ignored_syncs_lose_directories() {
+    assert!(runs(6, true).await.0 > 0);
 }

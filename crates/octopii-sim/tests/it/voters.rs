@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use octopii_raft::{AnyStateMachine, Consensus, ConsensusError, KvStore, RaftConfig};
+use octopii_testkit::seeds::sweep;
 use octopii_testkit::{Machine, Options, Outcome, Scenario};
 use octopii_transport::{ClusterAuthority, Identity, NodeId};
 use tokio::time::sleep;
@@ -45,7 +46,7 @@ struct Cluster<'a> {
 
 /// Runs `test` with one voter for each of the `disks`. The other machines wait to be added.
 fn with_cluster(disks: &[Range<u64>], test: fn(&mut Cluster<'_>)) {
-    for seed in 0..2 {
+    for seed in sweep(1, 2) {
         let disks = disks.to_vec();
         Scenario::run(seed, Options::default(), move |scenario| {
             let authority = ClusterAuthority::generate().unwrap();

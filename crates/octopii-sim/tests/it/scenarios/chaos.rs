@@ -18,6 +18,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use octopii_raft::{AnyStateMachine, Consensus, RaftConfig};
+use octopii_testkit::seeds::sweep;
 use octopii_testkit::{Machine, Options, Outcome, Rng, Scenario, Trace};
 use octopii_transport::{ClusterAuthority, Identity};
 use tokio::time::sleep;
@@ -277,10 +278,10 @@ async fn administer(machine: &Machine, consensus: &Consensus, world: &World) -> 
 
 #[test]
 fn store_survives_chaos() {
-    replay::soak("chaos", 16, &[101]);
+    replay::soak("chaos", sweep(1, 16), &[101]);
 }
 
 #[test]
 fn verdict_can_be_believed() {
-    replay::soak("verdict", 20, &[]);
+    replay::soak("verdict", sweep(2, 20), &[]);
 }

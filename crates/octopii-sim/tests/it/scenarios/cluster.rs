@@ -15,6 +15,7 @@ use octopii_raft::{
     AnyStateMachine, Consensus, KvCommand, KvQuery, KvResponse, KvStore, RaftConfig, Rejected,
     SnapshotSource, StateMachine,
 };
+use octopii_testkit::seeds::sweep;
 use octopii_testkit::{Machine, Options, Outcome, PacketFaults, Scenario, Trace};
 use octopii_transport::{ClusterAuthority, Identity};
 
@@ -206,5 +207,5 @@ impl StateMachine for Recorded {
 
 #[test]
 fn cluster_is_deterministic() {
-    replay::check_deterministic("cluster", 0..5);
+    replay::check_deterministic("cluster", sweep(1, 5));
 }

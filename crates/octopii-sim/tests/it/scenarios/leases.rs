@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use octopii::kv::{KeyRange, Lock};
 use octopii::{Code, Config, IdentitySource, Kv, OctopiiNode, OctopiiRuntime, Settings};
+use octopii_testkit::seeds::sweep;
 use octopii_testkit::{Machine, Options, Outcome, Rng, Scenario, Trace, world};
 use octopii_transport::{ClusterAuthority, Identity};
 use tokio::time::{sleep, timeout};
@@ -242,6 +243,6 @@ impl Client<'_> {
 
 #[test]
 fn leases_and_locks_survive_chaos() {
-    // Seed 6 catches the mutant `expiring-leases-are-not-renewed`.
-    replay::soak("leases", 24, &[6]);
+    // Seed 6 renews a lease whose expiry the leader has proposed.
+    replay::soak("leases", sweep(5, 24), &[6]);
 }

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use octopii_raft::RaftConfig;
+use octopii_testkit::seeds::sweep;
 use octopii_testkit::{Machine, Options, Outcome, Rng, Scenario, Trace};
 use octopii_transport::{ClusterAuthority, Identity, PeerRole, Rights};
 use parking_lot::Mutex;
@@ -317,6 +318,6 @@ async fn node(
 
 #[test]
 fn releases_survive_chaos() {
-    // Seed 5 catches the mutant `interrupted-hooks-run-again`.
-    replay::soak("releases", 5, &[5, 1415]);
+    // Seed 5 interrupts a hook, which must run again.
+    replay::soak("releases", sweep(0, 5), &[5, 1415]);
 }

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use octopii::transfer::{Existing, InboxPolicy, SharedPath, TreeInbox, TreeReport};
 use octopii::{Config, IdentitySource, OctopiiNode, OctopiiRuntime};
+use octopii_testkit::seeds::sweep;
 use octopii_testkit::{Rng, Scenario, Trace};
 use octopii_transport::internal::{BulkRoute, MemoryLink};
 use octopii_transport::{ClusterAuthority, Executor, Identity};
@@ -381,17 +382,17 @@ impl Machines {
 
 #[test]
 fn random_transfers_lose_nothing_and_show_only_whole_files() {
-    replay::soak("transfers", 120, &[541, 2470, 3257, 3259]);
+    replay::soak("transfers", sweep(24, 120), &[541, 2470, 3257, 3259]);
 }
 
 #[test]
 fn random_transfers_lose_nothing_when_bulk_connections_break() {
-    replay::soak("detours", 60, &[]);
+    replay::soak("detours", sweep(12, 60), &[]);
 }
 
 #[test]
 fn random_transfers_lose_nothing_and_stop_at_a_signal() {
-    replay::soak("signals", 100, &[]);
+    replay::soak("signals", sweep(20, 100), &[]);
 }
 
 #[test]
@@ -406,6 +407,6 @@ fn random_transfers_do_switch_and_break() {
 
 #[test]
 fn random_transfers_are_deterministic() {
-    replay::check_deterministic("transfers", 0..8);
+    replay::check_deterministic("transfers", sweep(4, 8));
     replay::check_deterministic("detours", 0..2);
 }

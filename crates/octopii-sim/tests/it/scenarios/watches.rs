@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use octopii::{Client, Config, IdentitySource, Kv, OctopiiNode, OctopiiRuntime, Settings};
 use octopii_raft::RaftConfig;
+use octopii_testkit::seeds::sweep;
 use octopii_testkit::{Machine, Options, Outcome, Rng, Scenario, Trace};
 use octopii_transport::{ClusterAuthority, Endpoint, EndpointOptions, Identity, PeerRole};
 
@@ -170,5 +171,5 @@ async fn work(machine: &Machine, kv: &Kv, world: &World) -> Outcome {
 
 #[test]
 fn watches_survive_chaos() {
-    replay::soak("watches", 20, &[]);
+    replay::soak("watches", sweep(4, 20), &[]);
 }

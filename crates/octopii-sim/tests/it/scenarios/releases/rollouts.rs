@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use octopii::release::{Batch, Release, RolloutState};
+use octopii_testkit::seeds::sweep;
 use octopii_testkit::{Options, Rng, Scenario, Trace};
 use octopii_transport::{ClusterAuthority, PeerRole, Rights};
 use parking_lot::Mutex;
@@ -344,5 +345,5 @@ impl<'a> Run<'a> {
 
 #[test]
 fn rollouts_keep_their_batches() {
-    replay::soak("rollouts", 10, &[]);
+    replay::soak("rollouts", sweep(1, 10), &[]);
 }
