@@ -149,6 +149,7 @@ async fn a_silent_server_is_left_and_later_used_again() {
     fleet.reach_all().await;
 }
 
+/// A closed port does not prove that the call has not run, so its outcome is unknown.
 #[simulated]
 async fn a_call_at_a_killed_server_ends_and_is_not_repeated() {
     let fleet = Fleet::start(|_, router| {

@@ -276,6 +276,7 @@ fn only_a_list_of_one_entry_takes_the_name_of_the_destination() {
     );
 }
 
+/// A write counts as a change even if the writer has restored the size and the modification time.
 #[test]
 fn only_acknowledged_and_unchanged_sources_are_removed() {
     let home = Home::new("s/sent s/twin s/failed s/grown s/replaced=a s/disguised=a");

@@ -87,6 +87,7 @@ fn later_writes_do_not_return_after_a_lost_one() {
 
 /// After a failed sync, the system reads bytes that are not on disk. The second opening must not
 /// rely on the changes of the first.
+/// Recovery must not continue a segment that has frames behind a lost one.
 #[test]
 fn later_writes_do_not_return_after_a_failed_open() {
     let disk = with_a_lost_write();

@@ -81,6 +81,7 @@ fn exit_codes_are_those_of_rsync() {
     failed(&rsync(&scene(), "-a site nowhere:"), 255, "nowhere");
 }
 
+/// An empty path is refused too, because it must not stand for the current directory.
 #[test]
 fn other_options_are_refused_before_a_login() {
     let scene = scene();
@@ -292,6 +293,8 @@ fn a_source_is_removed_only_if_it_has_a_copy_elsewhere() {
     }
 }
 
+/// `old` stays because the rule files that the destination had before the run decide about
+/// removals.
 #[test]
 fn rules_and_errors_of_the_source_limit_removals() {
     for (from, to) in WAYS {

@@ -111,6 +111,7 @@ async fn directory_cannot_have_the_name_of_a_link() {
     hand.expect_fail(7).await;
 }
 
+/// A second transfer could otherwise replace the directories of the running one.
 #[simulated]
 async fn shared_root_gets_one_transfer_at_a_time() {
     let (a, b) = nodes();

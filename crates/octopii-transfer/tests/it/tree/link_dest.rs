@@ -67,6 +67,8 @@ async fn only_equal_files_are_linked_and_the_older_copy_never_changes() {
     }
 }
 
+/// Two separate files of the source must not become one because the older copy has them as hard
+/// links.
 #[simulated]
 async fn archive_links_no_file_with_other_attributes_names_or_content() {
     let (a, b) = (Node::new(1), Node::new(2));
