@@ -598,7 +598,7 @@ impl Endpoint {
     }
 
     /// Closes all connections and frees the port, even if other handles, connections and streams
-    /// exist.
+    /// exist. A socket from [`EndpointOptions::socket`] is dropped only with the last handle.
     ///
     /// Waits until every peer has confirmed the end of its connection, but at most `limit`, or
     /// 50 ms if `limit` is shorter. A peer that does not receive the last packet notices the end at
