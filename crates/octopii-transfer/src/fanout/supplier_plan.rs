@@ -86,6 +86,8 @@ struct Receiver {
     start: Sample,
     /// Time that a new connection to it needs to reach its rate.
     slow_start: Duration,
+    /// The result of [`SupplierPlan::patience_with`] at the last review.
+    patience: Duration,
     meter: RateMeter,
     /// Time of the last report.
     last_report: Duration,
@@ -100,8 +102,8 @@ struct Receiver {
     relay_rate: f64,
     /// Minimum time with a relay before it tries another one.
     relay_pause: Duration,
-    /// Whether its last relay has given it nothing. A firewall is the likely cause, so it tries only
-    /// relays that have worked for others.
+    /// Whether its last relay has given it nothing. A firewall is the likely cause, so it tries
+    /// only relays that have worked for others.
     has_missed_relay: bool,
     /// Whether another receiver has become faster by leaving it.
     is_slow_relay: bool,
@@ -150,7 +152,8 @@ pub(crate) struct SupplierPlan {
 
 impl SupplierPlan {
     pub(crate) fn new(receivers: usize, size: u64, block_size: u32) -> Self {
-        let receiver = || Receiver { lease: MIN_LEASE, expansion: 1, ..Receiver::default() };
+        let receiver =
+            || Receiver { lease: MIN_LEASE, expansion: 1, patience: STALL, ..Receiver::default() };
         Self {
             receivers: std::iter::repeat_with(receiver).take(receivers).collect(),
             size,
@@ -160,7 +163,8 @@ impl SupplierPlan {
         }
     }
 
-    /// Lets the sender supply a receiver from the start. It moves to a relay only in a long transfer.
+    /// Lets the sender supply a receiver from the start. It moves to a relay only in a long
+    /// transfer.
     pub(crate) fn start_direct(&mut self, i: usize) {
         self.receivers[i].starts_direct = true;
         self.receivers[i].stays_with_sender = true;
@@ -328,6 +332,7 @@ impl SupplierPlan {
     /// Updates the rate of a receiver, and what it shows about its relay.
     fn measure(&mut self, i: usize, now: Duration) {
         self.receivers[i].expansion = self.expansion(i);
+        self.receivers[i].patience = self.patience_with(i);
         let own = &mut self.receivers[i];
         own.meter.record(Sample { at: own.last_progress, verified: own.verified });
 
@@ -363,19 +368,17 @@ impl SupplierPlan {
     fn is_stalled(&self, i: usize, relay: usize, now: Duration) -> bool {
         let own = &self.receivers[i];
         let waited = now.saturating_sub(own.last_progress.max(own.last_caught_up));
-        waited > self.scale(i, self.patience_with(relay))
+        waited > self.scale(i, self.receivers[relay].patience)
     }
 
     /// On a slow link, a block takes long, and reports wait behind the relayed content.
-    fn patience_with(&self, relay: usize) -> Duration {
-        let block_time = |hop: usize| self.receivers[hop].average_block_time(self.block_size);
-        self.path(relay)
-            .map(|hop| block_time(hop) * WINDOW_BLOCKS as u32)
-            .fold(STALL, Duration::max)
+    fn patience_with(&self, i: usize) -> Duration {
+        let upstream = self.relay_of(i).map_or(STALL, |relay| self.receivers[relay].patience);
+        upstream.max(self.receivers[i].average_block_time(self.block_size) * WINDOW_BLOCKS as u32)
     }
 
-    /// Extends a time for a distant receiver, and for the receiver of a small difference, whose disk
-    /// makes its progress uneven.
+    /// Extends a time for a distant receiver, and for the receiver of a small difference, whose
+    /// disk makes its progress uneven.
     fn scale(&self, i: usize, time: Duration) -> Duration {
         time * self.receivers[i].expansion.min(3) as u32 + self.receivers[i].slow_start
     }
@@ -388,7 +391,7 @@ impl SupplierPlan {
     /// Returns whether a receiver has stopped reporting before it has finished.
     fn is_silent(&self, from: usize, now: Duration) -> bool {
         self.receivers[from].phase == ReceiverPhase::Receiving
-            && now > self.receivers[from].last_report + self.patience_with(from)
+            && now > self.receivers[from].last_report + self.receivers[from].patience
     }
 
     /// Returns the recent rate of a receiver, in bytes per second.
@@ -444,7 +447,7 @@ impl SupplierPlan {
 
     /// Prefers a relay that is not known to be slow, then the one with the lowest upload rate, then
     /// the one with the most content.
-    fn rank_as_relay(&self, relay: usize, now: Duration) -> impl Ord {
+    fn rank_as_relay(&self, relay: usize, now: Duration) -> impl Ord + use<> {
         // A receiver without a measured rate counts as very fast.
         let rate = |i| self.rate(i, now).map_or(u32::MAX, |rate| rate as u32);
         let load: u64 = self.supplied_by(relay).map(rate).map(u64::from).sum();

@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// A useful rate covers at least this time, and at least [`WINDOW_BLOCKS`]. Receivers report whole blocks,
-/// and one block can take many seconds.
+/// A useful rate covers at least this time, and at least [`WINDOW_BLOCKS`]. Receivers report whole
+/// blocks, and one block can take many seconds.
 pub(super) const WINDOW: Duration = Duration::from_secs(2);
 pub(super) const WINDOW_BLOCKS: u64 = 4;
 

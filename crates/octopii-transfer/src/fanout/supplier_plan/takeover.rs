@@ -73,6 +73,8 @@ pub(super) struct TrialHistory {
     successes_in_a_row: usize,
     failures_in_a_row: u32,
     failed_guesses: u32,
+    /// Total rate of the sender at the last of them. They say nothing once it is much lower.
+    total_at_failed_guess: f64,
 }
 
 impl SupplierPlan {
@@ -101,11 +103,13 @@ impl SupplierPlan {
             }
         }
 
-        // Any other move would disturb a running trial.
-        if self.heads().any(|i| self.receivers[i].trial.is_some()) {
+        if self.heads().any(|i| self.has_running_trial(i, now)) {
             return moves;
         }
         let Some(load) = self.sender_load(now) else { return moves };
+        if 2.0 * CLEAR_GAIN * load.total < self.history.total_at_failed_guess {
+            self.history.failed_guesses = 0;
+        }
         moves.extend(self.reroute_late_receivers(load, now));
         moves.extend(self.end_one_lease(now));
         moves.extend(self.begin_trials(load, now));
@@ -132,6 +136,14 @@ impl SupplierPlan {
         }
     }
 
+    /// Any other move would disturb a running trial. But the receivers behind a hanging one must
+    /// not wait for the end of its trial.
+    fn has_running_trial(&self, i: usize, now: Duration) -> bool {
+        let own = &self.receivers[i];
+        let hangs = own.got_since_move() == 0 && now > own.supplier_since + MAX_GUESS;
+        own.trial.is_some() && !hangs
+    }
+
     fn sender_load(&self, now: Duration) -> Option<SenderLoad> {
         let rates: Vec<f64> =
             self.heads().map(|head| self.rate(head, now)).collect::<Option<_>>()?;
@@ -143,8 +155,8 @@ impl SupplierPlan {
         Some(SenderLoad { total, fastest, fair_share: total / (total / fastest + 1.0) })
     }
 
-    /// Returns the rate that a move could give to `i`. Congestion often halves a rate for seconds, so
-    /// only a receiver that has fallen far behind is compared with the fastest one.
+    /// Returns the rate that a move could give to `i`. Congestion often halves a rate for seconds,
+    /// so only a receiver that has fallen far behind is compared with the fastest one.
     fn expected_rate(&self, i: usize, load: SenderLoad) -> f64 {
         let lag = self.backlog(i) / load.fair_share;
         let is_far_behind = lag > FAR_BEHIND * self.seconds_to_measure(i, load.fair_share);
@@ -279,12 +291,14 @@ impl SupplierPlan {
             return (is_clear || seconds >= full_length).then_some(gain > NOISE);
         }
 
-        // The capacity was spare if the others have neither paid for the gain, nor shared it, as after
-        // a hiccup of the sender. A hanging receiver only seems to pay, because its rate decays.
+        // The capacity was spare if the others have neither paid for the gain, nor shared it, as
+        // after a hiccup of the sender. A hanging receiver only seems to pay, because its rate
+        // decays.
         let others = (self.sender_load(now)?.total - rate) / trial.others_before;
         let have_others_paid =
             NOISE * others < 1.0 && rate < 2.0 * CLEAR_GAIN * trial.others_before;
-        let is_faster = own.got_since_move() >= trial.bytes && gain > NOISE * others.max(1.0);
+        let margin = if own.got_since_move() >= trial.bytes { NOISE } else { CLEAR_GAIN };
+        let is_faster = own.got_since_move() >= trial.bytes / 2 && gain > margin * others.max(1.0);
         (seconds >= full_length.min(self.longest_guess(i)))
             .then_some(is_faster && !have_others_paid)
     }
@@ -302,7 +316,13 @@ impl SupplierPlan {
         let trial = self.receivers[i].trial.take()?;
         self.history.successes_in_a_row = 0;
         match trial.is_guess {
-            true => self.history.failed_guesses += 1,
+            true => {
+                self.history.failed_guesses += 1;
+                // On a slow link, a rate can drop that much between two blocks.
+                let is_exact = self.receivers[i].got_since_move() >= trial.bytes / 4;
+                self.history.total_at_failed_guess =
+                    if is_exact { trial.others_before } else { 0.0 };
+            }
             false => self.history.failures_in_a_row += 1,
         }
 
@@ -321,8 +341,10 @@ impl SupplierPlan {
         if !self.has_settled(now) || self.heads().count() < 2 {
             return None;
         }
-        let returns = self.heads().filter_map(|i| Some((i, self.relay_after_lease(i, now)?)));
-        let (i, relay) = returns.min_by_key(|&(_, relay)| self.rank_as_relay(relay, now))?;
+        let ranks: Vec<_> = (0..self.receivers.len()).map(|i| self.rank_as_relay(i, now)).collect();
+        let returns =
+            self.heads().filter_map(|i| Some((i, self.relay_after_lease(i, &ranks, now)?)));
+        let (i, relay) = returns.min_by_key(|&(_, relay)| &ranks[relay])?;
 
         self.receivers[i].direct_rate = self.rate(i, now);
         self.receivers[i].lease = self.receivers[i].lease.saturating_mul(BACKOFF);
@@ -332,7 +354,7 @@ impl SupplierPlan {
 
     /// Returns a relay that would not delay `i`, if its lease has expired and a return is worth the
     /// risk.
-    fn relay_after_lease(&self, i: usize, now: Duration) -> Option<usize> {
+    fn relay_after_lease(&self, i: usize, ranks: &[impl Ord], now: Duration) -> Option<usize> {
         let own = &self.receivers[i];
         let rate = self.rate(i, now)?;
         let seconds_left = self.bytes_left(i) / rate;
@@ -342,7 +364,7 @@ impl SupplierPlan {
             return None;
         }
 
-        let has_slow_relays = self.receivers.iter().any(|it| it.is_slow_relay);
+        let has_slow_relays = self.receivers.iter().any(|it| it.is_slow_relay || it.starts_direct);
         let is_worth_it = |&relay: &usize| {
             let is_promising = !has_slow_relays || self.receivers[relay].relay_rate > NOISE * rate;
             seconds_left > risk * if is_promising { CLEAR_GAIN } else { GUESS }
@@ -351,7 +373,7 @@ impl SupplierPlan {
             self.seconds_left(relay, now).is_some_and(|left| left <= NOISE * seconds_left)
         };
         let relays = self.relays_for_return(i, rate, now).filter(is_worth_it).filter(is_in_time);
-        relays.min_by_key(|&relay| self.rank_as_relay(relay, now))
+        relays.min_by_key(|&relay| &ranks[relay])
     }
 
     /// Returns whether the effects of all moves have had time to show. Only then is a guess made.

@@ -123,13 +123,24 @@ fn one_bad_relay_costs_a_slow_sender_no_second_upload() {
 
 #[test]
 fn hanging_host_is_bypassed_well_before_the_idle_timeout() {
-    for (host, mib, since) in [(0, 8, 0.0), (0, 64, 4.8), (0, 400, 20.0), (2, 64, 1.0)] {
+    for (host, mib, since) in
+        [(0, 8, 0.0), (0, 64, 4.8), (0, 400, 20.0), (1, 64, 0.0), (2, 64, 1.0)]
+    {
         let mut fleet = fleet(4, mib, 100.0);
         fleet.hosts[host].hiccup = since..100.0;
         let mut outcome = fleet.distribute();
         outcome.finished.remove(host);
         assert!(outcome.seconds() <= chain_seconds(&fleet) + 12.0, "{host} {mib}: {outcome:?}");
     }
+}
+
+#[test]
+fn slow_sender_leaves_an_even_slower_first_host() {
+    let mut fleet = fleet(3, 16, 1.5);
+    fleet.hosts[0].down = 0.16 * MBIT;
+    let mut outcome = fleet.distribute();
+    outcome.finished.remove(0);
+    assert!(outcome.seconds() <= 1.4 * chain_seconds(&fleet), "{outcome:?}");
 }
 
 #[test]
