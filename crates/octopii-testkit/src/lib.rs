@@ -4,7 +4,7 @@
 //! operating system, and derives their behaviour from one seed. A test has one of three forms:
 //!
 //! - With [`macro@simulated`] in place of `tokio::test`, one function drives several nodes on
-//!   virtual time. They reach each other through [`loopback`]. Most tests of protocols need no more.
+//!   virtual time. They reach each other through [`loopback`]. This suits most tests of protocols.
 //! - A [`Scenario`] has several [machines](Machine), each with a runtime and a [`SimDisk`] of its
 //!   own. It can cut their power at any moment, and records all events in a [`Trace`].
 //! - A test of real threads, sockets or processes runs on the real clock.

@@ -77,6 +77,10 @@ fn run_in_child(name: &str, seed: u64) {
         .args(["--exact", name, "--include-ignored", "--nocapture", "--test-threads=1"])
         .env(CHILD_SEED, seed.to_string())
         .stdin(Stdio::null());
+    // Another test can have changed the working directory to a temporary one.
+    if let Some(crate_dir) = std::env::var_os("CARGO_MANIFEST_DIR") {
+        child.current_dir(crate_dir);
+    }
     let starter = std::thread::spawn(move || {
         #[cfg(target_os = "linux")]
         unshare_descriptors();
@@ -90,9 +94,11 @@ fn run_in_child(name: &str, seed: u64) {
     for line in stdout.lines().chain(stderr.lines()) {
         println!("| {line}");
     }
+    let soak = if seeds::is_soak() { "OCTOPII_SOAK=1 " } else { "" };
     assert!(
         output.status.success() && stdout.contains(PASSED),
-        "seed {seed} has failed ({}). To repeat it:\n  {}={seed} cargo test --tests -- --exact {name}",
+        "seed {seed} has failed ({}). To repeat it:\n  \
+         {soak}{}={seed} cargo test --tests -- --include-ignored --exact {name}",
         output.status,
         seeds::VARIABLE,
     );
