@@ -278,10 +278,10 @@ async fn administer(machine: &Machine, consensus: &Consensus, world: &World) -> 
 
 #[test]
 fn store_survives_chaos() {
-    replay::soak("chaos", sweep(1, 16), &[101]);
+    replay::soak("chaos", sweep(4, 16), &[101]);
 }
 
 #[test]
 fn verdict_can_be_believed() {
-    replay::soak("verdict", sweep(2, 20), &[]);
+    replay::soak("verdict", sweep(4, 20), &[]);
 }

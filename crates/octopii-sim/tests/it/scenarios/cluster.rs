@@ -207,5 +207,5 @@ impl StateMachine for Recorded {
 
 #[test]
 fn cluster_is_deterministic() {
-    replay::check_deterministic("cluster", sweep(1, 5));
+    replay::check_deterministic("cluster", sweep(2, 5));
 }

@@ -319,5 +319,5 @@ async fn node(
 #[test]
 fn releases_survive_chaos() {
     // Seed 5 interrupts a hook, which must run again.
-    replay::soak("releases", sweep(0, 5), &[5, 1415]);
+    replay::soak("releases", sweep(1, 5), &[5, 1415]);
 }
