@@ -307,7 +307,11 @@ fn status_says_when_a_member_may_stop() {
             .home
             .run(&format!("cluster status --node {all} {options}").split(' ').collect::<Vec<_>>())
     };
-    let shown = status_with(&["may still fail: 1"], || status(&cluster, "--wait 60s --may-stop 3"));
+    let shown = status_with(&["may still fail: 1"], || {
+        let output = status(&cluster, "--wait 60s --may-stop 3");
+        succeeded(&output);
+        output
+    });
     assert!(shown.ends_with("voters that may still fail: 1\nnode 3 may stop\n"), "{shown}");
     assert!(shown.contains("\ncluster version: "), "{shown}");
     failed(&status(&cluster, "--wait 1h --may-stop 7"), 1, "node 7 is not a member");

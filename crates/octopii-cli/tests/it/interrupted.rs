@@ -164,9 +164,16 @@ impl Scene {
 fn ended(child: Child) -> (Output, u64) {
     // The counters remain until the process is reaped, but only root can open them after its end.
     let counters = std::fs::File::open(format!("/proc/{}/io", child.id())).unwrap();
-    eventually_blocking("the process ends", || !is_running(child.id()));
-    let io = std::io::read_to_string(counters).unwrap();
-    let read = io.lines().find_map(|line| line.strip_prefix("rchar: ")).unwrap().parse().unwrap();
+    let bytes_read = || -> u64 {
+        std::io::Seek::rewind(&mut &counters).unwrap();
+        let io = std::io::read_to_string(&counters).unwrap();
+        io.lines().find_map(|line| line.strip_prefix("rchar: ")).unwrap().parse().unwrap()
+    };
+    while is_running(child.id()) {
+        let goal = bytes_read() + (1 << 20);
+        eventually_blocking("progress", || !is_running(child.id()) || bytes_read() > goal);
+    }
+    let read = bytes_read();
     (child.wait_with_output().unwrap(), read)
 }
 

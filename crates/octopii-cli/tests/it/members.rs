@@ -93,7 +93,11 @@ fn status_through_one_member_is_that_of_the_cluster() {
     let status =
         ["cluster", "status", "--transport=tcp", "--wait=60s", "--may-stop=1", "--node", &three];
     let unreached = "node 2 answers the other members, but this command does not reach it";
-    let shown = status_with(&["may still fail: 1", " leader", unreached], || home.run(&status));
+    let shown = status_with(&["may still fail: 1", " leader", unreached], || {
+        let output = home.run(&status);
+        succeeded(&output);
+        output
+    });
     assert!(!shown.contains("cluster replace"), "{shown}");
 
     let [four] = addresses();

@@ -98,7 +98,8 @@ impl Scene {
         scene
     }
 
-    /// Like [`Self::for_upload`], but the hosts have no gzip either. That halves the cost of a test.
+    /// Like [`Self::for_upload`], but the hosts have no gzip either. That halves the cost of a
+    /// test.
     fn for_plain_upload(hosts: &[&str]) -> Self {
         let scene = Self::for_upload(hosts);
         scene.put_program("bin/gzip", "exit 127");

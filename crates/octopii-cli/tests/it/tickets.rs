@@ -237,7 +237,7 @@ fn a_killed_receiver_continues_with_the_same_ticket() {
 
 /// Kills a receiver that has finished `photos` and begun `file`.
 fn interrupt_after_the_directory(from: &Home, to: &Home) -> Issuer {
-    let args = ["send", "photos", "file", "--keep", "--no-compress", "--limit-rate", "1M"];
+    let args = ["send", "photos", "file", "--keep", "--no-compress", "--limit-rate", "500k"];
     let issuer = Issuer::start(from, &args);
     let mut receiving = to.command(&["recv", issuer.text()]).stdout(Stdio::null()).spawn().unwrap();
     let has_partial_file = || {

@@ -4,7 +4,6 @@
 use std::process::{Output, Stdio};
 use std::time::Instant;
 
-use octopii_testkit::eventually_blocking;
 use rustix::process::Signal;
 
 use crate::{Home, Running, failed, free_addresses, signal, succeeded};
@@ -342,10 +341,11 @@ fn full_disk_leaves_no_partial_secret() {
 /// Puts large values through `nodes` until `victim` has ended, and returns its status and its log.
 fn fill_log(home: &Home, victim: &mut Running, nodes: &str, check_put: fn(&Output)) -> Output {
     let value = "v".repeat(100_000);
-    let status = eventually_blocking("the node ends", || {
+    let status = (0..200).find_map(|_| {
         check_put(&home.run(&["kv", "put", "key", &value, "--node", nodes]));
         victim.child.try_wait().unwrap()
     });
+    let status = status.expect("the node ends");
     let log = std::io::read_to_string(victim.child.stderr.take().unwrap()).unwrap();
     Output { status, stdout: Vec::new(), stderr: log.into() }
 }

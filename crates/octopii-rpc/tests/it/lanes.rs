@@ -313,7 +313,7 @@ async fn long_computations_run_in_parallel() {
     let call = |meet: bool| {
         let (client, to) = (client.clone(), b.local_addr());
         async move {
-            client.call::<_, ()>(to, "compute", &meet, CallOptions::new(DEADLINE)).await.unwrap()
+            client.call::<_, ()>(to, "compute", &meet, CallOptions::new(DEADLINE)).await.unwrap();
         }
     };
     call(false).await;

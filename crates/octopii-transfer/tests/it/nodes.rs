@@ -151,7 +151,14 @@ impl ReceivePolicy for Fixed {
 
 /// Waits for the next report of a policy, without blocking the thread.
 pub(crate) async fn next_event<T>(events: &Receiver<T>) -> T {
-    eventually("a call of the policy", async || events.try_recv()).await
+    let event = eventually("a call of the policy", async || events.try_recv());
+    tokio::time::timeout(reaction_limit(), event).await.expect("a call of the policy")
+}
+
+/// Returns the longest wait for a peer's reaction. On virtual time it is below the idle timeout,
+/// which must not pass for that reaction.
+pub(crate) fn reaction_limit() -> Duration {
+    if world::is_entered() { Duration::from_secs(15) } else { octopii_testkit::DEADLINE }
 }
 
 /// Returns `quick`, or in `just soak` the costlier value `soak`.

@@ -10,7 +10,7 @@ use octopii_transfer::{Digest, TransferId};
 use octopii_transport::{Acceptor, Connection, Endpoint, RecvStream, SendStream, StreamKind};
 use tokio::time::timeout;
 
-use crate::nodes::sha256;
+use crate::nodes::{reaction_limit, sha256};
 
 pub(crate) const ACCEPT: u8 = 2;
 pub(crate) const REFUSE: u8 = 3;
@@ -71,7 +71,7 @@ impl Raw {
                 }
             }
         };
-        timeout(DEADLINE, reading).await.expect("an answer")
+        timeout(reaction_limit(), reading).await.expect("an answer")
     }
 
     pub(crate) async fn expect_failure(&mut self, tag: u8, code: u16) {

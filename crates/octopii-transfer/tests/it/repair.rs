@@ -273,7 +273,9 @@ async fn verified_blocks_stay_if_the_connection_is_lost_before_a_repair() {
         (body[0] == 3).then_some(body)
     })
     .await;
-    assert_eq!(failed[1], 13, "stalled: {}", String::from_utf8_lossy(&failed[5..]));
+    let reason = String::from_utf8_lossy(&failed[5..]);
+    assert_eq!(failed[1], 13, "stalled: {reason}");
+    assert!(reason.contains("connection was lost"), "{reason}");
     let mut raw = Raw::open(&hostile, node.addr()).await;
     raw.write(&offer(2)).await;
     let kept = &content[..4 * BLOCK];

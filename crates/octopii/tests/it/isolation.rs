@@ -76,7 +76,9 @@ fn blocked_application_does_not_stop_calls() {
     });
     runtime.block_on(async { tokio::time::timeout(DEADLINE, working).await.unwrap().unwrap() });
     eventually_blocking("the connections are healthy", || {
-        a.connections().iter().all(|c| c.health == octopii::network::Health::Good)
+        let connections = a.connections();
+        !connections.is_empty()
+            && connections.iter().all(|c| c.health == octopii::network::Health::Good)
     });
     gate.open();
     for stuck in stuck {

@@ -280,7 +280,7 @@ async fn watch_is_not_in_sync_while_the_peer_holds_a_change_back() {
 #[simulated]
 async fn writer_gets_each_byte_once_across_a_restart_of_the_sharing_node() {
     let home = tempdir().unwrap();
-    let (dumps, data) = (home.path().join("dumps"), content(6 << 20));
+    let (dumps, data) = (home.path().join("dumps"), content(7 << 20));
     put(&dumps, "big", &data);
     let at_port = |port| Config { bind: ([127, 0, 0, 1], port).into(), ..config(home.path(), "a") };
     let holder = start(at_port(crate::free_address().port()), |node| node.share(&dumps)).await;
@@ -289,7 +289,8 @@ async fn writer_gets_each_byte_once_across_a_restart_of_the_sharing_node() {
     let fetching =
         node.fetch_into(peer, "dumps/big", writer).rate_limit(SLOW).retries(100).into_future();
     let reading = async {
-        let mut read = vec![0; CHECKPOINT as usize];
+        // The bytes behind the checkpoint are sent twice.
+        let mut read = vec![0; CHECKPOINT as usize + (1 << 20)];
         reader.read_exact(&mut read).await.unwrap();
         holder.shutdown().await;
         let holder = start(at_port(peer.port()), |node| node.share(&dumps)).await;

@@ -248,7 +248,7 @@ async fn follower_restores_its_version_and_runs_the_hook_again() {
             ready((it.version() == first).then_some(()).ok_or_else(|| "no".to_owned()))
         });
         let has_run = async |times| {
-            eventually("the hook", async || runs.load(Ordering::Relaxed) == times).await
+            eventually("the hook", async || runs.load(Ordering::Relaxed) == times).await;
         };
         let removing = async {
             has_run(2).await;

@@ -64,7 +64,8 @@ async fn a_file_with_the_name_of_a_digest_proves_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn tasks_can_fetch_the_same_file_at_once() {
     let (nodes, dirs, _configs) = sharing(2).await;
-    let file = noise(2 << 20, 1);
+    // Only files above 4 MiB are resumable, and could take over each other's partial file.
+    let file = noise(5 << 20, 1);
     std::fs::write(dirs[0].join("model"), &file).unwrap();
     let from = nodes[0].local_addr();
     let by_digest = |to| nodes[1].fetch_digest(Digest::of(&file), [from], dirs[1].join(to));
@@ -78,7 +79,7 @@ async fn tasks_can_fetch_the_same_file_at_once() {
         by_path(""),
         by_path("c/"),
     ];
-    for fetched in join_all(fetches.map(|fetch| fetch.rate_limit(4 << 20).into_future())).await {
+    for fetched in join_all(fetches.map(|fetch| fetch.rate_limit(10 << 20).into_future())).await {
         assert!(std::fs::read(fetched.unwrap().path).unwrap() == file);
     }
 }
