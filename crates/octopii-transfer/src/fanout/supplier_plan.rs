@@ -116,6 +116,8 @@ struct Receiver {
     trial: Option<Trial>,
     /// Minimum time for which the sender supplies it.
     lease: Duration,
+    /// Time at which its last lease ended. Only a takeover soon after that gets a longer lease.
+    lease_ended: Duration,
     /// Its rate with the sender, before it returned to a relay.
     direct_rate: Option<f64>,
 }

@@ -7,7 +7,7 @@
 //!
 //! If relaying is fast elsewhere in the fleet, a late receiver first tries another relay.
 //!
-//! Trials and returns can waste time. Both back off, so that they take a small share of a transfer
+//! Guesses and returns can waste time. Both back off, so that they take a small share of a transfer
 //! at any rate.
 
 use std::cmp::Reverse;
@@ -22,7 +22,7 @@ const NOISE: f64 = 1.25;
 /// A trial can end early if the rate has grown by this factor.
 const CLEAR_GAIN: f64 = 2.0;
 
-/// Factor by which each failed trial raises the gain that the next trial must promise, and each
+/// Factor by which each failed guess raises the remaining time that the next guess needs, and each
 /// failed return extends the lease.
 const BACKOFF: u32 = 4;
 
@@ -47,6 +47,7 @@ const MAX_CATCH_UP: Duration = Duration::from_secs(8);
 pub(super) struct Trial {
     /// The relay that the receiver has left.
     relay: usize,
+    /// Whether a success shows that this relay is slow.
     suspects_relay: bool,
     rate_before: f64,
     /// Bytes that the receiver would have got from its relay during the trial.
@@ -71,7 +72,6 @@ struct SenderLoad {
 #[derive(Debug, Default)]
 pub(super) struct TrialHistory {
     successes_in_a_row: usize,
-    failures_in_a_row: u32,
     failed_guesses: u32,
     /// Total rate of the sender at the last of them. They say nothing once it is much lower.
     total_at_failed_guess: f64,
@@ -97,9 +97,10 @@ impl SupplierPlan {
             self.heads().filter_map(|i| Some((i, self.has_trial_helped(i, now)?))).collect();
         let mut moves = Vec::new();
         for (i, has_helped) in verdicts {
-            match has_helped {
-                true => self.confirm_takeover(i),
-                false => moves.extend(self.undo_takeover(i, now)),
+            if has_helped {
+                self.confirm_takeover(i);
+            } else {
+                moves.extend(self.undo_takeover(i, now));
             }
         }
 
@@ -107,7 +108,8 @@ impl SupplierPlan {
             return moves;
         }
         let Some(load) = self.sender_load(now) else { return moves };
-        if 2.0 * CLEAR_GAIN * load.total < self.history.total_at_failed_guess {
+        // A trial itself halves the rate of another receiver for a while.
+        if NOISE * CLEAR_GAIN * load.total < self.history.total_at_failed_guess {
             self.history.failed_guesses = 0;
         }
         moves.extend(self.reroute_late_receivers(load, now));
@@ -119,7 +121,7 @@ impl SupplierPlan {
     /// Lets the sender supply a receiver for the time of a lease.
     pub(super) fn take_over(&mut self, i: usize, now: Duration) -> Upstream {
         let own = &mut self.receivers[i];
-        if now > own.supplier_since + MIN_LEASE.mul_f64(GUESS) {
+        if now > own.lease_ended + MIN_LEASE.mul_f64(GUESS) {
             own.lease = MIN_LEASE;
         }
         own.was_taken_over = true;
@@ -128,9 +130,8 @@ impl SupplierPlan {
         Upstream::Sender
     }
 
-    /// Forgets the failed trials, because the sender has more capacity now.
+    /// Forgets the rates of failed trials, because the sender has more capacity now.
     pub(super) fn capacity_freed(&mut self) {
-        self.history.failures_in_a_row = 0;
         for receiver in &mut self.receivers {
             receiver.direct_rate = None;
         }
@@ -208,10 +209,10 @@ impl SupplierPlan {
             }
         }
         if !moves.is_empty() {
-            self.heads()
-                .collect::<Vec<_>>()
-                .into_iter()
-                .for_each(|head| self.restart_meter(head, now));
+            let heads: Vec<_> = self.heads().collect();
+            for head in heads {
+                self.restart_meter(head, now);
+            }
         }
         moves
     }
@@ -226,15 +227,17 @@ impl SupplierPlan {
     ) -> Option<Upstream> {
         let own = &self.receivers[i];
         let works_elsewhere = self.receivers.iter().any(|it| it.relay_rate > NOISE * NOISE * rate);
-        let has_spare_capacity = self.history.successes_in_a_row > 1;
-        if !works_elsewhere
-            || has_spare_capacity
-            || now.saturating_sub(own.supplier_since) < own.relay_pause
-        {
+        if !works_elsewhere || now.saturating_sub(own.supplier_since) < own.relay_pause {
             return None;
         }
 
         let relay = self.best(i, own.verified + 1, now)?;
+        // If the sender was no faster, the move would only slow down the relay's other receivers.
+        let has_slow_link = own.direct_rate.is_some_and(|direct| direct <= NOISE * rate);
+        if has_slow_link && self.supplied_by(relay).next().is_some() {
+            return None;
+        }
+
         self.receivers[i].relay_pause = own.relay_pause.max(WINDOW).saturating_mul(BACKOFF);
         self.supply(i, Upstream::Receiver(relay), now);
         Some(Upstream::Receiver(relay))
@@ -248,17 +251,12 @@ impl SupplierPlan {
         let expected_rate = own.direct_rate.unwrap_or_else(|| self.expected_rate(i, load));
         let gain = self.gain(i, seconds_left, expected_rate);
         let cost = self.seconds_to_measure(i, expected_rate);
-        let backoff = |failures| f64::from(BACKOFF.saturating_pow(failures));
         let is_guess = gain <= 0.0;
-        let is_worthwhile = match own.direct_rate {
-            Some(_) => gain > cost,
-            None if is_guess => {
-                seconds_left
-                    > GUESS * cost.min(self.longest_guess(i)) * backoff(self.history.failed_guesses)
-            }
-            // A trial of an idle sender delays nobody.
-            None if load.fair_share.is_infinite() => gain > cost,
-            None => gain > cost * backoff(self.history.failures_in_a_row),
+        let is_worthwhile = if is_guess && own.direct_rate.is_none() {
+            let backoff = f64::from(BACKOFF.saturating_pow(self.history.failed_guesses));
+            seconds_left > GUESS * cost.min(self.longest_guess(i)) * backoff
+        } else {
+            gain > cost
         };
 
         let rate_before = self.bytes_left(i) / seconds_left;
@@ -266,8 +264,8 @@ impl SupplierPlan {
         // If it was slow with several relays, it has probably had a hiccup of its own.
         let suspects_relay = own.relay_pause.is_zero() && !self.keeps_up(i, rate_before, now);
         is_worthwhile.then_some(Trial {
-            suspects_relay,
             relay,
+            suspects_relay,
             rate_before,
             bytes,
             others_before: load.total,
@@ -291,16 +289,10 @@ impl SupplierPlan {
             return (is_clear || seconds >= full_length).then_some(gain > NOISE);
         }
 
-        // The capacity was spare if the others have neither paid for the gain, nor shared it, as
-        // after a hiccup of the sender. A hanging receiver only seems to pay, because its rate
-        // decays.
-        let others = (self.sender_load(now)?.total - rate) / trial.others_before;
-        let have_others_paid =
-            NOISE * others < 1.0 && rate < 2.0 * CLEAR_GAIN * trial.others_before;
-        let margin = if own.got_since_move() >= trial.bytes { NOISE } else { CLEAR_GAIN };
-        let is_faster = own.got_since_move() >= trial.bytes / 2 && gain > margin * others.max(1.0);
-        (seconds >= full_length.min(self.longest_guess(i)))
-            .then_some(is_faster && !have_others_paid)
+        // The capacity was spare if the sender now uploads more in total.
+        let was_spare = self.sender_load(now)?.total > NOISE * trial.others_before;
+        let is_faster = own.got_since_move() >= trial.bytes / 2 && gain > NOISE;
+        (seconds >= full_length.min(self.longest_guess(i))).then_some(is_faster && was_spare)
     }
 
     /// Ends the trial of `i` as a success, if it has one.
@@ -308,22 +300,17 @@ impl SupplierPlan {
         let Some(trial) = self.receivers[i].trial.take() else { return };
         self.receivers[trial.relay].is_slow_relay |= trial.suspects_relay;
         self.history.successes_in_a_row += 1;
-        self.history.failures_in_a_row = 0;
     }
 
     /// Ends the trial of `i` as a failure. Returns its move, unless its relay is no longer usable.
     fn undo_takeover(&mut self, i: usize, now: Duration) -> Option<(usize, Upstream)> {
         let trial = self.receivers[i].trial.take()?;
         self.history.successes_in_a_row = 0;
-        match trial.is_guess {
-            true => {
-                self.history.failed_guesses += 1;
-                // On a slow link, a rate can drop that much between two blocks.
-                let is_exact = self.receivers[i].got_since_move() >= trial.bytes / 4;
-                self.history.total_at_failed_guess =
-                    if is_exact { trial.others_before } else { 0.0 };
-            }
-            false => self.history.failures_in_a_row += 1,
+        if trial.is_guess {
+            self.history.failed_guesses += 1;
+            // On a slow link, a rate can drop that much between two blocks.
+            let is_exact = self.receivers[i].got_since_move() >= trial.bytes / 2;
+            self.history.total_at_failed_guess = if is_exact { trial.others_before } else { 0.0 };
         }
 
         // The sender has done no better, so no firewall was in the way.
@@ -347,6 +334,7 @@ impl SupplierPlan {
         let (i, relay) = returns.min_by_key(|&(_, relay)| &ranks[relay])?;
 
         self.receivers[i].direct_rate = self.rate(i, now);
+        self.receivers[i].lease_ended = now;
         self.receivers[i].lease = self.receivers[i].lease.saturating_mul(BACKOFF);
         self.supply(i, Upstream::Receiver(relay), now);
         Some((i, Upstream::Receiver(relay)))
@@ -359,8 +347,7 @@ impl SupplierPlan {
         let rate = self.rate(i, now)?;
         let seconds_left = self.bytes_left(i) / rate;
         let risk = own.lease.div_duration_f64(WINDOW) * self.seconds_to_measure(i, rate);
-        let queued = own.supplied.end.saturating_sub(own.verified) as f64;
-        if now.saturating_sub(own.supplier_since) < own.lease || queued / rate > CLEAR_GAIN * risk {
+        if now.saturating_sub(own.supplier_since) < own.lease {
             return None;
         }
 

@@ -23,8 +23,15 @@ pub(super) struct Host {
     pub(super) up: f64,
     /// Whether other receivers can dial it.
     pub(super) is_reachable: bool,
-    /// Seconds in which its disk hangs.
-    pub(super) hiccup: Range<f64>,
+    /// Periods, in seconds, with another download rate. A hanging disk has the rate 0.
+    pub(super) slowdowns: Vec<(Range<f64>, f64)>,
+}
+
+impl Host {
+    fn down_at(&self, second: f64) -> f64 {
+        let slowdown = self.slowdowns.iter().find(|(period, _)| period.contains(&second));
+        slowdown.map_or(self.down, |&(_, rate)| rate)
+    }
 }
 
 #[derive(Debug, Clone)]
@@ -156,18 +163,16 @@ impl Fleet {
     fn flow(&self, downloads: &mut [Download], second: f64) {
         let relays = (0..downloads.len()).filter(|&i| self.hosts[i].is_reachable);
         for source in [Upstream::Sender].into_iter().chain(relays.map(Upstream::Receiver)) {
-            let is_served = |&i: &usize| {
-                downloads[i].source == source
-                    && downloads[i].source_since < second
-                    && !self.hosts[i].hiccup.contains(&second)
-            };
+            let is_served =
+                |&i: &usize| downloads[i].source == source && downloads[i].source_since < second;
             let served: Vec<_> = (0..downloads.len()).filter(is_served).collect();
             let demand = |&i: &usize| {
                 let available = match source {
                     Upstream::Sender => downloads[i].queued,
                     Upstream::Receiver(relay) => downloads[relay].verified(),
                 };
-                (available as f64 - downloads[i].received).clamp(0.0, self.hosts[i].down * STEP)
+                let downlink = self.hosts[i].down_at(second);
+                (available as f64 - downloads[i].received).clamp(0.0, downlink * STEP)
             };
             let demands: Vec<f64> = served.iter().map(demand).collect();
             let uplink = match source {

@@ -10,7 +10,7 @@ const MBIT: f64 = 125_000.0;
 /// Returns a sender and hosts whose links all have the same rate.
 fn fleet(hosts: usize, mib: u64, mbit: f64) -> Fleet {
     let rate = mbit * MBIT;
-    let host = Host { down: rate, up: rate, is_reachable: true, hiccup: 0.0..0.0 };
+    let host = Host { down: rate, up: rate, is_reachable: true, slowdowns: Vec::new() };
     Fleet { size: mib * MIB, sender_up: rate, hosts: vec![host; hosts] }
 }
 
@@ -33,7 +33,7 @@ fn random_fleet(seed: u64) -> Fleet {
             down: between(rng, 1.0, 500.0) * MBIT,
             up: between(rng, 0.2, 500.0) * MBIT,
             is_reachable: !rng.one_in(8),
-            hiccup: 0.0..0.0,
+            slowdowns: Vec::new(),
         });
     }
     let mut fleet = fleet(0, 1, between(rng, 2.0, 500.0));
@@ -127,7 +127,7 @@ fn hanging_host_is_bypassed_well_before_the_idle_timeout() {
         [(0, 8, 0.0), (0, 64, 4.8), (0, 400, 20.0), (1, 64, 0.0), (2, 64, 1.0)]
     {
         let mut fleet = fleet(4, mib, 100.0);
-        fleet.hosts[host].hiccup = since..100.0;
+        fleet.hosts[host].slowdowns.push((since..100.0, 0.0));
         let mut outcome = fleet.distribute();
         outcome.finished.remove(host);
         assert!(outcome.seconds() <= chain_seconds(&fleet) + 12.0, "{host} {mib}: {outcome:?}");
@@ -147,8 +147,68 @@ fn slow_sender_leaves_an_even_slower_first_host() {
 fn chain_recovers_from_a_hiccup() {
     for host in 0..4 {
         let mut fleet = fleet(4, 2000, 100.0);
-        fleet.hosts[host].hiccup = 20.0..26.0;
+        fleet.hosts[host].slowdowns.push((20.0..26.0, 0.0));
         let outcome = fleet.distribute();
         assert!(outcome.seconds() <= 1.15 * chain_seconds(&fleet) + 6.0, "{host}: {outcome:?}");
     }
+}
+
+/// By then, some guesses have failed, and the rates from before the change are still in the meters.
+#[test]
+fn first_host_that_becomes_slow_is_bypassed() {
+    for (since, mbit) in [(30.0, 10.0), (70.0, 30.0), (110.0, 3.0)] {
+        let mut fleet = fleet(4, 1500, 100.0);
+        fleet.hosts[0].slowdowns.push((since..200.0, mbit * MBIT));
+        let mut outcome = fleet.distribute();
+        outcome.finished.remove(0);
+        assert!(outcome.seconds() <= 1.25 * chain_seconds(&fleet), "{since}: {outcome:?}");
+    }
+}
+
+#[test]
+fn earlier_hiccups_do_not_prolong_a_takeover() {
+    let mut fleet = fleet(3, 3000, 100.0);
+    for start in (30..250).step_by(60).map(f64::from) {
+        fleet.hosts[1].slowdowns.push((start..start + 5.0, 0.0));
+    }
+    let outcome = fleet.distribute();
+    assert!(outcome.copies <= 1.15, "{outcome:?}");
+}
+
+#[test]
+fn hiccup_does_not_mark_a_relay_as_slow() {
+    let mut fleet = fleet(2, 1000, 100.0);
+    fleet.hosts[0].slowdowns.push((20.0..32.0, 0.0));
+    let outcome = fleet.distribute();
+    assert!(outcome.copies <= 1.3 && !outcome.has_relaying_failed, "{outcome:?}");
+}
+
+/// A trial of the slow host itself fails, so the next guess must pick a host behind it.
+#[test]
+fn fast_sender_finds_the_hosts_behind_a_slightly_slow_one() {
+    let mut fleet = fleet(4, 1000, 100.0);
+    let healthy = chain_seconds(&fleet);
+    fleet.sender_up = 1000.0 * MBIT;
+    fleet.hosts[1].slowdowns.push((25.0..f64::MAX, 60.0 * MBIT));
+    let mut outcome = fleet.distribute();
+    outcome.finished.remove(1);
+    assert!(outcome.seconds() <= 1.15 * healthy, "{outcome:?}");
+}
+
+#[test]
+fn healthy_host_does_not_return_behind_a_slow_one() {
+    let mut fleet = Fleet { sender_up: 4.0 * MBIT, ..fleet(4, 40, 100.0) };
+    fleet.hosts[1].down = 0.2 * MBIT;
+    let mut outcome = fleet.distribute();
+    outcome.finished.remove(1);
+    assert!(outcome.seconds() <= 1.25 * chain_seconds(&fleet), "{outcome:?}");
+}
+
+#[test]
+fn slow_last_host_takes_no_share_of_a_busy_relay() {
+    let mut fleet = fleet(4, 1000, 100.0);
+    fleet.hosts[3].down = 30.0 * MBIT;
+    let mut outcome = fleet.distribute();
+    outcome.finished.remove(3);
+    assert!(outcome.seconds() <= 1.15 * chain_seconds(&fleet), "{outcome:?}");
 }
