@@ -231,8 +231,8 @@ fuzz-all seconds="60": (_needs "c++" "g++")
     exit $status
 
 # Remove one rule at a time, and check that its test fails. For one group: `just mutants transfer`
-mutants *group_and_patches:
-    tests/mutants/run {{group_and_patches}}
+mutants *groups_and_patches:
+    tests/mutants/run {{groups_and_patches}}
 
 # These three skip a recipe that the machine cannot run, as tests/README.md describes.
 _root:
