@@ -5,9 +5,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use octopii_raft::{ConsensusError, KvCommand, KvQuery, KvResponse, Proposer, RaftConfig};
 use octopii_testkit::{eventually, simulated};
-use tokio::time::Instant;
+use octopii_wal::CommitDelay;
+use tokio::time::{Instant, sleep};
 
-use crate::cluster::{Cluster, Node, leader, put, without_elections};
+use crate::cluster::{Cluster, Node, disconnect, leader, put, reconnect, without_elections};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_node_accepts_proposals_and_queries() {
@@ -65,6 +66,40 @@ async fn reads_are_linearizable() {
             assert_eq!(value, Some(i.to_string()), "on node {}", reader.id);
         }
     }
+}
+
+/// Starts three nodes whose syncs take far longer than a round trip.
+async fn start_on_slow_disks() -> (Cluster, Vec<Node>) {
+    let mut cluster = Cluster::new(RaftConfig::default());
+    cluster.log.commit_delay = Some(CommitDelay::new(|| sleep(Duration::from_millis(100))));
+    cluster.start_three().await
+}
+
+#[simulated]
+async fn read_waits_until_its_node_has_caught_up() {
+    let (_cluster, mut nodes) = start_on_slow_disks().await;
+    let writer = nodes.remove(leader(&nodes).await);
+    writer.put("key", "old").await.unwrap();
+
+    disconnect(&writer, &nodes[0]);
+    writer.put("key", "new").await.unwrap();
+    reconnect(&writer, &nodes[0]);
+
+    assert_eq!(nodes[0].get("key").await.as_deref(), Some("new"));
+}
+
+/// The followers hold the last write, but have not heard of its commit.
+#[simulated]
+async fn new_leader_answers_no_read_from_an_older_commit_position() {
+    let (_cluster, mut nodes) = start_on_slow_disks().await;
+    let writer = nodes.remove(leader(&nodes).await);
+    writer.put("key", "old").await.unwrap();
+    writer.put("key", "new").await.unwrap();
+    writer.kill().await;
+
+    let values = tokio::join!(nodes[0].get("key"), nodes[1].get("key"));
+
+    assert_eq!([values.0.as_deref(), values.1.as_deref()], [Some("new"); 2]);
 }
 
 #[simulated]

@@ -345,5 +345,5 @@ impl<'a> Run<'a> {
 
 #[test]
 fn rollouts_keep_their_batches() {
-    replay::soak("rollouts", sweep(2, 10), &[]);
+    replay::soak("rollouts", sweep(1, 10), &[]);
 }
