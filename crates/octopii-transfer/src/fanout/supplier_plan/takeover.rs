@@ -232,8 +232,10 @@ impl SupplierPlan {
         }
 
         let relay = self.best(i, own.verified + 1, now)?;
-        // If the sender was no faster, the move would only slow down the relay's other receivers.
-        let has_slow_link = own.direct_rate.is_some_and(|direct| direct <= NOISE * rate);
+        // If it had the same rate with the sender, its own link is the limit. The move would then
+        // only slow down the relay's other receivers.
+        let same_rates = rate / NOISE..=rate * NOISE;
+        let has_slow_link = own.direct_rate.is_some_and(|direct| same_rates.contains(&direct));
         if has_slow_link && self.supplied_by(relay).next().is_some() {
             return None;
         }

@@ -205,10 +205,20 @@ fn healthy_host_does_not_return_behind_a_slow_one() {
 }
 
 #[test]
-fn slow_last_host_takes_no_share_of_a_busy_relay() {
+fn slow_last_host_keeps_no_share_of_a_busy_relay() {
     let mut fleet = fleet(4, 1000, 100.0);
     fleet.hosts[3].down = 30.0 * MBIT;
     let mut outcome = fleet.distribute();
     outcome.finished.remove(3);
     assert!(outcome.seconds() <= 1.15 * chain_seconds(&fleet), "{outcome:?}");
+}
+
+/// Its failed trial has made the sender look as slow as the host was then.
+#[test]
+fn host_that_has_recovered_leaves_a_slow_relay() {
+    let mut fleet = Fleet { sender_up: 1000.0 * MBIT, ..fleet(4, 3000, 100.0) };
+    fleet.hosts[2].up = 10.0 * MBIT;
+    fleet.hosts[3].slowdowns.push((0.0..60.0, 5.0 * MBIT));
+    let outcome = fleet.distribute();
+    assert!(outcome.seconds() <= 1.1 * fleet.direct_seconds() + 60.0, "{outcome:?}");
 }
