@@ -4,13 +4,14 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
 
 use crate::joining::Cluster;
-use crate::{Running, failed, free_addresses, stderr, succeeded};
+use crate::{Running, failed, free_addresses, isolate_lock, stderr, succeeded};
 
 /// Starts a `kv lock` whose command ends with its standard input, and waits until it has the lock.
 fn hold(cluster: &Cluster, name: &str, identity: &str) -> Child {
     let lock =
         ["kv", "lock", name, "--ttl", "5s", "--node", &cluster.first, "--identity", identity];
     let mut command = cluster.home.command(&lock);
+    isolate_lock(&mut command);
     command.args(["--", "sh", "-c", "echo held; exec cat 2>&-"]);
     let mut holder = command
         .stdin(Stdio::piped())

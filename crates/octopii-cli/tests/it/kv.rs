@@ -10,7 +10,7 @@ use octopii::{Address, Client, OctopiiRuntime};
 use octopii_testkit::seeds;
 use rustix::process::Signal;
 
-use crate::{Home, Running, failed, free_addresses, signal, stdout, succeeded};
+use crate::{Home, Running, failed, free_addresses, isolate_lock, signal, stdout, succeeded};
 
 pub(crate) struct Store {
     pub(crate) node: Running,
@@ -39,6 +39,9 @@ impl Store {
         let mut command = self.home.command(&["kv", "--node", &self.address]);
         if !words.contains("--timeout") {
             command.arg("--timeout=60s");
+        }
+        if words.starts_with("lock ") {
+            isolate_lock(&mut command);
         }
         command.args(words.split(' '));
         command

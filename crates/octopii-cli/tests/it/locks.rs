@@ -1,7 +1,6 @@
 //! Tests of `octopii kv lock`: the command never runs without its lock.
 
 use std::io::{BufRead, BufReader};
-use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Stdio};
 
@@ -9,7 +8,7 @@ use octopii_testkit::eventually_blocking;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
 use crate::kv::Store;
-use crate::{failed, succeeded};
+use crate::{failed, isolate_lock, succeeded};
 
 /// A holder with a command that has a grandchild in a session of its own.
 struct Job {
@@ -24,8 +23,7 @@ impl Job {
         command.arg(
             r#"(setsid sh -c "echo $PPID $$ \$\$; exec sleep 100 2>&-" &); exec sleep 100 2>&-"#,
         );
-        let mut holder =
-            command.process_group(0).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        let mut holder = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let line = BufReader::new(holder.stdout.take().unwrap()).lines().next().unwrap().unwrap();
         let processes =
             line.split(' ').map(|pid| Pid::from_raw(pid.parse().unwrap()).unwrap()).collect();
@@ -114,7 +112,9 @@ fn command_inherits_only_the_state_of_the_caller() {
         "sh -c 'grep -E \"^(THP|SigIgn|SigBlk|Umask)\" /proc/self/status; ls /proc/self/fd; cat'";
     let run = |prefix: &str| {
         let script = format!("trap '' HUP; echo input | {prefix} {show} 7</dev/null");
-        let state = succeeded(&store.home.program("sh", &["-c", &script]).output().unwrap());
+        let mut shell = store.home.program("sh", &["-c", &script]);
+        isolate_lock(&mut shell);
+        let state = succeeded(&shell.output().unwrap());
         // A test in the background of a shell ignores SIGINT. `octopii` handles it in any case.
         let without_interrupt = |line: &str| match line.strip_prefix("SigIgn:\t") {
             Some(mask) => format!("SigIgn: {:x}", u64::from_str_radix(mask, 16).unwrap() & !2),

@@ -53,6 +53,7 @@ mod wrong_files;
 
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Output, Stdio};
 
@@ -152,6 +153,15 @@ impl Drop for Running {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
+}
+
+/// Gives a `kv lock` a process group of its own.
+///
+/// Its command has a parent in another group. If the group of the tests is orphaned, as in a
+/// service, and another test has stopped a process, the kernel sends SIGHUP to that group when the
+/// command exits.
+fn isolate_lock(command: &mut Command) {
+    command.process_group(0);
 }
 
 fn signal(process: u32, signal: Signal) {

@@ -8,7 +8,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::balancer::Balancer;
 use crate::joining::Cluster;
-use crate::{free_addresses, succeeded};
+use crate::{free_addresses, isolate_lock, succeeded};
 
 fn through(cluster: &Cluster, addr: &str, args: &[&str]) -> String {
     succeeded(
@@ -65,6 +65,7 @@ fn holder_keeps_its_lock_when_its_node_behind_a_balancer_goes_silent() {
     ]);
     // The command outlasts the time to live.
     lock.args(["--ttl", "8s", "--", "sh", "-c", "echo held; sleep 9"]);
+    isolate_lock(&mut lock);
     let mut holder = lock.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     assert_eq!(
         BufReader::new(holder.stdout.take().unwrap()).lines().next().unwrap().unwrap(),
