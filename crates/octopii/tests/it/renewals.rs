@@ -14,7 +14,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::fixture;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Time after which a gate opens by itself. A test gets half of it, for hundreds of requests.
+const PATIENCE: Duration = Duration::from_secs(300);
 
 /// The store, in which the end of a lease and the removal of a range wait while the gate is closed.
 #[derive(Clone, Default)]
@@ -103,16 +104,16 @@ fn renewals_pass_a_long_command() {
                 node.kv().revision().await.unwrap();
             }
         }
+        let terms = || nodes.iter().map(|node| node.consensus_status().unwrap().term);
+        let common_term = async || terms().min().filter(|term| terms().all(|it| it == *term));
+        let term = Some(eventually("the end of an election", common_term).await);
         gates.iter().for_each(|gate| gate.set_closed(true));
-        let (kv, terms) = (nodes[0].kv(), || {
-            nodes.iter().map(|node| node.consensus_status().unwrap().term).max()
-        });
-        let term = terms();
+        let kv = nodes[0].kv();
         let renewing = async {
             join_all(gates.iter().map(Gate::reached)).await;
             for node in nodes {
                 // A new leader has to wait, and a loaded machine can cause an election.
-                let elected = eventually("an election", async || terms() != term);
+                let elected = eventually("an election", async || terms().max() != term);
                 let kv = node.kv();
                 tokio::select! {
                     renewed = kv.renew_lease(lease) => renewed.unwrap(),
