@@ -2,6 +2,8 @@
 //! a network.
 
 use std::num::NonZeroU64;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use octopii_testkit::loopback::{self, Link};
@@ -79,6 +81,25 @@ async fn slow_relay_is_bypassed() {
 
     let cost = fleet.send("second", 2 * BLOCK).await;
     assert!(cost.seconds < 1.0, "the next file has tried the relays again: {cost:?}");
+}
+
+/// The relay has queued the whole file before its receiver leaves it.
+#[simulated]
+async fn bypassed_relay_stops_sending() {
+    let fleet = Fleet::new(2);
+    fleet.limit_uplinks_of_peers(2 * MBIT);
+    fleet.send("f", 3 * BLOCK).await;
+    sleep(Duration::from_secs(1)).await;
+
+    let sent = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&sent);
+    loopback::drop_where(move |_, _, payload| {
+        counter.fetch_add(payload.len(), Ordering::Relaxed);
+        false
+    });
+    sleep(Duration::from_secs(3)).await;
+    let sent = sent.load(Ordering::Relaxed);
+    assert!(sent < 100_000, "{sent} bytes were sent after the end");
 }
 
 #[simulated]

@@ -18,6 +18,9 @@ use crate::{FailureCode, Refusal, TransferError};
 /// Blocks per call on a blocking thread.
 const STEP: usize = 4;
 
+/// Time for which a relay watches the delivery of queued content. On a slow link, it takes minutes.
+const MAX_DELIVERY: Duration = Duration::from_secs(600);
+
 /// Sends the content from the requested offset on, as it is verified. Refuses content that this
 /// node does not have.
 pub(crate) async fn serve(
@@ -43,7 +46,7 @@ pub(crate) async fn serve(
             })?;
             Ok((held, lent))
         });
-    let (held, _lent) = match found {
+    let (held, lent) = match found {
         Ok(found) => found,
         Err((code, why)) => {
             let refusal = protocol::refuse(&Refusal::new(code, why));
@@ -55,8 +58,11 @@ pub(crate) async fn serve(
         send.expect_bytes(size.saturating_sub(fetch.offset));
     }
     let served = copy(shared, &held, connection, send, fetch).await;
+    drop(held);
+    drop(lent);
+
     match served {
-        Ok(Completion::Whole) => Ok(send.finish()?),
+        Ok(Completion::Whole) => deliver(send).await,
         Ok(_) => {
             send.reset(u32::from(FailureCode::Cancelled.to_u16()));
             Ok(())
@@ -66,6 +72,20 @@ pub(crate) async fn serve(
             Err(error)
         }
     }
+}
+
+/// Finishes the stream, and discards its queued content if the receiver changes its supplier.
+///
+/// quinn would send that content even after a request to stop. It would then take half of the
+/// receiver's link from the new supplier.
+async fn deliver(send: &mut SendStream) -> Result<(), TransferError> {
+    send.finish()?;
+    if let Ok(stopped) = timeout(MAX_DELIVERY, send.stopped()).await
+        && stopped?.is_some()
+    {
+        send.reset(u32::from(FailureCode::Cancelled.to_u16()));
+    }
+    Ok(())
 }
 
 /// Limits the time of a write, for peers that do not read.
