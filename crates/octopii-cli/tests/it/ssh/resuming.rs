@@ -1,6 +1,7 @@
 //! An interrupted copy continues, and what no run continues is removed in the end.
 
 use std::os::unix::fs::MetadataExt;
+use std::os::unix::process::CommandExt;
 use std::process::Child;
 use std::time::SystemTime;
 
@@ -23,6 +24,8 @@ pub(super) fn hidden(dir: &Path) -> Vec<PathBuf> {
 pub(super) fn start(scene: &Scene, line: &str) -> (Child, fs::File) {
     let mut command = scene.command(&line.split(' ').collect::<Vec<_>>());
     let limit = if line.starts_with("rsync") { "--bwlimit=2m" } else { "--limit-rate=2M" };
+    // Some tests suspend the command. In an orphaned process group, it could then get a SIGHUP.
+    command.process_group(0);
     let running = command.arg(limit).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     let partial = || {
         let is_long = |path: &PathBuf| path.metadata().is_ok_and(|found| found.len() >= RESUMABLE);
