@@ -9,12 +9,19 @@
 
 use std::time::{Duration, Instant};
 
-/// The limit is never lower.
+/// On a fast path, the limit is never lower.
 ///
 /// On short paths, both machines take longer than the network, so the measured values are too low.
 /// The value is a compromise between bulk data and the latency of calls beside it
 /// (docs/reference/benchmark-method.md).
 const MIN_LIMIT: u64 = 256 << 10;
+
+/// On a slow path, the lowest limit is what the path carries in this many seconds. A longer queue
+/// would hold up the heartbeats of all connections on that link.
+const MIN_LIMIT_SECONDS: f64 = 0.1;
+
+/// On any path, the limit covers the initial window.
+const SLOW_MIN_LIMIT: u64 = 48 << 10;
 
 /// Beyond the content of the path, the limit covers a delay of this many seconds, up to
 /// [`MAX_SLACK`] bytes.
@@ -113,7 +120,7 @@ impl Path {
 
     /// Returns the maximum number of bytes in flight.
     pub(super) fn limit(&self) -> u64 {
-        MIN_LIMIT.max(self.content(if self.is_steady() { GAIN } else { STARTUP_GAIN }))
+        self.min_limit().max(self.content(if self.is_steady() { GAIN } else { STARTUP_GAIN }))
     }
 
     /// Returns the same limit for a connection on which nothing urgent waits behind bulk data.
@@ -123,7 +130,7 @@ impl Path {
 
     /// Returns the same limit beside other flows that cause this round-trip time.
     pub(super) fn competing_limit(&self, rtt: Duration) -> u64 {
-        MIN_LIMIT.max((COMPETING_GAIN * self.rate() * rtt.as_secs_f64()) as u64)
+        self.min_limit().max((COMPETING_GAIN * self.rate() * rtt.as_secs_f64()) as u64)
     }
 
     /// Returns a number of bytes in flight that causes no queue.
@@ -134,6 +141,10 @@ impl Path {
     /// Returns whether the bandwidth is known.
     pub(super) fn is_steady(&self) -> bool {
         self.steady >= STEADY_AFTER
+    }
+
+    fn min_limit(&self) -> u64 {
+        ((self.rate() * MIN_LIMIT_SECONDS) as u64).clamp(SLOW_MIN_LIMIT, MIN_LIMIT)
     }
 
     fn content(&self, gain: f64) -> u64 {
@@ -182,7 +193,7 @@ mod tests {
     #[test]
     fn limit_follows_the_content_of_the_path() {
         let mut path = Path::new(tokio::time::Instant::now().into_std());
-        assert_eq!(path.limit(), MIN_LIMIT);
+        assert_eq!(path.limit(), SLOW_MIN_LIMIT);
         path.set_min_rtt(RTT);
         assert_eq!(
             limit_after(&mut path, 1, 10_000_000, false),
@@ -214,6 +225,7 @@ mod tests {
             limit_after(&mut path, 4, rate * 100_000, false);
             [path.limit(), path.limit_with_slack()].map(|limit| limit >> 10)
         };
+        assert_eq!(limits(1, 500), [97, 97]);
         assert_eq!(limits(12, 500), [256, 256]);
         assert_eq!(limits(125, 500), [256, 549]);
         assert_eq!(limits(1_000, 50), [256, 1_072]);
