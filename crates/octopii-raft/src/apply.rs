@@ -1,10 +1,12 @@
 //! Runs the application's state machine, with client sessions and snapshots, under openraft.
 
 pub(crate) mod adapter;
+mod divergence;
 mod exchange;
 pub(crate) mod growth;
 pub(crate) mod preview;
 pub(crate) mod replicated;
+pub(crate) mod revisions;
 pub(crate) mod room;
 mod snapshots;
 pub(crate) mod space;

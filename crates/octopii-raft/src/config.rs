@@ -16,7 +16,8 @@ use crate::error::StartError;
 /// A member that lags by more than [`keep_bytes`](Self::keep_bytes) receives a snapshot, directly
 /// from the store of the leader. The member imports one segment of 64 MiB while the next segment
 /// arrives. Until it has caught up, the leader keeps up to [`catch_up_bytes`](Self::catch_up_bytes)
-/// of log, unless the leader is short of space.
+/// of log, unless the leader is short of space. The transfer continues while the leader misses its
+/// quorum, and ends with its term.
 ///
 /// If a member has no room for the snapshot, the leader logs a warning and waits until the member
 /// reports more room. Without such a report, the leader tries again after pauses that grow from
@@ -35,8 +36,8 @@ use crate::error::StartError;
 ///   [`bootstrap_timeout`](Self::bootstrap_timeout), the start fails.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RaftConfig {
-    /// Interval between the leader's heartbeats, and time limit of one heartbeat. Must be at least
-    /// twice the round trip to the farthest member. Default: 150 ms.
+    /// Interval between the leader's heartbeats. Must be at least twice the round trip to the
+    /// farthest member. Default: 150 ms.
     pub heartbeat_interval: Duration,
     /// Minimum random delay of a follower before it starts an election. The delay begins when the
     /// leader's lease has expired. Default: 200 ms.
@@ -204,6 +205,11 @@ impl RaftConfig {
             quorum_loss_probe_interval: Some(millis(self.election_timeout_max).saturating_mul(2)),
             // A restarted leader would otherwise start an election at once, without a pre-vote.
             enable_leader_restore: Some(false),
+            // `background::candidacy` turns elections on.
+            enable_elect: false,
+            // A member that was started from a copy is less dangerous if it catches up. The leader
+            // reports it.
+            allow_log_reversion: Some(true),
             // `background::heartbeat` sends the heartbeats.
             enable_tick: false,
             backoff: Some("50ms 100ms 200ms ...1s".to_owned()),

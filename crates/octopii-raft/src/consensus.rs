@@ -322,6 +322,11 @@ impl Consensus {
 
     #[compile_once]
     async fn read(&self, query: Option<Bytes>) -> Result<Bytes, ConsensusError> {
+        let answer = self.read_even_if_diverged(query).await;
+        self.inner.machine.check_not_diverged().and(answer)
+    }
+
+    async fn read_even_if_diverged(&self, query: Option<Bytes>) -> Result<Bytes, ConsensusError> {
         let deadline = self.inner.executor.deadline(self.inner.config.request_timeout);
         let query = |_permit, reply| Query { query, _permit, deadline, reply };
         self.inner
@@ -344,11 +349,13 @@ impl Consensus {
     /// Returns a backup with its revision. It contains every command that was acknowledged before
     /// this call. The node applies further commands meanwhile.
     /// [`stage_backup`](crate::stage_backup) restores it.
+    ///
+    /// A node that has diverged from the majority returns its own state.
     #[compile_once]
     pub async fn backup(
         &self,
     ) -> Result<(u64, BoxStream<'static, io::Result<Bytes>>), ConsensusError> {
-        self.read(None).await?;
+        self.read_even_if_diverged(None).await?;
         let machine = &self.inner.machine;
         let unreadable = |e: io::Error| ConsensusError::Unreadable(e.to_string());
         let last = machine.applied().borrow().index.unwrap_or(0);

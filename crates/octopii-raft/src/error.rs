@@ -93,6 +93,18 @@ pub enum StartError {
         /// Reason why no other member sent a snapshot.
         reason: String,
     },
+    /// The operator has requested a repair of the state, and it has failed.
+    #[error(
+        "cannot repair the state of this node: {reason}. Fix the cause and start the node again, \
+         or remove {} to start without a repair",
+        request.display()
+    )]
+    Repair {
+        /// The file that requests the repair.
+        request: PathBuf,
+        /// The cause.
+        reason: String,
+    },
     /// The log cannot be read, or it does not match the snapshot.
     #[error("cannot use the consensus log: {0}")]
     Log(#[from] io::Error),
@@ -225,8 +237,8 @@ pub enum ConsensusError {
         "the command was applied, but its reply is unreadable ({0}): read the state to see its effect"
     )]
     UnknownReply(String),
-    /// This node cannot read its state from the disk, or is behind because the disk is full. Other
-    /// nodes can answer.
+    /// This node cannot read its state from the disk, is behind because the disk is full, or has
+    /// diverged from the majority. Other nodes can answer.
     #[error("{0}")]
     Unreadable(String),
     /// Consensus on this node has stopped. A command may have been proposed before.

@@ -5,6 +5,7 @@
 //! `octopii` publishes them.
 
 pub use crate::apply::room::STILL_WORKING;
+pub use crate::apply::state::DIVERGED;
 pub use crate::consensus::formation::Formation;
 pub use crate::consensus::survey::{MAX_LAG, Survey};
 pub use crate::kv::access::message::{HttpToken, Idempotency, TokenRefusal};
@@ -17,4 +18,4 @@ pub use crate::log::store::TOPIC;
 pub use crate::log::sync_watch::DISK_HANGS;
 pub use crate::standing::{Cut, Standing};
 pub use crate::state_machine::typed::TypedMachine;
-pub use crate::stats::Troubles;
+pub use crate::stats::{Difference, MemberFaults, Troubles, describe_reversion};

@@ -2,6 +2,7 @@
 
 pub(crate) mod append_order;
 mod commit_notice;
+pub(crate) mod differences;
 pub(crate) mod failures;
 pub(crate) mod local_node;
 pub(crate) mod member_client;
@@ -10,5 +11,6 @@ pub(crate) mod presence;
 mod redial;
 pub(crate) mod removal;
 mod snapshot_pause;
+mod snapshot_transfer;
 mod snapshots;
 mod space;

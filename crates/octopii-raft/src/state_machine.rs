@@ -31,8 +31,9 @@ use crate::state_machine::typed::TypedMachine;
 pub trait StateMachine: Send + 'static {
     /// Applies a committed command and returns its reply.
     ///
-    /// A rejected command must leave the state unchanged. Every member rejects it alike, and the
-    /// proposer receives the error.
+    /// A rejected command must leave the state unchanged. Every member must reject it alike, and
+    /// the proposer receives the error. So send a new kind of command only when the program of
+    /// every member can apply it. A member that differs from the majority stops answering queries.
     fn apply(&mut self, command: &[u8]) -> Result<Bytes, Rejected>;
 
     /// Answers a query without changing the state. No command is applied in the meantime, so it

@@ -49,6 +49,43 @@ pub struct Troubles {
     pub short: BTreeMap<NodeId, i64>,
 }
 
+/// Faults of the members that one node knows of. Nodes exchange them in bincode, so further fields
+/// need a new method.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct MemberFaults {
+    /// Members whose revision differs from that of this node.
+    pub differences: BTreeMap<NodeId, Difference>,
+    /// Members that a majority has outvoted, and that no longer answer from their state.
+    pub diverged: BTreeSet<NodeId>,
+    /// Members that have lost acknowledged entries while this node was the leader.
+    pub reverted: BTreeSet<NodeId>,
+    /// Members that this node cannot dial, with the error. Silence and refused certificates do not
+    /// count.
+    pub dial_errors: BTreeMap<NodeId, String>,
+    /// On the leader: members that have not caught up.
+    pub behind: Option<BTreeSet<NodeId>>,
+}
+
+/// The revisions of this node and of another member after the same log entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Difference {
+    /// Index of the entry.
+    pub index: u64,
+    /// Revision of this node.
+    pub own_revision: u64,
+    /// Revision of the other member.
+    pub other_revision: u64,
+}
+
+/// Returns the warning about a member in [`MemberFaults::reverted`].
+pub fn describe_reversion(member: NodeId) -> String {
+    format!(
+        "node {member} has lost Raft log entries that it had acknowledged. It was started from a \
+         copy of its data, or its disk ignores fsync, and either can lose acknowledged writes: \
+         find the cause, and replace the node"
+    )
+}
+
 /// Requests that have finished.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -72,6 +109,8 @@ pub(crate) struct Counters {
     pub(crate) elected: Mutex<Option<(u64, Instant)>>,
     pub(crate) proposals: Requests,
     pub(crate) queries: Requests,
+    /// On the leader: the latest entry that a member which has caught up must have stored by now.
+    pub(crate) due_entry: AtomicU64,
     /// Whether the latest attempt of this full leader to hand over has failed.
     pub(crate) has_failed_hand_over: std::sync::atomic::AtomicBool,
 }

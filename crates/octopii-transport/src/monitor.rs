@@ -116,6 +116,12 @@ pub enum EventKind {
     DiskStalled,
     /// A certificate of this node expires soon, or has expired.
     CertificateExpiry,
+    /// This node and another member have different revisions at the same log entry.
+    Diverged,
+    /// Such a difference has ended.
+    Converged,
+    /// A member has lost log entries that it had acknowledged.
+    Reverted,
 }
 
 impl EventKind {
@@ -136,6 +142,9 @@ impl EventKind {
             Self::Damaged => "damaged",
             Self::DiskStalled => "disk_stalled",
             Self::CertificateExpiry => "certificate_expiry",
+            Self::Diverged => "diverged",
+            Self::Converged => "converged",
+            Self::Reverted => "reverted",
         }
     }
 
@@ -151,6 +160,8 @@ impl EventKind {
                 | Self::Damaged
                 | Self::DiskStalled
                 | Self::CertificateExpiry
+                | Self::Diverged
+                | Self::Reverted
         )
     }
 }

@@ -7,13 +7,15 @@ use std::sync::atomic::Ordering;
 
 use crate::apply::growth::LogGrowth;
 use crate::apply::replicated::{Application, catch_panic};
+use crate::apply::revisions::RecentRevisions;
 use crate::apply::state::SharedMachine;
 use crate::error::{SHUT_DOWN, SnapshotError};
 use crate::protocol::types::SnapshotMeta;
 use crate::snapshot::checkpoint::StagingGuard;
 use crate::snapshot::file::{self, RESERVED_FOR_LOG, VerifiedSnapshot};
+use crate::snapshot::header::Header;
 use crate::snapshot::segment::Segment;
-use crate::snapshot::store::SnapshotData;
+use crate::snapshot::store::{SnapshotData, path_of};
 use crate::state_machine::typed::check_types;
 
 /// Size of the large replies in a checkpoint, unless the node is short of space. They contain
@@ -150,7 +152,9 @@ impl SharedMachine {
                     },
                 )?,
             }
-            *self.growth() = LogGrowth::after(meta.last_log_id.map(|id| id.index), verified.size);
+            // At its start, a node installs its own snapshot.
+            let is_received = path != path_of(self.store.dir(), meta);
+            self.continue_from(&verified.header, verified.size, is_received);
             state.header = verified.header;
             self.store.install_file(meta, path)
         });
@@ -185,11 +189,20 @@ impl SharedMachine {
             state.header = latest.header.clone();
             *state.on_disk().expect(ON_DISK) = latest.state();
             let replaced = self.latest_checkpoint.lock().replace(latest);
-            *self.growth() = LogGrowth::after(state.header.meta.last_log_id.map(|id| id.index), 0);
+            self.continue_from(&state.header, 0, true);
             Ok(replaced)
         });
         // Deletes the old files, which can take seconds.
         replaced.map(drop)
+    }
+
+    /// Forgets the entries that this node has applied before it installed a snapshot.
+    fn continue_from(&self, header: &Header, snapshot_bytes: u64, is_received: bool) {
+        let index = header.meta.last_log_id.map(|id| id.index);
+        *self.growth() = LogGrowth::after(index, snapshot_bytes);
+        let mut recent = self.recent_revisions();
+        *recent = RecentRevisions::new(index, header.revision);
+        recent.installed_at = index.filter(|_| is_received);
     }
 
     /// Verifies a received snapshot. Its metadata must be `meta`.

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use crate::apply::growth::LogGrowth;
 use crate::apply::replicated::{Application, ReplicatedState, catch_panic};
+use crate::apply::revisions::{Divergence, RecentRevisions};
 use crate::apply::room::Room;
 use crate::error::{ConsensusError, SHUT_DOWN};
 use crate::protocol::muting::unmute;
@@ -38,6 +39,10 @@ const STEPS_AFTER_SLOW: u32 = 50;
 /// the thread.
 const LARGE_COMMAND: usize = 64 << 10;
 
+/// Reason why a diverged node does not answer.
+pub const DIVERGED: &str = "the state of this node differs from that of a majority of the voters, \
+    so it no longer answers from that state: use another node, and see `octopii cluster status`";
+
 /// The state of a node. Locks are taken in the order of the fields.
 pub(crate) struct SharedMachine {
     pub(crate) executor: Executor,
@@ -48,6 +53,8 @@ pub(crate) struct SharedMachine {
     state: Mutex<Result<ReplicatedState, String>>,
     pub(super) latest_checkpoint: Mutex<Option<Checkpoint>>,
     growth: Mutex<LogGrowth>,
+    recent_revisions: Mutex<RecentRevisions>,
+    pub(super) divergence: Mutex<Option<Divergence>>,
     /// Copy of the version in `state`, which a slow command can lock for a long time.
     version: Mutex<Arc<ClusterVersion>>,
     /// Copy of the map in `state`, in which timers, leases and tokens are current. A copy after
@@ -158,6 +165,8 @@ impl SharedMachine {
             state: Mutex::new(Ok(state)),
             latest_checkpoint: Mutex::new(latest),
             growth: Mutex::new(LogGrowth::after(applied.index, 0)),
+            recent_revisions: Mutex::new(RecentRevisions::new(applied.index, applied.revision)),
+            divergence: Mutex::new(None),
             applied: watch::Sender::new(applied),
             history_bytes,
             observers: Mutex::default(),
@@ -243,6 +252,22 @@ impl SharedMachine {
         self.growth.lock()
     }
 
+    pub(crate) fn recent_revisions(&self) -> MutexGuard<'_, RecentRevisions> {
+        self.recent_revisions.lock()
+    }
+
+    pub(crate) fn is_diverged(&self) -> bool {
+        self.divergence.lock().is_some()
+    }
+
+    /// Fails if this node must not answer from its state.
+    pub(crate) fn check_not_diverged(&self) -> Result<(), ConsensusError> {
+        if self.is_diverged() {
+            return Err(ConsensusError::Unreadable(DIVERGED.to_owned()));
+        }
+        Ok(())
+    }
+
     /// Returns the cluster version as of the last applied entry.
     pub(crate) fn version(&self) -> Arc<ClusterVersion> {
         Arc::clone(&self.version.lock())
@@ -266,12 +291,14 @@ impl SharedMachine {
             if let EntryPayload::Normal(commands) = &entry.payload {
                 self.growth().applied(commands.as_slice());
             }
-            state.apply(entry, self.history_bytes, |revision, events| {
+            let outcomes = state.apply(entry, self.history_bytes, |revision, events| {
                 self.observers
                     .lock()
                     .iter()
                     .try_for_each(|observer| observer.applied(revision, events))
-            })
+            })?;
+            self.recent_revisions().push(entry.log_id.index, state.header.revision);
+            Ok(outcomes)
         })
     }
 
@@ -305,6 +332,7 @@ impl SharedMachine {
         self: &Arc<Self>,
         read: impl FnOnce(&StateView) -> io::Result<T> + Send + 'static,
     ) -> Result<T, ConsensusError> {
+        self.check_not_diverged()?;
         let shared = Arc::clone(self);
         let reading = self.executor.blocking(move || {
             let state = shared.with_state(|state| state.on_disk().map(StateView::for_reader));
@@ -321,7 +349,8 @@ impl SharedMachine {
     }
 
     /// Like [`read`](Self::read), but waits for no command. Only timers, tokens, and the owners and
-    /// timers of leases are current.
+    /// timers of leases are current. It also works on a diverged node, whose status page needs the
+    /// tokens.
     pub(crate) async fn read_for_renewal<T: Send + 'static>(
         self: &Arc<Self>,
         read: impl FnOnce(&StateView) -> io::Result<T> + Send + 'static,

@@ -3,7 +3,9 @@
 //! Octopii decides about snapshots, purges and heartbeats. openraft counts entries instead of
 //! bytes, purges during the transfer of a snapshot, and wakes an idle node 50 times per second.
 
+pub(crate) mod candidacy;
 pub(crate) mod compaction;
+pub(crate) mod comparison;
 pub(crate) mod dead_leader;
 pub(crate) mod events;
 pub(crate) mod full_members;

@@ -16,8 +16,7 @@ impl Consensus {
     /// Returns when the change is committed; the learner catches up later. Works on every member.
     /// Succeeds if the learner was added before.
     ///
-    /// A node id belongs to one consensus log permanently: a node that lost its data needs a new
-    /// id.
+    /// A member that has lost its data needs a new id, or must be [removed](Self::remove) first.
     pub async fn add_learner(
         &self,
         id: NodeId,

@@ -1,13 +1,14 @@
 //! What this node knows about the health of its cluster. Nothing here sends a request.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use octopii_transport::NodeId;
 
 use super::{Consensus, Inner, background};
 use crate::apply::room::SHORT;
-use crate::stats::{Stats, Troubles};
+use crate::stats::{MemberFaults, Stats, Troubles};
 
 impl Consensus {
     /// Returns counters, latencies and the size of the store. Sends no requests.
@@ -17,7 +18,7 @@ impl Consensus {
         let applied = *machine.applied().borrow();
         Stats {
             has_quorum: background::events::has_quorum(&leader.operations.local, removal, config),
-            leader_changes: counters.leader_changes.load(std::sync::atomic::Ordering::Relaxed),
+            leader_changes: counters.leader_changes.load(Ordering::Relaxed),
             revision: applied.revision,
             proposals: counters.proposals.stats(),
             queries: counters.queries.stats(),
@@ -39,6 +40,33 @@ impl Consensus {
             _ => None,
         };
         Troubles { silent, refusal, short: rooms.filter(|(_, room)| *room < SHORT).collect() }
+    }
+
+    /// Returns the faults of the members that this node knows of. Sends no requests.
+    #[doc(hidden)]
+    pub fn member_faults(&self) -> MemberFaults {
+        let local = &self.inner.leader.operations.local;
+        let network = &self.inner.leader.network;
+        let mut diverged = network.differences.diverged();
+        diverged.extend(self.is_diverged().then_some(local.node_id));
+
+        let due_entry = network.counters.due_entry.load(Ordering::Relaxed);
+        let progress = self.peer_progress();
+        let behind = progress.iter().filter(|it| it.matched < Some(due_entry)).map(|it| it.id);
+        MemberFaults {
+            differences: network.differences.all(),
+            diverged,
+            reverted: network.failures.reverted_members(local),
+            dial_errors: network.failures.dial_errors(local, &network.endpoint),
+            behind: (!progress.is_empty()).then(|| behind.collect()),
+        }
+    }
+
+    /// Returns whether this node has stopped answering from its state, because a majority of the
+    /// voters has another revision.
+    #[doc(hidden)]
+    pub fn is_diverged(&self) -> bool {
+        self.inner.machine.is_diverged()
     }
 
     /// Returns how long writes to the log have waited without any sync ending.

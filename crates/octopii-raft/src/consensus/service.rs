@@ -15,6 +15,7 @@ use openraft::{Snapshot, raft};
 use serde_bytes::ByteBuf;
 
 use crate::apply::state::SharedMachine;
+use crate::consensus::background::comparison;
 use crate::consensus::background::dead_leader::DeadLeader;
 use crate::consensus::request::leader_operations::{Attempt, LeaderOperations};
 use crate::consensus::request::read_index::ReadIndex;
@@ -27,9 +28,10 @@ use crate::network::local_node::{LocalNode, refused};
 use crate::network::member_client::{Network, last_log_id};
 use crate::network::message::{
     self, Append, AppendReply, Hello, LeaderReply, MembershipReply, Proposed, Request,
+    RevisionSample,
 };
 use crate::network::removal::Removal;
-use crate::protocol::types::{TypeConfig, Vote};
+use crate::protocol::types::{LogId, TypeConfig, Vote};
 use crate::protocol::wire::{self, WireVote};
 use crate::released_text::cause;
 use crate::snapshot::received::ReceivedSnapshots;
@@ -66,13 +68,17 @@ impl Service {
                     async move { service.$handler(context, request).await }
                 });
             }};
-            ($method:expr, $handler:ident) => {{
+            ($method:expr, $handler:ident) => {
+                register!($method, $handler, |_| None)
+            };
+            // `$entry` returns an entry of the sender's log, from the body of its request.
+            ($method:expr, $handler:ident, $entry:expr) => {{
                 let service = Arc::clone(self);
                 router.register_raw($method, move |context, request| {
                     let service = Arc::clone(&service);
                     async move {
                         let Request { header, body } = Bincode::decode(&request)?;
-                        service.local.check(&context, header)?;
+                        service.local.check_with_entry(&context, header, $entry(&body))?;
                         Ok(wire::encode(&service.$handler(context, body).await?).into())
                     }
                 });
@@ -80,8 +86,8 @@ impl Service {
         }
         register!(message::APPEND, raw append);
         register!(message::PROPOSE, raw propose);
-        register!(message::VOTE, vote);
-        register!(message::PRE_VOTE, pre_vote);
+        register!(message::VOTE, vote, last_entry);
+        register!(message::PRE_VOTE, pre_vote, last_entry);
         register!(message::TRANSFER, transfer_leader);
         register!(message::LEADER_GONE, leader_gone);
         register!(message::INSTALL, install_snapshot);
@@ -98,12 +104,14 @@ impl Service {
         register!(message::ROOM, room);
         register!(message::RESTART_TIMERS, restart_timers);
         register!(message::VIEW, view);
+        register!(message::COMPARE, compare);
         router
     }
 
     async fn append(&self, context: Context, request: Bytes) -> Response<Bytes> {
         let Append { header, position, request } = Append::decode(request).map_err(malformed)?;
-        self.local.check(&context, header)?;
+        let last = last_log_id(&request);
+        self.local.check_with_entry(&context, header, last.max(request.leader_commit))?;
         let vote = WireVote::from(request.vote);
         self.local.check_vote(&context, &vote)?;
         if !vote.committed {
@@ -135,7 +143,6 @@ impl Service {
                 "the disk has no space for new Raft log entries",
             ));
         }
-        let last = last_log_id(&request);
         let mut appended = pin!(muted(self.local.raft.append_entries(request)));
         // The first poll passes the entries to the core, which preserves their order from then on.
         // The response follows when the entries are durable. The next request must not wait for
@@ -255,6 +262,13 @@ impl Service {
             self.machine.discard(path).await;
             return Ok(newer);
         }
+        if self.machine.is_diverged()
+            && let Err(error) = self.machine.save_backup().await
+        {
+            tracing::warn!("refused a received snapshot: {error}");
+            self.machine.discard(path).await;
+            return Err(Status::new(Code::Unavailable, error.to_string()));
+        }
         let installed = match self.machine.prepare_incoming(&meta, segment, &path).await {
             // Returns when the new state is durable. The core ignores the snapshot if this node has
             // caught up, or follows another leader.
@@ -287,6 +301,7 @@ impl Service {
             ));
         }
         let unavailable = |reason: String| Status::new(Code::Unavailable, reason);
+        self.machine.check_not_diverged().map_err(|e| unavailable(e.to_string()))?;
         let taken = self.machine.snapshot_with(request.last).await;
         let (meta, snapshot) = taken.map_err(|e| unavailable(e.to_string()))?;
         let sending = self.network.send_snapshot(from, context.remote_addr, snapshot);
@@ -297,7 +312,7 @@ impl Service {
     async fn propose(&self, context: Context, request: Bytes) -> Response<Bytes> {
         let (header, commands) = message::decode_propose(request).map_err(malformed)?;
         self.local.check(&context, header)?;
-        let proposed = match self.operations.propose(commands, context.deadline).await {
+        let proposed = match self.operations.propose_forwarded(commands, context.deadline).await {
             Attempt::Done(outcomes) => Proposed::Applied(outcomes),
             Attempt::NotLeader => Proposed::NotLeader,
             Attempt::Refused(reason) | Attempt::Failed(reason) => Proposed::Failed(reason),
@@ -344,6 +359,14 @@ impl Service {
     async fn view(&self, _: Context, (): ()) -> Response<MemberView> {
         let view = survey::view(&self.local, &self.network).await;
         view.map_err(|error| Status::new(Code::Unavailable, error.to_string()))
+    }
+
+    async fn compare(
+        &self,
+        context: Context,
+        sample: RevisionSample,
+    ) -> Response<Option<RevisionSample>> {
+        comparison::answer(&self.local, &self.network, context.peer.node_id, sample).await
     }
 
     async fn machine_kind(&self, _: Context, (): ()) -> Response<String> {
@@ -405,6 +428,10 @@ fn reply<T>(attempt: Attempt<T>, done: impl FnOnce(T) -> LeaderReply) -> Respons
         Attempt::Failed(reason) => LeaderReply::Failed(reason),
         Attempt::Stopped(reason) => return Err(Status::new(Code::Unavailable, reason)),
     })
+}
+
+fn last_entry(request: &message::VoteRequest) -> Option<LogId> {
+    request.last.map(Into::into)
 }
 
 fn vote_reply(

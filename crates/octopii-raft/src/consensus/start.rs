@@ -5,6 +5,7 @@ pub(crate) mod earlier_cluster;
 pub(crate) mod machine_record;
 pub(crate) mod open;
 pub(crate) mod recovery;
+mod repair;
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -25,7 +26,8 @@ use crate::apply::state::{OpenMachine, SharedMachine};
 use crate::consensus::background::dead_leader::DeadLeader;
 use crate::consensus::background::round_trip::monitor_round_trips;
 use crate::consensus::background::{
-    compaction, events, full_members, heartbeat, silent_members, space, timers, version,
+    candidacy, compaction, comparison, events, full_members, heartbeat, silent_members, space,
+    timers, version,
 };
 use crate::consensus::request::leader_client::LeaderClient;
 use crate::consensus::request::leader_operations::LeaderOperations;
@@ -37,6 +39,7 @@ use crate::consensus::service::Service;
 use crate::consensus::start::earlier_cluster::stop_second_cluster;
 use crate::consensus::start::open::Storage;
 use crate::consensus::start::recovery::SnapshotRecovery;
+use crate::consensus::start::repair::repair_if_requested;
 use crate::core::{Raft, muted, role_changes, shutdown};
 use crate::error::{SnapshotError, StartError};
 use crate::log::incarnation::ensure_incarnation;
@@ -95,6 +98,16 @@ pub(super) async fn start(options: ConsensusOptions) -> Result<Inner, StartError
         // The first command must find the room.
         executor.blocking(move || machine.measure_room()).await?;
     }
+    let shared = Arc::clone(&machine);
+    executor.blocking(move || shared.load_divergence()).await?;
+    let stop_reason = Arc::default();
+    let raft_machine = RaftMachine {
+        shared: Arc::clone(&machine),
+        log: log.clone(),
+        stop_reason: Arc::clone(&stop_reason),
+    };
+    repair_if_requested(&recovery, raft_machine.clone()).await?;
+
     let SnapshotRecovery { endpoint, client, transfer, config, .. } = recovery;
     let write_client = Client::new(&endpoint, StreamKind::Raft);
     let network = Network {
@@ -105,9 +118,10 @@ pub(super) async fn start(options: ConsensusOptions) -> Result<Inner, StartError
         write_client,
         transfer,
         config,
-        machine: Arc::clone(&machine),
+        machine,
         log: log.clone(),
         failures: Arc::default(),
+        differences: Arc::default(),
         counters: Arc::default(),
         sequences: Arc::default(),
         announced_commit: Arc::default(),
@@ -118,14 +132,7 @@ pub(super) async fn start(options: ConsensusOptions) -> Result<Inner, StartError
         snapshot_damaged_at: Arc::default(),
     };
     let old_log_end = new_cluster::begin(&wal, &mut log, node_id, incarnation).await?;
-    let stop_reason = Arc::default();
-    let raft = Raft::new(
-        node_id,
-        library_config,
-        network.clone(),
-        log.clone(),
-        RaftMachine { shared: machine, log: log.clone(), stop_reason: Arc::clone(&stop_reason) },
-    );
+    let raft = Raft::new(node_id, library_config, network.clone(), log.clone(), raft_machine);
     let raft = muted(Box::pin(raft)).await.map_err(invalid_state)?;
     // openraft publishes the state on disk before it answers its first request. Until then the
     // membership looks empty, and this node could not check the senders of requests.
@@ -321,10 +328,12 @@ fn background_tasks(
     let LeaderClient { operations, network, removal, .. } = leader;
     let local = &operations.local;
     let mut tasks: Vec<BoxFuture<'static, ()>> = vec![
+        Box::pin(candidacy::run(local.clone())),
         Box::pin(heartbeat::run(operations.clone())),
         Box::pin(dead_leader.run(Arc::clone(removal))),
         Box::pin(silent_members::run(local.clone(), network.clone(), Arc::clone(removal))),
         Box::pin(events::run(local.clone(), network.clone(), Arc::clone(removal))),
+        Box::pin(comparison::run(local.clone(), network.clone())),
         Box::pin(version::run(network.clone(), local.member(local.node_id).is_some())),
         Box::pin(stop_second_cluster(local.clone(), log.clone())),
         Box::pin(compaction::run(local.raft.clone(), network.clone())),

@@ -28,7 +28,8 @@ use crate::protocol::wire::WireVote;
 use crate::released_text::cause;
 use crate::standing::{Cut, Standing};
 
-/// Maximum lag of a working member in entries. A learner that lags more cannot be promoted.
+/// Lag in entries up to which a member counts as working where nobody has timed it: under a leader
+/// of an earlier release, and between storing and applying.
 pub const MAX_LAG: u64 = 100;
 
 /// Pause before a probe is repeated. The first one can fail on a connection from before a restart.
@@ -140,7 +141,7 @@ async fn ask_for_view(network: &Network, id: NodeId, member: &Member) -> Answer 
     if probe(network, id, member).await.is_none() {
         return Answer::Missing;
     }
-    match network.call(id, member, message::VIEW, (), 2 * time_limit(network)).await {
+    match network.call(id, member, message::VIEW, (), 2 * network.check_time()).await {
         Ok(view) => Answer::View(view),
         Err(status) if status.code == Code::Unimplemented => Answer::OlderRelease,
         Err(status) => {
@@ -207,7 +208,7 @@ pub(crate) async fn view(
     let membership = local.membership();
     let others = membership.nodes().filter(|(id, _)| **id != local.node_id);
     let probing = others.map(|(&id, member)| async move { (id, probe(network, id, member).await) });
-    let replicating = replication(local, time_limit(network));
+    let replicating = replication(local, network.check_time());
     let (contacts, replication, ()) =
         join3(join_all(probing), replicating, measure_room(network)).await;
     let running_state = local.raft.metrics().borrow_watched().running_state.clone();
@@ -219,7 +220,8 @@ pub(crate) async fn view(
     Ok(MemberView {
         contacts,
         full: full_members(network, replication.is_some()),
-        is_damaged: machine.is_damaged(),
+        // Commands of earlier releases must count a diverged member as failed too.
+        is_damaged: machine.is_damaged() || machine.is_diverged(),
         cluster_version: machine.version().number,
         replication,
     })
@@ -286,7 +288,7 @@ async fn probe(network: &Network, id: NodeId, member: &Member) -> Option<Contact
 }
 
 async fn call_until_answered(network: &Network, id: NodeId, member: &Member) -> Option<Contact> {
-    let end = Instant::now() + time_limit(network);
+    let end = Instant::now() + network.check_time();
     loop {
         match call(network, id, member, end.saturating_duration_since(Instant::now())).await {
             Ok(contact) => return Some(contact),
@@ -321,11 +323,6 @@ async fn call(
         }
         Err(status) => Err(status),
     }
-}
-
-/// Returns the time in which a working member answers, even on a new connection.
-fn time_limit(network: &Network) -> Duration {
-    2 * network.patience()
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
-//! Remembers which members this node has recently called in vain, to name them to the operator.
+//! Remembers what has gone wrong with other members, to name it to the operator.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use octopii_transport::{ConnectError, Endpoint, NodeId};
@@ -12,13 +12,15 @@ use crate::network::local_node::LocalNode;
 /// Time for which a failure counts. A node calls a member that it needs more often than this.
 const RECENT: Duration = Duration::from_secs(3);
 
-/// Maximum length of the reason for a refusal, in characters.
+/// Maximum length of the reason for a failed dial, in characters.
 const MAX_REASON: usize = 200;
 
 #[derive(Default)]
 pub(crate) struct Failures {
     silent: Mutex<BTreeMap<NodeId, Instant>>,
-    refused: Mutex<BTreeMap<NodeId, (Instant, String)>>,
+    dials: Mutex<BTreeMap<NodeId, (Instant, ConnectError)>>,
+    /// Id and incarnation of the members that have lost acknowledged entries.
+    reverted: Mutex<BTreeSet<(NodeId, u64)>>,
 }
 
 impl Failures {
@@ -27,11 +29,16 @@ impl Failures {
     }
 
     pub(super) fn record_dial(&self, member: NodeId, error: &ConnectError) {
-        let ConnectError::NotTrusted { reason, .. } = error else { return };
-        // The reason can come from a peer that has not authenticated itself.
-        let printable = reason.chars().filter(|it| it.is_ascii_graphic() || *it == ' ');
-        let reason = printable.take(MAX_REASON).collect();
-        self.refused.lock().insert(member, (Instant::now(), reason));
+        use ConnectError::{EndpointClosed, NoTcp, Unreachable};
+        // These errors say no more than that the member is silent.
+        if !matches!(error, Unreachable(_) | NoTcp { .. } | EndpointClosed) {
+            self.dials.lock().insert(member, (Instant::now(), error.clone()));
+        }
+    }
+
+    /// Records that a member has lost entries, and returns whether that is news.
+    pub(super) fn record_reversion(&self, member: NodeId, incarnation: u64) -> bool {
+        self.reverted.lock().insert((member, incarnation))
     }
 
     /// Returns the members that this node cannot connect to, because one of the two refuses the
@@ -41,13 +48,28 @@ impl Failures {
         local: &LocalNode,
         endpoint: &Endpoint,
     ) -> BTreeMap<NodeId, String> {
-        let mut refused = self.refused.lock().clone();
-        refused.retain(|id, (at, _)| {
-            let Some(member) = local.member(*id) else { return false };
-            let connection = endpoint.cached_connection(&member.addr);
-            at.elapsed() < RECENT && connection.is_none_or(|it| it.is_closed())
+        let failed = self.failed_dials(local, endpoint).into_iter();
+        let refusals = failed.filter_map(|(id, error)| match error {
+            ConnectError::NotTrusted { reason, .. } => Some((id, printable(&reason))),
+            _ => None,
         });
-        refused.into_iter().map(|(id, (_, reason))| (id, reason)).collect()
+        refusals.collect()
+    }
+
+    /// Returns the members that this node cannot dial for another reason than a certificate or
+    /// silence, each with the error.
+    pub(crate) fn dial_errors(
+        &self,
+        local: &LocalNode,
+        endpoint: &Endpoint,
+    ) -> BTreeMap<NodeId, String> {
+        let mut failed = self.failed_dials(local, endpoint);
+        failed.retain(|_, error| !matches!(error, ConnectError::NotTrusted { .. }));
+        // While a name does not resolve, a dial waits for its last address, and returns no error.
+        for (id, member) in local.membership().nodes() {
+            failed.extend(endpoint.look_up_error(&member.addr).map(|error| (*id, error)));
+        }
+        failed.into_iter().map(|(id, error)| (id, printable(&error.to_string()))).collect()
     }
 
     /// Returns the members that have recently left a request unanswered.
@@ -56,4 +78,35 @@ impl Failures {
         silent.retain(|id, at| at.elapsed() < RECENT && local.member(*id).is_some());
         silent.into_keys().collect()
     }
+
+    /// Returns the members that have lost acknowledged entries while this node was the leader.
+    pub(crate) fn reverted_members(&self, local: &LocalNode) -> BTreeSet<NodeId> {
+        let mut reverted = self.reverted.lock();
+        reverted.retain(|(id, incarnation)| {
+            local.member(*id).is_some_and(|member| member.incarnation == *incarnation)
+        });
+        reverted.iter().map(|(id, _)| *id).collect()
+    }
+
+    /// Returns the recent errors for the members that have no connection.
+    fn failed_dials(
+        &self,
+        local: &LocalNode,
+        endpoint: &Endpoint,
+    ) -> BTreeMap<NodeId, ConnectError> {
+        let mut failed = self.dials.lock().clone();
+        failed.retain(|id, (at, _)| {
+            let Some(member) = local.member(*id) else { return false };
+            let connection = endpoint.cached_connection(&member.addr);
+            let is_connected =
+                connection.is_some_and(|it| !it.is_closed() && it.peer().node_id == *id);
+            at.elapsed() < RECENT && !is_connected
+        });
+        failed.into_iter().map(|(id, (_, error))| (id, error)).collect()
+    }
+}
+
+/// The reason can come from a peer that has not authenticated itself.
+fn printable(reason: &str) -> String {
+    reason.chars().filter(|it| it.is_ascii_graphic() || *it == ' ').take(MAX_REASON).collect()
 }

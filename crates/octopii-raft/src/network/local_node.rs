@@ -11,7 +11,7 @@ use crate::core::Raft;
 use crate::error::StartError;
 use crate::network::message::RequestHeader;
 use crate::protocol::member::Member;
-use crate::protocol::types::{ServerMetrics, StoredMembership};
+use crate::protocol::types::{LogId, ServerMetrics, StoredMembership};
 use crate::protocol::wire::WireVote;
 
 /// This node as a member of the group.
@@ -73,6 +73,17 @@ impl LocalNode {
         self.membership().get_node(&id).cloned()
     }
 
+    /// Returns whether this node may start an election: its id is in a membership that counts for
+    /// elections, and belongs to no other incarnation there.
+    pub(crate) fn may_campaign(&self) -> bool {
+        let metrics = self.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        let memberships = [&metrics.membership_config, &metrics.committed_membership_config];
+        let listed = memberships.map(|membership| membership.get_node(&self.node_id));
+        listed.iter().any(Option::is_some)
+            && listed.iter().flatten().all(|member| member.incarnation == self.incarnation)
+    }
+
     fn has_membership(&self) -> bool {
         self.membership().nodes().next().is_some()
     }
@@ -116,8 +127,18 @@ impl LocalNode {
     }
 
     /// Refuses a request for another node or another incarnation of this node. Also refuses a
-    /// sender with another incarnation than the membership contains.
+    /// sender with another incarnation than the membership contains, unless that is outdated.
     pub(crate) fn check(&self, context: &Context, header: RequestHeader) -> Result<(), Status> {
+        self.check_with_entry(context, header, None)
+    }
+
+    /// Like [`check`](Self::check), for a request that names an `entry` of the sender's log.
+    pub(crate) fn check_with_entry(
+        &self,
+        context: &Context,
+        header: RequestHeader,
+        entry: Option<LogId>,
+    ) -> Result<(), Status> {
         if header.to != self.node_id || header.to_incarnation != self.incarnation {
             if header.to == self.node_id {
                 self.record_earlier_member(context.peer.node_id);
@@ -133,20 +154,34 @@ impl LocalNode {
                 ),
             ));
         }
-        self.check_sender(context.peer.node_id, header.from_incarnation)
+        self.check_sender(context.peer.node_id, header.from_incarnation, entry)
     }
 
-    pub(crate) fn check_sender(&self, from: NodeId, incarnation: u64) -> Result<(), Status> {
-        match self.member(from) {
-            Some(member) if member.incarnation != incarnation => Err(refused(
-                Code::PermissionDenied,
-                format!(
-                    "node {from} no longer uses the data directory with which it joined the \
-                     cluster. A node that lost its data must join under a new id"
-                ),
-            )),
-            _ => Ok(()),
+    fn check_sender(
+        &self,
+        from: NodeId,
+        incarnation: u64,
+        entry: Option<LogId>,
+    ) -> Result<(), Status> {
+        let membership = self.membership();
+        if membership.get_node(&from).is_none_or(|member| member.incarnation == incarnation) {
+            return Ok(());
         }
+
+        // A later entry can have given the id to a new node. This node must accept that node as a
+        // candidate and as a leader, or it might never receive that entry.
+        let leader_id = self.raft.server_metrics().borrow_watched().vote.leader_id;
+        let term_start = (leader_id.node_id == from).then_some(LogId { leader_id, index: 0 });
+        if entry.max(term_start) > *membership.log_id() {
+            return Ok(());
+        }
+        Err(refused(
+            Code::PermissionDenied,
+            format!(
+                "node {from} no longer uses the data directory with which it joined the cluster. A \
+                 node that lost its data must be removed, and join as a new member"
+            ),
+        ))
     }
 
     /// Refuses a request with the vote of another node. The certificate determines the id of the

@@ -11,7 +11,7 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, Stream, StreamExt};
 use octopii_rpc::{Client, Code, Status};
 use octopii_transfer::Transfer;
-use octopii_transport::{Connection, Endpoint, NodeId};
+use octopii_transport::{Connection, Endpoint, EventKind, NodeId};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{
     NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable,
@@ -30,9 +30,10 @@ use crate::config::RaftConfig;
 use crate::log::store::LogStore;
 use crate::log::sync_watch::LONGEST_ELECTION;
 use crate::network::commit_notice::merge_notices;
+use crate::network::differences::Differences;
 use crate::network::failures::Failures;
 use crate::network::message::{self, Append, AppendPosition, AppendReply, Request, RequestHeader};
-use crate::network::snapshot_pause::SnapshotPause;
+use crate::network::snapshot_transfer::SnapshotTransfer;
 use crate::protocol::member::Member;
 use crate::protocol::muting::{polled_with, unmute};
 use crate::protocol::types::{
@@ -40,12 +41,15 @@ use crate::protocol::types::{
 };
 use crate::protocol::wire;
 use crate::snapshot::store::SnapshotData;
+use crate::stats::describe_reversion;
 
 /// Maximum number of concurrent append requests to one member.
 const MAX_CONCURRENT_APPENDS: usize = 16;
 
 /// Rate at which each of these requests must arrive, in bytes per second.
 const MIN_APPEND_RATE: u64 = 16 << 10;
+
+pub(super) const NO_ROOM: &str = "the member's disk has no room";
 
 /// Sends requests to all other members.
 #[derive(Clone)]
@@ -63,6 +67,7 @@ pub(crate) struct Network {
     pub(crate) machine: Arc<SharedMachine>,
     pub(crate) log: LogStore,
     pub(crate) failures: Arc<Failures>,
+    pub(crate) differences: Arc<Differences>,
     pub(crate) counters: Arc<crate::stats::Counters>,
     /// Number of append sequences and snapshots so far; see [`AppendPosition`].
     pub(crate) sequences: Arc<AtomicU64>,
@@ -85,13 +90,12 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = MemberClient;
 
     async fn new_client(&mut self, target: NodeId, member: &Member) -> MemberClient {
-        let pause = SnapshotPause::default();
         MemberClient {
             network: self.clone(),
             target,
             member: member.clone(),
             is_ordered: true,
-            pause,
+            snapshot: SnapshotTransfer::default(),
         }
     }
 
@@ -102,24 +106,24 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 
 /// Sends requests to one member. The endpoint pools the connections and re-establishes them.
 pub(crate) struct MemberClient {
-    network: Network,
-    target: NodeId,
-    member: Member,
+    pub(super) network: Network,
+    pub(super) target: NodeId,
+    pub(super) member: Member,
     /// Whether the append requests are numbered to keep their order. Heartbeats are not, because
     /// they must not wait for entries.
     is_ordered: bool,
-    pause: SnapshotPause,
+    pub(super) snapshot: SnapshotTransfer,
 }
 
 impl MemberClient {
-    async fn append(
+    pub(super) async fn append(
         &self,
         request: AppendEntriesRequest<TypeConfig>,
         position: Option<(AppendPosition, &MemberInstance)>,
         option: &RPCOption,
     ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         if !request.entries.is_empty() && self.network.holds_back(self.target, &request.entries) {
-            return Err(no_room());
+            return Err(retry_later(NO_ROOM));
         }
         let previous = request.prev_log_id;
         let last = last_log_id(&request);
@@ -141,9 +145,15 @@ impl MemberClient {
         if let Some((_, instance)) = position {
             instance.check(&connection).map_err(failed)?;
         }
-        let left = end.saturating_duration_since(Instant::now());
-        let client =
-            if self.is_ordered { &self.network.write_client } else { &self.network.client };
+        let mut left = end.saturating_duration_since(Instant::now());
+        let client = if self.is_ordered {
+            &self.network.write_client
+        } else {
+            // Behind a deep queue, every reply is late. openraft counts it from the time of its
+            // request, and only in the term of that request.
+            left += 2 * connection.stats().rtt;
+            &self.network.client
+        };
         let reply = client.call_on(&connection, message::APPEND, body, left).await;
         let reply = reply.map_err(failed)?;
         let reply: AppendReply =
@@ -156,9 +166,25 @@ impl MemberClient {
                 let invalid = "invalid answer from the member: it reports a conflict before the \
                     first entry of the Raft log";
                 let log_id = previous.ok_or_else(|| NetworkError::from_string(invalid))?;
+                self.check_for_reversion(log_id);
                 Err(AppendError::Conflict { log_id, hint: None })
             }
         })
+    }
+
+    /// Reports the member if it has acknowledged the entry that is now `missing` from its log.
+    fn check_for_reversion(&self, missing: LogId) {
+        let id = self.target;
+        let matched =
+            |metrics: &DataMetrics| *metrics.borrow_watched().replication.as_ref()?.get(&id)?;
+        let acknowledged = self.network.data_metrics.get().and_then(matched);
+        if acknowledged.is_none_or(|last| last.index < missing.index) {
+            return;
+        }
+        if self.network.failures.record_reversion(id, self.member.incarnation) {
+            let _audible = unmute();
+            self.network.endpoint.monitor().record(EventKind::Reverted, describe_reversion(id));
+        }
     }
 
     async fn request_vote(
@@ -184,7 +210,7 @@ impl MemberClient {
         })
     }
 
-    fn to_rpc_error(
+    pub(super) fn to_rpc_error(
         &self,
         action: RPCTypes,
         status: &Status,
@@ -360,27 +386,13 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         vote: Vote,
         snapshot: Snapshot<LeaderId, Membership, SnapshotData>,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
-        _option: RPCOption,
+        option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let begun = Instant::now();
-        let room = self.network.room_beside_store(self.target);
-        if !self.pause.is_over(room) {
-            return Err(no_room().into());
-        }
-        let sending =
-            self.network.install_snapshot(self.target, &self.member, vote.into(), snapshot);
+        let sending = self.bring_up_to(vote, snapshot, &option);
         tokio::select! {
             biased;
             closed = cancel => Err(StreamingError::Closed(closed)),
-            sent = polled_with(unmute, Box::pin(sending)) => {
-                let timeout = self.network.config.snapshot_timeout;
-                if let Err(status) = &sent {
-                    let _audible = unmute();
-                    self.pause.record(self.target, begun, room, status);
-                }
-                let vote = sent.map_err(|status| self.to_rpc_error(RPCTypes::InstallSnapshot, &status, timeout))?;
-                Ok(SnapshotResponse { vote: vote.into() })
-            }
+            sent = polled_with(unmute, Box::pin(sending)) => Ok(SnapshotResponse { vote: sent? }),
         }
     }
 
@@ -428,7 +440,7 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
 /// keeps its position in the sequence in memory only. After a restart, it would wait for requests
 /// that it answered before.
 #[derive(Debug, Default)]
-struct MemberInstance(OnceLock<Option<u64>>);
+pub(super) struct MemberInstance(OnceLock<Option<u64>>);
 
 impl MemberInstance {
     fn check(&self, connection: &Connection) -> Result<(), Status> {
@@ -443,8 +455,8 @@ impl MemberInstance {
 }
 
 /// Returns an error after which openraft tries again within a second.
-fn no_room() -> RPCError<TypeConfig> {
-    RPCError::Unreachable(Unreachable::from_string("the member's disk has no room"))
+pub(super) fn retry_later(reason: impl std::fmt::Display) -> RPCError<TypeConfig> {
+    RPCError::Unreachable(Unreachable::from_string(reason.to_string()))
 }
 
 /// Returns the last entry that a member has after it has accepted all of `request`.

@@ -66,6 +66,9 @@ pub(crate) const RESTART_TIMERS: &str = "raft.restart_timers";
 pub(crate) const LEADER_GONE: &str = "raft.leader_gone";
 /// Asks a member to probe the others: `()` → its `MemberView`.
 pub(crate) const VIEW: &str = "raft.view";
+/// Compares two states: the sender's [`RevisionSample`] → the receiver's at the same index, if it
+/// remembers that entry.
+pub(crate) const COMPARE: &str = "raft.compare_revisions";
 
 /// The last entry of a voter that finds the leader gone. `None` if the voter does not.
 pub(crate) type LeaderGoneReply = Option<WireLogId>;
@@ -163,6 +166,17 @@ pub(crate) struct VersionReply {
     pub(crate) support: Support,
     /// Last entry that the node has applied.
     pub(crate) applied: Option<u64>,
+}
+
+/// The revision of a member after it had applied the entry `index`.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct RevisionSample {
+    pub(crate) index: u64,
+    pub(crate) revision: u64,
+    /// Random number that changes when the member starts or installs a snapshot.
+    pub(crate) epoch: u64,
+    /// Whether the member has stopped answering from its state.
+    pub(crate) is_diverged: bool,
 }
 
 /// Result of an attempt to raise the cluster version.

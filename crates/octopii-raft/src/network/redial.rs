@@ -20,6 +20,12 @@ impl Network {
         self.config.heartbeat_interval.saturating_mul(2).max(Duration::from_millis(500))
     }
 
+    /// Returns the time in which a working member answers, even on a new connection, and stores the
+    /// entries that the leader has.
+    pub(crate) fn check_time(&self) -> Duration {
+        2 * self.patience()
+    }
+
     /// Dials `addr` again if no node answers there. Returns whether there is a new connection.
     /// Takes up to three times the [`patience`](Self::patience).
     pub(crate) async fn redial_if_silent(&self, addr: &Address) -> bool {

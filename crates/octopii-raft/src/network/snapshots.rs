@@ -9,16 +9,20 @@ use futures_util::{StreamExt, TryFutureExt};
 use octopii_rpc::{Code, Status};
 use octopii_transfer::{AckLevel, SendOptions};
 use octopii_transport::NodeId;
-use openraft::Snapshot;
+use openraft::errors::RPCError;
+use openraft::network::{RPCOption, RPCTypes};
+use openraft::raft::{AppendEntriesRequest, AppendError};
+use openraft::storage::RaftLogReader;
 use rustix::io::Errno;
 use tokio::io::AsyncWriteExt;
 use tokio::time::Instant;
 
 use crate::apply::room::SHORT;
-use crate::network::member_client::Network;
+use crate::apply::state::DIVERGED;
+use crate::network::member_client::{MemberClient, NO_ROOM, Network, retry_later};
 use crate::network::message;
 use crate::protocol::member::Member;
-use crate::protocol::types::{LeaderId, Membership};
+use crate::protocol::types::{LeaderId, LogId, Membership, TypeConfig, Vote};
 use crate::protocol::wire::WireVote;
 use crate::snapshot::received::SNAPSHOT_PURPOSE;
 use crate::snapshot::segment::Segment;
@@ -32,14 +36,107 @@ const MAX_SEGMENT: u64 = 64 << 20;
 /// store.
 const SHORT_SEGMENT: u64 = 2 << 20;
 
+type Snapshot = openraft::Snapshot<LeaderId, Membership, SnapshotData>;
+
+impl MemberClient {
+    /// Brings the member up to the last entry of `snapshot`, and returns its vote. If the future is
+    /// dropped, the next call continues its work.
+    ///
+    /// That call can have a later snapshot, and openraft credits the member with its position. So
+    /// the entries between the two snapshots follow the transfer.
+    pub(super) async fn bring_up_to(
+        &mut self,
+        vote: Vote,
+        snapshot: Snapshot,
+        option: &RPCOption,
+    ) -> Result<Vote, RPCError<TypeConfig>> {
+        let goal = snapshot.meta.last_log_id;
+        if self.snapshot.is_idle() {
+            self.start_transfer(vote, snapshot)?;
+        } else {
+            // A checkpoint keeps files that the store would delete.
+            drop(snapshot);
+        }
+
+        let timeout = self.network.config.snapshot_timeout;
+        match self.snapshot.join(self.target).await {
+            Ok(Some(answer)) if Vote::from(answer) > vote => return Ok(answer.into()),
+            Ok(_) => {}
+            Err(status) => {
+                return Err(self.to_rpc_error(RPCTypes::InstallSnapshot, &status, timeout));
+            }
+        }
+        self.append_until(vote, goal, option).await
+    }
+
+    fn start_transfer(
+        &mut self,
+        vote: Vote,
+        snapshot: Snapshot,
+    ) -> Result<(), RPCError<TypeConfig>> {
+        if self.network.machine.is_diverged() {
+            return Err(retry_later(DIVERGED));
+        }
+        let room = self.network.room_beside_store(self.target);
+        if !self.snapshot.pause.is_over(room) {
+            return Err(retry_later(NO_ROOM));
+        }
+
+        let last = snapshot.meta.last_log_id;
+        let network = self.network.clone();
+        let target = self.target;
+        let member = self.member.clone();
+        let sending =
+            async move { network.install_snapshot(target, &member, vote.into(), snapshot).await };
+        self.snapshot.start(self.network.endpoint.executor(), last, room, sending);
+        Ok(())
+    }
+
+    /// Sends the entries between the installed snapshot and `goal`, and returns the member's vote.
+    ///
+    /// Sends a request even if there are none. openraft takes the success as an answer to the
+    /// current call, and renews its lease with it, although the transfer can have ended earlier.
+    async fn append_until(
+        &mut self,
+        vote: Vote,
+        goal: Option<LogId>,
+        option: &RPCOption,
+    ) -> Result<Vote, RPCError<TypeConfig>> {
+        let after = |entry: Option<LogId>| entry.map_or(0, |id| id.index + 1);
+        loop {
+            let reached = self.snapshot.reached;
+            let mut log = self.network.log.clone();
+            let entries = log.limited_get_log_entries(after(reached), after(goal)).await;
+            let entries = entries.map_err(retry_later)?;
+            let first = entries.first().map(|entry| entry.log_id.index);
+            if reached < goal && first != Some(after(reached)) {
+                self.snapshot.reached = None;
+                return Err(retry_later("the log after the installed snapshot has been purged"));
+            }
+
+            let request =
+                AppendEntriesRequest { vote, prev_log_id: reached, entries, leader_commit: goal };
+            match self.append(request, None, option).await? {
+                Ok(accepted) if accepted >= goal => return Ok(vote),
+                Ok(accepted) => self.snapshot.reached = accepted,
+                Err(AppendError::HigherVote(higher)) => return Ok(higher),
+                Err(AppendError::Conflict { .. }) => {
+                    self.snapshot.reached = None;
+                    return Err(retry_later("the member no longer has the installed snapshot"));
+                }
+            }
+        }
+    }
+}
+
 impl Network {
     /// Sends a snapshot to a member and lets it install it. Returns the vote of the member.
-    pub(super) async fn install_snapshot(
+    async fn install_snapshot(
         &self,
         to: NodeId,
         member: &Member,
         vote: WireVote,
-        Snapshot { meta, snapshot }: Snapshot<LeaderId, Membership, SnapshotData>,
+        Snapshot { meta, snapshot }: Snapshot,
     ) -> Result<WireVote, Status> {
         let timeout = self.config.snapshot_timeout;
         let addr = self.connect(to, member, Instant::now() + timeout).await?.remote_addr();

@@ -63,6 +63,11 @@ impl Command {
         Self::new(ProposalId { client: 0, sequence: 0, settled: 1, seen: None }, Bytes::new())
     }
 
+    /// Returns whether the members skip this command in any case.
+    pub(crate) fn is_no_op(&self) -> bool {
+        self.id.sequence < self.id.settled
+    }
+
     pub(crate) fn encoded_len(&self) -> usize {
         Self::HEADER + self.payload.len()
     }

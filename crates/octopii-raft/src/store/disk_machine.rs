@@ -37,8 +37,12 @@ pub trait DiskStateMachine: Send + Sync + 'static {
     /// Checks a command before the node proposes it, so that an invalid one does not reach the log.
     /// The result must depend only on the command. By default, every command passes.
     ///
-    /// [`apply`](Self::apply) must still reject invalid commands, because older members propose
-    /// without this check.
+    /// The leader checks the commands of other members too. [`apply`](Self::apply) must still
+    /// reject invalid commands, because a leader of an older release does not.
+    ///
+    /// This check does not protect a rolling upgrade: a member with the old program skips a command
+    /// that a leader with the new program accepts. Send a new command only when every member can
+    /// apply it.
     fn validate(&self, command: &[u8]) -> Result<(), Rejected> {
         let _ = command;
         Ok(())

@@ -10,13 +10,14 @@
 mod options;
 
 use std::io;
-use std::path::Path;
+use std::io::ErrorKind::{NotFound, QuotaExceeded, StorageFull};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use fjall::{Database, Keyspace, Readable, Snapshot};
-use lsm_tree::file::{BLOBS_FOLDER, TABLES_FOLDER};
+use lsm_tree::file::{BLOBS_FOLDER, CURRENT_VERSION_FILE, TABLES_FOLDER};
 use lsm_tree::{AbstractTree, AnyTree, Guard, InternalValue, SeqNo, Slice, ValueType};
 use octopii_vfs::{RealVfs, Vfs};
 
@@ -120,7 +121,15 @@ impl LsmStore {
     /// Replaces the spare keyspace by an empty one. The newest keyspace is never deleted, because
     /// fjall would reuse its id, and later take that keyspace for deleted.
     fn renew_spare(&mut self) -> io::Result<Keyspace> {
-        let new = keyspace(&self.database, self.last_number + 1)?;
+        let number = self.last_number + 1;
+        let new = match (keyspace(&self.database, number), &self.spare) {
+            // The staged entries must make room for their replacement.
+            (Err(error), Some(old)) if matches!(error.kind(), StorageFull | QuotaExceeded) => {
+                remove_content(old)?;
+                keyspace(&self.database, number)?
+            }
+            (created, _) => created?,
+        };
         self.last_number += 1;
         self.last_staged = None;
         self.set_spare(new.clone()).map(|()| new)
@@ -180,21 +189,39 @@ fn keyspace(database: &Database, number: u64) -> io::Result<Keyspace> {
     Ok(keyspace)
 }
 
-/// Deletes a keyspace. fjall would leave its files open, and they would keep their disk space.
-fn delete(database: &Database, keyspace: Keyspace) -> io::Result<()> {
-    if let Some(open_files) = &keyspace.tree.tree_config().descriptor_table {
-        for folder in
-            [TABLES_FOLDER].into_iter().chain(keyspace.is_kv_separated().then_some(BLOBS_FOLDER))
-        {
-            for file in std::fs::read_dir(keyspace.path().join(folder))? {
-                if let Ok(number) = file?.file_name().to_string_lossy().parse::<u64>() {
-                    let id = (keyspace.tree.id(), number).into();
-                    open_files.remove_for_table(&id);
-                    open_files.remove_for_blob_file(&id);
-                }
+/// Frees the disk space of a keyspace without a write. It must not be read afterwards.
+fn remove_content(keyspace: &Keyspace) -> io::Result<()> {
+    // Without this file, a start takes the keyspace for unfinished, and not for damaged.
+    match RealVfs.remove_file(&keyspace.path().join(CURRENT_VERSION_FILE)) {
+        Err(error) if error.kind() != NotFound => return Err(error),
+        _ => RealVfs.sync_dir(keyspace.path())?,
+    }
+    close_files(keyspace)?.iter().try_for_each(|file| RealVfs.remove_file(file))
+}
+
+/// Closes the tables and blob files of a keyspace, and returns their paths. fjall would leave them
+/// open after their deletion, and they would keep their disk space.
+fn close_files(keyspace: &Keyspace) -> io::Result<Vec<PathBuf>> {
+    let blobs = keyspace.is_kv_separated().then_some(BLOBS_FOLDER);
+    let mut paths = Vec::new();
+    for folder in [TABLES_FOLDER].into_iter().chain(blobs) {
+        for file in std::fs::read_dir(keyspace.path().join(folder))? {
+            let file = file?;
+            if let Some(open_files) = &keyspace.tree.tree_config().descriptor_table
+                && let Ok(number) = file.file_name().to_string_lossy().parse::<u64>()
+            {
+                let id = (keyspace.tree.id(), number).into();
+                open_files.remove_for_table(&id);
+                open_files.remove_for_blob_file(&id);
             }
+            paths.push(file.path());
         }
     }
+    Ok(paths)
+}
+
+fn delete(database: &Database, keyspace: Keyspace) -> io::Result<()> {
+    close_files(&keyspace)?;
     database.delete_keyspace(keyspace).map_err(convert)
 }
 
@@ -321,7 +348,7 @@ impl Store for LsmStore {
                 "a compaction needs {reserved} free bytes: delete more keys, or remove other \
                  files from the disk"
             );
-            return Err(io::Error::new(io::ErrorKind::StorageFull, reason));
+            return Err(io::Error::new(StorageFull, reason));
         }
         self.collect_garbage(MAX_RECLAIMED, reserved, blobs::RECLAIMED_PERCENT)?;
         let has_garbage = has_deletions || self.collector.emptied_bytes(&self.keyspace.tree) > 0;

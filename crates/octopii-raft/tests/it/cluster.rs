@@ -57,6 +57,8 @@ pub(crate) struct Cluster {
     disk: Disk,
     /// Time after which connections to a killed node end.
     pub(crate) idle_timeout: Duration,
+    /// Largest datagram, if it is smaller than on loopback.
+    pub(crate) mtu: Option<u16>,
     /// Last address of each node. A restarted node binds to it again.
     addresses: BTreeMap<NodeId, SocketAddr>,
     /// Certificate and key of each node. A restarted node has the same ones.
@@ -127,6 +129,7 @@ impl Cluster {
             config,
             disk,
             idle_timeout: EndpointOptions::default().idle_timeout,
+            mtu: None,
             addresses: BTreeMap::new(),
             identities: BTreeMap::new(),
             incarnations: Mutex::default(),
@@ -190,6 +193,7 @@ impl Cluster {
             bind,
             resolver: self.resolver.clone(),
             idle_timeout: self.idle_timeout,
+            mtu: self.mtu,
             ..EndpointOptions::default()
         };
         let identity =

@@ -3,6 +3,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod catching_up;
 mod checked_changes;
 mod cluster;
 mod conformance;
@@ -17,6 +18,7 @@ mod names;
 #[path = "../../../octopii/src/testing/ports.rs"]
 mod ports;
 mod replication;
+mod reused_ids;
 mod snapshots;
 mod space;
 mod store;

@@ -109,3 +109,30 @@ async fn host_names_of_members_are_resolved_again() {
     assert_eq!(names(&fourth)[3], "node-4.test:4400");
     assert_eq!(fourth.get("before").await.as_deref(), Some("1"));
 }
+
+/// The leader still dials the earlier address of the name, so none of its dials returns the error.
+#[simulated]
+async fn name_that_no_longer_resolves_is_reported() {
+    let hosts = Arc::new(Hosts::default());
+    let mut cluster = Cluster::new(RaftConfig::default());
+    cluster.resolver = Some(Arc::<Hosts>::clone(&hosts));
+    let (mut cluster, nodes) = cluster.start_three().await;
+    let leading = &nodes[leader(&nodes).await];
+    let errors = || leading.consensus.member_faults().dial_errors;
+    let learner = cluster.start(4).await;
+    hosts.resolve_to(&learner);
+    leading.consensus.add_learner(4, named(4)).await.unwrap();
+
+    learner.stop().await;
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    assert!(errors().is_empty(), "silence is no error of the address: {:?}", errors());
+
+    hosts.0.lock().unwrap().clear();
+    let error = eventually("the error", async || errors().remove(&4)).await;
+    assert!(error.starts_with("node-4.test:4400 cannot be found"), "{error}");
+
+    let other = cluster.start(5).await;
+    hosts.0.lock().unwrap().insert("node-4.test".to_owned(), other.addr());
+    eventually("the wrong node", async || errors().get(&4).is_some_and(|it| it.contains("node 5")))
+        .await;
+}

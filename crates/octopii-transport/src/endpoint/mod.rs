@@ -350,6 +350,13 @@ impl Endpoint {
         }
     }
 
+    /// Returns the error of the latest look-up of a host name, if it has failed recently. A dial
+    /// does not return that error while it tries the address that the name had before.
+    #[doc(hidden)]
+    pub fn look_up_error(&self, address: &Address) -> Option<ConnectError> {
+        self.shared.names.recent_error(address.host()?)
+    }
+
     #[compile_once]
     async fn connect_ip(&self, addr: SocketAddr) -> Result<Connection, ConnectError> {
         let shared = Arc::clone(&self.shared);

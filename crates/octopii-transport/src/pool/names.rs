@@ -64,6 +64,8 @@ struct Name {
     answer: Answer,
     /// Consecutive failed look-ups.
     failures: u32,
+    /// Time and error of the latest of them.
+    last_error: Option<(Instant, ConnectError)>,
     logged_at: Option<Instant>,
 }
 
@@ -322,6 +324,13 @@ impl Names {
         self.pool.get_unchecked(reached.addr).filter(|it| is_expected(it, Some(reached.node)))
     }
 
+    /// Returns the error of the latest look-up, unless that is older than the next one of a caller
+    /// that keeps dialling could be.
+    pub(crate) fn recent_error(&self, host: &str) -> Option<ConnectError> {
+        let (at, error) = self.known.lock().get(host)?.last_error.clone()?;
+        (at.elapsed() < self.connect_timeout + BACKOFF.pause(u32::MAX)).then_some(error)
+    }
+
     fn last(&self, host: &str) -> Option<SocketAddr> {
         let reached = self.known.lock().get(host)?.reached?;
         (!reached.is_stale).then_some(reached.addr)
@@ -429,6 +438,7 @@ impl Names {
                     tracing::info!(host, ?addresses, "the host name resolves again");
                 }
                 name.failures = 0;
+                name.last_error = None;
                 // Callers may have gone on without this answer, so it decides about their address.
                 name.reached.take_if(|it| it.is_stale && !addresses.contains(&it.addr));
                 if let Some(reached) = &mut name.reached
@@ -444,6 +454,7 @@ impl Names {
             Err(error) => {
                 let now = Instant::now();
                 name.failures = name.failures.saturating_add(1);
+                name.last_error = Some((now, error.clone()));
                 let wait = BACKOFF.jittered(name.failures);
                 name.answer = Answer::Failed(now + wait, error.clone());
                 // The caller receives the first failure as an error. From the second one on, the

@@ -109,7 +109,8 @@ impl DeadLeader {
         connection.doubted().await;
         for _ in 0..ROUNDS {
             let membership = self.local.membership();
-            if !membership.voter_ids().any(|id| id == self.local.node_id) {
+            let is_voter = membership.voter_ids().any(|id| id == self.local.node_id);
+            if !is_voter || !self.local.may_campaign() {
                 break;
             }
             let question = WireVote::from(vote);

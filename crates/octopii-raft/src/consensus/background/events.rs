@@ -27,9 +27,6 @@ type Metrics = openraft::RaftMetrics<TypeConfig>;
 /// Interval of the checks for silence and progress. Other changes wake the task at once.
 const TICK: Duration = Duration::from_secs(1);
 
-/// A member has caught up when it lacks at most this many entries. Under load it always lacks some.
-const CAUGHT_UP: u64 = 100;
-
 /// Runs until consensus stops.
 pub(crate) async fn run(local: LocalNode, network: Network, removal: Arc<Removal>) {
     let mut changes = local.role_changes();
@@ -45,6 +42,7 @@ pub(crate) async fn run(local: LocalNode, network: Network, removal: Arc<Removal
         is_disk_hanging: false,
         membership: None,
         lagging: BTreeSet::new(),
+        goal: None,
     };
     loop {
         let metrics = local.raft.metrics().borrow_watched().clone();
@@ -140,6 +138,16 @@ struct Observer<'a> {
     membership: Option<Arc<StoredMembership>>,
     /// On the leader: members that are new or were silent, until they have caught up.
     lagging: BTreeSet<NodeId>,
+    /// A member has caught up when it has stored this entry of the leader. Under load, it always
+    /// lacks the very latest ones.
+    goal: Option<Goal>,
+}
+
+/// The end of the leader's log at a recent time.
+#[derive(Clone, Copy)]
+struct Goal {
+    index: u64,
+    since: Instant,
 }
 
 impl Observer<'_> {
@@ -151,8 +159,26 @@ impl Observer<'_> {
         self.observe_quorum(metrics, silence);
         self.observe_membership(metrics);
         self.observe_members(metrics);
+        self.renew_goal(metrics);
         self.observe_store();
         self.observe_disk();
+    }
+
+    /// Moves the goal when the members have had their time to reach it.
+    fn renew_goal(&mut self, metrics: &Metrics) {
+        if let Some(goal) = self.goal {
+            if goal.since.elapsed() < self.network.check_time() {
+                return;
+            }
+            self.network.counters.due_entry.store(goal.index, Ordering::Relaxed);
+        }
+        self.goal = leaders_end(metrics).map(|index| Goal { index, since: Instant::now() });
+    }
+
+    /// Returns whether a member that has stored the log up to `index` has caught up.
+    fn has_caught_up(&self, metrics: &Metrics, index: u64) -> bool {
+        let goal = self.goal.map(|goal| goal.index).or(leaders_end(metrics));
+        goal.is_some_and(|goal| index >= goal)
     }
 
     fn observe_disk(&mut self) {
@@ -186,6 +212,8 @@ impl Observer<'_> {
             // A majority has just voted.
             self.last_contact = self.leader_since;
             self.lagging.clear();
+            self.goal = None;
+            self.network.counters.due_entry.store(0, Ordering::Relaxed);
             *self.network.counters.elected.lock() = Some((term, self.leader_since));
             self.network.counters.leader_changes.fetch_add(1, Ordering::Relaxed);
             self.record(EventKind::Elected, format!("node {id} is the leader in term {term}"));
@@ -260,15 +288,14 @@ impl Observer<'_> {
     fn observe_start(&mut self, metrics: &Metrics) {
         let id = metrics.id;
         let membership = &metrics.committed_membership_config;
-        // The commit position of an earlier term can be far behind.
-        let committed =
-            metrics.cluster_committed.filter(|entry| entry.leader_id.term == metrics.current_term);
-        let (Some(committed), Some(applied)) = (committed, metrics.last_applied) else { return };
+        let (Some(_), Some(stored)) = (current_commit(metrics), metrics.last_log_index) else {
+            return;
+        };
         let Some(&is_voter) = votes(membership).get(&id) else { return };
         // A follower without room gets no entries, so it falls behind at once.
         let is_full =
             self.was_member && !metrics.state.is_leader() && self.network.machine.room.own() < 0;
-        if self.leader.is_none() || is_full || applied.index + CAUGHT_UP < committed.index {
+        if self.leader.is_none() || is_full || !self.has_caught_up(metrics, stored) {
             return;
         }
         self.membership = Some(Arc::clone(membership));
@@ -278,10 +305,7 @@ impl Observer<'_> {
                 format!("node {id} has joined the cluster as a {}", role(is_voter)),
             );
         } else if !metrics.state.is_leader() {
-            self.record(
-                EventKind::CaughtUp,
-                format!("node {id} has caught up, at entry {}", applied.index),
-            );
+            self.record(EventKind::CaughtUp, format!("node {id} has caught up, at entry {stored}"));
         }
     }
 
@@ -291,11 +315,10 @@ impl Observer<'_> {
             return;
         };
         let patience = patience(&self.network.config);
-        let last = metrics.last_log_index.unwrap_or(0);
         for (&id, _) in metrics.membership_config.nodes().filter(|(id, _)| **id != metrics.id) {
             let silence = answers.get(&id).copied().flatten().map(|at| at.elapsed());
-            let matched =
-                matches.get(&id).copied().flatten().filter(|entry| entry.index + CAUGHT_UP >= last);
+            let matched = matches.get(&id).copied().flatten();
+            let matched = matched.filter(|entry| self.has_caught_up(metrics, entry.index));
             // A new member has not answered yet.
             let is_known =
                 self.membership.as_ref().is_none_or(|known| known.get_node(&id).is_some());
@@ -318,9 +341,11 @@ impl Observer<'_> {
     fn describe_silence(&self, id: NodeId) -> String {
         let addr = self.local.member(id).map(|it| format!(" at {}", it.addr)).unwrap_or_default();
         let mut sentence = format!("node {id}{addr} does not answer");
-        let refusals = self.network.failures.refusals(self.local, &self.network.endpoint);
-        if let Some(reason) = refusals.get(&id) {
+        let Network { failures, endpoint, .. } = self.network;
+        if let Some(reason) = failures.refusals(self.local, endpoint).get(&id) {
             sentence += &format!(", because one side refuses the other's certificate ({reason})");
+        } else if let Some(error) = failures.dial_errors(self.local, endpoint).get(&id) {
+            sentence += &format!(" ({error})");
         }
         sentence
     }
@@ -328,6 +353,18 @@ impl Observer<'_> {
     fn record(&self, kind: EventKind, message: String) {
         self.network.endpoint.monitor().record(kind, message);
     }
+}
+
+/// Returns the end of the leader's log, as far as this node knows it.
+fn leaders_end(metrics: &Metrics) -> Option<u64> {
+    if metrics.state.is_leader() { metrics.last_log_index } else { current_commit(metrics) }
+}
+
+/// Returns the last committed entry. That of an earlier term does not count, because it can be far
+/// behind.
+fn current_commit(metrics: &Metrics) -> Option<u64> {
+    let committed = metrics.cluster_committed?;
+    (committed.leader_id.term == metrics.current_term).then_some(committed.index)
 }
 
 /// Returns for each member whether it is a voter.

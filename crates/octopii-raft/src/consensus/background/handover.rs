@@ -1,5 +1,5 @@
-//! Hands the leadership to another voter if the leader stops, cannot read a snapshot, or has a
-//! stuck log or state machine.
+//! Hands the leadership to another voter if the leader stops, has diverged, cannot read a snapshot,
+//! or has a stuck log or state machine.
 //!
 //! A stuck leader still sends heartbeats and commits entries, but it answers no proposal.
 
@@ -53,8 +53,10 @@ async fn hand_over(
     }
     // The first answer comes from a voter that neither stops too nor is far away.
     let matched = progress.replication?;
+    let diverged = network.differences.diverged();
     let current = connected
         .iter()
+        .filter(|(id, _)| !diverged.contains(id))
         .filter(|(id, _)| matched.get(*id).copied().flatten() >= progress.local_committed);
     let asking = current.map(|(id, (member, connection))| {
         let asking =
@@ -94,7 +96,11 @@ pub(super) async fn run(operations: &LeaderOperations, heartbeat: &Notify) {
         applying.observe(term, applied, committed);
         storing.observe(term, stored, committed);
         let damaged_at = *operations.network.snapshot_damaged_at.lock();
-        let (fault, beyond) = if applying.since.elapsed() > limit {
+        let (fault, beyond) = if operations.network.machine.is_diverged() {
+            // This leader accepts no commands, so a voter can reach the last committed entry.
+            let before_last = committed.and_then(|index| index.checked_sub(1));
+            ("the state of this node differs from that of the majority".to_owned(), before_last)
+        } else if applying.since.elapsed() > limit {
             (format!("the state machine has applied nothing for {limit:?}"), applied)
         } else if storing.since.elapsed() > limit {
             (format!("this node has written nothing to its Raft log for {limit:?}"), stored)
@@ -152,7 +158,9 @@ impl Stall {
 /// slow on every member therefore causes no election.
 async fn successor(operations: &LeaderOperations, applied: Option<u64>) -> Option<NodeId> {
     let membership = operations.local.membership();
+    let diverged = operations.network.differences.diverged();
     let others = membership.voter_ids().filter(|id| *id != operations.local.node_id);
+    let others = others.filter(|id| !diverged.contains(id));
     let asking = others.filter_map(|id| Some((id, membership.get_node(&id)?))).map(
         |(id, member)| async move {
             // An older release does not report its progress. It is the last choice.

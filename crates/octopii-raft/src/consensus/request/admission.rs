@@ -1,5 +1,5 @@
-//! The leader checks commands before it appends them: their types, and the disk space that they
-//! need.
+//! The leader checks commands before it appends them: their validity, their types, and the disk
+//! space that they need.
 //!
 //! The leader refuses growth, not the state machine. Free space differs between members, so `apply`
 //! never reads it.
@@ -10,6 +10,8 @@ use futures_util::future::join_all;
 use serde_bytes::ByteBuf;
 use tokio::time::Instant;
 
+use crate::apply::replicated::catch_panic;
+use crate::apply::state::DIVERGED;
 use crate::config::COMMAND_LIMIT;
 use crate::consensus::request::leader_operations::{Attempt, LeaderOperations};
 use crate::network::message;
@@ -22,11 +24,41 @@ use crate::store::disk_machine::DiskStateMachine;
 type Checked = Result<Command, String>;
 
 const OUTDATED: &str = "the cluster version has changed";
+const VALIDATE_PANICKED: &str = "`validate` has panicked on the leader";
 const AWAITS_ROOM: &str = "the leader cannot accept the write yet, because a member's disk is \
      almost full: the leader is waiting to hear from a voter, or to transfer the leadership to a \
      voter with free space";
 
+/// Returns the command that refuses all copies of `command`. The refusal must pass through the log,
+/// because an earlier leader may have committed a copy.
+fn refusal(command: &Command, reason: String) -> Command {
+    Command { is_refused: true, ..Command::new(command.id, reason.into()) }
+}
+
 impl LeaderOperations {
+    /// Like [`propose`](Self::propose), for the commands of another member. Its program can accept
+    /// a command that this one rejects, and only that member would then apply it.
+    pub(crate) async fn propose_forwarded(
+        &self,
+        mut commands: Arc<[Command]>,
+        deadline: Instant,
+    ) -> Attempt<Vec<Outcome>> {
+        let machine = &self.network.machine;
+        // Older members cannot record a refusal.
+        if let Some(disk_machine) = &machine.disk_machine
+            && machine.version().number > version::FIRST
+        {
+            for command in Arc::make_mut(&mut commands).iter_mut().filter(|it| !it.is_no_op()) {
+                match catch_panic(|| disk_machine.validate(&command.payload)) {
+                    Ok(Ok(())) => {}
+                    Ok(Err(rejected)) => *command = refusal(command, rejected.reason().to_owned()),
+                    Err(_) => *command = refusal(command, VALIDATE_PANICKED.to_owned()),
+                }
+            }
+        }
+        self.propose(commands, deadline).await
+    }
+
     /// Commits and applies commands as one entry. The caller must limit the wait for a quorum.
     pub(crate) async fn propose(
         &self,
@@ -34,6 +66,10 @@ impl LeaderOperations {
         deadline: Instant,
     ) -> Attempt<Vec<Outcome>> {
         let machine = &self.network.machine;
+        // The replies would come from this state. The proposer tries the next leader.
+        if machine.is_diverged() {
+            return Attempt::Failed(DIVERGED.to_owned());
+        }
         if let Some(typed) = &machine.typed {
             return Box::pin(self.propose_typed(&**typed, commands)).await;
         }
@@ -61,15 +97,16 @@ impl LeaderOperations {
         // leader. The last quarter of the time is for the commit of the refusal.
         let can_wait =
             deadline.saturating_duration_since(Instant::now()) > self.config.request_timeout / 4;
-        let grows = commands.iter().any(|command| disk_machine.needs_space(&command.payload));
-        if grows && can_wait && self.network.may_admit_soon() {
+        let grows =
+            |command: &Command| !command.is_refused && disk_machine.needs_space(&command.payload);
+        if commands.iter().any(grows) && can_wait && self.network.may_admit_soon() {
             return Attempt::Failed(AWAITS_ROOM.to_owned());
         }
 
         let machine = &self.network.machine;
         let mut admitted = Vec::new();
         let mut check = |command: &Command| {
-            if disk_machine.needs_space(&command.payload) {
+            if grows(command) {
                 let room = self.network.admit(command.encoded_len() as u64);
                 admitted.push(room.inspect_err(|_| {
                     self.network.endpoint.monitor().hit(crate::stats::STORE_SPACE);
@@ -119,12 +156,10 @@ impl LeaderOperations {
         commands: &[Command],
         checked: Vec<Checked>,
     ) -> Attempt<Vec<Outcome>> {
-        let refuse =
-            |id, reason: String| Command { is_refused: true, ..Command::new(id, reason.into()) };
         let checked = commands
             .iter()
             .zip(checked)
-            .map(|(command, checked)| checked.unwrap_or_else(|why| refuse(command.id, why)));
+            .map(|(command, checked)| checked.unwrap_or_else(|why| refusal(command, why)));
         let entry = match version.types.is_empty() {
             true => Commands::Batch(checked.collect()),
             false => Commands::Marked { since: version.since, commands: checked.collect() },

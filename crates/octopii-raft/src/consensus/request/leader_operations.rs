@@ -13,8 +13,9 @@ use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout_at};
 
 use crate::config::RaftConfig;
-use crate::consensus::request::working_members::{Obstacle, check_change, check_member};
-use crate::consensus::survey::MAX_LAG;
+use crate::consensus::request::working_members::{
+    Obstacle, check_change, check_member, wait_until_caught_up,
+};
 use crate::core::muted;
 use crate::error::SHUT_DOWN;
 use crate::network::local_node::LocalNode;
@@ -137,7 +138,8 @@ impl LeaderOperations {
         if self.local.member(id).is_some_and(|known| known.incarnation != hello.incarnation) {
             return Err(format!(
                 "node {id} is a member already, but with a different data directory: start the \
-                 new node under a new id, add and promote it, then remove node {id}"
+                 new node under a new id, add and promote it, then remove node {id}. To keep the \
+                 id, remove node {id} first"
             ));
         }
         // Entries of two clusters can have the same position and leader, so the node would keep
@@ -300,32 +302,15 @@ impl LeaderOperations {
             return Attempt::Refused(format!("node {id} is not a learner: add it first"));
         }
         // A lagging voter would delay every commit that needs its vote.
-        let mut metrics = self.local.raft.metrics();
         // The last quarter of the time is for the commit of the change.
-        let wait_until = deadline - deadline.saturating_duration_since(Instant::now()) / 4;
-        loop {
-            let lag = {
-                let metrics = metrics.borrow_and_update();
-                let Some(replication) = &metrics.replication else { return Attempt::NotLeader };
-                let matched =
-                    replication.get(&id).copied().flatten().map_or(0, |matched| matched.index + 1);
-                metrics.last_log_index.map_or(0, |last| last + 1).saturating_sub(matched)
-            };
-            if lag <= MAX_LAG {
-                break;
-            }
-            match timeout_at(wait_until, metrics.changed()).await {
-                Ok(Ok(())) => {}
-                Ok(Err(_)) => return Attempt::Stopped(SHUT_DOWN.to_owned()),
-                Err(_) => {
-                    return Attempt::Refused(format!(
-                        "learner {id} lags by {lag} Raft log entries, and cannot be promoted until \
-                         it lags by at most {MAX_LAG}: try again later"
-                    ));
-                }
-            }
+        let end = deadline - deadline.saturating_duration_since(Instant::now()) / 4;
+        match wait_until_caught_up(&self.local, id, end).await {
+            Ok(()) => Attempt::Done(()),
+            Err(lag) => Attempt::Refused(format!(
+                "learner {id} lags by {lag} Raft log entries, and cannot be promoted until it has \
+                 caught up: check that it runs, and try again later"
+            )),
         }
-        Attempt::Done(())
     }
 
     async fn remove(&self, id: NodeId, deadline: Instant) -> Attempt<()> {
@@ -509,7 +494,13 @@ impl LeaderOperations {
             return Attempt::Done(());
         }
         // The leader accepts no writes from here on, until the next election.
-        if let Err(fault) = check_member(&self.local, &self.network, to, deadline).await {
+        let checking = async {
+            check_member(&self.local, &self.network, to, deadline).await?;
+            let end = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
+            let caught_up = wait_until_caught_up(&self.local, to, end).await;
+            caught_up.map_err(|lag| format!("node {to} lags by {lag} entries"))
+        };
+        if let Err(fault) = checking.await {
             return Attempt::Refused(format!("{fault}, so it cannot lead: choose another voter"));
         }
         // openraft would ignore the request without an error.

@@ -78,6 +78,7 @@ impl Timers {
             .await,
         );
         let restarting = async {
+            self.machine.check_not_diverged()?;
             let spared = self.spared(revisions.iter().copied().collect(), index).await?;
             let restart_all = move |state: &StateView| {
                 let restart = |timer| {

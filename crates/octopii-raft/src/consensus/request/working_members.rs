@@ -7,7 +7,7 @@ use octopii_transport::NodeId;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::consensus::survey::{self, MAX_LAG};
+use crate::consensus::survey;
 use crate::network::local_node::LocalNode;
 use crate::network::member_client::Network;
 use crate::network::message;
@@ -119,8 +119,31 @@ fn observe(
     standing.full.extend(survey::full_members(network, true));
 }
 
-/// Checks that a member answers with its log, and has caught up. Otherwise, returns what is wrong.
-/// Takes up to half of the time until `deadline`.
+/// Waits until a member has caught up: it has stored every entry that the log of this leader has
+/// now. At `end`, or when this node no longer leads, returns the number of entries that it lacks.
+pub(super) async fn wait_until_caught_up(
+    local: &LocalNode,
+    id: NodeId,
+    end: Instant,
+) -> Result<(), u64> {
+    let mut metrics = local.raft.metrics();
+    let goal = metrics.borrow_watched().last_log_index.map_or(0, |last| last + 1);
+    loop {
+        let Some(matches) = metrics.borrow_and_update().replication.clone() else {
+            return Err(goal);
+        };
+        let stored = matches.get(&id).copied().flatten().map_or(0, |last| last.index + 1);
+        if stored >= goal {
+            return Ok(());
+        }
+        if !matches!(timeout_at(end, metrics.changed()).await, Ok(Ok(()))) {
+            return Err(goal - stored);
+        }
+    }
+}
+
+/// Checks that a member answers with its log, and has not diverged. Otherwise, returns what is
+/// wrong. Takes up to half of the time until `deadline`.
 pub(super) async fn check_member(
     local: &LocalNode,
     network: &Network,
@@ -132,25 +155,17 @@ pub(super) async fn check_member(
         return Ok(());
     }
     let member = local.member(id).ok_or_else(|| format!("node {id} is not a member"))?;
-    let goal = local.raft.metrics().borrow_watched().last_log_index.unwrap_or(0);
-    let lag = || {
-        let metrics = local.raft.metrics();
-        let matched =
-            metrics.borrow_watched().replication.as_ref().and_then(|all| *all.get(&id)?);
-        goal.saturating_sub(matched.map_or(0, |matched| matched.index))
-    };
+    if network.differences.diverged().contains(&id) {
+        return Err(format!("node {id} has diverged from the majority"));
+    }
     loop {
         let left = end.saturating_duration_since(Instant::now());
         let answer =
             network.call::<_, Option<WireVote>>(id, &member, message::CURRENT_VOTE, (), left).await;
-        let fault = match (answer, lag()) {
-            (Ok(_), ..=MAX_LAG) => return Ok(()),
-            (Ok(_), lag) => format!("node {id} lags by {lag} entries"),
-            (Err(status), _) => format!("node {id} does not work ({})", status.message),
-        };
+        let Err(status) = answer else { return Ok(()) };
         // A last request without time would hide the cause.
         if Instant::now() + 2 * PAUSE >= end {
-            return Err(fault);
+            return Err(format!("node {id} does not work ({})", status.message));
         }
         sleep_until(Instant::now() + PAUSE).await;
     }

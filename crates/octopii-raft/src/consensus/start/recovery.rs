@@ -24,7 +24,7 @@ use crate::log::new_cluster::read_from;
 use crate::network::message::{self, Request, RequestHeader, SnapshotReply, SnapshotRequest};
 use crate::protocol::member::Member;
 use crate::protocol::types::{LogId, SnapshotMeta};
-use crate::protocol::wire::{self, WireSnapshotMeta};
+use crate::protocol::wire;
 use crate::snapshot::file;
 use crate::snapshot::received::{self, ReceivedSnapshots, SNAPSHOT_PURPOSE, SnapshotReceivePolicy};
 use crate::snapshot::store::{self, incoming, path_of, position};
@@ -56,11 +56,39 @@ impl SnapshotRecovery {
         let meta = meta.map_err(|e| format!("its list of members cannot be read: {e}"))?;
         let last =
             position(damaged).or(meta.last.map(Into::into)).ok_or("its log position is unknown")?;
+        let members = self.current_members(meta.membership.nodes, last, wal).await?;
+        let (meta, path) = self.fetch(members, last.index).await?;
+
+        let vfs = Arc::clone(&self.vfs);
+        let dir = self.state_dir.clone();
+        let moving = executor.blocking(move || accept_replacement(&*vfs, &dir, &meta, &path));
+        moving.await.map_err(|e| e.to_string())?;
+        tracing::info!("replaced the damaged snapshot with a snapshot from another member");
+        Ok(())
+    }
+
+    /// Returns the members in the log if they have changed after the entry `last`, and otherwise
+    /// the `known` ones.
+    pub(super) async fn current_members(
+        &self,
+        known: BTreeMap<NodeId, Member>,
+        last: LogId,
+        wal: &WriteAheadLog,
+    ) -> Result<BTreeMap<NodeId, Member>, String> {
         let wal = wal.clone();
-        let changed = executor.blocking(move || members_after(&wal, last)).await;
+        let changed = self.endpoint.executor().blocking(move || members_after(&wal, last)).await;
         let changed = changed
             .map_err(|e| format!("the list of members in the Raft log cannot be read: {e}"))?;
-        let mut members = changed.unwrap_or(meta.membership.nodes);
+        Ok(changed.unwrap_or(known))
+    }
+
+    /// Asks the other `members`, until one of them has sent an intact snapshot that contains the
+    /// entry `last`. Returns the reason if none has within `bootstrap_timeout`.
+    pub(super) async fn fetch(
+        &self,
+        mut members: BTreeMap<NodeId, Member>,
+        last: u64,
+    ) -> Result<(SnapshotMeta, PathBuf), String> {
         members.remove(&self.endpoint.node_id());
         if members.is_empty() {
             return Err("the cluster has no other member".to_owned());
@@ -75,12 +103,9 @@ impl SnapshotRecovery {
             let mut reasons = Vec::new();
             for (id, member) in &members {
                 match self.request_from(*id, member, last, &received).await {
-                    Ok(()) => {
-                        tracing::info!(
-                            node = id,
-                            "replaced the damaged snapshot with a snapshot from another member"
-                        );
-                        return Ok(());
+                    Ok(snapshot) => {
+                        tracing::info!("received a snapshot from node {id}");
+                        return Ok(snapshot);
                     }
                     Err(reason) => reasons.push(format!("node {id}: {reason}")),
                 }
@@ -96,9 +121,9 @@ impl SnapshotRecovery {
         &self,
         id: NodeId,
         member: &Member,
-        last: LogId,
+        last: u64,
         received: &ReceivedSnapshots,
-    ) -> Result<(), String> {
+    ) -> Result<(SnapshotMeta, PathBuf), String> {
         let connecting = self.endpoint.connect_to(id, &member.addr);
         let connection = timeout_at(Instant::now() + CONNECT_TIMEOUT, connecting).await;
         let connection = connection.map_err(|_| "no connection")?.map_err(|e| e.to_string())?;
@@ -107,7 +132,7 @@ impl SnapshotRecovery {
             to_incarnation: member.incarnation,
             from_incarnation: self.incarnation,
         };
-        let request = wire::encode(&Request { header, body: SnapshotRequest { last: last.index } });
+        let request = wire::encode(&Request { header, body: SnapshotRequest { last } });
         let asking = self.client.call_on(
             &connection,
             message::SNAPSHOT,
@@ -117,13 +142,16 @@ impl SnapshotRecovery {
         let reply = asking.await.map_err(|status| status.to_string())?;
         let reply: SnapshotReply = wire::decode(&reply).map_err(|e| e.to_string())?;
         let path = received.take(id, &reply.digest).ok_or("the snapshot did not arrive")?;
+
         let vfs = Arc::clone(&self.vfs);
-        let dir = self.state_dir.clone();
-        let moving = self
-            .endpoint
-            .executor()
-            .blocking(move || accept_replacement(&*vfs, &dir, reply.meta, &path, last));
-        moving.await.map_err(|e| e.to_string())
+        let file = path.clone();
+        let verifying = self.endpoint.executor().blocking(move || store::read_meta(&*vfs, &file));
+        let meta = verifying.await.map_err(|e| e.to_string())?;
+        let has_last = meta.last_log_id.is_some_and(|id| id.index >= last);
+        if !has_last || reply.meta != (&meta).into() {
+            return Err("it has sent another snapshot than the requested one".to_owned());
+        }
+        Ok((meta, path))
     }
 }
 
@@ -143,25 +171,15 @@ fn members_after(wal: &WriteAheadLog, last: LogId) -> io::Result<Option<BTreeMap
     Ok(members)
 }
 
-/// Moves a received snapshot to its final name. Fails if the snapshot is damaged or does not
-/// contain entry `last`.
+/// Moves a received snapshot to its final name.
 fn accept_replacement(
     vfs: &dyn Vfs,
     dir: &Path,
-    announced: WireSnapshotMeta,
+    meta: &SnapshotMeta,
     path: &Path,
-    last: LogId,
 ) -> Result<(), SnapshotError> {
-    let meta: SnapshotMeta = store::read_meta(vfs, path)?;
-    let is_expected = WireSnapshotMeta::from(&meta) == announced && meta.last_log_id >= Some(last);
-    if !is_expected {
-        return Err(SnapshotError::Damaged {
-            path: path.to_owned(),
-            what: "it is not the requested snapshot",
-        });
-    }
     received::sync(vfs, path)?;
     let moved: io::Result<()> =
-        vfs.rename(path, &path_of(dir, &meta)).and_then(|()| vfs.sync_dir(dir));
+        vfs.rename(path, &path_of(dir, meta)).and_then(|()| vfs.sync_dir(dir));
     moved.map_err(|source| SnapshotError::Io { path: dir.to_owned(), source })
 }

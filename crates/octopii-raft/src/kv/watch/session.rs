@@ -15,7 +15,7 @@ use octopii_rpc::{Code, Status};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-use crate::apply::state::Observer;
+use crate::apply::state::{DIVERGED, Observer};
 use crate::consensus::Consensus;
 use crate::kv::keys;
 use crate::kv::message::{KeyRange, KvChange, KvResponse};
@@ -182,6 +182,9 @@ impl Session {
                 },
                 () = self.wake.notified() => {}
                 () = std::future::ready(()), if self.pass.is_some() => {}
+            }
+            if self.publisher.consensus.is_diverged() {
+                return Err(Status::new(Code::Unavailable, DIVERGED));
             }
             self.take_queue(&mut update)?;
             self.read_history(&mut update).await?;

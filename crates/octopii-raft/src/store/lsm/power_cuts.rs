@@ -107,3 +107,25 @@ fn full_disk_does_not_damage_the_store() {
         store = model.recover(&image, acknowledged.into_inner());
     }
 }
+
+#[test]
+#[ignore = "needs root and mkfs.ext4: just power-cuts"]
+fn staged_entries_make_room_for_a_start_on_a_full_disk() {
+    let image = Image::new();
+    let mut store = LsmStore::open(&image.dir(), 1 << 20).unwrap();
+    let entries = (1..=100_u8).map(|n| {
+        let mut value = vec![0; 20_000];
+        rand::fill(&mut value[..]);
+        Ok((Bytes::from(vec![1, n]), Bytes::from(value)))
+    });
+    store.stage(Box::new(entries)).unwrap();
+    drop(store);
+
+    let filler = RealVfs.open(&image.dir().with_file_name("filler"), OpenMode::CreateNew).unwrap();
+    let mut len = 0;
+    while filler.allocate(len + 4096).is_ok() {
+        len += 4096;
+    }
+    LsmStore::open(&image.dir(), 1 << 20).unwrap();
+    assert!(RealVfs.free_space(&image.dir()).unwrap() > 1_000_000);
+}

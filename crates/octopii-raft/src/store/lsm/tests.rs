@@ -308,6 +308,24 @@ fn header_decides_about_an_interrupted_replacement() {
     }
 }
 
+/// On a full disk, the process can end between the removal of the files and that of their keyspace.
+#[test]
+fn store_opens_without_the_content_of_its_spare() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = open(dir.path());
+    store.apply(&Changes::unit("old".into(), Some(Bytes::new()))).unwrap();
+    store.stage(one_entry("staged")).unwrap();
+    remove_content(&store.spare().unwrap()).unwrap();
+    drop(store);
+
+    let mut store = open(dir.path());
+    assert_eq!(Vec::from_iter(content(&store).into_keys()), ["old"]);
+    store.stage(one_entry("new")).unwrap();
+    store.commit_staged("header".into()).unwrap();
+    drop(store);
+    assert_eq!(Vec::from_iter(content(&open(dir.path())).into_keys()), ["new"]);
+}
+
 #[test]
 fn discarded_files_are_closed() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,5 +1,5 @@
-//! The key-value store under crashes, power cuts, partitions, slow and full disks, replaced members
-//! and a wiped first node. Reports of closed ports are often false or lost.
+//! The key-value store under crashes, power cuts, partitions, slow and full disks, replaced members,
+//! reused ids and a wiped first node. Reports of closed ports are often false or lost.
 //!
 //! Each node runs clients with transactions, reads, leases and a watch. `model` compares every
 //! reply with the committed log. `linearizability` checks one key without any knowledge of the log.
@@ -8,6 +8,7 @@
 mod history;
 mod linearizability;
 mod model;
+mod reused;
 mod verdict;
 mod wiped;
 mod workload;
@@ -43,6 +44,7 @@ struct World {
     /// connections.
     wiped_identity: OnceCell<Identity>,
     wiped_state: Cell<wiped::State>,
+    reuse: reused::Reuse,
     is_ending: Cell<bool>,
 }
 
@@ -87,11 +89,15 @@ fn run_with(seed: u64, faults: usize) -> Trace {
         }
         let (mut rng, mut members, mut spares) =
             (scenario.rng("faults"), [0, 1, 2], 3..HOSTS.len());
+        if faults > 0 && seed.is_multiple_of(4) {
+            reused::grow_and_wipe_first_node(scenario, &world);
+        }
         for _ in 0..faults {
             let goal = world.history.lock().unwrap().acknowledged + 10 + rng.below(30);
             let works = || {
                 world.history.lock().unwrap().acknowledged >= goal
                     && world.replacement.get().is_none()
+                    && world.reuse.is_done()
             };
             scenario.run_until(PATIENCE, works).expect("the cluster works after a fault");
             let leads = |at: &usize| {
@@ -102,7 +108,10 @@ fn run_with(seed: u64, faults: usize) -> Trace {
                 _ => None,
             };
             let victim = leader.unwrap_or(members[rng.below(3) as usize]);
-            if rng.one_in(5)
+            if rng.one_in(8) {
+                reused::wipe_and_remove(scenario, &world, members[rng.below(3) as usize]);
+                scenario.run_for(Duration::from_millis(rng.below(400)));
+            } else if rng.one_in(5)
                 && let Some(spare) = spares.next()
             {
                 if members[0] == 0 && rng.one_in(2) {
@@ -232,8 +241,10 @@ async fn node(machine: Machine, identity: Identity, world: Rc<World>) -> Outcome
             started => started?,
         };
     node.consensus.replace(Some(consensus.clone()));
-    if member::NODES.contains(&machine.name()) && consensus.status().members.is_empty() {
-        consensus.bootstrap(member::members(&machine)).await?;
+    let is_initial =
+        member::NODES.contains(&machine.name()) && !world.reuse.has(consensus.node_id());
+    if is_initial && consensus.status().members.is_empty() {
+        world.reuse.bootstrap(&machine, &consensus).await?;
     }
     let working = async {
         workload::run(&machine, &consensus, &world.history, &world.is_ending).await;
@@ -248,7 +259,7 @@ async fn node(machine: Machine, identity: Identity, world: Rc<World>) -> Outcome
 }
 
 /// Carries out errands, and replacements while this node leads. Fails if consensus stops without a
-/// full disk.
+/// full disk, or if it accuses a member.
 async fn administer(machine: &Machine, consensus: &Consensus, world: &World) -> Outcome {
     loop {
         sleep(Duration::from_millis(100)).await;
@@ -263,6 +274,9 @@ async fn administer(machine: &Machine, consensus: &Consensus, world: &World) -> 
         {
             return Err(format!("{} has stopped: {reason}", machine.name()).into());
         }
+        let faults = consensus.member_faults();
+        assert!(faults.differences.is_empty() && faults.reverted.is_empty(), "{faults:?}");
+        world.reuse.administer(machine, consensus).await;
         if let Some((old, new)) = world.replacement.get()
             && consensus.is_leader()
             && consensus

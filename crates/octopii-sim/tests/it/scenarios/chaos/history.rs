@@ -26,6 +26,8 @@ pub(super) struct History {
     revisions: BTreeMap<String, BTreeSet<u64>>,
     /// Machines that have been short of space.
     pub(super) short: BTreeSet<&'static str>,
+    /// The revisions that such machines had applied before they were wiped.
+    wiped_short: Vec<BTreeSet<u64>>,
 }
 
 impl History {
@@ -33,12 +35,21 @@ impl History {
     /// snapshot without history. A machine that is short of space gets such a snapshot, and passes
     /// its short history on. `latest` is the current revision.
     pub(super) fn has_lean_snapshot(&self, node: &str, first: u64, latest: u64) -> bool {
-        let has_applied =
-            |name, revision| self.revisions.get(name).is_some_and(|own| own.contains(&revision));
-        let has_resumed = |name| {
-            !has_applied(name, first - 1) && (has_applied(name, first) || first == latest + 1)
+        let has_resumed = |applied: &BTreeSet<u64>| {
+            !applied.contains(&(first - 1)) && (applied.contains(&first) || first == latest + 1)
         };
-        !has_applied(node, first - 1) && self.short.iter().copied().any(has_resumed)
+        let none = BTreeSet::new();
+        let applied_by = |name: &str| self.revisions.get(name).unwrap_or(&none);
+        let mut short = self.short.iter().map(|name| applied_by(name)).chain(&self.wiped_short);
+        !applied_by(node).contains(&(first - 1)) && short.any(has_resumed)
+    }
+
+    /// Records that a machine has lost its disk.
+    pub(super) fn wipe(&mut self, name: &str) {
+        let applied = self.revisions.remove(name).unwrap_or_default();
+        if self.short.contains(name) {
+            self.wiped_short.push(applied);
+        }
     }
 }
 

@@ -69,7 +69,7 @@ impl Errands {
 pub(super) fn check(scenario: &mut Scenario, world: &World, mut members: [usize; 3]) {
     let mut rng = scenario.rng("verdict");
     scenario
-        .run_until(PATIENCE, || world.replacement.get().is_none())
+        .run_until(PATIENCE, || world.replacement.get().is_none() && world.reuse.is_done())
         .expect("the replacement ends");
     for round in 1..=ROUNDS {
         members.rotate_left(rng.below(3) as usize);

@@ -1,0 +1,204 @@
+//! Notices a member that has skipped a command, by comparing revisions at the same log index.
+//!
+//! Each applied command takes one revision, and a rejected command takes none. Replies and
+//! snapshots are not compared, because they can differ between correct members.
+//!
+//! After it has applied entries, a follower compares itself with the leader, so an idle cluster
+//! sends nothing. While a node knows of a difference, it compares itself with all members. If a
+//! majority of the voters agrees on another revision, the node has *diverged*, and stops answering
+//! from its state.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::{join, join_all};
+use futures_util::stream::FuturesUnordered;
+use octopii_rpc::{Code, Status};
+use octopii_transport::{EventKind, NodeId};
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio::time::{sleep, timeout};
+
+use crate::apply::revisions::Divergence;
+use crate::apply::state::DIVERGED;
+use crate::network::differences::Finding;
+use crate::network::local_node::LocalNode;
+use crate::network::member_client::Network;
+use crate::network::message::{self, RevisionSample};
+use crate::protocol::member::Member;
+use crate::protocol::types::{StoredMembership, is_majority};
+
+/// Minimum time between two comparisons.
+const PAUSE: Duration = Duration::from_millis(250);
+
+/// Runs until consensus stops.
+pub(crate) async fn run(local: LocalNode, network: Network) {
+    let mut applied = network.machine.applied();
+    let mut roles = local.role_changes();
+    while local.raft.metrics().borrow_watched().running_state.is_ok() {
+        let index = applied.borrow_and_update().index;
+        let is_settled = match index.and_then(|index| sample_at(&network, index)) {
+            Some(own) => compare(&local, &network, own).await,
+            None => true,
+        };
+        sleep(PAUSE).await;
+        if is_settled {
+            tokio::select! {
+                biased;
+                _ = applied.changed() => {}
+                _ = roles.changed() => {}
+                () = network.differences.found.notified() => {}
+            }
+        }
+    }
+}
+
+/// Returns this node's sample at the index of `other`, which is the sample of the node `from`.
+/// Returns `None` if this node no longer remembers that entry.
+pub(crate) async fn answer(
+    local: &LocalNode,
+    network: &Network,
+    from: NodeId,
+    other: RevisionSample,
+) -> Result<Option<RevisionSample>, Status> {
+    let mut applied = network.machine.applied();
+    let applying = applied.wait_for(|applied| applied.index >= Some(other.index));
+    if timeout(network.patience(), applying).await.is_err() {
+        return Err(Status::new(Code::Unavailable, "this node has not applied that entry yet"));
+    }
+
+    let own = sample_at(network, other.index);
+    if let Some(own) = own
+        && local.member(from).is_some()
+    {
+        record(network, from, own, other);
+    }
+    Ok(own)
+}
+
+/// Returns whether there is nothing more to find out until the state or the leader changes.
+async fn compare(local: &LocalNode, network: &Network, own: RevisionSample) -> bool {
+    let is_calm = || network.differences.all().is_empty() && !network.machine.is_diverged();
+    if is_calm() {
+        let leader = local.leader().filter(|(id, _)| *id != local.node_id);
+        let Some((id, member)) = leader else { return true };
+        // A leader of an earlier release cannot compare. Its successor will write an entry.
+        if let Err(status) = ask(network, id, &member, own).await {
+            return status.code == Code::Unimplemented;
+        }
+    }
+    if !is_calm() {
+        // A voter that always lags never reaches the latest entry, but may decide an earlier one.
+        let disputed = network.differences.first_index().filter(|index| *index < own.index);
+        let samples = disputed.and_then(|index| sample_at(network, index)).into_iter().chain([own]);
+        join_all(samples.map(|sample| compare_with_all(local, network, sample))).await;
+    }
+    is_calm()
+}
+
+async fn compare_with_all(local: &LocalNode, network: &Network, own: RevisionSample) {
+    let membership = local.membership();
+    network.differences.retain(|id| membership.get_node(&id).is_some());
+    let others = membership.nodes().filter(|(id, _)| **id != local.node_id);
+    let mut answers: FuturesUnordered<_> = others
+        .map(|(&id, member)| async move { (id, ask(network, id, member, own).await) })
+        .collect();
+
+    // A silent member must not delay the judgement of a majority.
+    let mut revisions = BTreeMap::from([(local.node_id, own.revision)]);
+    loop {
+        judge(network, &membership, own, &revisions).await;
+        let Some((id, answer)) = answers.next().await else { return };
+        match answer {
+            Ok(revision) => revisions.extend(revision.map(|revision| (id, revision))),
+            Err(status) => tracing::debug!("cannot compare revisions with node {id}: {status}"),
+        }
+    }
+}
+
+/// Stops or resumes the answers of this node, if a majority of the voters has the same revision.
+async fn judge(
+    network: &Network,
+    membership: &StoredMembership,
+    own: RevisionSample,
+    revisions: &BTreeMap<NodeId, u64>,
+) {
+    let members_with = |revision: u64| -> BTreeSet<NodeId> {
+        revisions.iter().filter(|(_, it)| **it == revision).map(|(id, _)| *id).collect()
+    };
+    let mut agreeing = members_with(own.revision);
+    let differences = network.differences.all();
+    agreeing.retain(|id| !differences.contains_key(id));
+    let mut others = revisions.values().filter(|revision| **revision != own.revision);
+    let is_outvoted = others.any(|revision| is_majority(membership, &members_with(*revision)));
+
+    let machine = &network.machine;
+    // A snapshot has replaced the state since the sample, or the replay of the log is not over.
+    let is_outdated = own.epoch != machine.recent_revisions().epoch
+        || machine.divergence().is_some_and(|divergence| own.index < divergence.index);
+    if is_outdated {
+        return;
+    }
+
+    let monitor = network.endpoint.monitor();
+    let stored = if is_outvoted && !machine.is_diverged() {
+        monitor.record(EventKind::Diverged, DIVERGED);
+        let divergence = Divergence { index: own.index, revision: own.revision };
+        // After a crash, the node must replay the disputed command before it saves its state.
+        join(machine.set_divergence(Some(divergence)), network.log.flush_committed()).await.0
+    } else if machine.is_rebuilt() && is_majority(membership, &agreeing) {
+        let message = "this node agrees with a majority of the voters, so it answers reads again";
+        monitor.record(EventKind::Converged, message);
+        machine.set_divergence(None).await
+    } else {
+        return;
+    };
+    if let Err(error) = stored {
+        tracing::warn!("cannot update the file state/diverged: {error}");
+    }
+}
+
+/// Compares this node with a member, and returns the member's revision if it remembers the entry.
+async fn ask(
+    network: &Network,
+    id: NodeId,
+    member: &Member,
+    own: RevisionSample,
+) -> Result<Option<u64>, Status> {
+    let limit = 4 * network.patience();
+    let other: Option<RevisionSample> =
+        network.call(id, member, message::COMPARE, own, limit).await?;
+    let Some(other) = other else { return Ok(None) };
+    record(network, id, own, other);
+    Ok(Some(other.revision))
+}
+
+fn record(network: &Network, member: NodeId, own: RevisionSample, other: RevisionSample) {
+    let monitor = network.endpoint.monitor();
+    match network.differences.record(member, own, other) {
+        Some(Finding::Differs) => {
+            let message = format!(
+                "node {member} has revision {} at Raft log entry {}, but this node has revision \
+                 {}, so one of them has skipped a command: see `octopii cluster status`",
+                other.revision, own.index, own.revision
+            );
+            monitor.record(EventKind::Diverged, message);
+            network.differences.found.notify_one();
+        }
+        Some(Finding::AgreesAgain) => {
+            let message = format!("node {member} has the same revision as this node again");
+            monitor.record(EventKind::Converged, message);
+        }
+        None => {}
+    }
+}
+
+fn sample_at(network: &Network, index: u64) -> Option<RevisionSample> {
+    let recent = network.machine.recent_revisions();
+    Some(RevisionSample {
+        index,
+        revision: recent.at(index)?,
+        epoch: recent.epoch,
+        is_diverged: network.machine.is_diverged(),
+    })
+}

@@ -1,0 +1,122 @@
+//! Remembers the members whose revision has differed from this node's at the same log index.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use octopii_transport::NodeId;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use crate::network::message::RevisionSample;
+use crate::stats::Difference;
+
+#[derive(Default)]
+pub(crate) struct Differences {
+    members: Mutex<BTreeMap<NodeId, Mismatch>>,
+    /// Wakes the comparison when another member has revealed a difference.
+    pub(crate) found: Notify,
+}
+
+/// The latest comparison with a member that has shown different revisions.
+#[derive(Debug, Clone, Copy)]
+struct Mismatch {
+    /// Entry at which the difference was found.
+    since: u64,
+    own: RevisionSample,
+    other: RevisionSample,
+}
+
+/// What a comparison has changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Finding {
+    Differs,
+    AgreesAgain,
+}
+
+impl Differences {
+    /// Records two samples of the same index.
+    pub(crate) fn record(
+        &self,
+        member: NodeId,
+        own: RevisionSample,
+        other: RevisionSample,
+    ) -> Option<Finding> {
+        let mut members = self.members.lock();
+        let is_equal = own.revision == other.revision;
+        let Some(known) = members.get_mut(&member) else {
+            if is_equal {
+                return None;
+            }
+            members.insert(member, Mismatch { since: own.index, own, other });
+            return Some(Finding::Differs);
+        };
+
+        known.other.is_diverged = other.is_diverged;
+        if own.index < known.own.index {
+            return None;
+        }
+        if !is_equal {
+            *known = Mismatch { own, other, ..*known };
+            return None;
+        }
+        // Two different states can reach the same revision by skipping different commands. So they
+        // become equal only if one of them has been rebuilt.
+        let is_rebuilt = own.epoch != known.own.epoch || other.epoch != known.other.epoch;
+        if !is_rebuilt || other.is_diverged {
+            return None;
+        }
+        members.remove(&member);
+        Some(Finding::AgreesAgain)
+    }
+
+    /// Returns the earliest entry at which a difference was found.
+    pub(crate) fn first_index(&self) -> Option<u64> {
+        self.members.lock().values().map(|mismatch| mismatch.since).min()
+    }
+
+    /// Forgets the nodes that have left the cluster.
+    pub(crate) fn retain(&self, is_member: impl Fn(NodeId) -> bool) {
+        self.members.lock().retain(|id, _| is_member(*id));
+    }
+
+    pub(crate) fn all(&self) -> BTreeMap<NodeId, Difference> {
+        let difference = |Mismatch { own, other, .. }: &Mismatch| Difference {
+            index: own.index,
+            own_revision: own.revision,
+            other_revision: other.revision,
+        };
+        self.members.lock().iter().map(|(id, mismatch)| (*id, difference(mismatch))).collect()
+    }
+
+    /// Returns the members that differ from this node, and have found that a majority does too.
+    pub(crate) fn diverged(&self) -> BTreeSet<NodeId> {
+        let members = self.members.lock();
+        members.iter().filter(|(_, it)| it.other.is_diverged).map(|(id, _)| *id).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sample(index: u64, revision: u64, epoch: u64) -> RevisionSample {
+        RevisionSample { index, revision, epoch, is_diverged: false }
+    }
+
+    #[test]
+    fn difference_ends_only_when_a_rebuilt_state_agrees_at_a_later_entry() {
+        let differences = Differences::default();
+        let compare = |index, revision, epoch| {
+            differences.record(2, sample(index, 50, 1), sample(index, revision, epoch))
+        };
+        assert_eq!(compare(10, 50, 2), None);
+        assert_eq!(compare(11, 49, 2), Some(Finding::Differs));
+        assert_eq!(compare(12, 49, 2), None);
+
+        assert_eq!(compare(13, 50, 2), None, "each state has skipped one command");
+        assert_eq!(compare(10, 50, 3), None, "the member has not replayed the command yet");
+        assert_eq!(differences.all()[&2].index, 12);
+
+        assert_eq!(compare(12, 50, 3), Some(Finding::AgreesAgain));
+        assert!(differences.all().is_empty());
+    }
+}
