@@ -20,8 +20,8 @@ use octopii_raft::internal::watch::Feed;
 use octopii_raft::{KeyRange, KvReply, Proposer};
 use octopii_rpc::{Bincode, Client as RpcClient, Code, Codec, Status, StreamKind};
 use octopii_transport::{
-    Address, BindError, ConnectError, Endpoint, EndpointOptions, Executor, Identity, IdentityError,
-    JoinToken, NodeId, Rights,
+    Address, BindError, ConnectError, Connection, Endpoint, EndpointOptions, Executor, Identity,
+    IdentityError, JoinToken, NodeId, Rights,
 };
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -545,17 +545,24 @@ impl Client {
         request: &(impl serde::Serialize + Sync),
     ) -> Result<LongRead, Status> {
         self.find_quorum(self.executor().deadline(self.timeout)).await?;
+        self.open_long_read(method, request).await
+    }
+
+    /// Like [`long_read`](Self::long_read), without a search for a node that answers reads.
+    pub(crate) async fn open_long_read(
+        &self,
+        method: &str,
+        request: &(impl serde::Serialize + Sync),
+    ) -> Result<LongRead, Status> {
         let malformed =
             || Status::new(Code::DataLoss, "the node sent its responses in the wrong order");
         let mut first_error = None;
         let mut connections = MemberConnections::new(self, self.executor().deadline(self.timeout));
         self.avoided.lock().retain(|(_, until)| self.executor().now() < *until);
-        let mut avoided = self.avoided.lock().clone();
-        while let Some((node, connection)) = connections.next().await {
-            if avoided.extract_if(.., |(other, _)| *other == node).count() > 0 {
-                connections.postpone(node);
-                continue;
-            }
+        let mut postponed = Vec::new();
+        while let Some((node, connection)) =
+            self.next_reader(&mut connections, &mut postponed).await
+        {
             let opening = async {
                 let addr = connection.remote_addr();
                 let mut parts =
@@ -589,6 +596,32 @@ impl Client {
             connections.end = self.executor().deadline(self.timeout);
         }
         Err(first_error.unwrap_or_else(|| connections.into_error()))
+    }
+
+    /// Returns the next node for a long read. An avoided node gets its turn, and is forgiven, when
+    /// no other node has connected within half of the timeout.
+    async fn next_reader(
+        &self,
+        connections: &mut MemberConnections<'_>,
+        postponed: &mut Vec<(Address, Connection)>,
+    ) -> Option<(Address, Connection)> {
+        loop {
+            let next = if postponed.is_empty() {
+                connections.next().await
+            } else {
+                self.executor().timeout(self.timeout / 2, connections.next()).await.flatten()
+            };
+            let mut avoided = self.avoided.lock();
+            let Some((node, connection)) = next else {
+                let (node, connection) = postponed.pop()?;
+                avoided.retain(|(other, _)| *other != node);
+                return Some((node, connection));
+            };
+            if avoided.iter().all(|(other, _)| *other != node) {
+                return Some((node, connection));
+            }
+            postponed.push((node, connection));
+        }
     }
 
     /// Avoids a node that has broken off a long read. Returns the error of that read.

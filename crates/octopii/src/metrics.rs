@@ -33,7 +33,7 @@ pub use octopii_transport::{Event, EventKind, Histogram, Monitor};
 
 use futures_util::future::join;
 use octopii_macros::compile_once;
-use octopii_raft::internal::DISK_HANGS;
+use octopii_raft::internal::{DISK_HANGS, DIVERGED};
 use octopii_raft::{PeerProgress, Role, Status as ConsensusStatus};
 use octopii_transport::internal::expiry_of;
 use octopii_transport::{Address, ClusterId, NodeId, PeerStats};
@@ -145,6 +145,9 @@ pub enum NotReady {
     /// The node has contact with other members, but could not complete a read.
     #[error("this node cannot complete a read: {0}")]
     ReadFailed(String),
+    /// A majority of the voters has another revision than this node at the same log entry.
+    #[error("{DIVERGED}")]
+    Diverged,
 }
 
 impl OctopiiNode {
@@ -223,6 +226,7 @@ impl OctopiiNode {
             _ if status.members.iter().all(|member| member.id != status.node_id) => {
                 return Err(NotReady::NoMember);
             }
+            _ if consensus.is_diverged() => return Err(NotReady::Diverged),
             _ => {}
         }
         if let Some(listed) = self.unreachable_member_address() {
@@ -260,9 +264,12 @@ impl OctopiiNode {
             causes.push("the disk of this node hangs".to_owned());
         }
         let refusals = consensus.refusals();
+        let dial_errors = consensus.member_faults().dial_errors;
         for id in consensus.silent_members() {
             causes.push(if refusals.contains_key(&id) {
                 format!("this node cannot connect to node {id} because of a refused certificate")
+            } else if dial_errors.contains_key(&id) {
+                format!("this node cannot dial the address of node {id}")
             } else {
                 format!("node {id} does not answer")
             });

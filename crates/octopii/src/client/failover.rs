@@ -377,11 +377,6 @@ impl<'a> MemberConnections<'a> {
         self.waiting.push_front(node);
     }
 
-    /// Makes `node` the last one.
-    pub(super) fn postpone(&mut self, node: Address) {
-        self.waiting.push_back(node);
-    }
-
     /// Lets another node at the address of `asked` be the last one, if the client has no other
     /// address. The issuing node has a search of its own.
     fn look_behind(&mut self, node: &Address, asked: &Connection) {
@@ -520,6 +515,40 @@ mod tests {
             tokio::task::yield_now().await;
         }
         assert!(ports.len() < 20, "{ports:?}");
+    }
+
+    #[tokio::test]
+    async fn avoided_node_waits_for_a_slow_one() {
+        let authority = ClusterAuthority::generate().unwrap();
+        let executor = Executor::new(tokio::runtime::Handle::current());
+        let bind = |id| {
+            Endpoint::bind(&executor, &authority.issue(id).unwrap(), EndpointOptions::default())
+                .unwrap()
+        };
+        let nodes = [bind(1), bind(2)];
+        let _servers = nodes.each_ref().map(|node| {
+            let id = node.node_id();
+            let mut router = Router::new();
+            router.register_server_stream(LIST, move |_: Context, (): ()| async move {
+                Ok(stream::iter([Ok(Part::Revision(id))]))
+            });
+            Server::spawn(node, StreamKind::Rpc, router, ServerOptions::default()).unwrap()
+        });
+        let own = bind(3);
+        let [avoided, slow] = nodes.each_ref().map(Endpoint::local_addr);
+        let addresses = vec![avoided.into(), slow.into()];
+        let timeout = Duration::from_secs(120);
+        let client =
+            Client::on_endpoint(own.clone(), addresses, timeout, &crate::Settings::default());
+        client.leave(&avoided.into(), Status::new(Code::Unavailable, "damaged"));
+
+        own.block(slow);
+        let unblocking = async {
+            tokio::time::sleep(4 * DIAL_NEXT).await;
+            own.unblock_all();
+        };
+        let (read, ()) = tokio::join!(Box::pin(client.open_long_read(LIST, &())), unblocking);
+        assert_eq!(read.unwrap().0, 2);
     }
 
     #[tokio::test]

@@ -18,8 +18,9 @@ use crate::certificates::now;
 use crate::data_dir::{NodeRecord, lock_dir};
 use crate::error::io_error;
 use crate::release::local::repository::installed;
+use crate::released_text::is_diverged;
 use crate::service::nested_query_status;
-use crate::service::streams::{BACKUP, LongRead, convert, keep_alive};
+use crate::service::streams::{BACKUP, BACKUP_DIVERGED, LongRead, convert, keep_alive};
 use crate::{Client, DataDirError, OctopiiNode};
 
 /// The replicated state at one revision, in parts. Write them to a file for [`restore`].
@@ -60,8 +61,8 @@ impl Backup {
 }
 
 impl OctopiiNode {
-    /// Starts a backup of the replicated state. The cluster continues to work meanwhile.
-    /// Cancel-safe.
+    /// Starts a backup of the replicated state. The cluster continues to work meanwhile. A node
+    /// that has diverged from the majority returns its own state. Cancel-safe.
     #[compile_once]
     pub async fn backup(&self) -> Result<Backup, Status> {
         let read = convert(self.consensus().map_err(nested_query_status)?.backup().await)?;
@@ -72,9 +73,20 @@ impl OctopiiNode {
 impl Client {
     /// Starts a backup of the replicated state. Requires the role `operator` or `member`.
     /// Cancel-safe.
+    ///
+    /// The backup comes from a node that has diverged from the majority only if this client has no
+    /// other node. It then logs a warning.
     #[compile_once]
     pub async fn backup(&self) -> Result<Backup, Status> {
-        self.long_read(BACKUP, &()).await.map(Backup::new)
+        let mut read = self.long_read(BACKUP, &()).await;
+        if read.as_ref().is_err_and(|status| is_diverged(status) && self.nodes().len() == 1) {
+            tracing::warn!(
+                "this backup has the state of a node that has diverged from the majority: for the \
+                 state of the cluster, ask another node"
+            );
+            read = self.open_long_read(BACKUP_DIVERGED, &()).await;
+        }
+        read.map(Backup::new)
     }
 }
 

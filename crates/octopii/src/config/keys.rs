@@ -226,8 +226,8 @@ keys! { |draft, value|
     /// own TCP port, so they do not need `endpoint.tcp`.
     settings.endpoint.bulk_tcp = value.flag()?;
 
-    /// Interval between the leader's heartbeats. This is also how long the leader waits for the
-    /// answer to a heartbeat. Choose at least twice the round-trip time between the members.
+    /// Interval between the leader's heartbeats. Choose at least twice the round-trip time between
+    /// the members.
     config.raft.heartbeat_interval = value.time(..)?;
     /// Shortest random delay before a Raft follower starts an election.
     config.raft.election_timeout_min = value.time(..)?;

@@ -6,13 +6,14 @@
 //! links between followers.
 
 mod causes;
+mod consistency;
 mod rise;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join;
+use futures_util::future::join3;
 use octopii_macros::compile_once;
 use octopii_raft::internal::{Cut, MAX_LAG, STILL_WORKING, Standing, Survey};
 use octopii_rpc::{Bincode, Code, Codec, Status};
@@ -20,9 +21,10 @@ use octopii_transport::{Address, NodeId};
 use serde::de::DeserializeOwned;
 
 use self::causes::Causes;
+use self::consistency::Consistency;
 use self::rise::Rise;
 use crate::certificates::renewal::describe_expiry;
-use crate::service::health::{FAULTS, Faults, HEALTH, Report, earliest};
+use crate::service::health::{FAULTS, HEALTH, MEMBER_FAULTS, Report, earliest};
 use crate::service::{Member, NodeStatus, STATUS, SURVEY};
 use crate::{Client, OctopiiNode, Peer};
 
@@ -59,6 +61,8 @@ pub struct Verdict {
     pub dialled: BTreeSet<NodeId>,
     /// The cluster version. `None` without a survey.
     pub version: Option<Rise>,
+    /// Members that differ, or have lost entries.
+    pub consistency: Consistency,
     causes: Causes,
 }
 
@@ -81,7 +85,10 @@ impl Verdict {
             .filter(|id| !is_down(*id) && !silent.contains(id))
             .collect();
         let is_behind =
-            |id: &NodeId| leader.is_some() && lag.get(id).is_none_or(|lag| *lag > MAX_LAG);
+            |id: &NodeId| match of_leader.and_then(|it| it.member_faults.behind.as_ref()) {
+                Some(behind) => behind.contains(id),
+                None => leader.is_some() && lag.get(id).is_none_or(|lag| *lag > MAX_LAG),
+            };
         let standing = Standing {
             voters: vec![
                 members.iter().filter(|member| member.voter).map(|member| member.id).collect(),
@@ -133,7 +140,9 @@ impl Verdict {
             .collect();
         standing.running.retain(|id| !revoked.contains(id));
         standing.full.extend(short.iter().filter(|(_, room)| **room < 0).map(|(id, _)| *id));
-        let causes = Causes::new(reports, &revoked);
+        let consistency = Consistency::new(reports, is_member);
+        standing.damaged.extend(&consistency.diverged);
+        let causes = Causes::new(reports, &revoked, &standing);
         standing.behind.extend(causes.hung_disks.keys().filter(|id| is_member(id)));
         // The leader cannot know whether reads work.
         let refusal = of_leader.and_then(|it| it.troubles.refusal.as_deref());
@@ -142,8 +151,8 @@ impl Verdict {
         let has_names = |it: &&Report| it.expiring.first().is_some_and(|(_, name)| name.is_some());
         let with_tokens = reports.iter().find(has_names).or(of_leader).or(reports.first());
 
-        let mut warnings =
-            Vec::from_iter(refusal.iter().map(|why| format!("the store refuses writes: {why}")));
+        let mut warnings = consistency.warnings();
+        warnings.extend(refusal.iter().map(|why| format!("the store refuses writes: {why}")));
         warnings.extend(revoked.iter().map(|id| {
             format!(
                 "node {id} is revoked, so it cannot take part in the cluster: run `octopii \
@@ -151,7 +160,7 @@ impl Verdict {
             )
         }));
         warnings.extend(causes.warnings());
-        warnings.extend(member_warnings(&without_hung_disks(&standing, &causes), &lag));
+        warnings.extend(member_warnings(&unexplained(&standing, &causes, &consistency), &lag));
         warnings.extend(short.iter().filter(|(id, _)| !standing.full.contains(id)).map(
             |(id, room)| {
                 format!(
@@ -179,6 +188,7 @@ impl Verdict {
             silent: BTreeSet::new(),
             dialled: BTreeSet::new(),
             version: None,
+            consistency,
             causes,
         }
     }
@@ -194,11 +204,21 @@ impl Verdict {
     /// Returns in a few words why members do not count, except silent ones. The most urgent reason
     /// comes first.
     pub fn ailments(&self) -> Vec<String> {
-        let mut ailments: Vec<_> =
-            self.revoked.iter().map(|id| format!("node {id} is revoked")).collect();
+        let mut ailments = self.consistency.ailments();
+        ailments.extend(self.revoked.iter().map(|id| format!("node {id} is revoked")));
         ailments.extend(self.causes.ailments());
-        ailments.extend(without_hung_disks(&self.standing, &self.causes).ailments());
+        ailments.extend(unexplained(&self.standing, &self.causes, &self.consistency).ailments());
         ailments
+    }
+
+    /// Returns the error with which another member dials the member `id`.
+    pub fn dial_error(&self, id: NodeId) -> Option<&str> {
+        self.causes.dial_errors.get(&id).map(|(_, error)| error.as_str())
+    }
+
+    /// Returns whether a warning says why the other members do not reach the member `id`.
+    pub fn explains_silence(&self, id: NodeId) -> bool {
+        self.revoked.contains(&id) || self.refused.contains(&id) || self.dial_error(id).is_some()
     }
 }
 
@@ -218,9 +238,12 @@ fn leader_report<'a>(statuses: &[&NodeStatus], reports: &'a [Report]) -> Option<
     reports.iter().find(|report| report.node_id == leader.node_id)
 }
 
-/// A member with a hung disk is behind too, but that would not tell the operator what to repair.
-fn without_hung_disks(standing: &Standing, causes: &Causes) -> Standing {
+/// Leaves out the faults that have a known cause. For example, a member with a hung disk is behind
+/// too, but that would not tell the operator what to repair.
+fn unexplained(standing: &Standing, causes: &Causes, consistency: &Consistency) -> Standing {
     let mut standing = standing.clone();
+    standing.damaged.retain(|id| !consistency.diverged.contains(id));
+    standing.cuts.retain(|cut| !causes.dial_errors.contains_key(&cut.to));
     standing.behind.retain(|id| !causes.hung_disks.contains_key(id));
     standing
 }
@@ -326,9 +349,14 @@ impl Peer {
     #[doc(hidden)]
     #[compile_once]
     pub async fn member_report(&self, limit: Duration) -> Result<Report, Status> {
-        let (report, faults) =
-            join(self.call(HEALTH, &(), limit), self.call(FAULTS, &(), limit)).await;
-        Ok(Report { faults: or_none_known(faults), ..report? })
+        let (report, faults, member_faults) = join3(
+            self.call(HEALTH, &(), limit),
+            self.call(FAULTS, &(), limit),
+            self.call(MEMBER_FAULTS, &(), limit),
+        )
+        .await;
+        let member_faults = or_none_known(member_faults);
+        Ok(Report { faults: or_none_known(faults), member_faults, ..report? })
     }
 }
 
@@ -338,8 +366,14 @@ impl Client {
     #[doc(hidden)]
     #[compile_once]
     pub async fn report_of(&self, node: &Address) -> Result<Report, Status> {
-        let (report, faults) = join(self.ask_for(node, HEALTH), self.ask_for(node, FAULTS)).await;
-        Ok(Report { faults: or_none_known(faults), ..report? })
+        let (report, faults, member_faults) = join3(
+            self.ask_for(node, HEALTH),
+            self.ask_for(node, FAULTS),
+            self.ask_for(node, MEMBER_FAULTS),
+        )
+        .await;
+        let member_faults = or_none_known(member_faults);
+        Ok(Report { faults: or_none_known(faults), member_faults, ..report? })
     }
 
     /// Lets one node survey the members. A node of an earlier release answers with
@@ -361,7 +395,7 @@ impl Client {
 }
 
 /// A node of an earlier release reports no faults, and the rest of its report still counts.
-fn or_none_known(faults: Result<Faults, Status>) -> Faults {
+fn or_none_known<T: Default>(faults: Result<T, Status>) -> T {
     faults
         .inspect_err(|status| tracing::debug!("cannot get a node's list of faults: {status}"))
         .unwrap_or_default()
@@ -369,6 +403,8 @@ fn or_none_known(faults: Result<Faults, Status>) -> Faults {
 
 #[cfg(test)]
 mod tests {
+    use octopii_raft::internal::Difference;
+
     use super::*;
 
     /// Voters 1 to 5, and the learner 6. The leader has never heard from node 6.
@@ -505,6 +541,40 @@ mod tests {
             verdict.warnings[2].contains("HTTPS certificate of node 3 has expired"),
             "{verdict:?}"
         );
+    }
+
+    #[test]
+    fn only_a_diverged_member_counts_as_failed() {
+        let difference = Difference { index: 7, own_revision: 5, other_revision: 4 };
+        let undecided = judge(&[6], |it| it.member_faults.differences.extend([(3, difference)]));
+        assert_eq!(undecided.may_fail, Some(2));
+        assert_eq!(undecided.ailments(), ["node 1 and node 3 differ"]);
+        assert!(undecided.warnings[0].contains("node 1 has revision 5, and node 3 has 4"));
+        assert!(!undecided.consistency.is_decided() && undecided.consistency.differs(1));
+
+        let decided = judge(&[6], |it| {
+            it.member_faults.differences.extend([(3, difference)]);
+            it.member_faults.diverged.extend([3]);
+        });
+        assert_eq!(decided.may_fail, Some(1));
+        assert_eq!(decided.ailments(), ["node 3 has diverged"]);
+        assert_eq!(decided.warnings.len(), 1);
+        assert!(decided.consistency.is_decided() && !decided.consistency.is_equal());
+        assert_eq!([1, 3].map(|id| decided.consistency.differs(id)), [false, true]);
+    }
+
+    #[test]
+    fn leader_decides_who_has_caught_up() {
+        let verdict = judge(&[6], |it| it.member_faults.behind = Some([5].into()));
+        assert_eq!((verdict.may_fail, verdict.standing.behind), (Some(1), [5].into()));
+    }
+
+    #[test]
+    fn dial_error_is_named_only_for_a_member_that_is_not_reached() {
+        let errors = [3, 4].map(|id| (id, "pod cannot be found".to_owned()));
+        let verdict = judge(&[4, 6], |it| it.member_faults.dial_errors.extend(errors.clone()));
+        assert_eq!(verdict.warnings, ["node 1 cannot connect to node 4: pod cannot be found"]);
+        assert_eq!([3, 4].map(|id| verdict.explains_silence(id)), [false, true]);
     }
 
     #[test]

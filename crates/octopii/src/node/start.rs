@@ -122,7 +122,8 @@ async fn start(
         )
     });
     revocation::register(&mut router, &endpoint, issuer.as_ref());
-    issuing::register(&mut router, &endpoint, consensus.as_ref(), issuer.as_ref());
+    let is_advertised = advertised.is_some();
+    issuing::register(&mut router, &endpoint, consensus.as_ref(), issuer.as_ref(), is_advertised);
     let location = identity_location(&config, &data_dir);
     let rotation = Rotation::new(
         endpoint.clone(),

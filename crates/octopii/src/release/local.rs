@@ -12,6 +12,7 @@
 pub(crate) mod error;
 mod links;
 pub(crate) mod manifest;
+mod modes;
 pub(crate) mod removal;
 pub(crate) mod repository;
 pub(crate) mod site;

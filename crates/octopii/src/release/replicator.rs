@@ -364,6 +364,8 @@ impl Replicator {
     ) -> Result<(), Status> {
         let content = known.content;
         let depth = Depth::Full;
+        let restore = move |repository: &Repository| repository.restore_modes(version, &content);
+        self.transfers.blocking(repository, restore).await;
         if known.holders.is_empty() {
             let adopt = move |repository: &Repository| repository.adopt(version, &content, depth);
             return Ok(self.transfers.blocking(repository, adopt).await?);
@@ -388,6 +390,7 @@ impl Replicator {
     /// Checks the copy of this holder. A damaged one is withdrawn, and the next job repairs it.
     async fn inspect(&self, name: &str, version: u64, content: Content) -> Result<(), Status> {
         let verify = move |repository: &Repository| {
+            repository.restore_modes(version, &content);
             repository.verify(&installed(version), &content, Depth::Full)
         };
         let verifying = async {

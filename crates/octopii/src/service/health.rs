@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use octopii_raft::Consensus;
-use octopii_raft::internal::Troubles;
+use octopii_raft::internal::{MemberFaults, Troubles};
 use octopii_transport::internal::{Expiry, Traffic, expiry_of};
 use octopii_transport::{Endpoint, NodeId, PeerRole, Revocation, RevocationSubject, Right};
 use octopii_vfs::Vfs;
@@ -16,6 +16,7 @@ use super::builtins::Builtins;
 
 pub(crate) const HEALTH: &str = "octopii.health";
 pub(crate) const FAULTS: &str = "octopii.faults";
+pub(crate) const MEMBER_FAULTS: &str = "octopii.member_faults";
 
 /// Time for which a report waits for the disk.
 pub(crate) const DISK_TIMEOUT: Duration = Duration::from_millis(500);
@@ -47,6 +48,9 @@ pub struct Report {
     /// Sent by the method [`FAULTS`], which nodes before 0.1.4 lack.
     #[serde(skip)]
     pub(crate) faults: Faults,
+    /// Sent by the method [`MEMBER_FAULTS`], which nodes before 0.1.5 lack.
+    #[serde(skip)]
+    pub(crate) member_faults: MemberFaults,
 }
 
 /// The second part of a [`Report`]. Further fields need a new method here too.
@@ -132,6 +136,7 @@ impl Report {
             expiring,
             expiring_certificates,
             faults: Faults::new(endpoint, consensus),
+            member_faults: consensus.map(Consensus::member_faults).unwrap_or_default(),
         }
     }
 
@@ -208,4 +213,9 @@ pub(crate) fn register(
         Ok(Faults::new(&endpoint, consensus.as_ref()))
     });
     router.describe_response::<Faults>(FAULTS);
+
+    router.add(MEMBER_FAULTS, Right::Connect, &consensus.cloned(), async |consensus, _, (): ()| {
+        Ok(consensus.as_ref().map(Consensus::member_faults).unwrap_or_default())
+    });
+    router.describe_response::<MemberFaults>(MEMBER_FAULTS);
 }

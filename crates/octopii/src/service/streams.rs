@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt, TryStreamExt};
-use octopii_raft::internal::StoreCaller;
 use octopii_raft::internal::watch::{Publisher, Request};
+use octopii_raft::internal::{DIVERGED, StoreCaller};
 use octopii_raft::{ConsensusError, KeyRange};
 use octopii_rpc::{Code, Context, Requests, Status};
 use octopii_transport::{Monitor, Right};
@@ -26,6 +26,8 @@ pub(crate) const WATCH: &str = "octopii.watch_keys";
 /// Pushes the changes for all watches of a client.
 pub(crate) const FEED: &str = "octopii.watch_feed";
 pub(crate) const BACKUP: &str = "octopii.backup";
+/// Like [`BACKUP`], which a diverged node refuses so that the client asks another one.
+pub(crate) const BACKUP_DIVERGED: &str = "octopii.backup_diverged";
 
 /// Time for which a request waits for a change. After 500 ms, a client would also ask the next
 /// node.
@@ -65,20 +67,24 @@ pub(super) fn register(router: &mut Builtins, publisher: &Publisher, monitor: &A
         .register_server_stream(LIST, move |context: Context, keys: KeyRange| {
             list(context, (keys, u64::MAX))
         });
-    router.require(BACKUP, Right::Unlimited).register_server_stream(
-        BACKUP,
-        move |context: Context, (): ()| {
+    for method in [BACKUP, BACKUP_DIVERGED] {
+        let shared = Arc::clone(&shared);
+        let backup = move |context: Context, (): ()| {
             let shared = Arc::clone(&shared);
             async move {
                 require_administrator(&context)?;
                 let (consensus, slots) = &*shared;
+                if method == BACKUP && consensus.is_diverged() {
+                    return Err(Status::new(Code::Unavailable, DIVERGED));
+                }
                 respond(
                     slots.acquire(context.peer.node_id).await?,
                     convert(consensus.backup().await),
                 )
             }
-        },
-    );
+        };
+        router.require(method, Right::Unlimited).register_server_stream(method, backup);
+    }
     router.add(
         WATCH,
         Right::Connect,

@@ -13,6 +13,7 @@ mod client_failover;
 mod cluster;
 mod data_dir;
 mod data_dir_fixture;
+mod divergence;
 mod embedding;
 mod evolution;
 mod executors;

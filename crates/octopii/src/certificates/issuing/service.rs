@@ -50,7 +50,7 @@ pub struct TokenRequest {
     /// Id of the joining node. `None` lets the issuing node choose one.
     pub node_id: Option<NodeId>,
     /// Addresses at which joining nodes find the issuing node, as `IP:PORT` or `HOST:PORT`. If
-    /// empty, the token contains the address that the issuing node listens on.
+    /// empty, the token contains the current address of the issuing node.
     pub addresses: Vec<String>,
 }
 
@@ -102,6 +102,7 @@ pub(crate) fn register(
     endpoint: &Endpoint,
     consensus: Option<&Consensus>,
     issuer: Option<&Arc<Issuer>>,
+    is_advertised: bool,
 ) {
     let Some(issuer) = issuer else {
         for method in ADMINISTRATION.into_iter().chain([RENEW]) {
@@ -116,6 +117,7 @@ pub(crate) fn register(
         issuer: Arc::clone(issuer),
         endpoint: endpoint.clone(),
         consensus: consensus.cloned(),
+        is_advertised,
     };
     router.add(CREATE_TOKEN, Right::Unlimited, &creator, |creator, context, request| {
         create_token(creator, context, request, String::new())
@@ -208,20 +210,34 @@ struct TokenCreator {
     issuer: Arc<Issuer>,
     endpoint: Endpoint,
     consensus: Option<Consensus>,
+    /// Whether the node was started with the address at which others reach it.
+    is_advertised: bool,
 }
 
 async fn create_token(
-    TokenCreator { issuer, endpoint, consensus }: TokenCreator,
+    TokenCreator { issuer, endpoint, consensus, is_advertised }: TokenCreator,
     context: Context,
-    request: TokenRequest,
+    mut request: TokenRequest,
     rights: String,
 ) -> Result<String, Status> {
     require_operator(&context)?;
+    // The settings have the address of the first start, and the node may have moved since.
+    if request.addresses.is_empty() && !is_advertised {
+        request.addresses.extend(consensus.as_ref().and_then(member_address));
+    }
     let used = used_ids(&endpoint, consensus.as_ref());
     let is_used = move |id| used.contains(&id);
     let creating =
         move || issuer.create(&request, rights.parse::<Rights>()?, is_used, SystemTime::now());
     Ok(endpoint.executor().blocking(creating).await.map_err(store_status)?.expose())
+}
+
+/// Returns the address at which the members dial this node, unless it is a wildcard.
+fn member_address(consensus: &Consensus) -> Option<String> {
+    let status = consensus.status();
+    let own = status.members.iter().find(|member| member.id == status.node_id)?;
+    let is_wildcard = own.addr.ip().is_some_and(|addr| addr.ip().is_unspecified());
+    (!is_wildcard).then(|| own.addr.to_string())
 }
 
 /// Returns the ids of all members and of all revoked nodes.

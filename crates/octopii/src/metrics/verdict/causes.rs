@@ -3,25 +3,27 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use octopii_raft::internal::DISK_HANGS;
+use octopii_raft::internal::{Cut, DISK_HANGS, Standing};
 use octopii_transport::NodeId;
 
 use crate::service::health::Report;
 
-/// Hung disks, and certificates that are refused or have expired.
+/// Hung disks, certificates that are refused or have expired, and other errors of dials.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Causes {
     /// Seconds for which the disk of each of these members has completed no sync.
     pub(super) hung_disks: BTreeMap<NodeId, u64>,
     /// For each member that cannot be dialled, a member that has tried, and the reason.
     refused: BTreeMap<NodeId, (NodeId, String)>,
+    /// The same for other errors, such as a name that does not resolve.
+    pub(super) dial_errors: BTreeMap<NodeId, (NodeId, String)>,
     /// Nodes that report that their own certificate has expired.
     expired: BTreeSet<NodeId>,
 }
 
 impl Causes {
     /// Leaves out the members that are `revoked`, because they have a warning of their own.
-    pub(super) fn new(reports: &[Report], revoked: &BTreeSet<NodeId>) -> Self {
+    pub(super) fn new(reports: &[Report], revoked: &BTreeSet<NodeId>, standing: &Standing) -> Self {
         let mut causes = Self::default();
         for report in reports.iter().filter(|report| !revoked.contains(&report.node_id)) {
             let id = report.node_id;
@@ -36,6 +38,14 @@ impl Causes {
             for (&to, reason) in &report.faults.refusals {
                 if !revoked.contains(&to) {
                     causes.refused.insert(to, (id, reason.clone()));
+                }
+            }
+            for (&to, error) in &report.member_faults.dial_errors {
+                // While a name does not resolve, its earlier address can still work.
+                let is_reached = standing.running.contains(&to)
+                    && !standing.cuts.contains(&Cut { from: id, to });
+                if !is_reached && !revoked.contains(&to) {
+                    causes.dial_errors.insert(to, (id, error.clone()));
                 }
             }
         }
@@ -58,6 +68,9 @@ impl Causes {
                 certificate"
             ));
         }
+        for (to, (from, _)) in &self.dial_errors {
+            ailments.push(format!("node {from} cannot dial the address of node {to}"));
+        }
         let nodes: Vec<_> = self.hung_disks.keys().map(|id| format!("node {id}")).collect();
         match &nodes[..] {
             [] => {}
@@ -75,6 +88,9 @@ impl Causes {
                 "node {from} cannot connect to node {to}, because one of them refuses the other's certificate ({reason}): \
                  compare their expiry dates, clocks and trusted authorities"
             ));
+        }
+        for (to, (from, error)) in &self.dial_errors {
+            warnings.push(format!("node {from} cannot connect to node {to}: {error}"));
         }
         for (id, seconds) in &self.hung_disks {
             warnings.push(format!(

@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep};
 use super::Replicator;
 use crate::release::exchange::call::{Steps, respond};
 use crate::release::exchange::transfers::{label, outcome, plan_for};
-use crate::release::local::repository::installed;
+use crate::release::local::repository::{Repository, installed};
 use crate::release::protocol::Sending;
 
 /// A batch begins after this time without a new caller.
@@ -124,7 +124,12 @@ impl Replicator {
             if how.is_suspect {
                 self.inspect(name, *version, content).await?;
             }
-            let source = self.existing_repository(name).await?.path.join(installed(*version));
+            let repository = self.existing_repository(name).await?;
+            let number = *version;
+            let restore = move |repository: &Repository| repository.restore_modes(number, &content);
+            self.transfers.blocking(&repository, restore).await;
+
+            let source = repository.path.join(installed(*version));
             let bars: BTreeMap<_, _> =
                 batch.iter().map(|caller| (caller.addr, Arc::clone(&caller.progress))).collect();
             let mut plan = plan_for(label(name, *version, false), TransferPlan::push());

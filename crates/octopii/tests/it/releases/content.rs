@@ -3,7 +3,8 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::os::unix::fs::{MetadataExt, symlink};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use octopii::Code;
@@ -22,7 +23,7 @@ fn write_with_fixed_time(world: &World, name: &str, content: impl AsRef<[u8]>) {
 async fn new_version_shares_files_with_every_kept_one() {
     run(1, async |world| {
         let put = async || world.releases.put("site", world.path("build")).await.unwrap();
-        let inode = |path: std::path::PathBuf| fs::metadata(path.join("weights")).unwrap().ino();
+        let inode = |path: PathBuf| fs::metadata(path.join("weights")).unwrap().ino();
         let weights = noise(1_100_000);
         write_with_fixed_time(world, "weights", &weights);
         let first = put().await.version();
@@ -122,6 +123,46 @@ async fn links_that_leave_the_source_are_named_or_copied() {
                 "{error}"
             );
             fs::remove_file(source.join("bad")).unwrap();
+        }
+    })
+    .await;
+}
+
+/// Returns the modes of a directory and of all entries below it.
+fn modes(dir: &Path) -> Vec<(PathBuf, u32)> {
+    let mut modes = vec![(PathBuf::new(), fs::metadata(dir).unwrap().mode() & 0o7777)];
+    for entry in fs::read_dir(dir).into_iter().flatten() {
+        let name = PathBuf::from(entry.unwrap().file_name());
+        let below = self::modes(&dir.join(&name));
+        modes.extend(below.into_iter().map(|(path, mode)| (name.join(path), mode)));
+    }
+    modes.sort();
+    modes
+}
+
+/// Kubernetes' `fsGroup` adds bits on every member, and a hardening script removes some.
+#[simulated]
+async fn changed_modes_on_all_members_lose_no_version() {
+    run(3, async |world| {
+        world.write("build/css/main.css", "body {}");
+        let version = world.put("hello").await;
+        world.until_all_hold().await;
+        // The directory above the files is sent too.
+        let place = |member| world.copy(member, version).parent().unwrap().to_owned();
+        let published = modes(&place(0));
+
+        for (round, (added, removed)) in [(0o2660, 0), (0, 0o007)].into_iter().enumerate() {
+            for member in 0..3 {
+                for (path, mode) in &published {
+                    let path = place(member).join(path);
+                    let changed = fs::Permissions::from_mode((mode | added) & !removed);
+                    fs::set_permissions(path.components().as_path(), changed).unwrap();
+                }
+            }
+            let follower = world.releases.follow("site", world.path(&format!("web{round}")));
+            let installed = follower.once().await.unwrap();
+            assert_eq!(modes(installed.path().parent().unwrap()), published);
+            assert_eq!(tree(installed.path()), tree(&world.path("build")));
         }
     })
     .await;

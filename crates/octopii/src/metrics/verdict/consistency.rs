@@ -1,0 +1,96 @@
+//! Members whose state differs from that of others, or that have lost acknowledged entries.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use octopii_raft::internal::{Difference, describe_reversion};
+use octopii_transport::NodeId;
+
+use crate::service::health::Report;
+
+/// What the reports say about the data of the members.
+#[derive(Debug, Clone, Default)]
+pub struct Consistency {
+    /// Members that a majority has outvoted, and that no longer answer from their state.
+    pub diverged: BTreeSet<NodeId>,
+    /// Members that have lost entries which they had acknowledged.
+    pub reverted: BTreeSet<NodeId>,
+    /// The differences by the pair of members, of which the first has reported it.
+    differences: BTreeMap<(NodeId, NodeId), Difference>,
+}
+
+impl Consistency {
+    pub(super) fn new(reports: &[Report], is_member: impl Fn(&NodeId) -> bool) -> Self {
+        let mut all = Self::default();
+        for report in reports.iter().filter(|report| is_member(&report.node_id)) {
+            let faults = &report.member_faults;
+            all.diverged.extend(faults.diverged.iter().filter(|id| is_member(id)));
+            all.reverted.extend(faults.reverted.iter().filter(|id| is_member(id)));
+            for (&other, &difference) in faults.differences.iter().filter(|(id, _)| is_member(id)) {
+                if !all.differences.contains_key(&(other, report.node_id)) {
+                    all.differences.insert((report.node_id, other), difference);
+                }
+            }
+        }
+        all
+    }
+
+    /// Returns whether the members have the same revisions, as far as anyone knows.
+    pub fn is_equal(&self) -> bool {
+        self.diverged.is_empty() && self.differences.is_empty()
+    }
+
+    /// Returns whether each difference is explained by a diverged member.
+    pub fn is_decided(&self) -> bool {
+        self.undecided().next().is_none()
+    }
+
+    /// Returns whether a member takes part in a difference, and is not known to be the right one.
+    pub fn differs(&self, id: NodeId) -> bool {
+        self.diverged.contains(&id) || self.undecided().any(|((a, b), _)| [*a, *b].contains(&id))
+    }
+
+    /// Returns the findings in a few words.
+    pub fn ailments(&self) -> Vec<String> {
+        let diverged = self.diverged.iter().map(|id| format!("node {id} has diverged"));
+        let undecided = self.undecided().map(|((a, b), _)| format!("node {a} and node {b} differ"));
+        let reverted = self.reverted.iter().map(|id| format!("node {id} has lost log entries"));
+        diverged.chain(undecided).chain(reverted).collect()
+    }
+
+    /// Returns the findings with their next step.
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for id in &self.diverged {
+            let mut involved = self.differences.iter().filter(|((a, b), _)| a == id || b == id);
+            let example = involved.next().map(|it| format!(" ({})", describe(it)));
+            warnings.push(format!(
+                "node {id} has diverged from a majority of the voters{}, so it answers no reads: \
+                 run the same program on all members. If the node still differs, create the file \
+                 state/repair in its data directory, and restart it",
+                example.unwrap_or_default()
+            ));
+        }
+        for difference in self.undecided() {
+            warnings.push(format!(
+                "two members differ, and no majority of the voters has decided between them ({}): \
+                 start all voters, and run the same program and the same version of Octopii on them",
+                describe(difference)
+            ));
+        }
+        warnings.extend(self.reverted.iter().copied().map(describe_reversion));
+        warnings
+    }
+
+    fn undecided(&self) -> impl Iterator<Item = (&(NodeId, NodeId), &Difference)> {
+        let is_diverged = |id| self.diverged.contains(id);
+        self.differences.iter().filter(move |((a, b), _)| !is_diverged(a) && !is_diverged(b))
+    }
+}
+
+fn describe(((reporter, other), difference): (&(NodeId, NodeId), &Difference)) -> String {
+    let Difference { index, own_revision, other_revision } = difference;
+    format!(
+        "at log entry {index}, node {reporter} has revision {own_revision}, and node {other} has \
+         {other_revision}"
+    )
+}

@@ -1,0 +1,335 @@
+//! Tests of members that skip a command, as during a careless rolling upgrade.
+
+use std::collections::BTreeSet;
+use std::io::{self, Read, Write};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use octopii::identity::{PeerRole, local_authority};
+use octopii::metrics::{EventKind, NotReady};
+use octopii::raft::{
+    ConsensusError, DiskStateMachine, MachineError, Rejected, SnapshotSource, StateMachine,
+    StateView, StateWriter, restore,
+};
+use octopii::testing::{self, Configs};
+use octopii::vfs::RealVfs;
+use octopii::{Bytes, Config, IdentitySource, OctopiiNode, StartError};
+use octopii_testkit::{DEADLINE, eventually, simulated};
+use tokio::time::{Instant, sleep};
+
+use crate::evolution::assert_rejected;
+use crate::fixture::{self, lead};
+
+/// A set of names. The command `+NAME` adds one, and only the new program knows `-NAME`. Only the
+/// old one knows `!NAME`, which also adds a name.
+#[derive(Clone)]
+struct Names {
+    program: Program,
+    /// The state, if it is in memory.
+    names: BTreeSet<Vec<u8>>,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Program {
+    Old,
+    New,
+}
+
+#[derive(Clone, Copy)]
+enum Storage {
+    Disk,
+    Memory,
+}
+
+use Program::{New, Old};
+
+impl DiskStateMachine for Names {
+    fn validate(&self, command: &[u8]) -> Result<(), Rejected> {
+        match command[0] {
+            b'+' => Ok(()),
+            b'-' if self.program == New => Ok(()),
+            b'!' if self.program == Old => Ok(()),
+            _ => Err(Rejected::new("unknown command")),
+        }
+    }
+
+    fn apply(&self, state: &mut StateWriter<'_>, command: &[u8]) -> Result<Bytes, MachineError> {
+        self.validate(command)?;
+        match command[0] {
+            b'+' | b'!' => state.put(&command[1..], "present")?,
+            _ => state.delete(&command[1..]),
+        }
+        Ok(Bytes::new())
+    }
+
+    fn query(&self, state: &StateView, name: &[u8]) -> Result<Bytes, MachineError> {
+        Ok(state.get(name)?.unwrap_or("absent".into()))
+    }
+}
+
+impl StateMachine for Names {
+    fn apply(&mut self, command: &[u8]) -> Result<Bytes, Rejected> {
+        self.validate(command)?;
+        match command[0] {
+            b'+' | b'!' => self.names.insert(command[1..].to_vec()),
+            _ => self.names.remove(&command[1..]),
+        };
+        Ok(Bytes::new())
+    }
+
+    fn query(&self, name: &[u8]) -> Result<Bytes, Rejected> {
+        Ok(if self.names.contains(name) { "present" } else { "absent" }.into())
+    }
+
+    fn capture(&self) -> Box<dyn SnapshotSource> {
+        Box::new(self.clone())
+    }
+
+    fn restore(&mut self, snapshot: &mut dyn Read) -> io::Result<()> {
+        self.names = serde_json::from_reader(snapshot)?;
+        Ok(())
+    }
+}
+
+impl SnapshotSource for Names {
+    fn write_to(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
+        Ok(serde_json::to_writer(out, &self.names)?)
+    }
+}
+
+async fn try_start(
+    config: &Config,
+    storage: Storage,
+    program: Program,
+) -> Result<OctopiiNode, StartError> {
+    let names = Names { program, names: BTreeSet::new() };
+    let builder = fixture::builder(config.clone());
+    let builder = match storage {
+        Storage::Disk => builder.disk_state_machine(names),
+        Storage::Memory => builder.state_machine(names),
+    };
+    builder.start(&fixture::runtime()).await
+}
+
+struct Cluster {
+    nodes: Vec<OctopiiNode>,
+    configs: Vec<Config>,
+    storage: Storage,
+    _dirs: Configs,
+}
+
+impl Cluster {
+    /// Starts members that hold `ann`. The first one leads.
+    async fn start(storage: Storage, programs: &[Program], keep_bytes: u64) -> Self {
+        let dirs = testing::configs(programs.len());
+        let mut configs = dirs.to_vec();
+        let mut nodes = Vec::new();
+        for (config, program) in configs.iter_mut().zip(programs) {
+            config.raft.snapshot_every = 10;
+            config.raft.keep_bytes = keep_bytes;
+            nodes.push(try_start(config, storage, *program).await.unwrap());
+        }
+        fixture::upgrade(&nodes[0]).await;
+        lead(&nodes[0]).await;
+        nodes[0].propose("+ann").await.unwrap();
+        Self { nodes, configs, storage, _dirs: dirs }
+    }
+
+    async fn restart(&mut self, at: usize, program: Program) {
+        self.nodes[at].shutdown().await;
+        self.nodes[at] = try_start(&self.configs[at], self.storage, program).await.unwrap();
+    }
+
+    /// Writes enough commands for snapshots on all running members.
+    async fn outlast_the_log(&self, through: usize) {
+        for n in 0..40 {
+            self.nodes[through].propose(format!("+{n}")).await.unwrap();
+        }
+    }
+
+    fn state_file(&self, at: usize, name: &str) -> PathBuf {
+        self.configs[at].data_dir.join("state").join(name)
+    }
+
+    /// Starts a new cluster from the only backup that a member has saved, and asks it for `ann`.
+    async fn ann_in_saved_state(&self, at: usize) -> Bytes {
+        let files = std::fs::read_dir(self.state_file(at, "")).unwrap();
+        let paths = files.map(|file| file.unwrap().path());
+        let saved: Vec<_> = paths.filter(|it| it.extension() == Some("backup".as_ref())).collect();
+        let [saved] = &saved[..] else { panic!("{saved:?}") };
+        self.ann_in_backup(&std::fs::read(saved).unwrap()).await
+    }
+
+    async fn ann_in_backup(&self, mut backup: &[u8]) -> Bytes {
+        let configs = testing::configs(1);
+        restore(&configs[0].data_dir, &mut backup).unwrap();
+        let node = try_start(&configs[0], self.storage, New).await.unwrap();
+        let answer = ann(&node).await;
+        node.shutdown().await;
+        answer
+    }
+
+    /// Returns a backup by a client of the members at these positions.
+    async fn backup_through(&self, positions: &[usize]) -> Vec<u8> {
+        let IdentitySource::LocalAuthority(dir) = &self.configs[0].identity else { unreachable!() };
+        let operator = local_authority(&RealVfs, dir).unwrap().issue_as(99, PeerRole::Operator);
+        let nodes = positions.iter().map(|at| self.configs[*at].bind);
+        let client = fixture::client(&operator.unwrap(), nodes, Duration::from_secs(5));
+        let mut backup = client.backup().await.unwrap();
+        let mut bytes = Vec::new();
+        while let Some(part) = backup.next().await.unwrap() {
+            bytes.extend(part);
+        }
+        bytes
+    }
+}
+
+async fn ann(node: &OctopiiNode) -> Bytes {
+    eventually("an answer", async || node.query(b"ann").await).await
+}
+
+async fn is_diverged(node: &OctopiiNode) -> bool {
+    node.check_ready(DEADLINE).await == Err(NotReady::Diverged)
+}
+
+async fn until_diverged(node: &OctopiiNode) {
+    eventually("the divergence", async || is_diverged(node).await).await;
+}
+
+fn has_event(node: &OctopiiNode, kind: EventKind) -> bool {
+    node.monitor().events().iter().any(|event| event.kind == kind)
+}
+
+/// The leader alone applies a new command, and the others cover their gap with snapshots.
+#[simulated]
+async fn outvoted_leader_stops_answering_until_its_repair() {
+    for storage in [Storage::Disk, Storage::Memory] {
+        let mut cluster = Cluster::start(storage, &[New, Old, Old], u64::MAX).await;
+        cluster.nodes[0].propose("-ann").await.unwrap();
+        let skipped = Instant::now();
+        until_diverged(&cluster.nodes[0]).await;
+        assert!(skipped.elapsed() < Duration::from_secs(1), "{:?}", skipped.elapsed());
+        assert!(cluster.nodes.iter().all(|node| has_event(node, EventKind::Diverged)));
+        let refused = cluster.nodes[0].query(b"ann").await;
+        assert!(matches!(refused, Err(ConsensusError::Unreadable(_))), "{refused:?}");
+
+        // It hands over, passes commands on, and still votes.
+        cluster.outlast_the_log(0).await;
+        assert!(!cluster.nodes[0].is_leader());
+        let refusal = cluster.nodes[1].transfer_leader(1).await.unwrap_err().to_string();
+        assert!(refusal.contains("node 1 has diverged"), "{refusal}");
+        cluster.nodes[2].shutdown().await;
+        cluster.nodes[1].propose("+bob").await.unwrap();
+
+        // Without the third voter, only the marker on its disk says that it is outvoted.
+        cluster.restart(0, New).await;
+        assert!(is_diverged(&cluster.nodes[0]).await);
+        cluster.restart(2, New).await;
+        cluster.restart(1, New).await;
+        sleep(Duration::from_secs(2)).await;
+        assert!(is_diverged(&cluster.nodes[0]).await);
+
+        let own = cluster.backup_through(&[0]).await;
+        assert_eq!(cluster.ann_in_backup(&own).await, "absent");
+        let of_majority = cluster.backup_through(&[0, 1]).await;
+        assert_eq!(cluster.ann_in_backup(&of_majority).await, "present");
+
+        std::fs::write(cluster.state_file(0, "repair"), "").unwrap();
+        cluster.restart(0, New).await;
+        for node in &cluster.nodes {
+            assert_eq!(ann(node).await, "present");
+            eventually("the end", async || has_event(node, EventKind::Converged)).await;
+        }
+        assert_eq!(cluster.ann_in_saved_state(0).await, "absent");
+        assert!(!cluster.state_file(0, "repair").exists());
+        assert!(!cluster.state_file(0, "diverged").exists());
+    }
+}
+
+#[simulated]
+async fn member_that_replays_the_command_with_the_new_program_agrees_again() {
+    let mut cluster = Cluster::start(Storage::Disk, &[New, New, Old], u64::MAX).await;
+    cluster.nodes[0].propose("-ann").await.unwrap();
+    until_diverged(&cluster.nodes[2]).await;
+    assert_eq!(ann(&cluster.nodes[1]).await, "absent");
+
+    cluster.restart(2, New).await;
+    assert_eq!(ann(&cluster.nodes[2]).await, "absent");
+}
+
+#[simulated]
+async fn state_is_saved_before_a_snapshot_of_the_leader_replaces_it() {
+    for storage in [Storage::Disk, Storage::Memory] {
+        let mut cluster = Cluster::start(storage, &[New, New, Old], 0).await;
+        cluster.nodes[0].propose("-ann").await.unwrap();
+        until_diverged(&cluster.nodes[2]).await;
+        cluster.nodes[2].shutdown().await;
+        sleep(Duration::from_secs(3)).await;
+        cluster.outlast_the_log(0).await;
+        sleep(Duration::from_secs(1)).await;
+
+        cluster.restart(2, Old).await;
+        assert_eq!(ann(&cluster.nodes[2]).await, "absent");
+        assert_eq!(cluster.ann_in_saved_state(2).await, "present");
+    }
+}
+
+#[simulated]
+async fn second_skipped_command_does_not_end_the_divergence() {
+    let mut cluster = Cluster::start(Storage::Memory, &[New, New, Old], u64::MAX).await;
+    cluster.nodes[0].propose("-ann").await.unwrap();
+    until_diverged(&cluster.nodes[2]).await;
+    assert_rejected(cluster.nodes[0].propose("!bob").await, &["unknown command"]);
+
+    // The first restart replays both commands, and the second one finds them in a snapshot.
+    for _ in 0..2 {
+        cluster.restart(2, Old).await;
+        cluster.outlast_the_log(0).await;
+        sleep(Duration::from_secs(2)).await;
+        assert!(is_diverged(&cluster.nodes[2]).await);
+    }
+}
+
+#[simulated]
+async fn members_keep_answering_until_a_majority_decides() {
+    let mut cluster = Cluster::start(Storage::Disk, &[New, Old, Old], u64::MAX).await;
+    cluster.nodes[2].shutdown().await;
+    cluster.nodes[0].propose("-ann").await.unwrap();
+    sleep(Duration::from_secs(3)).await;
+    for (node, expected) in cluster.nodes.iter().zip(["absent", "present"]) {
+        assert!(has_event(node, EventKind::Diverged));
+        assert_eq!(node.query(b"ann").await.unwrap(), expected);
+    }
+
+    cluster.restart(2, New).await;
+    until_diverged(&cluster.nodes[1]).await;
+    assert!(!is_diverged(&cluster.nodes[0]).await);
+}
+
+#[simulated]
+async fn diverged_member_serves_no_repair() {
+    let cluster = Cluster::start(Storage::Disk, &[New, Old, Old], u64::MAX).await;
+    cluster.nodes[0].propose("-ann").await.unwrap();
+    until_diverged(&cluster.nodes[0]).await;
+    cluster.nodes[1].shutdown().await;
+    cluster.nodes[2].shutdown().await;
+
+    std::fs::write(cluster.state_file(2, "repair"), "").unwrap();
+    let mut config = cluster.configs[2].clone();
+    config.raft.bootstrap_timeout = Duration::from_secs(1);
+    let error = try_start(&config, Storage::Disk, Old).await.unwrap_err().to_string();
+    for part in ["cannot repair", "differs from that of a majority", "state/repair"] {
+        assert!(error.contains(part), "{error}");
+    }
+}
+
+#[simulated]
+async fn leader_refuses_a_forwarded_command_that_its_program_rejects() {
+    let cluster = Cluster::start(Storage::Disk, &[Old, New, Old], u64::MAX).await;
+    assert_rejected(cluster.nodes[1].propose("-ann").await, &["unknown command"]);
+    sleep(Duration::from_secs(1)).await;
+    for node in &cluster.nodes {
+        assert_eq!(ann(node).await, "present");
+        assert!(!has_event(node, EventKind::Diverged));
+    }
+}
