@@ -17,12 +17,14 @@ use octopii::{
     Address, Advice, Client, Code, HttpSettings, IdentitySource, NodeBuilder, NodeId, OctopiiNode,
     OctopiiRuntime, Settings,
 };
-use octopii_http::HttpServer;
+use octopii_http::internal::HttpPort;
+use octopii_http::{HttpError, HttpServer};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::exit::Failure;
 use crate::output::{Output, WithName};
+use crate::process::systemd;
 use crate::{identity, revocations, setting_names};
 
 /// Start of the line with the URL of the HTTP port.
@@ -39,6 +41,8 @@ pub(crate) struct Context {
     /// For the clients and the temporary nodes.
     pub(crate) settings: Settings,
     pub(crate) http: Option<HttpServer>,
+    /// The HTTP port while the node starts.
+    early_port: Option<Result<HttpPort, HttpError>>,
     pub(crate) nodes: Vec<OctopiiNode>,
     clients: Vec<Client>,
     /// Data directories, which are removed after the nodes have stopped.
@@ -52,6 +56,7 @@ impl Context {
             output,
             settings: Settings::default(),
             http: None,
+            early_port: None,
             nodes: Vec::new(),
             clients: Vec::new(),
             dirs: Vec::new(),
@@ -168,8 +173,14 @@ impl Context {
         Ok(node)
     }
 
+    /// Opens the HTTP port before the node starts, so that liveness probes get an answer.
+    pub(crate) async fn open_port_early(&mut self, http: &HttpSettings) {
+        // Only `announce` reports an error. One of the node says more, such as that it runs already.
+        self.early_port = Some(HttpPort::open(http).await);
+    }
+
     /// Opens the HTTP port if `http` has an address. Then prints that the node listens, and the
-    /// URL.
+    /// URL, and tells a service manager.
     pub(crate) async fn announce(
         &mut self,
         node: &OctopiiNode,
@@ -178,12 +189,15 @@ impl Context {
         event: &Value,
     ) -> Result<(), Failure> {
         if http.bind.is_some() {
-            self.http = Some(
-                HttpServer::start(node, http)
-                    .await
-                    .map_err(|e| setting_names::of_http(&e, http))?,
-            );
+            let started = match self.early_port.take() {
+                Some(Ok(port)) => HttpServer::start_on(port, node, http).await,
+                // The port may be free by now.
+                Some(Err(HttpError::Listen { .. })) | None => HttpServer::start(node, http).await,
+                Some(Err(error)) => Err(error),
+            };
+            self.http = Some(started.map_err(|e| setting_names::of_http(&e, http))?);
         }
+        systemd::ready();
         self.output.result(line, event);
         let Some(server) = &self.http else { return Ok(()) };
         let mut line = format!("{HTTP_ANNOUNCEMENT}{}", server.url());

@@ -37,7 +37,7 @@ use crate::context::Context;
 use crate::exit::{Failure, Kind};
 use crate::output::{Output, log};
 use crate::plan::Plan;
-use crate::process::huge_pages;
+use crate::process::{huge_pages, orphans};
 
 /// Returns the number of worker threads. With one thread, the tasks of consensus pass their
 /// messages on without waking another one.
@@ -125,7 +125,7 @@ fn main() -> ExitCode {
         Command::Recv(recv) => output.aside(recv.stdout),
         _ => output,
     };
-    let outcome = hidden.and_then(|()| run(output, args.command));
+    let outcome = hidden.and_then(|()| orphans::reap_during(|| run(output, args.command)));
     log::print_repeated();
     log::STDOUT.drain(log::LAST_WAIT);
     match &outcome {

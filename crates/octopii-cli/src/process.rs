@@ -2,6 +2,8 @@
 
 pub(crate) mod hook;
 pub(crate) mod huge_pages;
+pub(crate) mod orphans;
+pub(crate) mod systemd;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 

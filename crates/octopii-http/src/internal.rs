@@ -3,3 +3,4 @@
 
 #[cfg(feature = "fuzzing")]
 pub use crate::api::fuzzing;
+pub use crate::server::HttpPort;

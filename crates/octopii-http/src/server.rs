@@ -4,7 +4,9 @@
 
 mod connection;
 mod guard;
+mod port;
 mod stall;
+mod starting;
 mod tls;
 
 use std::net::SocketAddr;
@@ -13,14 +15,16 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use octopii::internal::follow_renewals;
-use octopii::{HttpSettings, OctopiiNode, OctopiiRuntime, RuntimeOptions};
+use octopii::{HttpSettings, OctopiiNode, OctopiiRuntime};
 use octopii_macros::compile_once;
-use tokio::net::{TcpListener, TcpSocket};
+use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use self::connection::{Connections, Shared};
+use self::connection::{ACCEPT_PAUSE, Connections, Shared};
+pub use self::port::HttpPort;
+use self::port::Listening;
 use self::tls::Tls;
 use crate::access::{Tokens, read_token_file};
 use crate::app::{App, LISTS};
@@ -30,9 +34,6 @@ use crate::routes::router;
 
 /// Time for requests in progress to end at a shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Pause after a failure to accept a connection, such as a lack of file descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The running HTTP port of a node. Dropping it closes all connections.
 pub struct HttpServer {
@@ -50,31 +51,26 @@ impl HttpServer {
     /// The server keeps a handle to the node. Shut the server down before the node.
     #[compile_once]
     pub async fn start(node: &OctopiiNode, settings: &HttpSettings) -> Result<Self, HttpError> {
-        let addr = settings.bind.ok_or(HttpError::NoAddress)?;
-        let files = match (&settings.certificate, &settings.key) {
-            (Some(certificate), Some(key)) => Some((certificate.clone(), key.clone())),
-            (None, None) if addr.ip().to_canonical().is_loopback() => None,
-            (None, None) => return Err(HttpError::NeedsTls(addr)),
-            _ => return Err(HttpError::IncompleteTls),
-        };
+        Self::start_on(HttpPort::open(settings).await?, node, settings).await
+    }
+
+    /// Like [`start`](Self::start), on a port that was opened with the same `settings`.
+    #[doc(hidden)]
+    #[compile_once]
+    pub async fn start_on(
+        port: HttpPort,
+        node: &OctopiiNode,
+        settings: &HttpSettings,
+    ) -> Result<Self, HttpError> {
         // Without a cluster, there are no other tokens.
         let own_file =
             || node.consensus_status().is_none().then(|| node.data_dir().join("http-token"));
         let token_file = settings.token_file.clone().or_else(own_file);
         let path = token_file.clone();
-        let reading = node.executor().blocking(move || {
-            let tls = files.map(|(certificate, key)| Tls::load(certificate, key)).transpose()?;
-            Ok::<_, HttpError>((tls, path.as_deref().map(read_token_file).transpose()?))
-        });
-        let (tls, file_token) = reading.await?;
+        let reading = move || path.as_deref().map(read_token_file).transpose();
+        let file_token = node.executor().blocking(reading).await?;
 
-        let failed = |source| HttpError::Listen { addr, source };
-        let mut options = RuntimeOptions::default();
-        options.threads = 1;
-        options.name = "octopii-http".to_owned();
-        let runtime = OctopiiRuntime::with_options(options).map_err(failed)?;
-        let listener = runtime.block_on(async { listen(addr) }).map_err(failed)?;
-        let addr = listener.local_addr().map_err(failed)?;
+        let Listening { addr, tls, listener, runtime } = port.hand_over().await?;
         let stopping = CancellationToken::new();
         let limit = connection::limit(settings.connections);
         let app = Arc::new(App {
@@ -133,7 +129,7 @@ impl HttpServer {
             .app
             .node
             .executor()
-            .blocking(move || shared.tls.as_ref().map_or(Ok(()), Tls::reload))
+            .blocking(move || shared.tls.as_deref().map_or(Ok(()), Tls::reload))
             .await
     }
 
@@ -161,7 +157,7 @@ async fn follow_tls(shared: Arc<Shared>) {
             .app
             .node
             .executor()
-            .blocking(move || own.tls.as_ref().map_or(Ok(false), Tls::take_renewal))
+            .blocking(move || own.tls.as_deref().map_or(Ok(false), Tls::take_renewal))
     };
     let node = &shared.app.node;
     // The status and the metrics read the expiry from the monitor.
@@ -172,15 +168,6 @@ async fn follow_tls(shared: Arc<Shared>) {
     };
     follow_renewals(node.node_id(), node.monitor(), "the HTTPS certificate", report_expiry, renew)
         .await;
-}
-
-/// Returns a listener that belongs to the current runtime.
-fn listen(addr: SocketAddr) -> std::io::Result<TcpListener> {
-    let socket = if addr.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    // A restarted node must not wait for the closed connections of its predecessor.
-    socket.set_reuseaddr(true)?;
-    socket.bind(addr)?;
-    socket.listen(1024)
 }
 
 async fn accept(listener: TcpListener, shared: Arc<Shared>, mut connections: Connections) {

@@ -113,8 +113,8 @@ impl RightsArgs {
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
     /// Show the replication progress, disk space and traffic of each member, and any problems. The
-    /// command succeeds only if the nodes all belong to one cluster, and that cluster can commit a
-    /// write
+    /// command succeeds only if the nodes all belong to one cluster, that cluster can commit a
+    /// write, and its members have applied the same commands
     Status {
         /// Repeat the check until it succeeds, or until this time has passed
         #[arg(long, value_name = "TIME", value_parser = parse::duration)]

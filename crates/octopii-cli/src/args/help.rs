@@ -198,7 +198,7 @@ mod tests {
         for (name, command) in all_commands(&command(), "") {
             let examples = examples(&name).unwrap_or_else(|| panic!("examples.txt lacks [{name}]"));
             assert!(command.get_after_help().unwrap().to_string().ends_with(&examples), "{name}");
-            for line in examples.lines().skip(1) {
+            for line in examples.replace("\\\n", "").lines().skip(1) {
                 assert!(line.starts_with(&format!("  octopii {name}")), "{line}");
             }
         }
@@ -206,8 +206,11 @@ mod tests {
 
     #[test]
     fn each_example_parses_and_fits_80_columns() {
-        for line in EXAMPLES.lines().filter(|line| line.starts_with("octopii")) {
+        for line in EXAMPLES.lines().filter(|line| line.starts_with(['o', ' '])) {
             assert!(line.len() <= 78, "{line}");
+        }
+        let joined = EXAMPLES.replace("\\\n", "");
+        for line in joined.lines().filter(|line| line.starts_with("octopii")) {
             let error = Args::command().try_get_matches_from(words(line)).err();
             assert!(error.as_ref().is_none_or(|error| !error.use_stderr()), "{line}: {error:?}");
         }

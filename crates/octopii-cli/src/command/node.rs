@@ -20,6 +20,7 @@ use crate::context::Context;
 use crate::delivery::printer;
 use crate::exit::Failure;
 use crate::output::{CommandLine, Output};
+use crate::process::systemd;
 use crate::{identity, setting_names};
 
 pub(crate) async fn run(cx: &mut Context, args: Node) -> Result<(), Failure> {
@@ -52,6 +53,9 @@ pub(crate) async fn run(cx: &mut Context, args: Node) -> Result<(), Failure> {
     let builder = OctopiiNode::builder(config.clone())
         .settings(settings)
         .receive(octopii::transfer::INBOX, policy);
+    if stop.guard("", pin!(cx.open_port_early(&http))).await.is_err() {
+        return Ok(());
+    }
     let starting = builder.any_order(true).start(&cx.runtime);
     let Ok(node) = stop.guard("", pin!(starting)).await else { return Ok(()) };
     let node = node.map_err(|error| setting_names::of_node(&error, &config))?;
@@ -85,6 +89,7 @@ pub(crate) async fn run(cx: &mut Context, args: Node) -> Result<(), Failure> {
             Some(chunk) = arrivals.recv() => printer::received_file(output, &chunk),
         }
     };
+    systemd::stopping();
     cx.close().await;
     // Report files that were acknowledged during the shutdown.
     while let Ok(chunk) = arrivals.try_recv() {
@@ -135,6 +140,14 @@ async fn join(
                 return Err(Failure::failed(format!("cannot join the cluster: {}", e.message)));
             }
         }
+    }
+    if node.consensus_status().is_some_and(|status| status.members.is_empty()) {
+        let id = node.node_id();
+        tracing::warn!(
+            "node {id} belongs to no cluster, so it stores no keys yet: add it to your cluster \
+             with `octopii cluster add`. Only if you have none yet, form one: restart the node \
+             with `--member {id}=ADDRESS`"
+        );
     }
     output.result("ready", &json!({ "event": "ready", "node": node.node_id() }));
     Ok(())

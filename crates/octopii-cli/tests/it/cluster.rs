@@ -207,8 +207,8 @@ fn acknowledged_keys_survive_leader_kill_and_lost_follower() {
         "node4",
     ]);
     let all = cluster.all();
-    succeeded(&cluster.home.run(&["cluster", "add", "4", &fresh, "--node", &all]));
-    succeeded(&cluster.home.run(&["cluster", "promote", "4", "--node", &all]));
+    cluster.home.change_members(&["add", "4", &fresh, "--node", &all]);
+    cluster.home.change_members(&["promote", "4", "--node", &all]);
     succeeded(&cluster.home.run(&["cluster", "remove", &id_text, "--node", &all]));
     cluster.addresses.remove(&wiped);
     cluster.nodes.remove(&wiped);
@@ -380,7 +380,7 @@ fn cluster_works_with_host_names() {
     );
     // A node can be added by host name through any member.
     let fourth = start(4, &[]);
-    succeeded(&home.run(&["cluster", "add", "4", &name(4), "--node", &name(3)]));
+    home.change_members(&["add", "4", &name(4), "--node", &name(3)]);
     assert_eq!(
         succeeded(&home.run(&["kv", "get", "greeting", "--node", &name(4)])),
         "hello again\n"

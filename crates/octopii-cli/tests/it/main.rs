@@ -43,6 +43,7 @@ mod sharing;
 mod sixth_fixture;
 mod ssh;
 mod streams;
+mod supervision;
 mod syscalls;
 mod tickets;
 mod typing;
@@ -107,6 +108,17 @@ impl Home {
 
     fn run(&self, args: &[&str]) -> Output {
         self.command(args).stdin(Stdio::null()).output().unwrap()
+    }
+
+    /// Runs `octopii cluster` with a change that must succeed. On a busy machine, elections can
+    /// outlast its time limit, and an operator would then repeat it too.
+    #[track_caller]
+    fn change_members(&self, args: &[&str]) {
+        const OUTCOME_UNKNOWN: Option<i32> = Some(3);
+        succeeded(&eventually_blocking("the change has an outcome", || {
+            let output = self.run(&[&["cluster"], args].concat());
+            if output.status.code() == OUTCOME_UNKNOWN { Err(output) } else { Ok(output) }
+        }));
     }
 
     /// Starts a long-running command with `--json` and waits for its first line.

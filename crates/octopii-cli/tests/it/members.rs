@@ -9,14 +9,14 @@ use serde_json::Value;
 use crate::{Home, Running, failed, free_addresses, status_with, stderr, stdout, succeeded};
 
 /// Starts a node in the directory `dir`, and waits until it is ready.
-fn ready(home: &Home, dir: &str, args: &[&str]) -> Running {
+pub(crate) fn ready(home: &Home, dir: &str, args: &[&str]) -> Running {
     let mut node = home.start(&[&["node", "--data-dir", dir], args].concat());
     assert_eq!(node.line()["event"], "ready");
     node
 }
 
 /// Starts a cluster of one node with the local authority.
-fn alone(home: &Home, id: &str, addr: &str) -> Running {
+pub(crate) fn alone(home: &Home, id: &str, addr: &str) -> Running {
     ready(
         home,
         &format!("node{id}"),
@@ -31,7 +31,7 @@ fn refusing(home: &Home, args: &[&str]) -> Output {
         .unwrap()
 }
 
-fn addresses<const N: usize>() -> [String; N] {
+pub(crate) fn addresses<const N: usize>() -> [String; N] {
     let addresses = free_addresses(N);
     std::array::from_fn(|n| addresses[n].to_string())
 }
@@ -60,8 +60,8 @@ fn status_fails_for_two_clusters() {
 fn status_fails_if_no_write_commits() {
     let (home, [one, two, new_one, new_two]) = (Home::new(), addresses());
     let nodes = [alone(&home, "1", &one), ready(&home, "node2", &["--id", "2", "--bind", &two])];
-    succeeded(&home.run(&["cluster", "add", "2", &two, "--node", &one]));
-    succeeded(&home.run(&["cluster", "promote", "2", "--node", &one]));
+    home.change_members(&["add", "2", &two, "--node", &one]);
+    home.change_members(&["promote", "2", "--node", &one]);
     succeeded(&home.run(&["kv", "put", "k", "v", "--node", &two]));
     drop(nodes);
     let start = |dir, addr| home.start(&["node", "--data-dir", dir, "--bind", addr]);
@@ -87,8 +87,8 @@ fn status_through_one_member_is_that_of_the_cluster() {
         ready(&home, "node3", &["--id", "3", "--bind", &three, "--tcp"]),
     ];
     for (id, addr) in [("2", &two), ("3", &three)] {
-        succeeded(&home.run(&["cluster", "add", id, addr, "--node", &one]));
-        succeeded(&home.run(&["cluster", "promote", id, "--node", &one]));
+        home.change_members(&["add", id, addr, "--node", &one]);
+        home.change_members(&["promote", id, "--node", &one]);
     }
     let status =
         ["cluster", "status", "--transport=tcp", "--wait=60s", "--may-stop=1", "--node", &three];
@@ -102,8 +102,8 @@ fn status_through_one_member_is_that_of_the_cluster() {
 
     let [four] = addresses();
     let _spare = ready(&home, "node4", &["--id", "4", "--bind", &four]);
-    succeeded(&home.run(&["cluster", "add", "4", &four, "--node", &one]));
-    succeeded(&home.run(&["cluster", "replace", "2", "--transport=tcp", "--node", &three]));
+    home.change_members(&["add", "4", &four, "--node", &one]);
+    home.change_members(&["replace", "2", "--transport=tcp", "--node", &three]);
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn node_with_a_new_address_moves_itself() {
     let (home, [one, two, moved, moved_first]) = (Home::new(), addresses());
     let first = alone(&home, "1", &one);
     let second = ready(&home, "node2", &["--id", "2", "--bind", &two]);
-    succeeded(&home.run(&["cluster", "add", "2", &two, "--node", &one]));
+    home.change_members(&["add", "2", &two, "--node", &one]);
     succeeded(&home.run(&["kv", "put", "k", "v", "--node", &two]));
     drop(second);
     let _second = ready(&home, "node2", &["--bind", &moved, "--advertise", &moved]);
@@ -162,6 +162,47 @@ fn node_joins_with_its_advertised_name() {
         "{}",
         stdout(&status)
     );
+}
+
+#[test]
+fn token_has_the_address_to_which_its_issuer_has_moved() {
+    let home = Home::new();
+    let [one, moved] = addresses();
+    succeeded(&home.run(&["cluster", "init"]));
+    let authority = "--authority=octopii-authority.pem";
+    let member = format!("1={one}");
+    drop(ready(&home, "node1", &[authority, "--id", "1", "--bind", &one, "--member", &member]));
+
+    let _node = home.start(&["node", "--data-dir", "node1", authority, "--bind", &moved]);
+    let operator = ["--node", &moved, "--identity", "octopii-operator.pem"];
+    succeeded(&home.run(&[&["cluster", "move", "1", &moved][..], &operator].concat()));
+    let created = succeeded(&home.run(&[&["--json", "token", "create"][..], &operator].concat()));
+    let token: Value = serde_json::from_str(&created).unwrap();
+    assert_eq!(token["addresses"], serde_json::json!([moved]));
+}
+
+#[test]
+fn first_example_of_a_node_stores_a_key() {
+    let home = Home::new();
+    let [addr] = addresses();
+    let help = succeeded(&home.run(&["node", "--help"])).replace("\\\n", "");
+    let example = help.split("Examples:").nth(1).unwrap().split('#').next().unwrap();
+    // Commands ask this address by default.
+    let example = example.replace("127.0.0.1:4701", &addr);
+    let mut node = home.start(&example.split_whitespace().skip(1).collect::<Vec<_>>());
+    assert_eq!(node.line()["event"], "ready");
+    succeeded(&home.run(&["kv", "put", "greeting", "hello", "--node", &addr]));
+}
+
+#[test]
+fn node_without_a_cluster_says_so() {
+    let home = Home::new();
+    let mut command = home.command(&["node", "--data-dir", "data", "--until-eof"]);
+    let mut node = Running::start(command.stderr(Stdio::piped()));
+    assert_eq!(node.line()["event"], "ready");
+    drop(node.child.stdin.take());
+    let log = std::io::read_to_string(node.child.stderr.take().unwrap()).unwrap();
+    assert!(log.contains("belongs to no cluster") && log.contains("--member"), "{log}");
 }
 
 #[test]
@@ -370,7 +411,7 @@ fn status_names_links_over_tcp_and_what_a_silent_node_may_lack() {
         "{shown}"
     );
     let _second = start("node2", &["--id", "2", "--bind", &two]);
-    succeeded(&home.run(&["cluster", "add", "2", &two, "--node", &one]));
+    home.change_members(&["add", "2", &two, "--node", &one]);
     let shown = status(&one);
     assert!(
         shown.contains("node 1 uses TCP to reach node 2") && !shown.contains("--tcp"),

@@ -112,6 +112,27 @@ impl Text {
             "member",
             status.members.iter().map(|it| (it.id, u8::from(verdict.refused.contains(&it.id)))),
         );
+        let consistency = &verdict.consistency;
+        self.gauge(
+            "member_differs",
+            "Whether a member has another revision than others at the same log entry, unless it is \
+             on the side of the majority.",
+        )
+        .by(
+            "member",
+            status.members.iter().map(|it| (it.id, u8::from(consistency.differs(it.id)))),
+        );
+        self.gauge(
+            "member_reverted",
+            "Whether a member has lost acknowledged log entries while this node was the leader.",
+        )
+        .by(
+            "member",
+            status
+                .members
+                .iter()
+                .map(|it| (it.id, u8::from(consistency.reverted.contains(&it.id)))),
+        );
         self.gauge(
             "sync_stall_seconds",
             "How long the disk has gone without completing a sync while writes are waiting.",

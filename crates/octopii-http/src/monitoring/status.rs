@@ -121,9 +121,8 @@ fn cluster(
     }
     if verdict.may_fail.is_none() {
         let silent = own.members.iter().filter(|it| verdict.silent.contains(&it.id));
-        let unexplained = silent
-            .filter(|it| !verdict.refused.contains(&it.id) && !verdict.revoked.contains(&it.id));
-        verdict.warnings.extend(unexplained.map(|Member { id, addr, .. }| {
+        let unexplained: Vec<_> = silent.filter(|it| !verdict.explains_silence(it.id)).collect();
+        verdict.warnings.extend(unexplained.into_iter().map(|Member { id, addr, .. }| {
             format!(
                 "node {id} does not answer at {addr}: check that the node is running at this \
                  address, then check the network and the firewall"

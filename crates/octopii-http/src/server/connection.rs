@@ -32,7 +32,10 @@ use crate::app::App;
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Size of the buffers of a connection in bytes. It limits the head of a request.
-const BUFFER: usize = 64 << 10;
+pub(super) const BUFFER: usize = 64 << 10;
+
+/// Pause after a failure to accept a connection, such as a lack of file descriptors.
+pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Number of connections above the limit. They serve probes and metrics, and tell clients about the
 /// limit.
@@ -53,7 +56,7 @@ const BUSY: &str = "http_busy";
 pub(super) struct Shared {
     pub(super) app: Arc<App>,
     pub(super) router: Router,
-    pub(super) tls: Option<Tls>,
+    pub(super) tls: Option<Arc<Tls>>,
     pub(super) hosts: Vec<String>,
 }
 
@@ -133,7 +136,7 @@ async fn handshake(
     // An error means that the client is gone, which the first read shows too.
     let _ = stream.set_nodelay(true);
     let stream = StallLimit::new(stream, Arc::clone(shared.app.node.monitor()));
-    match shared.tls.as_ref().map(Tls::acceptor) {
+    match shared.tls.as_deref().map(Tls::acceptor) {
         None => serve(stream, shared, remote).await,
         Some(acceptor) => match timeout(HEAD_TIMEOUT, acceptor.accept(stream)).await {
             Ok(Ok(stream)) => serve(stream, shared, remote).await,
@@ -150,7 +153,7 @@ where
     let stopping = shared.app.stopping.clone();
     let router = TowerToHyperService::new(shared.router.clone());
     let service = service_fn(move |mut request: Request<Incoming>| {
-        let checked = guard::check(&request, &shared.hosts, shared.tls.as_ref());
+        let checked = guard::check(&request, &shared.hosts, shared.tls.as_deref());
         request.extensions_mut().insert(remote.clone());
         let responding = checked.map(|()| router.call(request));
         let monitor = Arc::clone(shared.app.node.monitor());
@@ -194,19 +197,22 @@ where
         }
     }
     if !stopping.is_cancelled() {
-        // Closing with unread input resets the connection, and the client would lose the refusal of
-        // its request.
-        let mut stream = stream.into_inner();
-        let lingering = async {
-            stream.shutdown().await?;
-            tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
-        };
-        let _ = timeout(LINGER, lingering).await;
+        linger(stream.into_inner()).await;
     }
 }
 
+/// Closes a connection after its remaining input. Closing with unread input resets the connection,
+/// and the client would lose the refusal of its request.
+pub(super) async fn linger(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
+    let lingering = async {
+        stream.shutdown().await?;
+        tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
+    };
+    let _ = timeout(LINGER, lingering).await;
+}
+
 /// Keeps browsers from storing a response, and from running it as a page.
-fn protect(mut response: Response) -> Response {
+pub(super) fn protect(mut response: Response) -> Response {
     let headers = response.headers_mut();
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));

@@ -171,9 +171,12 @@ fn table(Health { cluster, reports, verdict, has_majority, .. }: &Health, output
             ("runs", &standing.running),
             ("behind", &standing.behind),
             ("damaged", &standing.damaged),
+            ("diverged", &verdict.consistency.diverged),
+            ("reverted", &verdict.consistency.reverted),
         ] {
             object[name] = json!(id.is_some_and(|id| ids.contains(&id)));
         }
+        object["differs"] = json!(id.is_some_and(|id| verdict.consistency.differs(id)));
         object["formation"] =
             json!(report.and_then(|report| report.formation).map(|id| format!("{id:016x}")));
         let paths = report.iter().flat_map(|report| &report.over_tcp);

@@ -19,7 +19,7 @@ pub(super) fn causes_of_outage(cluster: &ClusterStatus, verdict: &Verdict) -> Ve
         }
         if has_moved(cluster, verdict, member, found, node) {
             moved.push(format!("node {id} has moved from {addr} to {found}"));
-        } else if verdict.silent.contains(id) {
+        } else if verdict.silent.contains(id) && !verdict.explains_silence(*id) {
             causes.push(format!(
                 "node {id} answers this command, but other members do not reach it at {addr} (check the network and the \
                  firewall between them)"

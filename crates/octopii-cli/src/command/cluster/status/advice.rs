@@ -16,11 +16,15 @@ pub(super) fn for_member(health: &Health, member: &Member) -> Option<String> {
     let promotion =
         || format!("node {id} does not vote: `{}` makes it a voter", command("cluster promote"));
     // The warnings of the verdict explain these.
-    if verdict.revoked.contains(id) || verdict.refused.contains(id) {
+    let explained = [&verdict.revoked, &verdict.refused, &verdict.consistency.diverged];
+    if explained.iter().any(|ids| ids.contains(id)) {
         return None;
     }
     let Some((found, node)) = health.cluster.answering_at().find(|(_, node)| node.node_id == *id)
     else {
+        if verdict.explains_silence(*id) {
+            return None;
+        }
         return Some(if verdict.standing.running.contains(id) {
             format!(
                 "node {id} answers the other members, but this command does not reach it at {addr}"
@@ -45,6 +49,9 @@ pub(super) fn for_member(health: &Health, member: &Member) -> Option<String> {
     if has_moved(&health.cluster, verdict, member, found, node) {
         let change = CommandLine::new("cluster move").arg(id).arg(found).same_peers();
         return Some(format!("node {id} has moved: run `{change}`"));
+    }
+    if verdict.explains_silence(*id) {
+        return None;
     }
     if verdict.silent.contains(id) {
         return Some(format!(

@@ -86,9 +86,22 @@ impl Health {
         })
     }
 
-    /// Fails unless the cluster works, also without the member `may_stop`.
+    /// Fails unless the cluster works, also without the member `may_stop`, and its members agree.
     pub(super) fn check(&self, may_stop: Option<NodeId>) -> Result<(), Failure> {
         self.outcome.clone()?;
+        // A diverged member counts as failed below. Its repair needs a restart, and so does the
+        // upgrade of a voter that could decide a difference.
+        let consistency = &self.verdict.consistency;
+        let is_acceptable = match may_stop {
+            Some(id) => consistency.is_decided() || !consistency.differs(id),
+            None => consistency.is_equal(),
+        };
+        if !is_acceptable {
+            return Err(Failure::failed(format!(
+                "the members do not have the same state: {}",
+                consistency.ailments().join(", ")
+            )));
+        }
         let Some(id) = may_stop else { return Ok(()) };
         if let Some(status) = &self.survey_error {
             return Err(Failure::failed(format!(
@@ -103,8 +116,7 @@ impl Health {
         let running = &self.verdict.standing.running;
         let voters = self.cluster.members.iter().filter(|member| member.voter && member.id != id);
         let missing = voters.filter(|voter| {
-            let explained = [running, &self.verdict.revoked, &self.verdict.refused];
-            explained.iter().all(|ids| !ids.contains(&voter.id))
+            !running.contains(&voter.id) && !self.verdict.explains_silence(voter.id)
         });
         let mut causes: Vec<_> =
             missing.map(|voter| format!("node {} does not answer", voter.id)).collect();
@@ -233,6 +245,8 @@ fn explain_outage(
                 "node {id} runs, but cannot connect with another member, because one of them \
                  refuses the other's certificate"
             )
+        } else if let Some(error) = verdict.dial_error(*id) {
+            format!("node {id} cannot be dialled ({error})")
         } else {
             format!("start node {id} at {addr}")
         }
