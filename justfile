@@ -131,6 +131,11 @@ cluster package="": _root (_needs "debootstrap" "debootstrap") (_needs "systemd-
     [ -n "{{package}}" ] || just _test-packages
     tests/cluster/install {{ if package == "" { test_packages + "/*.deb" } else { package } }}
 
+# Check the manifest for Kubernetes against its schema, and run its pods in namespaces, as root
+kubernetes: _root (_needs "python3" "python3-venv") (_needs "ip" "iproute2") (_needs "openssl" "openssl")
+    cargo build -p octopii-cli
+    tests/cluster/kubernetes "${CARGO_TARGET_DIR:-target}/debug/octopii"
+
 # Check the Python package, and run the manual's examples for curl and Python while a leader is killed, and the contract of all clients
 http:
     cargo build -p octopii-cli --bins --examples
