@@ -40,6 +40,10 @@ tests:
       - { series: 'octopii_store_room_bytes{instance="healthy"}', values: 1e9x40 }
       - { series: 'octopii_store_refuses_writes{instance="sick"}', values: 1x40 }
       - { series: 'octopii_store_refuses_writes{instance="healthy"}', values: 0x40 }
+      - { series: 'octopii_member_differs{member="2"}', values: 1x40 }
+      - { series: 'octopii_member_differs{member="3"}', values: 0x40 }
+      - { series: 'octopii_member_reverted{member="2"}', values: 1x40 }
+      - { series: 'octopii_member_reverted{member="3"}', values: 0x40 }
       - { series: 'octopii_member_revoked{member="2"}', values: 1x40 }
       - { series: 'octopii_member_revoked{member="3"}', values: 0x40 }
       - { series: 'octopii_member_refused{member="2"}', values: 1x40 }
@@ -79,6 +83,8 @@ tests:
           - { labels: '{alertname="OctopiiMemberLags",instance="sick"}', value: 1 }
           - { labels: '{alertname="OctopiiStoreFull",instance="sick"}', value: 1 }
           - { labels: '{alertname="OctopiiWritesRefused",instance="sick"}', value: 1 }
+          - { labels: '{alertname="OctopiiMembersDiffer"}', value: 1 }
+          - { labels: '{alertname="OctopiiMemberReverted"}', value: 1 }
           - { labels: '{alertname="OctopiiMemberRevoked"}', value: 1 }
           - { labels: '{alertname="OctopiiCertificateRefused"}', value: 1 }
           - { labels: '{alertname="OctopiiDiskHangs",instance="sick"}', value: 1 }

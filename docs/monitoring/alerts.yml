@@ -59,6 +59,20 @@ groups:
           summary: "The store of {{ $labels.job }} refuses writes."
           description: "`octopii cluster status` names the full disk. Delete keys, or free some space there."
 
+      - alert: OctopiiMembersDiffer
+        expr: max by (job, member) (octopii_member_differs) == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "The member {{ $labels.member }} of {{ $labels.job }} has applied other commands than another member."
+          description: "`octopii cluster status` names the next step, and docs/operations/repair.md the repair."
+
+      - alert: OctopiiMemberReverted
+        expr: max by (job, member) (octopii_member_reverted) == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "The member {{ $labels.member }} of {{ $labels.job }} has lost log entries that it had acknowledged."
+          description: "It was started from a copy of its data, or its disk ignores fsync. Replace the node."
+
       - alert: OctopiiMemberRevoked
         expr: max by (job, member) (octopii_member_revoked) == 1
         for: 1m
