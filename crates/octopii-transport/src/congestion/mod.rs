@@ -148,7 +148,7 @@ impl ControllerFactory for Factory {
         // The initial window must be larger than one MTU probe. Otherwise, nothing else can be sent
         // until the probe is acknowledged, not even the close of the connection.
         let window = INITIAL_WINDOW_DATAGRAMS * u64::from(self.mtu);
-        let path = Path::new(now);
+        let path = Path::new(now, window);
         Box::new(PathController {
             limit: path.limit(),
             inner: build(self.algorithm, window, now, mtu),

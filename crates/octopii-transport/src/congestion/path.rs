@@ -16,12 +16,9 @@ use std::time::{Duration, Instant};
 /// (docs/reference/benchmark-method.md).
 const MIN_LIMIT: u64 = 256 << 10;
 
-/// On a slow path, the lowest limit is what the path carries in this many seconds. A longer queue
-/// would hold up the heartbeats of all connections on that link.
+/// Once a path is known to be slow, the lowest limit is what it carries in this many seconds, or the
+/// initial window. A longer queue would hold up the heartbeats of all connections on that link.
 const MIN_LIMIT_SECONDS: f64 = 0.1;
-
-/// On any path, the limit covers the initial window.
-const SLOW_MIN_LIMIT: u64 = 48 << 10;
 
 /// Beyond the content of the path, the limit covers a delay of this many seconds, up to
 /// [`MAX_SLACK`] bytes.
@@ -65,6 +62,8 @@ pub(super) struct Path {
     /// Rate since the last growth, and the number of round trips since then.
     steady_rate: f64,
     steady: u32,
+    has_been_steady: bool,
+    initial_window: u64,
     /// Start of the current round trip, and the bytes delivered since then.
     started: Instant,
     delivered: u64,
@@ -72,13 +71,15 @@ pub(super) struct Path {
 }
 
 impl Path {
-    pub(super) fn new(now: Instant) -> Self {
+    pub(super) fn new(now: Instant, initial_window: u64) -> Self {
         Self {
             min_rtt: 0.0,
             rates: [0.0; 2],
             round_trips: 0,
             steady_rate: 0.0,
             steady: 0,
+            has_been_steady: false,
+            initial_window,
             started: now,
             delivered: 0,
             is_app_limited: false,
@@ -144,7 +145,11 @@ impl Path {
     }
 
     fn min_limit(&self) -> u64 {
-        ((self.rate() * MIN_LIMIT_SECONDS) as u64).clamp(SLOW_MIN_LIMIT, MIN_LIMIT)
+        if !self.has_been_steady {
+            return MIN_LIMIT;
+        }
+        let carried = (self.rate() * MIN_LIMIT_SECONDS) as u64;
+        carried.max(self.initial_window).min(MIN_LIMIT)
     }
 
     fn content(&self, gain: f64) -> u64 {
@@ -168,6 +173,7 @@ impl Path {
         } else {
             self.steady = self.steady.saturating_add(1);
             if self.steady >= STEADY_AFTER {
+                self.has_been_steady = true;
                 // A rate that has fallen can grow again.
                 self.steady_rate = self.rate();
             }
@@ -180,6 +186,7 @@ mod tests {
     use super::*;
 
     const RTT: Duration = Duration::from_millis(100);
+    const INITIAL_WINDOW: u64 = 45 << 10;
 
     /// Returns the limit after `round_trips` with this number of bytes each.
     fn limit_after(path: &mut Path, round_trips: u32, bytes: u64, is_app_limited: bool) -> u64 {
@@ -192,8 +199,8 @@ mod tests {
 
     #[test]
     fn limit_follows_the_content_of_the_path() {
-        let mut path = Path::new(tokio::time::Instant::now().into_std());
-        assert_eq!(path.limit(), SLOW_MIN_LIMIT);
+        let mut path = Path::new(tokio::time::Instant::now().into_std(), INITIAL_WINDOW);
+        assert_eq!(path.limit(), MIN_LIMIT);
         path.set_min_rtt(RTT);
         assert_eq!(
             limit_after(&mut path, 1, 10_000_000, false),
@@ -220,11 +227,12 @@ mod tests {
     fn only_fast_and_short_paths_get_slack() {
         // Returns both limits in KiB, for a rate in MB/s and a shortest round trip in microseconds.
         let limits = |rate: u64, micros| {
-            let mut path = Path::new(tokio::time::Instant::now().into_std());
+            let mut path = Path::new(tokio::time::Instant::now().into_std(), INITIAL_WINDOW);
             path.set_min_rtt(Duration::from_micros(micros));
             limit_after(&mut path, 4, rate * 100_000, false);
             [path.limit(), path.limit_with_slack()].map(|limit| limit >> 10)
         };
+        assert_eq!(limits(0, 500), [45, 45]);
         assert_eq!(limits(1, 500), [97, 97]);
         assert_eq!(limits(12, 500), [256, 256]);
         assert_eq!(limits(125, 500), [256, 549]);
