@@ -17,7 +17,12 @@ pub(super) fn causes_of_outage(cluster: &ClusterStatus, verdict: &Verdict) -> Ve
         if verdict.revoked.contains(id) || verdict.refused.contains(id) {
             continue;
         }
-        if has_moved(cluster, verdict, member, found, node) {
+        let is_elsewhere = has_moved(cluster, verdict, member, found, node);
+        if is_elsewhere && addr.host().is_some() {
+            causes.push(format!(
+                "node {id} answers at {found}, but not at {addr} (repair that name)"
+            ));
+        } else if is_elsewhere {
             moved.push(format!("node {id} has moved from {addr} to {found}"));
         } else if verdict.silent.contains(id) && !verdict.explains_silence(*id) {
             causes.push(format!(

@@ -48,7 +48,13 @@ pub(super) fn for_member(health: &Health, member: &Member) -> Option<String> {
     }
     if has_moved(&health.cluster, verdict, member, found, node) {
         let change = CommandLine::new("cluster move").arg(id).arg(found).same_peers();
-        return Some(format!("node {id} has moved: run `{change}`"));
+        return Some(if addr.host().is_some() {
+            format!(
+                "node {id} answers at {found}, but not at {addr}: repair that name, or run `{change}`"
+            )
+        } else {
+            format!("node {id} has moved: run `{change}`")
+        });
     }
     if verdict.explains_silence(*id) {
         return None;
@@ -147,6 +153,8 @@ mod tests {
             "{moved}"
         );
         assert!(causes(&Case { found: Some(LISTED), ..silent }).contains("firewall"));
+        let named = Case { listed: "pod:4701", found: Some(OTHER), listens: OTHER, ..silent };
+        assert!(causes(&named).ends_with("but not at pod:4701 (repair that name)"));
     }
 
     #[test]
@@ -185,6 +193,8 @@ mod tests {
         ] {
             assert!(advice(&moved).unwrap().contains("has moved"));
         }
+        let named = Case { listed: "pod:4701", found: Some(OTHER), listens: OTHER, ..UNSEEN };
+        assert!(advice(&named).unwrap().contains("repair that name"));
     }
 
     #[test]
