@@ -122,6 +122,8 @@ pub enum EventKind {
     Converged,
     /// A member has lost log entries that it had acknowledged.
     Reverted,
+    /// The leader has begun to send a snapshot to a member.
+    Snapshot,
 }
 
 impl EventKind {
@@ -145,6 +147,7 @@ impl EventKind {
             Self::Diverged => "diverged",
             Self::Converged => "converged",
             Self::Reverted => "reverted",
+            Self::Snapshot => "snapshot",
         }
     }
 

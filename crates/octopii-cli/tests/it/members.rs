@@ -175,7 +175,7 @@ fn token_has_the_address_to_which_its_issuer_has_moved() {
 
     let _node = home.start(&["node", "--data-dir", "node1", authority, "--bind", &moved]);
     let operator = ["--node", &moved, "--identity", "octopii-operator.pem"];
-    succeeded(&home.run(&[&["cluster", "move", "1", &moved][..], &operator].concat()));
+    home.change_members(&[&["move", "1", &moved][..], &operator].concat());
     let created = succeeded(&home.run(&[&["--json", "token", "create"][..], &operator].concat()));
     let token: Value = serde_json::from_str(&created).unwrap();
     assert_eq!(token["addresses"], serde_json::json!([moved]));

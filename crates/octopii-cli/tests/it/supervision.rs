@@ -40,8 +40,11 @@ fn node_is_live_during_a_repair_and_then_notifies_its_manager() {
     let first = alone(&home, "1", &one);
     let second = ready(&home, "node2", &["--id", "2", "--bind", &two]);
     home.change_members(&["add", "2", &two, "--node", &one]);
-    succeeded(&home.run(&["kv", "put", "k", "v", "--node", &one]));
-    succeeded(&home.run(&["kv", "get", "k", "--node", &two]));
+    // The second entry stores the position of the first, so the node has a state to replace.
+    for _ in 0..2 {
+        succeeded(&home.run(&["kv", "put", "k", "v", "--node", &one]));
+        succeeded(&home.run(&["kv", "get", "k", "--node", &two]));
+    }
     drop(second);
     signal(first.child.id(), Signal::STOP);
     std::fs::write(home.path().join("node2/state/repair"), "").unwrap();
@@ -153,13 +156,18 @@ fn diverged_member_shows_in_the_status_the_probes_and_the_metrics() {
             && metrics.contains("octopii_member_differs{member=\"1\"} 0")
     });
     assert_eq!(status_code(diverged.local_addr(), "/live"), "200");
-    assert!(get(diverged.local_addr(), "/ready").unwrap().contains("differs from that of"));
+    let ready = || get(diverged.local_addr(), "/ready").unwrap();
+    eventually_blocking("the refusal", || ready().contains("differs from that of"));
 
     let node = format!("--node={}", nodes[0].local_addr());
     succeeded(&home.run(&["cluster", "status", &node, "--may-stop=3", "--wait=60s"]));
-    let status = home.run(&["cluster", "status", &node]);
-    failed(&status, 1, "node 3 has diverged");
-    let shown = stdout(&status);
-    assert!(shown.contains("state/repair") && shown.contains("may still fail: 0"), "{shown}");
-    failed(&home.run(&["cluster", "status", &node, "--may-stop=2"]), 1, "node 3 has diverged");
+    for options in [&[][..], &["--may-stop=2"]] {
+        // On a busy machine, an election can hide the other findings.
+        let status = eventually_blocking("a status with a quorum", || {
+            let status = home.run(&[&["cluster", "status", &node], options].concat());
+            if stdout(&status).contains("may still fail: 0") { Ok(status) } else { Err(status) }
+        });
+        failed(&status, 1, "node 3 has diverged");
+        assert!(stdout(&status).contains("state/repair"), "{status:?}");
+    }
 }

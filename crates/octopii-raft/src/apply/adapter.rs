@@ -14,7 +14,7 @@ use crate::protocol::muting::mute;
 use crate::protocol::types::{
     LeaderId, LogId, Membership, SnapshotMeta, StoredMembership, TypeConfig,
 };
-use crate::snapshot::store::SnapshotData;
+use crate::snapshot::store::{SnapshotData, path_of};
 
 /// Maximum number of entries that are applied in one step.
 const STEP: usize = 16;
@@ -96,6 +96,11 @@ impl RaftStateMachine<TypeConfig> for RaftMachine {
         meta: &SnapshotMeta,
         snapshot: SnapshotData,
     ) -> io::Result<()> {
+        // At its start, a node installs its own snapshot.
+        let own_path = path_of(self.shared.store.dir(), meta);
+        let is_own = matches!(&snapshot, SnapshotData::File(path) if *path == own_path);
+        let received = meta.last_log_id.filter(|_| !is_own);
+
         let shared = Arc::clone(&self.shared);
         let meta = meta.clone();
         let installing = move || match snapshot {
@@ -105,7 +110,11 @@ impl RaftStateMachine<TypeConfig> for RaftMachine {
                 Err(io::Error::other("a checkpoint cannot be installed"))
             }
         };
-        self.shared.executor.blocking(installing).await
+        self.shared.executor.blocking(installing).await?;
+        if let Some(last) = received {
+            self.shared.record_replacement(last.index).await;
+        }
+        Ok(())
     }
 
     async fn get_current_snapshot(

@@ -40,13 +40,21 @@ impl SharedMachine {
     /// skipped command can cancel the first.
     pub(crate) fn is_rebuilt(&self) -> bool {
         let Some(Divergence { index, revision }) = self.divergence() else { return false };
-        let recent = self.recent_revisions();
-        recent.installed_at >= Some(index) || recent.at(index).is_some_and(|now| now != revision)
+        let replayed = self.recent_revisions().at(index);
+        revision == Divergence::REPLACED || replayed.is_some_and(|now| now != revision)
     }
 
-    /// Stops the answers from this state. With `None`, lets them continue. An error concerns only
-    /// the marker.
-    pub(crate) async fn set_divergence(&self, divergence: Option<Divergence>) -> io::Result<()> {
+    /// Records that the snapshot of another member, up to the entry `last`, has replaced the state.
+    pub(super) async fn record_replacement(&self, last: u64) {
+        if let Some(Divergence { index, .. }) = self.divergence()
+            && last >= index
+        {
+            self.set_divergence(Some(Divergence { index, revision: Divergence::REPLACED })).await;
+        }
+    }
+
+    /// Stops the answers from this state. With `None`, lets them continue.
+    pub(crate) async fn set_divergence(&self, divergence: Option<Divergence>) {
         *self.divergence.lock() = divergence;
         let vfs = Arc::clone(self.store.vfs());
         let marker = self.marker();
@@ -57,7 +65,9 @@ impl SharedMachine {
             // A marker that returns after a power cut costs a needless repair at most.
             None => vfs.remove_file(&marker),
         };
-        self.executor.blocking(storing).await
+        if let Err(error) = self.executor.blocking(storing).await {
+            tracing::warn!("cannot update {}: {error}", self.marker().display());
+        }
     }
 
     /// Saves the current state as a backup, unless a backup of its revision exists. This node may

@@ -14,13 +14,16 @@ pub(crate) struct Divergence {
     pub(crate) revision: u64,
 }
 
+impl Divergence {
+    /// Takes the place of the revision when a snapshot has replaced the state.
+    pub(super) const REPLACED: u64 = u64::MAX;
+}
+
 /// The revisions of one state, from its start or its latest snapshot on.
 #[derive(Debug)]
 pub(crate) struct RecentRevisions {
     /// Random id of this state. Every start and every installed snapshot begins a new epoch.
     pub(crate) epoch: u64,
-    /// Last entry in the snapshot of another member with which this state has begun.
-    pub(super) installed_at: Option<u64>,
     /// Index of the entry after the last one in `revisions`.
     next_index: u64,
     revisions: VecDeque<u64>,
@@ -31,7 +34,6 @@ impl RecentRevisions {
     pub(super) fn new(index: Option<u64>, revision: u64) -> Self {
         Self {
             epoch: rand::random(),
-            installed_at: None,
             next_index: index.map_or(0, |index| index + 1),
             revisions: index.map(|_| revision).into_iter().collect(),
         }

@@ -15,7 +15,7 @@ use crate::snapshot::checkpoint::StagingGuard;
 use crate::snapshot::file::{self, RESERVED_FOR_LOG, VerifiedSnapshot};
 use crate::snapshot::header::Header;
 use crate::snapshot::segment::Segment;
-use crate::snapshot::store::{SnapshotData, path_of};
+use crate::snapshot::store::SnapshotData;
 use crate::state_machine::typed::check_types;
 
 /// Size of the large replies in a checkpoint, unless the node is short of space. They contain
@@ -152,9 +152,7 @@ impl SharedMachine {
                     },
                 )?,
             }
-            // At its start, a node installs its own snapshot.
-            let is_received = path != path_of(self.store.dir(), meta);
-            self.continue_from(&verified.header, verified.size, is_received);
+            self.continue_from(&verified.header, verified.size);
             state.header = verified.header;
             self.store.install_file(meta, path)
         });
@@ -189,7 +187,7 @@ impl SharedMachine {
             state.header = latest.header.clone();
             *state.on_disk().expect(ON_DISK) = latest.state();
             let replaced = self.latest_checkpoint.lock().replace(latest);
-            self.continue_from(&state.header, 0, true);
+            self.continue_from(&state.header, 0);
             Ok(replaced)
         });
         // Deletes the old files, which can take seconds.
@@ -197,12 +195,10 @@ impl SharedMachine {
     }
 
     /// Forgets the entries that this node has applied before it installed a snapshot.
-    fn continue_from(&self, header: &Header, snapshot_bytes: u64, is_received: bool) {
+    fn continue_from(&self, header: &Header, snapshot_bytes: u64) {
         let index = header.meta.last_log_id.map(|id| id.index);
         *self.growth() = LogGrowth::after(index, snapshot_bytes);
-        let mut recent = self.recent_revisions();
-        *recent = RecentRevisions::new(index, header.revision);
-        recent.installed_at = index.filter(|_| is_received);
+        *self.recent_revisions() = RecentRevisions::new(index, header.revision);
     }
 
     /// Verifies a received snapshot. Its metadata must be `meta`.

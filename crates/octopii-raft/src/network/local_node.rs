@@ -139,22 +139,25 @@ impl LocalNode {
         header: RequestHeader,
         entry: Option<LogId>,
     ) -> Result<(), Status> {
-        if header.to != self.node_id || header.to_incarnation != self.incarnation {
-            if header.to == self.node_id {
-                self.record_earlier_member(context.peer.node_id);
-            }
-            return Err(refused(
-                Code::FailedPrecondition,
-                format!(
-                    "a Raft request for node {} was refused by node {}. If these ids differ, the \
-                     sender has the wrong address. If they are equal, the node no longer uses the \
-                     data directory with which it joined the cluster. A node that lost its data \
-                     must join under a new id",
-                    header.to, self.node_id
-                ),
-            ));
+        let from = context.peer.node_id;
+        let own = self.node_id;
+        if header.to != own {
+            let message = format!(
+                "node {from} has sent a Raft request for node {} to node {own}: correct the address",
+                header.to
+            );
+            return Err(refused(Code::FailedPrecondition, message));
         }
-        self.check_sender(context.peer.node_id, header.from_incarnation, entry)
+        if header.to_incarnation != self.incarnation {
+            self.record_earlier_member(from);
+            let message = format!(
+                "node {from} expects an earlier data directory of node {own}. Unless node {own} \
+                 has been added again since, it has lost its data: remove it, and let it join as \
+                 a new member"
+            );
+            return Err(refused(Code::FailedPrecondition, message));
+        }
+        self.check_sender(from, header.from_incarnation, entry)
     }
 
     fn check_sender(
@@ -199,6 +202,6 @@ impl LocalNode {
 }
 
 pub(crate) fn refused(code: Code, message: String) -> Status {
-    tracing::warn!(%message, "refused a consensus request");
+    tracing::warn!("refused a consensus request: {message}");
     Status::new(code, message)
 }

@@ -114,7 +114,7 @@ impl Removal {
             let node = self.local.node_id;
             let message = format!(
                 "node {node} has been removed from the cluster and refuses requests. To use this machine again, start a node with \
-                 an empty data directory and a new id, and add it to the cluster"
+                 an empty data directory, and add it to the cluster"
             );
             self.network.endpoint.monitor().record(octopii_transport::EventKind::Removed, message);
         }

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use futures_util::{StreamExt, TryFutureExt};
 use octopii_rpc::{Code, Status};
 use octopii_transfer::{AckLevel, SendOptions};
-use octopii_transport::NodeId;
+use octopii_transport::{EventKind, NodeId};
 use openraft::errors::RPCError;
 use openraft::network::{RPCOption, RPCTypes};
 use openraft::raft::{AppendEntriesRequest, AppendError};
@@ -140,6 +140,9 @@ impl Network {
     ) -> Result<WireVote, Status> {
         let timeout = self.config.snapshot_timeout;
         let addr = self.connect(to, member, Instant::now() + timeout).await?.remote_addr();
+        let message = format!("node {to} is too far behind for the log, so it receives a snapshot");
+        self.endpoint.monitor().record_repeated(EventKind::Snapshot, message);
+
         let _in_transit = self.snapshots_in_transit.subscribe();
         let unavailable = |error: io::Error| Status::new(Code::Unavailable, error.to_string());
         let install = |digest, segment| {

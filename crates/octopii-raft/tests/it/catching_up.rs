@@ -55,6 +55,8 @@ async fn snapshot_continues_after_pauses_of_its_receiver() {
         }
         assert_eq!(back.consensus.status().snapshot, in_transit);
         assert!(leading.consensus.status().snapshot > in_transit);
+        let events = leading.endpoint.monitor().events();
+        assert!(events.iter().any(|event| event.kind == EventKind::Snapshot), "{events:?}");
 
         fill(&leading, 50..52).await;
         check(&back, 0..52).await;

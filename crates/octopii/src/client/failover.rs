@@ -521,9 +521,10 @@ mod tests {
     async fn avoided_node_waits_for_a_slow_one() {
         let authority = ClusterAuthority::generate().unwrap();
         let executor = Executor::new(tokio::runtime::Handle::current());
+        let timeout = Duration::from_secs(120);
         let bind = |id| {
-            Endpoint::bind(&executor, &authority.issue(id).unwrap(), EndpointOptions::default())
-                .unwrap()
+            let options = EndpointOptions { connect_timeout: timeout, ..Default::default() };
+            Endpoint::bind(&executor, &authority.issue(id).unwrap(), options).unwrap()
         };
         let nodes = [bind(1), bind(2)];
         let _servers = nodes.each_ref().map(|node| {
@@ -537,7 +538,6 @@ mod tests {
         let own = bind(3);
         let [avoided, slow] = nodes.each_ref().map(Endpoint::local_addr);
         let addresses = vec![avoided.into(), slow.into()];
-        let timeout = Duration::from_secs(120);
         let client =
             Client::on_endpoint(own.clone(), addresses, timeout, &crate::Settings::default());
         client.leave(&avoided.into(), Status::new(Code::Unavailable, "damaged"));

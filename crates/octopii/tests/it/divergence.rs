@@ -8,8 +8,8 @@ use std::time::Duration;
 use octopii::identity::{PeerRole, local_authority};
 use octopii::metrics::{EventKind, NotReady};
 use octopii::raft::{
-    ConsensusError, DiskStateMachine, MachineError, Rejected, SnapshotSource, StateMachine,
-    StateView, StateWriter, restore,
+    ConsensusError, DiskStateMachine, MachineError, Recovery, Rejected, SnapshotSource,
+    StateMachine, StateView, StateWriter, restore,
 };
 use octopii::testing::{self, Configs};
 use octopii::vfs::RealVfs;
@@ -304,6 +304,21 @@ async fn members_keep_answering_until_a_majority_decides() {
     cluster.restart(2, New).await;
     until_diverged(&cluster.nodes[1]).await;
     assert!(!is_diverged(&cluster.nodes[0]).await);
+}
+
+#[simulated]
+async fn diverged_survivor_can_be_recovered() {
+    let mut cluster = Cluster::start(Storage::Disk, &[New, Old, Old], u64::MAX).await;
+    cluster.nodes[0].propose("-ann").await.unwrap();
+    until_diverged(&cluster.nodes[0]).await;
+    for node in &cluster.nodes {
+        node.shutdown().await;
+    }
+
+    Recovery::open(&cluster.configs[0].data_dir).unwrap().commit().unwrap();
+    cluster.restart(0, New).await;
+    assert_eq!(ann(&cluster.nodes[0]).await, "absent");
+    cluster.nodes[0].propose("+bob").await.unwrap();
 }
 
 #[simulated]

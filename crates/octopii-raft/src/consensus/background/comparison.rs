@@ -141,20 +141,18 @@ async fn judge(
     }
 
     let monitor = network.endpoint.monitor();
-    let stored = if is_outvoted && !machine.is_diverged() {
+    // After a recovery, the state of the survivor is the only one.
+    let is_only_voter = membership.voter_ids().eq([network.node_id]);
+    let may_agree = machine.is_rebuilt() || (is_only_voter && machine.is_diverged());
+    if is_outvoted && (may_agree || !machine.is_diverged()) {
         monitor.record(EventKind::Diverged, DIVERGED);
         let divergence = Divergence { index: own.index, revision: own.revision };
         // After a crash, the node must replay the disputed command before it saves its state.
-        join(machine.set_divergence(Some(divergence)), network.log.flush_committed()).await.0
-    } else if machine.is_rebuilt() && is_majority(membership, &agreeing) {
+        join(machine.set_divergence(Some(divergence)), network.log.flush_committed()).await;
+    } else if may_agree && is_majority(membership, &agreeing) {
         let message = "this node agrees with a majority of the voters, so it answers reads again";
         monitor.record(EventKind::Converged, message);
-        machine.set_divergence(None).await
-    } else {
-        return;
-    };
-    if let Err(error) = stored {
-        tracing::warn!("cannot update the file state/diverged: {error}");
+        machine.set_divergence(None).await;
     }
 }
 

@@ -33,6 +33,10 @@ pub(super) async fn repair_if_requested(
         found => found?,
     };
 
+    tracing::warn!(
+        "{} requests a repair: this node fetches the state of another member, and starts afterwards",
+        request.display()
+    );
     let failed = |reason: String| StartError::Repair { request: request.clone(), reason };
     Box::pin(replace_state(recovery, machine)).await.map_err(|error| failed(cause(&error)))?;
 
