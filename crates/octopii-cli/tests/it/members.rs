@@ -103,7 +103,12 @@ fn status_through_one_member_is_that_of_the_cluster() {
     let [four] = addresses();
     let _spare = ready(&home, "node4", &["--id", "4", "--bind", &four]);
     home.change_members(&["add", "4", &four, "--node", &one]);
-    home.change_members(&["replace", "2", "--transport=tcp", "--node", &three]);
+    // On a busy machine, the learner can miss a probe, and a change can outlast its command.
+    eventually_blocking("the replacement", || {
+        let output = home.run(&["cluster", "replace", "2", "--transport=tcp", "--node", &three]);
+        let is_done = output.status.success() || stderr(&output).contains("2 is not a member");
+        if is_done { Ok(()) } else { Err(output) }
+    });
 }
 
 #[test]

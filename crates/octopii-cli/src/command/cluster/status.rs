@@ -4,6 +4,7 @@ mod addresses;
 mod advice;
 mod health;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use octopii::internal::Report;
@@ -246,17 +247,23 @@ pub(super) async fn spare(
     cluster: &ClusterStatus,
     old: NodeId,
 ) -> Result<NodeId, Failure> {
-    let (verdict, _) = cluster.judge(client).await;
+    let reports = cluster.reports(client).await;
+    let survey = cluster.survey(client, &BTreeSet::new()).await;
+    let verdict = cluster.verdict(survey.as_ref().ok().and_then(Option::as_ref), &reports);
     let learners = cluster.members.iter().filter(|member| !member.voter).map(|member| member.id);
     let spares = learners.filter(|id| *id != old && verdict.standing.running.contains(id));
     let best = spares.min_by_key(|id| verdict.lag.get(id).copied().unwrap_or(u64::MAX));
-    let none = || {
-        Failure::failed(format!(
+    best.ok_or_else(|| match survey {
+        Ok(_) => Failure::failed(format!(
             "no learner is running that could replace node {old}: start a new node with `octopii \
              node --join TOKEN --replace {old}`"
-        ))
-    };
-    best.ok_or_else(none)
+        )),
+        Err(status) => Failure::failed(format!(
+            "it is unknown which learner could replace node {old}, because the health check of the \
+             members failed ({}): try again, or name the learner",
+            status.message
+        )),
+    })
 }
 
 impl ClusterStatus {
