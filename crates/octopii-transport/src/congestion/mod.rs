@@ -290,6 +290,7 @@ impl Controller for PathController {
 
     fn on_mtu_update(&mut self, new_mtu: u16) {
         self.mtu = new_mtu.into();
+        self.path.raise_initial_window(INITIAL_WINDOW_DATAGRAMS * self.mtu);
         self.inner.on_mtu_update(new_mtu);
     }
 

@@ -113,6 +113,11 @@ impl Path {
         self.min_rtt = min_rtt.as_secs_f64();
     }
 
+    /// Raises the initial window after the datagrams have grown, as they do in a tunnel.
+    pub(super) fn raise_initial_window(&mut self, window: u64) {
+        self.initial_window = self.initial_window.max(window);
+    }
+
     /// Records that a queue on the path is full.
     pub(super) fn congested(&mut self) {
         self.steady_rate = self.rate();
@@ -220,6 +225,15 @@ mod tests {
         assert_eq!(path.limit(), 5_000_000);
         // On a short path, the limit does not fall with the delays of the machines.
         path.set_min_rtt(Duration::from_micros(50));
+        assert_eq!(path.limit(), MIN_LIMIT);
+    }
+
+    #[test]
+    fn slow_path_keeps_room_for_large_datagrams() {
+        let mut path = Path::new(tokio::time::Instant::now().into_std(), INITIAL_WINDOW);
+        assert_eq!(limit_after(&mut path, 1, 10_000, false), MIN_LIMIT, "the rate is not known");
+        assert_eq!(limit_after(&mut path, 3, 10_000, false), INITIAL_WINDOW);
+        path.raise_initial_window(512 << 10);
         assert_eq!(path.limit(), MIN_LIMIT);
     }
 
