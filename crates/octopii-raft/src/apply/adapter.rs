@@ -99,7 +99,7 @@ impl RaftStateMachine<TypeConfig> for RaftMachine {
         // At its start, a node installs its own snapshot.
         let own_path = path_of(self.shared.store.dir(), meta);
         let is_own = matches!(&snapshot, SnapshotData::File(path) if *path == own_path);
-        let received = meta.last_log_id.filter(|_| !is_own);
+        let last = meta.last_log_id;
 
         let shared = Arc::clone(&self.shared);
         let meta = meta.clone();
@@ -111,7 +111,7 @@ impl RaftStateMachine<TypeConfig> for RaftMachine {
             }
         };
         self.shared.executor.blocking(installing).await?;
-        if let Some(last) = received {
+        if !is_own && let Some(last) = last {
             self.shared.record_replacement(last.index).await;
         }
         Ok(())
