@@ -121,6 +121,7 @@ impl Service {
             ));
         }
         self.dead_leader.record_sign_of_life();
+        self.remember_address(&context);
         let commit = request.leader_commit.map_or(0, |id| id.index);
         self.network.announced_commit.fetch_max(commit, Ordering::Relaxed);
         let permit = match position {
@@ -163,6 +164,16 @@ impl Service {
             self.removal.record_leader_request(commit);
         }
         Ok(wire::encode(&reply).into())
+    }
+
+    /// Keeps the caller reachable while its host name does not resolve. After a restart of this
+    /// node, or a move of the caller, no earlier look-up can help.
+    fn remember_address(&self, context: &Context) {
+        let id = context.peer.node_id;
+        let membership = self.local.membership();
+        if let Some(host) = membership.get_node(&id).and_then(|member| member.addr.host()) {
+            self.network.endpoint.set_fallback_address(host, id, context.remote_addr);
+        }
     }
 
     async fn vote(
@@ -416,6 +427,9 @@ impl Service {
                 .member(context.peer.node_id)
                 .map(|m| m.incarnation == request.from_incarnation),
         };
+        if hello.is_same_sender == Some(true) {
+            self.remember_address(&context);
+        }
         Ok(wire::encode(&hello).into())
     }
 }

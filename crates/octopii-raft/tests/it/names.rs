@@ -136,3 +136,61 @@ async fn name_that_no_longer_resolves_is_reported() {
     eventually("the wrong node", async || errors().get(&4).is_some_and(|it| it.contains("node 5")))
         .await;
 }
+
+/// Returns the leader and the followers of a cluster of three members with host names.
+async fn start_named(cluster: &mut Cluster, hosts: &Arc<Hosts>) -> (Node, Vec<Node>) {
+    cluster.resolver = Some(Arc::<Hosts>::clone(hosts));
+    let mut nodes = Vec::new();
+    for id in 1..=3 {
+        let node = cluster.start(id).await;
+        hosts.resolve_to(&node);
+        nodes.push(node);
+    }
+    let members: BTreeMap<NodeId, Address> = (1..=3).map(|id| (id, named(id))).collect();
+    let forming = nodes.iter().map(|node| node.consensus.bootstrap(members.clone()));
+    futures_util::future::try_join_all(forming).await.unwrap();
+
+    let leading = nodes.remove(leader(&nodes).await);
+    for node in &nodes {
+        node.put("before", "1").await.unwrap();
+    }
+    (leading, nodes)
+}
+
+#[simulated]
+async fn restarted_follower_reaches_the_leader_without_dns() {
+    let hosts = Arc::new(Hosts::default());
+    let mut cluster = Cluster::new(RaftConfig::default());
+    let (leading, mut followers) = start_named(&mut cluster, &hosts).await;
+    let id = followers[0].id;
+    followers.remove(0).stop().await;
+    hosts.0.lock().unwrap().clear();
+
+    let back = cluster.start(id).await;
+    back.put("after", "2").await.unwrap();
+    assert_eq!(back.get("after").await.as_deref(), Some("2"));
+    assert!(back.consensus.member_faults().dial_errors.contains_key(&leading.id));
+}
+
+/// In Kubernetes, the name of a pod can be missing until the pod is ready.
+#[simulated]
+async fn moved_members_catch_up_before_their_names_resolve() {
+    let hosts = Arc::new(Hosts::default());
+    let mut cluster = Cluster::new(RaftConfig::default());
+    let (leading, mut followers) = start_named(&mut cluster, &hosts).await;
+    let learner = cluster.start(4).await;
+    hosts.resolve_to(&learner);
+    leading.consensus.add_learner(4, named(4)).await.unwrap();
+    learner.get("before").await.unwrap();
+
+    for member in [learner, followers.remove(0)] {
+        let id = member.id;
+        member.stop().await;
+        hosts.0.lock().unwrap().remove(&format!("node-{id}.test"));
+        leading.put("away", &id.to_string()).await.unwrap();
+
+        cluster.move_away(id);
+        let back = cluster.start(id).await;
+        assert_eq!(back.get("away").await, Some(id.to_string()));
+    }
+}

@@ -357,6 +357,13 @@ impl Endpoint {
         self.shared.names.recent_error(address.host()?)
     }
 
+    /// Records that `node`, which has the name `host`, has called from `addr`. While the look-up of
+    /// that name fails, this connection serves calls to it.
+    #[doc(hidden)]
+    pub fn set_fallback_address(&self, host: &str, node: NodeId, addr: SocketAddr) {
+        self.shared.names.set_caller(host, node, addr);
+    }
+
     #[compile_once]
     async fn connect_ip(&self, addr: SocketAddr) -> Result<Connection, ConnectError> {
         let shared = Arc::clone(&self.shared);

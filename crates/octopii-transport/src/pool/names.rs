@@ -61,6 +61,9 @@ pub(crate) struct Names {
 struct Name {
     /// Address of the last connection. While that connection is live, no look-up is needed.
     reached: Option<Reached>,
+    /// Address from which the node has called. It counts only while that connection is live,
+    /// because it can be the port of a NAT.
+    caller: Option<Reached>,
     answer: Answer,
     /// Consecutive failed look-ups.
     failures: u32,
@@ -338,7 +341,10 @@ impl Names {
 
     /// Returns the last known address, even if it is doubtful.
     fn former(&self, host: &str) -> Option<Reached> {
-        self.known.lock().get(host)?.reached
+        let known = self.known.lock();
+        let name = known.get(host)?;
+        let caller = name.caller.filter(|caller| self.pool.live(caller.addr).is_some());
+        caller.or(name.reached)
     }
 
     fn reached(&self, host: &str, addr: SocketAddr, connection: &Connection) {
@@ -346,6 +352,13 @@ impl Names {
             let node = connection.peer().node_id;
             name.reached = Some(Reached { addr, node, is_stale: false });
         }
+    }
+
+    /// Records that the node with the name `host` has called from `addr`.
+    pub(crate) fn set_caller(&self, host: &str, node: NodeId, addr: SocketAddr) {
+        let mut known = self.known.lock();
+        let name = known.entry(host.to_owned()).or_default();
+        name.caller = Some(Reached { addr, node, is_stale: true });
     }
 
     /// Records that a node has connected from `to`.
