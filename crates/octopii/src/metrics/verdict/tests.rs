@@ -1,0 +1,192 @@
+use octopii_raft::internal::Difference;
+
+use super::*;
+
+/// Voters 1 to 5, and the learner 6. The leader has never heard from node 6.
+fn leader(node_id: NodeId, term: u64) -> NodeStatus {
+    let addr: std::net::SocketAddr = ([127, 0, 0, 1], 1).into();
+    let member = |id| Member {
+        id,
+        addr: addr.into(),
+        voter: id < 6,
+        matched: (id != 6).then_some(294 + id),
+    };
+    NodeStatus {
+        node_id,
+        addr,
+        version: String::new(),
+        role: "leader".to_owned(),
+        term,
+        leader: Some(node_id),
+        last_log: Some(300),
+        committed: None,
+        applied: None,
+        snapshot: None,
+        purged: None,
+        members: (1..=6).map(member).collect(),
+    }
+}
+
+fn judge(down: &[NodeId], change: impl Fn(&mut Report)) -> Verdict {
+    let (current, deposed) = (leader(1, 2), leader(2, 1));
+    let mut reports = [2, 1].map(|node_id| Report { node_id, ..Report::default() });
+    reports[0].troubles.silent = (3..=6).collect();
+    reports[0].troubles.refusal = Some("outdated".to_owned());
+    change(&mut reports[1]);
+    Verdict::new(&current.members, &[&current, &deposed], &reports, &|id| down.contains(&id))
+}
+
+#[test]
+fn only_voters_that_can_store_a_write_are_spare() {
+    let healthy = judge(&[6], |_| {});
+    assert_eq!((healthy.may_fail, healthy.warnings), (Some(2), vec![]));
+    assert_eq!(judge(&[3], |_| {}).may_fail, Some(1));
+    assert_eq!(judge(&[3], |it| it.troubles.silent.extend([3, 4])).may_fail, Some(0));
+    assert_eq!(judge(&[3, 4], |it| it.revoked.extend([5])).may_fail, None);
+    assert_eq!(judge(&[], |it| it.troubles.short.extend([(3, -1), (4, 0)])).may_fail, Some(1));
+    assert_eq!(judge(&[3, 4], |it| it.troubles.short.extend([(5, -1)])).may_fail, Some(0));
+}
+
+#[test]
+fn lagging_voter_is_not_spare_without_a_survey_either() {
+    let mut status = leader(1, 2);
+    status.members[1].matched = Some(150);
+    status.members[2].matched = None;
+    let verdict = Verdict::new(&status.members, &[&status], &[], &|id| id == 6);
+    assert_eq!(verdict.may_fail, Some(0));
+    assert!(verdict.warnings[0].starts_with("node 2 is behind by 150 entries"), "{verdict:?}");
+}
+
+#[test]
+fn survey_decides_although_the_caller_reaches_no_leader() {
+    let members = leader(1, 2).members;
+    let standing = Standing {
+        voters: vec![(1..=5).collect()],
+        running: (1..=5).collect(),
+        ..Standing::default()
+    };
+    let mut survey = Survey { standing, ..Survey::default() };
+    let verdict = Verdict::surveyed(&survey, &members, &[], &[]);
+    assert_eq!((verdict.may_fail, verdict.silent), (Some(2), [6].into()));
+    survey.standing.cuts = [Cut { from: 2, to: 3 }, Cut { from: 3, to: 2 }].into();
+    survey.standing.damaged = [4].into();
+    let verdict = Verdict::surveyed(&survey, &members, &[], &[]);
+    assert_eq!((verdict.may_fail, verdict.warnings.len()), (Some(0), 2));
+    assert!(verdict.warnings[0].starts_with("node 4 has found damage"), "{verdict:?}");
+    assert!(
+        verdict.warnings[1].starts_with("node 2 and node 3 cannot reach each other"),
+        "{verdict:?}"
+    );
+}
+
+#[test]
+fn leader_of_an_earlier_release_supplies_the_lag() {
+    let status = leader(1, 2);
+    assert_eq!(Verdict::surveyed(&Survey::default(), &status.members, &[&status], &[]).lag[&2], 4);
+}
+
+#[test]
+fn refusal_promises_no_reads() {
+    let status = leader(1, 2);
+    let mut report = Report { node_id: 1, ..Report::default() };
+    report.troubles.refusal =
+        Some("the disk is full. Reads, deletions and backups still work".to_owned());
+    let verdict = Verdict::new(&status.members, &[&status], &[report], &|id| id == 6);
+    assert_eq!(verdict.warnings, ["the store refuses writes: the disk is full"]);
+}
+
+#[test]
+fn only_a_needed_voter_ends_the_quorum() {
+    let verdict = judge(&[4, 5], |_| {});
+    assert_eq!(
+        [3, 4, 6, 7].map(|id| verdict.lacks_quorum_without(id)),
+        [Some((2, 5)), None, None, None]
+    );
+}
+
+#[test]
+fn unknown_lag_is_no_figure() {
+    assert_eq!(judge(&[], |_| {}).lag, [(1, 5), (2, 4), (3, 3), (4, 2), (5, 1)].into());
+}
+
+#[test]
+fn hung_disks_and_refused_certificates_are_named() {
+    let status = leader(1, 2);
+    let mut reports = [1, 2, 3].map(|node_id| Report { node_id, ..Report::default() });
+    reports[0].faults.disk_stall = 7000;
+    reports[1].faults.disk_stall = 2500;
+    reports[2].faults.disk_stall = 900;
+    let judge =
+        |reports: &[Report]| Verdict::new(&status.members, &[&status], reports, &|id| id == 6);
+    let verdict = judge(&reports);
+    assert_eq!(verdict.ailments(), ["the disks of node 1 and node 2 hang"]);
+    assert_eq!((verdict.may_fail, verdict.warnings.len()), (Some(0), 2));
+
+    reports[2].faults.refusals =
+        [(4, "UnknownIssuer".to_owned()), (5, "revoked".to_owned())].into();
+    reports[2].revoked = [5].into();
+    reports[2].faults.https_certificate = Some(0);
+    let verdict = judge(&reports[2..]);
+    assert_eq!((&verdict.refused, verdict.expiring_certificates), (&[4].into(), 1));
+    assert!(verdict.warnings[1].contains("node 4, because one of them refuses"), "{verdict:?}");
+    assert!(verdict.warnings[2].contains("HTTPS certificate of node 3 has expired"), "{verdict:?}");
+}
+
+#[test]
+fn only_a_diverged_member_counts_as_failed() {
+    let difference = Difference { index: 7, own_revision: 5, other_revision: 4 };
+    let undecided = judge(&[6], |it| it.member_faults.differences.extend([(3, difference)]));
+    assert_eq!(undecided.may_fail, Some(2));
+    assert_eq!(undecided.ailments(), ["node 1 and node 3 differ"]);
+    assert!(undecided.warnings[0].contains("node 1 has revision 5, and node 3 has 4"));
+    assert!(!undecided.consistency.is_decided() && undecided.consistency.differs(1));
+
+    let decided = judge(&[6], |it| {
+        it.member_faults.differences.extend([(3, difference)]);
+        it.member_faults.diverged.extend([3]);
+    });
+    assert_eq!(decided.may_fail, Some(1));
+    assert_eq!(decided.ailments(), ["node 3 has diverged"]);
+    assert_eq!(decided.warnings.len(), 1);
+    assert!(decided.consistency.is_decided() && !decided.consistency.is_equal());
+    assert_eq!([1, 3].map(|id| decided.consistency.differs(id)), [false, true]);
+}
+
+#[test]
+fn leader_decides_who_has_caught_up() {
+    let verdict = judge(&[6], |it| it.member_faults.behind = Some([5].into()));
+    assert_eq!((verdict.may_fail, verdict.standing.behind), (Some(1), [5].into()));
+}
+
+#[test]
+fn dial_error_is_named_only_for_a_member_that_is_not_reached() {
+    let errors = [3, 4].map(|id| (id, "pod cannot be found".to_owned()));
+    let verdict = judge(&[4, 6], |it| it.member_faults.dial_errors.extend(errors.clone()));
+    assert_eq!(verdict.warnings, ["node 1 cannot connect to node 4: pod cannot be found"]);
+    assert_eq!([3, 4].map(|id| verdict.explains_silence(id)), [false, true]);
+}
+
+#[test]
+fn most_urgent_certificates_are_named() {
+    let verdict = judge(&[6], |it| {
+        it.expiring_certificates.extend((1..=9).map(|id| (id, (10 - id) * 3600)));
+    });
+    assert!(verdict.warnings[0].contains("node 9 expires within 1 h"), "{verdict:?}");
+    assert!(verdict.warnings[4].contains("node 5 expires within 5 h"), "{verdict:?}");
+    assert_eq!(earliest([(1, 9), (2, 5), (1, 3), (2, 7)].into_iter()), [(1, 3), (2, 5)]);
+}
+
+#[test]
+fn many_tokens_are_counted_and_only_operators_learn_their_names() {
+    let tokens = |it: &mut Report| {
+        it.expiring = (1..=9).map(|n| (n, Some((n, "app".to_owned())))).collect();
+    };
+    let named = judge(&[6], tokens);
+    assert_eq!((named.expiring_tokens, named.warnings.len()), (9, 6));
+    assert!(named.warnings[0].contains("0000000000000001 \"app\" expires within 1 h"), "{named:?}");
+    let hidden = judge(&[], |it| {
+        tokens(it);
+        *it = it.clone().for_reader(false);
+    });
+    assert!(hidden.expiring_tokens == 9 && !hidden.warnings.concat().contains("app"), "{hidden:?}");
+}
