@@ -4,6 +4,7 @@ mod belonging;
 pub(crate) mod commands;
 pub(crate) mod failover;
 mod feed;
+mod long_reads;
 mod other_members;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -13,22 +14,21 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::StreamExt;
 use octopii_macros::compile_once;
 use octopii_raft::internal::HttpToken;
 use octopii_raft::internal::watch::Feed;
 use octopii_raft::{KeyRange, KvReply, Proposer};
 use octopii_rpc::{Bincode, Client as RpcClient, Code, Codec, Status, StreamKind};
 use octopii_transport::{
-    Address, BindError, ConnectError, Connection, Endpoint, EndpointOptions, Executor, Identity,
-    IdentityError, JoinToken, NodeId, Rights,
+    Address, BindError, ConnectError, Endpoint, EndpointOptions, Executor, Identity, IdentityError,
+    JoinToken, NodeId, Rights,
 };
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 pub use self::failover::deny_if_revoked;
-use self::failover::{MemberConnections, RetryRule, is_for_issuer};
+use self::failover::{RetryRule, is_for_issuer};
 use crate::certificates::http_tokens::{self, HttpTokenRequest};
 use crate::certificates::issuing::{
     CREATE_LIMITED_TOKEN, CREATE_TOKEN, ISSUED_RIGHTS, IssuedList, LIST_ISSUED, LIST_TOKENS,
@@ -38,17 +38,11 @@ use crate::certificates::revocation::{LIST_REVOKED, REVOKE, RevokeRequest, Revok
 use crate::certificates::rotation::ROTATE;
 use crate::release::exchange::transfers::Transfers;
 use crate::service::renewals::{RENEW, Renewals};
-use crate::service::streams::{LongRead, Part, WATCH};
+use crate::service::streams::WATCH;
 use crate::service::{
     CHECK_STORE, MEMBER, MembershipChange, NodeStatus, QUERY, STATUS, connect_to_member,
 };
 use crate::{OctopiiRuntime, Settings};
-
-/// Time limit for all parts of a list or a backup.
-const LONG_READ_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
-
-/// Time for which lists and backups avoid a node that has broken one off.
-const AVOIDED_FOR: Duration = Duration::from_secs(60);
 
 /// Longest search for a member with a quorum, before a request that goes to one node only.
 const QUORUM_SEARCH: Duration = Duration::from_secs(10);
@@ -536,104 +530,6 @@ impl Client {
 
     pub(crate) async fn watch_keys(&self, keys: &KeyRange, from: u64) -> Result<KvReply, Status> {
         self.ask_typed(WATCH, &(keys, from), RetryRule::ReadOnly).await.map_err(deny_if_revoked)
-    }
-
-    /// Starts a list or a backup on the first node that can serve it.
-    pub(crate) async fn long_read(
-        &self,
-        method: &str,
-        request: &(impl serde::Serialize + Sync),
-    ) -> Result<LongRead, Status> {
-        self.find_quorum(self.executor().deadline(self.timeout)).await?;
-        self.open_long_read(method, request).await
-    }
-
-    /// Like [`long_read`](Self::long_read), without a search for a node that answers reads.
-    pub(crate) async fn open_long_read(
-        &self,
-        method: &str,
-        request: &(impl serde::Serialize + Sync),
-    ) -> Result<LongRead, Status> {
-        let malformed =
-            || Status::new(Code::DataLoss, "the node sent its responses in the wrong order");
-        let mut first_error = None;
-        let mut connections = MemberConnections::new(self, self.executor().deadline(self.timeout));
-        self.avoided.lock().retain(|(_, until)| self.executor().now() < *until);
-        let mut postponed = Vec::new();
-        while let Some((node, connection)) =
-            self.next_reader(&mut connections, &mut postponed).await
-        {
-            let opening = async {
-                let addr = connection.remote_addr();
-                let mut parts =
-                    self.rpc.server_stream(addr, method, request, LONG_READ_TIMEOUT).await?;
-                let Some(Part::Revision(revision)) = parts.next().await.transpose()? else {
-                    return Err(malformed());
-                };
-                // The read owns a client, which keeps its connection open.
-                let client = self.clone();
-                let node = node.clone();
-                let content = move |part: Result<_, _>| match part
-                    .map_err(|status| client.leave(&node, status))?
-                {
-                    Part::Content(content) => Ok(Bytes::from(content)),
-                    Part::Revision(_) => Err(malformed()),
-                };
-                Ok((revision, parts.map(content).boxed()))
-            };
-            match self
-                .executor()
-                .timeout(self.timeout, opening)
-                .await
-                .unwrap_or_else(|| Err(no_answer(&node)))
-            {
-                Err(_) if self.successor(&connection).is_some() => connections.repeat(node),
-                Err(status) if status.code == Code::Unavailable => {
-                    first_error = first_error.or(Some(status));
-                }
-                opened => return opened,
-            }
-            connections.end = self.executor().deadline(self.timeout);
-        }
-        Err(first_error.unwrap_or_else(|| connections.into_error()))
-    }
-
-    /// Returns the next node for a long read. An avoided node gets its turn, and is forgiven, when
-    /// no other node has connected within half of the timeout.
-    async fn next_reader(
-        &self,
-        connections: &mut MemberConnections<'_>,
-        postponed: &mut Vec<(Address, Connection)>,
-    ) -> Option<(Address, Connection)> {
-        loop {
-            let next = if postponed.is_empty() {
-                connections.next().await
-            } else {
-                self.executor().timeout(self.timeout / 2, connections.next()).await.flatten()
-            };
-            let mut avoided = self.avoided.lock();
-            let Some((node, connection)) = next else {
-                let (node, connection) = postponed.pop()?;
-                avoided.retain(|(other, _)| *other != node);
-                return Some((node, connection));
-            };
-            if avoided.iter().all(|(other, _)| *other != node) {
-                return Some((node, connection));
-            }
-            postponed.push((node, connection));
-        }
-    }
-
-    /// Avoids a node that has broken off a long read. Returns the error of that read.
-    fn leave(&self, node: &Address, status: Status) -> Status {
-        if self.is_closed()
-            || (status.code != Code::Unavailable && !status.code.is_outcome_unknown())
-        {
-            return status;
-        }
-        self.avoided.lock().push((node.clone(), self.executor().deadline(AVOIDED_FOR)));
-        // A read changes nothing, so its outcome is known.
-        Status::new(Code::Unavailable, format!("{node}: {}", status.message)).nested()
     }
 
     pub(crate) async fn ask_typed<Req, Resp>(

@@ -11,7 +11,8 @@ use octopii_rpc::Status;
 use octopii_transport::Address;
 
 use super::failover::{RetryRule, deny_if_revoked};
-use super::{Client, LONG_READ_TIMEOUT, no_answer};
+use super::long_reads::LONG_READ_TIMEOUT;
+use super::{Client, no_answer};
 use crate::service::ECHO;
 use crate::service::streams::FEED;
 

@@ -18,7 +18,6 @@ use crate::certificates::now;
 use crate::data_dir::{NodeRecord, lock_dir};
 use crate::error::io_error;
 use crate::release::local::repository::installed;
-use crate::released_text::is_diverged;
 use crate::service::nested_query_status;
 use crate::service::streams::{BACKUP, BACKUP_DIVERGED, LongRead, convert, keep_alive};
 use crate::{Client, DataDirError, OctopiiNode};
@@ -78,15 +77,23 @@ impl Client {
     /// other node. It then logs a warning.
     #[compile_once]
     pub async fn backup(&self) -> Result<Backup, Status> {
-        let mut read = self.long_read(BACKUP, &()).await;
-        if read.as_ref().is_err_and(|status| is_diverged(status) && self.nodes().len() == 1) {
-            tracing::warn!(
-                "this backup has the state of a node that has diverged from the majority: for the \
-                 state of the cluster, ask another node"
-            );
-            read = self.open_long_read(BACKUP_DIVERGED, &()).await;
-        }
-        read.map(Backup::new)
+        let refusal = match self.long_read(BACKUP, &()).await {
+            Err(status) if status.code == Code::Unavailable && self.reaches_only_node() => status,
+            read => return read.map(Backup::new),
+        };
+
+        let read = match self.open_long_read(BACKUP_DIVERGED, &()).await {
+            // The node has refused for another reason, or is of an earlier release.
+            Err(Status { code: Code::FailedPrecondition | Code::Unimplemented, .. }) => {
+                Err(refusal)
+            }
+            read => read,
+        }?;
+        tracing::warn!(
+            "this backup has the state of a node that has diverged from the majority: for the \
+             state of the cluster, ask another node"
+        );
+        Ok(Backup::new(read))
     }
 }
 

@@ -26,7 +26,7 @@ pub(crate) const WATCH: &str = "octopii.watch_keys";
 /// Pushes the changes for all watches of a client.
 pub(crate) const FEED: &str = "octopii.watch_feed";
 pub(crate) const BACKUP: &str = "octopii.backup";
-/// Like [`BACKUP`], which a diverged node refuses so that the client asks another one.
+/// The backup of a diverged node, which refuses [`BACKUP`] so that the client asks another node.
 pub(crate) const BACKUP_DIVERGED: &str = "octopii.backup_diverged";
 
 /// Time for which a request waits for a change. After 500 ms, a client would also ask the next
@@ -76,6 +76,12 @@ pub(super) fn register(router: &mut Builtins, publisher: &Publisher, monitor: &A
                 let (consensus, slots) = &*shared;
                 if method == BACKUP && consensus.is_diverged() {
                     return Err(Status::new(Code::Unavailable, DIVERGED));
+                }
+                if method == BACKUP_DIVERGED && !consensus.is_diverged() {
+                    return Err(Status::new(
+                        Code::FailedPrecondition,
+                        "this node has not diverged",
+                    ));
                 }
                 respond(
                     slots.acquire(context.peer.node_id).await?,

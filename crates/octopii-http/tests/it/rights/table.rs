@@ -96,7 +96,7 @@ fn rows() -> Vec<(&'static str, Request, &'static str)> {
         ("octopii.agreed_types", empty(), WRITERS),
         ("octopii.any_order", none(), ALL),
         ("octopii.backup", none(), ADMINISTRATORS),
-        ("octopii.backup_diverged", none(), ADMINISTRATORS),
+        ("octopii.backup_diverged", Failing(Value::Null, "has not diverged"), ADMINISTRATORS),
         ("octopii.check_commit", none(), ALL),
         ("octopii.check_store", empty(), ALL),
         ("octopii.create_http_token", Json(json!(HttpToken::default())), OPERATORS),
