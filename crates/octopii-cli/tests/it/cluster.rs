@@ -209,7 +209,7 @@ fn acknowledged_keys_survive_leader_kill_and_lost_follower() {
     let all = cluster.all();
     cluster.home.change_members(&["add", "4", &fresh, "--node", &all]);
     cluster.home.change_members(&["promote", "4", "--node", &all]);
-    succeeded(&cluster.home.run(&["cluster", "remove", &id_text, "--node", &all]));
+    cluster.home.change_members(&["remove", &id_text, "--node", &all]);
     cluster.addresses.remove(&wiped);
     cluster.nodes.remove(&wiped);
     cluster.addresses.insert(4, fresh.parse().unwrap());

@@ -110,15 +110,17 @@ impl Home {
         self.command(args).stdin(Stdio::null()).output().unwrap()
     }
 
-    /// Runs `octopii cluster` with a change that must succeed. On a busy machine, elections can
-    /// outlast its time limit, and an operator would then repeat it too.
+    /// Runs `octopii cluster` until a change has succeeded. On a busy machine, a member can miss a
+    /// probe, and elections can outlast the command. An operator would then repeat it too.
     #[track_caller]
     fn change_members(&self, args: &[&str]) {
-        const OUTCOME_UNKNOWN: Option<i32> = Some(3);
-        succeeded(&eventually_blocking("the change has an outcome", || {
+        let is_removal = matches!(args[0], "remove" | "replace");
+        let removed = format!("node {} is not a member", args[1]);
+        eventually_blocking("the change", || {
             let output = self.run(&[&["cluster"], args].concat());
-            if output.status.code() == OUTCOME_UNKNOWN { Err(output) } else { Ok(output) }
-        }));
+            let was_done_before = is_removal && stderr(&output).contains(&removed);
+            if output.status.success() || was_done_before { Ok(()) } else { Err(output) }
+        });
     }
 
     /// Starts a long-running command with `--json` and waits for its first line.

@@ -103,12 +103,27 @@ fn status_through_one_member_is_that_of_the_cluster() {
     let [four] = addresses();
     let _spare = ready(&home, "node4", &["--id", "4", "--bind", &four]);
     home.change_members(&["add", "4", &four, "--node", &one]);
-    // On a busy machine, the learner can miss a probe, and a change can outlast its command.
-    eventually_blocking("the replacement", || {
-        let output = home.run(&["cluster", "replace", "2", "--transport=tcp", "--node", &three]);
-        let is_done = output.status.success() || stderr(&output).contains("2 is not a member");
-        if is_done { Ok(()) } else { Err(output) }
+    home.change_members(&["replace", "2", "--transport=tcp", "--node", &three]);
+}
+
+#[test]
+fn diverged_member_can_be_backed_up_by_its_host_name() {
+    let home = Home::new();
+    let [one, two] = addresses();
+    let _first = alone(&home, "1", &one);
+    let second = ready(&home, "node2", &["--id", "2", "--bind", &two]);
+    home.change_members(&["add", "2", &two, "--node", &one]);
+    succeeded(&home.run(&["kv", "put", "k", "v", "--node", &two]));
+    drop(second);
+    std::fs::write(home.path().join("node2/state/diverged"), "1000 1\n").unwrap();
+    let _second = home.start(&["node", "--data-dir", "node2"]);
+
+    let name = two.replace("127.0.0.1", "localhost");
+    let output = eventually_blocking("the backup", || {
+        let output = home.run(&["cluster", "backup", "own.backup", "--node", &name]);
+        if output.status.success() { Ok(output) } else { Err(output) }
     });
+    assert!(stderr(&output).contains("a node that has diverged"), "{output:?}");
 }
 
 #[test]

@@ -38,14 +38,15 @@ fn node_is_live_during_a_repair_and_then_notifies_its_manager() {
     let home = Home::new();
     let [one, two] = addresses();
     let first = alone(&home, "1", &one);
-    let second = ready(&home, "node2", &["--id", "2", "--bind", &two]);
+    let mut second = ready(&home, "node2", &["--id", "2", "--bind", &two]);
     home.change_members(&["add", "2", &two, "--node", &one]);
     // The second entry stores the position of the first, so the node has a state to replace.
     for _ in 0..2 {
         succeeded(&home.run(&["kv", "put", "k", "v", "--node", &one]));
         succeeded(&home.run(&["kv", "get", "k", "--node", &two]));
     }
-    drop(second);
+    signal(second.child.id(), Signal::TERM);
+    assert!(second.child.wait().unwrap().success());
     signal(first.child.id(), Signal::STOP);
     std::fs::write(home.path().join("node2/state/repair"), "").unwrap();
 

@@ -348,3 +348,49 @@ async fn leader_refuses_a_forwarded_command_that_its_program_rejects() {
         assert!(!has_event(node, EventKind::Diverged));
     }
 }
+
+/// Both procedures make the revision jump, which the log does not show to a new member.
+#[simulated]
+async fn restore_and_recovery_raise_no_alarm() {
+    for storage in [Storage::Disk, Storage::Memory] {
+        let cluster = Cluster::start(storage, &[New, New, New], u64::MAX).await;
+        cluster.outlast_the_log(0).await;
+        let backup = cluster.backup_through(&[0]).await;
+        for node in &cluster.nodes {
+            node.shutdown().await;
+        }
+
+        let restored = testing::configs(1);
+        restore(&restored[0].data_dir, &mut &backup[..]).unwrap();
+        grow_without_alarm(&restored[0], storage).await;
+
+        Recovery::open(&cluster.configs[0].data_dir).unwrap().commit().unwrap();
+        grow_without_alarm(&cluster.configs[0], storage).await;
+    }
+}
+
+/// Starts the only member of a cluster, adds two empty nodes, and writes through all three.
+async fn grow_without_alarm(first: &Config, storage: Storage) {
+    let mut nodes = vec![try_start(first, storage, New).await.unwrap()];
+    nodes[0].propose("+bob").await.unwrap();
+    let empty = testing::configs(5);
+    for config in &empty[3..] {
+        let mut config = config.clone();
+        config.identity = first.identity.clone();
+        config.members.clear();
+        let node = try_start(&config, storage, New).await.unwrap();
+        nodes[0].add_learner(node.node_id(), config.bind).await.unwrap();
+        assert_eq!(ann(&node).await, "present");
+        eventually("the promotion", async || nodes[0].promote_learner(node.node_id()).await).await;
+        nodes.push(node);
+    }
+
+    for node in &nodes {
+        node.propose("+eve").await.unwrap();
+    }
+    sleep(Duration::from_secs(2)).await;
+    for node in &nodes {
+        assert!(!has_event(node, EventKind::Diverged), "{:?}", node.monitor().events());
+        node.shutdown().await;
+    }
+}
