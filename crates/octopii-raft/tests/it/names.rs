@@ -170,6 +170,7 @@ async fn restarted_follower_reaches_the_leader_without_dns() {
     back.put("after", "2").await.unwrap();
     assert_eq!(back.get("after").await.as_deref(), Some("2"));
     assert!(back.consensus.member_faults().dial_errors.contains_key(&leading.id));
+    assert!(back.endpoint.cached_connection(&named(leading.id)).is_some());
 }
 
 /// In Kubernetes, the name of a pod can be missing until the pod is ready.

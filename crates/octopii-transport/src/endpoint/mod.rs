@@ -244,8 +244,8 @@ impl Endpoint {
     /// order, alternating between IPv6 and IPv4. It dials the next one after a failure, or after
     /// 250 ms without an answer.
     ///
-    /// A look-up takes at most [`connect_timeout`](EndpointOptions::connect_timeout). A failed
-    /// look-up has the same backoff as a failed dial.
+    /// A look-up takes at most [`connect_timeout`](EndpointOptions::connect_timeout) plus 2 s.
+    /// A failed look-up has the same backoff as a failed dial.
     pub async fn connect(&self, address: impl Into<Address>) -> Result<Connection, ConnectError> {
         // After the end of the runtime, no task marks the connections as closed.
         if self.shared.ended.is_cancelled() {
@@ -350,8 +350,8 @@ impl Endpoint {
         }
     }
 
-    /// Returns the error of the latest look-up of a host name, if it has failed recently. A dial
-    /// does not return that error while it tries the address that the name had before.
+    /// Returns the error of the latest look-up of a host name, if it has failed recently or is
+    /// overdue. A dial does not return that error while it waits, or tries an earlier address.
     #[doc(hidden)]
     pub fn look_up_error(&self, address: &Address) -> Option<ConnectError> {
         self.shared.names.recent_error(address.host()?)

@@ -1,5 +1,6 @@
 //! Connections to host names. Each new connection looks the name up again and tries its addresses
-//! in order. While look-ups fail, it goes to the node that the name has led to last.
+//! in order. While look-ups fail, the connection that the node has opened serves instead, or else
+//! the address that the name has led to last.
 //!
 //! Every node may have the same names in its configuration and use them for every heartbeat. The
 //! number of look-ups is therefore limited: one at a time per name, a few in total, and a backoff
@@ -27,7 +28,8 @@ use crate::{ConnectError, Connection, Executor, NodeId};
 /// Resolver for host names.
 ///
 /// The endpoint calls it on threads for blocking work, for at most four names at once. It drops an
-/// answer that takes longer than [`connect_timeout`](crate::EndpointOptions::connect_timeout).
+/// answer that takes over 2 s longer than the
+/// [`connect_timeout`](crate::EndpointOptions::connect_timeout).
 pub trait Resolve: fmt::Debug + Send + Sync + 'static {
     /// Returns the addresses of `host`, each with `port`, in order of preference. The endpoint
     /// reads at most 64 of them.
@@ -49,7 +51,6 @@ impl Resolve for SystemResolver {
 pub(crate) struct Names {
     pool: Arc<Pool>,
     executor: Executor,
-    /// Timeout of a look-up.
     connect_timeout: Duration,
     resolver: Arc<dyn Resolve>,
     /// Limits concurrent look-ups. Some resolvers block a thread for many seconds before they fail.
@@ -67,6 +68,8 @@ struct Name {
     answer: Answer,
     /// Consecutive failed look-ups.
     failures: u32,
+    /// Whether the latest look-up has failed or was slow, so that no dial waits for the next one.
+    is_unreliable: bool,
     /// Time and error of the latest of them.
     last_error: Option<(Instant, ConnectError)>,
     logged_at: Option<Instant>,
@@ -87,6 +90,7 @@ enum Answer {
     None,
     /// Contains the time from which the look-up is overdue.
     LookingUp(Instant, watch::Receiver<LookUpOutcome>),
+    /// Contains the time until which the answer is reused.
     Found(Instant, Vec<SocketAddr>),
     Failed(Instant, ConnectError),
 }
@@ -107,8 +111,15 @@ const MAX_ANSWER: usize = 64;
 /// Time without an answer after which the next address is dialled (RFC 8305 recommends 250 ms).
 const NEXT_AFTER: Duration = Duration::from_millis(250);
 
-/// Time during which an answer is reused, so that frequent dials do not cause frequent look-ups.
+/// Shortest time for which an answer is reused, so that frequent dials cause few look-ups.
 const GOOD_FOR: Duration = Duration::from_secs(1);
+
+/// Time by which a look-up can outlast a dial. glibc asks the second name server only after 5 s,
+/// which is also the default timeout of a dial. Together, both stay below the 10 s of a command,
+/// which would otherwise hide the error.
+const LOOK_UP_GRACE: Duration = Duration::from_secs(2);
+
+const NO_ANSWER: &str = "the resolver did not answer in time";
 
 /// Time for a look-up before the last address of a name is dialled.
 const DNS_PATIENCE: Duration = Duration::from_secs(1);
@@ -322,16 +333,27 @@ impl Names {
     pub(crate) fn cached(&self, host: &str) -> Option<Connection> {
         let known = self.known.lock();
         let name = known.get(host)?;
-        let reached = name.reached.filter(|it| !it.is_stale || name.is_dns_down())?;
+        let reached = match name.reached {
+            Some(reached) if !reached.is_stale => reached,
+            _ if name.is_dns_down() => self.fallback(name)?,
+            _ => return None,
+        };
         drop(known);
         self.pool.get_unchecked(reached.addr).filter(|it| is_expected(it, Some(reached.node)))
     }
 
-    /// Returns the error of the latest look-up, unless that is older than the next one of a caller
-    /// that keeps dialling could be.
+    /// Returns the error of the latest look-up if it is recent, or if the running one is overdue.
     pub(crate) fn recent_error(&self, host: &str) -> Option<ConnectError> {
-        let (at, error) = self.known.lock().get(host)?.last_error.clone()?;
-        (at.elapsed() < self.connect_timeout + BACKOFF.pause(u32::MAX)).then_some(error)
+        let recent = self.connect_timeout + BACKOFF.pause(u32::MAX);
+        let known = self.known.lock();
+        let name = known.get(host)?;
+        match (&name.last_error, &name.answer) {
+            (Some((at, error)), _) if at.elapsed() < recent => Some(error.clone()),
+            (_, Answer::LookingUp(overdue, _)) if *overdue <= Instant::now() => {
+                Some(unknown_host(host, NO_ANSWER))
+            }
+            _ => None,
+        }
     }
 
     fn last(&self, host: &str) -> Option<SocketAddr> {
@@ -341,8 +363,10 @@ impl Names {
 
     /// Returns the last known address, even if it is doubtful.
     fn former(&self, host: &str) -> Option<Reached> {
-        let known = self.known.lock();
-        let name = known.get(host)?;
+        self.fallback(self.known.lock().get(host)?)
+    }
+
+    fn fallback(&self, name: &Name) -> Option<Reached> {
         let caller = name.caller.filter(|caller| self.pool.live(caller.addr).is_some());
         caller.or(name.reached)
     }
@@ -395,7 +419,7 @@ impl Names {
         }
         let name = known.entry(host.to_owned()).or_default();
         match &name.answer {
-            Answer::Found(at, addresses) if at.elapsed() < GOOD_FOR => {
+            Answer::Found(until, addresses) if *until > Instant::now() => {
                 return LookUpStep::Found(addresses.clone());
             }
             Answer::Failed(until, error) if *until > Instant::now() => {
@@ -408,20 +432,19 @@ impl Names {
             _ => {}
         }
         let (done, outcome) = watch::channel(None);
-        let patience = if name.failures == 0 { DNS_PATIENCE } else { Duration::ZERO };
+        let patience = if name.is_unreliable { Duration::ZERO } else { DNS_PATIENCE };
         let overdue = Instant::now() + patience;
         name.answer = Answer::LookingUp(overdue, outcome.clone());
         let names = Arc::clone(self);
         let host = host.to_owned();
         self.executor.spawn(async move {
-            let found = timeout(names.connect_timeout, names.look_up(&host))
-                .await
-                .unwrap_or_else(|_| Err("the resolver did not answer in time".to_owned()));
-            let found = found.map_err(|reason| ConnectError::UnknownHost {
-                host: host.escape_debug().take(MAX_SHOWN).collect(),
-                reason,
-            });
-            names.answered(&host, &found);
+            let begun = Instant::now();
+            let limit = names.connect_timeout.saturating_add(LOOK_UP_GRACE);
+            let found = match timeout(limit, names.look_up(&host)).await {
+                Ok(found) => found.map_err(|reason| unknown_host(&host, &reason)),
+                Err(_) => Err(unknown_host(&host, NO_ANSWER)),
+            };
+            names.answered(&host, &found, begun.elapsed());
             done.send_replace(Some(found));
         });
         LookUpStep::Wait(overdue, outcome)
@@ -442,9 +465,10 @@ impl Names {
         if found.is_empty() { Err("it has no address".to_owned()) } else { Ok(found) }
     }
 
-    fn answered(&self, host: &str, found: &Result<Vec<SocketAddr>, ConnectError>) {
+    fn answered(&self, host: &str, found: &Result<Vec<SocketAddr>, ConnectError>, took: Duration) {
         let mut known = self.known.lock();
         let name = known.entry(host.to_owned()).or_default();
+        name.is_unreliable = found.is_err() || took > DNS_PATIENCE;
         match found {
             Ok(addresses) => {
                 if name.logged_at.take().is_some() {
@@ -462,7 +486,9 @@ impl Names {
                 {
                     reached.is_stale = false;
                 }
-                name.answer = Answer::Found(Instant::now(), addresses.clone());
+                // A caller that could not wait for a slow answer must find it at its next attempt.
+                let until = Instant::now() + GOOD_FOR.max(2 * took);
+                name.answer = Answer::Found(until, addresses.clone());
             }
             Err(error) => {
                 let now = Instant::now();
@@ -482,6 +508,11 @@ impl Names {
             }
         }
     }
+}
+
+fn unknown_host(host: &str, reason: &str) -> ConnectError {
+    let host = host.escape_debug().take(MAX_SHOWN).collect();
+    ConnectError::UnknownHost { host, reason: reason.to_owned() }
 }
 
 /// Returns the connection that comes first, or the error of `by_name`. Repeats `by_name` while

@@ -302,7 +302,10 @@ async fn a_blocked_resolver_does_not_delay_other_names() {
     let expiring = async {
         eventually("the look-up has started", async || hosts.asked() > 0).await;
         tokio::time::pause();
-        tokio::time::advance(patient(EndpointOptions::default()).connect_timeout).await;
+        tokio::time::advance(
+            patient(EndpointOptions::default()).connect_timeout + Duration::from_secs(2),
+        )
+        .await;
         tokio::time::resume();
     };
     let (outcome, ()) = tokio::join!(a.connect(named("slow:4400")), expiring);
@@ -322,4 +325,37 @@ async fn a_blocked_resolver_does_not_delay_other_names() {
     hosts.set("many.test", &vec![b.local_addr(); 100_000]);
     a.connect(named("many.test:4400")).await.unwrap();
     hosts.open();
+}
+
+/// A dead first name server delays every answer by the default timeout of a dial.
+#[tokio::test]
+async fn slow_answer_is_awaited_and_kept_for_the_next_attempt() {
+    let authority = ClusterAuthority::generate().unwrap();
+    let hosts = Arc::new(Hosts::default());
+    let endpoint = with_names(&authority, &hosts);
+    let name = named("slow:4400");
+    let addr = endpoint.local_addr();
+    hosts.set("slow", &[addr]);
+
+    // While the resolver blocks its thread, only this test moves the clock.
+    tokio::time::pause();
+    let delay = patient(EndpointOptions::default()).connect_timeout + Duration::from_secs(1);
+    let answering = async {
+        while hosts.asked() == 0 {
+            tokio::task::yield_now().await;
+        }
+        tokio::time::advance(delay).await;
+        tokio::task::yield_now().await;
+        let error = endpoint.look_up_error(&name);
+        hosts.open();
+        error
+    };
+    let (found, error_meanwhile) = tokio::join!(endpoint.resolve(&name), answering);
+    assert_eq!(found.unwrap(), [addr]);
+    assert!(error_meanwhile.unwrap().to_string().contains("the resolver did not answer"));
+
+    sleep(delay).await;
+    assert_eq!(endpoint.resolve(&name).await.unwrap(), [addr]);
+    assert_eq!(hosts.asked(), 1);
+    assert!(endpoint.look_up_error(&name).is_none());
 }
