@@ -110,11 +110,11 @@ fn open(
                 shared.sweeper.sweep_once(dir, &[]);
                 let path = dir.join(decode_name(name));
                 // Only the content can tell a repetition from a conflict. The rename checks the
-                // name again.
-                let may_be_same = shared.vfs.metadata(&path).is_ok_and(|found| {
-                    found.kind == FileKind::File && offer.size.is_none_or(|size| size == found.len)
+                // name again, so a file that appears after this look is no conflict yet.
+                let has_other_entry = shared.vfs.metadata(&path).is_ok_and(|found| {
+                    found.kind != FileKind::File || offer.size.is_some_and(|size| size != found.len)
                 });
-                if must_be_new || !may_be_same {
+                if must_be_new || has_other_entry {
                     check_name_is_free(&*shared.vfs, &path, *existing)?;
                 }
             }

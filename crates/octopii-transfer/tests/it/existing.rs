@@ -9,8 +9,8 @@ use std::time::{Duration, SystemTime};
 
 use octopii_testkit::{eventually, simulated};
 use octopii_transfer::{
-    AckLevel, ChunkSource, Destination, Digest, Existing, FailureCode, InboxPolicy, Receipt,
-    SendOptions, TransferError,
+    AckLevel, ChunkSource, Destination, Digest, Existing, FailureCode, InboxPolicy, Offer, Receipt,
+    SendOptions, TransferError, TransferId,
 };
 use octopii_transport::StreamKind;
 use octopii_vfs::{Metadata, RealVfs, Vfs, VfsLayer};
@@ -110,6 +110,43 @@ async fn newest_of_many_copies_is_not_stored_again() {
         assert_eq!(send(&a, &b, new.as_bytes()).await.unwrap().name.as_deref(), path(name));
     }
     assert_eq!(names(&b.inbox()).len(), 298);
+}
+
+#[simulated]
+async fn repeated_upload_succeeds_if_the_first_one_ends_during_its_start() {
+    /// Creates `f.txt` just after the first look for it.
+    #[derive(Debug)]
+    struct FirstUpload;
+    impl VfsLayer for FirstUpload {
+        fn inner(&self) -> &dyn Vfs {
+            &RealVfs
+        }
+
+        fn metadata(&self, path: &Path) -> std::io::Result<Metadata> {
+            let found = RealVfs.metadata(path);
+            if path.ends_with("f.txt") && found.is_err() {
+                fs::write(path, "same").unwrap();
+            }
+            found
+        }
+    }
+    let sender = Node::new(1);
+    let node = Node::with(2, Arc::new(FirstUpload), quick());
+    fs::create_dir(node.inbox()).unwrap();
+    node.transfer.receive("file", InboxPolicy::new(node.inbox()).existing(Existing::Refuse));
+    let offer = Offer {
+        id: TransferId::random(),
+        purpose: "file".to_owned(),
+        name: Some("f.txt".to_owned()),
+        size: Some(4),
+        meta: Default::default(),
+        peer: *node.endpoint.connect(sender.addr()).await.unwrap().peer(),
+        remote_addr: sender.addr(),
+    };
+
+    let content = futures_util::stream::iter([Ok("same".into())]);
+    node.transfer.receive_local(offer, None, Box::pin(content)).await.unwrap();
+    assert_eq!(names(&node.inbox()), ["f.txt"]);
 }
 
 #[simulated]
