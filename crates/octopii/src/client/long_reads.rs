@@ -1,5 +1,6 @@
 //! Selects the node for a list or a backup, which arrive in many parts from one node.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -118,6 +119,9 @@ impl Client {
 
     /// Returns whether this client has a single node, and a connection to it.
     pub(crate) fn reaches_only_node(&self) -> bool {
-        self.nodes.len() == 1 && !self.endpoint.connections().is_empty()
+        // One name can stand for several nodes.
+        let connections = self.endpoint.connections();
+        let reached: BTreeSet<_> = connections.iter().map(|it| it.peer.node_id).collect();
+        self.nodes.len() == 1 && reached.len() == 1
     }
 }
