@@ -191,7 +191,7 @@ pub enum ConsensusError {
          was full: see `octopii cluster status`. If there is no leader, start a majority of the \
          voters to get a quorum. If there is a leader, make fewer requests at once. A new node \
          first needs the setting `members`, or must join a cluster",
-        Duration::new(.waited.as_secs(), .waited.subsec_millis() / 10 * 10_000_000)
+        rounded(.waited)
     )]
     NoLeader {
         /// Duration of the wait.
@@ -207,8 +207,9 @@ pub enum ConsensusError {
     /// members have forgotten a client that was active after that entry, they cannot tell whether
     /// the command is a copy, and do not apply it.
     #[error(
-        "no quorum confirmed the request within {waited:?} (last error: {last}); a change may \
-         still take effect"
+        "no quorum confirmed the request within {:?} (last error: {last}); a change may still \
+         take effect",
+        rounded(.waited)
     )]
     NoQuorum {
         /// Duration of the wait.
@@ -244,6 +245,11 @@ pub enum ConsensusError {
     /// Consensus on this node has stopped. A command may have been proposed before.
     #[error("consensus on this node has stopped: {0}")]
     Stopped(String),
+}
+
+/// Rounds a wait down to hundredths of a second.
+fn rounded(wait: &Duration) -> Duration {
+    Duration::new(wait.as_secs(), wait.subsec_millis() / 10 * 10_000_000)
 }
 
 /// Lets a handler pass the error on with `?`. The result is [nested](Status::nested).

@@ -177,6 +177,21 @@ async fn acknowledged_keys_survive_the_leader() {
     }
 }
 
+/// The follower still names its dead leader, but it never sends the command.
+#[simulated]
+async fn unsent_command_does_not_have_an_unknown_outcome() {
+    let (_cluster, mut nodes) = Cluster::of_three(RaftConfig::default()).await;
+    nodes[0].put("k", "v").await.unwrap();
+    let leading = nodes.remove(leader(&nodes).await);
+    let survivor = nodes.remove(0);
+    nodes.remove(0).kill().await;
+    leading.kill().await;
+    eventually("the quorum is lost", async || !survivor.consensus.stats().has_quorum).await;
+
+    let error = survivor.put("k", "w").await.unwrap_err();
+    assert!(matches!(error, ConsensusError::NoLeader { .. }), "{error}");
+}
+
 #[simulated]
 async fn requests_without_a_quorum_end_at_their_deadline() {
     let default = RaftConfig::default().request_timeout;

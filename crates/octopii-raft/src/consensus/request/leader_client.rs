@@ -152,7 +152,7 @@ impl LeaderClient {
     }
 
     /// Returns an entry that was committed recently. Asks the leader if this node has not heard
-    /// from it.
+    /// from it. A proposal needs this entry before it is sent, so a failure changes nothing.
     pub(crate) async fn recent_commit(&self, deadline: Instant) -> Result<u64, ConsensusError> {
         let is_recent = |at: Instant| at.elapsed() < self.network.config.election_timeout_max;
         if self.operations.local.raft.is_leader()
@@ -160,7 +160,12 @@ impl LeaderClient {
         {
             return Ok(self.known_commit());
         }
-        Box::pin(self.read_position(deadline)).await
+        match Box::pin(self.read_position(deadline)).await {
+            Err(ConsensusError::NoQuorum { waited, .. }) => {
+                Err(ConsensusError::NoLeader { waited })
+            }
+            position => position,
+        }
     }
 
     /// Returns an entry that includes every command that was acknowledged before this call.
