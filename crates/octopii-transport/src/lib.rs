@@ -65,7 +65,7 @@ pub use limits::Limits;
 pub use monitor::latency::{Histogram, Sample, Sampler};
 pub use monitor::{Event, EventKind, Monitor};
 pub use options::EndpointOptions;
-pub use pool::names::Resolve;
+pub use pool::resolver::Resolve;
 pub use socket::DatagramSocket;
 pub use socket::tcp::Transport;
 pub use socket::tunnels::Tunnels;

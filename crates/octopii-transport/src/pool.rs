@@ -7,6 +7,7 @@
 //! its old one.
 
 pub(crate) mod names;
+pub(crate) mod resolver;
 
 use std::collections::BTreeMap;
 use std::future::Future;

@@ -6,45 +6,21 @@
 //! number of look-ups is therefore limited: one at a time per name, a few in total, and a backoff
 //! after each failure.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::fmt;
-use std::io;
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-use crate::address::split;
+use crate::pool::resolver::{LimitedResolver, Resolve};
 use crate::pool::{BACKOFF, Dialer, Pool};
-use crate::socket::canonical;
 use crate::{ConnectError, Connection, Executor, NodeId};
-
-/// Resolver for host names.
-///
-/// The endpoint calls it on threads for blocking work, for at most four names at once. It drops an
-/// answer that takes over 2 s longer than the
-/// [`connect_timeout`](crate::EndpointOptions::connect_timeout).
-pub trait Resolve: fmt::Debug + Send + Sync + 'static {
-    /// Returns the addresses of `host`, each with `port`, in order of preference. The endpoint
-    /// reads at most 64 of them.
-    fn resolve(&self, host: &str, port: u16) -> io::Result<Vec<SocketAddr>>;
-}
-
-/// Resolver of the operating system (`/etc/hosts`, DNS).
-#[derive(Debug)]
-pub(crate) struct SystemResolver;
-
-impl Resolve for SystemResolver {
-    fn resolve(&self, host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
-        Ok((host, port).to_socket_addrs()?.take(MAX_ANSWER).collect())
-    }
-}
 
 /// Results of look-ups, and the last known address of each host name.
 #[derive(Debug)]
@@ -52,9 +28,7 @@ pub(crate) struct Names {
     pool: Arc<Pool>,
     executor: Executor,
     connect_timeout: Duration,
-    resolver: Arc<dyn Resolve>,
-    /// Limits concurrent look-ups. Some resolvers block a thread for many seconds before they fail.
-    permits: Arc<Semaphore>,
+    resolver: LimitedResolver,
     known: Mutex<BTreeMap<String, Name>>,
 }
 
@@ -88,7 +62,7 @@ struct Reached {
 enum Answer {
     #[default]
     None,
-    /// Contains the time from which the look-up is overdue.
+    /// Contains the start of the look-up.
     LookingUp(Instant, watch::Receiver<LookUpOutcome>),
     /// Contains the time until which the answer is reused.
     Found(Instant, Vec<SocketAddr>),
@@ -101,12 +75,8 @@ type LookUpOutcome = Option<Result<Vec<SocketAddr>, ConnectError>>;
 /// look-up each.
 const MAX_NAMES: usize = 4096;
 
-/// Maximum number of concurrent look-ups.
-const LOOK_UPS: usize = 4;
-
-/// Maximum number of addresses of one name that are dialled, and that are read from an answer.
+/// Maximum number of addresses of one name that are dialled.
 pub(crate) const MAX_ADDRESSES: usize = 8;
-const MAX_ANSWER: usize = 64;
 
 /// Time without an answer after which the next address is dialled (RFC 8305 recommends 250 ms).
 const NEXT_AFTER: Duration = Duration::from_millis(250);
@@ -142,10 +112,9 @@ impl Names {
     ) -> Arc<Self> {
         Arc::new(Self {
             pool,
+            resolver: LimitedResolver::new(resolver, executor.clone()),
             executor,
             connect_timeout,
-            resolver: resolver.unwrap_or_else(|| Arc::new(SystemResolver)),
-            permits: Arc::new(Semaphore::new(LOOK_UPS)),
             known: Mutex::default(),
         })
     }
@@ -342,14 +311,14 @@ impl Names {
         self.pool.get_unchecked(reached.addr).filter(|it| is_expected(it, Some(reached.node)))
     }
 
-    /// Returns the error of the latest look-up if it is recent, or if the running one is overdue.
+    /// Returns the error of the latest look-up if it is recent, or if the running one is slow.
     pub(crate) fn recent_error(&self, host: &str) -> Option<ConnectError> {
         let recent = self.connect_timeout + BACKOFF.pause(u32::MAX);
         let known = self.known.lock();
         let name = known.get(host)?;
         match (&name.last_error, &name.answer) {
             (Some((at, error)), _) if at.elapsed() < recent => Some(error.clone()),
-            (_, Answer::LookingUp(overdue, _)) if *overdue <= Instant::now() => {
+            (_, Answer::LookingUp(begun, _)) if begun.elapsed() >= DNS_PATIENCE => {
                 Some(unknown_host(host, NO_ANSWER))
             }
             _ => None,
@@ -426,43 +395,37 @@ impl Names {
                 return LookUpStep::Sleep(*until, error.clone());
             }
             // If the look-up task was dropped with its runtime, there will be no outcome.
-            Answer::LookingUp(overdue, outcome) if outcome.has_changed().is_ok() => {
-                return LookUpStep::Wait(*overdue, outcome.clone());
+            Answer::LookingUp(begun, outcome) if outcome.has_changed().is_ok() => {
+                return LookUpStep::Wait(*begun + name.patience(), outcome.clone());
             }
             _ => {}
         }
         let (done, outcome) = watch::channel(None);
-        let patience = if name.is_unreliable { Duration::ZERO } else { DNS_PATIENCE };
-        let overdue = Instant::now() + patience;
-        name.answer = Answer::LookingUp(overdue, outcome.clone());
+        let begun = Instant::now();
+        name.answer = Answer::LookingUp(begun, outcome.clone());
         let names = Arc::clone(self);
         let host = host.to_owned();
-        self.executor.spawn(async move {
-            let begun = Instant::now();
-            let limit = names.connect_timeout.saturating_add(LOOK_UP_GRACE);
-            let found = match timeout(limit, names.look_up(&host)).await {
-                Ok(found) => found.map_err(|reason| unknown_host(&host, &reason)),
-                Err(_) => Err(unknown_host(&host, NO_ANSWER)),
-            };
-            names.answered(&host, &found, begun.elapsed());
-            done.send_replace(Some(found));
-        });
-        LookUpStep::Wait(overdue, outcome)
+        self.executor.spawn(async move { names.look_up(&host, done).await });
+        LookUpStep::Wait(begun + name.patience(), outcome)
     }
 
-    async fn look_up(&self, address: &str) -> Result<Vec<SocketAddr>, String> {
-        let (host, port) =
-            split(address).ok_or("it is not an address such as host.example.com:4701")?;
-        let permit = Arc::clone(&self.permits).acquire_owned().await.map_err(|e| e.to_string())?;
-        let resolver = Arc::clone(&self.resolver);
-        let host = host.to_owned();
-        let found = self.executor.blocking(move || {
-            // Held until the thread is done, even if no caller waits any more.
-            let _permit = permit;
-            resolver.resolve(&host, port)
-        });
-        let found = in_turn(found.await.map_err(|e| e.to_string())?.into_iter().map(canonical));
-        if found.is_empty() { Err("it has no address".to_owned()) } else { Ok(found) }
+    /// Looks a name up, and reports to the callers that wait.
+    async fn look_up(&self, host: &str, waiting: watch::Sender<LookUpOutcome>) {
+        let begun = Instant::now();
+        let limit = self.connect_timeout.saturating_add(LOOK_UP_GRACE);
+        let mut resolving = pin!(self.resolver.resolve(host));
+        let in_time = timeout(limit, resolving.as_mut()).await;
+        let is_late = in_time.is_err();
+
+        let found = in_time.unwrap_or_else(|_| Err(NO_ANSWER.to_owned()));
+        let found = found.map_err(|reason| unknown_host(host, &reason));
+        self.answered(host, &found, begun.elapsed());
+        waiting.send_replace(Some(found));
+
+        // The look-up may have waited for those of other names. Its answer serves the next attempt.
+        if is_late && let Ok(Ok(addresses)) = timeout(limit, resolving).await {
+            self.answered(host, &Ok(addresses), limit);
+        }
     }
 
     fn answered(&self, host: &str, found: &Result<Vec<SocketAddr>, ConnectError>, took: Duration) {
@@ -539,9 +502,14 @@ fn is_expected(connection: &Connection, node: Option<NodeId>) -> bool {
 }
 
 impl Name {
+    /// Returns the time after which a look-up is overdue.
+    fn patience(&self) -> Duration {
+        if self.is_unreliable { Duration::ZERO } else { DNS_PATIENCE }
+    }
+
     fn is_dns_down(&self) -> bool {
         match self.answer {
-            Answer::LookingUp(overdue, _) => overdue <= Instant::now(),
+            Answer::LookingUp(begun, _) => begun.elapsed() >= self.patience(),
             // Afterwards, a caller has to ask again, or nobody would notice that DNS is back.
             Answer::Failed(until, _) => Instant::now() < until,
             Answer::None | Answer::Found(..) => false,
@@ -558,30 +526,6 @@ impl Name {
 
 /// Maximum number of characters of a name in an error message.
 const MAX_SHOWN: usize = 255;
-
-/// Keeps the order of the resolver, but alternates between IPv6 and IPv4. One of the two may be
-/// unreachable as a whole.
-fn in_turn(found: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
-    let mut ordered: Vec<SocketAddr> = Vec::new();
-    let mut first = VecDeque::new();
-    let mut other = VecDeque::new();
-    let mut leading = None;
-    for addr in found.take(MAX_ANSWER) {
-        if *leading.get_or_insert(addr.is_ipv6()) == addr.is_ipv6() {
-            first.push_back(addr);
-        } else {
-            other.push_back(addr);
-        }
-    }
-    while !(first.is_empty() && other.is_empty()) {
-        for queue in [&mut first, &mut other] {
-            if let Some(addr) = queue.pop_front().filter(|addr| !ordered.contains(addr)) {
-                ordered.push(addr);
-            }
-        }
-    }
-    ordered
-}
 
 #[cfg(test)]
 mod tests {
@@ -625,15 +569,5 @@ mod tests {
         assert!(!matches!(error, ConnectError::EndpointClosed), "{error}");
         let error = a.shared().names.first_of(a.shared(), wrong, None).await.unwrap_err();
         assert!(!matches!(error, ConnectError::EndpointClosed), "{error}");
-    }
-
-    #[test]
-    fn address_families_alternate() {
-        let v4 = |n: u16| SocketAddr::from(([10, 0, 0, 1], n));
-        let v6 = |n: u16| SocketAddr::from(([1, 0, 0, 0, 0, 0, 0, 1], n));
-        let found = [v6(1), v6(2), v6(2), v6(3), v4(1), v4(2)];
-        assert_eq!(in_turn(found.into_iter()), [v6(1), v4(1), v6(2), v4(2), v6(3)]);
-        assert_eq!(in_turn((0..100).map(v4)).len(), MAX_ANSWER);
-        assert!(in_turn(std::iter::empty()).is_empty());
     }
 }

@@ -359,3 +359,45 @@ async fn slow_answer_is_awaited_and_kept_for_the_next_attempt() {
     assert_eq!(hosts.asked(), 1);
     assert!(endpoint.look_up_error(&name).is_none());
 }
+
+/// Look-ups wait for each other, so with many names and a slow resolver some exceed their limit.
+#[tokio::test]
+async fn late_answer_serves_the_next_attempt() {
+    let authority = ClusterAuthority::generate().unwrap();
+    let hosts = Arc::new(Hosts::default());
+    let endpoint = with_names(&authority, &hosts);
+    let name = named("slow:4400");
+    hosts.set("slow", &[endpoint.local_addr()]);
+
+    // While the resolver blocks its thread, only this test moves the clock.
+    tokio::time::pause();
+    let limit = patient(EndpointOptions::default()).connect_timeout + Duration::from_secs(2);
+    let expiring = async {
+        while hosts.asked() == 0 {
+            tokio::task::yield_now().await;
+        }
+        tokio::time::advance(limit + Duration::from_secs(1)).await;
+    };
+    let (first, ()) = tokio::join!(endpoint.resolve(&name), expiring);
+    hosts.open();
+    first.unwrap_err();
+
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(endpoint.resolve(&name).await.unwrap(), [endpoint.local_addr()]);
+    assert_eq!(hosts.asked(), 1);
+
+    // The next look-up has only just begun, so it is no error yet.
+    *hosts.open.lock().unwrap() = false;
+    sleep(3 * limit).await;
+    let asking = async {
+        while hosts.asked() == 1 {
+            tokio::task::yield_now().await;
+        }
+        let error = endpoint.look_up_error(&name);
+        hosts.open();
+        error
+    };
+    let (second, error_meanwhile) = tokio::join!(endpoint.resolve(&name), asking);
+    second.unwrap();
+    assert!(error_meanwhile.is_none(), "{error_meanwhile:?}");
+}
