@@ -15,6 +15,7 @@
 mod libc_overrides;
 pub mod loopback;
 mod polling;
+mod rival;
 mod scenario;
 pub mod seeds;
 mod simulate;

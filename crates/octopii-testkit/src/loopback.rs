@@ -3,6 +3,8 @@
 //!
 //! Such a test has a process of its own, so it can bind any address.
 
+mod link;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
@@ -15,41 +17,15 @@ use octopii_transport::{DatagramSocket, Endpoint, EndpointOptions, Executor, Ide
 use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep};
 
-use crate::world;
+use self::link::LinkState;
+pub use self::link::{Link, LossBursts, Policer};
+use crate::{rival, world};
 
 /// Largest UDP payload, as on Linux's loopback with the default profile.
 const MTU: u16 = 6_500;
 
 /// Maximum number of datagrams on their way to one socket. Further datagrams are lost.
 const SOCKET_QUEUE: usize = 16_384;
-
-/// The link on which the datagrams of a socket leave.
-#[derive(Debug, Clone, Copy)]
-pub struct Link {
-    /// Rate in bytes per second. Default 1 Gbit/s.
-    pub rate: u64,
-    /// Longest wait for the link. A datagram that would wait longer is lost. Default 100 ms.
-    pub queue: Duration,
-    /// Time from the start of a datagram's departure to its arrival. The clock counts whole
-    /// milliseconds. Default 1 ms.
-    pub latency: Duration,
-    /// Upper limit of a random additional delay, which reorders datagrams. Default none.
-    pub jitter: Duration,
-    /// Share of lost datagrams, 0.0 to 1.0. Default 0.
-    pub loss: f64,
-}
-
-impl Default for Link {
-    fn default() -> Self {
-        Self {
-            rate: 125_000_000,
-            queue: Duration::from_millis(100),
-            latency: Duration::from_millis(1),
-            jitter: Duration::ZERO,
-            loss: 0.0,
-        }
-    }
-}
 
 /// Binds an endpoint to `options.bind` on this network.
 pub fn endpoint(identity: &Identity, mut options: EndpointOptions) -> Endpoint {
@@ -74,12 +50,7 @@ pub fn bind(mut addr: SocketAddr) -> io::Result<Arc<dyn DatagramSocket>> {
         return Err(io::ErrorKind::AddrInUse.into());
     }
 
-    let port = Port {
-        link: Link::default(),
-        link_is_free: Instant::now(),
-        arrivals: BTreeMap::new(),
-        reader: None,
-    };
+    let port = Port { link: LinkState::new(), arrivals: BTreeMap::new(), reader: None };
     network.ports.insert(addr, port);
     let timer = Mutex::new(Box::pin(tokio::time::sleep(Duration::ZERO)));
     Ok(Arc::new(LoopbackSocket { addr, timer, report_closed_port: Mutex::new(None) }))
@@ -87,7 +58,14 @@ pub fn bind(mut addr: SocketAddr) -> io::Result<Arc<dyn DatagramSocket>> {
 
 /// Changes the link of the socket at `addr`. Datagrams on their way keep their time of arrival.
 pub fn set_link(addr: SocketAddr, link: Link) {
-    NETWORK.lock().port(addr).link = link;
+    NETWORK.lock().port(addr).link.link = link;
+}
+
+/// Runs a TCP flow with CUBIC on the link of the socket at `addr`, until the future is dropped.
+/// `on_sent` gets the length of each packet that the link carries.
+pub async fn compete(addr: SocketAddr, round_trip: Duration, on_sent: impl Fn(u64)) {
+    let depart = |len| NETWORK.lock().port(addr).link.depart(len).inspect(|_| on_sent(len));
+    rival::compete(round_trip, depart).await;
 }
 
 /// Silently drops the datagrams for which `is_dropped(from, to, payload)` holds, as a firewall
@@ -116,9 +94,7 @@ struct Network {
 }
 
 struct Port {
-    link: Link,
-    /// Time at which the link has sent all waiting datagrams.
-    link_is_free: Instant,
+    link: LinkState,
     arrivals: BTreeMap<(Instant, u64), Datagram>,
     reader: Option<Waker>,
 }
@@ -151,7 +127,7 @@ impl Network {
         to: SocketAddr,
         payload: &[u8],
     ) -> Result<(), PortIsClosed> {
-        let Some(arrival) = self.port(from).depart(payload.len()) else { return Ok(()) };
+        let Some(arrival) = self.port(from).link.send(payload.len() as u64) else { return Ok(()) };
         if self.firewall.as_mut().is_some_and(|is_dropped| is_dropped(from, to, payload)) {
             return Ok(());
         }
@@ -166,19 +142,6 @@ impl Network {
             reader.wake();
         }
         Ok(())
-    }
-}
-
-impl Port {
-    /// Returns the time at which a datagram of `len` bytes arrives, or `None` if it is lost.
-    fn depart(&mut self, len: usize) -> Option<Instant> {
-        let now = Instant::now();
-        let start = self.link_is_free.max(now);
-        if start - now > self.link.queue || rand::random_bool(self.link.loss) {
-            return None;
-        }
-        self.link_is_free = start + Duration::from_secs_f64(len as f64 / self.link.rate as f64);
-        Some(start + self.link.latency + self.link.jitter.mul_f64(rand::random()))
     }
 }
 

@@ -1,7 +1,6 @@
 //! Simulated machines, the network between them and the simulated time.
 
 mod machine;
-mod rival;
 mod socket;
 mod uplink;
 

@@ -8,8 +8,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 use turmoil::net::UdpSocket;
 
-use super::rival;
-use crate::Power;
+use crate::{Power, rival};
 
 /// Rate and queue of a link.
 #[derive(Debug, Clone, Copy)]
