@@ -1,6 +1,7 @@
 //! Items for the other crates of Octopii. They are no part of the API, and can change with every
 //! version.
 
+pub use crate::arrival::{ARRIVAL_PERIOD, keeps_arriving, time_on_slow_link, total_limit};
 #[cfg(feature = "fuzzing")]
 pub use crate::bulk::fuzzing;
 pub use crate::bulk::{BulkRoute, MemoryLink};
@@ -13,4 +14,4 @@ pub use crate::released_text::claims_revocation;
 pub use crate::socket::descriptors::DescriptorPermit;
 pub use crate::socket::pipe;
 pub use crate::socket::tcp::HEAD_START;
-pub use crate::socket::tunnels::{Probe, ProbeSize, ProbeToken, Way};
+pub use crate::socket::tunnels::{Probe, ProbeSize, ProbeToken, SentTotals, Way};

@@ -19,6 +19,7 @@
 //! often a node reaches a limit, and keeps its latest events.
 
 mod address;
+mod arrival;
 mod backoff;
 mod bulk;
 mod compat;

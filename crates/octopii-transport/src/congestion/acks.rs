@@ -50,8 +50,10 @@ impl AckRoom {
         if self.arrivals.total() == self.answered {
             return window;
         }
+        // Acknowledgements count as arrivals too, so on a slow link, all of this room stays in use.
+        let room = (window / 4).clamp(mtu, MAX_PACKETS * mtu);
         // quinn sends a datagram only if it ends below the window.
-        (in_flight + 2 * mtu).clamp(window, window.saturating_add(MAX_PACKETS * mtu))
+        (in_flight + 2 * mtu).clamp(window, window.saturating_add(room))
     }
 }
 
@@ -61,7 +63,7 @@ mod tests {
 
     #[test]
     fn each_arrival_lets_one_packet_pass_up_to_a_limit() {
-        let (mtu, window, arrivals) = (1_400, 14_000, Arrivals::default());
+        let (mtu, window, arrivals) = (1_400, 28_000, Arrivals::default());
         let (mut room, mut in_flight) = (AckRoom::new(arrivals.clone()), 0);
         // Returns the number of packets that quinn would send.
         let mut fill = || {
@@ -72,7 +74,7 @@ mod tests {
             }
             (in_flight - before) / mtu
         };
-        assert_eq!([fill(), fill()], [9, 0]);
+        assert_eq!([fill(), fill()], [19, 0]);
         let after_arrivals = [(); 6].map(|()| {
             arrivals.count();
             fill()

@@ -53,14 +53,15 @@ struct Stretch {
 }
 
 impl LoadMeter {
-    /// Records the acknowledgement of a packet that was sent at `sent`.
+    /// Records the acknowledgement of a packet that was sent at `sent`. Returns the time that it
+    /// adds to [`LinkLoad::waited`].
     pub(super) fn acknowledged(
         &mut self,
         now: Instant,
         sent: Instant,
         bytes: u64,
         is_app_limited: bool,
-    ) {
+    ) -> Duration {
         let since = self.last_ack.replace(now).map_or(sent, |last| last.max(sent));
         let waited =
             if is_app_limited { Duration::ZERO } else { now.saturating_duration_since(since) };
@@ -74,6 +75,7 @@ impl LoadMeter {
             self.proven_rate = stretch.bytes as f64 / (now - stretch.begun).as_secs_f64();
             *stretch = Stretch { begun: now, bytes: 0 };
         }
+        waited
     }
 }
 

@@ -1,76 +1,73 @@
-//! Tolerates random packet loss.
+//! Tells random packet loss from congestion.
 //!
 //! CUBIC and NewReno treat each lost packet as congestion. With 1 % of random loss and a round trip
-//! of 50 ms, they use about 1 % of a fast link. A full queue loses more packets at once than
-//! [`LossAllowance`] covers.
+//! of 50 ms, they use about 1 % of a fast link. Here, a loss is congestion in two cases:
+//!
+//! - The round trip shows a queue. Other flows back off then, so this one must too.
+//! - The loss is heavy in several round trips in a row. A policer has no queue, but it keeps
+//!   dropping the excess. A radio link that fades loses a burst of packets, and then recovers.
 //!
 //! The BBR of quinn is no alternative, because it sends up to three times the content.
 
-/// Tolerated share of the delivered bytes, as in BBR version 2.
-const SHARE: f64 = 0.02;
+use std::time::Duration;
 
-/// Number of lost packets that are tolerated at once, at least.
-const BURST: u64 = 16;
+use super::round::Round;
 
-/// Lost bytes that do not count as congestion.
+/// A round trip shows a queue if it exceeds the shortest one by this time or by a quarter, and by
+/// more than its noise. CoDel begins to drop packets at 5 ms.
+const QUEUE: Duration = Duration::from_millis(4);
+
+/// Share of a round's bytes above which their loss is heavy.
+const HEAVY: f64 = 0.1;
+
+/// Number of rounds after which heavy loss is no accident. A single burst can hit two.
+const LASTING: u32 = 3;
+
+/// Decides whether a loss is congestion.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct LossAllowance {
-    left: f64,
+pub(super) struct LossJudge {
+    /// Shortest round trip so far.
+    min_rtt: Duration,
+    has_queue: bool,
+    /// Rises with each round of heavy loss, up to twice [`LASTING`], and falls with each other one.
+    heavy_rounds: u32,
+    is_heavy: bool,
 }
 
-impl LossAllowance {
-    pub(super) fn new(mtu: u64) -> Self {
-        Self { left: (BURST * mtu) as f64 }
+impl LossJudge {
+    pub(super) fn new() -> Self {
+        Self { min_rtt: Duration::MAX, has_queue: false, heavy_rounds: 0, is_heavy: false }
     }
 
-    /// Adds a share of the delivered bytes, up to the same share of `window`.
-    pub(super) fn delivered(&mut self, bytes: u64, window: u64, mtu: u64) {
-        let limit = (SHARE * window as f64).max((BURST * mtu) as f64);
-        self.left = (self.left + SHARE * bytes as f64).min(limit);
-    }
+    pub(super) fn record(&mut self, round: &Round) {
+        self.min_rtt = self.min_rtt.min(round.shortest_rtt);
+        let least_queue = QUEUE.min(self.min_rtt / 4).max(round.noise);
+        self.has_queue = round.shortest_rtt - self.min_rtt > least_queue;
 
-    /// Returns whether the allowance covers a loss, and subtracts it.
-    pub(super) fn covers(&mut self, lost: u64) -> bool {
-        // A congestion event without lost bytes is a signal of a router (ECN), and always counts.
-        let is_covered = lost > 0 && lost as f64 <= self.left;
-        self.left = if is_covered { self.left - lost as f64 } else { 0.0 };
-        is_covered
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const MTU: u64 = 1_000;
-    const WINDOW: u64 = 1_000 * MTU;
-
-    /// Returns the number of congestion events with one lost packet in `one_in`.
-    fn events(one_in: u64) -> usize {
-        let mut allowance = LossAllowance::new(MTU);
-        let mut is_event = |n: u64| {
-            let is_lost = n.is_multiple_of(one_in);
-            if !is_lost {
-                allowance.delivered(MTU, WINDOW, MTU);
-            }
-            is_lost && !allowance.covers(MTU)
+        self.is_heavy = round.lost as f64 > HEAVY * (round.delivered + round.lost) as f64;
+        self.heavy_rounds = if self.is_heavy {
+            (self.heavy_rounds + 1).min(2 * LASTING)
+        } else {
+            self.heavy_rounds.saturating_sub(1)
         };
-        (1..100_000).filter(|n| is_event(*n)).count()
     }
 
-    #[test]
-    fn regular_loss_of_one_percent_is_no_congestion() {
-        assert_eq!((events(1_000), events(100)), (0, 0));
-        assert!(events(20) > 1_000, "5 % of loss is congestion");
+    pub(super) fn has_queue(&self) -> bool {
+        self.has_queue
     }
 
-    #[test]
-    fn many_losses_at_once_are_congestion() {
-        let mut allowance = LossAllowance::new(MTU);
-        // Loss-free time does not accumulate without limit.
-        (0..100_000).for_each(|_| allowance.delivered(MTU, WINDOW, MTU));
-        assert!(allowance.covers(20 * MTU));
-        assert!(!allowance.covers(MTU));
-        assert!(!LossAllowance::new(MTU).covers(0), "a signal of a router always counts");
+    /// Returns whether the latest round had heavy loss.
+    pub(super) fn is_heavy(&self) -> bool {
+        self.is_heavy
+    }
+
+    /// Returns whether heavy loss has lasted.
+    pub(super) fn is_policed(&self) -> bool {
+        self.heavy_rounds >= LASTING
+    }
+
+    /// Returns whether a loss at this moment is congestion.
+    pub(super) fn is_congestion(&self) -> bool {
+        self.has_queue() || self.is_policed()
     }
 }

@@ -1,5 +1,6 @@
 //! Congestion control: an algorithm of quinn, corrected by what this endpoint knows about the path.
 //!
+//! - [`window`] combines the next three rules with the algorithm, once in each [`round`] trip.
 //! - [`path`] limits the bytes in flight, so that bulk data delays other streams little.
 //! - [`loss`] tolerates random loss, which makes the algorithms of quinn slow on long paths.
 //! - [`rivals`] detects other flows on the path. Beside them, the limit is higher.
@@ -13,38 +14,33 @@ mod path;
 mod probe;
 pub(crate) mod profile;
 mod rivals;
+mod round;
+mod window;
 
 use std::any::Any;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use quinn::congestion::{
-    Controller, ControllerFactory, ControllerMetrics, CubicConfig, NewRenoConfig,
-};
+use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics};
 use quinn_proto::RttEstimator;
 
 use crate::socket::jumbo::Distance;
-use crate::socket::tunnels::Switch;
+use crate::socket::tunnels::{Position, SentTotals, Switch, Way};
 use crate::{Congestion, Tunnels};
 use acks::{AckRoom, Arrivals};
 use load::{LinkLoad, LoadMeter};
-use loss::LossAllowance;
-use path::Path;
+use path::SHORT_PATH_LIMIT;
 use probe::Probe;
-use rivals::{Rivals, Step};
+use window::{Ack, PathWindow};
 
 /// Initial congestion window, in datagrams of the largest size. Ten are usual (RFC 9002, section
 /// 7.2). With more, short transfers over long paths take fewer round trips.
 const INITIAL_WINDOW_DATAGRAMS: u64 = 32;
 
-/// Smallest window during a test for rivals. With fewer packets, the peer would delay its
-/// acknowledgements.
-const MIN_WINDOW_DATAGRAMS: u64 = 16;
-
-/// Least round-trip time of a tunnel. Its datagrams pass other processes, which have to wait for a
-/// processor when the tunnel is busy.
-const TUNNEL_RTT: Duration = Duration::from_millis(8);
+/// The same in a tunnel that may still move to UDP. TCP takes no more in its first round trip, and
+/// the rest would be sent again after the move.
+const TUNNEL_WINDOW_DATAGRAMS: u64 = 12;
 
 /// The queue stays short while other streams write this often in a period beside a transfer.
 /// Heartbeats do, but not a command that polls for progress.
@@ -71,7 +67,7 @@ pub(crate) fn jumbo_controller(
     Arc::new(Factory { algorithm, mtu, switch: None, distance, arrivals: arrivals.clone() })
 }
 
-/// Returns the controller for connections that begin in a tunnel. It follows the `switch` of that
+/// Returns the controller for connections to the peer of a tunnel. It follows the `switch` of that
 /// tunnel.
 pub(crate) fn tunnel_controller(
     algorithm: Congestion,
@@ -113,83 +109,66 @@ pub(crate) fn wrote_beside_transfer(quic: &quinn::Connection) {
     }
 }
 
-/// Returns a controller of quinn that begins its slow start with `window`.
-fn build(algorithm: Congestion, window: u64, now: Instant, mtu: u16) -> Box<dyn Controller> {
-    match algorithm {
-        Congestion::Cubic => {
-            Arc::new(std::mem::take(CubicConfig::default().initial_window(window))).build(now, mtu)
-        }
-        Congestion::NewReno => {
-            Arc::new(std::mem::take(NewRenoConfig::default().initial_window(window)))
-                .build(now, mtu)
-        }
-    }
-}
-
 struct Factory {
     algorithm: Congestion,
     /// Size of the largest datagram.
     mtu: u16,
-    /// Present if the connection has begun in a tunnel.
+    /// Present if the peer has a tunnel.
     switch: Option<Arc<Switch>>,
     /// Present if the route has jumbo frames.
     distance: Option<Arc<Distance>>,
     arrivals: Arrivals,
 }
 
-impl Factory {
-    fn is_in_tunnel(&self) -> bool {
-        self.switch.as_ref().is_some_and(|switch| !switch.way().is_udp())
-    }
-}
-
 impl ControllerFactory for Factory {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
         // The initial window must be larger than one MTU probe. Otherwise, nothing else can be sent
         // until the probe is acknowledged, not even the close of the connection.
-        let window = INITIAL_WINDOW_DATAGRAMS * u64::from(self.mtu);
-        let path = Path::new(now, window);
+        let position = self.switch.as_ref().map(|switch| switch.position());
+        let is_undecided = position.is_some_and(|position| position.way == Way::Undecided);
+        let datagrams =
+            if is_undecided { TUNNEL_WINDOW_DATAGRAMS } else { INITIAL_WINDOW_DATAGRAMS };
+        let initial = datagrams * u64::from(self.mtu);
+        let mut window = PathWindow::new(self.algorithm, initial, now, mtu);
+        window.is_in_tunnel = position.is_some_and(|position| !position.way.is_udp());
         Box::new(PathController {
-            limit: path.limit(),
-            inner: build(self.algorithm, window, now, mtu),
-            mtu: mtu.into(),
-            path,
-            losses: LossAllowance::new(mtu.into()),
+            window,
+            udp_window: None,
+            position,
+            unreported: SentTotals::default(),
+            mtu,
             probe: Probe::new(now),
             meter: LoadMeter::default(),
-            rivals: Rivals::new(now),
             acks: AckRoom::new(self.arrivals.clone()),
             other_writes: Arc::default(),
             counted_since: now,
             was_busy: false,
-            is_in_tunnel: self.is_in_tunnel(),
             factory: self,
         })
     }
 }
 
-/// Applies the rules of this module to another controller.
+/// Applies the rules of this module to one connection.
+#[derive(Clone)]
 struct PathController {
-    inner: Box<dyn Controller>,
     factory: Arc<Factory>,
-    mtu: u64,
-    /// The [`limit`](Self::limit) after the latest acknowledgements. quinn asks for it several
-    /// times for each packet.
-    limit: u64,
-    path: Path,
-    losses: LossAllowance,
+    mtu: u16,
+    window: PathWindow,
+    /// The window for UDP, while the connection has left UDP for its tunnel.
+    udp_window: Option<PathWindow>,
+    /// The position of the tunnel's switch at the latest acknowledgements.
+    position: Option<Position>,
+    /// What the switch does not know yet.
+    unreported: SentTotals,
     probe: Probe,
     acks: AckRoom,
     meter: LoadMeter,
-    rivals: Rivals,
     /// Writes beside a transfer in this period. Shared with the clones, because quinn hands out
     /// nothing else.
     other_writes: Arc<AtomicU32>,
     counted_since: Instant,
     /// Whether the previous period had [`BUSY_WRITES`].
     was_busy: bool,
-    /// Whether a tunnel carried the connection at the latest acknowledgements.
-    is_in_tunnel: bool,
 }
 
 impl PathController {
@@ -197,18 +176,42 @@ impl PathController {
         self.was_busy || self.other_writes.load(Relaxed) >= BUSY_WRITES
     }
 
-    /// Returns the maximum number of bytes in flight, apart from the window of the algorithm.
-    fn limit(&self) -> u64 {
-        let least = MIN_WINDOW_DATAGRAMS * self.mtu;
-        match self.rivals.step() {
-            Some(Step::Drain) => self.path.draining_limit().max(least),
-            Some(Step::Pause) => least,
-            None => match self.rivals.shared_rtt() {
-                Some(rtt) => self.path.competing_limit(rtt),
-                None if self.is_busy() => self.path.limit(),
-                None => self.path.limit_with_slack(),
-            },
+    /// Returns whether a packet from this time has taken another path than the current one.
+    fn has_moved_since(&self, sent: Instant) -> bool {
+        self.position.is_some_and(|position| position.has_moved_since(sent))
+    }
+
+    /// Reports the traffic to the switch of the tunnel, and takes the window for its way.
+    fn follow_switch(&mut self, now: Instant) {
+        let unreported = std::mem::take(&mut self.unreported);
+        let Some(switch) = &self.factory.switch else { return };
+        let position = switch.report(unreported);
+        self.position = Some(position);
+
+        let is_in_tunnel = !position.way.is_udp();
+        if is_in_tunnel == self.window.is_in_tunnel {
+            return;
         }
+
+        // The losses and the rate of one path say nothing about the other.
+        let initial = self.window.get();
+        let fresh = |initial| PathWindow::new(self.factory.algorithm, initial, now, self.mtu);
+        if is_in_tunnel {
+            self.udp_window = Some(std::mem::replace(&mut self.window, fresh(initial)));
+        } else {
+            let usual = INITIAL_WINDOW_DATAGRAMS * u64::from(self.factory.mtu);
+            self.window = self.udp_window.take().unwrap_or_else(|| fresh(initial.max(usual)));
+            self.window.set_mtu(self.mtu);
+        }
+        self.window.is_in_tunnel = is_in_tunnel;
+    }
+
+    fn update_limit(&mut self) {
+        // The protocol below a tunnel needs a supply of data to compete, and to repair its losses.
+        // Before the way is final, all of that supply would be sent again over UDP.
+        let stays_in_tunnel = self.position.is_some_and(|position| position.way == Way::Tunnel);
+        let least = if stays_in_tunnel { SHORT_PATH_LIMIT } else { 0 };
+        self.window.update_limit(self.is_busy(), least);
     }
 }
 
@@ -216,7 +219,7 @@ impl Controller for PathController {
     fn on_sent(&mut self, now: Instant, bytes: u64, last_packet_number: u64) {
         self.probe.sent(now, bytes);
         self.acks.sent();
-        self.inner.on_sent(now, bytes, last_packet_number);
+        self.window.inner.on_sent(now, bytes, last_packet_number);
     }
 
     fn on_ack(
@@ -224,32 +227,20 @@ impl Controller for PathController {
         now: Instant,
         sent: Instant,
         bytes: u64,
-        app_limited: bool,
+        is_app_limited: bool,
         rtt: &RttEstimator,
     ) {
-        self.meter.acknowledged(now, sent, bytes, app_limited);
+        self.unreported.waited += self.meter.acknowledged(now, sent, bytes, is_app_limited);
+        self.unreported.delivered += bytes;
+        self.unreported.rtt = rtt.get();
         self.probe.set_rtt(rtt.get());
         if let Some(distance) = &self.factory.distance {
             // `rtt` does not contain this acknowledgement yet.
             distance.record(now.saturating_duration_since(sent));
         }
-        let least_rtt = if self.is_in_tunnel { TUNNEL_RTT } else { Duration::ZERO };
-        let step = self.rivals.step();
-        // In a tunnel, another protocol shares the path with the rivals.
-        let may_test = !app_limited && self.path.is_steady() && !self.is_in_tunnel;
-        self.rivals.acknowledged(now, sent, may_test);
-        if step == Some(Step::Pause) && self.rivals.step().is_none() {
-            // A new slow start finds the fair share in seconds. CUBIC would take minutes with a
-            // long queue.
-            self.inner = build(self.factory.algorithm, self.inner.window(), now, self.mtu as u16);
+        if !self.has_moved_since(sent) {
+            self.window.acknowledged(Ack { now, sent, bytes, is_app_limited, rtt });
         }
-        self.path.set_min_rtt(self.rivals.base_rtt().max(least_rtt));
-        self.path.acknowledged(now, sent, bytes, app_limited || self.rivals.step().is_some());
-        self.losses.delivered(bytes, self.inner.window(), self.mtu);
-        // A window that is not used must not grow. It would have no effect when congestion reduces
-        // it.
-        let is_limited = app_limited || self.inner.window() > self.limit;
-        self.inner.on_ack(now, sent, bytes, is_limited, rtt);
     }
 
     fn on_end_acks(
@@ -263,10 +254,10 @@ impl Controller for PathController {
             self.counted_since = now;
             self.was_busy = self.other_writes.swap(0, Relaxed) >= BUSY_WRITES;
         }
-        self.is_in_tunnel = self.factory.is_in_tunnel();
-        self.limit = self.limit();
+        self.follow_switch(now);
+        self.update_limit();
         self.probe.set_in_flight(in_flight);
-        self.inner.on_end_acks(now, in_flight, app_limited, largest_acked);
+        self.window.inner.on_end_acks(now, in_flight, app_limited, largest_acked);
     }
 
     fn on_congestion_event(
@@ -278,48 +269,45 @@ impl Controller for PathController {
     ) {
         self.probe.lost(lost_bytes);
         // Packets on the new path overtake those on the earlier one. That is no congestion.
-        if self.factory.switch.as_ref().is_some_and(|switch| switch.has_moved_since(sent)) {
+        if self.has_moved_since(sent) {
             return;
         }
-        if is_persistent || !self.losses.covers(lost_bytes) {
-            self.path.congested();
-            self.limit = self.limit();
-            self.inner.on_congestion_event(now, sent, is_persistent, lost_bytes);
+        if !self.window.has_queue() {
+            self.unreported.dropped += lost_bytes;
         }
+        self.window.lost(now, sent, is_persistent, lost_bytes);
+        self.update_limit();
     }
 
     fn on_mtu_update(&mut self, new_mtu: u16) {
-        self.mtu = new_mtu.into();
-        self.path.raise_initial_window(INITIAL_WINDOW_DATAGRAMS * self.mtu);
-        self.inner.on_mtu_update(new_mtu);
+        self.mtu = new_mtu;
+        self.window.set_mtu(new_mtu);
     }
 
     fn window(&self) -> u64 {
-        let mut window = self.inner.window().min(self.limit);
-        if self.is_in_tunnel {
+        let mut window = self.window.get();
+        if self.window.is_in_tunnel {
             // A tunnel loses nothing, so only the window keeps its queue short.
             window = window.min(Tunnels::WINDOW as u64);
         }
-        let window = self.acks.extend(window, self.probe.in_flight(), self.mtu);
-        self.probe.extend(window, self.mtu, || tokio::time::Instant::now().into_std())
+        // Such a probe can be larger than the window of a slow link.
+        window += self.factory.switch.as_ref().map_or(0, |switch| switch.dropped_probe());
+
+        let mtu = self.mtu.into();
+        let window = self.acks.extend(window, self.probe.in_flight(), mtu);
+        self.probe.extend(window, mtu, || tokio::time::Instant::now().into_std())
     }
 
     fn metrics(&self) -> ControllerMetrics {
-        self.inner.metrics()
+        self.window.inner.metrics()
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
-        Box::new(Self {
-            inner: self.inner.clone_box(),
-            factory: Arc::clone(&self.factory),
-            acks: self.acks.clone(),
-            other_writes: Arc::clone(&self.other_writes),
-            ..*self
-        })
+        Box::new(self.clone())
     }
 
     fn initial_window(&self) -> u64 {
-        self.inner.initial_window()
+        self.window.inner.initial_window()
     }
 
     fn into_any(self: Box<Self>) -> Box<dyn Any> {

@@ -4,27 +4,25 @@
 //! streams.
 //!
 //! Streams have a large window, because QUIC fixes it before the round trip is known, so senders
-//! must limit themselves. Without calls beside a transfer, the limit also covers 4 ms of delay, so
-//! that both ends can work at the same time.
+//! must limit themselves. Without calls beside a transfer, the limit has some slack.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-/// On a fast path, the limit is never lower.
+use super::round::Round;
+
+/// The limit covers at least this many seconds of the rate, up to [`SHORT_PATH_LIMIT`].
 ///
 /// On short paths, both machines take longer than the network, so the measured values are too low.
-/// The value is a compromise between bulk data and the latency of calls beside it
-/// (docs/reference/benchmark-method.md).
-const MIN_LIMIT: u64 = 256 << 10;
+/// The size is a compromise between bulk data and the latency of calls beside it
+/// (docs/reference/benchmark-method.md). The time keeps that queue short on a slow link, where it
+/// would hold up the heartbeats of all connections.
+const SHORT_PATH_SECONDS: f64 = 0.02;
+pub(super) const SHORT_PATH_LIMIT: u64 = 256 << 10;
 
-/// Once a path is known to be slow, the lowest limit is what it carries in this many seconds, or the
-/// initial window. A longer queue would hold up the heartbeats of all connections on that link.
-const MIN_LIMIT_SECONDS: f64 = 0.1;
-
-/// Beyond the content of the path, the limit covers a delay of this many seconds, up to
-/// [`MAX_SLACK`] bytes.
+/// The slack is one round trip, or this many seconds if they are more, up to [`MAX_SLACK`] bytes.
 ///
-/// The shortest round trip contains neither jitter nor a peer that waits for a core. Without this
-/// surplus, the two ends of a short path would take turns instead of working at the same time.
+/// It keeps a mobile link busy when its rate jumps. On a short path, the two ends would otherwise
+/// take turns instead of working at the same time.
 const SLACK: f64 = 0.004;
 const MAX_SLACK: f64 = (1 << 20) as f64;
 
@@ -35,8 +33,8 @@ const STARTUP_GAIN: f64 = 3.0;
 /// The same factor afterwards. The surplus detects additional bandwidth.
 const GAIN: f64 = 1.25;
 
-/// The same factor for emptying the queue.
-const DRAINING_GAIN: f64 = 0.9;
+/// The same factor for a window that causes no queue.
+const UNQUEUED_GAIN: f64 = 0.9;
 
 /// The same factor beside other flows. The round trip then includes their queue, so this flow can
 /// take at most 1 - 1 / 2.75 = 64 % of a link with a long queue.
@@ -56,92 +54,108 @@ const VALID: u32 = 10;
 pub(super) struct Path {
     /// In seconds.
     min_rtt: f64,
-    /// Highest rates of the current and of the previous [`VALID`] round trips, in bytes per second.
-    rates: [f64; 2],
-    round_trips: u32,
+    /// Bytes per second in a whole round.
+    rate: RecentMax,
+    /// The same, if every packet were as fast as the luckiest one of its round. It exceeds `rate`
+    /// on a link that delivers in batches, which idles unless the window covers its pauses.
+    peak_rate: RecentMax,
+    /// Delivered bytes of the previous round.
+    previous: u64,
     /// Rate since the last growth, and the number of round trips since then.
     steady_rate: f64,
     steady: u32,
-    has_been_steady: bool,
-    initial_window: u64,
-    /// Start of the current round trip, and the bytes delivered since then.
-    started: Instant,
-    delivered: u64,
-    is_app_limited: bool,
+    /// The lowest limit, until a round has tested the path with it.
+    initial_window: Option<u64>,
+}
+
+/// The highest of the latest [`VALID`] values, or of up to twice as many.
+#[derive(Debug, Clone, Copy, Default)]
+struct RecentMax {
+    current: f64,
+    previous: f64,
+    count: u32,
 }
 
 impl Path {
-    pub(super) fn new(now: Instant, initial_window: u64) -> Self {
+    pub(super) fn new(initial_window: u64) -> Self {
         Self {
             min_rtt: 0.0,
-            rates: [0.0; 2],
-            round_trips: 0,
+            rate: RecentMax::default(),
+            peak_rate: RecentMax::default(),
+            previous: 0,
             steady_rate: 0.0,
             steady: 0,
-            has_been_steady: false,
-            initial_window,
-            started: now,
-            delivered: 0,
-            is_app_limited: false,
+            initial_window: Some(initial_window),
         }
     }
 
-    /// Records the acknowledgement of a packet that was sent at `sent`.
-    pub(super) fn acknowledged(
-        &mut self,
-        now: Instant,
-        sent: Instant,
-        bytes: u64,
-        is_app_limited: bool,
-    ) {
-        self.delivered += bytes;
-        self.is_app_limited |= is_app_limited;
-        if sent < self.started || now <= self.started {
+    pub(super) fn record(&mut self, round: &Round) {
+        let rate = round.rate();
+        // The luckiest packet was sent in the previous round, when the window may have been smaller.
+        let in_flight = round.delivered.min(self.previous);
+        self.previous = round.delivered;
+        if round.is_app_limited && rate <= self.rate.get() {
             return;
         }
-        let rate = self.delivered as f64 / (now - self.started).as_secs_f64();
-        // With too little data to send, a low rate says nothing about the path.
-        if !self.is_app_limited || rate > self.rate() {
-            self.record(rate);
+
+        if !round.is_app_limited {
+            self.initial_window.take_if(|window| round.delivered > *window / 2);
         }
-        self.started = now;
-        self.delivered = 0;
-        self.is_app_limited = false;
+        self.rate.record(rate);
+        let shortest_rtt = round.shortest_rtt.as_secs_f64().max(self.min_rtt);
+        let peak_rate = if shortest_rtt > 0.0 { in_flight as f64 / shortest_rtt } else { rate };
+        self.peak_rate.record(peak_rate.max(rate));
+
+        if rate > GROWTH * self.steady_rate {
+            self.steady_rate = rate;
+            self.steady = 0;
+        } else {
+            self.steady = self.steady.saturating_add(1);
+        }
+        if self.is_steady() {
+            // A rate that has fallen can grow again.
+            self.congested();
+        }
     }
 
     pub(super) fn set_min_rtt(&mut self, min_rtt: Duration) {
         self.min_rtt = min_rtt.as_secs_f64();
     }
 
-    /// Raises the initial window after the datagrams have grown, as they do in a tunnel.
-    pub(super) fn raise_initial_window(&mut self, window: u64) {
-        self.initial_window = self.initial_window.max(window);
-    }
-
-    /// Records that a queue on the path is full.
+    /// Records that the path carries no more than its current rate.
     pub(super) fn congested(&mut self) {
-        self.steady_rate = self.rate();
+        self.steady_rate = self.rate.get();
         self.steady = STEADY_AFTER;
+        self.initial_window = None;
     }
 
     /// Returns the maximum number of bytes in flight.
     pub(super) fn limit(&self) -> u64 {
-        self.min_limit().max(self.content(if self.is_steady() { GAIN } else { STARTUP_GAIN }))
+        let startup = if self.is_steady() { 0 } else { self.content(STARTUP_GAIN) };
+        let steady = (GAIN * self.peak_rate.get() * self.min_rtt) as u64;
+        self.min_limit().max(startup).max(steady)
     }
 
     /// Returns the same limit for a connection on which nothing urgent waits behind bulk data.
     pub(super) fn limit_with_slack(&self) -> u64 {
-        self.limit().max(self.content(1.0) + (self.rate() * SLACK).min(MAX_SLACK) as u64)
+        let content = self.peak_rate.get() * self.min_rtt;
+        let slack = content.max(self.rate.get() * SLACK).min(MAX_SLACK);
+        self.limit().max((content + slack) as u64)
     }
 
     /// Returns the same limit beside other flows that cause this round-trip time.
     pub(super) fn competing_limit(&self, rtt: Duration) -> u64 {
-        self.min_limit().max((COMPETING_GAIN * self.rate() * rtt.as_secs_f64()) as u64)
+        self.limit().max((COMPETING_GAIN * self.rate.get() * rtt.as_secs_f64()) as u64)
     }
 
-    /// Returns a number of bytes in flight that causes no queue.
-    pub(super) fn draining_limit(&self) -> u64 {
-        self.content(DRAINING_GAIN)
+    /// Returns a number of bytes in flight that nearly fills the path, and causes no queue.
+    pub(super) fn without_queue(&self) -> u64 {
+        (UNQUEUED_GAIN * self.peak_rate.get() * self.min_rtt) as u64
+    }
+
+    /// Returns the rate in bytes per second.
+    pub(super) fn rate(&self) -> f64 {
+        self.rate.get()
     }
 
     /// Returns whether the bandwidth is known.
@@ -150,39 +164,26 @@ impl Path {
     }
 
     fn min_limit(&self) -> u64 {
-        if !self.has_been_steady {
-            return MIN_LIMIT;
-        }
-        let carried = (self.rate() * MIN_LIMIT_SECONDS) as u64;
-        carried.max(self.initial_window).min(MIN_LIMIT)
+        let carried = (self.rate.get() * SHORT_PATH_SECONDS) as u64;
+        carried.min(SHORT_PATH_LIMIT).max(self.initial_window.unwrap_or(0))
     }
 
     fn content(&self, gain: f64) -> u64 {
-        (gain * self.rate() * self.min_rtt) as u64
+        (gain * self.rate.get() * self.min_rtt) as u64
+    }
+}
+
+impl RecentMax {
+    fn record(&mut self, value: f64) {
+        self.count += 1;
+        if self.count == VALID {
+            *self = Self { current: 0.0, previous: self.current, count: 0 };
+        }
+        self.current = self.current.max(value);
     }
 
-    fn rate(&self) -> f64 {
-        self.rates[0].max(self.rates[1])
-    }
-
-    /// Records the rate of one round trip.
-    fn record(&mut self, rate: f64) {
-        self.round_trips += 1;
-        if self.round_trips.is_multiple_of(VALID) {
-            self.rates = [0.0, self.rates[0]];
-        }
-        self.rates[0] = self.rates[0].max(rate);
-        if rate > GROWTH * self.steady_rate {
-            self.steady_rate = rate;
-            self.steady = 0;
-        } else {
-            self.steady = self.steady.saturating_add(1);
-            if self.steady >= STEADY_AFTER {
-                self.has_been_steady = true;
-                // A rate that has fallen can grow again.
-                self.steady_rate = self.rate();
-            }
-        }
+    fn get(&self) -> f64 {
+        self.current.max(self.previous)
     }
 }
 
@@ -193,62 +194,65 @@ mod tests {
     const RTT: Duration = Duration::from_millis(100);
     const INITIAL_WINDOW: u64 = 45 << 10;
 
-    /// Returns the limit after `round_trips` with this number of bytes each.
-    fn limit_after(path: &mut Path, round_trips: u32, bytes: u64, is_app_limited: bool) -> u64 {
-        for _ in 0..round_trips {
-            let sent = path.started;
-            path.acknowledged(sent + RTT, sent, bytes, is_app_limited);
+    fn round(delivered: u64) -> Round {
+        Round {
+            duration: RTT,
+            delivered,
+            lost: 0,
+            shortest_rtt: RTT,
+            noise: Duration::ZERO,
+            is_app_limited: false,
+        }
+    }
+
+    /// Returns the limit after this number of equal rounds.
+    fn limit_after(path: &mut Path, count: u32, round: Round) -> u64 {
+        for _ in 0..count {
+            path.record(&round);
         }
         path.limit()
     }
 
     #[test]
     fn limit_follows_the_content_of_the_path() {
-        let mut path = Path::new(tokio::time::Instant::now().into_std(), INITIAL_WINDOW);
-        assert_eq!(path.limit(), MIN_LIMIT);
+        let mut path = Path::new(INITIAL_WINDOW);
+        assert_eq!(path.limit(), INITIAL_WINDOW);
         path.set_min_rtt(RTT);
-        assert_eq!(
-            limit_after(&mut path, 1, 10_000_000, false),
-            30_000_000,
-            "the rate can still grow"
-        );
-        assert_eq!(limit_after(&mut path, 3, 10_000_000, false), 12_500_000);
-        // Pauses of the application do not change it.
-        assert_eq!(limit_after(&mut path, 100, 10_000, true), 12_500_000);
-        assert_eq!(
-            limit_after(&mut path, 2 * VALID, 2_000_000, false),
-            2_500_000,
-            "others use the path too"
-        );
-        assert_eq!(limit_after(&mut path, 1, 4_000_000, false), 12_000_000, "they have ended");
+        assert_eq!(limit_after(&mut path, 1, round(10_000_000)), 30_000_000, "the rate can grow");
+        assert_eq!(limit_after(&mut path, 3, round(10_000_000)), 12_500_000);
+        let pause = Round { is_app_limited: true, ..round(10_000) };
+        assert_eq!(limit_after(&mut path, 100, pause), 12_500_000);
+        assert_eq!(limit_after(&mut path, 2 * VALID, round(2_000_000)), 2_500_000, "others came");
+        assert_eq!(limit_after(&mut path, 1, round(4_000_000)), 12_000_000, "they have ended");
         path.congested();
         assert_eq!(path.limit(), 5_000_000);
         // On a short path, the limit does not fall with the delays of the machines.
         path.set_min_rtt(Duration::from_micros(50));
-        assert_eq!(path.limit(), MIN_LIMIT);
+        assert_eq!(path.limit(), SHORT_PATH_LIMIT);
     }
 
     #[test]
-    fn slow_path_keeps_room_for_large_datagrams() {
-        let mut path = Path::new(tokio::time::Instant::now().into_std(), INITIAL_WINDOW);
-        assert_eq!(limit_after(&mut path, 1, 10_000, false), MIN_LIMIT, "the rate is not known");
-        assert_eq!(limit_after(&mut path, 3, 10_000, false), INITIAL_WINDOW);
-        path.raise_initial_window(512 << 10);
-        assert_eq!(path.limit(), MIN_LIMIT);
+    fn limit_covers_the_pauses_of_a_link_that_delivers_in_batches() {
+        let mut path = Path::new(INITIAL_WINDOW);
+        path.set_min_rtt(RTT);
+        let batched = Round { duration: 2 * RTT, ..round(1_000_000) };
+        assert_eq!(limit_after(&mut path, 5, batched), 1_250_000);
+        let queued = Round { shortest_rtt: 2 * RTT, ..batched };
+        assert_eq!(limit_after(&mut path, 2 * VALID, queued), 625_000);
     }
 
     #[test]
-    fn only_fast_and_short_paths_get_slack() {
+    fn limits_scale_with_the_rate() {
         // Returns both limits in KiB, for a rate in MB/s and a shortest round trip in microseconds.
         let limits = |rate: u64, micros| {
-            let mut path = Path::new(tokio::time::Instant::now().into_std(), INITIAL_WINDOW);
+            let mut path = Path::new(INITIAL_WINDOW);
             path.set_min_rtt(Duration::from_micros(micros));
-            limit_after(&mut path, 4, rate * 100_000, false);
+            limit_after(&mut path, 4, round(rate * 100_000));
             [path.limit(), path.limit_with_slack()].map(|limit| limit >> 10)
         };
-        assert_eq!(limits(0, 500), [45, 45]);
-        assert_eq!(limits(1, 500), [97, 97]);
-        assert_eq!(limits(12, 500), [256, 256]);
+        assert_eq!(limits(1, 500), [19, 19]);
+        assert_eq!(limits(1, 50_000), [61, 97]);
+        assert_eq!(limits(14, 500), [256, 256]);
         assert_eq!(limits(125, 500), [256, 549]);
         assert_eq!(limits(1_000, 50), [256, 1_072]);
         assert_eq!(limits(125, 50_000), [7_629, 7_629]);

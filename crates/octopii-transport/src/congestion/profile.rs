@@ -22,8 +22,8 @@ pub enum Profile {
 
 /// Congestion control algorithm.
 ///
-/// With each of them, an endpoint tolerates 2 % of random loss, and sends no more than the path can
-/// carry.
+/// With each of them, an endpoint tolerates up to 10 % of random loss while the round trip shows no
+/// queue, and sends no more than the path can carry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Congestion {

@@ -1,21 +1,35 @@
 //! Detects other flows at the bottleneck of the path, and longer routes.
 //!
 //! A flow that keeps its own queue short loses against TCP, which fills the queue. When round trips
-//! are long, this flow therefore tests the path:
+//! are long and its rate falls, this flow therefore tests the path:
 //!
-//! 1. It sends a little less than the path carries. If the queue disappears, it was its own.
-//! 2. Otherwise, it nearly pauses for two round trips, and measures the round trip without its own
-//!    packets.
+//! 1. It sends a little less than the path carries. If the queue disappears, or the rate holds, the
+//!    queue was its own.
+//! 2. Otherwise, it nearly pauses for one round trip, and measures it without its own packets.
 //!
 //! Beside TCP, a transfer competes. With a short queue, it would get a sixth of the link.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use super::round::Round;
 
 /// A round trip shows a queue if it exceeds the base by this factor, and by [`JITTER`].
 const QUEUED: f64 = 1.05;
 
-/// Delay that busy machines and radio links add without a queue.
+/// Delay that busy machines add without a queue. A radio link can add more.
 const JITTER: Duration = Duration::from_millis(5);
+
+/// A rate below this share of the recent maximum has fallen.
+const FALLEN: f64 = 0.9;
+
+/// Share of the path's content that is in flight during the first step.
+const DRAINING_GAIN: f64 = 0.9;
+
+/// The rate holds if it keeps this share. A slow link has a queue even with the smallest window.
+const HOLDS: f64 = 0.8;
+
+/// With a smaller share of the link, this flow must catch up.
+const FAIR_SHARE: f64 = 0.4;
 
 /// Round trips from one test to the next.
 const INTERVAL: u32 = 32;
@@ -32,83 +46,84 @@ pub(super) struct Rivals {
     base: Duration,
     /// Shortest round trip during that pause.
     paused: Duration,
-    latest: Duration,
     /// Number of tests until the rivals count as gone.
     present_for: u8,
-    next_test: Instant,
-    test: Option<Test>,
+    step: Option<Step>,
+    /// Round trips until the step ends, or until the next test can begin.
+    rounds_left: u32,
 }
 
-/// The window during a step of a test.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Step {
-    Drain,
-    Pause,
-}
-
+/// A step of a test. It contains the last round before the test.
 #[derive(Debug, Clone, Copy)]
-struct Test {
-    step: Step,
-    started: Instant,
-    /// The first acknowledgement of a packet of this step. The step ends a round trip later.
-    first: Option<Instant>,
-    shortest: Duration,
-    /// Number of round trips that show a queue, minus the number of the others. Single ones are
-    /// short by chance.
-    queued: i64,
+enum Step {
+    Drain(Round),
+    Pause(Round),
 }
 
 impl Rivals {
-    pub(super) fn new(now: Instant) -> Self {
-        let base = Duration::MAX;
-        let paused = Duration::ZERO;
-        let latest = Duration::ZERO;
-        Self { base, paused, latest, present_for: 0, next_test: now, test: None }
-    }
-
-    /// Records the acknowledgement of a packet that was sent at `sent`. A test needs `may_test`:
-    /// the bandwidth is known, and the application has enough data.
-    pub(super) fn acknowledged(&mut self, now: Instant, sent: Instant, may_test: bool) {
-        self.latest = now.saturating_duration_since(sent);
-        self.base = self.base.min(self.latest);
-        let has_queue = self.has_queue();
-        let begin = |step| {
-            Some(Test { step, started: now, first: None, shortest: Duration::MAX, queued: 0 })
-        };
-        let Some(test) = &mut self.test else {
-            if may_test && now >= self.next_test && (has_queue || self.present_for > 0) {
-                self.test = begin(Step::Drain);
-            }
-            return;
-        };
-        if sent < test.started {
-            return;
-        }
-        test.shortest = test.shortest.min(self.latest);
-        test.queued += if has_queue { 1 } else { -1 };
-        match test.step {
-            _ if sent < *test.first.get_or_insert(now) => {}
-            Step::Drain if test.queued <= 0 => {
-                self.end_test(now, self.present_for.saturating_sub(1));
-            }
-            Step::Drain => self.test = begin(Step::Pause),
-            Step::Pause => {
-                self.base = test.shortest;
-                self.paused = test.shortest;
-                self.end_test(now, TESTS_TO_LEAVE);
-            }
+    pub(super) fn new() -> Self {
+        Self {
+            base: Duration::MAX,
+            paused: Duration::ZERO,
+            present_for: 0,
+            step: None,
+            rounds_left: 0,
         }
     }
 
-    /// Returns the round-trip time without the queue of this flow. It is zero before the first
-    /// acknowledgement.
+    /// Records a round, and returns whether a test has just found that this flow has less than its
+    /// share. A test needs the recent `max_rate` of the path, in bytes per second.
+    pub(super) fn record(&mut self, round: &Round, max_rate: Option<f64>) -> bool {
+        self.base = self.base.min(round.shortest_rtt);
+        self.rounds_left = self.rounds_left.saturating_sub(1);
+        if self.rounds_left > 0 {
+            return false;
+        }
+
+        let has_queue =
+            round.shortest_rtt > self.base.mul_f64(QUEUED) + JITTER.max(round.noise / 2);
+        match self.step {
+            None => {
+                let Some(max_rate) = max_rate else { return false };
+                let is_losing = has_queue && round.rate() < FALLEN * max_rate;
+                if !round.is_app_limited && (is_losing || self.present_for > 0) {
+                    self.step = Some(Step::Drain(*round));
+                    // The first round acknowledges the packets from before.
+                    self.rounds_left = 2;
+                }
+            }
+            Some(Step::Drain(before)) => {
+                let expected = before.rate() * round.shortest_rtt.as_secs_f64();
+                if has_queue && (round.delivered as f64) < HOLDS * expected {
+                    self.step = Some(Step::Pause(before));
+                } else {
+                    self.end_test(self.present_for.saturating_sub(1));
+                }
+            }
+            Some(Step::Pause(before)) => {
+                self.base = round.shortest_rtt;
+                self.paused = round.shortest_rtt;
+                self.end_test(TESTS_TO_LEAVE);
+                // The round trip has shrunk by the share of this flow.
+                return self.paused > before.shortest_rtt.mul_f64(1.0 - FAIR_SHARE);
+            }
+        }
+        false
+    }
+
+    /// Returns the round-trip time without the queue of this flow. Call it after the first round.
     pub(super) fn base_rtt(&self) -> Duration {
-        self.base.min(self.latest)
+        self.base
     }
 
-    /// Returns the step of the running test.
-    pub(super) fn step(&self) -> Option<Step> {
-        self.test.map(|test| test.step)
+    /// Returns the maximum number of bytes in flight while a test runs.
+    pub(super) fn test_limit(&self) -> Option<u64> {
+        match self.step? {
+            Step::Drain(before) => {
+                Some((DRAINING_GAIN * before.rate() * self.base.as_secs_f64()) as u64)
+            }
+            Step::Pause(_) => Some(0),
+        }
     }
 
     /// Returns the round-trip time with the queue of other flows, if there are any.
@@ -116,14 +131,9 @@ impl Rivals {
         (self.present_for > 0).then_some(self.paused)
     }
 
-    fn has_queue(&self) -> bool {
-        // This runs for each packet, and the first comparison is much cheaper.
-        self.latest > JITTER && self.latest > self.base.mul_f64(QUEUED) + JITTER
-    }
-
-    fn end_test(&mut self, now: Instant, present_for: u8) {
-        self.test = None;
+    fn end_test(&mut self, present_for: u8) {
+        self.step = None;
         self.present_for = present_for;
-        self.next_test = now + INTERVAL * self.latest;
+        self.rounds_left = INTERVAL;
     }
 }

@@ -18,9 +18,18 @@ use crate::{EndpointOptions, Identity, IdentityError, Profile, Tunnels, congesti
 const DISCOVERY_STEP: u16 = 50;
 const DISCOVERY_PAUSE: Duration = Duration::from_millis(200);
 
-/// Longest delay of an acknowledgement on a route with jumbo frames. quinn waits for four of them
-/// in vain before it concludes that the path drops large packets.
-const JUMBO_ACK_DELAY: Duration = Duration::from_millis(5);
+/// The peer acknowledges after this number of packets plus one, which saves processor time on a
+/// fast link.
+const ACK_THRESHOLD: u32 = 10;
+
+/// Longest delay of an acknowledgement. On a slower link, this time ends first. A longer one would
+/// stall a small window, cause bursts, and look like a queue.
+const ACK_DELAY: Duration = Duration::from_millis(2);
+
+/// A packet is lost if a later one has arrived, and it has not after this number of round trips, as
+/// in TCP's RACK (RFC 8985). The number of later packets does not count: bonded links and some VPNs
+/// reorder dozens of them.
+const LOSS_ROUND_TRIPS: f32 = 1.25;
 
 /// Identity of an endpoint, and the QUIC configurations made from it.
 #[derive(Debug)]
@@ -65,18 +74,19 @@ impl Credentials {
         Ok((credentials, server))
     }
 
-    /// Returns the configuration for a connection that begins in the tunnel of `switch`. A dial
-    /// uses only its transport settings.
-    pub(super) fn in_tunnel(
+    /// Returns the configuration for a connection to the peer of the tunnel with this `switch`. A
+    /// dial uses only its transport settings.
+    pub(super) fn with_tunnel(
         &self,
         options: &EndpointOptions,
+        udp_mtu: u16,
         switch: Arc<Switch>,
         arrivals: &Arrivals,
     ) -> quinn::ServerConfig {
         let mut server = self.server.clone();
         // Over UDP, a router can give the peer another port.
-        server.migration(switch.way() == Way::Undecided);
-        server.transport_config(Arc::new(tunnel_config(options, switch, arrivals)));
+        server.migration(switch.way() != Way::Tunnel);
+        server.transport_config(Arc::new(tunnel_config(options, udp_mtu, switch, arrivals)));
         server
     }
 
@@ -100,10 +110,7 @@ impl Credentials {
         config.mtu_discovery_config(Some(discovery));
 
         // The first window holds five jumbo datagrams. The peer must acknowledge before it is full.
-        let mut acks = AckFrequencyConfig::default();
-        acks.ack_eliciting_threshold(3u32.into());
-        acks.max_ack_delay(Some(JUMBO_ACK_DELAY));
-        config.ack_frequency_config(Some(acks));
+        config.ack_frequency_config(Some(ack_frequency(3)));
 
         let mut server = self.server.clone();
         server.transport_config(Arc::new(config));
@@ -118,15 +125,25 @@ fn temporary_port_config(options: &EndpointOptions, arrivals: &Arrivals) -> Tran
     config
 }
 
-/// Returns the settings for a connection that begins in a tunnel.
+/// Returns the settings for a connection to the peer of a tunnel.
 fn tunnel_config(
     options: &EndpointOptions,
+    udp_mtu: u16,
     switch: Arc<Switch>,
     arrivals: &Arrivals,
 ) -> TransportConfig {
-    let may_move = switch.way() == Way::Undecided;
-    let mtu = if may_move { MOVABLE_MTU } else { Tunnels::MAX_DATAGRAM };
+    let way = switch.way();
+    let mtu = match way {
+        Way::Udp(_) => udp_mtu,
+        Way::Undecided | Way::Trial => MOVABLE_MTU,
+        Way::Tunnel => Tunnels::MAX_DATAGRAM,
+    };
     let mut config = transport_config(options, mtu, arrivals);
+    let controller = congestion::tunnel_controller(options.congestion, mtu, switch, arrivals);
+    config.congestion_controller_factory(controller);
+    if way.is_udp() {
+        return config;
+    }
 
     // Only MTU discovery can change the size of the datagrams of a running connection. The socket
     // drops its large probes until the connection is sure to stay in the tunnel. Discovery also
@@ -140,24 +157,28 @@ fn tunnel_config(
         .black_hole_cooldown(DISCOVERY_PAUSE);
     config.mtu_discovery_config(Some(discovery));
 
-    if !may_move {
+    if way == Way::Tunnel {
         // Ten of these datagrams are most of the smallest window, so the peer acknowledges every
         // second one.
         config.initial_mtu(mtu).ack_frequency_config(None);
     }
-    let controller = congestion::tunnel_controller(options.congestion, mtu, switch, arrivals);
-    config.congestion_controller_factory(controller);
     config
+}
+
+/// Asks the peer to acknowledge after `threshold` packets plus one.
+fn ack_frequency(threshold: u32) -> AckFrequencyConfig {
+    let mut acks = AckFrequencyConfig::default();
+    acks.ack_eliciting_threshold(threshold.into());
+    acks.max_ack_delay(Some(ACK_DELAY));
+    // A late packet is acknowledged at once, before its sender gives it up.
+    acks.reordering_threshold(1u32.into());
+    acks
 }
 
 fn transport_config(options: &EndpointOptions, mtu: u16, arrivals: &Arrivals) -> TransportConfig {
     let limits = &options.limits;
     let mut discovery = MtuDiscoveryConfig::default();
     discovery.upper_bound(mtu);
-    let mut acks = AckFrequencyConfig::default();
-    // Reduces the acknowledgements for bulk data. The peer's own timer still limits the delay of a
-    // single acknowledgement.
-    acks.ack_eliciting_threshold(10u32.into());
     let mut config = TransportConfig::default();
     if mtu == Profile::Loopback.mtu() && options.socket.is_none() && options.bind.ip().is_loopback()
     {
@@ -179,7 +200,9 @@ fn transport_config(options: &EndpointOptions, mtu: u16, arrivals: &Arrivals) ->
         // Calls would wait for all buffered content of a transfer.
         .send_fairness(true)
         .mtu_discovery_config(Some(discovery))
-        .ack_frequency_config(Some(acks))
+        .ack_frequency_config(Some(ack_frequency(ACK_THRESHOLD)))
+        .packet_threshold(u32::MAX)
+        .time_threshold(LOSS_ROUND_TRIPS)
         .congestion_controller_factory(congestion::controller(options.congestion, mtu, arrivals))
         .initial_rtt(options.profile().initial_rtt())
         .keep_alive_interval(Some(options.keep_alive.min(crate::executor::Executor::LONGEST)))

@@ -163,8 +163,9 @@ impl Shared {
     pub(super) fn path_config(&self, addr: SocketAddr) -> Option<quinn::ServerConfig> {
         let arrivals = &self.port.arrivals;
         match self.tunnels.as_ref().and_then(|tunnels| tunnels.switch(addr)) {
-            Some(switch) if switch.way().is_udp() => None,
-            Some(switch) => Some(self.credentials().in_tunnel(&self.options, switch, arrivals)),
+            Some(switch) => {
+                Some(self.credentials().with_tunnel(&self.options, self.mtu, switch, arrivals))
+            }
             None => {
                 let payload = self.jumbo_payload(addr)?;
                 let distance = self.port.jumbo_peers.enter(addr);

@@ -27,8 +27,8 @@ use tokio::sync::mpsc;
 use self::combined::Combined;
 use self::probes::ProbeReaders;
 pub use self::probes::{Probe, ProbeSize, ProbeToken};
-pub use self::switch::Way;
-pub(crate) use self::switch::{MOVABLE_MTU, Switch};
+pub(crate) use self::switch::{MOVABLE_MTU, Position, Switch};
+pub use self::switch::{SentTotals, Way};
 use super::{DatagramSocket, canonical};
 
 /// Tunnels, such as ssh connections, that replace UDP for individual peers. Clones refer to the
@@ -176,6 +176,12 @@ impl Tunnels {
         }
     }
 
+    /// Returns what the connections to the peer have sent since its tunnel was opened.
+    #[doc(hidden)]
+    pub fn sent_totals(&self, addr: SocketAddr) -> SentTotals {
+        self.switch(addr).map(|switch| switch.sent()).unwrap_or_default()
+    }
+
     /// Notes that the peer is gone, so a closing endpoint does not wait for it.
     #[doc(hidden)]
     pub fn mark_ended(&self, addr: SocketAddr) {
@@ -212,9 +218,15 @@ impl Tunnels {
         self.0.lock().tunnels.get(&canonical(addr)).is_some_and(|tunnel| tunnel.has_ended)
     }
 
-    fn socket_and_way(&self, addr: SocketAddr) -> Option<(Arc<dyn DatagramSocket>, Way)> {
+    fn socket_and_switch(
+        &self,
+        addr: SocketAddr,
+    ) -> Option<(Arc<dyn DatagramSocket>, Arc<Switch>)> {
         let state = self.0.lock();
-        state.tunnels.get(&addr).map(|tunnel| (Arc::clone(&tunnel.socket), tunnel.switch.way()))
+        state
+            .tunnels
+            .get(&addr)
+            .map(|tunnel| (Arc::clone(&tunnel.socket), Arc::clone(&tunnel.switch)))
     }
 }
 

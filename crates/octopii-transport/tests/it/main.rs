@@ -12,6 +12,7 @@ mod bare_quic;
 mod budgets;
 mod bulk;
 mod closed_ports;
+mod congestion;
 mod executor;
 mod external;
 mod hostile;

@@ -4,6 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use octopii_testkit::{eventually, loopback, simulated, world};
 use octopii_transport::internal::{Probe, ProbeSize, Way};
@@ -239,4 +240,41 @@ async fn only_probes_with_the_token_arrive() {
         tunnels.send_probe(6, &[1; 16], size, server.local_addr());
         assert_eq!(probes.recv().await, Some(Probe { kind: 6, from: client.local_addr() }));
     }
+}
+
+/// UDP is policed, and the tunnel is not. Each path must have a window of its own.
+#[simulated]
+async fn a_trial_finds_the_rate_of_the_tunnel_and_returns_to_that_of_udp() {
+    let ([(client, tunnels), (server, server_tunnels)], end) = pair_with(Way::Undecided);
+    let udp = Way::Udp(server.local_addr());
+    tunnels.open_with(SERVER, end, Way::Undecided);
+    tunnels.set_way(SERVER, udp);
+    server_tunnels.add_udp_source(CLIENT, client.local_addr());
+    let policer = Some(loopback::Policer { rate: 500_000, bucket: 15_000 });
+    let link = loopback::Link { latency: Duration::from_millis(15), ..Default::default() };
+    loopback::set_link(client.local_addr(), loopback::Link { policer, ..link });
+    // The acknowledgements stay on UDP, so the tunnel has a round trip too.
+    loopback::set_link(server.local_addr(), link);
+
+    let mut acceptor = server.acceptor(StreamKind::Transfer).unwrap();
+    let connection = client.connect(SERVER).await.unwrap();
+    let (mut send, _recv) = connection.open(StreamKind::Transfer).await.unwrap();
+    let mut incoming = acceptor.accept().await.unwrap();
+    tokio::spawn(async move { while send.write_all(&[7; 50_000]).await.is_ok() {} });
+    tokio::spawn(async move { while let Ok(Some(_)) = incoming.recv.read_chunk(1 << 20).await {} });
+    let during = async |way, millis| {
+        let before = tunnels.sent_totals(SERVER);
+        tunnels.set_way(SERVER, way);
+        tokio::time::sleep(Duration::from_millis(millis)).await;
+        let after = tunnels.sent_totals(SERVER);
+        (after.delivered - before.delivered, after.dropped - before.dropped)
+    };
+
+    let (delivered, dropped) = during(udp, 2_000).await;
+    assert!(delivered > 700_000 && dropped > 10_000, "{delivered} and {dropped}");
+    let (delivered, dropped) = during(Way::Trial, 140).await;
+    assert!(delivered > 300_000 && dropped == 0, "{delivered} and {dropped}");
+    assert!(usize::from(connection.stats().mtu) <= UDP_MTU);
+    let (delivered, dropped) = during(udp, 1_000).await;
+    assert!(delivered > 300_000 && dropped < 150_000, "{delivered} and {dropped}");
 }

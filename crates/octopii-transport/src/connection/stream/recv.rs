@@ -1,13 +1,17 @@
 //! The receiving half of a stream.
 
 use std::pin::pin;
+use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use tokio::io::AsyncReadExt;
+use tokio::time::error::Elapsed;
+use tokio::time::timeout;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::detours::{DetourReader, Detours, Read};
 use super::{StreamError, read_error};
+use crate::arrival::{ARRIVAL_PERIOD, keeps_arriving};
 use crate::connection::activity::InUse;
 use crate::connection::credit::RecvAccount;
 
@@ -232,6 +236,28 @@ impl RecvStream {
             }
         }
         Ok(Some(self.take_frame(len)))
+    }
+
+    /// Reads the next frame like [`read_frame`](Self::read_frame), within the `time` of a setting.
+    /// Its default of 10 s repeats while the frame keeps arriving. Any other time is a total limit.
+    #[doc(hidden)]
+    pub async fn read_frame_within(
+        &mut self,
+        limit: usize,
+        time: Duration,
+    ) -> Result<Result<Option<Bytes>, StreamError>, Elapsed> {
+        loop {
+            let before = self.received().len();
+            let read = timeout(time, self.read_frame(limit)).await;
+            if read.is_ok() || time != ARRIVAL_PERIOD {
+                return read;
+            }
+
+            let len = self.received().try_get_u32_le().unwrap_or(0) as usize;
+            if !keeps_arriving(len, self.received().len() - before) {
+                return read;
+            }
+        }
     }
 
     /// Returns the next frame if it has arrived completely. Never waits.

@@ -110,14 +110,16 @@ impl AsyncUdpSocket for Combined {
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         let to = canonical(transmit.destination);
-        let Some((socket, way)) = self.tunnels.socket_and_way(to) else {
+        let Some((socket, switch)) = self.tunnels.socket_and_switch(to) else {
             // The last datagrams for a closed tunnel must not reach the network.
             return if is_carried(to) { Ok(()) } else { self.udp.try_send(transmit) };
         };
 
+        let way = switch.way();
         let size = transmit.segment_size.unwrap_or(transmit.contents.len()).max(1);
         // This is a probe of MTU discovery. If it arrived, the connection could not use UDP.
         if way != Way::Tunnel && size > MOVABLE_MTU.into() {
+            switch.record_dropped_probe(size);
             return Ok(());
         }
         match way {
@@ -125,7 +127,7 @@ impl AsyncUdpSocket for Combined {
                 let destination = self.in_own_family(addr);
                 self.udp.try_send(&Transmit { destination, ..transmit.clone() })
             }
-            Way::Undecided | Way::Tunnel => {
+            Way::Undecided | Way::Trial | Way::Tunnel => {
                 transmit.contents.chunks(size).try_for_each(|it| socket.try_send(it, to))
             }
         }

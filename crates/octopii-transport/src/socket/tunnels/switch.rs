@@ -5,9 +5,11 @@
 //! the new address.
 
 use std::net::SocketAddr;
-use std::time::Instant;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 /// Size of the largest datagram unless the way is the tunnel: an Ethernet frame minus the headers
 /// of IPv6 and UDP.
@@ -19,19 +21,45 @@ pub enum Way {
     /// The tunnel, until the peer sends over UDP or the owner selects another way. A connection
     /// keeps its datagrams small enough for UDP, so it can still move there.
     Undecided,
+    /// The same, but datagrams over UDP change nothing. They can be from before the trial.
+    Trial,
     /// The tunnel, with large datagrams.
     Tunnel,
     /// UDP, to this address.
     Udp(SocketAddr),
 }
 
-/// The current [`Way`] of one tunnel. The congestion controllers of its connections read it.
+/// What the connections to the peer of a tunnel have sent so far, either way.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SentTotals {
+    /// Bytes that the peer has acknowledged.
+    pub delivered: u64,
+    /// Bytes that were lost although the round trip showed no queue, as at a policer.
+    pub dropped: u64,
+    /// Time during which further bytes were ready, and the path could not take them.
+    pub waited: Duration,
+    /// The latest smoothed round-trip time.
+    pub rtt: Duration,
+}
+
+/// The current [`Way`] of one tunnel. The congestion controllers of its connections read it, and
+/// report their traffic.
 #[derive(Debug)]
-pub(crate) struct Switch(Mutex<Position>);
+pub(crate) struct Switch {
+    state: Mutex<State>,
+    /// Size of the latest probe of MTU discovery that the socket has dropped.
+    dropped_probe: AtomicU64,
+}
 
 #[derive(Debug)]
-struct Position {
-    way: Way,
+struct State {
+    position: Position,
+    sent: SentTotals,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Position {
+    pub(crate) way: Way,
     /// When the datagrams last changed between the tunnel and UDP.
     moved_at: Option<Instant>,
 }
@@ -42,25 +70,58 @@ impl Way {
     }
 }
 
+impl Position {
+    /// Returns whether a packet from this time has taken the earlier path.
+    pub(crate) fn has_moved_since(self, sent: Instant) -> bool {
+        self.moved_at.is_some_and(|moved_at| sent <= moved_at)
+    }
+}
+
 impl Switch {
     pub(crate) fn new(way: Way) -> Self {
-        Self(Mutex::new(Position { way, moved_at: None }))
+        let position = Position { way, moved_at: None };
+        let state = Mutex::new(State { position, sent: SentTotals::default() });
+        Self { state, dropped_probe: AtomicU64::new(0) }
     }
 
     pub(crate) fn way(&self) -> Way {
-        self.0.lock().way
+        self.position().way
+    }
+
+    pub(crate) fn position(&self) -> Position {
+        self.state.lock().position
     }
 
     pub(super) fn set(&self, way: Way) {
-        let mut position = self.0.lock();
+        let position = &mut self.state.lock().position;
         if way.is_udp() != position.way.is_udp() {
             position.moved_at = Some(tokio::time::Instant::now().into_std());
         }
         position.way = way;
     }
 
-    /// Returns whether a packet from this time has taken the earlier path.
-    pub(crate) fn has_moved_since(&self, sent: Instant) -> bool {
-        self.0.lock().moved_at.is_some_and(|moved_at| sent <= moved_at)
+    /// Adds the traffic of one connection since its last report, and returns the position.
+    pub(crate) fn report(&self, more: SentTotals) -> Position {
+        let mut state = self.state.lock();
+        state.sent.delivered += more.delivered;
+        state.sent.dropped += more.dropped;
+        state.sent.waited += more.waited;
+        if more.delivered > 0 {
+            state.sent.rtt = more.rtt;
+        }
+        state.position
+    }
+
+    pub(super) fn record_dropped_probe(&self, size: usize) {
+        self.dropped_probe.store(size as u64, Relaxed);
+    }
+
+    /// Returns the bytes that QUIC probably counts as in flight, although they have never left.
+    pub(crate) fn dropped_probe(&self) -> u64 {
+        self.dropped_probe.load(Relaxed)
+    }
+
+    pub(super) fn sent(&self) -> SentTotals {
+        self.state.lock().sent
     }
 }

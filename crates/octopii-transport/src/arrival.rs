@@ -1,0 +1,32 @@
+//! Time limits that measure silence, not slowness.
+
+use std::time::Duration;
+
+/// Default of the settings that limit the arrival of a request or a message.
+pub const ARRIVAL_PERIOD: Duration = Duration::from_secs(10);
+
+/// In each period, at least one of this many parts of the content must arrive, and
+/// [`MIN_PROGRESS`] bytes. No content therefore holds its memory for more than 1,000 s, and a peer
+/// that only trickles holds it for one period.
+const PARTS: usize = 100;
+const MIN_PROGRESS: usize = 1 << 10;
+
+/// Bytes per second that a working link leaves to one task: a quarter of 64 kbit/s.
+const SLOWEST_RATE: u64 = 2_000;
+
+/// Returns whether content of `len` bytes gets another [`ARRIVAL_PERIOD`], after one in which
+/// `arrived` bytes of it have come.
+pub fn keeps_arriving(len: usize, arrived: usize) -> bool {
+    arrived >= MIN_PROGRESS.max(len / PARTS)
+}
+
+/// Returns the time that a limit must add for `len` bytes, if it cannot see their progress.
+pub fn time_on_slow_link(len: usize) -> Duration {
+    Duration::from_secs(len as u64 / SLOWEST_RATE)
+}
+
+/// Returns the setting for a total limit of `time`. Only the default is a period that repeats, so
+/// a total limit of the same length differs by a nanosecond.
+pub fn total_limit(time: Duration) -> Duration {
+    if time == ARRIVAL_PERIOD { time + Duration::from_nanos(1) } else { time }
+}

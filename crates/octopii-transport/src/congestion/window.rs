@@ -1,0 +1,174 @@
+//! The congestion window for one path: an algorithm of quinn, and the rules that correct it.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use quinn::congestion::{Controller, ControllerFactory, CubicConfig, NewRenoConfig};
+use quinn_proto::RttEstimator;
+
+use super::loss::LossJudge;
+use super::path::Path;
+use super::rivals::Rivals;
+use super::round::{Round, RoundCounter};
+use crate::Congestion;
+
+/// Lowest limit, in datagrams. The limit of the path has this surplus too: on a slow link, the
+/// shortest round trip is that of a small packet, and leaves no room for a full one.
+const MIN_DATAGRAMS: u64 = 4;
+
+/// Least round-trip time of a tunnel. Its datagrams pass other processes, which have to wait for a
+/// processor when the tunnel is busy.
+const TUNNEL_RTT: Duration = Duration::from_millis(8);
+
+/// An acknowledged packet.
+#[derive(Clone, Copy)]
+pub(super) struct Ack<'a> {
+    pub(super) now: Instant,
+    pub(super) sent: Instant,
+    pub(super) bytes: u64,
+    pub(super) is_app_limited: bool,
+    pub(super) rtt: &'a RttEstimator,
+}
+
+/// The window for UDP or for a tunnel, with all that is known about that path.
+pub(super) struct PathWindow {
+    algorithm: Congestion,
+    pub(super) inner: Box<dyn Controller>,
+    mtu: u16,
+    pub(super) is_in_tunnel: bool,
+    /// The limit of the path after the latest acknowledgements. quinn asks for the window several
+    /// times for each packet.
+    limit: u64,
+    /// The window that causes no queue. A loss with a short queue reduces the window only so far.
+    floor: u64,
+    rounds: RoundCounter,
+    path: Path,
+    losses: LossJudge,
+    rivals: Rivals,
+}
+
+impl PathWindow {
+    /// Returns a window that begins its slow start with `initial` bytes.
+    pub(super) fn new(algorithm: Congestion, initial: u64, now: Instant, mtu: u16) -> Self {
+        Self {
+            algorithm,
+            inner: new_algorithm(algorithm, initial, now, mtu),
+            mtu,
+            is_in_tunnel: false,
+            limit: initial,
+            floor: 0,
+            rounds: RoundCounter::new(now),
+            path: Path::new(initial),
+            losses: LossJudge::new(),
+            rivals: Rivals::new(),
+        }
+    }
+
+    /// Returns the maximum number of bytes in flight.
+    pub(super) fn get(&self) -> u64 {
+        self.inner.window().max(self.floor).min(self.limit)
+    }
+
+    pub(super) fn acknowledged(&mut self, ack: Ack<'_>) {
+        let Ack { now, sent, bytes, is_app_limited, rtt } = ack;
+        if let Some(round) = self.rounds.acknowledged(now, sent, bytes, is_app_limited) {
+            self.end_round(now, round);
+        }
+
+        // A window that is not used must not grow. It would have no effect when congestion reduces
+        // it.
+        let is_unused = is_app_limited || self.inner.window() > self.limit;
+        self.inner.on_ack(now, sent, bytes, is_unused || self.losses.is_heavy(), rtt);
+    }
+
+    /// Records lost packets, the last of which was sent at `sent`. Without lost bytes, it is the
+    /// signal of a router (ECN).
+    pub(super) fn lost(&mut self, now: Instant, sent: Instant, is_persistent: bool, bytes: u64) {
+        self.rounds.lost(bytes);
+        if !(is_persistent || bytes == 0 || self.losses.is_congestion()) {
+            return;
+        }
+
+        self.path.congested();
+        if self.inner.window() > self.limit && self.rivals.test_limit().is_none() {
+            // The reduction must begin at the bytes that were really in flight.
+            self.inner = new_algorithm(self.algorithm, self.limit, now, self.mtu);
+        }
+        self.inner.on_congestion_event(now, sent, is_persistent, bytes);
+    }
+
+    /// Returns whether the latest round trips show a queue.
+    pub(super) fn has_queue(&self) -> bool {
+        self.losses.has_queue()
+    }
+
+    /// Computes the limit of the path. `is_busy` is whether calls run beside a transfer, and
+    /// `least` is a lower bound.
+    pub(super) fn update_limit(&mut self, is_busy: bool, least: u64) {
+        let limit = match (self.rivals.test_limit(), self.rivals.shared_rtt()) {
+            (Some(limit), _) => limit.max(self.min_limit() / 2),
+            (None, Some(rtt)) => self.path.competing_limit(rtt) + self.min_limit(),
+            (None, None) if is_busy => self.path.limit() + self.min_limit(),
+            (None, None) => self.path.limit_with_slack() + self.min_limit(),
+        };
+        self.limit = limit.max(least);
+    }
+
+    pub(super) fn set_mtu(&mut self, mtu: u16) {
+        self.mtu = mtu;
+        self.inner.on_mtu_update(mtu);
+    }
+
+    fn end_round(&mut self, now: Instant, mut round: Round) {
+        let was_testing = self.rivals.test_limit().is_some();
+        // In a tunnel, another protocol shares the path with the rivals.
+        let may_test = self.path.is_steady() && !self.is_in_tunnel;
+        let is_behind = self.rivals.record(&round, may_test.then(|| self.path.rate()));
+        if is_behind {
+            // A new slow start finds the fair share in seconds. CUBIC would take minutes with a
+            // long queue.
+            self.inner = new_algorithm(self.algorithm, self.inner.window(), now, self.mtu);
+        }
+
+        round.is_app_limited |= was_testing;
+        let least_rtt = if self.is_in_tunnel { TUNNEL_RTT } else { Duration::ZERO };
+        self.path.set_min_rtt(self.rivals.base_rtt().max(least_rtt));
+        self.path.record(&round);
+
+        self.losses.record(&round);
+        if self.losses.is_heavy() {
+            self.path.congested();
+        }
+        let is_contended = self.losses.is_policed() || self.rivals.shared_rtt().is_some();
+        self.floor = if is_contended { 0 } else { self.path.without_queue() };
+    }
+
+    fn min_limit(&self) -> u64 {
+        // quinn sends a datagram only if it ends below the window.
+        MIN_DATAGRAMS * u64::from(self.mtu) + 1
+    }
+}
+
+impl Clone for PathWindow {
+    fn clone(&self) -> Self {
+        Self { inner: self.inner.clone_box(), ..*self }
+    }
+}
+
+/// Returns a controller of quinn that begins its slow start with `window`.
+fn new_algorithm(
+    algorithm: Congestion,
+    window: u64,
+    now: Instant,
+    mtu: u16,
+) -> Box<dyn Controller> {
+    match algorithm {
+        Congestion::Cubic => {
+            Arc::new(std::mem::take(CubicConfig::default().initial_window(window))).build(now, mtu)
+        }
+        Congestion::NewReno => {
+            Arc::new(std::mem::take(NewRenoConfig::default().initial_window(window)))
+                .build(now, mtu)
+        }
+    }
+}
