@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_macros::compile_once;
+use octopii_transport::internal::ARRIVAL_PERIOD;
 use octopii_transport::{
     AcceptorTaken, Endpoint, Incoming, NodeId, PeerIdentity, Right, StreamError, StreamKind,
 };
@@ -31,14 +32,15 @@ pub struct MessengerOptions {
     /// Maximum length of a message in bytes. Together with `queue`, it limits the memory of the
     /// inbox. Default: 1 MiB.
     pub max_message: usize,
-    /// Timeout for receiving a complete message, and for delivering its acknowledgement. Default:
-    /// 10 s.
+    /// Timeout for receiving a message, and for delivering its acknowledgement. The default of 10 s
+    /// starts again while the message keeps arriving, like that of
+    /// [`ServerOptions::request_timeout`](crate::ServerOptions::request_timeout).
     pub receive_timeout: Duration,
 }
 
 impl Default for MessengerOptions {
     fn default() -> Self {
-        Self { queue: 1024, max_message: 1 << 20, receive_timeout: Duration::from_secs(10) }
+        Self { queue: 1024, max_message: 1 << 20, receive_timeout: ARRIVAL_PERIOD }
     }
 }
 
@@ -220,7 +222,7 @@ async fn receive(inbox: Arc<Inbox>, own: Arc<Semaphore>, mut incoming: Incoming,
     let Ok(room) = room else { return incoming.send.reset(REFUSED) };
     let limit = inbox.options.max_message;
     let time = inbox.options.receive_timeout;
-    let result = match timeout(time, incoming.recv.read_frame(limit)).await {
+    let result = match incoming.recv.read_frame_within(limit, time).await {
         Ok(Ok(Some(payload))) => match wait_until_taken(&inbox, &mut incoming, id, payload).await {
             Delivery::Taken => Ok(()),
             Delivery::Withdrawn => return,

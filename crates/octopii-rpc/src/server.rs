@@ -10,6 +10,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use octopii_macros::compile_once;
+use octopii_transport::internal::ARRIVAL_PERIOD;
 use octopii_transport::{Acceptor, AcceptorTaken, Endpoint, Executor, StreamKind};
 use tokio::task::AbortHandle;
 
@@ -42,9 +43,11 @@ pub struct ServerOptions {
     ///
     /// Streams of requests leave three eighths of both limits to other requests.
     pub request_memory_per_peer: usize,
-    /// Timeout for a complete request, and for each message of a stream after its start. The caller
-    /// must also read the response within this time or until the deadline of the call, whichever is
-    /// later. Default: 10 s.
+    /// Timeout for a request, and for each message of a stream after its start. The caller must also
+    /// read the response within this time or until the deadline of the call, whichever is later.
+    ///
+    /// The default of 10 s starts again as long as 1 % of the request, and at least 1 KiB, arrives
+    /// within it. Any other value limits the total time.
     pub request_timeout: Duration,
     /// Timeout for a caller that does not read a waiting response, or sends no request although the
     /// call cannot continue without one. Default: 5 min.
@@ -69,7 +72,7 @@ impl Default for ServerOptions {
             max_request: 16 << 20,
             request_memory: 416 << 20,
             request_memory_per_peer: 104 << 20,
-            request_timeout: Duration::from_secs(10),
+            request_timeout: ARRIVAL_PERIOD,
             stream_idle: Duration::from_secs(300),
             max_deadline: Duration::from_secs(600),
             max_stream_deadline: Duration::from_secs(24 * 3600),

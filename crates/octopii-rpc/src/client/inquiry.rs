@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use octopii_transport::Address;
+use octopii_transport::internal::time_on_slow_link;
 
 use super::options::CallOptions;
 use super::prepared::PreparedCall;
@@ -24,7 +25,7 @@ use crate::status::{Code, Status};
 use crate::wire::body::{marked, unmarked};
 use crate::wire::metadata::Metadata;
 
-/// Longest wait for the answer, also in a stream with a far deadline.
+/// Longest wait for the answer after the upload, also in a stream with a far deadline.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 #[derive(Clone)]
@@ -77,7 +78,8 @@ impl Inquiry {
             let question = Bincode::encode(&(&self.method, whole, &kept))
                 .map_err(|error| malformed(&error))?;
             let left = self.end.saturating_duration_since(self.client.endpoint.executor().now());
-            let options = CallOptions::new(left.min(PATIENCE)).metadata(self.metadata);
+            let patience = PATIENCE + time_on_slow_link(question.len());
+            let options = CallOptions::new(left.min(patience)).metadata(self.metadata);
             let is_extensible = match self
                 .client
                 .call_raw(self.server, KEEPS, question.into(), options.idempotent())

@@ -82,7 +82,8 @@ pub(super) async fn serve(shared: Arc<ServerShared>, incoming: Incoming) {
     drop(flushing);
 }
 
-/// Runs a call and writes its responses. Sets `deadline` as soon as it is known.
+/// Runs a call and writes its responses. `deadline` is the time at which the request began to
+/// arrive, and becomes that of the call as soon as it is known.
 async fn run(
     shared: &Arc<ServerShared>,
     connection: &Connection,
@@ -92,7 +93,7 @@ async fn run(
     deadline: &mut Instant,
 ) -> Result<(), Ending> {
     let AdmittedCall { method, head, body, mut permit, deadline: granted } =
-        begin(shared, connection, frame, Instant::now()).map_err(Status::declined)?;
+        begin(shared, connection, frame, *deadline).map_err(Status::declined)?;
     *deadline = granted;
     if head.shape != Shape::Unary {
         send.set_bulk();
@@ -221,22 +222,21 @@ async fn read_first(
     recv: &mut RecvStream,
 ) -> Result<(Bytes, Option<Memory>), Ending> {
     let limit = shared.options.max_request + REQUEST_OVERHEAD;
-    let reading = async {
-        let len = recv.frame_len(limit).await.inspect_err(|e| shared.admission.count_oversized(e));
-        let Some(len) = len.map_err(unreadable)? else {
-            return Err(Ending::NotBegun);
-        };
-        // The number of streams limits the memory for small requests.
-        let memory = if len > INLINE { Some(shared.admission.reserve(peer, len)?) } else { None };
-        match recv.read_frame(limit).await.map_err(unreadable)? {
-            Some(frame) => Ok((frame, memory)),
-            None => Err(Ending::NotBegun),
-        }
+    let time = shared.options.request_timeout;
+    let late =
+        |_| Status::new(Code::DeadlineExceeded, "the server timed out receiving the request");
+
+    let len = timeout(time, recv.frame_len(limit)).await.map_err(late)?;
+    let len = len.inspect_err(|e| shared.admission.count_oversized(e));
+    let Some(len) = len.map_err(unreadable)? else {
+        return Err(Ending::NotBegun);
     };
-    timeout(shared.options.request_timeout, reading).await.unwrap_or_else(|_| {
-        Err(Status::new(Code::DeadlineExceeded, "the server timed out receiving the request")
-            .into())
-    })
+    // The number of streams limits the memory for small requests.
+    let memory = if len > INLINE { Some(shared.admission.reserve(peer, len)?) } else { None };
+    match recv.read_frame_within(limit, time).await.map_err(late)?.map_err(unreadable)? {
+        Some(frame) => Ok((frame, memory)),
+        None => Err(Ending::NotBegun),
+    }
 }
 
 fn unreadable(error: StreamError) -> Ending {
@@ -295,7 +295,8 @@ async fn next_request(
     } else {
         None
     };
-    let item = timeout(options.request_timeout, recv.read_frame(options.max_request))
+    let item = recv
+        .read_frame_within(options.max_request, options.request_timeout)
         .await
         .map_err(|_| {
             Status::new(

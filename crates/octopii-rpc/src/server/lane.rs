@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::future::FutureExt;
+use octopii_transport::internal::ARRIVAL_PERIOD;
 use octopii_transport::{Connection, RecvStream, SendStream, StreamError};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -22,7 +23,7 @@ use crate::wire::{
     INLINE, LaneRequest, MAX_LANE_PART, MAX_LANE_REQUEST, put_lane_extras, put_lane_failure,
     put_lane_response,
 };
-use crate::{Body, Cancellation, Code, Reply, Request, Shape, Status};
+use crate::{Body, Cancellation, Code, Reply, Request, ServerOptions, Shape, Status};
 
 /// Number of response bytes at which the lane accepts no more calls until it has written them.
 const BATCH: usize = 32 << 10;
@@ -57,7 +58,7 @@ pub(super) async fn serve(
                 lane.running.tasks.remove(&id);
             }
             // If the caller reads no responses, the lane ends with all its calls.
-            match timeout(shared.options.request_timeout, send.write_chunks(&mut parts)).await {
+            match timeout(write_limit(&shared.options), send.write_chunks(&mut parts)).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) | Err(_) => return,
             }
@@ -104,6 +105,16 @@ pub(super) async fn serve(
     drop(flushing);
 }
 
+/// Returns how long a write can wait for room. A caller announces room only in steps of megabytes,
+/// so on a slow link, the default of `request_timeout` would pass although it reads.
+fn write_limit(options: &ServerOptions) -> Duration {
+    if options.request_timeout == ARRIVAL_PERIOD {
+        options.stream_idle.max(ARRIVAL_PERIOD)
+    } else {
+        options.request_timeout
+    }
+}
+
 /// Time after which a written response has arrived, or the caller is gone.
 const SURELY_ARRIVED: Duration = Duration::from_secs(3);
 
@@ -116,7 +127,7 @@ async fn next_frame(
     if recv.frame_len(MAX_LANE_REQUEST).await?.is_none() {
         return Ok(None);
     }
-    let whole = timeout(shared.options.request_timeout, recv.read_frame(MAX_LANE_REQUEST)).await;
+    let whole = recv.read_frame_within(MAX_LANE_REQUEST, shared.options.request_timeout).await;
     whole.unwrap_or(Err(StreamError::UnexpectedEnd))
 }
 

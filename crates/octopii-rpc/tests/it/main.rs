@@ -25,6 +25,7 @@ mod retry;
 mod samples;
 mod services;
 mod shutdown;
+mod slow_links;
 mod streams;
 mod turns;
 mod types;

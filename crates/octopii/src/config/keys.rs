@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
+use octopii_transport::internal::total_limit;
 use octopii_transport::{Address, Congestion, NameRules, NodeId, PeerRole};
 
 use super::value::{expand_home, parse_duration, parse_list, parse_size};
@@ -201,7 +202,7 @@ keys! { |draft, value|
     /// routes with [jumbo frames](configuration.md#network-profiles), the default rises to as much
     /// as 8,952 B.
     settings.endpoint.mtu = Some(value.size(..)?);
-    /// Congestion control algorithm: `cubic` or `new-reno`. Both tolerate 2 % random packet loss.
+    /// Congestion control algorithm: `cubic` or `new-reno`. Both tolerate random packet loss.
     settings.endpoint.congestion = Some(value.congestion()?);
     /// Time limit of an attempt to connect.
     settings.endpoint.connect_timeout = Some(value.time(..)?);
@@ -307,8 +308,9 @@ keys! { |draft, value|
     /// Memory limit for requests over 4 KiB, per peer. This includes requests that are still
     /// arriving.
     config.rpc.request_memory_per_peer = value.size(MEMORY)?;
-    /// Time limit for receiving a complete request, or each message in a streaming call.
-    config.rpc.request_timeout = value.time(TIMEOUT)?;
+    /// Time limit for receiving a complete request, or each message in a streaming call. If unset,
+    /// the limit starts again as long as 1 % of the request, and at least 1 KiB, arrives within it.
+    config.rpc.request_timeout = total_limit(value.time(TIMEOUT)?);
     /// A streaming call fails if the caller takes longer than this to read a response or to send
     /// the next request.
     config.rpc.stream_idle = value.time(TIMEOUT)?;
@@ -346,8 +348,9 @@ keys! { |draft, value|
     config.messages.queue = value.number(COUNT)?;
     /// Maximum size of a message.
     config.messages.max_message = value.size(1..=1 << 31)?;
-    /// Time limit for receiving a complete message.
-    config.messages.receive_timeout = value.time(TIMEOUT)?;
+    /// Time limit for receiving a complete message. If unset, it starts again like
+    /// `rpc.request_timeout`.
+    config.messages.receive_timeout = total_limit(value.time(TIMEOUT)?);
 
     /// Maximum number of transfers that the node receives at the same time.
     config.transfer.max_incoming = value.number(COUNT)?;
