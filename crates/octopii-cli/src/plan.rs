@@ -119,6 +119,7 @@ fn over_ssh(
         data_port: args.data_port.unwrap_or(0),
         retries,
         is_watch: transfer.is_some_and(|args| args.watch),
+        is_stream: false,
     }
 }
 

@@ -30,10 +30,6 @@ use super::options::Options;
 use super::paths::{self, Paths};
 use super::scope::Scope;
 
-/// Length of an outage that a run without `--timeout` survives, if it cannot log in again. TCP
-/// gives up at about this time.
-const LONGEST_OUTAGE: Duration = Duration::from_secs(15 * 60);
-
 /// Time by which a connection outlasts `--timeout`, so that the run ends with the exit code for a
 /// timeout.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
@@ -188,6 +184,7 @@ fn plan_login(
         data_port: data_port()?,
         retries: sender.retries,
         is_watch: false,
+        is_stream: false,
     })
 }
 
@@ -255,7 +252,7 @@ fn silence(options: &Options, is_pull: bool) -> Duration {
         // Another login also finds a host that has restarted, or follows a laptop into another
         // network.
         None if may_continue(options, is_pull) => ssh::SILENCE,
-        None => LONGEST_OUTAGE,
+        None => ssh::LONGEST_OUTAGE,
     }
 }
 

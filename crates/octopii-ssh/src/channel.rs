@@ -4,7 +4,6 @@ use std::io;
 use std::time::Duration;
 
 use octopii::internal::pipe::{self, Frames, Kind, Pipe};
-use sha2::{Digest, Sha256};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use super::message::{Message, Request};
@@ -27,13 +26,6 @@ pub(super) struct Channel {
 /// Queues a message behind the datagrams.
 pub(super) fn queue(pipe: &Pipe, message: &Message) -> io::Result<()> {
     pipe.push(Kind::Message, &serde_json::to_vec(message)?)
-}
-
-/// Queues at least `len` bytes that the other side discards, as far as the queue has room.
-pub(super) fn pad(pipe: &Pipe, len: u32) -> io::Result<()> {
-    // ssh can compress, but finds no repetition at a distance above 32 KiB.
-    let noise: Vec<_> = (0..1100u16).flat_map(|n| Sha256::digest(n.to_le_bytes())).collect();
-    (0..len).step_by(noise.len()).try_for_each(|_| pipe.push(Kind::Padding, &noise))
 }
 
 impl Channel {

@@ -61,6 +61,7 @@ impl Delegation {
             data_port: mandate.data_port,
             retries: mandate.retries,
             is_watch: mandate.is_watch,
+            is_stream: false,
         }
     }
 

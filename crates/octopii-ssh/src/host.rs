@@ -3,6 +3,8 @@
 mod path;
 mod pings;
 mod search;
+mod trial;
+mod udp_watch;
 
 use std::io;
 use std::net::SocketAddr;

@@ -7,7 +7,9 @@ pub use crate::delegation::{Broker, Delegation};
 pub use crate::error::{Error, ErrorKind};
 pub use crate::event::{Event, Events, Route};
 pub use crate::login::Hosts;
-pub use crate::message::{Consent, CopiedLinks, REMOTE_OUTPUT, SILENCE, Task, WARNING};
+pub use crate::message::{
+    Consent, CopiedLinks, LONGEST_OUTAGE, REMOTE_OUTPUT, SILENCE, Task, WARNING,
+};
 pub use crate::node::{TemporaryNode, private_dir};
 pub use crate::permits::{Permit, Permits, PortableExclude};
 pub use crate::process::TICKET_VARIABLE;

@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::io;
 use std::time::Duration;
 
+use octopii::internal::time_on_slow_link;
 use octopii::network::Executor;
 use tokio::io::BufReader;
 use tokio::sync::{Mutex, OnceCell, Semaphore};
@@ -28,7 +29,7 @@ const MAX_LOGINS: usize = 8;
 /// Number of places that the script tries for an upload.
 const MAX_UPLOADS: usize = 5;
 
-/// Time limit for a login with its questions, and for the last part of an upload.
+/// Time limit for a login with its questions, and for the check of an upload.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Time limit for each other answer of a host.
@@ -75,6 +76,8 @@ pub struct Hosts {
     pub retries: u32,
     /// Whether the command keeps running, and mostly waits for changes.
     pub is_watch: bool,
+    /// Whether the content comes from a pipe, which can be silent for long.
+    pub is_stream: bool,
 }
 
 /// Logs in to the hosts of one command.
@@ -244,9 +247,10 @@ impl Logins {
         let login = host.login();
         let Waiting { process, mut channel, settings } = waiting;
         let request = Request { proxied: !settings.is_direct, ..request };
+        let limit = self.answer_timeout(request.job.len());
         let sent = channel.send(&Message::Start(request), first_frames).await;
         let asked_at = Instant::now();
-        let answer = channel.receive(self.answer_timeout()).await;
+        let answer = channel.receive(limit).await;
         let answer_time = asked_at.elapsed();
         let error = match sent.and(answer) {
             Ok(Message::Started(started)) => {
@@ -407,8 +411,13 @@ impl Logins {
         }
     }
 
-    fn answer_timeout(&self) -> Duration {
-        self.time_limit.map_or(ANSWER_TIMEOUT, |limit| limit + SHOW_MESSAGES)
+    /// Returns the time limit for the answer to a job of `len` bytes. The host is silent while it
+    /// reads the job.
+    fn answer_timeout(&self, len: usize) -> Duration {
+        match self.time_limit {
+            Some(limit) => limit + SHOW_MESSAGES,
+            None => ANSWER_TIMEOUT + time_on_slow_link(len),
+        }
     }
 
     fn check_time(&self, login: &str, error: &io::Error) -> Result<(), Error> {
@@ -442,8 +451,11 @@ impl Logins {
         let on_progress = |sent| (self.events)(Event::UploadProgress { login, sent, size });
         let uploading = async {
             for _ in 0..MAX_UPLOADS {
+                let begun = Instant::now();
                 dialogue.upload(&upload, content, &on_progress).await?;
-                if timeout(LOGIN_TIMEOUT, dialogue.next()).await?? == Step::Ready {
+                // The last megabytes still wait in ssh. They need less time than all the others.
+                if timeout(LOGIN_TIMEOUT + begun.elapsed(), dialogue.next()).await?? == Step::Ready
+                {
                     return Ok(());
                 }
             }

@@ -5,11 +5,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use octopii::NodeId;
-use octopii::internal::CopyLinks;
+use octopii::internal::{CopyLinks, SentTotals};
 use serde::{Deserialize, Serialize};
 
+use super::compat::Sending;
 use super::probe::ProbeTokens;
-use super::throttle::Sending;
 
 /// Version of everything that both sides must agree on. A host with another one gets an upload.
 pub(super) const PROTOCOL: u32 = 1;
@@ -27,6 +27,10 @@ pub(super) const DELEGATION_PROTOCOL: u32 = 4;
 /// Default time without data after which the remote side ends. The command sends a ping every
 /// second, or datagrams.
 pub const SILENCE: Duration = Duration::from_secs(30);
+
+/// Length of an outage that a job survives if it cannot continue after a new login. TCP gives up at
+/// about this time.
+pub const LONGEST_OUTAGE: Duration = Duration::from_secs(15 * 60);
 
 /// Begins the lines that the host prints before the first frame.
 pub(super) const MARKER: &str = "octopii-ssh";
@@ -56,14 +60,18 @@ pub(super) enum Message {
     Failed(String),
     Ping(u64),
     Pong(Pong),
-    /// Asks for this number of bytes of padding. Only a host that reports its [`Sending`] knows
-    /// this message.
+    /// Asks for this number of bytes of padding. Only commands before 0.1.5 send it.
     Pad(u32),
     /// Asks for a probe to this port, at the address of the login or of the source host. Only for a
     /// host that [`moves`](Started::moves), like the next message.
     Knock(u16),
     /// The data uses the ssh connection from now on.
     Stay,
+    /// The data uses the ssh connection for a while. Only for a host that
+    /// [`returns`](Started::returns), like the next message.
+    Try,
+    /// The host follows the command to UDP again.
+    Return,
 }
 
 /// First message of the command.
@@ -214,6 +222,9 @@ pub(super) struct Started {
     /// 0.1.3 cannot.
     #[serde(default)]
     pub(super) moves: bool,
+    /// Whether the remote side can try ssh, and then return to UDP. Version 0.1.4 cannot.
+    #[serde(default)]
+    pub(super) returns: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
@@ -224,4 +235,6 @@ pub(super) struct Pong {
     pub(super) has_received_udp: bool,
     /// What the remote side sends to the command. `None` from version 0.1.1.
     pub(super) sending: Option<Sending>,
+    /// The same as totals, which replace `sending`. `None` before version 0.1.5.
+    pub(super) sent: Option<SentTotals>,
 }

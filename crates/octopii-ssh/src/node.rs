@@ -76,6 +76,7 @@ pub(super) async fn start(
         .map_err(|e| Error::failed(format!("cannot make a temporary directory: {e}")))?;
     let mut config = temporary_config(dir.path(), bind, identity);
     config.transfer.offer_timeout = silence;
+    config.transfer.idle_timeout = config.transfer.idle_timeout.max(silence);
     config.limits =
         Limits { handshake_timeout: SILENCE, stream_header_timeout: silence, ..Limits::default() };
     if !listens {

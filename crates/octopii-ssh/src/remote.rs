@@ -28,13 +28,13 @@ use tokio::task::JoinSet;
 pub use self::jobs::{AfterSwitch, Jobs};
 use self::probes::Knocker;
 use super::binary::{measure, open_own_binary};
-use super::channel::{Channel, enlarge, pad, queue, unexpected};
+use super::channel::{Channel, enlarge, queue, unexpected};
+use super::compat::{Sending, pad};
 use super::error::Error;
 use super::message::{
     DELEGATION_PROTOCOL, MARKER, Message, PROTOCOL, Pong, Request, SILENCE, Started, Task,
 };
 use super::signals::Stop;
-use super::throttle::Sending;
 
 /// Port in the address that stands for the command in its tunnel. No UDP client has this port.
 const TUNNEL_PORT: u16 = 22;
@@ -185,6 +185,7 @@ impl Responder {
                     number,
                     has_received_udp: self.tunnels.has_received_udp(),
                     sending: Some(Sending::measure(&self.node, self.command_id)),
+                    sent: Some(self.tunnels.sent_totals(self.command)),
                 };
                 queue(&self.pipe, &Message::Pong(pong))?;
             }
@@ -194,6 +195,8 @@ impl Responder {
                     knocker.knock(port);
                 }
             }
+            Message::Try => self.tunnels.set_way(self.command, Way::Trial),
+            Message::Return => self.tunnels.set_way(self.command, Way::Undecided),
             Message::Stay => {
                 self.knocker = None;
                 self.tunnels.set_way(self.command, Way::Tunnel);

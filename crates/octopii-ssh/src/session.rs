@@ -129,8 +129,9 @@ impl Session {
 
         let executor = local.node().executor().clone();
         // A connection that can move keeps searching for a larger MTU, even while it is idle. A
-        // watch is mostly idle, and in no hurry. The tunnel of a source host is a detour.
-        let chooses_first = hosts.is_watch || matches!(access, Access::ThroughCommand(_));
+        // watch or a pipe can be idle for long. The tunnel of a source host is a detour.
+        let chooses_first =
+            hosts.is_watch || hosts.is_stream || matches!(access, Access::ThroughCommand(_));
         let common = Arc::new(Common {
             access,
             transport: hosts.transport,

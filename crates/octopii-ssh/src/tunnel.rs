@@ -64,6 +64,8 @@ impl Tunnel {
         // A pipe without a stream drops all datagrams.
         let socket = if self.carries_data { Arc::clone(&self.pipe) } else { Arc::default() };
         self.tunnels.open_with(self.addr, socket, way);
+        // A transfer may have dialled the lost remote side again, which can still run.
+        self.node.peer(self.addr).disconnect();
         if !self.dials_early {
             return Vec::new();
         }

@@ -17,7 +17,7 @@ use octopii::transfer::{
     encode_name,
 };
 use octopii_ssh::internal::paths::{warn_of_followed_links, warn_of_foreign_links};
-use octopii_ssh::internal::{Consent, HostPath, Hosts, TICKET_VARIABLE, Task};
+use octopii_ssh::internal::{Consent, HostPath, Hosts, LONGEST_OUTAGE, TICKET_VARIABLE, Task};
 use serde_json::json;
 
 use super::patterns::Patterns;
@@ -93,7 +93,7 @@ impl Plan<Push> {
 
         let options = send_options(&args);
         let is_alone = paths.len() == 1;
-        let items = items(&args, paths, &options, receivers, output)?;
+        let mut items = items(&args, paths, &options, receivers, output)?;
         check_options(&args, &items, uses_ticket)?;
 
         let flags = &args.transfer;
@@ -108,7 +108,7 @@ impl Plan<Push> {
         } else if args.release {
             Route::Hosts(release_to_hosts(&args, hosts)?)
         } else {
-            Route::Hosts(copy_to_hosts(&args, hosts, &items, is_alone))
+            Route::Hosts(copy_to_hosts(&args, hosts, &mut items, is_alone))
         };
         check_transport(&route, &flags.ssh)?;
 
@@ -280,12 +280,21 @@ fn release_to_hosts(args: &Send, hosts: Vec<HostPath>) -> Result<Hosts, Failure>
     Ok(Hosts { job, ..over_ssh(hosts, Task::Release, &flags.ssh, Some(flags)) })
 }
 
-fn copy_to_hosts(args: &Send, hosts: Vec<HostPath>, items: &[Item], is_alone: bool) -> Hosts {
+fn copy_to_hosts(args: &Send, hosts: Vec<HostPath>, items: &mut [Item], is_alone: bool) -> Hosts {
     let flags = &args.transfer;
     warn_of_slashes(args, &hosts, items);
     let file = only_file(args, &hosts, items, is_alone);
     let task = Task::Receive(consent(args));
-    Hosts { file, items: items.len() as u64, ..over_ssh(hosts, task, &flags.ssh, Some(flags)) }
+    let mut hosts =
+        Hosts { file, items: items.len() as u64, ..over_ssh(hosts, task, &flags.ssh, Some(flags)) };
+
+    // A pipe can be read only once, so it cannot continue after a new login.
+    if let [Item { kind: ItemKind::Stream(_), options, .. }] = items {
+        hosts.is_stream = true;
+        hosts.silence = LONGEST_OUTAGE;
+        options.set_idle_timeout(LONGEST_OUTAGE);
+    }
+    hosts
 }
 
 fn warn_of_slashes(args: &Send, hosts: &[HostPath], items: &[Item]) {

@@ -1,8 +1,8 @@
 //! Chooses and changes the path of the data, during one ssh connection.
 //!
 //! The rule: the data begins in the ssh connection. It moves to UDP as soon as UDP has worked in
-//! both directions. If UDP does not work, or later fails or is throttled, the data stays on ssh for
-//! the rest of the command. The connection and its streams survive each change.
+//! both directions. If UDP does not work, or later loses against ssh (`udp_watch`), the data stays
+//! on ssh for the rest of the command. The connection and its streams survive each change.
 
 use std::convert::Infallible;
 use std::io;
@@ -10,12 +10,11 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
 
-use octopii::Bytes;
 use octopii::internal::Way;
-use octopii::rpc::ECHO;
+use octopii::network::PeerStats;
 use tokio::time::{Instant, sleep};
 
-use super::pings::Pings;
+use super::pings::{Pings, UDP_DELAY};
 use super::search::Prober;
 use super::{Host, Phase, Reached};
 use crate::candidates::Candidates;
@@ -23,12 +22,11 @@ use crate::channel::queue;
 use crate::event::{Event, Route};
 use crate::message::{Message, Request, Started};
 use crate::process::HostSettings;
-use crate::throttle::{Sending, Throttle};
 use crate::transport::Transport;
 use crate::tunnel::Tunnel;
 
 /// Interval of the checks of both paths.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time for which `--transport udp` waits for the answer to a probe, and then for the handshake.
 const UDP_PATIENCE: Duration = Duration::from_secs(5);
@@ -67,8 +65,10 @@ impl Path<'_> {
             pings.send()?;
         }
 
-        if transport == Transport::Auto && matches!(route, Route::Udp(_)) {
-            let route = self.until_udp_fails(&mut pings).await?;
+        if let Route::Udp(addr) = route
+            && transport == Transport::Auto
+        {
+            let route = self.until_udp_loses(addr, &mut pings).await?;
             self.stay_on_ssh()?;
             self.tunnel.dial(self.request.silence()).await?;
             self.report(route);
@@ -137,7 +137,7 @@ impl Path<'_> {
         tokio::select! {
             biased;
             dialled = self.tunnel.dial(self.request.silence()) => dialled.map(|()| true),
-            lost = pings.until_udp_is_lost() => lost.map(|()| false),
+            overdue = pings.until_overdue(UDP_DELAY) => overdue.map(|()| false),
         }
     }
 
@@ -166,7 +166,7 @@ impl Path<'_> {
     }
 
     /// Returns the address at which the remote side answers over UDP.
-    async fn find_udp(&self, pings: &mut Pings<'_>) -> io::Result<Option<SocketAddr>> {
+    pub(super) async fn find_udp(&self, pings: &mut Pings<'_>) -> io::Result<Option<SocketAddr>> {
         let common = &self.host.common;
         let needs_udp = common.transport == Transport::Udp;
         let candidates = self.candidates();
@@ -231,30 +231,6 @@ impl Path<'_> {
         io::Error::new(io::ErrorKind::HostUnreachable, message)
     }
 
-    /// Waits until ssh is the better path, and returns why.
-    async fn until_udp_fails(&self, pings: &mut Pings<'_>) -> io::Result<Route> {
-        let node = &self.host.common.node;
-        let mut throttle = Throttle::default();
-        loop {
-            sleep(CHECK_INTERVAL).await;
-            pings.send()?;
-
-            let limit = self.request.silence();
-            let is_lost = tokio::select! {
-                biased;
-                Ok(_) = node.rpc().call_raw(self.tunnel.addr, ECHO, Bytes::new(), limit) => false,
-                lost = pings.until_udp_is_lost() => lost.map(|()| true)?,
-            };
-            if is_lost {
-                return Ok(Route::SshAfterLoss);
-            }
-            if pings.is_ssh_faster(Sending::measure(node, self.host.node_id), &mut throttle).await?
-            {
-                return Ok(Route::SshAfterThrottle);
-            }
-        }
-    }
-
     fn is_job_running(&self) -> bool {
         let state = self.host.state.borrow();
         state.reached.is_some() && state.loss.is_none()
@@ -268,9 +244,12 @@ impl Path<'_> {
     }
 
     fn moved_bytes(&self) -> u64 {
-        let connections = self.host.common.node.connections();
-        let to_host = connections.iter().filter(|stats| stats.peer.node_id == self.host.node_id);
-        to_host.map(|stats| stats.bytes_sent + stats.bytes_received).sum()
+        self.connections().map(|stats| stats.bytes_sent + stats.bytes_received).sum()
+    }
+
+    pub(super) fn connections(&self) -> impl Iterator<Item = PeerStats> {
+        let all = self.host.common.node.connections();
+        all.into_iter().filter(|stats| stats.peer.node_id == self.host.node_id)
     }
 
     /// Keeps the host on ssh for the rest of the command. Its datagrams can now grow.

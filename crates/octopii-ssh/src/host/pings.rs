@@ -6,11 +6,10 @@ use std::time::Duration;
 
 use octopii::internal::pipe::Pipe;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
-use crate::channel::{pad, queue};
+use crate::channel::queue;
 use crate::message::{Message, Pong};
-use crate::throttle::{Sending, Throttle};
 
 /// Time by which the first UDP datagram can arrive later than a ping on the ssh connection.
 const FIRST_DATAGRAM: Duration = Duration::from_millis(80);
@@ -18,8 +17,8 @@ const FIRST_DATAGRAM: Duration = Duration::from_millis(80);
 /// Time by which an answer over UDP can arrive later than one on the ssh connection.
 pub(super) const UDP_DELAY: Duration = Duration::from_secs(3);
 
-/// Number of pings that the host must answer within that time, before UDP counts as lost.
-const LOST_CHECKS: u32 = 6;
+/// Number of pings that the host must answer before an answer over UDP is overdue.
+const OVERDUE_PINGS: u32 = 6;
 
 pub(super) struct Pings<'a> {
     pipe: &'a Pipe,
@@ -58,33 +57,13 @@ impl<'a> Pings<'a> {
         Ok(())
     }
 
-    /// Waits until a call that has begun together with this one should have succeeded. A host that
-    /// is only slow delays the pings too.
-    pub(super) async fn until_udp_is_lost(&mut self) -> io::Result<()> {
-        for _ in 0..LOST_CHECKS {
+    /// Waits until a call over UDP that has begun together with this one is `delay` late. A host
+    /// that is only slow delays the pings too.
+    pub(super) async fn until_overdue(&mut self, delay: Duration) -> io::Result<()> {
+        for _ in 0..OVERDUE_PINGS {
+            sleep(delay / OVERDUE_PINGS).await;
             self.ping().await?;
-            sleep(UDP_DELAY / LOST_CHECKS).await;
         }
         Ok(())
-    }
-
-    /// Checks the busier direction of UDP. If it seems throttled, measures the ssh connection in
-    /// that direction.
-    pub(super) async fn is_ssh_faster(
-        &mut self,
-        own: Sending,
-        throttle: &mut Throttle,
-    ) -> io::Result<bool> {
-        let begun = Instant::now();
-        let Some(of_host) = self.ping().await?.sending else { return Ok(false) };
-        let ping = begun.elapsed();
-        let is_pull = of_host.rate > own.rate;
-        let Some(len) = throttle.check(if is_pull { of_host } else { own }, ping) else {
-            return Ok(false);
-        };
-        if is_pull { queue(self.pipe, &Message::Pad(len)) } else { pad(self.pipe, len) }?;
-        // The answer arrives behind the padding.
-        self.ping().await?;
-        Ok(begun.elapsed() < 2 * ping + Duration::from_secs(1))
     }
 }

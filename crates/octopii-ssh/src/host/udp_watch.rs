@@ -1,0 +1,126 @@
+//! Watches the data of one host on UDP.
+//!
+//! When UDP falls silent or seems throttled, the data continues through ssh at once. It returns if
+//! UDP answers again, or was not slower. The user hears only of a move that lasts.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use octopii::Bytes;
+use octopii::internal::{SentTotals, Way};
+use octopii::rpc::ECHO;
+use tokio::time::{Instant, sleep};
+
+use super::path::{CHECK_INTERVAL, Path};
+use super::pings::Pings;
+use super::trial::{Check, ThrottleDetector, Trial, Winner};
+use crate::channel::queue;
+use crate::compat::OlderHost;
+use crate::event::Route;
+use crate::message::Message;
+
+/// UDP is silent if nothing is acknowledged for this time, while ssh answers.
+const SILENT: Duration = Duration::from_millis(500);
+
+/// Interval at which a trial looks for its winner.
+const TRIAL_STEP: Duration = Duration::from_millis(20);
+
+impl Path<'_> {
+    /// Waits until ssh is the better path than UDP to `addr`, and returns why.
+    pub(super) async fn until_udp_loses(
+        &self,
+        mut addr: SocketAddr,
+        pings: &mut Pings<'_>,
+    ) -> io::Result<Route> {
+        let mut detector = ThrottleDetector::new(Instant::now());
+        let mut older_host = OlderHost::default();
+        let mut was_silent = false;
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            if self.is_udp_silent(pings).await? {
+                // A firewall can pass the probes, and block QUIC.
+                if was_silent {
+                    return Ok(Route::SshAfterLoss);
+                }
+                was_silent = true;
+                self.try_ssh()?;
+                let Some(found) = self.find_udp(pings).await? else {
+                    return Ok(Route::SshAfterLoss);
+                };
+                addr = found;
+            } else {
+                was_silent = false;
+                let asked_at = Instant::now();
+                let pong = pings.ping().await?;
+                let ping = asked_at.elapsed();
+                if let (None, Some(sending)) = (pong.sent, pong.sending)
+                    && older_host.is_throttled(sending, ping)
+                {
+                    return Ok(Route::SshAfterThrottle);
+                }
+
+                let of_host = pong.sent.unwrap_or_default();
+                let check = Check { at: Instant::now(), ping, own: self.sent(), of_host };
+                let Some(trial) = detector.check(check) else { continue };
+                self.try_ssh()?;
+                if self.race(&trial).await == Winner::Ssh {
+                    return Ok(Route::SshAfterThrottle);
+                }
+            }
+            self.return_to_udp(addr)?;
+            detector.restart(Instant::now());
+        }
+    }
+
+    async fn is_udp_silent(&self, pings: &mut Pings<'_>) -> io::Result<bool> {
+        let delivered = self.sent().delivered;
+        let rpc = self.host.common.node.rpc();
+        let echo = rpc.call_raw(self.tunnel.addr, ECHO, Bytes::new(), self.request.silence());
+        tokio::select! {
+            biased;
+            Ok(_) = echo => Ok(false),
+            overdue = pings.until_overdue(SILENT) => {
+                overdue.map(|()| self.sent().delivered == delivered)
+            }
+        }
+    }
+
+    async fn race(&self, trial: &Trial) -> Winner {
+        let begun = Instant::now();
+        let before = self.delivered_bytes();
+        loop {
+            sleep(TRIAL_STEP).await;
+            let bytes = self.delivered_bytes().saturating_sub(before);
+            if let Some(winner) = trial.winner(bytes, begun.elapsed()) {
+                return winner;
+            }
+        }
+    }
+
+    fn sent(&self) -> SentTotals {
+        self.host.common.tunnels.sent_totals(self.tunnel.addr)
+    }
+
+    /// Returns the bytes that have arrived, in both directions.
+    fn delivered_bytes(&self) -> u64 {
+        let received: u64 = self.connections().map(|stats| stats.bytes_received).sum();
+        self.sent().delivered + received
+    }
+
+    fn try_ssh(&self) -> io::Result<()> {
+        self.set_way(Way::Trial, &Message::Try)
+    }
+
+    fn return_to_udp(&self, addr: SocketAddr) -> io::Result<()> {
+        self.set_way(Way::Udp(addr), &Message::Return)
+    }
+
+    fn set_way(&self, way: Way, news: &Message) -> io::Result<()> {
+        if self.started.returns {
+            queue(&self.tunnel.pipe, news)?;
+        }
+        self.host.common.tunnels.set_way(self.tunnel.addr, way);
+        Ok(())
+    }
+}
