@@ -267,6 +267,12 @@ bench-readme: bench-tools _release-peers
 bench-links *names="long_links busy_links compare_lanes":
     cargo test -p octopii-sim -p octopii-rpc --test it -- --ignored --nocapture --test-threads 1 {{names}}
 
+# Copy over the emulated links of homes and offices, beside scp, as root: `SEED=2 just bench-matrix dsl lte`
+bench-matrix *links: _root (_needs "sshd" "openssh-server") (_needs "ip" "iproute2") (_needs "nft" "nftables") (_needs "conntrack" "conntrack") (_needs "ping" "iputils-ping") (_needs "rsync" "rsync") (_needs "python3" "python3")
+    cargo build --release -p octopii-cli
+    OCTOPII=target/release/octopii crates/octopii-bench/links/run {{links}} | tee target/matrix.txt
+    crates/octopii-bench/links/ratios target/matrix.txt
+
 # Install the programs that the benchmarks compare with, as root
 bench-tools: (_needs "rsync" "rsync") (_needs "sshd" "openssh-server") (_needs "ip" "iproute2") (_needs "nft" "nftables") (_needs "vde_switch" "vde-switch") (_needs "wirefilter" "vde-wirefilter") (_needs "sqlite3" "sqlite3") (_needs "pip" "python3-pip")
     [ -d target/syq/syq-0.7.1.data ] || { pip download -q --no-deps --python-version 3.13.4 -d target/syq syq==0.7.1 \

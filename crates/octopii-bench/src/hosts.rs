@@ -203,18 +203,6 @@ impl Link {
         })
     }
 
-    /// Emulates a long link with a queue of `queue` bytes towards the server, which drops packets
-    /// when it is full.
-    pub(crate) fn busy(dir: &Path, mbit: u32, round_trip: Duration, queue: u64) -> Outcome<Self> {
-        let link = Self::distant(dir, mbit * 3 / 2, round_trip, 0.0)?;
-        // The queue follows the emulator. Before it, packets still belong to their socket, which
-        // limits their number.
-        link.hosts[1].run(&format!(
-            "tc qdisc add dev port2 root tbf rate {mbit}mbit burst 16kb limit {queue}"
-        ))?;
-        Ok(link)
-    }
-
     pub(crate) fn client(&self) -> &Host {
         &self.hosts[0]
     }

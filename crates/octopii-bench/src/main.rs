@@ -17,7 +17,7 @@ use std::path::PathBuf;
 use clap::{Parser, ValueEnum};
 use octopii_bench::Outcome;
 
-use crate::workload::file_tools::{between_hosts, busy_link, firewall, many_hosts, network};
+use crate::workload::file_tools::{between_hosts, firewall, many_hosts, network};
 use crate::workload::{
     beside, chunks, distribute, file_tools, fleet, large, limited, propose, releases, rpc, store,
     transfer, trees, wal,
@@ -65,12 +65,6 @@ struct Args {
     /// Rate of emulated links, in Mbit/s
     #[arg(long, default_value_t = 100)]
     mbit: u32,
-    /// Queues of `busy-link`, in round trips
-    #[arg(long, value_delimiter = ',', default_value = "0.5,1,2,4")]
-    queues: Vec<f64>,
-    /// Flows that begin first, for `busy-link`
-    #[arg(long, value_enum, value_delimiter = ',', default_value = "tcp,transfer")]
-    first: Vec<busy_link::First>,
     /// Seconds per round of the benchmarks with a fixed time
     #[arg(long, default_value_t = 2)]
     seconds: u64,
@@ -148,9 +142,6 @@ enum Layer {
     /// A file of `--mib` over long links of `--mbit`, compared with rsync and scp; needs root; not
     /// measured by default
     Distant,
-    /// A transfer beside a TCP flow on a link of `--mbit`, for 45 s per row; needs root; not
-    /// measured by default
-    BusyLink,
     /// One file for many receivers; needs root; not measured by default
     Distribute,
     /// A file of `--mib` with 1 % changed for `--receivers`, compared with rsync; needs root; not
@@ -240,7 +231,6 @@ fn main() -> Outcome<()> {
             }
             Layer::Changed => file_tools::changed(dir, args.mib, &args.versions)?,
             Layer::Distant => file_tools::distant(dir, args.mib, args.mbit)?,
-            Layer::BusyLink => busy_link::measure(dir, args.mbit, &args.queues, &args.first)?,
             Layer::Fleet => fleet::measure(dir, args.mib, args.receivers, args.mbit)?,
             Layer::Releases => {
                 let Args { mib, gib, receivers: followers, mbit, alone, .. } = args;

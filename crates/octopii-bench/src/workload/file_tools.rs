@@ -4,7 +4,6 @@
 //! already running.
 
 pub(crate) mod between_hosts;
-pub(crate) mod busy_link;
 pub(crate) mod firewall;
 pub(crate) mod many_hosts;
 pub(crate) mod network;

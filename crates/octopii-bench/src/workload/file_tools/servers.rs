@@ -96,11 +96,6 @@ impl Servers {
         self.link.server()
     }
 
-    /// Starts a copy in the background.
-    pub(super) fn start_copy(&self, tool: Tool, source: &Path) -> Outcome<Daemon> {
-        Daemon::start(self.client(tool, source)?.stderr(Stdio::null()))
-    }
-
     fn inbox(&self) -> PathBuf {
         self.dir.path().join("there")
     }
