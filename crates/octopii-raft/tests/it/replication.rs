@@ -181,7 +181,8 @@ async fn acknowledged_keys_survive_the_leader() {
 #[simulated]
 async fn unsent_command_does_not_have_an_unknown_outcome() {
     let (_cluster, mut nodes) = Cluster::of_three(RaftConfig::default()).await;
-    nodes[0].put("k", "v").await.unwrap();
+    // Commands name a log position only after the cluster version has risen.
+    sleep(Duration::from_secs(10)).await;
     let leading = nodes.remove(leader(&nodes).await);
     let survivor = nodes.remove(0);
     nodes.remove(0).kill().await;

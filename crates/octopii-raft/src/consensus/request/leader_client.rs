@@ -161,7 +161,8 @@ impl LeaderClient {
             return Ok(self.known_commit());
         }
         match Box::pin(self.read_position(deadline)).await {
-            Err(ConsensusError::NoQuorum { waited, .. }) => {
+            // An earlier failure is a refusal of the leader, which names its reason.
+            Err(ConsensusError::NoQuorum { waited, .. }) if Instant::now() >= deadline => {
                 Err(ConsensusError::NoLeader { waited })
             }
             position => position,
