@@ -6,8 +6,8 @@ use std::time::Duration;
 pub const ARRIVAL_PERIOD: Duration = Duration::from_secs(10);
 
 /// In each period, at least one of this many parts of the content must arrive, and
-/// [`MIN_PROGRESS`] bytes. No content therefore holds its memory for more than 1,000 s, and a peer
-/// that only trickles holds it for one period.
+/// [`MIN_PROGRESS`] bytes. Content of a known length therefore holds its memory for at most
+/// 1,000 s, and a peer that only trickles holds it for one period.
 const PARTS: usize = 100;
 const MIN_PROGRESS: usize = 1 << 10;
 

@@ -13,9 +13,13 @@ use std::time::Duration;
 
 use super::round::Round;
 
-/// A round trip shows a queue if it exceeds the shortest one by this time or by a quarter, and by
-/// more than its noise. CoDel begins to drop packets at 5 ms.
+/// A round trip shows a queue if it exceeds the shortest one by this time, and by more than its
+/// noise. That is more than the delay of an acknowledgement, and CoDel drops packets from 5 ms on.
 const QUEUE: Duration = Duration::from_millis(4);
+
+/// The shortest round trip stays valid for this time, or twice as long, because routes change. The
+/// queue of a TCP flow shrinks more often than that.
+const MIN_RTT_PERIOD: Duration = Duration::from_secs(30);
 
 /// Share of a round's bytes above which their loss is heavy.
 const HEAVY: f64 = 0.1;
@@ -26,8 +30,10 @@ const LASTING: u32 = 3;
 /// Decides whether a loss is congestion.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LossJudge {
-    /// Shortest round trip so far.
+    /// Shortest round trips of the current and of the previous [`MIN_RTT_PERIOD`].
     min_rtt: Duration,
+    previous_min_rtt: Duration,
+    period: Duration,
     has_queue: bool,
     /// Rises with each round of heavy loss, up to twice [`LASTING`], and falls with each other one.
     heavy_rounds: u32,
@@ -36,13 +42,25 @@ pub(super) struct LossJudge {
 
 impl LossJudge {
     pub(super) fn new() -> Self {
-        Self { min_rtt: Duration::MAX, has_queue: false, heavy_rounds: 0, is_heavy: false }
+        Self {
+            min_rtt: Duration::MAX,
+            previous_min_rtt: Duration::MAX,
+            period: Duration::ZERO,
+            has_queue: false,
+            heavy_rounds: 0,
+            is_heavy: false,
+        }
     }
 
     pub(super) fn record(&mut self, round: &Round) {
+        if self.period >= MIN_RTT_PERIOD {
+            self.previous_min_rtt = std::mem::replace(&mut self.min_rtt, Duration::MAX);
+            self.period = Duration::ZERO;
+        }
+        self.period += round.duration;
         self.min_rtt = self.min_rtt.min(round.shortest_rtt);
-        let least_queue = QUEUE.min(self.min_rtt / 4).max(round.noise);
-        self.has_queue = round.shortest_rtt - self.min_rtt > least_queue;
+        let queue = round.shortest_rtt - self.min_rtt.min(self.previous_min_rtt);
+        self.has_queue = queue > QUEUE.max(round.noise);
 
         self.is_heavy = round.lost as f64 > HEAVY * (round.delivered + round.lost) as f64;
         self.heavy_rounds = if self.is_heavy {
@@ -69,5 +87,43 @@ impl LossJudge {
     /// Returns whether a loss at this moment is congestion.
     pub(super) fn is_congestion(&self) -> bool {
         self.has_queue() || self.is_policed()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Records rounds of this length with this percentage of loss, and returns the verdict.
+    fn after(judge: &mut LossJudge, rounds: u32, millis: u64, lost: u64) -> bool {
+        let rtt = Duration::from_millis(millis);
+        let round = Round {
+            duration: rtt,
+            delivered: 100 - lost,
+            lost,
+            shortest_rtt: rtt,
+            noise: Duration::ZERO,
+            is_app_limited: false,
+        };
+        (0..rounds).for_each(|_| judge.record(&round));
+        judge.is_congestion()
+    }
+
+    #[test]
+    fn loss_is_congestion_with_a_queue_or_if_it_stays_heavy() {
+        let mut judge = LossJudge::new();
+        assert!(!after(&mut judge, 100, 30, 9));
+        assert!(!after(&mut judge, 2, 30, 90), "a single burst");
+        assert!(after(&mut judge, 1, 30, 11));
+        assert!(!after(&mut judge, 1, 33, 0));
+        assert!(after(&mut judge, 1, 36, 1));
+    }
+
+    #[test]
+    fn longer_route_is_no_queue_for_ever() {
+        let mut judge = LossJudge::new();
+        after(&mut judge, 100, 30, 0);
+        assert!(after(&mut judge, 200, 100, 1));
+        assert!(!after(&mut judge, 400, 100, 1));
     }
 }

@@ -64,8 +64,12 @@ pub(super) struct Path {
     /// Rate since the last growth, and the number of round trips since then.
     steady_rate: f64,
     steady: u32,
-    /// The lowest limit, until a round has tested the path with it.
-    initial_window: Option<u64>,
+    /// Whether the latest round has ended with a queue, so that a faster start would only overflow
+    /// it.
+    is_full: bool,
+    /// The lowest limit until the path has been full once. Rates are a round trip old, so this
+    /// grows with each acknowledgement.
+    first_limit: Option<u64>,
 }
 
 /// The highest of the latest [`VALID`] values, or of up to twice as many.
@@ -85,7 +89,17 @@ impl Path {
             previous: 0,
             steady_rate: 0.0,
             steady: 0,
-            initial_window: Some(initial_window),
+            is_full: false,
+            first_limit: Some(initial_window),
+        }
+    }
+
+    /// Records a packet that was acknowledged after `rtt`, while more data was waiting.
+    pub(super) fn acknowledged(&mut self, bytes: u64, rtt: Duration) {
+        if let Some(limit) = self.first_limit
+            && !self.has_queue(rtt)
+        {
+            self.first_limit = Some(limit + bytes);
         }
     }
 
@@ -99,7 +113,10 @@ impl Path {
         }
 
         if !round.is_app_limited {
-            self.initial_window.take_if(|window| round.delivered > *window / 2);
+            self.is_full = self.has_queue(round.duration);
+        }
+        if self.is_full {
+            self.first_limit = None;
         }
         self.rate.record(rate);
         let shortest_rtt = round.shortest_rtt.as_secs_f64().max(self.min_rtt);
@@ -126,12 +143,12 @@ impl Path {
     pub(super) fn congested(&mut self) {
         self.steady_rate = self.rate.get();
         self.steady = STEADY_AFTER;
-        self.initial_window = None;
+        self.first_limit = None;
     }
 
     /// Returns the maximum number of bytes in flight.
     pub(super) fn limit(&self) -> u64 {
-        let startup = if self.is_steady() { 0 } else { self.content(STARTUP_GAIN) };
+        let startup = if self.is_steady() || self.is_full { 0 } else { self.content(STARTUP_GAIN) };
         let steady = (GAIN * self.peak_rate.get() * self.min_rtt) as u64;
         self.min_limit().max(startup).max(steady)
     }
@@ -163,9 +180,13 @@ impl Path {
         self.steady >= STEADY_AFTER
     }
 
+    fn has_queue(&self, rtt: Duration) -> bool {
+        rtt.as_secs_f64() > GAIN * self.min_rtt + SLACK
+    }
+
     fn min_limit(&self) -> u64 {
         let carried = (self.rate.get() * SHORT_PATH_SECONDS) as u64;
-        carried.min(SHORT_PATH_LIMIT).max(self.initial_window.unwrap_or(0))
+        carried.min(SHORT_PATH_LIMIT).max(self.first_limit.unwrap_or(0))
     }
 
     fn content(&self, gain: f64) -> u64 {

@@ -41,6 +41,9 @@ pub(super) struct PathWindow {
     limit: u64,
     /// The window that causes no queue. A loss with a short queue reduces the window only so far.
     floor: u64,
+    /// Whether the latest round has used little of the window, as heartbeats do. Its losses then say
+    /// nothing about the right size.
+    is_quiet: bool,
     rounds: RoundCounter,
     path: Path,
     losses: LossJudge,
@@ -57,6 +60,7 @@ impl PathWindow {
             is_in_tunnel: false,
             limit: initial,
             floor: 0,
+            is_quiet: true,
             rounds: RoundCounter::new(now),
             path: Path::new(initial),
             losses: LossJudge::new(),
@@ -71,6 +75,9 @@ impl PathWindow {
 
     pub(super) fn acknowledged(&mut self, ack: Ack<'_>) {
         let Ack { now, sent, bytes, is_app_limited, rtt } = ack;
+        if !is_app_limited {
+            self.path.acknowledged(bytes, now.saturating_duration_since(sent));
+        }
         if let Some(round) = self.rounds.acknowledged(now, sent, bytes, is_app_limited) {
             self.end_round(now, round);
         }
@@ -85,14 +92,17 @@ impl PathWindow {
     /// signal of a router (ECN).
     pub(super) fn lost(&mut self, now: Instant, sent: Instant, is_persistent: bool, bytes: u64) {
         self.rounds.lost(bytes);
-        if !(is_persistent || bytes == 0 || self.losses.is_congestion()) {
+        let is_congestion = !self.is_quiet && self.losses.is_congestion();
+        if !(is_congestion || is_persistent || bytes == 0) {
             return;
         }
 
-        self.path.congested();
-        if self.inner.window() > self.limit && self.rivals.test_limit().is_none() {
-            // The reduction must begin at the bytes that were really in flight.
-            self.inner = new_algorithm(self.algorithm, self.limit, now, self.mtu);
+        if !self.is_quiet {
+            self.path.congested();
+            if self.inner.window() > self.limit && self.rivals.test_limit().is_none() {
+                // The reduction must begin at the bytes that were really in flight.
+                self.inner = new_algorithm(self.algorithm, self.limit, now, self.mtu);
+            }
         }
         self.inner.on_congestion_event(now, sent, is_persistent, bytes);
     }
@@ -120,6 +130,11 @@ impl PathWindow {
     }
 
     fn end_round(&mut self, now: Instant, mut round: Round) {
+        self.is_quiet = round.is_app_limited && round.delivered + round.lost < self.get() / 2;
+        if self.is_quiet {
+            round.lost = 0;
+        }
+
         let was_testing = self.rivals.test_limit().is_some();
         // In a tunnel, another protocol shares the path with the rivals.
         let may_test = self.path.is_steady() && !self.is_in_tunnel;

@@ -197,3 +197,31 @@ async fn tcp_and_a_transfer_each_keep_a_third_whichever_starts_first() {
         }
     }
 }
+
+#[simulated]
+async fn lost_heartbeats_leave_the_window_for_a_later_burst() {
+    let authority = ClusterAuthority::generate().unwrap();
+    let options = EndpointOptions { mtu: Some(1_452), ..EndpointOptions::default() };
+    let sender = endpoint_with(&authority, 1, options.clone());
+    let receiver = endpoint_with(&authority, 2, options);
+    let clean = link(100, 40, 100);
+    loopback::set_link(receiver.local_addr(), clean);
+    let mut acceptor = receiver.acceptor(StreamKind::Rpc).unwrap();
+    let connection = sender.connect(receiver.local_addr()).await.unwrap();
+    let (mut send, _recv) = connection.open(StreamKind::Rpc).await.unwrap();
+    let mut incoming = acceptor.accept().await.unwrap();
+
+    for loss in [0.1, 0.0] {
+        loopback::set_link(sender.local_addr(), Link { loss, ..clean });
+        for _ in 0..100 {
+            send.write_frame(b"heartbeat").await.unwrap();
+            incoming.recv.read_frame(100).await.unwrap();
+            sleep(ms(50)).await;
+        }
+    }
+
+    let begun = Instant::now();
+    send.write_frame(&[7; 40_000]).await.unwrap();
+    incoming.recv.read_frame(40_000).await.unwrap();
+    assert!(begun.elapsed() < ms(55), "{:?} is more than one flight", begun.elapsed());
+}

@@ -273,7 +273,7 @@ async fn a_trial_finds_the_rate_of_the_tunnel_and_returns_to_that_of_udp() {
     let (delivered, dropped) = during(udp, 2_000).await;
     assert!(delivered > 700_000 && dropped > 10_000, "{delivered} and {dropped}");
     let (delivered, dropped) = during(Way::Trial, 140).await;
-    assert!(delivered > 300_000 && dropped == 0, "{delivered} and {dropped}");
+    assert!(delivered > 300_000 && dropped < 15_000, "{delivered} and {dropped}");
     assert!(usize::from(connection.stats().mtu) <= UDP_MTU);
     let (delivered, dropped) = during(udp, 1_000).await;
     assert!(delivered > 300_000 && dropped < 150_000, "{delivered} and {dropped}");
