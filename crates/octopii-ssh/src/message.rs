@@ -67,8 +67,8 @@ pub(super) enum Message {
     Knock(u16),
     /// The data uses the ssh connection from now on.
     Stay,
-    /// The data uses the ssh connection for a while. Only for a host that
-    /// [`returns`](Started::returns), like the next message.
+    /// The data uses the ssh connection for a while. Only for a host that reports
+    /// [`Pong::sent`], like the next message.
     Try,
     /// The host follows the command to UDP again.
     Return,
@@ -206,7 +206,7 @@ impl CopiedLinks {
     }
 }
 
-/// Answer to a [`Request`].
+/// Answer to a [`Request`]. `send --from` also passes it on in bincode, so it can get no new field.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Started {
     /// UDP address of the remote side.
@@ -222,9 +222,6 @@ pub(super) struct Started {
     /// 0.1.3 cannot.
     #[serde(default)]
     pub(super) moves: bool,
-    /// Whether the remote side can try ssh, and then return to UDP. Version 0.1.4 cannot.
-    #[serde(default)]
-    pub(super) returns: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]

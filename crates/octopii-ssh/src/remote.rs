@@ -14,6 +14,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
@@ -123,9 +124,11 @@ async fn attend(
 
     let mut answering = JoinSet::new();
     let mut knocker = None;
+    let probes_seen = Arc::default();
     if let Some(tokens) = request.probe {
         let probes = tunnels.expect_probes(tokens.command);
-        let task = probes::answer(tunnels.clone(), command, tokens, probes);
+        let task =
+            probes::answer(tunnels.clone(), command, tokens, probes, Arc::clone(&probes_seen));
         answering.spawn_on(task, node.executor().handle());
         knocker = Some(Knocker::new(tunnels.clone(), tokens, request.source.as_ref()));
     }
@@ -145,6 +148,7 @@ async fn attend(
         command,
         command_id: request.client,
         knocker,
+        probes_seen,
     };
     let serving = node.executor().run(async move {
         let ended = channel.carry(&pipe, silence, |message| responder.handle(message)).await;
@@ -175,6 +179,8 @@ struct Responder {
     command: SocketAddr,
     command_id: NodeId,
     knocker: Option<Knocker>,
+    /// Number of probes in the current test of UDP.
+    probes_seen: Arc<AtomicUsize>,
 }
 
 impl Responder {
@@ -195,7 +201,10 @@ impl Responder {
                     knocker.knock(port);
                 }
             }
-            Message::Try => self.tunnels.set_way(self.command, Way::Trial),
+            Message::Try => {
+                self.probes_seen.store(0, Relaxed);
+                self.tunnels.set_way(self.command, Way::Trial);
+            }
             Message::Return => self.tunnels.set_way(self.command, Way::Undecided),
             Message::Stay => {
                 self.knocker = None;

@@ -54,6 +54,8 @@ pub(super) struct ThrottleDetector {
     delivered: u64,
     dropped: u64,
     was_delayed: bool,
+    /// Bytes per second before the previous check.
+    previous_rate: f64,
 }
 
 /// A race of the ssh connection against the rate that UDP had.
@@ -73,7 +75,15 @@ pub(super) enum Winner {
 
 impl ThrottleDetector {
     pub(super) fn new(now: Instant) -> Self {
-        Self { since: now, trials: 0, previous: None, delivered: 0, dropped: 0, was_delayed: false }
+        Self {
+            since: now,
+            trials: 0,
+            previous: None,
+            delivered: 0,
+            dropped: 0,
+            was_delayed: false,
+            previous_rate: 0.0,
+        }
     }
 
     /// Records a check, and returns a trial if one is due. Call [`restart`](Self::restart) after it.
@@ -85,6 +95,11 @@ impl ThrottleDetector {
         self.delivered = self.delivered.saturating_add(sent.delivered);
         self.dropped = self.dropped.saturating_add(sent.dropped);
 
+        // One bad second must not decide against UDP.
+        let interval = check.at - previous.at;
+        let rate = sent.delivered as f64 / interval.as_secs_f64();
+        let udp_rate = rate.max(std::mem::replace(&mut self.previous_rate, rate));
+
         let is_delayed = sent.rtt > check.ping.mul_f64(DELAY_FACTOR) + DELAY;
         let was_delayed = std::mem::replace(&mut self.was_delayed, is_delayed);
         let is_dropped = self.dropped as f64 > DROPPED * self.delivered as f64;
@@ -92,8 +107,6 @@ impl ThrottleDetector {
             return None;
         }
 
-        let interval = check.at - previous.at;
-        let udp_rate = sent.delivered as f64 / interval.as_secs_f64();
         let is_path_the_limit = sent.waited > interval.mul_f64(WAITING);
         let can_ssh_win = udp_rate * check.ping.as_secs_f64() < SSH_WINDOW;
         let stake = MIN_STAKE.max(STAKE_ROUND_TRIPS * check.ping);
@@ -187,7 +200,7 @@ mod tests {
         let slow_source = SentTotals { dropped: 100_000, waited: SECOND / 2, ..HEALTHY };
         let unbeatable = SentTotals { delivered: 100_000_000, dropped: 1_000_000, ..HEALTHY };
         for each in [HEALTHY, slow_source, unbeatable] {
-            assert_eq!(trials(each, false), [], "{each:?}");
+            assert!(trials(each, false).is_empty(), "{each:?}");
         }
     }
 

@@ -13,7 +13,7 @@ use octopii::rpc::ECHO;
 use tokio::time::{Instant, sleep};
 
 use super::path::{CHECK_INTERVAL, Path};
-use super::pings::Pings;
+use super::pings::{Pings, UDP_DELAY};
 use super::trial::{Check, ThrottleDetector, Trial, Winner};
 use crate::channel::queue;
 use crate::compat::OlderHost;
@@ -40,11 +40,11 @@ impl Path<'_> {
             sleep(CHECK_INTERVAL).await;
             if self.is_udp_silent(pings).await? {
                 // A firewall can pass the probes, and block QUIC.
-                if was_silent {
+                if was_silent || !pings.knows_trials() {
                     return Ok(Route::SshAfterLoss);
                 }
                 was_silent = true;
-                self.try_ssh()?;
+                self.set_way(Way::Trial, pings)?;
                 let Some(found) = self.find_udp(pings).await? else {
                     return Ok(Route::SshAfterLoss);
                 };
@@ -54,7 +54,8 @@ impl Path<'_> {
                 let asked_at = Instant::now();
                 let pong = pings.ping().await?;
                 let ping = asked_at.elapsed();
-                if let (None, Some(sending)) = (pong.sent, pong.sending)
+                if let Some(sending) = pong.sending
+                    && !pings.knows_trials()
                     && older_host.is_throttled(sending, ping)
                 {
                     return Ok(Route::SshAfterThrottle);
@@ -63,24 +64,26 @@ impl Path<'_> {
                 let of_host = pong.sent.unwrap_or_default();
                 let check = Check { at: Instant::now(), ping, own: self.sent(), of_host };
                 let Some(trial) = detector.check(check) else { continue };
-                self.try_ssh()?;
+                self.set_way(Way::Trial, pings)?;
                 if self.race(&trial).await == Winner::Ssh {
                     return Ok(Route::SshAfterThrottle);
                 }
             }
-            self.return_to_udp(addr)?;
+            self.set_way(Way::Udp(addr), pings)?;
             detector.restart(Instant::now());
         }
     }
 
     async fn is_udp_silent(&self, pings: &mut Pings<'_>) -> io::Result<bool> {
+        // An older host leaves UDP for good, which a short pause does not justify.
+        let delay = if pings.knows_trials() { SILENT } else { UDP_DELAY };
         let delivered = self.sent().delivered;
         let rpc = self.host.common.node.rpc();
         let echo = rpc.call_raw(self.tunnel.addr, ECHO, Bytes::new(), self.request.silence());
         tokio::select! {
             biased;
             Ok(_) = echo => Ok(false),
-            overdue = pings.until_overdue(SILENT) => {
+            overdue = pings.until_overdue(delay) => {
                 overdue.map(|()| self.sent().delivered == delivered)
             }
         }
@@ -108,17 +111,11 @@ impl Path<'_> {
         self.sent().delivered + received
     }
 
-    fn try_ssh(&self) -> io::Result<()> {
-        self.set_way(Way::Trial, &Message::Try)
-    }
-
-    fn return_to_udp(&self, addr: SocketAddr) -> io::Result<()> {
-        self.set_way(Way::Udp(addr), &Message::Return)
-    }
-
-    fn set_way(&self, way: Way, news: &Message) -> io::Result<()> {
-        if self.started.returns {
-            queue(&self.tunnel.pipe, news)?;
+    /// Begins a trial, or returns to UDP.
+    fn set_way(&self, way: Way, pings: &Pings<'_>) -> io::Result<()> {
+        if pings.knows_trials() {
+            let news = if way == Way::Trial { Message::Try } else { Message::Return };
+            queue(&self.tunnel.pipe, &news)?;
         }
         self.host.common.tunnels.set_way(self.tunnel.addr, way);
         Ok(())

@@ -1,6 +1,8 @@
 //! The host's part in the test of UDP.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use octopii::internal::Probe;
 use octopii::network::Tunnels;
@@ -11,19 +13,21 @@ use crate::message::SourceHost;
 use crate::node::client_address;
 use crate::probe::{MAX_KNOCKS, ProbeKind, ProbeTokens};
 
-/// Maximum number of probes that get an answer. The command sends far fewer to one address.
+/// Maximum number of probes of one test that get an answer. The command sends far fewer to one
+/// address.
 const MAX_ANSWERS: usize = 64;
 
-/// Answers the probes of the command, whose tunnel has the address `command`.
+/// Answers the probes of the command, whose tunnel has the address `command`. `seen` counts those
+/// of the current test.
 pub(super) async fn answer(
     tunnels: Tunnels,
     command: SocketAddr,
     tokens: ProbeTokens,
     mut probes: mpsc::Receiver<Probe>,
+    seen: Arc<AtomicUsize>,
 ) {
-    for _ in 0..MAX_ANSWERS {
-        let Some(Probe { kind, from }) = probes.recv().await else { return };
-        if kind == ProbeKind::Hello as u8 {
+    while let Some(Probe { kind, from }) = probes.recv().await {
+        if kind == ProbeKind::Hello as u8 && seen.fetch_add(1, Relaxed) < MAX_ANSWERS {
             tunnels.add_udp_source(command, from);
             tokens.send(&tunnels, ProbeKind::Answer, from);
         }

@@ -102,7 +102,6 @@ pub(super) async fn start(
         shared: answers.next().unwrap_or_default(),
         more: Some(answers.collect()),
         moves: true,
-        returns: true,
     };
     Ok((local, started))
 }
