@@ -37,10 +37,22 @@ fn reference_page_is_current() {
 }
 
 #[test]
+fn timeouts_that_are_set_to_their_default_limit_the_total_time() {
+    let (config, _) =
+        read("rpc.request_timeout = '10s'\nmessages.receive_timeout = '10s'").unwrap();
+    for timeout in [config.rpc.request_timeout, config.messages.receive_timeout] {
+        assert_ne!(timeout, crate::internal::ARRIVAL_PERIOD);
+        assert_eq!(timeout.as_millis(), 10_000);
+    }
+}
+
+#[test]
 fn documented_defaults_load_and_are_the_defaults() {
+    // The two timeouts become total limits when they are set.
+    let special = ["profile", "rpc.request_timeout", "messages.receive_timeout"];
     for profile in ["", WAN] {
         let expected = fields(read(profile).unwrap());
-        for Key { name, .. } in KEYS.iter().filter(|key| key.name != "profile") {
+        for Key { name, .. } in KEYS.iter().filter(|key| !special.contains(&key.name)) {
             let Some(default) = default(name, profile).map(|text| text.replace([',', '`'], ""))
             else {
                 continue;
