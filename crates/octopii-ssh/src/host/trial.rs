@@ -55,7 +55,7 @@ pub(super) struct ThrottleDetector {
     dropped: u64,
     was_delayed: bool,
     /// Bytes per second before the previous check.
-    previous_rate: f64,
+    previous_rate: Option<f64>,
 }
 
 /// A race of the ssh connection against the rate that UDP had.
@@ -75,14 +75,16 @@ pub(super) enum Winner {
 
 impl ThrottleDetector {
     pub(super) fn new(now: Instant) -> Self {
+        let nothing = SentTotals::default();
+        let start = Check { at: now, ping: Duration::ZERO, own: nothing, of_host: nothing };
         Self {
             since: now,
             trials: 0,
-            previous: None,
+            previous: Some(start),
             delivered: 0,
             dropped: 0,
             was_delayed: false,
-            previous_rate: 0.0,
+            previous_rate: None,
         }
     }
 
@@ -95,10 +97,9 @@ impl ThrottleDetector {
         self.delivered = self.delivered.saturating_add(sent.delivered);
         self.dropped = self.dropped.saturating_add(sent.dropped);
 
-        // One bad second must not decide against UDP.
         let interval = check.at - previous.at;
         let rate = sent.delivered as f64 / interval.as_secs_f64();
-        let udp_rate = rate.max(std::mem::replace(&mut self.previous_rate, rate));
+        let previous_rate = self.previous_rate.replace(rate);
 
         let is_delayed = sent.rtt > check.ping.mul_f64(DELAY_FACTOR) + DELAY;
         let was_delayed = std::mem::replace(&mut self.was_delayed, is_delayed);
@@ -107,6 +108,8 @@ impl ThrottleDetector {
             return None;
         }
 
+        // One bad second must not decide against UDP.
+        let udp_rate = rate.max(previous_rate?);
         let is_path_the_limit = sent.waited > interval.mul_f64(WAITING);
         let can_ssh_win = udp_rate * check.ping.as_secs_f64() < SSH_WINDOW;
         let stake = MIN_STAKE.max(STAKE_ROUND_TRIPS * check.ping);
@@ -120,7 +123,7 @@ impl ThrottleDetector {
 
     /// Forgets the traffic so far, because the data has just returned to UDP.
     pub(super) fn restart(&mut self, now: Instant) {
-        *self = Self { trials: self.trials, ..Self::new(now) };
+        *self = Self { trials: self.trials, previous: None, ..Self::new(now) };
     }
 }
 
@@ -190,7 +193,7 @@ mod tests {
                 let dropped = SentTotals { delivered, dropped: delivered / 100, ..HEALTHY };
                 assert_eq!(trials(dropped, is_pull), [2, 18, 146]);
                 let delayed = SentTotals { delivered, rtt: 2 * PING, ..HEALTHY };
-                assert_eq!(trials(delayed, is_pull), [3, 19, 147]);
+                assert_eq!(trials(delayed, is_pull), [2, 18, 146]);
             }
         }
     }

@@ -70,6 +70,7 @@ pub(super) struct Path {
     /// The lowest limit until the path has been full once. Rates are a round trip old, so this
     /// grows with each acknowledgement.
     first_limit: Option<u64>,
+    initial_window: u64,
 }
 
 /// The highest of the latest [`VALID`] values, or of up to twice as many.
@@ -91,6 +92,7 @@ impl Path {
             steady: 0,
             is_full: false,
             first_limit: Some(initial_window),
+            initial_window,
         }
     }
 
@@ -112,11 +114,11 @@ impl Path {
             return;
         }
 
-        if !round.is_app_limited {
+        // A round of a few packets can be long just because the sender has paused.
+        let is_few = self.first_limit.is_some() && round.delivered <= self.initial_window / 2;
+        let has_tested_path = !round.is_app_limited && !is_few;
+        if has_tested_path {
             self.is_full = self.has_queue(round.duration);
-        }
-        if self.is_full {
-            self.first_limit = None;
         }
         self.rate.record(rate);
         let shortest_rtt = round.shortest_rtt.as_secs_f64().max(self.min_rtt);
@@ -131,7 +133,14 @@ impl Path {
         }
         if self.is_steady() {
             // A rate that has fallen can grow again.
-            self.congested();
+            self.steady_rate = self.rate.get();
+        }
+
+        if self.is_full || self.is_steady() && has_tested_path {
+            self.first_limit = None;
+        } else if self.is_steady() {
+            // The rate is that of the application, so the path is still untested.
+            self.first_limit = self.first_limit.and(Some(self.initial_window));
         }
     }
 
@@ -250,6 +259,21 @@ mod tests {
         // On a short path, the limit does not fall with the delays of the machines.
         path.set_min_rtt(Duration::from_micros(50));
         assert_eq!(path.limit(), SHORT_PATH_LIMIT);
+    }
+
+    #[test]
+    fn small_calls_and_a_pause_leave_the_initial_window() {
+        let mut path = Path::new(INITIAL_WINDOW);
+        path.set_min_rtt(RTT);
+        for delivered in 2_000..2_010 {
+            path.record(&Round { is_app_limited: true, ..round(delivered) });
+        }
+        assert_eq!(path.limit(), INITIAL_WINDOW);
+
+        let mut path = Path::new(INITIAL_WINDOW);
+        path.set_min_rtt(RTT);
+        let after_pause = Round { duration: RTT * 3 / 2, ..round(1_400) };
+        assert_eq!(limit_after(&mut path, 1, after_pause), INITIAL_WINDOW);
     }
 
     #[test]

@@ -22,6 +22,10 @@ const JITTER: Duration = Duration::from_millis(5);
 /// A rate below this share of the recent maximum has fallen.
 const FALLEN: f64 = 0.9;
 
+/// The limit of this flow does not explain a round trip above this multiple of the base. The route
+/// may have changed while the connection was idle.
+const FAR: u32 = 3;
+
 /// Share of the path's content that is in flight during the first step.
 const DRAINING_GAIN: f64 = 0.9;
 
@@ -85,7 +89,8 @@ impl Rivals {
         match self.step {
             None => {
                 let Some(max_rate) = max_rate else { return false };
-                let is_losing = has_queue && round.rate() < FALLEN * max_rate;
+                let is_far = round.shortest_rtt > FAR * self.base;
+                let is_losing = has_queue && (is_far || round.rate() < FALLEN * max_rate);
                 if !round.is_app_limited && (is_losing || self.present_for > 0) {
                     self.step = Some(Step::Drain(*round));
                     // The first round acknowledges the packets from before.

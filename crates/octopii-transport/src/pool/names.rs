@@ -431,6 +431,12 @@ impl Names {
     fn answered(&self, host: &str, found: &Result<Vec<SocketAddr>, ConnectError>, took: Duration) {
         let mut known = self.known.lock();
         let name = known.entry(host.to_owned()).or_default();
+        if found.is_err()
+            && matches!(name.answer, Answer::Found(until, _) if until > Instant::now())
+        {
+            // The late answer of an earlier look-up has arrived meanwhile.
+            return;
+        }
         name.is_unreliable = found.is_err() || took > DNS_PATIENCE;
         match found {
             Ok(addresses) => {
