@@ -43,9 +43,9 @@ pub struct ServerOptions {
     ///
     /// Streams of requests leave three eighths of both limits to other requests.
     pub request_memory_per_peer: usize,
-    /// Timeout for a request, and for each message of a stream after its start. The caller must also
-    /// read the response within this time or until the deadline of the call, whichever is later.
-    /// With the default, the responses of small requests can wait for `stream_idle` instead.
+    /// Timeout for a request, and for each message of a stream after its start. The caller must
+    /// also read the response within this time or until the deadline of the call, whichever is
+    /// later. With the default, the responses of small requests can wait for `stream_idle` instead.
     ///
     /// The default of 10 s starts again as long as 1 % of the request, and at least 1 KiB, arrives
     /// within it. Any other value limits the total time.

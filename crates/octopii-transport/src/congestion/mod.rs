@@ -43,8 +43,8 @@ const INITIAL_WINDOW_DATAGRAMS: u64 = 32;
 const TUNNEL_WINDOW_DATAGRAMS: u64 = 12;
 
 /// The queue stays short while other streams write this often in a period beside a transfer.
-/// Heartbeats do, but not a command that polls for progress.
-const BUSY_WRITES: u32 = 5;
+/// Heartbeats do, but not the reports of progress in a fetch.
+const BUSY_WRITES: u32 = 9;
 const BUSY_PERIOD: Duration = Duration::from_secs(1);
 
 /// Returns the controller for the connections of an endpoint.
@@ -129,6 +129,10 @@ impl ControllerFactory for Factory {
         let datagrams =
             if is_undecided { TUNNEL_WINDOW_DATAGRAMS } else { INITIAL_WINDOW_DATAGRAMS };
         let initial = datagrams * u64::from(self.mtu);
+        if let Some(switch) = &self.switch {
+            switch.record_mtu(mtu);
+        }
+
         let mut window = PathWindow::new(self.algorithm, initial, now, mtu);
         window.is_in_tunnel = position.is_some_and(|position| !position.way.is_udp());
         Box::new(PathController {
@@ -282,6 +286,9 @@ impl Controller for PathController {
     fn on_mtu_update(&mut self, new_mtu: u16) {
         self.mtu = new_mtu;
         self.window.set_mtu(new_mtu);
+        if let Some(switch) = &self.factory.switch {
+            switch.record_mtu(new_mtu);
+        }
     }
 
     fn window(&self) -> u64 {

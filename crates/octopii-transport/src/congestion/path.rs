@@ -107,7 +107,7 @@ impl Path {
 
     pub(super) fn record(&mut self, round: &Round) {
         let rate = round.rate();
-        // The luckiest packet was sent in the previous round, when the window may have been smaller.
+        // The luckiest packet was sent in the previous round, perhaps with a smaller window.
         let in_flight = round.delivered.min(self.previous);
         self.previous = round.delivered;
         if round.is_app_limited && rate <= self.rate.get() {
@@ -136,7 +136,7 @@ impl Path {
             self.steady_rate = self.rate.get();
         }
 
-        if self.is_full || self.is_steady() && has_tested_path {
+        if self.is_full || (self.is_steady() && has_tested_path) {
             self.first_limit = None;
         } else if self.is_steady() {
             // The rate is that of the application, so the path is still untested.

@@ -39,10 +39,11 @@ pub(super) struct PathWindow {
     /// The limit of the path after the latest acknowledgements. quinn asks for the window several
     /// times for each packet.
     limit: u64,
-    /// The window that causes no queue. A loss with a short queue reduces the window only so far.
+    /// The window that causes no queue. Without rivals or a policer, losses reduce the window only
+    /// so far, because the algorithm would take seconds to recover on a long path.
     floor: u64,
-    /// Whether the latest round has used little of the window, as heartbeats do. Its losses then say
-    /// nothing about the right size.
+    /// Whether the latest round has used little of the window, as heartbeats do. Its losses then
+    /// say nothing about the right size.
     is_quiet: bool,
     rounds: RoundCounter,
     path: Path,

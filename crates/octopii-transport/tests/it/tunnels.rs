@@ -278,3 +278,26 @@ async fn a_trial_finds_the_rate_of_the_tunnel_and_returns_to_that_of_udp() {
     let (delivered, dropped) = during(udp, 1_000).await;
     assert!(delivered > 300_000 && dropped < 150_000, "{delivered} and {dropped}");
 }
+
+/// Larger datagrams would all be lost after the return to UDP.
+#[simulated]
+async fn datagrams_do_not_grow_during_a_trial() {
+    const VPN_MTU: usize = 1_350;
+    let ([(client, tunnels), (server, server_tunnels)], end) = pair_with(Way::Undecided);
+    tunnels.open_with(SERVER, end, Way::Undecided);
+    tunnels.set_way(SERVER, Way::Udp(server.local_addr()));
+    server_tunnels.add_udp_source(CLIENT, client.local_addr());
+    loopback::drop_where(|_, _, payload| payload.len() > VPN_MTU);
+    let mut acceptor = server.acceptor(StreamKind::Transfer).unwrap();
+    let connection = client.connect(SERVER).await.unwrap();
+    let (mut send, _recv) = connection.open(StreamKind::Transfer).await.unwrap();
+    let mut incoming = acceptor.accept().await.unwrap();
+
+    tunnels.set_way(SERVER, Way::Trial);
+    for _ in 0..200 {
+        send.write_frame(&[7; 5_000]).await.unwrap();
+        incoming.recv.read_frame(5_000).await.unwrap();
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    assert!(usize::from(connection.stats().mtu) <= VPN_MTU, "{:?}", connection.stats());
+}

@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 
-use super::switch::{MOVABLE_MTU, Way};
+use super::switch::Way;
 use super::{Tunnels, is_carried};
 use crate::socket::{MAX_RECEIVE_BYTES, canonical};
 
@@ -115,10 +115,9 @@ impl AsyncUdpSocket for Combined {
             return if is_carried(to) { Ok(()) } else { self.udp.try_send(transmit) };
         };
 
-        let way = switch.way();
+        let (way, limit) = switch.way_and_limit();
         let size = transmit.segment_size.unwrap_or(transmit.contents.len()).max(1);
-        // This is a probe of MTU discovery. If it arrived, the connection could not use UDP.
-        if way != Way::Tunnel && size > MOVABLE_MTU.into() {
+        if size > limit {
             switch.record_dropped_probe(size);
             return Ok(());
         }

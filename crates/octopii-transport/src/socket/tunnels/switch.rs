@@ -15,6 +15,9 @@ use serde::{Deserialize, Serialize};
 /// of IPv6 and UDP.
 pub(crate) const MOVABLE_MTU: u16 = 1_452;
 
+/// Every path of QUIC carries datagrams of this size.
+const QUIC_MIN_MTU: u16 = 1_200;
+
 /// What carries the datagrams for the address of a tunnel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Way {
@@ -55,6 +58,8 @@ pub(crate) struct Switch {
 struct State {
     position: Position,
     sent: SentTotals,
+    /// The largest datagram that MTU discovery has confirmed.
+    proven_mtu: u16,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -80,7 +85,8 @@ impl Position {
 impl Switch {
     pub(crate) fn new(way: Way) -> Self {
         let position = Position { way, moved_at: None };
-        let state = Mutex::new(State { position, sent: SentTotals::default() });
+        let state =
+            Mutex::new(State { position, sent: SentTotals::default(), proven_mtu: QUIC_MIN_MTU });
         Self { state, dropped_probe: AtomicU64::new(0) }
     }
 
@@ -110,6 +116,24 @@ impl Switch {
             state.sent.rtt = more.rtt;
         }
         state.position
+    }
+
+    pub(crate) fn record_mtu(&self, mtu: u16) {
+        let mut state = self.state.lock();
+        state.proven_mtu = state.proven_mtu.max(mtu);
+    }
+
+    /// Returns the way, and the size above which a datagram is a probe of MTU discovery that must
+    /// not arrive. The connection could not use UDP afterwards.
+    pub(super) fn way_and_limit(&self) -> (Way, usize) {
+        let state = self.state.lock();
+        let limit = match state.position.way {
+            Way::Tunnel => u16::MAX,
+            // UDP may pass a VPN, which carries less than an Ethernet.
+            Way::Trial => state.proven_mtu,
+            Way::Undecided | Way::Udp(_) => MOVABLE_MTU,
+        };
+        (state.position.way, limit.into())
     }
 
     pub(super) fn record_dropped_probe(&self, size: usize) {
