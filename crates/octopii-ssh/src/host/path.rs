@@ -68,10 +68,9 @@ impl Path<'_> {
         if let Route::Udp(addr) = route
             && transport == Transport::Auto
         {
-            let route = self.until_udp_loses(addr, &mut pings).await?;
+            self.until_udp_loses(addr, &mut pings).await?;
             self.stay_on_ssh()?;
             self.tunnel.dial(self.request.silence()).await?;
-            self.report(route);
         } else if matches!(route, Route::Ssh) && !self.tunnel.is_final {
             // MTU discovery sends padding, which would delay a small job.
             self.until_job_is_large().await;
@@ -277,7 +276,7 @@ impl Path<'_> {
         });
     }
 
-    fn report(&self, route: Route) {
+    pub(super) fn report(&self, route: Route) {
         let common = &self.host.common;
         if *common.phase.borrow() == Phase::Running {
             (common.events)(Event::Routed { host: &self.host.target, route });

@@ -88,7 +88,8 @@ impl ThrottleDetector {
         }
     }
 
-    /// Records a check, and returns a trial if one is due. Call [`restart`](Self::restart) after it.
+    /// Records a check, and returns a trial if one is due. After a trial, call
+    /// [`restart`](Self::restart).
     pub(super) fn check(&mut self, check: Check) -> Option<Trial> {
         let previous = self.previous.replace(check)?;
         let own = increase(previous.own, check.own);

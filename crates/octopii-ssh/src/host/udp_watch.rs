@@ -1,7 +1,7 @@
 //! Watches the data of one host on UDP.
 //!
 //! When UDP falls silent or seems throttled, the data continues through ssh at once. It returns if
-//! UDP answers again, or was not slower. The user hears only of a move that lasts.
+//! UDP answers again, or was not slower. The user hears nothing of a trial that UDP wins.
 
 use std::io;
 use std::net::SocketAddr;
@@ -27,28 +27,28 @@ const SILENT: Duration = Duration::from_millis(500);
 const TRIAL_STEP: Duration = Duration::from_millis(20);
 
 impl Path<'_> {
-    /// Waits until ssh is the better path than UDP to `addr`, and returns why.
+    /// Waits until ssh is the better path than UDP to `addr`, and reports why.
     pub(super) async fn until_udp_loses(
         &self,
         mut addr: SocketAddr,
         pings: &mut Pings<'_>,
-    ) -> io::Result<Route> {
+    ) -> io::Result<()> {
         let mut detector = ThrottleDetector::new(Instant::now());
         let mut older_host = OlderHost::default();
         let mut was_silent = false;
         loop {
             sleep(CHECK_INTERVAL).await;
             if self.is_udp_silent(pings).await? {
+                self.report(Route::SshAfterLoss);
                 // A firewall can pass the probes, and block QUIC.
                 if was_silent || !pings.knows_trials() {
-                    return Ok(Route::SshAfterLoss);
+                    return Ok(());
                 }
                 was_silent = true;
                 self.set_way(Way::Trial, pings)?;
-                let Some(found) = self.find_udp(pings).await? else {
-                    return Ok(Route::SshAfterLoss);
-                };
+                let Some(found) = self.find_udp(pings).await? else { return Ok(()) };
                 addr = found;
+                self.report(Route::Udp(addr));
             } else {
                 was_silent = false;
                 let asked_at = Instant::now();
@@ -58,7 +58,7 @@ impl Path<'_> {
                     && !pings.knows_trials()
                     && older_host.is_throttled(sending, ping)
                 {
-                    return Ok(Route::SshAfterThrottle);
+                    break;
                 }
 
                 let of_host = pong.sent.unwrap_or_default();
@@ -66,12 +66,14 @@ impl Path<'_> {
                 let Some(trial) = detector.check(check) else { continue };
                 self.set_way(Way::Trial, pings)?;
                 if self.race(&trial).await == Winner::Ssh {
-                    return Ok(Route::SshAfterThrottle);
+                    break;
                 }
             }
             self.set_way(Way::Udp(addr), pings)?;
             detector.restart(Instant::now());
         }
+        self.report(Route::SshAfterThrottle);
+        Ok(())
     }
 
     async fn is_udp_silent(&self, pings: &mut Pings<'_>) -> io::Result<bool> {
