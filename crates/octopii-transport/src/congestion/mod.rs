@@ -43,8 +43,8 @@ const INITIAL_WINDOW_DATAGRAMS: u64 = 32;
 const TUNNEL_WINDOW_DATAGRAMS: u64 = 12;
 
 /// The queue stays short while other streams write this often in a period beside a transfer.
-/// Heartbeats do, but not the reports of progress in a fetch.
-const BUSY_WRITES: u32 = 9;
+/// Heartbeats do, at intervals of 150 ms, but not the reports of a fetch, at 200 ms.
+const BUSY_WRITES: u32 = 6;
 const BUSY_PERIOD: Duration = Duration::from_secs(1);
 
 /// Returns the controller for the connections of an endpoint.
