@@ -52,6 +52,8 @@ pub enum Event<'a> {
 pub enum Route {
     /// Over UDP, to this address.
     Udp(SocketAddr),
+    /// Over UDP to this address, which gets through again.
+    UdpAgain(SocketAddr),
     /// Over TCP, to this address.
     Tcp(SocketAddr),
     /// Through ssh from the start.

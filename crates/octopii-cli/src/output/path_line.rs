@@ -98,7 +98,7 @@ impl Line {
     fn print(self) {
         let Self { output, host, route, is_move } = self;
         let via = match route {
-            Route::Udp(_) => "udp",
+            Route::Udp(_) | Route::UdpAgain(_) => "udp",
             Route::Tcp(_) => "tcp",
             Route::Ssh | Route::SshAfterLoss | Route::SshAfterThrottle => "ssh",
         };
@@ -117,8 +117,8 @@ impl Line {
 
 fn describe(route: Route, is_move: bool) -> String {
     match route {
-        Route::Udp(addr) if is_move => format!("continuing over UDP, to {addr}"),
-        Route::Udp(addr) => format!("connected over UDP, to {addr}"),
+        Route::Udp(addr) if !is_move => format!("connected over UDP, to {addr}"),
+        Route::Udp(addr) | Route::UdpAgain(addr) => format!("continuing over UDP, to {addr}"),
         Route::Tcp(addr) => format!("connected over TCP, to {addr}"),
         Route::Ssh => "connected through ssh, without UDP".into(),
         Route::SshAfterLoss => "UDP no longer gets through: continuing through ssh".into(),
@@ -131,6 +131,7 @@ fn describe_from(source: &str, route: Route) -> String {
     const DETOUR: &str = "the data passes through this machine";
     match route {
         Route::Udp(addr) => format!("connected from {source} over UDP, to {addr}"),
+        Route::UdpAgain(addr) => format!("continuing from {source} over UDP, to {addr}"),
         Route::Tcp(addr) => format!("connected from {source} over TCP, to {addr}"),
         Route::Ssh => format!("no direct connection from {source}: {DETOUR}"),
         Route::SshAfterLoss => format!("UDP from {source} no longer gets through: {DETOUR}"),

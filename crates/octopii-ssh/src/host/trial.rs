@@ -74,13 +74,12 @@ pub(super) enum Winner {
 }
 
 impl ThrottleDetector {
+    /// Begins with no check, because the totals also count the earlier traffic through ssh.
     pub(super) fn new(now: Instant) -> Self {
-        let nothing = SentTotals::default();
-        let start = Check { at: now, ping: Duration::ZERO, own: nothing, of_host: nothing };
         Self {
             since: now,
             trials: 0,
-            previous: Some(start),
+            previous: None,
             delivered: 0,
             dropped: 0,
             was_delayed: false,
@@ -124,7 +123,7 @@ impl ThrottleDetector {
 
     /// Forgets the traffic so far, because the data has just returned to UDP.
     pub(super) fn restart(&mut self, now: Instant) {
-        *self = Self { trials: self.trials, previous: None, ..Self::new(now) };
+        *self = Self { trials: self.trials, ..Self::new(now) };
     }
 }
 
@@ -168,7 +167,7 @@ mod tests {
         let start = Instant::now();
         let mut detector = ThrottleDetector::new(start);
         let mut begun = Vec::new();
-        for second in 1..200 {
+        for second in 0..200 {
             let total = SentTotals {
                 delivered: each.delivered * u64::from(second),
                 dropped: each.dropped * u64::from(second),

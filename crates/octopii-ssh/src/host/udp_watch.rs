@@ -18,7 +18,7 @@ use super::trial::{Check, ThrottleDetector, Trial, Winner};
 use crate::channel::queue;
 use crate::compat::OlderHost;
 use crate::event::Route;
-use crate::message::Message;
+use crate::message::{Message, Pong};
 
 /// UDP is silent if nothing is acknowledged for this time, while ssh answers.
 const SILENT: Duration = Duration::from_millis(500);
@@ -36,6 +36,8 @@ impl Path<'_> {
         let mut detector = ThrottleDetector::new(Instant::now());
         let mut older_host = OlderHost::default();
         let mut was_silent = false;
+        // The first check is the baseline, and shows whether the host knows trials.
+        detector.check(self.check(pings).await?.0);
         loop {
             sleep(CHECK_INTERVAL).await;
             if self.is_udp_silent(pings).await? {
@@ -48,21 +50,17 @@ impl Path<'_> {
                 self.set_way(Way::Trial, pings)?;
                 let Some(found) = self.find_udp(pings).await? else { return Ok(()) };
                 addr = found;
-                self.report(Route::Udp(addr));
+                self.report(Route::UdpAgain(addr));
             } else {
                 was_silent = false;
-                let asked_at = Instant::now();
-                let pong = pings.ping().await?;
-                let ping = asked_at.elapsed();
+                let (check, pong) = self.check(pings).await?;
                 if let Some(sending) = pong.sending
                     && !pings.knows_trials()
-                    && older_host.is_throttled(sending, ping)
+                    && older_host.is_throttled(sending, check.ping)
                 {
                     break;
                 }
 
-                let of_host = pong.sent.unwrap_or_default();
-                let check = Check { at: Instant::now(), ping, own: self.sent(), of_host };
                 let Some(trial) = detector.check(check) else { continue };
                 self.set_way(Way::Trial, pings)?;
                 if self.race(&trial).await == Winner::Ssh {
@@ -74,6 +72,14 @@ impl Path<'_> {
         }
         self.report(Route::SshAfterThrottle);
         Ok(())
+    }
+
+    async fn check(&self, pings: &mut Pings<'_>) -> io::Result<(Check, Pong)> {
+        let asked_at = Instant::now();
+        let pong = pings.ping().await?;
+        let at = Instant::now();
+        let of_host = pong.sent.unwrap_or_default();
+        Ok((Check { at, ping: at - asked_at, own: self.sent(), of_host }, pong))
     }
 
     async fn is_udp_silent(&self, pings: &mut Pings<'_>) -> io::Result<bool> {
