@@ -103,6 +103,10 @@ impl SupplierPlan {
                 moves.extend(self.undo_takeover(i, now));
             }
         }
+        if !moves.is_empty() {
+            // The trials have slowed the others. Beside those rates, the next would seem to help.
+            self.restart_meters_of_heads(now);
+        }
 
         if self.heads().any(|i| self.has_running_trial(i, now)) {
             return moves;
@@ -209,12 +213,16 @@ impl SupplierPlan {
             }
         }
         if !moves.is_empty() {
-            let heads: Vec<_> = self.heads().collect();
-            for head in heads {
-                self.restart_meter(head, now);
-            }
+            self.restart_meters_of_heads(now);
         }
         moves
+    }
+
+    fn restart_meters_of_heads(&mut self, now: Duration) {
+        let heads: Vec<_> = self.heads().collect();
+        for head in heads {
+            self.restart_meter(head, now);
+        }
     }
 
     /// Moves `i` to another relay, if relaying is much faster elsewhere in the fleet. One bad relay
