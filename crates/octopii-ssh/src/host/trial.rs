@@ -13,6 +13,10 @@ use tokio::time::Instant;
 /// `--limit-rate` sets the pace, and the rate says nothing about the path.
 const WAITING: f64 = 0.7;
 
+/// Share of dropped bytes above which the path sets the pace in any case. The data then waits for
+/// timers, which the time for acknowledgements does not show.
+const HEAVY: f64 = 0.25;
+
 /// Share of dropped bytes that is a sign of a throttle.
 const DROPPED: f64 = 0.001;
 
@@ -110,7 +114,8 @@ impl ThrottleDetector {
 
         // One bad second must not decide against UDP.
         let udp_rate = rate.max(previous_rate?);
-        let is_path_the_limit = sent.waited > interval.mul_f64(WAITING);
+        let has_heavy_loss = sent.dropped as f64 > HEAVY * sent.delivered as f64;
+        let is_path_the_limit = has_heavy_loss || sent.waited > interval.mul_f64(WAITING);
         let can_ssh_win = udp_rate * check.ping.as_secs_f64() < SSH_WINDOW;
         let stake = MIN_STAKE.max(STAKE_ROUND_TRIPS * check.ping);
         let pause = stake.saturating_mul(PATIENCE.saturating_pow(self.trials + 1));
@@ -196,6 +201,12 @@ mod tests {
                 assert_eq!(trials(delayed, is_pull), [2, 18, 146]);
             }
         }
+    }
+
+    #[test]
+    fn policer_on_a_short_path_is_tried_although_acknowledgements_are_quick() {
+        let policed = SentTotals { dropped: 6_000_000, waited: SECOND / 20, ..HEALTHY };
+        assert_eq!(trials(policed, false), [2, 18, 146]);
     }
 
     #[test]

@@ -98,8 +98,14 @@ impl Path<'_> {
     }
 
     async fn race(&self, trial: &Trial) -> Winner {
-        let begun = Instant::now();
         let before = self.delivered_bytes();
+        // With a window full of dropped packets, ssh gets no data until a timer expires.
+        let latest_start = Instant::now() + CHECK_INTERVAL;
+        while self.delivered_bytes() == before && Instant::now() < latest_start {
+            sleep(TRIAL_STEP).await;
+        }
+
+        let begun = Instant::now();
         loop {
             sleep(TRIAL_STEP).await;
             let bytes = self.delivered_bytes().saturating_sub(before);
