@@ -63,8 +63,11 @@ mod tests {
 
     #[test]
     fn each_arrival_lets_one_packet_pass_up_to_a_limit() {
-        let (mtu, window, arrivals) = (1_400, 28_000, Arrivals::default());
-        let (mut room, mut in_flight) = (AckRoom::new(arrivals.clone()), 0);
+        let mtu = 1_400;
+        let window = 28_000;
+        let arrivals = Arrivals::default();
+        let mut room = AckRoom::new(arrivals.clone());
+        let mut in_flight = 0;
         // Returns the number of packets that quinn would send.
         let mut fill = || {
             let before = in_flight;

@@ -101,7 +101,7 @@ impl PathWindow {
         if !self.is_quiet {
             self.path.congested();
             if self.inner.window() > self.limit && self.rivals.test_limit().is_none() {
-                // The reduction must begin at the bytes that were really in flight.
+                // Reduce the bytes that were in flight, not the larger, unused window.
                 self.inner = new_algorithm(self.algorithm, self.limit, now, self.mtu);
             }
         }
