@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 use octopii::internal::pipe::Pipe;
-use octopii::internal::{Way, direct, sweep_after_success};
+use octopii::internal::{DatagramPath, direct, sweep_after_success};
 use octopii::network::Tunnels;
 use octopii::transfer::{Digest, display_path};
 use octopii::{NodeId, OctopiiNode, OctopiiRuntime};
@@ -119,8 +119,8 @@ async fn attend(
         Ipv6Addr::LOCALHOST.into()
     };
     let command = SocketAddr::new(loopback, TUNNEL_PORT);
-    let way = if request.probe.is_some() { Way::Undecided } else { Way::Tunnel };
-    tunnels.open_with(command, Arc::<Pipe>::clone(&pipe), way);
+    let path = if request.probe.is_some() { DatagramPath::Undecided } else { DatagramPath::Tunnel };
+    tunnels.open_with(command, Arc::<Pipe>::clone(&pipe), path);
 
     let mut answering = JoinSet::new();
     let mut knocker = None;
@@ -203,12 +203,12 @@ impl Responder {
             }
             Message::Try => {
                 self.probes_seen.store(0, Relaxed);
-                self.tunnels.set_way(self.command, Way::Trial);
+                self.tunnels.set_path(self.command, DatagramPath::Trial);
             }
-            Message::Return => self.tunnels.set_way(self.command, Way::Undecided),
+            Message::Return => self.tunnels.set_path(self.command, DatagramPath::Undecided),
             Message::Stay => {
                 self.knocker = None;
-                self.tunnels.set_way(self.command, Way::Tunnel);
+                self.tunnels.set_path(self.command, DatagramPath::Tunnel);
             }
             _ => return Err(unexpected()),
         }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use octopii::OctopiiNode;
-use octopii::internal::Way;
+use octopii::internal::DatagramPath;
 use octopii::internal::pipe::Pipe;
 use octopii::network::Tunnels;
 use tokio::task::JoinSet;
@@ -60,10 +60,10 @@ impl Tunnel {
     pub(super) async fn open(&mut self) -> Vec<u8> {
         self.early_dial.shutdown().await;
         self.pipe.restart();
-        let way = if self.is_final { Way::Tunnel } else { Way::Undecided };
+        let path = if self.is_final { DatagramPath::Tunnel } else { DatagramPath::Undecided };
         // A pipe without a stream drops all datagrams.
         let socket = if self.carries_data { Arc::clone(&self.pipe) } else { Arc::default() };
-        self.tunnels.open_with(self.addr, socket, way);
+        self.tunnels.open_with(self.addr, socket, path);
         // A transfer may have dialled the lost remote side again, which can still run.
         self.node.peer(self.addr).disconnect();
         if !self.dials_early {
@@ -94,7 +94,7 @@ impl Tunnel {
         })
     }
 
-    /// Opens a connection that is made for the current way. New streams use it.
+    /// Opens a connection that is made for the current path. New streams use it.
     pub(super) async fn dial(&self, limit: Duration) -> io::Result<()> {
         timeout(limit, node::connect(&self.node, self.addr)).await?
     }

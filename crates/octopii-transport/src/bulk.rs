@@ -40,7 +40,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use self::meeting::Expected;
 pub use self::memory::MemoryLink;
 pub(crate) use self::receiver::receive;
-use crate::socket::tunnels::Way;
+use crate::socket::tunnels::DatagramPath;
 use crate::{Connection, Executor, Monitor, Tunnels};
 
 /// First byte of a control stream, and of a bulk connection.
@@ -128,17 +128,21 @@ impl Bulk {
     fn route(&self, connection: &Connection) -> BulkRoute {
         let route = self.route.lock().clone();
         let needs_tcp = matches!(route, BulkRoute::Dial | BulkRoute::Listen);
-        if needs_tcp && self.way(connection) == Way::Tunnel { BulkRoute::Off } else { route }
+        if needs_tcp && self.path(connection) == DatagramPath::Tunnel {
+            BulkRoute::Off
+        } else {
+            route
+        }
     }
 
     /// Returns what carries `connection`. TCP and a simulated network count as tunnels.
-    fn way(&self, connection: &Connection) -> Way {
+    fn path(&self, connection: &Connection) -> DatagramPath {
         let addr = connection.remote_addr();
         match &self.tunnels {
             Some(tunnels) if !connection.is_tcp() => {
-                tunnels.switch(addr).map_or(Way::Udp(addr), |switch| switch.way())
+                tunnels.switch(addr).map_or(DatagramPath::Udp(addr), |switch| switch.path())
             }
-            _ => Way::Tunnel,
+            _ => DatagramPath::Tunnel,
         }
     }
 

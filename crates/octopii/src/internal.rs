@@ -9,9 +9,9 @@ pub use octopii_transfer::internal::{
 };
 pub use octopii_transport::RevocationStore;
 pub use octopii_transport::internal::{
-    ARRIVAL_PERIOD, BulkRoute, BulkTotals, DescriptorPermit, Expiry, MemoryLink, Probe, ProbeSize,
-    ProbeToken, SentTotals, Way, check_server_renewal, expiry_of, expiry_of_chain, keeps_arriving,
-    pipe, renewal_of, time_on_slow_link,
+    ARRIVAL_PERIOD, BulkRoute, BulkTotals, DatagramPath, DescriptorPermit, Expiry, MemoryLink,
+    Probe, ProbeSize, ProbeToken, SentTotals, check_server_renewal, expiry_of, expiry_of_chain,
+    keeps_arriving, pipe, renewal_of, time_on_slow_link,
 };
 pub use octopii_vfs::internal::{
     ContentKind, check_creatable, classify_content, create_dir_durable, real_path,

@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
 
-use octopii::internal::Way;
+use octopii::internal::DatagramPath;
 use octopii::network::PeerStats;
 use tokio::time::{Instant, sleep};
 
@@ -156,7 +156,7 @@ impl Path<'_> {
 
         match found {
             Some(addr) => {
-                common.tunnels.set_way(self.tunnel.addr, Way::Udp(addr));
+                common.tunnels.set_path(self.tunnel.addr, DatagramPath::Udp(addr));
                 Ok(Route::Udp(addr))
             }
             None if common.transport == Transport::Udp => Err(self.unreachable("udp")),
@@ -256,7 +256,7 @@ impl Path<'_> {
         if self.started.moves {
             queue(&self.tunnel.pipe, &Message::Stay)?;
         }
-        self.host.common.tunnels.set_way(self.tunnel.addr, Way::Tunnel);
+        self.host.common.tunnels.set_path(self.tunnel.addr, DatagramPath::Tunnel);
         self.tunnel.is_final = true;
         Ok(())
     }

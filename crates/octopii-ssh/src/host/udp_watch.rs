@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use octopii::Bytes;
-use octopii::internal::{SentTotals, Way};
+use octopii::internal::{DatagramPath, SentTotals};
 use octopii::rpc::ECHO;
 use tokio::time::{Instant, sleep};
 
@@ -47,7 +47,7 @@ impl Path<'_> {
                     return Ok(());
                 }
                 was_silent = true;
-                self.set_way(Way::Trial, pings)?;
+                self.set_path(DatagramPath::Trial, pings)?;
                 let Some(found) = self.find_udp(pings).await? else { return Ok(()) };
                 addr = found;
                 self.report(Route::UdpAgain(addr));
@@ -62,12 +62,12 @@ impl Path<'_> {
                 }
 
                 let Some(trial) = detector.check(check) else { continue };
-                self.set_way(Way::Trial, pings)?;
+                self.set_path(DatagramPath::Trial, pings)?;
                 if self.race(&trial).await == Winner::Ssh {
                     break;
                 }
             }
-            self.set_way(Way::Udp(addr), pings)?;
+            self.set_path(DatagramPath::Udp(addr), pings)?;
             detector.restart(Instant::now());
         }
         self.report(Route::SshAfterThrottle);
@@ -126,12 +126,12 @@ impl Path<'_> {
     }
 
     /// Begins a trial, or returns to UDP.
-    fn set_way(&self, way: Way, pings: &Pings<'_>) -> io::Result<()> {
+    fn set_path(&self, path: DatagramPath, pings: &Pings<'_>) -> io::Result<()> {
         if pings.knows_trials() {
-            let news = if way == Way::Trial { Message::Try } else { Message::Return };
+            let news = if path == DatagramPath::Trial { Message::Try } else { Message::Return };
             queue(&self.tunnel.pipe, &news)?;
         }
-        self.host.common.tunnels.set_way(self.tunnel.addr, way);
+        self.host.common.tunnels.set_path(self.tunnel.addr, path);
         Ok(())
     }
 }

@@ -23,7 +23,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::control::Port;
 use super::{Bulk, BulkRoute, FIRST_BYTE, Secret};
 use crate::Connection;
-use crate::socket::tunnels::Way;
+use crate::socket::tunnels::DatagramPath;
 use crate::socket::{canonical, tcp, with_port};
 
 /// Connections at a temporary port that have not sent a token yet. A further one closes the oldest.
@@ -78,7 +78,7 @@ impl Meeting {
         secret: &Secret,
         role: Role,
     ) -> io::Result<Self> {
-        let Way::Udp(remote) = bulk.way(connection) else {
+        let DatagramPath::Udp(remote) = bulk.path(connection) else {
             return Err(io::Error::other("the peer is not reached directly over UDP"));
         };
 

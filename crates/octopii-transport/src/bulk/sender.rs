@@ -99,7 +99,7 @@ impl Diverter for Sender {
         if self.is_forced {
             return true;
         }
-        if !self.bulk.way(&self.connection).is_udp() {
+        if !self.bulk.path(&self.connection).is_udp() {
             return false;
         }
         if self.expected_end.saturating_sub(offset) < MUCH_LEFT {

@@ -3,17 +3,17 @@
 //! - [`window`] combines the next three rules with the algorithm, once in each [`round`] trip.
 //! - [`path`] limits the bytes in flight, so that bulk data delays other streams little.
 //! - [`loss`] tolerates random loss, which makes the algorithms of quinn slow on long paths.
-//! - [`rivals`] detects other flows on the path. Beside them, the limit is higher.
+//! - [`cross_traffic`] detects other flows on the path. Beside them, the limit is higher.
 //! - [`probe`] detects the end of an interruption.
 //! - [`acks`] keeps two full windows from blocking each other.
 
 pub(crate) mod acks;
+mod cross_traffic;
 pub(crate) mod load;
 mod loss;
 mod path;
 mod probe;
 pub(crate) mod profile;
-mod rivals;
 mod round;
 mod window;
 
@@ -26,7 +26,7 @@ use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics};
 use quinn_proto::RttEstimator;
 
 use crate::socket::jumbo::Distance;
-use crate::socket::tunnels::{Position, SentTotals, Switch, Way};
+use crate::socket::tunnels::{DatagramPath, Position, SentTotals, Switch};
 use crate::{Congestion, Tunnels};
 use acks::{AckRoom, Arrivals};
 use load::{LinkLoad, LoadMeter};
@@ -125,7 +125,8 @@ impl ControllerFactory for Factory {
         // The initial window must be larger than one MTU probe. Otherwise, nothing else can be sent
         // until the probe is acknowledged, not even the close of the connection.
         let position = self.switch.as_ref().map(|switch| switch.position());
-        let is_undecided = position.is_some_and(|position| position.way == Way::Undecided);
+        let is_undecided =
+            position.is_some_and(|position| position.path == DatagramPath::Undecided);
         let datagrams =
             if is_undecided { TUNNEL_WINDOW_DATAGRAMS } else { INITIAL_WINDOW_DATAGRAMS };
         let initial = datagrams * u64::from(self.mtu);
@@ -134,7 +135,7 @@ impl ControllerFactory for Factory {
         }
 
         let mut window = PathWindow::new(self.algorithm, initial, now, mtu);
-        window.is_in_tunnel = position.is_some_and(|position| !position.way.is_udp());
+        window.is_in_tunnel = position.is_some_and(|position| !position.path.is_udp());
         Box::new(PathController {
             window,
             udp_window: None,
@@ -185,14 +186,14 @@ impl PathController {
         self.position.is_some_and(|position| position.has_moved_since(sent))
     }
 
-    /// Reports the traffic to the switch of the tunnel, and takes the window for its way.
+    /// Reports the traffic to the switch of the tunnel, and takes the window for its path.
     fn follow_switch(&mut self, now: Instant) {
         let unreported = std::mem::take(&mut self.unreported);
         let Some(switch) = &self.factory.switch else { return };
         let position = switch.report(unreported);
         self.position = Some(position);
 
-        let is_in_tunnel = !position.way.is_udp();
+        let is_in_tunnel = !position.path.is_udp();
         if is_in_tunnel == self.window.is_in_tunnel {
             return;
         }
@@ -212,8 +213,9 @@ impl PathController {
 
     fn update_limit(&mut self) {
         // The protocol below a tunnel needs a supply of data to compete, and to repair its losses.
-        // Before the way is final, all of that supply would be sent again over UDP.
-        let stays_in_tunnel = self.position.is_some_and(|position| position.way == Way::Tunnel);
+        // Before the path is final, all of that supply would be sent again over UDP.
+        let stays_in_tunnel =
+            self.position.is_some_and(|position| position.path == DatagramPath::Tunnel);
         let least = if stays_in_tunnel { SHORT_PATH_LIMIT } else { 0 };
         self.window.update_limit(self.is_busy(), least);
     }

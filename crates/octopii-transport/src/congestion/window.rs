@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use quinn::congestion::{Controller, ControllerFactory, CubicConfig, NewRenoConfig};
 use quinn_proto::RttEstimator;
 
+use super::cross_traffic::CrossTraffic;
 use super::loss::LossJudge;
 use super::path::Path;
-use super::rivals::Rivals;
 use super::round::{Round, RoundCounter};
 use crate::Congestion;
 
@@ -39,8 +39,8 @@ pub(super) struct PathWindow {
     /// The limit of the path after the latest acknowledgements. quinn asks for the window several
     /// times for each packet.
     limit: u64,
-    /// The window that causes no queue. Without rivals or a policer, losses reduce the window only
-    /// so far, because the algorithm would take seconds to recover on a long path.
+    /// The window that causes no queue. Without other flows or a policer, losses reduce the window
+    /// only so far, because the algorithm would take seconds to recover on a long path.
     floor: u64,
     /// Whether the latest round has used little of the window, as heartbeats do. Its losses then
     /// say nothing about the right size.
@@ -48,7 +48,7 @@ pub(super) struct PathWindow {
     rounds: RoundCounter,
     path: Path,
     losses: LossJudge,
-    rivals: Rivals,
+    cross_traffic: CrossTraffic,
 }
 
 impl PathWindow {
@@ -65,7 +65,7 @@ impl PathWindow {
             rounds: RoundCounter::new(now),
             path: Path::new(initial),
             losses: LossJudge::new(),
-            rivals: Rivals::new(),
+            cross_traffic: CrossTraffic::new(),
         }
     }
 
@@ -100,7 +100,7 @@ impl PathWindow {
 
         if !self.is_quiet {
             self.path.congested();
-            if self.inner.window() > self.limit && self.rivals.test_limit().is_none() {
+            if self.inner.window() > self.limit && self.cross_traffic.test_limit().is_none() {
                 // Reduce the bytes that were in flight, not the larger, unused window.
                 self.inner = new_algorithm(self.algorithm, self.limit, now, self.mtu);
             }
@@ -116,7 +116,7 @@ impl PathWindow {
     /// Computes the limit of the path. `is_busy` is whether calls run beside a transfer, and
     /// `least` is a lower bound.
     pub(super) fn update_limit(&mut self, is_busy: bool, least: u64) {
-        let limit = match (self.rivals.test_limit(), self.rivals.shared_rtt()) {
+        let limit = match (self.cross_traffic.test_limit(), self.cross_traffic.shared_rtt()) {
             (Some(limit), _) => limit.max(self.min_limit() / 2),
             (None, Some(rtt)) => self.path.competing_limit(rtt) + self.min_limit(),
             (None, None) if is_busy => self.path.limit() + self.min_limit(),
@@ -136,10 +136,10 @@ impl PathWindow {
             round.lost = 0;
         }
 
-        let was_testing = self.rivals.test_limit().is_some();
-        // In a tunnel, another protocol shares the path with the rivals.
+        let was_testing = self.cross_traffic.test_limit().is_some();
+        // In a tunnel, another protocol shares the path with the other flows.
         let may_test = self.path.is_steady() && !self.is_in_tunnel;
-        let is_behind = self.rivals.record(&round, may_test.then(|| self.path.rate()));
+        let is_behind = self.cross_traffic.record(&round, may_test.then(|| self.path.rate()));
         if is_behind {
             // A new slow start finds the fair share in seconds. CUBIC would take minutes with a
             // long queue.
@@ -148,14 +148,14 @@ impl PathWindow {
 
         round.is_app_limited |= was_testing;
         let least_rtt = if self.is_in_tunnel { TUNNEL_RTT } else { Duration::ZERO };
-        self.path.set_min_rtt(self.rivals.base_rtt().max(least_rtt));
+        self.path.set_min_rtt(self.cross_traffic.base_rtt().max(least_rtt));
         self.path.record(&round);
 
         self.losses.record(&round);
         if self.losses.is_heavy() {
             self.path.congested();
         }
-        let is_contended = self.losses.is_policed() || self.rivals.shared_rtt().is_some();
+        let is_contended = self.losses.is_policed() || self.cross_traffic.shared_rtt().is_some();
         self.floor = if is_contended { 0 } else { self.path.without_queue() };
     }
 

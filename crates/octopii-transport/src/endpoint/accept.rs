@@ -28,7 +28,7 @@ use crate::join::is_join_request;
 use crate::pool::Dialer;
 use crate::socket::canonical;
 use crate::socket::handshake_limiter::{HandshakeLimiter, HandshakePermit};
-use crate::socket::tunnels::{Way, is_carried};
+use crate::socket::tunnels::{DatagramPath, is_carried};
 use crate::{ConnectError, Connection, PeerRole, bulk};
 
 /// Error code for refused streams, and for connections with a certificate that names no node of the
@@ -245,7 +245,7 @@ async fn complete_handshake(
     remote: SocketAddr,
 ) -> Result<(quinn::Connection, Option<quinn::SendStream>), quinn::ConnectionError> {
     let switch = shared.tunnels.as_ref().and_then(|tunnels| tunnels.switch(remote));
-    if switch.is_none_or(|switch| switch.way() != Way::Undecided) {
+    if switch.is_none_or(|switch| switch.path() != DatagramPath::Undecided) {
         return Ok((connecting.await?, None));
     }
     let (quic, completion) = match connecting.into_0rtt() {

@@ -11,7 +11,7 @@ use crate::connection::credit::shared_send_window;
 use crate::identity::tls;
 use crate::join::JoinServer;
 use crate::socket::jumbo::Distance;
-use crate::socket::tunnels::{MOVABLE_MTU, Switch, Way};
+use crate::socket::tunnels::{DatagramPath, MOVABLE_MTU, Switch};
 use crate::{EndpointOptions, Identity, IdentityError, Profile, Tunnels, congestion};
 
 /// Precision of MTU discovery in a tunnel, in bytes, and the pause between two searches.
@@ -85,7 +85,7 @@ impl Credentials {
     ) -> quinn::ServerConfig {
         let mut server = self.server.clone();
         // Over UDP, a router can give the peer another port.
-        server.migration(switch.way() != Way::Tunnel);
+        server.migration(switch.path() != DatagramPath::Tunnel);
         server.transport_config(Arc::new(tunnel_config(options, udp_mtu, switch, arrivals)));
         server
     }
@@ -132,16 +132,16 @@ fn tunnel_config(
     switch: Arc<Switch>,
     arrivals: &Arrivals,
 ) -> TransportConfig {
-    let way = switch.way();
-    let mtu = match way {
-        Way::Udp(_) => udp_mtu,
-        Way::Undecided | Way::Trial => MOVABLE_MTU,
-        Way::Tunnel => Tunnels::MAX_DATAGRAM,
+    let path = switch.path();
+    let mtu = match path {
+        DatagramPath::Udp(_) => udp_mtu,
+        DatagramPath::Undecided | DatagramPath::Trial => MOVABLE_MTU,
+        DatagramPath::Tunnel => Tunnels::MAX_DATAGRAM,
     };
     let mut config = transport_config(options, mtu, arrivals);
     let controller = congestion::tunnel_controller(options.congestion, mtu, switch, arrivals);
     config.congestion_controller_factory(controller);
-    if way.is_udp() {
+    if path.is_udp() {
         return config;
     }
 
@@ -157,7 +157,7 @@ fn tunnel_config(
         .black_hole_cooldown(DISCOVERY_PAUSE);
     config.mtu_discovery_config(Some(discovery));
 
-    if way == Way::Tunnel {
+    if path == DatagramPath::Tunnel {
         // Ten of these datagrams are most of the smallest window, so the peer acknowledges every
         // second one.
         config.initial_mtu(mtu).ack_frequency_config(None);

@@ -27,8 +27,8 @@ use tokio::sync::mpsc;
 use self::combined::Combined;
 use self::probes::ProbeReaders;
 pub use self::probes::{Probe, ProbeSize, ProbeToken};
+pub use self::switch::{DatagramPath, SentTotals};
 pub(crate) use self::switch::{MOVABLE_MTU, Position, Switch};
-pub use self::switch::{SentTotals, Way};
 use super::{DatagramSocket, canonical};
 
 /// Tunnels, such as ssh connections, that replace UDP for individual peers. Clones refer to the
@@ -95,7 +95,7 @@ impl Tunnels {
     ///
     /// A connection that this endpoint has dialled continues in the tunnel, with its streams.
     pub fn open(&self, addr: SocketAddr, socket: Arc<dyn DatagramSocket>) {
-        self.open_with(addr, socket, Way::Tunnel);
+        self.open_with(addr, socket, DatagramPath::Tunnel);
     }
 
     pub(crate) fn close(&self, addr: SocketAddr) {
@@ -129,15 +129,15 @@ impl Tunnels {
 
 /// For connections that can move from a tunnel to UDP. Each `addr` is the address of a tunnel.
 impl Tunnels {
-    /// Opens a tunnel like [`open`](Self::open), with this way.
+    /// Opens a tunnel like [`open`](Self::open), with this path.
     #[doc(hidden)]
-    pub fn open_with(&self, addr: SocketAddr, socket: Arc<dyn DatagramSocket>, way: Way) {
+    pub fn open_with(&self, addr: SocketAddr, socket: Arc<dyn DatagramSocket>, path: DatagramPath) {
         let addr = canonical(addr);
         let signal = Waker::from(Arc::new(Signal(addr, Arc::downgrade(&self.0))));
         let tunnel = Tunnel {
             socket,
             signal: signal.clone(),
-            switch: Arc::new(Switch::new(way)),
+            switch: Arc::new(Switch::new(path)),
             public_addr: Some(addr),
             has_ended: false,
         };
@@ -150,19 +150,19 @@ impl Tunnels {
         signal.wake();
     }
 
-    /// Sends the datagrams for `addr` this way from now on. Running connections continue.
+    /// Sends the datagrams for `addr` over this path from now on. Running connections continue.
     #[doc(hidden)]
-    pub fn set_way(&self, addr: SocketAddr, way: Way) {
-        if let Way::Udp(source) = way {
+    pub fn set_path(&self, addr: SocketAddr, path: DatagramPath) {
+        if let DatagramPath::Udp(source) = path {
             self.add_udp_source(addr, source);
         }
         if let Some(switch) = self.switch(addr) {
-            switch.set(way);
+            switch.set(path);
         }
     }
 
     /// Treats the datagrams from `source` as those of the peer at `addr`. The first one ends
-    /// [`Way::Undecided`].
+    /// [`DatagramPath::Undecided`].
     #[doc(hidden)]
     pub fn add_udp_source(&self, addr: SocketAddr, source: SocketAddr) {
         self.0.lock().udp_sources.insert(canonical(source), canonical(addr));

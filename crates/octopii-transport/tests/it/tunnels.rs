@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use octopii_testkit::{eventually, loopback, simulated, world};
-use octopii_transport::internal::{Probe, ProbeSize, Way};
+use octopii_transport::internal::{DatagramPath, Probe, ProbeSize};
 use octopii_transport::{
     ClusterAuthority, DatagramSocket, Endpoint, EndpointOptions, Executor, StreamKind, Tunnels,
 };
@@ -59,14 +59,17 @@ impl DatagramSocket for End {
 /// Returns a client and a server with their tunnels, and the client's end of the server's open
 /// tunnel.
 fn pair() -> ([(Endpoint, Tunnels); 2], Arc<End>) {
-    pair_with(Way::Tunnel)
+    pair_with(DatagramPath::Tunnel)
 }
 
-fn pair_with(way: Way) -> ([(Endpoint, Tunnels); 2], Arc<End>) {
-    pair_of(&ClusterAuthority::generate().unwrap(), way)
+fn pair_with(path: DatagramPath) -> ([(Endpoint, Tunnels); 2], Arc<End>) {
+    pair_of(&ClusterAuthority::generate().unwrap(), path)
 }
 
-fn pair_of(authority: &ClusterAuthority, way: Way) -> ([(Endpoint, Tunnels); 2], Arc<End>) {
+fn pair_of(
+    authority: &ClusterAuthority,
+    path: DatagramPath,
+) -> ([(Endpoint, Tunnels); 2], Arc<End>) {
     let executor =
         if world::is_entered() { loopback::executor() } else { Executor::new(Handle::current()) };
     let sides = [1, 2].map(|id| {
@@ -81,7 +84,7 @@ fn pair_of(authority: &ClusterAuthority, way: Way) -> ([(Endpoint, Tunnels); 2],
     });
     let ((up, from_client), (down, from_server)) = (unbounded_channel(), unbounded_channel());
     let end = |to, from| Arc::new(End { to, from: Mutex::new(from), sent: Mutex::default() });
-    sides[1].1.open_with(CLIENT, end(down, from_client), way);
+    sides[1].1.open_with(CLIENT, end(down, from_client), path);
     (sides, end(up, from_server))
 }
 
@@ -140,8 +143,9 @@ async fn the_handshake_in_a_tunnel_is_not_padded_to_its_datagrams() {
 async fn a_stream_survives_changes_of_its_path_at_any_byte() {
     let content = pattern(8 << 20);
     for (to_udp, on_udp) in [(0, 1 << 20), (1, 3_000_001), (700_001, 2_000_000)] {
-        let ([(client, tunnels), (server, server_tunnels)], end) = pair_with(Way::Undecided);
-        tunnels.open_with(SERVER, end.clone(), Way::Undecided);
+        let ([(client, tunnels), (server, server_tunnels)], end) =
+            pair_with(DatagramPath::Undecided);
+        tunnels.open_with(SERVER, end.clone(), DatagramPath::Undecided);
         server_tunnels.add_udp_source(CLIENT, client.local_addr());
         let mut acceptor = server.acceptor(StreamKind::Transfer).unwrap();
         let connection = client.connect(SERVER).await.unwrap();
@@ -154,15 +158,15 @@ async fn a_stream_survives_changes_of_its_path_at_any_byte() {
             let (second, third) = rest.split_at_mut(on_udp);
 
             incoming.recv.read_exact(first).await.unwrap();
-            tunnels.set_way(SERVER, Way::Udp(server.local_addr()));
+            tunnels.set_path(SERVER, DatagramPath::Udp(server.local_addr()));
             let before = end.sent.lock().unwrap().clone();
             assert!(before.iter().all(|size| *size <= UDP_MTU), "{before:?}");
 
             incoming.recv.read_exact(second).await.unwrap();
             assert_eq!(end.sent.lock().unwrap().len(), before.len());
             assert!(tunnels.has_received_udp(), "the server has followed");
-            tunnels.set_way(SERVER, Way::Tunnel);
-            server_tunnels.set_way(CLIENT, Way::Tunnel);
+            tunnels.set_path(SERVER, DatagramPath::Tunnel);
+            server_tunnels.set_path(CLIENT, DatagramPath::Tunnel);
 
             incoming.recv.read_exact(third).await.unwrap();
             let after: usize = end.sent.lock().unwrap()[before.len()..].iter().sum();
@@ -178,8 +182,8 @@ async fn a_stream_survives_changes_of_its_path_at_any_byte() {
 
 #[simulated]
 async fn a_connection_that_stays_in_its_tunnel_gets_large_datagrams() {
-    let ([(client, tunnels), (server, server_tunnels)], end) = pair_with(Way::Undecided);
-    tunnels.open_with(SERVER, end, Way::Undecided);
+    let ([(client, tunnels), (server, server_tunnels)], end) = pair_with(DatagramPath::Undecided);
+    tunnels.open_with(SERVER, end, DatagramPath::Undecided);
     let mut acceptor = server.acceptor(StreamKind::Transfer).unwrap();
     let connection = client.connect(SERVER).await.unwrap();
     let (mut send, _recv) = connection.open(StreamKind::Transfer).await.unwrap();
@@ -199,8 +203,8 @@ async fn a_connection_that_stays_in_its_tunnel_gets_large_datagrams() {
     .await;
     assert!(usize::from(connection.stats().mtu) <= UDP_MTU);
 
-    tunnels.set_way(SERVER, Way::Tunnel);
-    server_tunnels.set_way(CLIENT, Way::Tunnel);
+    tunnels.set_path(SERVER, DatagramPath::Tunnel);
+    server_tunnels.set_path(CLIENT, DatagramPath::Tunnel);
     eventually("the datagrams grow", async || {
         exchange().await;
         connection.stats().mtu >= 16_000
@@ -212,12 +216,12 @@ async fn a_connection_that_stays_in_its_tunnel_gets_large_datagrams() {
 #[tokio::test]
 async fn an_undecided_tunnel_serves_no_stream_of_a_refused_certificate() {
     let authority = ClusterAuthority::generate().unwrap();
-    let ([(client, tunnels), (server, _)], end) = pair_of(&authority, Way::Undecided);
+    let ([(client, tunnels), (server, _)], end) = pair_of(&authority, DatagramPath::Undecided);
     let subject = octopii_transport::RevocationSubject::Node(client.node_id());
     server.revoke(&authority.revoke(subject, 0).unwrap()).await.unwrap();
     let mut acceptor = server.acceptor(StreamKind::Transfer).unwrap();
 
-    tunnels.open_with(SERVER, end, Way::Undecided);
+    tunnels.open_with(SERVER, end, DatagramPath::Undecided);
     let refused = async {
         let connection = client.connect(SERVER).await.ok()?;
         let _stream = connection.open(StreamKind::Transfer).await;
@@ -233,7 +237,7 @@ async fn an_undecided_tunnel_serves_no_stream_of_a_refused_certificate() {
 
 #[tokio::test]
 async fn only_probes_with_the_token_arrive() {
-    let ([(client, tunnels), (server, server_tunnels)], _) = pair_with(Way::Undecided);
+    let ([(client, tunnels), (server, server_tunnels)], _) = pair_with(DatagramPath::Undecided);
     let mut probes = server_tunnels.expect_probes([1; 16]);
     for size in [ProbeSize::Short, ProbeSize::Full] {
         tunnels.send_probe(5, &[2; 16], size, server.local_addr());
@@ -245,10 +249,10 @@ async fn only_probes_with_the_token_arrive() {
 /// UDP is policed, and the tunnel is not. Each path must have a window of its own.
 #[simulated]
 async fn a_trial_finds_the_rate_of_the_tunnel_and_returns_to_that_of_udp() {
-    let ([(client, tunnels), (server, server_tunnels)], end) = pair_with(Way::Undecided);
-    let udp = Way::Udp(server.local_addr());
-    tunnels.open_with(SERVER, end, Way::Undecided);
-    tunnels.set_way(SERVER, udp);
+    let ([(client, tunnels), (server, server_tunnels)], end) = pair_with(DatagramPath::Undecided);
+    let udp = DatagramPath::Udp(server.local_addr());
+    tunnels.open_with(SERVER, end, DatagramPath::Undecided);
+    tunnels.set_path(SERVER, udp);
     server_tunnels.add_udp_source(CLIENT, client.local_addr());
     let policer = Some(loopback::Policer { rate: 500_000, bucket: 15_000 });
     let link = loopback::Link { latency: Duration::from_millis(15), ..Default::default() };
@@ -262,9 +266,9 @@ async fn a_trial_finds_the_rate_of_the_tunnel_and_returns_to_that_of_udp() {
     let mut incoming = acceptor.accept().await.unwrap();
     tokio::spawn(async move { while send.write_all(&[7; 50_000]).await.is_ok() {} });
     tokio::spawn(async move { while let Ok(Some(_)) = incoming.recv.read_chunk(1 << 20).await {} });
-    let during = async |way, millis| {
+    let during = async |path, millis| {
         let before = tunnels.sent_totals(SERVER);
-        tunnels.set_way(SERVER, way);
+        tunnels.set_path(SERVER, path);
         tokio::time::sleep(Duration::from_millis(millis)).await;
         let after = tunnels.sent_totals(SERVER);
         (after.delivered - before.delivered, after.dropped - before.dropped)
@@ -272,7 +276,7 @@ async fn a_trial_finds_the_rate_of_the_tunnel_and_returns_to_that_of_udp() {
 
     let (delivered, dropped) = during(udp, 2_000).await;
     assert!(delivered > 700_000 && dropped > 10_000, "{delivered} and {dropped}");
-    let (delivered, dropped) = during(Way::Trial, 140).await;
+    let (delivered, dropped) = during(DatagramPath::Trial, 140).await;
     assert!(delivered > 300_000 && dropped < 15_000, "{delivered} and {dropped}");
     assert!(usize::from(connection.stats().mtu) <= UDP_MTU);
     let (delivered, dropped) = during(udp, 1_000).await;
@@ -283,9 +287,9 @@ async fn a_trial_finds_the_rate_of_the_tunnel_and_returns_to_that_of_udp() {
 #[simulated]
 async fn datagrams_do_not_grow_during_a_trial() {
     const VPN_MTU: usize = 1_350;
-    let ([(client, tunnels), (server, server_tunnels)], end) = pair_with(Way::Undecided);
-    tunnels.open_with(SERVER, end, Way::Undecided);
-    tunnels.set_way(SERVER, Way::Udp(server.local_addr()));
+    let ([(client, tunnels), (server, server_tunnels)], end) = pair_with(DatagramPath::Undecided);
+    tunnels.open_with(SERVER, end, DatagramPath::Undecided);
+    tunnels.set_path(SERVER, DatagramPath::Udp(server.local_addr()));
     server_tunnels.add_udp_source(CLIENT, client.local_addr());
     loopback::drop_where(|_, _, payload| payload.len() > VPN_MTU);
     let mut acceptor = server.acceptor(StreamKind::Transfer).unwrap();
@@ -293,7 +297,7 @@ async fn datagrams_do_not_grow_during_a_trial() {
     let (mut send, _recv) = connection.open(StreamKind::Transfer).await.unwrap();
     let mut incoming = acceptor.accept().await.unwrap();
 
-    tunnels.set_way(SERVER, Way::Trial);
+    tunnels.set_path(SERVER, DatagramPath::Trial);
     for _ in 0..200 {
         send.write_frame(&[7; 5_000]).await.unwrap();
         incoming.recv.read_frame(5_000).await.unwrap();

@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 
-use super::switch::Way;
+use super::switch::DatagramPath;
 use super::{Tunnels, is_carried};
 use crate::socket::{MAX_RECEIVE_BYTES, canonical};
 
@@ -94,10 +94,10 @@ impl Combined {
             let Some(addr) = state.udp_sources.get(&from) else { continue };
             meta.addr = self.in_own_family(*addr);
             if let Some(tunnel) = state.tunnels.get(addr)
-                && tunnel.switch.way() == Way::Undecided
+                && tunnel.switch.path() == DatagramPath::Undecided
             {
                 // The peer has moved, so this side follows.
-                tunnel.switch.set(Way::Udp(from));
+                tunnel.switch.set(DatagramPath::Udp(from));
             }
         }
     }
@@ -115,18 +115,18 @@ impl AsyncUdpSocket for Combined {
             return if is_carried(to) { Ok(()) } else { self.udp.try_send(transmit) };
         };
 
-        let (way, limit) = switch.way_and_limit();
+        let (path, limit) = switch.path_and_limit();
         let size = transmit.segment_size.unwrap_or(transmit.contents.len()).max(1);
         if size > limit {
             switch.record_dropped_probe(size);
             return Ok(());
         }
-        match way {
-            Way::Udp(addr) => {
+        match path {
+            DatagramPath::Udp(addr) => {
                 let destination = self.in_own_family(addr);
                 self.udp.try_send(&Transmit { destination, ..transmit.clone() })
             }
-            Way::Undecided | Way::Trial | Way::Tunnel => {
+            DatagramPath::Undecided | DatagramPath::Trial | DatagramPath::Tunnel => {
                 transmit.contents.chunks(size).try_for_each(|it| socket.try_send(it, to))
             }
         }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// Size of the largest datagram unless the way is the tunnel: an Ethernet frame minus the headers
+/// Size of the largest datagram unless the path is the tunnel: an Ethernet frame minus the headers
 /// of IPv6 and UDP.
 pub(crate) const MOVABLE_MTU: u16 = 1_452;
 
@@ -20,8 +20,8 @@ const QUIC_MIN_MTU: u16 = 1_200;
 
 /// What carries the datagrams for the address of a tunnel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Way {
-    /// The tunnel, until the peer sends over UDP or the owner selects another way. A connection
+pub enum DatagramPath {
+    /// The tunnel, until the peer sends over UDP or the owner selects another path. A connection
     /// keeps its datagrams small enough for UDP, so it can still move there.
     Undecided,
     /// The same, but datagrams over UDP change nothing. They can be from before the trial.
@@ -32,7 +32,7 @@ pub enum Way {
     Udp(SocketAddr),
 }
 
-/// What the connections to the peer of a tunnel have sent so far, either way.
+/// What the connections to the peer of a tunnel have sent so far, on both paths.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SentTotals {
     /// Bytes that the peer has acknowledged.
@@ -45,8 +45,8 @@ pub struct SentTotals {
     pub rtt: Duration,
 }
 
-/// The current [`Way`] of one tunnel. The congestion controllers of its connections read it, and
-/// report their traffic.
+/// The current [`DatagramPath`] of one tunnel. The congestion controllers of its connections read
+/// it, and report their traffic.
 #[derive(Debug)]
 pub(crate) struct Switch {
     state: Mutex<State>,
@@ -64,12 +64,12 @@ struct State {
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Position {
-    pub(crate) way: Way,
+    pub(crate) path: DatagramPath,
     /// When the datagrams last changed between the tunnel and UDP.
     moved_at: Option<Instant>,
 }
 
-impl Way {
+impl DatagramPath {
     pub(crate) fn is_udp(self) -> bool {
         matches!(self, Self::Udp(_))
     }
@@ -83,27 +83,27 @@ impl Position {
 }
 
 impl Switch {
-    pub(crate) fn new(way: Way) -> Self {
-        let position = Position { way, moved_at: None };
+    pub(crate) fn new(path: DatagramPath) -> Self {
+        let position = Position { path, moved_at: None };
         let state =
             Mutex::new(State { position, sent: SentTotals::default(), proven_mtu: QUIC_MIN_MTU });
         Self { state, dropped_probe: AtomicU64::new(0) }
     }
 
-    pub(crate) fn way(&self) -> Way {
-        self.position().way
+    pub(crate) fn path(&self) -> DatagramPath {
+        self.position().path
     }
 
     pub(crate) fn position(&self) -> Position {
         self.state.lock().position
     }
 
-    pub(super) fn set(&self, way: Way) {
+    pub(super) fn set(&self, path: DatagramPath) {
         let position = &mut self.state.lock().position;
-        if way.is_udp() != position.way.is_udp() {
+        if path.is_udp() != position.path.is_udp() {
             position.moved_at = Some(tokio::time::Instant::now().into_std());
         }
-        position.way = way;
+        position.path = path;
     }
 
     /// Adds the traffic of one connection since its last report, and returns the position.
@@ -123,17 +123,17 @@ impl Switch {
         state.proven_mtu = state.proven_mtu.max(mtu);
     }
 
-    /// Returns the way, and the size above which a datagram is a probe of MTU discovery that must
+    /// Returns the path, and the size above which a datagram is a probe of MTU discovery that must
     /// not arrive. The connection could not use UDP afterwards.
-    pub(super) fn way_and_limit(&self) -> (Way, usize) {
+    pub(super) fn path_and_limit(&self) -> (DatagramPath, usize) {
         let state = self.state.lock();
-        let limit = match state.position.way {
-            Way::Tunnel => u16::MAX,
+        let limit = match state.position.path {
+            DatagramPath::Tunnel => u16::MAX,
             // UDP may pass a VPN, which carries less than an Ethernet.
-            Way::Trial => state.proven_mtu,
-            Way::Undecided | Way::Udp(_) => MOVABLE_MTU,
+            DatagramPath::Trial => state.proven_mtu,
+            DatagramPath::Undecided | DatagramPath::Udp(_) => MOVABLE_MTU,
         };
-        (state.position.way, limit.into())
+        (state.position.path, limit.into())
     }
 
     pub(super) fn record_dropped_probe(&self, size: usize) {

@@ -38,19 +38,19 @@ const FAIR_SHARE: f64 = 0.4;
 /// Round trips from one test to the next.
 const INTERVAL: u32 = 32;
 
-/// Tests in a row that must find no queue before the rivals count as gone. Their queue shrinks
+/// Tests in a row that must find no queue before the other flows count as gone. Their queue shrinks
 /// after each loss.
 const TESTS_TO_LEAVE: u8 = 3;
 
 /// Round-trip time of the path without the queue of this flow, and whether other flows use the
 /// path.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Rivals {
+pub(super) struct CrossTraffic {
     /// Shortest round trip since the start of the latest pause.
     base: Duration,
     /// Shortest round trip during that pause.
     paused: Duration,
-    /// Number of tests until the rivals count as gone.
+    /// Number of tests until the other flows count as gone.
     present_for: u8,
     step: Option<Step>,
     /// Round trips until the step ends, or until the next test can begin.
@@ -64,7 +64,7 @@ enum Step {
     Pause(Round),
 }
 
-impl Rivals {
+impl CrossTraffic {
     pub(super) fn new() -> Self {
         Self {
             base: Duration::MAX,
