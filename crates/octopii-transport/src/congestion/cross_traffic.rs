@@ -35,8 +35,17 @@ const HOLDS: f64 = 0.8;
 /// With a smaller share of the link, this flow must catch up.
 const FAIR_SHARE: f64 = 0.4;
 
+/// If the base falls below this share, it has included the queue of other flows. CUBIC shrinks its
+/// queue to 0.7 after a loss.
+const SHRUNK: f64 = 0.85;
+
 /// Round trips from one test to the next.
 const INTERVAL: u32 = 32;
+
+/// The same while this flow is behind, if a round trip exceeds [`LONG_QUEUE`]. CUBIC is then too
+/// slow to catch up by itself.
+const CATCH_UP_INTERVAL: u32 = 8;
+const LONG_QUEUE: Duration = Duration::from_millis(100);
 
 /// Tests in a row that must find no queue before the other flows count as gone. Their queue shrinks
 /// after each loss.
@@ -48,7 +57,9 @@ const TESTS_TO_LEAVE: u8 = 3;
 pub(super) struct CrossTraffic {
     /// Shortest round trip since the start of the latest pause.
     base: Duration,
-    /// Shortest round trip during that pause.
+    /// The base when this flow last looked for its share.
+    known_base: Duration,
+    /// Shortest round trip during the latest pause.
     paused: Duration,
     /// Number of tests until the other flows count as gone.
     present_for: u8,
@@ -68,6 +79,7 @@ impl CrossTraffic {
     pub(super) fn new() -> Self {
         Self {
             base: Duration::MAX,
+            known_base: Duration::MAX,
             paused: Duration::ZERO,
             present_for: 0,
             step: None,
@@ -75,10 +87,25 @@ impl CrossTraffic {
         }
     }
 
-    /// Records a round, and returns whether a test has just found that this flow has less than its
-    /// share. A test needs the recent `max_rate` of the path, in bytes per second.
+    /// Records a round, and returns whether it shows that this flow has less than its share. A test
+    /// needs the recent `max_rate` of the path, in bytes per second.
     pub(super) fn record(&mut self, round: &Round, max_rate: Option<f64>) -> bool {
+        let is_first = self.base == Duration::MAX;
         self.base = self.base.min(round.shortest_rtt);
+
+        // A flow that starts behind a full queue loses packets at once, which ends its slow start.
+        let has_shrunk =
+            !is_first && self.base + JITTER.max(round.noise) < self.known_base.mul_f64(SHRUNK);
+        if is_first || has_shrunk {
+            self.known_base = self.base;
+        }
+
+        let is_behind = self.continue_test(round, max_rate);
+        is_behind || has_shrunk
+    }
+
+    /// Returns whether a test has just found that this flow has less than its share.
+    fn continue_test(&mut self, round: &Round, max_rate: Option<f64>) -> bool {
         self.rounds_left = self.rounds_left.saturating_sub(1);
         if self.rounds_left > 0 {
             return false;
@@ -107,10 +134,16 @@ impl CrossTraffic {
             }
             Some(Step::Pause(before)) => {
                 self.base = round.shortest_rtt;
+                self.known_base = round.shortest_rtt;
                 self.paused = round.shortest_rtt;
                 self.end_test(TESTS_TO_LEAVE);
+
                 // The round trip has shrunk by the share of this flow.
-                return self.paused > before.shortest_rtt.mul_f64(1.0 - FAIR_SHARE);
+                let is_behind = self.paused > before.shortest_rtt.mul_f64(1.0 - FAIR_SHARE);
+                if is_behind && self.paused > LONG_QUEUE {
+                    self.rounds_left = CATCH_UP_INTERVAL;
+                }
+                return is_behind;
             }
         }
         false
@@ -140,5 +173,45 @@ impl CrossTraffic {
         self.step = None;
         self.present_for = present_for;
         self.rounds_left = INTERVAL;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn round(millis: u64, delivered: u64) -> Round {
+        let rtt = Duration::from_millis(millis);
+        Round {
+            duration: rtt,
+            delivered,
+            lost: 0,
+            shortest_rtt: rtt,
+            noise: Duration::ZERO,
+            is_app_limited: false,
+        }
+    }
+
+    #[test]
+    fn queue_that_shrinks_after_the_start_was_that_of_other_flows() {
+        let mut traffic = CrossTraffic::new();
+        let is_behind = [300, 320, 280, 220, 210].map(|ms| traffic.record(&round(ms, 1_000), None));
+        assert_eq!(is_behind, [false, false, false, true, false]);
+    }
+
+    #[test]
+    fn flow_that_is_behind_in_a_long_queue_tests_more_often() {
+        // Returns how often a flow catches up in 100 rounds, if its pauses shorten no round trip.
+        let catch_ups = |millis| {
+            let mut traffic = CrossTraffic::new();
+            traffic.record(&round(millis / 4, 1_000), None);
+            let mut next_round = || {
+                let delivered = traffic.test_limit().unwrap_or(100_000);
+                traffic.record(&round(millis, delivered), Some(1e9))
+            };
+            (0..100).filter(|_| next_round()).count()
+        };
+        assert_eq!(catch_ups(300), 9);
+        assert!(catch_ups(80) <= 3);
     }
 }
