@@ -43,6 +43,7 @@ pub struct SendOptions {
     /// It also fails after ten times as long without progress. When the receiver has all content,
     /// it has twenty times as long to check and sync it, plus 1 s for each 4 MiB of content in
     /// transfer. While the receiver is busy, its other transfers from this node count as progress.
+    /// So does data that waits for a slow link, for up to 160 times as long.
     pub idle_timeout: Duration,
     /// Minimum acknowledgement level. The receiver can exceed it. If it receives the chunk into
     /// memory, it refuses [`AckLevel::Durable`].

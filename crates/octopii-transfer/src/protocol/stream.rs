@@ -59,7 +59,7 @@ impl MessageReader {
 
     /// Fills `out`. Not cancel-safe.
     pub(crate) async fn read_exact(&mut self, out: &mut [u8]) -> Result<(), StreamError> {
-        self.fill(out, || ()).await
+        self.fill(out, |_| ()).await
     }
 
     /// Reads the next `len` bytes. Not cancel-safe.
@@ -70,13 +70,13 @@ impl MessageReader {
     ) -> Result<Vec<Bytes>, StreamError> {
         if len >= LARGE_CONTENT && std::mem::replace(&mut self.has_read_large, true) {
             let mut buffer = self.buffers.take_aligned(len);
-            self.fill(buffer.as_mut_slice(), || activity.advance()).await?;
+            self.fill(buffer.as_mut_slice(), |len| activity.received(len)).await?;
             return Ok(vec![buffer.freeze()]);
         }
         let mut parts = Vec::new();
         for at in (0..len).step_by(LARGE_CONTENT) {
             let mut part = vec![0; LARGE_CONTENT.min(len - at)];
-            self.fill(&mut part, || activity.advance()).await?;
+            self.fill(&mut part, |len| activity.received(len)).await?;
             parts.push(part.into());
         }
         Ok(parts)
@@ -92,15 +92,16 @@ impl MessageReader {
         self.recv.stop(code);
     }
 
-    /// Fills `out`, and calls `arrived` for each part of it.
+    /// Fills `out`, and calls `arrived` with the length of each part of it.
     ///
     /// A packet is copied while it is in the processor's cache, and the next packet reuses its
     /// memory.
-    async fn fill(&mut self, out: &mut [u8], arrived: impl Fn()) -> Result<(), StreamError> {
+    async fn fill(&mut self, out: &mut [u8], arrived: impl Fn(usize)) -> Result<(), StreamError> {
         let mut rest = &mut *out;
         while !rest.is_empty() {
+            let missing = rest.len();
             self.recv.read_into(&mut rest).await?;
-            arrived();
+            arrived(missing - rest.len());
         }
         self.copy.iter_mut().for_each(|copy| copy.extend_from_slice(out));
         Ok(())

@@ -1,10 +1,16 @@
 //! Activity of both sides of a transfer, and time limits for it.
 
+use std::convert::Infallible;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use octopii_transport::Connection;
+use tokio::time::timeout;
+
 use crate::TransferError;
+use crate::protocol::MAX_BLOCK;
 use crate::protocol::abort::AbortFlag;
 
 /// Time limit for a side that is alive but does not work, in idle timeouts.
@@ -16,6 +22,13 @@ const WORK_PATIENCE: u32 = 20;
 /// Rate of a slow disk, in bytes per second.
 const SLOW_DISK: u64 = 4 << 20;
 
+/// Content that must arrive in each [`PATIENCE`], unless a block ends. A sender must not keep a
+/// transfer open with single bytes.
+const MIN_ARRIVAL: u64 = 64 << 10;
+
+/// The longest time that a block can therefore take, in idle timeouts.
+const SLOWEST_BLOCK: u64 = PATIENCE as u64 * (MAX_BLOCK as u64 / MIN_ARRIVAL);
+
 /// Activity of both sides, as observed by one of them.
 #[derive(Debug, Default)]
 pub(crate) struct TransferActivity {
@@ -25,6 +38,8 @@ pub(crate) struct TransferActivity {
     moved: Arc<StallDetector>,
     /// The transfer made progress.
     advanced: Arc<StallDetector>,
+    /// Bytes of content that this side has read from the network.
+    arrived: AtomicU64,
     /// Number of steps of this side's work.
     own: AtomicU64,
     /// Whether the result of this side's work is no longer needed.
@@ -57,6 +72,31 @@ impl TransferActivity {
     pub(crate) fn advance(&self) {
         self.alive(true);
         self.advanced.tick();
+    }
+
+    /// Records that `len` bytes of content have arrived.
+    pub(crate) fn received(&self, len: usize) {
+        self.arrived.fetch_add(len as u64, Ordering::Relaxed);
+        self.advance();
+    }
+
+    /// Waits for a `message` whose header has arrived, unless its sender only trickles.
+    pub(crate) async fn unless_trickling<T>(
+        &self,
+        idle: Duration,
+        message: impl Future<Output = Result<T, TransferError>>,
+    ) -> Result<T, TransferError> {
+        let patience = idle.saturating_mul(PATIENCE);
+        let mut message = pin!(message);
+        loop {
+            let before = self.arrived.load(Ordering::Relaxed);
+            if let Ok(result) = timeout(patience, &mut message).await {
+                return result;
+            }
+            if self.arrived.load(Ordering::Relaxed) - before < MIN_ARRIVAL {
+                return Err(TransferError::Stalled { idle: patience });
+            }
+        }
     }
 
     /// Records a progress report from the receiver of a chunk.
@@ -156,6 +196,27 @@ impl TransferActivity {
             patience = without_result => TransferError::Stalled { idle: patience },
         }
     }
+
+    /// Counts it as progress that data waits for the link of `connection`, because the receiver
+    /// reports only whole blocks. The data can be that of other streams, so this ends after the
+    /// time of the slowest block. A silent receiver still ends the transfer.
+    pub(crate) async fn follow_link(&self, connection: &Connection, idle: Duration) -> Infallible {
+        let mut waited = Duration::ZERO;
+        let mut seen = self.advanced.count();
+        let mut rounds_without_progress = 0;
+        loop {
+            tokio::time::sleep(idle).await;
+            rounds_without_progress =
+                if self.advanced.count() == seen { rounds_without_progress + 1 } else { 0 };
+
+            let waited_before = std::mem::replace(&mut waited, connection.link_load().waited);
+            if waited != waited_before && rounds_without_progress < SLOWEST_BLOCK {
+                self.moved.tick();
+                self.advanced.tick();
+            }
+            seen = self.advanced.count();
+        }
+    }
 }
 
 impl Drop for EndOnDrop {
@@ -224,7 +285,7 @@ impl Drop for StallGuard {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tokio::time::{Instant, sleep, timeout};
+    use tokio::time::{Instant, sleep};
 
     const IDLE: Duration = Duration::from_secs(8);
 

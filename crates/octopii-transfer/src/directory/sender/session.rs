@@ -69,6 +69,7 @@ impl TreeSender {
             biased;
             result = self.run_stream(&connection, send, recv, walk) => result,
             error = self.pulse.receiver_stalled(idle, under_way) => Err(error),
+            never = self.pulse.follow_link(&connection, idle) => match never {},
             never = self.large.on_each_change(|| self.report_progress()) => match never {},
         }
     }

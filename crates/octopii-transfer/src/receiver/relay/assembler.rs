@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{mpsc, watch};
-use tokio::time::timeout;
 
 use crate::protocol::relay::{
     Encodings, Fetch, Need, RelayKey, Supplier, Vouched, decode_supplier, decode_vouch,
@@ -15,9 +14,7 @@ use crate::protocol::stream::MessageReader;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::protocol::{self, Tag};
 use crate::receiver::relay::fetch::{FetchRequest, RelayFetch, read_encoded};
-use crate::receiver::write::content_reader::{
-    BLOCK_PATIENCE, read_block, read_offset, size_mismatch,
-};
+use crate::receiver::write::content_reader::{read_block, read_offset, size_mismatch};
 use crate::receiver::write::signer::Signer;
 use crate::receiver::write::storage::{IncomingBlock, ReceivedItem};
 use crate::shared::Shared;
@@ -117,8 +114,7 @@ async fn read_order(
             _ => Err(TransferError::Protocol("unexpected message from the sender")),
         }
     };
-    let patience = idle.saturating_mul(BLOCK_PATIENCE);
-    timeout(patience, message).await.unwrap_or(Err(TransferError::Stalled { idle: patience }))
+    activity.unless_trickling(idle, message).await
 }
 
 /// Assembles one relayed chunk.

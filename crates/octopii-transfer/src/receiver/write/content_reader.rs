@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use tokio::sync::mpsc;
-use tokio::time::timeout;
 
 use crate::protocol::blocks::difference::Difference;
 use crate::protocol::blocks::references::decode_parts;
@@ -15,10 +14,6 @@ use crate::receiver::write::older_version::OlderVersion;
 use crate::receiver::write::signer::Signer;
 use crate::receiver::write::storage::{IncomingBlock, ReceivedEncoding, ReceivedItem};
 use crate::{Digest, FailureCode, TransferError};
-
-/// Time limit for one message, as a multiple of the idle timeout. A sender must not keep a
-/// transfer open with single bytes.
-pub(crate) const BLOCK_PATIENCE: u32 = 10;
 
 /// Terms of a transfer, agreed on before the first block.
 #[derive(Debug)]
@@ -47,7 +42,6 @@ pub(crate) async fn read_arrivals(
     activity: &TransferActivity,
     idle: Duration,
 ) -> Result<(), TransferError> {
-    let patience = idle.saturating_mul(BLOCK_PATIENCE);
     let mut received = expected.from;
     let mut last_was_short = false;
     let mut done = false;
@@ -112,9 +106,7 @@ pub(crate) async fn read_arrivals(
                 _ => Err(TransferError::Protocol("unexpected message between the blocks")),
             }
         };
-        let arrival = timeout(patience, message)
-            .await
-            .unwrap_or(Err(TransferError::Stalled { idle: patience }))?;
+        let arrival = activity.unless_trickling(idle, message).await?;
         if arrivals.send(arrival).await.is_err() {
             return Ok(());
         }

@@ -125,6 +125,7 @@ impl SendSession {
             error = self.activity.receiver_stalled(self.plan.idle_timeout, || self.size.unwrap_or(0)) => {
                 return Err(error);
             }
+            never = self.activity.follow_link(connection, self.plan.idle_timeout) => match never {},
         };
         Ok(acknowledged.map(|ack| (ack, send)))
     }

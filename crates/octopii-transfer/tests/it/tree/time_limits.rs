@@ -2,14 +2,16 @@
 
 use std::time::Duration;
 
+use octopii_testkit::loopback::{self, Link};
 use octopii_testkit::{DEADLINE, eventually, simulated};
-use octopii_transfer::{Existing, SendOptions, TransferError};
+use octopii_transfer::{ChunkSource, Existing, SendOptions, TransferError, TransferOptions};
 use octopii_transport::StreamKind;
+use octopii_vfs::RealVfs;
 use tokio::time::{sleep, timeout};
 
 use super::put;
 use super::raw_tree::{READY, RawTree, end, file, opening, verdicts};
-use crate::nodes::{Node, endpoint, quick};
+use crate::nodes::{Node, content, endpoint, quick};
 use crate::raw::{ACCEPT, Raw, accept_body, message, read_offer};
 use crate::recording::RecordingVfs;
 
@@ -100,4 +102,23 @@ async fn receiver_without_results_times_out() {
         assert!(matches!(error, TransferError::Stalled { .. }), "{error}");
     };
     tokio::join!(get_nowhere(2, false), get_nowhere(3, true));
+}
+
+/// The content fits into one block, and takes fifty idle timeouts to arrive.
+#[simulated]
+async fn slow_link_is_no_stall() {
+    let sender = Node::new(1);
+    let idle_timeout = Duration::from_secs(2);
+    let receiver = Node::with(2, RealVfs::shared(), TransferOptions { idle_timeout, ..quick() });
+    receiver.open_inbox();
+    receiver.open_trees(|inbox| inbox);
+    loopback::set_link(sender.addr(), Link { rate: 8_000, queue: DEADLINE, ..Link::default() });
+    let data = content(800_000);
+    let options = |purpose| SendOptions { idle_timeout, ..SendOptions::new(purpose) };
+
+    let source = ChunkSource::File(sender.source("f", &data));
+    sender.transfer.send(receiver.addr(), &source, options("file")).await.unwrap();
+
+    put(&sender.tree(), "f", &data);
+    sender.transfer.send_tree(receiver.addr(), sender.tree(), options("tree")).await.unwrap();
 }
