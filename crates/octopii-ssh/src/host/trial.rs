@@ -17,6 +17,9 @@ const WAITING: f64 = 0.7;
 /// timers, which the time for acknowledgements does not show.
 const HEAVY: f64 = 0.25;
 
+/// Fewer dropped bytes are no heavy loss. An idle job sends only a packet or two between checks.
+const MIN_HEAVY: u64 = 16 << 10;
+
 /// Share of dropped bytes that is a sign of a throttle.
 const DROPPED: f64 = 0.001;
 
@@ -114,7 +117,8 @@ impl ThrottleDetector {
 
         // One bad second must not decide against UDP.
         let udp_rate = rate.max(previous_rate?);
-        let has_heavy_loss = sent.dropped as f64 > HEAVY * sent.delivered as f64;
+        let has_heavy_loss =
+            sent.dropped >= MIN_HEAVY && sent.dropped as f64 > HEAVY * sent.delivered as f64;
         let is_path_the_limit = has_heavy_loss || sent.waited > interval.mul_f64(WAITING);
         let can_ssh_win = udp_rate * check.ping.as_secs_f64() < SSH_WINDOW;
         let stake = MIN_STAKE.max(STAKE_ROUND_TRIPS * check.ping);
@@ -210,10 +214,11 @@ mod tests {
     }
 
     #[test]
-    fn healthy_link_slow_source_and_unbeatable_rate_need_no_trial() {
+    fn healthy_link_slow_or_idle_source_and_unbeatable_rate_need_no_trial() {
         let slow_source = SentTotals { dropped: 100_000, waited: SECOND / 2, ..HEALTHY };
         let unbeatable = SentTotals { delivered: 100_000_000, dropped: 1_000_000, ..HEALTHY };
-        for each in [HEALTHY, slow_source, unbeatable] {
+        let idle = SentTotals { delivered: 100, dropped: 100, waited: Duration::ZERO, ..HEALTHY };
+        for each in [HEALTHY, slow_source, unbeatable, idle] {
             assert!(trials(each, false).is_empty(), "{each:?}");
         }
     }
