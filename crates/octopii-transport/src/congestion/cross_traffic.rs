@@ -201,13 +201,14 @@ mod tests {
 
     #[test]
     fn flow_that_is_behind_in_a_long_queue_tests_more_often() {
-        // Returns how often a flow catches up in 100 rounds, if its pauses shorten no round trip.
+        // Returns how often a flow catches up in 100 rounds, if it has a sixth of the queue.
         let catch_ups = |millis| {
             let mut traffic = CrossTraffic::new();
             traffic.record(&round(millis / 4, 1_000), None);
             let mut next_round = || {
                 let delivered = traffic.test_limit().unwrap_or(100_000);
-                traffic.record(&round(millis, delivered), Some(1e9))
+                let rtt = if delivered == 0 { millis } else { millis * 6 / 5 };
+                traffic.record(&round(rtt, delivered), Some(1e9))
             };
             (0..100).filter(|_| next_round()).count()
         };
