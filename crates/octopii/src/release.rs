@@ -50,6 +50,6 @@ pub use self::follow::{Follow, FollowEvent};
 pub use self::handle::Releases;
 pub use self::hook::Installed;
 pub use self::put::{Published, Put};
-pub use self::status::{Follower, Release, Rollout, Version};
+pub use self::status::{Follower, Release, RollbackState, Rollout, Version};
 pub use self::switch::SwitchOptions;
 pub use crate::config::ReleaseSettings;

@@ -26,6 +26,7 @@ fn finish_rollback(node: &Node<'_>, released: &Value) {
     let hang = node.home.path().join("hang");
     fs::write(&hang, "").unwrap();
     let _first = node.start_follower(name, "web1");
+    node.await_status(name, |status| status["rollback"] == "running");
     let reloads = node.home.path().join(format!("{name}.reloads"));
     eventually_blocking("the command of web1", || reloads.exists());
 
@@ -39,6 +40,7 @@ fn finish_rollback(node: &Node<'_>, released: &Value) {
     let followers = json!([back, back]);
     let status = node.await_status(name, |status| is_same(&status["followers"], &followers));
     assert_same(&status["rollout"], &released["rollout"]);
+    node.await_status(name, |status| status["rollback"].is_null());
     node.check_followers(name, "old", "web1 old\nweb2 old\n");
 }
 

@@ -39,6 +39,9 @@ pub(super) struct Release {
     keep: u16,
     /// The latest rollout. A rollout switches the followers to a version in batches.
     rollout: Option<Rollout>,
+    /// `running` while the followers roll back in batches, and `paused` while most of them are out
+    /// of contact. Null if no rollback is open.
+    rollback: Option<String>,
     /// The versions of the release, oldest first.
     versions: Vec<Version>,
     /// The followers of the release. Always empty in the response of `GET /v1/releases`.

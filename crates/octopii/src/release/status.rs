@@ -49,6 +49,8 @@ readable! {
         keep(): u16,
         /// Returns the latest rollout, until a switch without batches follows it.
         rollout(as_ref -> Option<&Rollout>): Option<Rollout>,
+        /// Returns the state of the latest rollout's rollback, while it is open.
+        rollback(): Option<RollbackState>,
         /// Returns the versions, the oldest first.
         versions(as_slice -> &[Version]): Vec<Version>,
         /// Returns the running followers that have reported within 30 s.
@@ -136,6 +138,34 @@ readable! {
     }
 }
 
+/// The state of an open rollback.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum RollbackState {
+    /// The followers roll back in batches.
+    Running,
+    /// Most followers are out of contact. The rollback continues when they reconnect.
+    Paused,
+}
+
+impl RollbackState {
+    /// A rollback that gives no turns stays open only for the followers that are out of contact.
+    pub(super) fn of(rollback: &releases::Rollout) -> Self {
+        if rollback.turns.is_empty() { Self::Paused } else { Self::Running }
+    }
+
+    /// Returns why the rollback of the release `name` is paused, and the way out.
+    #[doc(hidden)]
+    pub fn explain_pause(name: &str) -> String {
+        format!(
+            "paused, because most followers of the release are out of contact. The rollback \
+             continues when they reconnect. To roll the remaining followers back all at once, run \
+             `octopii release undo {name}`"
+        )
+    }
+}
+
 impl Release {
     /// Takes the origins and the followers from `stored`.
     pub(crate) fn new(record: Record, ledger: Ledger, stored: &Stored) -> Self {
@@ -147,6 +177,7 @@ impl Release {
         let mut followers: Vec<_> =
             stored.followers.iter().map(|it| Follower::new(it, &ledger)).collect();
         followers.sort_by(|a, b| a.label.cmp(&b.label));
+        let rollback = ledger.course.rollback.as_ref().map(RollbackState::of);
         let rollout = ledger.rollout.map(Rollout::new);
         let last_good = ledger.good;
         let leftovers = ledger.leftovers;
@@ -158,6 +189,7 @@ impl Release {
             last_good,
             keep,
             rollout,
+            rollback,
             versions,
             followers,
             leftovers,

@@ -8,7 +8,7 @@ use octopii_rpc::{Code, Status};
 
 use super::delay::Delay;
 use super::handle::{Known, Releases};
-use super::status;
+use super::status::{self, RollbackState};
 use crate::release::exchange::call::is_transient;
 
 /// Interval in which [`Releases::wait`] reads the followers, and the number of those that its error
@@ -185,15 +185,9 @@ fn judge_rollout(known: &Known, rollout: &Rollout, followers: &[Follower]) -> Un
     }
 }
 
-/// A rollback that gives no turns stays open only for the followers that are out of contact.
 fn judge_rollback(subject: &str, name: &str, rollback: &Rollout, followers: &[Follower]) -> Unmet {
-    if rollback.turns.is_empty() {
-        let text = format!(
-            "{subject} is paused, because most followers of the release are out of contact. The \
-             rollback continues when they reconnect. To roll the remaining followers back all at \
-             once, run `octopii release undo {name}`"
-        );
-        return unmet(text, true);
+    if RollbackState::of(rollback) == RollbackState::Paused {
+        return unmet(format!("{subject} is {}", RollbackState::explain_pause(name)), true);
     }
     unmet(format!("{subject} is still in progress: {}", progress(name, rollback, followers)), false)
 }

@@ -1,6 +1,8 @@
 //! The tables of `octopii release status`, `list` and `verify`.
 
-use octopii::release::{Delay, Finding, Follower, Release, Rollout, RolloutState, Version};
+use octopii::release::{
+    Delay, Finding, Follower, Release, RollbackState, Rollout, RolloutState, Version,
+};
 use serde_json::json;
 
 use crate::exit::{Failure, one_line};
@@ -11,6 +13,10 @@ pub(super) fn show(output: Output, release: &Release) {
     output.line(format_args!("{}: {}", release.name(), summary(release)));
     if let Some(rollout) = release.rollout() {
         describe_rollout(release, rollout).into_iter().for_each(|line| output.line(line));
+    }
+    if release.rollback() == Some(RollbackState::Paused) {
+        let explanation = RollbackState::explain_pause(release.name());
+        output.line(format_args!("the rollback is {explanation}"));
     }
     let versions = release.versions().iter().rev();
     let head = ["VERSION", "STATE", "FILES", "SIZE", "CREATED", "HOLDERS", "PUBLISHER", "NOTE"];
@@ -60,8 +66,10 @@ fn summary(release: &Release) -> String {
     parts.extend(release.rollout().and_then(|rollout| match rollout.state() {
         RolloutState::Running => Some(format!("{} is rolling out", rollout.version())),
         RolloutState::Halted => Some(format!("the rollout of {} has halted", rollout.version())),
-        _ if is_rolling_back(release) => Some(format!("{} is rolling back", rollout.version())),
-        _ => None,
+        _ => release.rollback().map(|state| match state {
+            RollbackState::Paused => format!("the rollback of {} is paused", rollout.version()),
+            _ => format!("{} is rolling back", rollout.version()),
+        }),
     }));
     parts.extend(release.staged().map(|staged| format!("{staged} is staged")));
     parts.push(format!("{} kept", counted(committed().count() as u64, "version")));
@@ -104,6 +112,9 @@ fn describe_rollout(release: &Release, rollout: &Rollout) -> Vec<String> {
             lines
         }
         RolloutState::Halted => vec![progress, format!("cause: {reason}"), rollout.advice(name)],
+        RolloutState::Undone if release.rollback().is_some() => {
+            vec![format!("the rollout of {version} is being undone: {reason}")]
+        }
         RolloutState::Undone => vec![format!("the rollout of {version} was undone: {reason}")],
         RolloutState::Cancelled => vec![format!("the rollout of {version} was cancelled")],
         _ => Vec::new(),
@@ -154,12 +165,14 @@ fn follower_state(release: &Release, follower: &Follower) -> String {
     let wanted = rolled_out(release).or(release.current());
     let is_done = follower.current() == wanted && follower.ready();
     if let (None, Some(delay)) = (follower.error(), follower.delay()) {
-        let holds_up = if is_rolling_back(release) { "rollback" } else { "rollout" };
+        let holds_up = if release.rollback().is_some() { "rollback" } else { "rollout" };
         return format!("{delay}, and the {holds_up} waits for it");
     }
     match (follower.error(), follower.staged()) {
         (Some(error), _) => one_line(error),
-        _ if is_rolling_back(release) && !is_done => "waits for its turn to roll back".to_owned(),
+        _ if release.rollback().is_some() && !is_done => {
+            "waits for its turn to roll back".to_owned()
+        }
         _ if rolled_out(release).is_some() && !is_done => match follower.current() == wanted {
             _ if !follower.takes_turns() => "switches last, because it runs Octopii 0.1.2",
             true if follower.has_turn() => "runs its command",
@@ -173,11 +186,6 @@ fn follower_state(release: &Release, follower: &Follower) -> String {
         (None, Some(staged)) => format!("ok, has checked {staged}"),
         (None, None) => "ok".to_owned(),
     }
-}
-
-/// A rollback gives turns after its rollout has ended.
-fn is_rolling_back(release: &Release) -> bool {
-    rolled_out(release).is_none() && release.followers().iter().any(Follower::has_turn)
 }
 
 fn rolled_out(release: &Release) -> Option<u64> {

@@ -1,6 +1,6 @@
 //! Rollbacks, and rollouts that find their followers absent, outdated or busy.
 
-use octopii::release::{Delay, Release};
+use octopii::release::{Delay, Release, RollbackState};
 
 use super::*;
 use crate::releases::{noise, slowly};
@@ -126,6 +126,29 @@ async fn untested_version_stays_behind_until_a_follower_has_passed() {
         assert!(error.message.contains("no follower is running"), "{error}");
         assert_eq!(world.releases.status("site").await.unwrap().current(), Some(first));
         world.beside(world.follow(), world.releases.wait("site", version, SOON)).await.unwrap();
+    })
+    .await;
+}
+
+#[simulated]
+async fn status_shows_a_rollback_that_waits_for_followers_without_contact() {
+    run(1, async |world| {
+        let hooks = Hooks::default();
+        let last = async {
+            let failing = async |_| {
+                eventually("the third follower", async || hooks.runs("good").contains(&2)).await;
+                roll_out(world, "broken on 2", batches(1).undo_on_failure()).await;
+                eventually("the last hook", async || hooks.runs("broken on 2").len() == 3).await;
+            };
+            // Followers that are dropped do not say that they leave.
+            hooks.beside(world, 2, failing).await;
+
+            // Their leases end.
+            tokio::time::sleep(Duration::from_secs(30)).await;
+            world.until("the pause", |it| it.rollback() == Some(RollbackState::Paused)).await;
+            assert_eq!(served(world, 3), ["broken on 2", "broken on 2", "good"]);
+        };
+        world.beside(hooks.follow(world, 2), last).await;
     })
     .await;
 }
