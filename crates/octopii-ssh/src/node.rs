@@ -95,8 +95,8 @@ pub(super) async fn start(
     settings.endpoint.idle_timeout = Some(silence);
     settings.endpoint.connect_timeout = listens.then_some(RELAY_TIMEOUT);
 
-    let builder =
-        OctopiiNode::builder(config).settings(settings).tunnels(tunnels.clone()).defer_sweeps();
+    let builder = OctopiiNode::builder(config).settings(settings).tunnels(tunnels.clone());
+    let builder = builder.defer_sweeps().resume_by_destination();
     let builder =
         builder.receive(INBOX, Refuse(NOT_REQUESTED)).receive_trees(INBOX, Refuse(NOT_REQUESTED));
     let node = permit(builder)?.start(runtime).await.map_err(Error::failed)?;

@@ -349,6 +349,13 @@ impl Transfer {
         self.service.receiver.sweeper.defer();
     }
 
+    /// Lets a transfer continue any partial file of its destination, whoever has sent it. Only for
+    /// a service whose senders are all the receiving user.
+    #[doc(hidden)]
+    pub fn resume_by_destination(&self) {
+        self.service.receiver.has_one_user.store(true, std::sync::atomic::Ordering::Relaxed);
+    }
+
     /// Removes the abandoned partial files that exceed the limits of the options.
     #[doc(hidden)]
     pub async fn sweep(&self) {

@@ -21,8 +21,8 @@ pub(crate) fn is_staged(path: &Path) -> bool {
     dir.is_some_and(|name| name.as_bytes().starts_with(STAGING_PREFIX.as_bytes()))
 }
 
-/// Returns whether `path` has the hidden name of a partial file.
+/// Returns whether `path` has the hidden name of a partial file or of its journal.
 pub(crate) fn is_partial(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().as_bytes();
-    name.starts_with(b".octopii-") && name.ends_with(b".part")
+    name.starts_with(b".octopii-") && (name.ends_with(b".part") || name.ends_with(b".journal"))
 }

@@ -38,8 +38,8 @@ const VOUCHES: usize = 64;
 pub(super) struct RelayedContent {
     context: Arc<DistributionContext>,
     i: usize,
-    /// Whether the receiver can resume.
-    resumes: bool,
+    /// How often the receiver's partial file has had other content.
+    mismatches: u32,
     /// Number of requests for another supplier in this attempt.
     needs: u32,
     /// Offset of the latest damaged block, and how often it was damaged.
@@ -50,7 +50,7 @@ pub(super) struct RelayedContent {
 
 impl RelayedContent {
     pub(super) fn new(context: Arc<DistributionContext>, i: usize) -> Self {
-        Self { context, i, resumes: true, needs: 0, damaged: (0, 0), differ: None }
+        Self { context, i, mismatches: 0, needs: 0, damaged: (0, 0), differ: None }
     }
 
     /// Selects another supplier for the content from `offset` on.
@@ -115,7 +115,7 @@ impl Content for RelayedContent {
         // If a node appears under several addresses, it cannot resume: each of its transfers would
         // replace the others.
         let is_listed_once = context.plan().connected(self.i, receiver);
-        if !self.resumes || !is_listed_once {
+        if self.mismatches > 1 || !is_listed_once {
             offer.resume = None;
         }
     }
@@ -168,9 +168,11 @@ impl Content for RelayedContent {
         Box::pin(self.context.stored.reread(&self.context.executor, span))
     }
 
-    /// The secret of the resume keys stays, because other receivers use it.
+    /// The secret of the resume keys stays, because other receivers use it. The receiver removes
+    /// its partial file, unless the next offer overtakes the cancellation. The offer after that has
+    /// no key.
     fn renew(&mut self) -> BoxFuture<'_, ()> {
-        Box::pin(async { self.resumes = false })
+        Box::pin(async { self.mismatches += 1 })
     }
 
     fn handle(&mut self, tag: Tag, body: &[u8]) -> Result<(), TransferError> {

@@ -168,6 +168,19 @@ impl TransferActivity {
         TransferError::Stalled { idle }
     }
 
+    /// Waits like [`inactive`](Self::inactive). A sender without checkpoints hashes the `resumed`
+    /// bytes before its first message, so it also has the time in which a slow disk reads them.
+    pub(crate) async fn sender_inactive(&self, idle: Duration, resumed: u64) -> TransferError {
+        let mut hashing = Duration::from_secs(resumed / SLOW_DISK);
+        loop {
+            let error = self.inactive(idle).await;
+            if self.heard.count() > 0 || hashing.is_zero() {
+                return error;
+            }
+            hashing = hashing.saturating_sub(idle);
+        }
+    }
+
     /// Waits like [`stalled`](Self::stalled), with an additional limit for a receiver that only
     /// reports that it works. This limit is twenty times `idle`, plus the time in which a slow disk
     /// reads or writes `under_way` bytes.
@@ -368,5 +381,20 @@ mod tests {
         timeout(100 * idle, detector.stalled(idle)).await.expect_err("it still is");
         drop(busy.1);
         timeout(2 * idle, detector.stalled(idle)).await.expect("not any more");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn sender_can_hash_resumed_content_only_before_its_first_message() {
+        let idle = Duration::from_secs(30);
+        let waited = async |activity: TransferActivity| {
+            let start = Instant::now();
+            activity.sender_inactive(idle, 600 * SLOW_DISK).await;
+            start.elapsed().as_secs()
+        };
+        assert!((600..900).contains(&waited(TransferActivity::default()).await));
+
+        let begun = TransferActivity::default();
+        begun.advance();
+        assert!(waited(begun).await < 60);
     }
 }

@@ -310,6 +310,7 @@ async fn choose_partial_file(
 ) {
     if let Some(JournalHeader { key, .. }) = about {
         shared.sweeper.note_wanted(PartialName::of_key(key));
+        shared.sweeper.note_wanted(PartialName::of_single_file(name));
     }
 
     let Some(parents) = shared.parents(offer) else { return };

@@ -117,7 +117,7 @@ impl WritePipeline {
             let activity = Arc::clone(&activity);
             let file = FileHandle::clone(temporary.file());
             let earlier = Arc::clone(&sink.earlier);
-            let checking = check_earlier(on, activity, file, earlier, sink.block_size);
+            let checking = check_earlier(on, activity, file, earlier);
             AbortOnDropHandle::new(executor.spawn(checking))
         });
         Self {

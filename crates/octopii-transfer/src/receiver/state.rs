@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -43,6 +44,8 @@ pub(crate) struct ReceiverState {
     pub(crate) relay_store: Arc<RelayStore>,
     policies: RwLock<BTreeMap<String, Installed>>,
     pub(crate) sweeper: Arc<Sweeper>,
+    /// See [`Resources::has_one_user`].
+    pub(crate) has_one_user: AtomicBool,
 }
 
 /// Larger transfers that chunks are a part of.
@@ -119,6 +122,7 @@ impl ReceiverState {
                 max_sparse_size: options.max_sparse_size,
                 layout: Layout::OfSource,
                 partial_name: None,
+                has_one_user: false,
                 abort: service.abort.clone(),
             },
             registry,
@@ -130,6 +134,7 @@ impl ReceiverState {
             relay_store: RelayStore::new(options.max_incoming.saturating_mul(LENT_PER_SLOT)),
             policies: RwLock::default(),
             sweeper: Sweeper::new(service),
+            has_one_user: AtomicBool::default(),
         }
     }
 
@@ -191,6 +196,7 @@ impl ReceiverState {
         Resources {
             min_free_space,
             promised_space,
+            has_one_user: self.has_one_user.load(Ordering::Relaxed),
             sender: Some(self.resources.sync_groups.announce(offer.remote_addr)),
             ..self.resources.clone()
         }

@@ -109,6 +109,15 @@ impl NodeBuilder {
         self
     }
 
+    /// Lets a transfer continue any partial file of its destination, for a node whose senders are
+    /// all the receiving user.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn resume_by_destination(mut self) -> Self {
+        self.policies.insert(0, Box::new(Transfer::resume_by_destination));
+        self
+    }
+
     /// Sets the RPC handlers. Method names that begin with `octopii.` are reserved.
     ///
     /// A built-in method replaces your handler of the same name, and the node warns about it at its

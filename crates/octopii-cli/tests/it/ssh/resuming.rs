@@ -1,6 +1,6 @@
 //! An interrupted copy continues, and what no run continues is removed in the end.
 
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::os::unix::process::CommandExt;
 use std::process::Child;
 use std::time::SystemTime;
@@ -125,6 +125,93 @@ fn partial_file_belongs_to_its_destination_and_not_to_the_arguments() {
         succeeded(&rsync(&scene, &format!("-a {second}")));
         assert_continued(&scene, &partial, copy, second);
     }
+}
+
+/// Removes the state of the commands and of the hosts, as a new container does.
+fn forget_state(scene: &Scene) {
+    for dir in ["state", "hosts/web1/.local"].map(|dir| scene.path(dir)) {
+        if dir.exists() {
+            fs::remove_dir_all(dir).unwrap();
+        }
+    }
+}
+
+#[test]
+fn copy_continues_from_a_new_container_under_another_name_of_the_host() {
+    for (line, copy) in [
+        ("send dumps/b web1:../../dst/", "dst/b"),
+        ("send dumps web1:../../dst/", "dst/dumps/b"),
+        ("get web1:../../dumps/b dst/", "dst/b"),
+        ("rsync -a dumps/b web1:../../dst/", "dst/b"),
+        ("rsync -a dumps/b dst/", "dst/b"),
+    ] {
+        let scene = scene();
+        let partial = interrupt(&scene, line);
+        forget_state(&scene);
+        // A new checkout has other inodes and times.
+        fs::remove_file(scene.path("dumps/b")).unwrap();
+        scene.put("dumps/b", noise(SIZE));
+        fs::create_dir(scene.path("hosts/ann@web1")).unwrap();
+
+        run(&scene, &line.replace("web1", "ann@web1"));
+        assert_continued(&scene, &partial, copy, line);
+    }
+}
+
+#[test]
+fn copy_continues_with_another_number_of_destinations() {
+    let one = "send dumps/b web1:../../dst/";
+    let two = "send dumps/b web2: web1:../../dst/";
+    for (first, second) in [(one, two), (two, one)] {
+        let scene = scene();
+        fs::create_dir(scene.path("hosts/web2")).unwrap();
+        let partial = interrupt(&scene, first);
+        // The repair of this block must work across the two sizes of blocks.
+        let path = hidden(&scene.path("dst")).into_iter().max().unwrap();
+        let damaged = fs::OpenOptions::new().write(true).open(path).unwrap();
+        damaged.write_all_at(b"damage", 1_500_000).unwrap();
+
+        run(&scene, second);
+        assert_continued(&scene, &partial, "dst/b", second);
+    }
+}
+
+#[test]
+fn partial_file_with_other_content_is_replaced() {
+    let scene = scene();
+    let line = "send dumps/b web1:../../dst/";
+    interrupt(&scene, line);
+    let mut other = noise(SIZE);
+    other[0] ^= 1;
+    scene.put("dumps/b", &other);
+
+    run(&scene, line);
+    assert!(fs::read(scene.path("dst/b")).unwrap() == other);
+    assert_eq!(hidden(&scene.path("dst")), [] as [PathBuf; 0]);
+}
+
+/// Other users can guess the name of a partial file.
+#[test]
+fn planted_links_get_no_content() {
+    type Plant = fn(PathBuf, PathBuf) -> std::io::Result<()>;
+    let plants: [Plant; 2] = [symlink, fs::hard_link];
+    std::thread::scope(|scope| {
+        for (plant, suffix) in pairs(&plants, &["part", "journal"]) {
+            scope.spawn(move || {
+                let scene = scene();
+                let line = "send dumps/b web1:../../dst/";
+                interrupt(&scene, line);
+                let path = hidden(&scene.path("dst")).remove(0).with_extension(suffix);
+                fs::rename(&path, scene.path("spied")).unwrap();
+                let before = fs::read(scene.path("spied")).unwrap();
+                plant(scene.path("spied"), path).unwrap();
+
+                run(&scene, line);
+                assert!(fs::read(scene.path("dst/b")).unwrap() == noise(SIZE));
+                assert!(fs::read(scene.path("spied")).unwrap() == before, "{suffix}");
+            });
+        }
+    });
 }
 
 #[test]

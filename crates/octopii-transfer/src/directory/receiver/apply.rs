@@ -33,7 +33,7 @@ use super::unlisted::UnlistedPaths;
 use crate::FailureReason;
 use crate::directory::overlap::Overlap;
 use crate::directory::protocol::{Open, Verdict};
-use crate::receiver::partial::sweep::if_present;
+use crate::receiver::partial::retention::if_present;
 use crate::receiver::state::ReceiverState;
 use crate::receiver::write::layout::Layout;
 

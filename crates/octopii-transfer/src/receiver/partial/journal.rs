@@ -67,6 +67,8 @@ pub(crate) struct Journal {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ResumedContent {
     pub(crate) entries: Vec<Entry>,
+    /// Can be a multiple of the block size of the transfer.
+    pub(crate) block_size: u32,
 }
 
 impl Journal {
@@ -105,7 +107,7 @@ impl Journal {
         entries.truncate(blocks as usize);
         Ok(Some((
             Self { about, file, end: end as u64, blocks, unsynced_dir: None },
-            ResumedContent { entries },
+            ResumedContent { entries, block_size: about.block_size },
         )))
     }
 
@@ -113,6 +115,11 @@ impl Journal {
     /// the names of the journal and of its partial file.
     pub(crate) fn in_dir(self, vfs: &Arc<dyn Vfs>, dir: &Path) -> Self {
         Self { unsynced_dir: Some((Arc::clone(vfs), dir.to_owned())), ..self }
+    }
+
+    /// Returns the size of the journal's blocks. It is a multiple of that of the transfer.
+    pub(crate) fn block_size(&self) -> u32 {
+        self.about.block_size
     }
 
     /// Returns the number of content bytes that the journal covers.
@@ -148,23 +155,32 @@ impl Journal {
     }
 }
 
+impl Entry {
+    /// Returns the entry for this block and the `next` one, which has `next_len` bytes.
+    pub(crate) fn join(self, next: Self, next_len: u32) -> Self {
+        let crc = crc32c::crc32c_combine(self.crc, next.crc, next_len as usize);
+        Self { chain: next.chain, crc }
+    }
+}
+
 impl ResumedContent {
     /// Returns the hasher after the first `blocks` blocks.
-    pub(crate) fn hasher_after(&self, blocks: u64, block_size: u32) -> Option<PrefixHasher> {
+    pub(crate) fn hasher_after(&self, blocks: u64) -> Option<PrefixHasher> {
         match usize::try_from(blocks).ok()?.checked_sub(1) {
             None => Some(PrefixHasher::default()),
-            Some(last) => {
-                PrefixHasher::after(self.entries.get(last)?.chain, blocks * u64::from(block_size))
-            }
+            Some(last) => PrefixHasher::after(
+                self.entries.get(last)?.chain,
+                blocks * u64::from(self.block_size),
+            ),
         }
     }
 
     /// Returns the length and the digest of the content, for the sender, and the hasher at its end.
-    pub(crate) fn have(&self, block_size: u32) -> Option<(ResumePoint, PrefixHasher)> {
+    pub(crate) fn have(&self) -> Option<(ResumePoint, PrefixHasher)> {
         let blocks = self.entries.len() as u64;
-        let hasher = self.hasher_after(blocks, block_size)?;
+        let hasher = self.hasher_after(blocks)?;
         Some((
-            ResumePoint { bytes: blocks * u64::from(block_size), prefix: hasher.prefix() },
+            ResumePoint { bytes: blocks * u64::from(self.block_size), prefix: hasher.prefix() },
             hasher,
         ))
     }

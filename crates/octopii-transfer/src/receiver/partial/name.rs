@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use data_encoding::HEXLOWER;
-use octopii_vfs::{FileKind, LockGuard, Vfs};
+use octopii_vfs::{FileKind, LockGuard, Vfs, staging_name};
 
 use crate::Digest;
 use crate::protocol::ResumeKey;
@@ -25,10 +25,15 @@ impl PartialName {
         Self(format!("{TEMPORARY_PREFIX}{:032x}", rand::random::<u128>()))
     }
 
-    /// Returns the name for a single file. Several senders can have partial files for one name in
+    /// Returns the name for a single file of a peer. Several senders can have partial files for one name in
     /// an inbox.
     pub(crate) fn of_key(key: ResumeKey) -> Self {
         Self::derive(b"octopii partial", &key.0)
+    }
+
+    /// Returns the name for a single file that this user receives from itself.
+    pub(crate) fn of_single_file(name: &str) -> Self {
+        Self::of_destination(&Path::new(&staging_name()).join(name))
     }
 
     /// Returns the name for a file of a directory. A new version of the file thus replaces the

@@ -13,11 +13,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
-use octopii_vfs::{FileHandle, FileKind, LockGuard, OpenMode, Vfs, create_dir_all_durable};
+use octopii_vfs::{FileHandle, FileKind, LockGuard, Vfs, create_dir_all_durable};
 
 use crate::protocol::abort::AbortFlag;
 use crate::protocol::name::check_file_name;
-use crate::receiver::partial::journal::{Journal, JournalHeader, ResumedContent};
+use crate::receiver::partial::identity::{Naming, PartialIdentity};
+use crate::receiver::partial::journal::{Journal, ResumedContent};
 use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::shared_syncs::SyncGroup;
 use crate::receiver::policy::file_name::{LatestNumbers, numbered, unsupported_name};
@@ -114,57 +115,83 @@ impl PartialFile {
 
     /// Opens the partial file of resumable content with its journal, or creates both.
     ///
-    /// A directory gives its files a name. Also returns the content that an earlier transfer has
-    /// left. Returns `None` if the caller must try again, for example because the file is in use.
+    /// Also returns the content that an earlier transfer has left. Returns `None` if the caller
+    /// must try again, for example because the file is in use.
     pub(crate) fn open_resumable(
         vfs: &Arc<dyn Vfs>,
         dir: &Path,
-        about: JournalHeader,
-        name_in_directory: Option<&PartialName>,
+        identity: &PartialIdentity,
         cover: impl FnOnce(FileHandle) -> io::Result<FileHandle>,
     ) -> Result<Option<(Self, Journal, ResumedContent)>, TransferError> {
-        create_missing_dir(&**vfs, dir)?;
-        let name = name_in_directory.cloned().unwrap_or_else(|| PartialName::of_key(about.key));
-        let path = name.file_in(dir);
-        let journal = name.journal_in(dir);
-        let failed = |e| TransferError::store("creating a file in", dir, e);
-        let temporary = match Self::open(vfs, dir, &path, Some(journal.clone())) {
-            // Another transfer has the lock, or has just removed the file.
-            Err(e) if matches!(e.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::NotFound) => {
-                return Ok(None);
-            }
-            // A process has ended after it had given the file a mode that forbids reading.
-            Err(e)
-                if e.kind() == io::ErrorKind::PermissionDenied && vfs.metadata(&path).is_ok() =>
-            {
-                return Ok(None);
-            }
-            other => other.map_err(failed)?,
+        let Some((temporary, journal)) = Self::open_with_journal(vfs, dir, identity)? else {
+            return Ok(None);
         };
+        let failed = |e| TransferError::store("creating a file in", dir, e);
         let is_new = temporary.file.is_empty().map_err(failed)?;
-        let mut temporary = temporary.behind(cover)?;
-        temporary.leaves_journal = name_in_directory.is_some();
-        let journal = match vfs.open(&journal, OpenMode::ReadWrite) {
-            Err(e) if e.kind() == io::ErrorKind::NotFound => {
-                vfs.open(&journal, OpenMode::CreateNew)
-            }
-            other => other,
-        }
-        .map_err(failed)?;
+        let temporary = temporary.behind(cover)?;
+
         let stored = temporary.file.len().map_err(failed)?;
-        if let Some((journal, prefix)) =
-            Journal::resume(about, FileHandle::clone(&journal), stored).map_err(failed)?
-        {
-            temporary.fate.keep();
-            return Ok(Some((temporary, journal.in_dir(vfs, dir), prefix)));
+        // The end of a longer version must not remain behind the new content.
+        if identity.header.size.is_none_or(|size| stored <= size) {
+            for header in [identity.header, identity.offered] {
+                let resumed = Journal::resume(header, FileHandle::clone(&journal), stored);
+                if let Some((journal, prefix)) = resumed.map_err(failed)? {
+                    temporary.fate.keep();
+                    return Ok(Some((temporary, journal.in_dir(vfs, dir), prefix)));
+                }
+            }
         }
+
         if !is_new {
             // The content is useless, and the file can have the metadata of another version. The
             // drop removes it.
             return Ok(None);
         }
-        let journal = Journal::begin(about, journal).map_err(failed)?;
+        let journal = Journal::begin(identity.header, journal).map_err(failed)?;
         Ok(Some((temporary, journal.in_dir(vfs, dir), ResumedContent::default())))
+    }
+
+    /// Opens or creates a partial file and its journal. Returns `None` if they are not available.
+    fn open_with_journal(
+        vfs: &Arc<dyn Vfs>,
+        dir: &Path,
+        identity: &PartialIdentity,
+    ) -> Result<Option<(Self, FileHandle)>, TransferError> {
+        create_missing_dir(&**vfs, dir)?;
+        let path = identity.name.file_in(dir);
+        let journal_path = identity.name.journal_in(dir);
+        let is_unavailable = |e: &io::Error, path: &Path| match e.kind() {
+            // Another transfer has the lock, or has just removed the file.
+            io::ErrorKind::WouldBlock | io::ErrorKind::NotFound => true,
+            // A process has ended after it had given the file a mode that forbids reading.
+            io::ErrorKind::PermissionDenied => vfs.metadata(path).is_ok(),
+            // Another user has put a symlink or a directory there.
+            _ => vfs.metadata(path).is_ok_and(|found| found.kind != FileKind::File),
+        };
+        let failed = |e| TransferError::store("creating a file in", dir, e);
+
+        let mut temporary = match Self::open(vfs, dir, &path, Some(journal_path.clone())) {
+            Err(e) if is_unavailable(&e, &path) => return Ok(None),
+            other => other.map_err(failed)?,
+        };
+        temporary.leaves_journal = identity.naming == Naming::Staging;
+        // The lock is not needed, but this call follows no symlink.
+        let (journal, _) = match vfs.open_locked(&journal_path) {
+            Err(e) if is_unavailable(&e, &journal_path) => return Ok(None),
+            other => other.map_err(failed)?,
+        };
+
+        if identity.naming == Naming::Destination {
+            // Network file systems map users, so a new file shows the owner of this user's files.
+            let own = owner_and_links(&Self::create(vfs, dir)?.file).map_err(failed)?;
+            for file in [&temporary.file, &journal] {
+                if owner_and_links(file).map_err(failed)? != own {
+                    temporary.named = false;
+                    return Ok(None);
+                }
+            }
+        }
+        Ok(Some((temporary, journal)))
     }
 
     fn open(
@@ -355,6 +382,12 @@ impl Drop for PartialFile {
         }
         self.remove_journal();
     }
+}
+
+/// Returns the user who owns a file, and the number of its names.
+fn owner_and_links(file: &FileHandle) -> io::Result<(Option<u32>, u64)> {
+    let status = file.inode()?.status()?;
+    Ok((status.owner.map(|(user, _)| user), status.links))
 }
 
 /// Releases the space that is reserved behind the end of a file. Setting the same length again has

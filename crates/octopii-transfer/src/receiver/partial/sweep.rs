@@ -1,4 +1,4 @@
-//! Removal of the files that interrupted transfers have left.
+//! Decides when the files that interrupted transfers have left are swept.
 //! `directory/receiver/place/leftovers.rs` adds the search for them in received directories.
 //!
 //! A node sweeps at its start, after an interruption, and regularly. A command *defers* its sweeps
@@ -12,12 +12,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
-use octopii_vfs::{FileKind, OpenMode, Vfs};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::name::PartialName;
-use super::partial_file::release_reserved_space;
+use super::retention::{RetentionLimits, sweep};
 use crate::shared::Shared;
 
 /// Limits for the interval between sweeps, which is an eighth of
@@ -159,12 +158,7 @@ impl Sweeper {
     }
 
     fn sweep_now(&self, dir: &Path, spared: &[PartialName]) {
-        let options = &self.service.options;
-        let keeping = RetentionLimits {
-            time: options.partial_file_ttl,
-            count: options.max_partial_files,
-            bytes: options.max_partial_bytes,
-        };
+        let keeping = RetentionLimits::of(&self.service.options);
         let swept = sweep(&*self.service.vfs, dir, keeping, SystemTime::now(), spared);
 
         // Directories leave the schedule only before their sweep. New partial files are therefore
@@ -185,128 +179,5 @@ impl Sweeper {
             }
             Err(e) => tracing::warn!(dir = %dir.display(), "cannot clean up unfinished files: {e}"),
         }
-    }
-}
-
-/// Limits for the abandoned partial files that are kept in one directory.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct RetentionLimits {
-    /// Maximum time since the last sync.
-    pub(crate) time: Duration,
-    /// Maximum number of files.
-    pub(crate) count: usize,
-    /// Maximum disk space of all files, in bytes.
-    pub(crate) bytes: u64,
-}
-
-/// Result of a sweep.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct SweepResult {
-    /// Number of removed files.
-    pub(crate) removed: usize,
-    /// Number of files that are kept or in use.
-    pub(crate) left: usize,
-}
-
-/// Removes abandoned partial files from `dir`.
-///
-/// Keeps the latest files that can be resumed, within the limits of `keeping`. Does not remove
-/// files of running transfers, even in other processes, the `spared` files, or files that do not
-/// belong to Octopii.
-pub(crate) fn sweep(
-    vfs: &dyn Vfs,
-    dir: &Path,
-    keeping: RetentionLimits,
-    now: SystemTime,
-    spared: &[PartialName],
-) -> io::Result<SweepResult> {
-    let entries = if_present(vfs.read_dir(dir))?;
-    let files = entries.iter().filter(|entry| entry.metadata.kind == FileKind::File);
-    let names: BTreeSet<_> = files.filter_map(|entry| PartialName::parse(&entry.name)).collect();
-
-    let mut swept = SweepResult::default();
-    let mut candidates = Vec::new();
-    for name in names {
-        if spared.contains(&name) {
-            swept.left += 1;
-        } else {
-            candidates.push(Candidate::read(vfs, dir, &name, now)?);
-        }
-    }
-    // The latest files come first, so the limits remove the oldest ones.
-    candidates.sort();
-
-    let mut kept_files = 0;
-    let mut kept_bytes = 0;
-    for Candidate { age, path, journal, was_there } in candidates {
-        // If the file no longer exists, the lock creates an empty one, which is removed below.
-        let (file, _held) = match vfs.open_locked(&path) {
-            Ok(locked) => locked,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
-            Err(e) => {
-                // One file must not prevent the removal of the others.
-                if e.kind() != io::ErrorKind::WouldBlock {
-                    tracing::warn!(path = %path.display(), "cannot check a partial file: {e}");
-                }
-                swept.left += 1;
-                continue;
-            }
-        };
-
-        let len = file.len()?;
-        // Holes take no disk space.
-        let taken = file.allocated_bytes()?.min(len);
-        let is_resumable = len > 0 && age < keeping.time;
-        let fits = kept_files < keeping.count && taken <= keeping.bytes - kept_bytes;
-
-        if is_resumable && fits {
-            kept_files += 1;
-            kept_bytes += taken;
-            swept.left += 1;
-            release_reserved_space(&file)?;
-        } else {
-            if_present(vfs.remove_file(&journal))?;
-            let is_removed = if_present(vfs.remove_file(&path).map(|()| true))?;
-            if is_removed && was_there {
-                swept.removed += 1;
-            }
-        }
-    }
-    Ok(swept)
-}
-
-/// A partial file that a sweep can remove. Candidates sort by their age.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Candidate {
-    /// Time since the last change of the journal.
-    age: Duration,
-    path: PathBuf,
-    journal: PathBuf,
-    /// False if only the journal is left.
-    was_there: bool,
-}
-
-impl Candidate {
-    fn read(vfs: &dyn Vfs, dir: &Path, name: &PartialName, now: SystemTime) -> io::Result<Self> {
-        let path = name.file_in(dir);
-        let journal = name.journal_in(dir);
-
-        let modified = vfs.open(&journal, OpenMode::Read).and_then(|file| file.modified());
-        let age = match if_present(modified)? {
-            Some(modified) => now.duration_since(modified).unwrap_or_default(),
-            // The journal is missing, or the file system has no times of modification. Such a file
-            // is not kept.
-            None => Duration::MAX,
-        };
-        let was_there = vfs.metadata(&path).is_ok();
-        Ok(Self { age, path, journal, was_there })
-    }
-}
-
-/// Treats a missing file as removed, and a missing directory as empty.
-pub(crate) fn if_present<T: Default>(result: io::Result<T>) -> io::Result<T> {
-    match result {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(T::default()),
-        other => other,
     }
 }

@@ -167,6 +167,7 @@ impl Receiving<'_> {
         reading: impl AsyncFnOnce(mpsc::Sender<ReceivedItem>) -> Result<(), TransferError>,
     ) -> Result<Passed, TransferError> {
         let (arrivals, rx) = mpsc::channel(QUEUE);
+        let resumed = sink.have.bytes;
         let mut pipeline =
             AbortOnDropHandle::new(self.shared.executor.spawn(pipeline.run(sink, rx)));
         let idle = self.shared.options.idle_timeout;
@@ -180,7 +181,7 @@ impl Receiving<'_> {
             }
             read = reading(arrivals) => read,
             () = superseded(self.session.claim.as_ref()) => Err(TransferError::Superseded),
-            error = self.activity.inactive(idle) => Err(error),
+            error = self.activity.sender_inactive(idle, resumed) => Err(error),
         };
         // No more blocks arrive. Storing ends after the blocks in the queue. If the content is
         // complete, it ends after the check of the content from an earlier transfer.

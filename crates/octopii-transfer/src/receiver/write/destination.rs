@@ -79,21 +79,15 @@ impl OpenDestination {
                 let mut temporary = match resume {
                     None => PartialFile::create(&with.vfs, dir)?.behind(cover)?,
                     Some(about) => {
-                        let about =
-                            JournalHeader { key: with.layout.resume_key(about.key), ..about };
-                        let Some((temporary, its_journal, content)) = PartialFile::open_resumable(
-                            &with.vfs,
-                            dir,
-                            about,
-                            with.partial_name.as_ref(),
-                            cover,
-                        )?
+                        let identity = with.partial_identity(about, dir, name);
+                        let Some((temporary, its_journal, content)) =
+                            PartialFile::open_resumable(&with.vfs, dir, &identity, cover)?
                         else {
                             return Ok(Opened::InUse);
                         };
                         journal = Some(its_journal);
                         earlier = Arc::new(content);
-                        if let Some((known, hasher)) = earlier.have(block_size) {
+                        if let Some((known, hasher)) = earlier.have() {
                             checker = BlockVerifier::new(hasher, known.bytes, block_size);
                             have = known;
                         }
@@ -291,7 +285,7 @@ impl OpenDestination {
 
     /// Returns the journal entries for the blocks up to `stored` that are not in the journal yet.
     pub(crate) fn new_journal_entries(&mut self, journal: &Journal, stored: u64) -> Vec<Entry> {
-        let block_size = u64::from(self.block_size);
+        let block_size = self.block_size;
         let (chains, crcs) = match (&mut self.checker.chains, &mut self.store.target) {
             (Some(chains), Target::File { crcs, .. }) => (chains, crcs),
             _ => return Vec::new(),
@@ -301,13 +295,21 @@ impl OpenDestination {
             crcs.clear();
             return Vec::new();
         }
+
+        let block_at = |at| Some(Entry { chain: *chains.get(&at)?, crc: *crcs.get(&at)? });
+        let step = u64::from(journal.block_size());
+        let entry_at = |start: u64| {
+            let mut rest = (start..start + step).step_by(block_size as usize).skip(1);
+            rest.try_fold(block_at(start)?, |entry, at| Some(entry.join(block_at(at)?, block_size)))
+        };
+
         let mut entries = Vec::new();
         let mut at = journal.bytes();
-        while at + block_size <= stored
-            && let (Some(&chain), Some(&crc)) = (chains.get(&at), crcs.get(&at))
+        while at + step <= stored
+            && let Some(entry) = entry_at(at)
         {
-            entries.push(Entry { chain, crc });
-            at += block_size;
+            entries.push(entry);
+            at += step;
         }
         *chains = chains.split_off(&at);
         *crcs = crcs.split_off(&at);

@@ -22,8 +22,8 @@ pub(crate) async fn check_earlier(
     activity: Arc<TransferActivity>,
     file: FileHandle,
     earlier: Arc<ResumedContent>,
-    block_size: u32,
 ) -> Result<Vec<Span>, TransferError> {
+    let block_size = earlier.block_size;
     let mut damaged = Vec::new();
     let mut content = Vec::new();
     let per_step = (8 << 20) / block_size as usize;
@@ -62,9 +62,9 @@ pub(crate) fn repair_earlier(
     attempts: u32,
     parts: &[Bytes],
 ) -> Result<Option<Span>, TransferError> {
-    let index = span.offset / u64::from(sink.block_size);
+    let index = span.offset / u64::from(sink.earlier.block_size);
     let expected = sink.earlier.entries.get(index as usize).map(|entry| entry.chain);
-    let mut hasher = sink.earlier.hasher_after(index, sink.block_size).unwrap_or_default();
+    let mut hasher = sink.earlier.hasher_after(index).unwrap_or_default();
     parts.iter().for_each(|part| hasher.update(part));
     let len = parts.iter().map(Bytes::len).sum::<usize>();
     if len == span.len as usize && hasher.chain() == expected && expected.is_some() {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -17,6 +18,8 @@ use crate::protocol::blocks::buffer_pool::ALIGNMENT;
 use crate::protocol::blocks::difference::Difference;
 use crate::protocol::blocks::zero_pages::{Run, ZeroPageMap};
 use crate::protocol::relay::Encodings;
+use crate::receiver::partial::identity::{ANY_SENDER, PartialIdentity};
+use crate::receiver::partial::journal::JournalHeader;
 use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::partial_file::PartialFile;
 use crate::receiver::partial::shared_syncs::SyncGroups;
@@ -103,7 +106,30 @@ pub(crate) struct Resources {
     pub(crate) layout: Layout,
     /// Name of the partial file, if the chunk is a file of a directory.
     pub(crate) partial_name: Option<PartialName>,
+    /// Whether every sender is the receiving user, as over ssh.
+    pub(crate) has_one_user: bool,
     pub(crate) abort: AbortFlag,
+}
+
+impl Resources {
+    /// Returns the partial file for the content that goes to `name` in `dir`. Blocks.
+    pub(crate) fn partial_identity(
+        &self,
+        offered: JournalHeader,
+        dir: &Path,
+        name: &str,
+    ) -> PartialIdentity {
+        let key = self.layout.resume_key(offered.key);
+        let mut identity = PartialIdentity::of_key(JournalHeader { key, ..offered });
+        if let Some(name) = &self.partial_name {
+            identity = identity.in_staging(name.clone());
+        }
+        if self.has_one_user {
+            let key = self.layout.resume_key(ANY_SENDER);
+            identity = identity.for_any_sender(&*self.vfs, dir, name, key);
+        }
+        identity
+    }
 }
 
 /// Storage of one chunk.

@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use octopii_vfs::{EntryKind, STAGING_PREFIX, VfsDir, staging_name};
 
 use crate::directory::path::{MAX_DIRECTORY_PATH, MAX_NAME, is_own_name};
-use crate::receiver::partial::sweep::{Sweeper, if_present};
+use crate::receiver::partial::retention::if_present;
+use crate::receiver::partial::sweep::Sweeper;
 use crate::warnings::is_refusal;
 
 /// End of the name of a small file or link before its rename.

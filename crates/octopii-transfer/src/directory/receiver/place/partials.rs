@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 
 use crate::directory::receiver::requested::HIDDEN_NAME_START;
 use crate::receiver::partial::name::PartialName;
-use crate::receiver::partial::sweep::if_present;
+use crate::receiver::partial::retention::{RetentionLimits, if_present, prune};
 
 /// A staging directory.
 #[derive(Debug, Clone)]
@@ -254,9 +254,7 @@ impl Partials {
                 if_present(self.base.remove_file(&dir.path.join(name)))?;
             }
         }
-        for name in &partials {
-            self.clear_partial(dir, name, is_own, is_abandoned)?;
-        }
+        self.clear_partials(dir, partials, is_own, is_abandoned)?;
 
         match if_present(self.base.remove_dir(&dir.path)) {
             Err(e) if e.kind() == io::ErrorKind::DirectoryNotEmpty => Ok(false),
@@ -266,34 +264,48 @@ impl Partials {
 
     /// Removes the expired partial file of a single file, which is in `dir` itself.
     pub(super) fn clear_single(&self, dir: &StagingDir, name: &PartialName) -> io::Result<()> {
-        let is_abandoned = self.has_expired(&name.journal_in(&dir.path));
-        self.clear_partial(dir, name, false, is_abandoned)
+        let names = std::slice::from_ref(name);
+        prune(&*self.vfs, &dir.absolute, names, self.limits(), SystemTime::now()).map(drop)
     }
 
-    fn clear_partial(
+    fn clear_partials(
         &self,
         dir: &StagingDir,
-        name: &PartialName,
+        names: BTreeSet<PartialName>,
         is_own: bool,
         is_abandoned: bool,
     ) -> io::Result<()> {
-        let journal = name.journal_in(&dir.path);
-        let lock = name.lock_in(&*self.vfs, &dir.absolute);
-        let stays = match &lock {
-            Ok(_) if self.is_unfinished(dir, name) => true,
-            Ok(_) if is_own && !self.keeps_own.load(Ordering::Relaxed) => false,
-            Ok(_) => !self.has_expired(&journal),
-            // The journal of a complete file.
-            Err(e) if e.kind() == io::ErrorKind::NotFound => !is_abandoned,
-            // A lock in an own directory belongs to a file that the sender has given up.
-            Err(_) => !is_own,
-        };
-        if stays {
-            return Ok(());
+        let mut unused = Vec::new();
+        for name in names {
+            if is_own && self.is_in_use(&dir.absolute, &name) {
+                // The sender has given this file up.
+                if_present(self.base.remove_file(&name.journal_in(&dir.path)))?;
+                if_present(self.base.remove_file(&name.file_in(&dir.path)))?;
+                continue;
+            }
+
+            // A journal without its partial file belongs to a complete file, and stays with it.
+            let is_needed = match self.has_only_journal(dir, &name) {
+                true => !is_abandoned,
+                false => self.is_unfinished(dir, &name),
+            };
+            if !is_needed {
+                unused.push(name);
+            }
         }
 
-        if_present(self.base.remove_file(&journal))?;
-        if_present(self.base.remove_file(&name.file_in(&dir.path)))
+        let is_given_up = is_own && !self.keeps_own.load(Ordering::Relaxed);
+        let limits =
+            if is_given_up { RetentionLimits::for_time(Duration::ZERO) } else { self.limits() };
+        prune(&*self.vfs, &dir.absolute, &unused, limits, SystemTime::now()).map(drop)
+    }
+
+    /// The limits for the number and the size of the files wait for the sweep after the transfer.
+    fn limits(&self) -> RetentionLimits {
+        RetentionLimits::for_time(match self.retention {
+            Retention::Everything => Duration::MAX,
+            Retention::Partials(time) | Retention::Foreign(time) => time,
+        })
     }
 
     /// Returns whether this transfer has tried to continue the file, and has failed, for example on
@@ -316,11 +328,8 @@ impl Partials {
     }
 
     fn is_past_retention(&self, unix_seconds: i128) -> bool {
-        let (Retention::Partials(limit) | Retention::Foreign(limit)) = self.retention else {
-            return false;
-        };
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let age = i128::from(now.as_secs()) - unix_seconds;
-        age >= i128::from(limit.as_secs())
+        let since_1970 = Duration::from_secs(unix_seconds.try_into().unwrap_or(0));
+        let written = SystemTime::UNIX_EPOCH.checked_add(since_1970);
+        written.is_some_and(|written| self.limits().has_expired(written, SystemTime::now()))
     }
 }

@@ -28,7 +28,7 @@ use crate::directory::receiver::requested::RequestedFile;
 use crate::protocol::ResumeKey;
 use crate::protocol::name::TEMPORARY_PREFIX;
 use crate::receiver::partial::name::PartialName;
-use crate::receiver::partial::sweep::if_present;
+use crate::receiver::partial::retention::if_present;
 use crate::shared::Shared;
 
 /// Room in a path for a staging directory and the name of a partial file, in bytes.

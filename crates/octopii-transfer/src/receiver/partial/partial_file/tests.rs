@@ -2,12 +2,13 @@
 
 use std::time::{Duration, SystemTime};
 
-use octopii_vfs::RealVfs;
+use octopii_vfs::{OpenMode, RealVfs};
 
 use super::*;
 use crate::protocol::ResumeKey;
 use crate::protocol::name::TEMPORARY_PREFIX;
-use crate::receiver::partial::sweep::{RetentionLimits, sweep};
+use crate::receiver::partial::journal::JournalHeader;
+use crate::receiver::partial::retention::{RetentionLimits, sweep};
 
 const TEMPORARY_SUFFIX: &str = ".part";
 const JOURNAL_SUFFIX: &str = ".journal";
@@ -75,9 +76,10 @@ fn a_sweep_takes_what_the_dead_left_and_nothing_else() {
 
 fn abandon(vfs: &Arc<dyn Vfs>, dir: &Path, n: u8) {
     let about = JournalHeader { key: ResumeKey([n; 16]), size: None, block_size: 4096 };
-    let (mut file, _, _) = PartialFile::open_resumable(vfs, dir, about, None, Ok).unwrap().unwrap();
+    let identity = PartialIdentity::of_key(about);
+    let (mut file, _, _) = PartialFile::open_resumable(vfs, dir, &identity, Ok).unwrap().unwrap();
     assert!(
-        PartialFile::open_resumable(vfs, dir, about, None, Ok).unwrap().is_none(),
+        PartialFile::open_resumable(vfs, dir, &identity, Ok).unwrap().is_none(),
         "it is in use"
     );
     file.file().write_all_at(&[n; 1000], 0).unwrap();
@@ -145,7 +147,8 @@ fn what_is_kept_takes_no_more_room_than_it_has_bytes() {
     let dir = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
     let (dir, vfs) = (dir.path(), RealVfs::shared());
     let about = JournalHeader { key: ResumeKey([1; 16]), size: None, block_size: 4096 };
-    let open = || PartialFile::open_resumable(&vfs, dir, about, None, Ok).unwrap().unwrap().0;
+    let identity = PartialIdentity::of_key(about);
+    let open = || PartialFile::open_resumable(&vfs, dir, &identity, Ok).unwrap().unwrap().0;
     let mut file = open();
     file.file().allocate(64 << 20).unwrap();
     file.file().write_all_at(&[1; 1000], 0).unwrap();

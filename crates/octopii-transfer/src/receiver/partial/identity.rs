@@ -1,0 +1,74 @@
+//! Decides which partial file a resumable transfer continues.
+//!
+//! Between nodes, a partial file belongs to the sender's secret resume key, because the senders to
+//! an inbox do not trust each other. Over ssh and locally, the sender is the receiving user. A
+//! partial file then belongs to its destination, and only the digest of its content decides whether
+//! the transfer continues it.
+
+use std::path::Path;
+
+use octopii_vfs::Vfs;
+
+use super::journal::JournalHeader;
+use super::name::PartialName;
+use crate::protocol::{MAX_BLOCK, ResumeKey};
+
+/// The key in the journal of a partial file that belongs to its destination.
+pub(crate) const ANY_SENDER: ResumeKey = ResumeKey([0; ResumeKey::LEN]);
+
+/// The name of a partial file, and the journals that are valid for it.
+#[derive(Debug, Clone)]
+pub(crate) struct PartialIdentity {
+    pub(super) name: PartialName,
+    pub(super) naming: Naming,
+    /// The header of a new journal.
+    pub(super) header: JournalHeader,
+    /// The header with the sender's key. Version 0.1.4 writes it over ssh too.
+    pub(super) offered: JournalHeader,
+}
+
+/// Where the name of a partial file comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Naming {
+    Key,
+    /// Other users can guess this name, and create the file first.
+    Destination,
+    /// A directory has named the file. It removes the journal when the file is at its destination.
+    Staging,
+}
+
+impl PartialIdentity {
+    /// Returns the identity that belongs to the resume key of an offer.
+    pub(crate) fn of_key(offered: JournalHeader) -> Self {
+        let name = PartialName::of_key(offered.key);
+        Self { name, naming: Naming::Key, header: offered, offered }
+    }
+
+    /// Uses the name that a directory has chosen in its staging directory.
+    pub(crate) fn in_staging(self, name: PartialName) -> Self {
+        Self { name, naming: Naming::Staging, ..self }
+    }
+
+    /// Lets any transfer of this user to `file_name` in `dir` continue the partial file. `key`
+    /// is that of [`ANY_SENDER`] in the layout of the file. Blocks.
+    pub(crate) fn for_any_sender(
+        mut self,
+        vfs: &dyn Vfs,
+        dir: &Path,
+        file_name: &str,
+        key: ResumeKey,
+    ) -> Self {
+        self.header.key = key;
+        // A transfer to several hosts has smaller blocks than one to a single host.
+        if MAX_BLOCK.is_multiple_of(self.header.block_size) {
+            self.header.block_size = MAX_BLOCK;
+        }
+
+        // Version 0.1.4 has named the file after the key.
+        if self.naming == Naming::Key && vfs.metadata(&self.name.file_in(dir)).is_err() {
+            self.name = PartialName::of_single_file(file_name);
+            self.naming = Naming::Destination;
+        }
+        self
+    }
+}
