@@ -3,7 +3,7 @@
 //!
 //! Receivers and hosts of all versions send these causes only as text.
 
-use octopii::internal::{MIXED, OWN_COPY};
+use octopii::internal::{MIXED, OWN_COPY, RESERVED};
 
 /// Start of a host's notice about an entry of a class that the options do not copy.
 pub(crate) const NOT_COPIED: &str = "skipping non-regular file";
@@ -29,9 +29,9 @@ pub(crate) fn is_mixed_copy(message: &str) -> bool {
     message.ends_with(MIXED)
 }
 
-/// Returns whether a directory was left out, because it is the destination.
-pub(crate) fn is_own_copy(message: &str) -> bool {
-    message.starts_with(OWN_COPY)
+/// Returns whether an entry was left out, because it is the destination or has a reserved name.
+pub(crate) fn is_left_out(message: &str) -> bool {
+    message.starts_with(OWN_COPY) || message.starts_with(RESERVED)
 }
 
 pub(crate) fn is_not_copied(notice: &str) -> bool {

@@ -234,10 +234,7 @@ impl VfsDir for Source {
 
     fn list(&self, path: &Path) -> io::Result<Names> {
         let Some((new, _)) = self.renamed.get() else {
-            return self
-                .tree
-                .list(path)
-                .inspect(|names| self.tree.report_reserved(path, names.clone()));
+            return self.tree.list(path).map(|names| self.tree.fail_reserved(path, names));
         };
         Ok((path == Path::new("")).then(|| new.clone()).into_iter().collect())
     }

@@ -12,6 +12,14 @@ pub const MIXED: &str = "changed while it was read, so its copy can mix versions
 /// The warning about a destination inside the source, behind its name.
 pub const OWN_COPY: &str = "is the destination, and is left out of its own copy";
 
+/// The warning about a file of the user whose name begins like Octopii's own, behind its name.
+pub const RESERVED: &str =
+    "is left out, because Octopii reserves names that begin with .octopii-: rename or exclude it";
+
+/// The receiver's warning about an entry that it has kept under the policy `skip`, behind its name.
+pub(crate) const KEPT: &str =
+    "differs from its source, and was kept, because the receiver skips existing files";
+
 /// Returns whether the message of an entry is the warning [`MIXED`].
 pub fn is_mixed_warning(message: &str) -> bool {
     message == MIXED
@@ -20,7 +28,7 @@ pub fn is_mixed_warning(message: &str) -> bool {
 /// Returns whether the message of an entry is one of the sender's warnings. The formats give them
 /// the code of an attribute that was not set.
 pub fn is_sender_warning(message: &str) -> bool {
-    message == MIXED || message == OWN_COPY
+    message == MIXED || message == OWN_COPY || message.starts_with(RESERVED)
 }
 
 /// Returns whether a large file has failed because a healthy disk refuses it. The sender of a

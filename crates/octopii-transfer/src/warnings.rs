@@ -15,6 +15,9 @@ use crate::{EntryError, FailedEntry, FailureReason, display_path};
 /// Maximum number of warnings for one transfer.
 pub(crate) const MAX_WARNINGS: usize = 64;
 
+/// Maximum number of these that name a single entry, although others can have the same cause.
+const MAX_NAMED: usize = 24;
+
 /// Maximum number of lines of advice for one transfer.
 pub(crate) const MAX_ADVICE: usize = 3;
 
@@ -22,6 +25,8 @@ pub(crate) const MAX_ADVICE: usize = 3;
 #[derive(Debug, Default)]
 pub(crate) struct Warnings {
     causes: Mutex<BTreeMap<String, Affected>>,
+    /// The entries that have a warning of their own, with its cause.
+    named: Mutex<Vec<(String, Affected)>>,
     /// Whether the log has a line about a wider mode, and one about a lost ACL.
     has_widened: AtomicBool,
     has_lost_acl: AtomicBool,
@@ -41,7 +46,7 @@ impl Warnings {
     /// 120 bytes, and does not name the entry.
     pub(crate) fn add(&self, path: &Path, cause: &str) {
         let mut causes = self.causes.lock();
-        let has_room = causes.len() < MAX_WARNINGS - 1 || causes.contains_key(cause);
+        let has_room = causes.len() < MAX_WARNINGS - MAX_NAMED - 1 || causes.contains_key(cause);
         let cause = if has_room {
             cause
         } else {
@@ -53,6 +58,16 @@ impl Warnings {
             None => drop(
                 causes.insert(cause.to_owned(), Affected { first: path.to_owned(), others: 0 }),
             ),
+        }
+    }
+
+    /// Like [`add`](Self::add), but the first entries get a warning each.
+    pub(crate) fn add_by_name(&self, path: &Path, cause: &str) {
+        let mut named = self.named.lock();
+        if named.len() == MAX_NAMED {
+            self.add(path, cause);
+        } else if !named.iter().any(|(_, affected)| affected.first == path) {
+            named.push((cause.to_owned(), Affected { first: path.to_owned(), others: 0 }));
         }
     }
 
@@ -150,7 +165,9 @@ impl Warnings {
             let path = first.strip_prefix(root).unwrap_or(&first).to_owned();
             FailedEntry { path, error: EntryError::new(FailureReason::Attributes, message) }
         };
-        std::mem::take(&mut *self.causes.lock()).into_iter().map(warning).collect()
+        let named = std::mem::take(&mut *self.named.lock());
+        let shared = std::mem::take(&mut *self.causes.lock());
+        named.into_iter().chain(shared).map(warning).collect()
     }
 }
 

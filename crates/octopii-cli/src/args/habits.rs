@@ -1,5 +1,8 @@
 //! Translates a refused command line with the habits of scp into one that works. It is only
 //! printed, never run.
+//!
+//! Users paste such a line without reading it. It must therefore not write to a path that the user
+//! could have meant as a source. In doubt, there is no suggestion.
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
@@ -12,9 +15,26 @@ use octopii_ssh::internal::paths::quoted;
 use super::Args;
 use crate::exit::Failure;
 
-/// What other tools call `send` and `get`.
-const SYNONYMS: [&str; 9] =
-    ["cp", "scp", "copy", "put", "push", "upload", "pull", "fetch", "download"];
+/// What the name of a command says about the direction of its copy.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Direction {
+    Upload,
+    Download,
+    /// The last path is the destination, wherever it is.
+    Either,
+}
+
+impl Direction {
+    /// Also knows what other tools call `send` and `get`.
+    fn of(command: &str) -> Option<Self> {
+        match command {
+            "send" | "put" | "push" | "upload" => Some(Self::Upload),
+            "get" | "ls" | "pull" | "fetch" | "download" => Some(Self::Download),
+            "cp" | "scp" | "copy" => Some(Self::Either),
+            _ => None,
+        }
+    }
+}
 
 /// Adds the line that would work to an error about the arguments, if there is such a line.
 pub(crate) fn with_suggestion(failure: Failure) -> Failure {
@@ -29,16 +49,19 @@ pub(super) fn suggestion() -> Option<String> {
     let words = std::env::args_os().skip(1).filter(|word| word != "--json");
     let words: Vec<_> = words.map(OsString::into_string).collect::<Result<_, _>>().ok()?;
     let (typed, words) = words.split_first()?;
-    let is_copy = matches!(&**typed, "send" | "get" | "ls") || SYNONYMS.contains(&&**typed);
+    let direction = Direction::of(typed)?;
     let has_ticket = std::env::var_os("OCTOPII_TICKET").is_some()
         || words.iter().any(|word| Ticket::resembles(word));
-    if !is_copy || has_ticket {
+    if has_ticket {
         return None;
     }
     let mut line = Line::parse(words)?;
     line.add_colon(typed);
-    let is_between_hosts = !matches!(&**typed, "get" | "ls") && line.name_source_host();
-    let command = if is_between_hosts { "send" } else { line.command(typed)? };
+    let is_between_hosts = direction != Direction::Download && line.name_source_host();
+    let command = if is_between_hosts { "send" } else { line.command(typed, direction)? };
+    if command == "send" && line.has_doubtful_destination() {
+        return None;
+    }
     if command == typed && !line.is_corrected {
         return None;
     }
@@ -154,7 +177,11 @@ impl Line {
     fn name_source_host(&mut self) -> bool {
         let parse = |path: &String| HostPath::parse(path.as_ref()).ok().flatten();
         let hosts: Option<Vec<_>> = self.paths.iter().map(parse).collect();
-        let Some([first, others @ .., _]) = hosts.as_deref() else { return false };
+        let Some([first, others @ .., last]) = hosts.as_deref() else { return false };
+        // The destination can be missing behind several sources.
+        if last.login() == first.login() {
+            return false;
+        }
         if first.path.as_os_str().is_empty() || self.paths.iter().any(|path| exists(path)) {
             return false;
         }
@@ -170,18 +197,35 @@ impl Line {
     }
 
     /// Returns the command that copies in the direction of the paths.
-    fn command(&self, typed: &str) -> Option<&'static str> {
-        match &self.paths[..] {
-            [only] if typed == "ls" && is_remote(only) => Some("ls"),
-            _ if typed == "ls" => None,
-            [first, .., last] if exists(first) && is_remote(last) => Some("send"),
-            // `send` can also have its files and its destination in the wrong order.
-            [_, .., last] if typed == "send" && Path::new(last).is_file() => None,
-            [first, .., last] if is_remote(first) && !is_remote(last) => Some("get"),
-            [only] if is_remote(only) && typed != "send" => Some("get"),
-            [first, _, ..] if exists(first) && SYNONYMS.contains(&typed) => Some("rsync"),
-            _ => None,
+    fn command(&self, typed: &str, direction: Direction) -> Option<&'static str> {
+        let (first, last) = match &self.paths[..] {
+            [only] if is_remote(only) && typed == "ls" => return Some("ls"),
+            [only] if is_remote(only) && direction != Direction::Upload => return Some("get"),
+            [first, .., last] if typed != "ls" => (first, last),
+            _ => return None,
+        };
+
+        // Against the direction of the command, the user can also have swapped source and
+        // destination.
+        if exists(first) && is_remote(last) {
+            let may_be_swapped = direction == Direction::Download && !is_only_host(last);
+            return (!may_be_swapped).then_some("send");
         }
+        if is_remote(first) && !is_remote(last) {
+            let is_like_download = last == "." && !first.ends_with([':', '/']);
+            let may_be_swapped =
+                direction == Direction::Upload && exists(last) && !is_like_download;
+            return (!may_be_swapped).then_some("get");
+        }
+        let is_local = exists(first) && !self.paths.iter().any(|path| is_remote(path));
+        (is_local && direction == Direction::Either).then_some("rsync")
+    }
+
+    /// Returns whether `send` would write to a remote path that scp would read, because it is not
+    /// the last one.
+    fn has_doubtful_destination(&self) -> bool {
+        let mut before_last = self.paths.iter().rev().skip(1);
+        before_last.any(|path| is_remote(path) && !is_only_host(path))
     }
 
     fn into_words(self, command: &str) -> Vec<String> {
@@ -203,4 +247,9 @@ fn exists(word: &str) -> bool {
 
 fn is_remote(word: &str) -> bool {
     word.split_once(':').is_some_and(|(host, _)| !host.contains('/')) && !exists(word)
+}
+
+/// Returns whether a remote path has nothing behind its host. Nobody names a source that way.
+fn is_only_host(path: &str) -> bool {
+    path.ends_with(':')
 }

@@ -427,6 +427,9 @@ fn items(
             Err(why) if paths.len() > 1 && path.symlink_metadata().is_ok() => {
                 ItemKind::Unusable(why.to_string())
             }
+            Err(why) if paths.len() > 1 => {
+                return Err(Failure::new(why.kind, format_args!("{why}. Nothing was sent")));
+            }
             kind => kind?,
         };
         let mut item = Item::new(path.clone(), kind, options);

@@ -6,6 +6,7 @@ mod backups;
 mod copied_links;
 mod data_port;
 mod destinations;
+mod edits;
 mod from;
 mod inplace;
 mod overlap;

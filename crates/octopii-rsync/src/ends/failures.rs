@@ -8,7 +8,7 @@ use octopii::transfer::{FailedEntry, FailureCode, FailureReason, display_path};
 use super::Event;
 use crate::change::Change;
 use crate::error::{Error, ExitCode};
-use crate::released_text::{is_mixed_copy, is_own_copy, without_advice};
+use crate::released_text::{is_left_out, is_mixed_copy, without_advice};
 
 const NO_SPACE: &str = "the destination's disk is full, so its extra files were kept: make room \
     there, or use --delete-before to remove old files before copying";
@@ -22,7 +22,7 @@ pub(super) fn explain_entry(failure: &FailedEntry) -> Event {
         FailureReason::Vanished => {
             Event::Failed(ExitCode::VANISHED, format!("file has vanished: \"{path}\""))
         }
-        FailureReason::Attributes if is_own_copy(why) => {
+        FailureReason::Attributes if is_left_out(why) => {
             Event::Change(Change::Warning(format!("{path}: {why}")))
         }
         FailureReason::Attributes if is_mixed_copy(why) => Event::InUse(format!("{path}: {why}")),

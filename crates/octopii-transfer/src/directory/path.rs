@@ -21,6 +21,23 @@ pub(crate) fn is_own_name(name: &[u8]) -> bool {
     name.starts_with(TEMPORARY_PREFIX.as_bytes())
 }
 
+/// Returns whether a name is reserved, but not that of a hidden file that Octopii creates. Its user
+/// should learn that the file is not sent.
+pub fn is_users_reserved_name(name: &[u8]) -> bool {
+    let Some(rest) = name.strip_prefix(TEMPORARY_PREFIX.as_bytes()) else { return false };
+    let is_number = |text: &[u8]| text.iter().all(|b| b.is_ascii_hexdigit() || *b == b'-');
+
+    let is_hidden_file = [".part", ".journal", ".new"]
+        .iter()
+        .any(|suffix| rest.strip_suffix(suffix.as_bytes()).is_some_and(is_number));
+    let is_working_dir = ["staging-", "delayed-", "inplace-", "sync-"].iter().any(|kind| {
+        let id = rest.strip_prefix(kind.as_bytes());
+        id.and_then(|id| id.split(|b| matches!(b, b'-' | b'.')).next()).is_some_and(is_number)
+    });
+    let is_marker = matches!(rest, b"trees" | b"current" | b"reserve" | b"unchecked" | b"unsaved");
+    !(is_hidden_file || is_working_dir || is_marker)
+}
+
 /// Checks the name of an entry. It must be a single path component, and must not start like
 /// Octopii's own files. All other bytes are valid, so that directories arrive unchanged.
 pub(crate) fn check_entry_name(name: &[u8]) -> Result<(), &'static str> {

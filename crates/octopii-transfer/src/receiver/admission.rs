@@ -14,6 +14,7 @@ use crate::receiver::partial::journal::{JournalHeader, SMALLEST_BLOCK};
 use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::partial_file::{check_destination_name, check_name_is_free};
 use crate::receiver::partial::resume_claims::ResumeClaim;
+use crate::receiver::policy::notify;
 use crate::receiver::relay::store::RelayOffer;
 use crate::receiver::state::ReceiverState;
 use crate::receiver::status::status_registry::Registration;
@@ -88,18 +89,32 @@ pub(crate) async fn accept(
         peer: *connection.peer(),
         remote_addr: connection.remote_addr(),
     });
+
+    let accepted = admit(shared, body, &offer, connection).await;
+    if let (Err(refusal), Ok(policy)) = (&accepted, shared.policy(&offer.purpose)) {
+        notify(|| policy.refused(&offer, refusal));
+    }
+    accepted
+}
+
+async fn admit(
+    shared: &Arc<ReceiverState>,
+    body: &OfferBody,
+    offer: &Arc<Offer>,
+    connection: &Connection,
+) -> Result<Accepted, Refusal> {
     // This check precedes the claim, which ends another transfer of the same content.
-    check_right_to_send(shared, &offer, connection).await?;
+    check_right_to_send(shared, offer, connection).await?;
 
     let may_free_space =
-        || shared.parents(&offer).is_some_and(|parents| parents.may_free_space(&offer));
+        || shared.parents(offer).is_some_and(|parents| parents.may_free_space(offer));
     let mut attempts = 0;
     let mut has_swept = false;
     loop {
         // The space can become free between the refusal and the second question.
         let mut could_free_space = may_free_space();
         let disk_full =
-            match try_accept(shared, body, Arc::clone(&offer), &mut could_free_space).await {
+            match try_accept(shared, body, Arc::clone(offer), &mut could_free_space).await {
                 Err(refusal) if refusal.code == FailureCode::StorageFull => refusal,
                 decided => return decided,
             };
@@ -111,7 +126,7 @@ pub(crate) async fn accept(
             sleep(SPACE_BACKOFF.jittered(attempts)).await;
         } else if !has_swept {
             has_swept = true;
-            sweep_for_space(shared, &offer, body).await;
+            sweep_for_space(shared, offer, body).await;
         } else {
             return Err(disk_full);
         }

@@ -141,6 +141,10 @@ pub trait ReceivePolicy: Send + Sync + 'static {
         let _ = (offer, error);
     }
 
+    /// Called when the receiver has refused an offer, or has skipped it.
+    #[doc(hidden)]
+    fn refused(&self, _offer: &Offer, _refusal: &Refusal) {}
+
     /// Returns the SHA-256 that the content must have. The receiver discards other content. `None`,
     /// the default, accepts any content.
     fn required_digest(&self, offer: &Offer) -> Option<Digest> {

@@ -14,6 +14,7 @@ use octopii::transfer::{
 use parking_lot::Mutex;
 
 use crate::output::Output;
+use crate::output::log::ADVICE;
 use crate::output::progress::{Bar, Bars};
 
 /// Identifies a transfer: the sender chooses the second part.
@@ -92,8 +93,12 @@ impl ReceiveBars {
     /// Names a transfer that this machine could not store. The sender resumes or reports the
     /// others.
     fn report(&self, name: &Path, error: &TransferError) {
-        if matches!(error, TransferError::Store { .. } | TransferError::StorageFull(_)) {
-            self.output.name_failure(format_args!("{}: {error}", display_path(name)));
+        match error {
+            TransferError::Store { .. } | TransferError::StorageFull(_) => {
+                self.output.name_failure(format_args!("{}: {error}", display_path(name)));
+            }
+            TransferError::Unacceptable(refusal) => report_refusal(name, refusal),
+            _ => {}
         }
     }
 
@@ -136,6 +141,10 @@ impl ReceivePolicy for Watched<dyn ReceivePolicy> {
         self.bars.report(&name_of(offer), error);
         self.bars.remove((offer.peer.node_id, offer.id));
         self.policy.failed(offer, error);
+    }
+
+    fn refused(&self, offer: &Offer, refusal: &Refusal) {
+        report_refusal(&name_of(offer), refusal);
     }
 
     fn pipe(&self, offer: &Offer) -> Option<Pipe> {
@@ -195,6 +204,12 @@ impl TreePolicy for Watched<dyn TreePolicy> {
         self.policy.failed(offer, error);
     }
 
+    fn refused(&self, offer: &TreeOffer, refusal: &Refusal) {
+        if !offer.dry_run {
+            report_refusal(&offer.name, refusal);
+        }
+    }
+
     fn directories(&self) -> Vec<PathBuf> {
         self.policy.directories()
     }
@@ -205,6 +220,18 @@ impl TreePolicy for Watched<dyn TreePolicy> {
 
     fn is_privileged(&self, offer: &TreeOffer) -> bool {
         self.policy.is_privileged(offer)
+    }
+}
+
+/// Names what this machine has skipped or refused, unless the sender offers it again.
+fn report_refusal(name: &Path, refusal: &Refusal) {
+    let name = display_path(name);
+    match refusal.code {
+        FailureCode::Busy | FailureCode::DuplicateId | FailureCode::Cancelled => {}
+        FailureCode::Skipped => {
+            tracing::warn!(target: ADVICE, "skipped {name}, because the name exists");
+        }
+        _ => tracing::warn!(target: ADVICE, "refused {name}: {}", refusal.message),
     }
 }
 

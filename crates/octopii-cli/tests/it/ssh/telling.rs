@@ -150,6 +150,58 @@ fn a_habit_of_scp_gets_the_line_that_works() {
 }
 
 #[test]
+fn no_suggestion_writes_to_a_possible_source() {
+    let scene = Scene::new(&[]);
+    scene.put("notes", "");
+    scene.put("todo", "");
+    for typed in [
+        "send db1:a db2:b vault:",
+        "cp db1:a db2:b vault:",
+        "cp notes db2:b vault:",
+        "send -P 2222 notes db2:b vault:",
+        "send db1:a db1:b",
+        "fetch db1:a db2:b",
+        "get notes web1:notes",
+        "pull site web1:www/",
+        "send web1:www/ site",
+        "send web1:www/ .",
+        "upload notes todo",
+    ] {
+        let output = scene.home.command(&words(typed)).env("PATH", "").output().unwrap();
+        assert!(!output.status.success(), "{typed}");
+        assert!(!stderr(&output).contains("did you mean `octopii"), "{typed}: {output:?}");
+    }
+}
+
+#[test]
+fn missing_source_says_that_nothing_was_sent() {
+    let scene = Scene::new(&["web1"]);
+    failed(&scene.line("send site missing web1:"), 1, "Nothing was sent");
+    assert_eq!(scene.logins("web1"), [] as [u32; 0]);
+}
+
+#[test]
+fn warning_names_each_file_of_the_user_with_a_reserved_name() {
+    let scene = Scene::new(&["web1"]);
+    let users = [".octopii-node1.toml", ".octopii-2.pem"];
+    for name in users.iter().chain(&[".octopii-3f-0.new", ".octopii-excluded1"]) {
+        scene.put(format!("site/{name}"), "");
+    }
+    for line in [
+        "send site web1:a/",
+        "get web1:../../site b/",
+        "rsync -a site web1:c/",
+        "rsync -a web1:../../site d/",
+        "send site web1:e --release",
+    ] {
+        let output = scene.line(&format!("{line} --exclude=*excluded1"));
+        let printed = succeeded(&output) + &stderr(&output);
+        assert!(users.iter().all(|name| printed.contains(name)), "{line}: {printed}");
+        assert!(!printed.contains(".new") && !printed.contains("excluded1"), "{line}: {printed}");
+    }
+}
+
+#[test]
 fn a_missing_permission_is_foreseen_and_does_not_blame_the_disk() {
     let scene = Scene::new(&["web1"]);
     scene.drop_privileges();

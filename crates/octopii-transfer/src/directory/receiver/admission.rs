@@ -26,7 +26,7 @@ use crate::directory::messages::{finish, read_opening};
 use crate::directory::protocol::chunk::PACKS_AT_ONCE;
 use crate::directory::protocol::{self, Open};
 use crate::protocol::blocks::compression::Decompressor;
-use crate::receiver::policy::panicked;
+use crate::receiver::policy::{notify, panicked};
 use crate::tracker::count_refusal;
 use crate::{FailureCode, Refusal, TransferError, display_path};
 
@@ -74,9 +74,8 @@ pub(crate) async fn serve(trees: Arc<Trees>, incoming: Incoming) {
 async fn accept(
     trees: &Arc<Trees>,
     connection: &Connection,
-    mut open: Open,
+    open: Open,
 ) -> Result<Accepted, Refusal> {
-    let shared = &trees.receiver;
     let Open { id, delete, dry_run, .. } = open;
     let Some(policy) = trees.policy(&open.purpose) else {
         return Err(Refusal::new(
@@ -85,6 +84,29 @@ async fn accept(
              does not accept them",
         ));
     };
+    let peer = *connection.peer();
+    let remote_addr = connection.remote_addr();
+    let name = PathBuf::from(OsString::from_vec(open.name.clone()));
+    let purpose = open.purpose.clone();
+    let meta = open.meta.clone();
+    let offer = TreeOffer { id, delete, dry_run, purpose, name, meta, peer, remote_addr };
+
+    let accepted = admit(trees, connection, open, Arc::clone(&policy), offer.clone()).await;
+    if let Err(refusal) = &accepted {
+        notify(|| policy.refused(&offer, refusal));
+    }
+    accepted
+}
+
+async fn admit(
+    trees: &Arc<Trees>,
+    connection: &Connection,
+    mut open: Open,
+    policy: Arc<dyn TreePolicy>,
+    offer: TreeOffer,
+) -> Result<Accepted, Refusal> {
+    let shared = &trees.receiver;
+    let TreeOffer { id, delete, dry_run, peer, .. } = offer;
     let Ok(slot) = Arc::clone(&shared.slots).try_acquire_owned() else {
         let message = format!(
             "the receiver is at its limit of {} concurrent transfers; try again later",
@@ -93,12 +115,6 @@ async fn accept(
         return Err(Refusal::new(FailureCode::Busy, message));
     };
 
-    let peer = *connection.peer();
-    let remote_addr = connection.remote_addr();
-    let name = PathBuf::from(OsString::from_vec(open.name.clone()));
-    let purpose = open.purpose.clone();
-    let meta = open.meta.clone();
-    let offer = TreeOffer { id, delete, dry_run, purpose, name, meta, peer, remote_addr };
     let (mut grant, is_fresh) = ask_policy(trees, &policy, &offer, connection).await?;
     open.max_delete = open.max_delete.into_iter().chain(grant.terms.max_delete).min();
     let claim = WriteRequest {

@@ -20,7 +20,7 @@ use super::manifest::{Content, Item, Listed, Manifest, Order};
 use super::policy::TreeTerms;
 use super::rules::mirror::{AllowedLinks, Mirror};
 use super::rules::snapshots::Snapshots;
-use super::rules::{EntryPlace, RuleSet, Rules, release};
+use super::rules::{EntryPlace, RuleSet, Rules, edits, release};
 use super::target_dir::Root;
 use crate::directory::path::check_entry_name;
 use crate::directory::protocol::{Entry, Open, Verdict};
@@ -198,6 +198,11 @@ impl Checker {
             self.applier.note_alias(listed);
         }
         let mut decision = decision?;
+        if let Some(keep) = edits::protect(self.applier.to.existing, &place, &decision.action())? {
+            // No hard link must lead to the receiver's version.
+            self.applier.originals.set_failed(listed.number);
+            decision = Box::new(keep);
+        }
         let verdict = self.applier.carry_out(&place, &mut *decision, page);
         decision.confirm();
         if verdict.is_ok() && decision.is_correction() {
@@ -273,7 +278,7 @@ impl Checker {
         around: Surroundings,
     ) -> Result<(), EntryFailure> {
         let omission = match listed.content {
-            Content::LeftOut(why) => Err(EntryFailure::new(why, "omitted by the sender")),
+            Content::LeftOut(why) => Err(EntryFailure::left_out(why)),
             _ => Ok(()),
         };
         // With directories last, an omitted entry has no place in the order, and only the reason of

@@ -44,6 +44,8 @@ pub(super) struct ReceiverDisk {
     /// Set once an entry has failed for lack of space or an I/O error. It can be the new name of
     /// something that the receiver would remove.
     pub(super) disk_failure: Option<FailureReason>,
+    /// Whether an entry has failed that a later transfer should add.
+    pub(super) has_gaps: bool,
     /// The first entry that has not fitted on the disk, and the message about it.
     first_without_space: Option<String>,
     pub(super) staged: Vec<Staged>,
@@ -78,6 +80,7 @@ impl ReceiverDisk {
             decompressor: None,
             ledger: OutcomeLog::default(),
             disk_failure: None,
+            has_gaps: false,
             first_without_space: None,
             staged: Vec::new(),
             staged_bytes: 0,
@@ -432,6 +435,7 @@ impl ReceiverDisk {
     /// Counts the outcome of the entry at `path`, below the base, and reports it to the policy.
     fn record(&mut self, path: &Path, outcome: Outcome) -> EntryOutcome {
         let path = self.root.within(path);
+        self.has_gaps |= outcome.as_ref().is_err_and(|why| why.leaves_gap());
         if let Err(why) = &outcome
             && why.stops_removals()
         {

@@ -13,6 +13,8 @@ pub struct EntryFailure {
     /// Whether a healthy disk refuses the entry: by its permissions, or for its name or type. The
     /// reason in `error` cannot tell that, because released programs expect that of an I/O error.
     is_refused: bool,
+    /// Whether the sender has left the entry out by its options, or no longer has it.
+    is_omitted: bool,
 }
 
 /// The outcome of one entry, before the receiver reports it.
@@ -35,14 +37,14 @@ pub(crate) fn failed(doing: &'static str) -> impl FnOnce(io::Error) -> EntryFail
             e.kind(),
             Kind::PermissionDenied | Kind::InvalidFilename | Kind::InvalidInput | Kind::Unsupported
         );
-        EntryFailure { error: EntryError::new(reason, failed_at_receiver(doing, &e)), is_refused }
+        EntryFailure { is_refused, ..EntryFailure::new(reason, failed_at_receiver(doing, &e)) }
     }
 }
 
 impl EntryFailure {
     /// Creates a failure that is no error of the system.
     pub fn new(reason: FailureReason, message: impl Into<String>) -> Self {
-        Self { error: EntryError::new(reason, message), is_refused: false }
+        Self { error: EntryError::new(reason, message), is_refused: false, is_omitted: false }
     }
 
     /// Converts an error of the receiver's disk.
@@ -52,7 +54,18 @@ impl EntryFailure {
 
     /// Converts the reason for which the sender has given a file up.
     pub(crate) fn of_sender(error: EntryError) -> Self {
-        Self { is_refused: is_refused_by_disk(&error.message), error }
+        Self { is_refused: is_refused_by_disk(&error.message), is_omitted: false, error }
+    }
+
+    /// Converts the reason for which the manifest has no content for an entry.
+    pub(crate) fn left_out(reason: FailureReason) -> Self {
+        let is_omitted = matches!(reason, FailureReason::Link | FailureReason::UnsupportedType);
+        Self { is_omitted, ..Self::new(reason, "omitted by the sender") }
+    }
+
+    /// Returns whether the copy lacks something that its sender has wanted to send.
+    pub(crate) fn leaves_gap(&self) -> bool {
+        !self.is_omitted && self.error.reason != FailureReason::Vanished
     }
 
     /// Returns whether a disk is full or broken. The entry can then be the new name of something

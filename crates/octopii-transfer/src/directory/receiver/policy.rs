@@ -166,6 +166,10 @@ pub trait TreePolicy: Send + Sync + 'static {
         let _ = (offer, error);
     }
 
+    /// Called when the receiver has refused an offer, or has skipped it.
+    #[doc(hidden)]
+    fn refused(&self, _offer: &TreeOffer, _refusal: &Refusal) {}
+
     /// Returns the parent directories of received directories. When the policy is installed, the
     /// receiver removes temporary files of a crashed process from them.
     fn directories(&self) -> Vec<PathBuf> {

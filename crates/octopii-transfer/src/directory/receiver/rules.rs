@@ -4,6 +4,7 @@
 //! [`mirror`] has the rules of `send` and `get`, and [`release`] varies them. `octopii rsync`
 //! brings its own.
 
+pub(super) mod edits;
 pub(super) mod mirror;
 pub(super) mod release;
 pub(super) mod snapshots;

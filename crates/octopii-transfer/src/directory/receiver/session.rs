@@ -465,11 +465,11 @@ impl TreeReceiver<'_> {
     async fn complete(&self, manifest: Digest) -> Result<Bytes, TransferError> {
         let duration = self.started.elapsed();
         self.with_disk(move |work| {
-            let ReceiverDisk { root, offer, policy, ledger, .. } = work;
+            let ReceiverDisk { root, offer, policy, ledger, has_gaps, .. } = work;
             let tally = ledger.tally;
             let Some(policy) = policy else { return Ok(protocol::done(&tally, manifest)) };
             if !offer.dry_run {
-                root.complete()
+                root.complete(*has_gaps)
                     .map_err(|e| TransferError::store("remembering", &root.base_path, e))?;
             }
             let name = root.path.clone();

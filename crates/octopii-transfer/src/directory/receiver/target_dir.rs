@@ -41,6 +41,8 @@ pub(crate) struct Root {
     /// Shared with the policy for large files.
     pub(crate) syncs_each: Arc<AtomicBool>,
     record: Record,
+    /// Whether the policy gives the next transfer a new directory.
+    is_never_updated: bool,
     /// `None` if another program has created the root, and in a dry run.
     owner: Option<Owner>,
     /// Empty in a dry run.
@@ -116,13 +118,16 @@ impl Root {
         if is_opened { Ok(()) } else { Err(error) }
     }
 
-    /// Records that the transfer is complete, and removes all hidden files. Durable when this
+    /// Records that the transfer has ended, and removes all hidden files. Durable when this
     /// returns. Blocks.
-    pub(crate) fn complete(&mut self) -> io::Result<()> {
+    ///
+    /// A directory that `has_gaps` stays unfinished, so that the next transfer can fill them under
+    /// every policy.
+    pub(crate) fn complete(&mut self, has_gaps: bool) -> io::Result<()> {
         if let Some(owner) = &mut self.owner {
-            owner.complete = true;
+            owner.complete = !has_gaps || self.is_never_updated;
         }
-        Arc::clone(&self.staging).finish(|| self.write_owner())?;
+        Arc::clone(&self.staging).finish(|| self.write_owner(true))?;
         self.remove_beside();
         Ok(())
     }
@@ -152,9 +157,12 @@ impl Root {
         }
     }
 
-    fn write_owner(&mut self) -> io::Result<()> {
+    fn write_owner(&mut self, has_ended: bool) -> io::Result<()> {
         let Some(owner) = &mut self.owner else { return Ok(()) };
         owner.observe(&*self.base, &self.path)?;
+        if has_ended {
+            owner.take_samples(&*self.base, &self.path);
+        }
         self.record.write(owner)
     }
 }

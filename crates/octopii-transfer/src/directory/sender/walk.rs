@@ -25,10 +25,11 @@ use crate::directory::overlap::OwnCopy;
 use crate::directory::overlap::{UNKNOWN, leads_into_destination, mark};
 use crate::directory::path::{
     EARLIER_MAX_DEPTH, MAX_DEPTH, MAX_DIRECTORY_PATH, MAX_NAME, check_entry_name, is_own_name,
+    is_users_reserved_name,
 };
 use crate::directory::protocol::Entry;
 use crate::protocol::inode::Inode;
-use crate::released_text::OWN_COPY;
+use crate::released_text::{OWN_COPY, RESERVED};
 use crate::warnings::Warnings;
 use crate::{EntryError, FailureReason, SourceError, TransferError, TransferPlan};
 
@@ -334,7 +335,8 @@ impl Walk {
         advance: &dyn Fn() -> bool,
     ) -> Result<Entry, WalkError> {
         let name = name.into_vec();
-        if is_own_name(&name) {
+        let is_users = is_users_reserved_name(&name);
+        if is_own_name(&name) && !is_users {
             return Err(WalkError::Excluded);
         }
         let status = self.root.status(path);
@@ -347,6 +349,10 @@ impl Walk {
             Err(e) => ViewError::Hidden.is_cause_of(e) || matches(false) && matches(true),
         };
         if is_excluded {
+            return Err(WalkError::Excluded);
+        }
+        if is_users {
+            self.warnings.add_by_name(path, RESERVED);
             return Err(WalkError::Excluded);
         }
         let is_directory =

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::{BTreeSet, BinaryHeap};
 use std::ffi::{OsStr, OsString};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
@@ -11,9 +11,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii_raft::internal::releases::Content;
-use octopii_transfer::internal::{BrokenLink, CopyLinks, FollowedLinks, Link};
+use octopii_transfer::internal::{
+    BrokenLink, CopyLinks, FollowedLinks, Link, RESERVED, is_users_reserved_name,
+};
 use octopii_transfer::{Exclude, Source, display_path};
 use octopii_vfs::{DirHandle, DirLayer, EntryKind, FileKind, Names, OpenMode, Vfs, VfsDir};
+use parking_lot::Mutex;
 
 use super::error::{Cause, DiskError, failed};
 use super::links::{LeavingLinks, leaves};
@@ -23,6 +26,9 @@ use super::site::MARKER;
 
 /// Number of the largest files that a publisher can name to a member. They fit into one request.
 const MAX_LARGEST: usize = 1 << 15;
+
+/// Number of the files with reserved names that get a warning.
+const MAX_RESERVED: usize = 24;
 
 /// A directory without its excluded entries, or a file as the only entry of one. The digest and the
 /// upload both read this view, so they agree on the entries.
@@ -38,12 +44,15 @@ pub(crate) struct Selection {
     copies_links: bool,
     /// Hash of the metadata at the first reading.
     stamp: u64,
+    /// The first files of the user that are left out for their names.
+    reserved: Arc<Mutex<BTreeSet<PathBuf>>>,
 }
 
 /// What the first reading of a source has found beside its content.
 #[derive(Debug, Default)]
 pub(crate) struct Survey {
     links: LeavingLinks,
+    reserved: BTreeSet<PathBuf>,
     largest: BinaryHeap<Reverse<(FileSize, PathBuf)>>,
 }
 
@@ -77,7 +86,10 @@ impl Selection {
                 "{} has no files to publish: check the path and the build",
                 display_path(path)
             ))),
-            (content, stamp) => Ok((Self { stamp, ..selection }, content, survey)),
+            (content, stamp) => {
+                survey.reserved = selection.reserved.lock().clone();
+                Ok((Self { stamp, ..selection }, content, survey))
+            }
         }
     }
 
@@ -123,6 +135,7 @@ impl Selection {
                         file,
                         copies_links: false,
                         stamp: 0,
+                        reserved: Arc::default(),
                     }
                 }
                 _ => {
@@ -135,6 +148,7 @@ impl Selection {
                         file: None,
                         copies_links: false,
                         stamp: 0,
+                        reserved: Arc::default(),
                     }
                 }
             },
@@ -196,7 +210,9 @@ impl Selection {
 impl Survey {
     /// Returns what the publisher should know about the source.
     pub(crate) fn warnings(&self) -> Vec<String> {
-        Vec::from_iter(self.links.warning())
+        let left_out =
+            self.reserved.iter().map(|path| format!("{} {RESERVED}", display_path(path)));
+        self.links.warning().into_iter().chain(left_out).collect()
     }
 
     fn add(&mut self, source: &Path, entry: &Entry) {
@@ -233,7 +249,14 @@ impl DirLayer for Selection {
             return Ok([name.clone()].into_iter().collect());
         }
         let (base, located) = self.locate(dir);
-        Ok(base.list(&located)?.filter(|name| !self.is_excluded(&dir.join(name))).collect())
+        let names: Names =
+            base.list(&located)?.filter(|name| !self.is_excluded(&dir.join(name))).collect();
+
+        let mut reserved = self.reserved.lock();
+        let room = MAX_RESERVED - reserved.len();
+        let left_out = names.clone().filter(|name| is_users_reserved_name(name.as_bytes()));
+        reserved.extend(left_out.take(room).map(|name| dir.join(name)));
+        Ok(names)
     }
 
     fn names(&self, dir: &Path) -> io::Result<Vec<OsString>> {

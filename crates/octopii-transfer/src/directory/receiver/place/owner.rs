@@ -89,11 +89,16 @@ impl Owner {
     pub(crate) fn observe(&mut self, base: &dyn VfsDir, path: &Path) -> io::Result<()> {
         self.inode = base.attributes(path)?.id.1;
         self.created = base.created(path)?.unwrap_or_default();
-        if self.complete && !self.has_creation_time() {
+        Ok(())
+    }
+
+    /// Notes the first entries of the directory, if it has no creation time. Call it when a
+    /// transfer has ended. Blocks.
+    pub(crate) fn take_samples(&mut self, base: &dyn VfsDir, path: &Path) {
+        if !self.has_creation_time() {
             let found = samples(base, path, SAMPLES);
             self.samples = std::array::from_fn(|at| found.get(at).copied().unwrap_or(0));
         }
-        Ok(())
     }
 
     /// Returns the record if it describes the directory at `path`, and not an earlier one with its

@@ -240,7 +240,7 @@ impl Opening<'_> {
             return Ok(());
         }
 
-        root.write_owner().map_err(|e| self.failure("storing the owner of", path, e))?;
+        root.write_owner(false).map_err(|e| self.failure("storing the owner of", path, e))?;
         if !root.staging.continues_earlier() {
             root.remove_beside();
         }
@@ -288,6 +288,7 @@ impl Opening<'_> {
             warnings: Arc::default(),
             syncs_each: Arc::default(),
             record,
+            is_never_updated: claim.is_fresh,
             owner: if claim.dry_run { None } else { owner.map(started) },
             locks: Arc::new(locks),
             read_only: None,

@@ -1,0 +1,83 @@
+//! The cautious policies for existing names lose no edit silently.
+
+use super::resuming::{start, stop};
+use super::*;
+
+fn scene() -> Scene {
+    let scene = Scene::empty(&["web1"]);
+    scene.put("hosts/web1/data/a", "draft");
+    fs::create_dir(scene.path("dst")).unwrap();
+    scene
+}
+
+fn get(scene: &Scene, policy: &str) -> Output {
+    scene.run(&["get", "--existing", policy, "web1:data", "dst/"])
+}
+
+/// Interrupts a copy after its first file, and edits that file.
+fn interrupt_and_edit(policy: &str) -> Scene {
+    let scene = scene();
+    scene.put("hosts/web1/data/z", noise(9 << 20));
+    let (running, _) = start(&scene, &format!("get --existing {policy} web1:data dst/"));
+    eventually_blocking("the first file arrives", || scene.path("dst/data/a").exists());
+    stop(&scene, running);
+    scene.put("dst/data/a", "my edit");
+    scene
+}
+
+#[test]
+fn resumed_directory_keeps_an_edit_under_skip() {
+    let scene = interrupt_and_edit("skip");
+    assert!(succeeded(&get(&scene, "skip")).contains("a: differs from its source, and was kept"));
+    assert_eq!(scene.text("dst/data/a"), "my edit");
+    assert!(scene.path("dst/data/z").exists());
+
+    // The directory is finished now.
+    scene.put("hosts/web1/data/new", "");
+    assert!(succeeded(&get(&scene, "skip")).contains("skipped"));
+    assert!(!scene.path("dst/data/new").exists());
+}
+
+#[test]
+fn resumed_directory_fails_an_edit_under_refuse() {
+    let scene = interrupt_and_edit("refuse");
+    failed(&get(&scene, "refuse"), 1, "1 entry of the directory failed");
+    assert_eq!(scene.text("dst/data/a"), "my edit");
+    assert!(scene.path("dst/data/z").exists());
+}
+
+#[test]
+fn directory_with_a_failed_file_is_unfinished() {
+    for policy in ["skip", "refuse"] {
+        let scene = scene();
+        scene.put("hosts/web1/data/z", noise(1 << 20));
+        let limited = "trap '' XFSZ; ulimit -f 512; exec bin/octopii \"$@\"";
+        let line = ["-c", limited, "sh", "get", "-e", "sh login", "web1:data", "dst/"];
+        let output = scene.home.program("sh", &line).args(["--existing", policy]).output().unwrap();
+        failed(&output, 1, "1 entry of the directory failed");
+
+        succeeded(&get(&scene, policy));
+        assert!(scene.path("dst/data/z").exists(), "{policy}");
+    }
+}
+
+#[test]
+fn keep_both_warns_of_each_newer_file_that_it_overwrites() {
+    let scene = scene();
+    for name in ["a", "b", "untouched"] {
+        let path = format!("hosts/web1/data/{name}");
+        scene.put(&path, "draft");
+        fs::File::open(scene.path(path)).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    }
+    succeeded(&get(&scene, "keep-both"));
+    scene.put("dst/data/a", "my edit");
+    scene.put("dst/data/b", "my edit");
+    scene.put("hosts/web1/data/untouched", "a new version");
+
+    let output = get(&scene, "keep-both");
+    succeeded(&output);
+    assert_eq!(scene.text("dst/data/a"), "draft");
+    let warnings = stderr(&output);
+    assert!(warnings.contains("data/a is newer") && warnings.contains("data/b is newer"));
+    assert!(warnings.contains("--existing skip") && !warnings.contains("untouched"), "{warnings}");
+}
