@@ -13,10 +13,9 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use octopii::network::ConnectError;
 use octopii::transfer::{Pairing, TransferPlan, TreeReport};
-use octopii::{Address, NodeId, OctopiiNode, TransferError};
-use octopii_ssh::internal::{Hosts, Session, Stop};
+use octopii::{Address, NodeId, OctopiiNode};
+use octopii_ssh::internal::{Hosts, RemoteHost, STOPPED_AT_START, Session, Stop};
 
-use self::printer::{is_host, is_skipped};
 pub(crate) use self::stream::Producer;
 use crate::context::Context;
 use crate::exit::{Failure, Kind};
@@ -68,6 +67,14 @@ impl Route {
         }
     }
 
+    /// Like [`open`](Self::open), but waits for no login. The delivery to ssh hosts then has no
+    /// `peers` yet.
+    pub(crate) async fn start(&self, cx: &mut Context, stop: Stop) -> Result<Delivery, Failure> {
+        let Self::Hosts(hosts) = self else { return self.open(cx, stop).await };
+        let session = Session::start(&cx.runtime, hosts, cx.output.ssh_events(), &|it| it).await?;
+        Ok(Delivery::over(session, cx.output, stop))
+    }
+
     /// Starts the local node. A host that cannot be reached does not stop the others.
     pub(crate) async fn open(&self, cx: &mut Context, mut stop: Stop) -> Result<Delivery, Failure> {
         let output = cx.output;
@@ -114,11 +121,10 @@ impl Delivery {
     /// the user stops the command, fails with `advice`.
     pub(crate) async fn resolve(&mut self, advice: &str) -> Result<Resolution, Failure> {
         let resolving = join_all(self.peers.iter().map(async |(_, address)| match address.ip() {
-            // A dial of a host that is lost for good would delay the others for each further item.
-            Some(addr) => match self.session.as_ref().and_then(|it| it.final_loss(addr)) {
-                Some(loss) => Err(ConnectError::InvalidAddress { addr, reason: loss.to_string() }),
-                None => Ok(addr),
-            },
+            Some(addr) => {
+                let host = self.session.as_ref().and_then(|session| session.host_at(addr));
+                host.and_then(|host| lost_host(host, addr)).map_or(Ok(addr), Err)
+            }
             None => self.node.connect(address).await.map(|peer| peer.addr()),
         }));
         let resolved = self.stop.guard(advice, pin!(resolving)).await?;
@@ -132,16 +138,13 @@ impl Delivery {
         Ok(peers)
     }
 
-    /// Lets each transfer of a watch of `source` print its progress events. A watch has no bars.
-    pub(crate) fn report_watch(&self, source: &Path, options: &mut TransferPlan) {
-        let known =
-            self.peers.iter().filter_map(|(label, address)| Some((label.clone(), address.ip()?)));
-        let bars = TransferBars::new(self.output, &[]).with_events(
-            self.output,
-            source,
-            &Vec::from_iter(known),
-        );
-        options.on_progress(Arc::new(bars.callback()));
+    /// Logs in again if the only host was lost after the previous transfer. If that fails, the next
+    /// request reports the loss.
+    pub(crate) async fn restore_login(&mut self) -> Result<(), Failure> {
+        if let Some(host) = self.session.as_ref().and_then(Session::only_host) {
+            self.stop.guard(STOPPED_AT_START, pin!(host.restore())).await?;
+        }
+        Ok(())
     }
 
     /// Waits for one transfer. If the user stops it, shuts the node down and fails with `advice`.
@@ -173,6 +176,25 @@ impl Delivery {
     }
 }
 
+/// Lets each transfer of a watch of `source` print its progress events. A watch has no bars.
+pub(crate) fn report_watch(
+    output: Output,
+    peers: &[(String, Address)],
+    source: &Path,
+    options: &mut TransferPlan,
+) {
+    let known = peers.iter().filter_map(|(label, address)| Some((label.clone(), address.ip()?)));
+    let bars = TransferBars::new(output, &[]).with_events(output, source, &Vec::from_iter(known));
+    options.on_progress(Arc::new(bars.callback()));
+}
+
+/// Returns the error for a host at `addr` that an earlier transfer has given up. Further items would
+/// only repeat its retries.
+pub(crate) fn lost_host(host: &RemoteHost, addr: SocketAddr) -> Option<ConnectError> {
+    let reason = host.final_loss()?.to_string();
+    Some(ConnectError::InvalidAddress { addr, reason })
+}
+
 /// Names the only host in a failure, or replaces the failure by the loss of that host.
 fn in_terms_of_host(failure: Failure, session: &Session) -> Failure {
     if failure.kind == Kind::Stopped {
@@ -182,7 +204,7 @@ fn in_terms_of_host(failure: Failure, session: &Session) -> Failure {
         return loss.into();
     }
     match session.only_host() {
-        Some(host) => failure.naming(&host.to_string()),
+        Some(host) => failure.naming(&host.target().to_string()),
         None => failure,
     }
 }
@@ -196,55 +218,6 @@ impl Resolution {
         let found = self.found.iter().find(|found| found.1 == addr);
         found.map_or_else(|| addr.to_string(), |found| found.0.clone())
     }
-
-    /// Returns the label and the result of each peer. `results` are those of the found ones, which
-    /// come first.
-    pub(crate) fn with<T>(
-        &self,
-        results: Vec<(SocketAddr, Result<T, TransferError>)>,
-    ) -> Outcomes<'_, T> {
-        let found =
-            self.found.iter().zip(results).map(|((label, _), (_, result))| (&**label, result));
-        found
-            .chain(self.missing.iter().map(|(label, e)| (&**label, Err(e.clone().into()))))
-            .collect()
-    }
-}
-
-/// The label and the result of each peer.
-pub(crate) type Outcomes<'a, T> = Vec<(&'a str, Result<T, TransferError>)>;
-
-/// Fails if too few peers have the file or directory, which `noun` names.
-pub(crate) fn check_peers<T>(
-    noun: &str,
-    results: &Outcomes<'_, T>,
-    quorum: Option<usize>,
-) -> Result<(), Failure> {
-    let errors: Vec<_> =
-        results.iter().filter_map(|(_, r)| r.as_ref().err().filter(|e| !is_skipped(e))).collect();
-    let all = results.len();
-    let good = results.len() - errors.len();
-    let message = match quorum {
-        _ if good >= quorum.unwrap_or(all).min(all) => return Ok(()),
-        _ if all == 1 && is_host(results[0].0) => {
-            return Err(Failure::from(errors[0].clone()).naming(results[0].0));
-        }
-        _ if all == 1 => return Err(errors[0].clone().into()),
-        _ if good == 0 => format!("no peer received the {noun}"),
-        Some(quorum) => {
-            format!("{good} of {all} peers received the {noun}, but the quorum is {quorum}")
-        }
-        None => format!("{} of {all} peers did not receive the {noun}", errors.len()),
-    };
-    match good == 0 && errors.iter().all(|error| matches!(error, TransferError::Connect(_))) {
-        true => Err(Failure::unreachable(message)),
-        false
-            if errors.iter().all(|error| matches!(error, TransferError::OutcomeUnknown { .. })) =>
-        {
-            Err(Failure::new(Kind::Unknown, format!("{message}, or its acknowledgement was lost")))
-        }
-        false => Err(Failure::failed(message)),
-    }
 }
 
 /// Returns whether a successful transfer has brought everything that the sender has not omitted. A
@@ -253,23 +226,41 @@ pub(crate) fn has_arrived(tree: Option<&TreeReport>) -> bool {
     tree.is_none_or(|tree| tree.failed == tree.omitted)
 }
 
-/// Fails if entries of a directory are missing. Omitted entries are no failures, except with
-/// `strict`.
-pub(crate) fn check_entries<'a>(
-    reports: impl Iterator<Item = &'a TreeReport>,
-    strict: bool,
-) -> Result<(), Failure> {
-    let (failed, omitted) =
-        reports.fold((0, 0), |sum, r| (sum.0 + r.failed - r.omitted, sum.1 + r.omitted));
-    Err(Failure::failed(match (failed, omitted) {
-        (1, _) => "1 entry of the directory failed".to_owned(),
-        (2.., _) => format!("{failed} entries of the directory failed"),
-        (0, 1..) if strict => {
-            format!(
-                "--strict requires a complete copy, but the transfer omitted {omitted} of the \
-                 source's entries (symlinks, special files or files that vanished)"
-            )
-        }
-        _ => return Ok(()),
-    }))
+/// The entries of a directory that have not arrived.
+#[derive(Default)]
+pub(crate) struct EntryFailures {
+    failed: u64,
+    omitted: u64,
+}
+
+impl EntryFailures {
+    pub(crate) fn add(&mut self, report: &TreeReport) {
+        self.failed += report.failed - report.omitted;
+        self.omitted += report.omitted;
+    }
+
+    /// Fails if entries are missing. Omitted entries are no failures, except with `strict`.
+    pub(crate) fn check(&self, strict: bool) -> Result<(), Failure> {
+        let Self { failed, omitted } = *self;
+        Err(Failure::failed(match (failed, omitted) {
+            (1, _) => "1 entry of the directory failed".to_owned(),
+            (2.., _) => format!("{failed} entries of the directory failed"),
+            (0, 1..) if strict => {
+                format!(
+                    "--strict requires a complete copy, but the transfer omitted {omitted} of the \
+                     source's entries (symlinks, special files or files that vanished)"
+                )
+            }
+            _ => return Ok(()),
+        }))
+    }
+}
+
+/// Fails if entries are missing in the directory of this `report`. A file has none.
+pub(crate) fn check_entries(report: Option<&TreeReport>, strict: bool) -> Result<(), Failure> {
+    let mut entries = EntryFailures::default();
+    if let Some(report) = report {
+        entries.add(report);
+    }
+    entries.check(strict)
 }

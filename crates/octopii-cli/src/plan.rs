@@ -100,6 +100,7 @@ fn over_ssh(
     transfer: Option<&TransferArgs>,
 ) -> Hosts {
     let retries = transfer.map_or(0, |args| if args.watch { u32::MAX } else { args.retries });
+    let connect_timeout = transfer.and_then(|args| args.timeout).filter(|limit| !limit.is_zero());
     let program = args.rsh.clone();
     let transport = args.transport;
     let may_upload = !args.no_upload;
@@ -111,6 +112,7 @@ fn over_ssh(
         job: Vec::new(),
         launch: Launch::Script,
         time_limit: None,
+        connect_timeout,
         silence: SILENCE,
         items: 1,
         program,

@@ -178,6 +178,7 @@ fn plan_login(
         program: paths::login_program(options),
         may_upload: true,
         time_limit: options.time_limit(),
+        connect_timeout: None,
         silence: silence(options, is_pull),
         items: 1,
         transport: transport()?,
@@ -208,9 +209,11 @@ async fn copy_with_host(
         }
     };
 
+    let remote = &session.hosts()[0];
     let host = Host {
         session,
-        addr: session.addr(),
+        remote,
+        addr: remote.first_login().await?,
         retries: hosts.retries,
         limit: hosts.time_limit,
         silence: hosts.silence,
@@ -283,6 +286,7 @@ fn lost(why: &str) -> Error {
 
 struct Host<'a> {
     session: &'a Session,
+    remote: &'a ssh::RemoteHost,
     addr: SocketAddr,
     retries: u32,
     limit: Option<Duration>,
@@ -370,13 +374,13 @@ impl Host<'_> {
         let mut was_lost = false;
         let mut lacks_events = false;
         let mut has_failed = false;
-        let mut logins = self.session.logins();
+        let mut logins = self.remote.logins();
         loop {
             let before = failures;
             let answer = self.call::<_, Vec<Event>>(EVENTS, &*number, &mut failures).await?;
             *number += 1;
             // While a pager holds the output up, no call is there to fail.
-            let earlier_logins = std::mem::replace(&mut logins, self.session.logins());
+            let earlier_logins = std::mem::replace(&mut logins, self.remote.logins());
             let has_new_login = logins != earlier_logins;
             if (failures > before || has_new_login) && receiver.is_none() {
                 was_lost = true;
@@ -448,9 +452,14 @@ impl Host<'_> {
                 ));
             }
             tokio::time::sleep(PAUSE).await;
-            *failures += 1;
-            if *failures > self.retries || !self.session.is_restored(self.session.addr()).await {
-                return Err(lost(&status.message));
+            loop {
+                *failures += 1;
+                if *failures > self.retries {
+                    return Err(lost(&status.message));
+                }
+                if self.remote.restore().await {
+                    break;
+                }
             }
         }
     }

@@ -55,6 +55,7 @@ impl Delegation {
             program: Default::default(),
             may_upload: false,
             time_limit: None,
+            connect_timeout: None,
             silence: SILENCE,
             items: 0,
             transport: mandate.transport,
@@ -95,7 +96,7 @@ impl Delegation {
             channel: Channel::new(reader, writer),
             started,
             // The destination knocks at the source host directly, also after a jump host.
-            settings: HostSettings { host_name, persists: false, is_direct: true },
+            settings: HostSettings { host_name, is_direct: true, ..HostSettings::default() },
             // A knock is requested through two ssh connections.
             answer_time: 2 * answer_time,
         })

@@ -1,4 +1,4 @@
-//! One host of a command: keeps a remote side running there, and logs in again after a loss.
+//! One host of a command: keeps a remote side running there, and logs in again on request.
 
 mod path;
 mod pings;
@@ -6,15 +6,17 @@ mod search;
 mod trial;
 mod udp_watch;
 
+use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use octopii::network::Tunnels;
 use octopii::{NodeId, OctopiiNode};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use self::path::Path;
 use self::pings::Pings;
@@ -29,8 +31,12 @@ use super::paths::advice::ADVICE;
 use super::pauses::{LOST_DELAY, Pauses};
 use super::probe::ProbeTokens;
 use super::process::Process;
+use super::remote_host::State;
 use super::transport::Transport;
 use super::tunnel::Tunnel;
+
+/// Time without an answer to the pings after which other hosts no longer wait for this one.
+const SILENT: Duration = Duration::from_secs(5);
 
 /// What the hosts of a command share.
 pub(super) struct Common {
@@ -39,8 +45,8 @@ pub(super) struct Common {
     pub(super) node: OctopiiNode,
     pub(super) tunnels: Tunnels,
     pub(super) events: Events,
-    /// Maximum number of consecutive logins that fail after a loss.
-    pub(super) retries: u32,
+    pub(super) may_log_in_again: bool,
+    pub(super) is_watch: bool,
     pub(super) has_one_host: bool,
     /// Whether the test of UDP precedes the first connection.
     pub(super) chooses_first: bool,
@@ -73,41 +79,28 @@ pub(super) struct Host {
     pub(super) index: usize,
     pub(super) node_id: NodeId,
     pub(super) request: Request,
-    pub(super) state: watch::Sender<State>,
-}
-
-#[derive(Debug, Clone, Default)]
-pub(super) struct State {
-    /// Set when the node has connected for the first time.
-    pub(super) reached: Option<Reached>,
-    /// Why the host has no ssh connection now.
-    pub(super) loss: Option<Error>,
-    /// Number of remote sides that the node has reached.
-    pub(super) logins: u64,
-}
-
-#[derive(Debug, Clone)]
-pub(super) struct Reached {
-    pub(super) addr: SocketAddr,
-    /// Paths with which the node fetches or lists what the host shares: the first of the requested
-    /// ones, at least one.
-    pub(super) shared: Vec<String>,
+    pub(super) state: Arc<watch::Sender<State>>,
 }
 
 impl Host {
-    /// Runs until the command closes, or the host is lost for good.
+    /// Runs until the command closes, or no further login is allowed.
     pub(super) async fn run(self) {
+        self.log_in_on_request().await;
+        self.state.send_modify(|state| state.has_ended = true);
+    }
+
+    async fn log_in_on_request(&self) -> Option<()> {
         let Common { node, tunnels, transport, chooses_first, .. } = &*self.common;
         let mut tunnel =
             Tunnel::new(node.clone(), tunnels.clone(), self.index, *transport, *chooses_first);
         let mut port = self.request.port;
-        let mut failures = 0;
         let mut pauses = Pauses::default();
         loop {
             let probe = (!tunnel.is_final && !self.request.tcp).then(ProbeTokens::random);
             let request = Request { port, probe, ..self.request.clone() };
+            let logins_before = self.state.borrow().logins;
             let login = self.log_in(&request, &mut tunnel);
-            let Some(login) = self.until(Phase::Finished, Box::pin(login)).await else { return };
+            let login = self.until(Phase::Finished, Box::pin(login)).await?;
 
             let begun = Instant::now();
             let loss = match login {
@@ -117,25 +110,51 @@ impl Host {
                         port = login.started.addr.port();
                         self.warn_of_other_port(port);
                     }
-                    let Some(loss) = self.serve(login, &request, &mut tunnel).await else { return };
-                    loss
+                    self.serve(login, &request, &mut tunnel).await?
                 }
                 Err(failure) => failure,
             };
             // A login also fails if the selected transport does not reach its remote side.
-            let was_connected = self.state.borrow().loss.is_none();
-            self.state.send_modify(|state| state.loss = Some(loss.clone()));
-            let Some(addr) = self.addr() else { return };
+            let has_login_failed = self.state.borrow().logins == logins_before;
+            self.record_loss(&loss, has_login_failed);
 
-            failures = if was_connected { 0 } else { failures + 1 };
-            let pause = pauses.after(begun.elapsed());
-            let Some(()) = self.until(Phase::Finished, sleep(pause)).await else { return };
-            self.common.node.peer(addr).disconnect();
-            if failures >= self.common.retries {
-                return;
+            self.until(Phase::Finished, sleep(pauses.after(begun.elapsed()))).await?;
+            if let Some(addr) = self.addr() {
+                node.peer(addr).disconnect();
             }
+            self.until_wanted().await?;
             (self.common.events)(Event::Lost { host: &self.target, error: &loss });
         }
+    }
+
+    fn record_loss(&self, loss: &Error, has_login_failed: bool) {
+        let is_first_login = self.addr().is_none() && self.state.borrow().failed_logins == 0;
+        if is_first_login && !self.common.has_one_host {
+            (self.common.events)(Event::Failed { host: &self.target, error: loss });
+        }
+
+        self.state.send_modify(|state| {
+            state.loss = Some(loss.clone());
+            if has_login_failed {
+                state.failed_logins += 1;
+                state.has_latest_login_failed = true;
+                state.is_wanted = false;
+            }
+        });
+    }
+
+    /// Waits until the job needs another login. Returns `None` if there must be none.
+    async fn until_wanted(&self) -> Option<()> {
+        if !self.common.may_log_in_again {
+            return None;
+        }
+        // A watch must be ready for the next change.
+        if self.common.is_watch && self.addr().is_some() {
+            return Some(());
+        }
+        let mut state = self.state.subscribe();
+        let wanted = async { drop(state.wait_for(|state| state.is_wanted).await) };
+        self.until(Phase::Finished, wanted).await
     }
 
     async fn log_in(&self, request: &Request, tunnel: &mut Tunnel) -> Result<Login, Error> {
@@ -195,6 +214,7 @@ impl Host {
         let serving = async {
             tokio::select! {
                 ended = moving => ended.err().unwrap_or_else(|| io::ErrorKind::UnexpectedEof.into()),
+                never = self.watch_silence(latest.clone()) => match never {},
                 Err(error) = path.run(Pings::new(&pipe, latest)) => error,
             }
         };
@@ -204,6 +224,12 @@ impl Host {
         let last_phase = if ends_with_ssh { Phase::Finished } else { Phase::Closed };
         let error = self.until(last_phase, Box::pin(serving)).await;
         self.common.tunnels.mark_ended(tunnel.addr);
+        // The reason takes seconds if ssh hangs. Meanwhile, transfers must not spend their retries.
+        if let Some(error) = &error
+            && self.addr().is_some()
+        {
+            self.state.send_modify(|state| state.loss = Some(Error::lost(error)));
+        }
 
         let ending = OptionFuture::from(process.map(Process::end)).await;
         let error = error?;
@@ -212,6 +238,16 @@ impl Host {
         }
         let reason = ending.map_or_else(|| error.to_string(), |ending| ending.reason(&error));
         Some(Error::lost(reason))
+    }
+
+    /// Notes whether the host answers its pings.
+    async fn watch_silence(&self, mut pongs: watch::Receiver<Pong>) -> Infallible {
+        loop {
+            let is_silent = timeout(SILENT, pongs.changed()).await.is_err();
+            self.state.send_if_modified(|state| {
+                std::mem::replace(&mut state.is_silent, is_silent) != is_silent
+            });
+        }
     }
 
     /// Returns `None` if the command reaches `phase` before `work` ends.

@@ -13,7 +13,8 @@ pub use crate::message::{
 pub use crate::node::{TemporaryNode, private_dir};
 pub use crate::permits::{Permit, Permits, PortableExclude};
 pub use crate::process::TICKET_VARIABLE;
-pub use crate::session::{Session, start_alone};
+pub use crate::remote_host::RemoteHost;
+pub use crate::session::{STOPPED_AT_START, Session, start_alone};
 pub use crate::signals::{ListenError, Stop, Stopped, listen};
 pub use crate::streams::{read_value, write_value};
 pub use crate::transport::{Transport, parse_data_port};

@@ -33,6 +33,7 @@ mod host;
 #[doc(hidden)]
 pub mod internal;
 mod login;
+mod login_queue;
 mod message;
 mod node;
 mod other_program;
@@ -43,6 +44,7 @@ mod probe;
 mod process;
 mod released_text;
 mod remote;
+mod remote_host;
 mod session;
 mod signals;
 mod streams;

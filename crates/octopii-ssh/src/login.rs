@@ -7,7 +7,7 @@ use std::time::Duration;
 use octopii::internal::time_on_slow_link;
 use octopii::network::Executor;
 use tokio::io::BufReader;
-use tokio::sync::{Mutex, OnceCell, Semaphore};
+use tokio::sync::{Mutex, OnceCell};
 use tokio::time::{Instant, timeout};
 
 use super::address::{HostPath, names_file};
@@ -16,15 +16,13 @@ use super::bootstrap::{self, Dialogue, Launch, Step};
 use super::channel::{Channel, unexpected};
 use super::error::{Error, ErrorKind};
 use super::event::{Event, Events, Question};
+use super::login_queue::LoginQueues;
 use super::message::{Message, Request, Started, Task};
 use super::process::{Ending, HostSettings, Process, Program};
 use super::released_text::is_missing_path;
 use super::transport::Transport;
 use super::tunnel::Tunnel;
 use super::upload::{NoUpload, Uploads};
-
-/// Maximum number of logins in progress. By default, the sshd of a jump host refuses more than ten.
-const MAX_LOGINS: usize = 8;
 
 /// Number of places that the script tries for an upload.
 const MAX_UPLOADS: usize = 5;
@@ -63,6 +61,9 @@ pub struct Hosts {
     pub may_upload: bool,
     /// Longest silence of a host during its login, if the user has set one.
     pub time_limit: Option<Duration>,
+    /// Longest wait for a host that answers nothing at all, if the user has set one. It does not
+    /// limit a question of OpenSSH on the terminal. Another program must answer in this time.
+    pub connect_timeout: Option<Duration>,
     /// Time without data after which a host is lost.
     pub silence: Duration,
     /// Number of files and directories to send. A host that has got them all removes abandoned
@@ -72,7 +73,7 @@ pub struct Hosts {
     pub transport: Transport,
     /// Port on which each host should listen, or 0 for a free one.
     pub data_port: u16,
-    /// Maximum number of consecutive logins that fail after a lost connection.
+    /// Maximum number of consecutive retries of the job. With 0, a lost host gets no further login.
     pub retries: u32,
     /// Whether the command keeps running, and mostly waits for changes.
     pub is_watch: bool,
@@ -92,7 +93,7 @@ pub(super) struct Logins {
     time_limit: Option<Duration>,
     events: Events,
     executor: Executor,
-    in_progress: Semaphore,
+    queues: LoginQueues,
     /// Held by the login that may ask questions. `None` if logins cannot disturb each other.
     terminal: Option<Mutex<()>>,
     uploads: Uploads,
@@ -152,7 +153,11 @@ impl Logins {
     pub(super) fn new(hosts: &Hosts, events: Events, executor: Executor) -> Self {
         // With the user's agent, a source host could log in to the destinations itself.
         let may_forward = !matches!(hosts.task, Task::ReceiveFrom(_));
-        let program = Program { line: hosts.program.clone(), may_forward };
+        let program = Program {
+            line: hosts.program.clone(),
+            may_forward,
+            connect_timeout: hosts.connect_timeout,
+        };
         let takes_turns = hosts.paths.len() > 1
             && program.is_openssh()
             && std::fs::File::open("/dev/tty").is_ok();
@@ -166,7 +171,7 @@ impl Logins {
             time_limit: hosts.time_limit,
             events,
             executor: executor.clone(),
-            in_progress: Semaphore::new(MAX_LOGINS),
+            queues: LoginQueues::default(),
             terminal: takes_turns.then(Mutex::default),
             uploads: Uploads::new(executor),
         }
@@ -224,7 +229,8 @@ impl Logins {
     pub(super) async fn reach(&self, host: &HostPath) -> Result<Waiting, Error> {
         let login = host.login();
         let (command, settings) = tokio::join!(self.command(), self.settings(&login));
-        let (process, mut dialogue, step) = self.log_in(&login, command, &settings).await?;
+        let logging_in = self.queues.run(&settings, self.log_in(&login, command, &settings));
+        let (process, mut dialogue, step) = logging_in.await?;
         process.clear_messages();
 
         if let Err(obstacle) = self.bootstrap(&login, &mut dialogue, step).await {
@@ -325,7 +331,6 @@ impl Logins {
         command: &str,
         settings: &HostSettings,
     ) -> Result<(Process, Dialogue, Step), Error> {
-        let _permit = self.in_progress.acquire().await.map_err(Error::failed)?;
         // Several hosts log in at once, without questions. Those that need an answer then take
         // turns.
         let line = &[command.to_owned()];
@@ -359,7 +364,7 @@ impl Logins {
         settings: &HostSettings,
     ) -> Result<(Process, Dialogue, Step), FailedLogin> {
         let _question = may_ask.then(|| Question::begin(&self.events));
-        let spawned = self.program.spawn(login, words, may_ask, settings.persists, &self.events);
+        let spawned = self.program.spawn(login, words, may_ask, settings, &self.events);
         let (process, stdout, stdin) = spawned.map_err(|e| FailedLogin {
             failure: Error::failed(format!("cannot run ssh: {e}")),
             ending: None,
@@ -373,6 +378,10 @@ impl Logins {
         };
         let first = tokio::select! {
             first = dialogue.next() => first,
+            () = self.program.until_connect_timeout() => {
+                let message = format!("{login} has not answered within the --timeout");
+                return Err(FailedLogin { failure: Error::unreachable(message), ending: None });
+            }
             () = showing => Err(io::Error::new(io::ErrorKind::TimedOut, format!("no answer for {LOGIN_TIMEOUT:?}"))),
         };
         process.show_messages(false);

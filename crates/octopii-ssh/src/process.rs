@@ -31,6 +31,9 @@ pub const TICKET_VARIABLE: &str = "OCTOPII_TICKET";
 const OPENSSH_OPTIONS: [&str; 5] =
     ["-T", "-x", "-oClearAllForwardings=yes", "-oPermitLocalCommand=no", "-oRemoteCommand=none"];
 
+/// OpenSSH refuses a much longer `ConnectTimeout`. The system gives up far earlier.
+const MAX_CONNECT_SECONDS: f64 = 86_400.0;
+
 /// Maximum number and length of the kept lines of standard error.
 const MAX_LINES: usize = 40;
 const MAX_LINE: u64 = 1024;
@@ -57,6 +60,8 @@ pub(super) struct Program {
     pub(super) line: OsString,
     /// Whether the configuration of ssh may hand the user's agent or Kerberos ticket to a host.
     pub(super) may_forward: bool,
+    /// Longest wait for a host that answers nothing.
+    pub(super) connect_timeout: Option<Duration>,
 }
 
 /// The settings of ssh for one host. The default is for a program whose settings are unknown.
@@ -67,6 +72,8 @@ pub(super) struct HostSettings {
     pub(super) persists: bool,
     /// Whether ssh itself connects to the host, without a jump host or a proxy command.
     pub(super) is_direct: bool,
+    /// Whether the user has set `ConnectTimeout`.
+    pub(super) has_connect_timeout: bool,
 }
 
 /// A running login. Dropping it ends the program, unless the host has ended the session.
@@ -108,13 +115,12 @@ impl Program {
     }
 
     /// Runs `words` on a host. Without `may_ask`, OpenSSH fails instead of asking a question.
-    /// `persists` is whether a connection that it opens for sharing continues in the background.
     pub(super) fn spawn(
         &self,
         login: &str,
         words: &[String],
         may_ask: bool,
-        persists: bool,
+        settings: &HostSettings,
         events: &Events,
     ) -> io::Result<(Process, ChildStdout, ChildStdin)> {
         let mut command = Command::from(self.command());
@@ -123,10 +129,16 @@ impl Program {
             if !self.may_forward {
                 command.args(["-a", "-k"]);
             }
-            if !persists || !self.may_forward {
+            if !settings.persists || !self.may_forward {
                 // Ctrl-C would end the other logins that share the connection, or they would lack
                 // the agent. An existing one is still used.
                 command.arg("-oControlMaster=no");
+            }
+            if let Some(limit) = self.connect_timeout
+                && !settings.has_connect_timeout
+            {
+                let seconds = limit.as_secs_f64().ceil().min(MAX_CONNECT_SECONDS);
+                command.arg(format!("-oConnectTimeout={seconds}"));
             }
             if !may_ask {
                 // The ssh for a jump host gets only the variables.
@@ -165,6 +177,14 @@ impl Program {
         ))
     }
 
+    /// Waits for the connect timeout of a program that has no option for it.
+    pub(super) async fn until_connect_timeout(&self) {
+        match self.connect_timeout {
+            Some(limit) if !self.is_openssh() => tokio::time::sleep(limit).await,
+            _ => std::future::pending().await,
+        }
+    }
+
     /// Returns what the configuration of OpenSSH says about a host. Connects to nothing. Blocks.
     pub(super) fn settings(&self, login: &str) -> Option<HostSettings> {
         if !self.is_openssh() {
@@ -194,6 +214,7 @@ impl HostSettings {
             host_name: host_name.map(str::to_owned),
             persists: value("controlpersist ").is_some_and(|time| time != "no"),
             is_direct: host_name.is_some() && !has_proxy,
+            has_connect_timeout: value("connecttimeout ").is_some_and(|time| time != "none"),
         }
     }
 }
@@ -350,9 +371,10 @@ mod tests {
         let mut installing = Command::new("sh");
         installing.args(["-c", install]).arg(program).arg(script).status().await.unwrap();
 
-        let program = Program { line: program.into(), may_forward };
+        let program = Program { line: program.into(), may_forward, connect_timeout: None };
         let events: Events = Arc::new(|_| {});
-        let (process, ..) = program.spawn("web1", &[], true, true, &events).unwrap();
+        let (process, ..) =
+            program.spawn("web1", &[], true, &HostSettings::default(), &events).unwrap();
         process.end().await
     }
 

@@ -17,25 +17,27 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::address::HostPath;
 use super::authority::{Authority, node_id};
 use super::delegation::Delegation;
 use super::error::{Error, ErrorKind};
 use super::event::{Event, Events};
-use super::host::{Access, Common, Host, Phase, Reached, State};
+use super::host::{Access, Common, Host, Phase};
 use super::login::{Hosts, Logins};
 use super::message::Request;
 use super::node::{self, Network, TemporaryNode};
+use super::remote_host::{LoginsOnDemand, RemoteHost};
 use super::signals::Stop;
 use super::transport::Transport;
+
+/// What the user learns after a signal during the first logins.
+pub const STOPPED_AT_START: &str = "stopped before the transfer began";
 
 /// A node with a temporary authority, and the remote sides of its hosts. End it with
 /// [`close`](Self::close).
 pub struct Session {
     local: TemporaryNode,
     common: Arc<Common>,
-    /// The hosts that the node has reached.
-    hosts: Vec<ReachedHost>,
+    hosts: Vec<RemoteHost>,
     tasks: JoinSet<()>,
 }
 
@@ -47,12 +49,6 @@ struct Side {
     /// One for each host.
     requests: Vec<Request>,
     access: Access,
-}
-
-struct ReachedHost {
-    target: HostPath,
-    reached: Reached,
-    state: watch::Receiver<State>,
 }
 
 impl Session {
@@ -68,6 +64,24 @@ impl Session {
         prepare: &'a dyn Fn(NodeBuilder) -> NodeBuilder,
     ) -> LocalBoxFuture<'a, Result<Self, Error>> {
         Box::pin(async move {
+            let session = Self::start(runtime, hosts, events, prepare).await?;
+            let waited = stop.guard(STOPPED_AT_START, pin!(session.first_logins())).await;
+            if let Err(error) = waited.map_err(Error::from).flatten() {
+                session.close().await;
+                return Err(error);
+            }
+            Ok(session)
+        })
+    }
+
+    /// Like [`open`](Self::open), but waits for no login.
+    pub fn start<'a>(
+        runtime: &'a OctopiiRuntime,
+        hosts: &'a Hosts,
+        events: Events,
+        prepare: &'a dyn Fn(NodeBuilder) -> NodeBuilder,
+    ) -> LocalBoxFuture<'a, Result<Self, Error>> {
+        Box::pin(async move {
             let authority = Authority::generate()?;
             let client = node_id("client", rustix::system::uname().nodename().to_bytes());
             let identity = authority.issue(client)?;
@@ -75,16 +89,15 @@ impl Session {
 
             let logins = Logins::new(hosts, Arc::clone(&events), Executor::new(Handle::current()));
             let side = Side { identity, port: 0, requests, access: Access::Own(Box::new(logins)) };
-            Self::connect(runtime, hosts, side, events, stop, prepare).await
+            Self::connect(runtime, hosts, side, events, prepare).await
         })
     }
 
-    /// Like [`open`](Self::open), on the source host of `send --from`. Its command logs in.
-    pub fn open_delegated<'a>(
+    /// Like [`start`](Self::start), on the source host of `send --from`. Its command logs in.
+    pub fn start_delegated<'a>(
         runtime: &'a OctopiiRuntime,
         delegation: &'a Delegation,
         events: Events,
-        stop: &'a mut Stop,
     ) -> LocalBoxFuture<'a, Result<Self, Error>> {
         Box::pin(async move {
             let hosts = delegation.hosts();
@@ -95,7 +108,7 @@ impl Session {
 
             let access = Access::ThroughCommand(delegation.clone());
             let side = Side { identity, port: delegation.free_port(), requests, access };
-            Self::connect(runtime, &hosts, side, events, stop, &|builder| builder).await
+            Self::connect(runtime, &hosts, side, events, &|builder| builder).await
         })
     }
 
@@ -104,7 +117,6 @@ impl Session {
         hosts: &Hosts,
         side: Side,
         events: Events,
-        stop: &mut Stop,
         prepare: &dyn Fn(NodeBuilder) -> NodeBuilder,
     ) -> Result<Self, Error> {
         let Side { identity, port, requests, access } = side;
@@ -138,61 +150,38 @@ impl Session {
             node: local.node().clone(),
             tunnels,
             events,
-            retries: hosts.retries,
+            may_log_in_again: hosts.retries > 0,
+            is_watch: hosts.is_watch,
             has_one_host: hosts.paths.len() == 1,
             chooses_first,
             phase: watch::Sender::new(Phase::Running),
         });
-        let mut session = Self { local, common, hosts: Vec::new(), tasks: JoinSet::new() };
 
-        let mut states = Vec::new();
+        let remotes: Vec<_> = hosts.paths.iter().cloned().map(RemoteHost::new).collect();
+        common.node.transfer_service().set_reconnect(Arc::new(LoginsOnDemand(remotes.clone())));
+
+        let mut tasks = JoinSet::new();
         for (index, request) in requests.into_iter().enumerate() {
-            let target = hosts.paths[index].clone();
+            let RemoteHost { target, state } = remotes[index].clone();
             let node_id = hosts.node_id(index);
-            let state = watch::Sender::default();
-            states.push((target.clone(), state.subscribe()));
-            let common = Arc::clone(&session.common);
-            let host = Host { common, target, index, node_id, request, state };
-            session.tasks.spawn_on(host.run(), executor.handle());
+            let host = Host { common: Arc::clone(&common), target, index, node_id, request, state };
+            tasks.spawn_on(host.run(), executor.handle());
         }
-
-        let waited =
-            stop.guard("stopped before the transfer began", pin!(session.wait_for(states))).await;
-        if let Err(error) = waited.map_err(Error::from).flatten() {
-            session.close().await;
-            return Err(error);
-        }
-        Ok(session)
+        Ok(Self { local, common, hosts: remotes, tasks })
     }
 
-    async fn wait_for(
-        &mut self,
-        states: Vec<(HostPath, watch::Receiver<State>)>,
-    ) -> Result<(), Error> {
-        let all = states.len();
+    /// Waits for the first login to each host. Fails if none has worked.
+    pub async fn first_logins(&self) -> Result<(), Error> {
         let mut failures = Vec::new();
-        for (target, mut state) in states {
-            let settled =
-                state.wait_for(|state| state.reached.is_some() || state.loss.is_some()).await;
-            let State { reached, loss, .. } =
-                settled.map(|state| state.clone()).unwrap_or_default();
-            if let Some(reached) = reached {
-                (self.common.events)(Event::Ready { host: &target, addr: reached.addr });
-                self.hosts.push(ReachedHost { target, reached, state });
-                continue;
-            }
-            let failure = loss.unwrap_or_else(|| {
-                Error::failed(format!("the ssh connection to {target} has closed"))
-            });
-            if all == 1 {
-                return Err(failure);
-            }
-            (self.common.events)(Event::Failed { host: &target, error: &failure });
-            failures.push(failure);
+        for host in &self.hosts {
+            failures.extend(host.first_login().await.err());
         }
 
-        if failures.len() < all {
+        if failures.len() < self.hosts.len() {
             return Ok(());
+        }
+        if failures.len() == 1 {
+            return Err(failures.remove(0));
         }
         if failures.iter().all(|failure| failure.kind() == ErrorKind::Unreachable) {
             return Err(Error::unreachable("no host could be reached"));
@@ -205,62 +194,42 @@ impl Session {
         &self.common.node
     }
 
-    /// Returns the hosts that the node has reached.
-    pub fn peers(&self) -> Vec<(String, Address)> {
-        self.hosts.iter().map(|host| (host.target.to_string(), host.reached.addr.into())).collect()
+    /// Returns all hosts, in the order of the command.
+    pub fn hosts(&self) -> &[RemoteHost] {
+        &self.hosts
     }
 
-    /// Returns the address of the first host.
-    pub fn addr(&self) -> SocketAddr {
-        self.hosts[0].reached.addr
+    /// Returns the hosts that the node has reached.
+    pub fn peers(&self) -> Vec<(String, Address)> {
+        let peer = |host: &RemoteHost| Some((host.target.to_string(), host.addr()?.into()));
+        self.hosts.iter().filter_map(peer).collect()
+    }
+
+    /// Returns the host that the node knows under `addr`.
+    pub fn host_at(&self, addr: SocketAddr) -> Option<&RemoteHost> {
+        self.hosts.iter().find(|host| host.addr() == Some(addr))
     }
 
     /// Returns the paths with which the node fetches or lists the shares of the first host. There
-    /// is at least one.
+    /// is at least one if the node has reached that host.
     pub fn shared(&self) -> Vec<String> {
-        self.hosts[0].reached.shared.clone()
-    }
-
-    /// Returns whether the first host has no ssh connection now.
-    pub fn is_lost(&self) -> bool {
-        self.hosts[0].state.borrow().loss.is_some()
-    }
-
-    /// Returns the number of remote sides that the node has reached on the first host.
-    pub fn logins(&self) -> u64 {
-        self.hosts[0].state.borrow().logins
-    }
-
-    /// Waits until the host at `addr` has an ssh connection. Returns `false` if the command has
-    /// given it up.
-    pub fn is_restored(&self, addr: SocketAddr) -> BoxFuture<'_, bool> {
-        Box::pin(async move {
-            let Some(host) = self.hosts.iter().find(|host| host.reached.addr == addr) else {
-                return false;
-            };
-            host.state.clone().wait_for(|state| state.loss.is_none()).await.is_ok()
-        })
-    }
-
-    /// Returns why the command has given up the host at `addr`, if it has.
-    pub fn final_loss(&self, addr: SocketAddr) -> Option<Error> {
-        let state = &self.hosts.iter().find(|host| host.reached.addr == addr)?.state;
-        let has_ended = state.has_changed().is_err();
-        state.borrow().loss.clone().filter(|_| has_ended)
+        let state = self.hosts[0].state.borrow();
+        state.reached.as_ref().map(|reached| reached.shared.clone()).unwrap_or_default()
     }
 
     /// Returns the host, if the node has reached exactly one.
-    pub fn only_host(&self) -> Option<&HostPath> {
-        let [ReachedHost { target, .. }] = &self.hosts[..] else { return None };
-        Some(target)
+    pub fn only_host(&self) -> Option<&RemoteHost> {
+        let mut reached = self.hosts.iter().filter(|host| host.addr().is_some());
+        let first = reached.next();
+        if reached.next().is_none() { first } else { None }
     }
 
     /// Returns why the only host has no ssh connection now. The error of a transfer is then only a
     /// consequence, so report this one instead.
     pub fn loss(&self) -> Option<Error> {
-        let [ReachedHost { target, state, .. }] = &self.hosts[..] else { return None };
-        let loss = state.borrow().loss.clone()?;
-        Some(Error::new(loss.kind(), format!("{target}: {loss}; run the command again")))
+        let host = self.only_host()?;
+        let loss = host.loss()?;
+        Some(Error::new(loss.kind(), format!("{}: {loss}; run the command again", host.target)))
     }
 
     /// Stops the node, and waits until the remote sides and their logins have ended.

@@ -5,8 +5,10 @@ pub use crate::directory::hash::hash_file;
 pub use crate::directory::path::is_users_reserved_name;
 pub use crate::directory::sender::followed_links::{BrokenLink, FollowedLinks, Link};
 pub use crate::directory::sender::view_error::ViewError;
+pub use crate::fanout::WORTH_A_CHAIN;
 pub use crate::plan::RELEASE;
 pub use crate::plan::copy_links::{CopyLinks, is_unsafe_link};
+pub use crate::reconnect::Reconnect;
 pub use crate::released_text::{MIXED, OWN_COPY, RESERVED, is_mixed_warning, is_sender_warning};
 pub use crate::sender::session::retry::Retry;
 

@@ -76,6 +76,7 @@ mod protocol;
 mod receipt;
 mod receiver;
 mod recent_addresses;
+mod reconnect;
 mod released_text;
 mod sender;
 mod service;

@@ -24,8 +24,8 @@ use self::copy_links::CopyLinks;
 use crate::protocol::blocks::compression::{AUTOMATIC, LEVELS};
 use crate::protocol::{MAX_META, MAX_NAME_FIELD, MAX_PURPOSE};
 use crate::{
-    AckLevel, Digest, EntryOutcome, Exclude, Existing, Progress, ProgressFn, TransferError,
-    TransferId,
+    AckLevel, Digest, EntryOutcome, Exclude, Existing, Progress, ProgressFn, Receipt,
+    TransferError, TransferId,
 };
 
 /// Purpose of chunks and directories for a node's inbox, and the default of every transfer.
@@ -41,6 +41,7 @@ pub(crate) const MAX_LINK_DEST: usize = 4095;
 
 pub(crate) type OnMixed = Arc<dyn Fn() + Send + Sync>;
 type OnEntry = Arc<dyn Fn(SocketAddr, &Path, &EntryOutcome) + Send + Sync>;
+type OnResult = Arc<dyn Fn(SocketAddr, Result<Receipt, TransferError>) + Send + Sync>;
 type OnPath = Arc<dyn Fn(SocketAddr, &Path) + Send + Sync>;
 
 /// Declares [`TransferPlan`]. A row has the getter, with `&` if it borrows, the setter, the type
@@ -67,6 +68,7 @@ macro_rules! options {
             pub(crate) on_corrected: Option<OnPath>,
             pub(crate) on_current: Option<OnPath>,
             pub(crate) on_mixed: Option<OnMixed>,
+            pub(crate) on_result: Option<OnResult>,
             pub(crate) file_retries: Option<u32>,
         }
 
@@ -77,6 +79,7 @@ macro_rules! options {
                     $($name: $default,)*
                     copy_links: CopyLinks::Off,
                     file_retries: None,
+                    on_result: None,
                     on_progress: None, on_entry: None, on_corrected: None, on_current: None, on_mixed: None,
                 }
             }
@@ -284,6 +287,24 @@ impl TransferPlan {
     pub fn on_mixed(&mut self, callback: Arc<dyn Fn() + Send + Sync>) -> &mut Self {
         self.on_mixed = Some(callback);
         self
+    }
+
+    /// Sets the callback for the result of one of several peers, which need not wait for the
+    /// others. It misses the errors that precede the transfer.
+    #[doc(hidden)]
+    pub fn on_result(&mut self, callback: OnResult) -> &mut Self {
+        self.on_result = Some(callback);
+        self
+    }
+
+    pub(crate) fn report_result(
+        &self,
+        peer: SocketAddr,
+        result: impl FnOnce() -> Result<Receipt, TransferError>,
+    ) {
+        if let Some(callback) = &self.on_result {
+            callback(peer, result());
+        }
     }
 
     /// Replaces [`retries`](Self::retries) for each large file of a directory, within one attempt

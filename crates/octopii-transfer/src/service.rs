@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::BoxStream;
-use octopii_transport::{Acceptor, Endpoint, Executor, StreamKind};
+use octopii_transport::{Acceptor, ConnectError, Endpoint, Executor, StreamKind};
 use octopii_vfs::Vfs;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
@@ -27,9 +27,11 @@ use crate::directory::{self, TreePolicy, Trees};
 use crate::receiver::policy::panicked;
 use crate::receiver::state::ReceiverState;
 use crate::receiver::{local, session};
+use crate::reconnect::Reconnect;
 use crate::sender::block_source::SendSource;
 use crate::sender::checkpoints;
 use crate::sender::dry_run::would_send;
+use crate::sender::session::retry::Retry;
 use crate::sender::session::status_query;
 use crate::sender::{self, SendOutcome};
 use crate::shared::{OptionalDirSync, Shared, TransferOptions};
@@ -103,6 +105,7 @@ impl Transfer {
             silent_relays: Default::default(),
             direct_peers: Default::default(),
             abort: Default::default(),
+            reconnect: Default::default(),
             search_memory: Arc::new(tokio::sync::Semaphore::new(crate::shared::SEARCH_MEMORY)),
         });
         if let Some(dir) = shared.options.state_dir.clone() {
@@ -285,9 +288,12 @@ impl Transfer {
         let (tx, outcomes) = mpsc::channel(peers.len().max(1));
         let count = peers.len();
         let quorum = plan.quorum;
-        let sending = fanout::dispatch(self.shared(), source, peers, plan, tx);
+        let sending = fanout::dispatch(self.shared(), source, peers.clone(), plan.clone(), tx);
         let sending = AbortOnDropHandle::new(self.executor().spawn(sending));
-        let (outcomes, unfinished) = fanout::collect(outcomes, count, quorum).await;
+        let report = |at: usize, outcome: &SendOutcome| {
+            plan.report_result(peers[at], || outcome.result.clone())
+        };
+        let (outcomes, unfinished) = fanout::collect(outcomes, count, quorum, report).await;
         if unfinished {
             let mut background = self.service.background.lock();
             background.retain(|task| !task.is_finished());
@@ -375,6 +381,29 @@ impl Transfer {
     #[doc(hidden)]
     pub fn is_aborted(&self) -> bool {
         self.service.shared.abort.is_set()
+    }
+
+    /// Lets each attempt of a transfer restore the carrier to its peer. Only the first call counts.
+    #[doc(hidden)]
+    pub fn set_reconnect(&self, reconnect: Arc<dyn Reconnect>) {
+        self.service.shared.reconnect.get_or_init(|| reconnect);
+    }
+
+    /// Connects to `addr` as an attempt of a transfer does, if peers have carriers.
+    #[doc(hidden)]
+    pub fn restore_carrier(&self, addr: SocketAddr) -> BoxFuture<'_, Result<(), ConnectError>> {
+        Box::pin(async move {
+            if self.service.shared.has_carriers() {
+                self.service.shared.connect(addr, None).await?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Returns the counter for this number of consecutive retries of a transfer.
+    #[doc(hidden)]
+    pub fn retry(&self, allowed: u32) -> Retry {
+        Retry::for_peer(&self.service.shared, allowed)
     }
 
     /// Queries the status of a transfer from this node to the node at `addr`.

@@ -2,16 +2,18 @@
 
 use std::fmt;
 use std::io;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use octopii_transport::{Endpoint, Executor};
+use octopii_transport::{ConnectError, Connection, Endpoint, Executor, NodeId};
 use octopii_vfs::{FileHandle, LockGuard, Vfs, VfsLayer};
 use tokio::sync::Semaphore;
 
 use crate::protocol::abort::AbortFlag;
 use crate::recent_addresses::RecentAddresses;
+use crate::reconnect::Reconnect;
 use crate::tracker::Tracker;
 
 /// Options of [`Transfer::start`](crate::Transfer::start).
@@ -109,6 +111,43 @@ pub(crate) struct Shared {
     /// One permit for each MiB of [`SEARCH_MEMORY`].
     pub(crate) search_memory: Arc<Semaphore>,
     pub(crate) abort: AbortFlag,
+    /// Set if the connections to the peers have carriers.
+    pub(crate) reconnect: OnceLock<Arc<dyn Reconnect>>,
+}
+
+impl Shared {
+    /// Connects to `addr`, and first restores a broken carrier. With a node id, the peer must have
+    /// this id.
+    pub(crate) async fn connect(
+        &self,
+        addr: SocketAddr,
+        node: Option<NodeId>,
+    ) -> Result<Connection, ConnectError> {
+        if let Some(reconnect) = self.reconnect.get() {
+            tokio::select! {
+                biased;
+                () = reconnect.until_lost(addr) => reconnect.restore(addr).await?,
+                dialled = self.dial(addr, node) => return dialled,
+            }
+        }
+        self.dial(addr, node).await
+    }
+
+    /// Connects to `addr` as its carrier is now.
+    pub(crate) async fn dial(
+        &self,
+        addr: SocketAddr,
+        node: Option<NodeId>,
+    ) -> Result<Connection, ConnectError> {
+        match node {
+            Some(node) => self.endpoint.connect_to(node, addr).await,
+            None => self.endpoint.connect(addr).await,
+        }
+    }
+
+    pub(crate) fn has_carriers(&self) -> bool {
+        self.reconnect.get().is_some()
+    }
 }
 
 impl fmt::Debug for Shared {

@@ -179,7 +179,8 @@ pub(crate) struct TransferArgs {
     #[arg(long, help_heading = SPEED)]
     pub(crate) allow_changing: bool,
     /// Time limit for each transfer, such as `90s` or `1h30m`. The default, `0`, means no limit.
-    /// Even without a limit, a transfer times out if it stops making progress
+    /// Even without a limit, a transfer times out if it stops making progress. The same time
+    /// limits the wait for an ssh host that does not answer
     #[arg(long, value_name = "TIME", value_parser = parse::duration, help_heading = SPEED)]
     pub(crate) timeout: Option<Duration>,
     /// Maximum number of consecutive attempts to resume after a lost connection

@@ -23,7 +23,7 @@ use tokio::time::timeout;
 use self::destination::{Destination, warn_of_number};
 use self::wildcards::{Match, last_name};
 use crate::context::Context;
-use crate::delivery::{Delivery, check_entries, has_arrived, printer};
+use crate::delivery::{Delivery, check_entries, has_arrived, printer, report_watch};
 use crate::exit::{Failure, Kind};
 use crate::output::progress::TransferBars;
 use crate::output::{Output, WithName};
@@ -86,6 +86,7 @@ impl Sources {
         for path in delivery.session.as_ref().map_or_else(typed, Session::shared) {
             let Some(mut plan) = self.todo.pop_front() else { break };
             plan.host().inspect(|host| delivery.peers[0].0 = host.to_string());
+            delivery.restore_login().await?;
             let mut unreadable = Vec::new();
             let found = wildcards::expand(delivery, &mut plan, path, &mut unreadable).await;
             for failure in unreadable {
@@ -145,7 +146,7 @@ impl Sources {
                         &fetched,
                         false,
                     );
-                    check_entries(fetched.tree.as_deref().into_iter(), plan.options.strict())
+                    check_entries(fetched.tree.as_deref(), plan.options.strict())
                 }
                 None => fetch_creating(delivery, plan, path).await,
             };
@@ -196,7 +197,7 @@ impl Sources {
         name: Option<&Path>,
         failure: Failure,
     ) -> Result<(), Failure> {
-        let is_lost = delivery.session.as_ref().is_some_and(Session::is_lost);
+        let is_lost = delivery.session.as_ref().and_then(Session::loss).is_some();
         if !self.has_several || is_lost || matches!(failure.kind, Kind::Unreachable | Kind::Stopped)
         {
             return Err(failure);
@@ -310,7 +311,7 @@ async fn fetch(delivery: &mut Delivery, plan: &Plan<Pull>, path: String) -> Resu
         }
     };
     if plan.is_watch {
-        delivery.report_watch(&name, &mut options);
+        report_watch(output, &delivery.peers, &name, &mut options);
         let fetch = node.fetch(address, path, destination).plan(options);
         return delivery.watch(pin!(watch(output, &label, fetch, &place, &warn_if_numbered))).await;
     }
@@ -367,7 +368,7 @@ async fn fetch(delivery: &mut Delivery, plan: &Plan<Pull>, path: String) -> Resu
     }
     warn_if_numbered(&fetched.path);
     printer::fetched(output, &delivery.node, &peers.label(fetched.peer), &fetched, dry_run);
-    check_entries(fetched.tree.as_deref().into_iter(), plan.options.strict())
+    check_entries(fetched.tree.as_deref(), plan.options.strict())
 }
 
 /// Returns whether `destination` is a directory with the `name` of the source, and has no final

@@ -4,6 +4,7 @@ use std::fmt::Display;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use octopii::transfer::{
     EntryOutcome, FailedEntry, FailureCode, FailureReason, Fetched, Location, ReceivedChunk,
@@ -11,7 +12,6 @@ use octopii::transfer::{
 };
 use octopii::{OctopiiNode, Receipt, TransferError};
 use serde_json::{Value, json};
-use tokio::time::Instant;
 
 use crate::compat;
 use crate::exit::{Failure, one_line};
@@ -22,19 +22,19 @@ use crate::output::{Output, WithName, bytes, counted};
 /// Maximum number of failed entries in text output. `--json` prints more.
 const MAX_SHOWN: usize = 20;
 
-/// Prints the result of each peer for one file or directory of `send`.
+/// Prints the result of a peer for one file or directory of `send`.
 pub(crate) struct Printer<'a> {
     pub(crate) output: Output,
     pub(crate) node: &'a OctopiiNode,
-    /// The names of the peers in the output, with their addresses.
-    pub(crate) peers: &'a [(String, SocketAddr)],
+    /// `None` if no transfer has begun.
+    pub(crate) addr: Option<SocketAddr>,
     pub(crate) path: &'a Path,
     /// Whether the command sends more than one item. Lines then contain the path.
     pub(crate) has_several: bool,
     /// The error of the only peer is that of the command, and needs no other line.
     pub(crate) has_one_peer: bool,
     /// A failed transfer has no receipt with its duration.
-    pub(crate) started: Instant,
+    pub(crate) duration: Duration,
 }
 
 impl Printer<'_> {
@@ -52,7 +52,7 @@ impl Printer<'_> {
             "sent_bytes": receipt.map(|receipt| receipt.sent_bytes),
             "sha256": receipt.map(|receipt| receipt.digest.to_string()),
             "level": receipt.map(|receipt| receipt.level.to_string()),
-            "seconds": receipt.map_or(self.started.elapsed(), |receipt| receipt.duration).as_secs_f64(),
+            "seconds": receipt.map_or(self.duration, |receipt| receipt.duration).as_secs_f64(),
             "error": null,
         }))
         .with_name("path", self.path);
@@ -142,8 +142,7 @@ impl Printer<'_> {
     }
 
     fn report_bulk(&self, peer: &str) -> u64 {
-        let found = self.peers.iter().find(|(label, _)| label == peer);
-        found.map_or(0, |(_, addr)| report_bulk(self.output, self.node, peer, *addr))
+        self.addr.map_or(0, |addr| report_bulk(self.output, self.node, peer, addr))
     }
 
     fn subject(&self, peer: &str) -> String {
@@ -241,7 +240,7 @@ pub(crate) fn interruption(output: Output, peer: &str, error: impl Display + Int
 
 /// Returns whether a label names a host that ssh reaches. The address of a host is internal, so the
 /// output never has it.
-pub(super) fn is_host(label: &str) -> bool {
+pub(crate) fn is_host(label: &str) -> bool {
     label.parse::<octopii::Address>().is_err()
 }
 

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Write};
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use indicatif::{
@@ -35,11 +35,16 @@ pub(crate) struct Bars(Arc<MultiProgress>);
 impl Bars {
     pub(crate) fn new(output: Output) -> Self {
         let has_terminal = relay::get().is_none() && Terminal::is_capable();
-        let target = match output.interactive() && has_terminal {
-            true => ProgressDrawTarget::term_like_with_hz(Box::new(Terminal::default()), 20),
-            false => ProgressDrawTarget::hidden(),
-        };
-        Self(Arc::new(MultiProgress::with_draw_target(target)))
+        if !output.interactive() || !has_terminal {
+            return Self(Arc::new(MultiProgress::with_draw_target(ProgressDrawTarget::hidden())));
+        }
+
+        // Transfers and uploads run at the same time, and must not draw over each other.
+        static ON_TERMINAL: LazyLock<Arc<MultiProgress>> = LazyLock::new(|| {
+            let target = ProgressDrawTarget::term_like_with_hz(Box::new(Terminal::default()), 20);
+            Arc::new(MultiProgress::with_draw_target(target))
+        });
+        Self(Arc::clone(&ON_TERMINAL))
     }
 
     /// Adds a bar for a peer or a file.
@@ -251,14 +256,14 @@ impl TransferBars {
     /// Also prints the progress of `source` at these `peers` as events, if the user has asked for
     /// them.
     pub(crate) fn with_events(
-        self,
+        mut self,
         output: Output,
         source: &Path,
         peers: &[(String, SocketAddr)],
     ) -> Self {
-        let events =
+        self.events =
             output.has_progress_events.then(|| Arc::new(Events::new(output, source, peers)));
-        Self { events, ..self }
+        self
     }
 
     /// Lets the bars name `source`, and for a directory each file that a transfer with these
@@ -327,9 +332,20 @@ impl TransferBars {
         self.tallies.lock().get(&peer).copied().unwrap_or_default()
     }
 
+    /// Removes the bar of one peer from the screen.
+    pub(crate) fn remove(&self, peer: SocketAddr) {
+        self.bars.get(&peer).into_iter().for_each(Bar::clear);
+    }
+
     /// Removes the bars from the screen.
     pub(crate) fn clear(&self) {
         self.bars.values().for_each(Bar::clear);
+    }
+}
+
+impl Drop for TransferBars {
+    fn drop(&mut self) {
+        self.clear();
     }
 }
 

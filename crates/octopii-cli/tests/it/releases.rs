@@ -372,6 +372,33 @@ fn a_lost_login_is_no_failure_of_the_version() {
 }
 
 #[test]
+fn a_rollback_waits_for_no_silent_host_and_includes_it_when_it_returns() {
+    let home = Home::new();
+    add_hosts(&home, &["web1", "web2"]);
+    let line = ["send", "-e", "sh login", "build", "web1:site", "web2:site", "--release"];
+    let pages = || ["web1", "web2"].map(|host| page(&home, &format!("hosts/{host}/site/current")));
+    let on_hosts = |path: &str| home.path().join("hosts").join(path);
+    build(&home, "one");
+    succeeded(&home.run(&line));
+
+    build(&home, "two");
+    let hook =
+        "grep -q one page && exit; cd; touch begun; until [ -e ../go ]; do sleep 0.05; done; false";
+    let options = ["--undo-on-failure", "--exec-after", hook];
+    let mut sender = Running::spawn(home.command(&line).args(options).stderr(Stdio::piped()));
+    let have_begun = || on_hosts("web1/begun").exists() && on_hosts("web2/begun").exists();
+    eventually_blocking("both commands begin", have_begun);
+    fs::write(on_hosts("web2/profile"), "until [ -e awake ]; do sleep 0.05; done").unwrap();
+    signal(logins(&home, "web2")[1], Signal::KILL);
+    fs::write(on_hosts("go"), "").unwrap();
+    eventually_blocking("web1 is back", || pages() == ["one", "two"]);
+
+    fs::write(on_hosts("web2/awake"), "").unwrap();
+    assert_eq!(sender.child.wait().unwrap().code(), Some(1));
+    assert_eq!(pages(), ["one", "one"]);
+}
+
+#[test]
 fn a_host_without_a_turn_goes_back_only_if_its_command_has_failed() {
     let home = Home::new();
     add_hosts(&home, &["web1", "web2", "web3"]);

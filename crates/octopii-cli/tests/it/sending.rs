@@ -311,7 +311,11 @@ fn several_files_and_directories_reach_several_peers() {
     let send = ["--json", "send", "--ack", "verified", "--compress", "one", "two", "three"];
     let output = home.run(&[&send[..], &[&addresses[0], &addresses[1]]].concat());
     succeeded(&output);
-    let lines = json_lines(&output);
+    let mut lines = json_lines(&output);
+    // On a busy machine, one peer can get ahead.
+    lines.sort_by_key(|line| {
+        (line["event"] == "summary", line["name"] == "three", line["path"] != "one")
+    });
     assert_eq!(lines.len(), 7, "expected two files and a directory to two peers, and a summary");
     for line in &lines[..2] {
         assert_eq!((&line["path"], &line["sha256"]), (&"one".into(), &digest.clone().into()));
@@ -378,11 +382,10 @@ fn peers_can_be_host_names() {
     // Receivers relay a large file to each other. They get IP addresses, not names.
     let output = home.run(&["--json", "send", "large", "dir", &names[0], &names[1], &names[2]]);
     succeeded(&output);
-    let printed: Vec<_> = json_lines(&output)
-        .iter()
-        .filter_map(|line| line["peer"].as_str().map(str::to_owned))
-        .collect();
-    assert_eq!(printed, [&names[..], &names[..]].concat());
+    let lines = json_lines(&output);
+    for name in &names {
+        assert_eq!(lines.iter().filter(|line| line["peer"] == **name).count(), 2, "{lines:?}");
+    }
     let mut child = home
         .command(&["send", "--stdin", "piped", &names[1]])
         .stdin(std::process::Stdio::piped())

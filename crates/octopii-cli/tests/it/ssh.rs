@@ -16,6 +16,7 @@ mod program;
 mod progress_events;
 mod resuming;
 mod rsync;
+mod several_hosts;
 mod starting;
 mod stopping;
 mod telling;

@@ -1,6 +1,6 @@
 //! Tests of `send` and `recv` between two machines without a cluster.
 
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, Command, Stdio};
 use std::thread::JoinHandle;
 
@@ -294,6 +294,40 @@ fn a_receiver_resumes_after_a_late_failure_and_after_another_machine() {
 
     // Nothing is left to resume, so the policy applies again.
     failed(&receive(&to), 1, "1 transfer failed");
+}
+
+#[test]
+fn a_stuck_receiver_holds_up_no_other_with_its_key() {
+    let (from, to) = (sender(), Home::new());
+    let content = noise(40 << 20);
+    std::fs::write(from.path().join("file"), &content).unwrap();
+    let issuer = Issuer::start(&from, &["send", "file", "--keep"]);
+    let mut reading = to.command(&["recv", "--stdout", issuer.text()]);
+    let mut stuck = reading.stdout(Stdio::piped()).spawn().unwrap();
+    let mut output = stuck.stdout.take().unwrap();
+    let mut received = vec![0];
+    output.read_exact(&mut received).unwrap();
+
+    succeeded(&to.run(&["recv", issuer.text()]));
+    assert!(std::fs::read(to.path().join("file")).unwrap() == content);
+
+    output.read_to_end(&mut received).unwrap();
+    assert!(stuck.wait().unwrap().success() && received == content);
+}
+
+#[test]
+fn a_receiver_names_what_it_skips_or_refuses() {
+    let (from, to) = (sender(), Home::new());
+    let issuer = Issuer::start(&from, &["send", "photos", "file", "--keep"]);
+    std::fs::write(to.path().join("file"), b"mine").unwrap();
+    std::fs::create_dir_all(to.path().join("photos/mine")).unwrap();
+
+    for (policy, verb) in [("skip", "skipped"), ("refuse", "refused")] {
+        let printed = stderr(&to.run(&["recv", "--existing", policy, issuer.text()]));
+        for name in ["photos", "file"] {
+            assert!(printed.contains(&format!("{verb} {name}")), "{printed}");
+        }
+    }
 }
 
 #[test]

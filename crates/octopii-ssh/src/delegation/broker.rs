@@ -209,12 +209,20 @@ async fn dispatch(
     mut accepted: mpsc::Receiver<DuplexStream>,
     wishes: &[mpsc::Sender<Asked>],
 ) -> io::Result<()> {
+    // The acceptor limits their number.
+    let mut queueing = JoinSet::new();
     while let Some(mut stream) = accepted.recv().await {
         // A source host that is stopping closes a stream before its wish.
         let Ok(wish) = read_value::<Wish>(&mut stream).await else { continue };
-        let queue = wishes.get(wish.index).ok_or_else(unexpected)?;
-        // The place is free unless an earlier login of the source host has left its wish there.
-        queue.send((wish, stream)).await.map_err(|_| unexpected())?;
+        let queue = wishes.get(wish.index).ok_or_else(unexpected)?.clone();
+        // A dead destination can still have the wish of an earlier login of the source host in its
+        // queue. The other destinations must not wait for that.
+        queueing.spawn(async move { queue.send((wish, stream)).await.is_ok() });
+        while let Some(was_queued) = queueing.try_join_next() {
+            if !was_queued? {
+                return Err(unexpected());
+            }
+        }
     }
     Ok(())
 }

@@ -16,12 +16,13 @@ use tokio::time::{Instant, sleep};
 
 use super::pings::{Pings, UDP_DELAY};
 use super::search::Prober;
-use super::{Host, Phase, Reached};
+use super::{Host, Phase};
 use crate::candidates::Candidates;
 use crate::channel::queue;
 use crate::event::{Event, Route};
 use crate::message::{Message, Request, Started};
 use crate::process::HostSettings;
+use crate::remote_host::Reached;
 use crate::transport::Transport;
 use crate::tunnel::Tunnel;
 
@@ -263,6 +264,10 @@ impl Path<'_> {
 
     /// Lets the job use the host.
     fn publish(&self, addr: SocketAddr) {
+        if self.host.addr().is_none() {
+            (self.host.common.events)(Event::Ready { host: &self.host.target, addr });
+        }
+
         // A host must not answer for the sources of another one.
         let more = self.started.more.iter().flatten().take(self.request.more.len());
         let shared = [&self.started.shared].into_iter().chain(more).cloned().collect();
@@ -273,6 +278,9 @@ impl Path<'_> {
             }
             state.reached = Some(Reached { addr, shared });
             state.loss = None;
+            state.is_silent = false;
+            state.has_latest_login_failed = false;
+            state.is_wanted = false;
         });
     }
 

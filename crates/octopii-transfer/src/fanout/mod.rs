@@ -21,7 +21,7 @@ use crate::{Topology, TransferPlan};
 pub(crate) use distribute::distribute as chain;
 
 /// Minimum size of a chunk for a chain. Smaller chunks do not justify the additional round trips.
-pub(crate) const WORTH_A_CHAIN: u64 = 8 << 20;
+pub const WORTH_A_CHAIN: u64 = 8 << 20;
 
 /// Collects outcomes until all are present or the quorum is decided. Also returns whether
 /// more outcomes will follow.
@@ -29,6 +29,7 @@ pub(crate) async fn collect(
     mut outcomes: mpsc::Receiver<(usize, SendOutcome)>,
     peers: usize,
     quorum: Option<usize>,
+    on_outcome: impl Fn(usize, &SendOutcome),
 ) -> (Vec<Option<SendOutcome>>, bool) {
     let mut all: Vec<_> = std::iter::repeat_with(|| None).take(peers).collect();
     let mut good = 0;
@@ -38,6 +39,7 @@ pub(crate) async fn collect(
     };
     while ended < peers && !is_decided(good, ended) {
         let Some((i, outcome)) = outcomes.recv().await else { return (all, false) };
+        on_outcome(i, &outcome);
         good += usize::from(outcome.result.is_ok());
         ended += usize::from(all[i].is_none());
         all[i] = Some(outcome);

@@ -28,7 +28,7 @@ use crate::released_text::is_limit_of_names;
 use crate::sender::SendOutcome;
 use crate::sender::content::{Content, Whole};
 use crate::sender::session::retry::{Retry, is_busy, within};
-use crate::sender::session::status_query::{connect, final_status, is_outcome_uncertain};
+use crate::sender::session::status_query::{final_status, is_outcome_uncertain};
 use crate::shared::Shared;
 use crate::tracker::{Subject, Tracked};
 use crate::{
@@ -71,6 +71,8 @@ pub(crate) struct SendSession {
     sent_bytes: AtomicU64,
     /// Whether the receiver was ever reached.
     connected: AtomicBool,
+    /// Whether an earlier attempt can have stored the chunk, although it is offered again.
+    may_be_stored: AtomicBool,
     /// Whether the receiver supports only the first version of the format.
     is_older: AtomicBool,
     /// Whether the latest offer had an inode.
@@ -121,6 +123,7 @@ impl SendSession {
             resumed: AtomicU64::new(0),
             sent_bytes: AtomicU64::new(0),
             connected: AtomicBool::new(false),
+            may_be_stored: AtomicBool::new(false),
             is_older: AtomicBool::new(false),
             has_inode: AtomicBool::new(false),
             has_new_field: AtomicBool::new(false),
@@ -138,6 +141,11 @@ impl SendSession {
         let result = result.unwrap_or_else(|after| {
             content.interrupted();
             Err(self.timed_out(after))
+        });
+        let result = result.map_err(|error| {
+            let is_unknown = matches!(error, TransferError::OutcomeUnknown { .. });
+            let may_be_stored = self.may_be_stored.load(Ordering::Relaxed);
+            if may_be_stored && !is_unknown { self.outcome_unknown(error) } else { error }
         });
         match &result {
             Err(TransferError::Refused { refusal, .. }) if refusal.code == FailureCode::Skipped => {
@@ -176,7 +184,7 @@ impl SendSession {
         &self,
         content: &mut dyn Content,
     ) -> Result<(Acknowledgement, Option<OpenStream>), TransferError> {
-        let mut retry = Retry::new(self.plan.retries);
+        let mut retry = Retry::for_peer(&self.shared, self.plan.retries);
         loop {
             let before = self.verified();
             let error = match self.attempt(content).await {
@@ -229,7 +237,10 @@ impl SendSession {
         let mut is_open = whole.is_some();
         loop {
             let mut may_offer = !is_open;
-            if is_open && let Some((size, _)) = whole {
+            if is_open
+                && let Some((size, _)) = whole
+                && self.has_carrier().await
+            {
                 let has_all = self.sent.load(Ordering::Relaxed) >= size;
                 let peer = (self.addr, self.plan.node_id);
                 let idle = self.plan.idle_timeout;
@@ -243,11 +254,15 @@ impl SendSession {
                             error = TransferError::from_peer(self.addr, refusal, true);
                         }
                     }
-                    // The receiver can have stored the chunk before it restarted.
-                    Some(TransferStatus::Unknown) if has_all => {
+                    // The receiver can have stored the chunk before it restarted. A second copy
+                    // does no harm only where it replaces the first.
+                    Some(TransferStatus::Unknown) if has_all && !self.shared.has_carriers() => {
                         return Err(self.outcome_unknown(error));
                     }
-                    Some(TransferStatus::Unknown) => may_offer = true,
+                    Some(TransferStatus::Unknown) => {
+                        self.may_be_stored.fetch_or(has_all, Ordering::Relaxed);
+                        may_offer = true;
+                    }
                     Some(TransferStatus::Receiving { .. }) | None => {}
                 }
             }
@@ -263,6 +278,12 @@ impl SendSession {
         }
     }
 
+    /// Returns false if the carrier of the connection is broken, and cannot be restored now.
+    async fn has_carrier(&self) -> bool {
+        !self.shared.has_carriers()
+            || self.shared.connect(self.addr, self.plan.node_id).await.is_ok()
+    }
+
     /// Connects, and offers the chunk until the receiver is not busy. If other chunks already wait
     /// for this receiver, waits first. Returns `None` if the receiver has other content.
     ///
@@ -274,7 +295,7 @@ impl SendSession {
         content: &mut dyn Content,
     ) -> Result<Option<(Acknowledgement, OpenStream)>, TransferError> {
         self.report(Phase::Connecting);
-        let connection = connect(&self.shared, self.addr, self.plan.node_id).await?;
+        let connection = self.shared.connect(self.addr, self.plan.node_id).await?;
         self.connected.store(true, Ordering::Relaxed);
         let queue = connection.queue(StreamKind::Transfer);
         let executor = &self.shared.executor;

@@ -48,6 +48,9 @@ impl Caller {
         &self,
         address: &Address,
     ) -> Result<(SocketAddr, NodeId), ConnectError> {
+        if let Some(addr) = address.ip() {
+            self.transfer.restore_carrier(addr).await?;
+        }
         let connection = self.endpoint.connect(address).await?;
         Ok((address.ip().unwrap_or_else(|| connection.remote_addr()), connection.peer().node_id))
     }

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use octopii_rpc::{Code, Responses, Status};
 use octopii_transfer::internal::MIXED;
-use octopii_transfer::internal::Retry;
 use octopii_transfer::{Digest, Existing, TransferError, TransferPlan};
 use octopii_transport::{Address, Executor};
 use serde::de::DeserializeOwned;
@@ -152,7 +151,7 @@ impl Fetch {
     /// Fetches from one peer, with retries.
     async fn ask(&self, address: &Address) -> Result<Fetched, FetchError> {
         let history = Arc::default();
-        let mut retry = Retry::new(self.plan.retries());
+        let mut retry = self.node.transfer.retry(self.plan.retries());
         let mut best = 0;
         loop {
             let mut reports = Reports::default();

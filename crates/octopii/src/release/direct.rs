@@ -305,10 +305,7 @@ impl Sender {
 
     async fn attempt(&self, hosts: &[SocketAddr]) -> Vec<Result<(u64, u64), Status>> {
         let content = self.upload.content;
-        let looks = hosts
-            .iter()
-            .map(|host| self.node.rpc().call::<_, Found>(*host, LOOK, &content, LOOK_TIMEOUT));
-        let found = join_all(looks).await;
+        let found = join_all(hosts.iter().map(|host| self.look(*host))).await;
         let version =
             found.iter().flatten().map(|it| it.highest).max().unwrap_or(0).saturating_add(1);
         let mut results: Vec<_> =
@@ -332,6 +329,12 @@ impl Sender {
             .zip(sent)
             .for_each(|(result, sent)| *result = sent.map(|bytes| (version, bytes)));
         results
+    }
+
+    async fn look(&self, host: SocketAddr) -> Result<Found, Status> {
+        let restored = self.node.parts.transfer.restore_carrier(host).await;
+        restored.map_err(|_| Status::new(Code::Unavailable, "has lost its ssh connection"))?;
+        self.node.rpc().call(host, LOOK, &self.upload.content, LOOK_TIMEOUT).await
     }
 
     /// Lets a host switch and run its command. Returns false if it has done both before.

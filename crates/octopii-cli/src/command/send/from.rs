@@ -8,14 +8,14 @@ use std::io;
 use std::path::Path;
 use std::pin::pin;
 
-use octopii_ssh::internal::{Broker, HostPath, Stop, read_value, write_value};
+use octopii_ssh::internal::{Broker, HostPath, STOPPED_AT_START, Stop, read_value, write_value};
 use tokio::io::DuplexStream;
 use tokio::sync::Mutex;
 
 use self::message::{Finished, Instruction, Order, Report};
 pub(crate) use self::source::serve;
-use super::conclude;
-use super::item::{ItemResult, advice_after_stop};
+use super::item::advice_after_stop;
+use super::summary::{ItemResult, conclude};
 use crate::args::Send;
 use crate::exit::{Failure, Kind};
 use crate::output::Output;
@@ -58,7 +58,7 @@ pub(crate) async fn run(output: Output, host: HostPath, args: Send) -> Result<()
         has_advanced: false,
     };
 
-    let ended = stop.guard("stopped before the transfer began", pin!(job.run())).await;
+    let ended = stop.guard(STOPPED_AT_START, pin!(job.run())).await;
     let outcome = ended.unwrap_or_else(|stopped| job.conclude_early(stopped.into()));
     job.broker.close().await;
     outcome
@@ -165,7 +165,7 @@ impl Job {
         };
         let mut results: Vec<_> = self.finished.iter().cloned().map(ItemResult::from).collect();
         results.push(ItemResult::failed(failure.clone()));
-        conclude(self.output, plan, &results, plan.route.peers()).or(Err(failure))
+        conclude(self.output, plan, &results, plan.route.peers(), &[]).or(Err(failure))
     }
 }
 

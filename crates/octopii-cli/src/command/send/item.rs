@@ -1,152 +1,222 @@
-//! Transfer of one file, stream or directory of `octopii send` to all peers.
+//! Transfer of one file, stream or directory of `octopii send`.
 
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
-use octopii::TransferError;
-use octopii::transfer::{Digest, Receipt, Source, SourceError, TransferId};
+use octopii::transfer::{Receipt, Source, SourceError, TransferPlan, TreeReport};
+use octopii::{OctopiiNode, TransferError};
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use crate::delivery::has_arrived;
 use crate::delivery::printer::{self, Printer};
-use crate::delivery::{Delivery, Outcomes, Resolution, check_entries, check_peers, has_arrived};
 use crate::exit::Failure;
-use crate::output::progress::TransferBars;
+use crate::output::Output;
+use crate::output::progress::{Tally, TransferBars};
 use crate::plan::{Item, ItemKind, Plan, Push};
 
-pub(super) const STOPPED: &str = "stopped before every peer had the file; send it again";
-
-/// Result of sending one item to all peers.
-#[derive(Debug, Default)]
-pub(super) struct ItemResult {
-    /// Digest of the file, if a peer has received it.
-    pub(super) digest: Option<Digest>,
-    /// Id of the transfer of the directory, for the first peer that has received it.
-    pub(super) directory_transfer: Option<TransferId>,
-    /// Whether every peer keeps what it has under this name.
-    pub(super) is_skipped: bool,
-    /// Whether a dry run has found the file at every peer.
-    pub(super) is_unchanged: bool,
-    pub(super) failure: Option<Failure>,
-    /// Whether the failure is the answer of the only peer, which does not name the item.
-    pub(super) is_refused: bool,
+/// Sends the items of a plan, and prints their outcomes.
+#[derive(Clone, Copy)]
+pub(super) struct ItemSender<'a> {
+    pub(super) node: &'a OctopiiNode,
+    pub(super) output: Output,
+    pub(super) plan: &'a Plan<Push>,
 }
 
-impl ItemResult {
-    pub(super) fn failed(failure: Failure) -> Self {
-        Self { failure: Some(failure), ..Self::default() }
+/// Whom one transfer goes to.
+#[derive(Clone, Copy)]
+pub(super) struct Receivers<'a> {
+    /// Their names in the output, with their addresses.
+    pub(super) peers: &'a [(String, SocketAddr)],
+    /// Number of them that must have a file before the others count as unfinished.
+    pub(super) quorum: Option<usize>,
+    pub(super) have_bars: bool,
+}
+
+/// What has become of one item at one peer.
+pub(super) struct Outcome {
+    pub(super) answer: Answer,
+    /// `None` if the peer has no address.
+    addr: Option<SocketAddr>,
+    tally: Tally,
+    duration: Duration,
+}
+
+pub(super) enum Answer {
+    File(Result<Receipt, TransferError>),
+    Directory(Result<Box<TreeReport>, TransferError>),
+    /// Whether the peer lacks a file of this size, in a dry run.
+    IsNeeded(Result<bool, TransferError>, u64),
+    /// The command has not tried. Only the summary gives the reason.
+    NotTried(Failure),
+}
+
+impl ItemSender<'_> {
+    /// Sends the item, and passes each outcome on as it arrives, with the position of its peer. The
+    /// future is large.
+    pub(super) async fn send(
+        self,
+        item: &Item,
+        to: Receivers<'_>,
+        on_outcome: &dyn Fn(usize, Outcome),
+    ) {
+        let started = Instant::now();
+        let shown = if to.have_bars && !item.options.dry_run() { to.peers } else { &[] };
+        let bars =
+            TransferBars::new(self.output, shown).with_events(self.output, &item.path, to.peers);
+
+        let mut is_open = vec![true; to.peers.len()];
+        let mut on_answer = |addr, answer: Answer| {
+            let size = answer.size_if_complete();
+            // A command can name one peer twice.
+            let same_peer = to.peers.iter().enumerate().filter(|(_, peer)| peer.1 == addr);
+            let Some((at, _)) = same_peer.into_iter().find(|(at, _)| is_open[*at]) else { return };
+            is_open[at] = false;
+
+            bars.remove(addr);
+            if let Some(size) = size {
+                bars.finish(addr, size);
+            }
+            let duration = started.elapsed();
+            on_outcome(at, Outcome { answer, addr: Some(addr), tally: bars.tally(addr), duration });
+        };
+        if let Err(failure) = self.transfer(item, to, &bars, &mut on_answer).await {
+            for (_, addr) in to.peers {
+                on_answer(*addr, Answer::NotTried(failure.clone()));
+            }
+        }
     }
 
-    fn of<T>(noun: &str, results: &Outcomes<'_, T>, quorum: Option<usize>) -> Self {
-        let is_skipped =
-            results.iter().all(|(_, result)| result.as_ref().is_err_and(printer::is_skipped));
-        let is_refused = matches!(
-            results[..],
-            [(
-                _,
-                Err(TransferError::Refused { .. }
-                    | TransferError::PeerFailed { .. }
-                    | TransferError::StorageFull(_))
-            )]
-        );
-        Self {
-            is_skipped,
-            is_refused,
-            failure: check_peers(noun, results, quorum).err(),
-            ..Self::default()
+    /// Can pass the answer of a peer on twice. Fails if the source cannot be used.
+    async fn transfer(
+        self,
+        item: &Item,
+        to: Receivers<'_>,
+        bars: &TransferBars,
+        on_answer: &mut dyn FnMut(SocketAddr, Answer),
+    ) -> Result<(), Failure> {
+        let source = match &item.kind {
+            ItemKind::Unusable(why) => return Err(Failure::failed(why)),
+            ItemKind::Stream(producer) => Source::stream(producer.clone().start()?),
+            ItemKind::File | ItemKind::Directory => Source::from(&item.path),
+        };
+        let mut options = self.options(item, to, bars);
+        let transfer = self.node.transfer_to_all(source, to.peers.iter().map(|peer| peer.1));
+
+        if options.dry_run() && item.kind != ItemKind::Directory {
+            let answers = transfer.plan(options).would_send().await;
+            let size = item.path.metadata().map_err(|e| Failure::at(&item.path, e))?.len();
+            for (addr, is_needed) in answers {
+                on_answer(addr, Answer::IsNeeded(is_needed, size));
+            }
+            return Ok(());
+        }
+
+        // It takes at most one result for each peer.
+        let (early, mut early_results) = mpsc::unbounded_channel();
+        if to.peers.len() > 1 && to.quorum.is_none() {
+            // An error means that the command has stopped.
+            options.on_result(Arc::new(move |addr, result| drop(early.send((addr, result)))));
+        }
+        let mut sending = pin!(transfer.plan(options).into_future());
+        let results = loop {
+            tokio::select! {
+                biased;
+                Some((addr, result)) = early_results.recv() => on_answer(addr, Answer::of(item, result)),
+                results = &mut sending => break results,
+            }
+        };
+        for (addr, result) in results {
+            on_answer(addr, Answer::of(item, result));
+        }
+        Ok(())
+    }
+
+    fn options(self, item: &Item, to: Receivers<'_>, bars: &TransferBars) -> TransferPlan {
+        let mut options = item.options.clone();
+        options.set_quorum(to.quorum);
+        if !options.dry_run() {
+            options.on_progress(Arc::new(bars.callback()));
+            bars.name_files(&item.path, &mut options);
+        }
+        if self.plan.lists_entries {
+            let peers = to.peers.to_vec();
+            let label = move |addr| {
+                let found = peers.iter().find(|peer| peer.1 == addr);
+                found.map_or_else(|| addr.to_string(), |peer| peer.0.clone())
+            };
+            printer::list_entries(self.output, &mut options, label);
+        }
+        options
+    }
+
+    /// Prints the outcome at one of the `peers`.
+    pub(super) fn print(self, item: &Item, peer: &str, peers: usize, outcome: &Outcome) {
+        let printer = Printer {
+            output: self.output,
+            node: self.node,
+            addr: outcome.addr,
+            path: &item.path,
+            has_several: self.plan.content.items.len() > 1,
+            has_one_peer: peers == 1,
+            duration: outcome.duration,
+        };
+        match &outcome.answer {
+            Answer::File(result) => printer.file(peer, result, outcome.tally),
+            Answer::Directory(report) => {
+                printer.directory(peer, report.as_deref(), item.options.dry_run());
+                if let Ok(report) = report {
+                    printer::warn_if_emptied(peer, report, &item.options);
+                }
+            }
+            Answer::IsNeeded(is_needed, size) => printer.dry_run_file(peer, is_needed, *size),
+            Answer::NotTried(_) => {}
         }
     }
 }
 
-/// Sends the item to all peers, and prints the result of each. Fails if there is no such result.
-/// The future is large.
-pub(super) async fn send(
-    delivery: &mut Delivery,
-    plan: &Plan<Push>,
-    item: &Item,
-) -> Result<ItemResult, Failure> {
-    let Item { path, kind, options } = item;
-    let output = delivery.output;
-    let dry_run = options.dry_run();
-    let quorum = options.quorum();
-    let is_directory = *kind == ItemKind::Directory;
-    if let ItemKind::Unusable(why) = kind {
-        return Err(Failure::failed(why));
+impl Outcome {
+    /// Returns an outcome for which no transfer has begun.
+    pub(super) fn without_transfer(answer: Answer) -> Self {
+        Self { answer, addr: None, tally: Tally::default(), duration: Duration::ZERO }
     }
-    let advice = advice_after_stop(item);
-    let started = Instant::now();
-    let peers = delivery.resolve(advice).await?;
-    let has_bars = !dry_run;
-    let bars = TransferBars::new(output, if has_bars { &peers.found } else { &[] });
-    let bars = bars.with_events(output, path, &peers.found);
-    let source = match kind {
-        ItemKind::Stream(producer) => Source::stream(producer.clone().start()?),
-        _ => path.into(),
-    };
-    let mut own = options.clone();
-    // The reachable peers get the file, even if they are too few for the quorum.
-    own.set_quorum(quorum.map(|quorum| quorum.min(peers.found.len()).max(1)));
-    let labels = peers.clone();
-    if has_bars {
-        own.on_progress(Arc::new(bars.callback()));
-        bars.name_files(path, &mut own);
-    }
-    if plan.lists_entries {
-        printer::list_entries(output, &mut own, move |addr| labels.label(addr));
-    }
-    let transfer = delivery.node.transfer_to_all(source, peers.addresses()).plan(own);
-    let has_several = plan.content.items.len() > 1;
-    let has_one_peer = delivery.peers.len() == 1;
-    let node = delivery.node.clone();
-    let printer = Printer {
-        output,
-        node: &node,
-        peers: &peers.found,
-        path,
-        has_several,
-        has_one_peer,
-        started,
-    };
-    if dry_run && !is_directory {
-        let answers = peers.with(delivery.wait(advice, &bars, pin!(transfer.would_send())).await?);
-        let size = path.metadata().map_err(|e| Failure::at(path, e))?.len();
-        answers.iter().for_each(|(peer, answer)| printer.dry_run_file(peer, answer, size));
-        let result = ItemResult::of("file", &answers, quorum);
-        let is_needed = answers.iter().any(|(_, answer)| matches!(answer, Ok(true)));
-        return Ok(ItemResult {
-            is_unchanged: result.failure.is_none() && !result.is_skipped && !is_needed,
-            ..result
-        });
-    }
-    let mut sent = delivery.wait(advice, &bars, pin!(transfer.into_future())).await?;
-    repeat_unknown(delivery, item, &bars, &mut sent).await?;
-    let results = peers.with(sent);
-    finish_progress(&bars, &peers, &results);
-    if is_directory {
-        let not_a_directory = || SourceError::NotADirectory(path.clone()).into();
-        let reports = results.into_iter().map(|(peer, sent)| {
-            (peer, sent.and_then(|sent| sent.tree.ok_or_else(not_a_directory)))
-        });
-        let reports: Vec<_> = reports.collect();
-        reports
-            .iter()
-            .for_each(|(peer, report)| printer.directory(peer, report.as_deref(), dry_run));
-        for (peer, report) in &reports {
-            report.iter().for_each(|report| printer::warn_if_emptied(peer, report, options));
+}
+
+impl Answer {
+    fn of(item: &Item, result: Result<Receipt, TransferError>) -> Self {
+        if item.kind != ItemKind::Directory {
+            return Self::File(result);
         }
-        let result = ItemResult::of("directory", &reports, None);
-        let entries = check_entries(
-            reports.iter().flat_map(|(_, report)| report.as_deref()),
-            options.strict(),
-        );
-        let first = reports.iter().find_map(|(_, report)| report.as_deref().ok());
-        return Ok(ItemResult {
-            directory_transfer: first.map(|report| report.id),
-            failure: result.failure.or(entries.err()),
-            ..result
-        });
+        let not_a_directory = || SourceError::NotADirectory(item.path.clone()).into();
+        Self::Directory(result.and_then(|receipt| receipt.tree.ok_or_else(not_a_directory)))
     }
-    Ok(print_file(&printer, &peers, &bars, &results, quorum))
+
+    pub(super) fn failed(item: &Item, error: TransferError) -> Self {
+        if item.options.dry_run() && item.kind != ItemKind::Directory {
+            return Self::IsNeeded(Err(error), 0);
+        }
+        Self::of(item, Err(error))
+    }
+
+    pub(super) fn error(&self) -> Option<&TransferError> {
+        match self {
+            Self::File(Err(error))
+            | Self::Directory(Err(error))
+            | Self::IsNeeded(Err(error), _) => Some(error),
+            _ => None,
+        }
+    }
+
+    /// Returns the stored bytes if the peer has the whole item.
+    fn size_if_complete(&self) -> Option<u64> {
+        match self {
+            Self::File(Ok(receipt)) => Some(receipt.bytes),
+            Self::Directory(Ok(report)) if has_arrived(Some(report)) => Some(report.stored_bytes),
+            _ => None,
+        }
+    }
 }
 
 /// Returns what remains if the user stops the transfer of this item.
@@ -158,79 +228,6 @@ pub(super) fn advice_after_stop(Item { kind, options, .. }: &Item) -> &'static s
             "stopped; the peers keep the received files, so send the directory again to continue"
         }
         ItemKind::File if options.resume() => "stopped; send the file again to continue",
-        _ => STOPPED,
+        _ => "stopped before every peer had the file; send it again",
     }
-}
-
-/// Sends a file once more to each host of ssh that may lack it after a lost login. Such a host
-/// replaces files, so a second copy does no harm.
-pub(super) async fn repeat_unknown(
-    delivery: &mut Delivery,
-    Item { path, kind, options }: &Item,
-    bars: &TransferBars,
-    sent: &mut [(SocketAddr, Result<Receipt, TransferError>)],
-) -> Result<(), Failure> {
-    let is_repeatable =
-        options.retries() > 0 && options.quorum().is_none() && options.timeout().is_none();
-    if !is_repeatable || *kind != ItemKind::File {
-        return Ok(());
-    }
-
-    for (addr, result) in sent {
-        if let (Err(TransferError::OutcomeUnknown { .. }), Some(session)) =
-            (&*result, &delivery.session)
-            && delivery.stop.guard(STOPPED, pin!(session.is_restored(*addr))).await?
-        {
-            let again =
-                delivery.node.transfer_to_all(path, [*addr]).plan(options.clone()).into_future();
-            // After another error, the first attempt can still have stored the file.
-            if let Some((_, Ok(receipt))) = delivery.wait(STOPPED, bars, pin!(again)).await?.pop() {
-                *result = Ok(receipt);
-            }
-        }
-    }
-    Ok(())
-}
-
-/// Ends the progress of each peer that has the item.
-pub(super) fn finish_progress(
-    bars: &TransferBars,
-    peers: &Resolution,
-    results: &Outcomes<'_, Receipt>,
-) {
-    for (addr, (_, result)) in peers.addresses().zip(results) {
-        if let Ok(receipt) = result
-            && has_arrived(receipt.tree.as_deref())
-        {
-            bars.finish(addr, receipt.bytes);
-        }
-    }
-}
-
-/// Prints the result of each peer for a file.
-pub(super) fn print_file(
-    printer: &Printer<'_>,
-    peers: &Resolution,
-    bars: &TransferBars,
-    results: &Outcomes<'_, Receipt>,
-    quorum: Option<usize>,
-) -> ItemResult {
-    let mut tallies = peers.addresses().map(|addr| bars.tally(addr));
-    results
-        .iter()
-        .for_each(|(peer, result)| printer.file(peer, result, tallies.next().unwrap_or_default()));
-    let digests: Vec<_> =
-        results.iter().flat_map(|(_, result)| result).map(|receipt| receipt.digest).collect();
-    let result = ItemResult::of("file", results, quorum);
-    let good = digests.len();
-    let all = results.len();
-    if let Some(quorum) = quorum
-        && result.failure.is_none()
-        && good < all
-    {
-        printer.output.line(format_args!(
-            "success: {good} of {all} peers have the file, and the quorum is {quorum}"
-        ));
-    }
-    ItemResult { digest: digests.first().copied(), ..result }
 }

@@ -2,6 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::pin::pin;
 
@@ -10,16 +11,17 @@ use octopii::transfer::{Exclude, FailureCode, Pairing, PairingError, TransferId}
 use octopii::{Peer, TransferError};
 use octopii_ssh::internal::Stop;
 
-use super::conclude;
-use super::item::{self, ItemResult};
-use crate::delivery::{Delivery, Producer};
+use super::item::{ItemSender, Outcome, Receivers};
+use super::ledger::ItemTally;
+use super::summary::{ItemResult, conclude};
+use crate::delivery::Producer;
 use crate::exit::Failure;
 use crate::output::Output;
 use crate::plan::{Item, ItemKind, Plan, Push};
 use crate::ticket;
 
-/// Sends all items to the other side. With `serves_many`, waits for further machines until the user
-/// stops it or the ticket expires.
+/// Sends all items to the other side. With `serves_many`, serves all machines that come, until the
+/// user stops it or the ticket expires.
 pub(super) async fn send(
     pairing: &Pairing,
     stop: &mut Stop,
@@ -27,6 +29,7 @@ pub(super) async fn send(
     plan: &Plan<Push>,
     serves_many: bool,
 ) -> Result<(), Failure> {
+    let sender = ItemSender { node: pairing.node(), output, plan };
     let has_read_stdin = Cell::new(false);
     let finished = FinishedDirectories::default();
     let send = async |peer: Peer, item: &Item| {
@@ -45,43 +48,57 @@ pub(super) async fn send(
             });
         }
 
-        let peers = vec![(peer.addr().to_string(), peer.addr().into())];
-        // The signal below stops the whole command.
-        let mut delivery = Delivery::new(pairing.node().clone(), peers, output, Stop::never());
-        let result = item::send(&mut delivery, plan, item)
-            .boxed_local()
-            .await
-            .map_err(ItemResult::failed)?;
+        let result = send_item(sender, item, peer.addr()).await;
         if result.failure.is_some() {
             return Err(result);
         }
         finished.record(item, &result);
         Ok(result)
     };
-    let mut has_served = false;
-    loop {
-        let sending = pin!(pairing.send(&plan.content.items, &send));
-        let advice = "stopped before the other machine had everything";
-        let results = match stop.guard_transfer(pairing.node(), advice, sending).await {
-            Ok(Err(PairingError::Unused)) if has_served => return Ok(()),
-            Ok(results) => results.map_err(ticket::failure)?,
-            Err(_) if serves_many => return Ok(()),
-            Err(stopped) => return Err(stopped.into()),
-        };
-        let results: Vec<_> =
-            results.into_iter().map(|result| result.unwrap_or_else(|failed| failed)).collect();
-        let outcome = conclude(output, plan, &results, 1);
-        if !serves_many {
-            return outcome;
-        }
-        match outcome {
+    let items = &plan.content.items;
+    let advice = "stopped before the other machine had everything";
+    if !serves_many {
+        let results =
+            stop.guard_transfer(pairing.node(), advice, pin!(pairing.send(items, &send))).await?;
+        return conclude(output, plan, &flatten(results.map_err(ticket::failure)?), 1, &[]);
+    }
+
+    let has_served = Cell::new(false);
+    let on_served = |results| {
+        let results = flatten(results);
+        match conclude(output, plan, &results, 1, &[]) {
             Ok(()) => {
-                has_served = true;
+                has_served.set(true);
                 finished.forget(&results);
             }
             Err(failure) => output.failure(&failure),
         }
+    };
+    let serving = pin!(pairing.serve(items, &send, on_served));
+    match stop.guard_transfer(pairing.node(), advice, serving).await {
+        Ok(PairingError::Unused) if has_served.get() => Ok(()),
+        Ok(error) => Err(ticket::failure(error)),
+        // A signal is the regular end.
+        Err(_) => Ok(()),
     }
+}
+
+/// Sends an item to one machine, and prints the result.
+async fn send_item(sender: ItemSender<'_>, item: &Item, addr: SocketAddr) -> ItemResult {
+    let label = addr.to_string();
+    let peers = [(label.clone(), addr)];
+    let to = Receivers { peers: &peers, quorum: item.options.quorum(), have_bars: true };
+    let tally = RefCell::new(ItemTally::default());
+    let on_outcome = |_, outcome: Outcome| {
+        sender.print(item, &label, 1, &outcome);
+        tally.borrow_mut().add(&label, &outcome.answer);
+    };
+    sender.send(item, to, &on_outcome).boxed_local().await;
+    tally.into_inner().result(item)
+}
+
+fn flatten(results: Vec<Result<ItemResult, ItemResult>>) -> Vec<ItemResult> {
+    results.into_iter().map(|result| result.unwrap_or_else(|failed| failed)).collect()
 }
 
 /// Maximum number of remembered transfers of one directory. Each can cost a receiver a dry run.

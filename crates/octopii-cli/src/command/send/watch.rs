@@ -1,13 +1,19 @@
 //! `octopii send --watch`.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::pin::pin;
 
+use futures_util::future::try_join_all;
 use octopii::Address;
 use octopii::transfer::{Watch, WatchEvent};
+use octopii_ssh::internal::{RemoteHost, STOPPED_AT_START, Session};
 use serde_json::json;
 
-use crate::delivery::{Delivery, printer};
+use super::describe_absent;
+use super::gathering::Gathering;
+use super::item::ItemSender;
+use crate::delivery::{Delivery, printer, report_watch};
 use crate::exit::{Failure, one_line};
 use crate::output::Output;
 use crate::plan::{Item, Plan, Push};
@@ -15,18 +21,75 @@ use crate::plan::{Item, Plan, Push};
 /// Sends a directory and its changes until the user stops the command. Prints a line for each
 /// transfer.
 pub(super) async fn watch(delivery: &mut Delivery, plan: &Plan<Push>) -> Result<(), Failure> {
+    let Delivery { node, peers, output, stop, session, .. } = delivery;
+    let sender = ItemSender { node, output: *output, plan };
+    let has_started = Cell::new(session.is_none());
+    let watching = async {
+        match session {
+            Some(session) => watch_hosts(sender, session, &has_started).await,
+            None => watch_peers(sender, peers).await,
+        }
+    };
+    match stop.guard_transfer(node, STOPPED_AT_START, pin!(watching)).await {
+        Ok(outcome) => outcome,
+        // A signal is the regular end.
+        Err(_) if has_started.get() => Ok(()),
+        Err(stopped) => Err(stopped.into()),
+    }
+}
+
+/// Starts a watch for each group of hosts whose logins end at about the same time.
+///
+/// A login that fails before the first watch starts is probably a mistake, and ends the command. A
+/// later one is repeated for ever.
+async fn watch_hosts(
+    sender: ItemSender<'_>,
+    session: &Session,
+    has_started: &Cell<bool>,
+) -> Result<(), Failure> {
+    let hosts = session.hosts();
+    let gathering = Gathering::new(hosts.len());
+    let absent = Cell::new(0);
+    let watch_host = async |(at, host): (usize, &RemoteHost)| {
+        let addr = loop {
+            match host.first_login().await {
+                Ok(addr) => break addr,
+                Err(_) if has_started.get() => host.restore().await,
+                Err(_) => {
+                    absent.set(absent.get() + 1);
+                    gathering.leave(at);
+                    return Ok(());
+                }
+            };
+        };
+
+        let peer = (host.target().to_string(), addr.into());
+        let Some(peers) = gathering.join(at, 0, peer).await else { return Ok(()) };
+        if absent.get() > 0 {
+            let absent = describe_absent(absent.get(), hosts.len());
+            let message = format!("{absent}, and --watch starts only if every host is ready");
+            return Err(Failure::failed(message));
+        }
+        has_started.set(true);
+        watch_peers(sender, &peers).await
+    };
+    try_join_all(hosts.iter().enumerate().map(watch_host)).await?;
+    Ok(session.first_logins().await?)
+}
+
+async fn watch_peers(sender: ItemSender<'_>, peers: &[(String, Address)]) -> Result<(), Failure> {
+    let ItemSender { node, output, plan } = sender;
     let dir = &plan.content.items[0];
-    let output = delivery.output;
-    let addresses = delivery.peers.iter().map(|(_, address)| address.clone());
     let mut options = dir.options.clone();
-    delivery.report_watch(&dir.path, &mut options);
+    report_watch(output, peers, &dir.path, &mut options);
     if plan.lists_entries {
         printer::list_entries(output, &mut options, |addr| addr.to_string());
     }
-    let transfer = delivery.node.transfer_to_all(&dir.path, addresses).plan(options);
+
+    let addresses = peers.iter().map(|(_, address)| address.clone());
+    let transfer = node.transfer_to_all(&dir.path, addresses).plan(options);
     let watch = transfer.watch().map_err(Failure::failed)?;
-    let peers = delivery.peers.clone();
-    delivery.watch(pin!(print_events(output, dir, &peers, watch))).await
+    print_events(output, dir, peers, watch).await
 }
 
 async fn print_events(

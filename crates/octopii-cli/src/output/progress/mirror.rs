@@ -10,7 +10,7 @@ use super::{Bar, Bars, describe_rate};
 use crate::exit::one_line;
 use crate::output::Output;
 
-/// The bars of the running transfer, on a source host.
+/// The bars of the running transfers, on a source host.
 static PUBLISHED: Mutex<Vec<Bar>> = Mutex::new(Vec::new());
 
 /// What one bar shows.
@@ -31,7 +31,9 @@ pub(crate) struct Mirror {
 }
 
 pub(super) fn publish(bars: Vec<Bar>) {
-    *PUBLISHED.lock() = bars;
+    let mut published = PUBLISHED.lock();
+    published.retain(|bar| !bar.bar.is_finished());
+    published.extend(bars);
 }
 
 /// Returns what the bars of this source host show now.

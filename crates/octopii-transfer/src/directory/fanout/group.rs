@@ -30,7 +30,7 @@ use crate::{Progress, TransferId};
 ///
 /// The time counts only while no chunk is in transfer. On a slow network, chunks can delay the
 /// requests of a peer.
-const MAX_WAIT: Duration = Duration::from_secs(10);
+const MAX_WAIT: Duration = Duration::from_secs(3);
 
 /// After this time without a request, the group sends the requested files, even if they are few.
 const PAUSE: Duration = Duration::from_millis(100);

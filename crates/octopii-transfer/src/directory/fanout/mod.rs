@@ -16,7 +16,7 @@ use self::group::Group;
 use super::sender::send;
 use super::sender::source_dir::SourceDir;
 use crate::shared::Shared;
-use crate::{TransferError, TransferId, TransferPlan, TreeReport};
+use crate::{Receipt, TransferError, TransferId, TransferPlan, TreeReport};
 
 /// Maximum number of peers that receive the directory at the same time. Each can take the memory of
 /// a separate transfer.
@@ -63,7 +63,9 @@ pub(crate) async fn send_to_all(
                 // Fails only if the semaphore is closed, which never happens.
                 None => places.acquire_owned().await.ok(),
             };
-            (peer, Box::pin(send(shared, addr, dir, plan, link)).await)
+            let result = Box::pin(send(shared, addr, dir, plan.clone(), link)).await;
+            plan.report_result(addr, || result.clone().map(Receipt::from));
+            (peer, result)
         };
         tasks.spawn_on(sending, &handle);
     }

@@ -121,7 +121,7 @@ impl TreeSender {
     /// Retries until all entries have an outcome, or until a retry is useless or not allowed. Each
     /// attempt finds the files of earlier attempts unchanged.
     async fn run_with_retries(&mut self, started: Instant) -> Result<TreeReport, TransferError> {
-        let mut retry = Retry::new(self.plan.retries);
+        let mut retry = Retry::for_peer(&self.shared, self.plan.retries);
         let mut earlier = PreviousAttempts::default();
         let dry_run = self.plan.dry_run;
         loop {

@@ -35,7 +35,6 @@ use crate::directory::protocol::{
 };
 use crate::plan::progress::{Phase, Progress, TreeProgress};
 use crate::protocol::transfer_activity::TransferActivity;
-use crate::sender::session::status_query::connect;
 use crate::warnings::MAX_ADVICE;
 use crate::{Digest, EntryError, EntryOutcome, FailureCode, FailureReason, Refusal, TransferError};
 
@@ -56,7 +55,7 @@ impl TreeSender {
     /// Sends the directory and waits until all entries have an outcome. Returns the name of the
     /// directory at the receiver, and the digest of the manifest.
     pub(super) async fn run(&self, walk: Walk) -> Result<(PathBuf, Digest), TransferError> {
-        let connection = connect(&self.shared, self.addr, self.plan.node_id).await?;
+        let connection = self.shared.connect(self.addr, self.plan.node_id).await?;
         self.connected.store(true, Ordering::Relaxed);
         let (send, recv) = connection.open(StreamKind::Tree).await?;
         let idle = self.plan.idle_timeout;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use octopii_transport::Backoff;
 use tokio::time::{Instant, timeout};
 
+use crate::shared::Shared;
 use crate::{FailureCode, TransferError, TransferPlan};
 
 /// Counts the attempts of one transfer. Not a part of the API.
@@ -23,6 +24,11 @@ impl Retry {
     /// Allows this number of consecutive retries.
     pub fn new(allowed: u32) -> Self {
         Self { allowed, failures: 0, was_reached: false }
+    }
+
+    /// Like [`new`](Self::new). A peer with a carrier has been reached before the transfer.
+    pub(crate) fn for_peer(shared: &Shared, allowed: u32) -> Self {
+        Self { was_reached: shared.has_carriers(), ..Self::new(allowed) }
     }
 
     /// Records whether a failed attempt has reached the peer, and whether the receiver has got new

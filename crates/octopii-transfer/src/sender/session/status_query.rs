@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use octopii_transport::{ConnectError, Connection, NodeId, StreamError, StreamKind};
+use octopii_transport::{ConnectError, NodeId, StreamError, StreamKind};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::protocol::stream::MessageReader;
@@ -59,18 +59,6 @@ pub(crate) async fn read_acceptance(
     }
 }
 
-/// Connects to `addr`. With a node id, the peer must have this id.
-pub(crate) async fn connect(
-    shared: &Shared,
-    addr: SocketAddr,
-    node: Option<NodeId>,
-) -> Result<Connection, ConnectError> {
-    match node {
-        Some(node) => shared.endpoint.connect_to(node, addr).await,
-        None => shared.endpoint.connect(addr).await,
-    }
-}
-
 /// Queries the status of a transfer from the node at `addr`. With a node id, the peer must have
 /// this id.
 pub(crate) async fn status(
@@ -80,7 +68,7 @@ pub(crate) async fn status(
     limit: Duration,
 ) -> Result<TransferStatus, TransferError> {
     let asking = async {
-        let connection = connect(shared, addr, node).await?;
+        let connection = shared.dial(addr, node).await?;
         let (mut send, recv) = connection.open(StreamKind::Transfer).await?;
         let mut recv = MessageReader::new(recv);
         let question = [&[protocol::VERSION][..], &protocol::query(id)].concat();

@@ -5,9 +5,11 @@ mod admission;
 mod error;
 mod message;
 mod node;
+mod sending;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,7 +26,7 @@ use self::node::{own_key, start};
 use crate::client::has_ipv6;
 use crate::data_dir::local_authority::state_dir;
 use crate::node::inbox::INBOX;
-use crate::{OctopiiNode, OctopiiRuntime, Peer, Settings, StartError};
+use crate::{OctopiiNode, OctopiiRuntime, Settings, StartError};
 
 /// One of two machines that a [`Ticket`] connects. No cluster and no identity files are necessary.
 ///
@@ -119,13 +121,10 @@ const RECONNECT_PAUSE: Duration = Duration::from_millis(500);
 /// Time limit for short messages that the other side takes at once.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time for which the holder waits until the issuer serves it. Issuers serve one holder after the
-/// other.
-const TURN_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
-
-/// Time for which a sender that has sent everything waits for a receiver whose connection was lost.
-/// That receiver may not have received the end message.
-const LAST_RETURN: Duration = Duration::from_secs(15);
+/// Time for which the holder waits for an issuer that serves other holders, and the time after which
+/// it tells its user.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+const BUSY_NOTICE: Duration = Duration::from_secs(2);
 
 /// Number of attempts to find the connection of a message.
 const POOL_ATTEMPTS: u32 = 5;
@@ -262,70 +261,6 @@ impl Pairing {
         self.node.parts.transfer.receive_trees(INBOX, directories);
     }
 
-    /// Calls `send` for each item, in order, with the other side as the peer. Then signals
-    /// completion to the other side's [`receive`](Self::receive). Waits until the other side is
-    /// connected.
-    ///
-    /// Returns the result of each item. After a lost connection, waits for the next one, and calls
-    /// `send` again for the interrupted item. Interrupted files resume. If another process connects
-    /// instead, with a reusable ticket, starts again with the first item, and returns the results
-    /// for that process. Dropping the future cancels the current item, and the other side keeps
-    /// waiting.
-    pub async fn send<I, T, E>(
-        &self,
-        items: &[I],
-        mut send: impl AsyncFnMut(Peer, &I) -> Result<T, E>,
-    ) -> Result<Vec<Result<T, E>>, PairingError> {
-        let mut results = Vec::with_capacity(items.len());
-        let mut connected = self.connect().await?;
-        loop {
-            let sending = async {
-                while let Some(item) = items.get(results.len()) {
-                    let result = send(self.node.peer(connected.addr), item).await;
-                    if result.is_err() && connected.connection.is_closed() {
-                        return false;
-                    }
-                    results.push(result);
-                }
-                let failed = results.iter().filter(|result| result.is_err()).count();
-                let failed = u32::try_from(failed).unwrap_or(u32::MAX);
-                self.say(connected.addr, Message::End { failed }, MESSAGE_TIMEOUT).await
-            };
-            let next = tokio::select! {
-                has_ended = sending => match has_ended {
-                    true => {
-                        connected.connection.close("everything was sent");
-                        return Ok(results);
-                    }
-                    false => None,
-                },
-                next = self.replacement(&connected) => Some(next),
-                () = self.lost(&connected) => None,
-            };
-            let next = match next {
-                Some(next) => next,
-                None if results.len() < items.len() => self.reconnect(&connected).await?,
-                // The other side has everything. It may also have received the end, and stopped.
-                None => match self.node.executor().timeout(LAST_RETURN, self.connect()).await {
-                    Some(Ok(next)) => next,
-                    Some(Err(_)) | None => return Ok(results),
-                },
-            };
-
-            // Cloned machines and shared home directories have the same node id.
-            let is_new_process = next.connection.instance() != connected.connection.instance();
-            if is_new_process && matches!(self.role, Role::Issuer { reusable: true, .. }) {
-                results.clear();
-            } else if is_new_process && !results.is_empty() {
-                tracing::warn!(
-                    "the receiver has restarted, and gets only the unfinished sources: if it now \
-                     uses another directory, the finished ones are still in the earlier directory"
-                );
-            }
-            connected = next;
-        }
-    }
-
     /// Receives files and directories until the other side has sent everything. Returns the number
     /// of transfers that failed there.
     ///
@@ -372,29 +307,9 @@ impl Pairing {
         self.node.shutdown().await;
     }
 
-    /// Waits until the connection is closed, and none over another path has taken its place.
-    #[compile_once]
-    async fn lost(&self, connected: &Connected) {
-        let mut current = Some(connected.connection.clone());
-        while let Some(connection) = current {
-            connection.closed().await;
-            let next = self.node.parts.endpoint.cached_connection(&connected.addr.into());
-            current = next.filter(|next| {
-                !next.is_closed()
-                    && next.instance() == connection.instance()
-                    && !next.is_tcp()
-                    && connection.is_tcp()
-            });
-        }
-    }
-
     #[compile_once]
     async fn reconnect(&self, lost: &Connected) -> Result<Connected, PairingError> {
-        tracing::warn!(
-            "lost the connection to {}; waiting to reconnect. If the command on the other machine \
-             has exited, run it again there to resume",
-            lost.addr
-        );
+        warn_of_loss(lost.addr);
         self.connect().await
     }
 
@@ -422,12 +337,12 @@ impl Pairing {
                         }
                         Ok(connection) => {
                             let asked = executor.now();
-                            if self.say(issuer, Message::Ready, TURN_TIMEOUT).await {
+                            if self.until_served(&connection, issuer).await {
                                 let node = connection.peer().node_id;
                                 return Ok(Connected { addr: issuer, node, connection });
                             }
                             if asked.elapsed() > RECONNECT {
-                                // The connection was lost while another machine had its turn.
+                                // The connection was lost while the issuer served other machines.
                                 end = executor.deadline(RECONNECT);
                             }
                             ConnectError::Unreachable(issuer)
@@ -448,6 +363,20 @@ impl Pairing {
         }
     }
 
+    /// Tells the issuer that this side is ready. Returns whether it has begun to serve this side.
+    async fn until_served(&self, connection: &Connection, issuer: SocketAddr) -> bool {
+        let mut asking = pin!(self.say(issuer, Message::Ready, BUSY_TIMEOUT));
+        let patience = BUSY_NOTICE + 4 * connection.stats().rtt;
+        if let Some(is_served) = self.node.executor().timeout(patience, &mut asking).await {
+            return is_served;
+        }
+        tracing::warn!(
+            target: "octopii::advice",
+            "waiting for the other machine, which is busy with other receivers"
+        );
+        asking.await
+    }
+
     /// Returns the connection of a holder that has sent a message from `addr`.
     ///
     /// The connection enters the pool with the first bytes of another stream, which can arrive
@@ -459,37 +388,6 @@ impl Pairing {
             }
         }
         None
-    }
-
-    /// Waits until the holder connects again although its connection is not lost yet, for example
-    /// because its process was killed and started again.
-    #[compile_once]
-    async fn replacement(&self, current: &Connected) -> Connected {
-        let Role::Issuer { .. } = self.role else { return std::future::pending().await };
-        loop {
-            let message = self.node.parts.messenger.recv_from(current.node).await;
-            let addr = message.remote_addr;
-            if Message::decode(&message.payload) != Some(Message::Ready) {
-                continue;
-            }
-            if let Some(next) = self.connected(addr).await {
-                if addr != current.addr {
-                    // The earlier process may still run, in another terminal.
-                    let messenger = self.node.parts.messenger.clone();
-                    let earlier = current.addr;
-                    self.node.executor().spawn(async move {
-                        let replaced = Message::Replaced.encode();
-                        if let Err(e) = messenger.send(earlier, replaced, MESSAGE_TIMEOUT).await {
-                            tracing::debug!(
-                                "cannot tell the ticket's previous user that another process has \
-                                 taken over: {e}"
-                            );
-                        }
-                    });
-                }
-                return next;
-            }
-        }
     }
 
     /// Receives the next message of a holder. Fails if none is connected for `patience`.
@@ -528,4 +426,11 @@ impl Pairing {
             let _ = self.node.executor().timeout(LAST_WORD, connection.closed()).await;
         }
     }
+}
+
+fn warn_of_loss(addr: SocketAddr) {
+    tracing::warn!(
+        "lost the connection to {addr}; waiting to reconnect. If the command on the other machine \
+         has exited, run it again there to resume"
+    );
 }

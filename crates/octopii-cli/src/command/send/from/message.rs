@@ -8,7 +8,7 @@ use octopii::transfer::{Digest, Exclude};
 use octopii_ssh::internal::PortableExclude;
 use serde::{Deserialize, Serialize};
 
-use crate::command::send::item::ItemResult;
+use crate::command::send::summary::ItemResult;
 use crate::exit::{Failure, Kind};
 use crate::output::progress::mirror::BarState;
 use crate::output::relay::{Printed, UserScreen};
@@ -56,8 +56,8 @@ enum SourceKind {
 #[derive(Serialize, Deserialize)]
 pub(super) enum Report {
     Printed(Printed),
-    /// The destinations that this remote side has reached, and the number of earlier results that
-    /// it keeps.
+    /// The destinations that the next result covers, and the number of earlier results that stay.
+    /// It precedes the first result of a remote side, and each change of those destinations.
     Begun {
         served: Vec<String>,
         kept: usize,

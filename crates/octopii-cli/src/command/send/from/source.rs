@@ -1,5 +1,6 @@
 //! The source host of `send --from`. It runs the plan of the command as any `send` does.
 
+use std::cell::RefCell;
 use std::ffi::OsString;
 use std::io;
 use std::sync::Arc;
@@ -18,8 +19,9 @@ use tokio::sync::oneshot;
 
 use super::message::{Fault, Instruction, Order, Report};
 use crate::args::{Args, Command, Send};
-use crate::command::send::item::ItemResult;
-use crate::command::send::{Results, deliver};
+use crate::command::send::deliver;
+use crate::command::send::ledger::{NewResult, Resumption};
+use crate::command::send::summary::ItemResult;
 use crate::delivery::Delivery;
 use crate::exit::Failure;
 use crate::output::Output;
@@ -99,7 +101,7 @@ async fn send(
     runtime: &OctopiiRuntime,
     delegation: &Delegation,
     order: Order,
-    mut stop: Stop,
+    stop: Stop,
     reports: &Reports,
 ) -> Result<(), Failure> {
     let on_host = |failure| Failure::failed(format_args!("{}: {failure}", order.host));
@@ -107,22 +109,21 @@ async fn send(
     let sources = order.sources.into_iter().map(Into::into).collect();
     let plan = Plan::of_source_host(&args, sources, delegation.hosts()).map_err(on_host)?;
 
-    let session =
-        Session::open_delegated(runtime, delegation, output.ssh_events(), &mut stop).await?;
+    let session = Session::start_delegated(runtime, delegation, output.ssh_events()).await?;
     let delivery = Delivery::over(session, output, stop);
 
-    // A destination that an earlier login has not reached still needs the first sources.
-    let served: Vec<_> = delivery.peers.iter().map(|(label, _)| label.clone()).collect();
-    let has_newcomer = served.iter().any(|label| !order.served.contains(label));
-    let kept = if has_newcomer { 0 } else { order.finished.len() };
-    reports.push(Report::Begun { served, kept });
-
-    let on_new = |results: &[ItemResult]| {
-        results.iter().for_each(|result| reports.push(Report::Finished(result.into())));
+    let reported = RefCell::new(None);
+    let on_result = |NewResult { position, result, served }: NewResult<'_>| {
+        if reported.borrow().as_ref() != Some(&served) {
+            reports.push(Report::Begun { served: served.clone(), kept: position });
+            reported.replace(Some(served));
+        }
+        reports.push(Report::Finished(result.into()));
     };
-    let earlier = order.finished.into_iter().take(kept).map(ItemResult::from).collect();
-    let results = Results { earlier, on_new: &on_new };
-    deliver(delivery, &plan, results).boxed_local().await
+    let finished = order.finished.into_iter().take(plan.content.items.len());
+    let finished = finished.map(ItemResult::from).collect();
+    let resumption = Resumption { finished, served: order.served, on_result: Some(&on_result) };
+    deliver(delivery, &plan, resumption).boxed_local().await
 }
 
 /// Parses the options that the user has typed. A later version of the command can have further

@@ -1,0 +1,340 @@
+//! Sends all items to all destinations. Each destination works through them at its own pace.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::pin::pin;
+
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+use octopii::internal::WORTH_A_CHAIN;
+use octopii::network::ConnectError;
+use octopii::{Address, TransferError};
+use octopii_ssh::internal::{RemoteHost, STOPPED_AT_START};
+use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::time::sleep_until;
+
+use super::gathering::Gathering;
+use super::item::{Answer, ItemSender, Outcome, Receivers};
+use super::ledger::{Ledger, Resumption};
+use super::print_queue::{Position, PrintQueue};
+use super::{describe_absent, together};
+use crate::delivery::{Delivery, lost_host};
+use crate::exit::{Failure, Kind};
+use crate::plan::{ItemKind, Plan, Push};
+
+/// An ssh host, or a running node.
+enum Destination {
+    Host(RemoteHost),
+    Peer(String, Address),
+}
+
+/// A destination that shares the transfer of an item.
+struct Member {
+    at: usize,
+    peer: (String, SocketAddr),
+    /// Dropped when the destination has its outcome.
+    _waiting: oneshot::Sender<Infallible>,
+}
+
+/// A shared transfer that is due.
+struct Group {
+    item: usize,
+    members: Vec<Member>,
+}
+
+struct Sending<'a> {
+    sender: ItemSender<'a>,
+    destinations: Vec<Destination>,
+    gathering: Gathering<Member>,
+    /// Holds at most one group for each destination.
+    due: mpsc::UnboundedSender<Group>,
+    ledger: RefCell<Ledger<'a>>,
+    /// Outcomes by destination and item. Each waits for those of the items before it.
+    uncounted: RefCell<BTreeMap<(usize, usize), Outcome>>,
+    unprinted: RefCell<PrintQueue<Outcome>>,
+    recorded: Notify,
+}
+
+/// Sends the items, and prints each result as it arrives.
+pub(super) async fn send(
+    delivery: &mut Delivery,
+    plan: &Plan<Push>,
+    resumption: Resumption<'_>,
+) -> Result<(), Failure> {
+    let Delivery { node, peers, output, stop, session, .. } = delivery;
+    let destinations: Vec<_> = match session {
+        Some(session) => session.hosts().iter().cloned().map(Destination::Host).collect(),
+        None => {
+            peers.iter().map(|peer| Destination::Peer(peer.0.clone(), peer.1.clone())).collect()
+        }
+    };
+    let all = destinations.len();
+    let labels = destinations.iter().map(Destination::label).collect();
+    let (due, groups) = mpsc::unbounded_channel();
+    let sending = Sending {
+        sender: ItemSender { node, output: *output, plan },
+        destinations,
+        gathering: Gathering::new(all),
+        due,
+        ledger: RefCell::new(Ledger::new(*output, plan, labels, resumption)),
+        uncounted: RefCell::default(),
+        unprinted: RefCell::new(PrintQueue::new()),
+        recorded: Notify::new(),
+    };
+
+    if stop.guard_transfer(node, "", pin!(sending.run(groups))).await.is_err() {
+        return sending.conclude_stopped();
+    }
+
+    let ledger = sending.ledger.borrow();
+    let absent = ledger.absent();
+    if let Some(session) = session
+        && absent == all
+    {
+        return Ok(session.first_logins().await?);
+    }
+    ledger.conclude()?;
+    if all - absent < plan.options.quorum().unwrap_or(all) {
+        return Err(Failure::failed(describe_absent(absent, all)));
+    }
+    Ok(())
+}
+
+impl Sending<'_> {
+    async fn run(&self, groups: mpsc::UnboundedReceiver<Group>) {
+        let serving = join_all((0..self.destinations.len()).map(|at| self.serve(at).boxed_local()));
+        tokio::select! {
+            biased;
+            _ = serving => {}
+            never = self.run_groups(groups) => match never {},
+            never = self.print_overdue() => match never {},
+            () = self.until_quorum() => self.give_up_unfinished(),
+        }
+    }
+
+    async fn serve(&self, at: usize) {
+        if let Destination::Host(host) = &self.destinations[at]
+            && host.first_login().await.is_err()
+        {
+            self.ledger.borrow_mut().mark_absent(at);
+            self.print_in_order();
+        } else {
+            self.send_items(at).await;
+        }
+        self.gathering.leave(at);
+    }
+
+    async fn send_items(&self, at: usize) {
+        let ItemSender { node, plan, .. } = self.sender;
+        let destination = &self.destinations[at];
+        let mut takes_any_order = None;
+        loop {
+            let next = self.ledger.borrow().next_item(at);
+            let Some(item) = plan.content.items.get(next) else { return };
+            if self.ledger.borrow().has_only_unreachable_left() {
+                let failure = Failure::unreachable("not tried, because no peer answers");
+                self.record(at, next, Outcome::without_transfer(Answer::NotTried(failure)));
+                continue;
+            }
+
+            let addr = match self.resolve(destination).await {
+                Ok(addr) => addr,
+                Err(error) => {
+                    let answer = Answer::failed(item, error.into());
+                    self.record(at, next, Outcome::without_transfer(answer));
+                    continue;
+                }
+            };
+            let peer = (destination.label(), addr);
+
+            // A receiver that counts its files must get them one by one.
+            let batch = together::select(plan, next);
+            if batch.len() > 1 && takes_any_order.is_none() {
+                takes_any_order = Some(node.peer(addr).takes_any_order().await);
+            }
+            if batch.len() > 1 && takes_any_order == Some(true) {
+                let record = |item, outcome| self.record(at, item, outcome);
+                together::send(self.sender, batch, &peer, &record).await;
+            } else {
+                self.send_item(at, next, peer).await;
+            }
+        }
+    }
+
+    /// Returns the address of a destination. That of a host name can change between two items.
+    async fn resolve(&self, destination: &Destination) -> Result<SocketAddr, ConnectError> {
+        match destination {
+            Destination::Host(host) => match host.addr() {
+                Some(addr) => lost_host(host, addr).map_or(Ok(addr), Err),
+                None => Err(ConnectError::EndpointClosed),
+            },
+            Destination::Peer(_, address) => match address.ip() {
+                Some(addr) => Ok(addr),
+                None => self.sender.node.connect(address).await.map(|peer| peer.addr()),
+            },
+        }
+    }
+
+    /// Sends one item, together with other destinations if that can save an upload.
+    async fn send_item(&self, at: usize, item: usize, peer: (String, SocketAddr)) {
+        let (waiting, has_outcome) = oneshot::channel();
+        let member = Member { at, peer, _waiting: waiting };
+        if !self.is_shared(item) {
+            return self.send_to_group(Group { item, members: vec![member] }).await;
+        }
+
+        if let Some(members) = self.gathering.join(at, item, member).await {
+            // The receiver outlives this future.
+            drop(self.due.send(Group { item, members }));
+        }
+        let Err(_) = has_outcome.await;
+    }
+
+    fn is_shared(&self, item: usize) -> bool {
+        let item = &self.sender.plan.content.items[item];
+        if self.destinations.len() == 1 || item.options.dry_run() {
+            return false;
+        }
+        let is_large = || item.path.metadata().is_ok_and(|found| found.len() >= WORTH_A_CHAIN);
+        match item.kind {
+            ItemKind::Directory => true,
+            ItemKind::File => item.options.quorum().is_some() || is_large(),
+            ItemKind::Stream(_) | ItemKind::Unusable(_) => false,
+        }
+    }
+
+    /// Runs the shared transfers. None belongs to a destination, which goes on after its outcome.
+    async fn run_groups(&self, mut groups: mpsc::UnboundedReceiver<Group>) -> Infallible {
+        let mut running = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                Some(group) = groups.recv() => running.push(self.send_to_group(group)),
+                Some(()) = running.next() => {}
+            }
+        }
+    }
+
+    async fn send_to_group(&self, Group { item, members }: Group) {
+        let peers: Vec<_> = members.iter().map(|member| member.peer.clone()).collect();
+        // The reachable peers get the file, even if they are too few for the quorum.
+        let missing = self.ledger.borrow().missing_for_quorum(item);
+        let quorum = missing.map(|missing| missing.clamp(1, peers.len()));
+        let to = Receivers { peers: &peers, quorum, have_bars: true };
+
+        let members = RefCell::new(members.into_iter().enumerate().collect::<BTreeMap<_, _>>());
+        let record = |position, outcome| {
+            if let Some(member) = members.borrow_mut().remove(&position) {
+                self.record(member.at, item, outcome);
+            }
+        };
+        self.sender.send(&self.sender.plan.content.items[item], to, &record).boxed_local().await;
+    }
+
+    /// Counts and prints the outcome of an item, in the order of the items.
+    fn record(&self, at: usize, item: usize, outcome: Outcome) {
+        self.uncounted.borrow_mut().insert((at, item), outcome);
+        loop {
+            let next = self.ledger.borrow().next_item(at);
+            let Some(outcome) = self.uncounted.borrow_mut().remove(&(at, next)) else { break };
+            self.count(at, next, outcome);
+        }
+        self.print_in_order();
+        self.recorded.notify_waiters();
+    }
+
+    fn count(&self, at: usize, item: usize, mut outcome: Outcome) {
+        let destination = &self.destinations[at];
+        let source = &self.sender.plan.content.items[item];
+        // The loss of a host says more than the failed dial.
+        if let (Destination::Host(host), Some(TransferError::Connect(_))) =
+            (destination, outcome.answer.error())
+            && let Some(loss) = host.addr().and_then(|addr| lost_host(host, addr))
+        {
+            outcome.answer = Answer::failed(source, loss.into());
+        }
+
+        self.ledger.borrow_mut().record(at, item, &outcome.answer);
+        self.unprinted.borrow_mut().push(Position { item, destination: at }, outcome);
+    }
+
+    fn print_in_order(&self) {
+        let first_missing = self.ledger.borrow().first_missing();
+        self.print_before(first_missing);
+    }
+
+    async fn print_overdue(&self) -> Infallible {
+        loop {
+            let recorded = self.recorded.notified();
+            let deadline = self.unprinted.borrow().deadline();
+            let Some(deadline) = deadline else {
+                recorded.await;
+                continue;
+            };
+            sleep_until(deadline).await;
+            if self.unprinted.borrow().deadline() == Some(deadline) {
+                self.print_before(None);
+            }
+        }
+    }
+
+    /// Prints the outcomes before `end`, or else all.
+    fn print_before(&self, end: Option<Position>) {
+        let peers = self.destinations.len() - self.ledger.borrow().absent();
+        let due = self.unprinted.borrow_mut().take(end);
+        for (Position { item, destination }, outcome) in due {
+            let item = &self.sender.plan.content.items[item];
+            self.sender.print(item, &self.destinations[destination].label(), peers, &outcome);
+        }
+        self.ledger.borrow_mut().collect_results();
+    }
+
+    /// Waits until enough peers have each file. Without a quorum, waits for ever.
+    async fn until_quorum(&self) {
+        loop {
+            let recorded = self.recorded.notified();
+            if self.ledger.borrow().has_all_quorums() {
+                return;
+            }
+            recorded.await;
+        }
+    }
+
+    fn give_up_unfinished(&self) {
+        let items = &self.sender.plan.content.items;
+        for at in 0..self.destinations.len() {
+            let next = self.ledger.borrow().next_item(at);
+            for (position, item) in items.iter().enumerate().skip(next) {
+                let answer = Answer::failed(item, TransferError::Unfinished);
+                self.record(at, position, Outcome::without_transfer(answer));
+            }
+        }
+    }
+
+    fn conclude_stopped(&self) -> Result<(), Failure> {
+        if !self.destinations.iter().any(Destination::is_reached) {
+            return Err(Failure::new(Kind::Stopped, STOPPED_AT_START));
+        }
+        for ((at, item), outcome) in self.uncounted.take() {
+            self.count(at, item, outcome);
+        }
+        self.print_before(None);
+        self.ledger.borrow_mut().stop();
+        self.ledger.borrow().conclude()
+    }
+}
+
+impl Destination {
+    fn label(&self) -> String {
+        match self {
+            Self::Host(host) => host.target().to_string(),
+            Self::Peer(label, _) => label.clone(),
+        }
+    }
+
+    fn is_reached(&self) -> bool {
+        !matches!(self, Self::Host(host) if host.addr().is_none())
+    }
+}

@@ -1,0 +1,169 @@
+//! Lets destinations that reach an item at about the same time share its transfer, so that they can
+//! relay it to each other.
+//!
+//! A destination waits only briefly, and only for those that shared its previous transfer. A dead
+//! or slow one therefore delays the others once, and then goes on by itself.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout_at};
+
+/// A group starts when no destination has joined it for this time.
+const LONGEST_GAP: Duration = Duration::from_millis(1500);
+
+/// It also starts this long after its first member has joined. The logins to a large fleet take
+/// seconds, and each further group costs another upload.
+const LONGEST_WAIT: Duration = Duration::from_secs(5);
+
+/// Forms the groups. `M` is what a destination contributes to its group.
+pub(super) struct Gathering<M> {
+    state: RefCell<State<M>>,
+    changed: Notify,
+}
+
+struct State<M> {
+    /// The destinations that have not left, by their position in the command.
+    destinations: BTreeMap<usize, Progress>,
+    /// The groups that have not started, by their item.
+    forming: BTreeMap<usize, Group<M>>,
+    started_groups: u64,
+}
+
+#[derive(Default)]
+struct Progress {
+    /// The number of its latest group. At first, all destinations count as one group.
+    group: u64,
+    /// The latest item for which it has joined a group.
+    item: Option<usize>,
+}
+
+struct Group<M> {
+    members: BTreeMap<usize, M>,
+    last_joined: Instant,
+}
+
+impl<M> Gathering<M> {
+    pub(super) fn new(destinations: usize) -> Self {
+        let destinations = (0..destinations).map(|at| (at, Progress::default())).collect();
+        let state = State { destinations, forming: BTreeMap::new(), started_groups: 0 };
+        Self { state: RefCell::new(state), changed: Notify::new() }
+    }
+
+    /// Adds a destination to the group for `item`. The first member waits for the others, gets them
+    /// all in the order of the command, and must start their transfer. The others get `None`.
+    pub(super) async fn join(&self, destination: usize, item: usize, member: M) -> Option<Vec<M>> {
+        let is_first = self.state.borrow_mut().join(destination, item, member);
+        self.changed.notify_waiters();
+        if !is_first {
+            return None;
+        }
+
+        let latest_start = Instant::now() + LONGEST_WAIT;
+        loop {
+            let changed = self.changed.notified();
+            let Some(until) = self.state.borrow().waits_until(item) else { break };
+            if timeout_at(until.min(latest_start), changed).await.is_err() {
+                break;
+            }
+        }
+        self.state.borrow_mut().start(item)
+    }
+
+    /// Notes that a destination joins no further group.
+    pub(super) fn leave(&self, destination: usize) {
+        self.state.borrow_mut().destinations.remove(&destination);
+        self.changed.notify_waiters();
+    }
+}
+
+impl<M> State<M> {
+    /// Returns whether the group is new.
+    fn join(&mut self, destination: usize, item: usize, member: M) -> bool {
+        self.destinations.entry(destination).or_default().item = Some(item);
+
+        let now = Instant::now();
+        let empty = || Group { members: BTreeMap::new(), last_joined: now };
+        let group = self.forming.entry(item).or_insert_with(empty);
+        group.members.insert(destination, member);
+        group.last_joined = now;
+        group.members.len() == 1
+    }
+
+    /// Returns the end of the wait for the next member, or `None` if the group expects none.
+    fn waits_until(&self, item: usize) -> Option<Instant> {
+        let group = self.forming.get(&item)?;
+        let members = group.members.keys().filter_map(|at| self.destinations.get(at));
+        let previous_groups: BTreeSet<_> = members.map(|member| member.group).collect();
+
+        let is_expected =
+            |other: &Progress| other.item < Some(item) && previous_groups.contains(&other.group);
+        self.destinations.values().any(is_expected).then_some(group.last_joined + LONGEST_GAP)
+    }
+
+    fn start(&mut self, item: usize) -> Option<Vec<M>> {
+        let Group { members, .. } = self.forming.remove(&item)?;
+        self.started_groups += 1;
+        for at in members.keys() {
+            self.destinations.entry(*at).or_default().group = self.started_groups;
+        }
+        Some(members.into_values().collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::future::join_all;
+    use tokio::time::sleep;
+
+    use super::*;
+
+    /// Each destination reaches each item at the given millisecond. Returns the millisecond at
+    /// which each group starts, with its item and its members.
+    async fn groups(arrivals: &[&[u64]]) -> Vec<(u128, usize, Vec<usize>)> {
+        let gathering = Gathering::new(arrivals.len());
+        let begun = Instant::now();
+        let started = RefCell::new(Vec::new());
+        let run = async |(at, times): (usize, &&[u64])| {
+            for (item, millis) in times.iter().enumerate() {
+                sleep(Duration::from_millis(*millis).saturating_sub(begun.elapsed())).await;
+                if let Some(members) = gathering.join(at, item, at).await {
+                    started.borrow_mut().push((begun.elapsed().as_millis(), item, members));
+                }
+            }
+            gathering.leave(at);
+        };
+        join_all(arrivals.iter().enumerate().map(run)).await;
+        started.into_inner()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn complete_group_starts_at_once() {
+        let started = groups(&[&[300, 2_000], &[100, 2_900], &[]]).await;
+        assert_eq!(started, [(300, 0, vec![0, 1]), (2_900, 1, vec![0, 1])]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn late_destination_delays_the_others_once_and_can_catch_up() {
+        let healthy = &[0, 10_000, 60_000];
+        let started = groups(&[healthy, healthy, &[30_000, 40_000, 60_000]]).await;
+        assert_eq!(started[..2], [(1_500, 0, vec![0, 1]), (10_000, 1, vec![0, 1])]);
+        assert_eq!(started[2..4], [(30_000, 0, vec![2]), (40_000, 1, vec![2])]);
+        assert!(started[4..].iter().all(|(at, item, _)| (*at, *item) == (60_000, 2)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn destinations_stay_together_behind_a_faster_one() {
+        let started = groups(&[&[0, 100], &[0, 20_000], &[0, 20_500]]).await;
+        assert_eq!(started[1..], [(1_600, 1, vec![0]), (20_500, 1, vec![1, 2])]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn steady_arrivals_do_not_hold_up_the_first_for_long() {
+        let times: Vec<_> = (0..8).map(|n| [n * 1_100]).collect();
+        let arrivals: Vec<_> = times.iter().map(|times| &times[..]).collect();
+        assert_eq!(groups(&arrivals).await[0], (5_000, 0, vec![0, 1, 2, 3, 4]));
+    }
+}

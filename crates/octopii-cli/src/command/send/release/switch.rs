@@ -1,0 +1,401 @@
+//! The second half of `octopii send --release`: the switch in batches, and the rollback.
+//!
+//! Each host follows its own steps, and waits only for the [`Progress`] of the others. A silent host
+//! holds up the next batch, because it may be broken. It never holds up a rollback.
+
+use std::cell::Cell;
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use octopii::internal::direct::Sender;
+use octopii::{Code, OctopiiNode, Status};
+use octopii_ssh::internal::Stop;
+use serde_json::json;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use super::{Host, print_failure};
+use crate::exit::{Failure, Kind};
+use crate::output::log::ADVICE;
+use crate::output::{CommandLine, Output, bytes, counted};
+use crate::plan::ReleaseOptions;
+
+const DURING_ROLLBACK: &str = "stopped during the rollback; send the earlier build again with \
+    --release to complete the rollback";
+const DURING_SWITCH: &str = "stopped during the switch; repeat the command to complete the switch";
+
+/// Pause before a host is asked again for the result of its switch.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// Time beyond `--hook-timeout` in which a host must tell that result.
+const GRACE: Duration = Duration::from_secs(60);
+
+pub(super) struct Switch<'a> {
+    output: Output,
+    sender: &'a Sender,
+    hosts: &'a [Host],
+    options: ReleaseOptions,
+    /// Maximum number of consecutive logins to a lost host.
+    retries: u32,
+    batch_size: usize,
+    progress: watch::Sender<Progress>,
+}
+
+/// How far the hosts have come.
+#[derive(Default)]
+struct Progress {
+    /// Number of hosts whose turn has come. They are the first ones.
+    begun: usize,
+    succeeded: usize,
+    failed: usize,
+    /// Hosts that may be out of service, because they run their command. A silent one does not
+    /// count.
+    restarting: usize,
+    /// Those of them that are broken, and roll back before the healthy ones.
+    urgent: usize,
+    /// Hosts for which the command would still wait.
+    unfinished: usize,
+    /// Whether a signal has arrived. The commands that have begun can still finish.
+    is_stopped: bool,
+}
+
+/// Where a host ends up.
+#[derive(Clone, Copy, PartialEq)]
+enum Ending {
+    /// Its turn has not come.
+    Waiting,
+    /// It has got the order to switch, whether or not that has succeeded.
+    Switched,
+    RolledBack,
+    NotRolledBack,
+}
+
+/// A host, with the logins that have failed since it last answered.
+struct Target<'a> {
+    host: &'a Host,
+    failed_logins: Cell<u32>,
+}
+
+impl<'a> Switch<'a> {
+    pub(super) fn new(
+        output: Output,
+        sender: &'a Sender,
+        hosts: &'a [Host],
+        options: ReleaseOptions,
+        retries: u32,
+    ) -> Self {
+        let all = hosts.len();
+        let batch_size = options.batch.map_or(all, |batch| batch.places(all) as usize).max(1);
+        let progress =
+            Progress { begun: batch_size.min(all), unfinished: all, ..Progress::default() };
+        let progress = watch::Sender::new(progress);
+        Self { output, sender, hosts, options, retries, batch_size, progress }
+    }
+
+    pub(super) async fn run(&self, node: &OctopiiNode, stop: &mut Stop) -> Result<(), Failure> {
+        let mut leading = pin!(join_all((0..self.hosts.len()).map(|at| self.lead(at))));
+        if let Ok(endings) = stop.guard("", leading.as_mut()).await {
+            return self.conclude(&endings);
+        }
+
+        // Half a restart is worse than a whole one. A signal does not prevent a rollback either,
+        // because that would leave a broken version in service.
+        self.progress.send_modify(|progress| progress.is_stopped = true);
+        *stop = Stop::listen()?;
+        tracing::warn!(
+            target: ADVICE,
+            "waiting for the commands that are already running on the hosts; send a second \
+             signal, such as Ctrl-C, to stop waiting"
+        );
+        let Ok(endings) = stop.guard_transfer(node, "", leading).await else {
+            let advice = if self.is_rolling_back() { DURING_ROLLBACK } else { DURING_SWITCH };
+            return Err(Failure::new(Kind::Stopped, advice));
+        };
+        self.conclude(&endings)
+    }
+
+    async fn lead(&self, at: usize) -> Ending {
+        let ending = Box::pin(self.switch_and_roll_back(at)).await;
+        self.progress.send_modify(|progress| progress.unfinished -= 1);
+        ending
+    }
+
+    async fn switch_and_roll_back(&self, at: usize) -> Ending {
+        let host = &self.hosts[at];
+        let target = Target { host, failed_logins: Cell::new(0) };
+        self.until(|now| at < now.begun || now.failed > 0 || now.is_stopped).await;
+        if at >= self.progress.borrow().begun {
+            self.until_switches_end_or_fail().await;
+            if self.is_rolling_back() && host.is_stranded() {
+                return self.roll_back(&target, true).await;
+            }
+            print_waiting(self.output, host);
+            return Ending::Waiting;
+        }
+
+        let is_healthy = self.switch(&target).await;
+        self.until_switches_end_or_fail().await;
+        if !self.is_rolling_back() {
+            return Ending::Switched;
+        }
+        self.roll_back(&target, !is_healthy).await
+    }
+
+    async fn until_switches_end_or_fail(&self) {
+        // The success of a whole batch begins the next one in the same step.
+        self.until(|now| now.failed > 0 || now.succeeded == now.begun).await;
+    }
+
+    /// Lets a host switch, and returns whether it has succeeded.
+    async fn switch(&self, target: &Target<'_>) -> bool {
+        let host = target.host;
+        let call = async || {
+            let switching = self.sender.switch(host.addr, host.version);
+            self.while_restarting(host, false, switching).await
+        };
+        // A host that returns during a rollback must not switch first.
+        let result = self.across_logins(target, call, || self.is_rolling_back()).await;
+
+        match &result {
+            Ok(has_switched) => print_success(self.output, self.sender, host, *has_switched),
+            Err(error) if is_lost(error) && self.is_rolling_back() => return false,
+            Err(error) => print_failure(self.output, &host.label, &error.message),
+        }
+        self.progress.send_modify(|progress| {
+            progress.failed += usize::from(result.is_err());
+            progress.succeeded += usize::from(result.is_ok());
+            if progress.succeeded == progress.begun && !progress.is_stopped {
+                progress.begun = (progress.begun + self.batch_size).min(self.hosts.len());
+            }
+        });
+        result.is_ok()
+    }
+
+    /// Returns a host to its last good version: at once if it `is_broken`, and otherwise in its
+    /// turn.
+    async fn roll_back(&self, target: &Target<'_>, is_broken: bool) -> Ending {
+        let host = target.host;
+        let begun = self.progress.borrow().begun;
+        let is_switched = |(at, host): &(usize, &Host)| *at < begun || host.is_stranded();
+        let switched = self.hosts.iter().enumerate().filter(is_switched);
+        let switched: Vec<_> = switched.map(|(_, host)| host).collect();
+        let way = match host.way_back(&switched) {
+            Ok(way) => way,
+            Err(why) => {
+                print_failure(self.output, &host.label, &why);
+                return Ending::NotRolledBack;
+            }
+        };
+
+        let call = async || {
+            while !is_broken && !self.has_room(&self.progress.borrow()) {
+                self.until(|now| self.has_room(now)).await;
+            }
+            self.while_restarting(host, is_broken, self.sender.go_back(host.addr, way)).await
+        };
+        let mut result = self.across_logins(target, &call, || false).await;
+        while result.is_err() && self.returns_in_time(target).await {
+            result = self.across_logins(target, &call, || false).await;
+        }
+
+        if let Err(error) = result {
+            let message = format!("during the rollback, it {}", error.message);
+            print_failure(self.output, &host.label, &message);
+            return Ending::NotRolledBack;
+        }
+        print_rollback(self.output, host, way.version);
+        Ending::RolledBack
+    }
+
+    /// Returns whether one more healthy host may restart.
+    fn has_room(&self, now: &Progress) -> bool {
+        now.urgent == 0 && now.restarting < self.batch_size
+    }
+
+    fn is_rolling_back(&self) -> bool {
+        self.options.undoes_on_failure && self.progress.borrow().failed > 0
+    }
+
+    /// Counts a host as out of service during its `call`, unless it falls silent.
+    async fn while_restarting(
+        &self,
+        host: &Host,
+        is_urgent: bool,
+        call: impl Future<Output = Result<bool, Status>>,
+    ) -> Result<bool, Status> {
+        if let Some(loss) = host.remote.loss() {
+            return Err(Status::new(Code::Unavailable, loss.to_string()));
+        }
+        self.progress.send_modify(|progress| {
+            progress.restarting += 1;
+            progress.urgent += usize::from(is_urgent);
+        });
+
+        let mut call = pin!(call);
+        let result = tokio::select! {
+            result = &mut call => Some(result),
+            () = host.remote.until_silent() => None,
+        };
+        self.progress.send_modify(|progress| {
+            progress.restarting -= 1;
+            progress.urgent -= usize::from(is_urgent);
+        });
+        match result {
+            Some(result) => result,
+            None => call.await,
+        }
+    }
+
+    /// Makes a `call` that lets a host switch, and repeats it after a lost ssh connection, unless it
+    /// `is_obsolete` by then. The host completes its command without the connection, and refuses the
+    /// next login's calls until then.
+    async fn across_logins(
+        &self,
+        target: &Target<'_>,
+        call: impl AsyncFn() -> Result<bool, Status>,
+        is_obsolete: impl Fn() -> bool,
+    ) -> Result<bool, Status> {
+        let mut result = call().await;
+        let mut first_return = None;
+        while result.as_ref().is_err_and(is_lost) {
+            sleep(PAUSE).await;
+            if !self.log_in_again(target).await || is_obsolete() {
+                break;
+            }
+            let waited = first_return.get_or_insert_with(Instant::now).elapsed();
+            if waited > self.options.hook_timeout.saturating_add(GRACE) {
+                break;
+            }
+            // The host finds nothing to do if it has switched during the first call.
+            result = call().await.map(|_| true);
+        }
+
+        // The error of the call names an address inside the tunnel, which the user has never seen.
+        if let (Err(error), Some(loss)) = (&mut result, target.host.remote.loss())
+            && is_lost(error)
+        {
+            error.message = format!(
+                "has lost its ssh connection ({loss}), so it is unknown which version of the release \
+                 it is on"
+            );
+        }
+        result
+    }
+
+    /// Returns whether a host is connected, or has returned within its retries.
+    async fn log_in_again(&self, target: &Target<'_>) -> bool {
+        let Target { host, failed_logins } = target;
+        while host.remote.loss().is_some() {
+            if failed_logins.get() >= self.retries {
+                return false;
+            }
+            let is_back = host.remote.restore().await;
+            failed_logins.set(if is_back { 0 } else { failed_logins.get() + 1 });
+        }
+        true
+    }
+
+    /// Keeps logging in to a lost host that has used up its retries, as long as the command runs for
+    /// other hosts. Returns whether it has come back.
+    async fn returns_in_time(&self, target: &Target<'_>) -> bool {
+        let remote = &target.host.remote;
+        if self.retries == 0 || remote.loss().is_none() {
+            return false;
+        }
+
+        self.progress.send_modify(|progress| progress.unfinished -= 1);
+        let is_back = tokio::select! {
+            biased;
+            () = self.until(|now| now.unfinished == 0) => false,
+            () = async { while !remote.restore().await {} } => true,
+        };
+        self.progress.send_modify(|progress| progress.unfinished += 1);
+        is_back
+    }
+
+    async fn until(&self, is_met: impl FnMut(&Progress) -> bool) {
+        // No error is possible, because this value holds the sender.
+        drop(self.progress.subscribe().wait_for(is_met).await);
+    }
+
+    fn conclude(&self, endings: &[Ending]) -> Result<(), Failure> {
+        if self.is_rolling_back() {
+            return Err(self.explain_rollback(endings));
+        }
+
+        let all = self.hosts.len();
+        let Progress { failed, is_stopped, .. } = *self.progress.borrow();
+        match (failed, endings.iter().filter(|ending| **ending == Ending::Waiting).count()) {
+            (0, 0) => Ok(()),
+            _ if is_stopped => Err(Failure::new(Kind::Stopped, DURING_SWITCH)),
+            (_, 0) => Err(Failure::failed(format!(
+                "{failed} of {all} hosts have not completed the switch: repeat the command"
+            ))),
+            (_, waiting) => Err(Failure::failed(format!(
+                "{failed} of {all} hosts failed, so {waiting} have not switched: send the earlier \
+                 build to roll back, or repeat the command to continue"
+            ))),
+        }
+    }
+
+    /// Names the hosts that may still have the new version, with the command that repairs them.
+    fn explain_rollback(&self, endings: &[Ending]) -> Failure {
+        let mut repair = CommandLine::new("send BUILD");
+        let mut staying = 0;
+        for (host, ending) in self.hosts.iter().zip(endings) {
+            let has_kept_it = *ending == Ending::Waiting && host.has_switched_before();
+            if *ending == Ending::NotRolledBack || has_kept_it {
+                repair = repair.arg(&host.label);
+                staying += 1;
+            }
+        }
+
+        let failed = format!("{} of {} hosts failed", self.progress.borrow().failed, endings.len());
+        if staying == 0 {
+            return Failure::failed(format!(
+                "{failed}, and all hosts are on their earlier version"
+            ));
+        }
+        let repair = repair.typed(|name| !matches!(name, "undo-on-failure" | "quiet" | "verbose"));
+        Failure::failed(format!(
+            "{failed}, and {staying} have not rolled back: send a working build with `{repair}`"
+        ))
+    }
+}
+
+fn is_lost(error: &Status) -> bool {
+    error.code == Code::Unavailable || error.code.is_outcome_unknown()
+}
+
+fn print_rollback(output: Output, Host { label, .. }: &Host, version: u64) {
+    let object =
+        json!({ "peer": label, "success": false, "error": "taken back", "back_at": version });
+    output.quiet(false).result(format_args!("{label}  is back at version {version}"), &object);
+}
+
+fn print_success(output: Output, sender: &Sender, host: &Host, has_switched: bool) {
+    let Host { label, version, sent_bytes, .. } = host;
+    let (files, size) = sender.size();
+    let detail = if has_switched {
+        format!("{} uploaded", bytes(*sent_bytes))
+    } else {
+        "unchanged".to_owned()
+    };
+    let object = json!({
+        "peer": label, "success": true, "version": version, "switched": has_switched, "files": files, "bytes": size, "sent_bytes": sent_bytes,
+    });
+    let size = format!("{}, {}", counted(files, "file"), bytes(size));
+    output
+        .result(format_args!("{label}  version {version} is current ({size}, {detail})"), &object);
+}
+
+fn print_waiting(output: Output, host: &Host) {
+    let state = if host.has_switched_before() {
+        "already switched to this version in an earlier run, and keeps it"
+    } else {
+        "has not switched"
+    };
+    let object = json!({ "peer": host.label, "success": false, "error": "its turn has not come" });
+    output.quiet(false).result(format_args!("{}  {state}", host.label), &object);
+}

@@ -1,0 +1,78 @@
+//! Each host of a command proceeds at its own pace.
+
+use super::*;
+
+/// Keeps the logins to `host` silent until the file `awake` exists there.
+fn silence(scene: &Scene, host: &str) {
+    scene.put(format!("hosts/{host}/profile"), "until [ -e awake ]; do sleep 0.05; done");
+}
+
+fn has_all(scene: &Scene, host: &str) -> bool {
+    let copy = |path| scene.path(format!("hosts/{host}/{path}"));
+    ["notes", "large", "site/index.html"].iter().all(|path| copy(path).exists())
+}
+
+fn scene() -> Scene {
+    let scene = Scene::new(&["web1", "web2", "late"]);
+    scene.put("notes", "notes");
+    scene.put("large", noise(5 << 20));
+    scene
+}
+
+#[test]
+fn silent_host_delays_no_other_and_catches_up() {
+    let scene = scene();
+    silence(&scene, "late");
+    let line = ["send", "notes", "large", "site", "late:", "web1:", "web2:"];
+    let mut sender = Running::spawn(&mut scene.command(&line));
+
+    // The results are printed while the third host is still silent.
+    let mut results = 0;
+    while results < 6 {
+        let line = sender.line();
+        assert_ne!(line["peer"], "late:");
+        results += usize::from(line["event"].is_null());
+    }
+    assert!(has_all(&scene, "web1") && has_all(&scene, "web2"));
+
+    scene.put("hosts/late/awake", "");
+    while sender.line()["event"] != "summary" {}
+    assert!(sender.child.wait().unwrap().success());
+    assert!(has_all(&scene, "late"));
+}
+
+#[test]
+fn silent_host_delays_no_other_with_a_source_host() {
+    let scene = Scene::new(&["source", "web1", "late"]);
+    scene.put("hosts/source/notes", "notes");
+    silence(&scene, "late");
+    let line = ["send", "--from", "source", "notes", "late:", "web1:"];
+    let mut sender = Running::spawn(&mut scene.command(&line));
+
+    eventually_blocking("web1 has the file", || scene.path("hosts/web1/notes").exists());
+    scene.put("hosts/late/awake", "");
+    assert!(sender.child.wait().unwrap().success());
+    assert_eq!(scene.text("hosts/late/notes"), "notes");
+}
+
+#[test]
+fn timeout_limits_the_wait_for_a_silent_host() {
+    let scene = scene();
+    silence(&scene, "late");
+    let output = scene.run(&["send", "--timeout", "1", "notes", "late:"]);
+    scene.put("hosts/late/awake", "");
+    assert_eq!(output.status.code(), Some(4), "{output:?}");
+}
+
+#[test]
+fn summary_counts_for_each_host() {
+    let scene = scene();
+    fs::create_dir(scene.path("hosts/web2/notes")).unwrap();
+    let line = ["send", "notes", "site", "web1:", "web2:", "unknown:"];
+
+    let output = scene.run(&line);
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    for count in ["web1:  2 of 2 sent\n", "web2:  1 of 2 sent, 1 failed\n", "unknown:  0 of 2"] {
+        assert!(stdout(&output).contains(count), "{count}: {output:?}");
+    }
+}

@@ -1,0 +1,140 @@
+//! A host of a session, as the job sees it.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use octopii::internal::Reconnect;
+use octopii::network::ConnectError;
+use tokio::sync::watch;
+
+use super::address::HostPath;
+use super::error::Error;
+
+/// The logins to one host. Clones are handles to the same host.
+///
+/// After a loss, the session logs in again only when [`restore`](Self::restore) asks for it. So the
+/// caller alone decides how often to try.
+#[derive(Debug, Clone)]
+pub struct RemoteHost {
+    pub(super) target: HostPath,
+    pub(super) state: Arc<watch::Sender<State>>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct State {
+    /// Set when the node has connected for the first time.
+    pub(super) reached: Option<Reached>,
+    /// Why the host has no ssh connection now.
+    pub(super) loss: Option<Error>,
+    /// Whether the host has not answered for a few seconds, although it is not lost yet.
+    pub(super) is_silent: bool,
+    /// Number of remote sides that the node has reached.
+    pub(super) logins: u64,
+    pub(super) failed_logins: u64,
+    pub(super) has_latest_login_failed: bool,
+    /// Whether a caller waits for the next login.
+    pub(super) is_wanted: bool,
+    /// Whether no further login is possible.
+    pub(super) has_ended: bool,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Reached {
+    pub(super) addr: SocketAddr,
+    /// Paths with which the node fetches or lists what the host shares: the first of the requested
+    /// ones, at least one.
+    pub(super) shared: Vec<String>,
+}
+
+impl RemoteHost {
+    pub(super) fn new(target: HostPath) -> Self {
+        Self { target, state: Arc::default() }
+    }
+
+    /// Returns the host with its path.
+    pub fn target(&self) -> &HostPath {
+        &self.target
+    }
+
+    /// Returns the address under which the node knows the host, once it has reached it.
+    pub fn addr(&self) -> Option<SocketAddr> {
+        self.state.borrow().reached.as_ref().map(|reached| reached.addr)
+    }
+
+    /// Waits for the result of the first login, and returns the address.
+    pub async fn first_login(&self) -> Result<SocketAddr, Error> {
+        self.until(|state| state.reached.is_some() || state.loss.is_some() || state.has_ended)
+            .await;
+        let closed = || Error::failed(format!("the ssh connection to {} has closed", self.target));
+        self.addr().ok_or_else(|| self.loss().unwrap_or_else(closed))
+    }
+
+    /// Returns why the host has no ssh connection now.
+    pub fn loss(&self) -> Option<Error> {
+        self.state.borrow().loss.clone()
+    }
+
+    /// Returns the same, if the latest login has failed and nobody has asked for another one.
+    pub fn final_loss(&self) -> Option<Error> {
+        let state = self.state.borrow();
+        let is_given_up = state.has_ended || (state.has_latest_login_failed && !state.is_wanted);
+        if is_given_up { state.loss.clone() } else { None }
+    }
+
+    /// Returns the number of remote sides that the node has reached.
+    pub fn logins(&self) -> u64 {
+        self.state.borrow().logins
+    }
+
+    /// Makes one login if the host is lost, and returns whether it is connected. Concurrent calls
+    /// share that login. The pause before it grows with each failure.
+    pub async fn restore(&self) -> bool {
+        let failed_before = self.state.borrow().failed_logins;
+        self.state.send_modify(|state| state.is_wanted = state.loss.is_some());
+
+        let has_result = |state: &State| {
+            state.loss.is_none() || state.failed_logins != failed_before || state.has_ended
+        };
+        self.until(has_result).await;
+        self.loss().is_none()
+    }
+
+    /// Waits until the host is lost, or has not answered for a few seconds.
+    pub async fn until_silent(&self) {
+        self.until(|state| state.is_silent || state.loss.is_some()).await;
+    }
+
+    pub(super) async fn until(&self, is_met: impl FnMut(&State) -> bool) {
+        // No error is possible, because this value holds the sender.
+        drop(self.state.subscribe().wait_for(is_met).await);
+    }
+}
+
+/// Lets the transfers of a session ask for logins.
+#[derive(Debug)]
+pub(super) struct LoginsOnDemand(pub(super) Vec<RemoteHost>);
+
+impl LoginsOnDemand {
+    fn find(&self, peer: SocketAddr) -> Option<&RemoteHost> {
+        self.0.iter().find(|host| host.addr() == Some(peer))
+    }
+}
+
+impl Reconnect for LoginsOnDemand {
+    fn until_lost(&self, peer: SocketAddr) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            match self.find(peer) {
+                Some(host) => host.until(|state| state.loss.is_some()).await,
+                None => std::future::pending().await,
+            }
+        })
+    }
+
+    fn restore(&self, peer: SocketAddr) -> BoxFuture<'_, Result<(), ConnectError>> {
+        Box::pin(async move {
+            let Some(host) = self.find(peer) else { return Ok(()) };
+            if host.restore().await { Ok(()) } else { Err(ConnectError::Unreachable(peer)) }
+        })
+    }
+}
