@@ -273,6 +273,11 @@ bench-matrix *links: _root (_needs "sshd" "openssh-server") (_needs "ip" "iprout
     OCTOPII=target/release/octopii crates/octopii-bench/links/run {{links}} | tee target/matrix.txt
     crates/octopii-bench/links/ratios target/matrix.txt
 
+# Copy to eight hosts of which three are slow or dead, beside rsync, as root
+bench-bad-hosts *jobs: _root (_needs "sshd" "openssh-server") (_needs "ip" "iproute2") (_needs "nft" "nftables") (_needs "rsync" "rsync")
+    cargo build --release -p octopii-cli
+    OCTOPII=target/release/octopii crates/octopii-bench/bad-hosts {{jobs}}
+
 # Install the programs that the benchmarks compare with, as root
 bench-tools: (_needs "rsync" "rsync") (_needs "sshd" "openssh-server") (_needs "ip" "iproute2") (_needs "nft" "nftables") (_needs "vde_switch" "vde-switch") (_needs "wirefilter" "vde-wirefilter") (_needs "sqlite3" "sqlite3") (_needs "pip" "python3-pip")
     [ -d target/syq/syq-0.7.1.data ] || { pip download -q --no-deps --python-version 3.13.4 -d target/syq syq==0.7.1 \
