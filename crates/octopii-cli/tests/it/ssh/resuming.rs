@@ -190,6 +190,24 @@ fn partial_file_with_other_content_is_replaced() {
     assert_eq!(hidden(&scene.path("dst")), [] as [PathBuf; 0]);
 }
 
+/// A file gets its metadata before its name, and can be interrupted in between.
+#[test]
+#[cfg(target_os = "linux")]
+fn continued_file_has_no_attributes_of_its_earlier_source() {
+    let scene = scene();
+    let line = "send dumps web1:../../dst/";
+    let partial = interrupt(&scene, line);
+    let name = "user.of_another_source";
+    match rustix::fs::fsetxattr(&partial, name, b"", rustix::fs::XattrFlags::empty()) {
+        Err(rustix::io::Errno::NOTSUP) => return,
+        set => set.unwrap(),
+    }
+
+    run(&scene, line);
+    assert_continued(&scene, &partial, "dst/dumps/b", line);
+    assert_eq!(rustix::fs::fgetxattr(&partial, name, &mut [0; 1]), Err(rustix::io::Errno::NODATA));
+}
+
 /// Other users can guess the name of a partial file.
 #[test]
 fn planted_links_get_no_content() {

@@ -71,4 +71,8 @@ impl PartialIdentity {
         }
         self
     }
+
+    pub(super) fn is_for_any_sender(&self) -> bool {
+        self.header.key != self.offered.key
+    }
 }

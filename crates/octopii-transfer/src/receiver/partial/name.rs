@@ -25,8 +25,8 @@ impl PartialName {
         Self(format!("{TEMPORARY_PREFIX}{:032x}", rand::random::<u128>()))
     }
 
-    /// Returns the name for a single file of a peer. Several senders can have partial files for one name in
-    /// an inbox.
+    /// Returns the name for a single file of a peer. Several senders can have partial files for one
+    /// name in an inbox.
     pub(crate) fn of_key(key: ResumeKey) -> Self {
         Self::derive(b"octopii partial", &key.0)
     }

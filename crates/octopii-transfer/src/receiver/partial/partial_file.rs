@@ -49,6 +49,7 @@ pub(crate) struct PartialFile {
     /// Whether the journal stays after the rename. A directory removes it when the file is at its
     /// destination.
     leaves_journal: bool,
+    has_guessable_name: bool,
 }
 
 /// Whether a partial file is kept when no transfer uses it. The decision to remove it is final.
@@ -128,6 +129,10 @@ impl PartialFile {
         };
         let failed = |e| TransferError::store("creating a file in", dir, e);
         let is_new = temporary.file.is_empty().map_err(failed)?;
+        if !is_new && identity.is_for_any_sender() && temporary.reset_metadata().is_err() {
+            // The drop removes the file.
+            return Ok(None);
+        }
         let temporary = temporary.behind(cover)?;
 
         let stored = temporary.file.len().map_err(failed)?;
@@ -175,23 +180,63 @@ impl PartialFile {
             other => other.map_err(failed)?,
         };
         temporary.leaves_journal = identity.naming == Naming::Staging;
+        temporary.has_guessable_name = identity.naming == Naming::Destination;
         // The lock is not needed, but this call follows no symlink.
         let (journal, _) = match vfs.open_locked(&journal_path) {
             Err(e) if is_unavailable(&e, &journal_path) => return Ok(None),
             other => other.map_err(failed)?,
         };
 
-        if identity.naming == Naming::Destination {
+        if temporary.has_guessable_name {
             // Network file systems map users, so a new file shows the owner of this user's files.
             let own = owner_and_links(&Self::create(vfs, dir)?.file).map_err(failed)?;
-            for file in [&temporary.file, &journal] {
-                if owner_and_links(file).map_err(failed)? != own {
-                    temporary.named = false;
-                    return Ok(None);
-                }
+            let is_own = |file| owner_and_links(file).is_ok_and(|found| found == own);
+            if !is_own(&temporary.file) || !is_own(&journal) {
+                temporary.discard_foreign();
+                return Ok(None);
             }
         }
         Ok(Some((temporary, journal)))
+    }
+
+    /// Removes the names of a file that another user can have planted. A sticky directory refuses
+    /// that, and the transfer then does without this file.
+    fn discard_foreign(mut self) {
+        self.named = false;
+        for path in self.journal.iter().chain([&self.path]) {
+            if let Err(e) = self.vfs.remove_file(path) {
+                tracing::debug!(path = %path.display(), "cannot remove a foreign file: {e}");
+            }
+        }
+    }
+
+    /// Gives the file the owner, mode and extended attributes of a new one. It can have those of
+    /// its earlier source, if it was complete.
+    fn reset_metadata(&self) -> io::Result<()> {
+        let new = Self::create(&self.vfs, &self.dir).map_err(io::Error::other)?;
+        let new = new.file.inode()?;
+        let own = self.file.inode()?;
+
+        let wanted = new.status()?;
+        if let Some((user, group)) = wanted.owner
+            && own.status()?.owner != wanted.owner
+        {
+            own.set_owner(user, group)?;
+        }
+
+        let found = own.extended_attributes()?;
+        let inherited = new.extended_attributes()?;
+        for (name, _) in found.iter().filter(|it| !inherited.iter().any(|other| other.0 == it.0)) {
+            own.set_extended_attribute(name, None)?;
+        }
+        for (name, value) in inherited.iter().filter(|it| !found.contains(it)) {
+            own.set_extended_attribute(name, Some(value))?;
+        }
+
+        if own.status()?.attributes.mode != wanted.attributes.mode {
+            own.set_mode(wanted.attributes.mode)?;
+        }
+        Ok(())
     }
 
     fn open(
@@ -216,6 +261,7 @@ impl PartialFile {
             group: None,
             abort: AbortFlag::default(),
             leaves_journal: false,
+            has_guessable_name: false,
         })
     }
 
@@ -283,7 +329,9 @@ impl PartialFile {
         }
         if self.abort.is_set() {
             self.fate = Retention::default();
-            self.set_keep(self.is_resumable());
+            // The next transfer would take a file with the owner of its source for a planted one.
+            let is_reusable = !self.has_guessable_name || self.reset_metadata().is_ok();
+            self.set_keep(self.is_resumable() && is_reusable);
             return Err(TransferError::ShuttingDown);
         }
         let path = match existing {

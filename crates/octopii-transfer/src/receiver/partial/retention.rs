@@ -64,10 +64,10 @@ pub(crate) fn sweep(
     let files = entries.iter().filter(|entry| entry.metadata.kind == FileKind::File);
     let names: BTreeSet<_> = files.filter_map(|entry| PartialName::parse(&entry.name)).collect();
 
-    let (kept, others): (Vec<_>, _) = names.into_iter().partition(|name| spared.contains(name));
+    let (wanted, others): (Vec<_>, _) = names.into_iter().partition(|name| spared.contains(name));
 
     let mut swept = prune(vfs, dir, &others, keeping, now)?;
-    swept.left += kept.len();
+    swept.left += wanted.len();
     Ok(swept)
 }
 
