@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::protocol::display::display_path;
-use crate::released_text::{KEPT, is_refused_by_disk, is_sender_warning};
+use crate::released_text::{is_policy_warning, is_refused_by_disk, is_sender_warning};
 use crate::{AckLevel, Digest, TransferId};
 
 /// Result of a successful transfer of a file, a directory or memory.
@@ -283,7 +283,7 @@ impl fmt::Display for EntryError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // The formats have only the code of an I/O error for this, which would blame the disk, and
         // only one for warnings.
-        let is_warning = is_sender_warning(&self.message) || self.message.starts_with(KEPT);
+        let is_warning = is_sender_warning(&self.message) || is_policy_warning(&self.message);
         if is_refused_by_disk(&self.message) || is_warning {
             return f.write_str(&self.message);
         }

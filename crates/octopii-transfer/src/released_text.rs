@@ -17,8 +17,11 @@ pub const RESERVED: &str =
     "is left out, because Octopii reserves names that begin with .octopii-: rename or exclude it";
 
 /// The receiver's warning about an entry that it has kept under the policy `skip`, behind its name.
-pub(crate) const KEPT: &str =
-    "differs from its source, and was kept, because the receiver skips existing files";
+pub(crate) const KEPT: &str = "differs from its source in size or time, and was kept, because the receiver skips existing files";
+
+/// The receiver's warning about a resumed directory under the policies `skip` and `refuse`.
+pub(crate) const NOT_PRUNED: &str =
+    "nothing is deleted from an existing directory under `--existing skip` or `refuse`";
 
 /// Returns whether the message of an entry is the warning [`MIXED`].
 pub fn is_mixed_warning(message: &str) -> bool {
@@ -29,6 +32,11 @@ pub fn is_mixed_warning(message: &str) -> bool {
 /// the code of an attribute that was not set.
 pub fn is_sender_warning(message: &str) -> bool {
     message == MIXED || message == OWN_COPY || message.starts_with(RESERVED)
+}
+
+/// Returns whether the message of an entry is a warning about the policy for existing names.
+pub(crate) fn is_policy_warning(message: &str) -> bool {
+    message.starts_with(KEPT) || message == NOT_PRUNED
 }
 
 /// Returns whether a large file has failed because a healthy disk refuses it. The sender of a

@@ -212,7 +212,8 @@ impl Line {
             return (!may_be_swapped).then_some("send");
         }
         if is_remote(first) && !is_remote(last) {
-            let is_like_download = last == "." && !first.ends_with([':', '/']);
+            let (_, name) = first.rsplit_once([':', '/'])?;
+            let is_like_download = last == "." && !name.is_empty() && !exists(name);
             let may_be_swapped =
                 direction == Direction::Upload && exists(last) && !is_like_download;
             return (!may_be_swapped).then_some("get");

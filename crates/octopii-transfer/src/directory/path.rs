@@ -35,7 +35,9 @@ pub fn is_users_reserved_name(name: &[u8]) -> bool {
         id.and_then(|id| id.split(|b| matches!(b, b'-' | b'.')).next()).is_some_and(is_number)
     });
     let is_marker = matches!(rest, b"trees" | b"current" | b"reserve" | b"unchecked" | b"unsaved");
-    !(is_hidden_file || is_working_dir || is_marker)
+    let is_download = rest.starts_with(b"get-")
+        || rest.strip_prefix(b"backup-").is_some_and(|random| random.len() == 6);
+    !(is_hidden_file || is_working_dir || is_marker || is_download)
 }
 
 /// Checks the name of an entry. It must be a single path component, and must not start like

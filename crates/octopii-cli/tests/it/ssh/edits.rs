@@ -28,7 +28,7 @@ fn interrupt_and_edit(policy: &str) -> Scene {
 #[test]
 fn resumed_directory_keeps_an_edit_under_skip() {
     let scene = interrupt_and_edit("skip");
-    assert!(succeeded(&get(&scene, "skip")).contains("a: differs from its source, and was kept"));
+    assert!(succeeded(&get(&scene, "skip")).contains("a: differs from its source"));
     assert_eq!(scene.text("dst/data/a"), "my edit");
     assert!(scene.path("dst/data/z").exists());
 
@@ -44,6 +44,32 @@ fn resumed_directory_fails_an_edit_under_refuse() {
     failed(&get(&scene, "refuse"), 1, "1 entry of the directory failed");
     assert_eq!(scene.text("dst/data/a"), "my edit");
     assert!(scene.path("dst/data/z").exists());
+}
+
+#[test]
+fn resumed_directory_deletes_nothing_under_skip() {
+    let scene = interrupt_and_edit("skip");
+    fs::rename(scene.path("hosts/web1/data/a"), scene.path("hosts/web1/data/b")).unwrap();
+    let output = scene.run(&["get", "--delete", "--existing", "skip", "web1:data", "dst/"]);
+    assert!(succeeded(&output).contains("nothing is deleted"), "{output:?}");
+    assert_eq!([scene.text("dst/data/a"), scene.text("dst/data/b")], ["my edit", "draft"]);
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn directory_resumes_in_a_new_container_under_another_name_of_the_host() {
+    let scene = interrupt_and_edit("skip");
+    let has_notes =
+        rustix::fs::setxattr(scene.path("dst"), "user.a", b"", rustix::fs::XattrFlags::empty())
+            .is_ok();
+    if has_notes {
+        fs::remove_dir_all(scene.path("state")).unwrap();
+    }
+    scene.put("hosts/ann@web1/profile", "cd ../web1; HOME=$PWD");
+
+    succeeded(&scene.run(&["get", "--existing", "skip", "ann@web1:data", "dst/"]));
+    assert!(scene.path("dst/data/z").exists());
+    assert_eq!(scene.text("dst/data/a"), "my edit");
 }
 
 #[test]

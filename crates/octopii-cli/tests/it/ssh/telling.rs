@@ -165,6 +165,7 @@ fn no_suggestion_writes_to_a_possible_source() {
         "pull site web1:www/",
         "send web1:www/ site",
         "send web1:www/ .",
+        "put web1:notes .",
         "upload notes todo",
     ] {
         let output = scene.home.command(&words(typed)).env("PATH", "").output().unwrap();

@@ -5,6 +5,7 @@ use std::os::unix::ffi::OsStringExt;
 use std::panic::AssertUnwindSafe;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -125,6 +126,7 @@ async fn admit(
         delete,
         dry_run,
         is_fresh,
+        is_own_user: shared.has_one_user.load(Ordering::Relaxed),
         uses_empty: grant.terms.uses_empty_directory,
     };
 

@@ -199,8 +199,6 @@ impl Checker {
         }
         let mut decision = decision?;
         if let Some(keep) = edits::protect(self.applier.to.existing, &place, &decision.action())? {
-            // No hard link must lead to the receiver's version.
-            self.applier.originals.set_failed(listed.number);
             decision = Box::new(keep);
         }
         let verdict = self.applier.carry_out(&place, &mut *decision, page);

@@ -19,7 +19,8 @@ use crate::directory::receiver::rules::EntryPlace;
 use crate::directory::receiver::target_dir::Root;
 use crate::receiver::write::archived::ArchiveRules;
 use crate::receiver::write::inode::SET_GROUP_ID;
-use crate::{EntryOutcome, FailureReason, TransferError};
+use crate::released_text::NOT_PRUNED;
+use crate::{EntryOutcome, Existing, FailureReason, TransferError};
 
 const STICKY: u32 = 0o1000;
 
@@ -152,9 +153,17 @@ impl Applier {
     }
 
     fn begin_pruning(&self, root: &Root, dir: &mut OpenDir) -> io::Result<()> {
-        if self.open.delete && dir.state == DirState::Existing {
-            dir.begin_pruning(root.base.list(&dir.path)?, self.conventions.order);
+        if !self.open.delete || dir.state != DirState::Existing {
+            return Ok(());
         }
+        // What the source lacks can be the work of the receiver's user.
+        if matches!(self.to.existing, Existing::Skip | Existing::Refuse) {
+            if root.staging.was_interrupted {
+                root.warnings.add_by_name(&root.path, NOT_PRUNED);
+            }
+            return Ok(());
+        }
+        dir.begin_pruning(root.base.list(&dir.path)?, self.conventions.order);
         Ok(())
     }
 

@@ -61,6 +61,9 @@ pub(crate) struct WriteRequest {
     pub(crate) dry_run: bool,
     /// Whether the receiver's policy keeps a complete directory of the same source.
     pub(crate) is_fresh: bool,
+    /// Whether the sender is the receiving user, as over ssh. Its node id then depends on how the
+    /// host is spelled.
+    pub(crate) is_own_user: bool,
     /// Whether the receiver's policy treats an empty directory like a missing one.
     pub(crate) uses_empty: bool,
 }
@@ -131,11 +134,12 @@ impl Owner {
     /// must be the node that created the directory, or an operator. The error says what differs.
     pub(crate) fn check_sender(&self, claim: &WriteRequest) -> Result<(), &'static str> {
         let is_trusted = self.node == claim.peer.node_id || claim.peer.role == PeerRole::Operator;
-        if !is_trusted {
+        let has_origins = self.origin.is_known() && claim.origin.is_known();
+        let may_resume = claim.is_own_user && has_origins && !self.complete;
+        if !is_trusted && !may_resume {
             return Err("it came from another node");
         }
 
-        let has_origins = self.origin.is_known() && claim.origin.is_known();
         if has_origins && !self.origin.is_same_machine(&claim.origin) {
             return Err("it came from another machine");
         }

@@ -36,6 +36,8 @@ pub(crate) struct Record {
     has_note: bool,
     /// Whether the place beside the directory is the only one with the record.
     is_beside: bool,
+    /// Whether an unfinished directory also gets a note, so that a new container can continue it.
+    pub(crate) notes_unfinished: bool,
 }
 
 impl Record {
@@ -55,6 +57,7 @@ impl Record {
                 .map(|dir| dir.join(IN_STATE).join(hashed(name)).join(hashed(base_path))),
             has_note: false,
             is_beside: false,
+            notes_unfinished: false,
         }
     }
 
@@ -140,6 +143,11 @@ impl Record {
 
         if let Some(dir) = &self.in_state {
             match self.write_in(dir, &bytes) {
+                Ok(()) if self.notes_unfinished && !owner.complete => {
+                    // Without a note, only this state directory can continue.
+                    self.has_note |= self.set_note(Some(&bytes)).is_ok();
+                    return Ok(());
+                }
                 Ok(()) => return self.remove_note(),
                 Err(e) => {
                     tracing::warn!(

@@ -58,7 +58,7 @@ pub(crate) struct Staging {
     /// Keeps the names apart from those of other machines, which a lock does not reach.
     random: u32,
     /// Whether an earlier transfer can have left files.
-    was_interrupted: bool,
+    pub(crate) was_interrupted: bool,
     /// Whether a record shows after a crash that this transfer was interrupted.
     has_record: bool,
     /// Directory of version 0.1.0 with partial files. The large files continue there.

@@ -31,34 +31,42 @@ pub(crate) fn protect(
     }
 
     match existing {
-        Existing::Skip => {
+        Existing::Skip if !place.listed.is_directory() => {
             place.root.warnings.add_by_name(&place.listed.path, KEPT);
-            let is_directory = place.listed.is_directory();
-            Ok(Some(if is_directory { Action::Look } else { Action::Keep { correction: None } }))
+            Ok(Some(Action::Keep { correction: None }))
         }
-        Existing::Refuse => Err(EntryFailure::new(
+        Existing::Skip | Existing::Refuse => Err(EntryFailure::new(
             FailureReason::NameConflict,
-            "the receiver has another version, and refuses to overwrite it: remove it there, or \
-             use `--existing replace`",
+            "the receiver has it with another type, size or time, and overwrites nothing: remove \
+             it there, compare the content with `--checksum`, or use `--existing replace`",
         )),
-        _ => {
-            warn_if_newer(place, &found);
+        Existing::KeepBoth if is_newer(place, &found) => {
+            tracing::warn!(
+                target: "octopii::advice",
+                "{} is newer than its source, but `keep-both` overwrites it, because its directory \
+                 has the same source. `--existing skip` would keep it",
+                display_path(&place.root.base_path.join(&place.listed.path))
+            );
             Ok(None)
         }
+        Existing::KeepBoth | Existing::Replace => Ok(None),
     }
 }
 
-fn warn_if_newer(place: &EntryPlace<'_>, found: &Status) {
+/// Returns whether `found` is a file that can have been written after its source.
+fn is_newer(place: &EntryPlace<'_>, found: &Status) -> bool {
     let EntryPlace { root, listed, .. } = place;
-    let Content::File { modified, .. } = listed.content else { return };
+    if found.attributes.kind != EntryKind::File {
+        return false;
+    }
     let own = found.attributes.modified;
-    let is_newer = own > modified && !root.probe.is_same_time(&listed.path, own, modified);
-    if found.attributes.kind == EntryKind::File && is_newer {
-        tracing::warn!(
-            target: "octopii::advice",
-            "{} is newer than its source, but is overwritten, because `keep-both` updates a \
-             directory of the same source. `--existing skip` would have kept it",
-            display_path(&root.base_path.join(&listed.path))
-        );
+    match listed.content {
+        Content::File { modified, .. } => {
+            own > modified && !root.probe.is_same_time(&listed.path, own, modified)
+        }
+        // An edit of a file that still has its other names is reported for the first one.
+        Content::HardLink { .. } => found.links == 1,
+        // The manifest has no time to compare.
+        _ => true,
     }
 }

@@ -156,6 +156,7 @@ impl Opening<'_> {
         let Self { shared, claim, base, real_path, .. } = self;
         let state_dir = shared.options.state_dir.as_deref();
         let mut record = Record::new(&shared.vfs, state_dir, base, real_path, path);
+        record.notes_unfinished = claim.is_own_user && self.to.existing != Existing::Replace;
 
         let found = self.inspect(path)?;
         match found {
@@ -372,7 +373,8 @@ impl Opening<'_> {
         }
 
         let origin = if claim.origin.is_known() { claim.origin } else { owner.origin };
-        Ok(Access::Granted(Some(Owner { source: claim.source, origin, ..owner })))
+        let node = if claim.is_own_user { claim.peer.node_id } else { owner.node };
+        Ok(Access::Granted(Some(Owner { source: claim.source, origin, node, ..owner })))
     }
 
     /// Returns the record of another sender's directory, which this transfer replaces.
