@@ -5,6 +5,7 @@ use std::fmt;
 use octopii::transfer::display_text;
 use serde::{Deserialize, Serialize};
 
+use super::released_text::needs_answer;
 use super::signals::{ListenError, Stopped};
 
 /// A failure, with one line of text for the user.
@@ -46,6 +47,13 @@ impl Error {
 
     pub(crate) fn lost(reason: impl fmt::Display) -> Self {
         Self::failed(format!("lost the ssh connection: {reason}"))
+    }
+
+    /// Returns whether a login has failed without a refusal by the host, so that a later one can
+    /// succeed.
+    pub fn is_silence(&self) -> bool {
+        matches!(self.kind, ErrorKind::Unreachable | ErrorKind::TimedOut)
+            && !needs_answer(&self.message)
     }
 
     /// Returns the cause.

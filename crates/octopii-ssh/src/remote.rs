@@ -1,5 +1,6 @@
 //! `octopii remote`: the side on the host. It does one task, and ends with its ssh connection.
 
+mod bundles;
 mod destination;
 mod inbox;
 mod jobs;

@@ -90,12 +90,12 @@ impl RemoteHost {
     /// Makes one login if the host is lost, and returns whether it is connected. Concurrent calls
     /// share that login. The pause before it grows with each failure.
     pub async fn restore(&self) -> bool {
-        let failed_before = self.state.borrow().failed_logins;
+        let attempts = |state: &State| state.logins + state.failed_logins;
+        let before = attempts(&self.state.borrow());
         self.state.send_modify(|state| state.is_wanted = state.loss.is_some());
 
-        let has_result = |state: &State| {
-            state.loss.is_none() || state.failed_logins != failed_before || state.has_ended
-        };
+        let has_result =
+            |state: &State| state.loss.is_none() || attempts(state) != before || state.has_ended;
         self.until(has_result).await;
         self.loss().is_none()
     }

@@ -1,13 +1,15 @@
 //! Items for the other crates of Octopii. They are no part of the API, and can change with every
 //! version.
 
+pub use crate::directory::fanout::WORTH_A_CHUNK;
 pub use crate::directory::hash::hash_file;
 pub use crate::directory::path::is_users_reserved_name;
+pub use crate::directory::sender::bundle::Bundle;
 pub use crate::directory::sender::followed_links::{BrokenLink, FollowedLinks, Link};
 pub use crate::directory::sender::view_error::ViewError;
 pub use crate::fanout::WORTH_A_CHAIN;
-pub use crate::plan::RELEASE;
 pub use crate::plan::copy_links::{CopyLinks, is_unsafe_link};
+pub use crate::plan::{BUNDLE, RELEASE};
 pub use crate::reconnect::Reconnect;
 pub use crate::released_text::{MIXED, OWN_COPY, RESERVED, is_mixed_warning, is_sender_warning};
 pub use crate::sender::session::retry::Retry;
@@ -21,8 +23,8 @@ pub mod rules {
     pub use crate::directory::receiver::place::kind::{RootKind, SharedRoot};
     pub use crate::directory::receiver::requested::Basis;
     pub use crate::directory::receiver::rules::{
-        Action, Conventions, Decision, EntryPlace, Node, RestoredTimes, RuleSet, Rules,
-        open_snapshot,
+        AcceptedNames, Action, Conventions, Decision, EntryPlace, Node, RestoredTimes, RuleSet,
+        Rules, open_snapshot,
     };
     pub use crate::protocol::inode::Inode;
     pub use crate::receiver::write::inode::{

@@ -35,6 +35,9 @@ pub const INBOX: &str = "inbox";
 /// archive.
 pub const RELEASE: &str = "octopii.release";
 
+/// Purpose of a directory whose entries are single files for the receiver's inbox.
+pub const BUNDLE: &str = "octopii.bundle";
+
 /// Maximum number of paths in [`TransferPlan::link_dest`], and their maximum length in bytes.
 pub(crate) const MAX_LINK_DESTS: usize = 20;
 pub(crate) const MAX_LINK_DEST: usize = 4095;
@@ -43,6 +46,15 @@ pub(crate) type OnMixed = Arc<dyn Fn() + Send + Sync>;
 type OnEntry = Arc<dyn Fn(SocketAddr, &Path, &EntryOutcome) + Send + Sync>;
 type OnResult = Arc<dyn Fn(SocketAddr, Result<Receipt, TransferError>) + Send + Sync>;
 type OnPath = Arc<dyn Fn(SocketAddr, &Path) + Send + Sync>;
+pub(crate) type OnArrived = Arc<dyn Fn(&Path, ArrivedFile) + Send + Sync>;
+
+/// A file of a directory that the receiver has, with the digest from the manifest.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ArrivedFile {
+    pub(crate) digest: Digest,
+    pub(crate) size: u64,
+    pub(crate) was_there: bool,
+}
 
 /// Declares [`TransferPlan`]. A row has the getter, with `&` if it borrows, the setter, the type
 /// and the default.
@@ -69,6 +81,7 @@ macro_rules! options {
             pub(crate) on_current: Option<OnPath>,
             pub(crate) on_mixed: Option<OnMixed>,
             pub(crate) on_result: Option<OnResult>,
+            pub(crate) on_arrived: Option<OnArrived>,
             pub(crate) file_retries: Option<u32>,
         }
 
@@ -80,6 +93,7 @@ macro_rules! options {
                     copy_links: CopyLinks::Off,
                     file_retries: None,
                     on_result: None,
+                    on_arrived: None,
                     on_progress: None, on_entry: None, on_corrected: None, on_current: None, on_mixed: None,
                 }
             }

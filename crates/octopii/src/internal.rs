@@ -5,8 +5,8 @@ pub use octopii_raft::internal::Survey;
 pub use octopii_raft::internal::releases::check_name;
 pub use octopii_rpc::internal::describe;
 pub use octopii_transfer::internal::{
-    CopyLinks, MIXED, OWN_COPY, RESERVED, Reconnect, ViewError, WORTH_A_CHAIN, is_unsafe_link,
-    rules,
+    BUNDLE, Bundle, CopyLinks, MIXED, OWN_COPY, RESERVED, Reconnect, ViewError, WORTH_A_CHAIN,
+    WORTH_A_CHUNK, is_unsafe_link, rules,
 };
 pub use octopii_transport::RevocationStore;
 pub use octopii_transport::internal::{

@@ -1,5 +1,6 @@
 //! `octopii send`.
 
+mod bundle;
 mod destinations;
 pub(crate) mod from;
 mod gathering;

@@ -440,7 +440,7 @@ fn items(
     }
     check_names_differ(&items, &|path| path.canonicalize())?;
 
-    if !is_alone {
+    if !is_alone && items.iter().any(|item| item.kind == ItemKind::Directory) {
         tell_of_each_other(&mut items);
     }
     if let Some(list) = &args.transfer.files_from {
@@ -564,8 +564,10 @@ fn explain_missing(path: &Path, error: &io::Error, receivers: usize) -> Failure 
 
 /// Returns the name under which a source arrives.
 fn name_of(path: &Path) -> OsString {
-    let real = path.canonicalize().unwrap_or_default();
-    path.file_name().or(real.file_name()).unwrap_or_default().to_owned()
+    if let Some(name) = path.file_name() {
+        return name.to_owned();
+    }
+    path.canonicalize().unwrap_or_default().file_name().unwrap_or_default().to_owned()
 }
 
 /// Fails if two sources have one name. At a peer that replaces, the second would destroy the first.
@@ -578,9 +580,9 @@ fn check_names_differ(
     for Item { path, .. } in items.iter().filter(|item| !matches!(item.kind, ItemKind::Unusable(_)))
     {
         let name = name_of(path);
-        let real = identify(path).map_err(|e| Failure::at(path, e))?;
-        if let Some((other, other_real)) = known.insert(name.clone(), (path, real.clone()))
-            && other_real != real
+        let real = |path| identify(path).map_err(|e| Failure::at(path, e));
+        if let Some(other) = known.insert(name.clone(), path)
+            && real(other)? != real(path)?
         {
             return Err(Failure::failed(format!(
                 "{} and {} would both arrive as {}: rename one, or send their parent directories",

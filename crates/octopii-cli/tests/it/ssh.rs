@@ -3,6 +3,7 @@
 
 mod as_typed;
 mod backups;
+mod bundles;
 mod copied_links;
 mod data_port;
 mod destinations;

@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use octopii::internal::BUNDLE;
 use octopii::transfer::{
     Destination, EntryOutcome, Existing, INBOX, InboxPolicy, Offer, ReceivePolicy, ReceivedChunk,
     ReceivedTree, Refusal, TreeDestination, TreeInbox, TreeOffer, TreePolicy, TreeTerms,
@@ -11,6 +12,7 @@ use octopii::transfer::{
 use octopii::{NodeBuilder, NodeId, TransferError};
 use tempfile::TempDir;
 
+use super::bundles::ClientBundles;
 use super::destination::InboxDir;
 use super::limits::Limits;
 use crate::message::Consent;
@@ -19,7 +21,7 @@ use crate::node::NOT_REQUESTED;
 /// Lets `client` store files and directories in `dir`. That is the command, or a source host within
 /// its `limits`.
 pub(super) fn install(
-    builder: NodeBuilder,
+    mut builder: NodeBuilder,
     dir: &InboxDir,
     client: NodeId,
     consent: Consent,
@@ -32,6 +34,12 @@ pub(super) fn install(
     let inbox = InboxPolicy::new(dir.path()).existing(Existing::Replace).privileged(archive);
     let files =
         ClientFiles { client, dry_run, limits: limits.clone(), inbox, name: dir.file_name.clone() };
+
+    if !dry_run && dir.file_name.is_none() {
+        let bundles =
+            ClientBundles { client, dir: dir.path().to_owned(), archive, limits: limits.clone() };
+        builder = builder.receive_trees(BUNDLE, bundles);
+    }
 
     let inbox = TreeInbox::new(dir.path())
         .existing(Existing::Replace)

@@ -14,6 +14,7 @@ use crate::message::REMOVED;
 use crate::node::NOT_REQUESTED;
 use crate::permits::{Permit, Permits};
 
+#[derive(Debug)]
 pub(super) struct Limits {
     items: BTreeMap<OsString, Item>,
     pub(super) links: bool,
@@ -24,6 +25,7 @@ pub(super) struct Limits {
     link_dest: Vec<PathBuf>,
 }
 
+#[derive(Debug)]
 struct Item {
     /// Position among the permits.
     position: usize,
@@ -52,10 +54,14 @@ impl Limits {
 
     /// Fails unless a file can have the `offered` name.
     pub(super) fn check_file(&self, offered: Option<&str>) -> Result<(), Refusal> {
-        match offered.and_then(|name| self.items.get(&decode_name(name))) {
-            Some(Item { exclude: None, .. }) => Ok(()),
-            _ => Err(Refusal::rejected(NOT_REQUESTED)),
+        match offered.is_some_and(|name| self.permits_file(&decode_name(name))) {
+            true => Ok(()),
+            false => Err(Refusal::rejected(NOT_REQUESTED)),
         }
+    }
+
+    pub(super) fn permits_file(&self, name: &OsStr) -> bool {
+        self.item(name).is_some_and(|item| item.exclude.is_none())
     }
 
     /// Fails unless a directory can have this name.

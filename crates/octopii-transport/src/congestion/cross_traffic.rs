@@ -94,8 +94,8 @@ impl CrossTraffic {
         self.base = self.base.min(round.shortest_rtt);
 
         // A flow that starts behind a full queue loses packets at once, which ends its slow start.
-        let has_shrunk =
-            !is_first && self.base + JITTER.max(round.noise) < self.known_base.mul_f64(SHRUNK);
+        let base_with_noise = self.base + JITTER.max(round.noise);
+        let has_shrunk = !is_first && base_with_noise < self.known_base.mul_f64(SHRUNK);
         if is_first || has_shrunk {
             self.known_base = self.base;
         }

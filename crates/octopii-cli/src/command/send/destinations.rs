@@ -4,12 +4,14 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::SocketAddr;
+use std::ops::Range;
+use std::path::Path;
 use std::pin::pin;
 
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use octopii::internal::WORTH_A_CHAIN;
+use octopii::internal::{WORTH_A_CHAIN, WORTH_A_CHUNK};
 use octopii::network::ConnectError;
 use octopii::{Address, TransferError};
 use octopii_ssh::internal::{RemoteHost, STOPPED_AT_START};
@@ -20,7 +22,7 @@ use super::gathering::Gathering;
 use super::item::{Answer, ItemSender, Outcome, Receivers};
 use super::ledger::{Ledger, Resumption};
 use super::print_queue::{Position, PrintQueue};
-use super::{describe_absent, together};
+use super::{bundle, describe_absent, together};
 use crate::delivery::{Delivery, lost_host};
 use crate::exit::{Failure, Kind};
 use crate::plan::{ItemKind, Plan, Push};
@@ -106,13 +108,23 @@ pub(super) async fn send(
 impl Sending<'_> {
     async fn run(&self, groups: mpsc::UnboundedReceiver<Group>) {
         let serving = join_all((0..self.destinations.len()).map(|at| self.serve(at).boxed_local()));
+        let mut working = pin!(async {
+            tokio::select! {
+                biased;
+                _ = serving => {}
+                never = self.run_groups(groups) => match never {},
+                never = self.print_overdue() => match never {},
+            }
+        });
         tokio::select! {
             biased;
-            _ = serving => {}
-            never = self.run_groups(groups) => match never {},
-            never = self.print_overdue() => match never {},
-            () = self.until_quorum() => self.give_up_unfinished(),
+            () = &mut working => return,
+            () = self.until_quorum() => {}
         }
+
+        self.give_up_unfinished();
+        // Dropping a transfer first would cancel it, and the peer would remove its partial file.
+        self.sender.node.shutdown().boxed_local().await;
     }
 
     async fn serve(&self, at: usize) {
@@ -131,6 +143,7 @@ impl Sending<'_> {
         let ItemSender { node, plan, .. } = self.sender;
         let destination = &self.destinations[at];
         let mut takes_any_order = None;
+        let mut takes_bundles = matches!(destination, Destination::Host(_));
         loop {
             let next = self.ledger.borrow().next_item(at);
             let Some(item) = plan.content.items.get(next) else { return };
@@ -150,6 +163,11 @@ impl Sending<'_> {
             };
             let peer = (destination.label(), addr);
 
+            if takes_bundles && let Some(items) = bundle::select(plan, next) {
+                takes_bundles = self.send_bundle(at, items, &peer).boxed_local().await;
+                continue;
+            }
+
             // A receiver that counts its files must get them one by one.
             let batch = together::select(plan, next);
             if batch.len() > 1 && takes_any_order.is_none() {
@@ -162,6 +180,35 @@ impl Sending<'_> {
                 self.send_item(at, next, peer).await;
             }
         }
+    }
+
+    /// Returns false if the bundle has failed as a whole. Its items then have no outcome.
+    async fn send_bundle(
+        &self,
+        at: usize,
+        items: Range<usize>,
+        peer: &(String, SocketAddr),
+    ) -> bool {
+        let files = &self.sender.plan.content.items[items.clone()];
+        let receipts = match bundle::send(self.sender, files, peer).await {
+            Ok(receipts) => receipts,
+            Err(error) => {
+                tracing::debug!(peer = peer.0, "sending the files of a bundle one by one: {error}");
+                return false;
+            }
+        };
+
+        let mut missing = Vec::new();
+        for (item, receipt) in items.zip(receipts) {
+            match receipt {
+                Some(receipt) => self.record(at, item, Outcome::of_receipt(peer.1, receipt)),
+                None => missing.push(item),
+            }
+        }
+        for item in missing {
+            self.send_item(at, item, peer.clone()).await;
+        }
+        true
     }
 
     /// Returns the address of a destination. That of a host name can change between two items.
@@ -200,7 +247,7 @@ impl Sending<'_> {
         }
         let is_large = || item.path.metadata().is_ok_and(|found| found.len() >= WORTH_A_CHAIN);
         match item.kind {
-            ItemKind::Directory => true,
+            ItemKind::Directory => is_worth_relaying(&item.path),
             ItemKind::File => item.options.quorum().is_some() || is_large(),
             ItemKind::Stream(_) | ItemKind::Unusable(_) => false,
         }
@@ -219,10 +266,7 @@ impl Sending<'_> {
 
     async fn send_to_group(&self, Group { item, members }: Group) {
         let peers: Vec<_> = members.iter().map(|member| member.peer.clone()).collect();
-        // The reachable peers get the file, even if they are too few for the quorum.
-        let missing = self.ledger.borrow().missing_for_quorum(item);
-        let quorum = missing.map(|missing| missing.clamp(1, peers.len()));
-        let to = Receivers { peers: &peers, quorum, have_bars: true };
+        let to = Receivers { peers: &peers, have_bars: true };
 
         let members = RefCell::new(members.into_iter().enumerate().collect::<BTreeMap<_, _>>());
         let record = |position, outcome| {
@@ -324,6 +368,32 @@ impl Sending<'_> {
         self.ledger.borrow_mut().stop();
         self.ledger.borrow().conclude()
     }
+}
+
+/// Returns whether a directory has enough content that peers could relay it. In a shared transfer,
+/// each peer waits for the round trips of the farthest one. Blocks, but reads few entries.
+fn is_worth_relaying(dir: &Path) -> bool {
+    const MANY_ENTRIES: usize = 256;
+
+    let mut dirs = vec![dir.to_owned()];
+    let mut entries = 0;
+    let mut bytes = 0;
+    while let Some(dir) = dirs.pop() {
+        // The transfer reports what cannot be read.
+        for entry in dir.read_dir().into_iter().flatten().flatten() {
+            let Ok(found) = entry.path().metadata() else { continue };
+            if found.is_dir() {
+                dirs.push(entry.path());
+            } else {
+                bytes += found.len();
+            }
+            entries += 1;
+            if entries >= MANY_ENTRIES || bytes >= WORTH_A_CHUNK {
+                return true;
+            }
+        }
+    }
+    false
 }
 
 impl Destination {

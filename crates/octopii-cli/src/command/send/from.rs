@@ -33,7 +33,9 @@ struct Job {
     finished: Vec<Finished>,
     /// See [`Order::served`].
     served: Vec<String>,
-    /// Whether the latest login has finished a source.
+    /// The highest [`Report::Arrivals`] of any login.
+    arrivals: usize,
+    /// Whether the latest login has finished a source, or has raised that number.
     has_advanced: bool,
 }
 
@@ -55,6 +57,7 @@ pub(crate) async fn run(output: Output, host: HostPath, args: Send) -> Result<()
         plan: None,
         finished: Vec::new(),
         served: Vec::new(),
+        arrivals: 0,
         has_advanced: false,
     };
 
@@ -118,7 +121,11 @@ impl Job {
                     self.finished.push(result);
                     self.has_advanced = true;
                 }
-                Report::Bars(_) | Report::Finished(_) => {
+                Report::Arrivals(arrivals) if arrivals <= peers * items.len() => {
+                    self.has_advanced |= arrivals > self.arrivals;
+                    self.arrivals = self.arrivals.max(arrivals);
+                }
+                Report::Bars(_) | Report::Finished(_) | Report::Arrivals(_) => {
                     return Err(io::Error::other(
                         "the source host reported more transfers or destinations than were \
                          requested",

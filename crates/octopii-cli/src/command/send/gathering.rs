@@ -1,8 +1,9 @@
 //! Lets destinations that reach an item at about the same time share its transfer, so that they can
 //! relay it to each other.
 //!
-//! A destination waits only briefly, and only for those that shared its previous transfer. A dead
-//! or slow one therefore delays the others once, and then goes on by itself.
+//! A destination waits only briefly, and only for those that shared its previous transfer. All its
+//! waits together take at most [`LONGEST_WAIT`], plus a fifth of the time of its transfers. A dead or
+//! slow destination therefore soon misses a group, and then goes on by itself.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +18,10 @@ const LONGEST_GAP: Duration = Duration::from_millis(1500);
 /// It also starts this long after its first member has joined. The logins to a large fleet take
 /// seconds, and each further group costs another upload.
 const LONGEST_WAIT: Duration = Duration::from_secs(5);
+
+/// A destination earns a second of waiting with this many seconds of transfers. The last peer of a
+/// healthy chain is a little late each time.
+const TRANSFER_PER_WAIT: u32 = 5;
 
 /// Forms the groups. `M` is what a destination contributes to its group.
 pub(super) struct Gathering<M> {
@@ -34,6 +39,9 @@ struct State<M> {
 
 #[derive(Default)]
 struct Progress {
+    /// The waits that its transfers have not earned yet, as of the start of its latest group.
+    debt: Duration,
+    started: Option<Instant>,
     /// The number of its latest group. At first, all destinations count as one group.
     group: u64,
     /// The latest item for which it has joined a group.
@@ -61,7 +69,9 @@ impl<M> Gathering<M> {
             return None;
         }
 
-        let latest_start = Instant::now() + LONGEST_WAIT;
+        let joined = Instant::now();
+        let debt = self.state.borrow().debt(destination);
+        let latest_start = joined + LONGEST_WAIT.saturating_sub(debt);
         loop {
             let changed = self.changed.notified();
             let Some(until) = self.state.borrow().waits_until(item) else { break };
@@ -69,7 +79,7 @@ impl<M> Gathering<M> {
                 break;
             }
         }
-        self.state.borrow_mut().start(item)
+        self.state.borrow_mut().start(item, debt + joined.elapsed())
     }
 
     /// Notes that a destination joins no further group.
@@ -103,11 +113,23 @@ impl<M> State<M> {
         self.destinations.values().any(is_expected).then_some(group.last_joined + LONGEST_GAP)
     }
 
-    fn start(&mut self, item: usize) -> Option<Vec<M>> {
+    fn debt(&self, destination: usize) -> Duration {
+        let Some(Progress { debt, started: Some(started), .. }) =
+            self.destinations.get(&destination)
+        else {
+            return Duration::ZERO;
+        };
+        debt.saturating_sub(started.elapsed() / TRANSFER_PER_WAIT)
+    }
+
+    fn start(&mut self, item: usize, debt: Duration) -> Option<Vec<M>> {
         let Group { members, .. } = self.forming.remove(&item)?;
         self.started_groups += 1;
         for at in members.keys() {
-            self.destinations.entry(*at).or_default().group = self.started_groups;
+            let member = self.destinations.entry(*at).or_default();
+            member.group = self.started_groups;
+            member.debt = debt;
+            member.started = Some(Instant::now());
         }
         Some(members.into_values().collect())
     }
@@ -158,6 +180,36 @@ mod tests {
     async fn destinations_stay_together_behind_a_faster_one() {
         let started = groups(&[&[0, 100], &[0, 20_000], &[0, 20_500]]).await;
         assert_eq!(started[1..], [(1_600, 1, vec![0]), (20_500, 1, vec![1, 2])]);
+    }
+
+    /// Returns the seconds in which a destination with transfers of 1 s gets 100 items, beside one
+    /// whose transfers take `slower` milliseconds. Also returns how many they share.
+    async fn beside(slower: u64) -> (u64, usize) {
+        let gathering = Gathering::new(2);
+        let shared = RefCell::new(0);
+        let run = async |at, millis| {
+            let begun = Instant::now();
+            for item in 0..100 {
+                let (member, has_started) = tokio::sync::oneshot::channel::<()>();
+                let members = gathering.join(at, item, member).await;
+                *shared.borrow_mut() += usize::from(members.is_some_and(|all| all.len() == 2));
+                has_started.await.unwrap_err();
+                sleep(Duration::from_millis(millis)).await;
+            }
+            gathering.leave(at);
+            begun.elapsed().as_secs()
+        };
+        let (seconds, _) = tokio::join!(run(0, 1_000), run(1, slower));
+        (seconds, shared.into_inner())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn destination_that_is_always_late_stays_only_if_it_costs_little() {
+        assert_eq!(beside(1_150).await, (114, 100));
+        for slower in [1_300, 2_000, 10_000] {
+            let (seconds, _) = beside(slower).await;
+            assert!(seconds <= 125, "{slower}: {seconds}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

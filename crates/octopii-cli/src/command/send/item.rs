@@ -30,8 +30,6 @@ pub(super) struct ItemSender<'a> {
 pub(super) struct Receivers<'a> {
     /// Their names in the output, with their addresses.
     pub(super) peers: &'a [(String, SocketAddr)],
-    /// Number of them that must have a file before the others count as unfinished.
-    pub(super) quorum: Option<usize>,
     pub(super) have_bars: bool,
 }
 
@@ -71,8 +69,8 @@ impl ItemSender<'_> {
         let mut on_answer = |addr, answer: Answer| {
             let size = answer.size_if_complete();
             // A command can name one peer twice.
-            let same_peer = to.peers.iter().enumerate().filter(|(_, peer)| peer.1 == addr);
-            let Some((at, _)) = same_peer.into_iter().find(|(at, _)| is_open[*at]) else { return };
+            let is_awaited = |at: &usize| to.peers[*at].1 == addr && is_open[*at];
+            let Some(at) = (0..to.peers.len()).find(is_awaited) else { return };
             is_open[at] = false;
 
             bars.remove(addr);
@@ -116,7 +114,7 @@ impl ItemSender<'_> {
 
         // It takes at most one result for each peer.
         let (early, mut early_results) = mpsc::unbounded_channel();
-        if to.peers.len() > 1 && to.quorum.is_none() {
+        if to.peers.len() > 1 {
             // An error means that the command has stopped.
             options.on_result(Arc::new(move |addr, result| drop(early.send((addr, result)))));
         }
@@ -136,20 +134,26 @@ impl ItemSender<'_> {
 
     fn options(self, item: &Item, to: Receivers<'_>, bars: &TransferBars) -> TransferPlan {
         let mut options = item.options.clone();
-        options.set_quorum(to.quorum);
+        // The command counts the peers of all transfers of an item.
+        options.set_quorum(None);
         if !options.dry_run() {
             options.on_progress(Arc::new(bars.callback()));
             bars.name_files(&item.path, &mut options);
         }
+        self.list_entries(to.peers, &mut options);
+        options
+    }
+
+    /// Lets a transfer with these options print its entries, if the user wants that.
+    pub(super) fn list_entries(self, peers: &[(String, SocketAddr)], options: &mut TransferPlan) {
         if self.plan.lists_entries {
-            let peers = to.peers.to_vec();
+            let peers = peers.to_vec();
             let label = move |addr| {
                 let found = peers.iter().find(|peer| peer.1 == addr);
                 found.map_or_else(|| addr.to_string(), |peer| peer.0.clone())
             };
-            printer::list_entries(self.output, &mut options, label);
+            printer::list_entries(self.output, options, label);
         }
-        options
     }
 
     /// Prints the outcome at one of the `peers`.
@@ -178,6 +182,18 @@ impl ItemSender<'_> {
 }
 
 impl Outcome {
+    /// Returns the outcome of a file that has arrived in a bundle.
+    pub(super) fn of_receipt(addr: SocketAddr, receipt: Receipt) -> Self {
+        let mut tally = Tally::default();
+        tally.resumed = receipt.resumed;
+        Self {
+            duration: receipt.duration,
+            answer: Answer::File(Ok(receipt)),
+            addr: Some(addr),
+            tally,
+        }
+    }
+
     /// Returns an outcome for which no transfer has begun.
     pub(super) fn without_transfer(answer: Answer) -> Self {
         Self { answer, addr: None, tally: Tally::default(), duration: Duration::ZERO }

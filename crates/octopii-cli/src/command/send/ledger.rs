@@ -1,7 +1,7 @@
 //! Counts the outcomes of `octopii send`, by item and by destination.
 
 use octopii::TransferError;
-use octopii::transfer::{Digest, TransferId};
+use octopii::transfer::{Digest, TransferId, display_path};
 
 use super::item::{Answer, advice_after_stop};
 use super::print_queue::Position;
@@ -10,6 +10,7 @@ use crate::delivery::EntryFailures;
 use crate::delivery::printer::{is_host, is_skipped};
 use crate::exit::{Failure, Kind};
 use crate::output::Output;
+use crate::output::log::ADVICE;
 use crate::plan::{Item, ItemKind, Plan, Push};
 
 /// Items in a row that do not reach a peer before the others are given up. Each costs the timeout
@@ -24,6 +25,8 @@ pub(super) struct Resumption<'a> {
     /// The destinations that have been offered all of those. The others start at the first item.
     pub(super) served: Vec<String>,
     pub(super) on_result: Option<&'a dyn Fn(NewResult<'_>)>,
+    /// Gets the number of arrivals at all destinations, if some of them are ahead of the results.
+    pub(super) on_progress: Option<&'a dyn Fn(usize)>,
 }
 
 /// An item has an outcome at each destination.
@@ -130,7 +133,19 @@ impl<'a> Ledger<'a> {
             account.unreachable_in_a_row = 0;
         }
 
-        self.tallies[item].add(&account.result.label, answer);
+        let tally = &mut self.tallies[item];
+        if tally.digest.zip(own.digest).is_some_and(|(other, own)| other != own) {
+            let path = display_path(&self.plan.content.items[item].path);
+            tracing::warn!(target: ADVICE, "{path} has changed between its transfers, so the \
+                peers have different versions: send it again");
+        }
+        tally.add(&account.result.label, answer);
+        if let Some(on_progress) = self.resumption.on_progress
+            && own.good() > 0
+            && self.first_missing().is_some_and(|missing| missing.item <= item)
+        {
+            on_progress(self.accounts.iter().map(|account| account.result.good()).sum());
+        }
         while self.with_quorum < self.tallies.len()
             && self.missing_for_quorum(self.with_quorum) == Some(0)
         {
@@ -147,14 +162,14 @@ impl<'a> Ledger<'a> {
     }
 
     /// Returns whether further attempts would only keep the user waiting. While other peers still
-    /// work, an unreachable one can come back at no cost.
+    /// work, further attempts cost nothing.
     pub(super) fn has_only_unreachable_left(&self) -> bool {
         let mut working = self.accounts.iter().filter(|it| it.next_item < self.tallies.len());
         working.all(|account| account.unreachable_in_a_row >= MAX_UNREACHABLE)
     }
 
     /// Returns how many more peers must get an item, if the command has a quorum.
-    pub(super) fn missing_for_quorum(&self, item: usize) -> Option<usize> {
+    fn missing_for_quorum(&self, item: usize) -> Option<usize> {
         let quorum = self.plan.options.quorum()?;
         if matches!(self.plan.content.items[item].kind, ItemKind::Unusable(_)) {
             return Some(usize::from(self.tallies[item].answers == 0));

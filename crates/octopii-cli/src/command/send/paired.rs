@@ -87,7 +87,7 @@ pub(super) async fn send(
 async fn send_item(sender: ItemSender<'_>, item: &Item, addr: SocketAddr) -> ItemResult {
     let label = addr.to_string();
     let peers = [(label.clone(), addr)];
-    let to = Receivers { peers: &peers, quorum: item.options.quorum(), have_bars: true };
+    let to = Receivers { peers: &peers, have_bars: true };
     let tally = RefCell::new(ItemTally::default());
     let on_outcome = |_, outcome: Outcome| {
         sender.print(item, &label, 1, &outcome);

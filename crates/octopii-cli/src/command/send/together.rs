@@ -39,7 +39,7 @@ pub(super) async fn send(
     peer: &(String, SocketAddr),
     on_outcome: &dyn Fn(usize, Outcome),
 ) {
-    let to = Receivers { peers: std::slice::from_ref(peer), quorum: None, have_bars: false };
+    let to = Receivers { peers: std::slice::from_ref(peer), have_bars: false };
     let send = async |at: usize, on_outcome: &dyn Fn(usize, Outcome)| {
         let item = &sender.plan.content.items[at];
         sender.send(item, to, &|_, outcome| on_outcome(at, outcome)).boxed_local().await;

@@ -41,7 +41,7 @@ pub(super) async fn watch(delivery: &mut Delivery, plan: &Plan<Push>) -> Result<
 /// Starts a watch for each group of hosts whose logins end at about the same time.
 ///
 /// A login that fails before the first watch starts is probably a mistake, and ends the command. A
-/// later one is repeated for ever.
+/// later one is repeated for ever, unless the host has answered and refused it.
 async fn watch_hosts(
     sender: ItemSender<'_>,
     session: &Session,
@@ -54,7 +54,8 @@ async fn watch_hosts(
         let addr = loop {
             match host.first_login().await {
                 Ok(addr) => break addr,
-                Err(_) if has_started.get() => host.restore().await,
+                Err(error) if has_started.get() && error.is_silence() => host.restore().await,
+                Err(error) if has_started.get() => return Err(Failure::failed(error)),
                 Err(_) => {
                     absent.set(absent.get() + 1);
                     gathering.leave(at);

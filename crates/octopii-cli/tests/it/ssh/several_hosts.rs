@@ -76,3 +76,44 @@ fn summary_counts_for_each_host() {
         assert!(stdout(&output).contains(count), "{count}: {output:?}");
     }
 }
+
+#[test]
+fn late_host_completes_the_quorum() {
+    let scene = Scene::new(&["web1", "web2", "late"]);
+    scene.put("notes", "notes");
+    fs::create_dir(scene.path("hosts/web2/notes")).unwrap();
+    silence(&scene, "late");
+    let line = ["send", "--quorum", "2", "notes", "web2:", "web1:", "late:"];
+    let mut sender = Running::spawn(&mut scene.command(&line));
+
+    while sender.line()["success"] != true {}
+    scene.put("hosts/late/awake", "");
+    assert!(sender.child.wait().unwrap().success());
+}
+
+#[test]
+fn warning_names_a_file_that_changes_before_a_late_host_gets_it() {
+    let scene = scene();
+    silence(&scene, "late");
+    let mut command = scene.command(&["send", "notes", "web1:", "late:"]);
+    let sender = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+
+    eventually_blocking("web1 has the file", || scene.path("hosts/web1/notes").exists());
+    scene.put("notes", "another version");
+    scene.put("hosts/late/awake", "");
+    let output = sender.wait_with_output().unwrap();
+    assert!(stderr(&output).contains("notes has changed between its transfers"), "{output:?}");
+}
+
+#[test]
+fn watch_ends_if_a_late_host_refuses_the_login() {
+    let scene = scene();
+    let refusal = "until [ -e awake ]; do sleep 0.05; done; echo 'Permission denied' >&2; exit 255";
+    scene.put("hosts/late/profile", refusal);
+    let mut sender =
+        Running::spawn(&mut scene.command(&["send", "--watch", "site", "web1:", "late:"]));
+
+    eventually_blocking("web1 has the site", || scene.path("hosts/web1/site/index.html").exists());
+    scene.put("hosts/late/awake", "");
+    assert_eq!(sender.child.wait().unwrap().code(), Some(1));
+}

@@ -18,6 +18,8 @@ use super::sender::source_dir::SourceDir;
 use crate::shared::Shared;
 use crate::{Receipt, TransferError, TransferId, TransferPlan, TreeReport};
 
+pub use self::plan::MIN_CHUNK as WORTH_A_CHUNK;
+
 /// Maximum number of peers that receive the directory at the same time. Each can take the memory of
 /// a separate transfer.
 const AT_ONCE: usize = 32;

@@ -19,7 +19,7 @@ const MAX_FILES: usize = 8 << 10;
 /// Size of a chunk that does not wait for further requests, in bytes.
 const FULL: u64 = 4 << 20;
 /// Minimum size of a chunk in bytes. Less is not worth the round trips of relaying.
-const MIN_CHUNK: u64 = 512 << 10;
+pub const MIN_CHUNK: u64 = 512 << 10;
 
 /// A file with the peers that have requested it.
 #[derive(Debug)]

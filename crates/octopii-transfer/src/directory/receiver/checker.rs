@@ -18,6 +18,7 @@ use super::destination::TreeDestination;
 use super::failure::EntryFailure;
 use super::manifest::{Content, Item, Listed, Manifest, Order};
 use super::policy::TreeTerms;
+use super::rules::bundle::BundleRules;
 use super::rules::mirror::{AllowedLinks, Mirror};
 use super::rules::snapshots::Snapshots;
 use super::rules::{EntryPlace, RuleSet, Rules, edits, release};
@@ -82,6 +83,9 @@ impl Checker {
         let rules: Arc<dyn Rules> = match &grant.terms.rules {
             RuleSet::Mirror => Arc::new(mirror()),
             RuleSet::Release => Arc::new(release::rules(mirror())),
+            RuleSet::Bundle(names) => {
+                Arc::new(BundleRules { mirror: mirror(), names: Arc::clone(names) })
+            }
             RuleSet::Custom(rules) => Arc::clone(rules),
         };
         let conventions = rules.conventions();

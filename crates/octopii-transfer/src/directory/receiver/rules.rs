@@ -4,6 +4,7 @@
 //! [`mirror`] has the rules of `send` and `get`, and [`release`] varies them. `octopii rsync`
 //! brings its own.
 
+pub(super) mod bundle;
 pub(super) mod edits;
 pub(super) mod mirror;
 pub(super) mod release;
@@ -11,6 +12,7 @@ pub(super) mod snapshots;
 mod trials;
 
 use std::cell::OnceCell;
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, io};
@@ -38,8 +40,16 @@ pub enum RuleSet {
     Mirror,
     /// The directory is a version of a release.
     Release,
+    /// The entries are single files for a shared root.
+    Bundle(Arc<dyn AcceptedNames>),
     /// The application decides.
     Custom(Arc<dyn Rules>),
+}
+
+/// Decides which files a bundle can contain.
+pub trait AcceptedNames: Send + Sync + fmt::Debug {
+    /// Returns whether the sender may store a file with this name.
+    fn accepts(&self, name: &OsStr) -> bool;
 }
 
 /// Decides about the entries of a transfer. Paths are below the base. All methods can block.

@@ -1,5 +1,6 @@
 //! Sending a directory to one peer, with retries.
 
+pub(crate) mod bundle;
 pub(crate) mod followed_links;
 pub(crate) mod group;
 pub(crate) mod large_progress;
@@ -105,7 +106,7 @@ pub(crate) async fn send(
         settled: AtomicU64::new(0),
         changed: Notify::new(),
         mixed: Arc::default(),
-        state: Mutex::new(SenderState::new(plan.dry_run)),
+        state: Mutex::new(SenderState::new(&plan)),
         pulse: Arc::default(),
         large: Arc::default(),
         meter: Meter::default(),
@@ -130,7 +131,7 @@ impl TreeSender {
             let walk = self.shared.executor.blocking(move || source.walk(&plan)).await?;
             let outcome = self.run(walk).await.inspect(|_| self.report_progress());
             let mut ledger =
-                std::mem::replace(self.state.get_mut(), SenderState::new(dry_run)).ledger;
+                std::mem::replace(self.state.get_mut(), SenderState::new(&self.plan)).ledger;
             let error = match outcome {
                 Ok((name, manifest)) => {
                     self.tracked.end(true);

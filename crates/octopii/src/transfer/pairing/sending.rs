@@ -31,10 +31,17 @@ type Results<T, E> = Mutex<Vec<Result<T, E>>>;
 
 /// A process that holds a reusable ticket, and lacks items.
 struct Holder<T, E> {
-    /// Cloned machines and shared home directories have the same node id.
-    process: Result<u64, SocketAddr>,
+    process: ProcessId,
     results: Arc<Results<T, E>>,
     sending: AbortHandle,
+}
+
+/// Identifies a holder. Cloned machines and shared home directories have the same node id.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ProcessId {
+    Instance(u64),
+    /// For a version that states no instance.
+    Address(SocketAddr),
 }
 
 impl Pairing {
@@ -116,7 +123,8 @@ impl Pairing {
                     };
                     connecting = self.connect().boxed();
 
-                    let process = connected.connection.instance().ok_or(connected.addr);
+                    let instance = connected.connection.instance();
+                    let process = instance.map_or(ProcessId::Address(connected.addr), ProcessId::Instance);
                     let results = take_over(&mut holders, process);
                     let (serving, sending) =
                         abortable(self.serve_one(connected, items, &send, Arc::clone(&results)));
@@ -228,10 +236,7 @@ impl Pairing {
 }
 
 /// Stops sending over the earlier connection of a process, and returns its results so far.
-fn take_over<T, E>(
-    holders: &mut VecDeque<Holder<T, E>>,
-    process: Result<u64, SocketAddr>,
-) -> Arc<Results<T, E>> {
+fn take_over<T, E>(holders: &mut VecDeque<Holder<T, E>>, process: ProcessId) -> Arc<Results<T, E>> {
     let known = holders.iter().position(|holder| holder.process == process);
     if let Some(earlier) = known.and_then(|at| holders.remove(at)) {
         earlier.sending.abort();

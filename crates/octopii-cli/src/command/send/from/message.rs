@@ -68,6 +68,8 @@ pub(super) enum Report {
     Finished(Finished),
     /// The last report, with the failure of the command.
     Done(Option<Fault>),
+    /// The number of sources that have arrived, summed over the destinations.
+    Arrivals(usize),
 }
 
 /// An [`ItemResult`].

@@ -122,7 +122,13 @@ async fn send(
     };
     let finished = order.finished.into_iter().take(plan.content.items.len());
     let finished = finished.map(ItemResult::from).collect();
-    let resumption = Resumption { finished, served: order.served, on_result: Some(&on_result) };
+    let on_progress = |arrivals| reports.push(Report::Arrivals(arrivals));
+    let resumption = Resumption {
+        finished,
+        served: order.served,
+        on_result: Some(&on_result),
+        on_progress: Some(&on_progress),
+    };
     deliver(delivery, &plan, resumption).boxed_local().await
 }
 

@@ -128,7 +128,8 @@ impl<'a> Switch<'a> {
         if at >= self.progress.borrow().begun {
             self.until_switches_end_or_fail().await;
             if self.is_rolling_back() && host.is_stranded() {
-                return self.roll_back(&target, true).await;
+                let is_broken = true;
+                return self.roll_back(&target, is_broken).await;
             }
             print_waiting(self.output, host);
             return Ending::Waiting;
@@ -152,7 +153,8 @@ impl<'a> Switch<'a> {
         let host = target.host;
         let call = async || {
             let switching = self.sender.switch(host.addr, host.version);
-            self.while_restarting(host, false, switching).await
+            let is_urgent = false;
+            self.while_restarting(host, is_urgent, switching).await
         };
         // A host that returns during a rollback must not switch first.
         let result = self.across_logins(target, call, || self.is_rolling_back()).await;

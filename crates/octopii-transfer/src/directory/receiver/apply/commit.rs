@@ -268,7 +268,9 @@ impl Commit {
         let mut synced = BTreeSet::new();
         for Closing { entry, path, metadata, is_existing } in closing {
             self.staging.release(&path);
-            let set = metadata.set_in_place(&*self.base, &path, is_existing, &self.warnings);
+            let set = metadata.map_or(Ok(()), |metadata| {
+                metadata.set_in_place(&*self.base, &path, is_existing, &self.warnings)
+            });
             // At once, because the mode of the directory above can forbid access later.
             if self.syncs_each && set.is_ok() {
                 self.base.sync_entry(&path)?;

@@ -130,8 +130,10 @@ impl Applier {
         }
         let mut metadata = Metadata::new(archive, &dir.path, end.stated, dir.setter.clone());
         metadata.mode |= dir.special | self.conventions.directory_mode;
+        // The root of a bundle is no copy of the source's directory.
+        let is_copy = !root.is_shared() || dir.setter.is_some();
         // Rules with a setter report their own changes.
-        if dir.setter.is_none() && dir.is_corrected(root, &metadata) {
+        if is_copy && dir.setter.is_none() && dir.is_corrected(root, &metadata) {
             page.corrected.push((end.number, root.within(&dir.path).to_owned()));
         }
         if self.open.dry_run {
@@ -145,7 +147,7 @@ impl Applier {
             page.deferred.push(Deferred::Close(Closing {
                 entry: end.number,
                 path: dir.path,
-                metadata,
+                metadata: is_copy.then_some(metadata),
                 is_existing,
             }));
         }

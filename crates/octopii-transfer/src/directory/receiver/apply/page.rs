@@ -73,7 +73,8 @@ impl NewNode {
 pub(crate) struct Closing {
     pub(crate) entry: u64,
     pub(crate) path: PathBuf,
-    pub(crate) metadata: Metadata,
+    /// `None` if the directory keeps its own.
+    pub(crate) metadata: Option<Metadata>,
     /// Whether it has existed before, and so can have its mode and time already.
     pub(crate) is_existing: bool,
 }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use crate::directory::overlap::{UNKNOWN, lies_inside};
 use crate::directory::protocol::chunk::is_small;
@@ -9,9 +10,10 @@ use crate::directory::protocol::{self, Entry, RECORDS, Verdict};
 use crate::directory::report::OutcomeLog;
 use crate::directory::sender::pack::{FileRequest, RECORD_COST};
 use crate::directory::sender::walk::ListedEntry;
+use crate::plan::ArrivedFile;
 use crate::plan::progress::TreeProgress;
 use crate::sender::changing::OnChange;
-use crate::{Digest, EntryError, EntryOutcome, FailureReason, TransferError};
+use crate::{Digest, EntryError, EntryOutcome, FailureReason, TransferError, TransferPlan};
 
 /// Total size of the files in one message of digests, in bytes. The receiver copies them before it
 /// syncs.
@@ -78,6 +80,7 @@ impl TreeProgress {
 pub(crate) struct SenderState {
     /// Whether this is a dry run. The verdict is then the outcome of an entry.
     pub(super) dry_run: bool,
+    plan: Option<Arc<TransferPlan>>,
     /// Whether the receiver has accepted extended pages.
     pub(super) is_extended: bool,
     /// Whether the manifest has the order of rsync. The receiver can then leave entries out.
@@ -118,8 +121,8 @@ pub(super) enum Jobs {
 }
 
 impl SenderState {
-    pub(crate) fn new(dry_run: bool) -> Self {
-        Self { dry_run, ..Self::default() }
+    pub(crate) fn new(plan: &Arc<TransferPlan>) -> Self {
+        Self { dry_run: plan.dry_run, plan: Some(Arc::clone(plan)), ..Self::default() }
     }
 
     pub(super) fn add(&mut self, steps: Vec<ListedEntry>) {
@@ -319,6 +322,13 @@ impl SenderState {
         let PendingEntry { path, what, .. } = self.remove(entry)?;
         self.progress.count(&what);
         self.ledger.settle(&path, &outcome);
+        if let Some(on_arrived) = self.plan.as_ref().and_then(|plan| plan.on_arrived.as_ref())
+            && let PendingKind::File(FileRequest { digest: Some(digest), size, .. }) = what
+            && !matches!(outcome, EntryOutcome::Failed(_))
+        {
+            let was_there = outcome == EntryOutcome::Unchanged;
+            on_arrived(&path, ArrivedFile { digest, size, was_there });
+        }
         Some((path, outcome))
     }
 
@@ -329,9 +339,11 @@ impl SenderState {
     /// Notes that the receiver gets a new version of a file. Its verdict queues the file again,
     /// unless it `is_sent`.
     pub(super) fn announce(&mut self, file: FileRequest, is_sent: bool) {
-        if self.unsettled.contains_key(&file.entry) {
-            self.grown.insert(file.entry, (file, is_sent));
+        let Some(pending) = self.unsettled.get_mut(&file.entry) else { return };
+        if let PendingKind::File(listed) = &mut pending.what {
+            listed.digest = None;
         }
+        self.grown.insert(file.entry, (file, is_sent));
     }
 
     /// Returns small files for one pack of about `portion` bytes, or one large file if it

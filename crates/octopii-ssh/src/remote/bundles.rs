@@ -1,0 +1,78 @@
+//! Receives bundles of small files. They go into the destination itself, as single files do.
+
+use std::ffi::OsStr;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use octopii::NodeId;
+use octopii::internal::BUNDLE;
+use octopii::internal::rules::{AcceptedNames, RootKind, RuleSet, SharedRoot};
+use octopii::transfer::{
+    Existing, ReceivedTree, Refusal, TreeDestination, TreeOffer, TreePolicy, TreeTerms,
+};
+use octopii_vfs::DirHandle;
+
+use super::limits::Limits;
+use crate::node::NOT_REQUESTED;
+
+#[derive(Debug, Clone)]
+pub(super) struct ClientBundles {
+    pub(super) client: NodeId,
+    pub(super) dir: PathBuf,
+    pub(super) archive: bool,
+    pub(super) limits: Option<Arc<Limits>>,
+}
+
+impl TreePolicy for ClientBundles {
+    fn accept(&self, offer: &TreeOffer) -> Result<TreeDestination, Refusal> {
+        if offer.peer.node_id != self.client || offer.dry_run {
+            return Err(Refusal::rejected(NOT_REQUESTED));
+        }
+        let destination = TreeDestination::new(&self.dir, BUNDLE);
+        Ok(TreeDestination { existing: Existing::Replace, ..destination })
+    }
+
+    fn received(&self, _: ReceivedTree) {}
+
+    fn is_privileged(&self, _: &TreeOffer) -> bool {
+        self.archive
+    }
+
+    fn terms(&self, _: &TreeOffer) -> TreeTerms {
+        let mut terms = TreeTerms::default();
+        terms.root = RootKind::Shared(Arc::new(self.clone()));
+        terms.rules = RuleSet::Bundle(Arc::new(self.clone()));
+        terms.refuses_archive = !self.archive;
+        terms
+    }
+}
+
+impl AcceptedNames for ClientBundles {
+    fn accepts(&self, name: &OsStr) -> bool {
+        self.limits.as_ref().is_none_or(|limits| limits.permits_file(name))
+    }
+}
+
+impl SharedRoot for ClientBundles {
+    fn is_new(&self) -> bool {
+        false
+    }
+
+    /// Any later bundle removes the hidden files of an interrupted one.
+    fn key(&self) -> u32 {
+        0
+    }
+
+    fn requests_files(&self) -> bool {
+        true
+    }
+
+    fn open(&self, base: DirHandle, _: &Path) -> io::Result<DirHandle> {
+        Ok(base)
+    }
+
+    fn behind_link(&self, _: &Path) -> Option<PathBuf> {
+        None
+    }
+}

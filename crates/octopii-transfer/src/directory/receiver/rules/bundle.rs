@@ -1,0 +1,42 @@
+//! The rules for a bundle of single files. They permit no more than a transfer of each file would.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::sync::Arc;
+
+use octopii_vfs::EntryKind;
+
+use super::mirror::Mirror;
+use super::{AcceptedNames, Conventions, Decision, EntryPlace, Rules};
+use crate::FailureReason;
+use crate::directory::receiver::failure::EntryFailure;
+use crate::directory::receiver::manifest::{Content, Listed};
+
+#[derive(Debug)]
+pub(crate) struct BundleRules {
+    pub(crate) mirror: Mirror,
+    pub(crate) names: Arc<dyn AcceptedNames>,
+}
+
+impl Rules for BundleRules {
+    fn conventions(&self) -> Conventions {
+        self.mirror.conventions()
+    }
+
+    fn decide<'a>(
+        &'a self,
+        listed: &'a Listed,
+        place: &'a EntryPlace<'a>,
+    ) -> Result<Box<dyn Decision + 'a>, EntryFailure> {
+        let is_file = matches!(listed.content, Content::File { .. });
+        if !is_file || !self.names.accepts(OsStr::from_bytes(&listed.name)) {
+            let why = "the receiver has not asked for this entry";
+            return Err(EntryFailure::new(FailureReason::UnsupportedType, why));
+        }
+        if place.found()?.is_some_and(|found| found.attributes.kind != EntryKind::File) {
+            let why = "a file replaces only a regular file";
+            return Err(EntryFailure::new(FailureReason::NameConflict, why));
+        }
+        self.mirror.decide(listed, place)
+    }
+}
