@@ -1,4 +1,4 @@
-//! Remembers the addresses of failed relays, so that not every file has to wait for them again.
+//! Remembers the addresses of failed or slow relays, so that not every file has to wait for them again.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

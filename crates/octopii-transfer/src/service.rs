@@ -104,6 +104,7 @@ impl Transfer {
             tracker: Default::default(),
             silent_relays: Default::default(),
             direct_peers: Default::default(),
+            stragglers: Default::default(),
             abort: Default::default(),
             reconnect: Default::default(),
             search_memory: Arc::new(tokio::sync::Semaphore::new(crate::shared::SEARCH_MEMORY)),

@@ -108,6 +108,8 @@ pub(crate) struct Shared {
     pub(crate) silent_relays: RecentAddresses<()>,
     /// Peers that could not relay a chunk to each other, or only slowly, with its size.
     pub(crate) direct_peers: RecentAddresses<u64>,
+    /// The peers that have been far slower than the others, or silent, in a recent distribution.
+    pub(crate) stragglers: RecentAddresses<()>,
     /// One permit for each MiB of [`SEARCH_MEMORY`].
     pub(crate) search_memory: Arc<Semaphore>,
     pub(crate) abort: AbortFlag,

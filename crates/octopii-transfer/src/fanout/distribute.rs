@@ -20,6 +20,10 @@ use crate::{TransferError, TransferPlan};
 /// Interval between reviews of the suppliers.
 const REVIEW: Duration = Duration::from_millis(500);
 
+/// A straggler lets the others join the chain for at most this many steps.
+const JOIN_STEPS: u32 = 50;
+const JOIN_STEP: Duration = Duration::from_millis(20);
+
 /// Sends `source` to all peers, which relay it to each other.
 ///
 /// Sends each outcome, with the index of its peer, as soon as it is known. Returns after the last
@@ -60,13 +64,20 @@ pub(crate) async fn distribute(
     }
 
     let reviewing = Arc::clone(&context);
+    let service = Arc::clone(&shared);
     let _reviewing = AbortOnDropHandle::new(shared.executor.spawn(async move {
         loop {
             sleep(REVIEW).await;
+            let stragglers = reviewing.plan().stragglers(reviewing.now());
+            for i in stragglers {
+                service.stragglers.insert(reviewing.peers[i].addr, ());
+            }
             let moves = reviewing.plan().review(reviewing.now());
             reviewing.apply_moves(moves);
         }
     }));
+    let is_straggler: Arc<[bool]> =
+        context.peers.iter().map(|peer| shared.stragglers.get(peer.addr).is_some()).collect();
     // Dropping the set ends its tasks.
     let mut tasks = JoinSet::new();
     for (i, peer) in context.peers.iter().enumerate() {
@@ -74,7 +85,11 @@ pub(crate) async fn distribute(
         let own = TransferPlan { id: plan.id.take(), ..plan.clone() };
         let session = SendSession::new(Arc::clone(&shared), peer.addr, own, Some(size), started);
         let context = Arc::clone(&context);
+        let is_straggler = Arc::clone(&is_straggler);
         let sending = async move {
+            if is_straggler[i] {
+                let_others_join_first(&context, &is_straggler).await;
+            }
             let (outcome, stream) =
                 session.run(&mut RelayedContent::new(Arc::clone(&context), i)).await;
             if stream.is_some() {
@@ -95,5 +110,15 @@ pub(crate) async fn distribute(
             context.peers.iter().for_each(|peer| shared.direct_peers.insert(peer.addr, size));
         }
         let _ = outcomes.send((i, outcome)).await;
+    }
+}
+
+/// The chain has the order in which its receivers accept, and a straggler belongs at its end.
+async fn let_others_join_first(context: &DistributionContext, is_straggler: &[bool]) {
+    for _ in 0..JOIN_STEPS {
+        if (0..is_straggler.len()).all(|i| is_straggler[i] || context.plan().has_answered(i)) {
+            return;
+        }
+        sleep(JOIN_STEP).await;
     }
 }

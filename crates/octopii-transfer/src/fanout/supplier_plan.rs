@@ -9,6 +9,7 @@
 //!
 //! Receivers with an older version of the file form a chain for each version: see [`versions`].
 
+mod lagging;
 mod rate_meter;
 mod takeover;
 mod versions;
@@ -192,6 +193,11 @@ impl SupplierPlan {
         (0..self.receivers.len()).all(|other| other == i || !self.can_be_same(i, other))
     }
 
+    /// Returns whether a receiver has answered the offer, or is lost.
+    pub(crate) fn has_answered(&self, i: usize) -> bool {
+        self.receivers[i].phase != ReceiverPhase::Offered
+    }
+
     /// Returns the node of a receiver, if it was connected.
     pub(crate) fn node(&self, i: usize) -> Option<NodeId> {
         self.receivers[i].node
@@ -320,6 +326,9 @@ impl SupplierPlan {
             }
             if self.is_silent(relay, now) {
                 moves.push((i, self.change_supplier(i, now)));
+            } else if let Some(faster) = self.way_past(i, relay, now) {
+                self.supply(i, faster, now);
+                moves.push((i, faster));
             } else if self.is_stalled(i, relay, now) {
                 moves.push((i, self.leave_dead_relay(i, now)));
             }
@@ -447,14 +456,15 @@ impl SupplierPlan {
             .filter(move |&c| self.may_supply(c, i, needed, now))
     }
 
-    /// Prefers a relay that is not known to be slow, then the one with the lowest upload rate, then
+    /// Prefers a relay that is not slow or lagging, then the one with the lowest upload rate, then
     /// the one with the most content.
     fn rank_as_relay(&self, relay: usize, now: Duration) -> impl Ord + use<> {
         // A receiver without a measured rate counts as very fast.
         let rate = |i| self.rate(i, now).map_or(u32::MAX, |rate| rate as u32);
         let load: u64 = self.supplied_by(relay).map(rate).map(u64::from).sum();
+        let is_lagging = self.lags_behind_a_head(relay, now);
         let relay = &self.receivers[relay];
-        (relay.is_slow_relay, load, std::cmp::Reverse(relay.verified))
+        (relay.is_slow_relay || is_lagging, load, std::cmp::Reverse(relay.verified))
     }
 
     fn may_supply(&self, from: usize, to: usize, needed: u64, now: Duration) -> bool {

@@ -26,6 +26,9 @@ use crate::{ChunkSource, TransferId};
 /// the first one took.
 const GRACE: Duration = Duration::from_secs(5);
 
+/// Time for a straggler after all others. It can have recovered.
+const LAST_CHANCE: Duration = Duration::from_millis(500);
+
 /// Consecutive pack messages. In each of them, the entries are numbered from 0.
 #[derive(Debug)]
 struct Chunk {
@@ -75,17 +78,26 @@ pub(super) async fn relay(
     let (tx, mut outcomes) = mpsc::channel(addrs.len());
     let source = SendSource::Chunk(ChunkSource::Memory(bytes));
     let executor = shared.executor.clone();
-    let sending = AbortOnDropHandle::new(executor.spawn(chain(shared, source, addrs, plan, tx)));
+    let service = Arc::clone(&shared);
+    let sending = AbortOnDropHandle::new(executor.spawn(chain(service, source, addrs, plan, tx)));
     let mut left: BTreeMap<_, _> = peers.iter().cloned().enumerate().collect();
     let (queued_guard, mut all_queued) = mpsc::channel(1);
     let direct = |files: &[SharedFile], peer, sent_bytes| {
         let own = files.iter().filter(|shared| shared.by.contains(&peer));
         Delivery::Direct { files: own.map(|shared| shared.file.clone()).collect(), sent_bytes }
     };
-    let mut until = None;
+    let mut until: Option<Instant> = None;
     loop {
+        let is_straggler =
+            |(_, attempt): &(usize, GroupAttempt)| shared.stragglers.get(attempt.addr).is_some();
         let next = match until {
             None => outcomes.recv().await,
+            // The next chunk must not wait for a peer that is known to be slow or silent.
+            Some(until) if left.values().all(is_straggler) => {
+                timeout_at(until.min(Instant::now() + LAST_CHANCE), outcomes.recv())
+                    .await
+                    .unwrap_or(None)
+            }
             Some(until) => timeout_at(until, outcomes.recv()).await.unwrap_or(None),
         };
         let Some((at, outcome)) = next else { break };

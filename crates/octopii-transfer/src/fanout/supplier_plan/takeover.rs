@@ -93,6 +93,13 @@ impl SupplierPlan {
 
     /// Ends and begins trials, and returns receivers to relays. Returns the moves.
     pub(super) fn balance(&mut self, now: Duration) -> Vec<(usize, Upstream)> {
+        for i in 0..self.receivers.len() {
+            // A trial of a dead receiver shows nothing.
+            if self.is_silent(i, now) && self.receivers[i].trial.take().is_some() {
+                self.receivers[i].was_taken_over = false;
+            }
+        }
+
         let verdicts: Vec<_> =
             self.heads().filter_map(|i| Some((i, self.has_trial_helped(i, now)?))).collect();
         let mut moves = Vec::new();
@@ -206,7 +213,7 @@ impl SupplierPlan {
         let max_moves = 1 + 2 * self.history.successes_in_a_row;
         let mut moves = Vec::new();
         for (i, trial) in candidates {
-            let is_due = moves.len() < max_moves && (!trial.is_guess || self.has_settled(now));
+            let is_due = moves.len() < max_moves && (!trial.is_guess || self.may_guess(now));
             if is_due && self.can_compute_difference(i) {
                 moves.push((i, self.take_over(i, now)));
                 self.receivers[i].trial = Some(trial);
@@ -286,7 +293,8 @@ impl SupplierPlan {
     /// Returns `None` unless `i` has a trial that is decided.
     fn has_trial_helped(&self, i: usize, now: Duration) -> Option<bool> {
         let own = &self.receivers[i];
-        let trial = own.trial?;
+        // The receiver can have died.
+        let trial = own.trial.filter(|_| now < own.last_report + WINDOW / 2)?;
         let rate = self.rate(i, now)?;
         let seconds = now.saturating_sub(own.supplier_since).as_secs_f64();
         let full_length = self.seconds_to_measure(i, trial.rate_before);
@@ -373,6 +381,11 @@ impl SupplierPlan {
         relays.min_by_key(|&relay| &ranks[relay])
     }
 
+    /// The first guess does not wait, because the first receiver can be the slow one.
+    fn may_guess(&self, now: Duration) -> bool {
+        self.has_settled(now) || self.receivers.iter().all(|it| !it.was_taken_over)
+    }
+
     /// Returns whether the effects of all moves have had time to show. Only then is a guess made.
     fn has_settled(&self, now: Duration) -> bool {
         self.receivers.iter().all(|it| it.supplier_since + MIN_LEASE <= now)
@@ -417,6 +430,7 @@ impl SupplierPlan {
     /// Returns whether `i` has had the time to connect to its relay and to reach its rate.
     fn can_judge_relay(&self, i: usize, now: Duration) -> bool {
         self.relay_of(i).is_some()
+            && !self.is_silent(i, now)
             && now >= self.receivers[i].supplier_since + self.scale(i, WINDOW)
     }
 
@@ -430,7 +444,7 @@ impl SupplierPlan {
     }
 
     /// Returns the bytes that the relay of `i` has, and `i` lacks.
-    fn backlog(&self, i: usize) -> f64 {
+    pub(super) fn backlog(&self, i: usize) -> f64 {
         let available = self.relay_of(i).map_or(0, |relay| self.receivers[relay].verified);
         available.saturating_sub(self.receivers[i].verified) as f64
     }

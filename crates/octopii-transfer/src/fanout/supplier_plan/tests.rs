@@ -110,7 +110,8 @@ fn silent_relay_is_bypassed() {
         plan.progress(3, behind_it[1], at(second));
         moves.extend(plan.review(at(second)).into_iter().map(|moved| (second, moved)));
     }
-    assert!(moves.contains(&(7, (2, Upstream::Receiver(0)))), "{moves:?}");
+    let bypass = moves.iter().find(|(_, moved)| *moved == (2, Upstream::Receiver(0)));
+    assert!(bypass.is_some_and(|(second, _)| *second <= 7), "{moves:?}");
     assert!(!moves.iter().any(|(_, (_, supply))| *supply == Upstream::Receiver(1)), "{moves:?}");
     // A finished receiver need not report again.
     let mut plan = chain(2);

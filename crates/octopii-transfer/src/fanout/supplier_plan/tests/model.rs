@@ -13,6 +13,9 @@ const STEP: f64 = 0.1;
 /// Seconds until a receiver reports that it cannot reach its relay.
 pub(super) const DIAL_TIMEOUT: f64 = 5.0;
 
+/// Seconds until the sender gives a dead host up.
+const IDLE_TIMEOUT: f64 = 30.0;
+
 /// Bytes that the sender queues for a receiver. A move takes effect only behind them.
 const IN_TRANSIT: u64 = 8 << 20;
 
@@ -25,10 +28,15 @@ pub(super) struct Host {
     pub(super) is_reachable: bool,
     /// Periods, in seconds, with another download rate. A hanging disk has the rate 0.
     pub(super) slowdowns: Vec<(Range<f64>, f64)>,
+    /// The second from which it sends, receives and reports nothing.
+    pub(super) dies_at: f64,
 }
 
 impl Host {
     fn down_at(&self, second: f64) -> f64 {
+        if second >= self.dies_at {
+            return 0.0;
+        }
         let slowdown = self.slowdowns.iter().find(|(period, _)| period.contains(&second));
         slowdown.map_or(self.down, |&(_, rate)| rate)
     }
@@ -116,7 +124,10 @@ impl Fleet {
                 if downloads[i].verified() == self.size {
                     plan.finished(i);
                     outcome.finished[i] = second;
-                } else if (step as usize + i).is_multiple_of(2) {
+                } else if second >= self.hosts[i].dies_at + IDLE_TIMEOUT {
+                    plan.receiver_lost(i, now);
+                    outcome.finished[i] = second;
+                } else if second < self.hosts[i].dies_at && (step as usize + i).is_multiple_of(2) {
                     plan.progress(i, downloads[i].verified(), now);
                 }
             }
@@ -161,7 +172,8 @@ impl Fleet {
 
     /// Moves the bytes of one step. A new source needs a step to begin.
     fn flow(&self, downloads: &mut [Download], second: f64) {
-        let relays = (0..downloads.len()).filter(|&i| self.hosts[i].is_reachable);
+        let can_relay = |&i: &usize| self.hosts[i].is_reachable && second < self.hosts[i].dies_at;
+        let relays = (0..downloads.len()).filter(can_relay);
         for source in [Upstream::Sender].into_iter().chain(relays.map(Upstream::Receiver)) {
             let is_served =
                 |&i: &usize| downloads[i].source == source && downloads[i].source_since < second;

@@ -10,7 +10,8 @@ const MBIT: f64 = 125_000.0;
 /// Returns a sender and hosts whose links all have the same rate.
 fn fleet(hosts: usize, mib: u64, mbit: f64) -> Fleet {
     let rate = mbit * MBIT;
-    let host = Host { down: rate, up: rate, is_reachable: true, slowdowns: Vec::new() };
+    let host =
+        Host { down: rate, up: rate, is_reachable: true, slowdowns: Vec::new(), dies_at: f64::MAX };
     Fleet { size: mib * MIB, sender_up: rate, hosts: vec![host; hosts] }
 }
 
@@ -34,6 +35,7 @@ fn random_fleet(seed: u64) -> Fleet {
             up: between(rng, 0.2, 500.0) * MBIT,
             is_reachable: !rng.one_in(8),
             slowdowns: Vec::new(),
+            dies_at: f64::MAX,
         });
     }
     let mut fleet = fleet(0, 1, between(rng, 2.0, 500.0));
@@ -103,6 +105,22 @@ fn slow_host_does_not_hold_up_the_others() {
         assert!(outcome.finished.remove(slow) <= 1.02 * fleet.direct_seconds(), "{outcome:?}");
         assert!(outcome.seconds() <= 1.3 * chain_seconds(&fleet), "{slow}: {outcome:?}");
         assert!(outcome.copies <= 1.3, "{slow}: {outcome:?}");
+    }
+}
+
+#[test]
+fn slow_and_dying_host_cost_the_others_a_few_seconds_at_any_position() {
+    for (slow, dying) in (0..7).flat_map(|slow| (0..7).map(move |dying| (slow, dying))) {
+        let mut fleet = fleet(7, 64, 100.0);
+        fleet.hosts[slow].down = 10.0 * MBIT;
+        fleet.hosts[slow].up = 10.0 * MBIT;
+        fleet.hosts[dying].dies_at = 2.0;
+        let mut outcome = fleet.distribute();
+        outcome.finished[slow] = 0.0;
+        outcome.finished[dying] = 0.0;
+        // In the worst case, the first guess falls on the dying host.
+        let delay = if (slow, dying) == (0, 1) { 12.0 } else { 4.5 };
+        assert!(outcome.seconds() <= chain_seconds(&fleet) + delay, "{slow} {dying}: {outcome:?}");
     }
 }
 

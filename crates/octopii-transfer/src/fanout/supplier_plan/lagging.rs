@@ -1,0 +1,47 @@
+//! Finds the receivers that fall far behind the others, so that nobody waits behind them.
+
+use std::time::Duration;
+
+use super::{ReceiverPhase, SupplierPlan, UNREPORTED, Upstream};
+
+/// A receiver lags if one with more content gets it this many times as fast.
+const LAGGING: f64 = 3.0;
+
+impl SupplierPlan {
+    /// Returns the receivers that would hold up those behind them: the slow and the silent ones.
+    pub(crate) fn stragglers(&self, now: Duration) -> Vec<usize> {
+        let is_straggler = |&i: &usize| {
+            let is_slow = self.is_limited_by_own_link(i, now) && self.lags_behind_a_head(i, now);
+            self.receivers[i].phase == ReceiverPhase::Receiving
+                && (is_slow || self.is_silent(i, now))
+        };
+        (0..self.receivers.len()).filter(is_straggler).collect()
+    }
+
+    /// Returns a much faster relay for `i`, if the own link of its `relay` is slow.
+    pub(super) fn way_past(&self, i: usize, relay: usize, now: Duration) -> Option<Upstream> {
+        if !self.is_limited_by_own_link(relay, now) {
+            return None;
+        }
+        let faster = self.possible_relays(i, 0, now).filter(|&other| self.lags(relay, other, now));
+        faster.min_by_key(|&other| self.rank_as_relay(other, now)).map(Upstream::Receiver)
+    }
+
+    /// Returns whether `i` has less content than `other`, and falls further behind.
+    fn lags(&self, i: usize, other: usize, now: Duration) -> bool {
+        let rates = self.rate(i, now).zip(self.rate(other, now));
+        self.receivers[i].verified + UNREPORTED < self.receivers[other].verified
+            && rates.is_some_and(|(own, other)| LAGGING * own < other)
+    }
+
+    pub(super) fn lags_behind_a_head(&self, i: usize, now: Duration) -> bool {
+        self.heads().any(|head| self.lags(i, head, now))
+    }
+
+    /// Returns whether `i` has had the time to reach its rate, and does not wait for its supplier.
+    fn is_limited_by_own_link(&self, i: usize, now: Duration) -> bool {
+        let own = &self.receivers[i];
+        let has_supply = self.relay_of(i).is_none() || self.backlog(i) > UNREPORTED as f64;
+        has_supply && now >= own.supplier_since + own.slow_start
+    }
+}
