@@ -440,7 +440,7 @@ fn items(
     }
     check_names_differ(&items, &|path| path.canonicalize())?;
 
-    if !is_alone && items.iter().any(|item| item.kind == ItemKind::Directory) {
+    if !is_alone {
         tell_of_each_other(&mut items);
     }
     if let Some(list) = &args.transfer.files_from {
@@ -469,6 +469,11 @@ fn report_excluded(excluded: &[PathBuf], left: usize, output: Output) -> Result<
 
 /// Gives each item the real paths of all sources, each with whether it is sent whole.
 fn tell_of_each_other(items: &mut [Item]) {
+    // Only a directory needs them, and a wildcard can have many matches.
+    if items.iter().all(|item| item.kind != ItemKind::Directory) {
+        return;
+    }
+
     let mut all = Vec::new();
     for item in &*items {
         if let Ok(real) = item.path.canonicalize() {

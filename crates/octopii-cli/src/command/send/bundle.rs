@@ -2,12 +2,12 @@
 //! cost ten times the CPU time.
 
 use std::ffi::OsStr;
-use std::io;
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use octopii::TransferError;
 use octopii::internal::Bundle;
 use octopii::transfer::{Receipt, Source};
 
@@ -50,14 +50,12 @@ fn name_of(item: &Item) -> &OsStr {
     item.path.file_name().unwrap_or_default()
 }
 
-/// Sends the `items`, and returns the receipt of each that has arrived. Fails if the host takes no
-/// bundles, or if this one has failed as a whole. That needs no message, because each file gets its
-/// own attempt.
+/// Sends the `items`, and returns the receipt of each that has arrived.
 pub(super) async fn send(
     sender: ItemSender<'_>,
     items: &[Item],
     peer: &(String, SocketAddr),
-) -> io::Result<Vec<Option<Receipt>>> {
+) -> Result<Vec<Option<Receipt>>, TransferError> {
     let dir = Path::new(".").join(items[0].path.with_file_name(""));
     let bundle = Bundle::open(&dir, items.iter().map(|item| name_of(item).to_owned()))?;
     let mut options = items[0].options.clone();
@@ -65,7 +63,7 @@ pub(super) async fn send(
 
     let source = Source::view(bundle.view(), PathBuf::new());
     let transfer = sender.node.transfer(source, peer.1).plan(bundle.plan(options));
-    let whole = transfer.await.map_err(io::Error::other)?;
+    let whole = transfer.await?;
     for warning in whole.tree.iter().flat_map(|report| report.warnings()) {
         tracing::warn!(target: ADVICE, "{}  {warning}", peer.0);
     }

@@ -13,6 +13,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use octopii::internal::{WORTH_A_CHAIN, WORTH_A_CHUNK};
 use octopii::network::ConnectError;
+use octopii::transfer::FailureCode;
 use octopii::{Address, TransferError};
 use octopii_ssh::internal::{RemoteHost, STOPPED_AT_START};
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -143,7 +144,9 @@ impl Sending<'_> {
         let ItemSender { node, plan, .. } = self.sender;
         let destination = &self.destinations[at];
         let mut takes_any_order = None;
-        let mut takes_bundles = matches!(destination, Destination::Host(_));
+        // The first item that can be in a bundle.
+        let mut bundles_from =
+            if matches!(destination, Destination::Host(_)) { 0 } else { usize::MAX };
         loop {
             let next = self.ledger.borrow().next_item(at);
             let Some(item) = plan.content.items.get(next) else { return };
@@ -163,13 +166,20 @@ impl Sending<'_> {
             };
             let peer = (destination.label(), addr);
 
-            if takes_bundles && let Some(items) = bundle::select(plan, next) {
-                takes_bundles = self.send_bundle(at, items, &peer).boxed_local().await;
+            if next >= bundles_from
+                && let Some(items) = bundle::select(plan, next)
+            {
+                bundles_from = self.send_bundle(at, items, &peer).boxed_local().await;
                 continue;
             }
 
             // A receiver that counts its files must get them one by one.
-            let batch = together::select(plan, next);
+            let mut batch = together::select(plan, next);
+            if let Some((&(_, arrived), _)) =
+                self.uncounted.borrow().range((at, next)..(at, batch.end)).next()
+            {
+                batch.end = arrived;
+            }
             if batch.len() > 1 && takes_any_order.is_none() {
                 takes_any_order = Some(node.peer(addr).takes_any_order().await);
             }
@@ -182,33 +192,30 @@ impl Sending<'_> {
         }
     }
 
-    /// Returns false if the bundle has failed as a whole. Its items then have no outcome.
+    /// Records the outcomes of the files that arrive, and returns the first item that a further
+    /// bundle can have. The other files need no message, because each gets its own attempt.
     async fn send_bundle(
         &self,
         at: usize,
         items: Range<usize>,
         peer: &(String, SocketAddr),
-    ) -> bool {
+    ) -> usize {
         let files = &self.sender.plan.content.items[items.clone()];
-        let receipts = match bundle::send(self.sender, files, peer).await {
-            Ok(receipts) => receipts,
-            Err(error) => {
-                tracing::debug!(peer = peer.0, "sending the files of a bundle one by one: {error}");
-                return false;
+        match bundle::send(self.sender, files, peer).await {
+            Ok(receipts) => {
+                for (item, receipt) in items.clone().zip(receipts) {
+                    let Some(receipt) = receipt else { continue };
+                    self.record(at, item, Outcome::of_receipt(peer.1, receipt));
+                }
             }
-        };
-
-        let mut missing = Vec::new();
-        for (item, receipt) in items.zip(receipts) {
-            match receipt {
-                Some(receipt) => self.record(at, item, Outcome::of_receipt(peer.1, receipt)),
-                None => missing.push(item),
+            Err(TransferError::Refused { refusal, .. })
+                if refusal.code == FailureCode::UnknownPurpose =>
+            {
+                return usize::MAX;
             }
+            Err(error) => tracing::debug!(peer = peer.0, "a bundle has failed: {error}"),
         }
-        for item in missing {
-            self.send_item(at, item, peer.clone()).await;
-        }
-        true
+        items.end
     }
 
     /// Returns the address of a destination. That of a host name can change between two items.

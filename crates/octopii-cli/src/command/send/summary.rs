@@ -41,6 +41,15 @@ impl ItemResult {
     pub(super) fn failed(failure: Failure) -> Self {
         Self { failure: Some(failure), ..Self::default() }
     }
+
+    fn object(&self) -> Value {
+        json!({
+            "skipped": self.is_skipped,
+            "unchanged": self.is_unchanged,
+            "sha256": self.digest.map(|digest| digest.to_string()),
+            "error": self.failure.as_ref().map(ToString::to_string),
+        })
+    }
 }
 
 impl DestinationResult {
@@ -174,13 +183,9 @@ fn print_summary(
                 .line(format_args!("{}  failed: {failure}", display_path(&item.path)));
         }
         lines.push(format!("{digest}  {}{reason}", display_path(&item.path)));
-        let object = json!({
-            "skipped": result.is_skipped,
-            "unchanged": result.is_unchanged,
-            "sha256": result.digest.map(|digest| digest.to_string()),
-            "error": result.failure.as_ref().map(ToString::to_string),
-        });
-        items.push(object.with_name("path", &item.path));
+        if output.is_json() {
+            items.push(result.object().with_name("path", &item.path));
+        }
     }
 
     // Equal counts would only repeat the first line.

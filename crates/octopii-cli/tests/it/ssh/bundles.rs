@@ -49,6 +49,21 @@ fn each_file_has_its_own_result() {
 }
 
 #[test]
+fn sender_learns_nothing_about_other_files_of_the_destination() {
+    let scene = scene();
+    let time = std::time::UNIX_EPOCH;
+    for path in ["hosts/source/logs/05", "hosts/web1/in/private/secret"] {
+        scene.put(path, noise(500_000));
+        fs::File::open(scene.path(path)).unwrap().set_modified(time).unwrap();
+    }
+
+    let (output, results) = send(&scene);
+    succeeded(&output);
+    assert_eq!(results[5]["resumed"], 0);
+    assert!(results[5]["sent_bytes"].as_u64().unwrap() > 400_000, "{}", results[5]);
+}
+
+#[test]
 fn file_replaces_no_symlink_or_directory_and_follows_its_own_symlink() {
     let scene = scene();
     fs::create_dir_all(scene.path("hosts/web1/in/10")).unwrap();

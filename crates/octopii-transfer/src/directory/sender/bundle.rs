@@ -13,7 +13,7 @@ use octopii_vfs::{DirHandle, DirLayer, Names, RealVfs, Vfs, VfsDir};
 use parking_lot::Mutex;
 
 use crate::plan::{ArrivedFile, BUNDLE};
-use crate::{AckLevel, Receipt, TransferPlan};
+use crate::{AckLevel, Receipt, SourceError, TransferPlan};
 
 /// Some regular files of one directory.
 #[derive(Debug)]
@@ -31,8 +31,10 @@ struct View {
 
 impl Bundle {
     /// Opens the directory that has these names. Blocks.
-    pub fn open(dir: &Path, names: impl Iterator<Item = OsString>) -> io::Result<Self> {
-        let dir = RealVfs.open_dir(&RealVfs.canonicalize(dir)?)?;
+    pub fn open(dir: &Path, names: impl Iterator<Item = OsString>) -> Result<Self, SourceError> {
+        let opened = RealVfs.canonicalize(dir).and_then(|real| RealVfs.open_dir(&real));
+        let dir =
+            opened.map_err(|e| SourceError::Unreadable { path: dir.into(), error: e.into() })?;
         Ok(Self { view: Arc::new(View { dir, names: names.collect() }), arrived: Arc::default() })
     }
 

@@ -172,7 +172,11 @@ pub(crate) fn with_write_access(
     // The directory gets its attributes back even if the change fails.
     let changed = change();
     let now = base.attributes(dir)?;
-    if now.mode != before.mode || now.modified != before.modified {
+    // Setting even the same mode clears the set-group-id bit, unless this user is in that group.
+    let restore_time = || base.open_inode(dir)?.set_modified(before.modified);
+    let is_restored =
+        now.mode == before.mode && (now.modified == before.modified || restore_time().is_ok());
+    if !is_restored {
         unless_refused(base.set_attributes(dir, before.mode, Some(before.modified)))?;
     }
 

@@ -2,6 +2,7 @@
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 use std::sync::Arc;
 
 use octopii_vfs::EntryKind;
@@ -38,5 +39,10 @@ impl Rules for BundleRules {
             return Err(EntryFailure::new(FailureReason::NameConflict, why));
         }
         self.mirror.decide(listed, place)
+    }
+
+    /// The sender must learn nothing about the other files of the destination.
+    fn is_searched(&self, _: &Path, _: bool) -> bool {
+        false
     }
 }

@@ -341,7 +341,7 @@ impl SenderState {
     pub(super) fn announce(&mut self, file: FileRequest, is_sent: bool) {
         let Some(pending) = self.unsettled.get_mut(&file.entry) else { return };
         if let PendingKind::File(listed) = &mut pending.what {
-            listed.digest = None;
+            listed.digest = file.digest;
         }
         self.grown.insert(file.entry, (file, is_sent));
     }
