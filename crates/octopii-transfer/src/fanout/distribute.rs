@@ -72,6 +72,11 @@ pub(crate) async fn distribute(
             for i in stragglers {
                 service.stragglers.insert(reviewing.peers[i].addr, ());
             }
+            for (i, peer) in reviewing.peers.iter().enumerate() {
+                if service.stragglers.get(peer.addr).is_some() {
+                    reviewing.plan().suspect(i);
+                }
+            }
             let moves = reviewing.plan().review(reviewing.now());
             reviewing.apply_moves(moves);
         }

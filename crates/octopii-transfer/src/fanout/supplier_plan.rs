@@ -108,6 +108,8 @@ struct Receiver {
     has_missed_relay: bool,
     /// Whether another receiver has become faster by leaving it.
     is_slow_relay: bool,
+    /// Whether it has been slow or silent in any recent distribution.
+    is_suspect: bool,
     was_taken_over: bool,
     /// Whether the sender waits for the offset from which to supply it. Until then it must not
     /// return to a relay, because its answer would look like a failure of that relay.

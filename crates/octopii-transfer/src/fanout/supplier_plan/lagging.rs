@@ -18,6 +18,22 @@ impl SupplierPlan {
         (0..self.receivers.len()).filter(is_straggler).collect()
     }
 
+    /// Records that a receiver is a straggler in this or another distribution.
+    pub(crate) fn suspect(&mut self, i: usize) {
+        self.receivers[i].is_suspect = true;
+    }
+
+    /// Returns whether the chain of `i` begins with a suspect, and `i` has not tried the sender.
+    /// Nothing in the chain itself shows that its first receiver is slow.
+    pub(super) fn is_behind_suspect(&self, i: usize) -> bool {
+        let own = &self.receivers[i];
+        let has_suspect_head = self.path(i).last().is_some_and(|head| {
+            self.receivers[head].is_suspect
+                && self.receivers[head].phase == ReceiverPhase::Receiving
+        });
+        has_suspect_head && !own.is_suspect && !own.was_taken_over && self.has_failed_no_guess()
+    }
+
     /// Returns a much faster relay for `i`, if the own link of its `relay` is slow.
     pub(super) fn way_past(&self, i: usize, relay: usize, now: Duration) -> Option<Upstream> {
         if !self.is_limited_by_own_link(relay, now) {

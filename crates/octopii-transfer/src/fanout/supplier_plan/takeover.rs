@@ -206,14 +206,15 @@ impl SupplierPlan {
         candidates.sort_by_cached_key(|&(i, trial)| {
             let seconds = self.seconds_left(i, now).map(|seconds| seconds as u64);
             let is_repeated_guess = trial.is_guess && self.receivers[i].was_taken_over;
-            (trial.is_guess, is_repeated_guess, Reverse(seconds), self.path(i).count())
+            let is_suspect = self.receivers[i].is_suspect;
+            (is_suspect, trial.is_guess, is_repeated_guess, Reverse(seconds), self.path(i).count())
         });
 
         // As in TCP's slow start, a fleet of slow relays takes only a few rounds.
         let max_moves = 1 + 2 * self.history.successes_in_a_row;
         let mut moves = Vec::new();
         for (i, trial) in candidates {
-            let is_due = moves.len() < max_moves && (!trial.is_guess || self.may_guess(now));
+            let is_due = moves.len() < max_moves && (!trial.is_guess || self.may_guess(i, now));
             if is_due && self.can_compute_difference(i) {
                 moves.push((i, self.take_over(i, now)));
                 self.receivers[i].trial = Some(trial);
@@ -271,7 +272,8 @@ impl SupplierPlan {
         let is_guess = gain <= 0.0;
         let is_worthwhile = if is_guess && own.direct_rate.is_none() {
             let backoff = f64::from(BACKOFF.saturating_pow(self.history.failed_guesses));
-            seconds_left > GUESS * cost.min(self.longest_guess(i)) * backoff
+            let odds = if self.is_behind_suspect(i) { CLEAR_GAIN } else { GUESS };
+            seconds_left > odds * cost.min(self.longest_guess(i)) * backoff
         } else {
             gain > cost
         };
@@ -382,8 +384,13 @@ impl SupplierPlan {
     }
 
     /// The first guess does not wait, because the first receiver can be the slow one.
-    fn may_guess(&self, now: Duration) -> bool {
-        self.has_settled(now) || self.receivers.iter().all(|it| !it.was_taken_over)
+    fn may_guess(&self, i: usize, now: Duration) -> bool {
+        let is_first = self.receivers.iter().all(|it| !it.was_taken_over);
+        is_first || self.is_behind_suspect(i) || self.has_settled(now)
+    }
+
+    pub(super) fn has_failed_no_guess(&self) -> bool {
+        self.history.failed_guesses == 0
     }
 
     /// Returns whether the effects of all moves have had time to show. Only then is a guess made.

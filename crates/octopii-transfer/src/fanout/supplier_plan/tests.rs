@@ -120,6 +120,20 @@ fn silent_relay_is_bypassed() {
 }
 
 #[test]
+fn short_chain_tries_the_sender_only_if_its_head_is_slow_elsewhere() {
+    for (is_suspect, first_move) in [(false, None), (true, Some(&(1, Upstream::Sender)))] {
+        let mut plan = SupplierPlan::new(3, 12 * MIB, BLOCK);
+        for i in 0..3 {
+            accept(&mut plan, i, 10 + i as u64, true, 0);
+        }
+        if is_suspect {
+            plan.suspect(0);
+        }
+        assert_eq!(flow(&mut plan, 1..4, 1, &[]).first(), first_move);
+    }
+}
+
+#[test]
 fn lost_relay_is_bypassed() {
     let mut plan = chain(5);
     flow(&mut plan, 1..5, 12, &[]);
