@@ -19,7 +19,10 @@ pub struct Digest(pub [u8; 32]);
 impl Digest {
     /// Computes the digest of `data`.
     pub fn of(data: &[u8]) -> Self {
-        Self(Sha256::digest(data).into())
+        // Without instructions for SHA-256, `ring` is faster than `sha2`.
+        let mut digest = [0; 32];
+        digest.copy_from_slice(ring::digest::digest(&ring::digest::SHA256, data).as_ref());
+        Self(digest)
     }
 }
 

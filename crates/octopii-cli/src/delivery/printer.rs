@@ -39,26 +39,12 @@ pub(crate) struct Printer<'a> {
 
 impl Printer<'_> {
     pub(crate) fn file(&self, peer: &str, result: &Result<Receipt, TransferError>, tally: Tally) {
-        let Tally { resumed, resent, verified, .. } = tally;
-        let receipt = result.as_ref().ok();
-        let mut object = compat::sent_file(json!({
-            "peer": peer,
-            "name": null,
-            "success": result.is_ok(),
-            "bytes": receipt.map_or(verified, |receipt| receipt.bytes),
-            "resumed": resumed,
-            "resent": resent,
-            "bulk_tcp_bytes": self.report_bulk(peer),
-            "sent_bytes": receipt.map(|receipt| receipt.sent_bytes),
-            "sha256": receipt.map(|receipt| receipt.digest.to_string()),
-            "level": receipt.map(|receipt| receipt.level.to_string()),
-            "seconds": receipt.map_or(self.duration, |receipt| receipt.duration).as_secs_f64(),
-            "error": null,
-        }))
-        .with_name("path", self.path);
-        if let Some(name) = receipt.and_then(|receipt| receipt.name.as_ref()) {
-            object = object.with_name("name", name);
-        }
+        let resumed = tally.resumed;
+        let bulk = self.report_bulk(peer);
+        // A wildcard can have many results.
+        let is_needed = self.output.is_json() || result.is_err();
+        let object =
+            if is_needed { self.file_object(peer, result, tally, bulk) } else { Value::Null };
         let Receipt { digest, bytes: size, name, sent_bytes, level, duration, .. } = match result {
             Ok(receipt) => receipt,
             Err(error) => return self.error(peer, error, object),
@@ -82,6 +68,36 @@ impl Printer<'_> {
             format_args!("{digest}  {subject}  {size}{notes} in {duration:.2?}, {level}"),
             &object,
         );
+    }
+
+    fn file_object(
+        &self,
+        peer: &str,
+        result: &Result<Receipt, TransferError>,
+        tally: Tally,
+        bulk: u64,
+    ) -> Value {
+        let Tally { resumed, resent, verified, .. } = tally;
+        let receipt = result.as_ref().ok();
+        let mut object = compat::sent_file(json!({
+            "peer": peer,
+            "name": null,
+            "success": result.is_ok(),
+            "bytes": receipt.map_or(verified, |receipt| receipt.bytes),
+            "resumed": resumed,
+            "resent": resent,
+            "bulk_tcp_bytes": bulk,
+            "sent_bytes": receipt.map(|receipt| receipt.sent_bytes),
+            "sha256": receipt.map(|receipt| receipt.digest.to_string()),
+            "level": receipt.map(|receipt| receipt.level.to_string()),
+            "seconds": receipt.map_or(self.duration, |receipt| receipt.duration).as_secs_f64(),
+            "error": null,
+        }))
+        .with_name("path", self.path);
+        if let Some(name) = receipt.and_then(|receipt| receipt.name.as_ref()) {
+            object = object.with_name("name", name);
+        }
+        object
     }
 
     pub(crate) fn directory(
