@@ -1,4 +1,5 @@
-//! Remembers the addresses of failed or slow relays, so that not every file has to wait for them again.
+//! Remembers the addresses of failed or slow relays, so that not every file has to wait for them
+//! again.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,7 +12,7 @@ const KEPT_FOR: Duration = Duration::from_secs(120);
 const MAX_ADDRESSES: usize = 1024;
 
 /// A map whose entries expire. A full map ignores new ones.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct RecentAddresses<T> {
     entries: Mutex<BTreeMap<SocketAddr, Entry<T>>>,
 }
@@ -20,6 +21,12 @@ pub(crate) struct RecentAddresses<T> {
 struct Entry<T> {
     value: T,
     expiry: Instant,
+}
+
+impl<T> Default for RecentAddresses<T> {
+    fn default() -> Self {
+        Self { entries: Mutex::default() }
+    }
 }
 
 impl<T: Copy> RecentAddresses<T> {

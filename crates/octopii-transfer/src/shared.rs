@@ -10,6 +10,7 @@ use std::time::Duration;
 use octopii_transport::{ConnectError, Connection, Endpoint, Executor, NodeId};
 use octopii_vfs::{FileHandle, LockGuard, Vfs, VfsLayer};
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
 use crate::protocol::abort::AbortFlag;
 use crate::recent_addresses::RecentAddresses;
@@ -108,8 +109,8 @@ pub(crate) struct Shared {
     pub(crate) silent_relays: RecentAddresses<()>,
     /// Peers that could not relay a chunk to each other, or only slowly, with its size.
     pub(crate) direct_peers: RecentAddresses<u64>,
-    /// The peers that have been far slower than the others, or silent, in a recent distribution.
-    pub(crate) stragglers: RecentAddresses<()>,
+    /// The peers that have been far slower than the others, or silent, with the time of that.
+    pub(crate) stragglers: RecentAddresses<Instant>,
     /// One permit for each MiB of [`SEARCH_MEMORY`].
     pub(crate) search_memory: Arc<Semaphore>,
     pub(crate) abort: AbortFlag,
@@ -145,6 +146,12 @@ impl Shared {
             Some(node) => self.endpoint.connect_to(node, addr).await,
             None => self.endpoint.connect(addr).await,
         }
+    }
+
+    /// Returns whether a peer holds up a distribution now. One that has recovered soon counts as
+    /// healthy again.
+    pub(crate) fn is_straggler(&self, addr: SocketAddr) -> bool {
+        self.stragglers.get(addr).is_some_and(|seen| seen.elapsed() < Duration::from_secs(2))
     }
 
     pub(crate) fn has_carriers(&self) -> bool {

@@ -70,19 +70,17 @@ pub(crate) async fn distribute(
             sleep(REVIEW).await;
             let stragglers = reviewing.plan().stragglers(reviewing.now());
             for i in stragglers {
-                service.stragglers.insert(reviewing.peers[i].addr, ());
+                service.stragglers.insert(reviewing.peers[i].addr, Instant::now());
             }
             for (i, peer) in reviewing.peers.iter().enumerate() {
-                if service.stragglers.get(peer.addr).is_some() {
-                    reviewing.plan().suspect(i);
-                }
+                reviewing.plan().set_suspect(i, service.is_straggler(peer.addr));
             }
             let moves = reviewing.plan().review(reviewing.now());
             reviewing.apply_moves(moves);
         }
     }));
     let is_straggler: Arc<[bool]> =
-        context.peers.iter().map(|peer| shared.stragglers.get(peer.addr).is_some()).collect();
+        context.peers.iter().map(|peer| shared.is_straggler(peer.addr)).collect();
     // Dropping the set ends its tasks.
     let mut tasks = JoinSet::new();
     for (i, peer) in context.peers.iter().enumerate() {

@@ -108,7 +108,7 @@ struct Receiver {
     has_missed_relay: bool,
     /// Whether another receiver has become faster by leaving it.
     is_slow_relay: bool,
-    /// Whether it has been slow or silent in any recent distribution.
+    /// Whether it has been slow or silent just now, in any distribution.
     is_suspect: bool,
     was_taken_over: bool,
     /// Whether the sender waits for the offset from which to supply it. Until then it must not
@@ -451,11 +451,15 @@ impl SupplierPlan {
     /// Returns the other relays with at least `needed` bytes. For a difference, they have the same
     /// older version.
     fn possible_relays(&self, i: usize, needed: u64, now: Duration) -> impl Iterator<Item = usize> {
-        let own = &self.receivers[i];
         (0..self.receivers.len())
-            .filter(move |&c| own.supply != Upstream::Receiver(c))
-            .filter(move |&c| own.older.is_none() || own.older == self.receivers[c].older)
-            .filter(move |&c| self.may_supply(c, i, needed, now))
+            .filter(move |&relay| self.is_possible_relay(relay, i, needed, now))
+    }
+
+    fn is_possible_relay(&self, relay: usize, i: usize, needed: u64, now: Duration) -> bool {
+        let own = &self.receivers[i];
+        own.supply != Upstream::Receiver(relay)
+            && (own.older.is_none() || own.older == self.receivers[relay].older)
+            && self.may_supply(relay, i, needed, now)
     }
 
     /// Prefers a relay that is not slow or lagging, then the one with the lowest upload rate, then

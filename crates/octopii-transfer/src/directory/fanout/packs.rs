@@ -87,13 +87,13 @@ pub(super) async fn relay(
         Delivery::Direct { files: own.map(|shared| shared.file.clone()).collect(), sent_bytes }
     };
     let mut until: Option<Instant> = None;
+    let mut has_arrived = false;
     loop {
-        let is_straggler =
-            |(_, attempt): &(usize, GroupAttempt)| shared.stragglers.get(attempt.addr).is_some();
+        let is_straggler = |(_, attempt): &(usize, GroupAttempt)| shared.is_straggler(attempt.addr);
         let next = match until {
             None => outcomes.recv().await,
             // The next chunk must not wait for a peer that is known to be slow or silent.
-            Some(until) if left.values().all(is_straggler) => {
+            Some(until) if has_arrived && left.values().all(is_straggler) => {
                 timeout_at(until.min(Instant::now() + LAST_CHANCE), outcomes.recv())
                     .await
                     .unwrap_or(None)
@@ -104,6 +104,7 @@ pub(super) async fn relay(
         // Peers that take more than about twice as long as the first one get the files directly.
         until.get_or_insert_with(|| Instant::now() + idle.min(GRACE).max(started.elapsed()));
         let Some((peer, attempt)) = left.remove(&at) else { continue };
+        has_arrived |= outcome.result.is_ok();
         let delivery = match outcome.result {
             Ok(_) => {
                 let (messages, files) = unpack_messages(peer, number, &files, &parts);

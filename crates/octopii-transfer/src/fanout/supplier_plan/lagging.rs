@@ -15,12 +15,20 @@ impl SupplierPlan {
             self.receivers[i].phase == ReceiverPhase::Receiving
                 && (is_slow || self.is_silent(i, now))
         };
+        // If all are silent, the sender's own link is down.
+        let is_heard = |i: usize| match self.receivers[i].phase {
+            ReceiverPhase::Receiving => !self.is_silent(i, now),
+            phase => phase == ReceiverPhase::Finished,
+        };
+        if !(0..self.receivers.len()).any(is_heard) {
+            return Vec::new();
+        }
         (0..self.receivers.len()).filter(is_straggler).collect()
     }
 
-    /// Records that a receiver is a straggler in this or another distribution.
-    pub(crate) fn suspect(&mut self, i: usize) {
-        self.receivers[i].is_suspect = true;
+    /// Records whether a receiver is a straggler in this or another distribution.
+    pub(crate) fn set_suspect(&mut self, i: usize, is_suspect: bool) {
+        self.receivers[i].is_suspect = is_suspect;
     }
 
     /// Returns whether the chain of `i` begins with a suspect, and `i` has not tried the sender.
@@ -39,7 +47,9 @@ impl SupplierPlan {
         if !self.is_limited_by_own_link(relay, now) {
             return None;
         }
-        let faster = self.possible_relays(i, 0, now).filter(|&other| self.lags(relay, other, now));
+        let faster = (0..self.receivers.len())
+            .filter(|&other| !self.receivers[other].is_slow_relay && self.lags(relay, other, now))
+            .filter(|&other| self.is_possible_relay(other, i, 0, now));
         faster.min_by_key(|&other| self.rank_as_relay(other, now)).map(Upstream::Receiver)
     }
 
@@ -55,9 +65,21 @@ impl SupplierPlan {
     }
 
     /// Returns whether `i` has had the time to reach its rate, and does not wait for its supplier.
+    ///
+    /// A backlog can also mean that its relay uploads slowly or is behind a firewall. So `i` must
+    /// get something, and relaying must be much faster elsewhere.
     fn is_limited_by_own_link(&self, i: usize, now: Duration) -> bool {
         let own = &self.receivers[i];
-        let has_supply = self.relay_of(i).is_none() || self.backlog(i) > UNREPORTED as f64;
-        has_supply && now >= own.supplier_since + own.slow_start
+        if now < own.supplier_since + own.slow_start {
+            return false;
+        }
+        if self.relay_of(i).is_none() {
+            return true;
+        }
+
+        let Some(rate) = self.rate(i, now) else { return false };
+        own.has_got_relayed_content()
+            && self.backlog(i) > UNREPORTED as f64
+            && self.receivers.iter().any(|it| it.relay_rate > LAGGING * rate)
     }
 }

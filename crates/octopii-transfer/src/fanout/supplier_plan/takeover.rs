@@ -95,8 +95,8 @@ impl SupplierPlan {
     pub(super) fn balance(&mut self, now: Duration) -> Vec<(usize, Upstream)> {
         for i in 0..self.receivers.len() {
             // A trial of a dead receiver shows nothing.
-            if self.is_silent(i, now) && self.receivers[i].trial.take().is_some() {
-                self.receivers[i].was_taken_over = false;
+            if self.is_silent(i, now) {
+                self.receivers[i].trial = None;
             }
         }
 
@@ -206,8 +206,7 @@ impl SupplierPlan {
         candidates.sort_by_cached_key(|&(i, trial)| {
             let seconds = self.seconds_left(i, now).map(|seconds| seconds as u64);
             let is_repeated_guess = trial.is_guess && self.receivers[i].was_taken_over;
-            let is_suspect = self.receivers[i].is_suspect;
-            (is_suspect, trial.is_guess, is_repeated_guess, Reverse(seconds), self.path(i).count())
+            (trial.is_guess, is_repeated_guess, Reverse(seconds), self.path(i).count())
         });
 
         // As in TCP's slow start, a fleet of slow relays takes only a few rounds.
@@ -385,7 +384,8 @@ impl SupplierPlan {
 
     /// The first guess does not wait, because the first receiver can be the slow one.
     fn may_guess(&self, i: usize, now: Duration) -> bool {
-        let is_first = self.receivers.iter().all(|it| !it.was_taken_over);
+        let has_had_trial = |i: usize| self.receivers[i].was_taken_over && !self.is_silent(i, now);
+        let is_first = !(0..self.receivers.len()).any(has_had_trial);
         is_first || self.is_behind_suspect(i) || self.has_settled(now)
     }
 

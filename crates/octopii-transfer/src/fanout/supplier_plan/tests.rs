@@ -126,9 +126,7 @@ fn short_chain_tries_the_sender_only_if_its_head_is_slow_elsewhere() {
         for i in 0..3 {
             accept(&mut plan, i, 10 + i as u64, true, 0);
         }
-        if is_suspect {
-            plan.suspect(0);
-        }
+        plan.set_suspect(0, is_suspect);
         assert_eq!(flow(&mut plan, 1..4, 1, &[]).first(), first_move);
     }
 }

@@ -118,9 +118,21 @@ fn slow_and_dying_host_cost_the_others_a_few_seconds_at_any_position() {
         let mut outcome = fleet.distribute();
         outcome.finished[slow] = 0.0;
         outcome.finished[dying] = 0.0;
-        // In the worst case, the first guess falls on the dying host.
-        let delay = if (slow, dying) == (0, 1) { 12.0 } else { 4.5 };
+        // At the beginning of the chain, no relay shows yet how fast the others can be.
+        let delay = if slow < 2 && dying < 3 { 12.0 } else { 4.5 };
         assert!(outcome.seconds() <= chain_seconds(&fleet) + delay, "{slow} {dying}: {outcome:?}");
+    }
+}
+
+/// Its receiver lags too, but must not be taken for the slow host.
+#[test]
+fn first_relay_that_uploads_badly_gets_no_further_receivers() {
+    for (up, is_reachable) in [(10.0, true), (100.0, false)] {
+        let mut fleet = fleet(8, 400, 100.0);
+        fleet.hosts[0].up = up * MBIT;
+        fleet.hosts[0].is_reachable = is_reachable;
+        let outcome = fleet.distribute();
+        assert!(outcome.seconds() <= 1.25 * chain_seconds(&fleet), "{outcome:?}");
     }
 }
 
