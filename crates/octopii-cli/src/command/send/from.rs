@@ -33,8 +33,8 @@ struct Job {
     finished: Vec<Finished>,
     /// See [`Order::served`].
     served: Vec<String>,
-    /// The highest [`Report::Arrivals`] of any login.
-    arrivals: usize,
+    /// The most sources that any destination has got in any login.
+    furthest: usize,
     /// Whether the latest login has finished a source, or has raised that number.
     has_advanced: bool,
 }
@@ -57,7 +57,7 @@ pub(crate) async fn run(output: Output, host: HostPath, args: Send) -> Result<()
         plan: None,
         finished: Vec::new(),
         served: Vec::new(),
-        arrivals: 0,
+        furthest: 0,
         has_advanced: false,
     };
 
@@ -112,6 +112,9 @@ impl Job {
                 Report::Begun { served, kept } => {
                     reached = Some(served);
                     self.finished.truncate(kept);
+                    let kept = kept.min(items.len());
+                    self.has_advanced |= kept > self.furthest;
+                    self.furthest = self.furthest.max(kept);
                 }
                 Report::Bars(states) if states.len() <= peers => bars.show(&states),
                 Report::Finished(result) if self.finished.len() < items.len() => {
@@ -121,11 +124,7 @@ impl Job {
                     self.finished.push(result);
                     self.has_advanced = true;
                 }
-                Report::Arrivals(arrivals) if arrivals <= peers * items.len() => {
-                    self.has_advanced |= arrivals > self.arrivals;
-                    self.arrivals = self.arrivals.max(arrivals);
-                }
-                Report::Bars(_) | Report::Finished(_) | Report::Arrivals(_) => {
+                Report::Bars(_) | Report::Finished(_) => {
                     return Err(io::Error::other(
                         "the source host reported more transfers or destinations than were \
                          requested",

@@ -25,7 +25,7 @@ pub(super) struct Resumption<'a> {
     /// The destinations that have been offered all of those. The others start at the first item.
     pub(super) served: Vec<String>,
     pub(super) on_result: Option<&'a dyn Fn(NewResult<'_>)>,
-    /// Gets the number of arrivals at all destinations, if some of them are ahead of the results.
+    /// Gets the number of items that a destination has passed, if it is ahead of all others.
     pub(super) on_progress: Option<&'a dyn Fn(usize)>,
 }
 
@@ -140,11 +140,13 @@ impl<'a> Ledger<'a> {
                 peers have different versions: send it again");
         }
         tally.add(&account.result.label, answer);
+        let is_first_arrival = tally.good() == 1 && own.good() == 1;
         if let Some(on_progress) = self.resumption.on_progress
-            && own.good() > 0
-            && self.first_missing().is_some_and(|missing| missing.item <= item)
+            && is_first_arrival
+            && item >= self.resumption.finished.len()
+            && !self.is_complete(item)
         {
-            on_progress(self.accounts.iter().map(|account| account.result.good()).sum());
+            on_progress(item + 1);
         }
         while self.with_quorum < self.tallies.len()
             && self.missing_for_quorum(self.with_quorum) == Some(0)

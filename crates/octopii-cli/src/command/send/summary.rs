@@ -72,10 +72,6 @@ impl DestinationResult {
         self.unchanged += usize::from(item.is_unchanged);
     }
 
-    pub(super) fn good(&self) -> usize {
-        self.good
-    }
-
     fn line(&self, all: usize, verb: &str) -> String {
         let sent = self.good - self.skipped - self.unchanged;
         let mut line = format!("{}  {sent} of {all} {verb}", self.label);

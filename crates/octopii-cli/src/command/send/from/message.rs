@@ -58,6 +58,9 @@ pub(super) enum Report {
     Printed(Printed),
     /// The destinations that the next result covers, and the number of earlier results that stay.
     /// It precedes the first result of a remote side, and each change of those destinations.
+    ///
+    /// It is repeated with a higher number when a destination gets ahead of the results, because
+    /// version 0.1.4 would refuse a further kind of report.
     Begun {
         served: Vec<String>,
         kept: usize,
@@ -68,8 +71,6 @@ pub(super) enum Report {
     Finished(Finished),
     /// The last report, with the failure of the command.
     Done(Option<Fault>),
-    /// The number of sources that have arrived, summed over the destinations.
-    Arrivals(usize),
 }
 
 /// An [`ItemResult`].

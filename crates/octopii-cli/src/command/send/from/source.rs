@@ -122,7 +122,10 @@ async fn send(
     };
     let finished = order.finished.into_iter().take(plan.content.items.len());
     let finished = finished.map(ItemResult::from).collect();
-    let on_progress = |arrivals| reports.push(Report::Arrivals(arrivals));
+    let on_progress = |kept| {
+        let served = reported.borrow().clone().unwrap_or_default();
+        reports.push(Report::Begun { served, kept });
+    };
     let resumption = Resumption {
         finished,
         served: order.served,
