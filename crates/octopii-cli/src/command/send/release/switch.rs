@@ -1,9 +1,9 @@
 //! The second half of `octopii send --release`: the switch in batches, and the rollback.
 //!
-//! Each host follows its own steps, and waits only for the [`Progress`] of the others. A silent host
-//! holds up the next batch, because it may be broken. It never holds up a rollback.
+//! Each host follows its own steps, and waits only for the [`Progress`] of the others. A silent
+//! host holds up the next batch, because it may be broken. It never holds up a rollback.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::pin::pin;
 use std::time::Duration;
 
@@ -21,8 +21,6 @@ use crate::output::log::ADVICE;
 use crate::output::{CommandLine, Output, bytes, counted};
 use crate::plan::ReleaseOptions;
 
-const DURING_ROLLBACK: &str = "stopped during the rollback; send the earlier build again with \
-    --release to complete the rollback";
 const DURING_SWITCH: &str = "stopped during the switch; repeat the command to complete the switch";
 
 /// Pause before a host is asked again for the result of its switch.
@@ -94,9 +92,15 @@ impl<'a> Switch<'a> {
     }
 
     pub(super) async fn run(&self, node: &OctopiiNode, stop: &mut Stop) -> Result<(), Failure> {
-        let mut leading = pin!(join_all((0..self.hosts.len()).map(|at| self.lead(at))));
-        if let Ok(endings) = stop.guard("", leading.as_mut()).await {
-            return self.conclude(&endings);
+        // A host that has no ending yet may have the new version.
+        let endings = RefCell::new(vec![Ending::NotRolledBack; self.hosts.len()]);
+        let lead = async |at| {
+            let ending = self.lead(at).await;
+            endings.borrow_mut()[at] = ending;
+        };
+        let mut leading = pin!(join_all((0..self.hosts.len()).map(lead)));
+        if stop.guard("", leading.as_mut()).await.is_ok() {
+            return self.conclude(&endings.borrow());
         }
 
         // Half a restart is worse than a whole one. A signal does not prevent a rollback either,
@@ -108,11 +112,14 @@ impl<'a> Switch<'a> {
             "waiting for the commands that are already running on the hosts; send a second \
              signal, such as Ctrl-C, to stop waiting"
         );
-        let Ok(endings) = stop.guard_transfer(node, "", leading).await else {
-            let advice = if self.is_rolling_back() { DURING_ROLLBACK } else { DURING_SWITCH };
-            return Err(Failure::new(Kind::Stopped, advice));
-        };
-        self.conclude(&endings)
+        if stop.guard_transfer(node, "", leading).await.is_ok() {
+            return self.conclude(&endings.borrow());
+        }
+        if !self.is_rolling_back() {
+            return Err(Failure::new(Kind::Stopped, DURING_SWITCH));
+        }
+        let state = self.explain_rollback(&endings.borrow());
+        Err(Failure::new(Kind::Stopped, format_args!("stopped during the rollback: {state}")))
     }
 
     async fn lead(&self, at: usize) -> Ending {
@@ -249,9 +256,9 @@ impl<'a> Switch<'a> {
         }
     }
 
-    /// Makes a `call` that lets a host switch, and repeats it after a lost ssh connection, unless it
-    /// `is_obsolete` by then. The host completes its command without the connection, and refuses the
-    /// next login's calls until then.
+    /// Makes a `call` that lets a host switch, and repeats it after a lost ssh connection, unless
+    /// it `is_obsolete` by then. The host completes its command without the connection, and refuses
+    /// the next login's calls until then.
     async fn across_logins(
         &self,
         target: &Target<'_>,
@@ -278,8 +285,8 @@ impl<'a> Switch<'a> {
             && is_lost(error)
         {
             error.message = format!(
-                "has lost its ssh connection ({loss}), so it is unknown which version of the release \
-                 it is on"
+                "has lost its ssh connection ({loss}), so it is unknown which version of the \
+                 release it is on"
             );
         }
         result
@@ -298,8 +305,8 @@ impl<'a> Switch<'a> {
         true
     }
 
-    /// Keeps logging in to a lost host that has used up its retries, as long as the command runs for
-    /// other hosts. Returns whether it has come back.
+    /// Keeps logging in to a lost host that has used up its retries, as long as the command runs
+    /// for other hosts. Returns whether it has come back.
     async fn returns_in_time(&self, target: &Target<'_>) -> bool {
         let remote = &target.host.remote;
         if self.retries == 0 || remote.loss().is_none() {
@@ -361,7 +368,8 @@ impl<'a> Switch<'a> {
         }
         let repair = repair.typed(|name| !matches!(name, "undo-on-failure" | "quiet" | "verbose"));
         Failure::failed(format!(
-            "{failed}, and {staying} have not rolled back: send a working build with `{repair}`"
+            "{failed}, and {staying} have not rolled back: run `{repair}`, with a working build \
+             in place of BUILD"
         ))
     }
 }
@@ -385,7 +393,8 @@ fn print_success(output: Output, sender: &Sender, host: &Host, has_switched: boo
         "unchanged".to_owned()
     };
     let object = json!({
-        "peer": label, "success": true, "version": version, "switched": has_switched, "files": files, "bytes": size, "sent_bytes": sent_bytes,
+        "peer": label, "success": true, "version": version, "switched": has_switched,
+        "files": files, "bytes": size, "sent_bytes": sent_bytes,
     });
     let size = format!("{}, {}", counted(files, "file"), bytes(size));
     output
