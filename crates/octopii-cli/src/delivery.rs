@@ -188,8 +188,8 @@ pub(crate) fn report_watch(
     options.on_progress(Arc::new(bars.callback()));
 }
 
-/// Returns the error for a host at `addr` that an earlier transfer has given up. Further items would
-/// only repeat its retries.
+/// Returns the error for a host at `addr` that an earlier transfer has given up. Further items
+/// would only repeat its retries.
 pub(crate) fn lost_host(host: &RemoteHost, addr: SocketAddr) -> Option<ConnectError> {
     let reason = host.final_loss()?.to_string();
     Some(ConnectError::InvalidAddress { addr, reason })

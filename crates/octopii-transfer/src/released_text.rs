@@ -17,7 +17,8 @@ pub const RESERVED: &str =
     "is left out, because Octopii reserves names that begin with .octopii-: rename or exclude it";
 
 /// The receiver's warning about an entry that it has kept under the policy `skip`, behind its name.
-pub(crate) const KEPT: &str = "differs from its source in size or time, and was kept, because the receiver skips existing files";
+pub(crate) const KEPT: &str = "differs from its source in size or time, and was kept, because \
+    the receiver skips existing files";
 
 /// The receiver's warning about a resumed directory under the policies `skip` and `refuse`.
 pub(crate) const NOT_PRUNED: &str =

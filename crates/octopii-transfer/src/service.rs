@@ -292,7 +292,7 @@ impl Transfer {
         let sending = fanout::dispatch(self.shared(), source, peers.clone(), plan.clone(), tx);
         let sending = AbortOnDropHandle::new(self.executor().spawn(sending));
         let report = |at: usize, outcome: &SendOutcome| {
-            plan.report_result(peers[at], || outcome.result.clone())
+            plan.report_result(peers[at], || outcome.result.clone());
         };
         let (outcomes, unfinished) = fanout::collect(outcomes, count, quorum, report).await;
         if unfinished {

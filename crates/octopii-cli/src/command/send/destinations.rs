@@ -92,14 +92,13 @@ pub(super) async fn send(
         return sending.conclude_stopped();
     }
 
-    let ledger = sending.ledger.borrow();
-    let absent = ledger.absent();
+    let absent = sending.ledger.borrow().absent();
     if let Some(session) = session
         && absent == all
     {
         return Ok(session.first_logins().await?);
     }
-    ledger.conclude()?;
+    sending.ledger.borrow().conclude()?;
     if all - absent < plan.options.quorum().unwrap_or(all) {
         return Err(Failure::failed(describe_absent(absent, all)));
     }

@@ -2,8 +2,8 @@
 //! relay it to each other.
 //!
 //! A destination waits only briefly, and only for those that shared its previous transfer. All its
-//! waits together take at most [`LONGEST_WAIT`], plus a fifth of the time of its transfers. A dead or
-//! slow destination therefore soon misses a group, and then goes on by itself.
+//! waits together take at most [`LONGEST_WAIT`], plus a fifth of the time of its transfers. A dead
+//! or slow destination therefore soon misses a group, and then goes on by itself.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

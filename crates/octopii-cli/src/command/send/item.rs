@@ -122,7 +122,9 @@ impl ItemSender<'_> {
         let results = loop {
             tokio::select! {
                 biased;
-                Some((addr, result)) = early_results.recv() => on_answer(addr, Answer::of(item, result)),
+                Some((addr, result)) = early_results.recv() => {
+                    on_answer(addr, Answer::of(item, result));
+                }
                 results = &mut sending => break results,
             }
         };

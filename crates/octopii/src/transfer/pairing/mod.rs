@@ -121,8 +121,8 @@ const RECONNECT_PAUSE: Duration = Duration::from_millis(500);
 /// Time limit for short messages that the other side takes at once.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time for which the holder waits for an issuer that serves other holders, and the time after which
-/// it tells its user.
+/// Time for which the holder waits for an issuer that serves other holders, and the time after
+/// which it tells its user.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 const BUSY_NOTICE: Duration = Duration::from_secs(2);
 

@@ -96,7 +96,8 @@ impl Pairing {
     }
 
     /// Like [`send`](Self::send), for all holders of a reusable ticket at the same time. Passes the
-    /// results of each to `on_served`, until the ticket expires. For the command; no part of the API.
+    /// results of each to `on_served`, until the ticket expires. For the command; no part of the
+    /// API.
     #[doc(hidden)]
     pub async fn serve<I, T, E>(
         &self,
@@ -124,7 +125,8 @@ impl Pairing {
                     connecting = self.connect().boxed();
 
                     let instance = connected.connection.instance();
-                    let process = instance.map_or(ProcessId::Address(connected.addr), ProcessId::Instance);
+                    let process =
+                        instance.map_or(ProcessId::Address(connected.addr), ProcessId::Instance);
                     let results = take_over(&mut holders, process);
                     let (serving, sending) =
                         abortable(self.serve_one(connected, items, &send, Arc::clone(&results)));
@@ -155,8 +157,8 @@ impl Pairing {
         Some(results)
     }
 
-    /// Sends the items that have no result yet, and then the end. Returns false if the connection is
-    /// lost first.
+    /// Sends the items that have no result yet, and then the end. Returns false if the connection
+    /// is lost first.
     async fn send_rest<I, T, E>(
         &self,
         connected: &Connected,
