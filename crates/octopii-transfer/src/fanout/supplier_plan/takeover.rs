@@ -119,8 +119,10 @@ impl SupplierPlan {
             return moves;
         }
         let Some(load) = self.sender_load(now) else { return moves };
-        // A trial itself halves the rate of another receiver for a while.
-        if NOISE * CLEAR_GAIN * load.total < self.history.total_at_failed_guess {
+        // A trial itself halves the rate of another receiver for a while, and its queued blocks do
+        // so after its end.
+        let has_slowed = NOISE * CLEAR_GAIN * load.total < self.history.total_at_failed_guess;
+        if has_slowed && self.has_settled(now) {
             self.history.failed_guesses = 0;
         }
         moves.extend(self.reroute_late_receivers(load, now));
