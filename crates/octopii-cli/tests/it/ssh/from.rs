@@ -270,12 +270,11 @@ fn a_destination_that_is_lost_for_good_delays_no_further_source() {
     let scene = scene();
     scene.put(source("big"), noise(6 << 20));
     scene.put(source("later"), "");
-    let words = format!("--retries 0 --limit-rate 2M big site later {NEAR}:../../dst/ web1:");
+    let words = format!("--retries 0 --limit-rate 2M site big later {NEAR}:../../dst/ web1:");
     let mut command = command(&scene, &words);
     let running = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    eventually_blocking("the first file begins", || {
-        scene.path("dst").read_dir().is_ok_and(|it| it.count() > 0)
-    });
+    // Each host logs in at its own pace, so only this host's files show that it has joined.
+    eventually_blocking("the host has joined", || scene.path("hosts/web1/site").exists());
     scene.end_login(FAR);
 
     let output = running.wait_with_output().unwrap();
