@@ -372,6 +372,26 @@ fn a_lost_login_is_no_failure_of_the_version() {
 }
 
 #[test]
+fn a_host_may_lose_its_login_while_another_one_receives_the_version() {
+    let home = Home::new();
+    add_hosts(&home, &["web1", "web2"]);
+    build(&home, "one");
+    fs::write(home.path().join("build/large"), crate::noise(3 << 20)).unwrap();
+    let line =
+        ["send", "-e", "sh login", "--release", "--exec-after", "true", "build", "web1:site"];
+    succeeded(&home.run(&line));
+
+    let more = ["web2:site", "--undo-on-failure", "--limit-rate", "1M"];
+    let mut sender = Running::spawn(home.command(&line).args(more));
+    let versions = home.path().join("hosts/web2/site/versions");
+    let has_begun = || versions.read_dir().is_ok_and(|mut names| names.next().is_some());
+    eventually_blocking("the upload begins", has_begun);
+    crate::signal_if_running(logins(&home, "web1")[1], Signal::KILL);
+    assert!(sender.child.wait().unwrap().success());
+    assert_eq!(page(&home, "hosts/web2/site/current"), "one");
+}
+
+#[test]
 fn a_rollback_waits_for_no_silent_host_and_includes_it_when_it_returns() {
     let home = Home::new();
     add_hosts(&home, &["web1", "web2"]);

@@ -332,9 +332,13 @@ impl Sender {
     }
 
     async fn look(&self, host: SocketAddr) -> Result<Found, Status> {
-        let restored = self.node.parts.transfer.restore_carrier(host).await;
-        restored.map_err(|_| Status::new(Code::Unavailable, "has lost its ssh connection"))?;
+        self.restore_login(host).await?;
         self.node.rpc().call(host, LOOK, &self.upload.content, LOOK_TIMEOUT).await
+    }
+
+    async fn restore_login(&self, host: SocketAddr) -> Result<(), Status> {
+        let restored = self.node.parts.transfer.restore_carrier(host).await;
+        restored.map_err(|_| Status::new(Code::Unavailable, "has lost its ssh connection"))
     }
 
     /// Lets a host switch and run its command. Returns false if it has done both before.
@@ -346,15 +350,26 @@ impl Sender {
     /// Returns where a host is, and where it can return to.
     #[compile_once]
     pub async fn ways_back(&self, host: SocketAddr) -> Result<History, Status> {
-        self.node.rpc().call(host, WAYS_BACK, &(), LOOK_TIMEOUT).await.map_err(|error| match error
-            .code
-        {
-            Code::Unimplemented => Status::new(
-                error.code,
-                "--undo-on-failure needs Octopii 0.1.3 on this host: upgrade Octopii there",
-            ),
-            _ => error,
-        })
+        let mut failures = 0;
+        loop {
+            // The host can have lost its login while the others were still receiving.
+            let asking = async {
+                self.restore_login(host).await?;
+                self.node.rpc().call(host, WAYS_BACK, &(), LOOK_TIMEOUT).await
+            };
+            match asking.await {
+                Err(error) if error.code == Code::Unimplemented => {
+                    let advice =
+                        "--undo-on-failure needs Octopii 0.1.3 on this host: upgrade Octopii there";
+                    return Err(Status::new(error.code, advice));
+                }
+                Err(error) if is_transient(&error) && failures < self.upload.plan.retries() => {
+                    failures += 1;
+                    self.node.executor().sleep(RETRY.pause(failures)).await;
+                }
+                result => return result,
+            }
+        }
     }
 
     /// Lets a host return to an earlier version, and run its command. Returns false if it has done
