@@ -137,7 +137,7 @@ impl Host {
             state.loss = Some(loss.clone());
             if has_login_failed {
                 state.failed_logins += 1;
-                state.has_latest_login_failed = true;
+                state.failed_logins_in_a_row = state.failed_logins_in_a_row.saturating_add(1);
                 state.is_wanted = false;
             }
         });

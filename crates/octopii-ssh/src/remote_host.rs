@@ -18,6 +18,7 @@ use super::error::Error;
 #[derive(Debug, Clone)]
 pub struct RemoteHost {
     pub(super) target: HostPath,
+    retries: u32,
     pub(super) state: Arc<watch::Sender<State>>,
 }
 
@@ -32,7 +33,7 @@ pub(super) struct State {
     /// Number of remote sides that the node has reached.
     pub(super) logins: u64,
     pub(super) failed_logins: u64,
-    pub(super) has_latest_login_failed: bool,
+    pub(super) failed_logins_in_a_row: u32,
     /// Whether a caller waits for the next login.
     pub(super) is_wanted: bool,
     /// Whether no further login is possible.
@@ -48,8 +49,8 @@ pub(super) struct Reached {
 }
 
 impl RemoteHost {
-    pub(super) fn new(target: HostPath) -> Self {
-        Self { target, state: Arc::default() }
+    pub(super) fn new(target: HostPath, retries: u32) -> Self {
+        Self { target, retries, state: Arc::default() }
     }
 
     /// Returns the host with its path.
@@ -75,10 +76,11 @@ impl RemoteHost {
         self.state.borrow().loss.clone()
     }
 
-    /// Returns the same, if the latest login has failed and nobody has asked for another one.
+    /// Returns the same, if the host has used up its retries. A transfer that ends at its
+    /// timeout leaves the rest of them to the next one.
     pub fn final_loss(&self) -> Option<Error> {
         let state = self.state.borrow();
-        let is_given_up = state.has_ended || (state.has_latest_login_failed && !state.is_wanted);
+        let is_given_up = state.has_ended || state.failed_logins_in_a_row >= self.retries;
         if is_given_up { state.loss.clone() } else { None }
     }
 
@@ -136,5 +138,22 @@ impl Reconnect for LoginsOnDemand {
             let Some(host) = self.find(peer) else { return Ok(()) };
             if host.restore().await { Ok(()) } else { Err(ConnectError::Unreachable(peer)) }
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn loss_is_final_only_after_all_retries() {
+        let host = RemoteHost::new(HostPath::parse("web1:".as_ref()).unwrap().unwrap(), 3);
+        for failed in 1..=3 {
+            host.state.send_modify(|state| {
+                state.loss = Some(Error::unreachable("refused"));
+                state.failed_logins_in_a_row = failed;
+            });
+            assert_eq!(host.final_loss().is_some(), failed == 3);
+        }
     }
 }

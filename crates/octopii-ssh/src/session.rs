@@ -157,12 +157,13 @@ impl Session {
             phase: watch::Sender::new(Phase::Running),
         });
 
-        let remotes: Vec<_> = hosts.paths.iter().cloned().map(RemoteHost::new).collect();
+        let remotes: Vec<_> =
+            hosts.paths.iter().map(|path| RemoteHost::new(path.clone(), hosts.retries)).collect();
         common.node.transfer_service().set_reconnect(Arc::new(LoginsOnDemand(remotes.clone())));
 
         let mut tasks = JoinSet::new();
         for (index, request) in requests.into_iter().enumerate() {
-            let RemoteHost { target, state } = remotes[index].clone();
+            let RemoteHost { target, state, .. } = remotes[index].clone();
             let node_id = hosts.node_id(index);
             let host = Host { common: Arc::clone(&common), target, index, node_id, request, state };
             tasks.spawn_on(host.run(), executor.handle());

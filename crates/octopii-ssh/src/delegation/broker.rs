@@ -81,7 +81,7 @@ impl Broker {
                 Arc::clone(&logins),
                 Arc::clone(&events),
                 host,
-                hosts.retries,
+                hosts,
                 terms.subscribe(),
             );
             let (queue, queued) = mpsc::channel(1);

@@ -18,7 +18,7 @@ use crate::address::HostPath;
 use crate::channel::{Channel, KEEP_ALIVE, Reader};
 use crate::error::Error;
 use crate::event::{Event, Events};
-use crate::login::{Login, Logins, Waiting};
+use crate::login::{Hosts, Login, Logins, Waiting};
 use crate::message::{Message, Request, SILENCE, SourceHost};
 use crate::pauses::{LOST_DELAY, Pauses};
 use crate::permits::Permits;
@@ -41,6 +41,7 @@ pub(super) struct Destination {
     target: HostPath,
     request: Request,
     retries: u32,
+    is_watch: bool,
     /// Its sender ends with the command.
     terms: watch::Receiver<Terms>,
     /// Whether a remote side has run there.
@@ -60,7 +61,7 @@ impl Destination {
         logins: Arc<Logins>,
         events: Events,
         (target, request): (HostPath, Request),
-        retries: u32,
+        hosts: &Hosts,
         terms: watch::Receiver<Terms>,
     ) -> Self {
         Self {
@@ -68,7 +69,8 @@ impl Destination {
             events,
             target,
             request,
-            retries,
+            retries: hosts.retries,
+            is_watch: hosts.is_watch,
             terms,
             was_reached: false,
             pauses: Pauses::default(),
@@ -136,20 +138,23 @@ impl Destination {
     }
 
     /// Starts a remote side. A source host does not repeat its first login, so the command repeats
-    /// it if the destination has worked for an earlier remote side of that host.
+    /// it if the destination has worked for an earlier remote side of that host, or if a watch has
+    /// already started without it.
     async fn start(
         &mut self,
         mut first: Option<Result<Waiting, Error>>,
         wish: Wish,
     ) -> Result<Login, Error> {
-        let mut retries = if wish.is_first && self.was_reached { self.retries } else { 0 };
+        let is_running_watch = self.is_watch && first.is_none();
+        let mut retries = if wish.is_first { self.retries } else { 0 };
         let login = loop {
             let error = match self.log_in(first.take(), &wish).await {
                 Ok(login) => break login,
                 Err(error) => error,
             };
             self.pause(Duration::ZERO);
-            if retries == 0 {
+            let can_work = self.was_reached || (is_running_watch && error.is_silence());
+            if retries == 0 || !can_work {
                 return Err(error);
             }
             retries -= 1;

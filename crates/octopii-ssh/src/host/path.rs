@@ -279,7 +279,7 @@ impl Path<'_> {
             state.reached = Some(Reached { addr, shared });
             state.loss = None;
             state.is_silent = false;
-            state.has_latest_login_failed = false;
+            state.failed_logins_in_a_row = 0;
             state.is_wanted = false;
         });
     }

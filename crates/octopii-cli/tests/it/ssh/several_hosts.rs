@@ -75,6 +75,12 @@ fn summary_counts_for_each_host() {
     for count in ["web1:  2 of 2 sent\n", "web2:  1 of 2 sent, 1 failed\n", "unknown:  0 of 2"] {
         assert!(stdout(&output).contains(count), "{count}: {output:?}");
     }
+
+    let printed = stdout(&scene.run(&[&line[..], &["--json"]].concat()));
+    let summary = printed.lines().find(|line| line.contains(r#""summary""#)).unwrap();
+    let hosts = &serde_json::from_str::<Value>(summary).unwrap()["destinations"];
+    assert!(hosts[0]["sent"] == 2 && hosts[1]["failed"] == 1, "{hosts}");
+    assert!(hosts[2]["peer"] == "unknown:" && hosts[2]["reached"] == false, "{hosts}");
 }
 
 #[test]
@@ -116,4 +122,43 @@ fn watch_ends_if_a_late_host_refuses_the_login() {
     eventually_blocking("web1 has the site", || scene.path("hosts/web1/site/index.html").exists());
     scene.put("hosts/late/awake", "");
     assert_eq!(sender.child.wait().unwrap().code(), Some(1));
+}
+
+#[test]
+fn watch_outlives_its_source_host_while_a_destination_is_down() {
+    let scene = Scene::new(&["source", "web1", "late"]);
+    scene.put("hosts/source/site/page", "first");
+    let down = "until [ -e awake ]; do sleep 0.05; done; [ -e up ] || exit 255";
+    scene.put("hosts/late/profile", down);
+    let line = ["send", "--watch", "--from", "source", "site", "web1:", "late:"];
+    let _watching = Running::spawn(&mut scene.command(&line));
+    let has = |host: &str, name: &str| scene.path(format!("hosts/{host}/site/{name}")).exists();
+    eventually_blocking("web1 has the site", || has("web1", "page"));
+
+    // After the loss of the source host, the dead host fails before the healthy one is ready.
+    silence(&scene, "web1");
+    scene.end_login("source");
+    eventually_blocking("a new login", || scene.logins("web1").len() > 1);
+    scene.put("hosts/late/awake", "");
+    eventually_blocking("the dead host is tried again", || scene.logins("late").len() > 2);
+
+    scene.put("hosts/source/site/new", "");
+    scene.put("hosts/web1/awake", "");
+    scene.put("hosts/late/up", "");
+    eventually_blocking("both catch up", || has("web1", "new") && has("late", "new"));
+}
+
+#[test]
+fn connect_timeout_of_the_user_wins() {
+    let scene = scene();
+    scene.put_program(
+        "bin/ssh",
+        r#"[ "$1" = -G ] && exec cat settings; echo "$@" >words; exit 255"#,
+    );
+    for (setting, is_replaced) in [("none", true), ("90", false)] {
+        scene.put("settings", format!("connecttimeout {setting}\n"));
+        let line = ["send", "--timeout", "7", "notes", "web1:"];
+        scene.command_through("bin/ssh", &line).output().unwrap();
+        assert_eq!(scene.text("words").contains("-oConnectTimeout=7 "), is_replaced);
+    }
 }
