@@ -6,35 +6,105 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
 
 use octopii::TransferError;
 use octopii::internal::Bundle;
-use octopii::transfer::{Receipt, Source};
+use octopii::transfer::{FailureCode, Receipt, Source};
 
 use super::item::ItemSender;
 use crate::output::log::ADVICE;
+use crate::output::progress::TransferBars;
 use crate::plan::together::{AT_ONCE, SMALL, is_plain};
 use crate::plan::{Item, ItemKind, Plan, Push};
 
-/// Limits for one bundle. Its results are printed only at its end.
+/// Limits for one bundle.
 const MAX_FILES: usize = 4096;
 const MAX_BYTES: u64 = 16 << 20;
 
-/// Returns the items from `start` on that form a bundle, if they are enough. Blocks.
-pub(super) fn select(plan: &Plan<Push>, start: usize) -> Option<Range<usize>> {
-    let items = &plan.content.items;
-    // The first and the last item are alone, because they can mark the beginning and the end.
-    let rest = items.get(start..items.len() - 1).filter(|_| start > 0)?;
-    let first = rest.first().filter(|first| is_plain(&first.options))?;
+/// The results of a bundle are printed only at its end, so it should take at most this time.
+const TARGET_DURATION: Duration = Duration::from_secs(5);
 
-    let mut bytes = 0;
-    let fits = |item: &&Item| {
-        let Some(size) = size_if_small(item) else { return false };
-        bytes += size;
-        bytes <= MAX_BYTES && item.path.parent() == first.path.parent()
-    };
-    let count = rest.iter().take(MAX_FILES).take_while(fits).count();
-    (count >= AT_ONCE).then_some(start..start + count)
+/// Size of the first bundle, which a link of 1 Mbit/s carries in that time.
+const FIRST_BYTES: u64 = 512 << 10;
+
+/// Forms and sends the bundles for one destination.
+pub(super) struct Bundler {
+    is_supported: bool,
+    /// The first item that has not been in a bundle.
+    next_item: usize,
+    /// Size of the next bundle, unless its first [`AT_ONCE`] files have more.
+    max_bytes: u64,
+}
+
+impl Bundler {
+    pub(super) fn new(is_supported: bool) -> Self {
+        Self { is_supported, next_item: 0, max_bytes: FIRST_BYTES }
+    }
+
+    /// Returns the items from `start` on that form a bundle, if they are enough. Blocks.
+    pub(super) fn select(&self, plan: &Plan<Push>, start: usize) -> Option<Range<usize>> {
+        // The first and the last item are alone, because they can mark the beginning and the end.
+        if !self.is_supported || start == 0 || start < self.next_item {
+            return None;
+        }
+        let items = &plan.content.items;
+        let rest = items.get(start..items.len() - 1)?;
+        let first = rest.first().filter(|first| is_plain(&first.options))?;
+
+        let mut bytes = 0;
+        let mut count = 0;
+        for item in rest.iter().take(MAX_FILES) {
+            let Some(size) = size_if_small(item) else { break };
+            bytes += size;
+            let is_full = count >= AT_ONCE && bytes > self.max_bytes;
+            if is_full || item.path.parent() != first.path.parent() {
+                break;
+            }
+            count += 1;
+        }
+        (count >= AT_ONCE).then_some(start..start + count)
+    }
+
+    /// Returns the `items` that have arrived, with their receipts. The other files need no message,
+    /// because each gets its own attempt.
+    pub(super) async fn send(
+        &mut self,
+        sender: ItemSender<'_>,
+        items: Range<usize>,
+        peer: &(String, SocketAddr),
+    ) -> Vec<(usize, Receipt)> {
+        self.next_item = items.end;
+        let files = &sender.plan.content.items[items.clone()];
+        let (bundle, whole) = match transfer(sender, files, peer).await {
+            Ok(sent) => sent,
+            Err(error) => {
+                tracing::debug!(peer = peer.0, "a bundle has failed: {error}");
+                if let TransferError::Refused { refusal, .. } = error {
+                    self.is_supported = refusal.code != FailureCode::UnknownPurpose;
+                }
+                return Vec::new();
+            }
+        };
+        for warning in whole.tree.iter().flat_map(|report| report.warnings()) {
+            tracing::warn!(target: ADVICE, "{}  {warning}", peer.0);
+        }
+
+        let receipts = bundle.receipts(&whole);
+        let bytes = receipts.values().map(|receipt| receipt.bytes).sum();
+        self.max_bytes = next_size(bytes, whole.duration);
+
+        let with_receipt =
+            |(item, file)| Some((item, receipts.get(Path::new(name_of(file)))?.clone()));
+        items.zip(files).filter_map(with_receipt).collect()
+    }
+}
+
+/// Returns the size of the bundle after one with these `bytes` and this `duration`.
+fn next_size(bytes: u64, duration: Duration) -> u64 {
+    let in_time = bytes as f64 * TARGET_DURATION.div_duration_f64(duration);
+    (in_time as u64).clamp(FIRST_BYTES / 16, MAX_BYTES)
 }
 
 /// A symlink is followed, so its target is not in the directory of the bundle.
@@ -50,24 +120,36 @@ fn name_of(item: &Item) -> &OsStr {
     item.path.file_name().unwrap_or_default()
 }
 
-/// Sends the `items`, and returns the receipt of each that has arrived.
-pub(super) async fn send(
+/// Sends the `items` as a directory, and shows their progress as that of this directory.
+async fn transfer(
     sender: ItemSender<'_>,
     items: &[Item],
     peer: &(String, SocketAddr),
-) -> Result<Vec<Option<Receipt>>, TransferError> {
+) -> Result<(Bundle, Receipt), TransferError> {
     let dir = Path::new(".").join(items[0].path.with_file_name(""));
     let bundle = Bundle::open(&dir, items.iter().map(|item| name_of(item).to_owned()))?;
+    let peers = std::slice::from_ref(peer);
     let mut options = items[0].options.clone();
-    sender.list_entries(std::slice::from_ref(peer), &mut options);
+    sender.list_entries(peers, &mut options);
+
+    let bars = TransferBars::new(sender.output, peers).with_events(sender.output, &dir, peers);
+    let mut plan = bundle.plan(options);
+    plan.on_progress(Arc::new(bars.callback()));
 
     let source = Source::view(bundle.view(), PathBuf::new());
-    let transfer = sender.node.transfer(source, peer.1).plan(bundle.plan(options));
-    let whole = transfer.await?;
-    for warning in whole.tree.iter().flat_map(|report| report.warnings()) {
-        tracing::warn!(target: ADVICE, "{}  {warning}", peer.0);
-    }
+    let whole = sender.node.transfer(source, peer.1).plan(plan).await?;
+    bars.finish(peer.1, whole.bytes);
+    Ok((bundle, whole))
+}
 
-    let receipts = bundle.receipts(&whole);
-    Ok(items.iter().map(|item| receipts.get(Path::new(name_of(item))).cloned()).collect())
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bundle_takes_about_five_seconds_on_any_link() {
+        assert_eq!(next_size(1_000_000, Duration::from_secs(8)), 625_000);
+        assert_eq!(next_size(FIRST_BYTES, Duration::from_millis(50)), MAX_BYTES);
+        assert_eq!(next_size(0, Duration::ZERO), 32 << 10);
+    }
 }

@@ -4,7 +4,6 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::ops::Range;
 use std::path::Path;
 use std::pin::pin;
 
@@ -13,17 +12,17 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use octopii::internal::{WORTH_A_CHAIN, WORTH_A_CHUNK};
 use octopii::network::ConnectError;
-use octopii::transfer::FailureCode;
 use octopii::{Address, TransferError};
 use octopii_ssh::internal::{RemoteHost, STOPPED_AT_START};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::sleep_until;
 
+use super::bundle::Bundler;
 use super::gathering::Gathering;
 use super::item::{Answer, ItemSender, Outcome, Receivers};
 use super::ledger::{Ledger, Resumption};
 use super::print_queue::{Position, PrintQueue};
-use super::{bundle, describe_absent, together};
+use super::{describe_absent, together};
 use crate::delivery::{Delivery, lost_host};
 use crate::exit::{Failure, Kind};
 use crate::plan::{ItemKind, Plan, Push};
@@ -143,9 +142,7 @@ impl Sending<'_> {
         let ItemSender { node, plan, .. } = self.sender;
         let destination = &self.destinations[at];
         let mut takes_any_order = None;
-        // The first item that can be in a bundle.
-        let mut bundles_from =
-            if matches!(destination, Destination::Host(_)) { 0 } else { usize::MAX };
+        let mut bundler = Bundler::new(matches!(destination, Destination::Host(_)));
         loop {
             let next = self.ledger.borrow().next_item(at);
             let Some(item) = plan.content.items.get(next) else { return };
@@ -165,10 +162,10 @@ impl Sending<'_> {
             };
             let peer = (destination.label(), addr);
 
-            if next >= bundles_from
-                && let Some(items) = bundle::select(plan, next)
-            {
-                bundles_from = self.send_bundle(at, items, &peer).boxed_local().await;
+            if let Some(items) = bundler.select(plan, next) {
+                for (item, receipt) in bundler.send(self.sender, items, &peer).boxed_local().await {
+                    self.record(at, item, Outcome::of_receipt(addr, receipt));
+                }
                 continue;
             }
 
@@ -189,32 +186,6 @@ impl Sending<'_> {
                 self.send_item(at, next, peer).await;
             }
         }
-    }
-
-    /// Records the outcomes of the files that arrive, and returns the first item that a further
-    /// bundle can have. The other files need no message, because each gets its own attempt.
-    async fn send_bundle(
-        &self,
-        at: usize,
-        items: Range<usize>,
-        peer: &(String, SocketAddr),
-    ) -> usize {
-        let files = &self.sender.plan.content.items[items.clone()];
-        match bundle::send(self.sender, files, peer).await {
-            Ok(receipts) => {
-                for (item, receipt) in items.clone().zip(receipts) {
-                    let Some(receipt) = receipt else { continue };
-                    self.record(at, item, Outcome::of_receipt(peer.1, receipt));
-                }
-            }
-            Err(TransferError::Refused { refusal, .. })
-                if refusal.code == FailureCode::UnknownPurpose =>
-            {
-                return usize::MAX;
-            }
-            Err(error) => tracing::debug!(peer = peer.0, "a bundle has failed: {error}"),
-        }
-        items.end
     }
 
     /// Returns the address of a destination. That of a host name can change between two items.
@@ -301,9 +272,10 @@ impl Sending<'_> {
         // The loss of a host says more than the failed dial.
         if let (Destination::Host(host), Some(TransferError::Connect(_))) =
             (destination, outcome.answer.error())
-            && let Some(loss) = host.addr().and_then(|addr| lost_host(host, addr))
+            && let Some((addr, loss)) = host.addr().zip(host.loss())
         {
-            outcome.answer = Answer::failed(source, loss.into());
+            let error = ConnectError::InvalidAddress { addr, reason: loss.to_string() };
+            outcome.answer = Answer::failed(source, error.into());
         }
 
         self.ledger.borrow_mut().record(at, item, &outcome.answer);
