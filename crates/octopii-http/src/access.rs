@@ -11,8 +11,8 @@ use data_encoding::HEXLOWER;
 use octopii::identity::HttpToken;
 use octopii::vfs::{RealVfs, create_file_durable, decode_text, read_private_file};
 use octopii::{Code, OctopiiNode};
+use octopii_sha256::internal::sha256;
 use parking_lot::Mutex;
-use sha2::{Digest, Sha256};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
@@ -87,7 +87,7 @@ impl Tokens {
         is_checked_again: bool,
     ) -> Result<Arc<HttpToken>, ApiError> {
         // The time of a comparison can show only bytes of the hash.
-        let hash: [u8; 32] = Sha256::digest(secret).into();
+        let hash = sha256(secret.as_bytes());
         let token = if let Some(of_file) = &self.of_file
             && of_file.hash == hash
         {
@@ -154,7 +154,7 @@ pub(crate) fn read_token_file(path: &Path) -> Result<[u8; 32], HttpError> {
              remove the file, and the node creates a new token when it starts";
         return Err(failed(reason.to_owned()));
     }
-    Ok(Sha256::digest(secret).into())
+    Ok(sha256(secret.as_bytes()))
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@
 
 use octopii::NodeId;
 use octopii::identity::{ClusterAuthority, Identity, PeerRole};
-use sha2::{Digest, Sha256};
+use octopii_sha256::internal::sha256;
 
 use super::error::Error;
 use super::login::Hosts;
@@ -79,6 +79,6 @@ impl Hosts {
 /// Returns an id that is the same when the command is repeated, so that interrupted transfers
 /// resume.
 pub(super) fn node_id(role: &str, name: &[u8]) -> NodeId {
-    let digest: [u8; 32] = Sha256::new().chain_update(role).chain_update(name).finalize().into();
+    let digest = sha256(&[role.as_bytes(), name].concat());
     NodeId::from_le_bytes(*digest.first_chunk().expect("8 of 32 bytes")) >> 2
 }

@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use data_encoding::HEXLOWER;
 use octopii::identity::state_dir;
 use octopii::transfer::Digest;
-use sha2::{Digest as _, Sha256};
+use octopii_sha256::internal::Sha256;
 
 /// File in the state directory with the digest of this program.
 const DIGEST_FILE: &str = "program-sha256";
@@ -30,7 +30,7 @@ pub fn measure(mut file: impl Read) -> io::Result<Measured> {
         hasher.update(&piece[..len]);
         size += len as u64;
     }
-    Ok(Measured { digest: Digest(hasher.finalize().into()), size })
+    Ok(Measured { digest: Digest(hasher.digest()), size })
 }
 
 /// Returns the SHA-256 of this program. Each login needs it, and hashing would delay the login by

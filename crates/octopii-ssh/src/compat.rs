@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use octopii::internal::pipe::{Kind, Pipe};
 use octopii::{NodeId, OctopiiNode};
+use octopii_sha256::internal::sha256;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 
 /// Below this number of bytes per second, a connection is idle.
 const IDLE: u32 = 4_000;
@@ -62,7 +62,7 @@ impl OlderHost {
 /// Queues at least `len` bytes that an older command discards, as far as the queue has room.
 pub(super) fn pad(pipe: &Pipe, len: u32) -> io::Result<()> {
     // ssh can compress, but finds no repetition at a distance above 32 KiB.
-    let noise: Vec<_> = (0..1100u16).flat_map(|n| Sha256::digest(n.to_le_bytes())).collect();
+    let noise: Vec<_> = (0..1100u16).flat_map(|n| sha256(&n.to_le_bytes())).collect();
     (0..len).step_by(noise.len()).try_for_each(|_| pipe.push(Kind::Padding, &noise))
 }
 

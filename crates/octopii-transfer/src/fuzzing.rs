@@ -354,7 +354,7 @@ pub fn seeds() -> Vec<(u8, Vec<u8>)> {
             encodings,
         }),
     ];
-    let entry = journal::Entry { chain: crate::digest::HashState([5; 32]), crc: 6 };
+    let entry = journal::Entry { chain: octopii_sha256::internal::HashState([5; 32]), crc: 6 };
     let record = journal::encode_record(&about(), 0, &[entry; 3]);
     let record = &record[..record.len() - 8];
     let journal = [&(record.len() as u16).to_le_bytes()[..], record].concat();

@@ -10,10 +10,10 @@ use octopii::identity::HttpTokenRequest;
 use octopii::raft::KvCommand;
 use octopii::transfer::display_path;
 use octopii::vfs::{RealVfs, create_file_durable};
+use octopii_sha256::internal::sha256;
 use octopii_ssh::internal::Stop;
 use octopii_ssh::internal::paths::quoted;
 use serde_json::json;
-use sha2::{Digest, Sha256};
 use tokio::time::{Instant, sleep};
 
 use crate::args::Up;
@@ -104,7 +104,7 @@ const TOKEN_FILE: &str = "http-token";
 /// Stores a new HTTP token in the file, unless its token is valid for another day.
 async fn provide_token(path: &Path, client: &Client) -> Result<(), Failure> {
     let known: Option<[u8; 32]> =
-        std::fs::read_to_string(path).ok().map(|text| Sha256::digest(text.trim()).into());
+        std::fs::read_to_string(path).ok().map(|text| sha256(text.trim().as_bytes()));
     let tomorrow = unix_seconds(SystemTime::now()) + 24 * 3600;
     if client
         .http_tokens()

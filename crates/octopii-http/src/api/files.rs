@@ -17,8 +17,8 @@ use octopii::transfer::{
     encode_name,
 };
 use octopii::{Code, Status};
+use octopii_sha256::internal::Sha256;
 use serde::Serialize;
-use sha2::{Digest as _, Sha256};
 use utoipa::ToSchema;
 
 use super::conditions::{Tags, read_if};
@@ -287,10 +287,14 @@ pub(super) async fn sha256(
 
 async fn hash(caller: &Caller, file: Download) -> Result<Response, ApiError> {
     let size = file.size();
-    let hash = |hasher: Sha256, piece: Bytes| {
+    let hash = |mut hasher: Sha256, piece: Bytes| {
         let executor = caller.app.node.executor().clone();
-        async move { Ok(executor.blocking(move || hasher.chain_update(piece)).await) }
+        let hashing = move || {
+            hasher.update(&piece);
+            hasher
+        };
+        async move { Ok(executor.blocking(hashing).await) }
     };
-    let digest = Digest(file.read(0..size).try_fold(Sha256::new(), hash).await?.finalize().into());
+    let digest = Digest(file.read(0..size).try_fold(Sha256::new(), hash).await?.digest());
     Ok(Json(Hashed { size, sha256: digest.to_string() }).into_response())
 }

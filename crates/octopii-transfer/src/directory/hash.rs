@@ -3,8 +3,8 @@
 use std::io;
 use std::path::Path;
 
+use octopii_sha256::internal::Sha256;
 use octopii_vfs::{DirHandle, OpenMode};
-use ring::digest::{Context, SHA256};
 
 use crate::Digest;
 
@@ -20,15 +20,13 @@ pub fn hash_file(
     advance: &dyn Fn() -> bool,
 ) -> io::Result<Digest> {
     let file = root.open(path, OpenMode::Read)?;
-    // Without instructions for SHA-256, `ring` is faster than `sha2`. It cannot export its state
-    // for a journal.
-    let mut hasher = Context::new(&SHA256);
+    let mut hasher = Sha256::new();
     let mut buffer = vec![0; STEP.min(len as usize)];
     let mut at = 0;
     loop {
         let wanted = (len - at).min(STEP as u64) as usize;
         match file.read_at(&mut buffer[..wanted], at)? {
-            0 => return hasher.finish().as_ref().try_into().map(Digest).map_err(io::Error::other),
+            0 => return Ok(Digest(hasher.digest())),
             n => {
                 hasher.update(&buffer[..n]);
                 at += n as u64;

@@ -206,7 +206,7 @@ mod tests {
             [(8 << 20, blocks - 32), (4 << 20, blocks - 16), (8 << 20, blocks - 16), (0, blocks)]
         {
             let reader =
-                BlockReader::at(Arc::clone(&source), Arc::clone(&checkpoints), from).unwrap();
+                BlockReader::at(Arc::clone(&source), Some(Arc::clone(&checkpoints)), from).unwrap();
             ledger.hash_from(&executor, reader).await;
             assert_eq!(
                 (known(), ledger.hashed.borrow().blocks),
@@ -215,11 +215,11 @@ mod tests {
             );
             assert_eq!(ledger.digest().unwrap(), Some(whole));
         }
-        let mut hasher = crate::digest::PrefixHasher::default();
+        let mut hasher = octopii_sha256::internal::Sha256::default();
         for (i, bytes) in content.chunks(BLOCK as usize).enumerate() {
             hasher.update(bytes);
             let block = ledger.block(i as u64 * u64::from(BLOCK)).unwrap();
-            assert_eq!(block.prefix, hasher.prefix(), "block {i}");
+            assert_eq!(block.prefix, Digest(hasher.digest()), "block {i}");
         }
     }
 }

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
+use octopii_sha256::internal::Sha256;
 use octopii_vfs::FileKind;
 use tokio::time::timeout;
 
-use crate::digest::PrefixHasher;
 use crate::protocol::sample::sample;
 use crate::protocol::{Extension, Span};
 use crate::receiver::admission::track;
@@ -52,7 +52,7 @@ pub(crate) async fn receive(
         tracked.advance(size, 0);
     };
     let (sink, stored) = store(&shared, report, &offer, sink, content).await;
-    let digest = sink.checker.hasher.prefix();
+    let digest = Digest(sink.checker.hasher.digest());
     let lock = {
         let mut uploads = shared.uploads.lock();
         uploads.retain(|_, lock| Arc::strong_count(lock) > 1);
@@ -185,7 +185,7 @@ async fn store(
     content: Content,
 ) -> (Box<OpenDestination>, Result<(), TransferError>) {
     let mut blocks = Blocks { content: content.fuse(), rest: Bytes::new(), shared };
-    let mut hasher = PrefixHasher::default();
+    let mut hasher = Sha256::new();
     let mut size = 0;
     let mut next = blocks.next().await;
     loop {

@@ -11,10 +11,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::{fmt, io};
 
 use bytes::{Buf, Bytes};
+use octopii_sha256::internal::{HashState, Sha256};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
-use crate::digest::{HashState, PrefixHasher};
 use crate::protocol::{CHECKPOINT, ResumeKey, ResumePoint, Span};
 use crate::{Digest, FailureCode, TransferError};
 
@@ -112,7 +112,7 @@ pub(crate) struct OpenPipe {
     /// End of the content that this transfer has passed on or skipped.
     offset: u64,
     /// Hash of the skipped content, until it has reached the end of the taken content.
-    skipped: Option<PrefixHasher>,
+    skipped: Option<Sha256>,
 }
 
 impl OpenPipe {
@@ -121,7 +121,7 @@ impl OpenPipe {
     pub(crate) fn open(
         pipe: Pipe,
         about: Option<Resumable>,
-    ) -> Result<(Self, u64, PrefixHasher), TransferError> {
+    ) -> Result<(Self, u64, Sha256), TransferError> {
         let Ok(output) = Arc::clone(&pipe.output).try_lock_owned() else {
             let message =
                 "another transfer is writing to the output of the receiver; try again later";
@@ -132,9 +132,8 @@ impl OpenPipe {
         }
         pipe.is_writing.store(false, Ordering::Relaxed);
         let checkpoint = output.checkpoint.filter(|(earlier, ..)| Some(*earlier) == about);
-        let resumed =
-            checkpoint.and_then(|(_, at, chain)| Some((at, PrefixHasher::after(chain, at)?)));
-        let (offset, hasher) = resumed.unwrap_or_default();
+        let resumed = checkpoint.and_then(|(_, at, chain)| Some((at, Sha256::resume(chain, at)?)));
+        let (offset, hasher) = resumed.unwrap_or_else(|| (0, Sha256::resumable()));
         let skipped = (output.taken.bytes > 0).then(|| hasher.clone());
         let open =
             Self { pipe, output, about, held: BTreeMap::new(), held_bytes: 0, offset, skipped };
@@ -186,7 +185,7 @@ impl OpenPipe {
                 hasher.update(&known);
                 self.offset += known.len() as u64;
                 if self.offset == output.taken.bytes {
-                    if hasher.prefix() != output.taken.prefix {
+                    if Digest(hasher.digest()) != output.taken.prefix {
                         return Err(other_content());
                     }
                     self.skipped = None;

@@ -5,9 +5,9 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use octopii_sha256::internal::Sha256;
 use octopii_transport::Executor;
 
-use crate::digest::PrefixHasher;
 use crate::protocol::{CHECKPOINT, MAX_BLOCK};
 use crate::sender::changing::Tolerance;
 use crate::sender::checkpoints::Checkpoints;
@@ -26,9 +26,10 @@ const READ_AHEAD: usize = 3;
 #[derive(Debug)]
 pub(crate) struct BlockReader {
     source: Arc<OpenSource>,
-    checkpoints: Arc<Checkpoints>,
+    /// `None` if the transfer cannot resume.
+    checkpoints: Option<Arc<Checkpoints>>,
     offset: u64,
-    hasher: PrefixHasher,
+    hasher: Sha256,
     second_read: Option<SecondRead>,
     /// Content of the blocks from `offset` on.
     ahead: VecDeque<Bytes>,
@@ -44,32 +45,27 @@ pub(crate) struct BlockReader {
 struct SecondRead {
     /// Part of the sent content that is not hashed again yet.
     left: Range<u64>,
-    hasher: PrefixHasher,
+    hasher: Sha256,
     /// Digests of the sent part and of the whole content, from the reads before the moment.
     expected: (Digest, Digest),
 }
 
 impl BlockReader {
     /// Starts at the beginning.
-    pub(crate) fn new(source: Arc<OpenSource>, checkpoints: Arc<Checkpoints>) -> Self {
-        Self {
-            source,
-            checkpoints,
-            offset: 0,
-            hasher: PrefixHasher::default(),
-            second_read: None,
-            ahead: VecDeque::new(),
-        }
+    pub(crate) fn new(source: Arc<OpenSource>, checkpoints: Option<Arc<Checkpoints>>) -> Self {
+        let hasher = if checkpoints.is_some() { Sha256::resumable() } else { Sha256::new() };
+        Self { source, checkpoints, offset: 0, hasher, second_read: None, ahead: VecDeque::new() }
     }
 
     /// Starts at `offset`. If there is no checkpoint for this offset, hashes the content before it
     /// first.
     pub(crate) fn at(
         source: Arc<OpenSource>,
-        checkpoints: Arc<Checkpoints>,
+        checkpoints: Option<Arc<Checkpoints>>,
         offset: u64,
     ) -> Result<Self, TransferError> {
-        let known = checkpoints.at(offset).and_then(|chain| PrefixHasher::after(chain, offset));
+        let state = checkpoints.as_ref().and_then(|checkpoints| checkpoints.at(offset));
+        let known = state.and_then(|state| Sha256::resume(state, offset));
         let mut reader = Self::new(source, checkpoints);
         match known {
             Some(hasher) => {
@@ -93,7 +89,7 @@ impl BlockReader {
 
     /// Returns the digest of the content before the next block.
     pub(crate) fn digest(&self) -> Digest {
-        self.hasher.prefix()
+        Digest(self.hasher.digest())
     }
 
     /// Returns the [next blocks](Self::next_blocks). While one thread hashes them, another one
@@ -149,11 +145,12 @@ impl BlockReader {
         self.hasher.update(&content);
         self.offset += len as u64;
         if self.offset.is_multiple_of(CHECKPOINT)
-            && let Some(chain) = self.hasher.chain()
+            && let Some(checkpoints) = &self.checkpoints
+            && let Some(chain) = self.hasher.state()
         {
-            self.checkpoints.note(self.offset, chain);
+            checkpoints.note(self.offset, chain);
         }
-        Ok(Some(Block::new(offset, content, self.hasher.prefix())))
+        Ok(Some(Block::new(offset, content, Digest(self.hasher.digest()))))
     }
 
     fn check_source(&mut self, block_size: u32) -> Result<(), TransferError> {
@@ -180,12 +177,9 @@ impl BlockReader {
         if source.needs_second_read()? && self.second_read.is_none() {
             let mut whole = self.hasher.clone();
             source.hash(&mut whole, self.offset..source.size())?;
-            let expected = (self.hasher.prefix(), whole.prefix());
-            self.second_read = Some(SecondRead {
-                left: 0..self.offset,
-                hasher: PrefixHasher::default(),
-                expected,
-            });
+            let expected = (Digest(self.hasher.digest()), Digest(whole.digest()));
+            self.second_read =
+                Some(SecondRead { left: 0..self.offset, hasher: Sha256::new(), expected });
         }
         let Some(SecondRead { left, hasher, expected }) = &mut self.second_read else {
             return Ok(());
@@ -196,7 +190,7 @@ impl BlockReader {
         if rest > 0 {
             return Ok(());
         }
-        let is_one_version = *expected == (hasher.prefix(), self.hasher.prefix());
+        let is_one_version = *expected == (Digest(hasher.digest()), Digest(self.hasher.digest()));
         let is_first_version =
             source.sample.is_none() || source.sample == Some(source.read_sample()?);
         if is_one_version && is_first_version { Ok(()) } else { Err(source.changed()) }
@@ -208,7 +202,7 @@ impl OpenSource {
         self.size().saturating_sub(offset) <= self.size() / LAST_PART
     }
 
-    fn hash(&self, hasher: &mut PrefixHasher, range: Range<u64>) -> Result<(), TransferError> {
+    fn hash(&self, hasher: &mut Sha256, range: Range<u64>) -> Result<(), TransferError> {
         for at in range.clone().step_by(MAX_BLOCK as usize) {
             hasher.update(&self.content_at(at, (range.end - at).min(MAX_BLOCK.into()) as usize)?);
         }
@@ -230,8 +224,7 @@ mod tests {
         let source =
             OpenSource::open(&ChunkSource::Memory(content.clone()), &RealVfs::shared()).unwrap();
         let executor = Executor::new(tokio::runtime::Handle::current());
-        let mut reader =
-            Box::new(BlockReader::new(Arc::new(source), Arc::new(Checkpoints::in_memory())));
+        let mut reader = Box::new(BlockReader::new(Arc::new(source), None));
         let mut ahead_until = 0;
         for wanted in [1, 8, 2].into_iter().cycle() {
             let (rest, blocks) = reader.read(&executor, BLOCK, wanted).await.unwrap();

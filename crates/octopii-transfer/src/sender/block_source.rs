@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use octopii_sha256::internal::Sha256;
 use octopii_transport::{Executor, NodeId};
 use octopii_vfs::Timestamp;
 use parking_lot::Mutex;
@@ -21,7 +22,6 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::changing::{LOOKS, QUIET, Tolerance};
 use super::source::age;
-use crate::digest::PrefixHasher;
 use crate::protocol::blocks::buffer_pool::Buffers;
 use crate::protocol::{
     self, Acceptance, CHECKPOINT, OfferBody, ResumePoint, Span, Tag, WORTHWHILE,
@@ -177,7 +177,7 @@ impl StoredSource {
         have: ResumePoint,
     ) -> Result<Option<BlockReader>, TransferError> {
         let source = Arc::clone(&self.source);
-        let checkpoints = Arc::clone(&self.checkpoints);
+        let checkpoints = self.resumes.then(|| Arc::clone(&self.checkpoints));
         let reader =
             executor.blocking(move || BlockReader::at(source, checkpoints, have.bytes)).await?;
         Ok(Some(reader).filter(|reader| reader.digest() == have.prefix))
@@ -414,7 +414,7 @@ async fn read_stream(
 ) -> Result<Whole, TransferError> {
     let buffers = Arc::new(Buffers::default());
     let mut offset = 0;
-    let mut hasher = PrefixHasher::default();
+    let mut hasher = Sha256::new();
     loop {
         let permit = blocks.reserve().await.map_err(|_| TransferError::Cancelled)?;
         let mut buffer = buffers.take(protocol::MAX_BLOCK as usize);
@@ -437,12 +437,12 @@ async fn read_stream(
             }
         }
         if filled == 0 {
-            return Ok((offset, hasher.prefix()));
+            return Ok((offset, Digest(hasher.digest())));
         }
         let content = buffer.freeze().slice(..filled);
         let hash = move || {
             hasher.update(&content);
-            let prefix = hasher.prefix();
+            let prefix = Digest(hasher.digest());
             (hasher, Block::new(offset, content, prefix))
         };
         let block;

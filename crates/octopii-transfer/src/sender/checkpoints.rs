@@ -12,13 +12,13 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use data_encoding::HEXLOWER;
+use octopii_sha256::internal::{HashState, Sha256};
 use octopii_transport::NodeId;
 use octopii_vfs::{FileHandle, FileVersion, OpenMode, Vfs};
 use parking_lot::Mutex;
-use sha2::{Digest as _, Sha256};
 
 use crate::Digest;
-use crate::digest::{HashState, checksum};
+use crate::digest::checksum;
 use crate::protocol::{CHECKPOINT, ResumeKey};
 
 const MAGIC: &[u8; 8] = b"OCTOSND1";
@@ -63,10 +63,10 @@ impl Checkpoints {
     ) -> Self {
         let mut hasher = Sha256::new();
         for part in [target.as_os_str().as_encoded_bytes(), purpose.as_bytes(), name.as_bytes()] {
-            hasher.update((part.len() as u64).to_le_bytes());
+            hasher.update(&(part.len() as u64).to_le_bytes());
             hasher.update(part);
         }
-        let mut file_name = HEXLOWER.encode(&hasher.finalize()[..16]);
+        let mut file_name = HEXLOWER.encode(&hasher.digest()[..16]);
         file_name.push_str(SUFFIX);
         let path = dir.join(file_name);
         Self::open(vfs, &path, version)
@@ -165,7 +165,7 @@ fn derive_key(parts: &[&[u8]]) -> ResumeKey {
     let mut hasher = Sha256::new();
     parts.iter().for_each(|part| hasher.update(part));
     let mut key = [0; ResumeKey::LEN];
-    key.copy_from_slice(&hasher.finalize()[..ResumeKey::LEN]);
+    key.copy_from_slice(&hasher.digest()[..ResumeKey::LEN]);
     ResumeKey(key)
 }
 

@@ -13,8 +13,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use octopii_sha256::internal::sha256;
 use parking_lot::Mutex;
-use ring::digest::{SHA256, digest};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
@@ -211,8 +211,8 @@ fn local_addr(bind: SocketAddr, connection: &Connection) -> SocketAddr {
 
 /// Returns the token with which the side with this role dials.
 fn token(secret: &Secret, role: Role) -> Token {
-    let hash = digest(&SHA256, &[&secret[..], &[role as u8]].concat());
-    let mut token: Token = *hash.as_ref().first_chunk().expect("16 of 32 bytes");
+    let hash = sha256(&[&secret[..], &[role as u8]].concat());
+    let mut token: Token = *hash.first_chunk().expect("16 of 32 bytes");
     token[0] = FIRST_BYTE;
     token
 }

@@ -18,6 +18,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use data_encoding::HEXLOWER;
+use octopii_sha256::internal::sha256;
 use rustls::pki_types::CertificateDer;
 
 pub use authority::ClusterAuthority;
@@ -169,13 +170,6 @@ impl FromStr for CertificateHash {
 /// Accepts only lowercase digits, so that a value has exactly one text form.
 fn from_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
     HEXLOWER.decode(text.as_bytes()).ok()?.try_into().ok()
-}
-
-pub(crate) fn sha256(bytes: &[u8]) -> [u8; 32] {
-    *ring::digest::digest(&ring::digest::SHA256, bytes)
-        .as_ref()
-        .first_chunk()
-        .expect("SHA-256 has 32 bytes")
 }
 
 #[cfg(test)]

@@ -4,8 +4,7 @@
 use std::sync::LazyLock;
 
 use data_encoding::{Encoding, Specification};
-
-use crate::identity::sha256;
+use octopii_sha256::internal::sha256;
 
 /// Decodes only the text that it encodes, so every byte sequence has one text form.
 static BASE32: LazyLock<Encoding> = LazyLock::new(|| {

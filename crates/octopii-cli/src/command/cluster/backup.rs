@@ -10,9 +10,9 @@ use octopii::raft::{Backup, Recovery};
 use octopii::transfer::{Digest, display_path};
 use octopii::vfs::{RealVfs, Vfs};
 use octopii::{Client, Code};
+use octopii_sha256::internal::Sha256;
 use octopii_ssh::internal::Stop;
 use serde_json::{Value, json};
-use sha2::{Digest as _, Sha256};
 
 use crate::context;
 use crate::exit::{Failure, Kind};
@@ -168,7 +168,7 @@ async fn copy(mut backup: Backup, out: &mut impl Write) -> Result<(String, Value
     }
     out.flush().map_err(unwritable)?;
     let revision = backup.revision();
-    let digest = Digest(hasher.finalize().into());
+    let digest = Digest(hasher.digest());
     let line =
         format!("backup of revision {revision}: {}, verified, SHA-256 {digest}", bytes(size));
     Ok((line, json!({ "revision": revision, "bytes": size, "sha256": digest.to_string() })))

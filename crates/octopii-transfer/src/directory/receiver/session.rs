@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use octopii_sha256::internal::Sha256;
 use octopii_transport::{RecvStream, SendStream};
 use parking_lot::Mutex;
-use sha2::{Digest as _, Sha256};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
@@ -322,7 +322,7 @@ impl TreeReceiver<'_> {
                 {
                     return Err(TransferError::Protocol("the file list ended early"));
                 }
-                let own = Digest(self.manifest.clone().finalize().into());
+                let own = Digest(self.manifest.digest());
                 if manifest != own {
                     let message = format!(
                         "the sender's SHA-256 of the file list is {manifest}, the receiver's {own}"

@@ -15,8 +15,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use octopii_sha256::internal::Sha256;
 use octopii_transport::{Connection, RecvStream, SendStream, StreamError, StreamKind};
-use sha2::{Digest as _, Sha256};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
@@ -365,7 +365,7 @@ impl TreeSender {
                 continue;
             }
             if steps.is_empty() {
-                let manifest = Digest(manifest.finalize().into());
+                let manifest = Digest(manifest.digest());
                 let (entries, is_complete) = {
                     let mut state = self.state.lock();
                     state.ledger.warnings.extend(walk.warnings.take("".as_ref()));

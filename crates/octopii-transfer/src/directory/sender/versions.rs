@@ -27,7 +27,6 @@ use crate::protocol::inode::Inode;
 use crate::protocol::sample::sample;
 use crate::sender::block_reader::BlockReader;
 use crate::sender::changing::{LOOKS, OnChange, QUIET, backdated};
-use crate::sender::checkpoints::Checkpoints;
 use crate::sender::source::{DirFile, OpenSource, age, read_available};
 use crate::{Digest, EntryError};
 
@@ -243,7 +242,7 @@ fn not_read(error: io::Error) -> EntryError {
 /// other than growth.
 fn read_checked(source: &DirFile, content: &mut Vec<u8>) -> Option<Digest> {
     let opened = Arc::new(OpenSource::beneath(source).ok()?);
-    let mut reader = BlockReader::new(opened, Arc::new(Checkpoints::in_memory()));
+    let mut reader = BlockReader::new(opened, None);
     // The read behind the last block completes the check of the source.
     let blocks =
         reader.next_blocks(MAX_BLOCK, source.len.div_ceil(MAX_BLOCK.into()) as usize + 1).ok()?;

@@ -7,10 +7,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use octopii_sha256::internal::{HashState, Sha256};
 use octopii_vfs::{FileHandle, Vfs};
 
+use crate::Digest;
 use crate::digest::checksum;
-use crate::digest::{HashState, PrefixHasher};
 use crate::protocol::{CHECKPOINT, ResumeKey, ResumePoint};
 
 const MAGIC: &[u8; 8] = b"OCTOPRT1";
@@ -165,22 +166,24 @@ impl Entry {
 
 impl ResumedContent {
     /// Returns the hasher after the first `blocks` blocks.
-    pub(crate) fn hasher_after(&self, blocks: u64) -> Option<PrefixHasher> {
+    pub(crate) fn hasher_after(&self, blocks: u64) -> Option<Sha256> {
         match usize::try_from(blocks).ok()?.checked_sub(1) {
-            None => Some(PrefixHasher::default()),
-            Some(last) => PrefixHasher::after(
-                self.entries.get(last)?.chain,
-                blocks * u64::from(self.block_size),
-            ),
+            None => Some(Sha256::resumable()),
+            Some(last) => {
+                Sha256::resume(self.entries.get(last)?.chain, blocks * u64::from(self.block_size))
+            }
         }
     }
 
     /// Returns the length and the digest of the content, for the sender, and the hasher at its end.
-    pub(crate) fn have(&self) -> Option<(ResumePoint, PrefixHasher)> {
+    pub(crate) fn have(&self) -> Option<(ResumePoint, Sha256)> {
         let blocks = self.entries.len() as u64;
         let hasher = self.hasher_after(blocks)?;
         Some((
-            ResumePoint { bytes: blocks * u64::from(self.block_size), prefix: hasher.prefix() },
+            ResumePoint {
+                bytes: blocks * u64::from(self.block_size),
+                prefix: Digest(hasher.digest()),
+            },
             hasher,
         ))
     }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use octopii_sha256::internal::Sha256;
 
-use crate::digest::PrefixHasher;
 use crate::protocol::{AckLevel, ResumePoint};
 use crate::receiver::partial::journal::{Entry, Journal, JournalHeader, ResumedContent};
 use crate::receiver::partial::partial_file::PartialFile;
@@ -69,7 +69,8 @@ impl OpenDestination {
         level: AckLevel,
     ) -> Result<Opened, TransferError> {
         let Announced { size, block_size, .. } = announced;
-        let mut checker = BlockVerifier::new(PrefixHasher::default(), 0, block_size);
+        let hasher = if resume.is_some() { Sha256::resumable() } else { Sha256::new() };
+        let mut checker = BlockVerifier::new(hasher, 0, block_size);
         let mut journal = None;
         let mut earlier = Arc::<ResumedContent>::default();
         let mut have = ResumePoint::nothing();
@@ -168,7 +169,7 @@ impl OpenDestination {
         }
         let (pipe, bytes, hasher) =
             OpenPipe::open(pipe, resume.map(|about| (about.key, size, block_size)))?;
-        let have = ResumePoint { bytes, prefix: hasher.prefix() };
+        let have = ResumePoint { bytes, prefix: Digest(hasher.digest()) };
         let mut checker = BlockVerifier::new(hasher, bytes, block_size);
         checker.chains = Some(BTreeMap::new());
         let store = ChunkStorage {
@@ -195,8 +196,10 @@ impl OpenDestination {
 
     /// Passes the verified blocks to the pipe. All of them must be stored.
     pub(crate) fn fill_pipe(&mut self) -> Result<(), TransferError> {
-        let verified =
-            ResumePoint { bytes: self.checker.offset(), prefix: self.checker.hasher.prefix() };
+        let verified = ResumePoint {
+            bytes: self.checker.offset(),
+            prefix: Digest(self.checker.hasher.digest()),
+        };
         let chains = self.checker.chains.as_mut();
         self.store.pipe().map_or(Ok(()), |pipe| {
             pipe.take(verified, chains.map(std::mem::take).unwrap_or_default())
@@ -205,7 +208,7 @@ impl OpenDestination {
 
     /// Returns the digest of the whole content, if it is equal to the sender's.
     pub(crate) fn verify(&self, expected: Digest) -> Result<Digest, TransferError> {
-        let digest = self.checker.hasher.prefix();
+        let digest = Digest(self.checker.hasher.digest());
         if digest != expected {
             let message = format!("the sender's SHA-256 is {expected}, the receiver's {digest}");
             return Err(TransferError::DigestMismatch(message));

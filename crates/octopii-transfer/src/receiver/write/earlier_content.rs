@@ -67,7 +67,7 @@ pub(crate) fn repair_earlier(
     let mut hasher = sink.earlier.hasher_after(index).unwrap_or_default();
     parts.iter().for_each(|part| hasher.update(part));
     let len = parts.iter().map(Bytes::len).sum::<usize>();
-    if len == span.len as usize && hasher.chain() == expected && expected.is_some() {
+    if len == span.len as usize && hasher.state() == expected && expected.is_some() {
         return sink.store.write_at(span.offset, parts).map(|()| None);
     }
     if attempts >= ATTEMPTS { Err(still_damaged(span)) } else { Ok(Some(span)) }

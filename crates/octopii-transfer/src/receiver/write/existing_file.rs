@@ -6,11 +6,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use octopii_sha256::internal::Sha256;
 use octopii_transport::Executor;
 use octopii_vfs::{FileHandle, FileKind, FileVersion, OpenMode, Timestamp, Vfs, VfsFile};
 use parking_lot::Mutex;
 
-use crate::digest::PrefixHasher;
 use crate::protocol::Extension;
 use crate::protocol::blocks::references::COVERED;
 use crate::protocol::sample::sample;
@@ -148,7 +148,7 @@ impl ExistingFile {
         if is_older_version || failed_syncs.contains(&found.version) {
             return None;
         }
-        let mut hasher = PrefixHasher::default();
+        let mut hasher = Sha256::new();
         let mut at = 0;
         while at < found.size {
             let file = FileHandle::clone(&found.file);
@@ -160,7 +160,7 @@ impl ExistingFile {
             hasher = executor.blocking(hashing).await.ok()?;
             at = end;
         }
-        found.digest = hasher.prefix();
+        found.digest = Digest(hasher.digest());
         Some(found)
     }
 
@@ -237,11 +237,7 @@ fn open_same(
     Ok(is_same.then_some((file, version)))
 }
 
-fn hash(
-    file: &dyn VfsFile,
-    hasher: &mut PrefixHasher,
-    range: std::ops::Range<u64>,
-) -> io::Result<()> {
+fn hash(file: &dyn VfsFile, hasher: &mut Sha256, range: std::ops::Range<u64>) -> io::Result<()> {
     let mut piece = vec![0; (range.end - range.start).min(PIECE) as usize];
     let mut at = range.start;
     while at < range.end {

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use octopii_sha256::internal::{HashState, Sha256};
 
-use crate::digest::{HashState, PrefixHasher};
 use crate::protocol::Span;
 use crate::protocol::blocks::compression::Decompressor;
 use crate::protocol::blocks::difference::Difference;
@@ -28,7 +28,7 @@ const MAX_WAITING_BLOCKS: usize = 1 << 14;
 /// Verifies the blocks of one chunk.
 #[derive(Debug)]
 pub(crate) struct BlockVerifier {
-    pub(crate) hasher: PrefixHasher,
+    pub(crate) hasher: Sha256,
     /// End of the verified content.
     offset: u64,
     block_size: u32,
@@ -54,7 +54,7 @@ struct Waiting {
 }
 
 impl BlockVerifier {
-    pub(crate) fn new(hasher: PrefixHasher, offset: u64, block_size: u32) -> Self {
+    pub(crate) fn new(hasher: Sha256, offset: u64, block_size: u32) -> Self {
         Self {
             hasher,
             offset,
@@ -205,13 +205,13 @@ impl BlockVerifier {
     fn advance(&mut self, block: Waiting, parts: &[Bytes]) -> bool {
         let before = self.hasher.clone();
         parts.iter().for_each(|part| self.hasher.update(part));
-        if self.hasher.prefix() != block.prefix {
+        if Digest(self.hasher.digest()) != block.prefix {
             self.hasher = before;
             return false;
         }
         if let Some(chains) = &mut self.chains
             && block.span.len == self.block_size
-            && let Some(chain) = self.hasher.chain()
+            && let Some(chain) = self.hasher.state()
         {
             chains.insert(block.span.offset, chain);
         }

@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 
 use octopii_raft::internal::releases::Content;
 use octopii_rpc::{Bincode, Codec};
+use octopii_sha256::internal::Sha256;
 use octopii_transfer::display_path;
 use octopii_transfer::internal::hash_file;
 use octopii_vfs::{Attributes, DirHandle, EntryKind, FileHandle, Timestamp};
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 
 use super::error::{Cause, DiskError, failed};
 
@@ -310,7 +310,7 @@ impl Summary {
     fn add(&mut self, entry: &Entry) {
         let path = serde_bytes::Bytes::new(&entry.path);
         self.0.update(
-            Bincode::encode(&(path, &entry.kind)).expect("numbers and bytes always encode"),
+            &Bincode::encode(&(path, &entry.kind)).expect("numbers and bytes always encode"),
         );
         if let Kind::File { size, .. } = entry.kind {
             self.1.bytes = self.1.bytes.saturating_add(size);
@@ -319,7 +319,7 @@ impl Summary {
     }
 
     fn finish(self) -> Content {
-        Content { digest: self.0.finalize().into(), ..self.1 }
+        Content { digest: self.0.digest(), ..self.1 }
     }
 }
 
