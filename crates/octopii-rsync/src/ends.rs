@@ -7,6 +7,7 @@ mod sender;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use octopii::internal::HashCache;
 use octopii_vfs::DirHandle;
 use serde::{Deserialize, Serialize};
 
@@ -70,9 +71,18 @@ impl Event {
 /// Gets the events. It can block.
 pub(super) type Events = Arc<dyn Fn(Event) + Send + Sync>;
 
-/// The sources of a local copy, as soon as the sender has opened them. The receiver clones files
-/// from there.
-pub(super) type LocalSource = Arc<OnceLock<DirHandle>>;
+/// What both ends of a local copy share.
+pub(super) struct LocalCopy {
+    /// The sources, as soon as the sender has opened them. The receiver clones files from there.
+    source: OnceLock<DirHandle>,
+    hash_cache: HashCache,
+}
+
+impl LocalCopy {
+    pub(super) fn new() -> Self {
+        Self { source: OnceLock::new(), hash_cache: HashCache::for_readers(2) }
+    }
+}
 
 fn changes(events: &Events) -> Report {
     let events = Arc::clone(events);
@@ -111,7 +121,7 @@ mod tests {
                     sources,
                     file_name,
                     events,
-                    local: Some(Arc::default()),
+                    local: Some(Arc::new(LocalCopy::new())),
                     retries: 0,
                 }
                 .run(local.node(), own)

@@ -22,7 +22,7 @@ use tokio::sync::watch;
 
 use super::change::Change;
 use super::destination;
-use super::ends::{Event, Events, LONGEST_WAIT, RETRIES, Receiver, Sender};
+use super::ends::{Event, Events, LONGEST_WAIT, LocalCopy, RETRIES, Receiver, Sender};
 use super::error::{Error, ExitCode};
 use super::host::{Answer, END, EVENTS, Job, WAIT};
 use super::keep::running_writes::WRITES;
@@ -83,9 +83,11 @@ impl<'a> Run<'a> {
             self.scratch = Some(dir);
         }
 
+        let local = host.is_none().then(|| Arc::new(LocalCopy::new()));
         let mut receiver = None;
         if is_pull || host.is_none() {
-            receiver = Some(Receiver::new(&options, &sources, destination.as_ref(), &events)?);
+            let own = Receiver::new(&options, &sources, destination.as_ref(), &events)?;
+            receiver.insert(own).local = local.clone();
         }
         let receiver = receiver.as_ref();
         let prepare = |builder: NodeBuilder| match receiver {
@@ -97,16 +99,15 @@ impl<'a> Run<'a> {
         // A file can be past the last check of its transfer, and still wait for its backup.
         let mut stop = Stop(Box::pin(signal.0.map(|()| drop(WRITES.close()))));
 
-        let mut sender = Sender {
+        let sender = Sender {
             options: Arc::clone(&options),
             sources,
             file_name: receiver.and_then(|receiver| receiver.file_name.clone()),
             events: Arc::clone(&events),
-            local: None,
+            local,
             retries: if may_continue(&options, is_pull) { RETRIES } else { 0 },
         };
         let Some(host) = host else {
-            sender.local = receiver.map(|receiver| Arc::clone(&receiver.local_source));
             let (local, own) = ssh::start_alone(self.runtime, LONGEST_WAIT, &prepare).await?;
             let node = self.local.insert(local).node();
             let sent = stop.guard_transfer(node, STOPPED, pin!(sender.run(node, own))).await?;

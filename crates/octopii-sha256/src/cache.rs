@@ -55,8 +55,20 @@ struct RecentResults {
 }
 
 impl HashCache {
+    /// Returns a cache for content with this number of `readers`. For one, it is disabled.
+    pub fn for_readers(readers: usize) -> Self {
+        let mut cache = Self::default();
+        if readers > 1 {
+            cache.enable();
+        }
+        cache
+    }
+
     /// Makes this cache remember results, unless it does so already. Earlier clones stay disabled.
     pub fn enable(&mut self) {
+        if !cfg!(any(test, feature = "always-cache")) && hashes_faster_than_it_fingerprints() {
+            return;
+        }
         self.0.get_or_insert_with(|| {
             Arc::new(EnabledCache { keyed: with_secret_key(), results: Mutex::default() })
         });
@@ -137,6 +149,17 @@ impl RecentResults {
     }
 }
 
+/// Intel's Atom has SHA instructions, but not the AVX that polyval needs.
+#[cfg(target_arch = "x86_64")]
+fn hashes_faster_than_it_fingerprints() -> bool {
+    is_x86_feature_detected!("sha") && !is_x86_feature_detected!("avx")
+}
+
+#[cfg(not(target_arch = "x86_64"))]
+fn hashes_faster_than_it_fingerprints() -> bool {
+    false
+}
+
 fn update_with_all(hasher: &mut Sha256, parts: &[&[u8]]) {
     for part in parts {
         hasher.update(part);
@@ -179,18 +202,12 @@ mod tests {
     use super::*;
     use crate::hasher::{bytes_hashed_by_this_thread, sha256};
 
-    fn enabled() -> HashCache {
-        let mut cache = HashCache::default();
-        cache.enable();
-        cache
-    }
-
     #[test]
     fn same_content_is_hashed_once_however_it_is_split() {
         let mut rng = StdRng::seed_from_u64(1);
         let content: Vec<u8> = (0..5003).map(|_| rng.random()).collect();
         let expected = sha256(&content);
-        let cache = enabled();
+        let cache = HashCache::for_readers(2);
 
         let before = bytes_hashed_by_this_thread();
         for part_len in 1..100 {
@@ -203,7 +220,7 @@ mod tests {
 
     #[test]
     fn any_other_byte_or_length_has_its_own_digest() {
-        let cache = enabled();
+        let cache = HashCache::for_readers(2);
         for len in MIN_LEN..MIN_LEN + 20 {
             for changed in 0..=len {
                 let content: Vec<_> = (0..len).map(|at| u8::from(at == changed)).collect();
@@ -215,7 +232,7 @@ mod tests {
 
     #[test]
     fn result_depends_on_the_hash_before_it() {
-        let cache = enabled();
+        let cache = HashCache::for_readers(2);
         let block = [7; MIN_LEN];
         cache.digest(&block);
 

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use octopii_sha256::internal::HashCache;
 use octopii_transport::NodeId;
 use octopii_vfs::ChangedDirs;
 
@@ -83,6 +84,7 @@ macro_rules! options {
             pub(crate) on_result: Option<OnResult>,
             pub(crate) on_arrived: Option<OnArrived>,
             pub(crate) file_retries: Option<u32>,
+            pub(crate) hash_cache: HashCache,
         }
 
         impl TransferPlan {
@@ -92,6 +94,7 @@ macro_rules! options {
                     $($name: $default,)*
                     copy_links: CopyLinks::Off,
                     file_retries: None,
+                    hash_cache: HashCache::default(),
                     on_result: None,
                     on_arrived: None,
                     on_progress: None, on_entry: None, on_corrected: None, on_current: None, on_mixed: None,
@@ -319,6 +322,13 @@ impl TransferPlan {
         if let Some(callback) = &self.on_result {
             callback(peer, result());
         }
+    }
+
+    /// Lets all transfers with this `cache` hash the same content only once.
+    #[doc(hidden)]
+    pub fn set_hash_cache(&mut self, cache: HashCache) -> &mut Self {
+        self.hash_cache = cache;
+        self
     }
 
     /// Replaces [`retries`](Self::retries) for each large file of a directory, within one attempt

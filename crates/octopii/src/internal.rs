@@ -4,6 +4,7 @@
 pub use octopii_raft::internal::Survey;
 pub use octopii_raft::internal::releases::check_name;
 pub use octopii_rpc::internal::describe;
+pub use octopii_sha256::internal::HashCache;
 pub use octopii_transfer::internal::{
     BUNDLE, Bundle, CopyLinks, MIXED, OWN_COPY, RESERVED, Reconnect, ViewError, WORTH_A_CHAIN,
     WORTH_A_CHUNK, is_unsafe_link, rules,

@@ -16,6 +16,7 @@ use octopii::transfer::{
     AckLevel, Depth, Exclude, TicketUse, TransferPlan, check_file_name, decode_name, display_path,
     encode_name,
 };
+use octopii_sha256::internal::HashCache;
 use octopii_ssh::internal::paths::{warn_of_followed_links, warn_of_foreign_links};
 use octopii_ssh::internal::{Consent, HostPath, Hosts, LONGEST_OUTAGE, TICKET_VARIABLE, Task};
 use serde_json::json;
@@ -91,7 +92,10 @@ impl Plan<Push> {
         let receivers = operands.receivers();
         let Operands { paths, peers, hosts, ticket } = operands;
 
-        let options = send_options(&args);
+        let mut options = send_options(&args);
+        // The members of a cluster are not known yet.
+        let readers = if args.to_all { usize::MAX } else { receivers };
+        options.set_hash_cache(HashCache::for_readers(readers));
         let is_alone = paths.len() == 1;
         let mut items = items(&args, paths, &options, receivers, output)?;
         check_options(&args, &items, uses_ticket)?;

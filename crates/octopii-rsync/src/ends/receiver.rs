@@ -13,7 +13,7 @@ use octopii::transfer::{
 use octopii::{NodeBuilder, TransferError};
 use parking_lot::Mutex;
 
-use super::{Event, Events, LONGEST_WAIT, LocalSource, ONE_DIRECTORY, ONE_FILE, changes};
+use super::{Event, Events, LONGEST_WAIT, LocalCopy, ONE_DIRECTORY, ONE_FILE, changes};
 use crate::destination::{Destination, FIRST_PASS};
 use crate::error::{Error, ExitCode};
 use crate::lists::RuleFiles;
@@ -36,7 +36,7 @@ pub(crate) struct Receiver {
     pub(crate) defect: Arc<Mutex<Option<Error>>>,
     /// The name that a single file gets, unless the destination is a directory.
     pub(crate) file_name: Option<OsString>,
-    pub(crate) local_source: LocalSource,
+    pub(crate) local: Option<Arc<LocalCopy>>,
     /// On a host, gets the last event after a copy without failures. No further transfer follows
     /// such a copy.
     pub(crate) ending: Option<Events>,
@@ -67,7 +67,7 @@ impl Receiver {
             has_existed: path.exists(),
             is_one_file: Arc::default(),
             defect: Arc::default(),
-            local_source: Arc::default(),
+            local: None,
             file_name: file_name.map(Into::into),
         })
     }
@@ -114,7 +114,10 @@ impl TreePolicy for Receiver {
         terms.reports_dry_run = true;
         // The connection has the limit for an outage, and the sender that of `--timeout`.
         terms.idle_timeout = Some(LONGEST_WAIT);
-        terms.local_source = self.local_source.get().cloned();
+        if let Some(local) = &self.local {
+            terms.local_source = local.source.get().cloned();
+            terms.hash_cache = local.hash_cache.clone();
+        }
         terms
     }
 

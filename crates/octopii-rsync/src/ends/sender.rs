@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::failures::{explain, explain_entry};
-use super::{Event, Events, LONGEST_WAIT, LocalSource, ONE_DIRECTORY, ONE_FILE, RETRIES, changes};
+use super::{Event, Events, LONGEST_WAIT, LocalCopy, ONE_DIRECTORY, ONE_FILE, RETRIES, changes};
 use crate::change::Progress;
 use crate::destination::{FIRST_PASS, FULL_SCAN};
 use crate::error::{Error, ExitCode};
@@ -37,7 +37,7 @@ pub(crate) struct Sender {
     pub(crate) file_name: Option<OsString>,
     pub(crate) events: Events,
     /// Present in a local copy.
-    pub(crate) local: Option<LocalSource>,
+    pub(crate) local: Option<Arc<LocalCopy>>,
     pub(crate) retries: u32,
 }
 
@@ -157,12 +157,12 @@ impl Sender {
             source.set_name(new, old);
         }
 
-        // The verification of a clone would read the disk without the limit.
-        if let Some(local) = &self.local
-            && options.bwlimit == 0
-            && !options.dry_run
-        {
-            local.get_or_init(|| Arc::clone(&source) as _);
+        if let Some(local) = &self.local {
+            plan.set_hash_cache(local.hash_cache.clone());
+            // The verification of a clone would read the disk without the limit.
+            if options.bwlimit == 0 && !options.dry_run {
+                local.source.get_or_init(|| Arc::clone(&source) as _);
+            }
         }
 
         plan.set_name(Some("rsync".to_owned()))

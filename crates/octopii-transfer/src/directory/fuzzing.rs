@@ -143,8 +143,8 @@ pub fn decode_tree_message(bytes: &[u8], checksum: bool) {
             }
         }
         Tag::Welcome => {
-            if let Ok(mark) = protocol::decode_welcome(body) {
-                assert_eq!(&protocol::welcome(mark)[..], message);
+            if let Ok(welcome) = protocol::decode_welcome(body) {
+                assert_eq!(&protocol::welcome(welcome)[..], message);
             }
         }
         Tag::Digests => {

@@ -144,10 +144,10 @@ pub(crate) fn greet(
     let whole =
         if plan.delete { whole.take(MAX_MARKS - marks.len()).collect() } else { Vec::new() };
     let sends_digests = plan.exclude.protected().is_ok();
-    (
-        Greeting { reports_corrections: plan.on_corrected.is_some(), sends_digests, marks, whole },
-        if_earlier,
-    )
+    let reports_corrections = plan.on_corrected.is_some();
+    let greeting =
+        Greeting { reports_corrections, sends_digests, can_omit_digests: true, marks, whole };
+    (greeting, if_earlier)
 }
 
 /// Returns the marks of the directory at `path` and of those above it. `path` has no symbolic

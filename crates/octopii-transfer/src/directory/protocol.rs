@@ -24,12 +24,12 @@ use self::entry::{MAX_ENTRY, MAX_EXTENDED_ENTRY, MAX_FIRST_PATH};
 pub(crate) use self::origin::{Mark, Origin, directory_mark, origin_mark};
 use self::pack::WHOLE_LEN;
 pub(crate) use self::pack::{
-    MAX_PACK, Packed, begin_pack, compressed_pack, decode_compressed, decode_pack, finish_pack,
-    put_packed,
+    MAX_PACK, OMITTED_DIGEST, Packed, begin_pack, compressed_pack, decode_compressed, decode_pack,
+    finish_pack, put_packed,
 };
 pub(crate) use self::proof::{
-    Greeting, MAX_MARKS, absent, decode_absent, decode_greeting, decode_unlisted, decode_welcome,
-    greeting, unlisted, welcome,
+    Greeting, MAX_MARKS, Welcome, absent, decode_absent, decode_greeting, decode_unlisted,
+    decode_welcome, greeting, unlisted, welcome,
 };
 use self::removed::MAX_REMOVED;
 pub(crate) use self::removed::{decode_removed, decode_warning, removed, warning};
@@ -114,7 +114,7 @@ messages! {
         Unlisted = 21: 2..=PAGE_BYTES + MAX_FIRST_PATH,
         Absent = 22: 1..=RECORDS,
         Corrected = 23: 8..=8,
-        Welcome = 24: 8..=8,
+        Welcome = 24: 8..=9,
         Advice = 25: 1..=MAX_MESSAGE,
         Digests = 26: 2..=2 + RECORDS * (8 + 32),
     }

@@ -193,9 +193,12 @@ mod tests {
         let mut content = vec![0; (8 << 20) + BLOCK as usize + 5];
         octopii_testkit::Rng::new(1).fill(&mut content);
         let whole = Digest::of(&content);
-        let source =
-            OpenSource::open(&ChunkSource::Memory(content.clone().into()), &RealVfs::shared())
-                .unwrap();
+        let source = OpenSource::open(
+            &ChunkSource::Memory(content.clone().into()),
+            &RealVfs::shared(),
+            Default::default(),
+        )
+        .unwrap();
         let (source, checkpoints) = (Arc::new(source), Arc::new(Checkpoints::in_memory()));
         let executor = Executor::new(tokio::runtime::Handle::current());
         let ledger = BlockDigests::new(source.size(), BLOCK);

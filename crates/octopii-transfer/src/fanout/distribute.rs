@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use octopii_sha256::internal::HashCache;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -36,6 +37,8 @@ pub(crate) async fn distribute(
     outcomes: mpsc::Sender<(usize, SendOutcome)>,
 ) {
     let started = Instant::now();
+    // The receivers of a chain share one reader.
+    plan.hash_cache = HashCache::default();
     let opened = if plan.node_id.is_some() {
         Err(TransferError::InvalidOptions(
             "a transfer that requires a specific node id cannot be relayed: send it directly",

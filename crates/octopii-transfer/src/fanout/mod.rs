@@ -54,6 +54,9 @@ pub(crate) async fn dispatch(
     mut plan: TransferPlan,
     outcomes: mpsc::Sender<(usize, SendOutcome)>,
 ) {
+    if peers.len() > 1 {
+        plan.hash_cache.enable();
+    }
     let in_a_chain = match plan.topology {
         // A peer that is bypassed gets its blocks from a second read.
         _ if plan.takes_changing() => false,
@@ -63,7 +66,8 @@ pub(crate) async fn dispatch(
         Topology::Auto => {
             let vfs = Arc::clone(&shared.vfs);
             let measured = source.clone();
-            let size = shared.executor.blocking(move || measured.open(&vfs));
+            let hash_cache = plan.hash_cache.clone();
+            let size = shared.executor.blocking(move || measured.open(&vfs, hash_cache));
             // If the source cannot be opened, the transfer reports that.
             peers.len() > 1 && size.await.is_ok_and(|source| source.size() >= WORTH_A_CHAIN)
         }

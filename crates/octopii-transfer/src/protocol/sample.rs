@@ -1,6 +1,6 @@
 //! Sample of a chunk, to find files that probably have the same content.
 
-use octopii_sha256::internal::Sha256;
+use octopii_sha256::internal::{HashCache, Sha256};
 
 use crate::Digest;
 
@@ -16,15 +16,24 @@ pub(crate) fn sample<T: AsRef<[u8]>, E>(
     size: u64,
     read: impl Fn(u64, usize) -> Result<T, E>,
 ) -> Result<Digest, E> {
+    cached_sample(&HashCache::default(), size, read)
+}
+
+/// Like [`sample`], for content that other readers sample too.
+pub(crate) fn cached_sample<T: AsRef<[u8]>, E>(
+    cache: &HashCache,
+    size: u64,
+    read: impl Fn(u64, usize) -> Result<T, E>,
+) -> Result<Digest, E> {
     let mut hasher = Sha256::new();
     hasher.update(&size.to_le_bytes());
     if size <= PARTS * PART {
-        hasher.update(read(0, size as usize)?.as_ref());
+        cache.update(&mut hasher, &[read(0, size as usize)?.as_ref()]);
     } else {
         let distance = (size - PART) / (PARTS - 1);
         for n in 0..PARTS {
             let offset = if n == PARTS - 1 { size - PART } else { n * distance };
-            hasher.update(read(offset, PART as usize)?.as_ref());
+            cache.update(&mut hasher, &[read(offset, PART as usize)?.as_ref()]);
         }
     }
     Ok(Digest(hasher.digest()))

@@ -307,6 +307,9 @@ async fn prepare(
         _ => open(shared, &resources, &Arc::new(destination), body, about, level).await,
     };
     let mut sink = opened.map_err(refuse)?;
+    if let Some(parents) = shared.parents(offer) {
+        sink.checker.hash_cache = parents.hash_cache(offer);
+    }
     sink.archived = archived;
     sink.warnings = Arc::clone(warnings);
 

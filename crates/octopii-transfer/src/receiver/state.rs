@@ -5,6 +5,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use octopii_sha256::internal::HashCache;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -62,6 +63,9 @@ pub(crate) trait Parents: Send + Sync {
 
     /// Returns the layout of the file that the policy has given this hidden name.
     fn layout(&self, offer: &Offer, name: &str) -> Layout;
+
+    /// Returns the cache of the sender, if that runs in this process.
+    fn hash_cache(&self, offer: &Offer) -> HashCache;
 
     /// Returns the name for the partial file of a resumable chunk, and moves an earlier one there.
     /// Blocks.

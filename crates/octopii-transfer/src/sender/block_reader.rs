@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use octopii_sha256::internal::Sha256;
+use octopii_sha256::internal::{Fingerprint, Sha256};
 use octopii_transport::Executor;
 
 use crate::protocol::{CHECKPOINT, MAX_BLOCK};
@@ -32,7 +32,14 @@ pub(crate) struct BlockReader {
     hasher: Sha256,
     second_read: Option<SecondRead>,
     /// Content of the blocks from `offset` on.
-    ahead: VecDeque<Bytes>,
+    ahead: VecDeque<UnhashedBlock>,
+}
+
+#[derive(Debug)]
+struct UnhashedBlock {
+    content: Bytes,
+    /// The thread that reads ahead computes it, because the one that hashes is the bottleneck.
+    fingerprint: Option<Fingerprint>,
 }
 
 /// Proof that a file had the sent content at one moment, for a file whose time cannot show that.
@@ -112,7 +119,7 @@ impl BlockReader {
             return hashing.await;
         }
         let reading = executor.blocking(move || -> Result<Vec<_>, _> {
-            offsets.into_iter().map(|at| source.content_at(at, block_size as usize)).collect()
+            offsets.into_iter().map(|at| source.block_at(at, block_size as usize)).collect()
         });
         let (hashed, read) = tokio::join!(hashing, reading);
         let (mut reader, blocks) = hashed?;
@@ -138,11 +145,11 @@ impl BlockReader {
         if len == 0 {
             return Ok(None);
         }
-        let content = match self.ahead.pop_front() {
-            Some(content) => content,
-            None => self.source.content_at(offset, len)?,
+        let UnhashedBlock { content, fingerprint } = match self.ahead.pop_front() {
+            Some(block) => block,
+            None => self.source.block_at(offset, len)?,
         };
-        self.hasher.update(&content);
+        self.source.hash_cache.update_with(fingerprint, &mut self.hasher, &[&content]);
         self.offset += len as u64;
         if self.offset.is_multiple_of(CHECKPOINT)
             && let Some(checkpoints) = &self.checkpoints
@@ -198,6 +205,11 @@ impl BlockReader {
 }
 
 impl OpenSource {
+    fn block_at(&self, offset: u64, len: usize) -> Result<UnhashedBlock, TransferError> {
+        let content = self.content_at(offset, len)?;
+        Ok(UnhashedBlock { fingerprint: self.hash_cache.fingerprint(&[&content]), content })
+    }
+
     fn is_in_last_part(&self, offset: u64) -> bool {
         self.size().saturating_sub(offset) <= self.size() / LAST_PART
     }
@@ -221,8 +233,12 @@ mod tests {
     async fn last_part_is_not_read_ahead() {
         const BLOCK: u32 = 4096;
         let content: Bytes = (0..640 * BLOCK).map(|i| (i / 1000) as u8).collect();
-        let source =
-            OpenSource::open(&ChunkSource::Memory(content.clone()), &RealVfs::shared()).unwrap();
+        let source = OpenSource::open(
+            &ChunkSource::Memory(content.clone()),
+            &RealVfs::shared(),
+            Default::default(),
+        )
+        .unwrap();
         let executor = Executor::new(tokio::runtime::Handle::current());
         let mut reader = Box::new(BlockReader::new(Arc::new(source), None));
         let mut ahead_until = 0;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use octopii_sha256::internal::Sha256;
+use octopii_sha256::internal::{HashCache, Sha256};
 use octopii_transport::{Executor, NodeId};
 use octopii_vfs::Timestamp;
 use parking_lot::Mutex;
@@ -88,10 +88,11 @@ impl SendSource {
     pub(crate) fn open(
         &self,
         vfs: &Arc<dyn octopii_vfs::Vfs>,
+        hash_cache: HashCache,
     ) -> Result<OpenSource, TransferError> {
         match self {
-            Self::Chunk(chunk) => Ok(OpenSource::open(chunk, vfs)?),
-            Self::DirFile(file) => OpenSource::beneath(file),
+            Self::Chunk(chunk) => Ok(OpenSource::open(chunk, vfs, hash_cache)?),
+            Self::DirFile(file) => OpenSource::beneath(file, hash_cache),
         }
     }
 }
@@ -132,8 +133,9 @@ impl StoredSource {
         let purpose = plan.purpose.clone();
         let name = plan.name.clone().unwrap_or_default();
         let tolerance = plan.takes_changing().then(|| Tolerance::new(plan.on_mixed.clone()));
+        let hash_cache = plan.hash_cache.clone();
         let opening = move || {
-            let source = source.open(&vfs)?;
+            let source = source.open(&vfs, hash_cache)?;
             let mut source = if archive { source.with_inode()? } else { source };
             if let Some(tolerance) = tolerance {
                 source.tolerate(tolerance);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use octopii_sha256::internal::HashCache;
 use octopii_vfs::{
     DirHandle, FileHandle, FileKind, FileVersion, OpenMode, Timestamp, Vfs, VfsFile,
 };
@@ -14,7 +15,7 @@ use super::changing::{MARGIN, OnChange, Tolerance, backdated};
 use crate::protocol::blocks::buffer_pool::Buffers;
 use crate::protocol::blocks::zero_pages::zeroes;
 use crate::protocol::inode::Inode;
-use crate::protocol::sample::sample;
+use crate::protocol::sample::cached_sample;
 use crate::protocol::{CHECKPOINT, Extension, Span};
 use crate::{Digest, SourceError, TransferError};
 
@@ -90,6 +91,7 @@ pub(crate) struct OpenSource {
     has_coarse_time: bool,
     pub(super) fails_early: bool,
     pub(super) tolerance: Option<Tolerance>,
+    pub(super) hash_cache: HashCache,
     buffers: Arc<Buffers>,
 }
 
@@ -107,7 +109,11 @@ enum SourceContent {
 }
 
 impl OpenSource {
-    pub(crate) fn open(source: &ChunkSource, vfs: &Arc<dyn Vfs>) -> Result<Self, SourceError> {
+    pub(crate) fn open(
+        source: &ChunkSource,
+        vfs: &Arc<dyn Vfs>,
+        hash_cache: HashCache,
+    ) -> Result<Self, SourceError> {
         let (content, size) = match source {
             ChunkSource::Memory(bytes) => {
                 (SourceContent::Memory(bytes.clone()), bytes.len() as u64)
@@ -131,10 +137,10 @@ impl OpenSource {
                 )
             }
         };
-        Self::new(content, size).describe()
+        Self::new(content, size, hash_cache).describe()
     }
 
-    fn new(content: SourceContent, size: u64) -> Self {
+    fn new(content: SourceContent, size: u64, hash_cache: HashCache) -> Self {
         let has_coarse_time = matches!(&content, SourceContent::File { version, .. } if {
             let modified = Timestamp::from_nanos(version.modified_ns);
             modified.nanoseconds == 0 && age(modified) <= COARSE_TIME
@@ -149,6 +155,7 @@ impl OpenSource {
             has_coarse_time,
             fails_early: false,
             tolerance: None,
+            hash_cache,
             buffers: Arc::default(),
         }
     }
@@ -206,12 +213,12 @@ impl OpenSource {
     }
 
     pub(super) fn read_sample(&self) -> Result<Digest, TransferError> {
-        sample(self.size, |offset, len| self.content_at(offset, len))
+        cached_sample(&self.hash_cache, self.size, |offset, len| self.content_at(offset, len))
     }
 
     /// Opens a file. A listed one must still have the content of the manifest, and can have more
     /// behind it.
-    pub(crate) fn beneath(source: &DirFile) -> Result<Self, TransferError> {
+    pub(crate) fn beneath(source: &DirFile, hash_cache: HashCache) -> Result<Self, TransferError> {
         let path = source.root_path.join(&source.path);
         let unreadable = |error| unreadable(&path, error);
         let open = || source.root.open(&source.path, OpenMode::Read).map_err(unreadable);
@@ -231,7 +238,8 @@ impl OpenSource {
         let target = origin.unwrap_or_else(|| path.clone());
         let content = SourceContent::File { target, path, file, version, stored };
         let fails_early = source.on_change == OnChange::FailEarly;
-        let mut opened = Self { sample: source.sample, fails_early, ..Self::new(content, size) };
+        let mut opened =
+            Self { sample: source.sample, fails_early, ..Self::new(content, size, hash_cache) };
         if !source.is_listed {
             return Ok(opened.describe()?);
         }

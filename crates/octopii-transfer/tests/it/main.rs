@@ -15,6 +15,7 @@ mod existing;
 mod file_systems;
 mod freed;
 mod growing;
+mod hash_passes;
 mod holes;
 mod holes_by_hand;
 mod hostile;

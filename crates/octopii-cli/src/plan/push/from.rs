@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use octopii::transfer::{Depth, Exclude, display_path};
+use octopii_sha256::internal::HashCache;
 use octopii_ssh::internal::{HostPath, Hosts, Permit, Permits, Task};
 
 use super::sources::{Found, FoundKind, are_matches, locate};
@@ -235,7 +236,8 @@ impl Plan<Push> {
         sources: Vec<(PathBuf, ItemKind, Exclude)>,
         destinations: Hosts,
     ) -> Result<Self, Failure> {
-        let options = send_options(args);
+        let mut options = send_options(args);
+        options.set_hash_cache(HashCache::for_readers(destinations.paths.len()));
         let mut items = Vec::new();
         for (typed, kind, exclude) in sources {
             let mut item = Item::new(locate(&typed)?, kind, &options);

@@ -40,7 +40,12 @@ pub(crate) async fn send_to_all(
     let mut results: Vec<_> = peers.iter().map(|_| Err(TransferError::ShuttingDown)).collect();
     let mut known = Vec::new();
     let several = peers.len() > 1;
+    let mut hash_cache = peers.first().map(|(_, plan)| plan.hash_cache.clone()).unwrap_or_default();
+    if several {
+        hash_cache.enable();
+    }
     for (peer, (addr, mut plan)) in peers.into_iter().enumerate() {
+        plan.hash_cache = hash_cache.clone();
         let place = Arc::clone(&places).try_acquire_owned().ok();
         // A peer gets a separate transfer if its address is repeated, if the caller has chosen its
         // id or node, or if it is the only one.

@@ -15,7 +15,7 @@ use super::plan::SharedFile;
 use crate::directory::protocol::chunk::{PACKS, chunk_meta};
 use crate::directory::protocol::{self, RECORDS, SMALL, Unpack};
 use crate::directory::sender::group::{Delivery, GroupAttempt, UnpackMessages};
-use crate::directory::sender::pack::{self, FileRequest, RECORD_COST, chunk_plan};
+use crate::directory::sender::pack::{self, FileRequest, PackDigests, RECORD_COST, chunk_plan};
 use crate::fanout::chain;
 use crate::protocol::blocks::compression::{AUTOMATIC, Compressor};
 use crate::sender::block_source::SendSource;
@@ -57,11 +57,14 @@ pub(super) async fn relay(
     // selects it.
     let compress = peers.iter().map(|(_, attempt)| attempt.compress).min().flatten();
     let fixed = compress.filter(|level| *level != AUTOMATIC);
-    let Some(source) = peers.first().map(|(_, attempt)| Arc::clone(&attempt.source)) else {
-        return Vec::new();
+    let Some((_, first)) = peers.first() else { return Vec::new() };
+    let source = Arc::clone(&first.source);
+    let digests = PackDigests {
+        cache: first.plan.hash_cache.clone(),
+        are_omitted: peers.iter().all(|(_, attempt)| attempt.accepts_omitted_digests),
     };
     let Chunk { bytes, parts, files, changed } =
-        shared.executor.blocking(move || pack_all(&source.root, files, fixed)).await;
+        shared.executor.blocking(move || pack_all(&source.root, files, &digests, fixed)).await;
     let number: u64 = rand::random();
     tracing::debug!(
         files = files.len(),
@@ -147,7 +150,12 @@ pub(super) async fn relay(
 }
 
 /// Packs files into a chunk. Blocks.
-fn pack_all(root: &DirHandle, requested: Vec<SharedFile>, level: Option<i32>) -> Chunk {
+fn pack_all(
+    root: &DirHandle,
+    requested: Vec<SharedFile>,
+    digests: &PackDigests,
+    level: Option<i32>,
+) -> Chunk {
     let mut compressor = level.and_then(Compressor::new);
     let buffers = Arc::default();
     // A buffer that grows would hold the chunk twice for a moment.
@@ -167,7 +175,7 @@ fn pack_all(root: &DirHandle, requested: Vec<SharedFile>, level: Option<i32>) ->
             size += file.size + RECORD_COST;
             together.push(FileRequest { entry: together.len() as u64, ..file.clone() });
         }
-        let pack = pack::pack(root, &together, &buffers, compressor.as_mut());
+        let pack = pack::pack(root, &together, digests, &buffers, compressor.as_mut());
         let begin = files.len();
         for (at, file) in rest.by_ref().take(together.len()).enumerate() {
             if pack.changed.binary_search(&at).is_ok() {

@@ -11,6 +11,9 @@ pub(crate) const MAX_PACK: usize = 2 + RECORDS * (8 + 1 + 32 + 4) + 2 * SMALL as
 /// Length of the first field of a compressed pack, which contains the uncompressed length.
 pub(super) const WHOLE_LEN: usize = 4;
 
+/// Stands for the digest of a file in a chunk of packs. The digest of the chunk covers that file.
+pub(crate) const OMITTED_DIGEST: Digest = Digest([0; 32]);
+
 /// A file in a pack.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Packed {

@@ -27,6 +27,8 @@ pub(crate) struct Greeting {
     /// Whether the sender knows the verdict `Similar`, and states what it excludes also without
     /// removal.
     pub(crate) sends_digests: bool,
+    /// Whether the sender can omit the digests of the files in a chunk of packs.
+    pub(crate) can_omit_digests: bool,
     /// Marks of the source, and then of directories that hold it or another source.
     pub(crate) marks: Vec<u64>,
     /// Marks of the sources from which no patterns or list leave anything out.
@@ -34,12 +36,12 @@ pub(crate) struct Greeting {
 }
 
 pub(crate) fn greeting(
-    Greeting { reports_corrections, sends_digests, marks, whole }: &Greeting,
+    Greeting { reports_corrections, sends_digests, can_omit_digests, marks, whole }: &Greeting,
 ) -> Bytes {
     let numbers = [marks.len() as u64].into_iter().chain(marks.iter().chain(whole).copied());
     let numbers: String =
         numbers.flat_map(|number| [" ".to_owned(), format!("{number:x}")]).collect();
-    let flags = flags(&[(*reports_corrections, 1), (*sends_digests, 2)]);
+    let flags = flags(&[(*reports_corrections, 1), (*sends_digests, 2), (*can_omit_digests, 4)]);
     encode(Tag::Exclude, &[&format!("{SOURCE}{flags:x}{numbers}").as_bytes()])
 }
 
@@ -51,18 +53,41 @@ pub(crate) fn decode_greeting(body: &[u8]) -> Option<Greeting> {
     let count = numbers.next()??;
     let reports_corrections = flags & 1 != 0;
     let sends_digests = flags & 2 != 0;
+    let can_omit_digests = flags & 4 != 0;
     let numbers: Vec<_> = numbers.take(MAX_MARKS).collect::<Option<_>>()?;
     let (marks, whole) = numbers.split_at_checked(count.try_into().ok()?)?;
-    Some(Greeting { reports_corrections, sends_digests, marks: marks.into(), whole: whole.into() })
+    Some(Greeting {
+        reports_corrections,
+        sends_digests,
+        can_omit_digests,
+        marks: marks.into(),
+        whole: whole.into(),
+    })
 }
 
-/// Encodes the answer to a greeting, with the mark of the destination.
-pub(crate) fn welcome(destination: u64) -> Bytes {
-    encode(Tag::Welcome, &[&destination])
+/// The answer to a [`Greeting`].
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Welcome {
+    /// Mark of the destination.
+    pub(crate) destination: u64,
+    /// Only if the greeting has offered that, because senders before 0.1.5 refuse the longer
+    /// message.
+    pub(crate) accepts_omitted_digests: bool,
 }
 
-pub(crate) fn decode_welcome(body: &[u8]) -> Result<u64, Malformed> {
-    decode(body, |r| r.u64())
+pub(crate) fn welcome(Welcome { destination, accepts_omitted_digests }: Welcome) -> Bytes {
+    encode(Tag::Welcome, &[&destination, &accepts_omitted_digests.then_some(1_u8)])
+}
+
+pub(crate) fn decode_welcome(body: &[u8]) -> Result<Welcome, Malformed> {
+    decode(body, |r| {
+        let destination = r.u64()?;
+        let accepts_omitted_digests = !r.0.is_empty();
+        if accepts_omitted_digests && r.u8()? != 1 {
+            return Err(Malformed("the receiver's welcome has an unknown flag"));
+        }
+        Ok(Welcome { destination, accepts_omitted_digests })
+    })
 }
 
 /// Encodes as many of the paths as fit into one message, and returns their number too. Paths are

@@ -231,6 +231,7 @@ fn register(
         syncs_each: Arc::clone(&work.root.syncs_each),
         arrived,
         superseded: Notify::new(),
+        hash_cache: work.checker.terms.hash_cache.clone(),
         packs_places: Arc::new(Semaphore::new(PACKS_AT_ONCE)),
         packs: Arc::clone(&work.packs),
         observer: work.policy.clone().map(observer),

@@ -206,6 +206,7 @@ impl ReceiverDisk {
             &self.checker.applier.requests.awaited,
             told,
             pack,
+            &self.checker.terms.hash_cache,
             self.threads,
             &mut self.staged,
         )?;
@@ -272,7 +273,7 @@ impl ReceiverDisk {
             let wanted = pack.into_iter().zip(entries);
             let wanted =
                 wanted.filter_map(|(packed, entry)| Some(Packed { entry: entry?, ..packed }));
-            settled = self.stage(Vec::from_iter(wanted))?;
+            settled = self.stage(Vec::from_iter(wanted.map(Unpacked::of_chunk)))?;
         }
         if last {
             // Remove the file first, because the next chunk can arrive after `forget`.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fmt, io};
 
+use octopii_sha256::internal::HashCache;
 use octopii_transport::NodeId;
 use octopii_vfs::{DirHandle, FileHandle, OpenMode};
 use parking_lot::Mutex;
@@ -23,8 +24,8 @@ use crate::receiver::partial::sweep::Sweeper;
 use crate::receiver::state::Parents;
 use crate::receiver::write::layout::Layout;
 use crate::{
-    Destination, Digest, Existing, FailureCode, Location, Offer, ReceivePolicy, ReceivedChunk,
-    Refusal, TransferError, TransferId,
+    AckLevel, Destination, Digest, Existing, FailureCode, Location, Offer, ReceivePolicy,
+    ReceivedChunk, Refusal, TransferError, TransferId,
 };
 
 /// Maximum number of accepted chunks of packs that have not arrived. Higher than the number in
@@ -47,6 +48,7 @@ pub(crate) struct Session {
     /// Permits for chunks of packs.
     pub(crate) packs_places: Arc<Semaphore>,
     pub(crate) packs: Arc<ReceivedPacks>,
+    pub(crate) hash_cache: HashCache,
     pub(crate) observer: Option<Observer>,
 }
 
@@ -210,6 +212,10 @@ impl Parents for Sessions {
             .unwrap_or_default()
     }
 
+    fn hash_cache(&self, offer: &Offer) -> HashCache {
+        self.find(offer).map(|(session, _)| session.hash_cache.clone()).unwrap_or_default()
+    }
+
     fn begin_partial(&self, offer: &Offer, key: ResumeKey) -> Option<PartialName> {
         let (session, wanted) = self.find_large(offer)?;
         Some(session.staging.begin_partial(&wanted, key))
@@ -333,6 +339,17 @@ impl ReceivePolicy for SharedPacks {
             ));
         }
         Ok(Destination::File { dir, name: packs_name(number), existing: Existing::KeepBoth })
+    }
+
+    fn least_ack(&self) -> AckLevel {
+        // The files are not hashed again when they are read back. So a lost write must fail a
+        // sync, and some file systems report it only to the handle that has made it.
+        let sessions = self.0.0.lock();
+        if sessions.values().any(|session| session.syncs_each.load(Ordering::Relaxed)) {
+            AckLevel::Durable
+        } else {
+            AckLevel::Verified
+        }
     }
 
     fn received(&self, received: ReceivedChunk) {

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use octopii_sha256::internal::HashCache;
 use octopii_transport::{PeerIdentity, Rights};
 use octopii_vfs::Attributes;
 
@@ -92,6 +93,9 @@ pub struct TreeTerms {
     /// can.
     #[doc(hidden)]
     pub local_source: Option<octopii_vfs::DirHandle>,
+    /// The cache of a sender in this process. What that sender has hashed is not hashed again.
+    #[doc(hidden)]
+    pub hash_cache: HashCache,
 }
 
 // The released type has both traits.

@@ -276,8 +276,10 @@ impl TreeReceiver<'_> {
                 self.work.lock().search =
                     (greeting.sends_digests && !self.request.dry_run).then(<_>::default);
                 let vfs = Arc::clone(&self.shared.vfs);
+                let accepts_omitted_digests = greeting.can_omit_digests;
                 let mark = self.with_disk(move |work| work.check_overlap(&*vfs, &greeting)).await?;
-                enqueue(self.out, protocol::welcome(mark)).await
+                let welcome = protocol::Welcome { destination: mark, accepts_omitted_digests };
+                enqueue(self.out, protocol::welcome(welcome)).await
             }
             _ if tag == protocol::page_tag(self.request.format()) && self.ended.is_none() => {
                 self.page(&body).await

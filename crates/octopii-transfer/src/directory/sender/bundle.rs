@@ -44,7 +44,9 @@ impl Bundle {
     }
 
     /// Returns the plan for the bundle, from the `plan` for one of its files.
-    pub fn plan(&self, plan: TransferPlan) -> TransferPlan {
+    pub fn plan(&self, mut plan: TransferPlan) -> TransferPlan {
+        // Each file is read for the manifest, and again for its pack.
+        plan.hash_cache.enable();
         let arrived = Arc::clone(&self.arrived);
         let note = move |path: &Path, file| {
             arrived.lock().insert(path.to_owned(), file);
@@ -59,6 +61,7 @@ impl Bundle {
             archive: plan.archive,
             retries: plan.retries,
             idle_timeout: plan.idle_timeout,
+            hash_cache: plan.hash_cache,
             on_corrected: plan.on_corrected,
             on_arrived: Some(Arc::new(note)),
             ..TransferPlan::push()

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use octopii_sha256::internal::HashCache;
 use octopii_vfs::DirHandle;
 
 pub(crate) use super::versions::FileRequest;
@@ -15,7 +16,9 @@ use crate::protocol::framing::HEADER_LEN;
 use crate::sender::block_source::SendSource;
 use crate::sender::source::DirFile;
 use crate::shared::Shared;
-use crate::{AckLevel, EntryError, FailureReason, SourceError, TransferError, TransferPlan};
+use crate::{
+    AckLevel, Digest, EntryError, FailureReason, SourceError, TransferError, TransferPlan,
+};
 
 /// Estimated size of a record in a pack, without the content, in bytes.
 pub(crate) const RECORD_COST: u64 = 64;
@@ -39,10 +42,31 @@ pub(crate) struct Pack {
     pub(crate) changed: Vec<usize>,
 }
 
+/// How the files of a pack get their digests.
+#[derive(Debug, Clone)]
+pub(crate) struct PackDigests {
+    pub(crate) cache: HashCache,
+    /// Whether the pack is a part of a chunk, and all receivers rely on the digest of that chunk.
+    pub(crate) are_omitted: bool,
+}
+
+impl PackDigests {
+    /// Returns the digest for the record of a file, or `None` if the manifest has another one.
+    fn for_record(&self, job: &FileRequest, content: &[u8]) -> Option<Digest> {
+        let hash = || Digest(self.cache.digest(content));
+        match job.digest {
+            Some(listed) if listed != hash() => None,
+            _ if self.are_omitted => Some(protocol::OMITTED_DIGEST),
+            listed => Some(listed.unwrap_or_else(hash)),
+        }
+    }
+}
+
 /// Reads small files into one pack message. Blocks.
 pub(crate) fn pack(
     root: &DirHandle,
     jobs: &[FileRequest],
+    digests: &PackDigests,
     buffers: &Arc<Buffers>,
     compressor: Option<&mut Compressor>,
 ) -> Pack {
@@ -55,14 +79,15 @@ pub(crate) fn pack(
     let mut bytes = 0;
     let mut omitted = Vec::new();
     for (at, job) in jobs.iter().enumerate() {
-        let read =
-            job.read_small(root, content).or_else(|why| job.read_grown(root, content).ok_or(why));
-        match read {
-            Ok(own) if job.digest.is_none_or(|told| told == own) => {
+        let read = job
+            .read_small(root, content)
+            .or_else(|why| job.read_grown(root, content).map(drop).ok_or(why));
+        match read.map(|()| digests.for_record(job, content)) {
+            Ok(Some(digest)) => {
                 bytes += content.len() as u64;
-                protocol::put_packed(pack, job.entry, Ok((own, content)));
+                protocol::put_packed(pack, job.entry, Ok((digest, content)));
             }
-            Ok(_) => omitted.push(at),
+            Ok(None) => omitted.push(at),
             Err(why) if why.reason == FailureReason::Changed => omitted.push(at),
             Err(why) => protocol::put_packed(pack, job.entry, Err(&why)),
         }
@@ -78,7 +103,7 @@ pub(crate) fn pack(
 /// Returns the plan for a chunk that belongs to a directory. Its limits suit the plans of all
 /// peers.
 ///
-/// The chunk needs no sync of its own, because the receiver syncs its files together with the
+/// The plan asks for no sync, because the receiver normally syncs these files together with the
 /// others.
 pub(crate) fn chunk_plan(purpose: &str, meta: Bytes, plans: &[&TransferPlan]) -> TransferPlan {
     TransferPlan {

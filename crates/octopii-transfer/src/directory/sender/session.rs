@@ -442,7 +442,9 @@ impl TreeSender {
                     continue;
                 }
                 Tag::Welcome => {
-                    self.state.lock().destination = Some(protocol::decode_welcome(&body)?);
+                    let welcome = protocol::decode_welcome(&body)?;
+                    self.state.lock().accepts_omitted_digests = welcome.accepts_omitted_digests;
+                    self.state.lock().destination = Some(welcome.destination);
                     self.changed.notify_waiters();
                     continue;
                 }

@@ -14,6 +14,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use octopii_sha256::internal::HashCache;
 use octopii_transport::Executor;
 use octopii_vfs::{DirHandle, FileHandle, OpenMode, Timestamp};
 
@@ -73,7 +74,7 @@ impl Current {
             ..self.request.source(root, Path::new(""))
         };
         if !is_small(source.len) {
-            return OpenSource::beneath(&source).is_ok().then_some(self);
+            return OpenSource::beneath(&source, HashCache::default()).is_ok().then_some(self);
         }
         let mut content = Vec::new();
         self.saved.content = Some((read_checked(&source, &mut content)?, content.into()));
@@ -202,13 +203,12 @@ impl FileRequest {
         ((now.len, now.modified) == (self.size, self.modified)).then_some(digest)
     }
 
-    /// Reads a small file into `content`, and returns its digest. Fails if size or time differ from
-    /// the manifest. Blocks.
+    /// Reads a small file into `content`. Fails if size or time differ from the manifest. Blocks.
     pub(crate) fn read_small(
         &self,
         root: &DirHandle,
         content: &mut Vec<u8>,
-    ) -> Result<Digest, EntryError> {
+    ) -> Result<(), EntryError> {
         let file = root.open(&self.path, OpenMode::Read).map_err(not_read)?;
         content.clear();
         content.resize(self.size as usize, 0);
@@ -220,7 +220,7 @@ impl FileRequest {
         if seen.len != self.size || seen.modified_ns != nanoseconds(self.modified) {
             return Err(changed());
         }
-        Ok(Digest::of(content))
+        Ok(())
     }
 
     /// Reads the announced part of a small file that has grown further into `content`, and returns
@@ -241,7 +241,7 @@ fn not_read(error: io::Error) -> EntryError {
 /// Reads a file into `content`, and returns its digest. Returns `None` after an error, or a change
 /// other than growth.
 fn read_checked(source: &DirFile, content: &mut Vec<u8>) -> Option<Digest> {
-    let opened = Arc::new(OpenSource::beneath(source).ok()?);
+    let opened = Arc::new(OpenSource::beneath(source, HashCache::default()).ok()?);
     let mut reader = BlockReader::new(opened, None);
     // The read behind the last block completes the check of the source.
     let blocks =

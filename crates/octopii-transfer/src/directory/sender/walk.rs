@@ -20,7 +20,7 @@ use self::hard_links::FirstNames;
 use super::followed_links::BrokenLink;
 use super::view_error::ViewError;
 use super::visited::Visited;
-use crate::directory::hash::hash_file;
+use crate::directory::hash::hash_file_cached;
 use crate::directory::overlap::OwnCopy;
 use crate::directory::overlap::{UNKNOWN, leads_into_destination, mark};
 use crate::directory::path::{
@@ -459,10 +459,11 @@ impl Walk {
         match attributes.kind {
             EntryKind::File => {
                 let inode = self.inode(path, status).map_err(|e| failed(&name, e))?;
+                let cache = &self.plan.hash_cache;
                 let digest =
                     match self.checksum || changed.is_some_and(|dirs| dirs.is_replaced(path)) {
                         true => Some(
-                            hash_file(&self.root, path, attributes.len, advance)
+                            hash_file_cached(cache, &self.root, path, attributes.len, advance)
                                 .map_err(|e| failed(&name, e))?,
                         ),
                         false => None,

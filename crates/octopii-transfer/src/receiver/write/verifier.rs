@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use octopii_sha256::internal::{HashState, Sha256};
+use octopii_sha256::internal::{HashCache, HashState, Sha256};
 
 use crate::protocol::Span;
 use crate::protocol::blocks::compression::Decompressor;
@@ -29,6 +29,8 @@ const MAX_WAITING_BLOCKS: usize = 1 << 14;
 #[derive(Debug)]
 pub(crate) struct BlockVerifier {
     pub(crate) hasher: Sha256,
+    /// Disabled, except in a local copy.
+    pub(crate) hash_cache: HashCache,
     /// End of the verified content.
     offset: u64,
     block_size: u32,
@@ -57,6 +59,7 @@ impl BlockVerifier {
     pub(crate) fn new(hasher: Sha256, offset: u64, block_size: u32) -> Self {
         Self {
             hasher,
+            hash_cache: HashCache::default(),
             offset,
             block_size,
             damaged: None,
@@ -204,7 +207,8 @@ impl BlockVerifier {
     /// Hashes a block. If the block is damaged, restores the hasher and returns `false`.
     fn advance(&mut self, block: Waiting, parts: &[Bytes]) -> bool {
         let before = self.hasher.clone();
-        parts.iter().for_each(|part| self.hasher.update(part));
+        let parts: Vec<&[u8]> = parts.iter().map(Bytes::as_ref).collect();
+        self.hash_cache.update(&mut self.hasher, &parts);
         if Digest(self.hasher.digest()) != block.prefix {
             self.hasher = before;
             return false;

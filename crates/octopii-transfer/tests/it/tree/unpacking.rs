@@ -5,15 +5,16 @@ use std::time::Duration;
 
 use octopii_testkit::simulated;
 use octopii_transfer::{
-    ChunkSource, Digest, FailureCode, Receipt, SendOptions, TransferError, TransferId,
+    AckLevel, ChunkSource, Digest, FailureCode, Receipt, SendOptions, TransferError, TransferId,
 };
 
 use super::raw_tree::{
     RawTree, content, content_with, end, file, given_up, large_meta, packs, unpack,
 };
 use crate::compressed::frame;
-use crate::nodes::{Node, names};
+use crate::nodes::{Node, names, quick};
 use crate::raw::message;
+use crate::recording::RecordingVfs;
 
 const MIB: usize = 1 << 20;
 
@@ -34,8 +35,13 @@ async fn ship(
     let meta = large_meta(TransferId(tree), number);
     // Also limits the time for which a refused chunk is offered again.
     let idle_timeout = Duration::from_secs(2);
-    let options =
-        SendOptions { meta, resume: false, idle_timeout, ..SendOptions::new("octopii.packs") };
+    let options = SendOptions {
+        meta,
+        ack: Some(AckLevel::Verified),
+        resume: false,
+        idle_timeout,
+        ..SendOptions::new("octopii.packs")
+    };
     a.transfer.send(b.addr(), &ChunkSource::Memory(chunk.into()), options).await
 }
 
@@ -82,6 +88,35 @@ async fn unpack_assigns_files_to_entries() {
     assert_eq!(fs::read(b.inbox().join("tree/b")).unwrap(), b"two");
     assert_eq!(fs::read(b.inbox().join("tree/c")).unwrap(), [0; 1000]);
     assert!(beside(&b).is_empty(), "{:?}", beside(&b));
+}
+
+#[simulated]
+async fn only_a_chunk_can_omit_the_digest_of_a_file() {
+    let (a, b) = nodes();
+    let mut hand = RawTree::open(&a, &b).await;
+    hand.page(&[file(b"a", 3), file(b"b", 3), end()]).await;
+    let without_digest = |entry| [content_with(entry, b"one", Digest([0; 32]))];
+    ship(&a, &b, 7, 1, packs(&without_digest(0))).await.unwrap();
+    hand.write(&unpack(1, 0, true, &[0])).await;
+    hand.pack(&without_digest(1)).await;
+    hand.finish_manifest().await;
+    assert_eq!(hand.expect_done().await, [1, 3, 0, 1, 1]);
+    assert_eq!(names(&b.inbox().join("tree")), ["a"]);
+}
+
+#[simulated]
+async fn chunk_is_synced_where_only_its_handle_reports_a_lost_write() {
+    let fuse = RecordingVfs::default();
+    fuse.ignore_file_system_syncs();
+    for (vfs, level) in [(RecordingVfs::default(), AckLevel::Verified), (fuse, AckLevel::Durable)] {
+        let a = Node::new(1);
+        let b = Node::with(2, vfs.shared(), quick());
+        b.open_trees(|inbox| inbox);
+        let mut hand = RawTree::open(&a, &b).await;
+        hand.page(&[file(b"a", 3), end()]).await;
+        let receipt = ship(&a, &b, 7, 1, packs(&[content(0, b"one")])).await.unwrap();
+        assert_eq!(receipt.level, level);
+    }
 }
 
 #[simulated]

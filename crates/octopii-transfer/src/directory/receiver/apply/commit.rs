@@ -20,12 +20,12 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use bytes::Bytes;
+use octopii_sha256::internal::HashCache;
 use octopii_vfs::{DirHandle, OpenMode};
 
 use super::page::{Closing, Deferred, NewNode, NodeSource, Settled};
 use super::parallel::in_parallel;
-use super::requests::Unpacked;
+use super::requests::{SmallContent, Unpacked};
 use crate::directory::protocol::chunk::is_small;
 use crate::directory::receiver::failure::{EntryFailure, failed};
 use crate::directory::receiver::metadata::Metadata;
@@ -75,6 +75,7 @@ pub(crate) fn stage(
     awaited: &RequestedFiles,
     entry_count: u64,
     pack: Vec<Unpacked>,
+    hash_cache: &HashCache,
     threads: usize,
     staged: &mut Vec<Staged>,
 ) -> Result<Vec<Settled>, TransferError> {
@@ -88,26 +89,10 @@ pub(crate) fn stage(
         }
     }
     let write =
-        |(_, wanted, content): &(u64, RequestedFile, Result<(Digest, Bytes), EntryFailure>)| {
-            let (digest, content) = content.as_ref().map_err(EntryFailure::clone)?;
-            if !is_small(wanted.size) {
-                return Err(EntryFailure::new(FailureReason::Limit, "too large for a pack"));
-            }
-            if content.len() as u64 != wanted.size
-                || wanted.digest.is_some_and(|told| told != *digest)
-            {
-                return Err(EntryFailure::new(
-                    FailureReason::Changed,
-                    "differs from what the sender announced",
-                ));
-            }
-            if Digest::of(content) != *digest {
-                return Err(EntryFailure::new(
-                    FailureReason::DigestMismatch,
-                    "was damaged in transit",
-                ));
-            }
-            write(root, wanted, content)
+        |(_, wanted, content): &(u64, RequestedFile, Result<SmallContent, EntryFailure>)| {
+            let content = content.as_ref().map_err(EntryFailure::clone)?;
+            verify(wanted, content, hash_cache)?;
+            write(root, wanted, &content.bytes)
         };
     let mut settled = Vec::new();
     for (done, (entry, wanted, _)) in in_parallel(&files, threads, write).into_iter().zip(files) {
@@ -117,6 +102,26 @@ pub(crate) fn stage(
         }
     }
     Ok(settled)
+}
+
+fn verify(
+    wanted: &RequestedFile,
+    content: &SmallContent,
+    hash_cache: &HashCache,
+) -> Result<(), EntryFailure> {
+    if !is_small(wanted.size) {
+        return Err(EntryFailure::new(FailureReason::Limit, "too large for a pack"));
+    }
+    let has_other_digest =
+        wanted.digest.zip(content.digest).is_some_and(|(listed, sent)| listed != sent);
+    if content.bytes.len() as u64 != wanted.size || has_other_digest {
+        let why = "differs from what the sender announced";
+        return Err(EntryFailure::new(FailureReason::Changed, why));
+    }
+    if content.digest.is_some_and(|sent| sent != Digest(hash_cache.digest(&content.bytes))) {
+        return Err(EntryFailure::new(FailureReason::DigestMismatch, "was damaged in transit"));
+    }
+    Ok(())
 }
 
 fn write(root: &Root, wanted: &RequestedFile, content: &[u8]) -> Result<PathBuf, EntryFailure> {

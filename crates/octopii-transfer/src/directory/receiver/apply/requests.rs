@@ -10,7 +10,7 @@ use bytes::Bytes;
 use crate::Digest;
 use crate::FailureReason;
 use crate::directory::protocol::Open;
-use crate::directory::protocol::Packed;
+use crate::directory::protocol::{OMITTED_DIGEST, Packed};
 use crate::directory::protocol::chunk::is_small;
 use crate::directory::receiver::failure::{EntryFailure, failed};
 use crate::directory::receiver::requested::{RequestedFile, RequestedFiles};
@@ -41,12 +41,33 @@ pub(crate) struct Requests {
 #[derive(Debug)]
 pub(crate) struct Unpacked {
     pub(crate) entry: u64,
-    pub(crate) content: Result<(Digest, Bytes), EntryFailure>,
+    pub(crate) content: Result<SmallContent, EntryFailure>,
+}
+
+/// The content of a file in a pack.
+#[derive(Debug)]
+pub(crate) struct SmallContent {
+    pub(crate) bytes: Bytes,
+    /// The sender's digest, or `None` if the bytes were verified as a part of a chunk.
+    pub(crate) digest: Option<Digest>,
+}
+
+impl Unpacked {
+    /// Takes a file out of a chunk that has been verified with the digest of the sender.
+    pub(crate) fn of_chunk(packed: Packed) -> Self {
+        let mut file = Self::from(packed);
+        if let Ok(content) = &mut file.content {
+            content.digest.take_if(|digest| *digest == OMITTED_DIGEST);
+        }
+        file
+    }
 }
 
 impl From<Packed> for Unpacked {
     fn from(packed: Packed) -> Self {
-        Self { entry: packed.entry, content: packed.content.map_err(EntryFailure::of_sender) }
+        let content =
+            packed.content.map(|(digest, bytes)| SmallContent { bytes, digest: Some(digest) });
+        Self { entry: packed.entry, content: content.map_err(EntryFailure::of_sender) }
     }
 }
 

@@ -18,7 +18,7 @@ use crate::directory::sender::group::{
     Delivery, GroupAttempt, GroupEvent, GroupLink, UnpackMessages,
 };
 use crate::directory::sender::pack::{
-    FileRequest, RECORD_COST, SentFile, chunk_plan, pack, send_large,
+    FileRequest, PackDigests, RECORD_COST, SentFile, chunk_plan, pack, send_large,
 };
 use crate::directory::sender::versions::Current;
 use crate::directory::sender::walk::changed;
@@ -80,6 +80,7 @@ impl<'a> FileSender<'a> {
                 addr: sending.addr,
                 source: Arc::clone(&sending.source),
                 compress,
+                accepts_omitted_digests: false,
                 plan: Arc::clone(&sending.plan),
                 large: Arc::clone(&sending.large),
                 deliveries: tx,
@@ -182,9 +183,10 @@ impl<'a> FileSender<'a> {
             group.working.get_or_insert_with(|| self.sending.pulse.working());
         }
         group.requested_below = below;
+        let accepts_omitted_digests = self.sending.state.lock().accepts_omitted_digests;
+        let event = GroupEvent::Requested { files, below, accepts_omitted_digests };
         // An error means that the group has ended, and this transfer with it.
-        let _ =
-            group.link.events.send((group.link.peer, GroupEvent::Requested { files, below })).await;
+        let _ = group.link.events.send((group.link.peer, event)).await;
     }
 
     /// Sends small files in a pack.
@@ -198,8 +200,10 @@ impl<'a> FileSender<'a> {
             self.compressor.take_if(|compressor| compressor.tune(len, self.connection, rate_limit));
         let root = Arc::clone(&sending.source.root);
         let buffers = Arc::clone(&self.buffers);
-        let packing =
-            move || (pack(&root, &files, &buffers, compressor.as_mut()), compressor, files);
+        let digests = PackDigests { cache: sending.plan.hash_cache.clone(), are_omitted: false };
+        let packing = move || {
+            (pack(&root, &files, &digests, &buffers, compressor.as_mut()), compressor, files)
+        };
         let (pack, compressor, files) = sending.shared.executor.blocking(packing).await;
         self.compressor = compressor.or(self.compressor.take());
         self.pace.take(pack.bytes as usize).await;
@@ -340,7 +344,8 @@ impl<'a> FileSender<'a> {
         let TransferPlan { node_id, compress, resume, .. } = *sending.plan;
         let retries = sending.plan.file_retries.unwrap_or(sending.plan.retries);
         let plan = chunk_plan(LARGE, chunk_meta(sending.id, file.entry), &[&sending.plan]);
-        let mut plan = TransferPlan { node_id, compress, resume, retries, ..plan };
+        let hash_cache = sending.plan.hash_cache.clone();
+        let mut plan = TransferPlan { node_id, compress, resume, retries, hash_cache, ..plan };
         let large = Arc::clone(&sending.large);
         let entry = file.entry;
         plan.on_progress(Arc::new(move |now| large.note(entry, &now)));

@@ -96,6 +96,7 @@ pub(crate) struct SenderState {
     /// Mark from the welcome of the receiver. Only such a receiver accepts any new version of a
     /// file.
     pub(super) destination: Option<u64>,
+    pub(super) accepts_omitted_digests: bool,
     /// Wanted files that are not sent yet.
     small: VecDeque<FileRequest>,
     large: VecDeque<FileRequest>,
