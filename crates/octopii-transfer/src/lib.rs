@@ -61,6 +61,7 @@
 //! Access control is limited to the policies. `docs/formats/transfer.md` and `docs/formats/tree.md`
 //! describe the wire formats and the files.
 
+mod brief_work;
 mod compat;
 mod digest;
 mod directory;

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
+use crate::brief_work::blocking_unless;
 use crate::sender::block_source::SendSource;
 use crate::sender::{SendOutcome, send};
 use crate::shared::Shared;
@@ -67,7 +68,8 @@ pub(crate) async fn dispatch(
             let vfs = Arc::clone(&shared.vfs);
             let measured = source.clone();
             let hash_cache = plan.hash_cache.clone();
-            let size = shared.executor.blocking(move || measured.open(&vfs, hash_cache));
+            let opening = move || measured.open(&vfs, hash_cache);
+            let size = blocking_unless(source.is_brief(), &shared.executor, opening);
             // If the source cannot be opened, the transfer reports that.
             peers.len() > 1 && size.await.is_ok_and(|source| source.size() >= WORTH_A_CHAIN)
         }

@@ -62,7 +62,7 @@ pub(crate) async fn receive(
     // find it.
     let _turn = lock.lock().await;
     let (sink, same) = match stored.is_ok() && !must_be_new {
-        true => find_same(&shared, &destination, sink).await,
+        true => find_same(&shared, destination, sink).await,
         false => (sink, None),
     };
     let state = Arc::clone(&shared);
@@ -147,33 +147,30 @@ fn open(
 /// Searches an existing file with the size and the sample of the stored content, as for the offer
 /// of a peer.
 async fn find_same(
-    shared: &ReceiverState,
-    destination: &Destination,
+    shared: &Arc<ReceiverState>,
+    destination: Destination,
     sink: Box<OpenDestination>,
-) -> (Box<OpenDestination>, Option<ExistingFile>) {
+) -> (Box<OpenDestination>, Option<Box<ExistingFile>>) {
     let Destination::File { dir, name, existing } = destination else { return (sink, None) };
-    let size = sink.checker.offset();
-    let name = decode_name(name);
-    let sampling = shared.executor.blocking(move || {
-        let sampled =
-            sample(size, |offset, len| sink.store.read_at(Span { offset, len: len as u32 }));
-        (
-            sink,
-            sampled
+    let state = Arc::clone(shared);
+    let searching = shared.executor.blocking(move || {
+        let size = sink.checker.offset();
+        let sample =
+            sample(size, |offset, len| sink.store.read_at(Span { offset, len: len as u32 }))
                 .inspect_err(|e| {
                     tracing::warn!("cannot compare an upload with existing files: {e}");
                 })
-                .ok(),
-        )
+                .ok();
+        let extension = Extension { sample, ..Extension::default() };
+        let name = decode_name(&name);
+        let offered =
+            OfferedFile { dir: &dir, name: &name, existing, size, extension, archived: None };
+        (sink, ExistingFile::search(&state.resources, offered, &state.failed_syncs))
     });
-    let (sink, sample) = sampling.await;
-    let extension = Extension { sample, ..Extension::default() };
-    let offered =
-        OfferedFile { dir, name: &name, existing: *existing, size, extension, archived: None };
-    let found =
-        ExistingFile::find(&shared.executor, &shared.resources, offered, &shared.failed_syncs)
-            .await;
-    (sink, found)
+    match searching.await {
+        (sink, Some(similar)) => (sink, similar.hash(&shared.executor).await),
+        (sink, None) => (sink, None),
+    }
 }
 
 /// Hashes and writes each block while the next one arrives.

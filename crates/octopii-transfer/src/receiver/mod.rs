@@ -7,6 +7,7 @@ pub(crate) mod partial;
 pub(crate) mod pipe;
 pub(crate) mod pipeline;
 pub(crate) mod policy;
+pub(crate) mod preparation;
 pub(crate) mod relay;
 pub(crate) mod replies;
 pub(crate) mod session;

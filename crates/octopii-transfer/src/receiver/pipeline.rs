@@ -14,6 +14,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::brief_work::{BRIEF_LEN, blocking_unless};
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::protocol::{MAX_REPAIRS, Span};
 use crate::receiver::partial::journal::Journal;
@@ -311,15 +312,15 @@ impl WritePipeline {
             self.executor.blocking(write).await
         };
         let checking = async {
-            if blocks.is_empty() {
-                return (checker, Ok((Vec::new(), None)));
-            }
+            let len: usize = blocks.iter().map(|block| block.len).sum();
+            // A block can refer to the older version, which is a file.
+            let is_brief = blocks.is_empty() || (len <= BRIEF_LEN && checker.older.is_none());
             let stop = matches!(self.damage, DamagePolicy::Stop(_));
             let check = move || {
                 let result = checker.check(blocks, stop);
                 (checker, result)
             };
-            self.executor.blocking(check).await
+            blocking_unless(is_brief, &self.executor, check).await
         };
         let (store, (checker, checked)) = tokio::join!(writing, checking);
         sink.store = store?;

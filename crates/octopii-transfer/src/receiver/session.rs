@@ -14,20 +14,23 @@ use octopii_transport::{Connection, Incoming, SendStream};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{sleep, timeout};
 
-use self::receiving::{Receiving, confirm, end_dry_run};
+use self::receiving::{Receiving, end_dry_run, wait_for_confirmation};
 use crate::protocol::relay::Fetch;
 use crate::protocol::stream::MessageReader;
 use crate::protocol::{self, AckLevel, Acknowledgement, OfferBody, Tag};
-use crate::receiver::admission::{Accepted, Content, Session, accept};
+use crate::receiver::admission::{Accepted, Session, accept};
 use crate::receiver::policy::{notify, panicked};
+use crate::receiver::preparation::Content;
 use crate::receiver::relay::{self, store::RelayOffer};
 use crate::receiver::replies::{Responding, answer_and_finish, respond};
 use crate::receiver::state::ReceiverState;
 use crate::receiver::status::finished::FinishedTransfer;
-use crate::receiver::write::destination::Finished;
+use crate::receiver::write::destination::{Finished, OpenDestination};
+use crate::receiver::write::existing_file::ExistingFile;
 use crate::tracker::count_refusal;
 use crate::{
-    FailureCode, Location, Offer, ReceivedChunk, Refusal, TransferError, TransferId, encode_name,
+    Digest, FailureCode, Location, Offer, ReceivedChunk, Refusal, TransferError, TransferId,
+    encode_name,
 };
 
 /// Interval of progress messages before an offer is accepted.
@@ -131,13 +134,31 @@ async fn read_opening(recv: &mut MessageReader) -> Result<Opening, TransferError
     }
 }
 
-/// The content is verified and has its final name, or the transfer has failed.
+/// The content is complete, or the transfer has failed.
 struct Stored {
     session: Session,
     responding: Responding,
     /// `None` if the sender already has its acknowledgement, at the level `received`.
     unanswered: Option<(OwnedSemaphorePermit, oneshot::Sender<Vec<u8>>)>,
-    result: Result<Finished, TransferError>,
+    result: Result<CompleteContent, TransferError>,
+}
+
+/// Content with the digest that its sender states.
+enum CompleteContent {
+    New { sink: Box<OpenDestination>, digest: Digest },
+    Existing { file: Box<ExistingFile>, digest: Digest, level: AckLevel },
+}
+
+impl CompleteContent {
+    /// Compares the digest, and gives a file its final name. Blocks.
+    fn finish(self, shared: &ReceiverState) -> Result<Finished, TransferError> {
+        match self {
+            Self::New { sink, digest } => sink.finish(digest),
+            Self::Existing { file, digest, level } => {
+                file.finish(digest, level, &shared.failed_syncs)
+            }
+        }
+    }
 }
 
 /// The policy has received the chunk, unless the transfer has failed. The slot is free.
@@ -187,7 +208,9 @@ impl Accepted {
             }
             Content::Existing(file, level) => {
                 session.registration.verified().send_replace(file.size);
-                let result = confirm(shared, recv, *file, level).await;
+                let confirmed = wait_for_confirmation(shared, recv, file.size).await;
+                let result =
+                    confirmed.map(|digest| CompleteContent::Existing { file, digest, level });
                 return Stored { session, responding, unanswered: Some(unanswered), result };
             }
         };
@@ -209,23 +232,21 @@ impl Accepted {
             }
             _ => Some(unanswered),
         };
-        let result = match received {
-            Ok((sink, digest)) => shared.executor.blocking(move || sink.finish(digest)).await,
-            Err(error) => Err(error),
-        };
+        let result = received.map(|(sink, digest)| CompleteContent::New { sink, digest });
         Stored { session, responding, unanswered, result }
     }
 }
 
 impl Stored {
-    /// Passes a finished chunk to the policy and records it.
+    /// Finishes the chunk, passes it to the policy and records it.
     async fn publish(self, shared: &Arc<ReceiverState>) -> Published {
         let Self { session, responding, unanswered, result } = self;
         let service = Arc::clone(shared);
         let offer = Arc::clone(&session.offer);
         let policy = Arc::clone(&session.policy);
         let expects_name = session.expects_name;
-        let publish = move |Finished { location, digest, level, size }| {
+        let publish = move |content: CompleteContent| {
+            let Finished { location, digest, level, size } = content.finish(&service)?;
             let name = match &location {
                 Location::File(path) if expects_name => {
                     // An older sender offers and accepts only UTF-8.
@@ -250,10 +271,10 @@ impl Stored {
                     );
                 }
             }
-            Acknowledgement { level, size, digest, name }
+            Ok(Acknowledgement { level, size, digest, name })
         };
         let result = match result {
-            Ok(finished) => Ok(shared.executor.blocking(move || publish(finished)).await),
+            Ok(content) => shared.executor.blocking(move || publish(content)).await,
             Err(error) => Err(error),
         };
         // The slot is free before the sender gets the result, so that it can send the next chunk at

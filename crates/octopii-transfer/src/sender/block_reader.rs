@@ -8,6 +8,7 @@ use bytes::Bytes;
 use octopii_sha256::internal::{Fingerprint, Sha256};
 use octopii_transport::Executor;
 
+use crate::brief_work::blocking_unless;
 use crate::protocol::{CHECKPOINT, MAX_BLOCK};
 use crate::sender::changing::Tolerance;
 use crate::sender::checkpoints::Checkpoints;
@@ -113,8 +114,9 @@ impl BlockReader {
         // A `SecondRead` counts on the order of the reads in the last part.
         let offsets: Vec<_> =
             offsets.filter(|at| !source.is_in_last_part(at + u64::from(block_size))).collect();
-        let hashing = executor
-            .blocking(move || self.next_blocks(block_size, wanted).map(|blocks| (self, blocks)));
+        let hashing = blocking_unless(source.is_brief(), executor, move || {
+            self.next_blocks(block_size, wanted).map(|blocks| (self, blocks))
+        });
         if offsets.is_empty() {
             return hashing.await;
         }

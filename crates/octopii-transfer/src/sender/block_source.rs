@@ -22,6 +22,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::changing::{LOOKS, QUIET, Tolerance};
 use super::source::age;
+use crate::brief_work::{BRIEF_LEN, blocking_unless};
 use crate::protocol::blocks::buffer_pool::Buffers;
 use crate::protocol::{
     self, Acceptance, CHECKPOINT, OfferBody, ResumePoint, Span, Tag, WORTHWHILE,
@@ -84,6 +85,11 @@ impl SendSource {
         }
     }
 
+    /// Returns whether [`open`](Self::open) needs no blocking thread.
+    pub(crate) fn is_brief(&self) -> bool {
+        matches!(self, Self::Chunk(ChunkSource::Memory(bytes)) if bytes.len() <= BRIEF_LEN)
+    }
+
     /// Blocks.
     pub(crate) fn open(
         &self,
@@ -134,6 +140,7 @@ impl StoredSource {
         let name = plan.name.clone().unwrap_or_default();
         let tolerance = plan.takes_changing().then(|| Tolerance::new(plan.on_mixed.clone()));
         let hash_cache = plan.hash_cache.clone();
+        let is_brief = source.is_brief();
         let opening = move || {
             let source = source.open(&vfs, hash_cache)?;
             let mut source = if archive { source.with_inode()? } else { source };
@@ -157,7 +164,7 @@ impl StoredSource {
                 digest,
             })
         };
-        shared.executor.blocking(opening).await
+        blocking_unless(is_brief, &shared.executor, opening).await
     }
 
     /// Adds the holes, the attributes, and the resume key for this receiver, to an offer.
@@ -180,8 +187,8 @@ impl StoredSource {
     ) -> Result<Option<BlockReader>, TransferError> {
         let source = Arc::clone(&self.source);
         let checkpoints = self.resumes.then(|| Arc::clone(&self.checkpoints));
-        let reader =
-            executor.blocking(move || BlockReader::at(source, checkpoints, have.bytes)).await?;
+        let skipping = move || BlockReader::at(source, checkpoints, have.bytes);
+        let reader = blocking_unless(have.bytes == 0, executor, skipping).await?;
         Ok(Some(reader).filter(|reader| reader.digest() == have.prefix))
     }
 

@@ -12,6 +12,7 @@ use octopii_vfs::{
 };
 
 use super::changing::{MARGIN, OnChange, Tolerance, backdated};
+use crate::brief_work::BRIEF_LEN;
 use crate::protocol::blocks::buffer_pool::Buffers;
 use crate::protocol::blocks::zero_pages::zeroes;
 use crate::protocol::inode::Inode;
@@ -263,6 +264,11 @@ impl OpenSource {
 
     pub(crate) fn size(&self) -> u64 {
         self.size
+    }
+
+    /// Returns whether reading and hashing need no blocking thread.
+    pub(super) fn is_brief(&self) -> bool {
+        matches!(&self.content, SourceContent::Memory(bytes) if bytes.len() <= BRIEF_LEN)
     }
 
     /// Returns the approximate number of bytes outside holes, if the file has holes.

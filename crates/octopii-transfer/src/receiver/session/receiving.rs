@@ -9,19 +9,19 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::protocol::OfferBody;
 use crate::protocol::relay::Encodings;
 use crate::protocol::stream::MessageReader;
 use crate::protocol::transfer_activity::TransferActivity;
-use crate::protocol::{AckLevel, OfferBody};
-use crate::receiver::admission::{Content, Session};
+use crate::receiver::admission::Session;
 use crate::receiver::partial::resume_claims::ResumeClaim;
 use crate::receiver::pipeline::{DamagePolicy, WriteOutcome, WritePipeline};
+use crate::receiver::preparation::Content;
 use crate::receiver::relay::assembler::{RelayAssembler, Terms, read_sender_messages};
 use crate::receiver::replies::{QUEUE, Requests};
 use crate::receiver::state::ReceiverState;
 use crate::receiver::write::content_reader::{Expected, read_arrivals, read_confirmation};
-use crate::receiver::write::destination::{Finished, OpenDestination};
-use crate::receiver::write::existing_file::ExistingFile;
+use crate::receiver::write::destination::OpenDestination;
 use crate::receiver::write::signer::Signer;
 use crate::receiver::write::storage::ReceivedItem;
 use crate::{Digest, FailureCode, TransferError};
@@ -244,18 +244,6 @@ fn abandoned(error: TransferError) -> TransferError {
     }
 }
 
-/// Waits until the sender confirms that an existing file has the offered content.
-pub(super) async fn confirm(
-    shared: &Arc<ReceiverState>,
-    recv: &mut MessageReader,
-    file: ExistingFile,
-    level: AckLevel,
-) -> Result<Finished, TransferError> {
-    let digest = wait_for_confirmation(shared, recv, file.size).await?;
-    let state = Arc::clone(shared);
-    shared.executor.blocking(move || file.finish(digest, level, &state.failed_syncs)).await
-}
-
 /// Waits until the sender of a dry run cancels its offer, and drops the `content` unchanged.
 pub(super) async fn end_dry_run(
     shared: &ReceiverState,
@@ -270,7 +258,8 @@ pub(super) async fn end_dry_run(
     ended.err().unwrap_or_else(refusal)
 }
 
-async fn wait_for_confirmation(
+/// Waits until the sender confirms that an existing file has the offered content.
+pub(super) async fn wait_for_confirmation(
     shared: &ReceiverState,
     recv: &mut MessageReader,
     size: u64,

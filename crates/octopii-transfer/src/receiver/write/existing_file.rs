@@ -77,77 +77,13 @@ pub(crate) struct OfferedFile<'a> {
     pub(crate) archived: Option<Arc<Archived>>,
 }
 
-impl ExistingFile {
-    /// Searches and hashes a file with the offered size and sample.
-    ///
-    /// The file has the name of the destination. If the receiver keeps both files, it can have a
-    /// number too.
-    ///
-    /// Only a file with the same sample is hashed. A sender that knows none of the content
-    /// therefore gets no digest.
-    pub(crate) async fn find(
-        executor: &Executor,
-        with: &Resources,
-        file: OfferedFile<'_>,
-        failed_syncs: &FailedSyncs,
-    ) -> Option<Self> {
-        let OfferedFile { dir, name, existing, size, extension: offered, archived } = file;
-        let sample = offered.sample?;
-        let stated =
-            FileMetadata { attributes: offered.attributes, archived, warnings: Arc::default() };
-        let metadata =
-            if existing == Existing::Replace { stated.clone() } else { FileMetadata::default() };
-        let vfs = Arc::clone(&with.vfs);
-        let dir = dir.to_owned();
-        let name = name.to_owned();
-        let latest_numbers = Arc::clone(&with.latest_numbers);
-        let searching = move || {
-            let path = |n| dir.join(numbered(&name, n));
-            let mut numbers = BTreeSet::from([0]);
-            if existing == Existing::KeepBoth {
-                // A free name gets the file.
-                vfs.metadata(&path(0)).ok()?;
-                numbers.extend(latest_numbers.taken(&path(0), |n| vfs.metadata(&path(n)).is_ok()));
-                let last = numbers.last().copied().unwrap_or(0);
-                numbers
-                    .extend((0..last.min(COMPARED + 1)).chain(last.saturating_sub(COMPARED)..last));
-            }
-            // The latest file has the highest number.
-            let latest = numbers.into_iter().rev().map(path).find_map(|path| {
-                vfs.metadata(&path)
-                    .ok()
-                    .filter(|found| found.kind == FileKind::File && found.len == size)?;
-                let (file, version) = open_same(&*vfs, &path, size, sample).ok()??;
-                // This policy changes no existing file, so only a further copy can have the
-                // sender's mode.
-                let is_other =
-                    existing == Existing::KeepBoth && stated.would_differ(&vfs, &*file, &path);
-                (!is_other).then_some((path, file, version))
-            });
-            let found = latest.map(|(path, file, version)| Self {
-                is_corrected: metadata.corrects(&*file),
-                vfs,
-                path,
-                file,
-                version,
-                metadata,
-                size,
-                digest: Digest::of(b""),
-            });
-            // A change would also apply to its other names. A new file replaces it instead.
-            found.filter(|found| found.metadata.matches(&*found.file) || !found.has_other_names())
-        };
-        let mut found = executor.blocking(searching).await?;
-        // A sample misses most small changes. Differences find them without this pass over both
-        // files.
-        let is_older_version = (offered.differences || offered.references && size <= COVERED)
-            && found
-                .metadata
-                .attributes
-                .is_some_and(|(_, time)| time != Timestamp::from_nanos(found.version.modified_ns));
-        if is_older_version || failed_syncs.contains(&found.version) {
-            return None;
-        }
+/// An existing file with the offered size and sample. Its digest is not known yet.
+pub(crate) struct SimilarFile(Box<ExistingFile>);
+
+impl SimilarFile {
+    /// Hashes the file. Returns `None` if it cannot be read.
+    pub(crate) async fn hash(self, executor: &Executor) -> Option<Box<ExistingFile>> {
+        let mut found = self.0;
         let mut hasher = Sha256::new();
         let mut at = 0;
         while at < found.size {
@@ -162,6 +98,72 @@ impl ExistingFile {
         }
         found.digest = Digest(hasher.digest());
         Some(found)
+    }
+}
+
+impl ExistingFile {
+    /// Searches a file with the offered size and sample. Blocks.
+    ///
+    /// The file has the name of the destination. If the receiver keeps both files, it can have a
+    /// number too.
+    ///
+    /// Only a file with the same sample is hashed. A sender that knows none of the content
+    /// therefore gets no digest.
+    pub(crate) fn search(
+        with: &Resources,
+        file: OfferedFile<'_>,
+        failed_syncs: &FailedSyncs,
+    ) -> Option<SimilarFile> {
+        let OfferedFile { dir, name, existing, size, extension: offered, archived } = file;
+        let sample = offered.sample?;
+        let vfs = &with.vfs;
+        let stated =
+            FileMetadata { attributes: offered.attributes, archived, warnings: Arc::default() };
+
+        let path = |n| dir.join(numbered(name, n));
+        let mut numbers = BTreeSet::from([0]);
+        if existing == Existing::KeepBoth {
+            // A free name gets the file.
+            vfs.metadata(&path(0)).ok()?;
+            numbers.extend(with.latest_numbers.taken(&path(0), |n| vfs.metadata(&path(n)).is_ok()));
+            let last = numbers.last().copied().unwrap_or(0);
+            numbers.extend((0..last.min(COMPARED + 1)).chain(last.saturating_sub(COMPARED)..last));
+        }
+        // The latest file has the highest number.
+        let (path, file, version) = numbers.into_iter().rev().map(path).find_map(|path| {
+            vfs.metadata(&path)
+                .ok()
+                .filter(|found| found.kind == FileKind::File && found.len == size)?;
+            let (file, version) = open_same(&**vfs, &path, size, sample).ok()??;
+            // This policy changes no existing file, so only a further copy can have the sender's
+            // mode.
+            let is_other =
+                existing == Existing::KeepBoth && stated.would_differ(vfs, &*file, &path);
+            (!is_other).then_some((path, file, version))
+        })?;
+
+        let metadata = if existing == Existing::Replace { stated } else { FileMetadata::default() };
+        // A sample misses most small changes. Differences find them without a pass over both files.
+        let modified = Timestamp::from_nanos(version.modified_ns);
+        let is_older_version = (offered.differences || offered.references && size <= COVERED)
+            && metadata.attributes.is_some_and(|(_, time)| time != modified);
+        if is_older_version || failed_syncs.contains(&version) {
+            return None;
+        }
+
+        let found = Self {
+            is_corrected: metadata.corrects(&*file),
+            vfs: Arc::clone(vfs),
+            path,
+            file,
+            version,
+            metadata,
+            size,
+            digest: Digest::of(b""),
+        };
+        // A change would also apply to its other names. A new file replaces it instead.
+        let is_usable = found.metadata.matches(&*found.file) || !found.has_other_names();
+        is_usable.then(|| SimilarFile(Box::new(found)))
     }
 
     /// Checks the digest of the sender, and that the file has not changed. At the level `durable`,

@@ -1,0 +1,389 @@
+//! Asks the policy about an admitted offer, and opens the destination that it chooses.
+//!
+//! A change between threads costs about as much as storing a small chunk, so all steps normally
+//! share one call on a blocking thread.
+
+use std::convert::Infallible;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use octopii_vfs::{FileKind, OpenMode, Vfs};
+use tokio::sync::oneshot;
+use tokio::time::sleep;
+
+use crate::protocol::{Acceptance, AckLevel, OfferBody, ResumePoint};
+use crate::receiver::partial::journal::JournalHeader;
+use crate::receiver::partial::name::PartialName;
+use crate::receiver::partial::partial_file::{check_destination_name, check_name_is_free};
+use crate::receiver::relay::store::RelayOffer;
+use crate::receiver::state::ReceiverState;
+use crate::receiver::write::archived::{ArchiveRules, Archived};
+use crate::receiver::write::destination::{OpenDestination, Opened};
+use crate::receiver::write::existing_file::{ExistingFile, OfferedFile, SimilarFile};
+use crate::receiver::write::layout::Layout;
+use crate::receiver::write::metadata::FileMetadata;
+use crate::receiver::write::older_version::OlderVersion;
+use crate::receiver::write::storage::{Announced, Resources};
+use crate::warnings::Warnings;
+use crate::{
+    Destination, Existing, FailureCode, Offer, ReceivePolicy, Refusal, TransferError, decode_name,
+};
+
+/// Attempts to open a partial file that another process or a sweep has locked.
+const OPEN_ATTEMPTS: u32 = 100;
+const OPEN_PERIOD: Duration = Duration::from_millis(50);
+
+/// An offer that has its slot. All methods but [`prepare`](Self::prepare) block.
+pub(super) struct AdmittedOffer {
+    pub(super) shared: Arc<ReceiverState>,
+    pub(super) policy: Arc<dyn ReceivePolicy>,
+    pub(super) offer: Arc<Offer>,
+    pub(super) body: OfferBody,
+    /// Present if the transfer can be resumed.
+    pub(super) resume: Option<JournalHeader>,
+    pub(super) warnings: Arc<Warnings>,
+    pub(super) resources: Resources,
+}
+
+/// An opened destination, with the answer for the sender.
+pub(super) struct Prepared {
+    pub(super) content: Content,
+    pub(super) acceptance: Acceptance,
+    pub(super) relay_offer: Option<Arc<RelayOffer>>,
+}
+
+/// Content of an accepted offer.
+pub(crate) enum Content {
+    /// The sender sends it.
+    New(Box<OpenDestination>),
+    /// An existing file has it, if the sender confirms the digest.
+    Existing(Box<ExistingFile>, AckLevel),
+}
+
+/// Where and how the policy wants a chunk stored.
+#[derive(Clone)]
+struct PolicyDecision {
+    destination: Destination,
+    level: AckLevel,
+    archived: Option<Arc<Archived>>,
+}
+
+/// What a look at the destination has found.
+enum DestinationState {
+    Open(Box<OpenDestination>),
+    HasSimilar(SimilarFile),
+    /// Another transfer uses the partial file, or a useless one has just been removed.
+    InUse,
+}
+
+/// Tells a blocking thread whether the task of its offer still waits for it.
+struct Caller(oneshot::Sender<Infallible>);
+
+impl Caller {
+    /// The policy and the disk can take long. An abandoned offer has lost its claim to the partial
+    /// file.
+    fn check_waits(&self) -> Result<(), TransferError> {
+        if self.0.is_closed() { Err(TransferError::Cancelled) } else { Ok(()) }
+    }
+}
+
+impl AdmittedOffer {
+    pub(super) async fn prepare(mut self: Box<Self>) -> Result<Prepared, Refusal> {
+        let executor = self.shared.executor.clone();
+        let (caller, _waiting) = oneshot::channel();
+        let caller = Caller(caller);
+        let deciding = move || {
+            let destination = self.ask_policy()?;
+            caller.check_waits().map_err(|e| self.refusal(&e))?;
+            let decision = self.decide(destination)?;
+            let state = match self.search_similar(&decision) {
+                Some(file) => DestinationState::HasSimilar(file),
+                None => self.open(&decision, &caller).map_err(|e| self.refusal(&e))?,
+            };
+            Ok((self, decision, state))
+        };
+        let (mut admitted, decision, mut state) = executor.blocking(deciding).await?;
+
+        let mut attempts = 0;
+        let mut sink = loop {
+            match state {
+                DestinationState::Open(sink) => break sink,
+                DestinationState::HasSimilar(similar) => {
+                    let required = admitted.policy.required_digest(&admitted.offer);
+                    if let Some(mut file) = similar.hash(&executor).await
+                        && required.is_none_or(|required| required == file.digest)
+                    {
+                        file.metadata.warnings = admitted.warnings;
+                        return Ok(offer_existing(file, decision.level));
+                    }
+                }
+                DestinationState::InUse => {
+                    attempts += 1;
+                    if attempts == OPEN_ATTEMPTS {
+                        // Another process still uses the partial file. Receive the content from its
+                        // beginning, into a new partial file that cannot be resumed.
+                        admitted.resume = None;
+                    }
+                    sleep(OPEN_PERIOD).await;
+                }
+            }
+
+            let decision = decision.clone();
+            let (caller, _waiting) = oneshot::channel();
+            let opening = move || match admitted.open(&decision, &Caller(caller)) {
+                Ok(state) => Ok((admitted, state)),
+                Err(e) => Err(admitted.refusal(&e)),
+            };
+            (admitted, state) = executor.blocking(opening).await?;
+        };
+
+        let (acceptance, relay_offer) =
+            negotiate(&admitted.shared, &admitted.body, &mut sink).await;
+        Ok(Prepared { content: Content::New(sink), acceptance, relay_offer })
+    }
+
+    fn decide(&mut self, destination: Destination) -> Result<PolicyDecision, Refusal> {
+        let Self { policy, offer, body, warnings, .. } = &*self;
+        let level = level(&destination, body.ack, policy.least_ack(), policy.syncs_later(offer))?;
+        let archived = body.inode.clone().map(|inode| {
+            let rules = ArchiveRules::new(policy.is_privileged(offer), 0o777, Arc::clone(warnings));
+            rules.admit(inode, Path::new(""))
+        });
+
+        if let Destination::File { name, .. } = &destination {
+            check_destination_name(name).map_err(|e| self.refusal(&e))?;
+            self.choose_partial_file(name);
+        }
+        Ok(PolicyDecision { destination, level, archived })
+    }
+
+    fn ask_policy(&self) -> Result<Destination, Refusal> {
+        let Self { shared, policy, offer, body, .. } = self;
+        policy.compare(offer, &|path| {
+            let rules = ArchiveRules::new(policy.is_privileged(offer), 0o777, Arc::default());
+            let archived = body.inode.clone().map(|inode| rules.admit(inode, path));
+            let attributes = body.extension.and_then(|extension| extension.attributes);
+            let stated = FileMetadata { attributes, archived, ..Default::default() };
+            would_correct(&*shared.resources.vfs, path, offer.size, &stated)
+        });
+
+        let destination = policy.accept(offer)?;
+        // A directory cleans up after itself, when it knows which files it has continued.
+        if let Destination::File { dir, .. } = &destination
+            && shared.parents(offer).is_none()
+        {
+            shared.sweeper.sweep_once(dir, body.resume.map(PartialName::of_key).as_slice());
+        }
+        Ok(destination)
+    }
+
+    /// Keeps the partial file that this transfer can continue from the sweeps. A file of a
+    /// directory gets its layout and the name of its partial file from that directory.
+    fn choose_partial_file(&mut self, name: &str) {
+        let sweeper = &self.shared.sweeper;
+        if let Some(JournalHeader { key, .. }) = self.resume {
+            sweeper.note_wanted(PartialName::of_key(key));
+            sweeper.note_wanted(PartialName::of_single_file(name));
+        }
+
+        let Some(parents) = self.shared.parents(&self.offer) else { return };
+        self.resources.layout = parents.layout(&self.offer, name);
+        if let Some(JournalHeader { key, .. }) = self.resume {
+            self.resources.partial_name = parents.begin_partial(&self.offer, key);
+        }
+        if let Some(name) = self.resources.partial_name.clone() {
+            sweeper.note_wanted(name);
+        }
+    }
+
+    fn search_similar(&self, decision: &PolicyDecision) -> Option<SimilarFile> {
+        let Destination::File { dir, name, existing } = &decision.destination else { return None };
+        let offered = OfferedFile {
+            dir,
+            name: &decode_name(name),
+            existing: *existing,
+            size: self.body.size?,
+            extension: self.body.extension?,
+            archived: decision.archived.clone(),
+        };
+        ExistingFile::search(&self.resources, offered, &self.shared.failed_syncs)
+    }
+
+    fn open(
+        &self,
+        decision: &PolicyDecision,
+        caller: &Caller,
+    ) -> Result<DestinationState, TransferError> {
+        let mut older = None;
+        if let Destination::File { dir, name, existing } = &decision.destination {
+            let path = dir.join(decode_name(name));
+            check_name_is_free(&*self.resources.vfs, &path, *existing)?;
+            older = self.older_version(&path, *existing);
+        }
+
+        caller.check_waits()?;
+        let Opened::Sink(mut sink) = self.open_sink(decision)? else {
+            return Ok(DestinationState::InUse);
+        };
+        if let (Some(file), Some(_)) = (sink.store.file(), &sink.journal) {
+            // If the transfer is dropped, its partial file can stay. The sweeps must know the
+            // directory by then.
+            self.shared.sweeper.schedule(file.dir());
+        }
+
+        if let Some(parents) = self.shared.parents(&self.offer) {
+            sink.checker.hash_cache = parents.hash_cache(&self.offer);
+        }
+        sink.checker.older = older;
+        sink.archived = decision.archived.clone();
+        sink.warnings = Arc::clone(&self.warnings);
+        Ok(DestinationState::Open(sink))
+    }
+
+    /// Returns the older version of `path` that the sender can refer to.
+    fn older_version(&self, path: &Path, existing: Existing) -> Option<OlderVersion> {
+        let extension = self.body.extension?;
+        if !extension.references && !extension.differences {
+            return None;
+        }
+
+        if let Some(older) = self.policy.older_version(&self.offer).and_then(OlderVersion::new) {
+            return Some(older);
+        }
+        // Hashes reveal the content of a file, so the sender gets them only if it may replace the
+        // file.
+        let found = OlderVersion::open(&*self.resources.vfs, path);
+        if existing == Existing::Replace { found } else { None }
+    }
+
+    fn open_sink(&self, decision: &PolicyDecision) -> Result<Opened, TransferError> {
+        let OfferBody { size, block_size, stored, extension, .. } = self.body;
+        if let Destination::Memory { limit } = decision.destination
+            && let Some(pipe) = self.policy.pipe(&self.offer)
+        {
+            return OpenDestination::of_pipe(pipe, limit, size, block_size, self.resume)
+                .map(Opened::Sink);
+        }
+
+        let announced = Announced {
+            size,
+            // With any other layout, only the content shows how much space it needs.
+            stored: if matches!(self.resources.layout, Layout::OfSource) {
+                stored
+            } else {
+                Some(0)
+            },
+            block_size,
+            attributes: extension.and_then(|extension| extension.attributes),
+        };
+        let PolicyDecision { destination, level, .. } = decision;
+        OpenDestination::open(&self.resources, destination, announced, self.resume, *level)
+    }
+
+    fn refusal(&self, error: &TransferError) -> Refusal {
+        tracing::debug!(id = %self.offer.id, "cannot receive: {error}");
+        error.to_peer()
+    }
+}
+
+/// Answers that `file` can have the content already. The sender then compares the digest.
+fn offer_existing(file: Box<ExistingFile>, level: AckLevel) -> Prepared {
+    let acceptance = Acceptance {
+        shares: false,
+        decompresses: false,
+        exists: true,
+        lists_older: false,
+        older_len: None,
+        older_sample: None,
+        have: ResumePoint { bytes: file.size, prefix: file.digest },
+    };
+    Prepared { content: Content::Existing(file, level), acceptance, relay_offer: None }
+}
+
+/// Returns whether `path` is a file of this `size` whose metadata differs from the `stated` one.
+/// Blocks.
+fn would_correct(vfs: &dyn Vfs, path: &Path, size: Option<u64>, stated: &FileMetadata) -> bool {
+    let Ok(found) = vfs.metadata(path) else { return false };
+    // Opening a named pipe would block.
+    if found.kind != FileKind::File || Some(found.len) != size {
+        return false;
+    }
+    vfs.open(path, OpenMode::Read).is_ok_and(|file| stated.corrects(&*file))
+}
+
+/// Turns on what both sides support: compression, relaying, and differences from an older version.
+async fn negotiate(
+    shared: &ReceiverState,
+    body: &OfferBody,
+    sink: &mut OpenDestination,
+) -> (Acceptance, Option<Arc<RelayOffer>>) {
+    let decompresses =
+        body.compressed && shared.options.decompress && sink.checker.enable_compression();
+
+    let mut relay_offer = None;
+    if let Some(key) = body.relay
+        && let Some(partial) = sink.store.file()
+    {
+        let file = Arc::clone(partial.file());
+        let offset = sink.checker.offset();
+        let shared_file =
+            shared.relay_store.put(key, file, body.size, body.block_size, decompresses, offset);
+        relay_offer = shared_file.map(Arc::new);
+    }
+    if relay_offer.is_some() {
+        sink.store.expect_readers();
+    }
+
+    let mut older = sink.checker.older.take();
+    let is_signed = body.extension.is_some_and(|extension| extension.differences);
+    if let Some(older) = &mut older {
+        older.is_signed = is_signed;
+    }
+    let lists_older = older.is_some() && !is_signed;
+    let mut older_len = None;
+    let mut older_sample = None;
+    if is_signed && let Some(older) = &older {
+        older_len = Some(older.len);
+        if body.relay.is_some() {
+            let older = older.clone();
+            older_sample = shared.executor.blocking(move || older.sample()).await;
+        }
+    }
+    sink.checker.older = older;
+
+    let acceptance = Acceptance {
+        shares: relay_offer.is_some(),
+        decompresses,
+        exists: false,
+        lists_older,
+        older_len,
+        older_sample,
+        have: sink.have,
+    };
+    (acceptance, relay_offer)
+}
+
+/// Returns the acknowledgement level of a chunk: the requested level or a higher one.
+fn level(
+    destination: &Destination,
+    wanted: Option<AckLevel>,
+    least: AckLevel,
+    syncs_later: bool,
+) -> Result<AckLevel, Refusal> {
+    match destination {
+        // If the new content is not durable, a power cut can lose both the old and the new file.
+        Destination::File { existing: Existing::Replace, .. } if !syncs_later => {
+            Ok(AckLevel::Durable)
+        }
+        Destination::File { .. } => Ok(wanted.unwrap_or(AckLevel::Durable).max(least)),
+        Destination::Memory { .. } if wanted == Some(AckLevel::Durable) => Err(Refusal::new(
+            FailureCode::AckLevel,
+            "the receiver keeps this data in memory or writes it to a pipe, so it cannot be \
+             durable: use `--ack verified`",
+        )),
+        Destination::Memory { .. } => {
+            Ok(wanted.unwrap_or(AckLevel::Verified).max(least).min(AckLevel::Verified))
+        }
+    }
+}
