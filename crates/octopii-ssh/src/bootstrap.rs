@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use super::c_library::CLibrary;
 use super::message::{MARKER, Task};
 use super::transport::Transport;
-use super::upload::Upload;
+use super::upload::UploadFile;
 
 /// Maximum number of bytes that login scripts can print before a line of the script.
 const MAX_TEXT: u64 = 1 << 20;
@@ -33,32 +33,67 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Unlike `df`, that also detects quotas. If the upload does not fit, it discards the rest, and the
 /// next place asks for it again. In a directory of others without the sticky bit, they could
 /// exchange the program.
+///
+/// A program that does not run gets the C library of the command, in the directory `PROGRAM-lib`.
+/// Only a trial can tell: NixOS has a recent glibc but no usable loader. `runs` leaves in `$how`
+/// the function that calls an action with the right words.
+///
+/// A program that does not run either way stays in the cache as `$unfit`, if the host can confirm
+/// its digest. It serves no command, and only shows each later login whether another upload could
+/// succeed.
 const SCRIPT: &str = r#"
-    fits() { [ "$("$1" remote $v --probe 2>/dev/null </dev/null)" = "$m $v" ]; };
+    e=; a=;
+    probe() { "$@" remote $v --probe </dev/null; };
+    fits() { [ "$(probe "$@" 2>/dev/null)" = "$m $v" ]; };
+    start() { [ -z "$e" ] || exec "$@" remote $v --unlink "$t"; exec "$@" remote $v; };
     for p in octopii "$HOME/.cargo/bin/octopii" "$HOME/.local/bin/octopii"; do
-        fits "$p" && exec "$p" remote $v;
+        fits "$p" && start "$p";
     done;
+
+    directly() { $1 "$2"; };
+    with_loader() { $1 "$2-lib/ld.so" --inhibit-cache --library-path "$2-lib" "$2"; };
+    runs() { how=directly; fits "$1" || { [ -O "$1-lib/ld.so" ] && how=with_loader && $how fits "$1"; }; };
     d=${XDG_CACHE_HOME:-$HOME/.cache}/octopii;
-    cached() { p=$d/$1; [ -O "$d" ] && [ -O "$p" ] && fits "$p" && exec "$p" remote $v; };
-    cached $sha; cached "$sha-$(uname -m)";
+    is_own() { [ -O "$d" ] && [ -O "$1" ]; };
+    cached() { is_own "$d/$1" && runs "$d/$1" && $how start "$d/$1"; };
+    search() { cached $sha; cached "$sha-$(uname -m)"; };
+    search;
+
     z=plain; [ "$({ echo z | gzip | gzip -d; } 2>/dev/null)" = z ] && z=gzip;
     exists() { [ -e "$1" ]; };
     c=$(command -p getconf GNU_LIBC_VERSION 2>/dev/null </dev/null); c=${c##* };
     [ -n "$c" ] || exists /lib*/ld-linux* || { exists /lib/ld-musl-* && c=musl; };
     exists /lib*/ld-linux-*64* || { [ "$(command -p getconf LONG_BIT 2>/dev/null </dev/null)" = 32 ] && c=32-bit; };
-    ask() { echo "$m: absent $z ${c:-unknown} $(uname -sm)"; read sha size n f || exit 1; };
+    give_up() {
+        [ $how = with_loader ] || c=;
+        echo "$m: unfit ${c:-unknown} $($how probe "$1" 2>&1; echo exit code $?)"; exit 1;
+    };
+    unfit=$d/$sha-unfit-$(uname -m);
+    ask() {
+        if is_own "$unfit" && [ -s "$unfit" ]; then runs "$unfit" || give_up "$unfit"; fi;
+        echo "$m: absent $z ${c:-unknown} $(uname -sm)"; read digest size n f || exit 1;
+    };
+    ask; if [ "$digest" = again ]; then search; ask; fi;
+
+    p=$d/$f; t=$p.$$;
+    clean() { rm -rf "$t" "$t-lib"; [ -z "$e" ] || rmdir "$e"; e=; }; trap clean EXIT; trap exit HUP TERM PIPE;
     unpack() { if [ $z = gzip ]; then gzip -d || cat >/dev/null; else cat; fi; };
-    ask; p=$d/$f; t=$p.$$;
-    e=; a=; clean() { rm -f "$t"; [ -z "$e" ] || rmdir "$e"; e=; }; trap clean EXIT; trap exit HUP TERM PIPE;
+    receive() { head -c "$n" | unpack | { cat >"$1" || { cat >/dev/null; false; }; } && [ $(wc -c <"$1") = "$size" ]; };
+    receive_libraries() {
+        while echo "$m: library"; read sum size n f || exit 1; [ -n "$f" ]; do
+            (umask 077; mkdir -p "$t-lib"); receive "$t-lib/$f" && chmod 700 "$t-lib/$f" || return;
+            sums="$sums $sum:-lib/$f";
+        done;
+    };
     holds() {
         echo exit >"$t" && chmod 700 "$t" && "$t" </dev/null || return;
-        [ -z "$a" ] || ask; a=1;
-        head -c "$n" | unpack | { cat >"$t" || { cat >/dev/null; false; }; } && [ $(wc -c <"$t") = "$size" ];
+        [ -z "$a" ] || ask; a=1; sums=;
+        receive "$t" && { runs "$t" || receive_libraries; };
     };
     in_cache() {
         (umask 077; mkdir -p "$d") && [ -O "$d" ] && chmod 700 "$d" || return;
-        find "$d" -type f -name "????????????????????????????????????????????????????????????????*" -mtime +30
-            -exec rm -f {} + </dev/null;
+        find "$d" -name "????????????????????????????????????????????????????????????????*" -prune -mtime +30
+            -exec rm -rf {} + </dev/null;
         holds;
     };
     in_temporary() {
@@ -70,9 +105,21 @@ const SCRIPT: &str = r#"
     };
     { in_cache || in_temporary; } 2>/dev/null ||
         { echo "neither $d nor a temporary directory has room for a program and lets it run" >&2; exit 1; };
-    "$t" remote $v --probe --sha256 "$sha" >/dev/null </dev/null || exit 1;
-    [ -z "$e" ] || exec "$t" remote $v --unlink "$t";
-    mv -f "$t" "$p" && exec "$p" remote $v
+
+    keep_as() {
+        if [ -n "$e" ]; then p=$t; return; fi;
+        p=$1;
+        [ -z "$sums" ] || { (umask 077; mkdir -p "$p-lib") && mv -f "$t-lib"/* "$p-lib" && rmdir "$t-lib"; } || exit 1;
+        mv -f "$t" "$p" || exit 1;
+    };
+    compare() {
+        found=$({ sha256sum || shasum -a 256; } <"$t${sum#*:}" 2>/dev/null) || return;
+        [ "${found%% *}" = "${sum%:*}" ] || { echo "the uploaded file is damaged" >&2; exit 1; };
+    };
+    runs "$t" || { for sum in $digest: $sums; do compare || give_up "$t"; done; keep_as "$unfit"; give_up "$p"; };
+    verify() { "$@" remote $v --probe --sha256 "${sum%:*}" --file "$t${sum#*:}" >/dev/null </dev/null; };
+    for sum in $digest: $sums; do $how verify "$t" || exit 1; done;
+    keep_as "$p"; $how start "$p"
 "#;
 
 /// Variable with the home directory of the login, where the remote side runs as another user.
@@ -144,6 +191,10 @@ pub(super) enum Step {
         has_gzip: bool,
         c_library: CLibrary,
     },
+    /// The uploaded program does not run by itself. The script waits for the next of its libraries.
+    Library,
+    /// It does not run with them either, in this login or since an earlier one. The script ends.
+    Unfit { c_library: CLibrary, reason: String },
 }
 
 /// The streams of the script.
@@ -173,6 +224,7 @@ impl Dialogue {
             let line = String::from_utf8_lossy(&bytes);
             match line.rsplit_once(&format!("{MARKER}: ")).map(|(_, step)| step) {
                 Some("ready\n") => return Ok(Step::Ready),
+                Some("library\n") => return Ok(Step::Library),
                 Some(step) if step.ends_with("\r\n") => {
                     return Err(io::Error::other(
                         "the ssh session has a terminal, which corrupts binary data: turn off \
@@ -187,23 +239,43 @@ impl Dialogue {
                     let system = word().chars().take(100).collect();
                     return Ok(Step::Absent { system, has_gzip, c_library });
                 }
+                Some(step) if step.starts_with("unfit ") => {
+                    let words = step["unfit ".len()..].trim();
+                    let (c_library, reason) = words.split_once(' ').unwrap_or((words, ""));
+                    let reason = reason.chars().take(300).collect();
+                    return Ok(Step::Unfit { c_library: CLibrary::parse(c_library), reason });
+                }
                 _ if line.trim().is_empty() => {}
                 _ => last = line.trim().chars().take(200).collect(),
             }
         }
     }
 
-    /// Answers [`Step::Absent`] with the `content` of `upload`. `on_progress` gets the number of
-    /// bytes that ssh has taken.
+    /// Answers [`Step::Absent`]: another login has meanwhile uploaded this program.
+    pub(super) async fn search_again(&mut self) -> io::Result<()> {
+        self.write_line("again").await
+    }
+
+    /// Answers [`Step::Library`] after the last one.
+    pub(super) async fn end_libraries(&mut self) -> io::Result<()> {
+        self.write_line("").await
+    }
+
+    async fn write_line(&mut self, line: &str) -> io::Result<()> {
+        timeout(WRITE_TIMEOUT, self.stdin.write_all(format!("{line}\n").as_bytes())).await?
+    }
+
+    /// Answers either with the `content` of a `file`. `on_progress` gets the number of bytes that
+    /// ssh has taken.
     pub(super) async fn upload(
         &mut self,
-        upload: &Upload,
+        file: &UploadFile,
         content: &[u8],
         on_progress: impl Fn(u64),
     ) -> io::Result<()> {
-        let Upload { binary, cache_name, .. } = upload;
-        let header = format!("{} {} {} {cache_name}\n", binary.digest, binary.size, content.len());
-        timeout(WRITE_TIMEOUT, self.stdin.write_all(header.as_bytes())).await??;
+        let UploadFile { measured, name, .. } = file;
+        let header = format!("{} {} {} {name}", measured.digest, measured.size, content.len());
+        self.write_line(&header).await?;
 
         let mut sent = 0;
         for piece in content.chunks(64 << 10) {

@@ -1,4 +1,5 @@
-//! Recognizes a host whose C library cannot run a program, before that program is uploaded.
+//! Recognizes a host whose C library cannot run a program, to explain a failure, and to
+//! spare the upload of a program that cannot bring its own library.
 //!
 //! Only a certain failure counts. In every other case, the upload is the test.
 

@@ -30,8 +30,10 @@ mod delegation;
 mod error;
 mod event;
 mod host;
+mod installer;
 #[doc(hidden)]
 pub mod internal;
+mod libraries;
 mod login;
 mod login_queue;
 mod message;

@@ -15,19 +15,16 @@ use super::binary::own_digest;
 use super::bootstrap::{self, Dialogue, Launch, Step};
 use super::channel::{Channel, unexpected};
 use super::error::{Error, ErrorKind};
-use super::event::{Event, Events, Question};
+use super::event::{Events, Question};
+use super::installer::{Installer, Obstacle};
 use super::login_queue::LoginQueues;
 use super::message::{Message, Request, Started, Task};
 use super::process::{Ending, HostSettings, Process, Program};
 use super::released_text::is_missing_path;
 use super::transport::Transport;
 use super::tunnel::Tunnel;
-use super::upload::{NoUpload, Uploads};
 
-/// Number of places that the script tries for an upload.
-const MAX_UPLOADS: usize = 5;
-
-/// Time limit for a login with its questions, and for the check of an upload.
+/// Time limit for a login with its questions.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Time limit for each other answer of a host.
@@ -89,14 +86,13 @@ pub(super) struct Logins {
     task: Task,
     /// The command for the login shell.
     command: OnceCell<String>,
-    may_upload: bool,
     time_limit: Option<Duration>,
     events: Events,
     executor: Executor,
     queues: LoginQueues,
     /// Held by the login that may ask questions. `None` if logins cannot disturb each other.
     terminal: Option<Mutex<()>>,
-    uploads: Uploads,
+    installer: Installer,
 }
 
 /// A running remote side.
@@ -124,31 +120,6 @@ struct FailedLogin {
     ending: Option<Ending>,
 }
 
-/// Why the dialogue after a login has failed.
-enum Obstacle {
-    Io(io::Error),
-    Upload(io::Error),
-    /// The host has no suitable Octopii, and gets none for this reason.
-    Missing(String),
-    /// The same, but installing Octopii there is not the only next step, or none. The text has it.
-    Advised(String),
-}
-
-impl From<NoUpload> for Obstacle {
-    fn from(why: NoUpload) -> Self {
-        match why {
-            NoUpload::OtherSystem(_) | NoUpload::Unreadable(_) => Self::Missing(why.to_string()),
-            NoUpload::Unavailable(_) | NoUpload::CLibrary(_) => Self::Advised(why.to_string()),
-        }
-    }
-}
-
-impl From<io::Error> for Obstacle {
-    fn from(error: io::Error) -> Self {
-        Self::Io(error)
-    }
-}
-
 impl Logins {
     pub(super) fn new(hosts: &Hosts, events: Events, executor: Executor) -> Self {
         // With the user's agent, a source host could log in to the destinations itself.
@@ -167,13 +138,12 @@ impl Logins {
             launch: hosts.launch.clone(),
             task: hosts.task,
             command: OnceCell::new(),
-            may_upload: hosts.may_upload,
             time_limit: hosts.time_limit,
-            events,
+            events: Events::clone(&events),
             executor: executor.clone(),
             queues: LoginQueues::default(),
             terminal: takes_turns.then(Mutex::default),
-            uploads: Uploads::new(executor),
+            installer: Installer::new(hosts.may_upload, events, executor),
         }
     }
 
@@ -233,7 +203,7 @@ impl Logins {
         let (process, mut dialogue, step) = logging_in.await?;
         process.clear_messages();
 
-        if let Err(obstacle) = self.bootstrap(&login, &mut dialogue, step).await {
+        if let Err(obstacle) = self.installer.run(&login, &mut dialogue, step).await {
             drop(dialogue);
             return Err(self.give_up(&login, process, obstacle).await);
         }
@@ -437,52 +407,6 @@ impl Logins {
             ));
         }
         Ok(())
-    }
-
-    /// Answers the script until the remote side runs.
-    async fn bootstrap(
-        &self,
-        login: &str,
-        dialogue: &mut Dialogue,
-        first: Step,
-    ) -> Result<(), Obstacle> {
-        let Step::Absent { system, has_gzip, c_library } = first else { return Ok(()) };
-        let upload = self.uploads.select(&system, c_library).await?;
-        if !self.may_upload {
-            return Err(Obstacle::Missing("--no-upload forbids an upload".to_owned()));
-        }
-
-        let content = self.uploads.content(&upload, has_gzip).await?;
-        let size = content.len() as u64;
-        (self.events)(Event::Uploading { login, binary: upload.binary, size });
-        let _ending = UploadGuard { events: &self.events, login };
-
-        let on_progress = |sent| (self.events)(Event::UploadProgress { login, sent, size });
-        let uploading = async {
-            for _ in 0..MAX_UPLOADS {
-                let begun = Instant::now();
-                dialogue.upload(&upload, content, &on_progress).await?;
-                // The last megabytes still wait in ssh. They need less time than all the others.
-                if timeout(LOGIN_TIMEOUT + begun.elapsed(), dialogue.next()).await?? == Step::Ready
-                {
-                    return Ok(());
-                }
-            }
-            Err(unexpected())
-        };
-        uploading.await.map_err(Obstacle::Upload)
-    }
-}
-
-/// Reports the end of an upload, also if a signal has stopped it.
-struct UploadGuard<'a> {
-    events: &'a Events,
-    login: &'a str,
-}
-
-impl Drop for UploadGuard<'_> {
-    fn drop(&mut self) {
-        (self.events)(Event::UploadEnded { login: self.login });
     }
 }
 

@@ -41,22 +41,30 @@ use super::signals::Stop;
 /// Port in the address that stands for the command in its tunnel. No UDP client has this port.
 const TUNNEL_PORT: u16 = 22;
 
-/// Removes the temporary copy of this program, and its directory.
+/// Removes the temporary copy of this program, its libraries, and its directory.
 ///
 /// The program needs its file no longer. If that goes now, a killed process leaves nothing behind.
 pub fn remove_upload(file: &Path) {
-    let removed =
-        std::fs::remove_file(file).and_then(|()| file.parent().map_or(Ok(()), std::fs::remove_dir));
-    if let Err(e) = removed {
+    let mut libraries = file.as_os_str().to_owned();
+    libraries.push("-lib");
+    let remove = || {
+        std::fs::remove_file(file)?;
+        if std::fs::exists(&libraries)? {
+            std::fs::remove_dir_all(&libraries)?;
+        }
+        file.parent().map_or(Ok(()), std::fs::remove_dir)
+    };
+    if let Err(e) = remove() {
         tracing::warn!(target: "octopii::ssh::remote", "cannot remove {}: {e}", display_path(file));
     }
 }
 
-/// Confirms `protocol` to the script. With a digest, first checks and syncs the uploaded file.
-pub fn probe(protocol: u32, sha256: Option<Digest>) -> Result<(), Error> {
+/// Confirms `protocol` to the script. With a digest, first checks and syncs the uploaded `file`,
+/// or else this program.
+pub fn probe(protocol: u32, sha256: Option<Digest>, file: Option<&Path>) -> Result<(), Error> {
     check_protocol(protocol)?;
     if let Some(expected) = sha256 {
-        verify_upload(expected).map_err(Error::failed)?;
+        verify_upload(file, expected).map_err(Error::failed)?;
     }
     writeln!(io::stdout(), "{MARKER} {protocol}").map_err(Error::failed)
 }
@@ -223,11 +231,13 @@ impl Responder {
     }
 }
 
-fn verify_upload(expected: Digest) -> io::Result<()> {
-    if measure(open_own_binary()?)?.digest != expected {
+fn verify_upload(path: Option<&Path>, expected: Digest) -> io::Result<()> {
+    // Under a loader, only the path leads to this program.
+    let file = path.map_or_else(open_own_binary, std::fs::File::open)?;
+    if measure(&file)?.digest != expected {
         return Err(io::Error::other("the uploaded file is damaged"));
     }
-    open_own_binary()?.sync_all()
+    file.sync_all()
 }
 
 /// Announces the frames, and takes standard input and output for them. They are pipes or sockets.

@@ -12,6 +12,7 @@ use tokio::sync::{Mutex, OnceCell};
 
 use super::binary::{Measured, measure, open_own_binary, own_digest, own_system, remember};
 use super::c_library::{CLibrary, GlibcVersion, OF_PACKAGES, needed_glibc};
+use super::libraries::loaded_libraries;
 use super::other_program::{OtherProgram, Processor, Unavailable};
 
 /// Level of gzip. Higher ones save few bytes, and take more time than those bytes on most links.
@@ -29,12 +30,19 @@ pub(super) struct Uploads {
 
 /// A program for a host.
 pub(super) struct Upload {
-    pub(super) binary: Measured,
-    /// Name in the cache of the host, under which the script of the next login looks for it.
-    pub(super) cache_name: String,
+    pub(super) program: UploadFile,
+    /// For a host on which the program does not run by itself. Empty if this machine lacks them.
+    pub(super) libraries: Vec<UploadFile>,
     /// What an error calls the program.
     title: String,
     needed_glibc: Option<GlibcVersion>,
+}
+
+/// A program or a library.
+pub(super) struct UploadFile {
+    pub(super) measured: Measured,
+    /// Name in the cache of the host, under which the script of the next login looks for it.
+    pub(super) name: String,
     plain: Arc<Vec<u8>>,
     compressed: OnceCell<Vec<u8>>,
 }
@@ -80,12 +88,10 @@ impl Uploads {
 
         let loaded = self.load(source).await;
         let obstacle = match &loaded {
-            Ok(upload) => {
-                upload.needed_glibc.and_then(|needed| c_library.obstacle(&upload.title, needed))
-            }
+            Ok(upload) if upload.libraries.is_empty() => upload.obstacle(c_library),
             // Do not advise a package that could not run there either.
             Err(NoUpload::Unavailable(_)) => c_library.obstacle("a package", OF_PACKAGES),
-            Err(_) => None,
+            Ok(_) | Err(_) => None,
         };
         match obstacle {
             Some(why) => Err(NoUpload::CLibrary(why)),
@@ -93,18 +99,23 @@ impl Uploads {
         }
     }
 
+    /// Returns why this program needs another C library, if that is certain.
+    pub(super) async fn own_obstacle(&self, c_library: CLibrary) -> Option<String> {
+        self.load(Source::Own).await.ok()?.obstacle(c_library)
+    }
+
     /// Returns the bytes to send.
     pub(super) async fn content<'a>(
         &self,
-        upload: &'a Upload,
+        file: &'a UploadFile,
         has_gzip: bool,
     ) -> Result<&'a [u8], NoUpload> {
         if !has_gzip {
-            return Ok(&upload.plain);
+            return Ok(&file.plain);
         }
-        let plain = Arc::clone(&upload.plain);
+        let plain = Arc::clone(&file.plain);
         let compress = || self.executor.blocking(move || gzip(&plain));
-        Ok(upload.compressed.get_or_try_init(compress).await?)
+        Ok(file.compressed.get_or_try_init(compress).await?)
     }
 
     async fn load(&self, source: Source) -> Result<Arc<Upload>, NoUpload> {
@@ -129,32 +140,48 @@ impl Upload {
         let mut file = open_own_binary()?;
         let mut plain = Vec::new();
         file.read_to_end(&mut plain)?;
-        let binary = measure(&plain[..])?;
-        remember(&file, binary.digest);
+        let mut program = UploadFile::new(String::new(), plain)?;
+        program.name = program.measured.digest.to_string();
+        remember(&file, program.measured.digest);
 
+        let libraries = loaded_libraries(&program.plain).unwrap_or_else(|e| {
+            tracing::debug!(target: "octopii::ssh::upload", "cannot read the C library: {e}");
+            BTreeMap::new()
+        });
+        let libraries = libraries.into_iter().map(|(name, plain)| UploadFile::new(name, plain));
         Ok(Self {
-            binary,
-            cache_name: binary.digest.to_string(),
+            libraries: libraries.collect::<io::Result<_>>()?,
             title: "the local octopii binary".to_owned(),
-            needed_glibc: known_glibc(&plain),
-            plain: Arc::new(plain),
-            compressed: OnceCell::new(),
+            needed_glibc: known_glibc(&program.plain),
+            program,
         })
     }
 
     /// Reads the program for another processor. Blocks.
     fn other(processor: Processor) -> Result<Self, NoUpload> {
-        let program = OtherProgram::load(processor)?;
+        let other = OtherProgram::load(processor)?;
+        // A login knows only the digest of this program. Hosts with different processors can share
+        // a home directory.
+        let name = format!("{}-{}", own_digest()?, processor.name);
+        let mut program = UploadFile::new(name, other.plain)?;
+        program.compressed = OnceCell::from(other.compressed);
         Ok(Self {
-            binary: measure(&program.plain[..])?,
-            // A login knows only the digest of this program. Hosts with different processors can
-            // share a home directory.
-            cache_name: format!("{}-{}", own_digest()?, processor.name),
-            title: program.path.display().to_string(),
+            libraries: Vec::new(),
+            title: other.path.display().to_string(),
             needed_glibc: known_glibc(&program.plain),
-            plain: Arc::new(program.plain),
-            compressed: OnceCell::from(program.compressed),
+            program,
         })
+    }
+
+    fn obstacle(&self, c_library: CLibrary) -> Option<String> {
+        c_library.obstacle(&self.title, self.needed_glibc?)
+    }
+}
+
+impl UploadFile {
+    fn new(name: String, plain: Vec<u8>) -> io::Result<Self> {
+        let measured = measure(&plain[..])?;
+        Ok(Self { measured, name, plain: Arc::new(plain), compressed: OnceCell::new() })
     }
 }
 

@@ -55,6 +55,9 @@ pub(crate) struct Remote {
     /// With --probe: fail unless this program has this SHA-256
     #[arg(long, value_name = "HEX", value_parser = parse::digest, requires = "probe")]
     pub(crate) sha256: Option<Digest>,
+    /// With --sha256: check this file instead of this program
+    #[arg(long, requires = "sha256")]
+    pub(crate) file: Option<PathBuf>,
     /// First remove this temporary copy of the program, and its empty directory
     #[arg(long, value_name = "FILE")]
     pub(crate) unlink: Option<PathBuf>,

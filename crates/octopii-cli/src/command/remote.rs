@@ -24,7 +24,7 @@ pub(crate) async fn run(cx: &Context, args: Remote, send: SendFromHere) -> Resul
     }
 
     if args.probe {
-        remote::probe(args.protocol, args.sha256)?;
+        remote::probe(args.protocol, args.sha256, args.file.as_deref())?;
     } else {
         remote::serve(&cx.runtime, args.protocol, &HostJobs { send }).await?;
     }

@@ -10,6 +10,8 @@ mod destinations;
 mod edits;
 mod from;
 mod inplace;
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+mod libraries;
 mod overlap;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 mod processors;

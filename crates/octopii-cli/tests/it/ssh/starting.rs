@@ -71,16 +71,6 @@ fn a_lost_connection_during_the_upload_asks_for_another_run() {
 }
 
 #[test]
-#[cfg(all(target_os = "linux", target_env = "gnu"))]
-fn a_host_with_an_older_glibc_gets_no_upload() {
-    let scene = Scene::for_upload(&["web1"]);
-    scene.put("old", r#"echo "octopii-ssh: absent gzip 2.12 $(uname -sm)"; cat >uploaded"#);
-    let output = scene.command_through("sh old", &["send", "site", "web1:"]).output().unwrap();
-    failed(&output, 1, "its C library is glibc 2.12, but the local octopii binary needs glibc 2.");
-    assert_eq!(scene.size("uploaded"), 0);
-}
-
-#[test]
 fn a_running_stream_moves_to_udp() {
     let scene = Scene::new(&[WITH_UDP]);
     let mut command = scene.command(&["send", "--stdin", "dump", &format!("{WITH_UDP}:")]);
