@@ -4,6 +4,7 @@
 mod client;
 mod cluster;
 mod fetch;
+mod guesses;
 mod habits;
 pub(crate) mod help;
 mod http;
@@ -97,6 +98,12 @@ pub(crate) enum Command {
     /// Print a shell completion script
     Completions {
         /// Shell that will load the script
+        shell: clap_complete::Shell,
+    },
+    /// Print the hosts or remote paths that complete the command line on standard input
+    #[command(hide = true)]
+    TabCandidates {
+        /// Shell that has loaded the completion script
         shell: clap_complete::Shell,
     },
     /// Write a man page for each command, for packages

@@ -2,6 +2,7 @@
 
 pub(crate) mod call;
 pub(crate) mod cluster;
+pub(crate) mod completion;
 pub(crate) mod demo;
 pub(crate) mod get;
 pub(crate) mod http_token;

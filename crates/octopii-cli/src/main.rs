@@ -30,8 +30,8 @@ use octopii::OctopiiRuntime;
 
 use crate::args::{Args, Command, Get, Send, with_suggestion};
 use crate::command::{
-    call, cluster, demo, get, http_token, kv, ls, manual, node, recv, release, remote, rsync, send,
-    share, token, up, wal,
+    call, cluster, completion, demo, get, http_token, kv, ls, manual, node, recv, release, remote,
+    rsync, send, share, token, up, wal,
 };
 use crate::context::Context;
 use crate::exit::{Failure, Kind};
@@ -191,9 +191,10 @@ fn dispatch(cx: &mut Context, command: Command) -> LocalBoxFuture<'_, Result<(),
         Command::Rsync { words } => Box::pin(rsync::run(cx, words)),
         Command::Wal(args) => Box::pin(async move { wal::run(&output, &args) }),
         Command::Completions { shell } => Box::pin(async move {
-            manual::print_completions(&output, shell);
+            completion::print_script(&output, shell);
             Ok(())
         }),
+        Command::TabCandidates { shell } => Box::pin(completion::print_candidates(output, shell)),
         Command::ManPages { dir } => Box::pin(async move { manual::write_man_pages(&dir) }),
     }
 }

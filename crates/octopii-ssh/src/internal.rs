@@ -3,6 +3,7 @@
 pub use crate::address::HostPath;
 pub use crate::binary::{Measured, measure};
 pub use crate::bootstrap::{LOGIN_HOME, Launch};
+pub use crate::completion::complete_path;
 pub use crate::delegation::{Broker, Delegation};
 pub use crate::error::{Error, ErrorKind};
 pub use crate::event::{Event, Events, Route};

@@ -26,6 +26,7 @@ mod c_library;
 mod candidates;
 mod channel;
 mod compat;
+mod completion;
 mod delegation;
 mod error;
 mod event;

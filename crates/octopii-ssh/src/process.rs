@@ -141,12 +141,12 @@ impl Program {
                 command.arg(format!("-oConnectTimeout={seconds}"));
             }
             if !may_ask {
-                // The ssh for a jump host gets only the variables.
-                command
-                    .arg("-oBatchMode=yes")
-                    .env("SSH_ASKPASS_REQUIRE", "force")
-                    .env("SSH_ASKPASS", "false");
+                command.arg("-oBatchMode=yes");
             }
+        }
+        if !may_ask {
+            // The ssh for a jump host, or inside a script, gets only the variables.
+            command.env("SSH_ASKPASS_REQUIRE", "force").env("SSH_ASKPASS", "false");
         }
         command
             .arg(login)

@@ -6,7 +6,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, CommandFactory, FromArgMatches};
 
-use super::{Args, habits, help};
+use super::{Args, guesses, habits, help};
 use crate::exit::Failure;
 use crate::output::command_line::TYPED;
 use crate::output::{Output, escape_lines, log};
@@ -103,7 +103,7 @@ fn exit(error: clap::Error) -> ! {
     }
     let mut text = error.render().to_string();
     if matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand)
-        && let Some(suggestion) = habits::suggestion()
+        && let Some(suggestion) = habits::suggestion().or_else(|| guessed_command(&error))
     {
         // The tips of clap would lead elsewhere.
         text = format!("{}; {suggestion}\n", text.lines().next().unwrap_or_default());
@@ -122,6 +122,11 @@ fn exit(error: clap::Error) -> ! {
     }
     log::STDERR.drain(log::LAST_WAIT);
     std::process::exit(error.exit_code())
+}
+
+fn guessed_command(error: &clap::Error) -> Option<String> {
+    let unknown = error.get(ContextKind::InvalidSubcommand)?;
+    guesses::suggestion(&format!("{} {unknown}", typed_command().get_bin_name()?))
 }
 
 /// Returns the options of the innermost command. They include the global ones.

@@ -32,3 +32,18 @@ fn each_visible_command_has_a_man_page() {
 
     failed(&home.run(&["man-pages", "man/man1/octopii.1"]), 1, "cannot write man pages to");
 }
+
+#[test]
+fn common_guesses_name_the_right_command() {
+    let home = Home::new();
+    for (typed, meant) in [
+        ("kv set a 1", "kv put"),
+        ("kv --node 127.0.0.1:1 rm a", "kv del"),
+        ("status", "cluster status"),
+        ("release rollback site", "release undo"),
+    ] {
+        let output = home.run(&Vec::from_iter(typed.split(' ')));
+        assert_eq!(output.status.code(), Some(2));
+        assert!(crate::stderr(&output).contains(&format!("mean `octopii {meant}`?")), "{output:?}");
+    }
+}

@@ -1,0 +1,62 @@
+//! Lists names on a host for the Tab key. That needs only a shell there, so nothing is uploaded.
+
+use std::ffi::OsString;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::timeout;
+
+use super::address::HostPath;
+use super::event::Events;
+use super::message::MARKER;
+use super::process::{HostSettings, Program};
+
+/// The user's shell is blocked meanwhile. This limit permits a login over a satellite.
+const LIST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum length of the answer, in bytes.
+const MAX_ANSWER: u64 = 4 << 20;
+
+/// Prints the rest of each path that begins with `$p`. The marker ends the text of login scripts.
+const SCRIPT: &str = r#"
+    case $p in "~/"*) p=$HOME${p#?};; esac
+    printf '\000%s\000' "$marker"
+    for path in "$p"*; do
+        if [ -d "$path" ]; then printf '%s/\000' "${path#"$p"}"
+        elif [ -e "$path" ] || [ -L "$path" ]; then printf '%s\000' "${path#"$p"}"
+        fi
+    done
+    exit
+"#;
+
+/// Returns the texts that complete the `typed` path on its host. That of a directory ends with a
+/// slash. The texts are the host's, so the caller must quote them.
+///
+/// Logs in with `program`, and lets ssh ask no question.
+pub async fn complete_path(program: OsString, typed: &HostPath) -> io::Result<Vec<String>> {
+    let program = Program { line: program, may_forward: false, connect_timeout: None };
+    let silent: Events = Arc::new(|_| {});
+    let words = ["/bin/sh".to_owned()];
+    let (_process, stdout, mut stdin) =
+        program.spawn(&typed.login(), &words, false, &HostSettings::default(), &silent)?;
+
+    // On standard input, the path does not pass the login shell.
+    let path = typed.path.to_string_lossy().replace('\'', r"'\''");
+    let mut answer = Vec::new();
+    let asking = async {
+        stdin.write_all(format!("marker={MARKER}; p='{path}'{SCRIPT}").as_bytes()).await?;
+        drop(stdin);
+        stdout.take(MAX_ANSWER).read_to_end(&mut answer).await
+    };
+    if timeout(LIST_TIMEOUT, asking).await?? as u64 == MAX_ANSWER {
+        // The shell would complete to the common beginning of only some names.
+        return Err(io::Error::other("too many names match"));
+    }
+
+    let mut fields = answer.split(|byte| *byte == 0);
+    let _unfinished = fields.next_back();
+    let rests = fields.skip_while(|field| *field != MARKER.as_bytes()).skip(1);
+    Ok(rests.filter_map(|rest| String::from_utf8(rest.to_vec()).ok()).collect())
+}
