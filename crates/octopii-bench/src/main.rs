@@ -120,6 +120,10 @@ enum Layer {
     Metrics,
     /// Fetches by digest and by path from a share with `--keys` chunks; not measured by default
     Chunks,
+    /// SHA-256 on one core, compared with the command `openssl`; not measured by default
+    Sha256,
+    /// Processor time for chunks of 4 KiB, compared with a plain call; not measured by default
+    SmallChunks,
     /// Accuracy of a rate limit; not measured by default
     Limited,
     /// A file of `--gib` between two processes; not measured by default
@@ -207,6 +211,8 @@ fn main() -> Outcome<()> {
             Layer::Transfer => transfer::measure(dir, rounds, args.mib)?,
             Layer::Beside => beside::measure(dir, rounds, args.mib, time, args.window, args.tcp)?,
             Layer::Chunks => chunks::measure(dir, rounds, args.keys)?,
+            Layer::Sha256 => workload::sha256::measure(rounds)?,
+            Layer::SmallChunks => workload::small_chunks::measure(dir, rounds)?,
             Layer::Limited => limited::measure(dir, rounds, time)?,
             Layer::Metrics => workload::metrics::measure(rounds, time)?,
             Layer::Large => large::measure(dir, args.gib)?,

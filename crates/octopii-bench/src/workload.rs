@@ -11,6 +11,8 @@ pub(crate) mod metrics;
 pub(crate) mod propose;
 pub(crate) mod releases;
 pub(crate) mod rpc;
+pub(crate) mod sha256;
+pub(crate) mod small_chunks;
 pub(crate) mod store;
 pub(crate) mod transfer;
 pub(crate) mod trees;

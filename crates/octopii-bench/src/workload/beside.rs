@@ -14,7 +14,7 @@ use octopii::transfer::{InboxPolicy, Location};
 use octopii::{Config, IdentitySource, OctopiiNode, OctopiiRuntime, Settings};
 use octopii_bench::Outcome;
 use octopii_bench::report::{median, quantile};
-use sha2::{Digest as _, Sha256};
+use octopii_sha256::internal::sha256;
 
 /// Pause between two calls, so that the calls do not slow each other down.
 const PAUSE: Duration = Duration::from_millis(1);
@@ -192,10 +192,8 @@ impl ConnectedNodes {
                 let (over, hashed) = (Arc::clone(&over), Arc::clone(&hashed));
                 std::thread::spawn(move || {
                     while !over.load(Ordering::Relaxed) {
-                        hashed.fetch_add(
-                            u64::from(Sha256::digest(vec![7; 1 << 20])[0]),
-                            Ordering::Relaxed,
-                        );
+                        hashed
+                            .fetch_add(u64::from(sha256(&vec![7; 1 << 20])[0]), Ordering::Relaxed);
                     }
                 })
             })

@@ -7,11 +7,11 @@ use std::time::Instant;
 use bytes::Bytes;
 use octopii_bench::report::{Subject, in_turn, median, ratios};
 use octopii_bench::{Outcome, raw_file};
+use octopii_sha256::internal::Sha256;
 use octopii_transfer::{
     ChunkSource, Destination, InboxPolicy, Offer, ReceivePolicy, ReceivedChunk, Refusal,
     SendOptions, TransferOptions,
 };
-use sha2::{Digest as _, Sha256};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::peers::Peers;
@@ -117,7 +117,7 @@ fn hasher() -> Hashing {
     let hashing = std::thread::spawn(move || {
         let mut hasher = Sha256::new();
         rx.iter().flatten().for_each(|part| hasher.update(&part));
-        hasher.finalize().into()
+        hasher.digest()
     });
     (tx, hashing)
 }
