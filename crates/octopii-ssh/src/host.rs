@@ -123,6 +123,10 @@ impl Host {
                 node.peer(addr).disconnect();
             }
             self.until_wanted().await?;
+            // Ctrl-C also ends ssh, and a stopped transfer can still ask for a login.
+            if node.transfer_service().is_aborted() {
+                return None;
+            }
             (self.common.events)(Event::Lost { host: &self.target, error: &loss });
         }
     }

@@ -1,5 +1,9 @@
 //! After a signal, a command removes and replaces nothing more.
 
+use std::os::unix::process::CommandExt;
+
+use rustix::process::{Pid, kill_process_group};
+
 use super::resuming::{hidden, stop};
 use super::rsync::WAYS;
 use super::*;
@@ -38,6 +42,23 @@ fn get_changes_nothing_after_a_signal() {
     let get = "get --existing=replace --limit-rate=3M";
     changes_nothing_after_a_signal(&format!("{get} --delete web1:../../src/ dst"), "dst");
     changes_nothing_after_a_signal(&format!("{get} web1:../../src/video dst/"), "dst");
+}
+
+#[test]
+fn ctrl_c_causes_no_further_login() {
+    let scene = Scene::new(&["web1"]);
+    scene.put("hosts/web1/src/video", noise(12 << 20));
+    fs::create_dir(scene.path("dst")).unwrap();
+    let mut command = scene.command(&["get", "--limit-rate=1M", "web1:src", "dst/"]);
+    command.process_group(0).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let running = command.spawn().unwrap();
+    let has_begun = |path: &PathBuf| path.metadata().is_ok_and(|found| found.len() >= 1 << 20);
+    eventually_blocking("content arrives", || hidden(&scene.path("dst")).iter().any(has_begun));
+
+    kill_process_group(Pid::from_child(&running), Signal::INT).unwrap();
+    let output = running.wait_with_output().unwrap();
+    assert!(stderr(&output).contains("stopped"), "{output:?}");
+    assert!(!stdout(&output).contains("logging in again"), "{output:?}");
 }
 
 #[test]
