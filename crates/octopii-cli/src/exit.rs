@@ -98,8 +98,7 @@ fn name_in_transfer(error: &TransferError, host: &str) -> String {
             format!("{host} could not complete the transfer: {refusal}")
         }
         TransferError::OutcomeUnknown { error, .. } => format!(
-            "everything was sent, but it is unknown whether {host} has stored it: {}; check on \
-             that host later",
+            "it is unknown whether {host} has stored everything: {}; check on that host later",
             name_in_transfer(error, host)
         ),
         _ => error.to_string(),

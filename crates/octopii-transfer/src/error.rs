@@ -131,8 +131,7 @@ pub enum TransferError {
     /// The receiver has either the whole chunk or nothing.
     /// [`Transfer::status`](crate::Transfer::status) can return the result later.
     #[error(
-        "everything was sent, but it is unknown whether {peer} has stored it: {error}; check on \
-         that host later"
+        "it is unknown whether {peer} has stored everything: {error}; check on that host later"
     )]
     OutcomeUnknown {
         /// Address of the receiver.
