@@ -55,9 +55,20 @@ impl SupplierPlan {
 
     /// Returns whether `i` has less content than `other`, and falls further behind.
     fn lags(&self, i: usize, other: usize, now: Duration) -> bool {
-        let rates = self.rate(i, now).zip(self.rate(other, now));
+        let rates = self.rate(i, now).zip(self.proven_rate(other, now));
         self.receivers[i].verified + UNREPORTED < self.receivers[other].verified
             && rates.is_some_and(|(own, other)| LAGGING * own < other)
+    }
+
+    /// Returns the rate of a receiver. One that has finished keeps its average.
+    fn proven_rate(&self, i: usize, now: Duration) -> Option<f64> {
+        let own = &self.receivers[i];
+        if own.phase != ReceiverPhase::Finished {
+            return self.rate(i, now);
+        }
+        let bytes = self.size.saturating_sub(own.start.verified);
+        let time = own.last_progress.saturating_sub(own.start.at);
+        (!time.is_zero()).then(|| bytes as f64 / time.as_secs_f64())
     }
 
     pub(super) fn lags_behind_a_head(&self, i: usize, now: Duration) -> bool {

@@ -124,6 +124,21 @@ fn slow_and_dying_host_cost_the_others_a_few_seconds_at_any_position() {
     }
 }
 
+/// The hosts before the slow one have finished when its rate is known.
+#[test]
+fn short_transfer_passes_a_slow_host_too() {
+    for (mib, mbit) in [(12, 100.0), (24, 100.0), (120, 1000.0)] {
+        for slow in 1..7 {
+            let mut fleet = fleet(7, mib, mbit);
+            fleet.hosts[slow].down = mbit / 10.0 * MBIT;
+            fleet.hosts[slow].up = mbit / 10.0 * MBIT;
+            let mut outcome = fleet.distribute();
+            outcome.finished.remove(slow);
+            assert!(outcome.seconds() <= chain_seconds(&fleet) + 4.0, "{mib} {slow}: {outcome:?}");
+        }
+    }
+}
+
 /// Its receiver lags too, but must not be taken for the slow host.
 #[test]
 fn first_relay_that_uploads_badly_gets_no_further_receivers() {
@@ -251,4 +266,15 @@ fn host_that_has_recovered_leaves_a_slow_relay() {
     fleet.hosts[3].slowdowns.push((0.0..60.0, 5.0 * MBIT));
     let outcome = fleet.distribute();
     assert!(outcome.seconds() <= 1.1 * fleet.direct_seconds() + 60.0, "{outcome:?}");
+}
+
+#[test]
+fn finished_host_with_a_slow_uplink_attracts_nobody() {
+    let mut fleet = fleet(6, 400, 100.0);
+    let healthy = chain_seconds(&fleet);
+    fleet.sender_up = 1000.0 * MBIT;
+    fleet.hosts[0].down = 1000.0 * MBIT;
+    fleet.hosts[0].up = 10.0 * MBIT;
+    let outcome = fleet.distribute();
+    assert!(outcome.seconds() <= 1.15 * healthy, "{outcome:?}");
 }
