@@ -27,6 +27,9 @@ const HEAVY: f64 = 0.1;
 /// Number of rounds after which heavy loss is no accident. A single burst can hit two.
 const LASTING: u32 = 3;
 
+/// Number of rounds for which a burst of loss is remembered.
+const BURST_MEMORY: u32 = 32;
+
 /// Decides whether a loss is congestion.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LossJudge {
@@ -37,7 +40,7 @@ pub(super) struct LossJudge {
     has_queue: bool,
     /// Rises with each round of heavy loss, up to twice [`LASTING`], and falls with each other one.
     heavy_rounds: u32,
-    is_heavy: bool,
+    rounds_since_heavy: u32,
 }
 
 impl LossJudge {
@@ -48,7 +51,7 @@ impl LossJudge {
             period: Duration::ZERO,
             has_queue: false,
             heavy_rounds: 0,
-            is_heavy: false,
+            rounds_since_heavy: u32::MAX,
         }
     }
 
@@ -62,12 +65,14 @@ impl LossJudge {
         let queue = round.shortest_rtt - self.min_rtt.min(self.previous_min_rtt);
         self.has_queue = queue > QUEUE.max(round.noise);
 
-        self.is_heavy = round.lost as f64 > HEAVY * (round.delivered + round.lost) as f64;
-        self.heavy_rounds = if self.is_heavy {
-            (self.heavy_rounds + 1).min(2 * LASTING)
+        let is_heavy = round.lost as f64 > HEAVY * (round.delivered + round.lost) as f64;
+        if is_heavy {
+            self.heavy_rounds = (self.heavy_rounds + 1).min(2 * LASTING);
+            self.rounds_since_heavy = 0;
         } else {
-            self.heavy_rounds.saturating_sub(1)
-        };
+            self.heavy_rounds = self.heavy_rounds.saturating_sub(1);
+            self.rounds_since_heavy = self.rounds_since_heavy.saturating_add(1);
+        }
     }
 
     pub(super) fn has_queue(&self) -> bool {
@@ -76,7 +81,12 @@ impl LossJudge {
 
     /// Returns whether the latest round had heavy loss.
     pub(super) fn is_heavy(&self) -> bool {
-        self.is_heavy
+        self.rounds_since_heavy == 0
+    }
+
+    /// Returns whether a recent round had heavy loss.
+    pub(super) fn has_bursts(&self) -> bool {
+        self.rounds_since_heavy < BURST_MEMORY
     }
 
     /// Returns whether heavy loss has lasted.

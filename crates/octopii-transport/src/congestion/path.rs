@@ -174,9 +174,10 @@ impl Path {
         self.limit().max((COMPETING_GAIN * self.rate.get() * rtt.as_secs_f64()) as u64)
     }
 
-    /// Returns a number of bytes in flight that nearly fills the path, and causes no queue.
-    pub(super) fn without_queue(&self) -> u64 {
-        (UNQUEUED_GAIN * self.peak_rate.get() * self.min_rtt) as u64
+    /// Returns a number of bytes in flight that nearly fills the path, and causes no queue that
+    /// is longer than `noise`.
+    pub(super) fn without_queue(&self, noise: Duration) -> u64 {
+        (UNQUEUED_GAIN * self.peak_rate.get() * (self.min_rtt + noise.as_secs_f64())) as u64
     }
 
     /// Returns the rate in bytes per second.

@@ -156,7 +156,10 @@ impl PathWindow {
             self.path.congested();
         }
         let is_contended = self.losses.is_policed() || self.cross_traffic.shared_rtt().is_some();
-        self.floor = if is_contended { 0 } else { self.path.without_queue() };
+        // On a link that fades, a loss in a noisy round is no reason to leave its pauses uncovered.
+        // Elsewhere, that larger window would ignore the single drops of CoDel.
+        let noise = if self.losses.has_bursts() { round.noise } else { Duration::ZERO };
+        self.floor = if is_contended { 0 } else { self.path.without_queue(noise) };
     }
 
     fn min_limit(&self) -> u64 {

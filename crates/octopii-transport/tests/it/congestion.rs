@@ -168,8 +168,15 @@ async fn random_loss_without_a_queue_is_tolerated() {
 async fn bursts_of_loss_are_tolerated() {
     let loss_bursts = Some(LossBursts { good: ms(300), bad: ms(15) });
     let wifi = Link { batch: ms(8), loss_bursts, ..link(20, 30, 100) };
-    let outcome = Upload::over(wifi).measure().await;
-    assert!(outcome.share > 0.45, "{outcome:?}");
+    let outcome = Upload::over(wifi).during(200).measure().await;
+    assert!(outcome.share > 0.76, "{outcome:?}");
+}
+
+#[simulated]
+async fn noise_of_a_radio_link_does_not_hide_the_drops_of_codel() {
+    let wifi = Link { batch: ms(5), codel: Some(ms(5)), ..link(20, 30, 400) };
+    let outcome = Upload { rival: Some(2), ..Upload::over(wifi) }.during(40).measure().await;
+    assert!(outcome.rival_share > 1.0 / 3.0, "{outcome:?}");
 }
 
 #[simulated]
