@@ -127,6 +127,26 @@ pub enum Error {
         /// Error of the file system.
         reason: Arc<io::Error>,
     },
+    /// The topic was removed after this handle was opened. Nothing changed.
+    #[error("topic {topic:?} was removed; open it again to get a new topic with that name")]
+    #[non_exhaustive]
+    TopicRemoved {
+        /// Name of the topic.
+        topic: String,
+    },
+    /// A cursor cannot move to an index that is purged, or beyond the end. Nothing changed.
+    #[error("topic {topic:?} has no position {index}; choose one from {first} to {next}")]
+    #[non_exhaustive]
+    IndexOutOfRange {
+        /// Name of the topic.
+        topic: String,
+        /// The given index.
+        index: u64,
+        /// Index of the first entry.
+        first: u64,
+        /// Index of the next entry to be appended.
+        next: u64,
+    },
 }
 
 impl Error {

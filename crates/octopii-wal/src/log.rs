@@ -19,7 +19,7 @@ use crate::commit::reclaim::LaggingTopic;
 use crate::commit::shared::Shared;
 use crate::commit::writer::Writer;
 use crate::error::{Error, OpenError};
-use crate::format::record::RecordKind;
+use crate::format::record::HEADER_LEN;
 use crate::log::batch::Batch;
 use crate::log::handle::Handle;
 use crate::log::limits::{NAME_LENGTHS, check_length};
@@ -30,7 +30,7 @@ use crate::recovery;
 use crate::recovery::scan::SegmentFile;
 use crate::state::backpressure::SpaceRequest;
 use crate::state::spares::Spares;
-use crate::state::{Operation, Segment, State, TopicState};
+use crate::state::{Segment, State};
 
 const LOCK_FILE: &str = "lock";
 
@@ -148,7 +148,8 @@ impl WriteAheadLog {
             let segment = Segment { file: s.file.file, header: s.header, has_footer: s.has_footer };
             (s.file.sequence, segment)
         });
-        let state = State::new(recovered.topics, segments.collect());
+        let mut state = State::new(recovered.topics, segments.collect());
+        state.last_topic_id = recovered.last_topic_id;
         let committer = options.committer;
         let shared = Arc::new(Shared::new(dir.clone(), options, state, writer, guard));
         shared.write_footers().map_err(|failure| {
@@ -166,8 +167,7 @@ impl WriteAheadLog {
         Ok(Self { handle: Handle::new(shared, thread), protected: None })
     }
 
-    /// Returns a handle that can neither change the entries or metadata of `topic`, nor close the
-    /// log.
+    /// Returns a handle that can neither change or remove `topic`, nor close the log.
     #[doc(hidden)]
     #[must_use]
     pub fn protecting(&self, topic: &'static str) -> Self {
@@ -190,11 +190,40 @@ impl WriteAheadLog {
         // Later operations on the topic are durable only after its creation, so no wait is
         // necessary.
         drop(self.handle.submit(&SpaceRequest::NONE, |state| {
-            found = Some(define(state, name));
+            found = Some(state.define_topic(name));
             Ok(None)
         })?);
         let (id, name) = found.ok_or(Error::Closed)?;
         Ok(Topic::new(Arc::clone(&self.handle), id, name, is_protected))
+    }
+
+    /// Removes the topic `name` with its entries, metadata and cursors. Does nothing if it does not
+    /// exist. The removal is visible at once, and durable when the ticket completes. After a crash,
+    /// the topic is either whole or gone.
+    ///
+    /// Its open [`Topic`]s and [`Cursor`](crate::Cursor)s then fail with [`Error::TopicRemoved`],
+    /// even if a new topic gets the same name. Their methods that cannot fail describe an empty
+    /// topic.
+    ///
+    /// The first removal changes the format of the log: Octopii 0.1.4 and earlier then refuse to
+    /// open it. That removal starts a new segment, so on a full disk, purge the topic first.
+    ///
+    /// # Errors
+    /// [`Error::ProtectedTopic`] for the topic of a node's consensus. Otherwise, this blocks and
+    /// fails like [`Topic::purge`]. After [`Error::StorageFull`], the topic exists again.
+    pub fn remove_topic(&self, name: &str) -> Result<Ticket, Error> {
+        if self.protected == Some(name) {
+            return Err(Error::ProtectedTopic { topic: name.to_owned() });
+        }
+
+        let request = match self.handle.shared.state().names.get(name) {
+            Some(id) => SpaceRequest::of_topic(*id, HEADER_LEN, false),
+            None => SpaceRequest::NONE,
+        };
+        self.handle.submit(&request, |state| {
+            state.remove_topic(name);
+            Ok(None)
+        })
     }
 
     /// Returns the names of all topics, sorted.
@@ -297,20 +326,6 @@ impl WriteAheadLog {
             synced => synced,
         }
     }
-}
-
-fn define(state: &mut State, name: &str) -> (u32, Arc<str>) {
-    // Another thread may have created the topic meanwhile.
-    if let Some((name, id)) = state.names.get_key_value(name) {
-        return (*id, Arc::clone(name));
-    }
-    let id = state.topics.keys().next_back().map_or(0, |last| last + 1);
-    let name: Arc<str> = name.into();
-    state.topics.insert(id, TopicState::new(Arc::clone(&name)));
-    state.names.insert(Arc::clone(&name), id);
-    let payload = bytes::Bytes::copy_from_slice(name.as_bytes());
-    state.enqueue(Operation::new(RecordKind::Define, id, 0, payload));
-    (id, name)
 }
 
 fn check(options: &Options) -> Result<(), OpenError> {

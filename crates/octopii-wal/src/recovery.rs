@@ -16,7 +16,7 @@ use octopii_vfs::{FileKind, Vfs};
 use crate::error::OpenError;
 use crate::format::footer::{HEADER_LEN, Summary};
 use crate::format::run::Run;
-use crate::format::segment::SegmentHeader;
+use crate::format::segment::{FIRST_VERSION, REMOVAL_VERSION, SegmentHeader};
 use crate::format::{PAGE, segment};
 use crate::recovery::replay::{Replayed, damaged, replay};
 use crate::recovery::scan::{Scanner, SegmentFile};
@@ -57,12 +57,21 @@ pub(crate) struct LogPosition {
     pub(crate) predecessor_end: u64,
     /// Number of the next frame.
     pub(crate) next_frame: u64,
+    /// Format version of the last segment.
+    pub(crate) version: u32,
+}
+
+impl LogPosition {
+    pub(crate) const START: Self =
+        Self { next_segment: 1, predecessor_end: 0, next_frame: 1, version: FIRST_VERSION };
 }
 
 /// State of a log, recovered from its segments.
 #[derive(Debug)]
 pub(crate) struct Recovered {
     pub(crate) topics: BTreeMap<u32, TopicState>,
+    /// Highest id in the footers and the last segment, including those of removed topics.
+    pub(crate) last_topic_id: Option<u32>,
     /// Consecutive segments, in order. Each has at least one frame.
     pub(crate) segments: Vec<RecoveredSegment>,
     /// Obsolete segment files: created but never used, or purged but not yet removed.
@@ -150,14 +159,13 @@ pub(crate) fn recover(files: Vec<SegmentFile>, threads: usize) -> Result<Recover
         stated_end = Some(header.predecessor_end);
         obsolete.push(file);
     }
-    let Some((file, header, Replayed { end, frames, unsynced_from, incomplete_end, topics })) =
-        last
-    else {
-        let position = LogPosition { next_segment: 1, predecessor_end: 0, next_frame: 1 };
+    let Some((file, header, replayed)) = last else {
+        let position = LogPosition::START;
         let topics = BTreeMap::new();
         let segments = Vec::new();
         return Ok(Recovered {
             topics,
+            last_topic_id: None,
             segments,
             obsolete,
             position,
@@ -166,12 +174,14 @@ pub(crate) fn recover(files: Vec<SegmentFile>, threads: usize) -> Result<Recover
             tail,
         });
     };
+    let Replayed { end, frames, unsynced_from, incomplete_end, topics, last_topic_id } = replayed;
     let has_stale_frames = Scanner::new(&file, header.salt).find_header(end + PAGE)?.is_some();
     let incomplete_end = (!has_stale_frames).then_some(incomplete_end);
     let position = LogPosition {
         next_segment: file.sequence + 1,
         predecessor_end: end,
         next_frame: header.first_frame.wrapping_add(frames),
+        version: header.version,
     };
 
     let successors: Vec<SegmentHeader> =
@@ -196,9 +206,14 @@ pub(crate) fn recover(files: Vec<SegmentFile>, threads: usize) -> Result<Recover
     }
     known.push(RecoveredSegment { file, header, end, frames, has_footer: false });
 
+    let last_topic_id = last_topic_id.max(runs.keys().next_back().copied());
+    if header.version >= REMOVAL_VERSION {
+        runs.retain(|id, _| topics.contains_key(id));
+    }
     let topics = merge(topics, runs, &known[0].file)?;
     Ok(Recovered {
         topics,
+        last_topic_id,
         segments: known,
         obsolete,
         position,

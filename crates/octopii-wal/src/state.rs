@@ -3,6 +3,7 @@
 pub(crate) mod backpressure;
 mod cursors;
 pub(crate) mod index;
+mod life_cycle;
 pub(crate) mod spares;
 pub(crate) mod waiter;
 
@@ -69,6 +70,8 @@ pub(crate) struct TopicState {
     pub(crate) written: Written,
     /// Whether the operation that defines the topic has been called.
     defined: bool,
+    /// Whether its removal has been called. The state is dropped when that operation is written.
+    pub(crate) is_removed: bool,
     first: u64,
     next: u64,
     metadata: BTreeMap<Bytes, Bytes>,
@@ -79,11 +82,10 @@ pub(crate) struct TopicState {
     next_reader: u64,
     /// Bytes charged for operations of this topic that are granted, queued or being written.
     pub(crate) pending: usize,
-    /// Number of batches with this topic that wait for space.
-    pub(crate) waiting: usize,
     /// Waiters for new entries.
     pub(crate) entry_waiters: BTreeMap<u64, Waiter>,
-    /// Number of times that entries were removed that a reader may have seen.
+    /// Number of times that entries were removed that a reader may have seen, or that readers were
+    /// moved.
     pub(crate) removal_count: u64,
     /// Unwritten entries up to `next`, each with the number of its operation.
     unwritten: VecDeque<(Lsn, Bytes)>,
@@ -137,7 +139,7 @@ impl TopicState {
 
     /// Returns the location of the entry at `index` and of its successors, at most `limit` entries.
     /// There may be more.
-    pub(crate) fn find(&self, index: u64, limit: u64) -> Option<Source> {
+    fn find(&self, index: u64, limit: u64) -> Option<Source> {
         if index < self.first || index >= self.next {
             return None;
         }
@@ -153,6 +155,7 @@ impl TopicState {
     pub(crate) fn revert_to_written(&mut self) {
         self.revert_cursors();
         self.defined = self.written.defined;
+        self.is_removed = false;
         self.first = self.written.entries.first();
         self.next = self.written.entries.next();
         self.metadata = self.written.metadata.clone();
@@ -184,6 +187,12 @@ impl TopicState {
                 self.metadata.insert(key, value);
             }
             RecordKind::Define => self.defined = true,
+            RecordKind::Remove => {
+                self.is_removed = true;
+                // No entry may be relocated behind this record.
+                self.first = self.next;
+                self.unwritten.clear();
+            }
             RecordKind::Cursor | RecordKind::Purge | RecordKind::Bounds | RecordKind::Relocate => {}
         }
         self.apply_called_cursors(operation);
@@ -212,6 +221,7 @@ impl Written {
                 self.metadata.insert(key, value);
             }
             RecordKind::Define => self.defined = true,
+            RecordKind::Remove => *self = Self::default(),
             RecordKind::Cursor | RecordKind::Bounds => {}
             // If the entry was removed before its copy was written, it stays removed.
             RecordKind::Relocate => {
@@ -274,7 +284,12 @@ pub(crate) enum ReclaimState {
 #[derive(Debug)]
 pub(crate) struct State {
     pub(crate) topics: BTreeMap<u32, TopicState>,
+    /// The topics that are not removed.
     pub(crate) names: BTreeMap<Arc<str>, u32>,
+    /// The id of the newest topic, even if that is removed.
+    pub(crate) last_topic_id: Option<u32>,
+    /// No topic with a lower id has entries in the oldest segment.
+    pub(crate) first_holder: u32,
     pub(crate) segments: BTreeMap<u64, Segment>,
     pub(crate) reclaim: ReclaimState,
     /// Operations that no commit has taken yet.
@@ -312,6 +327,8 @@ impl State {
         Self {
             topics,
             names,
+            last_topic_id: None,
+            first_holder: 0,
             segments,
             reclaim: ReclaimState::default(),
             queue: VecDeque::new(),
@@ -331,27 +348,32 @@ impl State {
         }
     }
 
-    /// Returns a topic. Topics are never removed, so the ids in handles remain valid.
+    /// Like [`TopicState::find`]. A removed topic has no entries.
+    pub(crate) fn find(&self, topic: u32, index: u64, limit: u64) -> Option<Source> {
+        self.topics.get(&topic)?.find(index, limit)
+    }
+
+    /// Returns a topic that the caller has found since it has locked the state.
     pub(crate) fn topic(&self, id: u32) -> &TopicState {
-        self.topics.get(&id).expect("topics are never removed")
+        self.topics.get(&id).expect("the caller has found the topic")
     }
 
     pub(crate) fn topic_mut(&mut self, id: u32) -> &mut TopicState {
-        self.topics.get_mut(&id).expect("topics are never removed")
+        self.topics.get_mut(&id).expect("the caller has found the topic")
     }
 
     /// Queues an operation and makes it visible. Returns its index; for an `Append` that is the
     /// topic's next index. The caller must mark the end of the batch.
     pub(crate) fn enqueue(&mut self, mut operation: Operation) -> u64 {
         let id = operation.topic;
-        let topic = self.topics.get(&id).expect("topics are never removed");
+        let topic = self.topic(id);
         if !topic.defined && operation.kind != RecordKind::Define {
             let name = Bytes::copy_from_slice(topic.name.as_bytes());
             self.enqueue(Operation::new(RecordKind::Define, id, 0, name));
         }
         self.last += 1;
         let lsn = self.last;
-        let topic = self.topics.get_mut(&id).expect("topics are never removed");
+        let topic = self.topics.get_mut(&id).expect("the caller has found the topic");
         if operation.kind == RecordKind::Append {
             operation.index = topic.next;
             match (topic.entry_waiters.is_empty(), self.wakes_on_append) {
@@ -394,11 +416,12 @@ impl State {
         self.relocation_failed();
         self.queue.clear();
         self.pending_bytes = 0;
+        self.written = self.last;
+        let mut waiters = self.end_epoch(error);
+        self.revert_removals();
         for topic in self.topics.values_mut() {
             topic.revert_to_written();
         }
-        self.written = self.last;
-        let mut waiters = self.end_epoch(error);
         self.reset_budget(&mut waiters);
         waiters
     }

@@ -77,9 +77,17 @@ fn work(log: &WriteAheadLog, shape: Shape) -> Option<Shape> {
             let index = topic.append("an entry")?.index().expect("an entry has an index");
             topic.append("another")?.wait()?;
             assert_eq!(topic.read(index)?.as_deref(), Some(&b"an entry"[..]));
-            match i % 3 {
+            match (i as u64 + index % 5) % 5 {
                 0 => topic.truncate(index + 1)?.wait(),
                 1 => topic.purge(index)?.wait(),
+                2 => log.remove_topic(name)?.wait(),
+                3 => {
+                    drop(log.remove_topic(name)?);
+                    let successor = log.topic(name)?;
+                    assert_eq!(successor.read(index)?, None, "a removed entry has returned");
+                    drop(successor.append("the first")?);
+                    successor.cursor("cursor")?.reset(1)?.wait()
+                }
                 _ => topic.set_metadata("key", "value")?.wait(),
             }
         })();

@@ -275,6 +275,7 @@ fn print_record(output: &Output, record: &DumpedRecord) {
                 .with_name("name", OsStr::from_bytes(name)),
         ),
         DumpedChange::Define => ("define".to_owned(), json!({ "kind": "define" })),
+        DumpedChange::Remove => ("remove".to_owned(), json!({ "kind": "remove" })),
         DumpedChange::Bounds { first, next } => (
             format!("bounds {first}..{next}"),
             json!({ "kind": "bounds", "first": first, "next": next }),

@@ -14,7 +14,7 @@ use crate::format::record::{self, HEADER_LEN, RecordHeader, RecordKind};
 use crate::format::run::{Slot, Slots};
 use crate::format::segment::file_name;
 use crate::options::MAX_ENTRY;
-use crate::state::{Segment, Source};
+use crate::state::{Segment, Source, TopicState};
 
 /// Largest size in bytes of one disk read that fetches several adjacent entries.
 const MAX_READ: usize = 256 << 10;
@@ -57,13 +57,14 @@ impl ReadFailure {
     }
 }
 
+/// Reads entries of a topic. If the topic is removed meanwhile, the result ends early.
 pub(crate) fn range(
     shared: &Shared,
     topic: u32,
     range: Range<u64>,
     max_bytes: usize,
 ) -> Result<Vec<(u64, Bytes)>, Error> {
-    let first = shared.state().topic(topic).first();
+    let first = shared.state().topics.get(&topic).map_or(0, TopicState::first);
     let mut read = RangeRead {
         shared,
         topic,
@@ -81,7 +82,7 @@ impl RangeRead<'_> {
     fn step(&mut self, end: u64) -> Result<ControlFlow<()>, Error> {
         let located = {
             let state = self.shared.state();
-            match state.topic(self.topic).find(self.next, MAX_LOOKUP.min(end - self.next)) {
+            match state.find(self.topic, self.next, MAX_LOOKUP.min(end - self.next)) {
                 None => return Ok(ControlFlow::Break(())),
                 Some(Source::Memory(entries)) => {
                     drop(state);
@@ -195,12 +196,12 @@ impl RangeRead<'_> {
     }
 
     fn damaged(&self, sequence: u64, offset: u64, detail: &str) -> Error {
-        let name = self.shared.state().topic(self.topic).name.to_string();
+        let name = self.shared.state().topics.get(&self.topic).map(|topic| topic.name.to_string());
         Error::Damaged(Arc::new(Damage {
             segment: self.shared.dir.join(file_name(sequence)),
             offset,
             detail: format!("cannot read an entry: {detail}"),
-            topics: vec![(name, self.next..self.next + 1)],
+            topics: Vec::from_iter(name.map(|name| (name, self.next..self.next + 1))),
         }))
     }
 }

@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bytes::Bytes;
+use octopii_vfs::FileHandle;
 
 use crate::commit::read;
 use crate::commit::shared::{FRAME_TARGET, Shared};
@@ -60,6 +61,33 @@ struct LiveEntries {
 }
 
 impl State {
+    /// Takes the segments before the oldest live entry, and before `active`.
+    pub(crate) fn take_obsolete_segments(&mut self, active: u64) -> Vec<(u64, FileHandle)> {
+        if self.is_oldest_segment_needed(active) {
+            return Vec::new();
+        }
+
+        self.first_holder = 0;
+        let oldest = self.topics.values().filter_map(|t| t.written.entries.oldest_segment()).min();
+        let needed_from = oldest.unwrap_or(active).min(active);
+        let kept = self.segments.split_off(&needed_from);
+        let obsolete = std::mem::replace(&mut self.segments, kept);
+        obsolete.into_iter().map(|(sequence, segment)| (sequence, segment.file)).collect()
+    }
+
+    /// No topic gains entries in a sealed segment, so each search continues where the previous one
+    /// has ended. All purges together thus pass each topic once for each segment.
+    fn is_oldest_segment_needed(&mut self, active: u64) -> bool {
+        let Some((&oldest, _)) = self.segments.range(..active).next() else { return true };
+        for (id, topic) in self.topics.range(self.first_holder..) {
+            if topic.written.entries.oldest_segment() == Some(oldest) {
+                self.first_holder = *id;
+                return true;
+            }
+        }
+        false
+    }
+
     /// Returns the size of the frames in each sealed segment, in bytes.
     fn sealed_bytes(&self) -> BTreeMap<u64, u64> {
         let pairs = self.segments.iter().zip(self.segments.values().skip(1));
@@ -141,6 +169,7 @@ impl State {
         let mut topics: Vec<_> = self
             .topics
             .values()
+            .filter(|topic| !topic.is_removed)
             .filter_map(|topic| {
                 let entries = &topic.written.entries;
                 let oldest =
@@ -223,7 +252,7 @@ impl Shared {
         for (topic, index, entry) in live_entries {
             // Skip entries that were removed or replaced meanwhile.
             let is_there = matches!(
-                state.topic(topic).find(index, 1),
+                state.find(topic, index, 1),
                 Some(Source::Disk(found)) if found.segment == sequence
             );
             if is_there {

@@ -3,13 +3,14 @@
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
-use octopii_vfs::{FileHandle, LockGuard};
+use octopii_vfs::LockGuard;
 
-use crate::commit::writer::{FramePurpose, Writer};
+use crate::commit::writer::{FrameNeeds, FramePurpose, Writer};
 use crate::error::{Error, Failure};
 use crate::format::frame::FrameKind;
 use crate::format::record::RecordKind;
 use crate::format::run::Slot;
+use crate::format::segment::FIRST_VERSION;
 use crate::options::{Committer, Durability, Options};
 use crate::state::backpressure::{Backpressure, SpaceRequest};
 use crate::state::index::Location;
@@ -240,9 +241,11 @@ impl Shared {
     }
 
     pub(crate) fn find_space(&self, bytes: u64) -> Result<(), Error> {
+        let frame =
+            FrameNeeds { body: bytes, purpose: FramePurpose::Entries, version: FIRST_VERSION };
         loop {
             let mut commit = self.writer();
-            match self.ensure_space(&mut commit.writer, bytes, FramePurpose::Entries) {
+            match self.ensure_space(&mut commit.writer, frame) {
                 Ok(_) => {
                     self.state().full = false;
                     return Ok(());
@@ -260,13 +263,8 @@ impl Shared {
     }
 
     /// Makes space for a frame. Returns whether it started a new segment.
-    fn ensure_space(
-        &self,
-        writer: &mut Writer,
-        body: u64,
-        purpose: FramePurpose,
-    ) -> Result<bool, Failure> {
-        let begun = writer.prepare_space(body, purpose, || self.checkpoint())?;
+    fn ensure_space(&self, writer: &mut Writer, frame: FrameNeeds) -> Result<bool, Failure> {
+        let begun = writer.prepare_space(frame, || self.checkpoint())?;
         let Some((header, file)) = begun else { return Ok(false) };
         self.state().segments.insert(header.sequence, Segment { file, header, has_footer: false });
         self.write_footers()?;
@@ -352,18 +350,20 @@ impl Shared {
         let is_moved = |q: &&Queued| q.operation.kind == RecordKind::Relocate;
         let moved: usize = taken.iter().filter(is_moved).map(|q| q.operation.len()).sum();
         let relocates = moved > 0;
-        let frees =
-            |q: &Queued| matches!(q.operation.kind, RecordKind::Purge | RecordKind::Truncate);
-        let mut may_free = relocates || taken.iter().any(frees);
+        let mut may_free = relocates || taken.iter().any(|q| q.operation.kind.removes_entries());
         let mut has_begun_segment = false;
         if !taken.is_empty() || (is_closing && writer.work.commits > 0) {
             let has_entries =
                 relocates || taken.iter().any(|q| q.operation.kind == RecordKind::Append);
             let purpose = if has_entries { FramePurpose::Entries } else { FramePurpose::Upkeep };
-            let mut begun = self.ensure_space(writer, bytes as u64, purpose);
+            let version =
+                taken.iter().map(|q| q.operation.kind.version()).fold(FIRST_VERSION, u32::max);
+            let mut frame = FrameNeeds { body: bytes as u64, purpose, version };
+            let mut begun = self.ensure_space(writer, frame);
             if matches!(begun, Err(Failure::Full(_))) && self.state().frees_segment(taken) {
                 may_free = true;
-                begun = self.ensure_space(writer, bytes as u64, FramePurpose::FreeSpace);
+                frame.purpose = FramePurpose::FreeSpace;
+                begun = self.ensure_space(writer, frame);
             }
             if matches!(begun, Err(Failure::Full(_))) {
                 self.state().put_back(taken);
@@ -391,7 +391,9 @@ impl Shared {
             let Queued { lsn, operation, .. } = queued;
             let slot = Slot { offset: *offset, len: operation.payload.len() as u32 };
             let location = Location { segment, slot };
-            if let Some(topic) = state.topics.get_mut(&operation.topic) {
+            if operation.kind == RecordKind::Remove {
+                state.topics.remove(&operation.topic);
+            } else if let Some(topic) = state.topics.get_mut(&operation.topic) {
                 topic.pending = topic.pending.saturating_sub(queued.charge);
                 topic.apply_written(*lsn, operation, location);
                 if operation.kind == RecordKind::Append && !topic.entry_waiters.is_empty() {
@@ -408,8 +410,7 @@ impl Shared {
         if sync {
             state.mark_durable(upto, waiters);
         }
-        let obsolete =
-            if may_free { self.obsolete_segments(&mut state, segment) } else { Vec::new() };
+        let obsolete = if may_free { state.take_obsolete_segments(segment) } else { Vec::new() };
         if relocates {
             state.relocated();
         }
@@ -429,18 +430,10 @@ impl Shared {
     pub(crate) fn retire_obsolete(&self) {
         let mut commit = self.writer();
         let Some(active) = commit.writer.active_sequence() else { return };
-        let obsolete = self.obsolete_segments(&mut self.state(), active);
+        let obsolete = self.state().take_obsolete_segments(active);
         if !obsolete.is_empty() {
             commit.writer.retire_segments(obsolete, false);
         }
-    }
-
-    fn obsolete_segments(&self, state: &mut State, active: u64) -> Vec<(u64, FileHandle)> {
-        let oldest = state.topics.values().filter_map(|t| t.written.entries.oldest_segment()).min();
-        let needed_from = oldest.unwrap_or(active).min(active);
-        let kept = state.segments.split_off(&needed_from);
-        let obsolete = std::mem::replace(&mut state.segments, kept);
-        obsolete.into_iter().map(|(sequence, segment)| (sequence, segment.file)).collect()
     }
 
     pub(crate) fn fail(&self, mut commit: MutexGuard<'_, Commit>, failure: Failure) -> Error {

@@ -56,6 +56,16 @@ pub(crate) enum FramePurpose {
     FreeSpace,
 }
 
+/// What a frame needs of its segment.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct FrameNeeds {
+    /// Length of the body in bytes.
+    pub(crate) body: u64,
+    pub(crate) purpose: FramePurpose,
+    /// Lowest format version that has all its records.
+    pub(crate) version: u32,
+}
+
 /// Counters of the writer since the log was opened.
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct WriterStats {
@@ -132,20 +142,18 @@ impl Writer {
         self.active.as_ref().map(|a| a.header.sequence)
     }
 
-    /// Ensures that a frame of `body` bytes fits into the active segment, and starts a new segment
-    /// if necessary.
+    /// Ensures that a frame fits into the active segment, and starts a new segment if necessary.
     ///
     /// A new segment begins with the operations of `checkpoint`, which recreate all topics. Returns
     /// the header and the file of a new segment.
     pub(crate) fn prepare_space(
         &mut self,
-        body: u64,
-        purpose: FramePurpose,
+        frame: FrameNeeds,
         checkpoint: impl Fn() -> Vec<Operation>,
     ) -> Result<Option<(SegmentHeader, FileHandle)>, Failure> {
-        match self.try_prepare_space(body, purpose, &checkpoint) {
+        match self.try_prepare_space(frame, &checkpoint) {
             Err(Failure::Full(_)) if self.spares.release(&*self.vfs) => {
-                self.try_prepare_space(body, purpose, &checkpoint)
+                self.try_prepare_space(frame, &checkpoint)
             }
             other => other,
         }
@@ -153,18 +161,18 @@ impl Writer {
 
     fn try_prepare_space(
         &mut self,
-        body: u64,
-        purpose: FramePurpose,
+        frame: FrameNeeds,
         checkpoint: &impl Fn() -> Vec<Operation>,
     ) -> Result<Option<(SegmentHeader, FileHandle)>, Failure> {
-        let needed = pages(frame::HEADER_LEN as u64 + body);
-        let reserve = match purpose {
+        let needed = pages(frame::HEADER_LEN as u64 + frame.body);
+        let reserve = match frame.purpose {
             FramePurpose::Entries => self.reserve,
             FramePurpose::Upkeep => self.reserve / 2 / PAGE * PAGE,
             FramePurpose::FreeSpace => 0,
         };
         let mut begun = None;
-        if self.active.as_ref().is_none_or(|a| a.end + needed + reserve > a.limit) {
+        let is_full = self.active.as_ref().is_none_or(|a| a.end + needed + reserve > a.limit);
+        if is_full || frame.version > self.position.version {
             let checkpoint = checkpoint();
             let body: u64 = checkpoint.iter().map(|o| o.len() as u64).sum();
             let checkpoint_len = pages(frame::HEADER_LEN as u64 + body);
@@ -174,7 +182,7 @@ impl Writer {
             // Checkpoints use at most half of the log. Otherwise, moving live entries would free no
             // space, and would never end.
             let limit = least.max((least + 2 * checkpoint_len).min(u64::from(u32::MAX)));
-            self.begin_segment(self.segment_size.max(limit), &extent)?;
+            self.begin_segment(frame.version, self.segment_size.max(limit), &extent)?;
             self.write_frame(FrameKind::Checkpoint, checkpoint.iter(), |_| {})?;
             begun = self.active.as_ref().map(|a| (a.header, Arc::clone(&a.file)));
         }
@@ -276,7 +284,12 @@ impl Writer {
         self.spares.len()
     }
 
-    fn begin_segment(&mut self, limit: u64, first_extent: &Extent) -> Result<(), Failure> {
+    fn begin_segment(
+        &mut self,
+        version: u32,
+        limit: u64,
+        first_extent: &Extent,
+    ) -> Result<(), Failure> {
         if limit > u64::from(u32::MAX) {
             return Err(Failure::Fatal(
                 "write a segment over 4 GiB",
@@ -288,6 +301,7 @@ impl Writer {
         let predecessor_end = self.active.as_ref().map_or(self.position.predecessor_end, |a| a.end);
         let sequence = self.position.next_segment;
         let header = SegmentHeader {
+            version: version.max(self.position.version),
             sequence,
             salt: self.salt(sequence),
             first_frame: self.position.next_frame,
@@ -310,6 +324,7 @@ impl Writer {
             }
         };
         self.work.syncs += 1;
+        self.position.version = header.version;
         self.position.next_segment += 1;
         self.position.predecessor_end = predecessor_end;
         self.active = Some(active);

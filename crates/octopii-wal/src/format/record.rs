@@ -1,5 +1,6 @@
 //! Records: the operations in the body of a frame.
 
+use super::segment::{FIRST_VERSION, REMOVAL_VERSION};
 use super::{u32_at, u64_at};
 
 /// Length of a record header in bytes. The payload follows.
@@ -27,6 +28,20 @@ pub(crate) enum RecordKind {
     Cursor = 7,
     /// Copies the entry at `index` from an older segment, so that the older segment can be removed.
     Relocate = 8,
+    /// Removes the topic with all its content. No payload. Only in segments of version 2.
+    Remove = 9,
+}
+
+impl RecordKind {
+    /// Returns the first format version that has this record.
+    pub(crate) fn version(self) -> u32 {
+        if self == Self::Remove { REMOVAL_VERSION } else { FIRST_VERSION }
+    }
+
+    /// Returns whether the record can make entries obsolete.
+    pub(crate) fn removes_entries(self) -> bool {
+        matches!(self, Self::Purge | Self::Truncate | Self::Remove)
+    }
 }
 
 /// Index of a [`RecordKind::Cursor`] that removes the cursor.
@@ -67,6 +82,7 @@ impl RecordHeader {
             6 => RecordKind::Bounds,
             7 => RecordKind::Cursor,
             8 => RecordKind::Relocate,
+            9 => RecordKind::Remove,
             _ => return None,
         };
         Some(Self {

@@ -7,8 +7,12 @@ const MAGIC: &[u8; 8] = b"OCTOPWAL";
 const UNUSED: &[u8; 8] = b"OCTOPNEW";
 /// Header flag.
 const REUSED: u32 = 1;
-/// Format version that this build writes, and the latest that it can read.
-pub(crate) const VERSION: u32 = 1;
+/// Format version of a new log.
+pub(crate) const FIRST_VERSION: u32 = 1;
+/// Format version from the first removal of a topic on. A reader of version 1 would take that
+/// record for an interrupted write, and cut the log off there.
+pub(crate) const REMOVAL_VERSION: u32 = 2;
+pub(crate) const LATEST_VERSION: u32 = REMOVAL_VERSION;
 const SPARE: &str = ".spare";
 /// No real log reaches this limit. It prevents overflows.
 const MAX_SEQUENCE: u64 = u64::MAX >> 1;
@@ -21,6 +25,8 @@ const COPY_OFFSET: usize = 2048;
 /// Header of a segment, stored in its first page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SegmentHeader {
+    /// Format version. It is never lower than that of the predecessor.
+    pub(crate) version: u32,
     /// Position of the segment in the log, starting at 1. The file name contains it.
     pub(crate) sequence: u64,
     /// Included in all checksums of the segment.
@@ -50,7 +56,7 @@ impl SegmentHeader {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut page = vec![0; PAGE as usize];
         page[0..8].copy_from_slice(MAGIC);
-        page[8..12].copy_from_slice(&VERSION.to_le_bytes());
+        page[8..12].copy_from_slice(&self.version.to_le_bytes());
         page[12..16].copy_from_slice(&u32::from(self.reused).to_le_bytes());
         page[16..24].copy_from_slice(&self.sequence.to_le_bytes());
         page[24..32].copy_from_slice(&self.salt.to_le_bytes());
@@ -80,7 +86,8 @@ impl SegmentHeader {
             return ReadHeader::Invalid;
         }
         match u32_at(bytes, 8) {
-            VERSION => ReadHeader::Valid(Self {
+            version @ FIRST_VERSION..=LATEST_VERSION => ReadHeader::Valid(Self {
+                version,
                 sequence: u64_at(bytes, 16),
                 salt: u64_at(bytes, 24),
                 first_frame: u64_at(bytes, 32),
@@ -136,6 +143,7 @@ mod tests {
     use super::*;
 
     const HEADER: SegmentHeader = SegmentHeader {
+        version: 1,
         sequence: 2,
         salt: 0x1122_3344_5566_7788,
         first_frame: 10,

@@ -37,14 +37,15 @@ pub struct AppendFuture {
 /// Operations to queue after admission.
 #[derive(Debug)]
 enum PendingWork {
-    Operation(Option<Operation>),
+    Operation(Topic, Option<Operation>),
     Batch(Batch),
 }
 
 impl PendingWork {
     fn run(&mut self, state: &mut State) -> Result<Option<u64>, Error> {
         match self {
-            Self::Operation(operation) => {
+            Self::Operation(topic, operation) => {
+                topic.find(state)?;
                 Ok(operation.take().map(|operation| state.enqueue(operation)))
             }
             Self::Batch(batch) => batch.run(state),
@@ -67,7 +68,7 @@ impl Topic {
         AppendFuture::new(
             self.handle(),
             request,
-            entry.map(|entry| PendingWork::Operation(Some(entry))),
+            entry.map(|entry| PendingWork::Operation(self.clone(), Some(entry))),
         )
     }
 }

@@ -117,6 +117,9 @@ impl Batch {
     /// Keeps the readers in `self`: dropping one locks the state, which the caller has already
     /// locked.
     pub(crate) fn run(&mut self, state: &mut State) -> Result<Option<u64>, Error> {
+        for (topic, _) in &self.operations {
+            topic.find(state)?;
+        }
         let records =
             self.operations.iter().filter(|(_, operation)| operation.kind == RecordKind::Cursor);
         for (reader, (_, record)) in self.acknowledging.iter().zip(records) {

@@ -14,7 +14,7 @@ use crate::log::ticket::Ticket;
 use crate::log::topic::Topic;
 use crate::options::Durability;
 use crate::state::backpressure::SpaceRequest;
-use crate::state::{Operation, State};
+use crate::state::{Operation, State, TopicState};
 
 /// Position of a consumer in a topic. It returns entries in order and records in the log which
 /// entries are processed.
@@ -23,7 +23,7 @@ use crate::state::{Operation, State};
 ///
 /// - The *read position* is in memory. [`Self::next_batch`] advances it.
 /// - The *acknowledged position* is in the log. [`Self::ack`] and [`Batch::ack`](crate::Batch::ack)
-///   advance it. Only a truncation moves it back. A newly opened cursor starts reading there.
+///   advance it, and [`Self::reset`] sets it. A newly opened cursor starts reading there.
 ///
 /// The order of processing and acknowledging determines the effect of a crash:
 ///
@@ -87,7 +87,9 @@ pub(crate) struct Reader {
 
 impl Drop for Reader {
     fn drop(&mut self) {
-        self.topic.handle().shared.state().topic_mut(self.topic.id()).close_reader(self.id);
+        if let Some(topic) = self.topic.find_mut(&mut self.topic.handle().shared.state()) {
+            topic.close_reader(self.id);
+        }
     }
 }
 
@@ -97,7 +99,7 @@ impl Reader {
     }
 
     pub(crate) fn check_acknowledge(&self, state: &State, upto: u64) -> Result<(), Error> {
-        state.topic(self.topic.id()).check_acknowledge(self.id, upto)
+        self.topic.find(state)?.check_acknowledge(self.id, upto)
     }
 }
 
@@ -107,6 +109,7 @@ impl Cursor {
         let shared = &topic.handle().shared;
         let exists = {
             let mut state = shared.state();
+            topic.find(&state)?;
             let state = state.topic_mut(topic.id());
             state.cursor(&name).map(|_| state.open_reader(name.clone()))
         };
@@ -117,7 +120,7 @@ impl Cursor {
         let ticket = topic.handle().submit(
             &SpaceRequest::of_topic(topic.id(), HEADER_LEN + name.len(), false),
             |state| {
-                state.topic(topic.id()).check_cursor(&name)?;
+                topic.find(state)?.check_cursor(&name)?;
                 // Another thread may have created the cursor meanwhile.
                 if state.topic(topic.id()).cursor(&name).is_none() {
                     let first = state.topic(topic.id()).first();
@@ -174,8 +177,8 @@ impl Cursor {
         loop {
             let (from, to, removal_count) = {
                 let state = shared.state();
-                let topic = state.topic(id);
-                let (from, to) = self.available(&state);
+                let topic = self.topic().find(&state)?;
+                let (from, to) = self.available(topic);
                 if from >= to {
                     return state.stopped.clone().map_or(Ok(Vec::new()), Err);
                 }
@@ -183,6 +186,7 @@ impl Cursor {
             };
             let entries = read::range(shared, id, from..to, max_bytes)?;
             let mut state = shared.state();
+            self.topic().find(&state)?;
             let topic = state.topic_mut(id);
             if topic.removal_count != removal_count || (entries.is_empty() && topic.first() > from)
             {
@@ -196,8 +200,7 @@ impl Cursor {
     }
 
     /// Returns the next index to read and the end of the readable entries.
-    pub(crate) fn available(&self, state: &State) -> (u64, u64) {
-        let topic = state.topic(self.topic().id());
+    pub(crate) fn available(&self, topic: &TopicState) -> (u64, u64) {
         let to = match self.topic().handle().shared.options.durability {
             // Every commit that writes also syncs before it reports entries as written.
             Durability::Synced => topic.written_end(),
@@ -228,39 +231,60 @@ impl Cursor {
 
     /// Returns the index of the next entry that [`Self::next_batch`] will return.
     pub fn position(&self) -> u64 {
-        let state = self.topic().handle().shared.state();
-        self.available(&state).0
+        self.topic().get(|topic| self.available(topic).0)
     }
 
     /// Returns the index of the first unacknowledged entry. If the cursor was removed, this is the
     /// first entry of the topic.
     pub fn acknowledged(&self) -> u64 {
-        let state = self.topic().handle().shared.state();
-        let topic = state.topic(self.topic().id());
-        topic.cursor(&self.reader.name).unwrap_or(topic.first())
+        self.topic().get(|topic| topic.cursor(&self.reader.name).unwrap_or(topic.first()))
     }
 
     /// Returns the number of unacknowledged entries in the topic, including those that are not
     /// durable yet.
     pub fn lag(&self) -> u64 {
-        let state = self.topic().handle().shared.state();
-        let topic = state.topic(self.topic().id());
-        topic.next() - topic.cursor(&self.reader.name).unwrap_or(topic.first())
+        self.topic()
+            .get(|topic| topic.next() - topic.cursor(&self.reader.name).unwrap_or(topic.first()))
     }
 
     /// Returns the number of indexes that the cursor skipped since it was opened, because they were
     /// purged.
     pub fn skipped(&self) -> u64 {
-        self.topic().handle().shared.state().topic(self.topic().id()).reader(self.reader.id).skipped
+        self.topic().get(|topic| topic.reader(self.reader.id).skipped)
     }
 
     /// Moves the read position to index `to`, or to the nearest index in the topic. The
-    /// acknowledged position does not change.
+    /// acknowledged position does not change; see [`Self::reset`].
     ///
     /// `cursor.seek(cursor.acknowledged())` returns to the position of a newly opened cursor.
     pub fn seek(&mut self, to: u64) {
         let topic = self.topic();
-        topic.handle().shared.state().topic_mut(topic.id()).seek(self.reader.id, to);
+        let mut state = topic.handle().shared.state();
+        if topic.find(&state).is_ok() {
+            state.topic_mut(topic.id()).seek(self.reader.id, to);
+        }
+    }
+
+    /// Sets the acknowledged position to index `to`, to replay entries or to skip them. It is
+    /// durable when the ticket completes.
+    ///
+    /// All open cursors with this name continue to read there. Until they do, their
+    /// acknowledgements change nothing.
+    ///
+    /// # Errors
+    /// [`Error::IndexOutOfRange`] unless `to` is from [`Topic::first_index`] up to and including
+    /// [`Topic::next_index`], and [`Error::CursorRemoved`] if the cursor was removed. The other
+    /// errors are those of [`Topic::append`].
+    pub fn reset(&self, to: u64) -> Result<Ticket, Error> {
+        let topic = self.topic();
+        let operation =
+            Operation::new(RecordKind::Cursor, topic.id(), to, self.reader.name.clone());
+        let request = SpaceRequest::of_topic(topic.id(), operation.len(), false);
+        topic.handle().submit(&request, |state| {
+            topic.find(state)?.check_reset(self.reader.id, to)?;
+            state.reset_cursor(operation);
+            Ok(None)
+        })
     }
 }
 
@@ -280,9 +304,9 @@ impl Topic {
     /// Returns the cursors of the topic, sorted by name. The number is the index of the first entry
     /// that the cursor has not acknowledged.
     pub fn cursors(&self) -> Vec<(String, u64)> {
-        let state = self.handle().shared.state();
-        let cursors = state.topic(self.id()).cursors().iter();
+        let cursors = self.get(|topic| topic.cursors().clone());
         cursors
+            .iter()
             .map(|(name, position)| (String::from_utf8_lossy(name).into_owned(), *position))
             .collect()
     }
@@ -296,7 +320,7 @@ impl Topic {
         self.handle().submit(
             &SpaceRequest::of_topic(self.id(), HEADER_LEN + name.len(), false),
             |state| {
-                if state.topic(self.id()).cursor(&name).is_some() {
+                if self.find(state)?.cursor(&name).is_some() {
                     state.enqueue(Operation::new(
                         RecordKind::Cursor,
                         self.id(),
@@ -314,7 +338,7 @@ impl Topic {
     pub fn purge_acknowledged(&self) -> Result<Ticket, Error> {
         self.check_unprotected()?;
         self.handle().submit(&SpaceRequest::of_topic(self.id(), HEADER_LEN, false), |state| {
-            let topic = state.topic(self.id());
+            let topic = self.find(state)?;
             let to = topic.cursors().values().min().copied();
             if let Some(to) = to.filter(|to| *to > topic.first()) {
                 state.enqueue(Operation::new(RecordKind::Purge, self.id(), to, Bytes::new()));

@@ -11,8 +11,8 @@ use crate::format::record::RecordKind;
 use crate::log::handle::Handle;
 use crate::log::limits::{check_index, check_metadata};
 use crate::log::ticket::Ticket;
-use crate::state::Operation;
 use crate::state::backpressure::SpaceRequest;
+use crate::state::{Operation, State, TopicState};
 
 /// A named sequence of entries in a log. Clones refer to the same topic.
 ///
@@ -38,6 +38,29 @@ impl Topic {
         } else {
             Ok(())
         }
+    }
+
+    /// Returns the state of this topic, unless it is removed.
+    pub(crate) fn find<'a>(&self, state: &'a State) -> Result<&'a TopicState, Error> {
+        match state.topics.get(&self.id) {
+            Some(topic) if self.refers_to(topic) && !topic.is_removed => Ok(topic),
+            _ => Err(Error::TopicRemoved { topic: self.name.to_string() }),
+        }
+    }
+
+    /// Returns the state of this topic until its removal is written. That removal can still fail.
+    pub(crate) fn find_mut<'a>(&self, state: &'a mut State) -> Option<&'a mut TopicState> {
+        state.topics.get_mut(&self.id).filter(|topic| self.refers_to(topic))
+    }
+
+    /// A later topic can have the same name and id, but not the same allocation of its name.
+    fn refers_to(&self, topic: &TopicState) -> bool {
+        Arc::ptr_eq(&self.name, &topic.name)
+    }
+
+    /// Reads the state of this topic. Returns the default if the topic is removed.
+    pub(crate) fn get<T: Default>(&self, read: impl FnOnce(&TopicState) -> T) -> T {
+        self.find(&self.handle.shared.state()).map(read).unwrap_or_default()
     }
 
     pub(crate) fn id(&self) -> u32 {
@@ -107,18 +130,18 @@ impl Topic {
 
     /// Returns the latest value of `key`.
     pub fn metadata(&self, key: &str) -> Option<Bytes> {
-        self.handle.shared.state().topic(self.id).metadata(key)
+        self.get(|topic| topic.metadata(key))
     }
 
     /// Returns the index of the first entry, or [`Self::next_index`] if the topic is empty. A new
     /// topic starts at 0.
     pub fn first_index(&self) -> u64 {
-        self.handle.shared.state().topic(self.id).first()
+        self.get(TopicState::first)
     }
 
     /// Returns the index of the next entry to be appended.
     pub fn next_index(&self) -> u64 {
-        self.handle.shared.state().topic(self.id).next()
+        self.get(TopicState::next)
     }
 
     /// Returns the entry at `index`, or `None` if it does not exist. Blocks for a disk read, except
@@ -138,13 +161,16 @@ impl Topic {
         range: Range<u64>,
         max_bytes: usize,
     ) -> Result<Vec<(u64, Bytes)>, Error> {
-        read::range(&self.handle.shared, self.id, range, max_bytes)
+        let entries = read::range(&self.handle.shared, self.id, range, max_bytes);
+        self.find(&self.handle.shared.state())?;
+        entries
     }
 
     fn submit(&self, operation: Operation) -> Result<Ticket, Error> {
         self.check_unprotected()?;
         let has_entry = operation.kind == RecordKind::Append;
         self.handle.submit(&SpaceRequest::of_topic(self.id, operation.len(), has_entry), |state| {
+            self.find(state)?;
             let index = state.enqueue(operation);
             Ok(has_entry.then_some(index))
         })

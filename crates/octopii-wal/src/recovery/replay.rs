@@ -1,6 +1,6 @@
 //! Replays the frames of one segment to rebuild the state of its topics.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -31,6 +31,8 @@ pub(crate) struct Replayed {
     /// State of all topics at the end of the segment. Locations are known only for entries in this
     /// segment.
     pub(crate) topics: BTreeMap<u32, TopicState>,
+    /// Highest id of a topic, including the removed ones.
+    pub(crate) last_topic_id: Option<u32>,
 }
 
 /// Reads and verifies all frames of `file`.
@@ -99,6 +101,7 @@ pub(crate) fn replay(
         unsynced_from,
         incomplete_end: incomplete_end.max(offset),
         topics: replay.topics,
+        last_topic_id: replay.last_topic_id,
     })
 }
 
@@ -106,7 +109,8 @@ pub(crate) fn replay(
 #[derive(Debug, Default)]
 pub(crate) struct Replay {
     pub(crate) topics: BTreeMap<u32, TopicState>,
-    names: BTreeSet<Arc<str>>,
+    names: BTreeMap<Arc<str>, u32>,
+    last_topic_id: Option<u32>,
 }
 
 impl Replay {
@@ -139,8 +143,12 @@ impl Replay {
     ) -> Option<()> {
         if header.kind == RecordKind::Define {
             let name: Arc<str> = std::str::from_utf8(payload).ok()?.into();
-            let topic = TopicState::new(Arc::clone(&name));
-            if !self.names.insert(name) || self.topics.insert(header.topic, topic).is_some() {
+            if self.names.contains_key(&name) {
+                return None;
+            }
+            self.names.insert(Arc::clone(&name), header.topic);
+            self.last_topic_id = self.last_topic_id.max(Some(header.topic));
+            if self.topics.insert(header.topic, TopicState::new(name)).is_some() {
                 return None;
             }
         }
@@ -149,6 +157,11 @@ impl Replay {
             RecordKind::Append if header.index != topic.written.entries.next() => return None,
             RecordKind::Relocate => {
                 return topic.written.entries.relocate(header.index, at).then_some(());
+            }
+            RecordKind::Remove => {
+                self.names.remove(&topic.name);
+                self.topics.remove(&header.topic);
+                return Some(());
             }
             RecordKind::Purge if header.index > MAX_INDEX => return None,
             RecordKind::Cursor if !topic.written.accepts_cursor(header.index, payload) => {
@@ -179,6 +192,13 @@ impl Replay {
         };
         topic.written.apply(&operation, at);
         Some(())
+    }
+
+    /// Removes the topic with this name, if it exists.
+    pub(crate) fn remove_named(&mut self, name: &str) {
+        if let Some(id) = self.names.remove(name) {
+            self.topics.remove(&id);
+        }
     }
 
     /// Returns the entries that a damaged frame contained, derived from the frames after it.
@@ -242,6 +262,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("segment");
         let header = SegmentHeader {
+            version: 1,
             sequence: 1,
             salt: 9,
             first_frame: 1,

@@ -82,7 +82,7 @@ impl SegmentFile {
                 return Err(OpenError::UnsupportedVersion {
                     path,
                     found,
-                    supported: segment::VERSION,
+                    supported: segment::LATEST_VERSION,
                 });
             }
         };

@@ -75,8 +75,8 @@ pub(crate) struct Backpressure {
     admitted: u64,
     /// Waiting batches in order of arrival.
     waiting: BTreeMap<u64, WaitingBatch>,
-    /// Number of topics with a batch in `waiting`.
-    waiting_topics: usize,
+    /// Number of the batches in `waiting` for each topic that has any.
+    waiting_topics: BTreeMap<u32, usize>,
     /// Admitted batches that are not queued yet.
     granted: BTreeMap<u64, (SpaceRequest, Grant)>,
     next: u64,
@@ -110,7 +110,7 @@ impl Backpressure {
             used: 0,
             admitted: 0,
             waiting: BTreeMap::new(),
-            waiting_topics: 0,
+            waiting_topics: BTreeMap::new(),
             granted: BTreeMap::new(),
             next: 0,
             is_over_budget: false,
@@ -152,7 +152,8 @@ impl State {
     /// Admits a batch if no other batch waits for its topics and there is space. The next queued
     /// operations are charged as this batch.
     pub(crate) fn try_admit(&mut self, request: &SpaceRequest) -> bool {
-        let is_first = request.topics().iter().all(|(id, _)| self.topic(*id).waiting == 0);
+        let waiting = &self.backpressure.waiting_topics;
+        let is_first = request.topics().iter().all(|(id, _)| !waiting.contains_key(id));
         let is_admitted = is_first && self.has_space(request);
         if is_admitted {
             self.backpressure.grant = self.grant_for(request);
@@ -163,10 +164,7 @@ impl State {
     /// Adds a batch to the queue for space. Returns its position.
     pub(crate) fn add_waiting(&mut self, request: &SpaceRequest, waiter: Waiter) -> u64 {
         for (id, _) in request.topics() {
-            let topic = self.topic_mut(*id);
-            topic.waiting += 1;
-            let is_first = topic.waiting == 1;
-            self.backpressure.waiting_topics += usize::from(is_first);
+            *self.backpressure.waiting_topics.entry(*id).or_default() += 1;
         }
         self.backpressure.next += 1;
         let id = self.backpressure.next;
@@ -212,10 +210,9 @@ impl State {
         let limit = self.backpressure.topic_limit();
         let free = self.backpressure.budget.saturating_sub(self.backpressure.used);
         let Some(left) = free.checked_sub(request.bytes.min(limit)) else { return false };
-        request
-            .topics()
-            .iter()
-            .all(|(id, bytes)| self.topic(*id).pending + bytes.min(&limit) <= left)
+        // A batch with a removed topic is admitted like any other, and then fails.
+        let pending = |id| self.topics.get(id).map_or(0, |topic| topic.pending);
+        request.topics().iter().all(|(id, bytes)| pending(id) + bytes.min(&limit) <= left)
     }
 
     /// Reserves space for a batch. If `sign` is false, releases the reserved space.
@@ -230,7 +227,9 @@ impl State {
         }
         add(&mut self.backpressure.used, request.bytes.min(limit));
         for (id, bytes) in request.topics() {
-            add(&mut self.topic_mut(*id).pending, (*bytes).min(limit));
+            if let Some(topic) = self.topics.get_mut(id) {
+                add(&mut topic.pending, (*bytes).min(limit));
+            }
         }
     }
 
@@ -243,7 +242,7 @@ impl State {
     pub(crate) fn admit_waiting(&mut self, to_wake: &mut Vec<Waiter>) {
         let mut blocked = BTreeSet::new();
         let mut from = 0;
-        while blocked.len() < self.backpressure.waiting_topics
+        while blocked.len() < self.backpressure.waiting_topics.len()
             && let Some((id, batch)) = self.backpressure.waiting.range(from..).next()
         {
             let id = *id;
@@ -274,9 +273,11 @@ impl State {
     fn remove_waiting(&mut self, id: u64) -> Option<WaitingBatch> {
         let batch = self.backpressure.waiting.remove(&id)?;
         for (topic, _) in batch.request.topics() {
-            let waiting = &mut self.topic_mut(*topic).waiting;
-            *waiting -= 1;
-            self.backpressure.waiting_topics -= usize::from(*waiting == 0);
+            let counts = &mut self.backpressure.waiting_topics;
+            match counts.get_mut(topic) {
+                Some(count) if *count > 1 => *count -= 1,
+                _ => _ = counts.remove(topic),
+            }
         }
         Some(batch)
     }
@@ -324,7 +325,8 @@ mod tests {
 
     fn queue(state: &mut State, topic: u32, bytes: usize) -> bool {
         let request = SpaceRequest::of_topic(topic, bytes, true);
-        let has_space = state.topic(topic).waiting == 0 && state.has_space(&request);
+        let is_first = !state.backpressure.waiting_topics.contains_key(&topic);
+        let has_space = is_first && state.has_space(&request);
         if has_space {
             let (charge, _) = state.backpressure.charge(bytes);
             state.topic_mut(topic).pending += charge;
@@ -353,8 +355,6 @@ mod tests {
             "four fifths of 1000: {}",
             state.backpressure.used
         );
-        state.topic_mut(4).waiting = 1;
-        state.backpressure.waiting_topics = 1;
         for id in [1, 2] {
             let request = SpaceRequest::of_topic(4, 400, true);
             let waiter = Waiter::Task(Waker::noop().clone());
@@ -363,7 +363,7 @@ mod tests {
                 .waiting
                 .insert(id, WaitingBatch { request, since: state.backpressure.admitted, waiter });
         }
-        state.topic_mut(4).waiting = 2;
+        state.backpressure.waiting_topics.insert(4, 2);
         let mut rounds = 0;
         loop {
             let mut to_wake = Vec::new();

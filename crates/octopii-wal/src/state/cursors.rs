@@ -36,6 +36,14 @@ pub(crate) struct ReadPosition {
     has_rival: bool,
 }
 
+impl ReadPosition {
+    fn move_to(&mut self, index: u64) {
+        self.next = index;
+        self.next_written = index;
+        self.unacknowledged = index;
+    }
+}
+
 /// Applies an operation to the cursors of a topic with the entries `first..next` after the
 /// operation.
 ///
@@ -109,9 +117,7 @@ impl TopicState {
     pub(crate) fn seek(&mut self, reader: u64, to: u64) {
         let to = to.clamp(self.first, self.next);
         if let Some(reader) = self.readers.get_mut(&reader) {
-            reader.next = to;
-            reader.next_written = to;
-            reader.unacknowledged = to;
+            reader.move_to(to);
         }
     }
 
@@ -128,6 +134,21 @@ impl TopicState {
             return Err(Error::CursorOvertaken { topic: self.name.to_string(), cursor: cursor() });
         }
         self.check_cursor(&reader.name)
+    }
+
+    /// Checks that a reader can move its cursor to `index`.
+    pub(crate) fn check_reset(&self, reader: u64, index: u64) -> Result<(), Error> {
+        if !(self.first..=self.next).contains(&index) {
+            let topic = self.name.to_string();
+            return Err(Error::IndexOutOfRange {
+                topic,
+                index,
+                first: self.first,
+                next: self.next,
+            });
+        }
+        // A reset claims no entries, so no rival can have overtaken it.
+        self.check_acknowledge(reader, 0)
     }
 
     /// Checks the limit of cursors before the cursor `name` is created or updated.
@@ -208,6 +229,27 @@ impl State {
         }
         operation.index = upto.max(at);
         self.enqueue(operation);
+    }
+
+    /// Queues a cursor record with any index of its topic, and moves the open cursors of that name
+    /// there. Their next acknowledgement would otherwise undo it.
+    pub(crate) fn reset_cursor(&mut self, operation: Operation) {
+        let topic = self.topic_mut(operation.topic);
+        for reader in topic.readers.values_mut() {
+            if reader.name == operation.payload && !reader.removed {
+                reader.move_to(operation.index);
+            }
+        }
+        // A read in progress must not advance its cursor from the earlier position.
+        topic.removal_count += 1;
+        self.wake_readers(operation.topic);
+        self.enqueue(operation);
+    }
+
+    /// Wakes the cursors that wait for entries of a topic, after the state is unlocked.
+    pub(super) fn wake_readers(&mut self, topic: u32) {
+        let waiters = std::mem::take(&mut self.topic_mut(topic).entry_waiters);
+        self.to_wake.extend(waiters.into_values());
     }
 }
 

@@ -81,6 +81,8 @@ pub enum DumpedChange {
         /// Index of the next entry to be appended.
         next: u64,
     },
+    /// Removes the topic with all its content.
+    Remove,
 }
 
 /// Passes all records of the log in `dir` to `visit`, in order, until `visit` breaks.
@@ -267,6 +269,7 @@ impl<V: FnMut(DumpItem) -> ControlFlow<()>> Dump<'_, V> {
             RecordKind::Relocate => DumpedChange::Entry { index, relocated: true, entry: payload },
             RecordKind::Truncate => DumpedChange::Truncate(index),
             RecordKind::Purge => DumpedChange::Purge(index),
+            RecordKind::Remove => DumpedChange::Remove,
             RecordKind::Metadata => {
                 let key = payload.slice(..payload.len().min(index as usize));
                 DumpedChange::Metadata { value: payload.slice(key.len()..), key }

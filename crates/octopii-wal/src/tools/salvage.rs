@@ -169,7 +169,7 @@ fn read_only(dir: &Path, vfs: Arc<dyn Vfs>, state: State) -> Shared {
 
     let options =
         Options { vfs: Arc::clone(&vfs), committer: Committer::Caller, ..Options::default() };
-    let position = LogPosition { next_segment: 1, predecessor_end: 0, next_frame: 1 };
+    let position = LogPosition::START;
     let writer =
         Writer::new(vfs, dir.to_owned(), options.segment_size, None, position, Spares::default());
     Shared::new(dir.to_owned(), options, state, writer, Box::new(Unlocked))

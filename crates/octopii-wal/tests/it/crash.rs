@@ -6,7 +6,7 @@ use std::time::Duration;
 use octopii_vfs::sim::{Moment, Operation, Rng, SimDisk as Disk, Survivors};
 use octopii_wal::{Committer, Durability, OpenError, Options, Topic, WriteAheadLog, inspect};
 
-use crate::model::{self, Action};
+use crate::model::{self, Script};
 use crate::salvage;
 use crate::seeds::{RunPosition, for_each_seed, mix, sweep};
 use crate::session::{DIR, History, Session, check_inspection};
@@ -97,8 +97,6 @@ fn later_writes_do_not_return_after_a_failed_open() {
     assert_eq!(after_another_entry(&disk), [0, 1, 10]);
 }
 
-type Script = fn(&mut Rng, usize) -> Vec<Action>;
-
 /// Runs a session of `n` actions and returns all moments at which the power could fail.
 fn session(
     disk: &Disk,
@@ -155,11 +153,9 @@ fn aftermath(disk: &Disk, mut history: History, rng: &mut Rng) {
     }
 }
 
-fn crash_at_every_call(seed: u64, place: &RunPosition) {
+fn crash_at_every_call(script: Script, n: usize, seed: u64, place: &RunPosition) {
     let mut rng = Rng::new(mix(seed, 0));
     let (mut disk, mut history) = (Disk::with_dir("/wal"), History::new());
-    let (script, n): (Script, _) =
-        if seed.is_multiple_of(3) { (model::slow_script, 75) } else { (model::script, 50) };
     // Half of the logs start with a history of crashes.
     for _ in 0..(seed % 2) * 2 {
         let moments = session(&disk, &mut history, &mut rng, script, 40);
@@ -192,14 +188,26 @@ fn crash_at_every_call(seed: u64, place: &RunPosition) {
 
 #[test]
 fn power_cut_at_every_call() {
-    for_each_seed("power_cut_at_every_call", sweep(1, 60), crash_at_every_call);
+    for_each_seed("power_cut_at_every_call", sweep(1, 60), |seed, place| {
+        if seed.is_multiple_of(3) {
+            crash_at_every_call(model::slow_script, 75, seed, place);
+        } else {
+            crash_at_every_call(model::script, 50, seed, place);
+        }
+    });
+}
+
+#[test]
+fn power_cut_around_removals() {
+    for_each_seed("power_cut_around_removals", sweep(1, 40), |seed, place| {
+        crash_at_every_call(model::removing_script, 40, seed, place);
+    });
 }
 
 /// Crashes one log ten times in a row.
-fn cycles(seed: u64, place: &RunPosition) {
+fn cycles(script: Script, seed: u64, place: &RunPosition) {
     let mut rng = Rng::new(mix(!seed, 0));
     let (mut disk, mut history) = (Disk::with_dir("/wal"), History::new());
-    let script = if seed.is_multiple_of(3) { model::slow_script } else { model::script };
     for cycle in 0..10 {
         place.enter(cycle, 0);
         let before = history.note();
@@ -221,5 +229,15 @@ fn cycles(seed: u64, place: &RunPosition) {
 #[test]
 fn random_crash_cycles() {
     // Seed 6 catches the mutant `sync-predecessor`, and seed 45 `spare-renamed`.
-    for_each_seed("random_crash_cycles", sweep(100, 5000), cycles);
+    for_each_seed("random_crash_cycles", sweep(100, 5000), |seed, place| {
+        let script = if seed.is_multiple_of(3) { model::slow_script } else { model::script };
+        cycles(script, seed, place);
+    });
+}
+
+#[test]
+fn crash_cycles_with_removals() {
+    for_each_seed("crash_cycles_with_removals", sweep(60, 5000), |seed, place| {
+        cycles(model::removing_script, seed, place);
+    });
 }

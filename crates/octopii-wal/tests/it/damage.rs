@@ -209,12 +209,12 @@ fn frames_in_the_wrong_order_are_damage() {
 fn later_format_version_is_refused() {
     let (disk, _) = image(true);
     disk.edit(&PathBuf::from("/wal/0000000000000001.wal"), |data| {
-        data[8] = 2;
+        data[8] = 3;
         let crc = crc32c::crc32c(&data[..48]);
         data[48..52].copy_from_slice(&crc.to_le_bytes());
     });
     let opened = WriteAheadLog::open("/wal", options(&disk));
-    assert!(matches!(opened, Err(OpenError::UnsupportedVersion { found: 2, supported: 1, .. })));
+    assert!(matches!(opened, Err(OpenError::UnsupportedVersion { found: 3, supported: 2, .. })));
 }
 
 #[test]

@@ -189,7 +189,8 @@ fn fill(seed: u64, _: &RunPosition) {
     let mut session = Session::open(&disk, options, &mut history).unwrap_or_else(|e| panic!("{e}"));
     disk.set_capacity(rng.below(200 << 10));
     let mut open = true;
-    for action in &model::script(&mut rng, 60) {
+    let script = if seed % 3 == 2 { model::removing_script } else { model::script };
+    for action in &script(&mut rng, 60) {
         match session.step(action) {
             Ok(()) => {}
             Err(Failure::Log(Error::StorageFull { .. })) => {

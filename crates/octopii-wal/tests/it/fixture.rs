@@ -1,5 +1,5 @@
-//! Opens stored logs of every format version. `tests/fixtures/v1` contains the files of one log and
-//! a description of its content.
+//! Opens stored logs of every format version. Each folder of `tests/fixtures` contains the files of
+//! one log and a description of its content.
 //!
 //! To write the files of a new version, run `OCTOPII_WAL_FIXTURE=<directory> cargo test -p
 //! octopii-wal --test it fixture`.
@@ -30,6 +30,9 @@ fn make() -> Disk {
     let disk = Disk::with_dir("/wal");
     let log = WriteAheadLog::open("/wal", options(&disk)).unwrap();
     let [slow, fast, empty] = ["slow", "fast", "empty"].map(|name| log.topic(name).unwrap());
+    log.topic("removed").unwrap();
+    drop(log.remove_topic("removed").unwrap());
+    drop(log.topic("reused").unwrap().append("old").unwrap());
     slow.set_metadata("owner", "nobody").unwrap().wait().unwrap();
     let mut batch = log.batch();
     batch
@@ -53,6 +56,8 @@ fn make() -> Disk {
     slow.truncate(4).unwrap().wait().unwrap();
     let mut cursor = fast.cursor("reader").unwrap();
     cursor.next_batch(2000).unwrap();
+    drop(log.remove_topic("reused").unwrap());
+    drop(log.topic("reused").unwrap().append("newer").unwrap());
     cursor.ack(u64::MAX).unwrap().wait().unwrap();
     log.close().unwrap();
     disk.image()
@@ -89,7 +94,16 @@ fn open(disk: &Disk) -> WriteAheadLog {
 
 #[test]
 fn log_of_version_1_opens_with_its_content() {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/v1");
+    check_fixture("v1");
+}
+
+#[test]
+fn log_of_version_2_opens_with_its_content() {
+    check_fixture("v2");
+}
+
+fn check_fixture(name: &str) {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(name);
     let expected = std::fs::read_to_string(dir.join(EXPECTED)).unwrap();
     let disk = Disk::with_dir("/wal");
     for file in std::fs::read_dir(&dir).unwrap().map(|file| file.unwrap().path()) {
@@ -126,6 +140,7 @@ fn fixture_covers_the_format() {
                 DumpedChange::Cursor { .. } => "cursor",
                 DumpedChange::Define => "define",
                 DumpedChange::Bounds { .. } => "bounds",
+                DumpedChange::Remove => "remove",
                 _ => "another",
             },
         };
@@ -133,9 +148,10 @@ fn fixture_covers_the_format() {
         ControlFlow::Continue(())
     })
     .unwrap();
-    for kind in
-        ["append", "relocate", "truncate", "purge", "metadata", "cursor", "define", "bounds"]
-    {
+    for kind in [
+        "append", "relocate", "truncate", "purge", "metadata", "cursor", "define", "bounds",
+        "remove",
+    ] {
         assert!(kinds.contains_key(kind), "no {kind}: {kinds:?}");
     }
     let files = disk.contents();

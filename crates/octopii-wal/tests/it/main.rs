@@ -17,6 +17,7 @@ mod model;
 mod power;
 mod property;
 mod reclaim;
+mod removal;
 mod salvage;
 mod seeds;
 mod segments;

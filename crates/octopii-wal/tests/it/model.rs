@@ -44,6 +44,9 @@ pub(crate) enum ScriptStep {
     Acknowledge(usize, usize, usize, u64),
     RemoveCursor(usize, usize),
     PurgeAcknowledged(usize),
+    /// Topic, cursor, and a number that determines the position.
+    ResetCursor(usize, usize, u64),
+    RemoveTopic(usize),
 }
 
 /// A change to the log.
@@ -57,6 +60,8 @@ pub(crate) enum Change {
     Acknowledge(usize, usize, u64),
     RemoveCursor(usize, usize),
     PurgeAcknowledged(usize),
+    ResetCursor(usize, usize, u64),
+    RemoveTopic(usize),
 }
 
 #[derive(Debug, Clone)]
@@ -125,6 +130,9 @@ fn step_beside_a_slow_topic(rng: &mut Rng) -> ScriptStep {
     }
 }
 
+/// A function that returns a number of actions.
+pub(crate) type Script = fn(&mut Rng, usize) -> Vec<Action>;
+
 /// Returns a random script of `n` actions.
 pub(crate) fn script(rng: &mut Rng, n: usize) -> Vec<Action> {
     script_of(step, rng, n)
@@ -134,6 +142,20 @@ pub(crate) fn script(rng: &mut Rng, n: usize) -> Vec<Action> {
 /// move its entries.
 pub(crate) fn slow_script(rng: &mut Rng, n: usize) -> Vec<Action> {
     script_of(step_beside_a_slow_topic, rng, n)
+}
+
+/// Returns one of the other scripts, with removals of topics and resets of cursors in between.
+pub(crate) fn removing_script(rng: &mut Rng, n: usize) -> Vec<Action> {
+    let mut actions = if rng.one_in(3) { slow_script(rng, n) } else { script(rng, n) };
+    for action in &mut actions {
+        let topic = rng.below(TOPICS.len() as u64) as usize;
+        match rng.below(20) {
+            0..2 => *action = Action::One(ScriptStep::RemoveTopic(topic)),
+            2 => *action = Action::One(ScriptStep::ResetCursor(topic, 0, rng.next())),
+            _ => {}
+        }
+    }
+    actions
 }
 
 fn script_of(step: fn(&mut Rng) -> ScriptStep, rng: &mut Rng, n: usize) -> Vec<Action> {
@@ -162,6 +184,11 @@ pub(crate) fn resolve(step: &ScriptStep, model: &Model) -> Change {
         ScriptStep::Acknowledge(t, cursor, _, n) => Change::Acknowledge(t, cursor, n),
         ScriptStep::RemoveCursor(t, cursor) => Change::RemoveCursor(t, cursor),
         ScriptStep::PurgeAcknowledged(t) => Change::PurgeAcknowledged(t),
+        ScriptStep::RemoveTopic(t) => Change::RemoveTopic(t),
+        ScriptStep::ResetCursor(t, cursor, n) => {
+            let topic = of(model, t);
+            Change::ResetCursor(t, cursor, topic.first + n % (topic.entries.len() as u64 + 1))
+        }
         ScriptStep::Metadata(t, key, size, tag) => {
             Change::Metadata(t, KEYS[key], content(tag, size))
         }
@@ -196,6 +223,8 @@ impl Change {
             | Self::OpenCursor(t, _)
             | Self::Acknowledge(t, ..)
             | Self::RemoveCursor(t, _)
+            | Self::ResetCursor(t, ..)
+            | Self::RemoveTopic(t)
             | Self::PurgeAcknowledged(t) => *t,
         }
     }
@@ -228,6 +257,8 @@ impl TopicModel {
                 }
             }
             Change::RemoveCursor(_, cursor) => drop(self.cursors.remove(CURSORS[*cursor])),
+            Change::ResetCursor(_, cursor, to) => drop(self.cursors.insert(CURSORS[*cursor], *to)),
+            Change::RemoveTopic(_) => *self = Self::default(),
             Change::PurgeAcknowledged(_) => {
                 if let Some(to) = self.cursors.values().min().copied() {
                     self.purge(to);

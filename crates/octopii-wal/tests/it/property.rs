@@ -42,7 +42,7 @@ fn shorten(mut actions: Vec<Action>, fails: impl Fn(&[Action]) -> bool) -> Vec<A
 fn run(seed: u64, committer: Committer) {
     let mut rng = Rng::new(mix(seed, 9));
     let options = Options { committer, ..any_options(&mut rng) };
-    let script = if seed.is_multiple_of(3) { model::slow_script } else { model::script };
+    let script = [model::slow_script, model::script, model::removing_script][seed as usize % 3];
     let actions = script(&mut rng, 60);
     if let Err(failure) = follows_the_model(&options, &actions) {
         let shorter = shorten(actions, |actions| follows_the_model(&options, actions).is_err());

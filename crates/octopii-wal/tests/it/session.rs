@@ -208,6 +208,9 @@ impl<'a> Session<'a> {
     }
 
     fn change(&mut self, steps: &[ScriptStep], as_batch: bool) -> Result<(), Failure> {
+        if let [ScriptStep::ResetCursor(t, c, _)] = *steps {
+            self.take_from_cursor(t, c, 0, 0)?;
+        }
         // The entries that a cursor returns depend on earlier changes, so a batch starts with its
         // acknowledgements.
         let is_acknowledgement = |step: &&ScriptStep| matches!(step, ScriptStep::Acknowledge(..));
@@ -257,6 +260,12 @@ impl<'a> Session<'a> {
                 topic.remove_cursor(CURSORS[*c])
             }
             Change::PurgeAcknowledged(_) => topic.purge_acknowledged(),
+            Change::ResetCursor(t, c, to) => self.cursors[&(*t, *c)].reset(*to),
+            Change::RemoveTopic(t) => {
+                self.topics.remove(t);
+                self.cursors.retain(|(of, _), _| of != t);
+                self.log().remove_topic(topic.name())
+            }
             Change::OpenCursor(..) => unreachable!("opening a cursor returns no ticket"),
         }
     }
@@ -330,7 +339,8 @@ impl<'a> Session<'a> {
         if matches!(self.log().commit(self.log().batch()), Err(Error::Closed)) {
             return Ok(false);
         }
-        // The failed operations may have created cursors.
+        // The failed operations may have created topics and cursors.
+        self.topics.clear();
         self.cursors.clear();
         // Some pending operations may still find space; the others fail now.
         let mut written = 0;

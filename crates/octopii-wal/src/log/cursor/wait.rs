@@ -36,8 +36,12 @@ impl Registration<'_> {
         let wants_commit;
         {
             let mut state = shared.state();
-            let (from, to) = self.cursor.available(&state);
-            let next = state.topic(topic.id()).next();
+            let found = match topic.find(&state) {
+                Ok(found) => found,
+                Err(removed) => return WaitStep::Done(Err(removed)),
+            };
+            let (from, to) = self.cursor.available(found);
+            let next = found.next();
             let outcome = if from < to { Some(Ok(())) } else { state.stopped.clone().map(Err) };
             wants_commit = from.max(to) < next;
             if let Some(outcome) = outcome {
@@ -70,8 +74,9 @@ impl Drop for Registration<'_> {
     fn drop(&mut self) {
         if let Some(id) = self.id.take() {
             let topic = self.cursor.topic();
-            let removed =
-                topic.handle().shared.state().topic_mut(topic.id()).entry_waiters.remove(&id);
+            let mut state = topic.handle().shared.state();
+            let removed = topic.find_mut(&mut state).map(|topic| topic.entry_waiters.remove(&id));
+            drop(state);
             drop(removed);
         }
     }
@@ -84,7 +89,7 @@ impl Cursor {
     ///
     /// # Errors
     /// The reason for the stop, if the log has stopped and no entries remain: [`Error::Closed`] or
-    /// [`Error::Poisoned`].
+    /// [`Error::Poisoned`]. [`Error::TopicRemoved`] as soon as the topic is removed.
     pub fn wait(&self) -> Result<(), Error> {
         self.wait_until(None).map(|_| ())
     }

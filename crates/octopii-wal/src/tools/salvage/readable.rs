@@ -11,7 +11,7 @@ use crate::format::footer::Summary;
 use crate::format::frame::{self, FrameKind};
 use crate::format::record::{self, HEADER_LEN, RecordHeader, RecordKind};
 use crate::format::run::{Run, Slot, Slots};
-use crate::format::segment::SegmentHeader;
+use crate::format::segment::{REMOVAL_VERSION, SegmentHeader};
 use crate::options::MAX_INDEX;
 use crate::recovery::replay::{Replay, damage};
 use crate::recovery::scan::{FrameProbe, Scanner, SegmentFile, next_frame};
@@ -105,6 +105,10 @@ pub(crate) fn read_all(mut files: Vec<SegmentFile>) -> Result<ReadableLog, OpenE
     found.damage.append(&mut scan.damage);
     found.topics = std::mem::take(&mut scan.replay.topics);
     combine(&mut found.topics, &mut sealed);
+    if segments.iter().any(|(_, header)| header.version >= REMOVAL_VERSION) {
+        // An intact checkpoint follows the remaining runs, so their topics have been removed.
+        sealed.clear();
+    }
     // Topics that are missing in the checkpoint.
     for (id, runs) in sealed {
         let topic = found.topics.entry(id).or_default();
@@ -271,7 +275,10 @@ impl SalvageScan {
 
     /// Applies the record at offset `at` of a frame body.
     fn record(&mut self, frame: &FrameLocation, header: &RecordHeader, at: usize, payload: &[u8]) {
-        if header.kind != RecordKind::Define {
+        if header.kind == RecordKind::Define {
+            // If the name is still taken, the removal of its earlier topic is unreadable.
+            self.replay.remove_named(&String::from_utf8_lossy(payload));
+        } else {
             let topic = self.replay.topics.entry(header.topic).or_default();
             if header.kind == RecordKind::Append && header.index <= 2 * MAX_INDEX {
                 // If this is not the next index, entries or a truncation are missing.
