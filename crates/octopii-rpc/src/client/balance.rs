@@ -5,6 +5,7 @@
 //! waits for a dial. `call` repeats a call at other members.
 
 mod call;
+mod ejection;
 mod listing;
 mod load;
 mod member;

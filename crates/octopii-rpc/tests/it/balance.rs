@@ -15,7 +15,7 @@ use octopii_rpc::{
 };
 use octopii_testkit::{eventually, simulated};
 use octopii_transport::{Endpoint, Limits};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::{SOON, endpoints, serve};
 
@@ -247,7 +247,7 @@ async fn no_error_is_a_fast_answer() {
                 if at == 0 {
                     return Err(Status::new(code, "the volume is gone"));
                 }
-                tokio::time::sleep(Duration::from_millis(10)).await;
+                sleep(Duration::from_millis(10)).await;
                 Ok(at)
             });
         })
@@ -288,4 +288,35 @@ async fn servers_are_listed_and_picked_while_they_are_up() {
     let one = fleet.endpoints[0].local_addr();
     assert_eq!(Servers::from(one).addresses(&fleet.client).await, Ok(vec![one]));
     assert_eq!(Servers::from(one).pick(&fleet.client, SOON).await, Ok(one));
+}
+
+#[simulated]
+async fn a_hanging_method_gets_ever_fewer_trials_and_returns() {
+    let hanging = Arc::new(AtomicUsize::new(usize::MAX));
+    let fleet = Fleet::start(|at, router| {
+        let hanging = Arc::clone(&hanging);
+        router.register("work", move |_: Context, (): ()| {
+            let hangs = hanging.load(SeqCst) == at;
+            async move { if hangs { pending().await } else { Ok(at) } }
+        });
+    })
+    .await;
+    let results_during = async |seconds| {
+        let end = Instant::now() + Duration::from_secs(seconds);
+        let mut results = Vec::new();
+        while Instant::now() < end {
+            results.push(fleet.call("work", Duration::from_secs(2)).await.ok());
+            sleep(Duration::from_millis(200)).await;
+        }
+        results
+    };
+    results_during(5).await;
+
+    hanging.store(1, SeqCst);
+    let failures = results_during(55).await.into_iter().filter(Option::is_none).count();
+    assert_eq!(failures, 3, "the pauses take 8, 16 and 32 s");
+
+    hanging.store(usize::MAX, SeqCst);
+    results_during(10).await;
+    assert!(results_during(1).await.contains(&Some(1)));
 }

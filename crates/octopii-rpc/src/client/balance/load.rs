@@ -36,6 +36,11 @@ impl Latency {
         self.samples >= WARM_UP
     }
 
+    /// Returns whether this is clearly longer than the calls so far.
+    pub(super) fn is_exceeded_by(&self, seconds: f32) -> bool {
+        seconds > 2.0 * self.mean
+    }
+
     pub(super) fn record(&mut self, seconds: f32) {
         let sample = seconds + NOISE;
         self.shortest = if self.samples == 0 { sample } else { sample.min(1.1 * self.shortest) };
@@ -78,6 +83,7 @@ impl Errors {
 pub(super) struct Load {
     pub(super) in_flight: u32,
     pub(super) errors: Errors,
+    pub(super) is_ejected: bool,
     /// Number of the turn in which the server has last got a call of the method, or 0.
     pub(super) latest_turn: u64,
     /// `None` if it is unknown or outdated, so that the server gets a trial.

@@ -9,11 +9,12 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use super::ejection::Ejection;
 use super::load::{Errors, Latency, Load};
 use crate::status::{Code, Status};
 
-/// A slow server gets a trial after this time without a call, or after this number of calls to the
-/// others.
+/// A slow server gets a trial this long after the end of its latest call, or after this number of
+/// calls to the others.
 const TRIAL_TIME: Duration = Duration::from_secs(1);
 const TRIAL_CALLS: u64 = 512;
 /// Number of methods beyond which their latencies are forgotten.
@@ -65,19 +66,46 @@ impl Record {
         if health == Health::Up && matches!(self.health, Health::Refusing | Health::Dead) {
             self.methods.clear();
         }
+        if health == Health::Up && self.health == Health::Silent {
+            self.methods.values_mut().for_each(|history| history.ejection = None);
+        }
         self.health = health;
     }
 }
 
 struct History {
+    /// The turn of the latest call, with the time at which a call has last begun or ended.
     latest: Turn,
     /// A stream takes as long as it has something to say, so only its failure counts here.
     latency: Latency,
     errors: Errors,
+    ejection: Option<Ejection>,
 }
 
 impl History {
-    fn record_failure(&mut self, status: &Status) {
+    fn record_success(&mut self) {
+        self.errors.record(false);
+        self.ejection = None;
+    }
+
+    /// Records the end of a call that has waited in vain since `begun`.
+    fn record_no_answer(&mut self, begun: Instant) {
+        let now = Instant::now();
+        self.latest.at = now;
+        if let Some(ejection) = &mut self.ejection {
+            ejection.extend(begun, now);
+        } else if self.latency.is_exceeded_by((now - begun).as_secs_f32()) {
+            self.ejection = Some(Ejection::new(begun, now));
+        }
+    }
+
+    fn record_failure(&mut self, status: &Status, begun: Instant) {
+        if matches!(status.code, Code::DeadlineExceeded | Code::Unknown | Code::Unavailable) {
+            self.record_no_answer(begun);
+        } else {
+            self.ejection = None;
+        }
+
         self.errors.record(true);
         // Another server gets a declined call, so nobody has suffered. The codes are ordinary
         // answers, but their time is not that of the work.
@@ -142,13 +170,16 @@ impl Member {
         }
 
         let in_flight = if demand.is_stream { record.streams } else { record.calls };
-        let Some(&History { latest, latency, errors }) = record.methods.get(&demand.method) else {
+        let Some(&History { latest, latency, errors, ejection }) =
+            record.methods.get(&demand.method)
+        else {
             return Some(Load { in_flight, ..Load::default() });
         };
         let is_recent =
             turn.number - latest.number < TRIAL_CALLS && turn.at - latest.at < TRIAL_TIME;
         let latency = (is_recent && latency.is_known()).then_some(latency);
-        Some(Load { in_flight, errors, latest_turn: latest.number, latency })
+        let is_ejected = ejection.is_some_and(|ejection| ejection.lasts(latest.at, turn.at));
+        Some(Load { in_flight, errors, is_ejected, latest_turn: latest.number, latency })
     }
 
     pub(super) fn lease(self: &Arc<Self>, turn: Turn, demand: Demand) -> Lease {
@@ -162,12 +193,18 @@ impl Member {
         if record.methods.len() > MAX_METHODS {
             record.methods.clear();
         }
-        let new = History { latest: turn, latency: Latency::default(), errors: Errors::default() };
+        let new = History {
+            latest: turn,
+            latency: Latency::default(),
+            errors: Errors::default(),
+            ejection: None,
+        };
         record.methods.entry(demand.method).or_insert(new).latest = turn;
         Lease {
             member: Arc::clone(self),
             confirms_streams: record.confirms_streams,
-            since: Some(turn.at),
+            since: turn.at,
+            is_counted: true,
             demand,
         }
     }
@@ -184,8 +221,9 @@ impl Member {
 pub(in crate::client) struct Lease {
     pub(super) member: Arc<Member>,
     pub(super) confirms_streams: bool,
-    /// `None` if the lease no longer counts among the [`calls`](Record::calls).
-    since: Option<Instant>,
+    since: Instant,
+    /// Whether the lease still counts among the [`calls`](Record::calls).
+    is_counted: bool,
     demand: Demand,
 }
 
@@ -207,18 +245,21 @@ impl Lease {
 
     /// Returns `None` for a unary call.
     pub(super) fn take_opening(&mut self) -> Option<Opening> {
-        self.since.take_if(|_| self.demand.is_stream).map(|_| Opening(Arc::clone(&self.member)))
+        if !self.demand.is_stream {
+            return None;
+        }
+        std::mem::take(&mut self.is_counted).then(|| Opening(Arc::clone(&self.member)))
     }
 
     /// Records the outcome of an attempt. A stream that is open can still fail before its first
     /// response, so its success is not known yet.
     pub(super) fn answer(&mut self, failure: Option<&Status>) {
-        let Some(since) = self.since.take() else {
+        if !std::mem::take(&mut self.is_counted) {
             if failure.is_some() {
                 self.judge_stream(failure);
             }
             return;
-        };
+        }
 
         let mut record = self.member.record.lock();
         record.calls -= 1;
@@ -227,11 +268,12 @@ impl Lease {
         let is_timed = record.calls <= 8 || record.answers.is_multiple_of(7);
         let Some(history) = record.methods.get_mut(&self.demand.method) else { return };
         if let Some(status) = failure {
-            return history.record_failure(status);
+            return history.record_failure(status, self.since);
         }
-        history.errors.record(false);
+        history.record_success();
         if is_timed {
-            history.latency.record(since.elapsed().as_secs_f32());
+            history.latest.at = Instant::now();
+            history.latency.record((history.latest.at - self.since).as_secs_f32());
         }
     }
 
@@ -240,9 +282,9 @@ impl Lease {
         let mut record = self.member.record.lock();
         let Some(history) = record.methods.get_mut(&self.demand.method) else { return };
         if let Some(status) = failure {
-            return history.record_failure(status);
+            return history.record_failure(status, self.since);
         }
-        history.errors.record(false);
+        history.record_success();
         history.latency.record(0.0);
     }
 
@@ -268,13 +310,14 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        if let Some(since) = self.since {
+        if self.is_counted {
             let mut record = self.member.record.lock();
             record.calls -= 1;
             if !self.demand.is_stream
                 && let Some(history) = record.methods.get_mut(&self.demand.method)
             {
-                history.latency.record_at_least(since.elapsed().as_secs_f32());
+                history.record_no_answer(self.since);
+                history.latency.record_at_least(self.since.elapsed().as_secs_f32());
                 // A server that hangs would otherwise have the fewest errors.
                 history.errors.record(true);
             }

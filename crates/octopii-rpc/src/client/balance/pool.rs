@@ -53,6 +53,27 @@ pub(super) struct State {
     next: usize,
 }
 
+impl State {
+    /// Returns the position of the cheapest among the next members that have a `load`.
+    fn choose(&self, load: impl Fn(&Member) -> Option<Load>) -> Option<usize> {
+        let mut positions = [0; COMPARED];
+        let mut loads = [Load::default(); COMPARED];
+        let mut count = 0;
+        let first = self.next.checked_rem(self.members.len())?;
+        for position in (first..self.members.len()).chain(0..first) {
+            if let Some(load) = load(&self.members[position]) {
+                positions[count] = position;
+                loads[count] = load;
+                count += 1;
+            }
+            if count == COMPARED {
+                break;
+            }
+        }
+        Some(positions[cheapest(&loads[..count])?])
+    }
+}
+
 impl Pool {
     pub(super) fn new(list: watch::Receiver<Vec<Address>>) -> Self {
         // Clients that make a single call must not all choose the same server.
@@ -67,24 +88,11 @@ impl Pool {
             return None;
         }
         let turn = Turn { number: state.turns, at: now };
-        let mut positions = [0; COMPARED];
-        let mut loads = [Load::default(); COMPARED];
-        let mut count = 0;
-        let first = state.next.checked_rem(state.members.len())?;
-        for position in (first..state.members.len()).chain(0..first) {
-            let member = &state.members[position];
-            if !tried.contains(&member.addr)
-                && let Some(load) = member.load(turn, demand)
-            {
-                positions[count] = position;
-                loads[count] = load;
-                count += 1;
-            }
-            if count == COMPARED {
-                break;
-            }
-        }
-        let chosen = positions[cheapest(&loads[..count])?];
+        let load = |member: &Member| {
+            if tried.contains(&member.addr) { None } else { member.load(turn, demand) }
+        };
+        let answering = |member: &Member| load(member).filter(|load| !load.is_ejected);
+        let chosen = state.choose(answering).or_else(|| state.choose(load))?;
         state.next = chosen + 1;
         Some(state.members[chosen].lease(turn, demand))
     }
