@@ -1,6 +1,8 @@
 //! Status of a failed call, with advice about retries.
 
 mod mark;
+#[cfg(feature = "wal")]
+mod wal;
 
 use std::time::Duration;
 use std::time::UNIX_EPOCH;
