@@ -4,6 +4,7 @@
 
 pub(crate) mod arguments;
 mod bounded;
+pub(crate) mod fingerprint;
 mod json;
 mod limits;
 mod part;
@@ -21,6 +22,7 @@ use serde::Serialize;
 use serde::de::{DeserializeOwned, DeserializeSeed};
 
 use self::bounded::Bounded;
+use self::fingerprint::{Fingerprinter, ListOrder};
 use self::json::JsonEncoder;
 pub(crate) use self::limits::Limits;
 use self::limits::Refusal;
@@ -215,6 +217,26 @@ impl SelfDescribing {
         let found = Limits::STORED
             .run(|level| self_describing::find_loss(before, after, Rule::AllData, level));
         found.map_err(cannot_decode)?.map_err(cannot_decode)
+    }
+
+    /// Returns a hash of a value that ignores the order of its maps.
+    #[doc(hidden)]
+    pub fn fingerprint<T: Serialize>(value: &T, order: ListOrder) -> Result<u64, CodecError> {
+        let hashed = Limits::STORED.run(|level| {
+            let mut fingerprinter = Fingerprinter::new(order);
+            value
+                .write(Sink::Fingerprint(&mut fingerprinter), level)
+                .map(|()| fingerprinter.finish())
+        });
+        hashed.map_err(cannot_encode)?.map_err(cannot_encode)
+    }
+
+    /// Returns the [`fingerprint`](Self::fingerprint) of the value that has this encoding.
+    #[doc(hidden)]
+    pub fn fingerprint_of_encoded(bytes: &[u8], order: ListOrder) -> Result<u64, CodecError> {
+        let mut fingerprinter = Fingerprinter::new(order);
+        fingerprinter.add_encoded(bytes).map_err(cannot_decode)?;
+        Ok(fingerprinter.finish())
     }
 
     /// Returns whether elements of a list, or keys of a map, differ only in what `kept` lacks.

@@ -100,6 +100,7 @@ fn self_describing(data: &[u8]) {
     // An error is acceptable, a panic is not.
     let (before, after) = data.split_at(data.len() / 2);
     let _ = SelfDescribing::find_loss(before, after);
+    let _ = SelfDescribing::fingerprint_of_encoded(before, crate::internal::ListOrder::Ignored);
     let _ = SelfDescribing::decode_whole::<Vec<MethodInfo>>(data, None);
     static TYPES: std::sync::LazyLock<(Vec<crate::TypeInfo>, u32)> =
         std::sync::LazyLock::new(crate::internal::describe::<Vec<MethodInfo>>);

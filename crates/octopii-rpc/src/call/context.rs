@@ -193,6 +193,11 @@ impl Inherited {
     }
 }
 
+/// Returns the deadline of the call whose handler runs this code.
+pub fn deadline_of_handler() -> Option<Instant> {
+    CURRENT.try_with(|call| call.deadline).ok()
+}
+
 /// Signals the end of a call: it was answered, the caller gave up, or the deadline has passed.
 /// Cloning is cheap.
 ///

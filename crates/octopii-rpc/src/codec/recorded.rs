@@ -52,7 +52,9 @@ impl Writable for Recorded {
                 encoder.out.extend_from_slice(self.named.as_ref().map_err(Error::new)?);
                 Ok(())
             }
-            Sink::Bincode(_) | Sink::Json(_) => Err(Error::new("this format was not recorded")),
+            Sink::Bincode(_) | Sink::Json(_) | Sink::Fingerprint(_) => {
+                Err(Error::new("this format was not recorded"))
+            }
         }
     }
 }

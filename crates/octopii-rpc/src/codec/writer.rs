@@ -12,6 +12,7 @@ use bincode::config::standard;
 use bincode::error::EncodeError;
 use serde::ser::{self, Serialize, Serializer};
 
+use super::fingerprint::Fingerprinter;
 use super::json::JsonEncoder;
 use super::limits::{Level, Refusal};
 use super::part::{Name, Part};
@@ -37,6 +38,8 @@ pub(crate) enum Sink<'a> {
     Bincode(&'a mut Vec<u8>),
     Named(&'a mut Encoder<Name>),
     Json(&'a mut JsonEncoder),
+    /// Gets the same parts as `Named`.
+    Fingerprint(&'a mut Fingerprinter),
     /// Gets the parts that bincode would write. Of a list of numbers, it gets only the first.
     /// Returns false to stop.
     Check(&'a mut dyn FnMut(&Part) -> bool),
@@ -62,6 +65,7 @@ impl<'a, 'b> Writer<'a, 'b> {
                 bincode::encode_into_writer(value, Append(out), standard()).map_err(Error::new)
             }
             Sink::Named(encoder) => named(encoder),
+            Sink::Fingerprint(fingerprinter) => fingerprinter.add_part(part, named),
             Sink::Json(json) if matches!(part, Part::Plain(_)) => {
                 json.scalar(value).map_err(Error::new)
             }
@@ -74,6 +78,10 @@ impl<'a, 'b> Writer<'a, 'b> {
 
     #[inline(never)]
     fn byte(&mut self, byte: u8) -> Done {
+        if let Sink::Fingerprint(fingerprinter) = &mut self.sink {
+            fingerprinter.add(token::Token::Unsigned(byte.into()));
+            return Ok(());
+        }
         self.put(byte, |named| named.unsigned(byte.into()), Part::Plain(&TypeInfo::U8))
     }
 
@@ -332,7 +340,7 @@ impl<'w, 'a, 'b> Serializer for &'w mut Writer<'a, 'b> {
     /// `IpAddr` in it expects a string.
     #[inline]
     fn is_human_readable(&self) -> bool {
-        matches!(self.sink, Sink::Named(_) | Sink::Json(_))
+        matches!(self.sink, Sink::Named(_) | Sink::Json(_) | Sink::Fingerprint(_))
     }
 }
 

@@ -61,7 +61,7 @@ impl serde::de::Error for Error {
 
 /// A value without parts, or the start of a value with parts.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) enum Token<'a> {
+pub(crate) enum Token<'a> {
     Unsigned(u128),
     Negative(i128),
     F32(f32),
@@ -81,7 +81,7 @@ pub(super) enum Token<'a> {
 }
 
 #[derive(Debug)]
-pub(super) struct Reader<'a> {
+pub(crate) struct Reader<'a> {
     bytes: &'a [u8],
     /// Offset of the next byte. It can be set back to a value that was already read.
     pub(super) at: usize,
@@ -91,12 +91,12 @@ pub(super) struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    pub(super) fn new(bytes: &'a [u8]) -> Self {
+    pub(crate) fn new(bytes: &'a [u8]) -> Self {
         Self { bytes, at: 0, names: Vec::new(), names_end: 0 }
     }
 
     /// Returns the number of unread bytes.
-    pub(super) fn left(&self) -> usize {
+    pub(crate) fn left(&self) -> usize {
         self.bytes.len() - self.at
     }
 
@@ -107,14 +107,14 @@ impl<'a> Reader<'a> {
 
     /// Skips the next byte if it is `tag`.
     #[inline]
-    pub(super) fn skip(&mut self, tag: u8) -> bool {
+    pub(crate) fn skip(&mut self, tag: u8) -> bool {
         let found = self.peek() == Some(tag);
         self.at += usize::from(found);
         found
     }
 
     #[inline]
-    pub(super) fn token(&mut self) -> Result<Token<'a>, Error> {
+    pub(crate) fn token(&mut self) -> Result<Token<'a>, Error> {
         match self.byte()? {
             small @ ..SMALL => Ok(Token::Unsigned(small.into())),
             tag => self.tagged(tag),
@@ -152,7 +152,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads the name of a field or variant.
-    pub(super) fn name(&mut self) -> Result<&'a str, Error> {
+    pub(crate) fn name(&mut self) -> Result<&'a str, Error> {
         if !self.skip(NEW_NAME) {
             let known =
                 self.number::<usize>()?.checked_sub(FIRST_NAME).and_then(|n| self.names.get(n));
