@@ -84,6 +84,14 @@ def test_empty_prefix_warns(kv, key, caplog):
     assert caplog.messages == ["the prefix is empty, so the deletion covers all keys"] * 2
 
 
+@pytest.mark.filterwarnings("error::RuntimeWarning")
+def test_truth_of_a_failed_transaction_warns(kv, key):
+    assert kv.transaction().put(key, "taken").commit()
+    failed = kv.transaction().when_value(key, "free").put(key, "mine").commit()
+    with pytest.warns(RuntimeWarning, match="succeeded"):
+        assert failed
+
+
 def test_lease_ends_with_its_block(kv, key):
     with kv.lease(ttl=60) as lease:
         kv.put(key, "up", lease=lease.id)

@@ -51,6 +51,14 @@ def test_send_reports_each_file_and_peer(cluster):
         assert (cluster.directory / f"node{id}/inbox/site/b").read_bytes() == b"12345"
 
 
+def test_local_tilde_warns(share, caplog):
+    octopii.get(f"{share}:site/a", "./~/")
+    assert not caplog.messages
+    octopii.get(f"{share}:site/b", "~/")
+    assert "expanduser" in caplog.text
+    assert sorted(os.listdir("~")) == ["a", "b"]
+
+
 def test_send_from_a_host_takes_its_paths():
     for host in ["gpu1", "web1"]:
         Path(host, ".local/bin").mkdir(parents=True)

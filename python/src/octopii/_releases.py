@@ -13,6 +13,7 @@ import httpx
 
 from ._errors import Error
 from ._nodes import Nodes, Repeat
+from ._paths import warn_of_tilde
 from ._values import decode, segment
 
 _PIECE = 8 << 20
@@ -102,6 +103,7 @@ class Releases:
         The directory appears verified and durable, or not at all. A local failure raises
         `OSError`, and a file that stays damaged an `Error` with the code `data_loss`.
         """
+        warn_of_tilde(destination)
         final, release = Path(destination).absolute(), f"releases/{segment(name)}"
         if os.path.lexists(final):
             raise FileExistsError(errno.EEXIST, "the destination already exists", str(final))

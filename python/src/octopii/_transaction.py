@@ -1,6 +1,7 @@
 """Transactions."""
 
 import json
+import warnings
 from dataclasses import dataclass
 from typing import Any
 
@@ -26,6 +27,17 @@ class Committed:
     deleted: int
     entries: list[Entry | None]
     """The result of each `get` that has run."""
+
+    def __bool__(self) -> bool:
+        """Always true, which programs may rely on. Warns if the transaction has failed."""
+        if not self.succeeded:
+            warnings.warn(
+                "a condition of this transaction has failed, but its result is always true: "
+                "test `.succeeded` instead",
+                RuntimeWarning,
+                stacklevel=2,
+            )
+        return True
 
 
 class Transaction:

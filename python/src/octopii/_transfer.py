@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from ._command import Command, NotJson, Pause
 from ._errors import Error
+from ._paths import warn_of_tilde
 from ._results import ByteProgress, Progress, Receipt, Results
 
 StrPath = str | os.PathLike[str]
@@ -146,6 +147,7 @@ def _local(path: StrPath) -> str:
     """Returns a form that the command cannot take for an address, a ticket or standard output."""
     if not os.fspath(path):
         raise ValueError("a path cannot be empty")
+    warn_of_tilde(path)
     return os.path.join(".", path)
 
 
