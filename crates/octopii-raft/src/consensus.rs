@@ -8,6 +8,7 @@ mod leadership;
 mod position;
 pub(crate) mod request;
 pub(crate) mod service;
+mod stale_reads;
 pub(crate) mod start;
 pub(crate) mod status;
 mod stored_types;
@@ -19,7 +20,6 @@ use std::future::Future;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
@@ -317,7 +317,7 @@ impl Consensus {
     /// returns its revision. Fails like [`query`](Self::query).
     pub async fn current_revision(&self) -> Result<u64, ConsensusError> {
         self.read(None).await?;
-        Ok(self.inner.machine.applied().borrow().revision)
+        Ok(self.local_revision())
     }
 
     #[compile_once]
@@ -421,32 +421,6 @@ impl Consensus {
     /// Returns the replication progress of every member. Empty unless this node is the leader.
     pub fn peer_progress(&self) -> Vec<PeerProgress> {
         status::peer_progress(&self.inner.raft)
-    }
-
-    /// Waits for a leader and returns its id and address. Returns `None` after `timeout`, or if
-    /// consensus has stopped.
-    #[compile_once]
-    pub async fn wait_for_leader(&self, timeout: Duration) -> Option<(NodeId, Address)> {
-        let consensus = self.clone();
-        let found = self.run(async move {
-            let wait = consensus.inner.raft.wait(Some(timeout.min(Executor::LONGEST)));
-            // A new member can hear of the leader before it has the list with its address.
-            let known = wait
-                .metrics(
-                    |now| {
-                        now.current_leader.is_some_and(|id| {
-                            now.membership_config.membership().get_node(&id).is_some()
-                        })
-                    },
-                    "a leader",
-                )
-                .await;
-            if known.is_err() || consensus.status().role == Role::Stopped {
-                return None;
-            }
-            consensus.leader()
-        });
-        found.await.flatten()
     }
 
     /// Stops consensus on this node, and interrupts a snapshot that is being written. The node

@@ -238,8 +238,8 @@ pub enum ConsensusError {
         "the command was applied, but its reply is unreadable ({0}): read the state to see its effect"
     )]
     UnknownReply(String),
-    /// This node cannot read its state from the disk, is behind because the disk is full, or has
-    /// diverged from the majority. Other nodes can answer.
+    /// This node cannot read its state from the disk, is behind because the disk is full, lacks the
+    /// minimum revision of a stale read, or has diverged from the majority. Other nodes can answer.
     #[error("{0}")]
     Unreadable(String),
     /// Consensus on this node has stopped. A command may have been proposed before.

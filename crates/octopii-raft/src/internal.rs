@@ -19,3 +19,4 @@ pub use crate::log::sync_watch::DISK_HANGS;
 pub use crate::standing::{Cut, Standing};
 pub use crate::state_machine::typed::TypedMachine;
 pub use crate::stats::{Difference, MemberFaults, Troubles, describe_reversion};
+pub use crate::testing::conformance::ConformanceCheck;

@@ -2,14 +2,8 @@
 //! `cargo run --example job_queue`
 
 use std::collections::VecDeque;
-use std::time::Duration;
 
-use octopii::identity::{PeerRole, Rights, local_authority};
-use octopii::vfs::RealVfs;
-use octopii::{
-    Client, ConsensusError, IdentitySource, OctopiiNode, OctopiiRuntime, Replica, Replicated,
-    testing,
-};
+use octopii::{ConsensusError, OctopiiNode, OctopiiRuntime, Replica, Replicated, testing};
 use serde::{Deserialize, Serialize};
 
 #[derive(Default, Clone, Serialize, Deserialize)]
@@ -74,18 +68,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             queue.executor().spawn(schedule(queue.clone()));
             nodes.push(queue);
         }
-        // In production, `octopii cluster issue --role client` makes this certificate.
-        let IdentitySource::LocalAuthority(dir) = &configs[0].identity else {
-            return Err("no authority".into());
-        };
-        let identity =
-            local_authority(&RealVfs, dir)?.issue_with(9, PeerRole::Client, &Rights::default())?;
-        let client = Client::new(
-            &runtime,
-            &identity,
-            configs.iter().map(|config| config.bind),
-            Duration::from_secs(10),
-        )?;
+        // In production, `octopii cluster issue --role client` makes its certificate.
+        let client = testing::client(&configs, &runtime);
 
         for job in ["resize", "upload"] {
             client.propose_command::<Queue>(Command::Add(job.to_owned())).await?;

@@ -1,5 +1,9 @@
-//! Operations on a whole cluster: backups and changes of its members.
+//! A node in its cluster: consensus, backups, certificates and changes of the members.
 
-pub(crate) mod backup;
+// rustdoc lists the methods of a node in this order.
+mod consensus;
 pub(crate) mod leader;
 pub(crate) mod membership;
+
+pub(crate) mod backup;
+mod identity;

@@ -22,6 +22,7 @@ mod list;
 mod lock;
 mod lock_queue;
 mod servers;
+mod stale;
 mod transaction;
 mod watch;
 
@@ -38,6 +39,7 @@ pub use self::delete::Deleted;
 pub use self::lease::Lease;
 pub use self::list::List;
 pub use self::lock::Lock;
+pub use self::stale::StaleKv;
 pub use self::transaction::{Committed, Transaction};
 pub use self::watch::{KeyWatch, WatchError, WatchRequest};
 pub use crate::config::WatchSettings;
@@ -53,6 +55,8 @@ use crate::{Client, OctopiiNode};
 /// After an error, check [`Status::code`]. With [`Code::Unavailable`], the change was not made. If
 /// [`Code::is_outcome_unknown`] returns true, the change may have been made, or may still be. A
 /// handler can pass the errors on with `?`: they are [nested](Status::nested).
+///
+/// For faster reads that can be stale, see [`OctopiiNode::stale_kv`].
 ///
 /// # Cancel safety
 ///
@@ -192,7 +196,7 @@ impl Kv {
             Store::Node(node) => {
                 let consensus = store_of(node).await?;
                 consensus
-                    .query(&query)
+                    .unless_cut_off(consensus.query(&query))
                     .await
                     .map_err(|e| explain(consensus, nested_query_status(e)))?
             }

@@ -86,6 +86,14 @@
 //! # }
 //! ```
 
+// rustdoc lists the methods of a node in the order of their modules.
+mod constructors;
+pub mod transfer;
+
+mod node;
+
+pub mod kv;
+
 mod certificates;
 mod client;
 mod cluster;
@@ -96,11 +104,9 @@ mod error;
 mod fetch;
 #[doc(hidden)]
 pub mod internal;
-pub mod kv;
 #[cfg(doctest)]
 mod manual;
 pub mod metrics;
-mod node;
 pub mod release;
 mod released_text;
 mod replicated;
@@ -108,7 +114,6 @@ mod runtime;
 mod service;
 mod temporary;
 pub mod testing;
-pub mod transfer;
 
 pub use bytes::Bytes;
 pub use client::Client;
@@ -170,6 +175,7 @@ pub mod rpc {
         MAX_METADATA_ENTRIES, NotATraceparent, Reply, Request, Shape,
     };
 
+    pub use octopii_rpc::internal::Registry;
     pub use octopii_rpc::{Extensions, Servers, middleware};
 
     pub use crate::service::ECHO;
@@ -179,10 +185,11 @@ pub mod rpc {
 /// status. [`Replicated`] has an example.
 pub mod raft {
     pub use octopii_raft::{
-        BootstrapError, ConsensusError, DiskStateMachine, Entries, KvCommand, KvQuery, KvReply,
-        KvResponse, KvStore, KvTransaction, MachineError, PeerProgress, RaftConfig, Rejected, Role,
-        SnapshotSource, StateMachine, StateView, StateWriter, Status as ConsensusStatus, Survivor,
-        UnreachableMember,
+        BootstrapError, ConsensusError, DiskStateMachine, Entries, KvCommand, KvDecodeError,
+        KvQuery, KvReply, KvResponse, KvStore, KvTransaction, MachineError, MemberStatus,
+        PeerProgress, RaftConfig, Rejected, Role, SnapshotError, SnapshotSource,
+        StartError as ConsensusStartError, StateMachine, StateView, StateWriter,
+        Status as ConsensusStatus, Survivor, UnreachableMember,
     };
 
     pub use crate::cluster::backup::{
@@ -205,9 +212,10 @@ pub mod raft {
 pub mod identity {
     pub use octopii_raft::internal::HttpToken;
     pub use octopii_transport::{
-        CertificateHash, ClusterAuthority, ClusterId, Denied, Identity, IdentityError, JoinError,
-        JoinRefusal, JoinToken, NameRules, PeerIdentity, PeerRole, Revocation, RevocationSubject,
-        RevokeError, Right, Rights, TokenError,
+        Admission, Applicant, CertificateHash, ClusterAuthority, ClusterId, Denied, Identity,
+        IdentityError, IssuedCertificate, JoinError, JoinRefusal, JoinToken, NameRules, NodeKey,
+        PeerIdentity, PeerRole, Revocation, RevocationStore, RevocationSubject, RevokeError, Right,
+        Rights, TokenError, TokenVerifier,
     };
 
     pub use crate::certificates::http_tokens::HttpTokenRequest;
@@ -233,8 +241,10 @@ pub mod identity {
 /// - Connections survive a change of the peer's address.
 pub mod network {
     pub use octopii_transport::{
-        Address, BindError, Congestion, ConnectError, DatagramSocket, Executor, Health, Limits,
-        NodeId, NotAnAddress, PeerStats, Profile, Resolve, Transport, Tunnels,
+        Acceptor, AcceptorTaken, Address, BindError, Congestion, ConnectError, Connection,
+        ConnectionStats, DatagramSocket, Endpoint, EndpointOptions, Executor, Health, InFlight,
+        Incoming, Limits, LinkLoad, NodeId, NotAnAddress, PeerStats, Profile, RecvStream,
+        RequestQueue, Resolve, SendStream, StreamError, StreamKind, Transport, Tunnels,
     };
 
     pub use crate::client::client_bind_address;
@@ -244,18 +254,20 @@ pub mod network {
 /// The file system that a node uses, which a test can replace.
 pub mod vfs {
     pub use octopii_vfs::{
-        RealVfs, Vfs, create_file_durable, decode_text, describe_content, read_file,
-        read_private_file,
+        Attributes, ChangedDirs, DirEntry, DirHandle, EntryKind, ExtendedAttributes, FileHandle,
+        FileKind, FileVersion, LockGuard, Metadata as FileMetadata, Names, OpenMode, RealVfs,
+        SpecialFile, Status as InodeStatus, Timestamp, Vfs, VfsDir, VfsFile, VfsInode, VfsLayer,
+        create_file_durable, decode_text, describe_content, read_file, read_private_file,
     };
 }
 
 /// The write-ahead log, for use without a node.
 pub mod wal {
     pub use octopii_wal::{
-        AppendFuture, Batch, Committer, Cursor, Damage, DumpItem, DumpedChange, DumpedRecord,
-        Durability, Error, Inspection, LaggingTopic, OpenError, Options, ReadyFuture, Salvage,
-        SalvageError, SalvagedTopic, SegmentInfo, Stats, Tail, Ticket, Topic, TopicInfo,
-        Verification, WriteAheadLog, dump, inspect, salvage, verify,
+        AppendFuture, Batch, CommitDelay, Committer, Cursor, Damage, DumpItem, DumpedChange,
+        DumpedRecord, Durability, DurableFuture, Error, Inspection, LaggingTopic, OpenError,
+        Options, ReadyFuture, Salvage, SalvageError, SalvagedTopic, SegmentInfo, Stats, Tail,
+        Ticket, Topic, TopicInfo, Verification, WriteAheadLog, dump, inspect, salvage, verify,
     };
     // Earlier names, which stay like those in `compat.rs`.
     #[doc(hidden)]

@@ -2,36 +2,31 @@
 
 mod advertise;
 mod builder;
-pub(crate) mod guest;
 pub(crate) mod inbox;
 pub(crate) mod peer;
 mod start;
+
+// rustdoc lists the calls of `peer` before this.
+pub(crate) mod guest;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use octopii_macros::compile_once;
 use octopii_raft::internal::watch::{Feed, Publisher};
-use octopii_raft::{
-    BootstrapError, Consensus, ConsensusError, PeerProgress, Status as ConsensusStatus,
-};
+use octopii_raft::{BootstrapError, Consensus, ConsensusError};
 use octopii_rpc::{Client as RpcClient, Messenger, Server};
 use octopii_transfer::Transfer as TransferService;
-use octopii_transport::{
-    Address, CertificateHash, Endpoint, Executor, Identity, NodeId, PeerStats, Revocation,
-    RevokeError,
-};
+use octopii_transport::{Address, Endpoint, Executor, NodeId, PeerStats};
 use octopii_wal::WriteAheadLog;
 use tokio::sync::{OnceCell, watch};
 use tokio::task::AbortHandle;
 
 pub use self::builder::NodeBuilder;
-use crate::certificates::rotation::{RotateError, Rotation};
+use crate::certificates::rotation::Rotation;
 use crate::data_dir::DataDir;
-use crate::error::StartError;
 use crate::fetch::arrivals::Arrivals;
 use crate::fetch::sharing::serve::ShareServer;
 use crate::node::inbox::Inbox;
@@ -41,6 +36,14 @@ use crate::service::renewals::Renewals;
 use crate::{Config, OctopiiRuntime};
 
 /// Handle to a running node. Clones refer to the same node.
+///
+/// | to | use |
+/// |---|---|
+/// | start and stop | [`start`](Self::start), [`builder`](Self::builder), [`shutdown`](Self::shutdown) |
+/// | send and fetch files | [`transfer`](Self::transfer), [`transfer_to_all`](Self::transfer_to_all), [`fetch`](Self::fetch) |
+/// | call other nodes | [`connect`](Self::connect), [`rpc`](Self::rpc) |
+/// | use replicated state | [`kv`](Self::kv), [`propose`](Self::propose), [`query`](Self::query), [`query_stale`](Self::query_stale) |
+/// | keep a local log | [`wal`](Self::wal) |
 ///
 /// The methods can be awaited on any executor, such as another tokio runtime or the `block_on` of a
 /// plain thread. The work runs on the threads of the node's [`OctopiiRuntime`].
@@ -74,7 +77,7 @@ pub(crate) struct Parts {
     /// Has a receiver for each such release in progress.
     pub(crate) releasing: watch::Sender<()>,
     joining: AbortHandle,
-    joined: Joined,
+    pub(crate) joined: Joined,
     /// The part of a member in releases, with its task.
     pub(crate) replicator: Option<(Arc<Replicator>, AbortHandle)>,
     pub(crate) transfers: Transfers,
@@ -83,7 +86,7 @@ pub(crate) struct Parts {
     /// For the watches of this node's own handles.
     pub(crate) feed: Feed,
     pub(crate) publisher: Option<Publisher>,
-    consensus: Option<Consensus>,
+    pub(crate) consensus: Option<Consensus>,
     pub(crate) messenger: Messenger,
     pub(crate) rpc: RpcClient,
     pub(crate) transfer: TransferService,
@@ -92,9 +95,9 @@ pub(crate) struct Parts {
     pub(crate) renewals: Renewals,
     wal: Option<WriteAheadLog>,
     /// The same log for the application, with the topic of consensus protected.
-    lent_wal: Option<WriteAheadLog>,
+    pub(crate) lent_wal: Option<WriteAheadLog>,
     following_renewals: Option<AbortHandle>,
-    rotation: Rotation,
+    pub(crate) rotation: Rotation,
     pub(crate) endpoint: Endpoint,
     pub(crate) runtime: OctopiiRuntime,
     data_dir: DataDir,
@@ -133,18 +136,6 @@ async fn close(executor: &Executor, wal: Option<&WriteAheadLog>) {
 }
 
 impl OctopiiNode {
-    /// Starts a node with the key-value store and without RPC handlers of the application. Use
-    /// [`builder`](Self::builder) for other options. [`NodeBuilder::start`] describes the cancel
-    /// safety.
-    pub async fn start(config: Config, runtime: &OctopiiRuntime) -> Result<Self, StartError> {
-        Self::builder(config).start(runtime).await
-    }
-
-    /// Returns a builder for a node.
-    pub fn builder(config: Config) -> NodeBuilder {
-        NodeBuilder::new(config)
-    }
-
     /// Returns the id of this node, from its certificate.
     pub fn node_id(&self) -> NodeId {
         self.parts.endpoint.node_id()
@@ -155,14 +146,6 @@ impl OctopiiNode {
         self.parts.endpoint.local_addr()
     }
 
-    /// If the membership lists this node at an address where it does not listen, returns that
-    /// address. No member can reach the node in this case. Restart the node with the returned
-    /// address as [`Config::bind`].
-    pub fn unreachable_member_address(&self) -> Option<Address> {
-        let advertised = self.parts.advertised.as_ref();
-        unreachable_member_address(self.parts.consensus.as_ref()?, self.local_addr(), advertised)
-    }
-
     /// Returns the data directory.
     pub fn data_dir(&self) -> &Path {
         &self.parts.data_dir.path
@@ -171,26 +154,6 @@ impl OctopiiNode {
     /// Returns the directory for received files.
     pub fn inbox_dir(&self) -> PathBuf {
         self.data_dir().join("inbox")
-    }
-
-    /// Replaces the key and certificate of this node, and returns the hash of the new certificate.
-    /// An issuing node issues the certificate itself. Any other node requests it from `issuer`.
-    ///
-    /// The node stores the new identity durably, then uses it for new connections. Existing
-    /// connections continue. The old certificate remains valid until it is revoked.
-    ///
-    /// If the future is dropped, the change either completes or does not happen.
-    #[compile_once]
-    pub async fn rotate_identity(
-        &self,
-        issuer: Option<Address>,
-    ) -> Result<CertificateHash, RotateError> {
-        self.parts.rotation.rotate(issuer).await
-    }
-
-    /// Returns the identity that new connections use.
-    pub fn identity(&self) -> Identity {
-        self.parts.endpoint.identity()
     }
 
     /// Waits until a [`shutdown`](Self::shutdown) has ended all calls and transfers, and begins to
@@ -233,32 +196,6 @@ impl OctopiiNode {
         self.parts.endpoint.connections()
     }
 
-    /// Applies a revocation that the authority has signed. On return, it is durable and in force on
-    /// this node. From here it spreads to all nodes.
-    ///
-    /// Does not change the membership of consensus; see [`remove_member`](Self::remove_member).
-    /// Dropping the future does not cancel the revocation.
-    #[compile_once]
-    pub async fn revoke(&self, revocation: &Revocation) -> Result<(), RevokeError> {
-        self.parts.endpoint.revoke(revocation).await
-    }
-
-    /// Returns all revocations in force on this node.
-    pub fn revocations(&self) -> Vec<Revocation> {
-        self.parts.endpoint.revocations()
-    }
-
-    /// Reads this node's identity from its file again, and uses it for new connections. Returns
-    /// whether it has changed. If the future is dropped, the node may use the old or the new
-    /// identity: call this again.
-    ///
-    /// A node automatically reloads a renewed certificate from a configured file. Call this for
-    /// other changes, such as new authorities.
-    #[compile_once]
-    pub async fn reload_identity(&self) -> Result<bool, RotateError> {
-        self.parts.rotation.reload().await
-    }
-
     /// Returns the RPC client.
     pub fn rpc(&self) -> &RpcClient {
         &self.parts.rpc
@@ -267,89 +204,6 @@ impl OctopiiNode {
     /// Returns the executor that runs the work of this node.
     pub fn executor(&self) -> &Executor {
         self.parts.endpoint.executor()
-    }
-
-    /// Returns the write-ahead log, for additional topics of the application. `None` without
-    /// consensus.
-    ///
-    /// The topic `raft` belongs to consensus. You can read it, but changes fail with
-    /// [`ProtectedTopic`](crate::wal::Error::ProtectedTopic). Only [`shutdown`](Self::shutdown)
-    /// closes this log. If you only drop the node, your topics and cursors keep the log open and
-    /// locked.
-    pub fn wal(&self) -> Option<&WriteAheadLog> {
-        self.parts.lent_wal.as_ref()
-    }
-
-    /// Proposes a command to the replicated state machine and returns its reply. Works on every
-    /// node. A reply means that the command is durable on a majority of the voters and was applied
-    /// exactly once.
-    pub async fn propose(&self, command: impl Into<Bytes>) -> Result<Bytes, ConsensusError> {
-        self.consensus()?.propose(command).await
-    }
-
-    /// Queries the replicated state machine, linearizably. Works on every node and changes nothing.
-    pub async fn query(&self, query: &[u8]) -> Result<Bytes, ConsensusError> {
-        self.consensus()?.query(query).await
-    }
-
-    /// Waits until the cluster uses the newest formats and types of this program. The leader
-    /// switches to them by itself when every member supports them; this call asks it to try now.
-    ///
-    /// Returns [`ConsensusError::Refused`] naming a member that lacks them or does not answer. If
-    /// the future is dropped, the upgrade may still happen.
-    pub async fn upgrade(&self) -> Result<(), ConsensusError> {
-        self.consensus()?.upgrade().await
-    }
-
-    /// Returns whether this node is the leader. A leader returns `false` once no majority has
-    /// answered it for five election timeouts, or 2 s if that is longer. Another node can lead
-    /// before that, so work that must never overlap needs a command or a lock.
-    pub fn is_leader(&self) -> bool {
-        self.parts.consensus.as_ref().is_some_and(Consensus::is_leader)
-    }
-
-    /// Returns the state of consensus on this node. `None` without consensus.
-    pub fn consensus_status(&self) -> Option<ConsensusStatus> {
-        self.parts.consensus.as_ref().map(Consensus::status)
-    }
-
-    /// Waits until consensus has stopped, for example after a failed write, and returns the reason.
-    /// The node is then useless for its cluster until it restarts. Without consensus, waits for the
-    /// shutdown. Cancel-safe.
-    pub async fn consensus_stopped(&self) -> String {
-        match &self.parts.consensus {
-            Some(consensus) => consensus.stopped().await,
-            None => {
-                self.parts.endpoint.closed().await;
-                SHUT_DOWN.to_owned()
-            }
-        }
-    }
-
-    /// Returns the replication progress of every member. Empty unless this node is the leader.
-    pub fn peer_progress(&self) -> Vec<PeerProgress> {
-        self.parts.consensus.as_ref().map(Consensus::peer_progress).unwrap_or_default()
-    }
-
-    /// Waits until this node belongs to its cluster. Fails if the node cannot join, or has been
-    /// shut down. Cancel-safe.
-    ///
-    /// Without initial members, only checks that the node has not been removed, which takes up to a
-    /// second.
-    pub async fn joined(&self) -> Result<(), BootstrapError> {
-        let mut joined = self.parts.joined.clone();
-        match joined.wait_for(Option::is_some).await {
-            Ok(outcome) if !self.parts.stopped.initialized() => {
-                outcome.clone().expect("waited for some")
-            }
-            _ => Err(BootstrapError::Stopped(SHUT_DOWN.to_owned())),
-        }
-    }
-
-    /// Waits for a leader and returns its id and address. Returns `None` after `timeout`, or if
-    /// consensus has stopped. Cancel-safe.
-    pub async fn wait_for_leader(&self, timeout: Duration) -> Option<(NodeId, Address)> {
-        self.parts.consensus.as_ref()?.wait_for_leader(timeout).await
     }
 
     /// Stops the node in this order:
@@ -426,7 +280,7 @@ impl OctopiiNode {
 
 /// Returns the address of this node in the membership if a node that listens on `local` cannot be
 /// reached there.
-fn unreachable_member_address(
+pub(crate) fn unreachable_member_address(
     consensus: &Consensus,
     local: SocketAddr,
     advertised: Option<&Address>,
@@ -447,8 +301,6 @@ fn is_reachable_at(local: SocketAddr, listed: &Address, advertised: Option<&Addr
     listed.port() == local.port()
         && (local.ip().is_unspecified() || listed.ip().is_none_or(same_side))
 }
-
-const SHUT_DOWN: &str = "the node has been shut down";
 
 const NO_CONSENSUS: &str =
     "this node was configured without consensus: reach the cluster through a `Client`";

@@ -5,6 +5,7 @@
 //! log.
 
 mod client;
+mod conformance;
 mod definition;
 mod encoding;
 mod machine;
@@ -18,11 +19,10 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use octopii_raft::internal::TypedMachine;
-use octopii_raft::testing::Violation;
 use octopii_raft::{ConsensusError, Rejected};
 use octopii_rpc::{Codec, SelfDescribing};
 
+pub use self::conformance::check_replicated;
 pub use self::definition::Replicated;
 use self::machine::{Adapter, Agreed, Machine};
 pub use self::migration::Migration;
@@ -95,6 +95,28 @@ impl<T: Replicated> Replica<T> {
     /// acknowledged before this call. Commands wait while `read` runs, so it should be fast.
     pub async fn read<R>(&self, read: impl FnOnce(&T) -> R) -> Result<R, ConsensusError> {
         self.node.query(&[]).await?;
+        self.read_now(read)
+    }
+
+    /// Reads this node's own state, which **can be stale by any amount**. Needs neither the leader
+    /// nor a quorum. Returns the revision of that state, and the result of `read`.
+    ///
+    /// Pass 0 as `min_revision` to accept any state. [`OctopiiNode::query_stale`] describes other
+    /// values, and the errors. Commands wait while `read` runs. Cancel-safe.
+    pub async fn read_stale<R>(
+        &self,
+        min_revision: u64,
+        read: impl FnOnce(&T) -> R,
+    ) -> Result<(u64, R), ConsensusError> {
+        let consensus = self.node.consensus()?;
+        consensus.prepare_stale_read(min_revision).await?;
+        self.read_now(|state| {
+            let of_last_command = self.shared.machine.revision.load(Ordering::Relaxed);
+            (of_last_command.max(consensus.local_revision()), read(state))
+        })
+    }
+
+    fn read_now<R>(&self, read: impl FnOnce(&T) -> R) -> Result<R, ConsensusError> {
         // A command that panics during this call leaves a part of its changes.
         let state = self.shared.machine.state.read();
         let state =
@@ -233,29 +255,4 @@ impl<T: Replicated> ReplicaBuilder<T> {
         let seen = Seen(AtomicU64::new(*shared.machine.changes.borrow()));
         Ok(Replica { node, shared, seen })
     }
-}
-
-/// Checks the rules of [`Replicated`] with your commands, like
-/// [`check`](octopii_raft::testing::check). `show` returns a text that is equal for equal states,
-/// such as the `Debug` output of sorted collections.
-///
-/// # Panics
-///
-/// If a command cannot be serialized.
-pub fn check_replicated<T: Replicated>(
-    initial: &T,
-    commands: &[T::Command],
-    show: fn(&T) -> String,
-) -> Result<(), Violation> {
-    let new = || {
-        let machine = Machine::new(initial.clone(), None);
-        machine.switch(machine.newest(), true).expect("a program reads its own types");
-        Adapter { machine: Arc::new(machine), show: Some(show) }
-    };
-    let machine = new().machine;
-    let encode = |command| {
-        let value = SelfDescribing::encode(command).expect("commands must be serializable");
-        machine.wrap(&machine.agreed(), &value, true)
-    };
-    octopii_raft::testing::check(new, &commands.iter().map(encode).collect::<Vec<_>>(), &[b""])
 }

@@ -5,13 +5,19 @@ mod ports;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Deref;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use octopii_macros::compile_once;
+use octopii_transport::{PeerRole, Rights};
+use octopii_vfs::RealVfs;
 use tempfile::TempDir;
 
+use crate::data_dir::local_authority::local_authority;
 use crate::replicated::Replica;
-use crate::{Address, Config, IdentitySource, NodeId, OctopiiNode, OctopiiRuntime, StartError};
+use crate::{
+    Address, Client, Config, IdentitySource, NodeId, OctopiiNode, OctopiiRuntime, StartError,
+};
 
 /// Configurations for the members of a new cluster on loopback, with free ports, temporary data
 /// directories and a separate authority. Dereferences to a slice, in the order of the ids 1, 2, ….
@@ -89,6 +95,47 @@ pub async fn cluster(count: usize, runtime: &OctopiiRuntime) -> Result<Cluster, 
         node.wait_for_leader(LEADER_TIMEOUT).await;
     }
     Ok(cluster)
+}
+
+/// Returns a client of the nodes with these [`configs`]. It has a certificate of its own with the
+/// role `client`, and a timeout of 30 s.
+///
+/// # Panics
+///
+/// Panics if `configs` is empty or has no local authority, or if the machine has no free port.
+pub fn client(configs: &[Config], runtime: &OctopiiRuntime) -> Client {
+    /// Far above the ids of the members.
+    static NEXT_ID: AtomicU64 = AtomicU64::new(1_000_000);
+
+    let Some(Config { identity: IdentitySource::LocalAuthority(dir), .. }) = configs.first() else {
+        panic!("a test client needs configurations from `testing::configs`");
+    };
+    let authority = local_authority(&RealVfs, dir).expect("the authority is readable");
+    let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
+    let identity = authority.issue_with(id, PeerRole::Client, &Rights::default());
+    let identity = identity.expect("the authority issues a certificate");
+    let addresses = configs.iter().map(|config| config.bind);
+    Client::new(runtime, &identity, addresses, LEADER_TIMEOUT).expect("a port is free")
+}
+
+/// Stops a node as if its process were killed. It answers no call in progress, does not hand over
+/// its leadership, releases no lock, and tells no peer. On return, its port and its data directory
+/// are free, so you can start it again with the same configuration.
+///
+/// Writes that the node has begun still reach the disk, and your own tasks keep running. As with
+/// [`partition`], the node must not listen on TCP.
+#[compile_once]
+pub async fn crash(node: &OctopiiNode) {
+    let endpoint = &node.parts.endpoint;
+    for peer in node.connections() {
+        endpoint.block(peer.remote);
+    }
+    endpoint.close_now();
+
+    if let Ok(consensus) = node.consensus() {
+        consensus.shutdown().await;
+    }
+    node.shutdown().await;
 }
 
 /// Partitions the network between two groups of nodes, until [`heal`]. A node in both groups

@@ -22,12 +22,13 @@ pub(crate) fn measure(dir: &Path, rounds: usize, time: Duration) -> Outcome<()> 
         "\n### Consensus: three nodes in one process, each on its own runtime, 100 B values, every reply durable on a majority\n"
     );
     println!(
-        "| clients | log alone, appends/s | proposals/s | ratio | p50 | p99 | linearizable reads/s |"
+        "| clients | log alone, appends/s | proposals/s | ratio | p50 | p99 | linearizable reads/s | stale reads/s |"
     );
-    println!("|---|---|---|---|---|---|---|");
+    println!("|---|---|---|---|---|---|---|---|");
     for clients in [1, 64, 256] {
         let (mut logs, mut rates, mut reads, mut times) =
             (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        let mut stale_reads = Vec::new();
         // One log with the same entries: the upper limit for a cluster with all logs on one disk.
         let log_alone = Appends {
             size: VALUE,
@@ -47,15 +48,19 @@ pub(crate) fn measure(dir: &Path, rounds: usize, time: Duration) -> Outcome<()> 
             reads.push(cluster.run(clients, time, &mut unused, |n| {
                 Ask::Query(KvQuery::Get { key: n.to_le_bytes().to_vec() }.encode())
             })?);
+            stale_reads.push(cluster.run(clients, time, &mut unused, |n| {
+                Ask::StaleQuery(KvQuery::Get { key: n.to_le_bytes().to_vec() }.encode())
+            })?);
             cluster.stop();
         }
         let (log, rate) = (median(&mut logs), median(&mut rates));
         println!(
-            "| {clients} | {log:.0} | {rate:.0} | {:.2} | {:.2?} | {:.2?} | {:.0} |",
+            "| {clients} | {log:.0} | {rate:.0} | {:.2} | {:.2?} | {:.2?} | {:.0} | {:.0} |",
             rate / log,
             quantile(&mut times, 0.5),
             quantile(&mut times, 0.99),
-            median(&mut reads)
+            median(&mut reads),
+            median(&mut stale_reads)
         );
     }
     Ok(())
@@ -64,6 +69,7 @@ pub(crate) fn measure(dir: &Path, rounds: usize, time: Duration) -> Outcome<()> 
 enum Ask {
     Propose(Bytes),
     Query(Bytes),
+    StaleQuery(Bytes),
 }
 
 struct Cluster {
@@ -119,6 +125,7 @@ impl Cluster {
                         match ask(n) {
                             Ask::Propose(command) => drop(node.propose(command).await?),
                             Ask::Query(query) => drop(node.query(&query).await?),
+                            Ask::StaleQuery(query) => drop(node.query_stale(0, &query).await?),
                         }
                         taken.push(at.elapsed());
                         n += clients as u64;

@@ -194,7 +194,7 @@ impl ReplicatedState {
             }
             // The leader has checked the command, so other members apply it. This one must not skip
             // it.
-            Some(typed) => catch_panic_with(remedy, || typed.apply(&command.payload))?
+            Some(typed) => catch_panic_with(remedy, || typed.apply(&command.payload, revision))?
                 .map(Ok)
                 .map_err(io::Error::other),
             None => catch_panic_with(remedy, || match &mut self.application {

@@ -142,7 +142,8 @@ impl SharedMachine {
             match &self.typed {
                 Some(typed) => {
                     catch_panic(|| {
-                        typed.restore(&verified.header.version.types, &mut verified.payload)
+                        let header = &verified.header;
+                        typed.restore(&header.version.types, header.revision, &mut verified.payload)
                     })??
                     .map_err(|reason| io::Error::other(difference.insert(reason).clone()))?;
                 }

@@ -68,6 +68,8 @@ pub(crate) struct SharedMachine {
     pub(crate) version_changed: Notify,
     /// Number of the next steps that run on blocking threads.
     blocking_steps: AtomicU32,
+    /// The same for stale reads. They are so many that they would use up `blocking_steps` at once.
+    blocking_reads: AtomicU32,
     pub(crate) kind: MachineKind,
     /// Whether the state machine understands the requests of the key-value store, once that is
     /// known.
@@ -98,6 +100,12 @@ pub(crate) trait Observer: Send + Sync {
 pub(crate) enum OpenMachine {
     InMemory(Box<dyn StateMachine>),
     OnDisk(Arc<dyn DiskStateMachine>, Box<CheckpointStore>, Box<Checkpoint>),
+}
+
+/// The answers to queries, from the state at one revision.
+pub(crate) struct QueryAnswers {
+    pub(crate) revision: u64,
+    pub(crate) answers: Vec<Result<Bytes, ConsensusError>>,
 }
 
 /// Progress of the state machine.
@@ -174,6 +182,7 @@ impl SharedMachine {
             snapshot_written: Notify::new(),
             version_changed: Notify::new(),
             blocking_steps: AtomicU32::new(STEPS_AFTER_SLOW),
+            blocking_reads: AtomicU32::new(STEPS_AFTER_SLOW),
             has_failed: AtomicBool::new(false),
         })
     }
@@ -194,17 +203,33 @@ impl SharedMachine {
         is_slow: bool,
         work: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> T {
+        self.run_counted(|shared| &shared.blocking_steps, is_slow, work).await
+    }
+
+    /// Like [`run`](Self::run), for one stale read.
+    pub(crate) async fn run_read<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> T {
+        self.run_counted(|shared| &shared.blocking_reads, false, work).await
+    }
+
+    async fn run_counted<T: Send + 'static>(
+        self: &Arc<Self>,
+        blocking_steps: fn(&Self) -> &AtomicU32,
+        is_slow: bool,
+        work: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> T {
         let shared = Arc::clone(self);
         let timed = move || {
             let begun = Instant::now();
             let result = work(&shared);
             if begun.elapsed() > SLOW {
-                shared.blocking_steps.store(STEPS_AFTER_SLOW, Ordering::Relaxed);
+                blocking_steps(&shared).store(STEPS_AFTER_SLOW, Ordering::Relaxed);
             }
             result
         };
-        let was_slow = self
-            .blocking_steps
+        let was_slow = blocking_steps(self)
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |steps| steps.checked_sub(1))
             .is_ok();
         if is_slow || was_slow || self.state.try_lock().is_none() {
@@ -236,6 +261,11 @@ impl SharedMachine {
 
     pub(crate) fn applied(&self) -> watch::Receiver<Applied> {
         self.applied.subscribe()
+    }
+
+    /// Returns the revision after the last applied entry.
+    pub(crate) fn revision(&self) -> u64 {
+        self.applied.borrow().revision
     }
 
     pub(crate) fn is_reserved(&self, command: &[u8]) -> bool {
@@ -306,17 +336,20 @@ impl SharedMachine {
     pub(crate) fn query<'a>(
         &self,
         queries: impl Iterator<Item = &'a [u8]>,
-    ) -> io::Result<Vec<Result<Bytes, ConsensusError>>> {
+    ) -> io::Result<QueryAnswers> {
+        let mut locked = self.state.lock();
+        let state = usable(&mut locked)?;
+        let revision = state.header.revision;
+
         // A query cannot change the state, so the state machine remains usable after a panic.
         let answer_all = |answer: &dyn Fn(&[u8]) -> Result<Bytes, MachineError>| {
             let answers = queries.map(|query| match catch_panic(|| answer(query)) {
                 Ok(answer) => Ok(answer?),
                 Err(_) => Err(Rejected::new("the state machine panicked during this query").into()),
             });
-            Ok(answers.collect())
+            Ok(QueryAnswers { revision, answers: answers.collect() })
         };
-        let mut locked = self.state.lock();
-        match &mut usable(&mut locked)?.application {
+        match &mut state.application {
             Application::InMemory(machine) => answer_all(&|query| Ok(machine.query(query)?)),
             Application::OnDisk(machine, state) => {
                 let machine = Arc::clone(machine);

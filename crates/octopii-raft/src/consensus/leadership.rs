@@ -3,18 +3,75 @@
 //! openraft keeps a leader in its role until it hears of a newer term, which a partition can
 //! prevent for ever.
 
+use std::time::Duration;
+
 use futures_util::stream::{BoxStream, StreamExt, unfold};
-use octopii_transport::NodeId;
+use octopii_macros::compile_once;
+use octopii_rpc::internal::deadline_of_handler;
+use octopii_transport::{Address, NodeId};
+use openraft::async_runtime::watch::WatchReceiver;
 
 use super::Consensus;
-use super::background::events::living_leader;
+use super::background::events::{LeaderTerm, living_leader};
+use super::status::Role;
 use crate::error::ConsensusError;
 
 impl Consensus {
     /// Returns whether this node is the leader, and a majority has answered it within five election
     /// timeouts, or 2 s if that is longer.
     pub fn is_leader(&self) -> bool {
-        self.inner.raft.is_leader() && self.living_leader() == Some(self.inner.node_id)
+        self.inner.raft.is_leader()
+            && self.living_leader().is_some_and(|leader| leader.id == self.inner.node_id)
+    }
+
+    /// Waits for a leader and returns its id and address. A leader that has been silent for the
+    /// time of [`is_leader`](Self::is_leader) does not count. Returns `None` after `timeout`, or if
+    /// consensus has stopped.
+    #[compile_once]
+    pub async fn wait_for_leader(&self, timeout: Duration) -> Option<(NodeId, Address)> {
+        let local = &self.inner.leader.operations.local;
+        let waiting = async {
+            while self.status().role != Role::Stopped {
+                // A new member can hear of the leader before it has the list with its address.
+                if let Some(LeaderTerm { id, .. }) = self.living_leader()
+                    && let Some(member) = local.member(id)
+                {
+                    return Some((id, member.addr));
+                }
+                self.next_poll().await;
+            }
+            None
+        };
+        self.inner.executor.timeout(timeout, waiting).await.flatten()
+    }
+
+    /// Runs a read of the application. In a handler on a member without a quorum, gives up after
+    /// half of the call's remaining time, so that the caller can still ask another server.
+    #[doc(hidden)]
+    pub async fn unless_cut_off<T>(
+        &self,
+        read: impl Future<Output = Result<T, ConsensusError>>,
+    ) -> Result<T, ConsensusError> {
+        let Some(deadline) = deadline_of_handler() else { return read.await };
+        let executor = &self.inner.executor;
+        let begun = executor.now();
+        let has_lost_quorum = &self.inner.leader.network.counters.has_lost_quorum;
+        let giving_up = async {
+            executor.sleep(deadline.saturating_duration_since(begun) / 2).await;
+            // The wait cannot fail, because `self` owns the sender.
+            let _ = has_lost_quorum.subscribe().wait_for(|is_lost| *is_lost).await;
+        };
+        tokio::select! {
+            biased;
+            result = read => match result {
+                // As a status, this error would say that the caller's deadline has passed.
+                Err(ConsensusError::NoQuorum { waited, .. }) if *has_lost_quorum.borrow() => {
+                    Err(ConsensusError::NoLeader { waited })
+                }
+                result => result,
+            },
+            () = giving_up => Err(ConsensusError::NoLeader { waited: executor.now() - begun }),
+        }
     }
 
     /// Returns the current leader, and then each other one, until this node has
@@ -28,7 +85,8 @@ impl Consensus {
                 _ = consensus.ended() => None,
                 leader = consensus.other_leader(reported) => leader,
             };
-            (reported != Some(leader)).then_some((leader, (consensus, Some(leader))))
+            let id = leader.map(|leader| leader.id);
+            (reported != Some(leader)).then_some((id, (consensus, Some(leader))))
         });
         changes.fuse().boxed()
     }
@@ -43,20 +101,29 @@ impl Consensus {
         }
     }
 
-    /// Polls, because silence is no event.
-    async fn other_leader(&self, known: Option<Option<NodeId>>) -> Option<NodeId> {
+    async fn other_leader(&self, known: Option<Option<LeaderTerm>>) -> Option<LeaderTerm> {
         loop {
-            let leader = self.living_leader();
-            if known != Some(leader) {
-                return leader;
+            match (known, self.living_leader()) {
+                (Some(known), leader) if known == leader => self.next_poll().await,
+                // Another node may have led between the two terms.
+                (Some(Some(known)), Some(leader)) if known.id == leader.id => return None,
+                (_, leader) => return leader,
             }
-            self.inner.executor.sleep(self.inner.config.heartbeat_interval / 2).await;
-            // After the end of the runtime, the sleep returns at once.
-            tokio::task::yield_now().await;
         }
     }
 
-    fn living_leader(&self) -> Option<NodeId> {
+    /// Waits for a change of the roles, but only briefly, because silence is no event.
+    async fn next_poll(&self) {
+        let mut roles = self.inner.leader.operations.local.role_changes();
+        self.inner
+            .executor
+            .timeout(self.inner.config.heartbeat_interval / 2, roles.changed())
+            .await;
+        // After the end of the runtime, the timeout returns at once.
+        tokio::task::yield_now().await;
+    }
+
+    fn living_leader(&self) -> Option<LeaderTerm> {
         // The times are those of the node's runtime. That of the caller can have a paused clock.
         let _clock = self.inner.executor.handle().enter();
         let leader = &self.inner.leader;

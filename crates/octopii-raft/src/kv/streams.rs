@@ -35,7 +35,7 @@ impl Consensus {
                 [KvQuery::Revision.encode(), KvQuery::Get { key: "octopii".into() }.encode()];
             let asking = move || shared.query(probes.iter().map(|probe| &probe[..]));
             let answers =
-                machine.executor.blocking(asking).await.map_err(ConsensusError::stopped)?;
+                machine.executor.blocking(asking).await.map_err(ConsensusError::stopped)?.answers;
             let answer = |n: usize| KvResponse::decode(answers[n].as_ref().ok()?).ok();
             let serves = matches!(
                 (answer(0), answer(1)),
@@ -81,6 +81,18 @@ impl Consensus {
     ) -> Result<(u64, BoxStream<'static, io::Result<Bytes>>), ConsensusError> {
         self.check_store().await?;
         self.current_revision().await?;
+        self.list_local_keys(keys, limit).await
+    }
+
+    /// Like [`list_first_keys`](Self::list_first_keys), from the state that this node has now. Call
+    /// [`check_store`](Self::check_store) first.
+    #[doc(hidden)]
+    #[compile_once]
+    pub async fn list_local_keys(
+        &self,
+        keys: KeyRange,
+        limit: usize,
+    ) -> Result<(u64, BoxStream<'static, io::Result<Bytes>>), ConsensusError> {
         let opening = self
             .machine()
             .read(move |state| Ok((state.revision(), keys::range(state, &keys).take(limit))));

@@ -13,8 +13,10 @@ use crate::node::OctopiiNode;
 impl OctopiiNode {
     /// Returns the id of the current leader, and then the id of each new leader, within a
     /// heartbeat. `None` means that this node has not heard from a leader, or, if it is the leader,
-    /// from a majority, for the time described at [`is_leader`](Self::is_leader). A slow reader
-    /// gets only the latest state.
+    /// from a majority, for the time described at [`is_leader`](Self::is_leader).
+    ///
+    /// A slow reader gets only the latest state. Between two terms of the same leader, every reader
+    /// gets `None`, because another node may have led meanwhile.
     ///
     /// When the node stops or is removed, the stream reports `None` and ends. It keeps the node
     /// running.

@@ -3,6 +3,7 @@
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt, TryStreamExt};
 use octopii_macros::compile_once;
@@ -35,7 +36,8 @@ impl Kv {
         let (revision, pages) = match &self.store {
             Store::Node(node) => {
                 let consensus = node.consensus().map_err(nested_query_status)?;
-                let read = convert(consensus.list_first_keys(keys, limit).await)?;
+                let listing = consensus.list_first_keys(keys, limit);
+                let read = convert(consensus.unless_cut_off(listing).await)?;
                 keep_alive(Box::new(node.parts.runtime.clone()), read)
             }
             Store::Remote(client) if limit == usize::MAX => client.long_read(LIST, &keys).await?,
@@ -49,11 +51,7 @@ impl Kv {
                 }
             }
         };
-        let pages = pages.map(|page| match decode(&page?)?.response {
-            KvResponse::Found(entries) => Ok(stream::iter(entries).map(Ok)),
-            _ => Err(other_machine()),
-        });
-        Ok(List { revision, entries: pages.try_flatten().take(limit).boxed() })
+        Ok(List::new(revision, pages, limit))
     }
 }
 
@@ -65,6 +63,18 @@ pub struct List {
 }
 
 impl List {
+    pub(super) fn new(
+        revision: u64,
+        pages: BoxStream<'static, Result<Bytes, Status>>,
+        limit: usize,
+    ) -> Self {
+        let pages = pages.map(|page| match decode(&page?)?.response {
+            KvResponse::Found(entries) => Ok(stream::iter(entries).map(Ok)),
+            _ => Err(other_machine()),
+        });
+        Self { revision, entries: pages.try_flatten().take(limit).boxed() }
+    }
+
     /// Returns the revision. A watch from the next revision continues the list without a gap.
     pub fn revision(&self) -> u64 {
         self.revision

@@ -49,7 +49,7 @@ pub(super) struct Revocations {
 }
 
 impl NodeBuilder {
-    pub(super) fn new(config: Config) -> Self {
+    pub(crate) fn new(config: Config) -> Self {
         let shared = config.share.iter().map(SharedPath::new).collect();
         Self {
             config,

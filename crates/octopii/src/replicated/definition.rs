@@ -15,9 +15,8 @@ use serde::de::DeserializeOwned;
 /// a [`Migration`](crate::raft::Migration). Without them, the node refuses to start and names the
 /// difference.
 ///
-/// The state is in memory. While a snapshot is written, the first command copies the state once.
-/// For state that is too large to copy, implement [`StateMachine`](crate::raft::StateMachine)
-/// instead.
+/// The state is in memory. A snapshot needs memory for one more copy, and for its encoding. For
+/// state that is too large to copy, implement [`StateMachine`](crate::raft::StateMachine) instead.
 ///
 /// ```
 /// use std::collections::BTreeMap;

@@ -1,10 +1,15 @@
 //! Encodes the values of a replicated type, and checks that they are read back without a loss.
 
+use octopii_rpc::internal::ListOrder;
 use octopii_rpc::{Bincode, CodecError, SelfDescribing};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::schema::Described;
+
+/// Size of an encoding above which a fingerprint checks it first. Encoding the value again is
+/// faster, but the search for a difference then takes several times its memory.
+const LARGE: usize = 1 << 20;
 
 /// Encodes a value with the names of its parts, and without the fields that `older` lacks.
 pub(super) fn encode<V: Serialize>(
@@ -48,6 +53,12 @@ pub(super) fn decode<V: Serialize + DeserializeOwned>(
 
 /// Returns the first part of `bytes` that `value` does not contain.
 fn find_loss<V: Serialize>(bytes: &[u8], value: &V) -> Result<Option<String>, String> {
+    if bytes.len() > LARGE
+        && let Ok(encoded) = SelfDescribing::fingerprint_of_encoded(bytes, ListOrder::Ignored)
+        && SelfDescribing::fingerprint(value, ListOrder::Ignored) == Ok(encoded)
+    {
+        return Ok(None);
+    }
     SelfDescribing::encode_deep(value)
         .and_then(|again| SelfDescribing::find_loss(bytes, &again))
         .map_err(|e| e.to_string())

@@ -1,6 +1,7 @@
 //! Runs a replicated type under consensus, in the version that the members have agreed on.
 
 use std::io::{self, Read, Write};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockWriteGuard};
 
 use bytes::Bytes;
@@ -28,6 +29,9 @@ pub(super) struct Machine<T> {
     pub(super) state: RwLock<Box<dyn State<T>>>,
     /// Changes only under the lock of `state`. Proposals read it without that lock.
     agreed: Mutex<Arc<Agreed>>,
+    /// Revision of the latest typed command or snapshot. Changes only under the lock of `state`.
+    /// Consensus publishes its revision later, after a whole entry.
+    pub(super) revision: AtomicU64,
     /// Number of changes of the state.
     pub(super) changes: watch::Sender<u64>,
     pub(super) rejects_undecodable: bool,
@@ -99,6 +103,7 @@ impl<T: Replicated> Machine<T> {
             state: RwLock::new(versions[0].share()),
             initial: Mutex::new(versions.iter().map(|version| version.share()).collect()),
             agreed: Mutex::default(),
+            revision: AtomicU64::new(0),
             changes: watch::Sender::new(0),
             rejects_undecodable: false,
             versions,
@@ -243,11 +248,12 @@ impl<T: Replicated> TypedMachine for Machine<T> {
         self.rejects_undecodable
     }
 
-    fn apply(&self, command: &[u8]) -> Result<Bytes, String> {
+    fn apply(&self, command: &[u8], revision: u64) -> Result<Bytes, String> {
         let envelope = Envelope::decode(command)?;
         let mut state = self.write();
         let agreed = self.agreed();
         envelope.check_version(state.schema())?;
+        self.revision.store(revision, Ordering::Relaxed);
         let reply_form = if envelope.has_typed_reply { agreed.form() } else { Form::Bincode };
         let applied = state.apply(envelope.value, true, reply_form);
         applied.map_err(|reason| {
@@ -296,7 +302,7 @@ impl<T: Replicated> TypedMachine for Machine<T> {
         for given in initial.iter_mut() {
             let version = given.schema().version;
             let mut kept = given.share();
-            let own = given.snapshot(Form::Typed(None)).unwrap_or_default();
+            let own = given.share().snapshot(Form::Typed(None)).unwrap_or_default();
             let Some(record) = recorded(version) else {
                 missing.push((version, own));
                 continue;
@@ -304,7 +310,7 @@ impl<T: Replicated> TypedMachine for Machine<T> {
             // The record can be empty, or from a program with more fields. The given state then
             // applies.
             let Ok(first) =
-                kept.restore(&record, true).and_then(|()| kept.snapshot(Form::Typed(None)))
+                kept.restore(&record, true).and_then(|()| kept.share().snapshot(Form::Typed(None)))
             else {
                 continue;
             };
@@ -325,7 +331,12 @@ impl<T: Replicated> TypedMachine for Machine<T> {
         missing
     }
 
-    fn restore(&self, types: &[u8], snapshot: &mut dyn Read) -> io::Result<Result<(), String>> {
+    fn restore(
+        &self,
+        types: &[u8],
+        revision: u64,
+        snapshot: &mut dyn Read,
+    ) -> io::Result<Result<(), String>> {
         let mut bytes = Vec::new();
         snapshot.read_to_end(&mut bytes)?;
         Ok(self.resolve(types).and_then(|agreed| {
@@ -338,6 +349,7 @@ impl<T: Replicated> TypedMachine for Machine<T> {
             })?;
             let mut state = self.write();
             *state = restored;
+            self.revision.store(revision, Ordering::Relaxed);
             self.agree(agreed);
             Ok(())
         }))
@@ -354,7 +366,8 @@ pub(super) struct Adapter<T: Replicated> {
 impl<T: Replicated> StateMachine for Adapter<T> {
     fn apply(&mut self, command: &[u8]) -> Result<Bytes, Rejected> {
         let applied = match self.machine.agreed().is_typed() {
-            true => self.machine.apply(command),
+            // Only the conformance test comes here, and it has no revisions.
+            true => self.machine.apply(command, 0),
             false => self.machine.write().apply(command, false, Form::Bincode),
         };
         applied.map_err(Rejected::new)
@@ -377,7 +390,7 @@ impl<T: Replicated> StateMachine for Adapter<T> {
     }
 
     fn restore(&mut self, snapshot: &mut dyn Read) -> io::Result<()> {
-        let restored = self.machine.restore(&self.machine.agreed().types, snapshot)?;
+        let restored = self.machine.restore(&self.machine.agreed().types, 0, snapshot)?;
         restored.map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))
     }
 

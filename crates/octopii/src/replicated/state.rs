@@ -75,7 +75,7 @@ pub(super) trait State<T>: Send + Sync {
         T: Replicated;
 
     /// Encodes the state. Fails unless it is read back whole.
-    fn snapshot(&self, form: Form<'_>) -> Result<Vec<u8>, String>;
+    fn snapshot(self: Box<Self>, form: Form<'_>) -> Result<Vec<u8>, String>;
 
     fn restore(&mut self, snapshot: &[u8], is_typed: bool) -> Result<(), String>;
 
@@ -235,11 +235,13 @@ impl<S: Replicated, T: Replicated> State<T> for Of<S, T> {
             .ok_or_else(|| "it was encoded for another version of the replicated type".to_owned())
     }
 
-    fn snapshot(&self, form: Form<'_>) -> Result<Vec<u8>, String> {
+    fn snapshot(self: Box<Self>, form: Form<'_>) -> Result<Vec<u8>, String> {
         let Form::Typed(older) = form else { return encode_bincode(&*self.state) };
         let bytes = encode(&*self.state, older.map(|older| &older.state))
             .map_err(|e| e.to_string())?
             .readable()?;
+        // Commands may have copied the state meanwhile. The decoded one must not be a third.
+        drop(self);
         decode::<S>(&bytes, true).map(|_| bytes)
     }
 

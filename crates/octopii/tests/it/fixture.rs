@@ -12,11 +12,13 @@ use std::time::Duration;
 
 use octopii::testing::{self, Configs};
 use octopii::{
-    Address, Client, Config, NodeBuilder, OctopiiNode, OctopiiRuntime, Settings, StartError,
+    Address, Client, Config, NodeBuilder, OctopiiNode, OctopiiRuntime, Replica, Replicated,
+    Settings, StartError,
 };
 use octopii_testkit::{DEADLINE, eventually, loopback, world};
 use octopii_transport::{DatagramSocket, EndpointOptions, Identity};
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 pub(crate) fn runtime() -> OctopiiRuntime {
     if world::is_entered() {
@@ -108,6 +110,33 @@ impl Deref for Cluster {
     fn deref(&self) -> &[OctopiiNode] {
         &self.nodes
     }
+}
+
+/// A replicated list of the applied commands.
+#[derive(Default, Clone, Serialize, Deserialize)]
+pub(crate) struct Numbers(pub(crate) Vec<u32>);
+
+impl Replicated for Numbers {
+    type Command = u32;
+    type Reply = ();
+
+    fn apply(&mut self, number: u32) {
+        self.0.push(number);
+    }
+}
+
+/// Starts a cluster whose first node leads.
+pub(crate) async fn replicas<T: Replicated + Default>(configs: &[Config]) -> Vec<Replica<T>> {
+    let mut nodes = Vec::new();
+    for config in configs {
+        nodes
+            .push(builder(config.clone()).replicate(T::default()).start(&runtime()).await.unwrap());
+    }
+    for node in &nodes {
+        upgrade(node).await;
+    }
+    lead(&nodes[0]).await;
+    nodes
 }
 
 /// Makes `node` the leader.

@@ -37,7 +37,6 @@ pub(crate) async fn run(local: LocalNode, network: Network, removal: Arc<Removal
         leader: None,
         leader_since: Instant::now(),
         last_contact: Instant::now(),
-        has_lost_quorum: false,
         is_damaged: false,
         is_disk_hanging: false,
         membership: None,
@@ -81,12 +80,19 @@ pub(crate) fn has_quorum(local: &LocalNode, removal: &Removal, config: &RaftConf
         && silence(&metrics, removal).is_some_and(|silence| silence < patience(config))
 }
 
+/// A leader in one of its terms.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct LeaderTerm {
+    pub(crate) id: NodeId,
+    pub(crate) term: u64,
+}
+
 /// Returns the leader, unless this node has had no sign of a quorum for too long.
 pub(crate) fn living_leader(
     local: &LocalNode,
     removal: &Removal,
     network: &Network,
-) -> Option<NodeId> {
+) -> Option<LeaderTerm> {
     let metrics = local.raft.metrics().borrow_watched().clone();
     // The votes are the first sign of a quorum.
     let since_election = metrics
@@ -96,7 +102,8 @@ pub(crate) fn living_leader(
     let is_recent = silence(&metrics, removal)
         .or(since_election)
         .is_some_and(|silence| silence < patience(&network.config));
-    if is_recent && metrics.running_state.is_ok() { metrics.current_leader } else { None }
+    let leader = LeaderTerm { id: metrics.current_leader?, term: metrics.current_term };
+    (is_recent && metrics.running_state.is_ok()).then_some(leader)
 }
 
 /// Returns the members that have not answered this leader recently.
@@ -131,7 +138,6 @@ struct Observer<'a> {
     leader: Option<(NodeId, u64)>,
     leader_since: Instant,
     last_contact: Instant,
-    has_lost_quorum: bool,
     is_damaged: bool,
     is_disk_hanging: bool,
     /// `None` until this node has caught up. The memberships before that are history.
@@ -231,7 +237,7 @@ impl Observer<'_> {
         };
         self.last_contact = self.last_contact.max(contact.unwrap_or(self.last_contact));
         let is_lost = now.duration_since(self.last_contact) >= patience;
-        match (std::mem::replace(&mut self.has_lost_quorum, is_lost), is_lost) {
+        match (self.network.counters.has_lost_quorum.send_replace(is_lost), is_lost) {
             (false, true) => {
                 let voters = metrics.membership_config.voter_ids().count();
                 let silent = if metrics.state.is_leader() { "majority" } else { "leader" };

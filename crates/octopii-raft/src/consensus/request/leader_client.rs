@@ -23,6 +23,7 @@ use crate::protocol::types::ServerMetrics;
 use crate::protocol::version::runs_older_release;
 
 /// A request that only the leader can answer.
+#[derive(Clone)]
 pub(crate) enum LeaderRequest {
     Propose(Arc<[Command]>),
     ReadIndex,
@@ -36,7 +37,7 @@ pub(crate) enum LeaderRequest {
 /// Answer of the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum LeaderAnswer {
-    /// Outcomes of the first commands, at least one.
+    /// Outcomes of the first commands, at least one if there are any.
     Outcomes(Vec<Outcome>),
     ReadIndex(u64),
     Changed,
@@ -61,6 +62,15 @@ impl LeaderClient {
     pub(crate) async fn ask(
         &self,
         request: &LeaderRequest,
+        deadline: Instant,
+    ) -> Result<LeaderAnswer, ConsensusError> {
+        self.ask_with(&mut || request.clone(), deadline).await
+    }
+
+    /// Like [`ask`](Self::ask), with a request that can differ for each attempt.
+    pub(crate) async fn ask_with(
+        &self,
+        next_request: &mut (dyn FnMut() -> LeaderRequest + Send),
         deadline: Instant,
     ) -> Result<LeaderAnswer, ConsensusError> {
         // The request may have waited in a queue, and that time counts too.
@@ -88,6 +98,7 @@ impl LeaderClient {
                 // A new leader refuses requests only for a moment.
                 failures = 0;
             }
+            let request = &next_request();
             let mut attempting = pin!(self.attempt(leader, &member, request, deadline));
             let attempt = tokio::select! {
                 biased;
@@ -186,6 +197,9 @@ impl LeaderClient {
         request: &LeaderRequest,
         deadline: Instant,
     ) -> Attempt<LeaderAnswer> {
+        if matches!(request, LeaderRequest::Propose(commands) if commands.is_empty()) {
+            return Attempt::Done(LeaderAnswer::Outcomes(Vec::new()));
+        }
         if leader == self.network.node_id {
             return match request {
                 LeaderRequest::Propose(commands) => self

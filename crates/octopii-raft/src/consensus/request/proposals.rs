@@ -123,7 +123,7 @@ async fn propose(leader: &LeaderClient, mut batch: Vec<Proposal>) {
 
 async fn send(
     leader: &LeaderClient,
-    batch: &mut [Proposal],
+    batch: &mut Vec<Proposal>,
     deadline: Instant,
 ) -> Result<LeaderAnswer, ConsensusError> {
     if leader.network.machine.version().number >= version::FOURTH {
@@ -139,7 +139,11 @@ async fn send(
             id.seen = Some(id.seen.map_or(commit, |seen| seen.min(commit)));
         }
     }
-    let request =
-        LeaderRequest::Propose(batch.iter().map(|proposal| proposal.command.clone()).collect());
-    leader.ask(&request, deadline).await
+
+    // The command of a job that has ended with its leader must not follow those of the next job.
+    let mut awaited_commands = || {
+        batch.retain(|proposal| !proposal.reply.is_closed());
+        LeaderRequest::Propose(batch.iter().map(|proposal| proposal.command.clone()).collect())
+    };
+    leader.ask_with(&mut awaited_commands, deadline).await
 }

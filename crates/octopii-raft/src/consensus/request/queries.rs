@@ -103,7 +103,7 @@ async fn wait_until_current(
 /// Returns whether the whole batch has failed.
 fn answer(machine: &SharedMachine, batch: Vec<Query>) -> bool {
     let mut answers = match machine.query(batch.iter().filter_map(|query| query.query.as_deref())) {
-        Ok(answers) => answers.into_iter(),
+        Ok(found) => found.answers.into_iter(),
         Err(error) => {
             fail(batch.into_iter(), &ConsensusError::stopped(error));
             return true;

@@ -1,0 +1,134 @@
+//! Tests of a replicated service while one member has lost the others, and clients still reach it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use octopii::identity::{PeerRole, Rights, local_authority};
+use octopii::rpc::{Context, Router, Servers};
+use octopii::testing::{self, Configs};
+use octopii::vfs::RealVfs;
+use octopii::{Client, Code, IdentitySource, Replica, Status};
+use octopii_testkit::simulated;
+use tokio::sync::SetOnce;
+use tokio::time::{Instant, sleep};
+
+use crate::SOON;
+use crate::fixture::{self, Numbers};
+
+octopii::service! {
+    mod numbers = "numbers" {
+        idempotent fn count() -> usize;
+        idempotent fn push(number: u32) -> ();
+        fn remove_topic(name: String) -> ();
+    }
+}
+
+struct Handlers(Arc<SetOnce<Replica<Numbers>>>);
+
+impl numbers::Service for Handlers {
+    async fn count(&self, _: Context) -> Result<usize, Status> {
+        Ok(self.0.wait().await.read(|numbers| numbers.0.len()).await?)
+    }
+
+    async fn push(&self, _: Context, number: u32) -> Result<(), Status> {
+        Ok(self.0.wait().await.propose(number).await?)
+    }
+
+    async fn remove_topic(&self, _: Context, name: String) -> Result<(), Status> {
+        Ok(self.0.wait().await.wal().unwrap().remove_topic(&name)?.durable().await?)
+    }
+}
+
+/// Three members, of which the first one leads.
+struct Members {
+    nodes: Vec<Replica<Numbers>>,
+    client: Client,
+    configs: Configs,
+}
+
+impl Members {
+    async fn start() -> Self {
+        let configs = testing::configs(3);
+        let mut nodes = Vec::new();
+        for config in configs.iter() {
+            let started = Arc::new(SetOnce::new());
+            let mut router = Router::new();
+            numbers::register(&mut router, Handlers(Arc::clone(&started)));
+            let builder = fixture::builder(config.clone()).router(router);
+            let node =
+                builder.replicate(Numbers::default()).start(&fixture::runtime()).await.unwrap();
+            started.set(node.clone()).unwrap();
+            nodes.push(node);
+        }
+        fixture::lead(&nodes[0]).await;
+        nodes[0].propose(0).await.unwrap();
+
+        let IdentitySource::LocalAuthority(dir) = &configs[0].identity else { unreachable!() };
+        let authority = local_authority(&RealVfs, dir).unwrap();
+        let identity = authority.issue_with(9, PeerRole::Client, &Rights::default()).unwrap();
+        let client = fixture::client(&identity, [configs[0].bind], SOON);
+        Self { nodes, client, configs }
+    }
+
+    fn client_of(&self, members: &[usize], deadline: Duration) -> numbers::Client {
+        let servers = Servers::new(members.iter().map(|at| self.configs[*at].bind));
+        numbers::Client::new(self.client.rpc(), servers, deadline)
+    }
+
+    fn cut_off(&self, at: usize) {
+        testing::partition_replicas([&self.nodes[at]], &self.nodes);
+    }
+}
+
+#[simulated]
+async fn reads_move_to_the_majority_and_stay_there() {
+    for cut_off in [0, 2] {
+        let members = Members::start().await;
+        members.cut_off(cut_off);
+        sleep(Duration::from_secs(4)).await;
+        for deadline in [1, 5, 30].map(Duration::from_secs) {
+            let client = members.client_of(&[0, 1, 2], deadline);
+            let begun = Instant::now();
+            for _ in 0..12 {
+                assert_eq!(client.count().await, Ok(1));
+            }
+            assert!(begun.elapsed() < deadline, "more than one call has waited");
+        }
+    }
+}
+
+#[simulated]
+async fn write_with_an_unknown_outcome_does_not_move() {
+    let members = Members::start().await;
+    let client = members.client_of(&[0, 1, 2], SOON);
+    client.count().await.unwrap();
+    members.cut_off(0);
+    let results = join_all((0..3).map(|number| client.push(number))).await;
+    let failures = Vec::from_iter(results.into_iter().filter_map(|it| Some(it.err()?.code)));
+    assert_eq!(failures, [Code::DeadlineExceeded]);
+    assert_eq!(members.nodes[1].read(|numbers| numbers.0.len()).await.unwrap(), 1 + 2);
+}
+
+/// The call is not idempotent, so no retry hides a failure.
+#[simulated]
+async fn read_waits_for_an_ordinary_election() {
+    let members = Members::start().await;
+    members.cut_off(0);
+    let deadline = Duration::from_millis(900);
+    let begun = Instant::now();
+    let calling =
+        members.client.rpc().call(members.configs[1].bind, "numbers.count", &(), deadline);
+    match calling.await {
+        Ok::<usize, _>(count) => assert_eq!(count, 1),
+        Err(status) => assert_eq!(status.code, Code::DeadlineExceeded, "{status}"),
+    }
+    assert!(begun.elapsed() > deadline / 2);
+}
+
+#[simulated]
+async fn error_of_the_log_reaches_the_caller() {
+    let members = Members::start().await;
+    let refused = members.client_of(&[0], SOON).remove_topic("raft".into()).await.unwrap_err();
+    assert_eq!(refused.code, Code::PermissionDenied);
+}
