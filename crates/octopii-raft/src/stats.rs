@@ -112,7 +112,7 @@ pub(crate) struct Counters {
     /// On the leader: the latest entry that a member which has caught up must have stored by now.
     pub(crate) due_entry: AtomicU64,
     /// Whether this member has had no sign of a quorum for longer than an ordinary election.
-    pub(crate) has_lost_quorum: tokio::sync::watch::Sender<bool>,
+    pub(crate) has_lost_quorum: std::sync::atomic::AtomicBool,
     /// Whether the latest attempt of this full leader to hand over has failed.
     pub(crate) has_failed_hand_over: std::sync::atomic::AtomicBool,
 }

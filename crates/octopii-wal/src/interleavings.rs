@@ -260,3 +260,27 @@ fn consumer_wakes_for_an_entry_or_the_close() {
         }
     });
 }
+
+#[test]
+fn removal_ends_producers_and_consumers() {
+    explore(|| {
+        let disk = Disk::with_dir("/wal");
+        let log = open(&disk);
+        let topic = log.topic("t").unwrap();
+        let mut cursor = topic.cursor("c").unwrap();
+        let consumer = thread::spawn(move || {
+            loop {
+                if let Err(error) = cursor.wait().and_then(|()| cursor.next_batch(usize::MAX)) {
+                    return error;
+                }
+            }
+        });
+        let producer = thread::spawn(move || topic.append("old")?.wait());
+        log.remove_topic("t").unwrap().wait().unwrap();
+        log.topic("t").unwrap().append("new").unwrap().wait().unwrap();
+
+        assert!(matches!(consumer.join().unwrap(), Error::TopicRemoved { .. }));
+        assert!(matches!(producer.join().unwrap(), Ok(()) | Err(Error::TopicRemoved { .. })));
+        assert_eq!(durable(&disk, "t"), ["new"]);
+    });
+}

@@ -206,7 +206,8 @@ impl WriteAheadLog {
     /// topic.
     ///
     /// The first removal changes the format of the log: Octopii 0.1.4 and earlier then refuse to
-    /// open it. That removal starts a new segment, so on a full disk, purge the topic first.
+    /// open it. That removal starts a new segment, so on a full disk, first purge the topic and wait
+    /// for a [`sync`](Self::sync).
     ///
     /// # Errors
     /// [`Error::ProtectedTopic`] for the topic of a node's consensus. Otherwise, this blocks and

@@ -416,12 +416,13 @@ impl State {
         self.relocation_failed();
         self.queue.clear();
         self.pending_bytes = 0;
-        self.written = self.last;
         let mut waiters = self.end_epoch(error);
         self.revert_removals();
         for topic in self.topics.values_mut() {
             topic.revert_to_written();
+            topic.revert_resets(self.written);
         }
+        self.written = self.last;
         self.reset_budget(&mut waiters);
         waiters
     }

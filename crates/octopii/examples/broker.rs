@@ -6,7 +6,7 @@
 //! | failure | effect |
 //! |---|---|
 //! | a node crashes or loses power | Its topics are down until it restarts. Nothing acknowledged is lost. |
-//! | a node is cut off from the others | It keeps serving its topics, even one that is deleted meanwhile. |
+//! | a node is cut off, or behind after a restart | It keeps serving its topics, even one that is deleted meanwhile. |
 //! | a consumer crashes | It gets the messages after its last commit again. |
 //! | a `publish` times out | The message may be stored, so a retry can duplicate it. |
 //! | a node loses its disk | **Its messages are lost**, because only the catalog is replicated. |
@@ -92,7 +92,7 @@ impl Broker {
     /// Checks a route against this node's own catalog, and opens its topic.
     async fn open(&self, route: &Route) -> Result<Topic, Status> {
         let node = self.0.wait().await;
-        // Commands wait for this closure, so it cannot create a topic again after its removal.
+        // Commands wait for this closure, so no deletion falls between the check and the opening.
         let open = |catalog: &Catalog| {
             let is_current = catalog.topics.get(&route.name) == Some(&route.placement);
             if !is_current || route.placement.owner != node.local_addr() {
@@ -154,6 +154,9 @@ async fn remove_deleted_topics(node: &Replica<Catalog>) -> Result<(), Status> {
         let is_deleted = |id: u64| id <= catalog.last_id && !live.contains(&id);
         for name in log.topics() {
             if name.parse().is_ok_and(is_deleted) {
+                // On a full disk, the first removal needs the space that this frees.
+                let topic = log.topic(&name)?;
+                topic.purge(topic.next_index())?.durable().await?;
                 log.remove_topic(&name)?.durable().await?;
             }
         }
@@ -174,8 +177,13 @@ async fn start(
 
     let cleaner = node.clone();
     node.executor().spawn(async move {
-        if let Err(status) = remove_deleted_topics(&cleaner).await {
-            println!("node {} no longer removes topics: {}", cleaner.node_id(), status.message);
+        loop {
+            tokio::select! {
+                biased;
+                _ = cleaner.consensus_stopped() => return,
+                Err(status) = remove_deleted_topics(&cleaner) => eprintln!("retrying: {status}"),
+            }
+            tokio::time::sleep(Duration::from_secs(1)).await;
         }
     });
     Ok(node)

@@ -187,6 +187,9 @@ impl ReplicatedState {
                 describe(command)
             )
         };
+        if let Some(typed) = &self.typed {
+            typed.announce_revision(revision);
+        }
         let typed = if version.types.is_empty() { None } else { self.typed.as_ref() };
         let applied = match typed {
             _ if command.is_refused => {
@@ -194,7 +197,7 @@ impl ReplicatedState {
             }
             // The leader has checked the command, so other members apply it. This one must not skip
             // it.
-            Some(typed) => catch_panic_with(remedy, || typed.apply(&command.payload, revision))?
+            Some(typed) => catch_panic_with(remedy, || typed.apply(&command.payload))?
                 .map(Ok)
                 .map_err(io::Error::other),
             None => catch_panic_with(remedy, || match &mut self.application {

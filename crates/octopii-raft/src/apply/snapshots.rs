@@ -142,8 +142,8 @@ impl SharedMachine {
             match &self.typed {
                 Some(typed) => {
                     catch_panic(|| {
-                        let header = &verified.header;
-                        typed.restore(&header.version.types, header.revision, &mut verified.payload)
+                        typed.announce_revision(verified.header.revision);
+                        typed.restore(&verified.header.version.types, &mut verified.payload)
                     })??
                     .map_err(|reason| io::Error::other(difference.insert(reason).clone()))?;
                 }

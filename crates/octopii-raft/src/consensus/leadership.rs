@@ -3,6 +3,7 @@
 //! openraft keeps a leader in its role until it hears of a newer term, which a partition can
 //! prevent for ever.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::stream::{BoxStream, StreamExt, unfold};
@@ -55,17 +56,17 @@ impl Consensus {
         let Some(deadline) = deadline_of_handler() else { return read.await };
         let executor = &self.inner.executor;
         let begun = executor.now();
-        let has_lost_quorum = &self.inner.leader.network.counters.has_lost_quorum;
         let giving_up = async {
             executor.sleep(deadline.saturating_duration_since(begun) / 2).await;
-            // The wait cannot fail, because `self` owns the sender.
-            let _ = has_lost_quorum.subscribe().wait_for(|is_lost| *is_lost).await;
+            while !self.is_cut_off() {
+                self.next_poll().await;
+            }
         };
         tokio::select! {
             biased;
             result = read => match result {
                 // As a status, this error would say that the caller's deadline has passed.
-                Err(ConsensusError::NoQuorum { waited, .. }) if *has_lost_quorum.borrow() => {
+                Err(ConsensusError::NoQuorum { waited, .. }) if self.is_cut_off() => {
                     Err(ConsensusError::NoLeader { waited })
                 }
                 result => result,
@@ -121,6 +122,12 @@ impl Consensus {
             .await;
         // After the end of the runtime, the timeout returns at once.
         tokio::task::yield_now().await;
+    }
+
+    fn is_cut_off(&self) -> bool {
+        // The flag can be a second old.
+        self.inner.leader.network.counters.has_lost_quorum.load(Ordering::Relaxed)
+            && self.living_leader().is_none()
     }
 
     fn living_leader(&self) -> Option<LeaderTerm> {

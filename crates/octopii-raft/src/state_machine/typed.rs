@@ -47,8 +47,11 @@ pub trait TypedMachine: Send + Sync {
     /// Returns whether a start may reject the unmarked commands that do not decode.
     fn rejects_undecodable(&self) -> bool;
 
-    /// Applies a typed command, which takes `revision`. After an error, the node stops.
-    fn apply(&self, command: &[u8], revision: u64) -> Result<Bytes, String>;
+    /// Announces the revision that the next command or snapshot gives the state, if it succeeds.
+    fn announce_revision(&self, revision: u64);
+
+    /// Applies a typed command. After an error, the node stops.
+    fn apply(&self, command: &[u8]) -> Result<Bytes, String>;
 
     /// Continues with `types`. `is_blank` means that there were neither commands nor other types
     /// before.
@@ -62,12 +65,7 @@ pub trait TypedMachine: Send + Sync {
 
     /// Replaces the state by a snapshot in `types`. The inner error means that it does not fit this
     /// program.
-    fn restore(
-        &self,
-        types: &[u8],
-        revision: u64,
-        snapshot: &mut dyn Read,
-    ) -> io::Result<Result<(), String>>;
+    fn restore(&self, types: &[u8], snapshot: &mut dyn Read) -> io::Result<Result<(), String>>;
 }
 
 /// Checks that this program can read all data of `types`.

@@ -95,7 +95,12 @@ impl Reading {
                         reading.judge(next.as_ref().err());
                         next
                     }
-                    status = &mut interruption => Err(status),
+                    status = &mut interruption => {
+                        if status.code == Code::DeadlineExceeded {
+                            reading.judge(Some(&status));
+                        }
+                        Err(status)
+                    }
                 };
                 match next.transpose()? {
                     Ok(body) if reading.is_single => Some((Ok(body), None)),

@@ -320,3 +320,44 @@ async fn a_hanging_method_gets_ever_fewer_trials_and_returns() {
     results_during(10).await;
     assert!(results_during(1).await.contains(&Some(1)));
 }
+
+#[simulated]
+async fn one_timeout_does_not_send_all_calls_to_broken_servers() {
+    let fleet = Fleet::start(|at, router| {
+        router.register("work", move |_: Context, seconds: u64| async move {
+            if at > 0 {
+                return Err(Status::new(Code::Internal, "broken"));
+            }
+            sleep(Duration::from_secs(seconds)).await;
+            Ok(())
+        });
+    })
+    .await;
+    let work = async |seconds: u64| -> Result<(), Status> {
+        fleet.client.call(&fleet.servers, "work", &seconds, Duration::from_secs(5)).await
+    };
+    while work(10).await.unwrap_err().code != Code::DeadlineExceeded {}
+    let mut successes = 0;
+    for _ in 0..30 {
+        successes += usize::from(work(0).await.is_ok());
+    }
+    assert!(successes >= 8, "{successes}");
+}
+
+#[simulated]
+async fn a_stream_without_a_first_response_counts_as_hanging() {
+    let fleet = Fleet::start(|at, router| {
+        router.register_server_stream("feed", move |_: Context, (): ()| {
+            ready(Ok(async move { if at == 1 { pending().await } else { Ok(at) } }.into_stream()))
+        });
+    })
+    .await;
+    let mut failures = 0;
+    for _ in 0..12 {
+        let opening =
+            fleet.client.server_stream(&fleet.servers, "feed", &(), Duration::from_secs(2));
+        let first: Result<usize, _> = opening.await.unwrap().next().await.unwrap();
+        failures += usize::from(first.is_err());
+    }
+    assert_eq!(failures, 1);
+}

@@ -269,7 +269,7 @@ impl Cursor {
     /// durable when the ticket completes.
     ///
     /// All open cursors with this name continue to read there. Until they do, their
-    /// acknowledgements change nothing.
+    /// acknowledgements change nothing. If the disk is full, they return to the stored position.
     ///
     /// # Errors
     /// [`Error::IndexOutOfRange`] unless `to` is from [`Topic::first_index`] up to and including

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{Operation, State, TopicState, Written};
+use super::{Lsn, Operation, State, TopicState, Written};
 use crate::error::Error;
 use crate::format::record::{CURSOR_REMOVED, RecordKind};
 
@@ -34,6 +34,8 @@ pub(crate) struct ReadPosition {
     /// Whether another reader with the same name has acknowledged entries since this one was
     /// opened.
     has_rival: bool,
+    /// The latest reset that has moved this reader, or 0.
+    reset_by: Lsn,
 }
 
 impl ReadPosition {
@@ -85,6 +87,7 @@ impl TopicState {
             removed: false,
             unacknowledged: at,
             has_rival: false,
+            reset_by: 0,
         };
         self.next_reader += 1;
         self.readers.insert(self.next_reader, reader);
@@ -186,6 +189,14 @@ impl TopicState {
         }
     }
 
+    /// Returns the readers that a reset after operation `written` has moved to their stored
+    /// positions. Their next acknowledgement would otherwise skip unread entries.
+    pub(super) fn revert_resets(&mut self, written: Lsn) {
+        for reader in self.readers.values_mut().filter(|reader| reader.reset_by > written) {
+            reader.move_to(self.cursors.get(&reader.name).copied().unwrap_or(self.first));
+        }
+    }
+
     /// Reverts the visible cursors to the written ones.
     pub(super) fn revert_cursors(&mut self) {
         self.cursors = self.written.cursors.clone();
@@ -234,16 +245,18 @@ impl State {
     /// Queues a cursor record with any index of its topic, and moves the open cursors of that name
     /// there. Their next acknowledgement would otherwise undo it.
     pub(crate) fn reset_cursor(&mut self, operation: Operation) {
+        self.enqueue(operation.clone());
+        let lsn = self.last;
         let topic = self.topic_mut(operation.topic);
         for reader in topic.readers.values_mut() {
             if reader.name == operation.payload && !reader.removed {
                 reader.move_to(operation.index);
+                reader.reset_by = lsn;
             }
         }
         // A read in progress must not advance its cursor from the earlier position.
         topic.removal_count += 1;
         self.wake_readers(operation.topic);
-        self.enqueue(operation);
     }
 
     /// Wakes the cursors that wait for entries of a topic, after the state is unlocked.

@@ -1,5 +1,6 @@
 //! Tests of removing topics, and of resetting cursors.
 
+use std::ops::ControlFlow;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,7 +8,7 @@ use std::task::{Context, Poll, Wake, Waker};
 
 use bytes::Bytes;
 use octopii_vfs::sim::{SimDisk as Disk, Survivors};
-use octopii_wal::{Error, Topic, WriteAheadLog, salvage};
+use octopii_wal::{DumpItem, Error, Topic, WriteAheadLog, dump, salvage};
 
 use crate::crash::options;
 
@@ -227,4 +228,38 @@ fn reset_rewinds_a_running_consumer_durably() {
 
     let recovered = open(&disk.after_crash(Survivors::Nothing));
     assert_eq!(recovered.topic("t").unwrap().cursors(), [("c".to_owned(), 2)]);
+}
+
+#[test]
+fn failed_reset_skips_nothing() {
+    let disk = Disk::with_dir("/wal");
+    let log = open(&disk);
+    let topic = fill(&log, "t", 5);
+    let mut consumer = topic.cursor("c").unwrap();
+    consumer.reset(1).unwrap().wait().unwrap();
+
+    disk.set_capacity(disk.used());
+    let reset = consumer.reset(4).unwrap();
+    let _too_large = topic.append(vec![0; 100_000]).unwrap();
+    assert!(matches!(reset.wait(), Err(Error::StorageFull { .. })));
+    assert_eq!(consumer.next_batch(1).unwrap()[0].0, 1);
+}
+
+#[test]
+fn removed_topics_leave_nothing_in_memory_or_in_a_checkpoint() {
+    let disk = Disk::with_dir("/wal");
+    let log = open(&disk);
+    for number in 0..100 {
+        let name = format!("reply-{number}");
+        fill(&log, &name, 1).cursor("c").unwrap();
+        remove(&log, &name);
+    }
+    assert!(!format!("{log:?}").contains("reply-"));
+
+    fill(&log, "t", 10).purge(10).unwrap().wait().unwrap();
+    let only_t = |item| {
+        assert!(matches!(item, DumpItem::Record(record) if &*record.topic == "t"));
+        ControlFlow::Continue(())
+    };
+    dump("/wal", &disk.vfs(), only_t).unwrap();
 }

@@ -29,9 +29,10 @@ pub(super) struct Machine<T> {
     pub(super) state: RwLock<Box<dyn State<T>>>,
     /// Changes only under the lock of `state`. Proposals read it without that lock.
     agreed: Mutex<Arc<Agreed>>,
-    /// Revision of the latest typed command or snapshot. Changes only under the lock of `state`.
+    /// Revision of the latest command or snapshot. Changes only under the lock of `state`.
     /// Consensus publishes its revision later, after a whole entry.
     pub(super) revision: AtomicU64,
+    announced_revision: AtomicU64,
     /// Number of changes of the state.
     pub(super) changes: watch::Sender<u64>,
     pub(super) rejects_undecodable: bool,
@@ -104,6 +105,7 @@ impl<T: Replicated> Machine<T> {
             initial: Mutex::new(versions.iter().map(|version| version.share()).collect()),
             agreed: Mutex::default(),
             revision: AtomicU64::new(0),
+            announced_revision: AtomicU64::new(0),
             changes: watch::Sender::new(0),
             rejects_undecodable: false,
             versions,
@@ -149,6 +151,18 @@ impl<T: Replicated> Machine<T> {
         let state = self.state.write().unwrap_or_else(PoisonError::into_inner);
         self.changes.send_modify(|changes| *changes += 1);
         state
+    }
+
+    fn apply_bincode(&self, command: &[u8]) -> Result<Bytes, String> {
+        let mut state = self.write();
+        let reply = state.apply(command, false, Form::Bincode)?;
+        self.take_revision();
+        Ok(reply)
+    }
+
+    /// The caller must hold the lock of `state`.
+    fn take_revision(&self) {
+        self.revision.store(self.announced_revision.load(Ordering::Relaxed), Ordering::Relaxed);
     }
 
     fn agree(&self, agreed: Arc<Agreed>) {
@@ -248,12 +262,16 @@ impl<T: Replicated> TypedMachine for Machine<T> {
         self.rejects_undecodable
     }
 
-    fn apply(&self, command: &[u8], revision: u64) -> Result<Bytes, String> {
+    fn announce_revision(&self, revision: u64) {
+        self.announced_revision.store(revision, Ordering::Relaxed);
+    }
+
+    fn apply(&self, command: &[u8]) -> Result<Bytes, String> {
         let envelope = Envelope::decode(command)?;
         let mut state = self.write();
         let agreed = self.agreed();
         envelope.check_version(state.schema())?;
-        self.revision.store(revision, Ordering::Relaxed);
+        self.take_revision();
         let reply_form = if envelope.has_typed_reply { agreed.form() } else { Form::Bincode };
         let applied = state.apply(envelope.value, true, reply_form);
         applied.map_err(|reason| {
@@ -331,12 +349,7 @@ impl<T: Replicated> TypedMachine for Machine<T> {
         missing
     }
 
-    fn restore(
-        &self,
-        types: &[u8],
-        revision: u64,
-        snapshot: &mut dyn Read,
-    ) -> io::Result<Result<(), String>> {
+    fn restore(&self, types: &[u8], snapshot: &mut dyn Read) -> io::Result<Result<(), String>> {
         let mut bytes = Vec::new();
         snapshot.read_to_end(&mut bytes)?;
         Ok(self.resolve(types).and_then(|agreed| {
@@ -349,7 +362,7 @@ impl<T: Replicated> TypedMachine for Machine<T> {
             })?;
             let mut state = self.write();
             *state = restored;
-            self.revision.store(revision, Ordering::Relaxed);
+            self.take_revision();
             self.agree(agreed);
             Ok(())
         }))
@@ -366,9 +379,8 @@ pub(super) struct Adapter<T: Replicated> {
 impl<T: Replicated> StateMachine for Adapter<T> {
     fn apply(&mut self, command: &[u8]) -> Result<Bytes, Rejected> {
         let applied = match self.machine.agreed().is_typed() {
-            // Only the conformance test comes here, and it has no revisions.
-            true => self.machine.apply(command, 0),
-            false => self.machine.write().apply(command, false, Form::Bincode),
+            true => self.machine.apply(command),
+            false => self.machine.apply_bincode(command),
         };
         applied.map_err(Rejected::new)
     }
@@ -390,7 +402,7 @@ impl<T: Replicated> StateMachine for Adapter<T> {
     }
 
     fn restore(&mut self, snapshot: &mut dyn Read) -> io::Result<()> {
-        let restored = self.machine.restore(&self.machine.agreed().types, 0, snapshot)?;
+        let restored = self.machine.restore(&self.machine.agreed().types, snapshot)?;
         restored.map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))
     }
 

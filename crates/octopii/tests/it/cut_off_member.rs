@@ -115,15 +115,17 @@ async fn write_with_an_unknown_outcome_does_not_move() {
 async fn read_waits_for_an_ordinary_election() {
     let members = Members::start().await;
     members.cut_off(0);
-    let deadline = Duration::from_millis(900);
-    let begun = Instant::now();
-    let calling =
-        members.client.rpc().call(members.configs[1].bind, "numbers.count", &(), deadline);
-    match calling.await {
-        Ok::<usize, _>(count) => assert_eq!(count, 1),
-        Err(status) => assert_eq!(status.code, Code::DeadlineExceeded, "{status}"),
+    // Each call ends at its deadline, until one outlasts the election.
+    let deadline = Duration::from_millis(200);
+    let count =
+        || members.client.rpc().call(members.configs[1].bind, "numbers.count", &(), deadline);
+    for _ in 0..20 {
+        match count().await {
+            Ok::<usize, _>(count) => return assert_eq!(count, 1),
+            Err(status) => assert_eq!(status.code, Code::DeadlineExceeded, "{status}"),
+        }
     }
-    assert!(begun.elapsed() > deadline / 2);
+    panic!("no election");
 }
 
 #[simulated]

@@ -237,7 +237,7 @@ impl Observer<'_> {
         };
         self.last_contact = self.last_contact.max(contact.unwrap_or(self.last_contact));
         let is_lost = now.duration_since(self.last_contact) >= patience;
-        match (self.network.counters.has_lost_quorum.send_replace(is_lost), is_lost) {
+        match (self.network.counters.has_lost_quorum.swap(is_lost, Ordering::Relaxed), is_lost) {
             (false, true) => {
                 let voters = metrics.membership_config.voter_ids().count();
                 let silent = if metrics.state.is_leader() { "majority" } else { "leader" };

@@ -84,6 +84,8 @@ pub(super) struct Load {
     pub(super) in_flight: u32,
     pub(super) errors: Errors,
     pub(super) is_ejected: bool,
+    /// Whether its latest calls have all failed.
+    pub(super) is_failing: bool,
     /// Number of the turn in which the server has last got a call of the method, or 0.
     pub(super) latest_turn: u64,
     /// `None` if it is unknown or outdated, so that the server gets a trial.

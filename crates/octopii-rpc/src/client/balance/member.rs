@@ -17,6 +17,8 @@ use crate::status::{Code, Status};
 /// calls to the others.
 const TRIAL_TIME: Duration = Duration::from_secs(1);
 const TRIAL_CALLS: u64 = 512;
+/// After this number of failures in a row, a server is no better than one that has hung.
+const FAILING: u8 = 3;
 /// Number of methods beyond which their latencies are forgotten.
 const MAX_METHODS: usize = 1024;
 
@@ -79,12 +81,16 @@ struct History {
     /// A stream takes as long as it has something to say, so only its failure counts here.
     latency: Latency,
     errors: Errors,
+    /// The latency of the successful calls alone. Timeouts must not make a timeout look usual.
+    answers: Latency,
+    failures_in_a_row: u8,
     ejection: Option<Ejection>,
 }
 
 impl History {
     fn record_success(&mut self) {
         self.errors.record(false);
+        self.failures_in_a_row = 0;
         self.ejection = None;
     }
 
@@ -94,7 +100,7 @@ impl History {
         self.latest.at = now;
         if let Some(ejection) = &mut self.ejection {
             ejection.extend(begun, now);
-        } else if self.latency.is_exceeded_by((now - begun).as_secs_f32()) {
+        } else if self.answers.is_exceeded_by((now - begun).as_secs_f32()) {
             self.ejection = Some(Ejection::new(begun, now));
         }
     }
@@ -113,6 +119,7 @@ impl History {
             || matches!(status.code, Code::NotFound | Code::AlreadyExists | Code::InvalidArgument);
         if !is_harmless {
             self.latency.record_failure();
+            self.failures_in_a_row = self.failures_in_a_row.saturating_add(1);
         }
     }
 }
@@ -170,7 +177,7 @@ impl Member {
         }
 
         let in_flight = if demand.is_stream { record.streams } else { record.calls };
-        let Some(&History { latest, latency, errors, ejection }) =
+        let Some(&History { latest, latency, errors, ejection, failures_in_a_row, .. }) =
             record.methods.get(&demand.method)
         else {
             return Some(Load { in_flight, ..Load::default() });
@@ -179,7 +186,14 @@ impl Member {
             turn.number - latest.number < TRIAL_CALLS && turn.at - latest.at < TRIAL_TIME;
         let latency = (is_recent && latency.is_known()).then_some(latency);
         let is_ejected = ejection.is_some_and(|ejection| ejection.lasts(latest.at, turn.at));
-        Some(Load { in_flight, errors, is_ejected, latest_turn: latest.number, latency })
+        Some(Load {
+            in_flight,
+            errors,
+            is_ejected,
+            is_failing: failures_in_a_row >= FAILING,
+            latest_turn: latest.number,
+            latency,
+        })
     }
 
     pub(super) fn lease(self: &Arc<Self>, turn: Turn, demand: Demand) -> Lease {
@@ -197,6 +211,8 @@ impl Member {
             latest: turn,
             latency: Latency::default(),
             errors: Errors::default(),
+            answers: Latency::default(),
+            failures_in_a_row: 0,
             ejection: None,
         };
         record.methods.entry(demand.method).or_insert(new).latest = turn;
@@ -273,7 +289,9 @@ impl Lease {
         history.record_success();
         if is_timed {
             history.latest.at = Instant::now();
-            history.latency.record((history.latest.at - self.since).as_secs_f32());
+            let seconds = (history.latest.at - self.since).as_secs_f32();
+            history.latency.record(seconds);
+            history.answers.record(seconds);
         }
     }
 
@@ -286,6 +304,7 @@ impl Lease {
         }
         history.record_success();
         history.latency.record(0.0);
+        history.answers.record(self.since.elapsed().as_secs_f32());
     }
 
     /// Records that the caller has left a stream before it knew of its acceptance.

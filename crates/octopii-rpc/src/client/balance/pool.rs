@@ -91,8 +91,12 @@ impl Pool {
         let load = |member: &Member| {
             if tried.contains(&member.addr) { None } else { member.load(turn, demand) }
         };
-        let answering = |member: &Member| load(member).filter(|load| !load.is_ejected);
-        let chosen = state.choose(answering).or_else(|| state.choose(load))?;
+        let mut loads = state.members.iter().filter_map(|member| load(member));
+        let has_working_server = loads.any(|load| !load.is_ejected && !load.is_failing);
+        let is_eligible = |load: &Load| !load.is_ejected || !has_working_server;
+        let eligible = state.choose(|member| load(member).filter(is_eligible));
+        // A call can have ended since, and ejected the working server.
+        let chosen = eligible.or_else(|| state.choose(load))?;
         state.next = chosen + 1;
         Some(state.members[chosen].lease(turn, demand))
     }

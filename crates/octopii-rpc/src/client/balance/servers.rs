@@ -28,7 +28,8 @@ use crate::status::{Code, Status};
 ///   waits, and fails with [`Code::Unavailable`] at its deadline.
 /// - **Hanging methods.** If a call gets no answer after an unusually long wait, further calls of
 ///   that method avoid its server for four times that wait. The pause doubles with each failed
-///   trial, up to 64 waits or a minute, and any answer ends it.
+///   trial, up to 64 waits or a minute, and a success ends it. It does not apply while all other
+///   servers fail.
 /// - **Retries.** Any call moves to another server if it was not sent, or was refused before its
 ///   handler ran. A layer keeps a call from moving with a code that is not retryable, with details,
 ///   or with [`Advice::After`](crate::Advice::After). An
