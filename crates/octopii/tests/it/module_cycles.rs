@@ -25,7 +25,7 @@ fn read_sources(dir: &Path, parent: &str, sources: &mut Sources) {
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         let module = match path.file_stem().unwrap().to_str().unwrap() {
-            "lib" | "main" | "mod" => parent.to_owned(),
+            "lib" | "main" => parent.to_owned(),
             "tests" => continue,
             name => format!("{parent}/{name}"),
         };
