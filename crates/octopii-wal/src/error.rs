@@ -134,6 +134,18 @@ pub enum Error {
         /// Name of the topic.
         topic: String,
     },
+    /// The cursor was reset after it had returned these entries. Nothing changed.
+    #[error(
+        "cursor {cursor:?} of topic {topic:?} was reset; discard your results for these entries, \
+         and read the next batch"
+    )]
+    #[non_exhaustive]
+    CursorReset {
+        /// Name of the topic.
+        topic: String,
+        /// Name of the cursor.
+        cursor: String,
+    },
     /// A cursor cannot move to an index that is purged, or beyond the end. Nothing changed.
     #[error("topic {topic:?} has no position {index}; choose one from {first} to {next}")]
     #[non_exhaustive]

@@ -19,7 +19,7 @@ impl From<Error> for Status {
                 Code::FailedPrecondition
             }
             Error::TopicRemoved { .. } | Error::CursorRemoved { .. } => Code::NotFound,
-            Error::CursorOvertaken { .. } => Code::Aborted,
+            Error::CursorOvertaken { .. } | Error::CursorReset { .. } => Code::Aborted,
             Error::ProtectedTopic { .. } => Code::PermissionDenied,
             Error::Closed => Code::Unavailable,
             Error::Damaged(_) => Code::DataLoss,

@@ -417,11 +417,19 @@ impl Shared {
         if has_begun_segment || !obsolete.is_empty() {
             state.plan_reclaim(self.options.segment_size);
         }
-        let is_full = state.full;
+        // A removed topic will not fill its files again.
+        let frees_space =
+            state.full || taken.iter().any(|q| q.operation.kind == RecordKind::Remove);
+        if has_begun_segment {
+            // A past burst must not keep its memory.
+            state.queue.shrink_to_fit();
+            taken.shrink_to_fit();
+            offsets.shrink_to_fit();
+        }
         drop(state);
         taken.clear();
         if !obsolete.is_empty() {
-            writer.retire_segments(obsolete, is_full);
+            writer.retire_segments(obsolete, frees_space);
         }
         Ok(bytes - moved)
     }

@@ -176,8 +176,10 @@ impl Cursor {
         let id = self.topic().id();
         loop {
             let (from, to, removal_count) = {
-                let state = shared.state();
-                let topic = self.topic().find(&state)?;
+                let mut state = shared.state();
+                self.topic().find(&state)?;
+                let topic = state.topic_mut(id);
+                topic.begin_read(self.reader.id);
                 let (from, to) = self.available(topic);
                 if from >= to {
                     return state.stopped.clone().map_or(Ok(Vec::new()), Err);
@@ -216,8 +218,8 @@ impl Cursor {
     ///
     /// # Errors
     /// [`Error::CursorRemoved`] if the cursor was removed, and [`Error::CursorOvertaken`] if
-    /// another cursor with this name has acknowledged the entries. The other errors are those of
-    /// [`Topic::append`].
+    /// another cursor with this name has acknowledged the entries. [`Error::CursorReset`] after a
+    /// [`reset`](Self::reset). The other errors are those of [`Topic::append`].
     pub fn ack(&self, upto: u64) -> Result<Ticket, Error> {
         let operation =
             Operation::new(RecordKind::Cursor, self.topic().id(), upto, self.reader.name.clone());
@@ -268,8 +270,9 @@ impl Cursor {
     /// Sets the acknowledged position to index `to`, to replay entries or to skip them. It is
     /// durable when the ticket completes.
     ///
-    /// All open cursors with this name continue to read there. Until they do, their
-    /// acknowledgements change nothing. If the disk is full, they return to the stored position.
+    /// All open cursors with this name continue to read there. Until its next read, a cursor with
+    /// unacknowledged entries gets [`Error::CursorReset`] for an acknowledgement, and its batch has
+    /// no effect. If the disk is full, the cursors return to the stored position.
     ///
     /// # Errors
     /// [`Error::IndexOutOfRange`] unless `to` is from [`Topic::first_index`] up to and including

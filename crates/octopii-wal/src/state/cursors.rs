@@ -36,6 +36,8 @@ pub(crate) struct ReadPosition {
     has_rival: bool,
     /// The latest reset that has moved this reader, or 0.
     reset_by: Lsn,
+    /// Whether a reset has taken unacknowledged entries from this reader since its last read.
+    is_displaced: bool,
 }
 
 impl ReadPosition {
@@ -88,6 +90,7 @@ impl TopicState {
             unacknowledged: at,
             has_rival: false,
             reset_by: 0,
+            is_displaced: false,
         };
         self.next_reader += 1;
         self.readers.insert(self.next_reader, reader);
@@ -100,6 +103,13 @@ impl TopicState {
 
     pub(crate) fn reader(&self, reader: u64) -> &ReadPosition {
         self.readers.get(&reader).expect("the cursor of a reader is open")
+    }
+
+    /// Records that a reader has asked for entries, and so knows of any reset.
+    pub(crate) fn begin_read(&mut self, reader: u64) {
+        if let Some(reader) = self.readers.get_mut(&reader) {
+            reader.is_displaced = false;
+        }
     }
 
     /// Advances a reader to `to` after it received `returned` entries. Counts the others as
@@ -124,13 +134,16 @@ impl TopicState {
         }
     }
 
-    /// Checks that the cursor of a reader was not removed, and that no rival has acknowledged the
-    /// entries before `upto`.
+    /// Checks that the cursor of a reader was not removed or reset, and that no rival has
+    /// acknowledged the entries before `upto`.
     pub(crate) fn check_acknowledge(&self, reader: u64, upto: u64) -> Result<(), Error> {
         let reader = self.reader(reader);
         let cursor = || String::from_utf8_lossy(&reader.name).into_owned();
         if reader.removed {
             return Err(Error::CursorRemoved { topic: self.name.to_string(), cursor: cursor() });
+        }
+        if reader.is_displaced && upto > 0 {
+            return Err(Error::CursorReset { topic: self.name.to_string(), cursor: cursor() });
         }
         let acknowledged = self.cursor(&reader.name).unwrap_or(self.first);
         if reader.has_rival && reader.unacknowledged < upto.min(reader.next).min(acknowledged) {
@@ -250,6 +263,7 @@ impl State {
         let topic = self.topic_mut(operation.topic);
         for reader in topic.readers.values_mut() {
             if reader.name == operation.payload && !reader.removed {
+                reader.is_displaced |= reader.unacknowledged < reader.next;
                 reader.move_to(operation.index);
                 reader.reset_by = lsn;
             }

@@ -120,6 +120,7 @@ fn only_a_removal_changes_the_format_and_for_good() {
     remove(&log, "t");
     assert_eq!(version(&disk), 2);
     assert_eq!(log.stats().segments, 1);
+    assert_eq!(log.stats().spares, 0);
     drop(log);
     fill(&open(&disk), "t", 20);
     assert_eq!(version(&disk), 2);
@@ -223,8 +224,12 @@ fn reset_rewinds_a_running_consumer_durably() {
         assert!(matches!(refused, Err(Error::IndexOutOfRange { first: 1, next: 5, .. })));
     }
     woken_by(consumer.ready(), || operator.reset(2).unwrap().wait().unwrap()).unwrap();
-    consumer.ack(5).unwrap().wait().unwrap();
+    let mut batch = log.batch();
+    batch.append(&topic, "effect").ack(&consumer, 5);
+    assert!(matches!(log.commit(batch), Err(Error::CursorReset { .. })));
+    assert_eq!(topic.next_index(), 5);
     assert_eq!(consumer.next_batch(1).unwrap()[0].0, 2);
+    consumer.ack(2).unwrap().wait().unwrap();
 
     let recovered = open(&disk.after_crash(Survivors::Nothing));
     assert_eq!(recovered.topic("t").unwrap().cursors(), [("c".to_owned(), 2)]);

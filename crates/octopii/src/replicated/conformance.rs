@@ -19,7 +19,8 @@ const DECODINGS: usize = 64;
 /// such as the `Debug` output of sorted collections.
 ///
 /// A reply can contain a `HashMap` or a `HashSet`. Beside a `HashSet`, the order of the lists in
-/// that reply is not checked.
+/// that reply is not checked. Give each hash map of the state ten entries or more, because smaller
+/// ones can have the same order by chance.
 ///
 /// # Panics
 ///
