@@ -264,14 +264,14 @@ impl fmt::Display for Damage {
 
 /// Error of a commit.
 #[derive(Debug)]
-pub(crate) enum Failure {
+pub(crate) enum CommitError {
     /// No space. The log has no partial frame, and the writer remains usable.
     Full(io::Error),
     /// Any other failure: the log stops.
     Fatal(&'static str, io::Error),
 }
 
-impl Failure {
+impl CommitError {
     pub(crate) fn into_reason(self) -> io::Error {
         match self {
             Self::Full(reason) | Self::Fatal(_, reason) => reason,

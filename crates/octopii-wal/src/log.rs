@@ -16,12 +16,12 @@ use octopii_vfs::create_dir_all_durable;
 
 use crate::commit::committer;
 use crate::commit::reclaim::LaggingTopic;
-use crate::commit::shared::Shared;
-use crate::commit::writer::Writer;
+use crate::commit::shared::SharedLog;
+use crate::commit::writer::SegmentWriter;
 use crate::error::{Error, OpenError};
 use crate::format::record::HEADER_LEN;
 use crate::log::batch::Batch;
-use crate::log::handle::Handle;
+use crate::log::handle::LogHandle;
 use crate::log::limits::{NAME_LENGTHS, check_length};
 use crate::log::ticket::Ticket;
 use crate::log::topic::Topic;
@@ -29,8 +29,8 @@ use crate::options::{Committer, Durability, MAX_ENTRY, Options, SEGMENT_SIZES};
 use crate::recovery;
 use crate::recovery::scan::SegmentFile;
 use crate::state::backpressure::SpaceRequest;
-use crate::state::spares::Spares;
-use crate::state::{Segment, State};
+use crate::state::spares::SpareFiles;
+use crate::state::{LogState, Segment};
 
 const LOCK_FILE: &str = "lock";
 
@@ -58,7 +58,7 @@ const LOCK_FILE: &str = "lock";
 /// may still need space for a new segment after a power cut.
 #[derive(Debug, Clone)]
 pub struct WriteAheadLog {
-    handle: Arc<Handle>,
+    handle: Arc<LogHandle>,
     /// Topic of the log's owner, if this handle is only lent; see [`Self::protecting`].
     protected: Option<&'static str>,
 }
@@ -137,21 +137,21 @@ impl WriteAheadLog {
         // the segment that it was.
         vfs.sync_dir(&dir).map_err(OpenError::io("sync", &dir))?;
 
-        let spares = Spares::find(&*vfs, &dir, options.segment_size)?;
+        let spares = SpareFiles::find(&*vfs, &dir, options.segment_size)?;
         let size = options.segment_size;
         let position = recovered.position;
         let incomplete =
             if recovered.incomplete_end.is_some() { recovered.segments.last() } else { None };
-        let writer =
-            Writer::new(vfs, dir.clone(), size, options.seed, position, spares).resume(incomplete);
+        let writer = SegmentWriter::new(vfs, dir.clone(), size, options.seed, position, spares)
+            .resume(incomplete);
         let segments = recovered.segments.into_iter().map(|s| {
             let segment = Segment { file: s.file.file, header: s.header, has_footer: s.has_footer };
             (s.file.sequence, segment)
         });
-        let mut state = State::new(recovered.topics, segments.collect());
+        let mut state = LogState::new(recovered.topics, segments.collect());
         state.last_topic_id = recovered.last_topic_id;
         let committer = options.committer;
-        let shared = Arc::new(Shared::new(dir.clone(), options, state, writer, guard));
+        let shared = Arc::new(SharedLog::new(dir.clone(), options, state, writer, guard));
         shared.write_footers().map_err(|failure| {
             OpenError::io("write the footer of a segment in", &dir)(failure.into_reason())
         })?;
@@ -164,7 +164,7 @@ impl WriteAheadLog {
                 Some(committer::spawn(&shared).map_err(OpenError::io("start a thread for", &dir))?)
             }
         };
-        Ok(Self { handle: Handle::new(shared, thread), protected: None })
+        Ok(Self { handle: LogHandle::new(shared, thread), protected: None })
     }
 
     /// Returns a handle that can neither change or remove `topic`, nor close the log.
@@ -302,7 +302,7 @@ impl WriteAheadLog {
         &self.handle.shared.dir
     }
 
-    pub(crate) fn handle(&self) -> &Arc<Handle> {
+    pub(crate) fn handle(&self) -> &Arc<LogHandle> {
         &self.handle
     }
 

@@ -14,12 +14,12 @@ use std::path::Path;
 use octopii_vfs::{FileKind, Vfs};
 
 use crate::error::OpenError;
-use crate::format::footer::{HEADER_LEN, Summary};
-use crate::format::run::Run;
+use crate::format::footer::{FooterSummary, HEADER_LEN};
+use crate::format::run::EntryRun;
 use crate::format::segment::{FIRST_VERSION, REMOVAL_VERSION, SegmentHeader};
 use crate::format::{PAGE, segment};
-use crate::recovery::replay::{Replayed, damaged, replay};
-use crate::recovery::scan::{Scanner, SegmentFile};
+use crate::recovery::replay::{ReplayedSegment, damaged, replay};
+use crate::recovery::scan::{FrameScanner, SegmentFile};
 use crate::state::TopicState;
 use crate::sync::atomic::{AtomicUsize, Ordering};
 use crate::sync::{Mutex, lock};
@@ -68,7 +68,7 @@ impl LogPosition {
 
 /// State of a log, recovered from its segments.
 #[derive(Debug)]
-pub(crate) struct Recovered {
+pub(crate) struct RecoveredLog {
     pub(crate) topics: BTreeMap<u32, TopicState>,
     /// Highest id in the footers and the last segment, including those of removed topics.
     pub(crate) last_topic_id: Option<u32>,
@@ -107,18 +107,18 @@ pub(crate) fn list(
 
 /// Segment files, split into the segments of the log and obsolete files.
 #[derive(Debug, Default)]
-pub(crate) struct Sorted {
+pub(crate) struct SortedFiles {
     pub(crate) segments: Vec<(SegmentFile, SegmentHeader)>,
     obsolete: Vec<SegmentFile>,
 }
 
 /// Separates the segments of the log from leftovers of a crash. `files` must be sorted by sequence.
-pub(crate) fn sort(mut files: Vec<SegmentFile>) -> Result<Sorted, OpenError> {
+pub(crate) fn sort(mut files: Vec<SegmentFile>) -> Result<SortedFiles, OpenError> {
     let mut obsolete = Vec::new();
     // The log syncs the header before it writes the first frame. A file without a valid header
     // therefore never contained frames.
     if let Some(last) = files.pop_if(|last| last.header.is_none()) {
-        if !last.unused && !Scanner::new(&last, 0).is_zero_from(PAGE)? {
+        if !last.unused && !FrameScanner::new(&last, 0).is_zero_from(PAGE)? {
             return Err(damaged(&last, 0, "the segment's header is not valid", Vec::new()));
         }
         obsolete.push(last);
@@ -136,12 +136,12 @@ pub(crate) fn sort(mut files: Vec<SegmentFile>) -> Result<Sorted, OpenError> {
             None => return Err(damaged(&file, 0, "the segment's header is not valid", Vec::new())),
         }
     }
-    Ok(Sorted { segments, obsolete })
+    Ok(SortedFiles { segments, obsolete })
 }
 
 /// Recovers the state from `files`, with up to `threads` threads.
-pub(crate) fn recover(files: Vec<SegmentFile>, threads: usize) -> Result<Recovered, OpenError> {
-    let Sorted { mut segments, mut obsolete } = sort(files)?;
+pub(crate) fn recover(files: Vec<SegmentFile>, threads: usize) -> Result<RecoveredLog, OpenError> {
+    let SortedFiles { mut segments, mut obsolete } = sort(files)?;
     let mut tail = Tail::Clean;
     let mut last = None;
     let mut stated_end = None;
@@ -152,7 +152,7 @@ pub(crate) fn recover(files: Vec<SegmentFile>, threads: usize) -> Result<Recover
             tail = Tail::Incomplete { offset: replayed.end };
         }
         if replayed.frames > 0 {
-            last = Some((file, header, Replayed { incomplete_end, ..replayed }));
+            last = Some((file, header, ReplayedSegment { incomplete_end, ..replayed }));
             break;
         }
         // This segment was never used. Its predecessor was complete when it was created.
@@ -163,7 +163,7 @@ pub(crate) fn recover(files: Vec<SegmentFile>, threads: usize) -> Result<Recover
         let position = LogPosition::START;
         let topics = BTreeMap::new();
         let segments = Vec::new();
-        return Ok(Recovered {
+        return Ok(RecoveredLog {
             topics,
             last_topic_id: None,
             segments,
@@ -174,8 +174,9 @@ pub(crate) fn recover(files: Vec<SegmentFile>, threads: usize) -> Result<Recover
             tail,
         });
     };
-    let Replayed { end, frames, unsynced_from, incomplete_end, topics, last_topic_id } = replayed;
-    let has_stale_frames = Scanner::new(&file, header.salt).find_header(end + PAGE)?.is_some();
+    let ReplayedSegment { end, frames, unsynced_from, incomplete_end, topics, last_topic_id } =
+        replayed;
+    let has_stale_frames = FrameScanner::new(&file, header.salt).find_header(end + PAGE)?.is_some();
     let incomplete_end = (!has_stale_frames).then_some(incomplete_end);
     let position = LogPosition {
         next_segment: file.sequence + 1,
@@ -189,7 +190,7 @@ pub(crate) fn recover(files: Vec<SegmentFile>, threads: usize) -> Result<Recover
     let sealed: Vec<_> = segments.into_iter().zip(successors).collect();
     let contents =
         in_parallel(&sealed, threads, |((file, header), next)| contents(file, header, next))?;
-    let mut runs: BTreeMap<u32, Vec<Run>> = BTreeMap::new();
+    let mut runs: BTreeMap<u32, Vec<EntryRun>> = BTreeMap::new();
     let mut known = Vec::with_capacity(sealed.len() + 1);
     for (((file, header), next), contents) in sealed.into_iter().zip(contents) {
         for (topic, run) in contents.runs {
@@ -211,7 +212,7 @@ pub(crate) fn recover(files: Vec<SegmentFile>, threads: usize) -> Result<Recover
         runs.retain(|id, _| topics.contains_key(id));
     }
     let topics = merge(topics, runs, &known[0].file)?;
-    Ok(Recovered {
+    Ok(RecoveredLog {
         topics,
         last_topic_id,
         segments: known,
@@ -227,10 +228,10 @@ pub(crate) fn recover(files: Vec<SegmentFile>, threads: usize) -> Result<Recover
 fn incomplete_end(
     file: &SegmentFile,
     header: &SegmentHeader,
-    replayed: &Replayed,
+    replayed: &ReplayedSegment,
 ) -> Result<u64, OpenError> {
     // In a reused file, old bytes always follow the frames.
-    if header.reused || Scanner::new(file, header.salt).is_zero_from(replayed.end)? {
+    if header.reused || FrameScanner::new(file, header.salt).is_zero_from(replayed.end)? {
         return Ok(replayed.incomplete_end);
     }
     Ok(file.len)
@@ -238,9 +239,9 @@ fn incomplete_end(
 
 /// Content of a sealed segment.
 #[derive(Debug)]
-struct Contents {
+struct SealedSegmentContents {
     frames: u64,
-    runs: Vec<(u32, Run)>,
+    runs: Vec<(u32, EntryRun)>,
     has_footer: bool,
 }
 
@@ -248,15 +249,18 @@ fn contents(
     file: &SegmentFile,
     header: &SegmentHeader,
     next: &SegmentHeader,
-) -> Result<Contents, OpenError> {
+) -> Result<SealedSegmentContents, OpenError> {
     let contents = match footer(file, header, next)? {
-        Some(summary) => Contents { frames: summary.frames, runs: summary.runs, has_footer: true },
+        Some(summary) => {
+            SealedSegmentContents { frames: summary.frames, runs: summary.runs, has_footer: true }
+        }
         None => {
-            let Replayed { frames, topics, .. } = replay(file, header, Some(next.predecessor_end))?;
+            let ReplayedSegment { frames, topics, .. } =
+                replay(file, header, Some(next.predecessor_end))?;
             let runs = topics.into_iter().flat_map(|(topic, state)| {
                 state.written.entries.into_runs().into_iter().map(move |run| (topic, run))
             });
-            Contents { frames, runs: runs.collect(), has_footer: false }
+            SealedSegmentContents { frames, runs: runs.collect(), has_footer: false }
         }
     };
     if header.first_frame.wrapping_add(contents.frames) != next.first_frame {
@@ -273,7 +277,7 @@ pub(crate) fn footer(
     file: &SegmentFile,
     header: &SegmentHeader,
     next: &SegmentHeader,
-) -> Result<Option<Summary>, OpenError> {
+) -> Result<Option<FooterSummary>, OpenError> {
     let at = next.predecessor_end;
     let left = file.len.saturating_sub(at);
     let read = |len: usize| {
@@ -286,9 +290,9 @@ pub(crate) fn footer(
     if left < HEADER_LEN as u64 {
         return Ok(None);
     }
-    let len = read(HEADER_LEN)?.first_chunk().and_then(Summary::stated_len);
+    let len = read(HEADER_LEN)?.first_chunk().and_then(FooterSummary::stated_len);
     let Some(len) = len.filter(|len| *len as u64 <= left) else { return Ok(None) };
-    let summary = Summary::decode(&read(len)?, header.salt, at, file.len);
+    let summary = FooterSummary::decode(&read(len)?, header.salt, at, file.len);
     Ok(summary.filter(|s| {
         s.sequence == header.sequence
             && s.first_frame == header.first_frame
@@ -300,7 +304,7 @@ pub(crate) fn footer(
 /// Runs that remain in `sealed` belong to no known topic.
 pub(crate) fn combine(
     topics: &mut BTreeMap<u32, TopicState>,
-    sealed: &mut BTreeMap<u32, Vec<Run>>,
+    sealed: &mut BTreeMap<u32, Vec<EntryRun>>,
 ) {
     for (id, topic) in topics {
         let last = std::mem::take(&mut topic.written.entries);
@@ -320,7 +324,7 @@ pub(crate) fn combine(
 /// Like [`combine`], but returns an error if entries are missing.
 fn merge(
     mut topics: BTreeMap<u32, TopicState>,
-    mut sealed: BTreeMap<u32, Vec<Run>>,
+    mut sealed: BTreeMap<u32, Vec<EntryRun>>,
     first: &SegmentFile,
 ) -> Result<BTreeMap<u32, TopicState>, OpenError> {
     combine(&mut topics, &mut sealed);

@@ -16,7 +16,7 @@ use octopii_vfs::FileHandle;
 use crate::error::Error;
 use crate::format::record::{HEADER_LEN, RecordKind};
 use crate::format::segment::SegmentHeader;
-use crate::state::index::{EntryLocations, Index, Location};
+use crate::state::index::{EntryIndex, EntryLocations, RecordLocation};
 use crate::state::waiter::Waiter;
 use crate::sync::atomic::{AtomicU64, Ordering};
 use backpressure::Backpressure;
@@ -49,7 +49,7 @@ impl Operation {
 
 /// An operation that waits to be written.
 #[derive(Debug)]
-pub(crate) struct Queued {
+pub(crate) struct QueuedOperation {
     pub(crate) lsn: Lsn,
     pub(crate) operation: Operation,
     /// Whether this is the last operation of its batch.
@@ -67,7 +67,7 @@ pub(crate) struct Queued {
 #[derive(Debug, Default)]
 pub(crate) struct TopicState {
     pub(crate) name: Arc<str>,
-    pub(crate) written: Written,
+    pub(crate) written: WrittenTopic,
     /// Whether the operation that defines the topic has been called.
     defined: bool,
     /// Whether its removal has been called. The state is dropped when that operation is written.
@@ -93,16 +93,16 @@ pub(crate) struct TopicState {
 
 /// State of a topic after all written operations.
 #[derive(Debug, Default)]
-pub(crate) struct Written {
+pub(crate) struct WrittenTopic {
     pub(crate) defined: bool,
-    pub(crate) entries: Index,
+    pub(crate) entries: EntryIndex,
     pub(crate) metadata: BTreeMap<Bytes, Bytes>,
     pub(crate) cursors: Cursors,
 }
 
 /// Location of an entry and its successors.
 #[derive(Debug)]
-pub(crate) enum Source {
+pub(crate) enum EntrySource {
     Memory(Vec<Bytes>),
     Disk(EntryLocations),
 }
@@ -139,16 +139,16 @@ impl TopicState {
 
     /// Returns the location of the entry at `index` and of its successors, at most `limit` entries.
     /// There may be more.
-    fn find(&self, index: u64, limit: u64) -> Option<Source> {
+    fn find(&self, index: u64, limit: u64) -> Option<EntrySource> {
         if index < self.first || index >= self.next {
             return None;
         }
         let unwritten_from = self.next - self.unwritten.len() as u64;
         if let Some(from) = index.checked_sub(unwritten_from) {
             let entries = self.unwritten.iter().skip(from as usize).take(limit as usize);
-            return Some(Source::Memory(entries.map(|(_, entry)| entry.clone()).collect()));
+            return Some(EntrySource::Memory(entries.map(|(_, entry)| entry.clone()).collect()));
         }
-        self.written.entries.find(index, limit.min(unwritten_from - index)).map(Source::Disk)
+        self.written.entries.find(index, limit.min(unwritten_from - index)).map(EntrySource::Disk)
     }
 
     /// Reverts the visible state to the written one.
@@ -199,7 +199,12 @@ impl TopicState {
     }
 
     /// Records that an operation was written. An entry is now at `location`.
-    pub(crate) fn apply_written(&mut self, lsn: Lsn, operation: &Operation, location: Location) {
+    pub(crate) fn apply_written(
+        &mut self,
+        lsn: Lsn,
+        operation: &Operation,
+        location: RecordLocation,
+    ) {
         if operation.kind == RecordKind::Append
             && self.unwritten.front().is_some_and(|(l, _)| *l == lsn)
         {
@@ -210,8 +215,8 @@ impl TopicState {
     }
 }
 
-impl Written {
-    pub(crate) fn apply(&mut self, operation: &Operation, location: Location) {
+impl WrittenTopic {
+    pub(crate) fn apply(&mut self, operation: &Operation, location: RecordLocation) {
         match operation.kind {
             RecordKind::Append => self.entries.push(location),
             RecordKind::Truncate => self.entries.truncate(operation.index),
@@ -241,12 +246,12 @@ fn split_metadata(operation: &Operation) -> (Bytes, Bytes) {
 
 /// Outcome of a range of operations, shared by their tickets.
 #[derive(Debug, Default)]
-pub(crate) struct Epoch {
+pub(crate) struct TicketEpoch {
     durable: AtomicU64,
     failed: OnceLock<Error>,
 }
 
-impl Epoch {
+impl TicketEpoch {
     pub(crate) fn starting_at(durable: Lsn) -> Arc<Self> {
         Arc::new(Self { durable: AtomicU64::new(durable), failed: OnceLock::new() })
     }
@@ -282,7 +287,7 @@ pub(crate) enum ReclaimState {
 
 /// State protected by the lock of the log.
 #[derive(Debug)]
-pub(crate) struct State {
+pub(crate) struct LogState {
     pub(crate) topics: BTreeMap<u32, TopicState>,
     /// The topics that are not removed.
     pub(crate) names: BTreeMap<Arc<str>, u32>,
@@ -293,7 +298,7 @@ pub(crate) struct State {
     pub(crate) segments: BTreeMap<u64, Segment>,
     pub(crate) reclaim: ReclaimState,
     /// Operations that no commit has taken yet.
-    pub(crate) queue: VecDeque<Queued>,
+    pub(crate) queue: VecDeque<QueuedOperation>,
     /// Bytes of operations that are queued or being written.
     pub(crate) pending_bytes: usize,
     /// Number of the last called operation.
@@ -302,7 +307,7 @@ pub(crate) struct State {
     pub(crate) written: Lsn,
     /// Number of the last operation for which a sync was requested explicitly.
     pub(crate) sync_wanted: Lsn,
-    pub(crate) epoch: Arc<Epoch>,
+    pub(crate) epoch: Arc<TicketEpoch>,
     /// Waiters by operation, to wake them in order. The second number distinguishes waiters for the
     /// same operation.
     pub(crate) waiters: BTreeMap<(Lsn, u64), Waiter>,
@@ -321,7 +326,7 @@ pub(crate) struct State {
     pub(crate) stopped: Option<Error>,
 }
 
-impl State {
+impl LogState {
     pub(crate) fn new(topics: BTreeMap<u32, TopicState>, segments: BTreeMap<u64, Segment>) -> Self {
         let names = topics.iter().map(|(id, topic)| (Arc::clone(&topic.name), *id)).collect();
         Self {
@@ -336,7 +341,7 @@ impl State {
             last: 0,
             written: 0,
             sync_wanted: 0,
-            epoch: Epoch::starting_at(0),
+            epoch: TicketEpoch::starting_at(0),
             waiters: BTreeMap::new(),
             next_waiter: 0,
             wakes_on_append: false,
@@ -349,7 +354,7 @@ impl State {
     }
 
     /// Like [`TopicState::find`]. A removed topic has no entries.
-    pub(crate) fn find(&self, topic: u32, index: u64, limit: u64) -> Option<Source> {
+    pub(crate) fn find(&self, topic: u32, index: u64, limit: u64) -> Option<EntrySource> {
         self.topics.get(&topic)?.find(index, limit)
     }
 
@@ -394,7 +399,13 @@ impl State {
             _ => self.backpressure.charge(operation.len()),
         };
         topic.pending += charge;
-        self.queue.push_back(Queued { lsn, operation, ends_batch: false, charge, is_over_budget });
+        self.queue.push_back(QueuedOperation {
+            lsn,
+            operation,
+            ends_batch: false,
+            charge,
+            is_over_budget,
+        });
         index
     }
 
@@ -406,7 +417,7 @@ impl State {
     }
 
     /// Returns taken operations to the front of the queue.
-    pub(crate) fn put_back(&mut self, taken: &mut Vec<Queued>) {
+    pub(crate) fn put_back(&mut self, taken: &mut Vec<QueuedOperation>) {
         taken.drain(..).rev().for_each(|queued| self.queue.push_front(queued));
     }
 
@@ -440,7 +451,7 @@ impl State {
     fn end_epoch(&mut self, error: Error) -> Vec<Waiter> {
         // Keep the first error.
         self.epoch.failed.get_or_init(|| error);
-        self.epoch = Epoch::starting_at(self.last);
+        self.epoch = TicketEpoch::starting_at(self.last);
         let entry_waiters =
             self.topics.values_mut().map(|topic| std::mem::take(&mut topic.entry_waiters));
         let entry_waiters: Vec<_> = entry_waiters.flat_map(BTreeMap::into_values).collect();

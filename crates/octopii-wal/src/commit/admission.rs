@@ -1,17 +1,17 @@
 //! Admission of new operations: waits until the limit on pending bytes allows them.
 
-use crate::commit::shared::Shared;
+use crate::commit::shared::SharedLog;
 use crate::error::Error;
 use crate::options::Committer;
-use crate::state::State;
+use crate::state::LogState;
 use crate::state::backpressure::SpaceRequest;
 use crate::state::waiter::Waiter;
 use crate::sync::MutexGuard;
 
-/// Position in the queue for space. To give up waiting, call [`Shared::cancel_wait`].
+/// Position in the queue for space. To give up waiting, call [`SharedLog::cancel_wait`].
 pub(crate) type QueuePosition = Option<u64>;
 
-impl Shared {
+impl SharedLog {
     /// Admits a batch and returns the locked state, so that the caller can queue it. Otherwise
     /// registers `waiter`, which is woken when the caller should try again.
     pub(crate) fn admit(
@@ -19,7 +19,7 @@ impl Shared {
         request: &SpaceRequest,
         position: &mut QueuePosition,
         waiter: impl FnOnce() -> Waiter,
-    ) -> Result<Option<MutexGuard<'_, State>>, Error> {
+    ) -> Result<Option<MutexGuard<'_, LogState>>, Error> {
         let mut state = self.state();
         loop {
             let outcome = match self.refusal(&state) {

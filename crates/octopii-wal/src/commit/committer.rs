@@ -3,13 +3,13 @@
 use std::io;
 use std::sync::Arc;
 
-use crate::commit::shared::Shared;
+use crate::commit::shared::SharedLog;
 use crate::options::Durability;
 use crate::sync::atomic::Ordering;
 use crate::sync::thread::{self, JoinHandle};
 
 /// Starts the commit thread. It ends when the log closes, after all operations are durable.
-pub(crate) fn spawn(shared: &Arc<Shared>) -> io::Result<JoinHandle<()>> {
+pub(crate) fn spawn(shared: &Arc<SharedLog>) -> io::Result<JoinHandle<()>> {
     let for_thread = Arc::clone(shared);
     let handle =
         thread::Builder::new().name("octopii-wal".to_owned()).spawn(move || run(&for_thread))?;
@@ -17,7 +17,7 @@ pub(crate) fn spawn(shared: &Arc<Shared>) -> io::Result<JoinHandle<()>> {
     Ok(handle)
 }
 
-fn run(shared: &Shared) {
+fn run(shared: &SharedLog) {
     loop {
         // A failed commit stops the log and informs the waiters itself.
         while shared.is_urgent() && shared.commit_once().is_ok() {}

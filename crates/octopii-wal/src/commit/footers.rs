@@ -9,15 +9,15 @@ use std::sync::Arc;
 
 use octopii_vfs::FileHandle;
 
-use crate::commit::shared::Shared;
-use crate::error::{Damage, Error, Failure, is_full};
-use crate::format::footer::{self, SLOTS_PER_PIECE, Summary};
+use crate::commit::shared::SharedLog;
+use crate::error::{CommitError, Damage, Error, is_full};
+use crate::format::footer::{self, FooterSummary, SLOTS_PER_PIECE};
 use crate::format::pages;
-use crate::format::run::{FooterSlots, Run, Slot, Slots};
+use crate::format::run::{EntryRun, FooterSlots, Slot, Slots};
 use crate::format::segment::{SegmentHeader, file_name};
 use crate::recovery::replay::replay;
 use crate::recovery::scan::SegmentFile;
-use crate::state::State;
+use crate::state::LogState;
 
 /// A segment that needs a footer.
 struct PendingFooter {
@@ -25,22 +25,22 @@ struct PendingFooter {
     header: SegmentHeader,
     /// Offset of the footer.
     at: u64,
-    summary: Summary,
+    summary: FooterSummary,
 }
 
-impl Shared {
+impl SharedLog {
     /// Writes the missing footers of all segments that have a successor, and drops their entry
     /// locations from memory.
     ///
     /// The caller must hold the writer, or have exclusive access to the log.
-    pub(crate) fn write_footers(&self) -> Result<(), Failure> {
+    pub(crate) fn write_footers(&self) -> Result<(), CommitError> {
         let pending: Vec<PendingFooter> = pending_footers(&self.state());
         for segment in pending {
             match write(&segment) {
                 Ok((pages, summary)) => self.use_footer(&segment, pages, summary),
                 // The next call tries again. The locations stay in memory until then.
                 Err(e) if is_full(&e) => {}
-                Err(e) => return Err(Failure::Fatal("write the footer of a segment", e)),
+                Err(e) => return Err(CommitError::Fatal("write the footer of a segment", e)),
             }
         }
         Ok(())
@@ -112,7 +112,7 @@ impl Shared {
 }
 
 /// Returns the segments without a footer that have a successor. The successor states their end.
-fn pending_footers(state: &State) -> Vec<PendingFooter> {
+fn pending_footers(state: &LogState) -> Vec<PendingFooter> {
     let segments = state.segments.values();
     let pairs = segments.clone().zip(segments.skip(1)).filter(|(segment, _)| !segment.has_footer);
     let pending = pairs.map(|(segment, next)| {
@@ -121,7 +121,7 @@ fn pending_footers(state: &State) -> Vec<PendingFooter> {
             let runs = topic.written.entries.runs().filter(|run| run.segment == header.sequence);
             runs.map(|run| (*id, run.clone()))
         });
-        let summary = Summary {
+        let summary = FooterSummary {
             sequence: header.sequence,
             first_frame: header.first_frame,
             frames: next.header.first_frame - header.first_frame,
@@ -157,7 +157,7 @@ fn write(segment: &PendingFooter) -> io::Result<(u64, u32)> {
     }
 }
 
-fn live_slots(run: &Run) -> &[Slot] {
+fn live_slots(run: &EntryRun) -> &[Slot] {
     match &run.slots {
         Slots::Memory(slots) => &slots[(run.first - run.base) as usize..],
         Slots::Footer(_) => &[],

@@ -8,13 +8,13 @@ use bytes::Bytes;
 use octopii_vfs::FileHandle;
 
 use crate::commit::footers::read_slots;
-use crate::commit::shared::Shared;
+use crate::commit::shared::SharedLog;
 use crate::error::{Damage, Error};
 use crate::format::record::{self, HEADER_LEN, RecordHeader, RecordKind};
 use crate::format::run::{Slot, Slots};
 use crate::format::segment::file_name;
 use crate::options::MAX_ENTRY;
-use crate::state::{Segment, Source, TopicState};
+use crate::state::{EntrySource, Segment, TopicState};
 
 /// Largest size in bytes of one disk read that fetches several adjacent entries.
 const MAX_READ: usize = 256 << 10;
@@ -31,7 +31,7 @@ struct DiskEntries {
 
 /// Progress of reading a range.
 struct RangeRead<'a> {
-    shared: &'a Shared,
+    shared: &'a SharedLog,
     topic: u32,
     /// Next index to read.
     next: u64,
@@ -59,7 +59,7 @@ impl ReadFailure {
 
 /// Reads entries of a topic. If the topic is removed meanwhile, the result ends early.
 pub(crate) fn range(
-    shared: &Shared,
+    shared: &SharedLog,
     topic: u32,
     range: Range<u64>,
     max_bytes: usize,
@@ -84,11 +84,11 @@ impl RangeRead<'_> {
             let state = self.shared.state();
             match state.find(self.topic, self.next, MAX_LOOKUP.min(end - self.next)) {
                 None => return Ok(ControlFlow::Break(())),
-                Some(Source::Memory(entries)) => {
+                Some(EntrySource::Memory(entries)) => {
                     drop(state);
                     return Ok(entries.into_iter().try_for_each(|entry| self.add(entry)));
                 }
-                Some(Source::Disk(found)) => {
+                Some(EntrySource::Disk(found)) => {
                     let segment = state.segments.get(&found.segment);
                     let segment =
                         segment.map(|s: &Segment| (FileHandle::clone(&s.file), s.header.salt));

@@ -17,13 +17,13 @@ use bytes::Bytes;
 use octopii_vfs::FileHandle;
 
 use crate::commit::read;
-use crate::commit::shared::{FRAME_TARGET, Shared};
+use crate::commit::shared::{FRAME_TARGET, SharedLog};
 use crate::error::Error;
 use crate::format::frame::HEADER_LEN as FRAME_HEADER_LEN;
 use crate::format::record::{HEADER_LEN, RecordKind};
 use crate::format::run::Slot;
-use crate::state::index::Location;
-use crate::state::{Operation, Queued, ReclaimState, Source, State, Written};
+use crate::state::index::RecordLocation;
+use crate::state::{EntrySource, LogState, Operation, QueuedOperation, ReclaimState, WrittenTopic};
 use crate::sync::atomic::Ordering;
 
 /// Reclaiming starts when the segments exceed `MAX_WASTE_FACTOR` times the live bytes plus
@@ -60,7 +60,7 @@ struct LiveEntries {
     bytes: u64,
 }
 
-impl State {
+impl LogState {
     /// Takes the segments before the oldest live entry, and before `active`.
     pub(crate) fn take_obsolete_segments(&mut self, active: u64) -> Vec<(u64, FileHandle)> {
         if self.is_oldest_segment_needed(active) {
@@ -118,20 +118,23 @@ impl State {
     }
 
     /// Returns whether the oldest segment becomes removable when `operations` are written.
-    pub(crate) fn frees_segment(&self, operations: &[Queued]) -> bool {
+    pub(crate) fn frees_segment(&self, operations: &[QueuedOperation]) -> bool {
         let mut segments = self.segments.keys();
         let (Some(oldest), Some(_)) = (segments.next(), segments.next()) else { return false };
         let holding =
             self.topics.iter().filter(|(_, t)| t.written.entries.oldest_segment() == Some(*oldest));
-        let mut holding: BTreeMap<u32, Written> = holding
+        let mut holding: BTreeMap<u32, WrittenTopic> = holding
             .map(|(id, t)| {
-                (*id, Written { entries: t.written.entries.clone(), ..Written::default() })
+                (
+                    *id,
+                    WrittenTopic { entries: t.written.entries.clone(), ..WrittenTopic::default() },
+                )
             })
             .collect();
         let slot = Slot { offset: 0, len: 0 };
-        for Queued { operation, .. } in operations {
+        for QueuedOperation { operation, .. } in operations {
             if let Some(written) = holding.get_mut(&operation.topic) {
-                written.apply(operation, Location { segment: u64::MAX, slot });
+                written.apply(operation, RecordLocation { segment: u64::MAX, slot });
             }
         }
         holding.values().all(|written| written.entries.oldest_segment() != Some(*oldest))
@@ -188,7 +191,7 @@ impl State {
     }
 }
 
-impl Shared {
+impl SharedLog {
     /// After a commit of `written` bytes, queues the next entries to move. Returns whether there
     /// were any.
     pub(crate) fn reclaim(&self, written: usize) -> bool {
@@ -253,7 +256,7 @@ impl Shared {
             // Skip entries that were removed or replaced meanwhile.
             let is_there = matches!(
                 state.find(topic, index, 1),
-                Some(Source::Disk(found)) if found.segment == sequence
+                Some(EntrySource::Disk(found)) if found.segment == sequence
             );
             if is_there {
                 state.enqueue(Operation::new(RecordKind::Relocate, topic, index, entry));

@@ -5,17 +5,17 @@ use std::sync::{Arc, OnceLock};
 
 use octopii_vfs::LockGuard;
 
-use crate::commit::writer::{FrameNeeds, FramePurpose, Writer};
-use crate::error::{Error, Failure};
+use crate::commit::writer::{FrameNeeds, FramePurpose, SegmentWriter};
+use crate::error::{CommitError, Error};
 use crate::format::frame::FrameKind;
 use crate::format::record::RecordKind;
 use crate::format::run::Slot;
 use crate::format::segment::FIRST_VERSION;
 use crate::options::{Committer, Durability, Options};
 use crate::state::backpressure::{Backpressure, SpaceRequest};
-use crate::state::index::Location;
+use crate::state::index::RecordLocation;
 use crate::state::waiter::Waiter;
-use crate::state::{Epoch, Lsn, Operation, Queued, Segment, State};
+use crate::state::{LogState, Lsn, Operation, QueuedOperation, Segment, TicketEpoch};
 use crate::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use crate::sync::thread::{self, Thread};
 use crate::sync::{Mutex, MutexGuard, TryLockError, lock};
@@ -26,11 +26,11 @@ pub(crate) const FRAME_TARGET: usize = 8 << 20;
 const WRITE_THRESHOLD: usize = 1 << 20;
 
 #[derive(Debug)]
-pub(crate) struct Shared {
+pub(crate) struct SharedLog {
     pub(crate) dir: PathBuf,
     pub(crate) options: Options,
-    state: Mutex<State>,
-    writer: Mutex<Commit>,
+    state: Mutex<LogState>,
+    writer: Mutex<CommitState>,
     /// The commit thread, once it runs.
     pub(crate) thread: OnceLock<Thread>,
     pub(crate) closing: AtomicBool,
@@ -42,9 +42,9 @@ pub(crate) struct Shared {
 
 /// The writer, with buffers that commits reuse.
 #[derive(Debug)]
-pub(crate) struct Commit {
-    pub(crate) writer: Writer,
-    taken: Vec<Queued>,
+pub(crate) struct CommitState {
+    pub(crate) writer: SegmentWriter,
+    taken: Vec<QueuedOperation>,
     offsets: Vec<u32>,
     waiters: Vec<Waiter>,
     /// Waiters for new entries of a topic or for space. They are woken after `waiters`.
@@ -53,19 +53,19 @@ pub(crate) struct Commit {
     synced: Lsn,
 }
 
-impl Shared {
+impl SharedLog {
     pub(crate) fn new(
         dir: PathBuf,
         options: Options,
-        mut state: State,
-        writer: Writer,
+        mut state: LogState,
+        writer: SegmentWriter,
         guard: Box<dyn LockGuard>,
     ) -> Self {
         state.backpressure = Backpressure::new(options.max_pending_bytes);
         // With a commit thread and `Synced`, the commit wakes waiting cursors.
         state.wakes_on_append =
             options.durability != Durability::Synced || options.committer == Committer::Caller;
-        let commit = Commit {
+        let commit = CommitState {
             writer,
             taken: Vec::new(),
             offsets: Vec::new(),
@@ -85,11 +85,11 @@ impl Shared {
         }
     }
 
-    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+    pub(crate) fn state(&self) -> MutexGuard<'_, LogState> {
         lock(&self.state)
     }
 
-    pub(crate) fn writer(&self) -> MutexGuard<'_, Commit> {
+    pub(crate) fn writer(&self) -> MutexGuard<'_, CommitState> {
         lock(&self.writer)
     }
 
@@ -102,7 +102,7 @@ impl Shared {
     }
 
     /// Returns the reason why the log accepts no operations, if there is one.
-    pub(crate) fn refusal(&self, state: &State) -> Option<Error> {
+    pub(crate) fn refusal(&self, state: &LogState) -> Option<Error> {
         let closing = self.closing.load(Ordering::Acquire);
         state.stopped.clone().or(closing.then_some(Error::Closed))
     }
@@ -112,8 +112,8 @@ impl Shared {
     pub(crate) fn submit<T>(
         &self,
         request: &SpaceRequest,
-        call: impl FnOnce(&mut State) -> T,
-    ) -> Result<(T, Lsn, Arc<Epoch>), Error> {
+        call: impl FnOnce(&mut LogState) -> T,
+    ) -> Result<(T, Lsn, Arc<TicketEpoch>), Error> {
         let mut place = None;
         loop {
             if let Some(state) =
@@ -135,9 +135,9 @@ impl Shared {
     /// Queues a batch that has been admitted.
     pub(crate) fn submit_admitted<T>(
         &self,
-        mut state: MutexGuard<'_, State>,
-        call: impl FnOnce(&mut State) -> T,
-    ) -> Result<(T, Lsn, Arc<Epoch>), Error> {
+        mut state: MutexGuard<'_, LogState>,
+        call: impl FnOnce(&mut LogState) -> T,
+    ) -> Result<(T, Lsn, Arc<TicketEpoch>), Error> {
         let before = state.last;
         let was_empty = state.queue.is_empty();
         let out = call(&mut state);
@@ -251,7 +251,7 @@ impl Shared {
                     return Ok(());
                 }
                 // Operations that are already queued, such as a purge, may still fit.
-                Err(failure @ Failure::Full(_)) => {
+                Err(failure @ CommitError::Full(_)) => {
                     if !self.free_oldest_segment(commit.writer.prepared_left()) {
                         return Err(failure.into_error());
                     }
@@ -263,7 +263,11 @@ impl Shared {
     }
 
     /// Makes space for a frame. Returns whether it started a new segment.
-    fn ensure_space(&self, writer: &mut Writer, frame: FrameNeeds) -> Result<bool, Failure> {
+    fn ensure_space(
+        &self,
+        writer: &mut SegmentWriter,
+        frame: FrameNeeds,
+    ) -> Result<bool, CommitError> {
         let begun = writer.prepare_space(frame, || self.checkpoint())?;
         let Some((header, file)) = begun else { return Ok(false) };
         self.state().segments.insert(header.sequence, Segment { file, header, has_footer: false });
@@ -302,12 +306,12 @@ impl Shared {
 
     fn commit_with(
         &self,
-        mut commit: MutexGuard<'_, Commit>,
+        mut commit: MutexGuard<'_, CommitState>,
         force_sync: bool,
         is_closing: bool,
     ) -> Result<(), Error> {
         let mut outcome = self.try_commit(&mut commit, force_sync, is_closing);
-        if matches!(outcome, Err(Failure::Full(_)))
+        if matches!(outcome, Err(CommitError::Full(_)))
             && self.free_oldest_segment(commit.writer.prepared_left())
         {
             outcome = self.try_commit(&mut commit, force_sync, is_closing);
@@ -333,11 +337,11 @@ impl Shared {
     /// Returns the written bytes of user operations, without moved entries.
     fn try_commit(
         &self,
-        commit: &mut Commit,
+        commit: &mut CommitState,
         force_sync: bool,
         is_closing: bool,
-    ) -> Result<usize, Failure> {
-        let Commit { writer, taken, offsets, waiters, entry_waiters, synced } = commit;
+    ) -> Result<usize, CommitError> {
+        let CommitState { writer, taken, offsets, waiters, entry_waiters, synced } = commit;
         let mut state = self.state();
         if state.stopped.is_some() {
             return Ok(0);
@@ -347,7 +351,7 @@ impl Shared {
         drop(state);
 
         let bytes: usize = taken.iter().map(|q| q.operation.len()).sum();
-        let is_moved = |q: &&Queued| q.operation.kind == RecordKind::Relocate;
+        let is_moved = |q: &&QueuedOperation| q.operation.kind == RecordKind::Relocate;
         let moved: usize = taken.iter().filter(is_moved).map(|q| q.operation.len()).sum();
         let relocates = moved > 0;
         let mut may_free = relocates || taken.iter().any(|q| q.operation.kind.removes_entries());
@@ -360,12 +364,12 @@ impl Shared {
                 taken.iter().map(|q| q.operation.kind.version()).fold(FIRST_VERSION, u32::max);
             let mut frame = FrameNeeds { body: bytes as u64, purpose, version };
             let mut begun = self.ensure_space(writer, frame);
-            if matches!(begun, Err(Failure::Full(_))) && self.state().frees_segment(taken) {
+            if matches!(begun, Err(CommitError::Full(_))) && self.state().frees_segment(taken) {
                 may_free = true;
                 frame.purpose = FramePurpose::FreeSpace;
                 begun = self.ensure_space(writer, frame);
             }
-            if matches!(begun, Err(Failure::Full(_))) {
+            if matches!(begun, Err(CommitError::Full(_))) {
                 self.state().put_back(taken);
             }
             has_begun_segment = begun?;
@@ -388,9 +392,9 @@ impl Shared {
         let segment = writer.active_sequence().unwrap_or(0);
         let mut state = self.state();
         for (queued, offset) in taken.iter().zip(offsets.iter()) {
-            let Queued { lsn, operation, .. } = queued;
+            let QueuedOperation { lsn, operation, .. } = queued;
             let slot = Slot { offset: *offset, len: operation.payload.len() as u32 };
-            let location = Location { segment, slot };
+            let location = RecordLocation { segment, slot };
             if operation.kind == RecordKind::Remove {
                 state.topics.remove(&operation.topic);
             } else if let Some(topic) = state.topics.get_mut(&operation.topic) {
@@ -444,8 +448,12 @@ impl Shared {
         }
     }
 
-    pub(crate) fn fail(&self, mut commit: MutexGuard<'_, Commit>, failure: Failure) -> Error {
-        let full = matches!(failure, Failure::Full(_));
+    pub(crate) fn fail(
+        &self,
+        mut commit: MutexGuard<'_, CommitState>,
+        failure: CommitError,
+    ) -> Error {
+        let full = matches!(failure, CommitError::Full(_));
         let error = failure.into_error();
         let mut state = self.state();
         commit.taken.clear();
@@ -470,7 +478,7 @@ impl Shared {
 
 /// Moves whole batches of about one frame from the queue to `taken`. Returns the number of the last
 /// operation.
-fn take_frame(state: &mut State, taken: &mut Vec<Queued>) -> Lsn {
+fn take_frame(state: &mut LogState, taken: &mut Vec<QueuedOperation>) -> Lsn {
     taken.clear();
     if state.pending_bytes <= FRAME_TARGET {
         taken.extend(state.queue.drain(..));

@@ -9,14 +9,14 @@ use std::sync::Arc;
 
 use octopii_vfs::{FileHandle, OpenMode, Vfs};
 
-use crate::error::{Failure, is_full};
+use crate::error::{CommitError, is_full};
 use crate::format::frame::{self, FrameHeader, FrameKind};
 use crate::format::record::RecordHeader;
 use crate::format::segment::{SegmentHeader, file_name};
 use crate::format::{PAGE, pages};
 use crate::recovery::{LogPosition, RecoveredSegment};
 use crate::state::Operation;
-use crate::state::spares::Spares;
+use crate::state::spares::SpareFiles;
 
 /// Bounds of the step by which a segment grows. Each step doubles the prepared space within these
 /// bounds.
@@ -75,7 +75,7 @@ pub(crate) struct WriterStats {
 }
 
 #[derive(Debug)]
-pub(crate) struct Writer {
+pub(crate) struct SegmentWriter {
     vfs: Arc<dyn Vfs>,
     dir: PathBuf,
     segment_size: u64,
@@ -87,12 +87,12 @@ pub(crate) struct Writer {
     position: LogPosition,
     /// Frames before this number are durable.
     synced_frames: u64,
-    spares: Spares,
+    spares: SpareFiles,
     buffer: Vec<u8>,
     pub(crate) work: WriterStats,
 }
 
-impl Writer {
+impl SegmentWriter {
     /// Creates a writer that starts a new segment with the first frame, unless
     /// [`resume`](Self::resume) is called. All frames before `position` must be synced.
     pub(crate) fn new(
@@ -101,7 +101,7 @@ impl Writer {
         segment_size: u64,
         seed: Option<u64>,
         position: LogPosition,
-        spares: Spares,
+        spares: SpareFiles,
     ) -> Self {
         Self {
             vfs,
@@ -150,9 +150,9 @@ impl Writer {
         &mut self,
         frame: FrameNeeds,
         checkpoint: impl Fn() -> Vec<Operation>,
-    ) -> Result<Option<(SegmentHeader, FileHandle)>, Failure> {
+    ) -> Result<Option<(SegmentHeader, FileHandle)>, CommitError> {
         match self.try_prepare_space(frame, &checkpoint) {
-            Err(Failure::Full(_)) if self.spares.release(&*self.vfs) => {
+            Err(CommitError::Full(_)) if self.spares.release(&*self.vfs) => {
                 self.try_prepare_space(frame, &checkpoint)
             }
             other => other,
@@ -163,7 +163,7 @@ impl Writer {
         &mut self,
         frame: FrameNeeds,
         checkpoint: &impl Fn() -> Vec<Operation>,
-    ) -> Result<Option<(SegmentHeader, FileHandle)>, Failure> {
+    ) -> Result<Option<(SegmentHeader, FileHandle)>, CommitError> {
         let needed = pages(frame::HEADER_LEN as u64 + frame.body);
         let reserve = match frame.purpose {
             FramePurpose::Entries => self.reserve,
@@ -177,7 +177,7 @@ impl Writer {
             let body: u64 = checkpoint.iter().map(|o| o.len() as u64).sum();
             let checkpoint_len = pages(frame::HEADER_LEN as u64 + body);
             let head = PAGE + checkpoint_len;
-            let extent = Extent::of_frame(head, needed, reserve);
+            let extent = FrameExtent::of_frame(head, needed, reserve);
             let least = head + needed + self.reserve;
             // Checkpoints use at most half of the log. Otherwise, moving live entries would free no
             // space, and would never end.
@@ -187,7 +187,7 @@ impl Writer {
             begun = self.active.as_ref().map(|a| (a.header, Arc::clone(&a.file)));
         }
         let active = self.active.as_mut().expect("a segment was just started");
-        extend(active, &Extent::of_frame(active.end, needed, reserve))?;
+        extend(active, &FrameExtent::of_frame(active.end, needed, reserve))?;
         Ok(begun)
     }
 
@@ -198,7 +198,7 @@ impl Writer {
         kind: FrameKind,
         operations: impl Iterator<Item = &'a Operation> + Clone,
         mut placed: impl FnMut(u32),
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CommitError> {
         let active = self.active.as_mut().expect("the space was prepared");
         let body_len: usize = operations.clone().map(Operation::len).sum();
         let frame_len = pages((frame::HEADER_LEN + body_len) as u64) as usize;
@@ -226,7 +226,7 @@ impl Writer {
         let header = FrameHeader {
             kind,
             body_len: u32::try_from(body_len).map_err(|_| {
-                Failure::Fatal("write a frame over 4 GiB", io::ErrorKind::FileTooLarge.into())
+                CommitError::Fatal("write a frame over 4 GiB", io::ErrorKind::FileTooLarge.into())
             })?,
             records_crc,
             number: self.position.next_frame,
@@ -241,7 +241,7 @@ impl Writer {
         } else {
             active.file.write_all_at(bytes, active.end)
         };
-        written.map_err(|e| Failure::Fatal("write", e))?;
+        written.map_err(|e| CommitError::Fatal("write", e))?;
         active.end += frame_len as u64;
         self.position.next_frame += 1;
         self.work.commits += u64::from(kind == FrameKind::Batches);
@@ -260,9 +260,9 @@ impl Writer {
     }
 
     /// Makes all written frames durable.
-    pub(crate) fn sync(&mut self) -> Result<(), Failure> {
+    pub(crate) fn sync(&mut self) -> Result<(), CommitError> {
         if let Some(active) = self.active.as_mut().filter(|a| !a.synced) {
-            active.file.sync_data().map_err(|e| Failure::Fatal("sync", e))?;
+            active.file.sync_data().map_err(|e| CommitError::Fatal("sync", e))?;
             active.synced = true;
             self.work.syncs += 1;
         }
@@ -288,10 +288,10 @@ impl Writer {
         &mut self,
         version: u32,
         limit: u64,
-        first_extent: &Extent,
-    ) -> Result<(), Failure> {
+        first_extent: &FrameExtent,
+    ) -> Result<(), CommitError> {
         if limit > u64::from(u32::MAX) {
-            return Err(Failure::Fatal(
+            return Err(CommitError::Fatal(
                 "write a segment over 4 GiB",
                 io::ErrorKind::FileTooLarge.into(),
             ));
@@ -312,10 +312,10 @@ impl Writer {
         let active = match self.open_segment(&path, header, limit, first_extent) {
             Ok(active) => active,
             Err(failure) => {
-                if matches!(failure, Failure::Full(_)) {
+                if matches!(failure, CommitError::Full(_)) {
                     match self.vfs.remove_file(&path) {
                         Err(e) if e.kind() != io::ErrorKind::NotFound => {
-                            return Err(Failure::Fatal("remove an unfinished segment", e));
+                            return Err(CommitError::Fatal("remove an unfinished segment", e));
                         }
                         _ => {}
                     }
@@ -340,23 +340,26 @@ impl Writer {
         path: &Path,
         mut header: SegmentHeader,
         limit: u64,
-        first_extent: &Extent,
-    ) -> Result<ActiveSegment, Failure> {
+        first_extent: &FrameExtent,
+    ) -> Result<ActiveSegment, CommitError> {
         let spare = self.spares.take(&*self.vfs, path)?;
         header.reused = spare.is_some();
         let (file, prepared) = match spare {
             Some(spare) => spare,
             None => match self.vfs.open(path, OpenMode::CreateNew) {
                 Ok(file) => (file, 0),
-                Err(e) if is_full(&e) => return Err(Failure::Full(e)),
-                Err(e) => return Err(Failure::Fatal("create a segment", e)),
+                Err(e) if is_full(&e) => return Err(CommitError::Full(e)),
+                Err(e) => return Err(CommitError::Fatal("create a segment", e)),
             },
         };
         let mut active = ActiveSegment { file, header, end: PAGE, prepared, limit, synced: true };
         extend(&mut active, first_extent)?;
-        active.file.write_all_at(&header.encode(), 0).map_err(|e| Failure::Fatal("write", e))?;
-        active.file.sync_data().map_err(|e| Failure::Fatal("sync", e))?;
-        self.vfs.sync_dir(&self.dir).map_err(|e| Failure::Fatal("sync the directory", e))?;
+        active
+            .file
+            .write_all_at(&header.encode(), 0)
+            .map_err(|e| CommitError::Fatal("write", e))?;
+        active.file.sync_data().map_err(|e| CommitError::Fatal("sync", e))?;
+        self.vfs.sync_dir(&self.dir).map_err(|e| CommitError::Fatal("sync the directory", e))?;
         Ok(active)
     }
 
@@ -376,13 +379,13 @@ impl Writer {
 }
 
 /// Space for a frame.
-struct Extent {
+struct FrameExtent {
     /// Range of a large frame, which needs no zeroes. Empty for small frames.
     untouched: Range<u64>,
     end: u64,
 }
 
-impl Extent {
+impl FrameExtent {
     /// Returns the extent of a frame of `needed` bytes at `at`, followed by `reserve` bytes.
     fn of_frame(at: u64, needed: u64, reserve: u64) -> Self {
         let end = at + needed;
@@ -395,7 +398,7 @@ impl Extent {
 
 /// Allocates space up to at least the end of `extent` and fills it with zeroes. Later syncs then
 /// write no metadata.
-fn extend(active: &mut ActiveSegment, extent: &Extent) -> Result<(), Failure> {
+fn extend(active: &mut ActiveSegment, extent: &FrameExtent) -> Result<(), CommitError> {
     if extent.end <= active.prepared {
         return Ok(());
     }
@@ -405,16 +408,21 @@ fn extend(active: &mut ActiveSegment, extent: &Extent) -> Result<(), Failure> {
     if extent.untouched.is_empty() && ahead > least {
         match extend_to(active, extent, ahead) {
             // The space may suffice for this frame alone.
-            Err(Failure::Full(_)) => {}
+            Err(CommitError::Full(_)) => {}
             outcome => return outcome,
         }
     }
     extend_to(active, extent, least)
 }
 
-fn extend_to(active: &mut ActiveSegment, extent: &Extent, target: u64) -> Result<(), Failure> {
-    let full_or_fatal =
-        |e| if is_full(&e) { Failure::Full(e) } else { Failure::Fatal("extend a segment", e) };
+fn extend_to(
+    active: &mut ActiveSegment,
+    extent: &FrameExtent,
+    target: u64,
+) -> Result<(), CommitError> {
+    let full_or_fatal = |e| {
+        if is_full(&e) { CommitError::Full(e) } else { CommitError::Fatal("extend a segment", e) }
+    };
     active.file.allocate(target).map_err(full_or_fatal)?;
     let mut at = active.prepared;
     while at < target {

@@ -1,6 +1,6 @@
 //! Footers: the locations of the entries in a sealed segment. They replace a scan.
 
-use super::run::{FooterSlots, Run, Slot, Slots};
+use super::run::{EntryRun, FooterSlots, Slot, Slots};
 use super::{PAGE, pages, u32_at, u64_at};
 
 const MAGIC: &[u8; 8] = b"OCTOPIDX";
@@ -16,15 +16,15 @@ const SLOTS_END: usize = SLOTS * SLOT_LEN;
 
 /// First part of a footer: the entries of each topic in the segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Summary {
+pub(crate) struct FooterSummary {
     pub(crate) sequence: u64,
     pub(crate) first_frame: u64,
     pub(crate) frames: u64,
     /// Topics with their runs. The footer pages contain the slots of all runs in this order.
-    pub(crate) runs: Vec<(u32, Run)>,
+    pub(crate) runs: Vec<(u32, EntryRun)>,
 }
 
-impl Summary {
+impl FooterSummary {
     /// Returns the length of the summary in bytes, as stated in its header.
     pub(crate) fn stated_len(header: &[u8; HEADER_LEN]) -> Option<usize> {
         let len = u32_at(header, 12) as usize;
@@ -81,7 +81,7 @@ impl Summary {
             let relocated = u32_at(run, 4) & RELOCATED != 0;
             runs.push((
                 u32_at(run, 0),
-                Run { segment: sequence, relocated, base: first, first, end, slots },
+                EntryRun { segment: sequence, relocated, base: first, first, end, slots },
             ));
         }
         Some(Self { sequence, first_frame: u64_at(bytes, 24), frames: u64_at(bytes, 32), runs })
@@ -159,21 +159,21 @@ mod tests {
         (0..n).map(|i| Slot { offset: i * 10, len: i }).collect()
     }
 
-    fn run(first: u64, slots: Vec<Slot>, relocated: bool) -> Run {
+    fn run(first: u64, slots: Vec<Slot>, relocated: bool) -> EntryRun {
         let end = first + slots.len() as u64;
-        Run { segment: 7, relocated, base: first, first, end, slots: Slots::Memory(slots) }
+        EntryRun { segment: 7, relocated, base: first, first, end, slots: Slots::Memory(slots) }
     }
 
-    fn summary() -> Summary {
+    fn summary() -> FooterSummary {
         let runs = vec![(3, run(100, slots(2), true)), (9, run(5, slots(1200), false))];
-        Summary { sequence: 7, first_frame: 40, frames: 8, runs }
+        FooterSummary { sequence: 7, first_frame: 40, frames: 8, runs }
     }
 
     #[test]
     fn footer_round_trip() {
         let bytes = summary().encode(1);
         assert_eq!(bytes.len(), 4096);
-        let read = Summary::decode(&bytes, 1, 8192, 8192 + 4 * 4096).unwrap();
+        let read = FooterSummary::decode(&bytes, 1, 8192, 8192 + 4 * 4096).unwrap();
         assert_eq!((read.sequence, read.first_frame, read.frames, read.runs.len()), (7, 40, 8, 2));
         let (topic, run) = &read.runs[1];
         assert_eq!((*topic, run.first, run.end, run.relocated), (9, 5, 1205, false));
@@ -205,7 +205,7 @@ mod tests {
         for bit in 0..(HEADER_LEN + 2 * RUN_LEN) * 8 {
             let mut flipped = bytes.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(Summary::decode(&flipped, 1, 8192, 1 << 20), None, "bit {bit}");
+            assert_eq!(FooterSummary::decode(&flipped, 1, 8192, 1 << 20), None, "bit {bit}");
         }
         let page = encode_slots(&slots(3), 0, 1, 5);
         let stretch = FooterSlots { pages: 0, number: 0, count: 3, bytes: 0, summary: 5 };
@@ -219,15 +219,15 @@ mod tests {
     #[test]
     fn footer_with_more_slots_than_the_file_is_invalid() {
         let bytes = summary().encode(1);
-        assert_eq!(Summary::decode(&bytes, 1, 8192, 8192 + 3 * 4096), None);
-        assert_eq!(Summary::decode(&bytes, 1, u64::MAX - 10, u64::MAX), None);
-        assert_eq!(Summary::decode(&bytes[..60], 1, 8192, 1 << 20), None);
-        assert_eq!(Summary::decode(&[], 1, 8192, 1 << 20), None);
+        assert_eq!(FooterSummary::decode(&bytes, 1, 8192, 8192 + 3 * 4096), None);
+        assert_eq!(FooterSummary::decode(&bytes, 1, u64::MAX - 10, u64::MAX), None);
+        assert_eq!(FooterSummary::decode(&bytes[..60], 1, 8192, 1 << 20), None);
+        assert_eq!(FooterSummary::decode(&[], 1, 8192, 1 << 20), None);
     }
 
     #[test]
     fn bytes_of_version_1_are_stable() {
-        let one = Summary {
+        let one = FooterSummary {
             sequence: 7,
             first_frame: 40,
             frames: 8,

@@ -119,18 +119,18 @@ pub(crate) fn is_body_intact(body: &[u8], records_crc: u32, salt: u64) -> bool {
 }
 
 /// Splits a frame body into records: header, offset in the body and payload.
-pub(crate) fn split(body: &[u8]) -> Split<'_> {
-    Split { body, at: 0 }
+pub(crate) fn split(body: &[u8]) -> RecordIter<'_> {
+    RecordIter { body, at: 0 }
 }
 
 /// Iterator over the records of a frame body. A `None` item means that the rest of the body is
 /// malformed.
-pub(crate) struct Split<'a> {
+pub(crate) struct RecordIter<'a> {
     body: &'a [u8],
     at: usize,
 }
 
-impl<'a> Iterator for Split<'a> {
+impl<'a> Iterator for RecordIter<'a> {
     type Item = Option<(RecordHeader, usize, &'a [u8])>;
 
     fn next(&mut self) -> Option<Self::Item> {

@@ -53,7 +53,7 @@ pub(crate) struct FooterSlots {
 
 /// Entries `first..end` of a topic in one segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Run {
+pub(crate) struct EntryRun {
     pub(crate) segment: u64,
     /// Whether the entries were moved here from an older segment.
     pub(crate) relocated: bool,
@@ -64,7 +64,7 @@ pub(crate) struct Run {
     pub(crate) slots: Slots,
 }
 
-impl Run {
+impl EntryRun {
     /// Creates a run of one entry.
     pub(crate) fn new(segment: u64, index: u64, slot: Slot, relocated: bool) -> Self {
         let slots = Slots::Memory(vec![slot]);

@@ -11,12 +11,12 @@ use crate::commit::admission::QueuePosition;
 use crate::error::Error;
 use crate::log::WriteAheadLog;
 use crate::log::batch::Batch;
-use crate::log::handle::Handle;
+use crate::log::handle::LogHandle;
 use crate::log::ticket::Ticket;
 use crate::log::topic::Topic;
 use crate::state::backpressure::SpaceRequest;
 use crate::state::waiter::Waiter;
-use crate::state::{Operation, State};
+use crate::state::{LogState, Operation};
 
 /// Future of [`Topic::append_async`](crate::Topic::append_async) and
 /// [`WriteAheadLog::commit_async`](crate::WriteAheadLog::commit_async). It waits for the limit on
@@ -28,7 +28,7 @@ use crate::state::{Operation, State};
 #[derive(Debug)]
 #[must_use = "futures do nothing unless polled"]
 pub struct AppendFuture {
-    handle: Arc<Handle>,
+    handle: Arc<LogHandle>,
     request: SpaceRequest,
     position: QueuePosition,
     work: Result<PendingWork, Option<Error>>,
@@ -42,7 +42,7 @@ enum PendingWork {
 }
 
 impl PendingWork {
-    fn run(&mut self, state: &mut State) -> Result<Option<u64>, Error> {
+    fn run(&mut self, state: &mut LogState) -> Result<Option<u64>, Error> {
         match self {
             Self::Operation(topic, operation) => {
                 topic.find(state)?;
@@ -88,7 +88,11 @@ impl WriteAheadLog {
 }
 
 impl AppendFuture {
-    fn new(handle: &Arc<Handle>, request: SpaceRequest, work: Result<PendingWork, Error>) -> Self {
+    fn new(
+        handle: &Arc<LogHandle>,
+        request: SpaceRequest,
+        work: Result<PendingWork, Error>,
+    ) -> Self {
         Self { handle: Arc::clone(handle), request, position: None, work: work.map_err(Some) }
     }
 }

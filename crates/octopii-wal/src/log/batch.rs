@@ -6,12 +6,12 @@ use bytes::Bytes;
 
 use crate::error::Error;
 use crate::format::record::RecordKind;
-use crate::log::cursor::{Cursor, Reader};
-use crate::log::handle::Handle;
+use crate::log::cursor::{Cursor, OpenCursor};
+use crate::log::handle::LogHandle;
 use crate::log::limits::{check_index, check_metadata};
 use crate::log::topic::Topic;
 use crate::state::backpressure::SpaceRequest;
-use crate::state::{Operation, State};
+use crate::state::{LogState, Operation};
 
 /// Largest stored size of a batch, in bytes.
 const MAX_BATCH: usize = 1 << 30;
@@ -25,7 +25,7 @@ const MAX_BATCH: usize = 1 << 30;
 pub struct Batch {
     pub(crate) operations: Vec<(Topic, Operation)>,
     /// Readers of the acknowledged cursors, in the order of the cursor records in `operations`.
-    pub(crate) acknowledging: Vec<Arc<Reader>>,
+    pub(crate) acknowledging: Vec<Arc<OpenCursor>>,
     pub(crate) bytes: usize,
     /// The first invalid argument. The commit returns it.
     pub(crate) first_error: Option<Error>,
@@ -91,7 +91,7 @@ impl Batch {
     }
 
     /// Checks that `log` can commit the batch.
-    pub(crate) fn check(&self, log: &Arc<Handle>) -> Result<(), Error> {
+    pub(crate) fn check(&self, log: &Arc<LogHandle>) -> Result<(), Error> {
         if let Some(error) = &self.first_error {
             return Err(error.clone());
         }
@@ -116,7 +116,7 @@ impl Batch {
     ///
     /// Keeps the readers in `self`: dropping one locks the state, which the caller has already
     /// locked.
-    pub(crate) fn run(&mut self, state: &mut State) -> Result<Option<u64>, Error> {
+    pub(crate) fn run(&mut self, state: &mut LogState) -> Result<Option<u64>, Error> {
         for (topic, _) in &self.operations {
             topic.find(state)?;
         }

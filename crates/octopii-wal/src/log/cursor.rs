@@ -14,7 +14,7 @@ use crate::log::ticket::Ticket;
 use crate::log::topic::Topic;
 use crate::options::Durability;
 use crate::state::backpressure::SpaceRequest;
-use crate::state::{Operation, State, TopicState};
+use crate::state::{LogState, Operation, TopicState};
 
 /// Position of a consumer in a topic. It returns entries in order and records in the log which
 /// entries are processed.
@@ -74,18 +74,18 @@ use crate::state::{Operation, State, TopicState};
 /// batch has no effect. A cursor keeps its log open.
 #[derive(Debug)]
 pub struct Cursor {
-    reader: Arc<Reader>,
+    reader: Arc<OpenCursor>,
 }
 
 /// Registration of an open cursor. Batches with an acknowledgement hold it too.
 #[derive(Debug)]
-pub(crate) struct Reader {
+pub(crate) struct OpenCursor {
     topic: Topic,
     name: Bytes,
     id: u64,
 }
 
-impl Drop for Reader {
+impl Drop for OpenCursor {
     fn drop(&mut self) {
         if let Some(topic) = self.topic.find_mut(&mut self.topic.handle().shared.state()) {
             topic.close_reader(self.id);
@@ -93,12 +93,12 @@ impl Drop for Reader {
     }
 }
 
-impl Reader {
+impl OpenCursor {
     pub(crate) fn id(&self) -> u64 {
         self.id
     }
 
-    pub(crate) fn check_acknowledge(&self, state: &State, upto: u64) -> Result<(), Error> {
+    pub(crate) fn check_acknowledge(&self, state: &LogState, upto: u64) -> Result<(), Error> {
         self.topic.find(state)?.check_acknowledge(self.id, upto)
     }
 }
@@ -114,7 +114,7 @@ impl Cursor {
             state.cursor(&name).map(|_| state.open_reader(name.clone()))
         };
         if let Some(id) = exists {
-            return Ok(Self { reader: Arc::new(Reader { topic, name, id }) });
+            return Ok(Self { reader: Arc::new(OpenCursor { topic, name, id }) });
         }
         let mut id = None;
         let ticket = topic.handle().submit(
@@ -137,13 +137,13 @@ impl Cursor {
         );
         // Create the reader before checking for errors: an error can follow the registration, and
         // dropping the reader removes it.
-        let reader = id.map(|id| Arc::new(Reader { topic, name, id }));
+        let reader = id.map(|id| Arc::new(OpenCursor { topic, name, id }));
         // Later acknowledgements are durable only after the creation, so no wait is necessary.
         drop(ticket?);
         Ok(Self { reader: reader.ok_or(Error::Closed)? })
     }
 
-    pub(crate) fn reader(&self) -> &Arc<Reader> {
+    pub(crate) fn reader(&self) -> &Arc<OpenCursor> {
         &self.reader
     }
 

@@ -2,28 +2,28 @@
 
 use std::sync::Arc;
 
-use crate::commit::shared::Shared;
+use crate::commit::shared::SharedLog;
 use crate::error::Error;
 use crate::log::ticket::Ticket;
 use crate::options::Durability;
 use crate::state::backpressure::SpaceRequest;
-use crate::state::{Epoch, Lsn, State};
+use crate::state::{LogState, Lsn, TicketEpoch};
 use crate::sync::atomic::Ordering;
 use crate::sync::lock;
 use crate::sync::thread::{self, JoinHandle};
 use crate::sync::{Mutex, MutexGuard};
 
-/// State shared by the handles of users. The commit thread holds only [`Shared`], so that dropping
-/// the last handle can close the log.
+/// State shared by the handles of users. The commit thread holds only [`SharedLog`], so that
+/// dropping the last handle can close the log.
 #[derive(Debug)]
-pub(crate) struct Handle {
-    pub(crate) shared: Arc<Shared>,
+pub(crate) struct LogHandle {
+    pub(crate) shared: Arc<SharedLog>,
     /// The commit thread, until the log is closed.
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
-impl Handle {
-    pub(crate) fn new(shared: Arc<Shared>, thread: Option<JoinHandle<()>>) -> Arc<Self> {
+impl LogHandle {
+    pub(crate) fn new(shared: Arc<SharedLog>, thread: Option<JoinHandle<()>>) -> Arc<Self> {
         Arc::new(Self { shared, thread: Mutex::new(thread) })
     }
 
@@ -32,7 +32,7 @@ impl Handle {
     pub(crate) fn submit(
         &self,
         request: &SpaceRequest,
-        call: impl FnOnce(&mut State) -> Result<Option<u64>, Error>,
+        call: impl FnOnce(&mut LogState) -> Result<Option<u64>, Error>,
     ) -> Result<Ticket, Error> {
         self.ticket(self.shared.submit(request, call)?)
     }
@@ -40,15 +40,15 @@ impl Handle {
     /// Queues operations that have already been admitted.
     pub(crate) fn submit_admitted(
         &self,
-        state: MutexGuard<'_, State>,
-        call: impl FnOnce(&mut State) -> Result<Option<u64>, Error>,
+        state: MutexGuard<'_, LogState>,
+        call: impl FnOnce(&mut LogState) -> Result<Option<u64>, Error>,
     ) -> Result<Ticket, Error> {
         self.ticket(self.shared.submit_admitted(state, call)?)
     }
 
     fn ticket(
         &self,
-        queued: (Result<Option<u64>, Error>, Lsn, Arc<Epoch>),
+        queued: (Result<Option<u64>, Error>, Lsn, Arc<TicketEpoch>),
     ) -> Result<Ticket, Error> {
         let (index, lsn, epoch) = queued;
         let accepted = self.shared.options.durability != Durability::Synced;
@@ -77,7 +77,7 @@ impl Handle {
     }
 }
 
-impl Drop for Handle {
+impl Drop for LogHandle {
     fn drop(&mut self) {
         // Callers that need the result call `close`.
         let _ = self.close();

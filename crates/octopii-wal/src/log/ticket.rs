@@ -6,12 +6,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use crate::commit::shared::Shared;
+use crate::commit::shared::SharedLog;
 use crate::error::Error;
 use crate::options::Committer;
 use crate::options::delay::DelayFuture;
 use crate::state::waiter::Waiter;
-use crate::state::{Epoch, Lsn};
+use crate::state::{Lsn, TicketEpoch};
 use crate::sync::thread;
 
 /// A handle for a pending operation. Tickets complete in call order, at the time that the log's
@@ -24,8 +24,8 @@ use crate::sync::thread;
 #[derive(Debug)]
 #[must_use = "the operation is durable only when its ticket completes"]
 pub struct Ticket {
-    shared: Arc<Shared>,
-    epoch: Arc<Epoch>,
+    shared: Arc<SharedLog>,
+    epoch: Arc<TicketEpoch>,
     lsn: Lsn,
     index: Option<u64>,
     /// Complete from the start, because the log's durability requires no sync.
@@ -34,8 +34,8 @@ pub struct Ticket {
 
 impl Ticket {
     pub(crate) fn new(
-        shared: Arc<Shared>,
-        epoch: Arc<Epoch>,
+        shared: Arc<SharedLog>,
+        epoch: Arc<TicketEpoch>,
         lsn: Lsn,
         index: Option<u64>,
         accepted: bool,

@@ -8,25 +8,25 @@ use bytes::Bytes;
 use crate::commit::read;
 use crate::error::Error;
 use crate::format::record::RecordKind;
-use crate::log::handle::Handle;
+use crate::log::handle::LogHandle;
 use crate::log::limits::{check_index, check_metadata};
 use crate::log::ticket::Ticket;
 use crate::state::backpressure::SpaceRequest;
-use crate::state::{Operation, State, TopicState};
+use crate::state::{LogState, Operation, TopicState};
 
 /// A named sequence of entries in a log. Clones refer to the same topic.
 ///
 /// Entries have consecutive indexes that start at 0. A topic keeps its log open.
 #[derive(Debug, Clone)]
 pub struct Topic {
-    handle: Arc<Handle>,
+    handle: Arc<LogHandle>,
     id: u32,
     name: Arc<str>,
     is_protected: bool,
 }
 
 impl Topic {
-    pub(crate) fn new(handle: Arc<Handle>, id: u32, name: Arc<str>, is_protected: bool) -> Self {
+    pub(crate) fn new(handle: Arc<LogHandle>, id: u32, name: Arc<str>, is_protected: bool) -> Self {
         Self { handle, id, name, is_protected }
     }
 
@@ -41,7 +41,7 @@ impl Topic {
     }
 
     /// Returns the state of this topic, unless it is removed.
-    pub(crate) fn find<'a>(&self, state: &'a State) -> Result<&'a TopicState, Error> {
+    pub(crate) fn find<'a>(&self, state: &'a LogState) -> Result<&'a TopicState, Error> {
         match state.topics.get(&self.id) {
             Some(topic) if self.refers_to(topic) && !topic.is_removed => Ok(topic),
             _ => Err(Error::TopicRemoved { topic: self.name.to_string() }),
@@ -49,7 +49,7 @@ impl Topic {
     }
 
     /// Returns the state of this topic until its removal is written. That removal can still fail.
-    pub(crate) fn find_mut<'a>(&self, state: &'a mut State) -> Option<&'a mut TopicState> {
+    pub(crate) fn find_mut<'a>(&self, state: &'a mut LogState) -> Option<&'a mut TopicState> {
         state.topics.get_mut(&self.id).filter(|topic| self.refers_to(topic))
     }
 
@@ -67,7 +67,7 @@ impl Topic {
         self.id
     }
 
-    pub(crate) fn handle(&self) -> &Arc<Handle> {
+    pub(crate) fn handle(&self) -> &Arc<LogHandle> {
         &self.handle
     }
 

@@ -13,13 +13,13 @@ use crate::format::record::{self, RecordHeader, RecordKind};
 use crate::format::run::Slot;
 use crate::format::segment::SegmentHeader;
 use crate::options::MAX_INDEX;
-use crate::recovery::scan::{FrameProbe, Scanner, SegmentFile, next_frame};
-use crate::state::index::{Index, Location};
+use crate::recovery::scan::{FrameProbe, FrameScanner, SegmentFile, next_frame};
+use crate::state::index::{EntryIndex, RecordLocation};
 use crate::state::{Operation, TopicState};
 
 /// Result of replaying a segment.
 #[derive(Debug)]
-pub(crate) struct Replayed {
+pub(crate) struct ReplayedSegment {
     /// End of its frames in bytes.
     pub(crate) end: u64,
     pub(crate) frames: u64,
@@ -43,9 +43,9 @@ pub(crate) fn replay(
     file: &SegmentFile,
     header: &SegmentHeader,
     limit: Option<u64>,
-) -> Result<Replayed, OpenError> {
-    let mut replay = Replay::default();
-    let mut scanner = Scanner::new(file, header.salt);
+) -> Result<ReplayedSegment, OpenError> {
+    let mut replay = RecordReplay::default();
+    let mut scanner = FrameScanner::new(file, header.salt);
     let mut offset = PAGE;
     let mut frames = 0;
     let mut incomplete_end = 0;
@@ -95,7 +95,7 @@ pub(crate) fn replay(
         return Err(damaged(file, offset, detail, Vec::new()));
     }
     let unsynced_from = unsynced.front().map_or(offset, |(_, at)| *at);
-    Ok(Replayed {
+    Ok(ReplayedSegment {
         end: offset,
         frames,
         unsynced_from,
@@ -107,13 +107,13 @@ pub(crate) fn replay(
 
 /// Rebuilds topics from records.
 #[derive(Debug, Default)]
-pub(crate) struct Replay {
+pub(crate) struct RecordReplay {
     pub(crate) topics: BTreeMap<u32, TopicState>,
     names: BTreeMap<Arc<str>, u32>,
     last_topic_id: Option<u32>,
 }
 
-impl Replay {
+impl RecordReplay {
     /// Applies the records of the frame at offset `at` of a segment. Returns `None` if they are
     /// invalid.
     fn apply_frame(
@@ -126,7 +126,7 @@ impl Replay {
         for item in record::split(body) {
             let (record, offset, payload) = item?;
             let offset = u32::try_from(at + frame::HEADER_LEN as u64 + offset as u64).ok()?;
-            let place = Location { segment, slot: Slot { offset, len: record.len } };
+            let place = RecordLocation { segment, slot: Slot { offset, len: record.len } };
             self.apply_record(place, &record, payload, header.kind)?;
         }
         Some(())
@@ -136,7 +136,7 @@ impl Replay {
     /// invalid.
     pub(crate) fn apply_record(
         &mut self,
-        at: Location,
+        at: RecordLocation,
         header: &RecordHeader,
         payload: &[u8],
         kind: FrameKind,
@@ -173,7 +173,7 @@ impl Replay {
                 if kind != FrameKind::Checkpoint || next < header.index || next > 2 * MAX_INDEX {
                     return None;
                 }
-                topic.written.entries = Index::with_bounds(header.index, next);
+                topic.written.entries = EntryIndex::with_bounds(header.index, next);
                 return Some(());
             }
             _ => {}
@@ -204,7 +204,7 @@ impl Replay {
     /// Returns the entries that a damaged frame contained, derived from the frames after it.
     fn find_lost(
         &self,
-        scanner: &mut Scanner<'_>,
+        scanner: &mut FrameScanner<'_>,
         from: u64,
         end: u64,
     ) -> Result<Vec<(String, Range<u64>)>, OpenError> {

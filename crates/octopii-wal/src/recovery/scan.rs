@@ -138,14 +138,14 @@ impl SegmentFile {
 
 /// Reads frames through a buffer.
 #[derive(Debug)]
-pub(crate) struct Scanner<'a> {
+pub(crate) struct FrameScanner<'a> {
     segment: &'a SegmentFile,
     salt: u64,
     window: Vec<u8>,
     window_at: u64,
 }
 
-impl<'a> Scanner<'a> {
+impl<'a> FrameScanner<'a> {
     pub(crate) fn new(segment: &'a SegmentFile, salt: u64) -> Self {
         Self { segment, salt, window: Vec::new(), window_at: 0 }
     }

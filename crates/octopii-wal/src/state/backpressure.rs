@@ -18,13 +18,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::State;
+use super::LogState;
 use crate::state::waiter::Waiter;
 
 /// Pending bytes that a batch will use.
 #[derive(Debug, Clone)]
 pub(crate) struct SpaceRequest {
-    topics: Topics,
+    topics: BytesPerTopic,
     pub(crate) bytes: usize,
     /// Whether the batch has entries. On a full disk only batches without entries may use the
     /// reserved space.
@@ -33,7 +33,7 @@ pub(crate) struct SpaceRequest {
 
 /// Bytes per topic. Each topic occurs once.
 #[derive(Debug, Clone)]
-enum Topics {
+enum BytesPerTopic {
     None,
     One([(u32, usize); 1]),
     Many(Vec<(u32, usize)>),
@@ -41,10 +41,11 @@ enum Topics {
 
 impl SpaceRequest {
     /// For operations that are admitted immediately.
-    pub(crate) const NONE: Self = Self { topics: Topics::None, bytes: 0, has_entries: false };
+    pub(crate) const NONE: Self =
+        Self { topics: BytesPerTopic::None, bytes: 0, has_entries: false };
 
     pub(crate) fn of_topic(topic: u32, bytes: usize, has_entries: bool) -> Self {
-        Self { topics: Topics::One([(topic, bytes)]), bytes, has_entries }
+        Self { topics: BytesPerTopic::One([(topic, bytes)]), bytes, has_entries }
     }
 
     pub(crate) fn of_topics(each: impl Iterator<Item = (u32, usize)>, has_entries: bool) -> Self {
@@ -53,14 +54,14 @@ impl SpaceRequest {
             *topics.entry(topic).or_insert(0) += bytes;
         }
         let bytes = topics.values().sum();
-        Self { topics: Topics::Many(topics.into_iter().collect()), bytes, has_entries }
+        Self { topics: BytesPerTopic::Many(topics.into_iter().collect()), bytes, has_entries }
     }
 
     fn topics(&self) -> &[(u32, usize)] {
         match &self.topics {
-            Topics::None => &[],
-            Topics::One(one) => one,
-            Topics::Many(many) => many,
+            BytesPerTopic::None => &[],
+            BytesPerTopic::One(one) => one,
+            BytesPerTopic::Many(many) => many,
         }
     }
 }
@@ -78,12 +79,12 @@ pub(crate) struct Backpressure {
     /// Number of the batches in `waiting` for each topic that has any.
     waiting_topics: BTreeMap<u32, usize>,
     /// Admitted batches that are not queued yet.
-    granted: BTreeMap<u64, (SpaceRequest, Grant)>,
+    granted: BTreeMap<u64, (SpaceRequest, SpaceGrant)>,
     next: u64,
     /// Whether a batch beyond the budget is pending.
     is_over_budget: bool,
     /// Grant of the batch that is being queued.
-    grant: Grant,
+    grant: SpaceGrant,
 }
 
 #[derive(Debug)]
@@ -95,7 +96,7 @@ struct WaitingBatch {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Grant {
+enum SpaceGrant {
     /// Charges the batch, up to this number of bytes.
     Charged(usize),
     /// Admits the batch beyond the budget, without a charge.
@@ -114,7 +115,7 @@ impl Backpressure {
             granted: BTreeMap::new(),
             next: 0,
             is_over_budget: false,
-            grant: Grant::Charged(usize::MAX),
+            grant: SpaceGrant::Charged(usize::MAX),
         }
     }
 
@@ -127,8 +128,8 @@ impl Backpressure {
     pub(crate) fn charge(&mut self, bytes: usize) -> (usize, bool) {
         self.admitted += bytes as u64;
         match &mut self.grant {
-            Grant::OverBudget => (0, true),
-            Grant::Charged(left) => {
+            SpaceGrant::OverBudget => (0, true),
+            SpaceGrant::Charged(left) => {
                 let charge = bytes.min(*left);
                 *left -= charge;
                 self.used += charge;
@@ -148,7 +149,7 @@ impl Backpressure {
     }
 }
 
-impl State {
+impl LogState {
     /// Admits a batch if no other batch waits for its topics and there is space. The next queued
     /// operations are charged as this batch.
     pub(crate) fn try_admit(&mut self, request: &SpaceRequest) -> bool {
@@ -187,7 +188,7 @@ impl State {
     pub(crate) fn use_grant(&mut self, id: u64) -> bool {
         let Some((request, grant)) = self.backpressure.granted.remove(&id) else { return false };
         // Queuing charges the operations themselves. A batch beyond the budget keeps its grant.
-        if grant != Grant::OverBudget {
+        if grant != SpaceGrant::OverBudget {
             self.reserve(&request, grant, false);
         }
         self.backpressure.grant = grant;
@@ -216,12 +217,12 @@ impl State {
     }
 
     /// Reserves space for a batch. If `sign` is false, releases the reserved space.
-    fn reserve(&mut self, request: &SpaceRequest, grant: Grant, sign: bool) {
+    fn reserve(&mut self, request: &SpaceRequest, grant: SpaceGrant, sign: bool) {
         let limit = self.backpressure.topic_limit();
         let add = |to: &mut usize, bytes: usize| {
             *to = if sign { *to + bytes } else { to.saturating_sub(bytes) };
         };
-        if grant == Grant::OverBudget {
+        if grant == SpaceGrant::OverBudget {
             self.backpressure.is_over_budget = sign;
             return;
         }
@@ -233,9 +234,9 @@ impl State {
         }
     }
 
-    fn grant_for(&self, request: &SpaceRequest) -> Grant {
+    fn grant_for(&self, request: &SpaceRequest) -> SpaceGrant {
         let limit = self.backpressure.topic_limit();
-        Grant::Charged(if request.bytes > limit { limit } else { usize::MAX })
+        SpaceGrant::Charged(if request.bytes > limit { limit } else { usize::MAX })
     }
 
     /// Admits waiting batches that now have space, and adds their waiters to `to_wake`.
@@ -254,7 +255,7 @@ impl State {
             let grant = if is_first && self.has_space(request) {
                 Some(self.grant_for(request))
             } else if is_first && is_overtaken && !self.backpressure.is_over_budget {
-                Some(Grant::OverBudget)
+                Some(SpaceGrant::OverBudget)
             } else {
                 None
             };
@@ -301,10 +302,10 @@ impl State {
 
     /// Ends charging for the batch that was being queued.
     pub(crate) fn end_charging(&mut self, has_queued: bool) {
-        if !has_queued && self.backpressure.grant == Grant::OverBudget {
+        if !has_queued && self.backpressure.grant == SpaceGrant::OverBudget {
             self.backpressure.is_over_budget = false;
         }
-        self.backpressure.grant = Grant::Charged(usize::MAX);
+        self.backpressure.grant = SpaceGrant::Charged(usize::MAX);
     }
 }
 
@@ -316,14 +317,14 @@ mod tests {
     use super::*;
     use crate::state::TopicState;
 
-    fn state(topics: u32) -> State {
+    fn state(topics: u32) -> LogState {
         let topics = (0..topics).map(|id| (id, TopicState::new(format!("{id}").into())));
-        let mut state = State::new(topics.collect(), BTreeMap::new());
+        let mut state = LogState::new(topics.collect(), BTreeMap::new());
         state.backpressure = Backpressure::new(1000);
         state
     }
 
-    fn queue(state: &mut State, topic: u32, bytes: usize) -> bool {
+    fn queue(state: &mut LogState, topic: u32, bytes: usize) -> bool {
         let request = SpaceRequest::of_topic(topic, bytes, true);
         let is_first = !state.backpressure.waiting_topics.contains_key(&topic);
         let has_space = is_first && state.has_space(&request);
@@ -340,7 +341,7 @@ mod tests {
         let mut state = state(5);
         let mut written = VecDeque::new();
         let mut overtaken = 0;
-        let mut fill = |state: &mut State, written: &mut VecDeque<u32>| {
+        let mut fill = |state: &mut LogState, written: &mut VecDeque<u32>| {
             for topic in (0..4).cycle().take(4000) {
                 if queue(state, topic, 10) {
                     written.push_back(topic);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{Lsn, Operation, State, TopicState, Written};
+use super::{LogState, Lsn, Operation, TopicState, WrittenTopic};
 use crate::error::Error;
 use crate::format::record::{CURSOR_REMOVED, RecordKind};
 
@@ -225,7 +225,7 @@ impl TopicState {
     }
 }
 
-impl Written {
+impl WrittenTopic {
     /// Validates a cursor record from disk.
     pub(crate) fn accepts_cursor(&self, index: u64, name: &[u8]) -> bool {
         let is_in_bounds = (self.entries.first()..=self.entries.next()).contains(&index);
@@ -235,7 +235,7 @@ impl Written {
     }
 }
 
-impl State {
+impl LogState {
     /// Queues an acknowledgement of the entries before `operation.index`. The index is limited to
     /// entries that the reader has received. A cursor never moves back.
     pub(crate) fn acknowledge(&mut self, reader: u64, mut operation: Operation) {
@@ -283,11 +283,12 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::index::Index;
+    use crate::state::index::EntryIndex;
 
     #[test]
     fn cursor_records_need_a_name_and_a_position_in_the_topic() {
-        let written = Written { entries: Index::with_bounds(5, 7), ..Written::default() };
+        let written =
+            WrittenTopic { entries: EntryIndex::with_bounds(5, 7), ..WrittenTopic::default() };
         let accepted: Vec<_> =
             (0..20).filter(|index| written.accepts_cursor(*index, b"c")).collect();
         assert_eq!(accepted, [5, 6, 7]);

@@ -6,16 +6,16 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
-use crate::format::run::{FooterSlots, Run, Slot, Slots};
+use crate::format::run::{EntryRun, FooterSlots, Slot, Slots};
 
 /// Location of an entry in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Location {
+pub(crate) struct RecordLocation {
     pub(crate) segment: u64,
     pub(crate) slot: Slot,
 }
 
-/// Consecutive entries found by [`Index::find`].
+/// Consecutive entries found by [`EntryIndex::find`].
 #[derive(Debug)]
 pub(crate) struct EntryLocations {
     pub(crate) segment: u64,
@@ -25,14 +25,14 @@ pub(crate) struct EntryLocations {
 
 /// The written entries `first..next` of a topic.
 #[derive(Debug, Default, Clone)]
-pub(crate) struct Index {
+pub(crate) struct EntryIndex {
     first: u64,
     next: u64,
     /// Sorted by entry, without overlap.
-    runs: VecDeque<Run>,
+    runs: VecDeque<EntryRun>,
 }
 
-impl Index {
+impl EntryIndex {
     pub(crate) fn first(&self) -> u64 {
         self.first
     }
@@ -41,11 +41,11 @@ impl Index {
         self.next
     }
 
-    pub(crate) fn runs(&self) -> impl Iterator<Item = &Run> {
+    pub(crate) fn runs(&self) -> impl Iterator<Item = &EntryRun> {
         self.runs.iter()
     }
 
-    pub(crate) fn into_runs(self) -> VecDeque<Run> {
+    pub(crate) fn into_runs(self) -> VecDeque<EntryRun> {
         self.runs
     }
 
@@ -65,17 +65,17 @@ impl Index {
     }
 
     /// Adds the entry `next()`.
-    pub(crate) fn push(&mut self, at: Location) {
+    pub(crate) fn push(&mut self, at: RecordLocation) {
         match self.runs.back_mut().filter(|run| run.accepts(self.next, at.segment, false)) {
             Some(run) => run.push(at.slot),
-            None => self.runs.push_back(Run::new(at.segment, self.next, at.slot, false)),
+            None => self.runs.push_back(EntryRun::new(at.segment, self.next, at.slot, false)),
         }
         self.next += 1;
     }
 
     /// Records that an entry was moved to a newer segment. Returns `false` if the entry does not
     /// exist or is already there.
-    pub(crate) fn relocate(&mut self, index: u64, at: Location) -> bool {
+    pub(crate) fn relocate(&mut self, index: u64, at: RecordLocation) -> bool {
         if !(self.first..self.next).contains(&index) {
             return false;
         }
@@ -87,13 +87,13 @@ impl Index {
         let place = self.runs.partition_point(|run| run.end <= index);
         match place.checked_sub(1).and_then(|before| self.runs.get_mut(before)) {
             Some(run) if run.accepts(index, at.segment, true) => run.push(at.slot),
-            _ => self.runs.insert(place, Run::new(at.segment, index, at.slot, true)),
+            _ => self.runs.insert(place, EntryRun::new(at.segment, index, at.slot, true)),
         }
         true
     }
 
     /// Adds a run. Segments must be replayed in order.
-    pub(crate) fn add_run(&mut self, run: Run) {
+    pub(crate) fn add_run(&mut self, run: EntryRun) {
         if run.relocated {
             self.remove(run.first..run.end);
         } else {
@@ -185,7 +185,7 @@ impl Index {
     pub(crate) fn replace_slots(
         &mut self,
         segment: u64,
-        mut place: impl FnMut(&Run) -> Option<Slots>,
+        mut place: impl FnMut(&EntryRun) -> Option<Slots>,
     ) {
         for run in self.runs.iter_mut().filter(|run| run.segment == segment) {
             if let Some(slots) = place(run) {
@@ -207,20 +207,20 @@ impl Index {
 mod tests {
     use super::*;
 
-    fn at(n: u64) -> Location {
-        Location { segment: n / 10, slot: Slot { offset: n as u32, len: 1 } }
+    fn at(n: u64) -> RecordLocation {
+        RecordLocation { segment: n / 10, slot: Slot { offset: n as u32, len: 1 } }
     }
 
-    fn get(index: &Index, i: u64) -> Option<Location> {
+    fn get(index: &EntryIndex, i: u64) -> Option<RecordLocation> {
         let found = index.find(i, 1)?;
         let Slots::Memory(slots) = found.slots else { panic!("no segment has a footer") };
         assert_eq!(slots.len(), 1);
-        Some(Location { segment: found.segment, slot: slots[0] })
+        Some(RecordLocation { segment: found.segment, slot: slots[0] })
     }
 
     #[test]
     fn finds_entries_across_segments_after_removals() {
-        let mut index = Index::default();
+        let mut index = EntryIndex::default();
         (0..35).for_each(|n| index.push(at(n)));
         index.truncate(27);
         index.purge(12);
@@ -244,16 +244,16 @@ mod tests {
 
     #[test]
     fn missing_segments_leave_holes() {
-        let mut index = Index::with_bounds(5, 10);
+        let mut index = EntryIndex::with_bounds(5, 10);
         index.push(at(1));
         assert_eq!(index.holes().next(), Some(5..10));
         assert_eq!((get(&index, 7), get(&index, 10)), (None, Some(at(1))));
         index.purge(8);
         assert_eq!(index.holes().next(), Some(8..10));
-        let mut purged = Index::with_bounds(5, 10);
+        let mut purged = EntryIndex::with_bounds(5, 10);
         purged.purge(10);
         assert_eq!(purged.holes().next(), None);
-        let mut truncated = Index::with_bounds(5, 10);
+        let mut truncated = EntryIndex::with_bounds(5, 10);
         truncated.truncate(7);
         truncated.push(at(1));
         assert_eq!(truncated.holes().next(), Some(5..7));
@@ -263,7 +263,7 @@ mod tests {
 
     #[test]
     fn relocated_entries_free_their_old_segment() {
-        let mut index = Index::default();
+        let mut index = EntryIndex::default();
         (0..25).for_each(|n| index.push(at(n)));
         for n in 0..10 {
             assert!(index.relocate(n, at(n + 50)));
@@ -290,18 +290,18 @@ mod tests {
     fn replayed_runs_equal_the_written_index() {
         // Entries 5 to 9 were removed and appended again in segment 1. Entries 0 to 2 were moved
         // there.
-        let mut written = Index::default();
+        let mut written = EntryIndex::default();
         (0..10).for_each(|n| written.push(at(n)));
         written.truncate(5);
         (15..18).for_each(|n| written.push(at(n)));
         (0..3).for_each(|n| assert!(written.relocate(n, at(n + 10))));
-        let mut segments: Vec<Vec<Run>> = vec![Vec::new(), Vec::new()];
-        let mut first = Index::default();
+        let mut segments: Vec<Vec<EntryRun>> = vec![Vec::new(), Vec::new()];
+        let mut first = EntryIndex::default();
         (0..10).for_each(|n| first.push(at(n)));
         segments[0].extend(first.into_runs());
         segments[1].extend(written.runs().filter(|run| run.segment == 1).cloned());
 
-        let mut replayed = Index::default();
+        let mut replayed = EntryIndex::default();
         segments.into_iter().flatten().for_each(|run| replayed.add_run(run));
         replayed.clip(1, 8);
         written.purge(1);
@@ -313,8 +313,8 @@ mod tests {
 
     #[test]
     fn purging_one_by_one_frees_memory() {
-        let mut index = Index::default();
-        (0..10).for_each(|n| index.push(Location { segment: 1, ..at(n) }));
+        let mut index = EntryIndex::default();
+        (0..10).for_each(|n| index.push(RecordLocation { segment: 1, ..at(n) }));
         for n in 1..10 {
             index.purge(n);
             let run = index.runs().next().unwrap();

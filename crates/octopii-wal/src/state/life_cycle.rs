@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{Operation, State, TopicState};
+use super::{LogState, Operation, TopicState};
 use crate::format::record::RecordKind;
 
-impl State {
+impl LogState {
     /// Queues the creation of a topic, unless it exists. Returns its id and name.
     pub(crate) fn define_topic(&mut self, name: &str) -> (u32, Arc<str>) {
         if let Some((name, id)) = self.names.get_key_value(name) {
@@ -66,7 +66,7 @@ mod tests {
 
     #[test]
     fn ids_wrap_around_and_skip_existing_topics() {
-        let mut state = State::new(BTreeMap::new(), BTreeMap::new());
+        let mut state = LogState::new(BTreeMap::new(), BTreeMap::new());
         assert_eq!(state.define_topic("old").0, 0);
         state.last_topic_id = Some(u32::MAX - 1);
         assert_eq!(state.define_topic("last").0, u32::MAX);

@@ -9,14 +9,14 @@ use std::sync::Arc;
 
 use octopii_vfs::{FileHandle, FileKind, OpenMode, Vfs};
 
-use crate::error::{Failure, OpenError};
+use crate::error::{CommitError, OpenError};
 use crate::format::segment::{file_name, is_spare, spare_name, unused_page};
 
 /// Maximum number of spares.
 const MAX_SPARES: usize = 8;
 
 #[derive(Debug)]
-struct Spare {
+struct SpareFile {
     path: PathBuf,
     file: FileHandle,
     len: u64,
@@ -24,14 +24,14 @@ struct Spare {
 
 /// The spare files of a log.
 #[derive(Debug, Default)]
-pub(crate) struct Spares {
-    files: Vec<Spare>,
+pub(crate) struct SpareFiles {
+    files: Vec<SpareFile>,
     /// Segments started since segments were last retired. This is the estimated number of spares
     /// needed until the next time.
     begun: usize,
 }
 
-impl Spares {
+impl SpareFiles {
     /// Opens the spares that are in the directory and removes unusable ones. Their names must be
     /// durable.
     pub(crate) fn find(vfs: &dyn Vfs, dir: &Path, segment_size: u64) -> Result<Self, OpenError> {
@@ -44,7 +44,7 @@ impl Spares {
             if files.len() < MAX_SPARES && fits(entry.metadata.len, segment_size) {
                 let file =
                     vfs.open(&path, OpenMode::ReadWrite).map_err(OpenError::io("open", &path))?;
-                files.push(Spare { path, file, len: entry.metadata.len });
+                files.push(SpareFile { path, file, len: entry.metadata.len });
             } else {
                 vfs.remove_file(&path).map_err(OpenError::io("remove", &path))?;
             }
@@ -81,7 +81,7 @@ impl Spares {
                 && let Some(len) = len
                 && vfs.rename(&path, &spare).is_ok()
             {
-                self.files.push(Spare { path: spare, file, len });
+                self.files.push(SpareFile { path: spare, file, len });
             } else {
                 let _ = vfs.remove_file(&path);
             }
@@ -108,13 +108,13 @@ impl Spares {
         &mut self,
         vfs: &dyn Vfs,
         path: &Path,
-    ) -> Result<Option<(FileHandle, u64)>, Failure> {
+    ) -> Result<Option<(FileHandle, u64)>, CommitError> {
         self.begun += 1;
-        let Some(Spare { path: from, file, len }) = self.files.pop() else { return Ok(None) };
+        let Some(SpareFile { path: from, file, len }) = self.files.pop() else { return Ok(None) };
         // If the power fails before the new header is written, recovery must not mistake the file
         // for a damaged segment.
-        file.write_all_at(&unused_page(), 0).map_err(|e| Failure::Fatal("write", e))?;
-        file.sync_data().map_err(|e| Failure::Fatal("sync", e))?;
+        file.write_all_at(&unused_page(), 0).map_err(|e| CommitError::Fatal("write", e))?;
+        file.sync_data().map_err(|e| CommitError::Fatal("sync", e))?;
         if vfs.rename_no_replace(&from, path).is_err() {
             // The spare is missing. The caller creates a new file.
             return Ok(None);

@@ -15,7 +15,7 @@ use crate::format::frame::HEADER_LEN as FRAME_HEADER_LEN;
 use crate::format::record::{self, CURSOR_REMOVED, HEADER_LEN, RecordHeader, RecordKind};
 use crate::format::segment::SegmentHeader;
 use crate::recovery::replay::damage;
-use crate::recovery::scan::{FrameProbe, Scanner, SegmentFile, next_frame};
+use crate::recovery::scan::{FrameProbe, FrameScanner, SegmentFile, next_frame};
 use crate::tools::inspect::{MAX_ATTEMPTS, changing, open_all};
 
 /// An item that [`dump`] passes to its callback.
@@ -112,7 +112,8 @@ pub fn dump(
             if listed.sequence < position.0 {
                 continue;
             }
-            let mut dump = Dump { file: &listed.refresh()?, names: &mut names, visit: &mut visit };
+            let mut dump =
+                SegmentDumper { file: &listed.refresh()?, names: &mut names, visit: &mut visit };
             let next = files.get(i + 1);
             let Some(header) = listed.header else {
                 if dump.lacks_header(next.is_none())?
@@ -125,10 +126,10 @@ pub fn dump(
             position = position.max((listed.sequence, PAGE));
             let end = next.and_then(|next| next.header).map(|next| next.predecessor_end);
             match dump.segment(&header, &mut position.1, end)? {
-                Outcome::Complete => {}
-                Outcome::Stopped => return Ok(()),
+                SegmentDumpEnd::Complete => {}
+                SegmentDumpEnd::Stopped => return Ok(()),
                 // The log has moved the remaining entries of the segment to its end.
-                Outcome::Reused => is_complete = false,
+                SegmentDumpEnd::Reused => is_complete = false,
             }
         }
         if is_complete {
@@ -142,7 +143,7 @@ pub fn dump(
 const WRITE_PAUSES: [u64; 4] = [1, 10, 100, 400];
 
 /// End of the dump of one segment.
-enum Outcome {
+enum SegmentDumpEnd {
     Complete,
     /// The callback has ended the dump.
     Stopped,
@@ -150,16 +151,16 @@ enum Outcome {
     Reused,
 }
 
-struct Dump<'a, V> {
+struct SegmentDumper<'a, V> {
     file: &'a SegmentFile,
     names: &'a mut BTreeMap<u32, Arc<str>>,
     visit: &'a mut V,
 }
 
-impl<V: FnMut(DumpItem) -> ControlFlow<()>> Dump<'_, V> {
+impl<V: FnMut(DumpItem) -> ControlFlow<()>> SegmentDumper<'_, V> {
     /// Returns whether the header is damaged. The last file can be so new that it has none.
     fn lacks_header(&self, is_last: bool) -> Result<bool, OpenError> {
-        if self.file.unused || is_last && Scanner::new(self.file, 0).is_zero_from(PAGE)? {
+        if self.file.unused || is_last && FrameScanner::new(self.file, 0).is_zero_from(PAGE)? {
             return Ok(false);
         }
         let now = self.file.refresh()?;
@@ -173,8 +174,8 @@ impl<V: FnMut(DumpItem) -> ControlFlow<()>> Dump<'_, V> {
         header: &SegmentHeader,
         offset: &mut u64,
         end: Option<u64>,
-    ) -> Result<Outcome, OpenError> {
-        let mut scanner = Scanner::new(self.file, header.salt);
+    ) -> Result<SegmentDumpEnd, OpenError> {
+        let mut scanner = FrameScanner::new(self.file, header.salt);
         while end.is_none_or(|end| *offset < end) {
             let at = *offset;
             let (frame, is_whole) = match scanner.frame_at(at)? {
@@ -204,10 +205,10 @@ impl<V: FnMut(DumpItem) -> ControlFlow<()>> Dump<'_, V> {
                 self.damaged(at, "no valid frame before the next one")
             };
             if flow.is_break() {
-                return Ok(Outcome::Stopped);
+                return Ok(SegmentDumpEnd::Stopped);
             }
         }
-        Ok(Outcome::Complete)
+        Ok(SegmentDumpEnd::Complete)
     }
 
     /// Checks whether an open log is the reason for an invalid frame at `offset`. Returns `None` if
@@ -223,17 +224,20 @@ impl<V: FnMut(DumpItem) -> ControlFlow<()>> Dump<'_, V> {
         header: &SegmentHeader,
         offset: u64,
         may_be_in_progress: bool,
-    ) -> Result<Option<Outcome>, OpenError> {
+    ) -> Result<Option<SegmentDumpEnd>, OpenError> {
         let mut pauses = WRITE_PAUSES.into_iter();
         loop {
             let now = self.file.refresh()?;
             // The frame was written after the start of the dump, which ends before it.
-            if matches!(Scanner::new(&now, header.salt).frame_at(offset)?, FrameProbe::Frame(_)) {
-                return Ok(Some(Outcome::Complete));
+            if matches!(
+                FrameScanner::new(&now, header.salt).frame_at(offset)?,
+                FrameProbe::Frame(_)
+            ) {
+                return Ok(Some(SegmentDumpEnd::Complete));
             }
             // Reusing a file replaces its header first, so this check comes after the read.
             if self.file.refresh()?.header != Some(*header) {
-                return Ok(Some(Outcome::Reused));
+                return Ok(Some(SegmentDumpEnd::Reused));
             }
             if !may_be_in_progress {
                 return Ok(None);

@@ -10,16 +10,16 @@ use bytes::Bytes;
 use octopii_vfs::{LockGuard, Vfs};
 
 use crate::commit::read;
-use crate::commit::shared::Shared;
-use crate::commit::writer::Writer;
+use crate::commit::shared::SharedLog;
+use crate::commit::writer::SegmentWriter;
 use crate::error::{Damage, Error, OpenError};
 use crate::format::record::RecordKind;
 use crate::log::WriteAheadLog;
 use crate::options::{Committer, Options};
 use crate::recovery::LogPosition;
 use crate::state::backpressure::SpaceRequest;
-use crate::state::spares::Spares;
-use crate::state::{Operation, State};
+use crate::state::spares::SpareFiles;
+use crate::state::{LogState, Operation};
 use crate::tools::inspect::open_all;
 use readable::{ReadableLog, read_all};
 
@@ -149,7 +149,7 @@ fn salvage_log(dir: &Path, out: &Path, options: Options) -> Result<Salvage, Salv
         return Err(SalvageError::NoLog { dir: dir.to_owned() });
     }
     let ids: Vec<u32> = topics.keys().copied().collect();
-    let source = read_only(dir, vfs, State::new(topics, segments));
+    let source = read_only(dir, vfs, LogState::new(topics, segments));
     let log = WriteAheadLog::open(out, options).map_err(SalvageError::Create)?;
     let mut copy = SalvageCopy { source, log, out, metadata_and_cursors: Vec::new() };
     let mut topics = Vec::new();
@@ -162,7 +162,7 @@ fn salvage_log(dir: &Path, out: &Path, options: Options) -> Result<Salvage, Salv
 }
 
 /// Creates a view of a log that is only read, so it needs no lock.
-fn read_only(dir: &Path, vfs: Arc<dyn Vfs>, state: State) -> Shared {
+fn read_only(dir: &Path, vfs: Arc<dyn Vfs>, state: LogState) -> SharedLog {
     #[derive(Debug)]
     struct Unlocked;
     impl LockGuard for Unlocked {}
@@ -170,13 +170,19 @@ fn read_only(dir: &Path, vfs: Arc<dyn Vfs>, state: State) -> Shared {
     let options =
         Options { vfs: Arc::clone(&vfs), committer: Committer::Caller, ..Options::default() };
     let position = LogPosition::START;
-    let writer =
-        Writer::new(vfs, dir.to_owned(), options.segment_size, None, position, Spares::default());
-    Shared::new(dir.to_owned(), options, state, writer, Box::new(Unlocked))
+    let writer = SegmentWriter::new(
+        vfs,
+        dir.to_owned(),
+        options.segment_size,
+        None,
+        position,
+        SpareFiles::default(),
+    );
+    SharedLog::new(dir.to_owned(), options, state, writer, Box::new(Unlocked))
 }
 
 struct SalvageCopy<'a> {
-    source: Shared,
+    source: SharedLog,
     log: WriteAheadLog,
     out: &'a Path,
     /// Metadata and cursors, which are written last.

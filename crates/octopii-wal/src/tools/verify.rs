@@ -9,7 +9,7 @@ use crate::commit::footers::read_slots;
 use crate::error::{Damage, OpenError};
 use crate::format::run::Slots;
 use crate::format::segment::SegmentHeader;
-use crate::recovery::replay::{Replayed, damaged, replay};
+use crate::recovery::replay::{ReplayedSegment, damaged, replay};
 use crate::recovery::scan::SegmentFile;
 use crate::recovery::{Tail, footer, in_parallel, threads};
 use crate::tools::inspect::{inspect, open_all, settled};
@@ -67,9 +67,9 @@ fn verify_log(dir: &Path, vfs: &Arc<dyn Vfs>) -> Result<Verification, OpenError>
     };
     for checked in checked {
         match checked {
-            Checked::Removed => {}
-            Checked::Damaged(damage) => found.damage.push(damage),
-            Checked::Good { frames, entries, bytes, has_footer } => {
+            SegmentCheck::Removed => {}
+            SegmentCheck::Damaged(damage) => found.damage.push(damage),
+            SegmentCheck::Good { frames, entries, bytes, has_footer } => {
                 found.segments += 1;
                 found.frames += frames;
                 found.entries += entries;
@@ -86,7 +86,7 @@ fn verify_log(dir: &Path, vfs: &Arc<dyn Vfs>) -> Result<Verification, OpenError>
     Ok(found)
 }
 
-enum Checked {
+enum SegmentCheck {
     Good {
         frames: u64,
         entries: u64,
@@ -102,22 +102,24 @@ fn check(
     vfs: &dyn Vfs,
     file: &SegmentFile,
     next: Option<&SegmentFile>,
-) -> Result<Checked, OpenError> {
+) -> Result<SegmentCheck, OpenError> {
     let Some(header) = file.header else {
         // `inspect` has already checked whether this is damage.
-        return Ok(Checked::Removed);
+        return Ok(SegmentCheck::Removed);
     };
     // An open log may fill, remove or reuse this segment during the scan. Only real damage is found
     // twice at the same place.
     let next = next.and_then(|next| next.header);
     let once = || match scan(&file.refresh()?, &header, next.as_ref()) {
-        Err(_) | Ok(Checked::Good { has_footer: false, .. }) if !is_still_there(vfs, file)? => {
-            Ok(Some(Checked::Removed))
+        Err(_) | Ok(SegmentCheck::Good { has_footer: false, .. })
+            if !is_still_there(vfs, file)? =>
+        {
+            Ok(Some(SegmentCheck::Removed))
         }
         scanned => scanned.map(Some),
     };
     match settled("verify", &file.path, once) {
-        Err(OpenError::Damaged(damage)) => Ok(Checked::Damaged(damage)),
+        Err(OpenError::Damaged(damage)) => Ok(SegmentCheck::Damaged(damage)),
         other => other,
     }
 }
@@ -131,7 +133,7 @@ fn scan(
     file: &SegmentFile,
     header: &SegmentHeader,
     next: Option<&SegmentHeader>,
-) -> Result<Checked, OpenError> {
+) -> Result<SegmentCheck, OpenError> {
     let replayed = replay(file, header, next.map(|next| next.predecessor_end))?;
     let has_footer = match next {
         Some(next) => check_footer(file, header, next, &replayed)?,
@@ -139,7 +141,7 @@ fn scan(
     };
     let runs = replayed.topics.values().flat_map(|topic| topic.written.entries.runs());
     let entries = runs.map(|run| run.end - run.first).sum();
-    Ok(Checked::Good { frames: replayed.frames, entries, bytes: replayed.end, has_footer })
+    Ok(SegmentCheck::Good { frames: replayed.frames, entries, bytes: replayed.end, has_footer })
 }
 
 /// Returns whether the segment has a complete footer. Fails if the footer contradicts the frames.
@@ -147,7 +149,7 @@ fn check_footer(
     file: &SegmentFile,
     header: &SegmentHeader,
     next: &SegmentHeader,
-    replayed: &Replayed,
+    replayed: &ReplayedSegment,
 ) -> Result<bool, OpenError> {
     let Some(summary) = footer(file, header, next)? else { return Ok(false) };
     for (id, run) in &summary.runs {

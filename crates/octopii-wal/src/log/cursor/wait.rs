@@ -21,12 +21,12 @@ enum WaitStep {
 }
 
 /// Registration of a waiter for new entries. Dropping it removes the registration.
-struct Registration<'a> {
+struct WaitRegistration<'a> {
     cursor: &'a Cursor,
     id: Option<u64>,
 }
 
-impl Registration<'_> {
+impl WaitRegistration<'_> {
     /// Checks for readable entries. If there are none, registers `waiter` to be woken.
     fn step(&mut self, waiter: impl FnOnce() -> Waiter) -> WaitStep {
         let topic = self.cursor.topic();
@@ -70,7 +70,7 @@ impl Registration<'_> {
     }
 }
 
-impl Drop for Registration<'_> {
+impl Drop for WaitRegistration<'_> {
     fn drop(&mut self) {
         if let Some(id) = self.id.take() {
             let topic = self.cursor.topic();
@@ -108,11 +108,11 @@ impl Cursor {
     /// Cancel safe. Fails like [`Self::wait`]. With [`Committer::Caller`], polling commits the
     /// pending entries of the topic and blocks until that is done.
     pub fn ready(&self) -> ReadyFuture<'_> {
-        ReadyFuture { registration: Registration { cursor: self, id: None } }
+        ReadyFuture { registration: WaitRegistration { cursor: self, id: None } }
     }
 
     fn wait_until(&self, limit: Option<Duration>) -> Result<bool, Error> {
-        let mut registration = Registration { cursor: self, id: None };
+        let mut registration = WaitRegistration { cursor: self, id: None };
         let signal = Arc::new(WaitSignal::default());
         loop {
             let mut step = WaitStep::Waiting;
@@ -134,7 +134,7 @@ impl Cursor {
 /// Future of [`Cursor::ready`].
 #[must_use = "futures do nothing unless polled"]
 pub struct ReadyFuture<'a> {
-    registration: Registration<'a>,
+    registration: WaitRegistration<'a>,
 }
 
 impl fmt::Debug for ReadyFuture<'_> {

@@ -7,16 +7,16 @@ use crate::commit::footers::read_slots;
 use crate::commit::shared::FRAME_TARGET;
 use crate::error::{Damage, OpenError};
 use crate::format::PAGE;
-use crate::format::footer::Summary;
+use crate::format::footer::FooterSummary;
 use crate::format::frame::{self, FrameKind};
 use crate::format::record::{self, HEADER_LEN, RecordHeader, RecordKind};
-use crate::format::run::{Run, Slot, Slots};
+use crate::format::run::{EntryRun, Slot, Slots};
 use crate::format::segment::{REMOVAL_VERSION, SegmentHeader};
 use crate::options::MAX_INDEX;
-use crate::recovery::replay::{Replay, damage};
-use crate::recovery::scan::{FrameProbe, Scanner, SegmentFile, next_frame};
+use crate::recovery::replay::{RecordReplay, damage};
+use crate::recovery::scan::{FrameProbe, FrameScanner, SegmentFile, next_frame};
 use crate::recovery::{combine, footer};
-use crate::state::index::Location;
+use crate::state::index::RecordLocation;
 use crate::state::{Segment, TopicState};
 
 /// Readable content of a log.
@@ -36,7 +36,7 @@ pub(crate) struct ReadableLog {
 pub(crate) fn read_all(mut files: Vec<SegmentFile>) -> Result<ReadableLog, OpenError> {
     let mut found = ReadableLog::default();
     if let Some(last) = files.last().filter(|last| last.header.is_none())
-        && (last.unused || Scanner::new(last, 0).is_zero_from(PAGE)?)
+        && (last.unused || FrameScanner::new(last, 0).is_zero_from(PAGE)?)
     {
         // The last segment was created but never used.
         files.pop();
@@ -65,7 +65,7 @@ pub(crate) fn read_all(mut files: Vec<SegmentFile>) -> Result<ReadableLog, OpenE
             break;
         }
     }
-    let mut sealed: BTreeMap<u32, Vec<Run>> = BTreeMap::new();
+    let mut sealed: BTreeMap<u32, Vec<EntryRun>> = BTreeMap::new();
     let mut scan = SalvageScan::default();
     // Unreadable operations may have removed entries in the segments up to this one.
     let mut unsure_upto = 0;
@@ -135,7 +135,7 @@ pub(crate) fn read_all(mut files: Vec<SegmentFile>) -> Result<ReadableLog, OpenE
 }
 
 fn has_checkpoint((file, header): &(SegmentFile, SegmentHeader)) -> Result<bool, OpenError> {
-    let found = Scanner::new(file, header.salt).frame_at(PAGE)?;
+    let found = FrameScanner::new(file, header.salt).frame_at(PAGE)?;
     Ok(
         matches!(found, FrameProbe::Frame(f) if f.kind == FrameKind::Checkpoint && f.number == header.first_frame),
     )
@@ -146,7 +146,7 @@ fn complete_footer(
     file: &SegmentFile,
     header: &SegmentHeader,
     next: &SegmentHeader,
-) -> Result<Option<Summary>, OpenError> {
+) -> Result<Option<FooterSummary>, OpenError> {
     let Some(summary) = footer(file, header, next)? else { return Ok(None) };
     for (_, run) in &summary.runs {
         let Slots::Footer(stretch) = &run.slots else { continue };
@@ -170,7 +170,7 @@ struct FrameLocation {
 /// Replays consecutive segments frame by frame.
 #[derive(Debug, Default)]
 struct SalvageScan {
-    replay: Replay,
+    replay: RecordReplay,
     damage: Vec<Damage>,
     /// Topics that lost a change.
     doubtful: BTreeSet<u32>,
@@ -189,7 +189,7 @@ impl SalvageScan {
         first: bool,
     ) -> Result<(), OpenError> {
         let limit = next.map(|next| next.predecessor_end);
-        let mut scanner = Scanner::new(file, header.salt);
+        let mut scanner = FrameScanner::new(file, header.salt);
         let mut offset = PAGE;
         let mut number = header.first_frame;
         while limit.is_none_or(|limit| offset < limit) {
@@ -289,7 +289,7 @@ impl SalvageScan {
         let applied = offset.ok().and_then(|offset| {
             let slot = Slot { offset, len: header.len };
             self.replay.apply_record(
-                Location { segment: frame.segment, slot },
+                RecordLocation { segment: frame.segment, slot },
                 header,
                 payload,
                 frame.kind,
