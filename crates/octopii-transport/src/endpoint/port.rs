@@ -29,7 +29,7 @@ pub(crate) struct Port {
     pub(crate) arrivals: Arrivals,
     pub(crate) jumbo_peers: JumboPeers,
     /// Destinations that a test has cut off. An unspecified address stands for all with its port.
-    pub(crate) blocked: RwLock<Vec<SocketAddr>>,
+    blocked: RwLock<Vec<SocketAddr>>,
 }
 
 impl Port {
@@ -48,6 +48,15 @@ impl Port {
             jumbo_peers: JumboPeers::default(),
             blocked,
         }))
+    }
+
+    /// Drops all datagrams to `addr` from now on.
+    pub(super) fn block(&self, addr: SocketAddr) {
+        self.blocked.write().push(addr);
+    }
+
+    pub(super) fn unblock_all(&self) {
+        self.blocked.write().clear();
     }
 
     /// Closes the socket. From then on, drops all outgoing datagrams and receives none.

@@ -12,9 +12,12 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::time::timeout;
 
+use super::credentials::Credentials;
 use super::shared::Shared;
+use super::{Endpoint, revocations};
 use crate::identity::peer_certificate::{Binding, Side, proof};
-use crate::{Connection, Identity, RecvStream, SendStream, StreamError};
+use crate::identity::revocation::Authorities;
+use crate::{Connection, Identity, IdentityError, RecvStream, SendStream, StreamError};
 
 /// First byte of a stream with one frame: the proof of a new identity.
 pub(super) const RENEWAL_STREAM: u8 = 0xfc;
@@ -25,6 +28,52 @@ const MAX_PROOF: usize = 64 << 10;
 /// Time for which a new identity ends no connection. The reply to the call that has installed it
 /// can be on its way, and so can the proof of a peer.
 const GRACE: Duration = Duration::from_millis(500);
+
+impl Endpoint {
+    /// Replaces certificate, key and trusted authorities. New connections use the new identity.
+    ///
+    /// Open streams continue, also beyond the end of the previous certificate if the rights are the
+    /// same. New streams move to new connections. Connections of peers whose authority the new
+    /// identity does not trust end within 2 s.
+    ///
+    /// Fails if the new identity belongs to another node or cluster. Revocations end if the new
+    /// identity trusts none of the authorities that signed them.
+    pub fn set_identity(&self, identity: &Identity) -> Result<(), IdentityError> {
+        let shared = &self.shared;
+        if (identity.node_id(), identity.cluster()) != (shared.node_id, shared.cluster) {
+            return Err(IdentityError::AnotherNode {
+                found: identity.node_id(),
+                expected: shared.node_id,
+            });
+        }
+        let (credentials, server) =
+            Credentials::new(identity, &shared.options, shared.mtu, &shared.port.arrivals)?;
+        // The lock covers both steps, so concurrent calls cannot mix two identities.
+        let mut current = shared.credentials.lock();
+        *shared.identity_changed.lock() = Some(shared.executor.now());
+        *current = Arc::new(credentials);
+        shared.quic.set_server_config(Some(server));
+        let ended = shared.connections.trust(Authorities::of(identity));
+        if ended > 0 {
+            tracing::warn!(
+                "{ended} revocations no longer apply: the authority that signed them is no longer \
+                 trusted"
+            );
+            let shared = Arc::clone(shared);
+            // `store` logs its errors. If it fails, a restart ignores the revocations that have
+            // ended.
+            shared.executor.clone().spawn(async move { revocations::store(&shared).await });
+        }
+        drop(current);
+        shared.connections.live().iter().for_each(|connection| announce(shared, connection));
+        Ok(())
+    }
+
+    /// Returns the identity that new connections use.
+    pub fn identity(&self) -> Identity {
+        Identity::clone(&self.shared.credentials().identity)
+    }
+}
 
 /// Closes the connection if a handshake would refuse the certificate of its peer now. Runs once a
 /// second.
@@ -53,7 +102,7 @@ pub(super) async fn review(shared: &Arc<Shared>, connection: &Connection) {
 }
 
 /// Shows the current identity to the peer, unless it knows the certificate.
-pub(super) fn announce(shared: &Arc<Shared>, connection: &Connection) {
+fn announce(shared: &Arc<Shared>, connection: &Connection) {
     let current = Arc::clone(&shared.credentials().identity);
     let shown = std::mem::replace(&mut *connection.state().shown.lock(), Arc::clone(&current));
     if Arc::ptr_eq(&shown, &current) || shown.chain() == current.chain() {

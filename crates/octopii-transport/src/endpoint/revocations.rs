@@ -4,12 +4,16 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use octopii_macros::compile_once;
 use tokio::time::timeout;
 
+use super::Endpoint;
 use super::shared::Shared;
+use crate::identity::public_key_of;
 use crate::identity::revocation::{Authorities, RevocationList, Verified};
 use crate::{
-    Connection, PeerRole, RecvStream, Revocation, RevocationSubject, RevokeError, SendStream,
+    ClusterAuthority, Connection, NodeId, PeerRole, RecvStream, Revocation, RevocationSubject,
+    RevokeError, SendStream,
 };
 
 /// First byte of the streams that carry revocations. The transport handles these streams itself, so
@@ -17,6 +21,90 @@ use crate::{
 pub(super) const REVOCATION_STREAM: u8 = 0xff;
 
 const MAX_FRAME: usize = RevocationList::MAX_ENTRIES * Revocation::LEN;
+
+impl Endpoint {
+    /// Puts a revocation in force. The endpoint closes the connections that it covers, refuses new
+    /// ones, and sends it to all peers. The peers do the same.
+    ///
+    /// On success, the revocation is in force and stored with
+    /// [`EndpointOptions::revocation_store`], even if a peer sent it before. After an error, call
+    /// this again. Dropping the future does not cancel the revocation.
+    ///
+    /// [`EndpointOptions::revocation_store`]: crate::EndpointOptions::revocation_store
+    pub async fn revoke(&self, revocation: &Revocation) -> Result<(), RevokeError> {
+        self.put_in_force(vec![revocation.clone()]).await
+    }
+
+    /// Signs the revocations of nodes again with `authority`, unless it has already signed them.
+    /// `now` is in seconds since 1970.
+    ///
+    /// A revocation ends when nodes stop trusting its authority, but the id of a revoked node must
+    /// never be valid again. This method therefore belongs to every change of authorities. It skips
+    /// revocations of single certificates, which end together with the authority that issued the
+    /// certificates.
+    ///
+    /// On success, the new revocations are in force and stored. Does nothing if this endpoint does
+    /// not trust `authority`.
+    #[compile_once]
+    pub async fn sign_again(
+        &self,
+        authority: &ClusterAuthority,
+        now: u64,
+    ) -> Result<(), RevokeError> {
+        let own = public_key_of(&authority.roots()[0]).map_err(RevokeError::Signing)?;
+        let connections = &self.shared.connections;
+        if !connections.authorities().trust(&own) {
+            return Ok(());
+        }
+        let again = connections
+            .not_signed_by(&own)
+            .into_iter()
+            .map(|subject| authority.revoke(subject, now));
+        let again = again.collect::<Result<Vec<_>, _>>().map_err(RevokeError::Signing)?;
+        if again.is_empty() { Ok(()) } else { self.put_in_force(again).await }
+    }
+
+    /// Returns all revocations in force, one for each node or certificate.
+    pub fn revocations(&self) -> Vec<Revocation> {
+        self.shared.connections.revoked()
+    }
+
+    /// Returns the revocations in force that survive a restart, because
+    /// [`EndpointOptions::revocation_store`] has stored them.
+    ///
+    /// [`EndpointOptions::revocation_store`]: crate::EndpointOptions::revocation_store
+    pub fn durable_revocations(&self) -> Vec<Revocation> {
+        let mut revocations = self.revocations();
+        let stored = self.shared.stored_subjects.lock();
+        revocations.retain(|revocation| stored.contains(&revocation.subject()));
+        revocations
+    }
+
+    /// Returns whether the latest certificate that `peer` has shown is revoked.
+    #[doc(hidden)]
+    pub fn has_refused(&self, peer: NodeId) -> bool {
+        self.shared.connections.has_refused(peer)
+    }
+
+    #[compile_once]
+    async fn put_in_force(&self, revocations: Vec<Revocation>) -> Result<(), RevokeError> {
+        let shared = Arc::clone(&self.shared);
+        let revoking = async move {
+            let (signed, unsigned) = shared.connections.authorities().verify(revocations, 0);
+            if unsigned > 0 {
+                return Err(RevokeError::NotSigned);
+            }
+            apply(&shared, signed, None).await
+        };
+        // Runs as a task, so that it completes even if the caller drops the future. A revocation
+        // that is in force but not stored would end with a restart.
+        match self.shared.executor.spawn(revoking).await {
+            Ok(outcome) => outcome,
+            Err(e) if e.is_panic() => std::panic::resume_unwind(e.into_panic()),
+            Err(_) => Err(RevokeError::EndpointClosed),
+        }
+    }
+}
 
 /// Sends all revocations to one peer, if there are any.
 ///
@@ -89,7 +177,7 @@ pub(super) async fn receive_revocations(
 /// revocations to all peers except `from`, and stores them.
 ///
 /// On success, all `entries` are in force and durable, including those that were known before.
-pub(super) async fn apply(
+async fn apply(
     shared: &Arc<Shared>,
     entries: Vec<Verified>,
     from: Option<&Connection>,
