@@ -191,20 +191,14 @@ impl StreamAttempt<'_> {
         Ok((send, reading))
     }
 
-    /// Finds out with a probe, once for each connection. The servers that confirm streams also mark
-    /// their refusals.
+    /// Finds out with a probe, once for each connection.
     async fn confirms_streams(self, connection: &Connection) -> bool {
         let prepared = &self.attempt.prepared.preceding();
         let request = &Bytes::new();
         let probe = Attempt { method: PROBE, request, prepared, types: None, ..self.attempt };
-        let ask = async || match probe.exchange(connection).await {
-            Err(refusal) if refusal.code == Code::Unimplemented => Ok(refusal.is_declined()),
-            // The server drains or is lost. The call reports that.
-            _ => Err(()),
-        };
 
         let uncached = Agreements::default();
-        let known = &connection.attached().unwrap_or(&uncached).confirms_streams;
-        known.get_or_try_init(ask).await == Ok(&true)
+        let capabilities = &connection.attached().unwrap_or(&uncached).capabilities;
+        capabilities.confirms_streams(|| probe.exchange(connection)).await
     }
 }

@@ -94,9 +94,7 @@ impl PreparedCall {
 
     /// Converts the status of a failed attempt to that of the call.
     pub(super) fn failed(&self, status: Status) -> Status {
-        // A server that names the type of its caller has at least 0.1.1, so it passes on no refusal
-        // of a nested call.
-        self.progress.failed(if self.reader().is_some() { status.believed() } else { status })
+        self.progress.failed(self.recognize_older_refusal(status))
     }
 
     /// Returns whether `status` comes from a full server, and the call waits for room there.

@@ -1,7 +1,6 @@
 //! Exchanges the types of a method with the peer, once per connection and response type.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use octopii_transport::{Connection, StreamKind};
@@ -10,11 +9,12 @@ use serde::de::DeserializeOwned;
 
 use super::Client;
 use super::attempt::Attempt;
+use super::capabilities::{ReflectionMethod, ServerCapabilities};
 use super::prepared::PreparedCall;
 use super::typed::Versions;
-use super::typed::{Agreement, Agreements, only_bincode};
+use super::typed::{Agreement, Agreements};
 use crate::evolution::MethodTypes;
-use crate::reflection::{EXTENSIBLE, Layout, ProbeFn, SCHEMA, TYPES, align_arguments};
+use crate::reflection::{EXTENSIBLE, Layout, ProbeFn, align_arguments};
 use crate::wire::body::{MAX_LAYOUT, ReaderId};
 use crate::{Bincode, Code, Codec, Encoding, MethodInfo, ResponseMetadata, Status};
 
@@ -47,11 +47,16 @@ impl Client {
             Some(agreement) => agreement,
             None => {
                 let received = ResponseMetadata::new();
-                let exchange = Exchange { client: self, connection, method, prepared, received };
+                let exchange = Exchange {
+                    client: self,
+                    connection,
+                    capabilities: &agreements.capabilities,
+                    method,
+                    prepared,
+                    received,
+                };
                 let cell = agreements.cell(method, self.versions(response));
-                Arc::clone(
-                    Box::pin(cell.get_or_try_init(|| exchange.agree(agreements, response))).await?,
-                )
+                Arc::clone(Box::pin(cell.get_or_try_init(|| exchange.agree(response))).await?)
             }
         };
         prepared.set_terms(agreement.reader, agreement.is_extensible);
@@ -59,47 +64,34 @@ impl Client {
     }
 }
 
-struct Exchange<'a> {
+/// Asks a server for the types of one method, and compares them with those of the caller.
+pub(super) struct Exchange<'a> {
     client: &'a Client,
     connection: &'a Connection,
-    method: &'a str,
+    pub(super) capabilities: &'a ServerCapabilities,
+    pub(super) method: &'a str,
     prepared: &'a PreparedCall,
     /// The metadata of the peer's answer.
     received: ResponseMetadata,
 }
 
 impl Exchange<'_> {
-    async fn agree(
-        &self,
-        agreements: &Agreements,
-        response: ProbeFn,
-    ) -> Result<Arc<Agreement>, Status> {
+    async fn agree(&self, response: ProbeFn) -> Result<Arc<Agreement>, Status> {
         let (layout, needs_names) = Layout::explore(response);
         let described = Some(Bincode::encode(&layout)?).filter(|bytes| bytes.len() <= MAX_LAYOUT);
         let request = (self.method, described.unwrap_or_default());
         type Types = (Option<MethodInfo>, Option<ReaderId>);
         let (mut schema, reader) =
-            match self.ask::<Types>(TYPES, &request, &agreements.lacks_types).await? {
+            match self.ask::<Types>(ReflectionMethod::Types, &request).await? {
                 Some(types) => types,
-                None => (
-                    self.ask(SCHEMA, &self.method, &agreements.lacks_schema).await?.flatten(),
-                    None,
-                ),
+                None => (self.ask_older_server().await?, None),
             };
+
         let mismatch =
             schema.as_ref().and_then(|schema| self.mismatch(&layout, schema, reader.is_some()));
         let refusal = match mismatch {
             Some(message) => Some(Status::new(Code::InvalidArgument, message)),
-            // An unknown method reports its own error.
-            None if needs_names
-                && reader.is_none()
-                && (schema.is_some() || is_set(&agreements.lacks_schema)) =>
-            {
-                let method = self.method;
-                Some(only_bincode(&format!(
-                    "{method:?} was not called, because bincode cannot represent its response type"
-                )))
-            }
+            None if needs_names && reader.is_none() => self.bincode_refusal(schema.as_ref()),
             None => None,
         };
 
@@ -149,15 +141,15 @@ impl Exchange<'_> {
     }
 
     /// Calls a method of reflection. Returns `None` if the peer does not offer it to this caller.
-    async fn ask<T: DeserializeOwned>(
+    pub(super) async fn ask<T: DeserializeOwned>(
         &self,
-        method: &str,
+        reflection: ReflectionMethod,
         request: &(impl Serialize + Sync),
-        lacks: &AtomicBool,
     ) -> Result<Option<T>, Status> {
-        if is_set(lacks) {
+        if self.capabilities.lacks(reflection) {
             return Ok(None);
         }
+        let method = reflection.name();
         let request = &Bytes::from(Bincode::encode(request)?);
         let mut prepared = self.prepared.preceding();
         prepared.options.response_metadata = Some(self.received.clone());
@@ -171,7 +163,7 @@ impl Exchange<'_> {
             Err(status) if status.code.is_retryable() => return Err(status),
             Err(status) if status.code.is_outcome_unknown() => status.to_string(),
             Err(status) => {
-                lacks.fetch_or(status.code == Code::Unimplemented, Ordering::Relaxed);
+                self.capabilities.record_refusal(reflection, &status);
                 return Ok(None);
             }
         };
@@ -182,8 +174,4 @@ impl Exchange<'_> {
         );
         Err(Status::new(Code::Unavailable, message))
     }
-}
-
-fn is_set(flag: &AtomicBool) -> bool {
-    flag.load(Ordering::Relaxed)
 }

@@ -5,19 +5,19 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
 use parking_lot::RwLock;
 use tokio::sync::OnceCell;
 
+use super::capabilities::ServerCapabilities;
 use crate::codec::{Writable, arguments};
 use crate::evolution::{MethodTypes, would_lose};
 use crate::reflection::Layout;
 use crate::reflection::{Fit, ProbeFn, request_fits};
 use crate::wire::body::{ONLY_BINCODE, ReaderId, is_marked, named};
 use crate::wire::body::{marked, self_describing};
-use crate::{Code, CodecError, MethodInfo, Status, TypeInfo};
+use crate::{Code, CodecError, MethodInfo, Status};
 
 /// Maximum number of methods cached per connection.
 const MAX_METHODS: usize = 1024;
@@ -122,28 +122,6 @@ impl Agreement {
         named(value)?;
         Err(only_bincode(&cause))
     }
-
-    /// Returns whether a typed method knows only bincode, and has a type that may need names. A
-    /// description does not say why a type is opaque, so only the peer can tell.
-    pub(super) fn is_doubtful(&self) -> bool {
-        let is_opaque = |info: &TypeInfo| matches!(info, TypeInfo::Opaque(_));
-        let is_doubtful =
-            |schema: &MethodInfo| schema.request.is_some() && schema.types.iter().any(is_opaque);
-        self.reader.is_none() && self.schema.as_ref().is_some_and(is_doubtful)
-    }
-
-    /// Adds the remedy to the refusal of a [doubtful](Self::is_doubtful) method. A peer of 0.1.0
-    /// names none.
-    pub(super) fn explain(agreement: Option<&Self>, mut status: Status) -> Status {
-        if status.code == Code::InvalidArgument && agreement.is_some_and(Self::is_doubtful) {
-            status.message = format!(
-                "{}. The cause may be that bincode cannot represent the request type. \
-                 {ONLY_BINCODE}",
-                status.message
-            );
-        }
-        status
-    }
 }
 
 pub(super) fn only_bincode(cause: &str) -> Status {
@@ -165,11 +143,7 @@ type Cell = Arc<OnceCell<Arc<Agreement>>>;
 #[derive(Debug, Default)]
 pub(super) struct Agreements {
     methods: RwLock<BTreeMap<String, Vec<(Versions, Cell)>>>,
-    /// Whether the peer does not implement `octopii.types`.
-    pub(super) lacks_types: AtomicBool,
-    /// Whether the peer does not implement `octopii.schema`.
-    pub(super) lacks_schema: AtomicBool,
-    pub(super) confirms_streams: OnceCell<bool>,
+    pub(super) capabilities: ServerCapabilities,
 }
 
 impl Agreements {

@@ -12,6 +12,7 @@ use super::member::{Health, Member};
 use super::pool::Pool;
 use crate::client::Client;
 use crate::client::attempt::Attempt;
+use crate::client::capabilities::ServerCapabilities;
 use crate::client::prepared::{PreparedCall, Progress};
 use crate::status::dial_status;
 use crate::status::{Code, Status};
@@ -137,9 +138,8 @@ impl Prober {
                 self.set_down(Health::Refusing, &refusal.message);
             }
             answer => {
-                // The same servers mark their refusals and confirm streams.
-                self.member.record.lock().confirms_streams =
-                    answer.is_err_and(|refusal| refusal.is_declined());
+                let confirms = ServerCapabilities::shows_confirmations(&answer) == Some(true);
+                self.member.record.lock().confirms_streams = confirms;
                 self.pool.set_health(&self.member, Health::Up, None);
             }
         }
