@@ -251,6 +251,18 @@ impl Client {
         let attempt = Attempt { client: self, method, request: &request, prepared, types: None };
         prepared.within(self.endpoint.executor(), method, attempt.in_turn(connection, false)).await
     }
+
+    fn uses_lanes(&self) -> bool {
+        self.shared.options.lanes
+    }
+
+    fn retry_policy(&self) -> &RetryPolicy {
+        &self.shared.options.retry
+    }
+
+    fn retry_budget(&self) -> &RetryBudget {
+        &self.shared.budget
+    }
 }
 
 fn malformed(e: &CodecError) -> Status {

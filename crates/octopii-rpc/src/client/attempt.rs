@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use octopii_transport::StreamKind;
-use octopii_transport::{Address, Connection};
+use octopii_transport::{Address, Connection, Executor};
 
 use super::Client;
 use super::lane::{Answer, Lane, LaneCall};
@@ -28,7 +28,7 @@ pub(super) struct Attempt<'a> {
     pub(super) types: Option<CallTypes<'a>>,
 }
 
-impl Attempt<'_> {
+impl<'a> Attempt<'a> {
     /// Sends the request to `addr` and waits for the response. Connects first if necessary.
     pub(super) async fn run(&self, addr: &Address, first: bool) -> Result<Bytes, Status> {
         let mut waited = false;
@@ -179,8 +179,20 @@ impl Attempt<'_> {
         client.read_response(connection, &mut recv, received).await?.single()
     }
 
+    pub(super) fn executor(&self) -> &'a Executor {
+        self.client.endpoint.executor()
+    }
+
+    pub(super) fn max_attempts(&self) -> u32 {
+        self.client.retry_policy().max_attempts
+    }
+
+    pub(super) fn is_idempotent(&self) -> bool {
+        self.prepared.options.idempotent
+    }
+
     fn may_share(&self, connection: &Connection) -> bool {
-        self.client.shared.options.lanes && self.request.len() <= INLINE && !connection.is_lossy()
+        self.client.uses_lanes() && self.request.len() <= INLINE && !connection.is_lossy()
     }
 
     /// Returns whether the peer has probably ended. A request would only get an unknown outcome.

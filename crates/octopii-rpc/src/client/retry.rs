@@ -130,21 +130,21 @@ impl Attempt<'_> {
 
     pub(super) fn record_success(&self) {
         if self.prepared.options.idempotent {
-            self.client.shared.budget.deposit();
+            self.client.retry_budget().deposit();
         }
     }
 
     /// Returns the wait before the next attempt, or `None` if there must be no retry.
     fn wait_before_retry(&self, status: &Status, attempts: u32) -> Option<Duration> {
         let Self { client, prepared, .. } = self;
-        let policy = &client.shared.options.retry;
+        let policy = client.retry_policy();
         if !prepared.options.idempotent || attempts >= policy.max_attempts || !may_help(status) {
             return None;
         }
         let wait = wait(policy, status, attempts);
         let now = client.endpoint.executor().now();
         // If the wait would exceed the deadline, the call fails at once.
-        (wait < prepared.end.saturating_duration_since(now) && client.shared.budget.take(now))
+        (wait < prepared.end.saturating_duration_since(now) && client.retry_budget().take(now))
             .then_some(wait)
     }
 }

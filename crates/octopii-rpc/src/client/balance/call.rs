@@ -137,7 +137,7 @@ impl BalancedCall<'_> {
     }
 
     fn pick(&self) -> Option<Lease> {
-        self.pool.pick(self.attempt.client.endpoint.executor().now(), self.demand, &self.tried)
+        self.pool.pick(self.attempt.executor().now(), self.demand, &self.tried)
     }
 
     async fn wait_for_server(&mut self) -> Result<Lease, Status> {
@@ -192,8 +192,7 @@ impl BalancedCall<'_> {
 
     /// Returns whether the call may run again, after the current attempt has perhaps run.
     fn has_run_left(&self) -> bool {
-        self.attempt.prepared.options.idempotent
-            && self.runs + 1 < self.attempt.client.shared.options.retry.max_attempts
+        self.attempt.is_idempotent() && self.runs + 1 < self.attempt.max_attempts()
     }
 
     fn may_repeat(&mut self, member: &Member, status: &Status) -> bool {
@@ -210,14 +209,14 @@ impl BalancedCall<'_> {
         let connection = client.endpoint.cached_connection(&member.addr.into());
         let is_lost = member.health() != Health::Up
             || connection.is_none_or(|connection| connection.is_closed());
-        is_lost || client.shared.budget.take(client.endpoint.executor().now())
+        is_lost || client.retry_budget().take(client.endpoint.executor().now())
     }
 
     /// Begins again after every server that is up has failed, the last one with `status`.
     async fn next_round(&mut self, status: Status) -> Result<Lease, Status> {
         let Attempt { client, prepared, .. } = self.attempt;
         let executor = client.endpoint.executor();
-        let policy = &client.shared.options.retry;
+        let policy = client.retry_policy();
         let status = self.transient.take().unwrap_or(status);
         if status.is_declined()
             && matches!(status.code, Code::InvalidArgument | Code::Unimplemented)
@@ -247,7 +246,7 @@ impl BalancedCall<'_> {
     /// During an upgrade, the only server that knows a method or a field can be the one that
     /// restarts.
     async fn wait_for_newer(&mut self, misfit: Status) -> Result<Lease, Status> {
-        let executor = self.attempt.client.endpoint.executor();
+        let executor = self.attempt.executor();
         let Some(absent) = self.pool.any_other(executor.now(), &self.tried) else {
             return Err(misfit);
         };
