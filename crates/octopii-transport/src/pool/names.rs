@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-use crate::pool::resolver::{LimitedResolver, Resolve};
+use crate::pool::resolver::{LimitedResolver, LookUpError, Resolve};
 use crate::pool::{BACKOFF, Dialer, Pool};
 use crate::{ConnectError, Connection, Executor, NodeId};
 
@@ -88,8 +88,6 @@ const GOOD_FOR: Duration = Duration::from_secs(1);
 /// which is also the default timeout of a dial. Together, both stay below the 10 s of a command,
 /// which would otherwise hide the error.
 const LOOK_UP_GRACE: Duration = Duration::from_secs(2);
-
-const NO_ANSWER: &str = "the resolver did not answer in time";
 
 /// Time for a look-up before the last address of a name is dialled.
 const DNS_PATIENCE: Duration = Duration::from_secs(1);
@@ -319,7 +317,7 @@ impl Names {
         match (&name.last_error, &name.answer) {
             (Some((at, error)), _) if at.elapsed() < recent => Some(error.clone()),
             (_, Answer::LookingUp(begun, _)) if begun.elapsed() >= DNS_PATIENCE => {
-                Some(unknown_host(host, NO_ANSWER))
+                Some(unknown_host(host, &LookUpError::TimedOut))
             }
             _ => None,
         }
@@ -417,7 +415,7 @@ impl Names {
         let in_time = timeout(limit, resolving.as_mut()).await;
         let is_late = in_time.is_err();
 
-        let found = in_time.unwrap_or_else(|_| Err(NO_ANSWER.to_owned()));
+        let found = in_time.unwrap_or(Err(LookUpError::TimedOut));
         let found = found.map_err(|reason| unknown_host(host, &reason));
         self.answered(host, &found, begun.elapsed());
         waiting.send_replace(Some(found));
@@ -479,9 +477,9 @@ impl Names {
     }
 }
 
-fn unknown_host(host: &str, reason: &str) -> ConnectError {
+fn unknown_host(host: &str, reason: &LookUpError) -> ConnectError {
     let host = host.escape_debug().take(MAX_SHOWN).collect();
-    ConnectError::UnknownHost { host, reason: reason.to_owned() }
+    ConnectError::UnknownHost { host, reason: reason.to_string() }
 }
 
 /// Returns the connection that comes first, or the error of `by_name`. Repeats `by_name` while

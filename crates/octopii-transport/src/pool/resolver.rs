@@ -6,7 +6,7 @@ use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
 
-use tokio::sync::Semaphore;
+use tokio::sync::{AcquireError, Semaphore};
 
 use crate::Executor;
 use crate::address::split;
@@ -27,6 +27,21 @@ pub trait Resolve: fmt::Debug + Send + Sync + 'static {
     /// Returns the addresses of `host`, each with `port`, in order of preference. The endpoint
     /// reads at most 64 of them.
     fn resolve(&self, host: &str, port: u16) -> io::Result<Vec<SocketAddr>>;
+}
+
+/// Why a look-up has found no address.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum LookUpError {
+    #[error("it is not an address such as host.example.com:4701")]
+    Malformed,
+    #[error("it has no address")]
+    NoAddress,
+    #[error("the resolver did not answer in time")]
+    TimedOut,
+    #[error(transparent)]
+    Resolver(#[from] io::Error),
+    #[error(transparent)]
+    Closed(#[from] AcquireError),
 }
 
 /// Resolver of the operating system (`/etc/hosts`, DNS).
@@ -57,10 +72,9 @@ impl LimitedResolver {
     }
 
     /// Returns at least one address for `HOST:PORT`, or the reason why there is none.
-    pub(super) async fn resolve(&self, address: &str) -> Result<Vec<SocketAddr>, String> {
-        let (host, port) =
-            split(address).ok_or("it is not an address such as host.example.com:4701")?;
-        let permit = Arc::clone(&self.permits).acquire_owned().await.map_err(|e| e.to_string())?;
+    pub(super) async fn resolve(&self, address: &str) -> Result<Vec<SocketAddr>, LookUpError> {
+        let (host, port) = split(address).ok_or(LookUpError::Malformed)?;
+        let permit = Arc::clone(&self.permits).acquire_owned().await?;
         let resolver = Arc::clone(&self.resolver);
         let host = host.to_owned();
         let found = self.executor.blocking(move || {
@@ -68,8 +82,8 @@ impl LimitedResolver {
             let _permit = permit;
             resolver.resolve(&host, port)
         });
-        let found = in_turn(found.await.map_err(|e| e.to_string())?.into_iter().map(canonical));
-        if found.is_empty() { Err("it has no address".to_owned()) } else { Ok(found) }
+        let found = in_turn(found.await?.into_iter().map(canonical));
+        if found.is_empty() { Err(LookUpError::NoAddress) } else { Ok(found) }
     }
 }
 
