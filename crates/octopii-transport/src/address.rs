@@ -12,10 +12,10 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 ///
 /// Each new connection looks the host name up again. Serializes as text.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Address(Repr);
+pub struct Address(AddressRepr);
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
-enum Repr {
+enum AddressRepr {
     Ip(SocketAddr),
     Host(Arc<str>),
 }
@@ -31,24 +31,24 @@ impl Address {
     /// Returns the IP address and port, or `None` for a host name.
     pub fn ip(&self) -> Option<SocketAddr> {
         match self.0 {
-            Repr::Ip(addr) => Some(addr),
-            Repr::Host(_) => None,
+            AddressRepr::Ip(addr) => Some(addr),
+            AddressRepr::Host(_) => None,
         }
     }
 
     /// Returns `HOST:PORT`, or `None` for an IP address.
     pub fn host(&self) -> Option<&str> {
         match &self.0 {
-            Repr::Ip(_) => None,
-            Repr::Host(host) => Some(host),
+            AddressRepr::Ip(_) => None,
+            AddressRepr::Host(host) => Some(host),
         }
     }
 
     /// Returns the port.
     pub fn port(&self) -> u16 {
         match &self.0 {
-            Repr::Ip(addr) => addr.port(),
-            Repr::Host(host) => split(host).map_or(0, |(_, port)| port),
+            AddressRepr::Ip(addr) => addr.port(),
+            AddressRepr::Host(host) => split(host).map_or(0, |(_, port)| port),
         }
     }
 
@@ -56,8 +56,8 @@ impl Address {
     /// which RFC 6761 reserves for it.
     pub fn is_loopback(&self) -> bool {
         match &self.0 {
-            Repr::Ip(addr) => addr.ip().is_loopback(),
-            Repr::Host(host) => {
+            AddressRepr::Ip(addr) => addr.ip().is_loopback(),
+            AddressRepr::Host(host) => {
                 let name = split(host).map_or(&**host, |(name, _)| name);
                 name.trim_end_matches('.').eq_ignore_ascii_case("localhost")
             }
@@ -67,7 +67,7 @@ impl Address {
 
 impl From<SocketAddr> for Address {
     fn from(addr: SocketAddr) -> Self {
-        Self(Repr::Ip(addr))
+        Self(AddressRepr::Ip(addr))
     }
 }
 
@@ -92,7 +92,7 @@ impl FromStr for Address {
             return Ok(addr.into());
         }
         if is_address(text) {
-            return Ok(Self(Repr::Host(text.into())));
+            return Ok(Self(AddressRepr::Host(text.into())));
         }
         Err(NotAnAddress(text.chars().take(80).collect()))
     }
@@ -115,8 +115,8 @@ parse! { &str &&str String &String }
 impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            Repr::Ip(addr) => addr.fmt(f),
-            Repr::Host(host) => f.pad(host),
+            AddressRepr::Ip(addr) => addr.fmt(f),
+            AddressRepr::Host(host) => f.pad(host),
         }
     }
 }
@@ -157,8 +157,8 @@ impl Serialize for Address {
 
 impl<'de> Deserialize<'de> for Address {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Text;
-        impl Visitor<'_> for Text {
+        struct AddressVisitor;
+        impl Visitor<'_> for AddressVisitor {
             type Value = Address;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -171,7 +171,7 @@ impl<'de> Deserialize<'de> for Address {
                 text.parse().map_err(E::custom)
             }
         }
-        deserializer.deserialize_str(Text)
+        deserializer.deserialize_str(AddressVisitor)
     }
 }
 

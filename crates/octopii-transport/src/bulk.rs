@@ -37,7 +37,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use self::meeting::Expected;
+use self::meeting::RendezvousTable;
 pub use self::memory::MemoryLink;
 pub(crate) use self::receiver::receive;
 use crate::socket::tunnels::DatagramPath;
@@ -59,7 +59,7 @@ const MAX_CONNECTIONS: usize = 64;
 const MAX_PER_PEER: usize = 8;
 
 /// Binds one bulk connection to its control stream.
-type Secret = [u8; 32];
+type BulkSecret = [u8; 32];
 
 /// How an endpoint gets bulk connections.
 #[derive(Debug, Clone, Default)]
@@ -77,7 +77,7 @@ pub enum BulkRoute {
 
 /// What the bulk connections of an endpoint share.
 #[derive(Debug)]
-pub(crate) struct Bulk {
+pub(crate) struct BulkShared {
     executor: Executor,
     monitor: Arc<Monitor>,
     bind: SocketAddr,
@@ -86,11 +86,11 @@ pub(crate) struct Bulk {
     route: Mutex<BulkRoute>,
     forced_from: Mutex<Option<u64>>,
     has_node_port: AtomicBool,
-    expected: Expected,
+    expected: RendezvousTable,
     places: Arc<Semaphore>,
 }
 
-impl Bulk {
+impl BulkShared {
     pub(crate) fn new(
         executor: Executor,
         monitor: Arc<Monitor>,
@@ -105,7 +105,7 @@ impl Bulk {
             route: Mutex::default(),
             forced_from: Mutex::default(),
             has_node_port: AtomicBool::new(false),
-            expected: Expected::default(),
+            expected: RendezvousTable::default(),
             places: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
         })
     }

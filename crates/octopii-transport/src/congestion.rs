@@ -25,14 +25,14 @@ use std::time::{Duration, Instant};
 use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics};
 use quinn_proto::RttEstimator;
 
-use crate::socket::jumbo::Distance;
-use crate::socket::tunnels::{DatagramPath, Position, SentTotals, Switch};
+use crate::socket::jumbo::PeerDistance;
+use crate::socket::tunnels::{DatagramPath, PathSwitch, SelectedPath, SentTotals};
 use crate::{Congestion, Tunnels};
-use acks::{AckRoom, Arrivals};
+use acks::{AckAllowance, ArrivalCounter};
 use load::{LinkLoad, LoadMeter};
 use path::SHORT_PATH_LIMIT;
-use probe::Probe;
-use window::{Ack, PathWindow};
+use probe::ProbeAllowance;
+use window::{AckedPacket, PathWindow};
 
 /// Initial congestion window, in datagrams of the largest size. Ten are usual (RFC 9002, section
 /// 7.2). With more, short transfers over long paths take fewer round trips.
@@ -51,20 +51,32 @@ const BUSY_PERIOD: Duration = Duration::from_secs(1);
 pub(crate) fn controller(
     algorithm: Congestion,
     mtu: u16,
-    arrivals: &Arrivals,
+    arrivals: &ArrivalCounter,
 ) -> Arc<dyn ControllerFactory + Send + Sync> {
-    Arc::new(Factory { algorithm, mtu, switch: None, distance: None, arrivals: arrivals.clone() })
+    Arc::new(PathControllerFactory {
+        algorithm,
+        mtu,
+        switch: None,
+        distance: None,
+        arrivals: arrivals.clone(),
+    })
 }
 
 /// Returns the controller for one connection on a route with jumbo frames. It measures `distance`.
 pub(crate) fn jumbo_controller(
     algorithm: Congestion,
     mtu: u16,
-    distance: Arc<Distance>,
-    arrivals: &Arrivals,
+    distance: Arc<PeerDistance>,
+    arrivals: &ArrivalCounter,
 ) -> Arc<dyn ControllerFactory + Send + Sync> {
     let distance = Some(distance);
-    Arc::new(Factory { algorithm, mtu, switch: None, distance, arrivals: arrivals.clone() })
+    Arc::new(PathControllerFactory {
+        algorithm,
+        mtu,
+        switch: None,
+        distance,
+        arrivals: arrivals.clone(),
+    })
 }
 
 /// Returns the controller for connections to the peer of a tunnel. It follows the `switch` of that
@@ -72,10 +84,10 @@ pub(crate) fn jumbo_controller(
 pub(crate) fn tunnel_controller(
     algorithm: Congestion,
     mtu: u16,
-    switch: Arc<Switch>,
-    arrivals: &Arrivals,
+    switch: Arc<PathSwitch>,
+    arrivals: &ArrivalCounter,
 ) -> Arc<dyn ControllerFactory + Send + Sync> {
-    Arc::new(Factory {
+    Arc::new(PathControllerFactory {
         algorithm,
         mtu,
         switch: Some(switch),
@@ -109,18 +121,18 @@ pub(crate) fn wrote_beside_transfer(quic: &quinn::Connection) {
     }
 }
 
-struct Factory {
+struct PathControllerFactory {
     algorithm: Congestion,
     /// Size of the largest datagram.
     mtu: u16,
     /// Present if the peer has a tunnel.
-    switch: Option<Arc<Switch>>,
+    switch: Option<Arc<PathSwitch>>,
     /// Present if the route has jumbo frames.
-    distance: Option<Arc<Distance>>,
-    arrivals: Arrivals,
+    distance: Option<Arc<PeerDistance>>,
+    arrivals: ArrivalCounter,
 }
 
-impl ControllerFactory for Factory {
+impl ControllerFactory for PathControllerFactory {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
         // The initial window must be larger than one MTU probe. Otherwise, nothing else can be sent
         // until the probe is acknowledged, not even the close of the connection.
@@ -142,9 +154,9 @@ impl ControllerFactory for Factory {
             position,
             unreported: SentTotals::default(),
             mtu,
-            probe: Probe::new(now),
+            probe: ProbeAllowance::new(now),
             meter: LoadMeter::default(),
-            acks: AckRoom::new(self.arrivals.clone()),
+            acks: AckAllowance::new(self.arrivals.clone()),
             other_writes: Arc::default(),
             counted_since: now,
             was_busy: false,
@@ -156,17 +168,17 @@ impl ControllerFactory for Factory {
 /// Applies the rules of this module to one connection.
 #[derive(Clone)]
 struct PathController {
-    factory: Arc<Factory>,
+    factory: Arc<PathControllerFactory>,
     mtu: u16,
     window: PathWindow,
     /// The window for UDP, while the connection has left UDP for its tunnel.
     udp_window: Option<PathWindow>,
     /// The position of the tunnel's switch at the latest acknowledgements.
-    position: Option<Position>,
+    position: Option<SelectedPath>,
     /// What the switch does not know yet.
     unreported: SentTotals,
-    probe: Probe,
-    acks: AckRoom,
+    probe: ProbeAllowance,
+    acks: AckAllowance,
     meter: LoadMeter,
     /// Writes beside a transfer in this period. Shared with the clones, because quinn hands out
     /// nothing else.
@@ -245,7 +257,7 @@ impl Controller for PathController {
             distance.record(now.saturating_duration_since(sent));
         }
         if !self.has_moved_since(sent) {
-            self.window.acknowledged(Ack { now, sent, bytes, is_app_limited, rtt });
+            self.window.acknowledged(AckedPacket { now, sent, bytes, is_app_limited, rtt });
         }
     }
 

@@ -3,7 +3,7 @@
 pub(crate) mod activity;
 pub(crate) mod bulk_state;
 pub(crate) mod credit;
-pub(crate) mod farewell;
+pub(crate) mod goaway;
 pub(crate) mod queue;
 pub(crate) mod sampler;
 pub(crate) mod slots;
@@ -23,12 +23,12 @@ use rustls::pki_types::UnixTime;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::connection::activity::{Activity, Opened};
+use crate::connection::activity::{OutgoingStreamGuard, StreamActivity};
 use crate::connection::bulk_state::BulkState;
-use crate::connection::credit::{Credit, RecvAccount, SendAccount};
-use crate::connection::sampler::Sampler;
-use crate::connection::slots::{Class, Slots};
-use crate::connection::stream::{Diverter, lost};
+use crate::connection::credit::{FlowCredit, RecvAccount, SendAccount};
+use crate::connection::sampler::ConnectionSampler;
+use crate::connection::slots::{StreamClass, StreamSlots};
+use crate::connection::stream::{BulkDiverter, lost};
 use crate::identity::peer_certificate::PeerCertificate;
 use crate::socket::canonical;
 use crate::{
@@ -40,12 +40,12 @@ use crate::{
 #[derive(Debug, Clone)]
 pub struct Connection {
     inner: quinn::Connection,
-    state: Arc<State>,
+    state: Arc<ConnectionState>,
 }
 
 /// State shared by all handles to a connection.
 #[derive(Debug)]
-pub(crate) struct State {
+pub(crate) struct ConnectionState {
     pub(crate) peer: PeerIdentity,
     pub(crate) certificate: CertificateHash,
     rights: Rights,
@@ -60,11 +60,11 @@ pub(crate) struct State {
     pub(crate) opened: Instant,
     /// When the handshake has verified the certificate of the peer.
     pub(crate) verified_at: UnixTime,
-    pub(crate) activity: Arc<Activity>,
-    pub(crate) sampler: Sampler,
-    pub(crate) credit: Arc<Credit>,
+    pub(crate) activity: Arc<StreamActivity>,
+    pub(crate) sampler: ConnectionSampler,
+    pub(crate) credit: Arc<FlowCredit>,
     receive_window: AtomicU32,
-    slots: OnceLock<Slots>,
+    slots: OnceLock<StreamSlots>,
     /// Limit of open streams for a peer that does not state its own.
     assumed_streams: u32,
     // 0 until the instance of the peer is known.
@@ -77,7 +77,7 @@ pub(crate) struct State {
     pub(crate) first_unserved: AtomicU64,
     queues: [RequestQueue; StreamKind::ALL.len()],
     attached: OnceLock<Box<dyn Any + Send + Sync>>,
-    pub(crate) tcp: OnceLock<OverTcp>,
+    pub(crate) tcp: OnceLock<TcpTunnel>,
     /// The address of the peer, if this node has dialled it from a temporary port.
     pub(crate) behind_temporary_port: OnceLock<SocketAddr>,
     /// Whether the peer has said that nobody can dial the port of this connection.
@@ -85,19 +85,19 @@ pub(crate) struct State {
     /// The identity that this node has shown in the handshake. The endpoint can have a newer one.
     pub(crate) own: Arc<Identity>,
     pub(crate) bulk: BulkState,
-    diverters: Arc<dyn Diverters>,
+    diverters: Arc<dyn BulkDiverterFactory>,
 }
 
 /// The part of an endpoint that moves streams to bulk connections.
-pub(crate) trait Diverters: std::fmt::Debug + Send + Sync {
+pub(crate) trait BulkDiverterFactory: std::fmt::Debug + Send + Sync {
     /// Returns the diverter for a new stream, or `None` if the streams of this connection stay on
     /// QUIC.
-    fn for_stream(self: Arc<Self>, connection: &Connection) -> Option<Box<dyn Diverter>>;
+    fn for_stream(self: Arc<Self>, connection: &Connection) -> Option<Box<dyn BulkDiverter>>;
 }
 
 /// The TCP connection that carries a connection.
 #[derive(Debug)]
-pub(crate) struct OverTcp {
+pub(crate) struct TcpTunnel {
     pub(crate) remote: SocketAddr,
     /// Port at which the peer says that it is reached.
     pub(crate) listens: u16,
@@ -130,10 +130,10 @@ impl Connection {
         dialled: bool,
         limits: &Limits,
         own: Arc<Identity>,
-        diverters: Arc<dyn Diverters>,
+        diverters: Arc<dyn BulkDiverterFactory>,
     ) -> Self {
         let now = Instant::now();
-        let state = State {
+        let state = ConnectionState {
             peer: peer.peer(),
             certificate: peer.hash(),
             rights: peer.rights().clone(),
@@ -144,8 +144,12 @@ impl Connection {
             opened: now,
             verified_at: UnixTime::now(),
             activity: Arc::default(),
-            sampler: Sampler::new(now),
-            credit: Credit::new(inner.clone(), limits.send_window, limits.streams_per_connection),
+            sampler: ConnectionSampler::new(now),
+            credit: FlowCredit::new(
+                inner.clone(),
+                limits.send_window,
+                limits.streams_per_connection,
+            ),
             receive_window: AtomicU32::new(limits.initial_window()),
             slots: OnceLock::new(),
             assumed_streams: limits.assumed_streams(),
@@ -178,7 +182,7 @@ impl Connection {
     }
 
     pub(crate) fn set_peer_streams(&self, limit: u32) {
-        self.state.slots.get_or_init(|| Slots::new(limit));
+        self.state.slots.get_or_init(|| StreamSlots::new(limit));
     }
 
     pub(crate) fn receive_window(&self) -> u32 {
@@ -190,7 +194,7 @@ impl Connection {
         self.inner.set_receive_window(window.into());
     }
 
-    pub(crate) fn state(&self) -> &State {
+    pub(crate) fn state(&self) -> &ConnectionState {
         &self.state
     }
 
@@ -218,9 +222,9 @@ impl Connection {
     ) -> Result<(SendStream, RecvStream), StreamError> {
         let class = match kind {
             StreamKind::Raft => None,
-            StreamKind::Rpc => Some(Class::Call),
-            StreamKind::Message => Some(Class::Message),
-            StreamKind::Transfer | StreamKind::Tree => Some(Class::Transfer),
+            StreamKind::Rpc => Some(StreamClass::Call),
+            StreamKind::Message => Some(StreamClass::Message),
+            StreamKind::Transfer | StreamKind::Tree => Some(StreamClass::Transfer),
         };
         self.carrying(kind).open_as(kind, class, first.as_ref(), rest).await
     }
@@ -235,8 +239,10 @@ impl Connection {
         kind: StreamKind,
         first: &[u8],
     ) -> Result<(SendStream, RecvStream), StreamError> {
-        let (send, mut recv) =
-            self.carrying(kind).open_as(kind, Some(Class::CallStream), first, Bytes::new()).await?;
+        let (send, mut recv) = self
+            .carrying(kind)
+            .open_as(kind, Some(StreamClass::CallStream), first, Bytes::new())
+            .await?;
         recv.set_bulk();
         Ok((send, recv))
     }
@@ -258,7 +264,7 @@ impl Connection {
     async fn open_as(
         &self,
         kind: StreamKind,
-        class: Option<Class>,
+        class: Option<StreamClass>,
         first: &[u8],
         rest: Bytes,
     ) -> Result<(SendStream, RecvStream), StreamError> {
@@ -279,9 +285,9 @@ impl Connection {
     #[compile_once]
     pub(crate) async fn open_untyped(
         &self,
-        class: Option<Class>,
+        class: Option<StreamClass>,
     ) -> Result<(SendStream, RecvStream), StreamError> {
-        let slots = self.state.slots.get_or_init(|| Slots::new(self.state.assumed_streams));
+        let slots = self.state.slots.get_or_init(|| StreamSlots::new(self.state.assumed_streams));
         let slot = match class {
             Some(class) => tokio::select! {
                 biased;
@@ -291,9 +297,9 @@ impl Connection {
             None => None,
         };
         let streams = self.inner.open_bi().await.map_err(|e| lost(&e))?;
-        let opened = slot.map(|slot| Opened {
+        let opened = slot.map(|slot| OutgoingStreamGuard {
             _slot: slot,
-            bulk: (class != Some(Class::Call))
+            bulk: (class != Some(StreamClass::Call))
                 .then(|| (Arc::clone(&self.state.credit), streams.0.id().into())),
         });
         Ok(self.wrap(streams, opened))
@@ -328,7 +334,7 @@ impl Connection {
     pub(crate) fn wrap(
         &self,
         (send, recv): (quinn::SendStream, quinn::RecvStream),
-        opened: Option<Opened>,
+        opened: Option<OutgoingStreamGuard>,
     ) -> (SendStream, RecvStream) {
         let credit = &self.state.credit;
         let id = send.id();
@@ -429,7 +435,7 @@ impl Connection {
     /// this stream.
     #[doc(hidden)]
     pub fn was_unserved(&self, stream: &RecvStream) -> bool {
-        let first_unserved = self.inner.close_reason().as_ref().and_then(farewell::decode);
+        let first_unserved = self.inner.close_reason().as_ref().and_then(goaway::decode);
         first_unserved.is_some_and(|first| stream.index() >= first)
     }
 

@@ -28,7 +28,7 @@ use std::time::Duration;
 use octopii_macros::compile_once;
 
 pub use self::acceptor::{Acceptor, AcceptorTaken, Incoming};
-use self::shared::Shared;
+use self::shared::EndpointShared;
 use crate::bulk::BulkRoute;
 use crate::connection::stats;
 use crate::socket::canonical;
@@ -42,13 +42,13 @@ use crate::{ClusterId, Executor, Monitor, NodeId, PeerStats, StreamKind, Transpo
 /// [`Endpoint::close`] waits for that.
 #[derive(Debug, Clone)]
 pub struct Endpoint {
-    shared: Arc<Shared>,
+    shared: Arc<EndpointShared>,
     // Only the handles of users hold this. Background tasks hold `shared`.
     _open: Arc<CloseOnDrop>,
 }
 
 #[derive(Debug)]
-struct CloseOnDrop(Arc<Shared>);
+struct CloseOnDrop(Arc<EndpointShared>);
 
 impl Drop for CloseOnDrop {
     fn drop(&mut self) {
@@ -87,7 +87,7 @@ impl Endpoint {
     /// Takes the acceptor for streams of one kind. Succeeds once per kind. The endpoint refuses
     /// streams of a kind without an acceptor.
     pub fn acceptor(&self, kind: StreamKind) -> Result<Acceptor, AcceptorTaken> {
-        self.shared.dispatch.take(kind)
+        self.shared.accept_queues.take(kind)
     }
 
     /// Returns the bound address. If the options requested port 0, it contains the selected port.
@@ -106,7 +106,7 @@ impl Endpoint {
     }
 
     #[cfg(test)]
-    pub(crate) fn shared(&self) -> &Arc<Shared> {
+    pub(crate) fn shared(&self) -> &Arc<EndpointShared> {
         &self.shared
     }
 

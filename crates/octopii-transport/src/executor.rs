@@ -26,11 +26,11 @@ use tokio_util::task::AbortOnDropHandle;
 #[derive(Debug, Clone)]
 pub struct Executor {
     handle: Handle,
-    blocking: Blocking,
+    blocking: BlockingMode,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Blocking {
+enum BlockingMode {
     Pool,
     Inline,
 }
@@ -44,7 +44,7 @@ impl Executor {
     /// Creates an executor that runs tasks on the runtime of `handle`, and blocking work on its
     /// blocking pool.
     pub fn new(handle: Handle) -> Self {
-        Self { handle, blocking: Blocking::Pool }
+        Self { handle, blocking: BlockingMode::Pool }
     }
 
     /// Creates an executor that runs blocking work in place, on the task that calls
@@ -52,7 +52,7 @@ impl Executor {
     ///
     /// No work moves to another thread, so a simulation can be deterministic. Not for production.
     pub fn simulated(handle: Handle) -> Self {
-        Self { handle, blocking: Blocking::Inline }
+        Self { handle, blocking: BlockingMode::Inline }
     }
 
     /// Spawns a task.
@@ -76,11 +76,14 @@ impl Executor {
         self.clone().run_erased(future.map(erase).boxed()).map(|output| output.map(restore))
     }
 
-    async fn run_erased(self, future: BoxFuture<'static, Erased>) -> Option<Erased> {
+    async fn run_erased(self, future: BoxFuture<'static, ErasedOutput>) -> Option<ErasedOutput> {
         output(self.spawn_erased(future).await)
     }
 
-    fn spawn_erased(&self, future: BoxFuture<'static, Erased>) -> AbortOnDropHandle<Erased> {
+    fn spawn_erased(
+        &self,
+        future: BoxFuture<'static, ErasedOutput>,
+    ) -> AbortOnDropHandle<ErasedOutput> {
         AbortOnDropHandle::new(self.handle.spawn(future))
     }
 
@@ -98,8 +101,8 @@ impl Executor {
         self.blocking_erased(Box::new(|| erase(work()))).map(restore)
     }
 
-    async fn blocking_erased(&self, work: Work) -> Erased {
-        if self.blocking == Blocking::Inline {
+    async fn blocking_erased(&self, work: BlockingWork) -> ErasedOutput {
+        if self.blocking == BlockingMode::Inline {
             return work();
         }
         let work = Arc::new(Mutex::new(Some(work)));
@@ -112,7 +115,7 @@ impl Executor {
         }
     }
 
-    fn spawn_work(&self, work: Arc<Mutex<Option<Work>>>) -> JoinHandle<Erased> {
+    fn spawn_work(&self, work: Arc<Mutex<Option<BlockingWork>>>) -> JoinHandle<ErasedOutput> {
         self.handle.spawn_blocking(move || run_once(&work))
     }
 
@@ -167,7 +170,7 @@ impl Executor {
 
     /// Returns whether blocking work runs in place (see [`Executor::simulated`]).
     pub fn is_simulated(&self) -> bool {
-        self.blocking == Blocking::Inline
+        self.blocking == BlockingMode::Inline
     }
 
     /// Returns the tokio handle of this executor.
@@ -176,26 +179,26 @@ impl Executor {
     }
 }
 
-type Erased = Box<dyn Any + Send>;
-type Work = Box<dyn FnOnce() -> Erased + Send>;
+type ErasedOutput = Box<dyn Any + Send>;
+type BlockingWork = Box<dyn FnOnce() -> ErasedOutput + Send>;
 
-fn erase<T: Send + 'static>(output: T) -> Erased {
+fn erase<T: Send + 'static>(output: T) -> ErasedOutput {
     Box::new(output)
 }
 
-fn restore<T: 'static>(output: Erased) -> T {
+fn restore<T: 'static>(output: ErasedOutput) -> T {
     *output.downcast().expect("the output has the type that was erased")
 }
 
 /// Returns the output of a task, or `None` if the task was cancelled. Resumes its panic.
-fn output(ended: Result<Erased, JoinError>) -> Option<Erased> {
+fn output(ended: Result<ErasedOutput, JoinError>) -> Option<ErasedOutput> {
     match ended {
         Err(e) if e.is_panic() => std::panic::resume_unwind(e.into_panic()),
         ended => ended.ok(),
     }
 }
 
-fn run_once(work: &Mutex<Option<Work>>) -> Erased {
+fn run_once(work: &Mutex<Option<BlockingWork>>) -> ErasedOutput {
     work.lock().take().expect("the work has not started")()
 }
 

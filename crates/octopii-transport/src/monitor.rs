@@ -25,7 +25,7 @@ const REPEAT: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub struct Monitor {
     node: NodeId,
-    state: Mutex<State>,
+    state: Mutex<MonitorState>,
     /// Each port of the node adds its traffic.
     #[doc(hidden)]
     pub traffic: Traffic<AtomicU64>,
@@ -62,7 +62,7 @@ impl Traffic {
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct MonitorState {
     events: VecDeque<Event>,
     limits: BTreeMap<&'static str, u64>,
     last_repeated: BTreeMap<EventKind, Instant>,

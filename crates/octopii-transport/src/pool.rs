@@ -23,7 +23,7 @@ use tokio::time::Instant;
 
 use crate::{Backoff, ConnectError, Connection, Executor, NodeId};
 
-/// Opens and serves the connections of a [`Pool`].
+/// Opens and serves the connections of a [`ConnectionPool`].
 pub(crate) trait Dialer: Send + Sync + 'static {
     /// Opens a verified connection to `addr`.
     fn dial(
@@ -40,13 +40,13 @@ pub(crate) trait Dialer: Send + Sync + 'static {
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
 
 #[derive(Debug)]
-pub(crate) struct Pool {
+pub(crate) struct ConnectionPool {
     executor: Executor,
     /// Id of this node.
     node_id: NodeId,
     /// Timeout of a dial. Also the longest backoff for which a caller waits.
     connect_timeout: Duration,
-    links: Mutex<BTreeMap<SocketAddr, Link>>,
+    links: Mutex<BTreeMap<SocketAddr, PoolEntry>>,
     // Wakes callers that wait for the end of a backoff.
     adopted: Notify,
 }
@@ -54,7 +54,7 @@ pub(crate) struct Pool {
 type DialOutcome = Option<Result<Connection, ConnectError>>;
 
 #[derive(Debug)]
-enum Link {
+enum PoolEntry {
     Live(Connection),
     /// A dial is in progress. All callers wait for its outcome.
     Dialling {
@@ -80,7 +80,7 @@ const MAX_REMEMBERED: usize = 4096;
 /// At the limit, a new dial replaces one without waiting callers.
 const MAX_DIALLING: usize = 1024;
 
-impl Pool {
+impl ConnectionPool {
     pub(crate) fn new(executor: Executor, node_id: NodeId, connect_timeout: Duration) -> Arc<Self> {
         Arc::new(Self {
             executor,
@@ -100,13 +100,13 @@ impl Pool {
         }
         let mut links = self.links.lock();
         match links.get(&addr) {
-            Some(Link::Live(older)) if !older.is_closed() => {
+            Some(PoolEntry::Live(older)) if !older.is_closed() => {
                 let link = self.select(older, connection);
                 links.insert(addr, link);
             }
             _ => {
-                if let Some(Link::Dialling { done, .. }) =
-                    links.insert(addr, Link::Live(connection.clone()))
+                if let Some(PoolEntry::Dialling { done, .. }) =
+                    links.insert(addr, PoolEntry::Live(connection.clone()))
                     && let Some(done) = done.upgrade()
                 {
                     done.send_replace(Some(Ok(connection.clone())));
@@ -120,13 +120,15 @@ impl Pool {
     pub(crate) fn remove(&self, gone: &Connection) {
         let gone = gone.quic().stable_id();
         let mut links = self.links.lock();
-        links.retain(|_, link| !matches!(link, Link::Live(c) if c.quic().stable_id() == gone));
+        links.retain(|_, link| !matches!(link, PoolEntry::Live(c) if c.quic().stable_id() == gone));
     }
 
     /// Returns the live connection to `addr`, if any.
     pub(crate) fn live(&self, addr: SocketAddr) -> Option<Connection> {
         match self.links.lock().get(&addr) {
-            Some(Link::Live(connection)) if !connection.is_closed() => Some(connection.clone()),
+            Some(PoolEntry::Live(connection)) if !connection.is_closed() => {
+                Some(connection.clone())
+            }
             _ => None,
         }
     }
@@ -135,7 +137,7 @@ impl Pool {
     /// the connection, which packet processing also uses.
     pub(crate) fn get_unchecked(&self, addr: SocketAddr) -> Option<Connection> {
         match self.links.lock().get(&addr) {
-            Some(Link::Live(connection)) => Some(connection.clone()),
+            Some(PoolEntry::Live(connection)) => Some(connection.clone()),
             _ => None,
         }
     }
@@ -193,23 +195,24 @@ impl Pool {
     fn link<D: Dialer>(self: &Arc<Self>, dialer: &Arc<D>, addr: SocketAddr) -> DialStep {
         let mut links = self.links.lock();
         let failures = match links.get(&addr) {
-            Some(Link::Live(connection)) if !connection.is_closed() => {
+            Some(PoolEntry::Live(connection)) if !connection.is_closed() => {
                 return DialStep::Live(connection.clone());
             }
-            Some(Link::Dialling { outcome, .. }) => return DialStep::Wait(outcome.clone()),
-            Some(Link::Failed { error, retry_at, .. }) if *retry_at > Instant::now() => {
+            Some(PoolEntry::Dialling { outcome, .. }) => return DialStep::Wait(outcome.clone()),
+            Some(PoolEntry::Failed { error, retry_at, .. }) if *retry_at > Instant::now() => {
                 return DialStep::Sleep(*retry_at, error.clone());
             }
-            Some(Link::Failed { failures, .. }) => *failures,
-            Some(Link::Live(_)) | None => 0,
+            Some(PoolEntry::Failed { failures, .. }) => *failures,
+            Some(PoolEntry::Live(_)) | None => 0,
         };
         if links.len() >= MAX_REMEMBERED {
             links.retain(|_, link| {
-                matches!(link, Link::Live(c) if !c.is_closed())
-                    || matches!(link, Link::Dialling { .. })
+                matches!(link, PoolEntry::Live(c) if !c.is_closed())
+                    || matches!(link, PoolEntry::Dialling { .. })
             });
         }
-        let dialling = links.values().filter(|link| matches!(link, Link::Dialling { .. })).count();
+        let dialling =
+            links.values().filter(|link| matches!(link, PoolEntry::Dialling { .. })).count();
         if dialling >= MAX_DIALLING && !abort_unused_dial(&mut links) {
             return DialStep::Refuse;
         }
@@ -233,13 +236,16 @@ impl Pool {
             });
         });
         let task = task.abort_handle();
-        links.insert(addr, Link::Dialling { outcome: outcome.clone(), done: weak, task, failures });
+        links.insert(
+            addr,
+            PoolEntry::Dialling { outcome: outcome.clone(), done: weak, task, failures },
+        );
         DialStep::Wait(outcome)
     }
 
     fn dialled(&self, addr: SocketAddr, result: &Result<Connection, ConnectError>) {
         let mut links = self.links.lock();
-        if let (Some(Link::Live(older)), Ok(connection)) = (links.get(&addr), result)
+        if let (Some(PoolEntry::Live(older)), Ok(connection)) = (links.get(&addr), result)
             && !older.is_closed()
         {
             let link = self.select(older, connection);
@@ -247,16 +253,22 @@ impl Pool {
             return;
         }
         let failures = match links.get(&addr) {
-            Some(Link::Dialling { failures, .. }) => failures.saturating_add(1),
+            Some(PoolEntry::Dialling { failures, .. }) => failures.saturating_add(1),
             // The peer has dialled in the meantime.
-            Some(Link::Live(connection)) if result.is_err() && !connection.is_closed() => return,
+            Some(PoolEntry::Live(connection)) if result.is_err() && !connection.is_closed() => {
+                return;
+            }
             _ => 1,
         };
         let link = match result {
-            Ok(connection) => Link::Live(connection.clone()),
+            Ok(connection) => PoolEntry::Live(connection.clone()),
             Err(error) => {
                 let wait = BACKOFF.jittered(failures);
-                Link::Failed { error: error.clone(), failures, retry_at: Instant::now() + wait }
+                PoolEntry::Failed {
+                    error: error.clone(),
+                    failures,
+                    retry_at: Instant::now() + wait,
+                }
             }
         };
         links.insert(addr, link);
@@ -271,13 +283,13 @@ impl Pool {
     /// This rule applies only if both connections lead to the same run of the peer. After a restart
     /// of the peer, the newer connection wins. Nothing answers on the older one, which would
     /// otherwise stay in use until its idle timeout.
-    fn select(&self, older: &Connection, newer: &Connection) -> Link {
+    fn select(&self, older: &Connection, newer: &Connection) -> PoolEntry {
         let same_life = older.peer() == newer.peer()
             && older.instance().is_some()
             && older.instance() == newer.instance();
         // The peer may only be probing UDP. This node returns to it after a probe of its own.
         if same_life && older.is_tcp() && !newer.state().dialled {
-            return Link::Live(older.clone());
+            return PoolEntry::Live(older.clone());
         }
         // Two peers have the same port number by chance. The one over TCP can dial from another.
         if older.is_tcp() && !older.state().dialled && older.id() != newer.id() {
@@ -299,15 +311,15 @@ impl Pool {
                 .close_when_unused(SUPERSEDED_AFTER, b"superseded by another connection");
             self.executor.spawn(closing);
         }
-        Link::Live(winner.clone())
+        PoolEntry::Live(winner.clone())
     }
 }
 
 /// Aborts one dial without waiting callers. Returns whether there was one.
-fn abort_unused_dial(links: &mut BTreeMap<SocketAddr, Link>) -> bool {
+fn abort_unused_dial(links: &mut BTreeMap<SocketAddr, PoolEntry>) -> bool {
     let unwanted = links.iter().find_map(|(&addr, link)| match link {
         // The link itself holds one receiver.
-        Link::Dialling { done, task, .. } => match done.upgrade() {
+        PoolEntry::Dialling { done, task, .. } => match done.upgrade() {
             Some(done) if done.receiver_count() > 1 => None,
             _ => Some((addr, task.clone())),
         },

@@ -146,7 +146,7 @@ pub(crate) fn with_port(mut addr: SocketAddr, port: u16) -> SocketAddr {
 
 /// Adapts a [`DatagramSocket`] to quinn.
 #[derive(Debug)]
-pub(crate) struct Adapted(pub(crate) Arc<dyn DatagramSocket>);
+pub(crate) struct SocketAdapter(pub(crate) Arc<dyn DatagramSocket>);
 
 #[derive(Debug)]
 struct AlwaysWritable;
@@ -157,7 +157,7 @@ impl UdpPoller for AlwaysWritable {
     }
 }
 
-impl AsyncUdpSocket for Adapted {
+impl AsyncUdpSocket for SocketAdapter {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
         Box::pin(AlwaysWritable)
     }

@@ -5,7 +5,7 @@ use std::io;
 
 use bytes::{Buf, BufMut};
 
-use super::Secret;
+use super::BulkSecret;
 use crate::{RecvStream, SendStream};
 
 /// Maximum length of a message in bytes.
@@ -14,12 +14,12 @@ const MAX_LEN: usize = 64;
 /// The messages, in the order of a conversation. The sender asks for an early end by finishing its
 /// half of the stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Message {
+pub(super) enum ControlMessage {
     /// The sender asks for a bulk connection for the QUIC stream with this id.
-    Request { stream: u64, secret: Secret, port: Port },
+    Request { stream: u64, secret: BulkSecret, port: BulkPort },
     /// The receiver agrees. It refuses by resetting the stream, like a node that knows no bulk
     /// connections.
-    Answer { port: Port },
+    Answer { port: BulkPort },
     /// The receiver has verified a connection.
     Connected,
     /// The sender leaves QUIC after this number of bytes.
@@ -33,7 +33,7 @@ pub(super) enum Message {
 
 /// Where one side accepts the bulk connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Port {
+pub(super) enum BulkPort {
     None,
     /// At the port number of its QUIC connection. Only the peer knows that number if a container
     /// maps the port.
@@ -41,7 +41,7 @@ pub(super) enum Port {
     Temporary(u16),
 }
 
-impl Message {
+impl ControlMessage {
     pub(super) async fn write(self, stream: &mut SendStream) -> io::Result<()> {
         stream.write_frame(&self.encode()).await.map_err(io::Error::other)
     }
@@ -87,11 +87,11 @@ impl Message {
         let message = match bytes.try_get_u8().ok()? {
             1 => {
                 let stream = bytes.try_get_u64_le().ok()?;
-                let mut secret = Secret::default();
+                let mut secret = BulkSecret::default();
                 bytes.try_copy_to_slice(&mut secret).ok()?;
-                Self::Request { stream, secret, port: Port::decode(&mut bytes)? }
+                Self::Request { stream, secret, port: BulkPort::decode(&mut bytes)? }
             }
-            2 => Self::Answer { port: Port::decode(&mut bytes)? },
+            2 => Self::Answer { port: BulkPort::decode(&mut bytes)? },
             3 => Self::Connected,
             4 => Self::Switch { at: bytes.try_get_u64_le().ok()? },
             5 => {
@@ -105,7 +105,7 @@ impl Message {
     }
 }
 
-impl Port {
+impl BulkPort {
     fn encode(self, bytes: &mut Vec<u8>) {
         match self {
             Self::None => bytes.put_u8(0),

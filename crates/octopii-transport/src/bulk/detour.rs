@@ -11,10 +11,10 @@ use bytes::{Buf, Bytes};
 use tokio::time::{Instant, sleep};
 
 use super::BulkPermit;
-use super::control::{Message, unexpected};
+use super::control::{ControlMessage, unexpected};
 use super::gauge::{PERIOD, TcpSample};
-use super::link::Writer;
-use crate::connection::stream::backlog::{Backlog, PIECE};
+use super::link::BulkWriter;
+use crate::connection::stream::backlog::{PIECE, SendBacklog};
 use crate::{Connection, Monitor, RecvStream, SendStream, congestion};
 
 /// Unconfirmed bytes at which the sender waits. They last for 2 ms at 12 Gbit/s, the rate of
@@ -30,16 +30,16 @@ pub(super) const IDLE: Duration = Duration::from_secs(10);
 
 /// A verified bulk connection, with its control stream.
 #[derive(Debug)]
-pub(super) struct Established {
-    pub(super) writer: Writer,
-    pub(super) orders: SendStream,
+pub(super) struct BulkConnection {
+    pub(super) writer: BulkWriter,
+    pub(super) control: SendStream,
     pub(super) reports: RecvStream,
     pub(super) _permit: BulkPermit,
 }
 
 /// How a detour has ended. The backlog then begins with the first byte that the receiver lacks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Ending {
+pub(super) enum DetourOutcome {
     /// The stream is finished, and the receiver has all of it.
     Complete,
     /// The connection was idle, or has served for long. The stream can dial another one at once.
@@ -49,13 +49,13 @@ pub(super) enum Ending {
 }
 
 /// The sending side of a detour.
-pub(super) struct Detour<'a> {
-    link: Established,
+pub(super) struct DetourSender<'a> {
+    link: BulkConnection,
     connection: &'a Connection,
     peer: SocketAddr,
     /// `None` for a connection in memory.
     monitor: Option<&'a Monitor>,
-    backlog: &'a mut Backlog,
+    backlog: &'a mut SendBacklog,
     unconfirmed: VecDeque<Bytes>,
     sent: u64,
     confirmed: u64,
@@ -65,11 +65,11 @@ pub(super) struct Detour<'a> {
     /// Whether the receiver waits for its reader, by its latest report.
     is_behind: bool,
     waited_since_report: Duration,
-    period: Period,
+    period: SamplePeriod,
 }
 
 /// The start of the current [`PERIOD`], and what has happened since.
-struct Period {
+struct SamplePeriod {
     begun: Instant,
     sent: u64,
     sent_to_peer: u64,
@@ -77,30 +77,30 @@ struct Period {
     was_behind: bool,
 }
 
-enum Event {
-    Message(Message),
+enum DetourEvent {
+    Message(ControlMessage),
     PeriodEnded,
     Flushed(io::Result<()>),
     Piece(Bytes),
     Finished,
 }
 
-impl Period {
+impl SamplePeriod {
     fn begin(connection: &Connection, sent: u64, was_behind: bool) -> Self {
         let sent_to_peer = connection.stats().bytes_sent;
         Self { begun: Instant::now(), sent, sent_to_peer, waited: Duration::ZERO, was_behind }
     }
 }
 
-impl<'a> Detour<'a> {
+impl<'a> DetourSender<'a> {
     pub(super) fn new(
-        link: Established,
+        link: BulkConnection,
         connection: &'a Connection,
         monitor: &'a Monitor,
-        backlog: &'a mut Backlog,
+        backlog: &'a mut SendBacklog,
     ) -> Self {
         Self {
-            monitor: matches!(link.writer, Writer::Tcp(_)).then_some(monitor),
+            monitor: matches!(link.writer, BulkWriter::Tcp(_)).then_some(monitor),
             link,
             connection,
             peer: connection.remote_addr(),
@@ -113,7 +113,7 @@ impl<'a> Detour<'a> {
             has_ended: false,
             is_behind: false,
             waited_since_report: Duration::ZERO,
-            period: Period::begin(connection, 0, false),
+            period: SamplePeriod::begin(connection, 0, false),
         }
     }
 
@@ -121,18 +121,18 @@ impl<'a> Detour<'a> {
     ///
     /// Fails only with the control stream. Nobody then knows what the receiver has, so the stream
     /// must be reset.
-    pub(super) async fn run(mut self, at: u64, rate_to_beat: f64) -> io::Result<Ending> {
-        Message::Switch { at }.write(&mut self.link.orders).await?;
+    pub(super) async fn run(mut self, at: u64, rate_to_beat: f64) -> io::Result<DetourOutcome> {
+        ControlMessage::Switch { at }.write(&mut self.link.control).await?;
         tracing::debug!(peer = %self.peer, at, "a stream continues on a bulk connection");
         self.send(rate_to_beat).await?;
         let was_idle = self.confirmed_at.elapsed() >= IDLE;
-        self.link.orders.finish().map_err(io::Error::other)?;
+        self.link.control.finish().map_err(io::Error::other)?;
         while !self.has_ended {
-            let message = Message::read(&mut self.link.reports).await?;
+            let message = ControlMessage::read(&mut self.link.reports).await?;
             self.handle(message)?;
         }
         if self.has_sent_all && self.unconfirmed.is_empty() {
-            return Ok(Ending::Complete);
+            return Ok(DetourOutcome::Complete);
         }
         if let Some(monitor) = self.monitor {
             monitor.bulk.take_back(self.peer, self.sent - self.confirmed);
@@ -141,7 +141,11 @@ impl<'a> Detour<'a> {
             }
         }
         self.backlog.put_back(self.unconfirmed);
-        Ok(if was_idle || self.confirmed >= WORTHWHILE { Ending::Retired } else { Ending::Failed })
+        Ok(if was_idle || self.confirmed >= WORTHWHILE {
+            DetourOutcome::Retired
+        } else {
+            DetourOutcome::Failed
+        })
     }
 
     /// Sends until the receiver ends the detour, or this side gives the connection up.
@@ -149,21 +153,21 @@ impl<'a> Detour<'a> {
         let mut period_end = pin!(sleep(PERIOD));
         while !self.has_ended {
             let outcome = match self.next_event(period_end.as_mut()).await? {
-                Event::Message(message) => {
+                DetourEvent::Message(message) => {
                     self.handle(message)?;
                     self.make_way_for_calls()
                 }
-                Event::PeriodEnded => {
+                DetourEvent::PeriodEnded => {
                     period_end.set(sleep(PERIOD));
                     self.judge_period(rate_to_beat)
                 }
-                Event::Flushed(flushed) => {
+                DetourEvent::Flushed(flushed) => {
                     // Calls and heartbeats share this thread.
                     tokio::task::yield_now().await;
                     flushed
                 }
-                Event::Piece(first) => self.push_batch(first),
-                Event::Finished => {
+                DetourEvent::Piece(first) => self.push_batch(first),
+                DetourEvent::Finished => {
                     self.has_sent_all = true;
                     self.link.writer.push_end()
                 }
@@ -178,17 +182,20 @@ impl<'a> Detour<'a> {
 
     /// Waits for the next event, and measures the time for which the connection holds the stream
     /// up.
-    async fn next_event(&mut self, period_end: impl Future<Output = ()>) -> io::Result<Event> {
+    async fn next_event(
+        &mut self,
+        period_end: impl Future<Output = ()>,
+    ) -> io::Result<DetourEvent> {
         let needs_flush = self.link.writer.needs_flush();
         let is_held_up = needs_flush || self.sent - self.confirmed >= WINDOW;
         let begun = Instant::now();
         let event = tokio::select! {
             biased;
-            message = Message::read(&mut self.link.reports) => Event::Message(message?),
-            () = period_end => Event::PeriodEnded,
-            flushed = self.link.writer.flush(), if needs_flush => Event::Flushed(flushed),
+            message = ControlMessage::read(&mut self.link.reports) => DetourEvent::Message(message?),
+            () = period_end => DetourEvent::PeriodEnded,
+            flushed = self.link.writer.flush(), if needs_flush => DetourEvent::Flushed(flushed),
             piece = self.backlog.next(), if !is_held_up && !self.has_sent_all => {
-                piece.map_or(Event::Finished, Event::Piece)
+                piece.map_or(DetourEvent::Finished, DetourEvent::Piece)
             }
         };
         if is_held_up {
@@ -220,9 +227,9 @@ impl<'a> Detour<'a> {
         self.link.writer.push(&piece)
     }
 
-    fn handle(&mut self, message: Message) -> io::Result<()> {
+    fn handle(&mut self, message: ControlMessage) -> io::Result<()> {
         match message {
-            Message::Report { received, is_behind } => {
+            ControlMessage::Report { received, is_behind } => {
                 let delivered = self.confirm(received)?;
                 let waited = std::mem::take(&mut self.waited_since_report);
                 // A slow disk or a full pipe says nothing about the link.
@@ -236,7 +243,7 @@ impl<'a> Detour<'a> {
                 self.is_behind = is_behind;
                 self.period.was_behind |= is_behind;
             }
-            Message::Ended { received } => {
+            ControlMessage::Ended { received } => {
                 self.confirm(received)?;
                 self.has_ended = true;
             }
@@ -283,7 +290,7 @@ impl<'a> Detour<'a> {
         if self.confirmed_at.elapsed() >= IDLE {
             return Err(io::Error::other("the stream is idle"));
         }
-        let next = Period::begin(self.connection, self.sent, self.is_behind);
+        let next = SamplePeriod::begin(self.connection, self.sent, self.is_behind);
         let past = std::mem::replace(&mut self.period, next);
         let seconds = past.begun.elapsed().as_secs_f64();
         let sample = TcpSample {

@@ -21,9 +21,9 @@ use socket2::SockRef;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::Secret;
-use super::link::{Reader, Writer};
-use super::records::{HEADER, Records, body_len};
+use super::BulkSecret;
+use super::link::{BulkReader, BulkWriter};
+use super::records::{HEADER, RecordCipher, body_len};
 use crate::identity::{cluster_name, tls};
 use crate::{CertificateHash, Connection, Identity};
 
@@ -31,7 +31,7 @@ const ALPN: &[u8] = b"octopii/bulk/1";
 
 /// One side of a handshake.
 #[derive(Debug)]
-pub(super) struct Handshake {
+pub(super) struct BulkHandshake {
     own: Arc<Identity>,
     peer: CertificateHash,
     is_client: bool,
@@ -47,7 +47,7 @@ impl TimeProvider for FixedTime {
     }
 }
 
-impl Handshake {
+impl BulkHandshake {
     pub(super) fn beside(connection: &Connection) -> Self {
         let state = connection.state();
         Self {
@@ -60,19 +60,19 @@ impl Handshake {
 
     /// Verifies the receiver. Of several connections, the sender then selects one by writing the
     /// secret to it.
-    pub(super) async fn as_sender(&self, mut socket: TcpStream) -> io::Result<Writer> {
+    pub(super) async fn as_sender(&self, mut socket: TcpStream) -> io::Result<BulkWriter> {
         let (sequence, secrets) = self.run(&mut socket).await?.tx;
-        Ok(Writer::tcp(socket, Records::new(sequence, secrets)?))
+        Ok(BulkWriter::tcp(socket, RecordCipher::new(sequence, secrets)?))
     }
 
     /// Verifies the sender, and waits for the secret.
     pub(super) async fn as_receiver(
         &self,
         mut socket: TcpStream,
-        secret: &Secret,
-    ) -> io::Result<Reader> {
+        secret: &BulkSecret,
+    ) -> io::Result<BulkReader> {
         let (sequence, secrets) = self.run(&mut socket).await?.rx;
-        let mut reader = Reader::tcp(socket, Records::new(sequence, secrets)?);
+        let mut reader = BulkReader::tcp(socket, RecordCipher::new(sequence, secrets)?);
         if reader.read().await?.as_deref() != Some(secret) {
             return Err(io::Error::other(
                 "the other side of the TCP connection does not know the secret that was exchanged \

@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 
 use super::memory::MemoryReader;
-use super::records::Records;
+use super::records::RecordCipher;
 use crate::socket::read_buffers::ReadBuffers;
 
 /// Bytes per read from TCP. They are still in the processor's cache when the application copies
@@ -21,7 +21,7 @@ const READ: usize = 256 << 10;
 const SHORT_QUEUE: usize = 128 << 10;
 
 #[derive(Debug)]
-pub(super) enum Writer {
+pub(super) enum BulkWriter {
     Tcp(Box<TcpWriter>),
     /// `None` after the end.
     Memory(Option<mpsc::UnboundedSender<Bytes>>),
@@ -30,14 +30,14 @@ pub(super) enum Writer {
 #[derive(Debug)]
 pub(super) struct TcpWriter {
     socket: TcpStream,
-    records: Records,
+    records: RecordCipher,
     sealed: Vec<u8>,
     /// Bytes of `sealed` that the socket has taken.
     written: usize,
 }
 
 #[derive(Debug)]
-pub(super) enum Reader {
+pub(super) enum BulkReader {
     Tcp(Box<TcpReader>),
     Memory(MemoryReader),
 }
@@ -45,13 +45,13 @@ pub(super) enum Reader {
 #[derive(Debug)]
 pub(super) struct TcpReader {
     socket: TcpStream,
-    records: Records,
+    records: RecordCipher,
     buffer: BytesMut,
     buffers: ReadBuffers,
 }
 
-impl Writer {
-    pub(super) fn tcp(socket: TcpStream, records: Records) -> Self {
+impl BulkWriter {
+    pub(super) fn tcp(socket: TcpStream, records: RecordCipher) -> Self {
         Self::Tcp(Box::new(TcpWriter { socket, records, sealed: Vec::new(), written: 0 }))
     }
 
@@ -99,8 +99,8 @@ impl Writer {
     }
 }
 
-impl Reader {
-    pub(super) fn tcp(socket: TcpStream, records: Records) -> Self {
+impl BulkReader {
+    pub(super) fn tcp(socket: TcpStream, records: RecordCipher) -> Self {
         Self::Tcp(Box::new(TcpReader {
             socket,
             records,

@@ -20,8 +20,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::control::Port;
-use super::{Bulk, BulkRoute, FIRST_BYTE, Secret};
+use super::control::BulkPort;
+use super::{BulkRoute, BulkSecret, BulkShared, FIRST_BYTE};
 use crate::Connection;
 use crate::socket::tunnels::DatagramPath;
 use crate::socket::{canonical, tcp, with_port};
@@ -29,54 +29,54 @@ use crate::socket::{canonical, tcp, with_port};
 /// Connections at a temporary port that have not sent a token yet. A further one closes the oldest.
 const MAX_SILENT: usize = 64;
 
-/// Concurrent handshakes of one meeting. An honest peer causes two at most. Only somebody on the
+/// Concurrent handshakes of one rendezvous. An honest peer causes two at most. Only somebody on the
 /// path knows the token for more, and could as well drop the packets.
 const MAX_HANDSHAKES: usize = 32;
 
-type Token = [u8; 16];
+type RendezvousToken = [u8; 16];
 
-/// The meetings of an endpoint, by the token that each one waits for.
-pub(super) type Expected = Mutex<BTreeMap<Token, mpsc::Sender<TcpStream>>>;
+/// The rendezvous of an endpoint, by the token that each one waits for.
+pub(super) type RendezvousTable = Mutex<BTreeMap<RendezvousToken, mpsc::Sender<TcpStream>>>;
 
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Role {
+pub(super) enum BulkRole {
     Sender,
     Receiver,
 }
 
-/// One side of a meeting. Dropping it closes its port, and ends its dial.
+/// One side of a rendezvous. Dropping it closes its port, and ends its dial.
 #[derive(Debug)]
-pub(super) struct Meeting {
-    bulk: Arc<Bulk>,
+pub(super) struct Rendezvous {
+    bulk: Arc<BulkShared>,
     local: SocketAddr,
     remote: SocketAddr,
-    own_token: Token,
-    peer_token: Token,
-    port: Port,
+    own_token: RendezvousToken,
+    peer_token: RendezvousToken,
+    port: BulkPort,
     arrived: mpsc::Sender<TcpStream>,
     arrivals: mpsc::Receiver<TcpStream>,
     tasks: Vec<AbortOnDropHandle<()>>,
 }
 
-impl Bulk {
-    /// Reads the token of an accepted connection, and passes the connection to its meeting.
+impl BulkShared {
+    /// Reads the token of an accepted connection, and passes the connection to its rendezvous.
     pub(crate) async fn admit(&self, mut socket: TcpStream) -> io::Result<()> {
-        let mut token = Token::default();
+        let mut token = RendezvousToken::default();
         socket.read_exact(&mut token).await?;
-        let meeting = self.expected.lock().get(&token).cloned();
-        let meeting =
-            meeting.ok_or_else(|| io::Error::other("no stream expects this bulk connection"))?;
-        meeting.try_send(socket).map_err(io::Error::other)
+        let rendezvous = self.expected.lock().get(&token).cloned();
+        let rendezvous =
+            rendezvous.ok_or_else(|| io::Error::other("no stream expects this bulk connection"))?;
+        rendezvous.try_send(socket).map_err(io::Error::other)
     }
 }
 
-impl Meeting {
+impl Rendezvous {
     /// Begins to listen, if the endpoint may.
     pub(super) fn open(
-        bulk: &Arc<Bulk>,
+        bulk: &Arc<BulkShared>,
         connection: &Connection,
-        secret: &Secret,
-        role: Role,
+        secret: &BulkSecret,
+        role: BulkRole,
     ) -> io::Result<Self> {
         let DatagramPath::Udp(remote) = bulk.path(connection) else {
             return Err(io::Error::other("the peer is not reached directly over UDP"));
@@ -84,51 +84,51 @@ impl Meeting {
 
         let (arrived, arrivals) = mpsc::channel(MAX_HANDSHAKES);
         let other = match role {
-            Role::Sender => Role::Receiver,
-            Role::Receiver => Role::Sender,
+            BulkRole::Sender => BulkRole::Receiver,
+            BulkRole::Receiver => BulkRole::Sender,
         };
-        let mut meeting = Self {
+        let mut rendezvous = Self {
             bulk: Arc::clone(bulk),
             local: local_addr(bulk.bind, connection),
             remote,
             own_token: token(secret, role),
             peer_token: token(secret, other),
-            port: Port::None,
+            port: BulkPort::None,
             arrived,
             arrivals,
             tasks: Vec::new(),
         };
-        bulk.expected.lock().insert(meeting.peer_token, meeting.arrived.clone());
+        bulk.expected.lock().insert(rendezvous.peer_token, rendezvous.arrived.clone());
         if bulk.has_node_port.load(Relaxed) {
-            meeting.port = Port::Same;
+            rendezvous.port = BulkPort::Same;
         } else if matches!(bulk.route(connection), BulkRoute::Listen)
-            && let Err(error) = meeting.listen()
+            && let Err(error) = rendezvous.listen()
         {
             tracing::debug!("cannot listen for a bulk connection: {error}");
         }
-        Ok(meeting)
+        Ok(rendezvous)
     }
 
-    pub(super) fn port(&self) -> Port {
+    pub(super) fn port(&self) -> BulkPort {
         self.port
     }
 
     fn listen(&mut self) -> io::Result<()> {
         let listener = tcp::listen(with_port(self.local, 0))?;
-        self.port = Port::Temporary(listener.local_addr()?.port());
+        self.port = BulkPort::Temporary(listener.local_addr()?.port());
         self.spawn(accept(Arc::clone(&self.bulk), listener, self.remote.ip()));
         Ok(())
     }
 
     /// Begins to dial `port` at the IP address of the peer. Fails if neither side listens.
-    pub(super) fn dial(&mut self, port: Port) -> io::Result<()> {
+    pub(super) fn dial(&mut self, port: BulkPort) -> io::Result<()> {
         let to = match port {
-            Port::None if self.port == Port::None => {
+            BulkPort::None if self.port == BulkPort::None => {
                 return Err(io::Error::other("neither side listens on TCP"));
             }
-            Port::None => return Ok(()),
-            Port::Same => self.remote,
-            Port::Temporary(port) => with_port(self.remote, port),
+            BulkPort::None => return Ok(()),
+            BulkPort::Same => self.remote,
+            BulkPort::Temporary(port) => with_port(self.remote, port),
         };
         let Self { local, own_token, .. } = *self;
         let arrived = self.arrived.clone();
@@ -170,14 +170,14 @@ impl Meeting {
     }
 }
 
-impl Drop for Meeting {
+impl Drop for Rendezvous {
     fn drop(&mut self) {
         self.bulk.expected.lock().remove(&self.peer_token);
     }
 }
 
 /// Accepts the connections from `peer` at a temporary port.
-async fn accept(bulk: Arc<Bulk>, listener: TcpListener, peer: IpAddr) -> io::Result<()> {
+async fn accept(bulk: Arc<BulkShared>, listener: TcpListener, peer: IpAddr) -> io::Result<()> {
     let mut silent = VecDeque::new();
     loop {
         let (socket, from) = match listener.accept().await {
@@ -210,9 +210,9 @@ fn local_addr(bind: SocketAddr, connection: &Connection) -> SocketAddr {
 }
 
 /// Returns the token with which the side with this role dials.
-fn token(secret: &Secret, role: Role) -> Token {
+fn token(secret: &BulkSecret, role: BulkRole) -> RendezvousToken {
     let hash = sha256(&[&secret[..], &[role as u8]].concat());
-    let mut token: Token = *hash.first_chunk().expect("16 of 32 bytes");
+    let mut token: RendezvousToken = *hash.first_chunk().expect("16 of 32 bytes");
     token[0] = FIRST_BYTE;
     token
 }
@@ -227,12 +227,12 @@ mod tests {
     use crate::{Executor, Monitor};
 
     const PATIENCE: Duration = Duration::from_secs(60);
-    const TOKEN: Token = [FIRST_BYTE; 16];
+    const TOKEN: RendezvousToken = [FIRST_BYTE; 16];
 
     fn listen_for(peer: [u8; 4]) -> (SocketAddr, mpsc::Receiver<TcpStream>) {
         let executor = Executor::new(tokio::runtime::Handle::current());
         let bind = SocketAddr::from(([127, 0, 0, 1], 0));
-        let bulk = Bulk::new(executor.clone(), Arc::new(Monitor::new(1)), bind, None);
+        let bulk = BulkShared::new(executor.clone(), Arc::new(Monitor::new(1)), bind, None);
         let (arrived, arrivals) = mpsc::channel(1);
         bulk.expected.lock().insert(TOKEN, arrived);
         let listener = tcp::listen(bind).unwrap();

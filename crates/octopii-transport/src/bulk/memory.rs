@@ -9,13 +9,13 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-use super::Secret;
+use super::BulkSecret;
 
 /// The place where both ends find their queue. Clones refer to the same place.
 #[derive(Debug, Clone, Default)]
 pub struct MemoryLink {
     /// The window of the sender bounds each queue.
-    offered: Arc<Mutex<BTreeMap<Secret, mpsc::UnboundedReceiver<Bytes>>>>,
+    offered: Arc<Mutex<BTreeMap<BulkSecret, mpsc::UnboundedReceiver<Bytes>>>>,
     breaks_after: Option<usize>,
     breaks: Arc<AtomicU64>,
 }
@@ -40,7 +40,7 @@ impl MemoryLink {
         self.breaks.load(Relaxed)
     }
 
-    pub(super) fn offer(&self, secret: Secret) -> mpsc::UnboundedSender<Bytes> {
+    pub(super) fn offer(&self, secret: BulkSecret) -> mpsc::UnboundedSender<Bytes> {
         let (sender, receiver) = mpsc::unbounded_channel();
         let mut offered = self.offered.lock();
         offered.retain(|_, earlier| !earlier.is_closed());
@@ -48,7 +48,7 @@ impl MemoryLink {
         sender
     }
 
-    pub(super) fn claim(&self, secret: &Secret) -> Option<MemoryReader> {
+    pub(super) fn claim(&self, secret: &BulkSecret) -> Option<MemoryReader> {
         let pieces = self.offered.lock().remove(secret)?;
         Some(MemoryReader { pieces, left: self.breaks_after, breaks: Arc::clone(&self.breaks) })
     }

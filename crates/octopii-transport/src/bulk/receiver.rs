@@ -10,25 +10,25 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::control::{Message, Port, unexpected};
-use super::handshake::Handshake;
-use super::link::Reader;
-use super::meeting::{Meeting, Role};
-use super::{Bulk, BulkRoute, Secret};
-use crate::connection::stream::detours::Entrance;
+use super::control::{BulkPort, ControlMessage, unexpected};
+use super::handshake::BulkHandshake;
+use super::link::BulkReader;
+use super::meeting::{BulkRole, Rendezvous};
+use super::{BulkRoute, BulkSecret, BulkShared};
+use crate::connection::stream::detours::DetourAnnouncer;
 use crate::{Connection, RecvStream, SendStream};
 
 /// A report leaves after this number of new bytes, or this time after any change.
 const REPORT_STEP: u64 = 1 << 20;
 const REPORT_DELAY: Duration = Duration::from_millis(20);
 
-struct Receiver<'a> {
-    bulk: &'a Arc<Bulk>,
+struct BulkReceiver<'a> {
+    bulk: &'a Arc<BulkShared>,
     connection: &'a Connection,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-struct Progress {
+struct DetourProgress {
     /// Bytes that the reader has, or that wait in its queue.
     received: u64,
     /// Whether the receiver waits for the reader now, and how many such waits have ended.
@@ -38,25 +38,27 @@ struct Progress {
 
 /// Serves a control stream that the peer has opened.
 pub(crate) async fn receive(
-    bulk: &Arc<Bulk>,
+    bulk: &Arc<BulkShared>,
     connection: &Connection,
     mut reports: SendStream,
-    orders: RecvStream,
+    control: RecvStream,
 ) {
     reports.set_reporting();
-    let receiver = Receiver { bulk, connection };
-    if let Err(error) = receiver.run(reports, orders).await {
+    let receiver = BulkReceiver { bulk, connection };
+    if let Err(error) = receiver.run(reports, control).await {
         tracing::debug!(peer = %connection.remote_addr(), "no bulk connection: {error}");
     }
 }
 
-impl Receiver<'_> {
-    async fn run(&self, mut reports: SendStream, mut orders: RecvStream) -> io::Result<()> {
+impl BulkReceiver<'_> {
+    async fn run(&self, mut reports: SendStream, mut control: RecvStream) -> io::Result<()> {
         let limit = self.bulk.setup_limit();
-        let request = timeout(limit, Message::read(&mut orders)).await??;
-        let Message::Request { stream, secret, port } = request else { return Err(unexpected()) };
-        let entrance = self.connection.state().bulk.detours.entrance(stream);
-        let entrance = entrance.ok_or_else(|| {
+        let request = timeout(limit, ControlMessage::read(&mut control)).await??;
+        let ControlMessage::Request { stream, secret, port } = request else {
+            return Err(unexpected());
+        };
+        let announcer = self.connection.state().bulk.detours.announcer(stream);
+        let announcer = announcer.ok_or_else(|| {
             io::Error::other("this stream cannot switch to the TCP connection for large transfers")
         })?;
         let _permit = self
@@ -66,21 +68,21 @@ impl Receiver<'_> {
         let reader = tokio::select! {
             biased;
             // The sender has given up, or the connection has ended.
-            early = Message::read(&mut orders) => return Err(early.err().unwrap_or_else(unexpected)),
+            early = ControlMessage::read(&mut control) => return Err(early.err().unwrap_or_else(unexpected)),
             reader = timeout(limit, self.connect(&secret, port, &mut reports)) => reader??,
         };
-        Message::Connected.write(&mut reports).await?;
-        let Message::Switch { at } = Message::read(&mut orders).await? else {
+        ControlMessage::Connected.write(&mut reports).await?;
+        let ControlMessage::Switch { at } = ControlMessage::read(&mut control).await? else {
             return Err(unexpected());
         };
 
-        let (progress, changes) = watch::channel(Progress::default());
+        let (progress, changes) = watch::channel(DetourProgress::default());
         let passing = async {
             let ended = tokio::select! {
                 biased;
                 // The sender finishes or resets the control stream to end the detour.
-                _ = Message::read(&mut orders) => Ok(()),
-                ended = self.pass_on(reader, &entrance, at, progress) => ended,
+                _ = ControlMessage::read(&mut control) => Ok(()),
+                ended = self.pass_on(reader, &announcer, at, progress) => ended,
             };
             tracing::debug!(?ended, "a bulk connection has ended");
             Ok(())
@@ -91,24 +93,24 @@ impl Receiver<'_> {
 
     async fn connect(
         &self,
-        secret: &Secret,
-        port: Port,
+        secret: &BulkSecret,
+        port: BulkPort,
         reports: &mut SendStream,
-    ) -> io::Result<Reader> {
+    ) -> io::Result<BulkReader> {
         match self.bulk.route(self.connection) {
             BulkRoute::Off => {
                 Err(io::Error::other("the peer is no longer reached directly over UDP"))
             }
             BulkRoute::Memory(link) => {
-                link.claim(secret).map(Reader::Memory).ok_or_else(unexpected)
+                link.claim(secret).map(BulkReader::Memory).ok_or_else(unexpected)
             }
             BulkRoute::Dial | BulkRoute::Listen => {
-                let mut meeting =
-                    Meeting::open(self.bulk, self.connection, secret, Role::Receiver)?;
-                meeting.dial(port)?;
-                Message::Answer { port: meeting.port() }.write(reports).await?;
-                let handshake = Handshake::beside(self.connection);
-                Ok(meeting.first(|socket| handshake.as_receiver(socket, secret)).await)
+                let mut rendezvous =
+                    Rendezvous::open(self.bulk, self.connection, secret, BulkRole::Receiver)?;
+                rendezvous.dial(port)?;
+                ControlMessage::Answer { port: rendezvous.port() }.write(reports).await?;
+                let handshake = BulkHandshake::beside(self.connection);
+                Ok(rendezvous.first(|socket| handshake.as_receiver(socket, secret)).await)
             }
         }
     }
@@ -120,13 +122,13 @@ impl Receiver<'_> {
     /// An end from this side could overtake that stop, and would look like a broken connection.
     async fn pass_on(
         &self,
-        mut reader: Reader,
-        entrance: &Entrance,
+        mut reader: BulkReader,
+        announcer: &DetourAnnouncer,
         at: u64,
-        progress: watch::Sender<Progress>,
+        progress: watch::Sender<DetourProgress>,
     ) -> io::Result<()> {
         let peer = self.connection.remote_addr();
-        let Some(queue) = wait_for_reader(&progress, entrance.begin(at)).await else {
+        let Some(queue) = wait_for_reader(&progress, announcer.begin(at)).await else {
             return pending().await;
         };
         while let Some(chunk) = reader.read().await? {
@@ -137,7 +139,7 @@ impl Receiver<'_> {
             let Ok(place) = place else { return pending().await };
             let len = chunk.len() as u64;
             self.connection.state().bulk.received.fetch_add(len, Relaxed);
-            if matches!(reader, Reader::Tcp(_)) {
+            if matches!(reader, BulkReader::Tcp(_)) {
                 self.bulk.monitor.count_bulk_received(peer, len);
             }
             place.send(chunk);
@@ -152,7 +154,7 @@ impl Receiver<'_> {
 
 /// Tells the sender about a wait, so that it does not take a slow reader for a stalled connection.
 async fn wait_for_reader<T>(
-    progress: &watch::Sender<Progress>,
+    progress: &watch::Sender<DetourProgress>,
     wait: impl Future<Output = T>,
 ) -> T {
     progress.send_modify(|progress| progress.is_waiting = true);
@@ -166,10 +168,10 @@ async fn wait_for_reader<T>(
 
 /// Reports the progress. When it can change no more, sends the final count.
 async fn report(
-    mut progress: watch::Receiver<Progress>,
+    mut progress: watch::Receiver<DetourProgress>,
     reports: &mut SendStream,
 ) -> io::Result<()> {
-    let mut reported = Progress::default();
+    let mut reported = DetourProgress::default();
     while progress.changed().await.is_ok() {
         let step = progress.wait_for(|now| now.received >= reported.received + REPORT_STEP);
         // A report is due however this wait ends.
@@ -180,11 +182,11 @@ async fn report(
             // A further report says that the wait is over, even if nothing else arrives.
             progress.mark_changed();
         }
-        Message::Report { received: now.received, is_behind: now.is_waiting || has_waited }
+        ControlMessage::Report { received: now.received, is_behind: now.is_waiting || has_waited }
             .write(reports)
             .await?;
         reported = now;
     }
     let received = progress.borrow().received;
-    Message::Ended { received }.write(reports).await
+    ControlMessage::Ended { received }.write(reports).await
 }

@@ -27,14 +27,14 @@ const CLOSE_NOTIFY: [u8; 2] = [1, 0];
 
 /// The key and the position of one direction.
 #[derive(Debug)]
-pub(super) struct Records {
+pub(super) struct RecordCipher {
     key: LessSafeKey,
     iv: [u8; NONCE_LEN],
     sequence: u64,
     is_closed: bool,
 }
 
-impl Records {
+impl RecordCipher {
     /// Continues where rustls has stopped.
     pub(super) fn new(sequence: u64, secrets: ConnectionTrafficSecrets) -> io::Result<Self> {
         let (algorithm, key, iv) = match secrets {
@@ -166,14 +166,15 @@ mod tests {
 
     #[test]
     fn changed_or_reordered_record_yields_no_content() {
-        let mut sender = Records::with_fixed_key(0);
+        let mut sender = RecordCipher::with_fixed_key(0);
         let [first, second] = [b"first", b"later"].map(|content| {
             let mut record = Vec::new();
             sender.seal(content, &mut record).unwrap();
             record
         });
-        let open =
-            |bytes: &[u8]| Records::with_fixed_key(0).open(&mut bytes.into()).unwrap_or_default();
+        let open = |bytes: &[u8]| {
+            RecordCipher::with_fixed_key(0).open(&mut bytes.into()).unwrap_or_default()
+        };
         assert_eq!(open(&[&first[..], &second].concat()), "firstlater");
         assert_eq!(open(&second), "");
         assert_eq!(open(&first.repeat(2)), "");
@@ -186,7 +187,7 @@ mod tests {
 
     #[test]
     fn worn_key_seals_nothing() {
-        let mut records = Records::with_fixed_key(MAX_RECORDS - 1);
+        let mut records = RecordCipher::with_fixed_key(MAX_RECORDS - 1);
         records.seal(b"last", &mut Vec::new()).unwrap();
         let mut out = Vec::new();
         records.seal(b"more", &mut out).unwrap_err();

@@ -10,18 +10,18 @@ use futures_util::future::OptionFuture;
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::control::{Message, Port, unexpected};
-use super::detour::{Detour, Ending, Established, IDLE};
+use super::control::{BulkPort, ControlMessage, unexpected};
+use super::detour::{BulkConnection, DetourOutcome, DetourSender, IDLE};
 use super::gauge::{FAST_LINK, MUCH_LEFT, QuicSample, SAMPLE};
-use super::handshake::Handshake;
-use super::link::Writer;
-use super::meeting::{Meeting, Role};
-use super::{Bulk, BulkPermit, BulkRoute, FIRST_BYTE, Secret};
-use crate::connection::Diverters;
-use crate::connection::slots::Class;
-use crate::connection::stream::backlog::{Backlog, Owner, PIECE};
+use super::handshake::BulkHandshake;
+use super::link::BulkWriter;
+use super::meeting::{BulkRole, Rendezvous};
+use super::{BulkPermit, BulkRoute, BulkSecret, BulkShared, FIRST_BYTE};
+use crate::connection::BulkDiverterFactory;
+use crate::connection::slots::StreamClass;
+use crate::connection::stream::backlog::{PIECE, SendBacklog, StreamOwner};
 use crate::connection::stream::quic_send::QuicSend;
-use crate::connection::stream::{Diverter, lost};
+use crate::connection::stream::{BulkDiverter, lost};
 use crate::{Backoff, Connection, StreamError, congestion};
 
 /// Time for which no stream of a connection dials after a failure. Running detours continue.
@@ -31,18 +31,18 @@ const PAUSE: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs
 const IN_MEMORY_FROM: u64 = 64 << 10;
 
 /// A dial beside the stream.
-type Dial = AbortOnDropHandle<io::Result<Established>>;
+type BulkDial = AbortOnDropHandle<io::Result<BulkConnection>>;
 
 #[derive(Debug)]
-struct Sender {
-    bulk: Arc<Bulk>,
+struct BulkSender {
+    bulk: Arc<BulkShared>,
     connection: Connection,
     /// Whether the stream moves on any path, and waits for its dial.
     is_forced: bool,
     /// The stream stays on QUIC up to this offset.
     next_check: u64,
     expected_end: u64,
-    sample_start: Option<Counts>,
+    sample_start: Option<ConnectionCounters>,
     rate_to_beat: f64,
     /// Whether the stream has taken a detour, and the latest one has not failed.
     has_gained: bool,
@@ -50,22 +50,22 @@ struct Sender {
 
 /// Counters of the connection at one time.
 #[derive(Debug, Clone, Copy)]
-struct Counts {
+struct ConnectionCounters {
     at: Instant,
     bytes: u64,
     packets: u64,
     lost: u64,
 }
 
-impl Diverters for Bulk {
-    fn for_stream(self: Arc<Self>, connection: &Connection) -> Option<Box<dyn Diverter>> {
+impl BulkDiverterFactory for BulkShared {
+    fn for_stream(self: Arc<Self>, connection: &Connection) -> Option<Box<dyn BulkDiverter>> {
         let by_test = *self.forced_from.lock();
         let forced_from = match self.route(connection) {
             BulkRoute::Off => return None,
             BulkRoute::Dial | BulkRoute::Listen => by_test,
             BulkRoute::Memory(_) => by_test.or(Some(IN_MEMORY_FROM)),
         };
-        Some(Box::new(Sender {
+        Some(Box::new(BulkSender {
             bulk: self,
             connection: connection.clone(),
             is_forced: forced_from.is_some(),
@@ -78,7 +78,7 @@ impl Diverters for Bulk {
     }
 }
 
-impl Diverter for Sender {
+impl BulkDiverter for BulkSender {
     fn expect_end(&mut self, end: u64) {
         self.expected_end = end;
     }
@@ -115,18 +115,22 @@ impl Diverter for Sender {
         true
     }
 
-    fn take_over(self: Box<Self>, quic: QuicSend, backlog: Backlog, owner: Owner) {
+    fn take_over(self: Box<Self>, quic: QuicSend, backlog: SendBacklog, owner: StreamOwner) {
         let executor = self.bulk.executor.clone();
         executor.spawn(self.run(quic, backlog, owner));
     }
 }
 
-impl Sender {
+impl BulkSender {
     /// Returns a sample whenever the connection has sent enough for one.
     fn take_sample(&mut self, at: Instant) -> Option<QuicSample> {
         let quinn::ConnectionStats { udp_tx, path, .. } = self.connection.all_stats();
-        let end =
-            Counts { at, bytes: udp_tx.bytes, packets: path.sent_packets, lost: path.lost_packets };
+        let end = ConnectionCounters {
+            at,
+            bytes: udp_tx.bytes,
+            packets: path.sent_packets,
+            lost: path.lost_packets,
+        };
         let start = *self.sample_start.get_or_insert(end);
         if end.bytes - start.bytes < SAMPLE {
             return None;
@@ -142,7 +146,7 @@ impl Sender {
     }
 
     /// Sends the stream, until the peer has received or stopped it, or its owner resets it.
-    async fn run(mut self, mut quic: QuicSend, mut backlog: Backlog, owner: Owner) {
+    async fn run(mut self, mut quic: QuicSend, mut backlog: SendBacklog, owner: StreamOwner) {
         let outcome = tokio::select! {
             biased;
             Ok(code) = owner.reset => {
@@ -164,17 +168,17 @@ impl Sender {
     async fn send_all(
         &mut self,
         quic: &mut QuicSend,
-        backlog: &mut Backlog,
+        backlog: &mut SendBacklog,
     ) -> Result<(), StreamError> {
         let mut dial = self.dial(quic.id());
         while let Some(link) = self.send_on_quic(quic, backlog, dial.take()).await? {
             self.has_gained = true;
-            let detour = Detour::new(link, &self.connection, &self.bulk.monitor, backlog);
+            let detour = DetourSender::new(link, &self.connection, &self.bulk.monitor, backlog);
             match detour.run(quic.written(), self.rate_to_beat).await {
-                Ok(Ending::Complete) => break,
-                Ok(Ending::Retired) => self.connection.state().bulk.succeeded(),
-                Ok(Ending::Failed) if self.is_forced => {}
-                Ok(Ending::Failed) => self.pause(),
+                Ok(DetourOutcome::Complete) => break,
+                Ok(DetourOutcome::Retired) => self.connection.state().bulk.succeeded(),
+                Ok(DetourOutcome::Failed) if self.is_forced => {}
+                Ok(DetourOutcome::Failed) => self.pause(),
                 Err(error) => return Err(self.explain(&error)),
             }
         }
@@ -185,9 +189,9 @@ impl Sender {
     async fn send_on_quic(
         &mut self,
         quic: &mut QuicSend,
-        backlog: &mut Backlog,
-        mut dial: Option<Dial>,
-    ) -> Result<Option<Established>, StreamError> {
+        backlog: &mut SendBacklog,
+        mut dial: Option<BulkDial>,
+    ) -> Result<Option<BulkConnection>, StreamError> {
         loop {
             let may_send = !self.is_forced || dial.is_none();
             tokio::select! {
@@ -215,7 +219,7 @@ impl Sender {
     }
 
     /// Returns `None` if there are too many bulk connections now.
-    fn dial(&self, stream: u64) -> Option<Dial> {
+    fn dial(&self, stream: u64) -> Option<BulkDial> {
         let permit = self.bulk.take_permit(&self.connection)?;
         let establishing =
             establish(Arc::clone(&self.bulk), self.connection.clone(), stream, permit);
@@ -240,7 +244,7 @@ impl Sender {
 
 /// Writes a piece to QUIC. If the reader pauses for long, the dial gives its connection up.
 async fn write_beside(
-    dial: &mut Option<Dial>,
+    dial: &mut Option<BulkDial>,
     quic: &mut QuicSend,
     piece: Bytes,
 ) -> Result<(), StreamError> {
@@ -255,39 +259,45 @@ async fn write_beside(
 
 /// Asks the peer for a bulk connection for `stream`, and waits until both sides have verified one.
 async fn establish(
-    bulk: Arc<Bulk>,
+    bulk: Arc<BulkShared>,
     connection: Connection,
     stream: u64,
     permit: BulkPermit,
-) -> io::Result<Established> {
-    let (mut orders, mut reports) =
-        connection.open_untyped(Some(Class::Transfer)).await.map_err(io::Error::other)?;
-    orders.set_reporting();
-    orders.write_all(&[FIRST_BYTE]).await.map_err(io::Error::other)?;
-    let secret: Secret = rand::random();
+) -> io::Result<BulkConnection> {
+    let (mut control, mut reports) =
+        connection.open_untyped(Some(StreamClass::Transfer)).await.map_err(io::Error::other)?;
+    control.set_reporting();
+    control.write_all(&[FIRST_BYTE]).await.map_err(io::Error::other)?;
+    let secret: BulkSecret = rand::random();
     let writer = match bulk.route(&connection) {
         BulkRoute::Off => {
             return Err(io::Error::other("the peer is no longer reached directly over UDP"));
         }
         BulkRoute::Memory(link) => {
             let queue = link.offer(secret);
-            Message::Request { stream, secret, port: Port::None }.write(&mut orders).await?;
-            Writer::Memory(Some(queue))
+            ControlMessage::Request { stream, secret, port: BulkPort::None }
+                .write(&mut control)
+                .await?;
+            BulkWriter::Memory(Some(queue))
         }
         BulkRoute::Dial | BulkRoute::Listen => {
-            let mut meeting = Meeting::open(&bulk, &connection, &secret, Role::Sender)?;
-            Message::Request { stream, secret, port: meeting.port() }.write(&mut orders).await?;
-            let Message::Answer { port } = Message::read(&mut reports).await? else {
+            let mut rendezvous = Rendezvous::open(&bulk, &connection, &secret, BulkRole::Sender)?;
+            ControlMessage::Request { stream, secret, port: rendezvous.port() }
+                .write(&mut control)
+                .await?;
+            let ControlMessage::Answer { port } = ControlMessage::read(&mut reports).await? else {
                 return Err(unexpected());
             };
-            meeting.dial(port)?;
-            let handshake = Handshake::beside(&connection);
-            let mut writer = meeting.first(|socket| handshake.as_sender(socket)).await;
+            rendezvous.dial(port)?;
+            let handshake = BulkHandshake::beside(&connection);
+            let mut writer = rendezvous.first(|socket| handshake.as_sender(socket)).await;
             writer.push(&Bytes::copy_from_slice(&secret))?;
             writer.flush().await?;
             writer
         }
     };
-    let Message::Connected = Message::read(&mut reports).await? else { return Err(unexpected()) };
-    Ok(Established { writer, orders, reports, _permit: permit })
+    let ControlMessage::Connected = ControlMessage::read(&mut reports).await? else {
+        return Err(unexpected());
+    };
+    Ok(BulkConnection { writer, control, reports, _permit: permit })
 }

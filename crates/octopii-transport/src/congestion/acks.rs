@@ -4,7 +4,7 @@
 //! of a connection fill their windows at the same time, each waits for the other until a timeout of
 //! 25 ms or more.
 //!
-//! [`AckRoom`] permits one more packet after datagrams have arrived. That packet carries the
+//! [`AckAllowance`] permits one more packet after datagrams have arrived. That packet carries the
 //! acknowledgements.
 
 use std::sync::Arc;
@@ -16,9 +16,9 @@ const MAX_PACKETS: u64 = 4;
 /// Counts how often the socket of an endpoint has returned datagrams. quinn does not report them to
 /// a controller.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Arrivals(Arc<AtomicU64>);
+pub(crate) struct ArrivalCounter(Arc<AtomicU64>);
 
-impl Arrivals {
+impl ArrivalCounter {
     pub(crate) fn count(&self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
@@ -30,14 +30,14 @@ impl Arrivals {
 
 /// Decides when a packet with acknowledgements passes a full window.
 #[derive(Debug, Clone)]
-pub(super) struct AckRoom {
-    arrivals: Arrivals,
+pub(super) struct AckAllowance {
+    arrivals: ArrivalCounter,
     /// The arrivals before the latest packet was sent.
     answered: u64,
 }
 
-impl AckRoom {
-    pub(super) fn new(arrivals: Arrivals) -> Self {
+impl AckAllowance {
+    pub(super) fn new(arrivals: ArrivalCounter) -> Self {
         Self { answered: arrivals.total(), arrivals }
     }
 
@@ -65,8 +65,8 @@ mod tests {
     fn each_arrival_lets_one_packet_pass_up_to_a_limit() {
         let mtu = 1_400;
         let window = 28_000;
-        let arrivals = Arrivals::default();
-        let mut room = AckRoom::new(arrivals.clone());
+        let arrivals = ArrivalCounter::default();
+        let mut room = AckAllowance::new(arrivals.clone());
         let mut in_flight = 0;
         // Returns the number of packets that quinn would send.
         let mut fill = || {

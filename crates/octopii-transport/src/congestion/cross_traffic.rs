@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use super::round::Round;
+use super::round::RoundStats;
 
 /// A round trip shows a queue if it exceeds the base by this factor, and by [`JITTER`].
 const QUEUED: f64 = 1.05;
@@ -63,16 +63,16 @@ pub(super) struct CrossTraffic {
     paused: Duration,
     /// Number of tests until the other flows count as gone.
     present_for: u8,
-    step: Option<Step>,
+    step: Option<CrossTrafficStep>,
     /// Round trips until the step ends, or until the next test can begin.
     rounds_left: u32,
 }
 
 /// A step of a test. It contains the last round before the test.
 #[derive(Debug, Clone, Copy)]
-enum Step {
-    Drain(Round),
-    Pause(Round),
+enum CrossTrafficStep {
+    Drain(RoundStats),
+    Pause(RoundStats),
 }
 
 impl CrossTraffic {
@@ -89,7 +89,7 @@ impl CrossTraffic {
 
     /// Records a round, and returns whether it shows that this flow has less than its share. A test
     /// needs the recent `max_rate` of the path, in bytes per second.
-    pub(super) fn record(&mut self, round: &Round, max_rate: Option<f64>) -> bool {
+    pub(super) fn record(&mut self, round: &RoundStats, max_rate: Option<f64>) -> bool {
         let is_first = self.base == Duration::MAX;
         self.base = self.base.min(round.shortest_rtt);
 
@@ -105,7 +105,7 @@ impl CrossTraffic {
     }
 
     /// Returns whether a test has just found that this flow has less than its share.
-    fn continue_test(&mut self, round: &Round, max_rate: Option<f64>) -> bool {
+    fn continue_test(&mut self, round: &RoundStats, max_rate: Option<f64>) -> bool {
         self.rounds_left = self.rounds_left.saturating_sub(1);
         if self.rounds_left > 0 {
             return false;
@@ -119,20 +119,20 @@ impl CrossTraffic {
                 let is_far = round.shortest_rtt > FAR * self.base;
                 let is_losing = has_queue && (is_far || round.rate() < FALLEN * max_rate);
                 if !round.is_app_limited && (is_losing || self.present_for > 0) {
-                    self.step = Some(Step::Drain(*round));
+                    self.step = Some(CrossTrafficStep::Drain(*round));
                     // The first round acknowledges the packets from before.
                     self.rounds_left = 2;
                 }
             }
-            Some(Step::Drain(before)) => {
+            Some(CrossTrafficStep::Drain(before)) => {
                 let expected = before.rate() * round.shortest_rtt.as_secs_f64();
                 if has_queue && (round.delivered as f64) < HOLDS * expected {
-                    self.step = Some(Step::Pause(before));
+                    self.step = Some(CrossTrafficStep::Pause(before));
                 } else {
                     self.end_test(self.present_for.saturating_sub(1));
                 }
             }
-            Some(Step::Pause(before)) => {
+            Some(CrossTrafficStep::Pause(before)) => {
                 self.base = round.shortest_rtt;
                 self.known_base = round.shortest_rtt;
                 self.paused = round.shortest_rtt;
@@ -157,10 +157,10 @@ impl CrossTraffic {
     /// Returns the maximum number of bytes in flight while a test runs.
     pub(super) fn test_limit(&self) -> Option<u64> {
         match self.step? {
-            Step::Drain(before) => {
+            CrossTrafficStep::Drain(before) => {
                 Some((DRAINING_GAIN * before.rate() * self.base.as_secs_f64()) as u64)
             }
-            Step::Pause(_) => Some(0),
+            CrossTrafficStep::Pause(_) => Some(0),
         }
     }
 
@@ -180,9 +180,9 @@ impl CrossTraffic {
 mod tests {
     use super::*;
 
-    fn round(millis: u64, delivered: u64) -> Round {
+    fn round(millis: u64, delivered: u64) -> RoundStats {
         let rtt = Duration::from_millis(millis);
-        Round {
+        RoundStats {
             duration: rtt,
             delivered,
             lost: 0,

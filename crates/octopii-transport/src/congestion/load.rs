@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 const MAX_DELIVERED: u64 = 32 << 20;
 const MAX_WAITED: Duration = Duration::from_secs(2);
 
-/// Bytes of a [`Stretch`]. A shaper lets a shorter burst pass at any rate.
-const STRETCH: u64 = 1 << 20;
+/// Bytes of a [`RateSample`]. A shaper lets a shorter burst pass at any rate.
+const SAMPLE_BYTES: u64 = 1 << 20;
 
 /// Recent traffic of a connection, returned by
 /// [`Connection::link_load`](crate::Connection::link_load).
@@ -39,15 +39,15 @@ impl LinkLoad {
 pub(super) struct LoadMeter {
     pub(super) load: LinkLoad,
     last_ack: Option<Instant>,
-    stretch: Option<Stretch>,
-    /// Bytes per second in the latest complete stretch.
+    sample: Option<RateSample>,
+    /// Bytes per second in the latest complete sample.
     pub(super) proven_rate: f64,
 }
 
 /// Bytes that were both sent and acknowledged since a moment. However late their acknowledgements
 /// were, the link has at least their rate.
 #[derive(Debug, Clone, Copy)]
-struct Stretch {
+struct RateSample {
     begun: Instant,
     bytes: u64,
 }
@@ -67,13 +67,13 @@ impl LoadMeter {
             if is_app_limited { Duration::ZERO } else { now.saturating_duration_since(since) };
         self.load.add(bytes, waited);
 
-        let stretch = self.stretch.get_or_insert(Stretch { begun: sent, bytes: 0 });
-        if sent >= stretch.begun {
-            stretch.bytes += bytes;
+        let sample = self.sample.get_or_insert(RateSample { begun: sent, bytes: 0 });
+        if sent >= sample.begun {
+            sample.bytes += bytes;
         }
-        if stretch.bytes >= STRETCH {
-            self.proven_rate = stretch.bytes as f64 / (now - stretch.begun).as_secs_f64();
-            *stretch = Stretch { begun: now, bytes: 0 };
+        if sample.bytes >= SAMPLE_BYTES {
+            self.proven_rate = sample.bytes as f64 / (now - sample.begun).as_secs_f64();
+            *sample = RateSample { begun: now, bytes: 0 };
         }
         waited
     }

@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use super::round::Round;
+use super::round::RoundStats;
 
 /// A round trip shows a queue if it exceeds the shortest one by this time, and by more than its
 /// noise. That is more than the delay of an acknowledgement, and CoDel drops packets from 5 ms on.
@@ -32,7 +32,7 @@ const BURST_MEMORY: u32 = 32;
 
 /// Decides whether a loss is congestion.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct LossJudge {
+pub(super) struct LossClassifier {
     /// Shortest round trips of the current and of the previous [`MIN_RTT_PERIOD`].
     min_rtt: Duration,
     previous_min_rtt: Duration,
@@ -43,7 +43,7 @@ pub(super) struct LossJudge {
     rounds_since_heavy: u32,
 }
 
-impl LossJudge {
+impl LossClassifier {
     pub(super) fn new() -> Self {
         Self {
             min_rtt: Duration::MAX,
@@ -55,7 +55,7 @@ impl LossJudge {
         }
     }
 
-    pub(super) fn record(&mut self, round: &Round) {
+    pub(super) fn record(&mut self, round: &RoundStats) {
         if self.period >= MIN_RTT_PERIOD {
             self.previous_min_rtt = std::mem::replace(&mut self.min_rtt, Duration::MAX);
             self.period = Duration::ZERO;
@@ -105,9 +105,9 @@ mod tests {
     use super::*;
 
     /// Records rounds of this length with this percentage of loss, and returns the verdict.
-    fn after(judge: &mut LossJudge, rounds: u32, millis: u64, lost: u64) -> bool {
+    fn after(classifier: &mut LossClassifier, rounds: u32, millis: u64, lost: u64) -> bool {
         let rtt = Duration::from_millis(millis);
-        let round = Round {
+        let round = RoundStats {
             duration: rtt,
             delivered: 100 - lost,
             lost,
@@ -115,25 +115,25 @@ mod tests {
             noise: Duration::ZERO,
             is_app_limited: false,
         };
-        (0..rounds).for_each(|_| judge.record(&round));
-        judge.is_congestion()
+        (0..rounds).for_each(|_| classifier.record(&round));
+        classifier.is_congestion()
     }
 
     #[test]
     fn loss_is_congestion_with_a_queue_or_if_it_stays_heavy() {
-        let mut judge = LossJudge::new();
-        assert!(!after(&mut judge, 100, 30, 9));
-        assert!(!after(&mut judge, 2, 30, 90), "a single burst");
-        assert!(after(&mut judge, 1, 30, 11));
-        assert!(!after(&mut judge, 1, 33, 0));
-        assert!(after(&mut judge, 1, 36, 1));
+        let mut classifier = LossClassifier::new();
+        assert!(!after(&mut classifier, 100, 30, 9));
+        assert!(!after(&mut classifier, 2, 30, 90), "a single burst");
+        assert!(after(&mut classifier, 1, 30, 11));
+        assert!(!after(&mut classifier, 1, 33, 0));
+        assert!(after(&mut classifier, 1, 36, 1));
     }
 
     #[test]
     fn longer_route_is_no_queue_for_ever() {
-        let mut judge = LossJudge::new();
-        after(&mut judge, 100, 30, 0);
-        assert!(after(&mut judge, 200, 100, 1));
-        assert!(!after(&mut judge, 400, 100, 1));
+        let mut classifier = LossClassifier::new();
+        after(&mut classifier, 100, 30, 0);
+        assert!(after(&mut classifier, 200, 100, 1));
+        assert!(!after(&mut classifier, 400, 100, 1));
     }
 }

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use super::round::Round;
+use super::round::RoundStats;
 
 /// The limit covers at least this many seconds of the rate, up to [`SHORT_PATH_LIMIT`].
 ///
@@ -51,7 +51,7 @@ const VALID: u32 = 10;
 
 /// Rate and round-trip time of a path.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Path {
+pub(super) struct PathEstimator {
     /// In seconds.
     min_rtt: f64,
     /// Bytes per second in a whole round.
@@ -81,7 +81,7 @@ struct RecentMax {
     count: u32,
 }
 
-impl Path {
+impl PathEstimator {
     pub(super) fn new(initial_window: u64) -> Self {
         Self {
             min_rtt: 0.0,
@@ -105,7 +105,7 @@ impl Path {
         }
     }
 
-    pub(super) fn record(&mut self, round: &Round) {
+    pub(super) fn record(&mut self, round: &RoundStats) {
         let rate = round.rate();
         // The luckiest packet was sent in the previous round, perhaps with a smaller window.
         let in_flight = round.delivered.min(self.previous);
@@ -225,8 +225,8 @@ mod tests {
     const RTT: Duration = Duration::from_millis(100);
     const INITIAL_WINDOW: u64 = 45 << 10;
 
-    fn round(delivered: u64) -> Round {
-        Round {
+    fn round(delivered: u64) -> RoundStats {
+        RoundStats {
             duration: RTT,
             delivered,
             lost: 0,
@@ -237,7 +237,7 @@ mod tests {
     }
 
     /// Returns the limit after this number of equal rounds.
-    fn limit_after(path: &mut Path, count: u32, round: Round) -> u64 {
+    fn limit_after(path: &mut PathEstimator, count: u32, round: RoundStats) -> u64 {
         for _ in 0..count {
             path.record(&round);
         }
@@ -246,12 +246,12 @@ mod tests {
 
     #[test]
     fn limit_follows_the_content_of_the_path() {
-        let mut path = Path::new(INITIAL_WINDOW);
+        let mut path = PathEstimator::new(INITIAL_WINDOW);
         assert_eq!(path.limit(), INITIAL_WINDOW);
         path.set_min_rtt(RTT);
         assert_eq!(limit_after(&mut path, 1, round(10_000_000)), 30_000_000, "the rate can grow");
         assert_eq!(limit_after(&mut path, 3, round(10_000_000)), 12_500_000);
-        let pause = Round { is_app_limited: true, ..round(10_000) };
+        let pause = RoundStats { is_app_limited: true, ..round(10_000) };
         assert_eq!(limit_after(&mut path, 100, pause), 12_500_000);
         assert_eq!(limit_after(&mut path, 2 * VALID, round(2_000_000)), 2_500_000, "others came");
         assert_eq!(limit_after(&mut path, 1, round(4_000_000)), 12_000_000, "they have ended");
@@ -264,26 +264,26 @@ mod tests {
 
     #[test]
     fn small_calls_and_a_pause_leave_the_initial_window() {
-        let mut path = Path::new(INITIAL_WINDOW);
+        let mut path = PathEstimator::new(INITIAL_WINDOW);
         path.set_min_rtt(RTT);
         for delivered in 2_000..2_010 {
-            path.record(&Round { is_app_limited: true, ..round(delivered) });
+            path.record(&RoundStats { is_app_limited: true, ..round(delivered) });
         }
         assert_eq!(path.limit(), INITIAL_WINDOW);
 
-        let mut path = Path::new(INITIAL_WINDOW);
+        let mut path = PathEstimator::new(INITIAL_WINDOW);
         path.set_min_rtt(RTT);
-        let after_pause = Round { duration: RTT * 3 / 2, ..round(1_400) };
+        let after_pause = RoundStats { duration: RTT * 3 / 2, ..round(1_400) };
         assert_eq!(limit_after(&mut path, 1, after_pause), INITIAL_WINDOW);
     }
 
     #[test]
     fn limit_covers_the_pauses_of_a_link_that_delivers_in_batches() {
-        let mut path = Path::new(INITIAL_WINDOW);
+        let mut path = PathEstimator::new(INITIAL_WINDOW);
         path.set_min_rtt(RTT);
-        let batched = Round { duration: 2 * RTT, ..round(1_000_000) };
+        let batched = RoundStats { duration: 2 * RTT, ..round(1_000_000) };
         assert_eq!(limit_after(&mut path, 5, batched), 1_250_000);
-        let queued = Round { shortest_rtt: 2 * RTT, ..batched };
+        let queued = RoundStats { shortest_rtt: 2 * RTT, ..batched };
         assert_eq!(limit_after(&mut path, 2 * VALID, queued), 625_000);
     }
 
@@ -291,7 +291,7 @@ mod tests {
     fn limits_scale_with_the_rate() {
         // Returns both limits in KiB, for a rate in MB/s and a shortest round trip in microseconds.
         let limits = |rate: u64, micros| {
-            let mut path = Path::new(INITIAL_WINDOW);
+            let mut path = PathEstimator::new(INITIAL_WINDOW);
             path.set_min_rtt(Duration::from_micros(micros));
             limit_after(&mut path, 4, round(rate * 100_000));
             [path.limit(), path.limit_with_slack()].map(|limit| limit >> 10)

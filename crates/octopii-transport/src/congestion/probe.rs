@@ -4,8 +4,8 @@
 //! only probes, and doubles the pause before each one (RFC 9002, section 6.2). After an
 //! interruption of 8 s, the first probe and all waiting data can be delayed by another 8 s.
 //!
-//! [`Probe`] permits one packet beyond the full window after each [`PROBE_INTERVAL`]. A connection
-//! with data to send therefore detects the working path soon.
+//! [`ProbeAllowance`] permits one packet beyond the full window after each [`PROBE_INTERVAL`]. A
+//! connection with data to send therefore detects the working path soon.
 
 use std::time::{Duration, Instant};
 
@@ -14,14 +14,14 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Decides when a packet passes a full window.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Probe {
+pub(super) struct ProbeAllowance {
     /// Upper bound of the bytes in flight. Only acknowledgements and losses reduce it.
     in_flight: u64,
     last_sent: Instant,
     interval: Duration,
 }
 
-impl Probe {
+impl ProbeAllowance {
     pub(super) fn new(now: Instant) -> Self {
         Self { in_flight: 0, last_sent: now, interval: PROBE_INTERVAL }
     }
@@ -70,9 +70,9 @@ mod tests {
     #[test]
     fn one_packet_passes_a_full_window_after_each_interval() {
         let mut now = tokio::time::Instant::now().into_std();
-        let mut probe = Probe::new(now);
+        let mut probe = ProbeAllowance::new(now);
         // The condition of quinn for sending another datagram.
-        let may_send = |probe: &Probe, in_flight: u64, now| {
+        let may_send = |probe: &ProbeAllowance, in_flight: u64, now| {
             in_flight + MTU < probe.extend(10 * MTU, MTU, || now)
         };
         let mut in_flight = 0;

@@ -8,7 +8,7 @@ const MAX_NOISE: Duration = Duration::from_millis(20);
 
 /// What has happened in one round trip.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Round {
+pub(super) struct RoundStats {
     pub(super) duration: Duration,
     /// Acknowledged bytes.
     pub(super) delivered: u64,
@@ -22,24 +22,24 @@ pub(super) struct Round {
     pub(super) is_app_limited: bool,
 }
 
-impl Round {
+impl RoundStats {
     /// Returns the delivered bytes per second.
     pub(super) fn rate(&self) -> f64 {
         self.delivered as f64 / self.duration.as_secs_f64()
     }
 }
 
-/// Counts the current [`Round`]. It ends when a packet that was sent during it is acknowledged.
+/// Counts the current round. It ends when a packet that was sent during it is acknowledged.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RoundCounter {
     started: Instant,
-    round: Round,
+    round: RoundStats,
     /// The shortest round trip of the previous round, and the mean change of that time.
     previous_rtt: Option<Duration>,
     jitter: Duration,
 }
 
-const EMPTY: Round = Round {
+const EMPTY: RoundStats = RoundStats {
     duration: Duration::ZERO,
     delivered: 0,
     lost: 0,
@@ -61,7 +61,7 @@ impl RoundCounter {
         sent: Instant,
         bytes: u64,
         is_app_limited: bool,
-    ) -> Option<Round> {
+    ) -> Option<RoundStats> {
         let rtt = now.saturating_duration_since(sent);
         self.round.delivered += bytes;
         self.round.shortest_rtt = self.round.shortest_rtt.min(rtt);

@@ -7,9 +7,9 @@ use quinn::congestion::{Controller, ControllerFactory, CubicConfig, NewRenoConfi
 use quinn_proto::RttEstimator;
 
 use super::cross_traffic::CrossTraffic;
-use super::loss::LossJudge;
-use super::path::Path;
-use super::round::{Round, RoundCounter};
+use super::loss::LossClassifier;
+use super::path::PathEstimator;
+use super::round::{RoundCounter, RoundStats};
 use crate::Congestion;
 
 /// Lowest limit, in datagrams. The limit of the path has this surplus too: on a slow link, the
@@ -22,7 +22,7 @@ const TUNNEL_RTT: Duration = Duration::from_millis(8);
 
 /// An acknowledged packet.
 #[derive(Clone, Copy)]
-pub(super) struct Ack<'a> {
+pub(super) struct AckedPacket<'a> {
     pub(super) now: Instant,
     pub(super) sent: Instant,
     pub(super) bytes: u64,
@@ -46,8 +46,8 @@ pub(super) struct PathWindow {
     /// say nothing about the right size.
     is_quiet: bool,
     rounds: RoundCounter,
-    path: Path,
-    losses: LossJudge,
+    path: PathEstimator,
+    losses: LossClassifier,
     cross_traffic: CrossTraffic,
 }
 
@@ -63,8 +63,8 @@ impl PathWindow {
             floor: 0,
             is_quiet: true,
             rounds: RoundCounter::new(now),
-            path: Path::new(initial),
-            losses: LossJudge::new(),
+            path: PathEstimator::new(initial),
+            losses: LossClassifier::new(),
             cross_traffic: CrossTraffic::new(),
         }
     }
@@ -74,8 +74,8 @@ impl PathWindow {
         self.inner.window().max(self.floor).min(self.limit)
     }
 
-    pub(super) fn acknowledged(&mut self, ack: Ack<'_>) {
-        let Ack { now, sent, bytes, is_app_limited, rtt } = ack;
+    pub(super) fn acknowledged(&mut self, ack: AckedPacket<'_>) {
+        let AckedPacket { now, sent, bytes, is_app_limited, rtt } = ack;
         if !is_app_limited {
             self.path.acknowledged(bytes, now.saturating_duration_since(sent));
         }
@@ -130,7 +130,7 @@ impl PathWindow {
         self.inner.on_mtu_update(mtu);
     }
 
-    fn end_round(&mut self, now: Instant, mut round: Round) {
+    fn end_round(&mut self, now: Instant, mut round: RoundStats) {
         self.is_quiet = round.is_app_limited && round.delivered + round.lost < self.get() / 2;
         if self.is_quiet {
             round.lost = 0;

@@ -3,31 +3,31 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::connection::credit::Credit;
-use crate::connection::slots::Slot;
+use crate::connection::credit::FlowCredit;
+use crate::connection::slots::StreamSlot;
 
 /// Counts the streams of a connection. Each half of an open stream holds a reference.
 #[derive(Debug, Default)]
-pub(crate) struct Activity {
+pub(crate) struct StreamActivity {
     total: AtomicU64,
 }
 
 /// Reference that each half of an open stream holds.
 #[derive(Debug)]
-pub(crate) struct InUse {
-    _counted: Arc<Activity>,
-    _opened: Option<Arc<Opened>>,
+pub(crate) struct ActivityGuard {
+    _counted: Arc<StreamActivity>,
+    _opened: Option<Arc<OutgoingStreamGuard>>,
 }
 
 /// A stream of the application that this node has opened. It ends when both halves are dropped.
 #[derive(Debug)]
-pub(crate) struct Opened {
-    pub(crate) _slot: Slot,
+pub(crate) struct OutgoingStreamGuard {
+    pub(crate) _slot: StreamSlot,
     /// Accounts and id of a bulk stream. A peer that refuses the stream never reports about it.
-    pub(crate) bulk: Option<(Arc<Credit>, u64)>,
+    pub(crate) bulk: Option<(Arc<FlowCredit>, u64)>,
 }
 
-impl Drop for Opened {
+impl Drop for OutgoingStreamGuard {
     fn drop(&mut self) {
         if let Some((credit, id)) = &self.bulk {
             credit.release(*id);
@@ -35,12 +35,15 @@ impl Drop for Opened {
     }
 }
 
-impl Activity {
+impl StreamActivity {
     /// Counts a new stream and returns a reference for each half.
-    pub(crate) fn stream(self: &Arc<Self>, opened: Option<Opened>) -> (InUse, InUse) {
+    pub(crate) fn stream(
+        self: &Arc<Self>,
+        opened: Option<OutgoingStreamGuard>,
+    ) -> (ActivityGuard, ActivityGuard) {
         self.total.fetch_add(1, Ordering::Relaxed);
         let opened = opened.map(Arc::new);
-        let half = || InUse { _counted: Arc::clone(self), _opened: opened.clone() };
+        let half = || ActivityGuard { _counted: Arc::clone(self), _opened: opened.clone() };
         (half(), half())
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::connection::stream::detours::Detours;
+use crate::connection::stream::detours::DetourRegistry;
 use crate::{Backoff, LinkLoad};
 
 /// Time after the latest report of a bulk connection at which the load of QUIC counts again.
@@ -15,14 +15,14 @@ const LOAD_LASTS: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Default)]
 pub(crate) struct BulkState {
-    pub(crate) detours: Detours,
+    pub(crate) detours: DetourRegistry,
     pub(crate) sent: AtomicU64,
     pub(crate) received: AtomicU64,
     /// Each bulk connection holds a clone.
     pub(crate) open: Arc<()>,
     /// While bulk connections send, QUIC learns nothing about the link.
     load: Mutex<Option<CountedLoad>>,
-    failures: Mutex<Failures>,
+    failures: Mutex<BulkFailures>,
 }
 
 /// The load of the link, and the time up to which it is counted.
@@ -33,7 +33,7 @@ struct CountedLoad {
 }
 
 #[derive(Debug, Default)]
-struct Failures {
+struct BulkFailures {
     in_a_row: u32,
     paused_until: Option<Instant>,
 }

@@ -40,10 +40,10 @@ const SHORT_PATH: Duration = Duration::from_millis(2);
 
 /// Accounts of the bulk streams of one connection, in both directions.
 #[derive(Debug)]
-pub(crate) struct Credit {
+pub(crate) struct FlowCredit {
     quic: quinn::Connection,
     send_window: u64,
-    unread: Mutex<Unread>,
+    unread: Mutex<UnreadBytes>,
     freed: Notify,
     /// Number of transfers that this node can write to.
     transfers: AtomicU64,
@@ -57,8 +57,8 @@ pub(crate) struct Credit {
 
 /// Bytes that this node has written and the peer has not reported as read.
 #[derive(Debug)]
-struct Unread {
-    streams: BTreeMap<u64, Offsets>,
+struct UnreadBytes {
+    streams: BTreeMap<u64, StreamOffsets>,
     /// Unlimited until the peer has stated its window. Older peers never do.
     floor: u64,
     pool: u64,
@@ -67,12 +67,12 @@ struct Unread {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Offsets {
+struct StreamOffsets {
     written: u64,
     read: u64,
 }
 
-impl Offsets {
+impl StreamOffsets {
     /// A report can arrive before the writer has recorded its write.
     fn unread(self) -> u64 {
         self.written.saturating_sub(self.read)
@@ -83,7 +83,7 @@ impl Offsets {
     }
 }
 
-impl Unread {
+impl UnreadBytes {
     fn room(&self, id: u64, is_transfer: bool, backlog: u64) -> u64 {
         // The peer has dropped this stream, and discards its data.
         let Some(stream) = self.streams.get(&id) else { return u64::MAX };
@@ -94,7 +94,7 @@ impl Unread {
         own.saturating_add(share.min(backlog.saturating_sub(stream.beyond(self.floor))))
     }
 
-    fn update(&mut self, id: u64, change: impl FnOnce(&mut Offsets)) {
+    fn update(&mut self, id: u64, change: impl FnOnce(&mut StreamOffsets)) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         self.pooled -= stream.beyond(self.floor);
         change(stream);
@@ -120,12 +120,12 @@ pub(crate) fn shared_send_window(send_window: u64) -> u64 {
     send_window - send_window / 4
 }
 
-impl Credit {
+impl FlowCredit {
     pub(crate) fn new(quic: quinn::Connection, send_window: u64, streams: u32) -> Arc<Self> {
         Arc::new(Self {
             quic,
             send_window,
-            unread: Mutex::new(Unread {
+            unread: Mutex::new(UnreadBytes {
                 streams: BTreeMap::new(),
                 floor: u64::MAX,
                 pool: 0,
@@ -212,12 +212,12 @@ impl Credit {
 /// Account of the sending half of a stream.
 #[derive(Debug)]
 pub(crate) struct SendAccount {
-    credit: Arc<Credit>,
+    credit: Arc<FlowCredit>,
     id: u64,
     written: u64,
     is_bulk: bool,
     is_transfer: bool,
-    /// Whether [`Credit::short_backlog`] applies.
+    /// Whether [`FlowCredit::short_backlog`] applies.
     pub(crate) has_short_backlog: bool,
     /// Whether the stream carries reports about other streams.
     pub(crate) is_reporting: bool,
@@ -226,7 +226,7 @@ pub(crate) struct SendAccount {
 }
 
 impl SendAccount {
-    pub(crate) fn new(credit: &Arc<Credit>, id: quinn::StreamId) -> Self {
+    pub(crate) fn new(credit: &Arc<FlowCredit>, id: quinn::StreamId) -> Self {
         Self {
             credit: Arc::clone(credit),
             id: id.into(),
@@ -242,7 +242,7 @@ impl SendAccount {
     /// Limits the bytes from here on.
     pub(crate) fn set_bulk(&mut self) {
         self.is_bulk = true;
-        let offsets = Offsets { written: self.written, read: self.written };
+        let offsets = StreamOffsets { written: self.written, read: self.written };
         self.credit.unread.lock().streams.entry(self.id).or_insert(offsets);
     }
 
@@ -275,7 +275,7 @@ impl SendAccount {
 
     /// Runs `write` with the part of the send window that bulk streams cannot use.
     pub(crate) fn with_reserve<T>(&self, write: impl FnOnce() -> T) -> T {
-        let Credit { quic, send_window, .. } = &*self.credit;
+        let FlowCredit { quic, send_window, .. } = &*self.credit;
         quic.set_send_window(if self.is_urgent {
             *send_window
         } else {
@@ -326,7 +326,7 @@ impl Drop for SendAccount {
 /// Account of the receiving half of a stream.
 #[derive(Debug)]
 pub(crate) struct RecvAccount {
-    credit: Arc<Credit>,
+    credit: Arc<FlowCredit>,
     id: u64,
     read: u64,
     reported: u64,
@@ -334,7 +334,7 @@ pub(crate) struct RecvAccount {
 }
 
 impl RecvAccount {
-    pub(crate) fn new(credit: &Arc<Credit>, id: quinn::StreamId) -> Self {
+    pub(crate) fn new(credit: &Arc<FlowCredit>, id: quinn::StreamId) -> Self {
         Self { credit: Arc::clone(credit), id: id.into(), read: 0, reported: 0, is_bulk: false }
     }
 

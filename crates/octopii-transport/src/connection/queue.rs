@@ -61,7 +61,7 @@ impl RequestQueue {
     /// requests wait. Cancel-safe.
     pub async fn wait(&self, executor: &Executor) -> bool {
         let before = self.waiting.fetch_add(1, Ordering::Relaxed);
-        let _waiting = Waiting(self);
+        let _waiting = WaitingGuard(self);
         if before >= MAX_WAITING {
             return false;
         }
@@ -74,9 +74,9 @@ impl RequestQueue {
     }
 }
 
-struct Waiting<'a>(&'a RequestQueue);
+struct WaitingGuard<'a>(&'a RequestQueue);
 
-impl Drop for Waiting<'_> {
+impl Drop for WaitingGuard<'_> {
     fn drop(&mut self) {
         self.0.waiting.fetch_sub(1, Ordering::Relaxed);
     }

@@ -8,8 +8,8 @@ use tokio::time::Instant;
 
 /// Latest sample of a connection, and its loss detector.
 #[derive(Debug)]
-pub(crate) struct Sampler {
-    last: Mutex<Sample>,
+pub(crate) struct ConnectionSampler {
+    last: Mutex<ConnectionSample>,
     lossy: LossDetector,
 }
 
@@ -48,7 +48,7 @@ impl LossDetector {
 
 /// Counters of a connection at one time, and the rates since the sample before.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Sample {
+pub(crate) struct ConnectionSample {
     at: Instant,
     /// Time of the last sample with new data from the peer.
     pub(crate) last_received: Instant,
@@ -64,9 +64,9 @@ pub(crate) struct Sample {
 /// Interval between two samples.
 pub(crate) const SAMPLE_EVERY: Duration = Duration::from_secs(1);
 
-impl Sampler {
+impl ConnectionSampler {
     pub(crate) fn new(now: Instant) -> Self {
-        let last = Mutex::new(Sample {
+        let last = Mutex::new(ConnectionSample {
             at: now,
             last_received: now,
             sent: 0,
@@ -80,7 +80,7 @@ impl Sampler {
         Self { last, lossy: LossDetector::default() }
     }
 
-    pub(crate) fn latest(&self) -> Sample {
+    pub(crate) fn latest(&self) -> ConnectionSample {
         *self.last.lock()
     }
 
@@ -98,7 +98,7 @@ impl Sampler {
         // Packets declared lost now may have been sent in an earlier second.
         let loss = if sent == 0 { 0.0 } else { (lost as f64 / sent as f64).min(1.0) };
         self.lossy.update(lost, loss, stats.path.rtt);
-        *sample = Sample {
+        *sample = ConnectionSample {
             at: now,
             last_received: if stats.udp_rx.bytes == sample.received {
                 sample.last_received

@@ -9,7 +9,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Class of a stream of the application.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Class {
+pub(crate) enum StreamClass {
     /// A call with a stream of requests or responses. It can stay open for a day.
     CallStream,
     Message,
@@ -26,18 +26,18 @@ const LEFT_FREE: [u64; 4] = [6, 5, 4, 3];
 
 /// The right to one open stream. A message has the permit of its own class in the place of that for
 /// calls.
-pub(crate) type Slot = [Option<OwnedSemaphorePermit>; LEFT_FREE.len()];
+pub(crate) type StreamSlot = [Option<OwnedSemaphorePermit>; LEFT_FREE.len()];
 
 /// The free streams of each class.
 #[derive(Debug)]
-pub(crate) struct Slots {
+pub(crate) struct StreamSlots {
     free: [Arc<Semaphore>; LEFT_FREE.len()],
     /// Half of the limit, so that waiting messages leave streams for calls.
     messages: Arc<Semaphore>,
     call_streams: usize,
 }
 
-impl Slots {
+impl StreamSlots {
     /// Divides the streams of a peer that permits `limit` of them.
     pub(crate) fn new(limit: u32) -> Self {
         let limit = u64::from(limit);
@@ -55,18 +55,20 @@ impl Slots {
     ///
     /// A call with a stream does not wait for other such calls, or for messages, because they need
     /// not end. It fails with its limit instead.
-    pub(crate) async fn take(&self, class: Class) -> Result<Slot, usize> {
-        let mut slot = Slot::default();
-        if class == Class::Message {
+    pub(crate) async fn take(&self, class: StreamClass) -> Result<StreamSlot, usize> {
+        let mut slot = StreamSlot::default();
+        if class == StreamClass::Message {
             slot[0] = Some(Arc::clone(&self.messages).acquire_owned().await.expect("never closed"));
         }
         for (level, free) in self.free.iter().enumerate().skip(class as usize) {
             let free = Arc::clone(free);
-            slot[level] = Some(if class == Class::CallStream && level <= Class::Message as usize {
-                free.try_acquire_owned().map_err(|_| self.call_streams)?
-            } else {
-                free.acquire_owned().await.expect("never closed")
-            });
+            slot[level] = Some(
+                if class == StreamClass::CallStream && level <= StreamClass::Message as usize {
+                    free.try_acquire_owned().map_err(|_| self.call_streams)?
+                } else {
+                    free.acquire_owned().await.expect("never closed")
+                },
+            );
         }
         Ok(slot)
     }

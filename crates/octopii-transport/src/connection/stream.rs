@@ -3,7 +3,7 @@
 //! The futures of streams lie at the bottom of every call, and the compiler limits the depth of a
 //! future. A deeper one would break programs that are near that limit, so the rare paths are boxed.
 
-use super::farewell;
+use super::goaway;
 
 pub(crate) mod backlog;
 pub(crate) mod detours;
@@ -12,7 +12,7 @@ mod recv;
 mod send;
 
 pub use self::recv::RecvStream;
-pub(crate) use self::send::Diverter;
+pub(crate) use self::send::BulkDiverter;
 pub use self::send::SendStream;
 
 /// Kind of a stream, sent as its first byte.
@@ -101,7 +101,7 @@ const DEFAULT_PRIORITY: i32 = 0;
 const ABANDONED: u32 = 0;
 
 pub(crate) fn lost(e: &quinn::ConnectionError) -> StreamError {
-    if farewell::decode(e).is_some() {
+    if goaway::decode(e).is_some() {
         return StreamError::ConnectionLost("closed by peer: the node is shutting down".to_owned());
     }
     StreamError::ConnectionLost(e.to_string())

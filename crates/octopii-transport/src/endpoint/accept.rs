@@ -16,13 +16,13 @@ use super::forwarding::{self, FORWARD_STREAM, FORWARDED_STREAM};
 use super::paths::{self, PROBE_STREAM};
 use super::renewals::{self, RENEWAL_STREAM};
 use super::revocations::{REVOCATION_STREAM, receive_revocations, send_revocations};
-use super::shared::Shared;
-use super::tcp::Carrier;
+use super::shared::EndpointShared;
+use super::tcp::PendingTcpTunnel;
 use super::welcome::{await_welcome, welcome};
 use crate::connection::sampler::SAMPLE_EVERY;
 use crate::connection::stream::StreamKind;
 use crate::endpoint::connections::{PeerRejection, REVOKED};
-use crate::identity::peer_certificate::{PeerCertificate, Side};
+use crate::identity::peer_certificate::{HandshakeSide, PeerCertificate};
 use crate::identity::tls;
 use crate::join::is_join_request;
 use crate::pool::Dialer;
@@ -47,7 +47,7 @@ pub(super) const LIMITS: [&str; 5] =
 
 /// Accepts connections until the endpoint is closed. `_running` reports the end of the runtime,
 /// which drops this task.
-pub(super) async fn accept_connections(shared: Arc<Shared>, _running: DropGuard) {
+pub(super) async fn accept_connections(shared: Arc<EndpointShared>, _running: DropGuard) {
     let handshakes = HandshakeLimiter::new(shared.options.limits.handshakes);
     let connections =
         Arc::new(Semaphore::new(shared.options.limits.connections.min(Semaphore::MAX_PERMITS)));
@@ -55,25 +55,25 @@ pub(super) async fn accept_connections(shared: Arc<Shared>, _running: DropGuard)
     let doubting = shared.executor.spawn(doubt_connections(Arc::clone(&shared)));
     while let Some(incoming) = shared.quic.accept().await {
         let from = incoming.remote_address();
-        let carrier = match &shared.tcp {
+        let tcp_tunnel = match &shared.tcp {
             Some(tcp) if is_carried(from) => tcp.claim(from),
             _ => None,
         };
         // A peer over UDP can have the same port number. The dialling side then tries another one.
-        let carrier = carrier.filter(|it| shared.pool.live(it.remote).is_none());
-        if is_carried(from) && carrier.is_none() {
+        let tcp_tunnel = tcp_tunnel.filter(|it| shared.pool.live(it.remote).is_none());
+        if is_carried(from) && tcp_tunnel.is_none() {
             // A TCP connection has one handshake.
             incoming.ignore();
             continue;
         }
 
-        let proven = match &carrier {
-            Some(carrier) => Some(carrier.remote),
+        let proven = match &tcp_tunnel {
+            Some(tcp_tunnel) => Some(tcp_tunnel.remote),
             None if incoming.remote_address_validated() => Some(from),
             None => None,
         };
         if is_join_request(&incoming) {
-            accept_join_request(&shared, incoming, proven, carrier);
+            accept_join_request(&shared, incoming, proven, tcp_tunnel);
             continue;
         }
 
@@ -92,18 +92,18 @@ pub(super) async fn accept_connections(shared: Arc<Shared>, _running: DropGuard)
             Arc::clone(&shared),
             incoming,
             permit,
-            carrier,
+            tcp_tunnel,
             Arc::clone(&connections),
         ));
     }
     sampling.abort();
     doubting.abort();
-    shared.dispatch.close();
+    shared.accept_queues.close();
 }
 
 /// Samples the statistics of all connections once a second, and closes those whose certificates are
 /// no longer valid.
-async fn sample(shared: Arc<Shared>) {
+async fn sample(shared: Arc<EndpointShared>) {
     loop {
         tokio::time::sleep(SAMPLE_EVERY).await;
         let now = Instant::now();
@@ -115,7 +115,7 @@ async fn sample(shared: Arc<Shared>) {
 }
 
 /// Passes the reports of closed ports to the connections.
-async fn doubt_connections(shared: Arc<Shared>) {
+async fn doubt_connections(shared: Arc<EndpointShared>) {
     loop {
         let closed = shared.closed_ports.take().await;
         let connections = closed.into_iter().filter_map(|addr| shared.pool.get_unchecked(addr));
@@ -127,10 +127,10 @@ async fn doubt_connections(shared: Arc<Shared>) {
 /// Starts the connection of a joining node. Joining nodes never occupy the handshakes of members.
 /// They cost nothing until their address is proven.
 fn accept_join_request(
-    shared: &Arc<Shared>,
+    shared: &Arc<EndpointShared>,
     incoming: quinn::Incoming,
     proven: Option<SocketAddr>,
-    carrier: Option<Carrier>,
+    tcp_tunnel: Option<PendingTcpTunnel>,
 ) {
     let config = shared.credentials().join.clone();
     let (Some(server), Some(config)) = (&shared.join_server, config) else {
@@ -153,18 +153,18 @@ fn accept_join_request(
         if let Some(server) = &shared.join_server {
             server.serve(&shared.executor, incoming, remote, config, permit).await;
         }
-        drop(carrier);
+        drop(tcp_tunnel);
     });
 }
 
 async fn accept_connection(
-    shared: Arc<Shared>,
+    shared: Arc<EndpointShared>,
     incoming: quinn::Incoming,
     handshake: HandshakePermit,
-    carrier: Option<Carrier>,
+    tcp_tunnel: Option<PendingTcpTunnel>,
     connections: Arc<Semaphore>,
 ) {
-    let remote = carrier.as_ref().map_or(canonical(incoming.remote_address()), |it| it.remote);
+    let remote = tcp_tunnel.as_ref().map_or(canonical(incoming.remote_address()), |it| it.remote);
     let identity = Arc::clone(&shared.credentials().identity);
     let accepted = match shared.path_config(incoming.remote_address()) {
         Some(config) => incoming.accept_with(Arc::new(config)),
@@ -183,13 +183,14 @@ async fn accept_connection(
     drop(handshake);
 
     let chain = tls::peer_chain(&quic);
-    let certificate = match PeerCertificate::new(chain, Side::Dialling, Arc::clone(&identity)) {
-        Ok(found) if found.peer().cluster == shared.cluster => found,
-        Ok(_) | Err(_) => {
-            let reason = b"the certificate does not identify a node of this cluster";
-            return quic.close(REFUSED.into(), reason);
-        }
-    };
+    let certificate =
+        match PeerCertificate::new(chain, HandshakeSide::Dialling, Arc::clone(&identity)) {
+            Ok(found) if found.peer().cluster == shared.cluster => found,
+            Ok(_) | Err(_) => {
+                let reason = b"the certificate does not identify a node of this cluster";
+                return quic.close(REFUSED.into(), reason);
+            }
+        };
     let limits = &shared.options.limits;
     let connection =
         Connection::new(quic.clone(), certificate, false, limits, identity, shared.bulk.clone());
@@ -199,8 +200,8 @@ async fn accept_connection(
         let reason = b"too many connections: raise limits.connections there";
         return quic.close(TOO_MANY_CONNECTIONS.into(), reason);
     };
-    if let Some(carrier) = carrier {
-        carrier.attach(&connection, None);
+    if let Some(tcp_tunnel) = tcp_tunnel {
+        tcp_tunnel.attach(&connection, None);
     }
     match shared.connections.enter(&connection) {
         Ok(()) => {}
@@ -240,7 +241,7 @@ async fn accept_connection(
 /// In an undecided tunnel, the welcome leaves with the first answer, which saves the peer a round
 /// trip. That peer has just issued both certificates, so it needs no confirmation of its own.
 async fn complete_handshake(
-    shared: &Shared,
+    shared: &EndpointShared,
     connecting: quinn::Connecting,
     remote: SocketAddr,
 ) -> Result<(quinn::Connection, Option<quinn::SendStream>), quinn::ConnectionError> {
@@ -265,7 +266,7 @@ async fn complete_handshake(
 /// Waits for the welcome of the dialling side. Then adds the connection to the pool, for calls in
 /// the other direction.
 async fn adopt(
-    shared: Arc<Shared>,
+    shared: Arc<EndpointShared>,
     remote: SocketAddr,
     connection: Connection,
     own: quinn::SendStream,
@@ -279,7 +280,7 @@ async fn adopt(
     }
 }
 
-impl Dialer for Shared {
+impl Dialer for EndpointShared {
     async fn dial(self: &Arc<Self>, addr: SocketAddr) -> Result<Connection, ConnectError> {
         let forward = self.forwards.lock().values().find(|forward| forward.alias == addr).cloned();
         match forward {
@@ -314,7 +315,7 @@ impl Dialer for Shared {
 
 /// Serves the connection that takes the place of `connection`, if another path is better. Boxed,
 /// because it recurses.
-fn replace(shared: Arc<Shared>, connection: Connection) -> BoxFuture<'static, ()> {
+fn replace(shared: Arc<EndpointShared>, connection: Connection) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         if let Some(better) = paths::find_better(Arc::clone(&shared), connection.clone()).await {
             let addr = better.remote_addr();
@@ -343,7 +344,7 @@ fn replace(shared: Arc<Shared>, connection: Connection) -> BoxFuture<'static, ()
 }
 
 /// Passes the streams of a connection to the acceptors, until the connection is closed.
-async fn serve_streams(shared: Arc<Shared>, connection: Connection) {
+async fn serve_streams(shared: Arc<EndpointShared>, connection: Connection) {
     // Only the member that has dialled knows whether consensus uses the second one of its TCP
     // connections.
     let can_have_twin = connection.is_tcp()
@@ -366,7 +367,7 @@ async fn serve_streams(shared: Arc<Shared>, connection: Connection) {
     connection.doubt_for_ever();
 }
 
-async fn accept_streams(shared: &Arc<Shared>, connection: &Connection) {
+async fn accept_streams(shared: &Arc<EndpointShared>, connection: &Connection) {
     while let Ok(streams) = connection.quic().accept_bi().await {
         let (send, mut recv) = connection.wrap(streams, None);
         if !shared.arriving_calls.is_closed() {
@@ -378,7 +379,7 @@ async fn accept_streams(shared: &Arc<Shared>, connection: &Connection) {
     }
 }
 
-async fn deliver(shared: Arc<Shared>, mut incoming: Incoming) {
+async fn deliver(shared: Arc<EndpointShared>, mut incoming: Incoming) {
     let mut first = [0];
     let reading =
         timeout(shared.options.limits.stream_header_timeout, incoming.recv.read_exact(&mut first));
@@ -395,7 +396,8 @@ async fn deliver(shared: Arc<Shared>, mut incoming: Incoming) {
         Ok(Ok(())) => StreamKind::from_byte(first[0]),
         Ok(Err(_)) | Err(_) => None,
     };
-    let Some((kind, queue)) = known.and_then(|kind| Some((kind, shared.dispatch.queue(kind)?)))
+    let Some((kind, queue)) =
+        known.and_then(|kind| Some((kind, shared.accept_queues.queue(kind)?)))
     else {
         incoming.send.reset(REFUSED);
         return incoming.recv.stop(REFUSED);
@@ -419,7 +421,7 @@ async fn deliver(shared: Arc<Shared>, mut incoming: Incoming) {
 }
 
 /// Serves a stream of the transport itself.
-async fn serve_own(shared: Arc<Shared>, first_byte: u8, incoming: Incoming) {
+async fn serve_own(shared: Arc<EndpointShared>, first_byte: u8, incoming: Incoming) {
     let Incoming { mut send, mut recv, connection } = incoming;
     let role = connection.peer().role;
     // A client would otherwise dial addresses in its own network for any node that it calls.

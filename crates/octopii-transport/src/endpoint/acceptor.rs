@@ -36,13 +36,13 @@ pub struct AcceptorTaken(pub StreamKind);
 
 /// Queues of incoming streams, one per kind.
 #[derive(Debug)]
-pub(super) struct Dispatch {
+pub(super) struct AcceptQueues {
     // Empty after the endpoint was closed.
     queues: Mutex<Vec<mpsc::Sender<Incoming>>>,
     acceptors: Mutex<Vec<Option<Acceptor>>>,
 }
 
-impl Dispatch {
+impl AcceptQueues {
     pub(super) fn new(queue: usize) -> Self {
         let (queues, acceptors) = StreamKind::ALL
             .iter()

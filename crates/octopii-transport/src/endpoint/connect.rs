@@ -11,7 +11,7 @@ use crate::pool::names::MAX_ADDRESSES;
 use crate::socket::canonical;
 use crate::{Address, ConnectError, Connection, NodeId};
 
-type Dial<T> = Pin<Box<dyn Future<Output = Result<T, ConnectError>> + Send>>;
+type DialFuture<T> = Pin<Box<dyn Future<Output = Result<T, ConnectError>> + Send>>;
 
 impl Endpoint {
     /// Returns a live, verified connection to `address`. Reuses an existing connection, or dials a
@@ -184,7 +184,10 @@ impl Endpoint {
 
     /// Runs a dial on the executor. A closed endpoint waits neither for a backoff nor for a
     /// look-up.
-    pub(super) async fn dial<T: Send + 'static>(&self, dial: Dial<T>) -> Result<T, ConnectError> {
+    pub(super) async fn dial<T: Send + 'static>(
+        &self,
+        dial: DialFuture<T>,
+    ) -> Result<T, ConnectError> {
         let dialled = self.shared.ended.run_until_cancelled(self.shared.executor.run(dial)).await;
         dialled.flatten().unwrap_or(Err(ConnectError::EndpointClosed))
     }

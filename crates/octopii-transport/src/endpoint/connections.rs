@@ -6,7 +6,8 @@ use parking_lot::Mutex;
 
 use crate::identity::peer_certificate::PeerCertificate;
 use crate::identity::revocation::{
-    Added, Authorities, Revocation, RevocationList, RevocationSubject, Signer, Verified,
+    AddedRevocations, Revocation, RevocationList, RevocationSubject, SignerKey, TrustedAuthorities,
+    VerifiedRevocation,
 };
 use crate::{Connection, IdentityError, Limits, NodeId};
 
@@ -21,14 +22,14 @@ const FLEET: usize = 16;
 /// Open connections and revocations. Both share one lock, so a peer cannot enter while its
 /// revocation is being added.
 #[derive(Debug)]
-pub(crate) struct Connections {
-    inner: Mutex<Inner>,
+pub(crate) struct ConnectionTable {
+    inner: Mutex<ConnectionTableState>,
     per_peer: usize,
     window: u32,
 }
 
 #[derive(Debug)]
-struct Inner {
+struct ConnectionTableState {
     live: BTreeMap<usize, Connection>,
     revoked: RevocationList,
     /// Peers whose latest certificate was a revoked one. Each needs a revocation, and these are
@@ -46,11 +47,12 @@ pub(crate) enum PeerRejection {
 /// Error code for connections of revoked peers.
 pub(crate) const REVOKED: u32 = 3;
 
-impl Connections {
+impl ConnectionTable {
     pub(crate) fn new(revoked: RevocationList, limits: &Limits) -> Self {
         let per_peer = limits.connections_per_peer;
         let window = limits.connection_window;
-        let inner = Inner { live: BTreeMap::new(), revoked, refused: BTreeSet::new() };
+        let inner =
+            ConnectionTableState { live: BTreeMap::new(), revoked, refused: BTreeSet::new() };
         Self { inner: Mutex::new(inner), per_peer, window }
     }
 
@@ -123,24 +125,27 @@ impl Connections {
         self.inner.lock().revoked.unknown(bytes)
     }
 
-    pub(crate) fn not_signed_by(&self, signer: &Signer) -> Vec<RevocationSubject> {
+    pub(crate) fn not_signed_by(&self, signer: &SignerKey) -> Vec<RevocationSubject> {
         self.inner.lock().revoked.not_signed_by(signer)
     }
 
-    pub(crate) fn authorities(&self) -> Authorities {
+    pub(crate) fn authorities(&self) -> TrustedAuthorities {
         self.inner.lock().revoked.authorities().clone()
     }
 
     /// Replaces the trusted authorities. Returns the number of subjects that are no longer revoked.
-    pub(crate) fn trust(&self, authorities: Authorities) -> usize {
+    pub(crate) fn trust(&self, authorities: TrustedAuthorities) -> usize {
         self.inner.lock().revoked.trust(authorities)
     }
 
     /// Puts revocations in force and closes the connections that they cover. Returns the changes,
     /// and the remaining connections for their distribution.
-    pub(crate) fn revoke(&self, entries: Vec<Verified>) -> (Added, Vec<Connection>) {
+    pub(crate) fn revoke(
+        &self,
+        entries: Vec<VerifiedRevocation>,
+    ) -> (AddedRevocations, Vec<Connection>) {
         let mut inner = self.inner.lock();
-        let Inner { live, revoked, .. } = &mut *inner;
+        let ConnectionTableState { live, revoked, .. } = &mut *inner;
         let added = revoked.add(entries);
         live.retain(|_, connection| {
             let shown = [*connection.certificate(), connection.state().latest.lock().hash()];

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use quinn::{AckFrequencyConfig, MtuDiscoveryConfig, TransportConfig};
 
-use crate::congestion::acks::Arrivals;
+use crate::congestion::acks::ArrivalCounter;
 use crate::connection::credit::shared_send_window;
 use crate::identity::tls;
 use crate::join::JoinServer;
-use crate::socket::jumbo::Distance;
-use crate::socket::tunnels::{DatagramPath, MOVABLE_MTU, Switch};
+use crate::socket::jumbo::PeerDistance;
+use crate::socket::tunnels::{DatagramPath, MOVABLE_MTU, PathSwitch};
 use crate::{EndpointOptions, Identity, IdentityError, Profile, Tunnels, congestion};
 
 /// Precision of MTU discovery in a tunnel, in bytes, and the pause between two searches.
@@ -50,7 +50,7 @@ impl Credentials {
         identity: &Identity,
         options: &EndpointOptions,
         mtu: u16,
-        arrivals: &Arrivals,
+        arrivals: &ArrivalCounter,
     ) -> Result<(Self, quinn::ServerConfig), IdentityError> {
         let mut server = quinn::ServerConfig::with_crypto(tls::server(identity)?);
         server
@@ -80,8 +80,8 @@ impl Credentials {
         &self,
         options: &EndpointOptions,
         udp_mtu: u16,
-        switch: Arc<Switch>,
-        arrivals: &Arrivals,
+        switch: Arc<PathSwitch>,
+        arrivals: &ArrivalCounter,
     ) -> quinn::ServerConfig {
         let mut server = self.server.clone();
         // Over UDP, a router can give the peer another port.
@@ -96,8 +96,8 @@ impl Credentials {
         &self,
         options: &EndpointOptions,
         payload: u16,
-        distance: Arc<Distance>,
-        arrivals: &Arrivals,
+        distance: Arc<PeerDistance>,
+        arrivals: &ArrivalCounter,
     ) -> quinn::ServerConfig {
         // The first window keeps its size, because the rest of the path can be slow.
         let mtu = options.largest_payload();
@@ -118,7 +118,7 @@ impl Credentials {
     }
 }
 
-fn temporary_port_config(options: &EndpointOptions, arrivals: &Arrivals) -> TransportConfig {
+fn temporary_port_config(options: &EndpointOptions, arrivals: &ArrivalCounter) -> TransportConfig {
     let mut config = transport_config(options, Profile::Lan.mtu(), arrivals);
     // The system can split the datagrams of this socket, so a probe would prove nothing.
     config.mtu_discovery_config(None);
@@ -129,8 +129,8 @@ fn temporary_port_config(options: &EndpointOptions, arrivals: &Arrivals) -> Tran
 fn tunnel_config(
     options: &EndpointOptions,
     udp_mtu: u16,
-    switch: Arc<Switch>,
-    arrivals: &Arrivals,
+    switch: Arc<PathSwitch>,
+    arrivals: &ArrivalCounter,
 ) -> TransportConfig {
     let path = switch.path();
     let mtu = match path {
@@ -175,7 +175,11 @@ fn ack_frequency(threshold: u32) -> AckFrequencyConfig {
     acks
 }
 
-fn transport_config(options: &EndpointOptions, mtu: u16, arrivals: &Arrivals) -> TransportConfig {
+fn transport_config(
+    options: &EndpointOptions,
+    mtu: u16,
+    arrivals: &ArrivalCounter,
+) -> TransportConfig {
     let limits = &options.limits;
     let mut discovery = MtuDiscoveryConfig::default();
     discovery.upper_bound(mtu);

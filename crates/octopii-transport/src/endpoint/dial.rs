@@ -10,12 +10,12 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{sleep, timeout};
 
-use super::shared::Shared;
-use super::tcp::Carrier;
-use super::welcome::{Welcome, await_welcome, welcome};
+use super::shared::EndpointShared;
+use super::tcp::PendingTcpTunnel;
+use super::welcome::{PeerWelcome, await_welcome, welcome};
 use crate::endpoint::connections::{PeerRejection, REVOKED};
 use crate::identity::cluster_name;
-use crate::identity::peer_certificate::{PeerCertificate, Side};
+use crate::identity::peer_certificate::{HandshakeSide, PeerCertificate};
 use crate::identity::tls;
 use crate::released_text;
 use crate::socket::canonical;
@@ -37,7 +37,7 @@ const NEW_PORTS: usize = 4;
 
 /// The way of the datagrams of a handshake.
 #[derive(Clone, Copy)]
-enum Route<'a> {
+enum DialRoute<'a> {
     /// The port of the endpoint, or the tunnel that the address has.
     Direct,
     Carrier(SocketAddr),
@@ -45,23 +45,23 @@ enum Route<'a> {
 }
 
 /// A verified connection that the endpoint does not know yet. Dropping it closes the connection.
-pub(super) struct Dialled {
+pub(super) struct DialledConnection {
     addr: SocketAddr,
     pub(super) connection: Connection,
     own: quinn::SendStream,
-    welcome: Welcome,
-    carrier: Option<Carrier>,
+    welcome: PeerWelcome,
+    tcp_tunnel: Option<PendingTcpTunnel>,
     port: Option<TemporaryPort>,
     consensus: Option<Box<Self>>,
 }
 
-impl Dialled {
+impl DialledConnection {
     pub(super) fn instance(&self) -> u64 {
         self.welcome.instance
     }
 }
 
-impl Shared {
+impl EndpointShared {
     /// Connects over UDP, or else over TCP. A client without an answer also tries new ports.
     pub(super) async fn connect(&self, addr: SocketAddr) -> Result<Connection, ConnectError> {
         if let Some(reason) =
@@ -91,7 +91,7 @@ impl Shared {
     }
 
     /// Dials the address of `connection` from new ports, until another process answers there.
-    pub(super) async fn dial_other(&self, connection: &Connection) -> Option<Dialled> {
+    pub(super) async fn dial_other(&self, connection: &Connection) -> Option<DialledConnection> {
         if !self.is_client.load(Relaxed) || !connection.state().dialled {
             return None;
         }
@@ -105,7 +105,7 @@ impl Shared {
         addr: SocketAddr,
         is_tcp: bool,
         unwanted: Option<u64>,
-    ) -> Option<Dialled> {
+    ) -> Option<DialledConnection> {
         let attempt = || async {
             let dialled =
                 if is_tcp { self.over_tcp(addr).await } else { self.over_new_port(addr).await };
@@ -135,15 +135,19 @@ impl Shared {
         self.is_client.load(Relaxed) && self.quic.local_addr().is_ok_and(is_out_of_reach)
     }
 
-    pub(super) async fn over_udp(&self, addr: SocketAddr) -> Result<Dialled, ConnectError> {
+    pub(super) async fn over_udp(
+        &self,
+        addr: SocketAddr,
+    ) -> Result<DialledConnection, ConnectError> {
         if self.needs_other_socket(addr) {
             return Box::pin(self.over_new_port(addr)).await;
         }
-        let shaking = timeout(self.options.connect_timeout, self.handshake(addr, Route::Direct));
+        let shaking =
+            timeout(self.options.connect_timeout, self.handshake(addr, DialRoute::Direct));
         shaking.await.unwrap_or(Err(ConnectError::Unreachable(addr)))
     }
 
-    async fn over_new_port(&self, addr: SocketAddr) -> Result<Dialled, ConnectError> {
+    async fn over_new_port(&self, addr: SocketAddr) -> Result<DialledConnection, ConnectError> {
         let failed = |reason: &dyn Display| ConnectError::InvalidAddress {
             addr,
             reason: reason.to_string(),
@@ -157,28 +161,34 @@ impl Shared {
             TemporaryPort::open(&self.executor, tunnels, addr, buffer).map_err(|e| failed(&e))?;
         let shaking = timeout(
             self.options.connect_timeout,
-            self.handshake(addr, Route::TemporaryPort(&port)),
+            self.handshake(addr, DialRoute::TemporaryPort(&port)),
         );
         let dialled = shaking.await.unwrap_or(Err(ConnectError::Unreachable(addr)))?;
         dialled.connection.state().behind_temporary_port.get_or_init(|| addr);
-        Ok(Dialled { port: Some(port), ..dialled })
+        Ok(DialledConnection { port: Some(port), ..dialled })
     }
 
-    /// Connects to the peer at the other end of `carrier`.
-    pub(super) async fn over_carrier(&self, mut carrier: Carrier) -> Result<Dialled, ConnectError> {
-        let addr = carrier.remote;
+    /// Connects to the peer at the other end of `tcp_tunnel`.
+    pub(super) async fn over_tcp_tunnel(
+        &self,
+        mut tcp_tunnel: PendingTcpTunnel,
+    ) -> Result<DialledConnection, ConnectError> {
+        let addr = tcp_tunnel.remote;
         let dialled = tokio::select! {
             biased;
-            dialled = self.handshake(addr, Route::Carrier(carrier.tunnel)) => dialled?,
-            () = carrier.verified.closed() => {
+            dialled = self.handshake(addr, DialRoute::Carrier(tcp_tunnel.tunnel)) => dialled?,
+            () = tcp_tunnel.verified.closed() => {
                 let reason = "the connection was closed, or is not Octopii's".to_owned();
                 return Err(ConnectError::NoTcp { addr, reason });
             }
         };
-        Ok(Dialled { carrier: Some(carrier), ..dialled })
+        Ok(DialledConnection { tcp_tunnel: Some(tcp_tunnel), ..dialled })
     }
 
-    pub(super) async fn over_tcp(&self, addr: SocketAddr) -> Result<Dialled, ConnectError> {
+    pub(super) async fn over_tcp(
+        &self,
+        addr: SocketAddr,
+    ) -> Result<DialledConnection, ConnectError> {
         let failed =
             |reason: &dyn Display| ConnectError::NoTcp { addr, reason: reason.to_string() };
         let tcp = self.tcp.as_ref().ok_or_else(|| failed(&"the network is simulated"))?;
@@ -187,12 +197,12 @@ impl Shared {
             own.set_ip(Ipv4Addr::UNSPECIFIED.into());
         }
         let one = || async {
-            let carrier = tcp.dial(own, addr).await.map_err(|e| failed(&e.kind()))?;
-            self.over_carrier(carrier).await
+            let tcp_tunnel = tcp.dial(own, addr).await.map_err(|e| failed(&e.kind()))?;
+            self.over_tcp_tunnel(tcp_tunnel).await
         };
         let both = async {
             let mut dialled = one().await?;
-            if self.dispatch.queue(StreamKind::Raft).is_some()
+            if self.accept_queues.queue(StreamKind::Raft).is_some()
                 && dialled.connection.peer().role == PeerRole::Member
             {
                 // A balancer can lead the second connection to another node.
@@ -208,15 +218,19 @@ impl Shared {
     }
 
     /// Connects to the peer at `addr`.
-    async fn handshake(&self, addr: SocketAddr, route: Route<'_>) -> Result<Dialled, ConnectError> {
+    async fn handshake(
+        &self,
+        addr: SocketAddr,
+        route: DialRoute<'_>,
+    ) -> Result<DialledConnection, ConnectError> {
         let credentials = self.credentials();
         let mut config = credentials.client.clone();
         let via = match route {
-            Route::Direct => addr,
-            Route::Carrier(tunnel) => tunnel,
-            Route::TemporaryPort(port) => port.tunnel,
+            DialRoute::Direct => addr,
+            DialRoute::Carrier(tunnel) => tunnel,
+            DialRoute::TemporaryPort(port) => port.tunnel,
         };
-        if let Route::TemporaryPort(_) = route {
+        if let DialRoute::TemporaryPort(_) = route {
             config.transport_config(Arc::clone(&credentials.from_temporary_port));
         } else if let Some(for_path) = self.path_config(via) {
             config.transport_config(for_path.transport);
@@ -237,7 +251,7 @@ impl Shared {
         let identity = Arc::clone(&credentials.identity);
         let reason = match PeerCertificate::new(
             tls::peer_chain(&quic),
-            Side::Accepting,
+            HandshakeSide::Accepting,
             Arc::clone(&identity),
         ) {
             Ok(found) if found.peer().cluster == self.cluster => {
@@ -249,12 +263,12 @@ impl Shared {
                     identity,
                     self.bulk.clone(),
                 );
-                return Ok(Dialled {
+                return Ok(DialledConnection {
                     addr,
                     connection,
                     own,
                     welcome,
-                    carrier: None,
+                    tcp_tunnel: None,
                     port: None,
                     consensus: None,
                 });
@@ -267,17 +281,18 @@ impl Shared {
     }
 
     /// Adds a connection to those of the endpoint. The caller must serve its streams.
-    pub(super) fn admit(&self, dialled: Dialled) -> Result<Connection, ConnectError> {
-        let Dialled { addr, connection, own, welcome, carrier, port, consensus } = dialled;
+    pub(super) fn admit(&self, dialled: DialledConnection) -> Result<Connection, ConnectError> {
+        let DialledConnection { addr, connection, own, welcome, tcp_tunnel, port, consensus } =
+            dialled;
         if !is_carried(addr) {
-            self.tcp.iter().for_each(|tcp| tcp.was_needed.store(carrier.is_some(), Relaxed));
+            self.tcp.iter().for_each(|tcp| tcp.was_needed.store(tcp_tunnel.is_some(), Relaxed));
         }
         if let Some(port) = port {
             self.executor.spawn(keep_open(port, connection.clone()));
         }
         let consensus = consensus.map(|second| self.admit(*second)).transpose()?;
-        if let Some(carrier) = carrier {
-            carrier.attach(&connection, consensus.clone());
+        if let Some(tcp_tunnel) = tcp_tunnel {
+            tcp_tunnel.attach(&connection, consensus.clone());
         }
         let error = match self.connections.enter(&connection) {
             Ok(()) => {

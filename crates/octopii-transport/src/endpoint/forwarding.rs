@@ -15,7 +15,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::time::timeout;
 
 use super::Endpoint;
-use super::shared::{Forward, Shared};
+use super::shared::{EndpointShared, ForwardRoute};
 use crate::address::MAX_ADDRESS;
 use crate::socket::canonical;
 use crate::socket::tunnels::carried_address;
@@ -82,8 +82,10 @@ impl Endpoint {
         let alias = {
             let mut forwards = self.shared.forwards.lock();
             let alias = forwards.get(&node).map_or_else(carried_address, |earlier| earlier.alias);
-            forwards
-                .insert(node, Forward { via: via.clone(), node, address: address.clone(), alias });
+            forwards.insert(
+                node,
+                ForwardRoute { via: via.clone(), node, address: address.clone(), alias },
+            );
             alias
         };
         self.connect(alias).await
@@ -92,8 +94,8 @@ impl Endpoint {
 
 /// Dials for the pool. Boxed, because it asks the pool for the connection to the forwarding member.
 pub(super) fn dial(
-    shared: &Arc<Shared>,
-    forward: Forward,
+    shared: &Arc<EndpointShared>,
+    forward: ForwardRoute,
 ) -> BoxFuture<'_, Result<Connection, ConnectError>> {
     Box::pin(async move {
         let via = connect_directly(shared, &forward.via, None).await?;
@@ -104,7 +106,7 @@ pub(super) fn dial(
 }
 
 async fn connect_directly(
-    shared: &Arc<Shared>,
+    shared: &Arc<EndpointShared>,
     address: &Address,
     node: Option<NodeId>,
 ) -> Result<Connection, ConnectError> {
@@ -115,11 +117,11 @@ async fn connect_directly(
 }
 
 async fn connect(
-    shared: &Shared,
+    shared: &EndpointShared,
     via: &Connection,
-    forward: Forward,
+    forward: ForwardRoute,
 ) -> Result<Connection, ConnectError> {
-    let Forward { node, address, alias, .. } = forward;
+    let ForwardRoute { node, address, alias, .. } = forward;
     let refused = |reason: &dyn std::fmt::Display| ConnectError::Refused {
         addr: via.remote_addr(),
         reason: format!("it does not forward to node {node}: {reason}"),
@@ -135,9 +137,9 @@ async fn connect(
     if !failure.is_empty() {
         return Err(refused(&failure.escape_ascii()));
     }
-    let carrier =
+    let tcp_tunnel =
         tcp.dial_within(as_io(shared, send, recv), alias).await.map_err(|e| refused(&e))?;
-    let dialled = shared.over_carrier(carrier).await?;
+    let dialled = shared.over_tcp_tunnel(tcp_tunnel).await?;
     let found = dialled.connection.peer().node_id;
     if found != node {
         return Err(ConnectError::WrongNode { addr: address, expected: node, found });
@@ -147,7 +149,11 @@ async fn connect(
 
 /// Passes the bytes of an operator's stream to the member that it names, and those of the member
 /// back.
-pub(super) async fn forward(shared: &Arc<Shared>, mut send: SendStream, mut recv: RecvStream) {
+pub(super) async fn forward(
+    shared: &Arc<EndpointShared>,
+    mut send: SendStream,
+    mut recv: RecvStream,
+) {
     let forwarding = async {
         let reading =
             timeout(shared.options.limits.stream_header_timeout, recv.read_frame(8 + MAX_ADDRESS));
@@ -177,7 +183,7 @@ pub(super) async fn forward(shared: &Arc<Shared>, mut send: SendStream, mut recv
 
 /// Returns the reason of a failure as text, for the operator.
 async fn open_to_member(
-    shared: &Arc<Shared>,
+    shared: &Arc<EndpointShared>,
     request: &[u8],
 ) -> Result<(SendStream, RecvStream), String> {
     let (node, address) = request.split_first_chunk().ok_or("the request is cut off")?;
@@ -193,7 +199,7 @@ async fn open_to_member(
 }
 
 /// Serves the connection that a member forwards, like one over TCP.
-pub(super) async fn accept(shared: &Shared, send: SendStream, recv: RecvStream) {
+pub(super) async fn accept(shared: &EndpointShared, send: SendStream, recv: RecvStream) {
     if let Some(tcp) = &shared.tcp {
         // An address that the member names could displace the connection of another peer.
         tcp.accept_within(as_io(shared, send, recv), carried_address()).await;
@@ -208,7 +214,7 @@ async fn copy(from: &mut RecvStream, to: &mut SendStream) -> Result<(), StreamEr
 }
 
 /// Returns a stream in the form of a socket. Each of the two ends with the other.
-fn as_io(shared: &Shared, mut send: SendStream, mut recv: RecvStream) -> DuplexStream {
+fn as_io(shared: &EndpointShared, mut send: SendStream, mut recv: RecvStream) -> DuplexStream {
     let (outer, inner) = tokio::io::duplex(STEP);
     let (mut reader, mut writer) = tokio::io::split(inner);
     let receiving = async move {

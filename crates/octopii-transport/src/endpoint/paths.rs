@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use super::dial::Dialled;
-use super::shared::Shared;
+use super::dial::DialledConnection;
+use super::shared::EndpointShared;
 use crate::connection::stream::lost;
 use crate::socket::tunnels::is_carried;
 use crate::{Backoff, Connection, PeerRole, RecvStream, SendStream, StreamError, Transport};
@@ -32,7 +32,10 @@ const RETURN: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs
 
 /// Returns a connection over the other path, if that has to replace `connection`. Ends with
 /// `connection`.
-pub(super) async fn find_better(shared: Arc<Shared>, connection: Connection) -> Option<Connection> {
+pub(super) async fn find_better(
+    shared: Arc<EndpointShared>,
+    connection: Connection,
+) -> Option<Connection> {
     let addr = connection.remote_addr();
     let is_tcp = connection.is_tcp();
     // Only the dialling side can replace it. A member dials from its listening port, so that can be
@@ -51,7 +54,7 @@ pub(super) async fn find_better(shared: Arc<Shared>, connection: Connection) -> 
     }
 }
 
-async fn leave_silent(shared: &Shared, connection: &Connection) -> Connection {
+async fn leave_silent(shared: &EndpointShared, connection: &Connection) -> Connection {
     let counts = || {
         let quinn::ConnectionStats { frame_tx: sent, frame_rx, path, .. } =
             connection.quic().stats();
@@ -90,7 +93,10 @@ async fn leave_silent(shared: &Shared, connection: &Connection) -> Connection {
 }
 
 /// Dials the address of a silent connection over TCP, and from new ports.
-async fn dial_replacement(shared: &Shared, silent: &Connection) -> Option<Dialled> {
+async fn dial_replacement(
+    shared: &EndpointShared,
+    silent: &Connection,
+) -> Option<DialledConnection> {
     let addr = silent.remote_addr();
     let can_use_tcp = !silent.is_tcp() && shared.transport(addr) == Transport::Auto;
     tokio::select! {
@@ -101,7 +107,7 @@ async fn dial_replacement(shared: &Shared, silent: &Connection) -> Option<Dialle
     }
 }
 
-async fn return_to_udp(shared: &Shared, connection: &Connection) -> Connection {
+async fn return_to_udp(shared: &EndpointShared, connection: &Connection) -> Connection {
     // A path that has passed a probe and then failed must not interrupt the work every few seconds.
     let mut failures =
         shared.tcp.as_ref().map_or(0, |tcp| tcp.stalls.load(Relaxed).saturating_mul(2));
@@ -118,7 +124,11 @@ async fn return_to_udp(shared: &Shared, connection: &Connection) -> Connection {
 }
 
 /// Returns a connection over UDP if it carries data, and leads to the same process as `current`.
-async fn probe(shared: &Shared, addr: SocketAddr, current: &Connection) -> Option<Connection> {
+async fn probe(
+    shared: &EndpointShared,
+    addr: SocketAddr,
+    current: &Connection,
+) -> Option<Connection> {
     let dialled =
         shared.over_udp(addr).await.ok().filter(|it| Some(it.instance()) == current.instance())?;
     let echo = async {

@@ -12,7 +12,7 @@ use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 
 use crate::Monitor;
-use crate::congestion::acks::Arrivals;
+use crate::congestion::acks::ArrivalCounter;
 use crate::socket::jumbo::JumboPeers;
 use crate::socket::{batch, canonical};
 
@@ -21,18 +21,18 @@ use crate::socket::{batch, canonical};
 /// Each connection keeps a reference until its last handle is dropped. Only
 /// [`release`](Self::release) therefore determines when the port is free.
 #[derive(Debug)]
-pub(crate) struct Port {
+pub(crate) struct UdpPort {
     // `None` after the release.
     socket: RwLock<Option<Arc<dyn AsyncUdpSocket>>>,
     local_addr: SocketAddr,
     monitor: Arc<Monitor>,
-    pub(crate) arrivals: Arrivals,
+    pub(crate) arrivals: ArrivalCounter,
     pub(crate) jumbo_peers: JumboPeers,
     /// Destinations that a test has cut off. An unspecified address stands for all with its port.
     blocked: RwLock<Vec<SocketAddr>>,
 }
 
-impl Port {
+impl UdpPort {
     pub(crate) fn new(
         socket: Arc<dyn AsyncUdpSocket>,
         monitor: Arc<Monitor>,
@@ -44,7 +44,7 @@ impl Port {
             socket,
             local_addr,
             monitor,
-            arrivals: Arrivals::default(),
+            arrivals: ArrivalCounter::default(),
             jumbo_peers: JumboPeers::default(),
             blocked,
         }))
@@ -73,9 +73,9 @@ impl Port {
     }
 }
 
-impl AsyncUdpSocket for Port {
+impl AsyncUdpSocket for UdpPort {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        Box::pin(Writable { port: self, waiting: None })
+        Box::pin(PortPoller { port: self, waiting: None })
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
@@ -126,13 +126,13 @@ impl AsyncUdpSocket for Port {
 }
 
 #[derive(Debug)]
-struct Writable {
-    port: Arc<Port>,
+struct PortPoller {
+    port: Arc<UdpPort>,
     // Refers to the socket, so it exists only while a connection waits.
     waiting: Option<Pin<Box<dyn UdpPoller>>>,
 }
 
-impl UdpPoller for Writable {
+impl UdpPoller for PortPoller {
     fn poll_writable(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.waiting.is_none() {
             self.waiting =

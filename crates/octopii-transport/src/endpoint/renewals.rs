@@ -13,10 +13,10 @@ use futures_util::future::BoxFuture;
 use tokio::time::timeout;
 
 use super::credentials::Credentials;
-use super::shared::Shared;
+use super::shared::EndpointShared;
 use super::{Endpoint, revocations};
-use crate::identity::peer_certificate::{Binding, Side, proof};
-use crate::identity::revocation::Authorities;
+use crate::identity::peer_certificate::{ChannelBinding, HandshakeSide, proof};
+use crate::identity::revocation::TrustedAuthorities;
 use crate::{Connection, Identity, IdentityError, RecvStream, SendStream, StreamError};
 
 /// First byte of a stream with one frame: the proof of a new identity.
@@ -53,7 +53,7 @@ impl Endpoint {
         *shared.identity_changed.lock() = Some(shared.executor.now());
         *current = Arc::new(credentials);
         shared.quic.set_server_config(Some(server));
-        let ended = shared.connections.trust(Authorities::of(identity));
+        let ended = shared.connections.trust(TrustedAuthorities::of(identity));
         if ended > 0 {
             tracing::warn!(
                 "{ended} revocations no longer apply: the authority that signed them is no longer \
@@ -77,7 +77,7 @@ impl Endpoint {
 
 /// Closes the connection if a handshake would refuse the certificate of its peer now. Runs once a
 /// second.
-pub(super) async fn review(shared: &Arc<Shared>, connection: &Connection) {
+pub(super) async fn review(shared: &Arc<EndpointShared>, connection: &Connection) {
     // The handshake can have overlapped a change of the identity.
     announce(shared, connection);
     let credentials = shared.credentials();
@@ -93,16 +93,16 @@ pub(super) async fn review(shared: &Arc<Shared>, connection: &Connection) {
         shared.executor.spawn(dial_again(Arc::clone(shared), connection.clone()));
     }
     let verified = latest.lock().verify(&credentials.identity);
-    if let Err(withdrawal) = verified {
-        tracing::info!(peer = connection.peer().node_id, "closed a connection: {withdrawal}");
-        shared.close_connection(connection, &withdrawal.to_string());
+    if let Err(rejection) = verified {
+        tracing::info!(peer = connection.peer().node_id, "closed a connection: {rejection}");
+        shared.close_connection(connection, &rejection.to_string());
     }
     // Thousands of chains must not delay a heartbeat.
     tokio::task::yield_now().await;
 }
 
 /// Shows the current identity to the peer, unless it knows the certificate.
-fn announce(shared: &Arc<Shared>, connection: &Connection) {
+fn announce(shared: &Arc<EndpointShared>, connection: &Connection) {
     let current = Arc::clone(&shared.credentials().identity);
     let shown = std::mem::replace(&mut *connection.state().shown.lock(), Arc::clone(&current));
     if Arc::ptr_eq(&shown, &current) || shown.chain() == current.chain() {
@@ -129,7 +129,8 @@ fn announce(shared: &Arc<Shared>, connection: &Connection) {
 }
 
 async fn send(identity: &Identity, connection: &Connection) -> Result<(), StreamError> {
-    let side = if connection.state().dialled { Side::Dialling } else { Side::Accepting };
+    let side =
+        if connection.state().dialled { HandshakeSide::Dialling } else { HandshakeSide::Accepting };
     let Some(binding) = binding(connection) else { return Ok(()) };
     let proof = match proof(identity, side, &binding) {
         Ok(proof) => proof,
@@ -150,7 +151,7 @@ async fn send(identity: &Identity, connection: &Connection) -> Result<(), Stream
 /// Processes the proof of a peer. After an invalid one, the connection keeps its previous
 /// certificate.
 pub(super) async fn receive(
-    shared: Arc<Shared>,
+    shared: Arc<EndpointShared>,
     mut send: SendStream,
     mut recv: RecvStream,
     from: Connection,
@@ -173,7 +174,7 @@ pub(super) async fn receive(
 
 /// Makes the certificate in `proof` the latest one of the connection, and returns whether it is
 /// valid for that.
-fn accept(shared: &Shared, connection: &Connection, proof: Bytes) -> bool {
+fn accept(shared: &EndpointShared, connection: &Connection, proof: Bytes) -> bool {
     let Some(binding) = binding(connection) else { return false };
     let own = Arc::clone(&shared.credentials().identity);
     let successor = connection.state().latest.lock().successor(&proof, &binding, &own);
@@ -184,7 +185,7 @@ fn accept(shared: &Shared, connection: &Connection, proof: Bytes) -> bool {
 
 /// Replaces a connection that this node has dialled. The pool closes the old one after its last
 /// stream. Boxed, because the new connection can receive a proof too.
-fn dial_again(shared: Arc<Shared>, connection: Connection) -> BoxFuture<'static, ()> {
+fn dial_again(shared: Arc<EndpointShared>, connection: Connection) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let _turn = connection.state().redialling.lock().await;
         if !connection.state().dialled || !shared.is_in_use(&connection) {
@@ -199,8 +200,8 @@ fn dial_again(shared: Arc<Shared>, connection: Connection) -> BoxFuture<'static,
     })
 }
 
-fn binding(connection: &Connection) -> Option<Binding> {
-    let mut binding = Binding::default();
+fn binding(connection: &Connection) -> Option<ChannelBinding> {
+    let mut binding = ChannelBinding::default();
     connection.quic().export_keying_material(&mut binding, b"octopii renewal", b"").ok()?;
     Some(binding)
 }

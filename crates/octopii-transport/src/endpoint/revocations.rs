@@ -8,9 +8,9 @@ use octopii_macros::compile_once;
 use tokio::time::timeout;
 
 use super::Endpoint;
-use super::shared::Shared;
+use super::shared::EndpointShared;
 use crate::identity::public_key_of;
-use crate::identity::revocation::{Authorities, RevocationList, Verified};
+use crate::identity::revocation::{RevocationList, TrustedAuthorities, VerifiedRevocation};
 use crate::{
     ClusterAuthority, Connection, NodeId, PeerRole, RecvStream, Revocation, RevocationSubject,
     RevokeError, SendStream,
@@ -109,7 +109,7 @@ impl Endpoint {
 /// Sends all revocations to one peer, if there are any.
 ///
 /// Does not retry: the peer also receives them from other nodes, and on its next connection.
-pub(super) async fn send_revocations(shared: Arc<Shared>, connection: Connection) {
+pub(super) async fn send_revocations(shared: Arc<EndpointShared>, connection: Connection) {
     if !shared.connections.has_revocations() {
         return;
     }
@@ -137,7 +137,7 @@ const PRIORITY: i32 = 3;
 /// Processes the revocations that a peer sends. Only those with the signature of a trusted
 /// authority take effect.
 pub(super) async fn receive_revocations(
-    shared: Arc<Shared>,
+    shared: Arc<EndpointShared>,
     mut send: SendStream,
     mut recv: RecvStream,
     from: Connection,
@@ -157,7 +157,7 @@ pub(super) async fn receive_revocations(
         }
     };
     let (signed, unsigned) =
-        shared.connections.authorities().verify(unknown, Authorities::MAX_UNSIGNED);
+        shared.connections.authorities().verify(unknown, TrustedAuthorities::MAX_UNSIGNED);
     if unsigned > 0 {
         // During a change of authorities, the peer may trust others than this node does. Otherwise,
         // the revocations are forged.
@@ -178,8 +178,8 @@ pub(super) async fn receive_revocations(
 ///
 /// On success, all `entries` are in force and durable, including those that were known before.
 async fn apply(
-    shared: &Arc<Shared>,
-    entries: Vec<Verified>,
+    shared: &Arc<EndpointShared>,
+    entries: Vec<VerifiedRevocation>,
     from: Option<&Connection>,
 ) -> Result<(), RevokeError> {
     let (added, others) = shared.connections.revoke(entries);
@@ -219,7 +219,7 @@ async fn apply(
 
 /// Stores the current list of revocations, unless it is already stored. On success, the list is
 /// durable. After an error, the next call tries again.
-pub(super) async fn store(shared: &Shared) -> Result<(), RevokeError> {
+pub(super) async fn store(shared: &EndpointShared) -> Result<(), RevokeError> {
     let Some(store) = shared.options.revocation_store.clone() else { return Ok(()) };
     // Only one call at a time stores a list, so an older list never replaces a newer one. A call
     // for revocations that are already in the list waits here until they are durable.

@@ -12,23 +12,23 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::accept::{self, accept_connections};
-use super::acceptor::Dispatch;
-use super::connections::Connections;
+use super::acceptor::AcceptQueues;
+use super::connections::ConnectionTable;
 use super::credentials::Credentials;
-use super::port::Port;
+use super::port::UdpPort;
 use super::revocations::subjects;
-use super::shared::Shared;
-use super::tcp::Tcp;
+use super::shared::EndpointShared;
+use super::tcp::TcpTransport;
 use super::{CloseOnDrop, Endpoint};
-use crate::bulk::Bulk;
-use crate::identity::revocation::{Authorities, RevocationList};
+use crate::bulk::BulkShared;
+use crate::identity::revocation::{RevocationList, TrustedAuthorities};
 use crate::identity::tls;
 use crate::join::JoinServer;
-use crate::pool::Pool;
-use crate::pool::names::Names;
-use crate::socket::batch::Batching;
+use crate::pool::ConnectionPool;
+use crate::pool::names::HostCache;
+use crate::socket::batch::BatchingRuntime;
 use crate::socket::closed_ports::ClosedPorts;
-use crate::socket::{self, Adapted};
+use crate::socket::{self, SocketAdapter};
 use crate::{BindError, EndpointOptions, Executor, Identity, Monitor, Tunnels};
 
 impl Endpoint {
@@ -63,15 +63,19 @@ impl Endpoint {
         let tunnels = tunnels.or_else(|| options.socket.is_none().then(Tunnels::default));
         let monitor = Arc::new(Monitor::new(identity.node_id()));
         let real_tunnels = if options.socket.is_none() { tunnels.clone() } else { None };
-        let bulk =
-            Bulk::new(executor.clone(), Arc::clone(&monitor), bind_addr, real_tunnels.clone());
-        let tcp =
-            real_tunnels.map(|tunnels| Tcp::new(executor.clone(), tunnels, Arc::clone(&bulk)));
+        let bulk = BulkShared::new(
+            executor.clone(),
+            Arc::clone(&monitor),
+            bind_addr,
+            real_tunnels.clone(),
+        );
+        let tcp = real_tunnels
+            .map(|tunnels| TcpTransport::new(executor.clone(), tunnels, Arc::clone(&bulk)));
         let socket = match &tunnels {
             Some(tunnels) => tunnels.beside(socket, largest),
             None => Ok(socket),
         };
-        let port = socket.and_then(|socket| Port::new(socket, Arc::clone(&monitor)));
+        let port = socket.and_then(|socket| UdpPort::new(socket, Arc::clone(&monitor)));
         let port = port.map_err(|source| BindError::Socket { addr: bind_addr, source })?;
         let (credentials, server) = Credentials::new(identity, &options, mtu, &port.arrivals)?;
         let (revoked, stored_generation) = load_revocations(identity, &options)?;
@@ -81,8 +85,8 @@ impl Endpoint {
         let quic = quinn::Endpoint::new_with_abstract_socket(
             config,
             Some(server),
-            Arc::<Port>::clone(&port),
-            Arc::new(Batching { executor: executor.clone(), socket: port.clone() }),
+            Arc::<UdpPort>::clone(&port),
+            Arc::new(BatchingRuntime { executor: executor.clone(), socket: port.clone() }),
         )
         .map_err(|source| BindError::Socket { addr: bind_addr, source })?;
         drop(entered);
@@ -92,14 +96,15 @@ impl Endpoint {
             .admission
             .clone()
             .map(|admission| JoinServer::new(admission, limits.joins, limits.handshake_timeout));
-        let pool = Pool::new(executor.clone(), identity.node_id(), options.connect_timeout);
-        let names = Names::new(
+        let pool =
+            ConnectionPool::new(executor.clone(), identity.node_id(), options.connect_timeout);
+        let names = HostCache::new(
             options.resolver.clone(),
             Arc::clone(&pool),
             executor.clone(),
             options.connect_timeout,
         );
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(EndpointShared {
             executor: executor.clone(),
             quic,
             port,
@@ -114,11 +119,11 @@ impl Endpoint {
             closed: tokio::sync::OnceCell::new(),
             node_id: identity.node_id(),
             cluster: identity.cluster(),
-            dispatch: Dispatch::new(options.limits.accept_queue),
+            accept_queues: AcceptQueues::new(options.limits.accept_queue),
             join_server,
             instance: rand::random_range(1..=u64::MAX),
             stored_subjects: Mutex::new(subjects(&revoked.to_bytes())),
-            connections: Connections::new(revoked, &options.limits),
+            connections: ConnectionTable::new(revoked, &options.limits),
             stored_generation: tokio::sync::Mutex::new(stored_generation),
             credentials: Mutex::new(Arc::new(credentials)),
             identity_changed: Mutex::default(),
@@ -179,7 +184,7 @@ fn open_socket(
     };
     let closed_ports = closed_ports.clone();
     simulated.report_closed_ports(Box::new(move |addr| closed_ports.report(addr)));
-    Ok(Arc::new(Adapted(Arc::clone(simulated))))
+    Ok(Arc::new(SocketAdapter(Arc::clone(simulated))))
 }
 
 /// Verifies the stored revocations. Also returns the generation of the list, unless it must be
@@ -188,7 +193,7 @@ fn load_revocations(
     identity: &Identity,
     options: &EndpointOptions,
 ) -> Result<(RevocationList, Option<u64>), BindError> {
-    let mut revoked = RevocationList::new(Authorities::of(identity));
+    let mut revoked = RevocationList::new(TrustedAuthorities::of(identity));
     let kept = revoked.unknown(&options.revocations).map_err(|_| BindError::Revocations)?;
     let (kept, unsigned) = revoked.authorities().verify(kept, usize::MAX);
     if unsigned > 0 {

@@ -11,16 +11,16 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::acceptor::Dispatch;
+use super::acceptor::AcceptQueues;
 use super::credentials::Credentials;
-use super::tcp::Tcp;
-use crate::bulk::Bulk;
-use crate::connection::farewell;
-use crate::endpoint::connections::Connections;
-use crate::endpoint::port::Port;
+use super::tcp::TcpTransport;
+use crate::bulk::BulkShared;
+use crate::connection::goaway;
+use crate::endpoint::connections::ConnectionTable;
+use crate::endpoint::port::UdpPort;
 use crate::join::JoinServer;
-use crate::pool::Pool;
-use crate::pool::names::Names;
+use crate::pool::ConnectionPool;
+use crate::pool::names::HostCache;
 use crate::socket::closed_ports::ClosedPorts;
 use crate::socket::jumbo;
 use crate::{
@@ -30,14 +30,14 @@ use crate::{
 
 /// State shared by the tasks of an endpoint.
 #[derive(Debug)]
-pub(crate) struct Shared {
+pub(crate) struct EndpointShared {
     pub(super) executor: Executor,
     pub(super) quic: quinn::Endpoint,
-    pub(super) port: Arc<Port>,
+    pub(super) port: Arc<UdpPort>,
     pub(super) closed_ports: ClosedPorts,
     pub(super) tunnels: Option<Tunnels>,
-    pub(super) tcp: Option<Arc<Tcp>>,
-    pub(super) bulk: Arc<Bulk>,
+    pub(super) tcp: Option<Arc<TcpTransport>>,
+    pub(super) bulk: Arc<BulkShared>,
     /// The connections that were open when the endpoint began to close.
     pub(super) closing: OnceLock<Vec<Connection>>,
     /// Cancelled when the endpoint begins to close, or its runtime ends.
@@ -51,7 +51,7 @@ pub(crate) struct Shared {
     pub(super) join_server: Option<JoinServer>,
     /// Random number that identifies this run of the node; never 0.
     pub(super) instance: u64,
-    pub(super) connections: Connections,
+    pub(super) connections: ConnectionTable,
     /// Generation of the stored revocations. `None` if none have been stored yet.
     pub(super) stored_generation: tokio::sync::Mutex<Option<u64>>,
     /// Subjects of the stored revocations.
@@ -64,16 +64,16 @@ pub(crate) struct Shared {
     pub(super) monitor: Arc<Monitor>,
     pub(super) options: EndpointOptions,
     pub(super) mtu: u16,
-    pub(super) dispatch: Dispatch,
-    pub(super) pool: Arc<Pool>,
-    pub(crate) names: Arc<Names>,
+    pub(super) accept_queues: AcceptQueues,
+    pub(super) pool: Arc<ConnectionPool>,
+    pub(crate) names: Arc<HostCache>,
     /// The latest way to each member that this endpoint has dialled through another one.
-    pub(super) forwards: Mutex<BTreeMap<NodeId, Forward>>,
+    pub(super) forwards: Mutex<BTreeMap<NodeId, ForwardRoute>>,
 }
 
 /// The way to a member through another member.
 #[derive(Debug, Clone)]
-pub(super) struct Forward {
+pub(super) struct ForwardRoute {
     pub(super) via: Address,
     pub(super) node: NodeId,
     /// The address at which the other members reach the member.
@@ -91,7 +91,7 @@ const UNATTENDED: Duration = Duration::from_millis(100);
 /// Interval of the checks whether the peers have confirmed the end. quinn has no event for it.
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-impl Shared {
+impl EndpointShared {
     /// Closes all connections without waiting, and frees the port in the background.
     pub(super) fn close_now(self: &Arc<Self>) {
         self.disconnect();
@@ -122,7 +122,7 @@ impl Shared {
             return connection.close(reason);
         }
         let first_unserved = connection.state().first_unserved.load(Ordering::SeqCst);
-        connection.quic().close(farewell::encode(first_unserved), reason.as_bytes());
+        connection.quic().close(goaway::encode(first_unserved), reason.as_bytes());
     }
 
     /// Closes the connections, waits until the peers have confirmed it, and frees the port.

@@ -21,13 +21,13 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use crate::bulk::{self, Bulk};
-use crate::connection::OverTcp;
+use crate::bulk::{self, BulkShared};
+use crate::connection::TcpTunnel;
 use crate::socket::canonical;
 use crate::socket::descriptors::DescriptorPermit;
 use crate::socket::handshake_limiter::{HandshakeLimiter, HandshakePermit};
 use crate::socket::pipe::Pipe;
-use crate::socket::tcp::{LINGER, Stream};
+use crate::socket::tcp::{LINGER, TunnelStream};
 use crate::socket::tunnels::carried_address;
 use crate::{Connection, Executor, Limits, Monitor, Transport, Tunnels};
 
@@ -45,12 +45,12 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 const ENDED: &str = "the TCP connection has ended";
 
 #[derive(Debug)]
-pub(super) struct Tcp {
+pub(super) struct TcpTransport {
     executor: Executor,
     tunnels: Tunnels,
-    bulk: Arc<Bulk>,
+    bulk: Arc<BulkShared>,
     /// Accepted connections before their first handshake, by the addresses of their tunnels.
-    waiting: Mutex<BTreeMap<SocketAddr, Carrier>>,
+    waiting: Mutex<BTreeMap<SocketAddr, PendingTcpTunnel>>,
     pub(super) listener: Mutex<Option<JoinHandle<()>>>,
     pub(super) transport: Mutex<Transport>,
     /// Whether the latest dial has needed TCP. The next one then does not wait for UDP.
@@ -61,7 +61,7 @@ pub(super) struct Tcp {
 
 /// A TCP connection before its QUIC connection is verified. Dropping this closes it.
 #[derive(Debug)]
-pub(super) struct Carrier {
+pub(super) struct PendingTcpTunnel {
     /// Address of its tunnel.
     pub(super) tunnel: SocketAddr,
     pub(super) remote: SocketAddr,
@@ -71,10 +71,10 @@ pub(super) struct Carrier {
     pub(super) verified: oneshot::Sender<quinn::Connection>,
 }
 
-impl Carrier {
+impl PendingTcpTunnel {
     /// Ties the TCP connection to its verified connection.
     pub(super) fn attach(self, connection: &Connection, consensus: Option<Connection>) {
-        connection.state().tcp.get_or_init(|| OverTcp {
+        connection.state().tcp.get_or_init(|| TcpTunnel {
             remote: self.remote,
             listens: self.listens,
             consensus,
@@ -85,8 +85,8 @@ impl Carrier {
     }
 }
 
-impl Tcp {
-    pub(super) fn new(executor: Executor, tunnels: Tunnels, bulk: Arc<Bulk>) -> Arc<Self> {
+impl TcpTransport {
+    pub(super) fn new(executor: Executor, tunnels: Tunnels, bulk: Arc<BulkShared>) -> Arc<Self> {
         Arc::new(Self {
             executor,
             tunnels,
@@ -104,8 +104,8 @@ impl Tcp {
         self: &Arc<Self>,
         own: SocketAddr,
         remote: SocketAddr,
-    ) -> io::Result<Carrier> {
-        self.open(Stream::dial(own, remote).await?, remote).await
+    ) -> io::Result<PendingTcpTunnel> {
+        self.open(TunnelStream::dial(own, remote).await?, remote).await
     }
 
     /// Begins a connection within a stream that a member forwards. `remote` stands for the peer.
@@ -113,40 +113,42 @@ impl Tcp {
         self: &Arc<Self>,
         io: DuplexStream,
         remote: SocketAddr,
-    ) -> io::Result<Carrier> {
-        self.open(Stream::within(io), remote).await
+    ) -> io::Result<PendingTcpTunnel> {
+        self.open(TunnelStream::within(io), remote).await
     }
 
     /// Serves the connection within a stream that a member forwards, until it ends. `remote` stands
     /// for the peer.
     pub(super) async fn accept_within(&self, io: DuplexStream, remote: SocketAddr) {
-        self.carry(Stream::within(io), remote, remote.port(), None, |carrier| self.offer(carrier))
-            .await;
+        self.carry(TunnelStream::within(io), remote, remote.port(), None, |tcp_tunnel| {
+            self.offer(tcp_tunnel);
+        })
+        .await;
     }
 
     async fn open(
         self: &Arc<Self>,
-        stream: Stream<
+        stream: TunnelStream<
             impl AsyncRead + Unpin + Send + 'static,
             impl AsyncWrite + Unpin + Send + 'static,
         >,
         remote: SocketAddr,
-    ) -> io::Result<Carrier> {
-        let (opened, carrier) = oneshot::channel();
+    ) -> io::Result<PendingTcpTunnel> {
+        let (opened, tcp_tunnel) = oneshot::channel();
         let tcp = Arc::clone(self);
         self.executor.spawn(async move {
             // The dial can have ended meanwhile.
             tcp.carry(stream, remote, remote.port(), None, |it| drop(opened.send(it))).await;
         });
-        carrier.await.map_err(io::Error::other)
+        tcp_tunnel.await.map_err(io::Error::other)
     }
 
-    fn offer(&self, carrier: Carrier) {
-        self.waiting.lock().insert(carrier.tunnel, carrier);
+    fn offer(&self, tcp_tunnel: PendingTcpTunnel) {
+        self.waiting.lock().insert(tcp_tunnel.tunnel, tcp_tunnel);
     }
 
     /// Returns the accepted connection behind `tunnel`, for its only handshake.
-    pub(super) fn claim(&self, tunnel: SocketAddr) -> Option<Carrier> {
+    pub(super) fn claim(&self, tunnel: SocketAddr) -> Option<PendingTcpTunnel> {
         self.waiting.lock().remove(&canonical(tunnel))
     }
 
@@ -203,15 +205,15 @@ impl Tcp {
         self: Arc<Self>,
         stream: TcpStream,
         remote: SocketAddr,
-        (place, limit): Unverified,
+        (place, limit): UnverifiedPeer,
     ) {
         let begun = self.executor.now();
         match timeout(limit, self.greet(stream)).await.map_err(io::Error::from).flatten() {
             Ok(None) => {}
             Ok(Some((stream, listens))) => {
                 let unverified = (place, limit.saturating_sub(begun.elapsed()));
-                self.carry(stream, remote, listens, Some(unverified), |carrier| {
-                    self.offer(carrier);
+                self.carry(stream, remote, listens, Some(unverified), |tcp_tunnel| {
+                    self.offer(tcp_tunnel);
                 })
                 .await;
             }
@@ -221,25 +223,25 @@ impl Tcp {
 
     /// Reads how an accepted connection begins. Passes a bulk connection on to its stream, and
     /// returns `None` for it.
-    async fn greet(&self, stream: TcpStream) -> io::Result<Option<(Stream, u16)>> {
+    async fn greet(&self, stream: TcpStream) -> io::Result<Option<(TunnelStream, u16)>> {
         let mut first = [0];
         stream.peek(&mut first).await?;
         if first[0] == bulk::FIRST_BYTE {
             self.bulk.admit(stream).await?;
             return Ok(None);
         }
-        Stream::accept(stream).await.map(Some)
+        TunnelStream::accept(stream).await.map(Some)
     }
 
     /// Opens a tunnel, passes it to `opened`, and moves its datagrams until the TCP or the QUIC
     /// connection ends.
     async fn carry(
         &self,
-        stream: Stream<impl AsyncRead + Unpin, impl AsyncWrite + Unpin>,
+        stream: TunnelStream<impl AsyncRead + Unpin, impl AsyncWrite + Unpin>,
         remote: SocketAddr,
         listens: u16,
-        unverified: Option<Unverified>,
-        opened: impl FnOnce(Carrier),
+        unverified: Option<UnverifiedPeer>,
+        opened: impl FnOnce(PendingTcpTunnel),
     ) {
         let pipe = Arc::new(Pipe::default());
         let (verified, connection) = oneshot::channel();
@@ -252,7 +254,7 @@ impl Tcp {
         // An endpoint has thousands of them at most, among 2^44 addresses.
         let tunnel = carried_address();
         self.tunnels.open(tunnel, Arc::<Pipe>::clone(&pipe));
-        opened(Carrier { tunnel, remote, listens, verified });
+        opened(PendingTcpTunnel { tunnel, remote, listens, verified });
         let (mut place, limit) = unverified.unzip();
         let mut quic = None;
         let using = async {
@@ -279,4 +281,4 @@ impl Tcp {
 }
 
 /// The place of a peer that is not verified yet, and the time that it has left.
-type Unverified = (HandshakePermit, Duration);
+type UnverifiedPeer = (HandshakePermit, Duration);

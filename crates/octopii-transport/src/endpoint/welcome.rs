@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use bytes::{BufMut, BytesMut};
 
-use super::shared::Shared;
-use crate::connection::credit::{Credit, SendAccount};
+use super::shared::EndpointShared;
+use crate::connection::credit::{FlowCredit, SendAccount};
 use crate::{Connection, RecvStream, SendStream, StreamError};
 
 /// The welcome of a peer.
 #[derive(Debug)]
-pub(super) struct Welcome {
+pub(super) struct PeerWelcome {
     pub(super) instance: u64,
     /// The peer's limit of open streams, and the stream with its reports. Older peers send neither.
     rest: Option<(u32, quinn::RecvStream)>,
@@ -32,7 +32,7 @@ pub(super) struct Welcome {
 /// The instance identifies the current run of the node.
 pub(super) async fn welcome(
     quic: &quinn::Connection,
-    shared: &Shared,
+    shared: &EndpointShared,
 ) -> Result<quinn::SendStream, quinn::ConnectionError> {
     let mut stream = quic.open_uni().await?;
     let streams = shared.options.limits.streams_per_connection;
@@ -46,7 +46,7 @@ pub(super) async fn welcome(
 /// Receives the welcome of the peer.
 pub(super) async fn await_welcome(
     quic: &quinn::Connection,
-) -> Result<Welcome, quinn::ConnectionError> {
+) -> Result<PeerWelcome, quinn::ConnectionError> {
     let mut stream = quic.accept_uni().await?;
     let mut welcome = [0];
     let mut instance = [0; 8];
@@ -65,13 +65,18 @@ pub(super) async fn await_welcome(
         Err(quinn::ReadExactError::FinishedEarly(0)) => None,
         Err(e) => return Err(failed(e)),
     };
-    Ok(Welcome { instance: u64::from_le_bytes(instance), rest })
+    Ok(PeerWelcome { instance: u64::from_le_bytes(instance), rest })
 }
 
-impl Welcome {
+impl PeerWelcome {
     /// Applies the welcome to its connection, which has its final window. `own` is the stream of
     /// this node's welcome.
-    pub(super) fn apply(self, shared: &Shared, connection: &Connection, own: quinn::SendStream) {
+    pub(super) fn apply(
+        self,
+        shared: &EndpointShared,
+        connection: &Connection,
+        own: quinn::SendStream,
+    ) {
         connection.set_instance(self.instance);
         let credit = Arc::clone(&connection.state().credit);
         let Some((peer_streams, recv)) = self.rest else { return credit.stop_reports() };
@@ -95,7 +100,7 @@ impl Welcome {
 }
 
 async fn send_reports(
-    credit: &Credit,
+    credit: &FlowCredit,
     mut send: SendStream,
     window: u64,
 ) -> Result<Infallible, StreamError> {
@@ -112,7 +117,7 @@ async fn send_reports(
 }
 
 async fn receive_reports(
-    credit: &Credit,
+    credit: &FlowCredit,
     mut recv: RecvStream,
     streams: u64,
 ) -> Result<Infallible, StreamError> {

@@ -23,14 +23,14 @@ pub struct NameRules {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Pattern {
-    parts: Vec<Part>,
+    parts: Vec<PatternPart>,
     /// Role for patterns without `{role}`.
     role: PeerRole,
     is_uri: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Part {
+enum PatternPart {
     Text(String),
     Id,
     Role,
@@ -105,14 +105,14 @@ impl Pattern {
         while let Some(at) = rest.find(['{', '}']) {
             let (before, placeholder) = rest.split_at(at);
             if !before.is_empty() {
-                parts.push(Part::Text(before.to_owned()));
+                parts.push(PatternPart::Text(before.to_owned()));
             } else if !parts.is_empty() {
                 return Err(wrong("two placeholders need text between them"));
             }
             let (part, after) = if let Some(after) = placeholder.strip_prefix("{id}") {
-                (Part::Id, after)
+                (PatternPart::Id, after)
             } else if let Some(after) = placeholder.strip_prefix("{role}") {
-                (Part::Role, after)
+                (PatternPart::Role, after)
             } else {
                 return Err(wrong("the only placeholders are {id} and {role}"));
             };
@@ -123,10 +123,10 @@ impl Pattern {
             rest = after;
         }
         if !rest.is_empty() {
-            parts.push(Part::Text(rest.to_owned()));
+            parts.push(PatternPart::Text(rest.to_owned()));
         }
 
-        if !parts.contains(&Part::Id) {
+        if !parts.contains(&PatternPart::Id) {
             return Err(wrong("{id} is missing"));
         }
         // A pattern that is only `{id}` would match names that have nothing to do with this
@@ -149,8 +149,8 @@ impl Pattern {
         let mut role = self.role;
         for part in &self.parts {
             rest = match part {
-                Part::Text(text) => rest.strip_prefix(text.as_str())?,
-                Part::Id => {
+                PatternPart::Text(text) => rest.strip_prefix(text.as_str())?,
+                PatternPart::Id => {
                     let (digits, after) = split_run(rest, u8::is_ascii_digit);
                     let number: u64 = digits.parse().ok()?;
                     // With leading zeroes, a node would have several names.
@@ -160,7 +160,7 @@ impl Pattern {
                     id = Some(number);
                     after
                 }
-                Part::Role => {
+                PatternPart::Role => {
                     let (word, after) = split_run(rest, u8::is_ascii_lowercase);
                     role = word.parse().ok()?;
                     after

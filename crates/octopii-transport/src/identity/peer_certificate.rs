@@ -16,7 +16,7 @@ use super::{CertificateHash, Identity, IdentityError, PeerIdentity, Rights};
 
 /// Why a connection must end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Withdrawal {
+pub(crate) enum CertificateRejection {
     #[error("the certificate has expired")]
     Expired,
     #[error("the authority of the certificate is no longer trusted")]
@@ -25,13 +25,13 @@ pub(crate) enum Withdrawal {
 
 /// The side of a handshake. It selects the usage that a certificate needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Side {
+pub(crate) enum HandshakeSide {
     Dialling = 1,
     Accepting = 2,
 }
 
 /// A value that only the two ends of one connection know.
-pub(crate) type Binding = [u8; 32];
+pub(crate) type ChannelBinding = [u8; 32];
 
 /// The latest certificate that a peer has shown on a connection.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ pub(crate) struct PeerCertificate {
     hash: CertificateHash,
     peer: PeerIdentity,
     rights: Rights,
-    side: Side,
+    side: HandshakeSide,
     /// The identity of this node whose authorities have accepted the chain.
     accepted_by: Arc<Identity>,
     /// The last second before the next certificate of the chain ends, counted from 1970.
@@ -52,7 +52,7 @@ impl PeerCertificate {
     /// Reads a chain that the authorities of `own` have accepted for the peer on `side`.
     pub(crate) fn new(
         chain: Vec<CertificateDer<'static>>,
-        side: Side,
+        side: HandshakeSide,
         own: Arc<Identity>,
     ) -> Result<Self, IdentityError> {
         let first = chain.first().ok_or(IdentityError::InvalidNodeName)?;
@@ -85,16 +85,20 @@ impl PeerCertificate {
     }
 
     /// Checks the certificate as a handshake with `own` would check it now.
-    pub(crate) fn verify(&mut self, own: &Arc<Identity>) -> Result<(), Withdrawal> {
+    pub(crate) fn verify(&mut self, own: &Arc<Identity>) -> Result<(), CertificateRejection> {
         let usage = match self.side {
-            Side::Dialling => KeyUsage::client_auth(),
-            Side::Accepting => KeyUsage::server_auth(),
+            HandshakeSide::Dialling => KeyUsage::client_auth(),
+            HandshakeSide::Accepting => KeyUsage::server_auth(),
         };
-        let roots = own.root_store().map_err(|_| Withdrawal::Untrusted)?;
+        let roots = own.root_store().map_err(|_| CertificateRejection::Untrusted)?;
         let is_trusted = verify_chain(&self.chain, &roots, usage).is_ok()
             && own.identify(&self.chain[0]) == Ok(self.peer);
         if !is_trusted || self.rights.has_expired() {
-            return Err(if self.has_ended() { Withdrawal::Expired } else { Withdrawal::Untrusted });
+            return Err(if self.has_ended() {
+                CertificateRejection::Expired
+            } else {
+                CertificateRejection::Untrusted
+            });
         }
 
         self.accepted_by = Arc::clone(own);
@@ -108,7 +112,7 @@ impl PeerCertificate {
     pub(crate) fn successor(
         &self,
         proof: &[u8],
-        binding: &Binding,
+        binding: &ChannelBinding,
         own: &Arc<Identity>,
     ) -> Option<Self> {
         let parts = split(proof)?;
@@ -141,8 +145,8 @@ impl PeerCertificate {
 /// It consists of a signature and the chain. Each part begins with its length in two bytes.
 pub(crate) fn proof(
     identity: &Identity,
-    side: Side,
-    binding: &Binding,
+    side: HandshakeSide,
+    binding: &ChannelBinding,
 ) -> Result<Vec<u8>, IdentityError> {
     let failed = |reason: &dyn std::fmt::Display| IdentityError::Unusable(reason.to_string());
     let provider = provider();
@@ -161,7 +165,7 @@ pub(crate) fn proof(
     Ok(proof)
 }
 
-fn statement(side: Side, binding: &Binding) -> Vec<u8> {
+fn statement(side: HandshakeSide, binding: &ChannelBinding) -> Vec<u8> {
     [b"octopii continue 1".as_slice(), &[side as u8], binding].concat()
 }
 
@@ -202,21 +206,22 @@ mod tests {
         };
         let first = client(7, "a/", end);
         let current =
-            PeerCertificate::new(first.chain(), Side::Dialling, Arc::clone(&own)).unwrap();
+            PeerCertificate::new(first.chain(), HandshakeSide::Dialling, Arc::clone(&own)).unwrap();
         let next = |proof: &[u8]| current.successor(proof, &[1; 32], &own).map(|next| next.hash);
-        let proof_of = |identity: &Identity| proof(identity, Side::Dialling, &[1; 32]).unwrap();
+        let proof_of =
+            |identity: &Identity| proof(identity, HandshakeSide::Dialling, &[1; 32]).unwrap();
 
         let renewed = client(7, "a/", end + 1);
         let valid = proof_of(&renewed);
         assert_eq!(next(&valid), Some(renewed.hash()));
         assert!((0..valid.len()).all(|len| next(&valid[..len]).is_none()));
         assert_eq!(
-            next(&proof(&renewed, Side::Dialling, &[2; 32]).unwrap()),
+            next(&proof(&renewed, HandshakeSide::Dialling, &[2; 32]).unwrap()),
             None,
             "another connection"
         );
         assert_eq!(
-            next(&proof(&renewed, Side::Accepting, &[1; 32]).unwrap()),
+            next(&proof(&renewed, HandshakeSide::Accepting, &[1; 32]).unwrap()),
             None,
             "the other side"
         );

@@ -7,7 +7,9 @@ use std::io;
 
 use crate::{CertificateHash, ClusterAuthority, ClusterId, IdentityError, NodeId};
 
-pub(crate) use list::{Added, Authorities, RevocationList, Signer, Verified};
+pub(crate) use list::{
+    AddedRevocations, RevocationList, SignerKey, TrustedAuthorities, VerifiedRevocation,
+};
 
 /// Error of [`Endpoint::revoke`](crate::Endpoint::revoke) and
 /// [`Endpoint::sign_again`](crate::Endpoint::sign_again).

@@ -16,14 +16,14 @@ use rustls::{CertificateError, RootCertStore};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::message::{MAX_RESPONSE, read_response, request, statement};
-use super::secret::Secret;
+use super::secret::JoinSecret;
 use super::{ALPN, JoinRefusal, JoinToken, MARK, binding};
 use crate::connection::stream;
 use crate::identity::tls;
 use crate::identity::{cluster_name, named_cluster, peer_identity};
-use crate::socket::Adapted;
+use crate::socket::SocketAdapter;
 use crate::socket::pipe::Pipe;
-use crate::socket::tcp::{HEAD_START, LINGER, Stream};
+use crate::socket::tcp::{HEAD_START, LINGER, TunnelStream};
 use crate::{
     CertificateHash, Executor, Identity, IdentityError, IssuedCertificate, NodeKey, PeerRole,
     RecvStream, SendStream, StreamError, Transport,
@@ -81,7 +81,7 @@ pub enum JoinError {
 /// The parts of a join token or a ticket that both sides verify, and the way to its issuer.
 #[derive(Clone)]
 pub(super) struct Invitation {
-    pub(super) secret: Secret,
+    pub(super) secret: JoinSecret,
     pub(super) authority: AuthorityPin,
     pub(super) transport: Transport,
 }
@@ -264,10 +264,10 @@ pub(super) async fn request_certificate(
         request_through(endpoint, invitation, key, to, address).await
     };
     let tcp = || async {
-        let stream = Stream::dial(local, to).await.map_err(|_| unreachable())?;
+        let stream = TunnelStream::dial(local, to).await.map_err(|_| unreachable())?;
         let pipe = Arc::new(Pipe::default());
         let moving = stream.carry(&pipe, |_| true);
-        let socket = Arc::new(Adapted(Arc::<Pipe>::clone(&pipe)));
+        let socket = Arc::new(SocketAdapter(Arc::<Pipe>::clone(&pipe)));
         let endpoint = quinn::Endpoint::new_with_abstract_socket(config(), None, socket, runtime());
         tokio::select! {
             answer = request_through(endpoint, invitation, key, Pipe::PEER, address) => answer,
@@ -306,7 +306,7 @@ async fn request_through(
 }
 
 async fn exchange(
-    secret: &Secret,
+    secret: &JoinSecret,
     key: &NodeKey,
     connection: &quinn::Connection,
     address: &str,

@@ -3,7 +3,7 @@
 use crate::IssuedCertificate;
 use crate::identity::verify;
 
-use super::secret::{Secret, TokenVerifier};
+use super::secret::{JoinSecret, TokenVerifier};
 
 /// Length of a request: version, verifier of the token, public key of the node, and a signature
 /// with each of the two keys.
@@ -53,7 +53,7 @@ impl JoinRefusal {
 
 /// A request with valid signatures for its connection.
 #[derive(Debug)]
-pub(super) struct Request {
+pub(super) struct JoinRequest {
     pub(super) token: TokenVerifier,
     pub(super) public_key: [u8; 32],
 }
@@ -69,7 +69,7 @@ pub(super) fn statement(
 }
 
 pub(super) fn request(
-    secret: &Secret,
+    secret: &JoinSecret,
     public_key: &[u8; 32],
     node_signature: &[u8; 64],
     binding: &[u8; 32],
@@ -80,7 +80,7 @@ pub(super) fn request(
 }
 
 /// Decodes a request and verifies both signatures. Returns `None` if anything is invalid.
-pub(super) fn read_request(frame: &[u8], binding: &[u8; 32]) -> Option<Request> {
+pub(super) fn read_request(frame: &[u8], binding: &[u8; 32]) -> Option<JoinRequest> {
     let frame: &[u8; REQUEST] = frame.try_into().ok()?;
     let ([VERSION], rest) = frame.split_first_chunk()? else { return None };
     let (token, rest) = rest.split_first_chunk()?;
@@ -90,7 +90,7 @@ pub(super) fn read_request(frame: &[u8], binding: &[u8; 32]) -> Option<Request> 
     let statement = statement(binding, &token, public_key);
     let holds =
         verify(public_key, &statement, node_signature) && verify(&token.0, &statement, proof);
-    holds.then_some(Request { token, public_key: *public_key })
+    holds.then_some(JoinRequest { token, public_key: *public_key })
 }
 
 pub(super) fn response(outcome: &Result<IssuedCertificate, JoinRefusal>) -> Vec<u8> {
@@ -116,7 +116,7 @@ mod tests {
 
     #[test]
     fn a_proof_is_bound_to_connection_token_and_key() {
-        let secret = Secret::generate();
+        let secret = JoinSecret::generate();
         let (key, binding) = (NodeKey::generate().unwrap(), [5; 32]);
         let signature = key.sign(&statement(&binding, &secret.verifier(), &key.public())).unwrap();
         let good = request(&secret, &key.public(), &signature, &binding);

@@ -9,14 +9,14 @@ use crate::CertificateHash;
 /// Random secret of a join token or a ticket. Its holder proves it with a signature, so the secret
 /// itself never leaves the machine.
 #[derive(Clone, PartialEq, Eq)]
-pub(super) struct Secret(pub(super) [u8; Self::LEN]);
+pub(super) struct JoinSecret(pub(super) [u8; Self::LEN]);
 
 /// Public key that is derived from the secret of a join token. The issuing node stores it instead
 /// of the token. Its text form has 64 hexadecimal digits.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct TokenVerifier(pub(super) [u8; 32]);
 
-impl Secret {
+impl JoinSecret {
     pub(super) const LEN: usize = 16;
 
     pub(super) fn generate() -> Self {

@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
 use super::base32;
-use super::secret::{Secret, TokenVerifier};
+use super::secret::{JoinSecret, TokenVerifier};
 use crate::CertificateHash;
 
 /// One word that connects two machines without a cluster, until it expires.
@@ -25,7 +25,7 @@ pub struct Ticket {
     permits: TicketUse,
     port: u16,
     pub(super) authority: [u8; Self::PIN],
-    pub(super) secret: Secret,
+    pub(super) secret: JoinSecret,
     addresses: Vec<IpAddr>,
 }
 
@@ -65,7 +65,7 @@ pub enum TicketError {
 const PREFIX: &str = "octo";
 const CHECKSUM: usize = 3;
 /// Flags, port, hash and secret.
-const HEAD: usize = 1 + 2 + Ticket::PIN + Secret::LEN;
+const HEAD: usize = 1 + 2 + Ticket::PIN + JoinSecret::LEN;
 
 /// Flag: the holder sends.
 const SENDS: u8 = 0x80;
@@ -98,7 +98,7 @@ impl Ticket {
         // A stable sort: the order within a family stays.
         addresses.sort_by_key(IpAddr::is_ipv6);
         let authority = *authority.0.first_chunk().expect("a hash is longer");
-        Ok(Self { permits, port, authority, secret: Secret::generate(), addresses })
+        Ok(Self { permits, port, authority, secret: JoinSecret::generate(), addresses })
     }
 
     /// Returns the text form of the ticket, which contains the secret.
@@ -190,7 +190,7 @@ fn parse(body: &[u8]) -> Option<Ticket> {
         permits: if flags & SENDS == 0 { TicketUse::Receive } else { TicketUse::Send },
         port,
         authority: *authority,
-        secret: Secret(*secret),
+        secret: JoinSecret(*secret),
         addresses,
     })
 }

@@ -5,7 +5,7 @@ use std::str::FromStr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::base32;
-use super::secret::{Secret, TokenVerifier};
+use super::secret::{JoinSecret, TokenVerifier};
 use crate::address::{MAX_ADDRESS, is_address};
 use crate::{CertificateHash, ClusterId, PeerRole};
 
@@ -19,7 +19,7 @@ use crate::{CertificateHash, ClusterId, PeerRole};
 pub struct JoinToken {
     cluster: ClusterId,
     authority: CertificateHash,
-    pub(super) secret: Secret,
+    pub(super) secret: JoinSecret,
     role: PeerRole,
     expires: u64,
     addresses: Vec<String>,
@@ -54,7 +54,7 @@ const PREFIX: &str = "octopii-join-";
 const VERSION: u8 = 1;
 const CHECKSUM: usize = 4;
 /// Version, role, expiry, cluster, authority, secret and number of addresses.
-const HEAD: usize = 1 + 1 + 8 + 16 + 32 + Secret::LEN + 1;
+const HEAD: usize = 1 + 1 + 8 + 16 + 32 + JoinSecret::LEN + 1;
 
 impl JoinToken {
     /// Maximum number of addresses in a token.
@@ -84,7 +84,7 @@ impl JoinToken {
             return Err(TokenError::Address(wrong.escape_debug().take(80).collect()));
         }
         let expires = expires.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-        Ok(Self { cluster, authority, secret: Secret::generate(), role, expires, addresses })
+        Ok(Self { cluster, authority, secret: JoinSecret::generate(), role, expires, addresses })
     }
 
     /// Returns the text form of the token, which contains the secret.
@@ -170,7 +170,7 @@ fn parse(body: &[u8]) -> Option<JoinToken> {
     rest.is_empty().then_some(JoinToken {
         cluster: ClusterId::from_bytes(*cluster),
         authority: CertificateHash(*authority),
-        secret: Secret(*secret),
+        secret: JoinSecret(*secret),
         role,
         expires: u64::from_le_bytes(*expires),
         addresses,

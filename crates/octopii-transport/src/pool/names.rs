@@ -19,27 +19,27 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use crate::pool::resolver::{LimitedResolver, LookUpError, Resolve};
-use crate::pool::{BACKOFF, Dialer, Pool};
+use crate::pool::{BACKOFF, ConnectionPool, Dialer};
 use crate::{ConnectError, Connection, Executor, NodeId};
 
 /// Results of look-ups, and the last known address of each host name.
 #[derive(Debug)]
-pub(crate) struct Names {
-    pool: Arc<Pool>,
+pub(crate) struct HostCache {
+    pool: Arc<ConnectionPool>,
     executor: Executor,
     connect_timeout: Duration,
     resolver: LimitedResolver,
-    known: Mutex<BTreeMap<String, Name>>,
+    known: Mutex<BTreeMap<String, HostEntry>>,
 }
 
 #[derive(Debug, Default)]
-struct Name {
+struct HostEntry {
     /// Address of the last connection. While that connection is live, no look-up is needed.
-    reached: Option<Reached>,
+    reached: Option<KnownAddress>,
     /// Address from which the node has called. It counts only while that connection is live,
     /// because it can be the port of a NAT.
-    caller: Option<Reached>,
-    answer: Answer,
+    caller: Option<KnownAddress>,
+    answer: LookUpState,
     /// Consecutive failed look-ups.
     failures: u32,
     /// Whether the latest look-up has failed or was slow, so that no dial waits for the next one.
@@ -50,7 +50,7 @@ struct Name {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Reached {
+struct KnownAddress {
     addr: SocketAddr,
     node: NodeId,
     /// The connection is lost, or the node has connected from another address since then. This
@@ -59,7 +59,7 @@ struct Reached {
 }
 
 #[derive(Debug, Default)]
-enum Answer {
+enum LookUpState {
     #[default]
     None,
     /// Contains the start of the look-up.
@@ -101,10 +101,10 @@ enum LookUpStep {
     Sleep(Instant, ConnectError),
 }
 
-impl Names {
+impl HostCache {
     pub(crate) fn new(
         resolver: Option<Arc<dyn Resolve>>,
-        pool: Arc<Pool>,
+        pool: Arc<ConnectionPool>,
         executor: Executor,
         connect_timeout: Duration,
     ) -> Arc<Self> {
@@ -316,7 +316,7 @@ impl Names {
         let name = known.get(host)?;
         match (&name.last_error, &name.answer) {
             (Some((at, error)), _) if at.elapsed() < recent => Some(error.clone()),
-            (_, Answer::LookingUp(begun, _)) if begun.elapsed() >= DNS_PATIENCE => {
+            (_, LookUpState::LookingUp(begun, _)) if begun.elapsed() >= DNS_PATIENCE => {
                 Some(unknown_host(host, &LookUpError::TimedOut))
             }
             _ => None,
@@ -329,11 +329,11 @@ impl Names {
     }
 
     /// Returns the last known address, even if it is doubtful.
-    fn former(&self, host: &str) -> Option<Reached> {
+    fn former(&self, host: &str) -> Option<KnownAddress> {
         self.fallback(self.known.lock().get(host)?)
     }
 
-    fn fallback(&self, name: &Name) -> Option<Reached> {
+    fn fallback(&self, name: &HostEntry) -> Option<KnownAddress> {
         let caller = name.caller.filter(|caller| self.pool.live(caller.addr).is_some());
         caller.or(name.reached)
     }
@@ -341,7 +341,7 @@ impl Names {
     fn reached(&self, host: &str, addr: SocketAddr, connection: &Connection) {
         if let Some(name) = self.known.lock().get_mut(host) {
             let node = connection.peer().node_id;
-            name.reached = Some(Reached { addr, node, is_stale: false });
+            name.reached = Some(KnownAddress { addr, node, is_stale: false });
         }
     }
 
@@ -349,7 +349,7 @@ impl Names {
     pub(crate) fn set_caller(&self, host: &str, node: NodeId, addr: SocketAddr) {
         let mut known = self.known.lock();
         let name = known.entry(host.to_owned()).or_default();
-        name.caller = Some(Reached { addr, node, is_stale: true });
+        name.caller = Some(KnownAddress { addr, node, is_stale: true });
     }
 
     /// Records that a node has connected from `to`.
@@ -386,21 +386,21 @@ impl Names {
         }
         let name = known.entry(host.to_owned()).or_default();
         match &name.answer {
-            Answer::Found(until, addresses) if *until > Instant::now() => {
+            LookUpState::Found(until, addresses) if *until > Instant::now() => {
                 return LookUpStep::Found(addresses.clone());
             }
-            Answer::Failed(until, error) if *until > Instant::now() => {
+            LookUpState::Failed(until, error) if *until > Instant::now() => {
                 return LookUpStep::Sleep(*until, error.clone());
             }
             // If the look-up task was dropped with its runtime, there will be no outcome.
-            Answer::LookingUp(begun, outcome) if outcome.has_changed().is_ok() => {
+            LookUpState::LookingUp(begun, outcome) if outcome.has_changed().is_ok() => {
                 return LookUpStep::Wait(*begun + name.patience(), outcome.clone());
             }
             _ => {}
         }
         let (done, outcome) = watch::channel(None);
         let begun = Instant::now();
-        name.answer = Answer::LookingUp(begun, outcome.clone());
+        name.answer = LookUpState::LookingUp(begun, outcome.clone());
         let names = Arc::clone(self);
         let host = host.to_owned();
         self.executor.spawn(async move { names.look_up(&host, done).await });
@@ -430,7 +430,7 @@ impl Names {
         let mut known = self.known.lock();
         let name = known.entry(host.to_owned()).or_default();
         if found.is_err()
-            && matches!(name.answer, Answer::Found(until, _) if until > Instant::now())
+            && matches!(name.answer, LookUpState::Found(until, _) if until > Instant::now())
         {
             // The late answer of an earlier look-up has arrived meanwhile.
             return;
@@ -455,14 +455,14 @@ impl Names {
                 }
                 // A caller that could not wait for a slow answer must find it at its next attempt.
                 let until = Instant::now() + GOOD_FOR.max(2 * took);
-                name.answer = Answer::Found(until, addresses.clone());
+                name.answer = LookUpState::Found(until, addresses.clone());
             }
             Err(error) => {
                 let now = Instant::now();
                 name.failures = name.failures.saturating_add(1);
                 name.last_error = Some((now, error.clone()));
                 let wait = BACKOFF.jittered(name.failures);
-                name.answer = Answer::Failed(now + wait, error.clone());
+                name.answer = LookUpState::Failed(now + wait, error.clone());
                 // The caller receives the first failure as an error. From the second one on, the
                 // log also reports it, because callers that retry may drop their errors.
                 if name.failures > 1 && name.logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL)
@@ -505,7 +505,7 @@ fn is_expected(connection: &Connection, node: Option<NodeId>) -> bool {
     node.is_none_or(|node| node == connection.peer().node_id)
 }
 
-impl Name {
+impl HostEntry {
     /// Returns the time after which a look-up is overdue.
     fn patience(&self) -> Duration {
         if self.is_unreliable { Duration::ZERO } else { DNS_PATIENCE }
@@ -513,17 +513,17 @@ impl Name {
 
     fn is_dns_down(&self) -> bool {
         match self.answer {
-            Answer::LookingUp(begun, _) => begun.elapsed() >= self.patience(),
+            LookUpState::LookingUp(begun, _) => begun.elapsed() >= self.patience(),
             // Afterwards, a caller has to ask again, or nobody would notice that DNS is back.
-            Answer::Failed(until, _) => Instant::now() < until,
-            Answer::None | Answer::Found(..) => false,
+            LookUpState::Failed(until, _) => Instant::now() < until,
+            LookUpState::None | LookUpState::Found(..) => false,
         }
     }
 
     /// Drops the answer, so that the next connection looks the name up again.
     fn discard_answer(&mut self) {
-        if matches!(self.answer, Answer::Found(..)) {
-            self.answer = Answer::None;
+        if matches!(self.answer, LookUpState::Found(..)) {
+            self.answer = LookUpState::None;
         }
     }
 }

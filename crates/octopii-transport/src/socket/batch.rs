@@ -23,32 +23,32 @@ use crate::socket::MAX_SEND_BYTES;
 /// Datagrams in a transmit of quinn when it has more to send.
 const FULL: usize = 10;
 
-type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
+type QuinnTask = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 thread_local! {
     /// One batch for each thread, because one for each connection would take too much memory.
-    static BATCH: RefCell<Batch> = RefCell::default();
+    static BATCH: RefCell<DatagramBatch> = RefCell::default();
 }
 
 /// Datagrams for one system call. All but the last one have the same size.
 #[derive(Debug, Default)]
-struct Batch {
+struct DatagramBatch {
     /// Whether the running task sends this batch when it ends its turn.
     is_open: bool,
     /// Present if there are datagrams.
-    header: Option<Header>,
+    header: Option<BatchHeader>,
     contents: Vec<u8>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Header {
+struct BatchHeader {
     destination: SocketAddr,
     ecn: Option<EcnCodepoint>,
     src_ip: Option<IpAddr>,
     segment_size: usize,
 }
 
-impl Header {
+impl BatchHeader {
     fn send(self, socket: &dyn AsyncUdpSocket, contents: &[u8]) -> io::Result<()> {
         let Self { destination, ecn, src_ip, segment_size } = self;
         let segment_size = Some(segment_size);
@@ -61,14 +61,14 @@ pub(crate) fn send(socket: &dyn AsyncUdpSocket, transmit: &Transmit<'_>) -> io::
     BATCH.with_borrow_mut(|batch| batch.send(socket, transmit))
 }
 
-impl Batch {
+impl DatagramBatch {
     fn send(&mut self, socket: &dyn AsyncUdpSocket, transmit: &Transmit<'_>) -> io::Result<()> {
         let &Transmit { destination, ecn, src_ip, segment_size, contents } = transmit;
         if !self.is_open || (segment_size.is_none() && self.header.is_none()) {
             return socket.try_send(transmit);
         }
         let segment_size = segment_size.unwrap_or(contents.len());
-        let header = Header { destination, ecn, src_ip, segment_size };
+        let header = BatchHeader { destination, ecn, src_ip, segment_size };
         let limit = MAX_SEND_BYTES.min(socket.max_transmit_segments() * segment_size);
         let fits = self.header == Some(header)
             && self.contents.len().is_multiple_of(segment_size)
@@ -97,7 +97,7 @@ impl Batch {
     fn send_in_pieces(
         &mut self,
         socket: &dyn AsyncUdpSocket,
-        header: Header,
+        header: BatchHeader,
         contents: &[u8],
     ) -> io::Result<()> {
         let datagrams_per_call = MAX_SEND_BYTES / header.segment_size;
@@ -132,16 +132,16 @@ impl Batch {
 }
 
 /// Closes the batch of this thread when it is dropped, also after a panic.
-struct Turn;
+struct BatchGuard;
 
-impl Turn {
+impl BatchGuard {
     fn begin() -> Self {
         BATCH.with_borrow_mut(|batch| batch.is_open = true);
         Self
     }
 
     /// Polls `task` until it has no more datagrams for the batch.
-    fn poll(&self, task: &mut Task, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll(&self, task: &mut QuinnTask, cx: &mut Context<'_>) -> Poll<()> {
         let mut collected = 0;
         loop {
             let polled = task.as_mut().poll(cx);
@@ -155,7 +155,7 @@ impl Turn {
     }
 
     /// Sends the datagrams that are left. Returns them if that fails.
-    fn end(self, socket: &dyn AsyncUdpSocket) -> Option<Batch> {
+    fn end(self, socket: &dyn AsyncUdpSocket) -> Option<DatagramBatch> {
         let mut batch = BATCH.take();
         if let Err(error) = batch.flush(socket) {
             tracing::trace!("cannot send datagrams now: {error}");
@@ -167,7 +167,7 @@ impl Turn {
     }
 }
 
-impl Drop for Turn {
+impl Drop for BatchGuard {
     fn drop(&mut self) {
         BATCH.with_borrow_mut(|batch| {
             batch.is_open = false;
@@ -178,11 +178,11 @@ impl Drop for Turn {
 }
 
 /// Runs a task of quinn, and sends its batch after each turn.
-async fn drive(mut task: Task, socket: Arc<dyn AsyncUdpSocket>) {
+async fn drive(mut task: QuinnTask, socket: Arc<dyn AsyncUdpSocket>) {
     let mut is_done = false;
     while !is_done {
         let left = poll_fn(|cx| {
-            let turn = Turn::begin();
+            let turn = BatchGuard::begin();
             is_done = turn.poll(&mut task, cx).is_ready();
             match turn.end(&*socket) {
                 None if !is_done => Poll::Pending,
@@ -197,7 +197,7 @@ async fn drive(mut task: Task, socket: Arc<dyn AsyncUdpSocket>) {
 }
 
 async fn flush_when_writable(
-    batch: &mut Batch,
+    batch: &mut DatagramBatch,
     socket: &Arc<dyn AsyncUdpSocket>,
 ) -> io::Result<()> {
     loop {
@@ -213,17 +213,17 @@ async fn flush_when_writable(
 
 /// The runtime for an endpoint of quinn. Its socket must send through [`send`].
 #[derive(Debug)]
-pub(crate) struct Batching {
+pub(crate) struct BatchingRuntime {
     pub(crate) executor: Executor,
     pub(crate) socket: Arc<dyn AsyncUdpSocket>,
 }
 
-impl Runtime for Batching {
+impl Runtime for BatchingRuntime {
     fn new_timer(&self, deadline: Instant) -> Pin<Box<dyn AsyncTimer>> {
         self.executor.new_timer(deadline)
     }
 
-    fn spawn(&self, task: Task) {
+    fn spawn(&self, task: QuinnTask) {
         self.executor.spawn(drive(task, Arc::clone(&self.socket)));
     }
 

@@ -15,24 +15,24 @@ use crate::socket::canonical;
 #[derive(Debug)]
 pub(crate) struct HandshakeLimiter {
     limit: usize,
-    taken: Mutex<Taken>,
+    taken: Mutex<HandshakeCounts>,
 }
 
 #[derive(Debug, Default)]
-struct Taken {
+struct HandshakeCounts {
     all: usize,
     /// Counts only proven addresses. A forged address must not count against its owner.
-    by_source: BTreeMap<Source, usize>,
+    by_source: BTreeMap<SourceNetwork, usize>,
 }
 
 /// Unit for the shares: an IPv4 address, or an IPv6 network of 64 bits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Source {
+enum SourceNetwork {
     Address(Ipv4Addr),
     Network(u64),
 }
 
-impl Source {
+impl SourceNetwork {
     fn of(addr: SocketAddr) -> Self {
         match canonical(addr).ip() {
             IpAddr::V4(ip) => Self::Address(ip),
@@ -45,7 +45,7 @@ impl Source {
 #[derive(Debug)]
 pub(crate) struct HandshakePermit {
     limiter: Arc<HandshakeLimiter>,
-    source: Option<Source>,
+    source: Option<SourceNetwork>,
 }
 
 impl HandshakeLimiter {
@@ -65,7 +65,7 @@ impl HandshakeLimiter {
         self: &Arc<Self>,
         proven: Option<SocketAddr>,
     ) -> Option<HandshakePermit> {
-        let source = proven.map(Source::of);
+        let source = proven.map(SourceNetwork::of);
         let mut taken = self.taken.lock();
         if taken.all >= self.limit {
             return None;

@@ -27,11 +27,11 @@ const LOOPBACK_MTU: u32 = 65_535;
 
 /// Whether a peer has proved to be near. It then stays so, because its connections may rely on it.
 #[derive(Debug, Default)]
-pub(crate) struct Distance {
+pub(crate) struct PeerDistance {
     is_near: AtomicBool,
 }
 
-impl Distance {
+impl PeerDistance {
     pub(crate) fn record(&self, round_trip: Duration) {
         if round_trip <= NEAR {
             self.is_near.store(true, Relaxed);
@@ -39,12 +39,12 @@ impl Distance {
     }
 }
 
-/// The peers on routes with jumbo frames. The connections to each one own its [`Distance`].
+/// The peers on routes with jumbo frames. The connections to each one own its [`PeerDistance`].
 #[derive(Debug, Default)]
-pub(crate) struct JumboPeers(RwLock<HashMap<SocketAddr, Weak<Distance>>>);
+pub(crate) struct JumboPeers(RwLock<HashMap<SocketAddr, Weak<PeerDistance>>>);
 
 impl JumboPeers {
-    pub(crate) fn enter(&self, peer: SocketAddr) -> Arc<Distance> {
+    pub(crate) fn enter(&self, peer: SocketAddr) -> Arc<PeerDistance> {
         let mut peers = self.0.write();
         if peers.len() == peers.capacity() {
             peers.retain(|_, distance| distance.strong_count() > 0);

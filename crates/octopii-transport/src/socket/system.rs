@@ -133,7 +133,7 @@ impl AsyncUdpSocket for SystemSocket {
             return Box::pin(AlwaysWritable);
         }
         let _entered = self.executor.handle().enter();
-        Box::pin(Room::new(SockRef::from(&self.io).try_clone()))
+        Box::pin(SendBufferPoller::new(SockRef::from(&self.io).try_clone()))
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
@@ -196,21 +196,21 @@ impl fmt::Debug for SystemSocket {
 
 /// Waits for room in the send buffer.
 #[derive(Debug)]
-enum Room {
+enum SendBufferPoller {
     /// A copy of the socket, with a registration that no earlier error has spoiled.
     Reported(UdpSocket),
     /// A pause, for a process that has no descriptor left for a copy.
     Assumed(Pin<Box<Sleep>>),
 }
 
-impl Room {
+impl SendBufferPoller {
     fn new(copy: io::Result<Socket>) -> Self {
         let pause = |_| Self::Assumed(Box::pin(sleep(Duration::from_millis(1))));
         copy.and_then(|copy| UdpSocket::from_std(copy.into())).map_or_else(pause, Self::Reported)
     }
 }
 
-impl UdpPoller for Room {
+impl UdpPoller for SendBufferPoller {
     fn poll_writable(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Self::Reported(copy) => copy.poll_send_ready(cx),
@@ -232,7 +232,7 @@ mod errors {
 
     /// Room for the cause of an error, and for the other control messages that quinn has asked for.
     #[repr(align(8))]
-    struct Control([u8; 512]);
+    struct ControlBuffer([u8; 512]);
 
     pub(super) fn enable(socket: &UdpSocket) -> io::Result<()> {
         if socket.local_addr()?.is_ipv6() {
@@ -247,7 +247,7 @@ mod errors {
     /// Each entry carries its own cause. The error that a call returns belongs to the newest entry,
     /// so it proves nothing about others.
     pub(super) fn read(socket: &UdpSocket, closed_ports: &ClosedPorts) {
-        let mut control = Control([0; _]);
+        let mut control = ControlBuffer([0; _]);
         // The content is not needed. But without a buffer, qemu-user fills in no message.
         let mut byte = [0];
         while let Ok(entry) = recvmsg::<SockaddrStorage>(
@@ -402,7 +402,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn sender_without_a_free_descriptor_pauses() {
-        let mut room = Box::pin(Room::new(Err(io::Error::from_raw_os_error(libc::EMFILE))));
+        let mut room =
+            Box::pin(SendBufferPoller::new(Err(io::Error::from_raw_os_error(libc::EMFILE))));
         let mut waiting = poll_fn(|cx| room.as_mut().poll_writable(cx));
         assert!((&mut waiting).now_or_never().is_none());
         waiting.await.unwrap();

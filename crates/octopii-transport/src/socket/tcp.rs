@@ -42,7 +42,7 @@ const HELLO: &[u8] = b"octopii/tcp/1";
 
 /// An open TCP connection, or a stream that takes its place.
 #[derive(Debug)]
-pub(crate) struct Stream<R = OwnedReadHalf, W = OwnedWriteHalf> {
+pub(crate) struct TunnelStream<R = OwnedReadHalf, W = OwnedWriteHalf> {
     frames: Frames<R>,
     writer: W,
     /// The frame that the dialling side has yet to send.
@@ -139,7 +139,7 @@ pub(crate) async fn connect(own: SocketAddr, to: SocketAddr) -> io::Result<TcpSt
     socket.connect(to).await
 }
 
-impl Stream {
+impl TunnelStream {
     /// Connects to `to`, from the IP address of `own`. The port of `own` is the one at which this
     /// side is reached.
     pub(crate) async fn dial(own: SocketAddr, to: SocketAddr) -> io::Result<Self> {
@@ -163,7 +163,7 @@ impl Stream {
     }
 }
 
-impl Stream<ReadHalf<DuplexStream>, WriteHalf<DuplexStream>> {
+impl TunnelStream<ReadHalf<DuplexStream>, WriteHalf<DuplexStream>> {
     /// Uses a stream that needs no first frame.
     pub(crate) fn within(io: DuplexStream) -> Self {
         let (reader, writer) = tokio::io::split(io);
@@ -171,7 +171,7 @@ impl Stream<ReadHalf<DuplexStream>, WriteHalf<DuplexStream>> {
     }
 }
 
-impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Stream<R, W> {
+impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> TunnelStream<R, W> {
     /// Returns a future that moves the datagrams of `pipe`, until the connection ends or `admits`
     /// refuses the length of one. The pipe accepts datagrams from this call on.
     pub(crate) fn carry(

@@ -29,7 +29,7 @@ pub(crate) struct TemporaryPort {
 }
 
 #[derive(Debug)]
-struct Socket {
+struct TemporarySocket {
     io: UdpSocket,
     peer: SocketAddr,
 }
@@ -54,7 +54,7 @@ impl TemporaryPort {
         set_largest(buffer, |size| SockRef::from(&socket).set_recv_buffer_size(size))?;
         let _entered = executor.handle().enter();
         let tunnel = carried_address();
-        tunnels.open(tunnel, Arc::new(Socket { io: UdpSocket::from_std(socket)?, peer }));
+        tunnels.open(tunnel, Arc::new(TemporarySocket { io: UdpSocket::from_std(socket)?, peer }));
         Ok(Self { tunnel, tunnels: tunnels.clone(), executor: executor.clone() })
     }
 }
@@ -71,7 +71,7 @@ impl Drop for TemporaryPort {
 }
 
 /// An error of a tunnel would end the whole endpoint, so errors count as lost datagrams.
-impl DatagramSocket for Socket {
+impl DatagramSocket for TemporarySocket {
     fn local_addr(&self) -> io::Result<SocketAddr> {
         self.io.local_addr()
     }

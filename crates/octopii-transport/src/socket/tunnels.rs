@@ -24,11 +24,11 @@ use parking_lot::Mutex;
 use quinn::AsyncUdpSocket;
 use tokio::sync::mpsc;
 
-use self::combined::Combined;
+use self::combined::CombinedSocket;
 use self::probes::ProbeReaders;
 pub use self::probes::{Probe, ProbeSize, ProbeToken};
 pub use self::switch::{DatagramPath, SentTotals};
-pub(crate) use self::switch::{MOVABLE_MTU, Position, Switch};
+pub(crate) use self::switch::{MOVABLE_MTU, PathSwitch, SelectedPath};
 use super::{DatagramSocket, canonical};
 
 /// Tunnels, such as ssh connections, that replace UDP for individual peers. Clones refer to the
@@ -42,16 +42,16 @@ use super::{DatagramSocket, canonical};
 /// bytes. It waits while [`WINDOW`](Self::WINDOW) bytes are unacknowledged, so a tunnel with a
 /// longer queue never has to drop one.
 #[derive(Debug, Clone, Default)]
-pub struct Tunnels(Arc<Mutex<State>>);
+pub struct Tunnels(Arc<Mutex<TunnelsState>>);
 
 #[derive(Debug, Default)]
-struct State {
+struct TunnelsState {
     tunnels: BTreeMap<SocketAddr, Tunnel>,
     /// For each UDP address of a tunnel's peer, the address of that tunnel.
     udp_sources: BTreeMap<SocketAddr, SocketAddr>,
     probe_readers: ProbeReaders,
     /// The socket of the endpoint. Only the endpoint keeps its port open.
-    socket: Weak<Combined>,
+    socket: Weak<CombinedSocket>,
     /// The tunnels that can have a datagram. They take turns, and idle ones cost no time.
     ready: VecDeque<SocketAddr>,
     /// Wakes the endpoint.
@@ -63,16 +63,16 @@ struct State {
 struct Tunnel {
     socket: Arc<dyn DatagramSocket>,
     signal: Waker,
-    switch: Arc<Switch>,
+    switch: Arc<PathSwitch>,
     /// Where other nodes can dial the peer.
     public_addr: Option<SocketAddr>,
     has_ended: bool,
 }
 
 /// Marks one tunnel as ready.
-struct Signal(SocketAddr, Weak<Mutex<State>>);
+struct TunnelWaker(SocketAddr, Weak<Mutex<TunnelsState>>);
 
-impl Wake for Signal {
+impl Wake for TunnelWaker {
     fn wake(self: Arc<Self>) {
         let Some(state) = self.1.upgrade() else { return };
         let receiver = {
@@ -121,7 +121,7 @@ impl Tunnels {
         largest: u16,
     ) -> io::Result<Arc<dyn AsyncUdpSocket>> {
         let is_ipv6 = udp.local_addr()?.is_ipv6();
-        let combined = Arc::new(Combined { udp, tunnels: self.clone(), is_ipv6, largest });
+        let combined = Arc::new(CombinedSocket { udp, tunnels: self.clone(), is_ipv6, largest });
         self.0.lock().socket = Arc::downgrade(&combined);
         Ok(combined)
     }
@@ -133,11 +133,11 @@ impl Tunnels {
     #[doc(hidden)]
     pub fn open_with(&self, addr: SocketAddr, socket: Arc<dyn DatagramSocket>, path: DatagramPath) {
         let addr = canonical(addr);
-        let signal = Waker::from(Arc::new(Signal(addr, Arc::downgrade(&self.0))));
+        let signal = Waker::from(Arc::new(TunnelWaker(addr, Arc::downgrade(&self.0))));
         let tunnel = Tunnel {
             socket,
             signal: signal.clone(),
-            switch: Arc::new(Switch::new(path)),
+            switch: Arc::new(PathSwitch::new(path)),
             public_addr: Some(addr),
             has_ended: false,
         };
@@ -205,7 +205,7 @@ impl Tunnels {
         }
     }
 
-    pub(crate) fn switch(&self, addr: SocketAddr) -> Option<Arc<Switch>> {
+    pub(crate) fn switch(&self, addr: SocketAddr) -> Option<Arc<PathSwitch>> {
         self.0.lock().tunnels.get(&canonical(addr)).map(|tunnel| Arc::clone(&tunnel.switch))
     }
 
@@ -221,7 +221,7 @@ impl Tunnels {
     fn socket_and_switch(
         &self,
         addr: SocketAddr,
-    ) -> Option<(Arc<dyn DatagramSocket>, Arc<Switch>)> {
+    ) -> Option<(Arc<dyn DatagramSocket>, Arc<PathSwitch>)> {
         let state = self.0.lock();
         state
             .tunnels

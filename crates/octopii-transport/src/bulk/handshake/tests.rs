@@ -6,10 +6,10 @@ use tokio::net::TcpListener;
 use super::*;
 use crate::ClusterAuthority;
 
-const SECRET: Secret = [5; 32];
+const SECRET: BulkSecret = [5; 32];
 
-fn side(own: &Identity, peer: &Identity, is_client: bool) -> Handshake {
-    Handshake {
+fn side(own: &Identity, peer: &Identity, is_client: bool) -> BulkHandshake {
+    BulkHandshake {
         own: Arc::new(own.clone()),
         peer: CertificateHash::of(&peer.chain()[0]),
         is_client,
@@ -30,10 +30,10 @@ async fn sockets() -> (TcpStream, TcpStream) {
 }
 
 async fn connect(
-    sender: Handshake,
-    receiver: Handshake,
-    shown: Secret,
-) -> (io::Result<Writer>, io::Result<Reader>) {
+    sender: BulkHandshake,
+    receiver: BulkHandshake,
+    shown: BulkSecret,
+) -> (io::Result<BulkWriter>, io::Result<BulkReader>) {
     let (near, far) = sockets().await;
     let sending = async {
         let mut writer = sender.as_sender(near).await?;
@@ -118,7 +118,7 @@ async fn we_read_the_records_of_rustls() {
         let (mut near, mut far) = sockets().await;
         let ours = async {
             let (sequence, secrets) = side(&one, &two, is_client).run(&mut near).await.unwrap().rx;
-            let mut reader = Reader::tcp(near, Records::new(sequence, secrets).unwrap());
+            let mut reader = BulkReader::tcp(near, RecordCipher::new(sequence, secrets).unwrap());
             let mut content = Vec::new();
             while let Some(chunk) = reader.read().await.unwrap() {
                 content.extend(chunk);

@@ -20,59 +20,59 @@ const QUEUE: usize = 6;
 const COPIED: usize = PIECE / 2;
 
 /// The result of [`SendStream::stopped`](super::SendStream::stopped).
-pub(crate) type Outcome = Result<Option<u32>, StreamError>;
+pub(crate) type StoppedResult = Result<Option<u32>, StreamError>;
 
 /// The side of the application. Dropping it before [`finish`](Self::finish) resets the stream.
 #[derive(Debug)]
-pub(super) struct Feed {
+pub(super) struct BacklogWriter {
     /// `None` after the stream was finished or reset.
     pieces: Option<mpsc::Sender<Bytes>>,
-    orders: Arc<Mutex<Orders>>,
+    controls: Arc<Mutex<StreamControls>>,
     reset: Option<oneshot::Sender<u32>>,
-    outcome: watch::Receiver<Option<Outcome>>,
+    outcome: watch::Receiver<Option<StoppedResult>>,
 }
 
 #[derive(Debug, Default)]
-struct Orders {
+struct StreamControls {
     is_finished: bool,
     priority: Option<i32>,
 }
 
 /// The bytes that the task has yet to send.
 #[derive(Debug)]
-pub(crate) struct Backlog {
+pub(crate) struct SendBacklog {
     /// Pieces that a bulk connection has lost. They come first.
     returned: VecDeque<Bytes>,
     pieces: mpsc::Receiver<Bytes>,
-    orders: Arc<Mutex<Orders>>,
+    controls: Arc<Mutex<StreamControls>>,
     offset: u64,
 }
 
 /// The application, as the task sees it.
 #[derive(Debug)]
-pub(crate) struct Owner {
+pub(crate) struct StreamOwner {
     /// Gets the code with which the application resets the stream.
     pub(crate) reset: oneshot::Receiver<u32>,
-    pub(crate) outcome: watch::Sender<Option<Outcome>>,
+    pub(crate) outcome: watch::Sender<Option<StoppedResult>>,
 }
 
 /// Returns the queue for a stream that has sent `offset` bytes.
-pub(super) fn channel(offset: u64) -> (Feed, Backlog, Owner) {
+pub(super) fn channel(offset: u64) -> (BacklogWriter, SendBacklog, StreamOwner) {
     let (pieces_tx, pieces_rx) = mpsc::channel(QUEUE);
     let (reset_tx, reset_rx) = oneshot::channel();
     let (outcome_tx, outcome_rx) = watch::channel(None);
-    let orders = Arc::default();
-    let feed = Feed {
+    let controls = Arc::default();
+    let writer = BacklogWriter {
         pieces: Some(pieces_tx),
-        orders: Arc::clone(&orders),
+        controls: Arc::clone(&controls),
         reset: Some(reset_tx),
         outcome: outcome_rx,
     };
-    let backlog = Backlog { returned: VecDeque::new(), pieces: pieces_rx, orders, offset };
-    (feed, backlog, Owner { reset: reset_rx, outcome: outcome_tx })
+    let backlog = SendBacklog { returned: VecDeque::new(), pieces: pieces_rx, controls, offset };
+    (writer, backlog, StreamOwner { reset: reset_rx, outcome: outcome_tx })
 }
 
-impl Feed {
+impl BacklogWriter {
     #[compile_once]
     pub(super) async fn write_chunks(&mut self, data: &mut [Bytes]) -> Result<(), StreamError> {
         for part in data {
@@ -97,7 +97,7 @@ impl Feed {
 
     pub(super) fn finish(&mut self) -> Result<(), StreamError> {
         let pieces = self.pieces.take().ok_or(StreamError::Finished)?;
-        self.orders.lock().is_finished = true;
+        self.controls.lock().is_finished = true;
         drop(pieces);
         Ok(())
     }
@@ -111,10 +111,10 @@ impl Feed {
     }
 
     pub(super) fn set_priority(&self, priority: i32) {
-        self.orders.lock().priority = Some(priority);
+        self.controls.lock().priority = Some(priority);
     }
 
-    pub(super) async fn stopped(&self) -> Outcome {
+    pub(super) async fn stopped(&self) -> StoppedResult {
         let mut outcome = self.outcome.clone();
         let known = outcome.wait_for(Option::is_some).await.ok().and_then(|known| known.clone());
         known.unwrap_or_else(|| {
@@ -123,7 +123,7 @@ impl Feed {
     }
 }
 
-impl Drop for Feed {
+impl Drop for BacklogWriter {
     fn drop(&mut self) {
         if self.pieces.is_some() {
             self.reset(ABANDONED);
@@ -131,14 +131,14 @@ impl Drop for Feed {
     }
 }
 
-impl Backlog {
+impl SendBacklog {
     /// Returns the next piece, or `None` at the end of a finished stream. Cancel-safe.
     pub(crate) async fn next(&mut self) -> Option<Bytes> {
         if let Some(piece) = self.try_next() {
             return Some(piece);
         }
         let piece = self.pieces.recv().await;
-        let is_finished = self.orders.lock().is_finished;
+        let is_finished = self.controls.lock().is_finished;
         match &piece {
             Some(piece) => self.offset += piece.len() as u64,
             None if is_finished => {}
@@ -170,7 +170,7 @@ impl Backlog {
 
     /// Returns the priority that the application has set since the last call.
     pub(crate) fn take_priority(&self) -> Option<i32> {
-        self.orders.lock().priority.take()
+        self.controls.lock().priority.take()
     }
 }
 
@@ -184,12 +184,12 @@ mod tests {
     #[test]
     fn only_a_finished_stream_has_an_end() {
         let mut cx = Context::from_waker(Waker::noop());
-        let (mut feed, mut backlog, _owner) = channel(0);
-        feed.reset(7);
+        let (mut writer, mut backlog, _owner) = channel(0);
+        writer.reset(7);
         assert_eq!(pin!(backlog.next()).poll(&mut cx), Poll::Pending);
 
-        let (mut feed, mut backlog, _owner) = channel(0);
-        feed.finish().unwrap();
+        let (mut writer, mut backlog, _owner) = channel(0);
+        writer.finish().unwrap();
         assert_eq!(pin!(backlog.next()).poll(&mut cx), Poll::Ready(None));
     }
 }

@@ -19,15 +19,15 @@ const QUEUE: usize = 2;
 
 /// The streams of a connection that accept detours, by their ids.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Detours(Arc<Mutex<BTreeMap<u64, Entrance>>>);
+pub(crate) struct DetourRegistry(Arc<Mutex<BTreeMap<u64, DetourAnnouncer>>>);
 
 /// Adds detours to one stream.
 #[derive(Debug, Clone)]
-pub(crate) struct Entrance(mpsc::Sender<Detour>);
+pub(crate) struct DetourAnnouncer(mpsc::Sender<PendingDetour>);
 
 /// A detour that the reader has not reached yet.
 #[derive(Debug)]
-struct Detour {
+struct PendingDetour {
     /// Number of bytes on QUIC before it.
     at: u64,
     reached: oneshot::Sender<mpsc::Sender<Bytes>>,
@@ -35,28 +35,28 @@ struct Detour {
 
 /// The detours of one stream. By default, it has none.
 #[derive(Debug, Default)]
-pub(super) struct DetourReader(Option<Box<Registered>>);
+pub(super) struct DetourReader(Option<Box<DetourRegistration>>);
 
 #[derive(Debug)]
-struct Registered {
+struct DetourRegistration {
     id: u64,
-    all: Detours,
-    announced: mpsc::Receiver<Detour>,
-    ahead: Option<Detour>,
+    all: DetourRegistry,
+    announced: mpsc::Receiver<PendingDetour>,
+    ahead: Option<PendingDetour>,
     current: Option<mpsc::Receiver<Bytes>>,
 }
 
 /// The result of a read, from the path that has the next bytes.
-pub(super) enum Read<T> {
+pub(super) enum ReadOutcome<T> {
     Detour(Bytes),
     Quic(T),
 }
 
-impl Detours {
+impl DetourRegistry {
     pub(super) fn register(&self, id: u64) -> DetourReader {
-        let (entrance, announced) = mpsc::channel(1);
-        self.0.lock().insert(id, Entrance(entrance));
-        DetourReader(Some(Box::new(Registered {
+        let (announcer, announced) = mpsc::channel(1);
+        self.0.lock().insert(id, DetourAnnouncer(announcer));
+        DetourReader(Some(Box::new(DetourRegistration {
             id,
             all: self.clone(),
             announced,
@@ -65,18 +65,18 @@ impl Detours {
         })))
     }
 
-    pub(crate) fn entrance(&self, id: u64) -> Option<Entrance> {
+    pub(crate) fn announcer(&self, id: u64) -> Option<DetourAnnouncer> {
         self.0.lock().get(&id).cloned()
     }
 }
 
-impl Entrance {
+impl DetourAnnouncer {
     /// Waits until the reader has read `at` bytes from QUIC, and returns the queue from which it
     /// reads next. Dropping the queue ends the detour. Returns `None` if the reader is gone.
     /// Cancel-safe.
     pub(crate) async fn begin(&self, at: u64) -> Option<mpsc::Sender<Bytes>> {
         let (reached, queue) = oneshot::channel();
-        self.0.send(Detour { at, reached }).await.ok()?;
+        self.0.send(PendingDetour { at, reached }).await.ok()?;
         queue.await.ok()
     }
 }
@@ -88,19 +88,19 @@ impl DetourReader {
         &mut self,
         offset: u64,
         mut quic: Pin<&mut F>,
-    ) -> impl Future<Output = Read<F::Output>> {
+    ) -> impl Future<Output = ReadOutcome<F::Output>> {
         poll_fn(move |cx| {
             if let Some(detours) = &mut self.0
                 && let Some(bytes) = ready!(detours.poll_next(cx, offset))
             {
-                return Poll::Ready(Read::Detour(bytes));
+                return Poll::Ready(ReadOutcome::Detour(bytes));
             }
-            quic.as_mut().poll(cx).map(Read::Quic)
+            quic.as_mut().poll(cx).map(ReadOutcome::Quic)
         })
     }
 }
 
-impl Registered {
+impl DetourRegistration {
     /// Returns `None` if QUIC has the next bytes. A new detour then still wakes the task.
     fn poll_next(&mut self, cx: &mut Context<'_>, offset: u64) -> Poll<Option<Bytes>> {
         loop {
@@ -126,7 +126,7 @@ impl Registered {
     }
 }
 
-impl Drop for Registered {
+impl Drop for DetourRegistration {
     fn drop(&mut self) {
         self.all.0.lock().remove(&self.id);
     }

@@ -8,7 +8,7 @@ use bytes::{Buf, Bytes};
 use futures_util::FutureExt;
 
 use super::{ABANDONED, StreamError, code_of, lost, write_error};
-use crate::connection::activity::InUse;
+use crate::connection::activity::ActivityGuard;
 use crate::connection::credit::SendAccount;
 
 /// Dropping this before [`finish`](Self::finish) resets the stream.
@@ -18,14 +18,14 @@ pub(crate) struct QuicSend {
     done: bool,
     written: u64,
     pub(super) account: Option<SendAccount>,
-    _in_use: Option<InUse>,
+    _in_use: Option<ActivityGuard>,
 }
 
 impl QuicSend {
     pub(super) fn new(
         inner: quinn::SendStream,
         account: Option<SendAccount>,
-        in_use: Option<InUse>,
+        in_use: Option<ActivityGuard>,
     ) -> Self {
         Self { inner, done: false, written: 0, account, _in_use: in_use }
     }

@@ -9,10 +9,10 @@ use tokio::time::error::Elapsed;
 use tokio::time::timeout;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use super::detours::{DetourReader, Detours, Read};
+use super::detours::{DetourReader, DetourRegistry, ReadOutcome};
 use super::{StreamError, read_error};
 use crate::arrival::{ARRIVAL_PERIOD, keeps_arriving};
-use crate::connection::activity::InUse;
+use crate::connection::activity::ActivityGuard;
 use crate::connection::credit::RecvAccount;
 
 /// Length of a frame header in bytes.
@@ -30,7 +30,7 @@ const READ_STEP: usize = 64 << 10;
 pub struct RecvStream {
     inner: quinn::RecvStream,
     account: Option<RecvAccount>,
-    _in_use: Option<InUse>,
+    _in_use: Option<ActivityGuard>,
     // Makes `Endpoint::calls_arrived` wait for this stream.
     pub(crate) arriving: Option<TaskTrackerToken>,
     // Number of bytes read from QUIC.
@@ -57,7 +57,7 @@ impl RecvStream {
     }
 
     /// Counts the stream as open until it is dropped.
-    pub(crate) fn counted(self, in_use: InUse, account: RecvAccount) -> Self {
+    pub(crate) fn counted(self, in_use: ActivityGuard, account: RecvAccount) -> Self {
         Self { _in_use: Some(in_use), account: Some(account), ..self }
     }
 
@@ -82,7 +82,7 @@ impl RecvStream {
     }
 
     /// Lets the peer continue the stream on a bulk connection.
-    pub(crate) fn accept_detours(&mut self, detours: &Detours) {
+    pub(crate) fn accept_detours(&mut self, detours: &DetourRegistry) {
         self.detours = detours.register(self.inner.id().into());
     }
 
@@ -90,8 +90,8 @@ impl RecvStream {
     async fn receive(&mut self, max: usize) -> Result<Option<Bytes>, StreamError> {
         let read = self.detours.or_quic(self.offset, pin!(self.inner.read_chunk(max, true))).await;
         match read {
-            Read::Detour(bytes) => Ok(Some(bytes)),
-            Read::Quic(chunk) => {
+            ReadOutcome::Detour(bytes) => Ok(Some(bytes)),
+            ReadOutcome::Quic(chunk) => {
                 let chunk = chunk.map_err(read_error)?;
                 Ok(chunk.map(|chunk| chunk.bytes).inspect(|bytes| self.count(bytes.len())))
             }
@@ -132,8 +132,8 @@ impl RecvStream {
         if self.received().is_empty() {
             let read = self.detours.or_quic(self.offset, pin!(self.inner.read_chunks(parts))).await;
             match read {
-                Read::Detour(bytes) => self.ready = bytes,
-                Read::Quic(filled) => {
+                ReadOutcome::Detour(bytes) => self.ready = bytes,
+                ReadOutcome::Quic(filled) => {
                     let filled = filled.map_err(read_error)?;
                     return Ok(filled.inspect(|filled| {
                         self.count(parts[..*filled].iter().map(Bytes::len).sum());
@@ -167,8 +167,8 @@ impl RecvStream {
             let read =
                 self.detours.or_quic(self.offset, pin!(self.inner.read_buf(&mut room))).await;
             match read {
-                Read::Detour(bytes) => self.ready = bytes,
-                Read::Quic(read) => return self.count_copied(read),
+                ReadOutcome::Detour(bytes) => self.ready = bytes,
+                ReadOutcome::Quic(read) => return self.count_copied(read),
             }
         }
         let earlier =
@@ -228,8 +228,8 @@ impl RecvStream {
                 let read =
                     self.detours.or_quic(self.offset, pin!(self.inner.read_buf(&mut room))).await;
                 match read {
-                    Read::Detour(bytes) => self.partial.extend_from_slice(&bytes),
-                    Read::Quic(read) => self.count_copied(read)?,
+                    ReadOutcome::Detour(bytes) => self.partial.extend_from_slice(&bytes),
+                    ReadOutcome::Quic(read) => self.count_copied(read)?,
                 }
             } else if !self.fill().await? {
                 return Err(StreamError::UnexpectedEnd);

@@ -6,10 +6,10 @@ use std::num::NonZeroU64;
 use bytes::{BufMut, Bytes, BytesMut};
 use octopii_macros::compile_once;
 
-use super::backlog::{self, Backlog, Feed, Owner};
+use super::backlog::{self, BacklogWriter, SendBacklog, StreamOwner};
 use super::quic_send::QuicSend;
 use super::{DEFAULT_PRIORITY, RecvStream, StreamError, StreamKind};
-use crate::connection::activity::InUse;
+use crate::connection::activity::ActivityGuard;
 use crate::connection::credit::SendAccount;
 
 /// Reports come before all other streams except revocations.
@@ -21,20 +21,20 @@ const REPORT_PRIORITY: i32 = 2;
 /// error, not a truncated message that looks complete.
 #[derive(Debug)]
 pub struct SendStream {
-    route: Route,
-    diverter: Option<Box<dyn Diverter>>,
+    route: SendRoute,
+    diverter: Option<Box<dyn BulkDiverter>>,
 }
 
 #[derive(Debug)]
-enum Route {
+enum SendRoute {
     Quic(QuicSend),
     /// A task owns the QUIC stream. If a bulk connection breaks, it can repeat bytes while nobody
     /// writes.
-    Task(Feed),
+    Task(BacklogWriter),
 }
 
 /// Moves one stream to a bulk connection.
-pub(crate) trait Diverter: fmt::Debug + Send + Sync {
+pub(crate) trait BulkDiverter: fmt::Debug + Send + Sync {
     /// Notes that the stream will end at about this offset.
     fn expect_end(&mut self, end: u64);
 
@@ -46,27 +46,27 @@ pub(crate) trait Diverter: fmt::Debug + Send + Sync {
     fn check_path(&mut self, offset: u64) -> bool;
 
     /// Starts the task that sends the rest of the stream.
-    fn take_over(self: Box<Self>, quic: QuicSend, backlog: Backlog, owner: Owner);
+    fn take_over(self: Box<Self>, quic: QuicSend, backlog: SendBacklog, owner: StreamOwner);
 }
 
 impl SendStream {
     pub(crate) fn new(inner: quinn::SendStream) -> Self {
-        Self { route: Route::Quic(QuicSend::new(inner, None, None)), diverter: None }
+        Self { route: SendRoute::Quic(QuicSend::new(inner, None, None)), diverter: None }
     }
 
     /// With `in_use`, the stream counts as open until it is dropped.
     pub(crate) fn with_account(
         inner: quinn::SendStream,
         account: SendAccount,
-        in_use: Option<InUse>,
+        in_use: Option<ActivityGuard>,
     ) -> Self {
-        Self { route: Route::Quic(QuicSend::new(inner, Some(account), in_use)), diverter: None }
+        Self { route: SendRoute::Quic(QuicSend::new(inner, Some(account), in_use)), diverter: None }
     }
 
     fn account(&mut self) -> Option<&mut SendAccount> {
         match &mut self.route {
-            Route::Quic(quic) => quic.account.as_mut(),
-            Route::Task(_) => None,
+            SendRoute::Quic(quic) => quic.account.as_mut(),
+            SendRoute::Task(_) => None,
         }
     }
 
@@ -108,7 +108,7 @@ impl SendStream {
         }
     }
 
-    pub(crate) fn set_diverter(&mut self, diverter: Box<dyn Diverter>) {
+    pub(crate) fn set_diverter(&mut self, diverter: Box<dyn BulkDiverter>) {
         self.diverter = Some(diverter);
     }
 
@@ -125,7 +125,7 @@ impl SendStream {
     /// connection.
     #[doc(hidden)]
     pub fn expect_bytes(&mut self, len: u64) {
-        if let (Route::Quic(quic), Some(diverter)) = (&self.route, &mut self.diverter) {
+        if let (SendRoute::Quic(quic), Some(diverter)) = (&self.route, &mut self.diverter) {
             diverter.expect_end(quic.written().saturating_add(len));
         }
     }
@@ -145,20 +145,20 @@ impl SendStream {
     pub async fn write_chunks(&mut self, data: &mut [Bytes]) -> Result<(), StreamError> {
         self.divert_if_due(data);
         match &mut self.route {
-            Route::Quic(quic) => quic.write_chunks(data).await,
-            Route::Task(feed) => feed.write_chunks(data).await,
+            SendRoute::Quic(quic) => quic.write_chunks(data).await,
+            SendRoute::Task(writer) => writer.write_chunks(data).await,
         }
     }
 
     fn divert_if_due(&mut self, data: &[Bytes]) {
-        let Route::Quic(quic) = &self.route else { return };
+        let SendRoute::Quic(quic) = &self.route else { return };
         let written = quic.written();
         let offset = written + data.iter().map(|part| part.len() as u64).sum::<u64>();
         let Some(diverter) = self.diverter.take_if(|diverter| diverter.check_path(offset)) else {
             return;
         };
-        let (feed, backlog, owner) = backlog::channel(written);
-        if let Route::Quic(quic) = std::mem::replace(&mut self.route, Route::Task(feed)) {
+        let (writer, backlog, owner) = backlog::channel(written);
+        if let SendRoute::Quic(quic) = std::mem::replace(&mut self.route, SendRoute::Task(writer)) {
             diverter.take_over(quic, backlog, owner);
         }
     }
@@ -179,8 +179,8 @@ impl SendStream {
     pub fn finish(&mut self) -> Result<(), StreamError> {
         self.diverter = None;
         match &mut self.route {
-            Route::Quic(quic) => quic.finish(),
-            Route::Task(feed) => feed.finish(),
+            SendRoute::Quic(quic) => quic.finish(),
+            SendRoute::Task(writer) => writer.finish(),
         }
     }
 
@@ -188,8 +188,8 @@ impl SendStream {
     pub fn reset(&mut self, code: u32) {
         self.diverter = None;
         match &mut self.route {
-            Route::Quic(quic) => quic.reset(code),
-            Route::Task(feed) => feed.reset(code),
+            SendRoute::Quic(quic) => quic.reset(code),
+            SendRoute::Task(writer) => writer.reset(code),
         }
     }
 
@@ -197,8 +197,8 @@ impl SendStream {
     /// with 1, calls and messages with 0, transfers with -1.
     pub fn set_priority(&self, priority: i32) {
         match &self.route {
-            Route::Quic(quic) => quic.set_priority(priority),
-            Route::Task(feed) => feed.set_priority(priority),
+            SendRoute::Quic(quic) => quic.set_priority(priority),
+            SendRoute::Task(writer) => writer.set_priority(priority),
         }
     }
 
@@ -230,8 +230,8 @@ impl SendStream {
     #[compile_once]
     pub async fn stopped(&mut self) -> Result<Option<u32>, StreamError> {
         match &mut self.route {
-            Route::Quic(quic) => quic.stopped().await,
-            Route::Task(feed) => feed.stopped().await,
+            SendRoute::Quic(quic) => quic.stopped().await,
+            SendRoute::Task(writer) => writer.stopped().await,
         }
     }
 }

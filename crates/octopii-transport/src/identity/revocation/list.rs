@@ -7,24 +7,24 @@ use crate::identity::{public_key_of, verify};
 use crate::{CertificateHash, ClusterId, Identity, IdentityError, PeerIdentity};
 
 /// Public key of an authority.
-pub(crate) type Signer = [u8; 32];
+pub(crate) type SignerKey = [u8; 32];
 
 /// Authorities that can sign revocations, in order of precedence. The issuer of the node's own
 /// certificate comes first.
 #[derive(Debug, Clone)]
-pub(crate) struct Authorities {
-    keys: Vec<Signer>,
+pub(crate) struct TrustedAuthorities {
+    keys: Vec<SignerKey>,
     cluster: ClusterId,
 }
 
 /// A revocation with a valid signature, and the key that verified it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Verified {
+pub(crate) struct VerifiedRevocation {
     revocation: Revocation,
-    signer: Signer,
+    signer: SignerKey,
 }
 
-impl Authorities {
+impl TrustedAuthorities {
     /// Maximum number of invalid signatures that a node checks in the list of a peer. Some are
     /// normal during a change of authorities, but each check costs time.
     pub(crate) const MAX_UNSIGNED: usize = 16;
@@ -35,16 +35,16 @@ impl Authorities {
         Self { keys, cluster: identity.cluster() }
     }
 
-    pub(crate) fn trust(&self, key: &Signer) -> bool {
+    pub(crate) fn trust(&self, key: &SignerKey) -> bool {
         self.keys.contains(key)
     }
 
-    fn precedence(&self, key: &Signer) -> Option<usize> {
+    fn precedence(&self, key: &SignerKey) -> Option<usize> {
         self.keys.iter().position(|own| own == key)
     }
 
     /// Returns the key of the authority that signed `entry`.
-    pub(super) fn signer(&self, entry: &Revocation) -> Option<Signer> {
+    pub(super) fn signer(&self, entry: &Revocation) -> Option<SignerKey> {
         let statement = super::statement(self.cluster, &entry.subject, entry.signed_at);
         self.keys.iter().find(|key| verify(key, &statement, &entry.signature)).copied()
     }
@@ -55,12 +55,12 @@ impl Authorities {
         &self,
         entries: Vec<Revocation>,
         max_unsigned: usize,
-    ) -> (Vec<Verified>, usize) {
+    ) -> (Vec<VerifiedRevocation>, usize) {
         let mut signed = Vec::new();
         let mut unsigned = 0;
         for revocation in entries {
             match self.signer(&revocation) {
-                Some(signer) => signed.push(Verified { revocation, signer }),
+                Some(signer) => signed.push(VerifiedRevocation { revocation, signer }),
                 None if unsigned >= max_unsigned => return (signed, unsigned + 1),
                 None => unsigned += 1,
             }
@@ -75,15 +75,15 @@ impl Authorities {
 /// replaces one by another authority.
 #[derive(Debug)]
 pub(crate) struct RevocationList {
-    entries: BTreeMap<RevocationSubject, BTreeMap<Signer, Revocation>>,
-    authorities: Authorities,
+    entries: BTreeMap<RevocationSubject, BTreeMap<SignerKey, Revocation>>,
+    authorities: TrustedAuthorities,
     /// Increases with every change of `entries`.
     generation: u64,
 }
 
 /// Result of [`RevocationList::add`].
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Added {
+pub(crate) struct AddedRevocations {
     /// Subjects that were not revoked before.
     pub(crate) new: Vec<RevocationSubject>,
     /// Number of new revocations for subjects that were already revoked.
@@ -95,7 +95,7 @@ pub(crate) struct Added {
     pub(crate) untrusted: usize,
 }
 
-impl Added {
+impl AddedRevocations {
     pub(crate) fn is_nothing(&self) -> bool {
         self.new.is_empty() && self.renewed == 0
     }
@@ -109,7 +109,7 @@ impl RevocationList {
     /// same subject.
     pub(crate) const MAX_ENTRIES: usize = 2 * Self::MAX;
 
-    pub(crate) fn new(authorities: Authorities) -> Self {
+    pub(crate) fn new(authorities: TrustedAuthorities) -> Self {
         Self { entries: BTreeMap::new(), authorities, generation: 0 }
     }
 
@@ -129,7 +129,7 @@ impl RevocationList {
 
     /// Returns one revocation for each subject, by the authority with the highest precedence.
     pub(crate) fn entries(&self) -> Vec<Revocation> {
-        let first = |by: &BTreeMap<Signer, Revocation>| {
+        let first = |by: &BTreeMap<SignerKey, Revocation>| {
             by.iter()
                 .min_by_key(|(signer, _)| self.authorities.precedence(signer))
                 .map(|(_, entry)| entry.clone())
@@ -138,7 +138,7 @@ impl RevocationList {
     }
 
     /// Returns the nodes that other authorities have revoked, but `signer` has not.
-    pub(crate) fn not_signed_by(&self, signer: &Signer) -> Vec<RevocationSubject> {
+    pub(crate) fn not_signed_by(&self, signer: &SignerKey) -> Vec<RevocationSubject> {
         let mut nodes = Vec::new();
         for (subject, by_signer) in &self.entries {
             if matches!(subject, RevocationSubject::Node(_)) && !by_signer.contains_key(signer) {
@@ -148,7 +148,7 @@ impl RevocationList {
         nodes
     }
 
-    pub(crate) fn authorities(&self) -> &Authorities {
+    pub(crate) fn authorities(&self) -> &TrustedAuthorities {
         &self.authorities
     }
 
@@ -188,10 +188,10 @@ impl RevocationList {
     ///
     /// If an authority has revoked the same subject twice, the later revocation remains. All nodes
     /// thus end up with the same list.
-    pub(crate) fn add(&mut self, verified: Vec<Verified>) -> Added {
-        let mut added = Added::default();
+    pub(crate) fn add(&mut self, verified: Vec<VerifiedRevocation>) -> AddedRevocations {
+        let mut added = AddedRevocations::default();
         let mut count = self.count();
-        for Verified { revocation, signer } in verified {
+        for VerifiedRevocation { revocation, signer } in verified {
             if !self.authorities.trust(&signer) {
                 added.untrusted += 1;
                 continue;
@@ -229,7 +229,7 @@ impl RevocationList {
 
     /// Replaces the trusted authorities, and removes revocations by others. Returns the number of
     /// subjects that are no longer revoked.
-    pub(crate) fn trust(&mut self, authorities: Authorities) -> usize {
+    pub(crate) fn trust(&mut self, authorities: TrustedAuthorities) -> usize {
         self.authorities = authorities;
         let subjects_before = self.entries.len();
         let count_before = self.count();
@@ -263,7 +263,7 @@ mod tests {
     use crate::ClusterAuthority;
 
     fn empty(identity: &Identity) -> RevocationList {
-        RevocationList::new(Authorities::of(identity))
+        RevocationList::new(TrustedAuthorities::of(identity))
     }
 
     #[test]
@@ -278,7 +278,7 @@ mod tests {
         ];
         let taken = |list: &RevocationList, bytes: &[u8]| {
             Ok::<_, IdentityError>(
-                list.authorities().verify(list.unknown(bytes)?, Authorities::MAX_UNSIGNED),
+                list.authorities().verify(list.unknown(bytes)?, TrustedAuthorities::MAX_UNSIGNED),
             )
         };
         let mut list = empty(&identity);
@@ -297,7 +297,7 @@ mod tests {
         assert_eq!(taken(&list, &foreign).unwrap(), (vec![], 1));
         let (none, seen) = taken(&list, &foreign.repeat(100)).unwrap();
         assert!(
-            none.is_empty() && seen == Authorities::MAX_UNSIGNED + 1,
+            none.is_empty() && seen == TrustedAuthorities::MAX_UNSIGNED + 1,
             "checked {seen} bad signatures"
         );
 
@@ -330,12 +330,18 @@ mod tests {
             parse(&list.to_bytes()).unwrap().iter().map(Revocation::subject).collect()
         };
         assert_eq!(order(&list), [1, 3, 2].map(RevocationSubject::Node));
-        assert_eq!(list.trust(Authorities::of(&new.issue(1).unwrap())), 0);
+        assert_eq!(list.trust(TrustedAuthorities::of(&new.issue(1).unwrap())), 0);
         assert_eq!(order(&list), [2, 1, 3].map(RevocationSubject::Node));
-        assert_eq!(list.trust(Authorities::of(&new.without_predecessors().issue(1).unwrap())), 2);
+        assert_eq!(
+            list.trust(TrustedAuthorities::of(&new.without_predecessors().issue(1).unwrap())),
+            2
+        );
         assert_eq!(order(&list), [RevocationSubject::Node(2)]);
         // These revocations were verified before the change, and are added after it.
-        assert_eq!(list.add(verified), Added { untrusted: 2, ..Added::default() });
+        assert_eq!(
+            list.add(verified),
+            AddedRevocations { untrusted: 2, ..AddedRevocations::default() }
+        );
     }
 
     #[test]
@@ -344,14 +350,14 @@ mod tests {
         let mut list = empty(&authority.issue(1).unwrap());
         let one = authority.revoke(RevocationSubject::Node(0), 0).unwrap();
         let signer = list.authorities().signer(&one).unwrap();
-        let many = (0..RevocationList::MAX as u64 + 10).map(|id| Verified {
+        let many = (0..RevocationList::MAX as u64 + 10).map(|id| VerifiedRevocation {
             revocation: Revocation { subject: RevocationSubject::Node(id), ..one.clone() },
             signer,
         });
         let added = list.add(many.collect());
         assert_eq!((added.new.len(), added.refused), (RevocationList::MAX, 10));
         let generation = list.generation();
-        let late = |id, signed_at| Verified {
+        let late = |id, signed_at| VerifiedRevocation {
             revocation: Revocation {
                 subject: RevocationSubject::Node(id),
                 signed_at,
@@ -359,10 +365,16 @@ mod tests {
             },
             signer,
         };
-        assert_eq!(list.add(vec![late(1 << 40, 1)]), Added { refused: 1, ..Added::default() });
-        assert_eq!(list.add(vec![late(3, 0)]), Added::default());
+        assert_eq!(
+            list.add(vec![late(1 << 40, 1)]),
+            AddedRevocations { refused: 1, ..AddedRevocations::default() }
+        );
+        assert_eq!(list.add(vec![late(3, 0)]), AddedRevocations::default());
         assert_eq!(list.generation(), generation);
-        assert_eq!(list.add(vec![late(3, 1)]), Added { renewed: 1, ..Added::default() });
+        assert_eq!(
+            list.add(vec![late(3, 1)]),
+            AddedRevocations { renewed: 1, ..AddedRevocations::default() }
+        );
         assert!(list.generation() > generation);
         assert_eq!(list.entries().len(), RevocationList::MAX);
         let bytes = vec![0; (RevocationList::MAX_ENTRIES + 1) * Revocation::LEN];

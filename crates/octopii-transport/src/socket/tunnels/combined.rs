@@ -14,7 +14,7 @@ use super::{Tunnels, is_carried};
 use crate::socket::{MAX_RECEIVE_BYTES, canonical};
 
 #[derive(Debug)]
-pub(super) struct Combined {
+pub(super) struct CombinedSocket {
     pub(super) udp: Arc<dyn AsyncUdpSocket>,
     pub(super) tunnels: Tunnels,
     pub(super) is_ipv6: bool,
@@ -22,7 +22,7 @@ pub(super) struct Combined {
     pub(super) largest: u16,
 }
 
-impl Combined {
+impl CombinedSocket {
     /// Sends a datagram over UDP that belongs to no connection.
     pub(super) fn send_plain(&self, contents: &[u8], to: SocketAddr) -> io::Result<()> {
         let destination = self.in_own_family(to);
@@ -103,7 +103,7 @@ impl Combined {
     }
 }
 
-impl AsyncUdpSocket for Combined {
+impl AsyncUdpSocket for CombinedSocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
         Arc::clone(&self.udp).create_io_poller()
     }

@@ -48,22 +48,22 @@ pub struct SentTotals {
 /// The current [`DatagramPath`] of one tunnel. The congestion controllers of its connections read
 /// it, and report their traffic.
 #[derive(Debug)]
-pub(crate) struct Switch {
-    state: Mutex<State>,
+pub(crate) struct PathSwitch {
+    state: Mutex<PathSwitchState>,
     /// Size of the latest probe of MTU discovery that the socket has dropped.
     dropped_probe: AtomicU64,
 }
 
 #[derive(Debug)]
-struct State {
-    position: Position,
+struct PathSwitchState {
+    position: SelectedPath,
     sent: SentTotals,
     /// The largest datagram that MTU discovery has confirmed.
     proven_mtu: u16,
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Position {
+pub(crate) struct SelectedPath {
     pub(crate) path: DatagramPath,
     /// When the datagrams last changed between the tunnel and UDP.
     moved_at: Option<Instant>,
@@ -75,18 +75,21 @@ impl DatagramPath {
     }
 }
 
-impl Position {
+impl SelectedPath {
     /// Returns whether a packet from this time has taken the earlier path.
     pub(crate) fn has_moved_since(self, sent: Instant) -> bool {
         self.moved_at.is_some_and(|moved_at| sent <= moved_at)
     }
 }
 
-impl Switch {
+impl PathSwitch {
     pub(crate) fn new(path: DatagramPath) -> Self {
-        let position = Position { path, moved_at: None };
-        let state =
-            Mutex::new(State { position, sent: SentTotals::default(), proven_mtu: QUIC_MIN_MTU });
+        let position = SelectedPath { path, moved_at: None };
+        let state = Mutex::new(PathSwitchState {
+            position,
+            sent: SentTotals::default(),
+            proven_mtu: QUIC_MIN_MTU,
+        });
         Self { state, dropped_probe: AtomicU64::new(0) }
     }
 
@@ -94,7 +97,7 @@ impl Switch {
         self.position().path
     }
 
-    pub(crate) fn position(&self) -> Position {
+    pub(crate) fn position(&self) -> SelectedPath {
         self.state.lock().position
     }
 
@@ -107,7 +110,7 @@ impl Switch {
     }
 
     /// Adds the traffic of one connection since its last report, and returns the position.
-    pub(crate) fn report(&self, more: SentTotals) -> Position {
+    pub(crate) fn report(&self, more: SentTotals) -> SelectedPath {
         let mut state = self.state.lock();
         state.sent.delivered += more.delivered;
         state.sent.dropped += more.dropped;
