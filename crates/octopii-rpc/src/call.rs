@@ -16,7 +16,7 @@ use futures_util::{Stream, StreamExt};
 use serde::de::DeserializeOwned;
 
 use crate::status::Code;
-use crate::wire::body::Format;
+use crate::wire::body::BodyFormat;
 use crate::{Context, Status};
 
 /// A call, as a handler or a middleware receives it.
@@ -80,7 +80,7 @@ impl std::fmt::Debug for Reply {
 /// caller down.
 pub struct Requests<T> {
     inner: Fuse<BoxStream<'static, Result<Bytes, Status>>>,
-    format: Format,
+    format: BodyFormat,
     decoded: PhantomData<fn() -> T>,
 }
 
@@ -91,7 +91,10 @@ impl<T> std::fmt::Debug for Requests<T> {
 }
 
 impl<T: DeserializeOwned> Requests<T> {
-    pub(crate) fn new(inner: BoxStream<'static, Result<Bytes, Status>>, format: Format) -> Self {
+    pub(crate) fn new(
+        inner: BoxStream<'static, Result<Bytes, Status>>,
+        format: BodyFormat,
+    ) -> Self {
         Self { inner: inner.fuse(), format, decoded: PhantomData }
     }
 

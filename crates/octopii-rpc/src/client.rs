@@ -1,7 +1,7 @@
 //! Client for the methods of peers.
 //!
 //! A unary call passes these modules in order: `unary`, `retry` or `balance`, `attempt`, and then
-//! `lane` or `own_stream`. A stream passes `stream`, `supervised`, `open` and `reading`.
+//! `lane` or `own_stream`. A stream passes `stream`, `supervised`, `open` and `response_reader`.
 //!
 //! `capabilities` finds out what a server supports, and `compat` has the fallbacks for older ones.
 
@@ -10,20 +10,20 @@ mod balance;
 mod capabilities;
 mod compat;
 mod halves;
-mod inquiry;
 mod lane;
 pub(crate) mod layers;
 mod open;
 mod options;
 mod own_stream;
 mod prepared;
-mod reading;
+mod response_reader;
 mod retry;
 mod schema;
 mod stream;
 mod supervised;
 mod typed;
 mod unary;
+mod unknown_fields;
 
 use std::any::Any;
 use std::sync::Arc;
@@ -35,20 +35,20 @@ use octopii_transport::{Connection, Endpoint, StreamKind};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use self::attempt::Attempt;
+use self::attempt::CallAttempt;
 pub use self::balance::{Registry, Servers, changing_servers};
 use self::lane::Lanes;
 use self::layers::CallService;
 pub use self::options::{CallOptions, ClientOptions, RetryPolicy};
-use self::prepared::Progress;
+use self::prepared::CallProgress;
 use self::retry::RetryBudget;
 pub use self::stream::{Responses, Sender, Upload};
 use self::typed::{CallTypes, TypedRequest};
-use self::unary::{Answered, Outbound};
+use self::unary::{BorrowedCall, UnaryResponse};
 use crate::codec::Writable;
 use crate::evolution::MethodTypes;
 use crate::reflection::{ProbeFn, explore};
-use crate::wire::body::Format;
+use crate::wire::body::BodyFormat;
 use crate::wire::body::ReaderId;
 use crate::{Code, CodecError, Encoding, Status};
 
@@ -114,9 +114,9 @@ impl Client {
         self.shared.owner.get_or_init(|| Box::new(runtime));
     }
 
-    fn response_format(&self, encoding: Encoding, reader: Option<ReaderId>) -> Format {
+    fn response_format(&self, encoding: Encoding, reader: Option<ReaderId>) -> BodyFormat {
         let reencode = self.declared.map(|types| types.response.reencode);
-        Format { encoding, reader, reencode, arguments: None }
+        BodyFormat { encoding, reader, reencode, arguments: None }
     }
 
     /// Calls `method` with a typed request and response, at an address or at one of several
@@ -156,15 +156,15 @@ impl Client {
         let options = options.into();
         let encoding = options.encoding;
         let calling = self.call_erased(addr.into(), method, &request, explore::<Resp>, options);
-        let Answered { body, reader, inquiry } = calling.await?;
+        let UnaryResponse { body, reader, fallback } = calling.await?;
 
         let format = self.response_format(encoding, reader);
         let error = match format.decode(&body) {
             Ok(response) => return Ok(response),
             Err(error) => error,
         };
-        let Some(inquiry) = inquiry else { return Err(malformed(&error)) };
-        let reduced = inquiry.reduce(body, error).await?;
+        let Some(fallback) = fallback else { return Err(malformed(&error)) };
+        let reduced = fallback.reduce(body, error).await?;
         format.decode(&reduced).map_err(|error| malformed(&error))
     }
 
@@ -177,7 +177,7 @@ impl Client {
         request: &(dyn Writable + Sync),
         response: ProbeFn,
         options: CallOptions,
-    ) -> Result<Answered, Status> {
+    ) -> Result<UnaryResponse, Status> {
         let encoding = options.encoding;
         let encoded = encoding.encode(request);
         let typed = TypedRequest { value: request, bincode: &encoded };
@@ -185,7 +185,7 @@ impl Client {
         let request = self.first_body(encoding, &encoded)?;
         let types = self.checks(encoding).then_some(types);
 
-        self.unary(Outbound { servers: &servers, method, request, types }, options).await
+        self.unary(BorrowedCall { servers: &servers, method, request, types }, options).await
     }
 
     /// Returns the body of a request before the check of its types. The check decides about a
@@ -223,7 +223,7 @@ impl Client {
         request: Bytes,
         options: CallOptions,
     ) -> Result<Bytes, Status> {
-        let call = Outbound { servers: &servers, method, request: &request, types: None };
+        let call = BorrowedCall { servers: &servers, method, request: &request, types: None };
         Ok(self.unary(call, options).await?.body)
     }
 
@@ -247,8 +247,9 @@ impl Client {
         request: Bytes,
         options: CallOptions,
     ) -> Result<Bytes, Status> {
-        let prepared = &self.prepare(method, options, Progress::on_connection());
-        let attempt = Attempt { client: self, method, request: &request, prepared, types: None };
+        let prepared = &self.prepare(method, options, CallProgress::on_connection());
+        let attempt =
+            CallAttempt { client: self, method, request: &request, prepared, types: None };
         prepared.within(self.endpoint.executor(), method, attempt.in_turn(connection, false)).await
     }
 

@@ -21,15 +21,15 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::{DeserializeOwned, DeserializeSeed};
 
-use self::bounded::Bounded;
+use self::bounded::DepthBounded;
 use self::fingerprint::{Fingerprinter, ListOrder};
 use self::json::JsonEncoder;
-pub(crate) use self::limits::Limits;
-use self::limits::Refusal;
-pub(crate) use self::part::{Name, Part};
-pub(crate) use self::recorded::Recorded;
-use self::self_describing::{Decoder, Encoder, Rule};
-pub(crate) use self::writer::{Sink, Writable};
+pub(crate) use self::limits::ValueLimits;
+use self::limits::ValueRefusal;
+pub(crate) use self::part::{Name, ValuePart};
+pub(crate) use self::recorded::RecordedValue;
+use self::self_describing::{Decoder, Encoder, LossRule};
+pub(crate) use self::writer::{ValueSink, Writable};
 use crate::codec::type_info::TypeInfo;
 
 /// An encoding of typed values.
@@ -101,7 +101,7 @@ impl Encoding {
 
     pub(crate) fn encode(self, value: &dyn Writable) -> Result<Bytes, CodecError> {
         Ok(match self {
-            Self::Native => Bincode::encode_within(value, Limits::UNTRUSTED)?.into(),
+            Self::Native => Bincode::encode_within(value, ValueLimits::UNTRUSTED)?.into(),
             Self::Json => Json::encode_any(value)?.into(),
         })
     }
@@ -131,11 +131,11 @@ pub enum CodecError {
 
 impl Codec for Bincode {
     fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
-        Self::encode_within(value, Limits::UNTRUSTED)
+        Self::encode_within(value, ValueLimits::UNTRUSTED)
     }
 
     fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
-        Self::decode_within(bytes, Limits::UNTRUSTED)
+        Self::decode_within(bytes, ValueLimits::UNTRUSTED)
     }
 }
 
@@ -143,30 +143,33 @@ impl Bincode {
     /// Encodes a value for [`decode_verified`](Self::decode_verified), with its limit of 16,384
     /// levels.
     pub fn encode_deep<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
-        Self::encode_within(value, Limits::STORED)
+        Self::encode_within(value, ValueLimits::STORED)
     }
 
     /// Decodes a value of up to 16,384 levels, without a limit on its memory. Only for intact
     /// bytes, such as those of a verified file. Otherwise, use [`Codec::decode`].
     pub fn decode_verified<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
-        Self::decode_within(bytes, Limits::STORED)
+        Self::decode_within(bytes, ValueLimits::STORED)
     }
 
     pub(crate) fn encode_within(
         value: &dyn Writable,
-        limits: Limits,
+        limits: ValueLimits,
     ) -> Result<Vec<u8>, CodecError> {
         let encoded = limits.run(|level| {
             // Most values are small. Growing to this size would take four allocations.
             let mut out = Vec::with_capacity(128);
-            value.write(Sink::Bincode(&mut out), level).map(|()| out)
+            value.write(ValueSink::Bincode(&mut out), level).map(|()| out)
         });
         encoded.map_err(cannot_encode)?.map_err(cannot_encode)
     }
 
-    fn decode_within<T: DeserializeOwned>(bytes: &[u8], limits: Limits) -> Result<T, CodecError> {
+    fn decode_within<T: DeserializeOwned>(
+        bytes: &[u8],
+        limits: ValueLimits,
+    ) -> Result<T, CodecError> {
         let decoded = limits.run(|level| {
-            let seed = Bounded { inner: PhantomData::<T>, level };
+            let seed = DepthBounded { inner: PhantomData::<T>, level };
             bincode::serde::seed_decode_from_slice(seed, bytes, bincode::config::standard())
         });
         let (value, used) = decoded.map_err(refused)?.map_err(bincode_cannot_decode)?;
@@ -176,11 +179,11 @@ impl Bincode {
 
 impl Codec for SelfDescribing {
     fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
-        Self::encode_within(value, Limits::UNTRUSTED)
+        Self::encode_within(value, ValueLimits::UNTRUSTED)
     }
 
     fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
-        Self::decode_within(bytes, Limits::UNTRUSTED, false).map(|(value, _)| value)
+        Self::decode_within(bytes, ValueLimits::UNTRUSTED, false).map(|(value, _)| value)
     }
 }
 
@@ -188,13 +191,13 @@ impl SelfDescribing {
     /// Encodes a value for [`decode_verified`](Self::decode_verified), with its limit of 16,384
     /// levels.
     pub fn encode_deep<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
-        Self::encode_within(value, Limits::STORED)
+        Self::encode_within(value, ValueLimits::STORED)
     }
 
     /// Decodes a value of up to 16,384 levels, without a limit on its memory. Only for intact
     /// bytes, such as those of a verified file. Otherwise, use [`Codec::decode`].
     pub fn decode_verified<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
-        Self::decode_within(bytes, Limits::STORED, false).map(|(value, _)| value)
+        Self::decode_within(bytes, ValueLimits::STORED, false).map(|(value, _)| value)
     }
 
     /// Returns the path of the first part of `before` that is missing or different in `after`, such
@@ -214,18 +217,18 @@ impl SelfDescribing {
         if before == after {
             return Ok(None);
         }
-        let found = Limits::STORED
-            .run(|level| self_describing::find_loss(before, after, Rule::AllData, level));
+        let found = ValueLimits::STORED
+            .run(|level| self_describing::find_loss(before, after, LossRule::AllData, level));
         found.map_err(cannot_decode)?.map_err(cannot_decode)
     }
 
     /// Returns a hash of a value that ignores the order of its maps.
     #[doc(hidden)]
     pub fn fingerprint<T: Serialize>(value: &T, order: ListOrder) -> Result<u64, CodecError> {
-        let hashed = Limits::STORED.run(|level| {
+        let hashed = ValueLimits::STORED.run(|level| {
             let mut fingerprinter = Fingerprinter::new(order);
             value
-                .write(Sink::Fingerprint(&mut fingerprinter), level)
+                .write(ValueSink::Fingerprint(&mut fingerprinter), level)
                 .map(|()| fingerprinter.finish())
         });
         hashed.map_err(cannot_encode)?.map_err(cannot_encode)
@@ -241,7 +244,8 @@ impl SelfDescribing {
 
     /// Returns whether elements of a list, or keys of a map, differ only in what `kept` lacks.
     pub(crate) fn has_new_twins(whole: &[u8], kept: &[u8]) -> Result<bool, CodecError> {
-        let found = Limits::STORED.run(|level| self_describing::has_new_twins(whole, kept, level));
+        let found =
+            ValueLimits::STORED.run(|level| self_describing::has_new_twins(whole, kept, level));
         found.map_err(cannot_decode)?.map_err(cannot_decode)
     }
 
@@ -249,10 +253,10 @@ impl SelfDescribing {
     /// unknown ones.
     pub(crate) fn contains(whole: &[u8], part: &[u8]) -> bool {
         matches!(
-            Limits::STORED.run(|level| self_describing::find_loss(
+            ValueLimits::STORED.run(|level| self_describing::find_loss(
                 part,
                 whole,
-                Rule::OnlySkipped,
+                LossRule::OnlySkipped,
                 level
             )),
             Ok(Ok(None))
@@ -268,17 +272,17 @@ impl SelfDescribing {
         root: u32,
     ) -> Result<(Vec<u8>, Option<String>), CodecError> {
         let narrowed =
-            Limits::STORED.run(|level| self_describing::narrow(bytes, types, root, level));
+            ValueLimits::STORED.run(|level| self_describing::narrow(bytes, types, root, level));
         narrowed.map_err(cannot_decode)?.map_err(cannot_decode)
     }
 
     pub(crate) fn encode_within(
         value: &dyn Writable,
-        limits: Limits,
+        limits: ValueLimits,
     ) -> Result<Vec<u8>, CodecError> {
         let encoded = limits.run(|level| {
             let mut encoder = Encoder::default();
-            value.write(Sink::Named(&mut encoder), level).map(|()| encoder.out)
+            value.write(ValueSink::Named(&mut encoder), level).map(|()| encoder.out)
         });
         encoded.map_err(cannot_encode)?.map_err(cannot_encode)
     }
@@ -289,9 +293,9 @@ impl SelfDescribing {
     /// those.
     pub(crate) fn decode_whole<T: DeserializeOwned>(
         bytes: &[u8],
-        reencode: Option<Reencode>,
+        reencode: Option<ReencodeFn>,
     ) -> Result<T, CodecError> {
-        let (value, buffered) = Self::decode_within(bytes, Limits::UNTRUSTED, true)?;
+        let (value, buffered) = Self::decode_within(bytes, ValueLimits::UNTRUSTED, true)?;
         if buffered
             && let Some(reencode) = reencode
             && let Some(path) = Self::find_loss(bytes, &reencode(bytes)?)?
@@ -307,12 +311,12 @@ impl SelfDescribing {
     /// Returns a value, and whether serde has buffered a part of it.
     fn decode_within<T: DeserializeOwned>(
         bytes: &[u8],
-        limits: Limits,
+        limits: ValueLimits,
         strict: bool,
     ) -> Result<(T, bool), CodecError> {
         let decoded = limits.run(|level| {
             let mut decoder = Decoder::new(bytes, strict);
-            let value = Bounded { inner: PhantomData::<T>, level }.deserialize(&mut decoder);
+            let value = DepthBounded { inner: PhantomData::<T>, level }.deserialize(&mut decoder);
             whole((value.map_err(cannot_decode)?, decoder.buffered), decoder.left())
         });
         decoded.map_err(refused)?
@@ -320,7 +324,7 @@ impl SelfDescribing {
 }
 
 /// An instance of [`reencode`].
-pub(crate) type Reencode = fn(&[u8]) -> Result<Vec<u8>, CodecError>;
+pub(crate) type ReencodeFn = fn(&[u8]) -> Result<Vec<u8>, CodecError>;
 
 /// Returns the part of a self-describing value that `T` keeps.
 pub(crate) fn reencode<T: Serialize + DeserializeOwned>(
@@ -335,9 +339,10 @@ impl Codec for Json {
     }
 
     fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
-        let decoded = Limits::UNTRUSTED.run(|level| {
+        let decoded = ValueLimits::UNTRUSTED.run(|level| {
             let mut decoder = serde_json::Deserializer::from_slice(bytes);
-            let value = Bounded { inner: PhantomData::<T>, level }.deserialize(&mut decoder)?;
+            let value =
+                DepthBounded { inner: PhantomData::<T>, level }.deserialize(&mut decoder)?;
             decoder.end().map(|()| value)
         });
         decoded.map_err(refused)?.map_err(json_cannot_decode)
@@ -346,10 +351,10 @@ impl Codec for Json {
 
 impl Json {
     fn encode_any(value: &dyn Writable) -> Result<Vec<u8>, CodecError> {
-        let encoded = Limits::UNTRUSTED.run(|level| {
+        let encoded = ValueLimits::UNTRUSTED.run(|level| {
             let mut encoder = JsonEncoder::default();
             encoder.out.reserve(128);
-            value.write(Sink::Json(&mut encoder), level).map(|()| encoder.out)
+            value.write(ValueSink::Json(&mut encoder), level).map(|()| encoder.out)
         });
         encoded.map_err(cannot_encode)?.map_err(cannot_encode)
     }
@@ -361,7 +366,7 @@ fn whole<T>(value: T, left: usize) -> Result<T, CodecError> {
 
 // Each decoded type refers to these functions. They are not generic, so that it does not copy them.
 
-fn refused(refusal: Refusal) -> CodecError {
+fn refused(refusal: ValueRefusal) -> CodecError {
     cannot_decode(refusal)
 }
 

@@ -7,7 +7,7 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::codec::{CodecError, Reencode, SelfDescribing, reencode};
+use crate::codec::{CodecError, ReencodeFn, SelfDescribing, reencode};
 use crate::reflection::{ProbeFn, explore};
 use crate::status::{Code, Status};
 
@@ -25,7 +25,7 @@ pub struct MethodTypes {
 #[derive(Debug)]
 pub(crate) struct DeclaredType {
     pub(crate) probe: ProbeFn,
-    pub(crate) reencode: Reencode,
+    pub(crate) reencode: ReencodeFn,
 }
 
 impl MethodTypes {
@@ -99,7 +99,7 @@ pub(crate) fn would_lose(name: &str) -> Status {
 pub fn find_lost_field(
     whole: &[u8],
     kept: &[u8],
-    reencode: Reencode,
+    reencode: ReencodeFn,
 ) -> Result<Option<String>, CodecError> {
     let Ok(restored) = reencode(kept) else {
         // A missing field has no default.

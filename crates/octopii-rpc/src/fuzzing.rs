@@ -3,7 +3,7 @@
 
 use bytes::{Buf, BufMut, Bytes};
 
-use crate::wire::{self, Head, LaneRequest, LaneResponse, RequestFrame, Response};
+use crate::wire::{self, LaneRequest, LaneResponse, RequestFrame, RequestHead, ResponseFrame};
 use crate::{
     Bincode, Codec, Context, Json, Metadata, MethodInfo, Router, SelfDescribing, TraceContext,
 };
@@ -47,7 +47,7 @@ pub fn decode(data: &[u8]) {
 
 fn request(frame: Bytes) {
     let Ok(RequestFrame { head, body }) = RequestFrame::decode(frame) else { return };
-    let same = Head {
+    let same = RequestHead {
         wants_confirmation: head.wants_confirmation,
         method: head.method.as_str(),
         shape: head.shape,
@@ -123,13 +123,13 @@ fn self_describing(data: &[u8]) {
 }
 
 fn response(frame: Bytes) {
-    again(Response::decode(frame));
+    again(ResponseFrame::decode(frame));
 }
 
-fn again(response: Response) {
-    if let Response::Failed(status) = response {
+fn again(response: ResponseFrame) {
+    if let ResponseFrame::Failed(status) = response {
         let encoded = wire::failure_frame(&status).slice(4..);
-        let Response::Failed(again) = Response::decode(encoded) else {
+        let ResponseFrame::Failed(again) = ResponseFrame::decode(encoded) else {
             panic!("a failure changed its type")
         };
         assert_eq!((again.code, again.advice), (status.code, status.advice), "a failure changed");
@@ -140,7 +140,7 @@ fn again(response: Response) {
 pub fn seeds() -> Vec<Vec<u8>> {
     let mut metadata = Metadata::new();
     metadata.insert("tenant", "acme").expect("a valid entry");
-    let head = Head {
+    let head = RequestHead {
         wants_confirmation: true,
         method: "bank.balance",
         shape: crate::Shape::Bidirectional,

@@ -17,7 +17,7 @@ use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
 use crate::status::dial_status;
-use crate::wire::{REFUSED, RESPONSE_OVERHEAD, Response, failure_frame, response_head};
+use crate::wire::{REFUSED, RESPONSE_OVERHEAD, ResponseFrame, failure_frame, response_head};
 use crate::{Code, Status};
 
 /// Limits of a [`Messenger`].
@@ -61,12 +61,12 @@ pub struct Message {
 #[derive(Debug, Clone)]
 pub struct Messenger {
     endpoint: Endpoint,
-    inbox: Arc<Inbox>,
+    inbox: Arc<MessageInbox>,
     _open: Arc<CloseOnDrop>,
 }
 
 #[derive(Debug)]
-struct Inbox {
+struct MessageInbox {
     waiting: Mutex<VecDeque<QueuedMessage>>,
     arrived: Notify,
     /// The places that all peers share.
@@ -84,7 +84,7 @@ struct QueuedMessage {
 #[derive(Debug)]
 struct CloseOnDrop {
     accepting: AbortHandle,
-    inbox: Arc<Inbox>,
+    inbox: Arc<MessageInbox>,
 }
 
 impl Drop for CloseOnDrop {
@@ -101,7 +101,7 @@ impl Messenger {
     /// Starts to receive messages from peers.
     pub fn start(endpoint: &Endpoint, options: MessengerOptions) -> Result<Self, AcceptorTaken> {
         let mut acceptor = endpoint.acceptor(StreamKind::Message)?;
-        let inbox = Arc::new(Inbox {
+        let inbox = Arc::new(MessageInbox {
             waiting: Mutex::default(),
             arrived: Notify::new(),
             room: Semaphore::new(options.queue.saturating_sub(1)),
@@ -151,7 +151,7 @@ impl Messenger {
                 let _ = send.finish();
             }
             match recv.read_frame(RESPONSE_OVERHEAD).await {
-                Ok(Some(frame)) => Response::decode(frame).single().map(|_| ()),
+                Ok(Some(frame)) => ResponseFrame::decode(frame).single().map(|_| ()),
                 Ok(None) => {
                     Err(Status::new(Code::Unknown, "the peer did not acknowledge the message"))
                 }
@@ -192,7 +192,7 @@ impl Messenger {
     }
 }
 
-impl Inbox {
+impl MessageInbox {
     fn pop(&self, wanted: impl Fn(&Message) -> bool) -> Option<Message> {
         let mut waiting = self.waiting.lock();
         loop {
@@ -208,7 +208,7 @@ impl Inbox {
 }
 
 /// Receives one message. `own` is the place that is reserved for its sender.
-async fn receive(inbox: Arc<Inbox>, own: Arc<Semaphore>, mut incoming: Incoming, id: u64) {
+async fn receive(inbox: Arc<MessageInbox>, own: Arc<Semaphore>, mut incoming: Incoming, id: u64) {
     if let Err(denied) = incoming.connection.rights().check(Right::Call) {
         return answer(incoming, Err(denied.into()), inbox.options.receive_timeout).await;
     }
@@ -224,9 +224,9 @@ async fn receive(inbox: Arc<Inbox>, own: Arc<Semaphore>, mut incoming: Incoming,
     let time = inbox.options.receive_timeout;
     let result = match incoming.recv.read_frame_within(limit, time).await {
         Ok(Ok(Some(payload))) => match wait_until_taken(&inbox, &mut incoming, id, payload).await {
-            Delivery::Taken => Ok(()),
-            Delivery::Withdrawn => return,
-            Delivery::Closed => return incoming.send.reset(REFUSED),
+            DeliveryOutcome::Taken => Ok(()),
+            DeliveryOutcome::Withdrawn => return,
+            DeliveryOutcome::Closed => return incoming.send.reset(REFUSED),
         },
         Ok(Err(StreamError::FrameTooLarge { len, limit })) => {
             let message = format!(
@@ -255,7 +255,7 @@ async fn answer(mut incoming: Incoming, result: Result<(), Status>, time: Durati
     }
 }
 
-enum Delivery {
+enum DeliveryOutcome {
     Taken,
     /// The sender has given up.
     Withdrawn,
@@ -264,11 +264,11 @@ enum Delivery {
 }
 
 async fn wait_until_taken(
-    inbox: &Inbox,
+    inbox: &MessageInbox,
     incoming: &mut Incoming,
     id: u64,
     payload: Bytes,
-) -> Delivery {
+) -> DeliveryOutcome {
     let (taken, mut was_taken) = oneshot::channel();
     let message = Message {
         peer: *incoming.connection.peer(),
@@ -278,18 +278,18 @@ async fn wait_until_taken(
     {
         let mut waiting = inbox.waiting.lock();
         if inbox.room.is_closed() {
-            return Delivery::Closed;
+            return DeliveryOutcome::Closed;
         }
         waiting.push_back(QueuedMessage { id, message, taken });
     }
     inbox.arrived.notify_waiters();
     tokio::select! {
         biased;
-        outcome = &mut was_taken => if outcome.is_ok() { Delivery::Taken } else { Delivery::Closed },
+        outcome = &mut was_taken => if outcome.is_ok() { DeliveryOutcome::Taken } else { DeliveryOutcome::Closed },
         _ = incoming.send.stopped() => {
             drop(was_taken);
             inbox.waiting.lock().retain(|w| w.id != id);
-            Delivery::Withdrawn
+            DeliveryOutcome::Withdrawn
         }
     }
 }

@@ -19,11 +19,11 @@ use tokio::time::sleep_until;
 pub use tower_layer::{Layer, layer_fn};
 pub use tower_service::Service;
 
-use crate::call::context::{Context, Inherited};
-use crate::call::intercept::Intercept;
+use crate::call::context::{Context, InheritedContext};
+use crate::call::intercept::InterceptService;
 use crate::call::{late, span};
 pub use crate::client::layers::{CallService, OutgoingCall};
-use crate::router::{Handler, Replying};
+use crate::router::{Handler, ReplyFuture};
 use crate::{CallOptions, Client, Reply, Request, Router, Status};
 
 /// A registered handler as a `tower::Service`, which a layer can wrap.
@@ -65,10 +65,10 @@ impl Service<Request> for HandlerService {
 
 /// Starts a handler with the deadline, the trace and the extensions that a layer has left in its
 /// context.
-fn in_scope(handler: &Handler, mut request: Request) -> Replying {
+fn in_scope(handler: &Handler, mut request: Request) -> ReplyFuture {
     let context = &mut request.context;
     // There is none if the layer has moved the call to a task of its own.
-    let outer = Inherited::current();
+    let outer = InheritedContext::current();
     let is_shorter = outer.as_ref().is_none_or(|outer| context.deadline < outer.deadline);
     if let Some(outer) = outer {
         context.deadline = context.deadline.min(outer.deadline);
@@ -162,7 +162,7 @@ impl Router {
         check: impl Fn(&mut Context) -> Result<(), Status> + Send + Sync + 'static,
     ) -> &mut Self {
         let check = Arc::new(move |request: &mut Request| check(&mut request.context));
-        self.layer(layer_fn(|inner| Intercept { inner, check: check.clone() }))
+        self.layer(layer_fn(|inner| InterceptService { inner, check: check.clone() }))
     }
 }
 
@@ -174,7 +174,7 @@ where
 {
     // A middleware need not be `Sync`.
     let service = Mutex::new(service);
-    Arc::new(move |request: Request| -> Replying {
+    Arc::new(move |request: Request| -> ReplyFuture {
         let mut service = service.lock().clone();
         let call = request.context.cancellation.clone();
         // An outer layer counts this one as its handler.

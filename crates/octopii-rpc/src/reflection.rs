@@ -2,7 +2,7 @@
 //!
 //! Each question about types has one answer. Does bincode carry this value to that type:
 //! `reflection/value.rs`. Does it carry every value of a type: `reflection/compare.rs`. Do names
-//! carry them: `reflection/growth.rs`. Did a type keep all of a value:
+//! carry them: `reflection/evolution_check.rs`. Did a type keep all of a value:
 //! `codec/self_describing/loss.rs`. What remains for an older type:
 //! `codec/self_describing/narrow.rs`. `codec/position.rs` follows a description for them. Two
 //! callers have their own rules: `Replicated` for stored data, and `octopii call` for JSON.
@@ -13,8 +13,8 @@
 
 mod arguments;
 mod compare;
+mod evolution_check;
 mod explore;
-mod growth;
 mod probe;
 mod render;
 mod run;
@@ -27,15 +27,15 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::arguments::align_arguments;
 use self::compare::TypeMismatch;
+use self::evolution_check::EvolutionCheck;
 use self::explore::TypeList;
-use self::growth::Growth;
 pub(crate) use self::probe::explore;
 pub(crate) use self::run::ProbeFn;
-pub(crate) use self::value::Fit;
+pub(crate) use self::value::TypeFit;
 use crate::Shape;
 use crate::codec::Writable;
-use crate::codec::position::At;
-use crate::codec::position::Types;
+use crate::codec::position::TypePosition;
+use crate::codec::position::TypeTable;
 use crate::codec::type_info::{FieldInfo, TypeInfo, VariantContent, VariantInfo};
 use crate::codec::{CodecError, SelfDescribing};
 
@@ -100,7 +100,12 @@ impl TypeProbes {
 
     /// Adds the types to `info`, and subtracts their cost from `left`. Does nothing if `left` is
     /// used up.
-    pub(crate) fn describe(self, info: &mut MethodInfo, readable: bool, left: &mut Budget) {
+    pub(crate) fn describe(
+        self,
+        info: &mut MethodInfo,
+        readable: bool,
+        left: &mut DescriptionBudget,
+    ) {
         if left.entries == 0 || left.steps == 0 {
             return;
         }
@@ -114,14 +119,14 @@ impl TypeProbes {
 }
 
 /// Budget for the descriptions of all methods together. Methods beyond it are listed without types.
-pub(crate) struct Budget {
+pub(crate) struct DescriptionBudget {
     /// Number of types, fields and variants.
     entries: usize,
     /// Number of calls to deserializers. The default takes tens of milliseconds at most, once.
     steps: u32,
 }
 
-impl Default for Budget {
+impl Default for DescriptionBudget {
     fn default() -> Self {
         Self { entries: 1 << 16, steps: 1 << 20 }
     }
@@ -154,9 +159,9 @@ pub fn describe<T: DeserializeOwned>() -> (Vec<TypeInfo>, u32) {
 pub(crate) fn request_fits(
     method: &MethodInfo,
     request: &dyn Writable,
-) -> Result<Fit, TypeMismatch> {
-    let Some(expected) = method.request else { return Ok(Fit::Unproven) };
-    value::fit(Types(&method.types), expected, request, "the request")
+) -> Result<TypeFit, TypeMismatch> {
+    let Some(expected) = method.request else { return Ok(TypeFit::Unproven) };
+    value::fit(TypeTable(&method.types), expected, request, "the request")
 }
 
 /// A type, as bincode decodes it.
@@ -173,15 +178,15 @@ impl Layout {
 
     /// Describes a type. Also returns whether bincode can decode none of its values.
     pub(crate) fn explore(probe: ProbeFn) -> (Self, bool) {
-        let mut types = TypeList::new(false, Budget::default().steps);
+        let mut types = TypeList::new(false, DescriptionBudget::default().steps);
         let root = types.explore(probe);
         let needs_names = types.needs_names(root);
         (Self { types: types.into_vec(), root }, needs_names)
     }
 
     /// Compares a response with this type.
-    pub(crate) fn fit(&self, response: &dyn Writable) -> Result<Fit, TypeMismatch> {
-        value::fit(Types(&self.types), self.root, response, "the response")
+    pub(crate) fn fit(&self, response: &dyn Writable) -> Result<TypeFit, TypeMismatch> {
+        value::fit(TypeTable(&self.types), self.root, response, "the response")
     }
 
     /// Returns the type `root` of a method from [`SCHEMA`], if the peer has described it.
@@ -192,9 +197,15 @@ impl Layout {
     /// Checks that this type reads the self-describing values of `writer`. Returns whether those
     /// have fields that it lacks.
     pub(crate) fn reads(&self, writer: &Self, may_skip: bool) -> Result<bool, TypeMismatch> {
-        let mut growth = Growth::new(Types(&self.types), Types(&writer.types), may_skip);
-        growth.compare(At::Type(self.root), At::Type(writer.root), "the response", 0)?;
-        Ok(growth.narrows())
+        let mut evolution =
+            EvolutionCheck::new(TypeTable(&self.types), TypeTable(&writer.types), may_skip);
+        evolution.compare(
+            TypePosition::Type(self.root),
+            TypePosition::Type(writer.root),
+            "the response",
+            0,
+        )?;
+        Ok(evolution.narrows())
     }
 
     /// Returns a self-describing value without the fields that this type lacks.
@@ -204,7 +215,7 @@ impl Layout {
 
     /// Compares this type with the response of a method from [`SCHEMA`].
     pub(crate) fn compare(&self, method: &MethodInfo) -> Result<(), TypeMismatch> {
-        compare::compare(Types(&self.types), self.root, method)
+        compare::compare(TypeTable(&self.types), self.root, method)
     }
 }
 

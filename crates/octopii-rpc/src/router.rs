@@ -18,12 +18,12 @@ use serde::de::DeserializeOwned;
 
 use crate::reflection::{TypeProbes, brief_type_name};
 use crate::router::compute_score::ComputeScore;
-use crate::wire::body::{Format, MethodBodies};
+use crate::wire::body::{BodyFormat, MethodBodies};
 use crate::{Body, Code, Context, Encoding, MethodInfo, Reply, Request, Requests, Shape, Status};
 
-pub(crate) type Replying = Pin<Box<dyn Future<Output = Result<Reply, Status>> + Send>>;
-pub(crate) type Handler = Arc<dyn Fn(Request) -> Replying + Send + Sync>;
-type RawHandler = Box<dyn Fn(Context, Bytes) -> Replying + Send + Sync>;
+pub(crate) type ReplyFuture = Pin<Box<dyn Future<Output = Result<Reply, Status>> + Send>>;
+pub(crate) type Handler = Arc<dyn Fn(Request) -> ReplyFuture + Send + Sync>;
+type RawHandler = Box<dyn Fn(Context, Bytes) -> ReplyFuture + Send + Sync>;
 
 /// Handlers by method name. Registering a name again replaces its handler.
 ///
@@ -40,12 +40,12 @@ type RawHandler = Box<dyn Fn(Context, Bytes) -> Replying + Send + Sync>;
 /// `tokio::task::spawn_blocking`, and await its result.
 #[derive(Clone, Default)]
 pub struct Router {
-    methods: BTreeMap<String, Method>,
+    methods: BTreeMap<String, RegisteredMethod>,
     required: BTreeMap<String, Right>,
 }
 
 #[derive(Clone)]
-pub(crate) struct Method {
+pub(crate) struct RegisteredMethod {
     pub(crate) shape: Shape,
     /// Whether only the deadline of the caller limits a call.
     pub(crate) is_long: bool,
@@ -59,7 +59,7 @@ pub(crate) struct Method {
     bodies: Option<Arc<MethodBodies>>,
 }
 
-impl Method {
+impl RegisteredMethod {
     fn set_types(&mut self, request: &str, response: &str, bodies: Arc<MethodBodies>) {
         let side = |streams, name| {
             format!("{}{}", if streams { "stream " } else { "" }, brief_type_name(name))
@@ -221,7 +221,7 @@ impl Router {
         Ok(())
     }
 
-    fn insert(&mut self, name: String, shape: Shape, handler: Handler) -> &mut Method {
+    fn insert(&mut self, name: String, shape: Shape, handler: Handler) -> &mut RegisteredMethod {
         let info = MethodInfo {
             name: name.clone(),
             streams_requests: shape.streams_requests(),
@@ -235,7 +235,7 @@ impl Router {
             request: None,
             response: None,
         };
-        let method = Method {
+        let method = RegisteredMethod {
             shape,
             handler,
             compute_score: Arc::default(),
@@ -252,9 +252,9 @@ impl Router {
         &mut self,
         method: impl Into<String>,
         shape: Shape,
-        take: fn(Format, Request) -> Result<(Context, In), Status>,
+        take: fn(BodyFormat, Request) -> Result<(Context, In), Status>,
         handler: F,
-        give: fn(&Arc<MethodBodies>, Format, Out) -> Result<Reply, Status>,
+        give: fn(&Arc<MethodBodies>, BodyFormat, Out) -> Result<Reply, Status>,
     ) -> &mut Self
     where
         Req: DeserializeOwned,
@@ -274,7 +274,7 @@ impl Router {
                 let reencode = declared.map(|types| types.request.reencode);
                 let arguments = declared.filter(|_| !shape.streams_requests());
                 let arguments = arguments.map(|types| types.arguments);
-                let format = Format { encoding, reader, reencode, arguments };
+                let format = BodyFormat { encoding, reader, reencode, arguments };
                 let (context, taken) = take(format, request).map_err(Status::declined)?;
                 context.announce_start()?;
                 give(bodies, format, handler(context, taken).await?)
@@ -301,14 +301,18 @@ impl Router {
 
     /// Finds a method, and sets `name` to its registered form. Rights and middleware thus see one
     /// name for each method.
-    pub(crate) fn method(&self, name: &mut String, shape: Shape) -> Result<&Method, Status> {
+    pub(crate) fn method(
+        &self,
+        name: &mut String,
+        shape: Shape,
+    ) -> Result<&RegisteredMethod, Status> {
         let method = match self.methods.get(name) {
             Some(method) => method,
             None => {
                 let unknown = || {
                     Status::new(
                         Code::Unimplemented,
-                        format!("there is no method {:?}", Brief(name)),
+                        format!("there is no method {:?}", TruncatedName(name)),
                     )
                 };
                 let method = raw_name::add(name)
@@ -333,9 +337,9 @@ impl Router {
 }
 
 /// An untrusted name. Its `Debug` form is truncated.
-struct Brief<'a>(&'a str);
+struct TruncatedName<'a>(&'a str);
 
-impl std::fmt::Debug for Brief<'_> {
+impl std::fmt::Debug for TruncatedName<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{:?}", &self.0[..self.0.floor_char_boundary(64)])
     }
@@ -370,7 +374,7 @@ fn mismatch() -> Status {
 }
 
 fn whole<Req: DeserializeOwned>(
-    format: Format,
+    format: BodyFormat,
     request: Request,
 ) -> Result<(Context, Req), Status> {
     match request.body {
@@ -383,7 +387,7 @@ fn whole<Req: DeserializeOwned>(
 }
 
 fn streamed<Req: DeserializeOwned>(
-    format: Format,
+    format: BodyFormat,
     request: Request,
 ) -> Result<(Context, Requests<Req>), Status> {
     match request.body {
@@ -397,7 +401,7 @@ fn streamed<Req: DeserializeOwned>(
 
 fn whole_reply<Resp: Serialize>(
     bodies: &Arc<MethodBodies>,
-    format: Format,
+    format: BodyFormat,
     response: Resp,
 ) -> Result<Reply, Status> {
     Ok(Reply::Whole(bodies.encode(format, &response)?))
@@ -405,7 +409,7 @@ fn whole_reply<Resp: Serialize>(
 
 fn stream_reply<Resp, S>(
     bodies: &Arc<MethodBodies>,
-    format: Format,
+    format: BodyFormat,
     stream: S,
 ) -> Result<Reply, Status>
 where

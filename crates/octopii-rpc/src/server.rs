@@ -15,7 +15,7 @@ use octopii_transport::{Acceptor, AcceptorTaken, Endpoint, Executor, StreamKind}
 use tokio::task::AbortHandle;
 
 use crate::Router;
-use crate::server::admission::Admission;
+use crate::server::admission::AdmissionControl;
 pub use crate::server::admission::ServerStats;
 
 /// Limits of a [`Server`].
@@ -90,7 +90,7 @@ impl Default for ServerOptions {
 pub struct Server {
     kind: StreamKind,
     accepting: AbortHandle,
-    admission: Arc<Admission>,
+    admission: Arc<AdmissionControl>,
     /// Weak, because a handler can own this server.
     shared: Weak<ServerShared>,
     // The tasks of the server hold no handle. Otherwise, a slow call would keep the endpoint open
@@ -111,7 +111,7 @@ struct ServerShared {
     executor: Executor,
     router: Router,
     options: ServerOptions,
-    admission: Arc<Admission>,
+    admission: Arc<AdmissionControl>,
 }
 
 impl Server {
@@ -128,7 +128,7 @@ impl Server {
         options: ServerOptions,
     ) -> Result<Self, AcceptorTaken> {
         let acceptor = endpoint.acceptor(kind)?;
-        let admission = Arc::new(Admission::new(&options, Arc::clone(endpoint.monitor())));
+        let admission = Arc::new(AdmissionControl::new(&options, Arc::clone(endpoint.monitor())));
         let executor = endpoint.executor().clone();
         let shared = Arc::new(ServerShared {
             kind,

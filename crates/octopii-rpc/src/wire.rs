@@ -15,8 +15,8 @@ pub(crate) use lane::{
     LaneRequest, LaneResponse, MAX_LANE_PART, MAX_LANE_REQUEST, MAX_LANE_RESPONSE, OPEN_LANE,
     decode_lane_response, opens_lane, put_cancel, put_lane_failure, put_lane_response,
 };
-pub(crate) use request::{Head, REQUEST_OVERHEAD, RequestFrame};
-pub(crate) use response::{RESPONSE_OVERHEAD, Response, failure_frame, response_head};
+pub(crate) use request::{REQUEST_OVERHEAD, RequestFrame, RequestHead};
+pub(crate) use response::{RESPONSE_OVERHEAD, ResponseFrame, failure_frame, response_head};
 
 const VERSION: u8 = 1;
 /// Tag of a single response, or of the successful end of a stream of responses. Tags other than

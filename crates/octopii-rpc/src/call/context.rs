@@ -158,8 +158,8 @@ impl Context {
         Ok(())
     }
 
-    pub(crate) fn inherited(&self) -> Inherited {
-        Inherited {
+    pub(crate) fn inherited(&self) -> InheritedContext {
+        InheritedContext {
             deadline: self.deadline,
             trace: self.trace,
             extensions: self.extensions.clone(),
@@ -169,17 +169,17 @@ impl Context {
 
 /// Properties that a call inherits from the handler that makes it.
 #[derive(Debug, Clone)]
-pub(crate) struct Inherited {
+pub(crate) struct InheritedContext {
     pub(crate) deadline: Instant,
     pub(crate) trace: Option<TraceContext>,
     pub(crate) extensions: Extensions,
 }
 
 tokio::task_local! {
-    static CURRENT: Inherited;
+    static CURRENT: InheritedContext;
 }
 
-impl Inherited {
+impl InheritedContext {
     pub(crate) fn scope<F: Future>(self, future: F) -> TaskLocalFuture<Self, F> {
         CURRENT.scope(self, future)
     }

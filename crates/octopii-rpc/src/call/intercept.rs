@@ -8,21 +8,21 @@ use tower_service::Service;
 
 use crate::status::Status;
 
-type Check<R> = dyn Fn(&mut R) -> Result<(), Status> + Send + Sync;
+type RequestCheck<R> = dyn Fn(&mut R) -> Result<(), Status> + Send + Sync;
 
 /// A service that changes or refuses each request before `inner` gets it.
-pub(crate) struct Intercept<S, R> {
+pub(crate) struct InterceptService<S, R> {
     pub(crate) inner: S,
-    pub(crate) check: Arc<Check<R>>,
+    pub(crate) check: Arc<RequestCheck<R>>,
 }
 
-impl<S: Clone, R> Clone for Intercept<S, R> {
+impl<S: Clone, R> Clone for InterceptService<S, R> {
     fn clone(&self) -> Self {
         Self { inner: self.inner.clone(), check: Arc::clone(&self.check) }
     }
 }
 
-impl<S: Service<R, Error = Status>, R> Service<R> for Intercept<S, R> {
+impl<S: Service<R, Error = Status>, R> Service<R> for InterceptService<S, R> {
     type Response = S::Response;
     type Error = Status;
     type Future = Either<S::Future, Ready<Result<S::Response, Status>>>;

@@ -10,16 +10,16 @@ use octopii_transport::StreamKind;
 use octopii_transport::{Address, Connection, Executor};
 
 use super::Client;
-use super::lane::{Answer, Lane, LaneCall};
+use super::lane::{Lane, LaneCall, LaneOutcome};
 use super::prepared::PreparedCall;
-use super::typed::{Agreement, Agreements, CallTypes};
+use super::typed::{AgreementCache, CallTypes, TypeAgreement};
 use crate::status::dial_status;
 use crate::wire::INLINE;
 use crate::{Shape, Status};
 
 /// The inputs of an attempt. They are the same for all attempts of a call.
 #[derive(Clone, Copy)]
-pub(super) struct Attempt<'a> {
+pub(super) struct CallAttempt<'a> {
     pub(super) client: &'a Client,
     pub(super) method: &'a str,
     pub(super) request: &'a Bytes,
@@ -28,7 +28,7 @@ pub(super) struct Attempt<'a> {
     pub(super) types: Option<CallTypes<'a>>,
 }
 
-impl<'a> Attempt<'a> {
+impl<'a> CallAttempt<'a> {
     /// Sends the request to `addr` and waits for the response. Connects first if necessary.
     pub(super) async fn run(&self, addr: &Address, first: bool) -> Result<Bytes, Status> {
         let mut waited = false;
@@ -41,11 +41,11 @@ impl<'a> Attempt<'a> {
 
     async fn connect_and_send(&self, addr: &Address, waited: bool) -> Result<Bytes, Status> {
         let (connection, agreement, named) = self.connect(addr).await.map_err(Status::declined)?;
-        let attempt = Attempt { request: named.as_ref().unwrap_or(self.request), ..*self };
+        let attempt = CallAttempt { request: named.as_ref().unwrap_or(self.request), ..*self };
         attempt
             .in_turn(&connection, waited)
             .await
-            .map_err(|status| Agreement::explain(agreement.as_deref(), status))
+            .map_err(|status| TypeAgreement::explain(agreement.as_deref(), status))
     }
 
     /// Connects and agrees on the types. Also returns the request with names, if the peer needs
@@ -53,7 +53,7 @@ impl<'a> Attempt<'a> {
     pub(super) async fn connect(
         &self,
         addr: &Address,
-    ) -> Result<(Connection, Option<Arc<Agreement>>, Option<Bytes>), Status> {
+    ) -> Result<(Connection, Option<Arc<TypeAgreement>>, Option<Bytes>), Status> {
         let endpoint = &self.client.endpoint;
         let connected = match endpoint.connect(addr).await {
             Ok(doubted) if self.avoids(&doubted) => endpoint.resolve_doubt(&doubted, addr).await,
@@ -85,13 +85,13 @@ impl<'a> Attempt<'a> {
             return None;
         }
         if let Some(types) = types {
-            let check = |agreement: &Arc<Agreement>| {
+            let check = |agreement: &Arc<TypeAgreement>| {
                 prepared.set_terms(agreement.reader, agreement.is_extensible);
                 types
                     .needs_names(agreement)
                     .map(|needs_names| needs_names || agreement.is_doubtful())
             };
-            match connection.attached::<Agreements>()?.known(
+            match connection.attached::<AgreementCache>()?.known(
                 method,
                 client.versions(types.response),
                 check,
@@ -110,7 +110,7 @@ impl<'a> Attempt<'a> {
         progress.may_be_sent();
         match call.answer().await {
             // The connection was already lost, but not yet removed from the pool.
-            Answer::Unsent(_) if connection.is_closed() => {
+            LaneOutcome::Unsent(_) if connection.is_closed() => {
                 progress.not_sent();
                 None
             }

@@ -2,12 +2,12 @@
 
 use super::capabilities::ReflectionMethod;
 use super::prepared::PreparedCall;
-use super::schema::Exchange;
-use super::typed::{Agreement, only_bincode};
+use super::schema::TypeExchange;
+use super::typed::{TypeAgreement, only_bincode};
 use crate::wire::body::ONLY_BINCODE;
 use crate::{Code, MethodInfo, Status, TypeInfo};
 
-impl Exchange<'_> {
+impl TypeExchange<'_> {
     /// Gets the description of the method from a server that does not offer `octopii.types`. Calls
     /// to that server use only bincode.
     pub(super) async fn ask_older_server(&self) -> Result<Option<MethodInfo>, Status> {
@@ -28,7 +28,7 @@ impl Exchange<'_> {
     }
 }
 
-impl Agreement {
+impl TypeAgreement {
     /// Returns whether a typed method knows only bincode, and has a type that may need names. A
     /// description does not say why a type is opaque, so only the peer can tell.
     pub(super) fn is_doubtful(&self) -> bool {

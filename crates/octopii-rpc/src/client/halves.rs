@@ -11,39 +11,39 @@ use octopii_transport::{Executor, SendStream, StreamError};
 use tokio::time::Instant;
 
 use super::Client;
-use super::balance::Lease;
-use super::inquiry::Inquiry;
+use super::balance::LoadGuard;
 use super::prepared::PreparedCall;
-use super::typed::Agreement;
+use super::typed::TypeAgreement;
+use super::unknown_fields::UnknownFieldFallback;
 use crate::codec::Writable;
 use crate::wire::INLINE;
-use crate::wire::body::Format;
+use crate::wire::body::BodyFormat;
 use crate::{Code, Encoding, Status};
 
 /// The rest of an opening.
-pub(super) type Opening = BoxFuture<'static, Result<RawResponses, Status>>;
+pub(super) type OpenStreamFuture = BoxFuture<'static, Result<RawResponses, Status>>;
 
 pub(super) struct RawResponses {
     /// If present, its result takes the place of these responses.
-    pub(super) opening: Option<Opening>,
+    pub(super) opening: Option<OpenStreamFuture>,
     pub(super) bodies: BoxStream<'static, Result<Bytes, Status>>,
-    pub(super) format: Format,
-    pub(super) inquiry: Option<Box<Inquiry>>,
-    /// The inquiry about the next response.
+    pub(super) format: BodyFormat,
+    pub(super) fallback: Option<Box<UnknownFieldFallback>>,
+    /// The running fallback for the next response.
     pub(super) reducing: Option<BoxFuture<'static, Result<Bytes, Status>>>,
 }
 
 impl RawResponses {
     pub(super) fn new(
         bodies: BoxStream<'static, Result<Bytes, Status>>,
-        format: Format,
-        inquiry: Option<Box<Inquiry>>,
+        format: BodyFormat,
+        fallback: Option<Box<UnknownFieldFallback>>,
     ) -> Self {
-        Self { opening: None, bodies, format, inquiry, reducing: None }
+        Self { opening: None, bodies, format, fallback, reducing: None }
     }
 
     /// Returns the responses that follow the rest of an opening.
-    pub(super) fn after(opening: Opening, format: Format) -> Self {
+    pub(super) fn after(opening: OpenStreamFuture, format: BodyFormat) -> Self {
         Self { opening: Some(opening), ..Self::new(stream::empty().boxed(), format, None) }
     }
 }
@@ -54,7 +54,7 @@ const BATCH: usize = 32 << 10;
 pub(super) struct RawSender {
     send: SendStream,
     /// `None` if the requests need no check.
-    agreement: Option<Arc<Agreement>>,
+    agreement: Option<Arc<TypeAgreement>>,
     encoding: Encoding,
     batch: BytesMut,
     /// A write may be incomplete. Nothing may follow it, and above all not the regular end of the
@@ -62,16 +62,16 @@ pub(super) struct RawSender {
     broken: bool,
     executor: Executor,
     end: Instant,
-    lease: Option<Arc<Lease>>,
+    guard: Option<Arc<LoadGuard>>,
 }
 
 impl RawSender {
     pub(super) fn new(
         client: &Client,
         send: SendStream,
-        agreement: Option<Arc<Agreement>>,
+        agreement: Option<Arc<TypeAgreement>>,
         prepared: &PreparedCall,
-        lease: Option<Arc<Lease>>,
+        guard: Option<Arc<LoadGuard>>,
     ) -> Self {
         Self {
             send,
@@ -81,7 +81,7 @@ impl RawSender {
             broken: false,
             executor: client.endpoint.executor().clone(),
             end: prepared.end,
-            lease,
+            guard,
         }
     }
 
@@ -134,7 +134,7 @@ impl RawSender {
         let written = tokio::select! {
             biased;
             written = self.executor.timeout(left, self.send.write_chunks(&mut parts)) => written,
-            status = Lease::lost(self.lease.as_deref()) => return Err(status),
+            status = LoadGuard::lost(self.guard.as_deref()) => return Err(status),
         };
         match written {
             Some(Ok(())) => {

@@ -16,7 +16,9 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep};
 
 use super::own_stream::{drained, oversized, take_extras, unreadable};
-use crate::wire::{self, Head, LaneResponse, MAX_LANE_RESPONSE, OPEN_LANE, REFUSED, Response};
+use crate::wire::{
+    self, LaneResponse, MAX_LANE_RESPONSE, OPEN_LANE, REFUSED, RequestHead, ResponseFrame,
+};
 use crate::{Code, Metadata, ResponseMetadata, Status};
 
 /// Maximum number of request bytes that wait to be written. Beyond it, calls use streams of their
@@ -90,7 +92,7 @@ impl LaneState {
 
 #[derive(Debug)]
 struct WaitingCall {
-    answer: oneshot::Sender<Answer>,
+    answer: oneshot::Sender<LaneOutcome>,
     received: Option<ResponseMetadata>,
     /// Parts of the response that have arrived.
     parts: BytesMut,
@@ -100,20 +102,20 @@ struct WaitingCall {
 pub(super) struct LaneCall {
     lane: Arc<Lane>,
     id: u32,
-    answer: oneshot::Receiver<Answer>,
+    answer: oneshot::Receiver<LaneOutcome>,
     answered: bool,
 }
 
 /// Outcome of a call on a lane.
 #[derive(Debug)]
-pub(super) enum Answer {
+pub(super) enum LaneOutcome {
     /// Response of the peer, or a failure with an unknown outcome.
     Received(Result<Bytes, Status>),
     /// The lane ended before the request was written, so the peer has never received it.
     Unsent(Status),
 }
 
-impl Answer {
+impl LaneOutcome {
     pub(super) fn into_result(self) -> Result<Bytes, Status> {
         match self {
             Self::Received(result) => result,
@@ -137,12 +139,12 @@ impl Drop for LaneCall {
 }
 
 impl LaneCall {
-    pub(super) async fn answer(mut self) -> Answer {
+    pub(super) async fn answer(mut self) -> LaneOutcome {
         let answer = (&mut self.answer).await;
         self.answered = true;
         answer.unwrap_or_else(|_| {
             let message = "the async runtime shut down before the response arrived";
-            Answer::Received(Err(Status::new(Code::Unknown, message)))
+            LaneOutcome::Received(Err(Status::new(Code::Unknown, message)))
         })
     }
 }
@@ -155,7 +157,7 @@ impl Lane {
     /// Starts a call. Returns `None` if the lane accepts no calls now.
     pub(super) fn start(
         self: &Arc<Self>,
-        head: &Head<&str, &Metadata>,
+        head: &RequestHead<&str, &Metadata>,
         body: &[u8],
         received: Option<&ResponseMetadata>,
     ) -> Option<Result<LaneCall, Status>> {
@@ -198,9 +200,9 @@ impl Lane {
             }
             // An error means that the caller has just given up.
             let answer = if unwritten {
-                Answer::Unsent(status.declined())
+                LaneOutcome::Unsent(status.declined())
             } else {
-                Answer::Received(Err(status))
+                LaneOutcome::Received(Err(status))
             };
             let _ = waiting.answer.send(answer);
         }
@@ -217,7 +219,9 @@ impl Lane {
         // The caller has given up.
         let Some(waiting) = state.waiting.get_mut(&id) else { return true };
         let more = match &content {
-            LaneResponse::Part(bytes) | LaneResponse::Last(Response::Done(bytes)) => bytes.len(),
+            LaneResponse::Part(bytes) | LaneResponse::Last(ResponseFrame::Done(bytes)) => {
+                bytes.len()
+            }
             LaneResponse::Last(_) => 0,
         };
         if waiting.parts.len() + more > self.max_response {
@@ -226,7 +230,8 @@ impl Lane {
             drop(state);
             self.wake_writer.notify_one();
             if let Some(waiting) = failed {
-                let _ = waiting.answer.send(Answer::Received(Err(oversized(self.max_response))));
+                let _ =
+                    waiting.answer.send(LaneOutcome::Received(Err(oversized(self.max_response))));
             }
             return true;
         }
@@ -235,10 +240,10 @@ impl Lane {
                 waiting.parts.extend_from_slice(&bytes);
                 return true;
             }
-            LaneResponse::Last(Response::Extras(extras)) => {
+            LaneResponse::Last(ResponseFrame::Extras(extras)) => {
                 match take_extras(extras, waiting.received.as_ref()) {
                     Ok(()) => return true,
-                    Err(status) => Response::Failed(status),
+                    Err(status) => ResponseFrame::Failed(status),
                 }
             }
             LaneResponse::Last(response) => response,
@@ -254,7 +259,7 @@ impl Lane {
             }
             result => result,
         };
-        let _ = answer.send(Answer::Received(result));
+        let _ = answer.send(LaneOutcome::Received(result));
         true
     }
 }
@@ -379,7 +384,7 @@ mod tests {
             max_response: 100,
         });
         let metadata = Metadata::new();
-        let head = Head {
+        let head = RequestHead {
             method: "x",
             shape: Shape::Unary,
             encoding: Encoding::Native,
@@ -405,7 +410,9 @@ mod tests {
         }
         for call in unwritten {
             let answer = call.answer().await;
-            assert!(matches!(&answer, Answer::Unsent(status) if status.code == Code::Unavailable));
+            assert!(
+                matches!(&answer, LaneOutcome::Unsent(status) if status.code == Code::Unavailable)
+            );
         }
         assert!(lane.start(&head, b"body", None).is_none());
     }

@@ -18,12 +18,12 @@ use tower_service::Service;
 
 use super::Client;
 use super::options::CallOptions;
-use crate::call::context::Inherited;
+use crate::call::context::InheritedContext;
 use crate::call::extensions::Extensions;
-use crate::call::intercept::Intercept;
+use crate::call::intercept::InterceptService;
 use crate::status::{Code, Status};
 
-type Outcome = Result<(), Status>;
+type LayerOutcome = Result<(), Status>;
 
 /// Time for the layers to return after a call that has used up its deadline.
 const GRACE: Duration = Duration::from_millis(100);
@@ -34,7 +34,7 @@ pub struct OutgoingCall {
     method: String,
     options: CallOptions,
     extensions: Extensions,
-    attempts: mpsc::Sender<(CallOptions, oneshot::Sender<Outcome>)>,
+    attempts: mpsc::Sender<(CallOptions, oneshot::Sender<LayerOutcome>)>,
 }
 
 impl OutgoingCall {
@@ -60,7 +60,7 @@ impl OutgoingCall {
         &self.extensions
     }
 
-    async fn attempt(self) -> Outcome {
+    async fn attempt(self) -> LayerOutcome {
         let gone = || Status::new(Code::Cancelled, "the caller has given up");
         let (report, outcome) = oneshot::channel();
         self.attempts.send((self.options, report)).await.map_err(|_| gone())?;
@@ -76,7 +76,7 @@ impl OutgoingCall {
 /// ends a quiet subscription. The caller has its stream by then, and gets a refusal as the first
 /// response. A stream of requests cannot be repeated: a further attempt fails like the first.
 #[derive(Clone)]
-pub struct CallService(Arc<dyn Fn(OutgoingCall) -> BoxFuture<'static, Outcome> + Send + Sync>);
+pub struct CallService(Arc<dyn Fn(OutgoingCall) -> BoxFuture<'static, LayerOutcome> + Send + Sync>);
 
 impl fmt::Debug for CallService {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -87,9 +87,9 @@ impl fmt::Debug for CallService {
 impl Service<OutgoingCall> for CallService {
     type Response = ();
     type Error = Status;
-    type Future = BoxFuture<'static, Outcome>;
+    type Future = BoxFuture<'static, LayerOutcome>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Outcome> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<LayerOutcome> {
         Poll::Ready(Ok(()))
     }
 
@@ -142,7 +142,7 @@ impl Client {
         check: impl Fn(&mut OutgoingCall) -> Result<(), Status> + Send + Sync + 'static,
     ) -> Self {
         let check = Arc::new(check);
-        self.layer(layer_fn(|inner| Intercept { inner, check: check.clone() }))
+        self.layer(layer_fn(|inner| InterceptService { inner, check: check.clone() }))
     }
 
     /// Passes a call through `layers`. Whenever they ask for it, `attempt` makes the call with a
@@ -159,7 +159,7 @@ impl Client {
         let CallOptions { deadline, encoding, .. } = options;
         let left_of = |deadline: Duration| deadline.saturating_sub(executor.now() - start);
         let extensions =
-            Inherited::current().map(|inherited| inherited.extensions).unwrap_or_default();
+            InheritedContext::current().map(|inherited| inherited.extensions).unwrap_or_default();
         let (attempts, mut asked) = mpsc::channel(1);
         let call = OutgoingCall {
             method: method.to_owned(),

@@ -11,15 +11,15 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::Client;
-use super::attempt::Attempt;
-use super::balance::{Choice, Lease, Target};
+use super::attempt::CallAttempt;
+use super::balance::{CallTarget, ChosenServer, LoadGuard};
 use super::halves::{RawResponses, RawSender};
-use super::inquiry::Inquiry;
 use super::options::CallOptions;
-use super::prepared::Progress;
-use super::reading::{Reading, Stage};
-use super::typed::Agreements;
-use super::unary::Outbound;
+use super::prepared::CallProgress;
+use super::response_reader::{ResponseReader, StreamStage};
+use super::typed::AgreementCache;
+use super::unary::BorrowedCall;
+use super::unknown_fields::UnknownFieldFallback;
 use crate::call::span;
 use crate::shape::Shape;
 use crate::status::{Code, Status};
@@ -27,7 +27,7 @@ use crate::wire::PROBE;
 
 /// What the opening of a stream reports while it goes on.
 #[derive(Default)]
-pub(super) struct Milestones {
+pub(super) struct OpenProgress {
     /// Whether layers wait until the server has accepted the stream.
     pub(super) has_layers: bool,
     /// Whether the caller can go on. A later error is its first response.
@@ -47,61 +47,69 @@ impl Client {
     /// repeatable stream at its first response, and with layers when the server has accepted it.
     pub(super) async fn open_raw(
         &self,
-        call: Outbound<'_>,
+        call: BorrowedCall<'_>,
         shape: Shape,
         options: CallOptions,
-        milestones: &Milestones,
+        progress: &OpenProgress,
     ) -> Result<RawResponses, Status> {
-        let Outbound { servers, method, request, types } = call;
+        let BorrowedCall { servers, method, request, types } = call;
         let encoding = options.encoding;
-        let prepared = &self.prepare(method, options, Progress::default());
-        let attempt = Attempt { client: self, method, request, prepared, types };
-        let opening = StreamAttempt { attempt, shape, milestones };
-        let ((send, mut reading), server, lease) = match &servers.0 {
-            Target::One(addr) => {
+        let prepared = &self.prepare(method, options, CallProgress::default());
+        let attempt = CallAttempt { client: self, method, request, prepared, types };
+        let opening = StreamAttempt { attempt, shape, progress };
+        let ((send, mut reader), server, guard) = match &servers.0 {
+            CallTarget::One(addr) => {
                 let opening = attempt.with_retries(addr, |addr, _| opening.run(addr, None)).boxed();
                 let (opened, server) =
                     prepared.within(self.endpoint.executor(), method, opening).await?;
                 (opened, server, None)
             }
-            Target::Several(set) => {
-                let open = |choice: Choice| opening.run(choice.addr.into(), Some(choice));
-                let (opened, lease) = set.call(attempt, true, open).boxed().await?;
-                (opened, lease.addr().into(), Some(Arc::new(lease)))
+            CallTarget::Several(set) => {
+                let open = |choice: ChosenServer| opening.run(choice.addr.into(), Some(choice));
+                let (opened, guard) = set.call(attempt, true, open).boxed().await?;
+                (opened, guard.addr().into(), Some(Arc::new(guard)))
             }
         };
 
-        let agreement = reading.agreement.clone();
+        let agreement = reader.agreement.clone();
         let format = self.response_format(encoding, agreement.as_ref().and_then(|it| it.reader));
         if shape.streams_requests() {
-            let sender = RawSender::new(self, send, agreement, prepared, lease.clone());
-            *milestones.sender.lock() = Some(sender);
+            let sender = RawSender::new(self, send, agreement, prepared, guard.clone());
+            *progress.sender.lock() = Some(sender);
         }
-        milestones.is_open.store(true, Relaxed);
+        progress.is_open.store(true, Relaxed);
 
-        reading.unjudged.clone_from(&lease);
-        let mut interruption = self.interruption(prepared.end, lease);
-        if milestones.has_layers {
+        reader.unjudged.clone_from(&guard);
+        let mut interruption = self.interruption(prepared.end, guard);
+        if progress.has_layers {
             let waited = tokio::select! {
                 biased;
-                waited = reading.wait_for(Stage::Accepted) => waited,
+                waited = reader.wait_for(StreamStage::Accepted) => waited,
                 status = &mut interruption => Err(status),
             };
-            if let Err(status) = waited.and_then(|()| reading.check(|_| true)) {
+            if let Err(status) = waited.and_then(|()| reader.check(|_| true)) {
                 span::record_failure(&prepared.span, &status);
                 return Err(status.nested());
             }
         }
 
-        let mut bodies = reading.until(interruption);
+        let mut bodies = reader.until(interruption);
         if !prepared.span.is_none() {
             bodies = span::around_stream(prepared.span.clone(), bodies);
         }
-        Ok(RawResponses::new(bodies, format, Inquiry::new(self, &server, method, prepared)))
+        Ok(RawResponses::new(
+            bodies,
+            format,
+            UnknownFieldFallback::new(self, &server, method, prepared),
+        ))
     }
 
     /// Waits for the deadline of a stream, or until the balancer has found its server dead.
-    fn interruption(&self, end: Instant, lease: Option<Arc<Lease>>) -> BoxFuture<'static, Status> {
+    fn interruption(
+        &self,
+        end: Instant,
+        guard: Option<Arc<LoadGuard>>,
+    ) -> BoxFuture<'static, Status> {
         // One timer for the whole stream. It runs on the endpoint's executor, because any runtime
         // can poll the stream.
         let timer =
@@ -111,7 +119,7 @@ impl Client {
             tokio::select! {
                 biased;
                 _ = timer => Status::new(Code::DeadlineExceeded, "the call did not finish before its deadline"),
-                status = Lease::lost(lease.as_deref()) => status,
+                status = LoadGuard::lost(guard.as_deref()) => status,
             }
         })
     }
@@ -120,9 +128,9 @@ impl Client {
 /// One attempt to open a stream.
 #[derive(Clone, Copy)]
 struct StreamAttempt<'a> {
-    attempt: Attempt<'a>,
+    attempt: CallAttempt<'a>,
     shape: Shape,
-    milestones: &'a Milestones,
+    progress: &'a OpenProgress,
 }
 
 impl StreamAttempt<'_> {
@@ -131,26 +139,26 @@ impl StreamAttempt<'_> {
     async fn run(
         self,
         addr: Address,
-        choice: Option<Choice>,
-    ) -> Result<(SendStream, Reading), Status> {
+        choice: Option<ChosenServer>,
+    ) -> Result<(SendStream, ResponseReader), Status> {
         let confirms = choice.as_ref().map(|choice| choice.confirms_streams);
-        let (send, mut reading) = self.send(&addr, confirms).await?;
+        let (send, mut reader) = self.send(&addr, confirms).await?;
         if choice.is_some() {
             // Once the caller sends requests, no other server could get them.
-            reading.wait_for(Stage::Confirmed).await?;
-            reading.check(Status::is_declined)?;
+            reader.wait_for(StreamStage::Confirmed).await?;
+            reader.check(Status::is_declined)?;
         }
         drop(choice);
 
         if is_repeatable(self.shape, &self.attempt.prepared.options) {
-            self.milestones.is_open.store(true, Relaxed);
-            reading.wait_for(Stage::Accepted).await?;
-            reading.check(|_| true)?;
-            self.milestones.is_accepted.store(true, Relaxed);
-            reading.wait_for(Stage::Answered).await?;
-            reading.check(|_| true)?;
+            self.progress.is_open.store(true, Relaxed);
+            reader.wait_for(StreamStage::Accepted).await?;
+            reader.check(|_| true)?;
+            self.progress.is_accepted.store(true, Relaxed);
+            reader.wait_for(StreamStage::Answered).await?;
+            reader.check(|_| true)?;
         }
-        Ok((send, reading))
+        Ok((send, reader))
     }
 
     /// `confirms` is whether the server confirms streams, if that is known.
@@ -158,14 +166,14 @@ impl StreamAttempt<'_> {
         self,
         addr: &Address,
         confirms: Option<bool>,
-    ) -> Result<(SendStream, Reading), Status> {
-        let Attempt { client, method, request, prepared, .. } = self.attempt;
+    ) -> Result<(SendStream, ResponseReader), Status> {
+        let CallAttempt { client, method, request, prepared, .. } = self.attempt;
         let received = prepared.fresh_metadata().cloned();
         let (connection, agreement, named) =
             self.attempt.connect(addr).await.map_err(Status::declined)?;
         let confirms = match confirms {
             Some(confirms) => confirms,
-            None => self.milestones.has_layers && self.confirms_streams(&connection).await,
+            None => self.progress.has_layers && self.confirms_streams(&connection).await,
         };
 
         prepared.wants_confirmation.store(confirms, Relaxed);
@@ -177,27 +185,27 @@ impl StreamAttempt<'_> {
             let _ = send.finish();
         }
 
-        let reading = Reading {
+        let reader = ResponseReader {
             client: client.clone(),
             connection,
             recv,
-            stage: if confirms { Stage::Sent } else { Stage::Accepted },
+            stage: if confirms { StreamStage::Sent } else { StreamStage::Accepted },
             first: None,
             received,
             is_single: !self.shape.streams_responses(),
             agreement,
             unjudged: None,
         };
-        Ok((send, reading))
+        Ok((send, reader))
     }
 
     /// Finds out with a probe, once for each connection.
     async fn confirms_streams(self, connection: &Connection) -> bool {
         let prepared = &self.attempt.prepared.preceding();
         let request = &Bytes::new();
-        let probe = Attempt { method: PROBE, request, prepared, types: None, ..self.attempt };
+        let probe = CallAttempt { method: PROBE, request, prepared, types: None, ..self.attempt };
 
-        let uncached = Agreements::default();
+        let uncached = AgreementCache::default();
         let capabilities = &connection.attached().unwrap_or(&uncached).capabilities;
         capabilities.confirms_streams(|| probe.exchange(connection)).await
     }

@@ -7,7 +7,7 @@ use octopii_transport::{Connection, RecvStream, SendStream, StreamError};
 use super::Client;
 use super::prepared::PreparedCall;
 use crate::status::Advice;
-use crate::wire::{INLINE, REFUSED, RESPONSE_OVERHEAD, Response, read_response_extras};
+use crate::wire::{INLINE, REFUSED, RESPONSE_OVERHEAD, ResponseFrame, read_response_extras};
 use crate::{Code, ResponseMetadata, Shape, Status};
 
 impl Client {
@@ -55,11 +55,11 @@ impl Client {
         connection: &Connection,
         recv: &mut RecvStream,
         received: Option<&ResponseMetadata>,
-    ) -> Result<Response, Status> {
+    ) -> Result<ResponseFrame, Status> {
         loop {
             let frame = recv.read_frame(self.max_frame()).await;
             match self.decode_frame(connection, recv, frame)? {
-                Response::Extras(extras) => take_extras(extras, received)?,
+                ResponseFrame::Extras(extras) => take_extras(extras, received)?,
                 response => return Ok(response),
             }
         }
@@ -74,9 +74,9 @@ impl Client {
         connection: &Connection,
         recv: &RecvStream,
         frame: Result<Option<Bytes>, StreamError>,
-    ) -> Result<Response, Status> {
+    ) -> Result<ResponseFrame, Status> {
         match frame {
-            Ok(Some(frame)) => Ok(Response::decode(frame)),
+            Ok(Some(frame)) => Ok(ResponseFrame::decode(frame)),
             Ok(None) => {
                 Err(Status::new(Code::Unknown, "the peer ended the call without a response"))
             }

@@ -8,10 +8,10 @@ use octopii_transport::StreamKind;
 use tracing::Span;
 
 use super::{CallOptions, Client};
-use crate::call::context::Inherited;
+use crate::call::context::InheritedContext;
 use crate::call::span;
 use crate::status::Advice;
-use crate::wire::Head;
+use crate::wire::RequestHead;
 use crate::wire::body::ReaderId;
 use crate::wire::trace::TraceContext;
 use crate::{Code, Metadata, ResponseMetadata, Shape, Status};
@@ -22,13 +22,13 @@ impl Client {
         &self,
         method: &str,
         options: CallOptions,
-        progress: Progress,
+        progress: CallProgress,
     ) -> PreparedCall {
         let executor = self.endpoint.executor();
         let now = executor.now();
         let mut end = Executor::after(now, options.deadline);
         let mut parent = None;
-        if let Some(inherited) = Inherited::current() {
+        if let Some(inherited) = InheritedContext::current() {
             end = end.min(inherited.deadline);
             parent = inherited.trace;
         }
@@ -60,7 +60,7 @@ pub(super) struct PreparedCall {
     reader: AtomicU64,
     /// Whether that peer has said that its service is extensible.
     pub(super) is_extensible: AtomicBool,
-    pub(super) progress: Progress,
+    pub(super) progress: CallProgress,
     pub(super) span: Span,
     /// Whether the current attempt asks the server to confirm a stream.
     pub(super) wants_confirmation: AtomicBool,
@@ -73,7 +73,7 @@ impl PreparedCall {
         now: tokio::time::Instant,
         end: tokio::time::Instant,
         options: CallOptions,
-        progress: Progress,
+        progress: CallProgress,
     ) -> Self {
         Self {
             end,
@@ -121,8 +121,8 @@ impl PreparedCall {
         method: &'a str,
         shape: Shape,
         left: Duration,
-    ) -> Head<&'a str, &'a Metadata> {
-        Head {
+    ) -> RequestHead<&'a str, &'a Metadata> {
+        RequestHead {
             method,
             shape,
             encoding: self.options.encoding,
@@ -145,7 +145,7 @@ impl PreparedCall {
                 self.start(),
                 self.end,
                 CallOptions { trace: self.options.trace, ..options },
-                Progress::on_connection(),
+                CallProgress::on_connection(),
             )
         }
     }
@@ -211,7 +211,7 @@ fn round_up_to_millis(time: Duration) -> Duration {
 /// Progress of a call over all its attempts. Determines whether the peer can have executed a failed
 /// call.
 #[derive(Debug, Default)]
-pub(super) struct Progress {
+pub(super) struct CallProgress {
     connected: AtomicBool,
     sent: AtomicBool,
     /// Whether an earlier attempt has an unknown outcome.
@@ -220,7 +220,7 @@ pub(super) struct Progress {
     refused: AtomicBool,
 }
 
-impl Progress {
+impl CallProgress {
     /// Progress of a call on an existing connection.
     pub(super) fn on_connection() -> Self {
         Self { connected: true.into(), sent: true.into(), ..Self::default() }

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::RetryPolicy;
-use super::attempt::Attempt;
+use super::attempt::CallAttempt;
 use crate::call::span;
 use crate::{Advice, Code, Status};
 
@@ -21,14 +21,14 @@ const MAX_MOVES: usize = 8;
 /// Token bucket that all calls of a client share.
 #[derive(Debug)]
 pub(super) struct RetryBudget {
-    state: Mutex<Tokens>,
+    state: Mutex<RetryTokens>,
     capacity: f64,
     deposit: f64,
     refill_per_second: f64,
 }
 
 #[derive(Debug)]
-struct Tokens {
+struct RetryTokens {
     tokens: f64,
     at: Instant,
 }
@@ -37,7 +37,7 @@ impl RetryBudget {
     pub(super) fn new(policy: &RetryPolicy, now: Instant) -> Self {
         let capacity = f64::from(policy.budget);
         Self {
-            state: Mutex::new(Tokens { tokens: capacity, at: now }),
+            state: Mutex::new(RetryTokens { tokens: capacity, at: now }),
             capacity,
             deposit: policy.deposit.max(0.0),
             refill_per_second: policy.refill_per_second.max(0.0),
@@ -64,7 +64,7 @@ impl RetryBudget {
     }
 }
 
-impl Attempt<'_> {
+impl CallAttempt<'_> {
     /// Repeats `send` until it succeeds, or the retry policy ends the call. It gets the address,
     /// and whether the call has just begun. Also returns the address that has answered.
     pub(super) async fn with_retries<T, F: Future<Output = Result<T, Status>>>(

@@ -8,11 +8,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::Client;
-use super::attempt::Attempt;
+use super::attempt::CallAttempt;
 use super::capabilities::{ReflectionMethod, ServerCapabilities};
 use super::prepared::PreparedCall;
-use super::typed::Versions;
-use super::typed::{Agreement, Agreements};
+use super::typed::TypeVersions;
+use super::typed::{AgreementCache, TypeAgreement};
 use crate::evolution::MethodTypes;
 use crate::reflection::{EXTENSIBLE, Layout, ProbeFn, align_arguments};
 use crate::wire::body::{MAX_LAYOUT, ReaderId};
@@ -25,8 +25,8 @@ impl Client {
         encoding == Encoding::Native && self.kind == StreamKind::Rpc
     }
 
-    pub(super) fn versions(&self, response: ProbeFn) -> Versions {
-        Versions {
+    pub(super) fn versions(&self, response: ProbeFn) -> TypeVersions {
+        TypeVersions {
             request: self.declared.map(|types| types.request.probe as usize),
             response: response as usize,
             is_extensible: self.declared.is_some_and(|types| types.is_extensible),
@@ -40,14 +40,14 @@ impl Client {
         method: &str,
         response: ProbeFn,
         prepared: &PreparedCall,
-    ) -> Result<Arc<Agreement>, Status> {
-        let uncached = Agreements::default();
+    ) -> Result<Arc<TypeAgreement>, Status> {
+        let uncached = AgreementCache::default();
         let agreements = connection.attached().unwrap_or(&uncached);
         let agreement = match agreements.known(method, self.versions(response), Arc::clone) {
             Some(agreement) => agreement,
             None => {
                 let received = ResponseMetadata::new();
-                let exchange = Exchange {
+                let exchange = TypeExchange {
                     client: self,
                     connection,
                     capabilities: &agreements.capabilities,
@@ -65,7 +65,7 @@ impl Client {
 }
 
 /// Asks a server for the types of one method, and compares them with those of the caller.
-pub(super) struct Exchange<'a> {
+pub(super) struct TypeExchange<'a> {
     client: &'a Client,
     connection: &'a Connection,
     pub(super) capabilities: &'a ServerCapabilities,
@@ -75,8 +75,8 @@ pub(super) struct Exchange<'a> {
     received: ResponseMetadata,
 }
 
-impl Exchange<'_> {
-    async fn agree(&self, response: ProbeFn) -> Result<Arc<Agreement>, Status> {
+impl TypeExchange<'_> {
+    async fn agree(&self, response: ProbeFn) -> Result<Arc<TypeAgreement>, Status> {
         let (layout, needs_names) = Layout::explore(response);
         let described = Some(Bincode::encode(&layout)?).filter(|bytes| bytes.len() <= MAX_LAYOUT);
         let request = (self.method, described.unwrap_or_default());
@@ -102,7 +102,7 @@ impl Exchange<'_> {
         };
         let older_request = schema.as_ref().and_then(|schema| self.older_request(schema));
         let is_extensible = self.received.get().get(EXTENSIBLE).is_some();
-        Ok(Arc::new(Agreement {
+        Ok(Arc::new(TypeAgreement {
             schema,
             reader,
             refusal,
@@ -154,7 +154,7 @@ impl Exchange<'_> {
         let mut prepared = self.prepared.preceding();
         prepared.options.response_metadata = Some(self.received.clone());
         let prepared = &prepared;
-        let call = Attempt { client: self.client, method, request, prepared, types: None };
+        let call = CallAttempt { client: self.client, method, request, prepared, types: None };
         let cause = match call.in_turn(self.connection, false).await {
             Ok(body) => match Bincode::decode(&body) {
                 Ok(answer) => return Ok(Some(answer)),

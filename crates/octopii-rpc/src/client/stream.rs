@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use super::balance::Servers;
 use super::halves::{RawResponses, RawSender};
 use super::typed::{CallTypes, TypedRequest};
-use super::unary::Outbound;
+use super::unary::BorrowedCall;
 use super::{CallOptions, Client, malformed};
 use crate::codec::Writable;
 use crate::reflection::{ProbeFn, explore};
@@ -123,7 +123,7 @@ impl Client {
         options: CallOptions,
     ) -> Result<(Option<RawSender>, RawResponses), Status> {
         let types = self.checks(options.encoding).then_some(types);
-        let call = Outbound { servers: &servers, method, request: body, types };
+        let call = BorrowedCall { servers: &servers, method, request: body, types };
         self.open_stream(call, shape, options).await
     }
 }
@@ -179,9 +179,9 @@ impl<T: DeserializeOwned> Stream for Responses<T> {
             let Some(body) = ready!(raw.bodies.poll_next_unpin(cx)?) else {
                 return Poll::Ready(None);
             };
-            match (raw.format.decode(&body), &raw.inquiry) {
-                (Err(error), Some(inquiry)) => {
-                    raw.reducing = Some(inquiry.clone().reduce(body, error));
+            match (raw.format.decode(&body), &raw.fallback) {
+                (Err(error), Some(fallback)) => {
+                    raw.reducing = Some(fallback.clone().reduce(body, error));
                 }
                 (decoded, _) => {
                     return Poll::Ready(Some(decoded.map_err(|error| malformed(&error))));

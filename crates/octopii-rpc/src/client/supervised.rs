@@ -16,53 +16,54 @@ use tracing::Instrument;
 
 use super::Client;
 use super::balance::Servers;
-use super::halves::{Opening, RawResponses, RawSender};
+use super::halves::{OpenStreamFuture, RawResponses, RawSender};
 use super::layers::CallService;
-use super::open::{Milestones, is_repeatable};
+use super::open::{OpenProgress, is_repeatable};
 use super::options::CallOptions;
 use super::typed::{CallTypes, TypedRequest};
-use super::unary::Outbound;
-use crate::call::context::Inherited;
-use crate::codec::{CodecError, Recorded};
+use super::unary::BorrowedCall;
+use crate::call::context::InheritedContext;
+use crate::codec::{CodecError, RecordedValue};
 use crate::reflection::ProbeFn;
 use crate::shape::Shape;
 use crate::status::{Code, Status};
 
-/// An [`Outbound`] that borrows nothing from the caller.
+/// A copy of a [`BorrowedCall`] that borrows nothing from the caller.
 struct OwnedCall {
     servers: Servers,
     method: String,
     shape: Shape,
     request: Bytes,
-    typed_request: Option<(Recorded, Result<Bytes, CodecError>)>,
+    typed_request: Option<(RecordedValue, Result<Bytes, CodecError>)>,
     /// `None` if the types are not checked.
     response: Option<ProbeFn>,
-    milestones: Milestones,
+    progress: OpenProgress,
 }
 
 impl Client {
     /// Starts a call of any shape. Only a stream of requests has a sender.
     pub(super) async fn open_stream(
         &self,
-        call: Outbound<'_>,
+        call: BorrowedCall<'_>,
         shape: Shape,
         options: CallOptions,
     ) -> Result<(Option<RawSender>, RawResponses), Status> {
-        let milestones = Milestones { has_layers: self.layers.is_some(), ..Milestones::default() };
-        if !milestones.has_layers && !is_repeatable(shape, &options) {
-            let responses = self.open_raw(call, shape, options, &milestones).await?;
-            return Ok((milestones.sender.into_inner(), responses));
+        let progress =
+            OpenProgress { has_layers: self.layers.is_some(), ..OpenProgress::default() };
+        if !progress.has_layers && !is_repeatable(shape, &options) {
+            let responses = self.open_raw(call, shape, options, &progress).await?;
+            return Ok((progress.sender.into_inner(), responses));
         }
 
         let format = self.response_format(options.encoding, None);
-        let call = Arc::new(OwnedCall::new(call, shape, milestones));
+        let call = Arc::new(OwnedCall::new(call, shape, progress));
         let opening = match self.layers.clone() {
             Some(layers) => self.clone().open_layered(layers, Arc::clone(&call), options).boxed(),
             None => Arc::clone(&call).open(self.clone(), options),
         };
-        let rest = run_until(opening, &call.milestones.is_open).await?;
+        let rest = run_until(opening, &call.progress.is_open).await?;
         let responses = RawResponses::after(self.in_background(rest).await?, format);
-        let sender = call.milestones.sender.lock().take();
+        let sender = call.progress.sender.lock().take();
         Ok((sender, responses))
     }
 
@@ -72,7 +73,7 @@ impl Client {
         call: Arc<OwnedCall>,
         options: CallOptions,
     ) -> Result<RawResponses, Status> {
-        let Milestones { is_open, is_accepted, .. } = &call.milestones;
+        let OpenProgress { is_open, is_accepted, .. } = &call.progress;
         let latest_failure = &Mutex::new(Status::new(
             Code::Cancelled,
             "a middleware layer tried to repeat the call, but a call that streams its requests \
@@ -94,8 +95,8 @@ impl Client {
     }
 
     /// Continues an opening in a task, which ends when the result is dropped.
-    async fn in_background(&self, rest: Opening) -> Result<Opening, Status> {
-        let rest = match Inherited::current() {
+    async fn in_background(&self, rest: OpenStreamFuture) -> Result<OpenStreamFuture, Status> {
+        let rest = match InheritedContext::current() {
             Some(inherited) => inherited.scope(rest).boxed(),
             None => rest,
         };
@@ -108,37 +109,41 @@ impl Client {
 }
 
 impl OwnedCall {
-    fn new(call: Outbound<'_>, shape: Shape, milestones: Milestones) -> Self {
+    fn new(call: BorrowedCall<'_>, shape: Shape, progress: OpenProgress) -> Self {
         let typed = call.types.and_then(|types| types.request);
         Self {
             servers: call.servers.clone(),
             method: call.method.to_owned(),
             shape,
             request: call.request.clone(),
-            typed_request: typed.map(|typed| (Recorded::of(typed.value), typed.bincode.clone())),
+            typed_request: typed
+                .map(|typed| (RecordedValue::of(typed.value), typed.bincode.clone())),
             response: call.types.map(|types| types.response),
-            milestones,
+            progress,
         }
     }
 
-    fn open(self: Arc<Self>, client: Client, options: CallOptions) -> Opening {
+    fn open(self: Arc<Self>, client: Client, options: CallOptions) -> OpenStreamFuture {
         Box::pin(async move {
             let typed = self.typed_request.as_ref();
             let typed = typed.map(|(value, bincode)| TypedRequest { value, bincode });
-            let call = Outbound {
+            let call = BorrowedCall {
                 servers: &self.servers,
                 method: &self.method,
                 request: &self.request,
                 types: self.response.map(|response| CallTypes { request: typed, response }),
             };
-            client.open_raw(call, self.shape, options, &self.milestones).await
+            client.open_raw(call, self.shape, options, &self.progress).await
         })
     }
 }
 
 /// Polls an opening until it has set its `milestone`, or has ended. Returns the rest of it. Fails
 /// only with an error from before the milestone.
-async fn run_until(mut opening: Opening, milestone: &AtomicBool) -> Result<Opening, Status> {
+async fn run_until(
+    mut opening: OpenStreamFuture,
+    milestone: &AtomicBool,
+) -> Result<OpenStreamFuture, Status> {
     let ended = poll_fn(|cx| match opening.poll_unpin(cx) {
         Poll::Pending if milestone.load(Relaxed) => Poll::Ready(None),
         polled => polled.map(Some),

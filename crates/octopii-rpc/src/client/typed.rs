@@ -14,7 +14,7 @@ use super::capabilities::ServerCapabilities;
 use crate::codec::{Writable, arguments};
 use crate::evolution::{MethodTypes, would_lose};
 use crate::reflection::Layout;
-use crate::reflection::{Fit, ProbeFn, request_fits};
+use crate::reflection::{ProbeFn, TypeFit, request_fits};
 use crate::wire::body::{ONLY_BINCODE, ReaderId, is_marked, named};
 use crate::wire::body::{marked, self_describing};
 use crate::{Code, CodecError, MethodInfo, Status};
@@ -41,14 +41,14 @@ pub(super) struct CallTypes<'a> {
 
 impl CallTypes<'_> {
     /// Returns the self-describing body of the request, if it needs one.
-    pub(super) fn named(self, agreement: &Agreement) -> Result<Option<Bytes>, Status> {
+    pub(super) fn named(self, agreement: &TypeAgreement) -> Result<Option<Bytes>, Status> {
         if !self.needs_names(agreement)? {
             return Ok(None);
         }
         self.request.map(|request| agreement.named(request.value)).transpose()
     }
 
-    pub(super) fn needs_names(self, agreement: &Agreement) -> Result<bool, Status> {
+    pub(super) fn needs_names(self, agreement: &TypeAgreement) -> Result<bool, Status> {
         if let Some(refusal) = &agreement.refusal {
             return Err(refusal.clone());
         }
@@ -59,7 +59,7 @@ impl CallTypes<'_> {
 
 /// The terms of a method of the peer, for one response type.
 #[derive(Debug, Default)]
-pub(super) struct Agreement {
+pub(super) struct TypeAgreement {
     /// `None` if the peer does not describe the method.
     pub(super) schema: Option<MethodInfo>,
     /// `None` if the method knows only bincode.
@@ -75,7 +75,7 @@ pub(super) struct Agreement {
     pub(super) is_extensible: bool,
 }
 
-impl Agreement {
+impl TypeAgreement {
     /// Returns the self-describing body of a request, with the fields and the arguments that the
     /// peer knows.
     pub(super) fn named(&self, value: &dyn Writable) -> Result<Bytes, Status> {
@@ -105,7 +105,7 @@ impl Agreement {
             (Ok(_), None) => return Ok(false),
             (Ok(body), Some(schema)) => match request_fits(schema, value) {
                 Ok(fit) => {
-                    let is_exact = fit == Fit::Exact && self.other_arguments.is_none();
+                    let is_exact = fit == TypeFit::Exact && self.other_arguments.is_none();
                     return Ok(has_names && (!is_exact || is_marked(body)));
                 }
                 Err(mismatch) if mismatch.names_help => mismatch.message(schema),
@@ -131,28 +131,28 @@ pub(super) fn only_bincode(cause: &str) -> Status {
 /// The versions of the types of a call, as the addresses of their probes. Names of types are not
 /// unique.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Versions {
+pub(super) struct TypeVersions {
     pub(super) request: Option<usize>,
     pub(super) response: usize,
     pub(super) is_extensible: bool,
 }
 
-type Cell = Arc<OnceCell<Arc<Agreement>>>;
+type AgreementCell = Arc<OnceCell<Arc<TypeAgreement>>>;
 
 /// Agreements with the peer of a connection.
 #[derive(Debug, Default)]
-pub(super) struct Agreements {
-    methods: RwLock<BTreeMap<String, Vec<(Versions, Cell)>>>,
+pub(super) struct AgreementCache {
+    methods: RwLock<BTreeMap<String, Vec<(TypeVersions, AgreementCell)>>>,
     pub(super) capabilities: ServerCapabilities,
 }
 
-impl Agreements {
+impl AgreementCache {
     /// Calls `read` with an agreement, if it is known.
     pub(super) fn known<T>(
         &self,
         method: &str,
-        versions: Versions,
-        read: impl FnOnce(&Arc<Agreement>) -> T,
+        versions: TypeVersions,
+        read: impl FnOnce(&Arc<TypeAgreement>) -> T,
     ) -> Option<T> {
         let methods = self.methods.read();
         let (_, cell) = methods.get(method)?.iter().find(|(known, _)| *known == versions)?;
@@ -160,7 +160,7 @@ impl Agreements {
     }
 
     /// Returns the place of an agreement. Concurrent calls share it.
-    pub(super) fn cell(&self, method: &str, versions: Versions) -> Cell {
+    pub(super) fn cell(&self, method: &str, versions: TypeVersions) -> AgreementCell {
         let mut methods = self.methods.write();
         if methods.len() >= MAX_METHODS {
             methods.clear();
@@ -172,7 +172,7 @@ impl Agreements {
         if cells.len() >= MAX_RESPONSES {
             cells.clear();
         }
-        let cell = Cell::default();
+        let cell = AgreementCell::default();
         cells.push((versions, Arc::clone(&cell)));
         cell
     }

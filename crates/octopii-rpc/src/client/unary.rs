@@ -8,19 +8,19 @@ use futures_util::future::BoxFuture;
 use octopii_transport::Address;
 
 use super::Client;
-use super::attempt::Attempt;
-use super::balance::{Choice, Servers, Target};
-use super::inquiry::Inquiry;
+use super::attempt::CallAttempt;
+use super::balance::{CallTarget, ChosenServer, Servers};
 use super::layers::CallService;
 use super::options::CallOptions;
-use super::prepared::Progress;
+use super::prepared::CallProgress;
 use super::typed::CallTypes;
+use super::unknown_fields::UnknownFieldFallback;
 use crate::status::Status;
 use crate::wire::body::{ReaderId, is_marked};
 
 /// A call without its options, which layers can still change.
 #[derive(Clone, Copy)]
-pub(super) struct Outbound<'a> {
+pub(super) struct BorrowedCall<'a> {
     pub(super) servers: &'a Servers,
     pub(super) method: &'a str,
     /// Empty if the requests are a stream.
@@ -29,51 +29,54 @@ pub(super) struct Outbound<'a> {
 }
 
 /// A response, with what its decoder needs.
-pub(super) struct Answered {
+pub(super) struct UnaryResponse {
     pub(super) body: Bytes,
     pub(super) reader: Option<ReaderId>,
-    pub(super) inquiry: Option<Box<Inquiry>>,
+    pub(super) fallback: Option<Box<UnknownFieldFallback>>,
 }
 
 impl Client {
     pub(super) async fn unary(
         &self,
-        call: Outbound<'_>,
+        call: BorrowedCall<'_>,
         options: CallOptions,
-    ) -> Result<Answered, Status> {
+    ) -> Result<UnaryResponse, Status> {
         if let Some(layers) = &self.layers {
             return self.layered_unary(layers, call, options).await;
         }
-        let Outbound { servers, method, request, types } = call;
-        let prepared = &self.prepare(method, options, Progress::default());
-        let attempt = Attempt { client: self, method, request, prepared, types };
+        let BorrowedCall { servers, method, request, types } = call;
+        let prepared = &self.prepare(method, options, CallProgress::default());
+        let attempt = CallAttempt { client: self, method, request, prepared, types };
         let (body, server) = match &servers.0 {
-            Target::One(addr) => {
+            CallTarget::One(addr) => {
                 let send = |addr, is_first| async move { attempt.run(&addr, is_first).await };
                 // Pinned here, because `timeout` takes the future by value and would copy it
                 // several times.
                 let calling = pin!(attempt.with_retries(addr, send));
                 prepared.within(self.endpoint.executor(), method, calling).await?
             }
-            Target::Several(set) => {
-                let send = |choice: Choice| async move {
+            CallTarget::Several(set) => {
+                let send = |choice: ChosenServer| async move {
                     attempt.run(&choice.addr.into(), choice.is_first).await
                 };
-                let (body, lease) = set.call(attempt, false, send).await?;
-                (body, Address::from(lease.addr()))
+                let (body, guard) = set.call(attempt, false, send).await?;
+                (body, Address::from(guard.addr()))
             }
         };
-        let inquiry =
-            if is_marked(&body) { Inquiry::new(self, &server, method, prepared) } else { None };
-        Ok(Answered { body, reader: prepared.reader(), inquiry })
+        let fallback = if is_marked(&body) {
+            UnknownFieldFallback::new(self, &server, method, prepared)
+        } else {
+            None
+        };
+        Ok(UnaryResponse { body, reader: prepared.reader(), fallback })
     }
 
     fn layered_unary<'a>(
         &'a self,
         layers: &'a CallService,
-        call: Outbound<'a>,
+        call: BorrowedCall<'a>,
         options: CallOptions,
-    ) -> BoxFuture<'a, Result<Answered, Status>> {
+    ) -> BoxFuture<'a, Result<UnaryResponse, Status>> {
         let attempt =
             move |client: Self, options| async move { client.unary(call, options).await }.boxed();
         self.through(layers, call.method, options, attempt).boxed()

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use serde::de::IgnoredAny;
 
-use super::limits::Limits;
+use super::limits::ValueLimits;
 use super::self_describing::{length_of_values, token};
 use super::{CodecError, cannot_decode};
 
@@ -24,7 +24,7 @@ pub(crate) fn resize(
         (_, [token::LIST, values @ .., token::END]) => values,
         _ => return Err(cannot_decode("the arguments are not a list")),
     };
-    let length = Limits::STORED.run(|level| length_of_values(values, own.min(wanted), level));
+    let length = ValueLimits::STORED.run(|level| length_of_values(values, own.min(wanted), level));
     let (kept, removed) = values.split_at(length.map_err(cannot_decode)?.map_err(cannot_decode)?);
     if let Some(position) = removed.iter().position(|byte| *byte != token::NONE) {
         return Ok(Err(wanted + position));

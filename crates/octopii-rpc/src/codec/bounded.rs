@@ -9,45 +9,49 @@ use serde::de::{
     DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, SeqAccess, VariantAccess, Visitor,
 };
 
-use super::limits::Level;
+use super::limits::NestingLevel;
 
 /// Number of entries in a node of a `BTreeMap`. Its first entry allocates a whole node.
 const MAP_NODE: usize = 11;
 
 /// A seed, or the access to an enum, at a depth.
-pub(super) struct Bounded<'a, T> {
+pub(super) struct DepthBounded<'a, T> {
     pub(super) inner: T,
-    pub(super) level: Level<'a>,
+    pub(super) level: NestingLevel<'a>,
 }
 
-impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Bounded<'_, S> {
+impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for DepthBounded<'_, S> {
     type Value = S::Value;
 
     #[inline]
     fn deserialize<D: Deserializer<'de>>(self, inner: D) -> Result<S::Value, D::Error> {
-        self.inner.deserialize(Source { inner, level: self.level, counted: size_of::<S::Value>() })
+        self.inner.deserialize(BoundedDeserializer {
+            inner,
+            level: self.level,
+            counted: size_of::<S::Value>(),
+        })
     }
 }
 
 /// The deserializer of one value.
-struct Source<'a, D> {
+struct BoundedDeserializer<'a, D> {
     inner: D,
-    level: Level<'a>,
+    level: NestingLevel<'a>,
     /// Size of the place for the value. A larger value is behind a pointer, so it is not counted
     /// yet.
     counted: usize,
 }
 
-impl<'a, D> Source<'a, D> {
+impl<'a, D> BoundedDeserializer<'a, D> {
     #[inline]
     fn visit<'de, V: Visitor<'de>, E: Error, const HEAP: bool>(
         &self,
         inner: V,
-    ) -> Result<Visit<'a, V, HEAP>, E> {
+    ) -> Result<BoundedVisitor<'a, V, HEAP>, E> {
         if size_of::<V::Value>() > self.counted {
             self.level.charge(size_of::<V::Value>()).map_err(E::custom)?;
         }
-        Ok(Visit { inner, level: self.level })
+        Ok(BoundedVisitor { inner, level: self.level })
     }
 }
 
@@ -72,7 +76,7 @@ macro_rules! containers {
 
 type Name = &'static str;
 
-impl<'de, D: Deserializer<'de>> Deserializer<'de> for Source<'_, D> {
+impl<'de, D: Deserializer<'de>> Deserializer<'de> for BoundedDeserializer<'_, D> {
     type Error = D::Error;
 
     scalars! {
@@ -95,12 +99,12 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Source<'_, D> {
     /// Borrows the string first. bincode would allocate the announced length before it reads.
     #[inline]
     fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
-        self.deserialize_str(Owned(visitor))
+        self.deserialize_str(CopyingVisitor(visitor))
     }
 
     #[inline]
     fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
-        self.deserialize_bytes(Owned(visitor))
+        self.deserialize_bytes(CopyingVisitor(visitor))
     }
 
     #[inline]
@@ -110,9 +114,9 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Source<'_, D> {
 }
 
 /// Passes copies of strings and bytes to a visitor that has asked for them.
-struct Owned<V>(V);
+struct CopyingVisitor<V>(V);
 
-impl<'de, V: Visitor<'de>> Visitor<'de> for Owned<V> {
+impl<'de, V: Visitor<'de>> Visitor<'de> for CopyingVisitor<V> {
     type Value = V::Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -136,9 +140,9 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Owned<V> {
 
 /// A visitor. `HEAP` is true if the elements of the value lie outside of it, as those of a `Vec`
 /// do.
-struct Visit<'a, V, const HEAP: bool> {
+struct BoundedVisitor<'a, V, const HEAP: bool> {
     inner: V,
-    level: Level<'a>,
+    level: NestingLevel<'a>,
 }
 
 macro_rules! visit_scalars {
@@ -165,12 +169,12 @@ macro_rules! visit_wrappers {
         $(#[inline]
         fn $method<D: Deserializer<'de>>(self, inner: D) -> Result<V::Value, D::Error> {
             let level = self.level.deeper().map_err(D::Error::custom)?;
-            self.inner.$method(Source { inner, level, counted: size_of::<V::Value>() })
+            self.inner.$method(BoundedDeserializer { inner, level, counted: size_of::<V::Value>() })
         })*
     };
 }
 
-impl<'de, V: Visitor<'de>, const HEAP: bool> Visitor<'de> for Visit<'_, V, HEAP> {
+impl<'de, V: Visitor<'de>, const HEAP: bool> Visitor<'de> for BoundedVisitor<'_, V, HEAP> {
     type Value = V::Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -193,30 +197,30 @@ impl<'de, V: Visitor<'de>, const HEAP: bool> Visitor<'de> for Visit<'_, V, HEAP>
     #[inline]
     fn visit_seq<A: SeqAccess<'de>>(self, inner: A) -> Result<V::Value, A::Error> {
         let level = self.level.deeper().map_err(A::Error::custom)?;
-        self.inner.visit_seq(Parts::<A, HEAP> { inner, level, entries: 0 })
+        self.inner.visit_seq(BoundedAccess::<A, HEAP> { inner, level, entries: 0 })
     }
 
     #[inline]
     fn visit_map<A: MapAccess<'de>>(self, inner: A) -> Result<V::Value, A::Error> {
         let level = self.level.deeper().map_err(A::Error::custom)?;
-        self.inner.visit_map(Parts::<A, HEAP> { inner, level, entries: 0 })
+        self.inner.visit_map(BoundedAccess::<A, HEAP> { inner, level, entries: 0 })
     }
 
     #[inline]
     fn visit_enum<A: EnumAccess<'de>>(self, inner: A) -> Result<V::Value, A::Error> {
-        self.inner.visit_enum(Bounded { inner, level: self.level })
+        self.inner.visit_enum(DepthBounded { inner, level: self.level })
     }
 }
 
 /// The elements of a list or tuple, or the entries of a map or struct.
-struct Parts<'a, A, const HEAP: bool> {
+struct BoundedAccess<'a, A, const HEAP: bool> {
     inner: A,
-    level: Level<'a>,
+    level: NestingLevel<'a>,
     /// Number of keys so far.
     entries: usize,
 }
 
-impl<A, const HEAP: bool> Parts<'_, A, HEAP> {
+impl<A, const HEAP: bool> BoundedAccess<'_, A, HEAP> {
     /// Counts `count` elements of a collection. An element can take neither input nor memory, so a
     /// minimum limits the time.
     #[inline]
@@ -246,7 +250,7 @@ impl<A, const HEAP: bool> Parts<'_, A, HEAP> {
     }
 }
 
-impl<'de, A: SeqAccess<'de>, const HEAP: bool> SeqAccess<'de> for Parts<'_, A, HEAP> {
+impl<'de, A: SeqAccess<'de>, const HEAP: bool> SeqAccess<'de> for BoundedAccess<'_, A, HEAP> {
     type Error = A::Error;
 
     #[inline]
@@ -254,7 +258,7 @@ impl<'de, A: SeqAccess<'de>, const HEAP: bool> SeqAccess<'de> for Parts<'_, A, H
         &mut self,
         inner: S,
     ) -> Result<Option<S::Value>, A::Error> {
-        let element = self.inner.next_element_seed(Bounded { inner, level: self.level });
+        let element = self.inner.next_element_seed(DepthBounded { inner, level: self.level });
         if let Ok(Some(_)) = element {
             self.charge::<S::Value, A::Error>(1)?;
         }
@@ -267,7 +271,7 @@ impl<'de, A: SeqAccess<'de>, const HEAP: bool> SeqAccess<'de> for Parts<'_, A, H
     }
 }
 
-impl<'de, A: MapAccess<'de>, const HEAP: bool> MapAccess<'de> for Parts<'_, A, HEAP> {
+impl<'de, A: MapAccess<'de>, const HEAP: bool> MapAccess<'de> for BoundedAccess<'_, A, HEAP> {
     type Error = A::Error;
 
     #[inline]
@@ -275,7 +279,7 @@ impl<'de, A: MapAccess<'de>, const HEAP: bool> MapAccess<'de> for Parts<'_, A, H
         &mut self,
         inner: S,
     ) -> Result<Option<S::Value>, A::Error> {
-        let key = self.inner.next_key_seed(Bounded { inner, level: self.level });
+        let key = self.inner.next_key_seed(DepthBounded { inner, level: self.level });
         if let Ok(Some(_)) = key {
             self.entries += 1;
             self.charge::<S::Value, A::Error>(self.allocated())?;
@@ -286,7 +290,7 @@ impl<'de, A: MapAccess<'de>, const HEAP: bool> MapAccess<'de> for Parts<'_, A, H
     #[inline]
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, inner: S) -> Result<S::Value, A::Error> {
         self.charge::<S::Value, A::Error>(self.allocated())?;
-        self.inner.next_value_seed(Bounded { inner, level: self.level })
+        self.inner.next_value_seed(DepthBounded { inner, level: self.level })
     }
 
     #[inline]
@@ -295,9 +299,9 @@ impl<'de, A: MapAccess<'de>, const HEAP: bool> MapAccess<'de> for Parts<'_, A, H
     }
 }
 
-impl<'de, 'a, A: EnumAccess<'de>> EnumAccess<'de> for Bounded<'a, A> {
+impl<'de, 'a, A: EnumAccess<'de>> EnumAccess<'de> for DepthBounded<'a, A> {
     type Error = A::Error;
-    type Variant = Bounded<'a, A::Variant>;
+    type Variant = DepthBounded<'a, A::Variant>;
 
     #[inline]
     fn variant_seed<S: DeserializeSeed<'de>>(
@@ -305,11 +309,11 @@ impl<'de, 'a, A: EnumAccess<'de>> EnumAccess<'de> for Bounded<'a, A> {
         seed: S,
     ) -> Result<(S::Value, Self::Variant), A::Error> {
         let (variant, inner) = self.inner.variant_seed(seed)?;
-        Ok((variant, Bounded { inner, level: self.level }))
+        Ok((variant, DepthBounded { inner, level: self.level }))
     }
 }
 
-impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Bounded<'_, A> {
+impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for DepthBounded<'_, A> {
     type Error = A::Error;
 
     #[inline]
@@ -320,13 +324,13 @@ impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Bounded<'_, A> {
     #[inline]
     fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, inner: S) -> Result<S::Value, A::Error> {
         let level = self.level.deeper().map_err(A::Error::custom)?;
-        self.inner.newtype_variant_seed(Bounded { inner, level })
+        self.inner.newtype_variant_seed(DepthBounded { inner, level })
     }
 
     #[inline]
     fn tuple_variant<V: Visitor<'de>>(self, len: usize, inner: V) -> Result<V::Value, A::Error> {
         let level = self.level.deeper().map_err(A::Error::custom)?;
-        self.inner.tuple_variant(len, Visit::<V, false> { inner, level })
+        self.inner.tuple_variant(len, BoundedVisitor::<V, false> { inner, level })
     }
 
     #[inline]
@@ -336,6 +340,6 @@ impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Bounded<'_, A> {
         inner: V,
     ) -> Result<V::Value, A::Error> {
         let level = self.level.deeper().map_err(A::Error::custom)?;
-        self.inner.struct_variant(fields, Visit::<V, false> { inner, level })
+        self.inner.struct_variant(fields, BoundedVisitor::<V, false> { inner, level })
     }
 }

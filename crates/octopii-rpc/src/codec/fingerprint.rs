@@ -5,8 +5,8 @@
 
 use std::hash::{DefaultHasher, Hasher};
 
-use super::part::{Name, Part};
-use super::self_describing::token::{self, Reader, Token};
+use super::part::{Name, ValuePart};
+use super::self_describing::token::{self, Token, TokenReader};
 use super::self_describing::{Encoder, Error};
 
 /// Whether the order of elements counts. The format cannot tell a list from a set.
@@ -56,7 +56,7 @@ impl Fingerprinter {
 
     /// Adds a whole encoded value.
     pub(super) fn add_encoded(&mut self, bytes: &[u8]) -> Result<(), Error> {
-        let mut reader = Reader::new(bytes);
+        let mut reader = TokenReader::new(bytes);
         while reader.left() > 0 {
             let awaits_name = self.current.tag == token::STRUCT && !self.current.has_key;
             if reader.skip(if awaits_name { token::NO_NAME } else { token::END }) {
@@ -73,18 +73,18 @@ impl Fingerprinter {
     /// Adds a part from a serializer. `encode` writes it.
     pub(super) fn add_part(
         &mut self,
-        part: Part,
+        part: ValuePart,
         encode: impl FnOnce(&mut Encoder<Name>) -> Result<(), Error>,
     ) -> Result<(), Error> {
         match part {
             // The encoding of a name depends on the names before it.
-            Part::Field(name) | Part::UnitVariant(_, name) => self.add(Token::Text(name)),
-            Part::Variant(_, name) => self.add(Token::Variant(name)),
-            Part::End => self.close(),
+            ValuePart::Field(name) | ValuePart::UnitVariant(_, name) => self.add(Token::Text(name)),
+            ValuePart::Variant(_, name) => self.add(Token::Variant(name)),
+            ValuePart::End => self.close(),
             _ => {
                 encode(&mut self.scratch)?;
                 let mut encoded = std::mem::take(&mut self.scratch.out);
-                self.add(Reader::new(&encoded).token()?);
+                self.add(TokenReader::new(&encoded).token()?);
                 encoded.clear();
                 self.scratch.out = encoded;
             }

@@ -4,7 +4,7 @@
 use serde::ser::{Error, Serialize, SerializeStruct, Serializer};
 use serde_json::Result;
 
-use super::part::{Name, Part};
+use super::part::{Name, ValuePart};
 
 /// serde_json writes the content of a struct with one of these names verbatim. Its only field has
 /// the same name.
@@ -14,11 +14,11 @@ const VERBATIM: [&str; 2] = ["$serde_json::private::RawValue", "$serde_json::pri
 pub(crate) struct JsonEncoder {
     pub(super) out: Vec<u8>,
     /// The containers around the next value, each with the number of its keys and values so far.
-    open: Vec<(Container, usize)>,
+    open: Vec<(JsonContainer, usize)>,
 }
 
 #[derive(Clone, Copy)]
-enum Container {
+enum JsonContainer {
     List,
     Map,
     Struct,
@@ -35,12 +35,12 @@ impl JsonEncoder {
         let json = &mut serde_json::Serializer::new(&mut self.out);
         match container {
             // serde_json has its rules for keys only inside a map.
-            Some((Container::Map, count)) if count % 2 == 0 => {
+            Some((JsonContainer::Map, count)) if count % 2 == 0 => {
                 json.collect_map([(value, ())])?;
                 self.out.truncate(self.out.len() - ":null}".len());
                 self.out.remove(start);
             }
-            Some((Container::Verbatim(name), _)) => {
+            Some((JsonContainer::Verbatim(name), _)) => {
                 json.serialize_struct(name, 1)
                     .and_then(|mut raw| raw.serialize_field(name, &value).and(raw.end()))?;
             }
@@ -51,27 +51,29 @@ impl JsonEncoder {
     }
 
     /// Writes any other part.
-    pub(super) fn put(&mut self, part: Part) -> Result<()> {
+    pub(super) fn put(&mut self, part: ValuePart) -> Result<()> {
         match part {
-            Part::Plain(_) | Part::Some => Ok(()),
-            Part::Unit(_) | Part::None => self.scalar(()),
-            Part::Field(_) if matches!(self.open.last(), Some((Container::Verbatim(_), _))) => {
+            ValuePart::Plain(_) | ValuePart::Some => Ok(()),
+            ValuePart::Unit(_) | ValuePart::None => self.scalar(()),
+            ValuePart::Field(_)
+                if matches!(self.open.last(), Some((JsonContainer::Verbatim(_), _))) =>
+            {
                 Ok(())
             }
-            Part::Field(name) | Part::UnitVariant(_, name) => self.scalar(name),
-            Part::Variant(_, name) => {
-                self.begin(Container::Variant, Some(b'{')).and_then(|()| self.scalar(name))
+            ValuePart::Field(name) | ValuePart::UnitVariant(_, name) => self.scalar(name),
+            ValuePart::Variant(_, name) => {
+                self.begin(JsonContainer::Variant, Some(b'{')).and_then(|()| self.scalar(name))
             }
-            Part::List | Part::Tuple(..) => self.begin(Container::List, Some(b'[')),
-            Part::Map => self.begin(Container::Map, Some(b'{')),
-            Part::Struct(name, _) if VERBATIM.contains(&name) => {
-                self.begin(Container::Verbatim(name), None)
+            ValuePart::List | ValuePart::Tuple(..) => self.begin(JsonContainer::List, Some(b'[')),
+            ValuePart::Map => self.begin(JsonContainer::Map, Some(b'{')),
+            ValuePart::Struct(name, _) if VERBATIM.contains(&name) => {
+                self.begin(JsonContainer::Verbatim(name), None)
             }
-            Part::Struct(..) => self.begin(Container::Struct, Some(b'{')),
-            Part::End => {
+            ValuePart::Struct(..) => self.begin(JsonContainer::Struct, Some(b'{')),
+            ValuePart::End => {
                 match self.open.pop() {
-                    Some((Container::List, _)) => self.out.push(b']'),
-                    Some((Container::Verbatim(_), _)) => {}
+                    Some((JsonContainer::List, _)) => self.out.push(b']'),
+                    Some((JsonContainer::Verbatim(_), _)) => {}
                     _ => self.out.push(b'}'),
                 }
                 self.end_variants();
@@ -80,8 +82,8 @@ impl JsonEncoder {
         }
     }
 
-    fn begin(&mut self, container: Container, bracket: Option<u8>) -> Result<()> {
-        if matches!(self.separate(), Some((Container::Map, count)) if count % 2 == 0) {
+    fn begin(&mut self, container: JsonContainer, bracket: Option<u8>) -> Result<()> {
+        if matches!(self.separate(), Some((JsonContainer::Map, count)) if count % 2 == 0) {
             return Err(Error::custom("key must be a string"));
         }
         self.out.extend(bracket);
@@ -91,10 +93,10 @@ impl JsonEncoder {
 
     /// Writes the separator before a key or value. Returns its container, and its number in there.
     #[inline]
-    fn separate(&mut self) -> Option<(Container, usize)> {
+    fn separate(&mut self) -> Option<(JsonContainer, usize)> {
         let (container, count) = self.open.last_mut()?;
         if *count > 0 {
-            self.out.push(if *count % 2 == 0 || matches!(container, Container::List) {
+            self.out.push(if *count % 2 == 0 || matches!(container, JsonContainer::List) {
                 b','
             } else {
                 b':'
@@ -106,7 +108,7 @@ impl JsonEncoder {
 
     #[inline]
     fn end_variants(&mut self) {
-        while self.open.pop_if(|open| matches!(open, (Container::Variant, 2))).is_some() {
+        while self.open.pop_if(|open| matches!(open, (JsonContainer::Variant, 2))).is_some() {
             self.out.push(b'}');
         }
     }

@@ -17,19 +17,19 @@ const STACKS: [usize; 3] = [64 << 20, 256 << 20, 1 << 30];
 
 /// Limits for one value.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Limits {
+pub(crate) struct ValueLimits {
     depth: usize,
     memory: usize,
 }
 
-impl Limits {
+impl ValueLimits {
     pub(crate) const UNTRUSTED: Self = Self { depth: MAX_DEPTH, memory: MAX_MEMORY };
     pub(crate) const STORED: Self = Self { depth: MAX_STORED_DEPTH, memory: usize::MAX };
 
     /// Runs `work` within the limits. If the stack gets short, runs it again on a larger one. The
     /// result therefore depends neither on the thread nor on the build.
     #[inline]
-    pub(crate) fn run<T>(self, work: impl Fn(Level<'_>) -> T) -> Result<T, Refusal> {
+    pub(crate) fn run<T>(self, work: impl Fn(NestingLevel<'_>) -> T) -> Result<T, ValueRefusal> {
         let mut result = None;
         self.run_erased(&mut |level| {
             let made = work(level);
@@ -42,10 +42,10 @@ impl Limits {
     }
 
     /// The part of [`run`](Self::run) that is the same for every type.
-    fn run_erased(self, work: &mut dyn FnMut(Level<'_>)) -> Result<(), Refusal> {
+    fn run_erased(self, work: &mut dyn FnMut(NestingLevel<'_>)) -> Result<(), ValueRefusal> {
         let mut outcome = self.attempt(work);
         for size in STACKS {
-            if outcome != Err(Refusal::Stack) {
+            if outcome != Err(ValueRefusal::Stack) {
                 break;
             }
             outcome = stacker::grow(size, || self.attempt(work));
@@ -53,10 +53,13 @@ impl Limits {
         outcome
     }
 
-    fn attempt(self, work: &mut dyn FnMut(Level<'_>)) -> Result<(), Refusal> {
-        let usage =
-            Usage { depth: self.depth, memory: Cell::new(self.memory), refusal: Cell::new(None) };
-        work(Level { usage: &usage, depth: 0 });
+    fn attempt(self, work: &mut dyn FnMut(NestingLevel<'_>)) -> Result<(), ValueRefusal> {
+        let usage = LimitUsage {
+            depth: self.depth,
+            memory: Cell::new(self.memory),
+            refusal: Cell::new(None),
+        };
+        work(NestingLevel { usage: &usage, depth: 0 });
         // A type can ignore an error and continue with a default.
         usage.refusal.get().map_or(Ok(()), Err)
     }
@@ -64,7 +67,7 @@ impl Limits {
 
 /// Reason why a value is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Refusal {
+pub(crate) enum ValueRefusal {
     #[error(
         "the value is nested more than {0} levels deep: store its parts in a flat list instead"
     )]
@@ -89,26 +92,26 @@ pub(crate) enum Refusal {
 }
 
 #[derive(Debug)]
-struct Usage {
+struct LimitUsage {
     /// Maximum depth.
     depth: usize,
     /// Remaining memory in bytes.
     memory: Cell<usize>,
     /// The first refusal.
-    refusal: Cell<Option<Refusal>>,
+    refusal: Cell<Option<ValueRefusal>>,
 }
 
 /// A depth inside a value.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Level<'a> {
-    usage: &'a Usage,
+pub(crate) struct NestingLevel<'a> {
+    usage: &'a LimitUsage,
     depth: usize,
 }
 
-impl Level<'_> {
+impl NestingLevel<'_> {
     /// Returns the level inside this one.
     #[inline]
-    pub(crate) fn deeper(self) -> Result<Self, Refusal> {
+    pub(crate) fn deeper(self) -> Result<Self, ValueRefusal> {
         let inner = Self { depth: self.depth + 1, ..self };
         if inner.depth > SHALLOW {
             inner.check_depth()?;
@@ -116,24 +119,24 @@ impl Level<'_> {
         Ok(inner)
     }
 
-    fn check_depth(self) -> Result<(), Refusal> {
+    fn check_depth(self) -> Result<(), ValueRefusal> {
         if self.depth > self.usage.depth {
-            return Err(self.refuse(Refusal::Depth(self.usage.depth)));
+            return Err(self.refuse(ValueRefusal::Depth(self.usage.depth)));
         }
         // serde buffers tagged, untagged and flattened parts. It then descends through them again,
         // without a call to the codec. The reserve for each level is for that descent.
         let reserve = (128 << 10) + (self.depth * (32 << 10)).min(128 << 20);
         if stacker::remaining_stack().is_none_or(|left| left < reserve) {
-            return Err(self.refuse(Refusal::Stack));
+            return Err(self.refuse(ValueRefusal::Stack));
         }
         Ok(())
     }
 
     /// Counts memory of the decoded value.
     #[inline]
-    pub(super) fn charge(self, bytes: usize) -> Result<(), Refusal> {
+    pub(super) fn charge(self, bytes: usize) -> Result<(), ValueRefusal> {
         let Some(left) = self.usage.memory.get().checked_sub(bytes) else {
-            return Err(self.refuse(Refusal::Memory));
+            return Err(self.refuse(ValueRefusal::Memory));
         };
         self.usage.memory.set(left);
         Ok(())
@@ -148,7 +151,7 @@ impl Level<'_> {
 
     /// Refuses the whole value.
     #[cold]
-    pub(super) fn refuse(self, refusal: Refusal) -> Refusal {
+    pub(super) fn refuse(self, refusal: ValueRefusal) -> ValueRefusal {
         self.usage.refusal.set(self.usage.refusal.get().or(Some(refusal)));
         refusal
     }
@@ -162,7 +165,7 @@ mod tests {
     /// Otherwise, nine bytes could keep the decoder busy for ever.
     #[test]
     fn elements_without_a_size_count_as_memory() {
-        let limits = Limits { memory: 1 << 10, ..Limits::UNTRUSTED };
+        let limits = ValueLimits { memory: 1 << 10, ..ValueLimits::UNTRUSTED };
         let decode =
             |len: u64| Bincode::decode_within::<Vec<()>>(&Bincode::encode(&len).unwrap(), limits);
         assert_eq!(decode(10).unwrap().len(), 10);

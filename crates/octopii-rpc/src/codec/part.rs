@@ -6,7 +6,7 @@ pub(crate) type Name = &'static str;
 
 /// A part of a value, without its data. Newtypes are no parts.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Part {
+pub(crate) enum ValuePart {
     /// A primitive, a string or bytes.
     Plain(&'static TypeInfo),
     Unit(Name),

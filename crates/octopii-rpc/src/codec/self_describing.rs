@@ -11,6 +11,6 @@ pub(super) mod token;
 
 pub(super) use decoder::Decoder;
 pub(super) use encoder::Encoder;
-pub(super) use loss::{Rule, find_loss, has_new_twins};
+pub(super) use loss::{LossRule, find_loss, has_new_twins};
 pub(super) use narrow::{length_of_values, narrow};
 pub(super) use token::Error;

@@ -14,26 +14,26 @@ use serde::ser::{self, Serialize, Serializer};
 
 use super::fingerprint::Fingerprinter;
 use super::json::JsonEncoder;
-use super::limits::{Level, Refusal};
-use super::part::{Name, Part};
+use super::limits::{NestingLevel, ValueRefusal};
+use super::part::{Name, ValuePart};
 use super::self_describing::{Encoder, Error, token};
 use super::type_info::TypeInfo;
 
-type Done = Result<(), Error>;
+type WriteResult = Result<(), Error>;
 
 /// A value of any type that implements `Serialize`.
 pub(crate) trait Writable {
-    fn write(&self, sink: Sink<'_>, level: Level<'_>) -> Done;
+    fn write(&self, sink: ValueSink<'_>, level: NestingLevel<'_>) -> WriteResult;
 }
 
 impl<T: Serialize + ?Sized> Writable for T {
-    fn write(&self, sink: Sink<'_>, level: Level<'_>) -> Done {
-        self.serialize(&mut Writer { sink, level })
+    fn write(&self, sink: ValueSink<'_>, level: NestingLevel<'_>) -> WriteResult {
+        self.serialize(&mut ValueSerializer { sink, level })
     }
 }
 
 /// Receiver of the parts of a value.
-pub(crate) enum Sink<'a> {
+pub(crate) enum ValueSink<'a> {
     /// Refuses values that bincode would change.
     Bincode(&'a mut Vec<u8>),
     Named(&'a mut Encoder<Name>),
@@ -42,88 +42,92 @@ pub(crate) enum Sink<'a> {
     Fingerprint(&'a mut Fingerprinter),
     /// Gets the parts that bincode would write. Of a list of numbers, it gets only the first.
     /// Returns false to stop.
-    Check(&'a mut dyn FnMut(&Part) -> bool),
+    Check(&'a mut dyn FnMut(&ValuePart) -> bool),
 }
 
-struct Writer<'a, 'b> {
-    sink: Sink<'a>,
+struct ValueSerializer<'a, 'b> {
+    sink: ValueSink<'a>,
     /// Depth of the current value.
-    level: Level<'b>,
+    level: NestingLevel<'b>,
 }
 
-impl<'a, 'b> Writer<'a, 'b> {
+impl<'a, 'b> ValueSerializer<'a, 'b> {
     /// Writes one part. `value` is what bincode writes for it, and `named` writes it with names.
     #[inline(always)]
     fn put(
         &mut self,
         value: impl Encode + Serialize,
-        named: impl FnOnce(&mut Encoder<Name>) -> Done,
-        part: Part,
-    ) -> Done {
+        named: impl FnOnce(&mut Encoder<Name>) -> WriteResult,
+        part: ValuePart,
+    ) -> WriteResult {
         match &mut self.sink {
-            Sink::Bincode(out) => {
-                bincode::encode_into_writer(value, Append(out), standard()).map_err(Error::new)
+            ValueSink::Bincode(out) => {
+                bincode::encode_into_writer(value, VecWriter(out), standard()).map_err(Error::new)
             }
-            Sink::Named(encoder) => named(encoder),
-            Sink::Fingerprint(fingerprinter) => fingerprinter.add_part(part, named),
-            Sink::Json(json) if matches!(part, Part::Plain(_)) => {
+            ValueSink::Named(encoder) => named(encoder),
+            ValueSink::Fingerprint(fingerprinter) => fingerprinter.add_part(part, named),
+            ValueSink::Json(json) if matches!(part, ValuePart::Plain(_)) => {
                 json.scalar(value).map_err(Error::new)
             }
-            Sink::Json(json) => json.put(part).map_err(Error::new),
-            Sink::Check(check) => {
+            ValueSink::Json(json) => json.put(part).map_err(Error::new),
+            ValueSink::Check(check) => {
                 check(&part).then_some(()).ok_or_else(|| Error::new("the check has ended"))
             }
         }
     }
 
     #[inline(never)]
-    fn byte(&mut self, byte: u8) -> Done {
-        if let Sink::Fingerprint(fingerprinter) = &mut self.sink {
+    fn byte(&mut self, byte: u8) -> WriteResult {
+        if let ValueSink::Fingerprint(fingerprinter) = &mut self.sink {
             fingerprinter.add(token::Token::Unsigned(byte.into()));
             return Ok(());
         }
-        self.put(byte, |named| named.unsigned(byte.into()), Part::Plain(&TypeInfo::U8))
+        self.put(byte, |named| named.unsigned(byte.into()), ValuePart::Plain(&TypeInfo::U8))
     }
 
     #[inline]
-    fn descend(&mut self) -> Done {
+    fn descend(&mut self) -> WriteResult {
         self.level = self.level.deeper().map_err(Error::new)?;
         Ok(())
     }
 
-    fn name(&mut self, name: Name) -> Done {
-        self.put((), |named| named.name(name), Part::Field(name))
+    fn name(&mut self, name: Name) -> WriteResult {
+        self.put((), |named| named.name(name), ValuePart::Field(name))
     }
 
     /// Writes the start or end of a container. bincode has neither.
-    fn mark(&mut self, tag: u8, part: Part) -> Done {
+    fn mark(&mut self, tag: u8, part: ValuePart) -> WriteResult {
         self.put((), |named| named.tag(tag), part)
     }
 
     #[inline]
     fn is_bincode(&self) -> bool {
-        matches!(self.sink, Sink::Bincode(_))
+        matches!(self.sink, ValueSink::Bincode(_))
     }
 
-    fn some(&mut self) -> Done {
+    fn some(&mut self) -> WriteResult {
         self.descend()?;
-        self.put(1u8, |named| named.tag(token::SOME), Part::Some)
+        self.put(1u8, |named| named.tag(token::SOME), ValuePart::Some)
     }
 
     /// Begins a variant with content.
-    fn variant(&mut self, number: u32, name: Name) -> Done {
+    fn variant(&mut self, number: u32, name: Name) -> WriteResult {
         self.descend()?;
-        self.put(number, |named| named.variant(token::VARIANT, name), Part::Variant(number, name))
+        self.put(
+            number,
+            |named| named.variant(token::VARIANT, name),
+            ValuePart::Variant(number, name),
+        )
     }
 
     /// Begins a tuple or struct.
     #[inline]
-    fn open(&mut self, tag: u8, part: Part) -> Result<Parts<'_, 'a, 'b>, Error> {
+    fn open(&mut self, tag: u8, part: ValuePart) -> Result<CompoundSerializer<'_, 'a, 'b>, Error> {
         self.descend()?;
         if !self.is_bincode() {
             self.mark(tag, part)?;
         }
-        Ok(Parts { level: self.level, writer: self, count: 0, announced: None })
+        Ok(CompoundSerializer { level: self.level, writer: self, count: 0, announced: None })
     }
 
     /// Begins a list or map. Each of its `len` elements has `width` values.
@@ -131,13 +135,13 @@ impl<'a, 'b> Writer<'a, 'b> {
     fn collection(
         &mut self,
         tag: u8,
-        part: Part,
+        part: ValuePart,
         len: Option<usize>,
         width: usize,
-    ) -> Result<Parts<'_, 'a, 'b>, Error> {
+    ) -> Result<CompoundSerializer<'_, 'a, 'b>, Error> {
         let mut parts = self.open(tag, part)?;
         if parts.writer.is_bincode() {
-            let len = len.ok_or_else(|| parts.refuse(Refusal::NoLength))?;
+            let len = len.ok_or_else(|| parts.refuse(ValueRefusal::NoLength))?;
             parts.writer.put(len, |_| Ok(()), part)?;
             parts.announced = Some(len.saturating_mul(width));
         }
@@ -162,13 +166,13 @@ impl<'a, 'b> Writer<'a, 'b> {
                 | "f64"
                 | "bool"
         );
-        if is_uniform && matches!(self.sink, Sink::Check(_)) { 1 } else { usize::MAX }
+        if is_uniform && matches!(self.sink, ValueSink::Check(_)) { 1 } else { usize::MAX }
     }
 }
 
-struct Append<'a>(&'a mut Vec<u8>);
+struct VecWriter<'a>(&'a mut Vec<u8>);
 
-impl bincode::enc::write::Writer for Append<'_> {
+impl bincode::enc::write::Writer for VecWriter<'_> {
     #[inline]
     fn write(&mut self, bytes: &[u8]) -> Result<(), EncodeError> {
         self.0.extend_from_slice(bytes);
@@ -180,16 +184,16 @@ static TEXT: TypeInfo = TypeInfo::Text(String::new());
 
 macro_rules! plain {
     ($($method:ident($type:ty) => $named:ident $info:expr),*) => {
-        $(fn $method(self, value: $type) -> Done {
-            self.put(value, |named| named.$named(value.into()), Part::Plain(&$info))
+        $(fn $method(self, value: $type) -> WriteResult {
+            self.put(value, |named| named.$named(value.into()), ValuePart::Plain(&$info))
         })*
     };
 }
 
-impl<'w, 'a, 'b> Serializer for &'w mut Writer<'a, 'b> {
+impl<'w, 'a, 'b> Serializer for &'w mut ValueSerializer<'a, 'b> {
     type Ok = ();
     type Error = Error;
-    type SerializeSeq = Parts<'w, 'a, 'b>;
+    type SerializeSeq = CompoundSerializer<'w, 'a, 'b>;
     type SerializeTuple = Self::SerializeSeq;
     type SerializeTupleStruct = Self::SerializeSeq;
     type SerializeTupleVariant = Self::SerializeSeq;
@@ -210,46 +214,47 @@ impl<'w, 'a, 'b> Serializer for &'w mut Writer<'a, 'b> {
 
     /// A `Vec<u8>` passes each of its bytes, so the usual case needs no call.
     #[inline]
-    fn serialize_u8(self, byte: u8) -> Done {
+    fn serialize_u8(self, byte: u8) -> WriteResult {
         match &mut self.sink {
-            Sink::Bincode(out) => out.push(byte),
-            Sink::Named(encoder) if byte < token::SMALL => encoder.out.push(byte),
+            ValueSink::Bincode(out) => out.push(byte),
+            ValueSink::Named(encoder) if byte < token::SMALL => encoder.out.push(byte),
             _ => return self.byte(byte),
         }
         Ok(())
     }
 
-    fn collect_str<T: Display + ?Sized>(self, value: &T) -> Done {
-        let text = if let Sink::Check(_) = self.sink { String::new() } else { value.to_string() };
+    fn collect_str<T: Display + ?Sized>(self, value: &T) -> WriteResult {
+        let text =
+            if let ValueSink::Check(_) = self.sink { String::new() } else { value.to_string() };
         self.serialize_str(&text)
     }
 
-    fn serialize_none(self) -> Done {
-        self.put(0u8, |named| named.tag(token::NONE), Part::None)
+    fn serialize_none(self) -> WriteResult {
+        self.put(0u8, |named| named.tag(token::NONE), ValuePart::None)
     }
 
-    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Done {
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> WriteResult {
         self.some()?;
         value.serialize(self)
     }
 
-    fn serialize_unit(self) -> Done {
+    fn serialize_unit(self) -> WriteResult {
         self.serialize_unit_struct("")
     }
 
-    fn serialize_unit_struct(self, name: Name) -> Done {
-        self.put((), |named| named.tag(token::UNIT), Part::Unit(name))
+    fn serialize_unit_struct(self, name: Name) -> WriteResult {
+        self.put((), |named| named.tag(token::UNIT), ValuePart::Unit(name))
     }
 
-    fn serialize_unit_variant(self, _: Name, number: u32, name: Name) -> Done {
+    fn serialize_unit_variant(self, _: Name, number: u32, name: Name) -> WriteResult {
         self.put(
             number,
             |named| named.variant(token::UNIT_VARIANT, name),
-            Part::UnitVariant(number, name),
+            ValuePart::UnitVariant(number, name),
         )
     }
 
-    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: Name, value: &T) -> Done {
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: Name, value: &T) -> WriteResult {
         self.descend()?;
         value.serialize(self)
     }
@@ -260,22 +265,22 @@ impl<'w, 'a, 'b> Serializer for &'w mut Writer<'a, 'b> {
         number: u32,
         name: Name,
         value: &T,
-    ) -> Done {
+    ) -> WriteResult {
         self.variant(number, name)?;
         value.serialize(self)
     }
 
     fn serialize_seq(self, len: Option<usize>) -> Result<Self::SerializeSeq, Error> {
-        self.collection(token::LIST, Part::List, len, 1)
+        self.collection(token::LIST, ValuePart::List, len, 1)
     }
 
-    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, elements: I) -> Done {
+    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, elements: I) -> WriteResult {
         let elements = elements.into_iter();
         let needed = self.needed(type_name::<I::Item>());
         let (least, most) = elements.size_hint();
         let mut parts = self.serialize_seq(most.filter(|most| *most == least))?;
         if type_name::<I::Item>() == "&u8"
-            && let Sink::Bincode(out) = &mut parts.writer.sink
+            && let ValueSink::Bincode(out) = &mut parts.writer.sink
         {
             // With a local writer and buffer, the compiler reduces this loop to a copy of each
             // byte.
@@ -283,8 +288,8 @@ impl<'w, 'a, 'b> Serializer for &'w mut Writer<'a, 'b> {
             let start = local.len();
             local.reserve(least);
             for byte in elements {
-                byte.serialize(&mut Writer {
-                    sink: Sink::Bincode(&mut local),
+                byte.serialize(&mut ValueSerializer {
+                    sink: ValueSink::Bincode(&mut local),
                     level: parts.level,
                 })?;
             }
@@ -303,7 +308,7 @@ impl<'w, 'a, 'b> Serializer for &'w mut Writer<'a, 'b> {
     }
 
     fn serialize_tuple_struct(self, name: Name, len: usize) -> Result<Self::SerializeSeq, Error> {
-        self.open(token::LIST, Part::Tuple(name, len))
+        self.open(token::LIST, ValuePart::Tuple(name, len))
     }
 
     fn serialize_tuple_variant(
@@ -318,11 +323,11 @@ impl<'w, 'a, 'b> Serializer for &'w mut Writer<'a, 'b> {
     }
 
     fn serialize_map(self, len: Option<usize>) -> Result<Self::SerializeSeq, Error> {
-        self.collection(token::MAP, Part::Map, len, 2)
+        self.collection(token::MAP, ValuePart::Map, len, 2)
     }
 
     fn serialize_struct(self, name: Name, len: usize) -> Result<Self::SerializeSeq, Error> {
-        self.open(token::STRUCT, Part::Struct(name, len))
+        self.open(token::STRUCT, ValuePart::Struct(name, len))
     }
 
     fn serialize_struct_variant(
@@ -340,22 +345,22 @@ impl<'w, 'a, 'b> Serializer for &'w mut Writer<'a, 'b> {
     /// `IpAddr` in it expects a string.
     #[inline]
     fn is_human_readable(&self) -> bool {
-        matches!(self.sink, Sink::Named(_) | Sink::Json(_) | Sink::Fingerprint(_))
+        matches!(self.sink, ValueSink::Named(_) | ValueSink::Json(_) | ValueSink::Fingerprint(_))
     }
 }
 
 /// The values inside a list, map, tuple or struct.
-struct Parts<'w, 'a, 'b> {
-    writer: &'w mut Writer<'a, 'b>,
-    level: Level<'b>,
+struct CompoundSerializer<'w, 'a, 'b> {
+    writer: &'w mut ValueSerializer<'a, 'b>,
+    level: NestingLevel<'b>,
     count: usize,
     /// The number of values, if bincode has written it.
     announced: Option<usize>,
 }
 
-impl Parts<'_, '_, '_> {
+impl CompoundSerializer<'_, '_, '_> {
     #[inline]
-    fn value<T: Serialize + ?Sized>(&mut self, value: &T) -> Done {
+    fn value<T: Serialize + ?Sized>(&mut self, value: &T) -> WriteResult {
         self.count += 1;
         self.writer.level = self.level;
         value.serialize(&mut *self.writer)
@@ -363,49 +368,53 @@ impl Parts<'_, '_, '_> {
 
     /// bincode has no names, so it needs no call.
     #[inline]
-    fn field(&mut self, name: Name) -> Done {
+    fn field(&mut self, name: Name) -> WriteResult {
         if self.writer.is_bincode() { Ok(()) } else { self.writer.name(name) }
     }
 
-    fn omit(&mut self, name: Name) -> Done {
-        if self.writer.is_bincode() { Err(self.refuse(Refusal::Omitted(name))) } else { Ok(()) }
+    fn omit(&mut self, name: Name) -> WriteResult {
+        if self.writer.is_bincode() {
+            Err(self.refuse(ValueRefusal::Omitted(name)))
+        } else {
+            Ok(())
+        }
     }
 
     #[inline]
-    fn close(self, tag: u8) -> Done {
+    fn close(self, tag: u8) -> WriteResult {
         if self.announced.is_some_and(|announced| announced != self.count) {
-            return Err(self.refuse(Refusal::WrongLength));
+            return Err(self.refuse(ValueRefusal::WrongLength));
         }
-        if self.writer.is_bincode() { Ok(()) } else { self.writer.mark(tag, Part::End) }
+        if self.writer.is_bincode() { Ok(()) } else { self.writer.mark(tag, ValuePart::End) }
     }
 
-    fn refuse(&self, refusal: Refusal) -> Error {
+    fn refuse(&self, refusal: ValueRefusal) -> Error {
         Error::new(self.level.refuse(refusal))
     }
 }
 
 macro_rules! parts {
     ($($kind:ident: $($method:ident)* $(($key:ident))? => $end:ident,)*) => {
-        $(impl ser::$kind for Parts<'_, '_, '_> {
+        $(impl ser::$kind for CompoundSerializer<'_, '_, '_> {
             type Ok = ();
             type Error = Error;
 
             $(#[inline]
-            fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Done {
+            fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> WriteResult {
                 self.value(value)
             })*
 
-            $(fn serialize_field<T: Serialize + ?Sized>(&mut self, $key: Name, value: &T) -> Done {
+            $(fn serialize_field<T: Serialize + ?Sized>(&mut self, $key: Name, value: &T) -> WriteResult {
                 self.field($key)?;
                 self.value(value)
             }
 
-            fn skip_field(&mut self, $key: Name) -> Done {
+            fn skip_field(&mut self, $key: Name) -> WriteResult {
                 self.omit($key)
             })?
 
             #[inline]
-            fn end(self) -> Done {
+            fn end(self) -> WriteResult {
                 self.close(token::$end)
             }
         })*

@@ -1,6 +1,6 @@
 //! A method of which one version has further arguments at its end, each an `Option`.
 
-use crate::codec::position::{At, Kind, Types};
+use crate::codec::position::{TypeKind, TypePosition, TypeTable};
 use crate::reflection::{Layout, ProbeFn};
 use crate::{MethodInfo, TypeInfo};
 
@@ -59,8 +59,9 @@ impl Layout {
             (2.., TypeInfo::Tuple(elements)) if elements.len() == count => elements.clone(),
             _ => return None,
         };
-        let is_optional =
-            |number| matches!(Types(&self.types).kind(At::Type(number)), Kind::Optional(_));
+        let is_optional = |number| {
+            matches!(TypeTable(&self.types).kind(TypePosition::Type(number)), TypeKind::Optional(_))
+        };
         let further = arguments.split_off(count.min(other));
         further.into_iter().all(is_optional).then_some(arguments)
     }

@@ -9,7 +9,7 @@ use std::mem::discriminant;
 
 use super::render::shown;
 use super::{MethodInfo, TypeInfo, VariantInfo};
-use crate::codec::position::{At, Kind, MAX_DEPTH, Parts, Types};
+use crate::codec::position::{FieldPositions, MAX_DEPTH, TypeKind, TypePosition, TypeTable};
 
 /// Maximum number of type pairs compared per method.
 pub(super) const MAX_PAIRS: usize = 1 << 14;
@@ -64,7 +64,7 @@ impl TypeMismatch {
     }
 }
 
-impl Parts<'_> {
+impl FieldPositions<'_> {
     /// Returns the position of the field with this name.
     pub(super) fn position(self, name: &str) -> Option<usize> {
         let Self::Fields(fields) = self else { return None };
@@ -114,17 +114,17 @@ fn same_name(one: &str, other: &str) -> bool {
     one == other || letters(one).eq(letters(other))
 }
 
-impl Kind<'_> {
+impl TypeKind<'_> {
     /// Returns whether a list of such elements has the same encoding as bytes.
     pub(super) fn is_byte(self) -> bool {
-        matches!(self, Kind::Plain(TypeInfo::U8) | Kind::Unknown)
+        matches!(self, TypeKind::Plain(TypeInfo::U8) | TypeKind::Unknown)
     }
 }
 
-impl<'a> Types<'a> {
+impl<'a> TypeTable<'a> {
     /// Returns the name of a type for error messages.
-    pub(super) fn name(self, at: At<'a>) -> String {
-        if let At::Type(number) = at
+    pub(super) fn name(self, at: TypePosition<'a>) -> String {
+        if let TypePosition::Type(number) = at
             && let Some(
                 TypeInfo::Struct { name, .. }
                 | TypeInfo::Enum { name, .. }
@@ -134,14 +134,16 @@ impl<'a> Types<'a> {
             return shown(name, MAX_NAME);
         }
         match self.encoding(at) {
-            Kind::Unknown => "unknown".to_owned(),
-            Kind::Plain(plain) | Kind::Sequence(At::Byte(plain)) => plain.plain_name().to_owned(),
-            Kind::Optional(_) => "an option".to_owned(),
-            Kind::Sequence(At::Parts(_)) => "a map".to_owned(),
-            Kind::Sequence(_) => "a list".to_owned(),
-            Kind::Enum(..) => "an enum".to_owned(),
-            Kind::Parts(parts) if parts.len() == 0 => "nothing".to_owned(),
-            Kind::Parts(parts) => format!("{} values", parts.len()),
+            TypeKind::Unknown => "unknown".to_owned(),
+            TypeKind::Plain(plain) | TypeKind::Sequence(TypePosition::Byte(plain)) => {
+                plain.plain_name().to_owned()
+            }
+            TypeKind::Optional(_) => "an option".to_owned(),
+            TypeKind::Sequence(TypePosition::Parts(_)) => "a map".to_owned(),
+            TypeKind::Sequence(_) => "a list".to_owned(),
+            TypeKind::Enum(..) => "an enum".to_owned(),
+            TypeKind::Parts(parts) if parts.len() == 0 => "nothing".to_owned(),
+            TypeKind::Parts(parts) => format!("{} values", parts.len()),
         }
     }
 }
@@ -152,7 +154,7 @@ pub(super) fn number_of(variants: &[VariantInfo], name: &str) -> Option<usize> {
     exact.or_else(|| variants.iter().position(|variant| same_name(&variant.name, name)))
 }
 
-/// Returns whether two [plain](Kind::Plain) types decode each other's bytes as the same value.
+/// Returns whether two [plain](TypeKind::Plain) types decode each other's bytes as the same value.
 #[inline]
 pub(super) fn same(given: &TypeInfo, expected: &TypeInfo) -> bool {
     use TypeInfo::{I16, I32, I64, I128, U16, U32, U64, U128};
@@ -165,31 +167,31 @@ pub(super) fn same(given: &TypeInfo, expected: &TypeInfo) -> bool {
 
 /// Compares the caller's response type with the method's.
 pub(super) fn compare(
-    given: Types<'_>,
+    given: TypeTable<'_>,
     root: u32,
     method: &MethodInfo,
 ) -> Result<(), TypeMismatch> {
-    let expected = method.response.map_or(At::Unknown, At::Type);
+    let expected = method.response.map_or(TypePosition::Unknown, TypePosition::Type);
     let mut comparison =
-        Comparison { given, expected: Types(&method.types), seen: BTreeSet::new() };
-    comparison.compare(At::Type(root), expected, "the response", 0)
+        LayoutComparison { given, expected: TypeTable(&method.types), seen: BTreeSet::new() };
+    comparison.compare(TypePosition::Type(root), expected, "the response", 0)
 }
 
-struct Comparison<'a> {
-    given: Types<'a>,
-    expected: Types<'a>,
+struct LayoutComparison<'a> {
+    given: TypeTable<'a>,
+    expected: TypeTable<'a>,
     seen: BTreeSet<(u32, u32)>,
 }
 
-impl<'a> Comparison<'a> {
+impl<'a> LayoutComparison<'a> {
     fn compare(
         &mut self,
-        given: At<'a>,
-        expected: At<'a>,
+        given: TypePosition<'a>,
+        expected: TypePosition<'a>,
         place: &str,
         depth: usize,
     ) -> Result<(), TypeMismatch> {
-        if let (At::Type(given), At::Type(expected)) = (given, expected)
+        if let (TypePosition::Type(given), TypePosition::Type(expected)) = (given, expected)
             && !self.seen.insert((given, expected))
         {
             return Ok(());
@@ -205,22 +207,24 @@ impl<'a> Comparison<'a> {
             return self.parts(given, expected, place, depth);
         }
         let fits = match (self.given.encoding(given), self.expected.encoding(expected)) {
-            (Kind::Unknown, _) | (_, Kind::Unknown) => true,
-            (Kind::Plain(given), Kind::Plain(expected)) => same(given, expected),
-            (Kind::Sequence(At::Byte(_)), Kind::Sequence(element)) => {
+            (TypeKind::Unknown, _) | (_, TypeKind::Unknown) => true,
+            (TypeKind::Plain(given), TypeKind::Plain(expected)) => same(given, expected),
+            (TypeKind::Sequence(TypePosition::Byte(_)), TypeKind::Sequence(element)) => {
                 self.expected.encoding(element).is_byte()
             }
-            (Kind::Sequence(element), Kind::Sequence(At::Byte(_))) => {
+            (TypeKind::Sequence(element), TypeKind::Sequence(TypePosition::Byte(_))) => {
                 self.given.encoding(element).is_byte()
             }
-            (Kind::Optional(given), Kind::Optional(expected))
-            | (Kind::Sequence(given), Kind::Sequence(expected)) => {
+            (TypeKind::Optional(given), TypeKind::Optional(expected))
+            | (TypeKind::Sequence(given), TypeKind::Sequence(expected)) => {
                 return self.compare(given, expected, place, depth);
             }
-            (Kind::Parts(given), Kind::Parts(expected)) if given.len() == expected.len() => {
+            (TypeKind::Parts(given), TypeKind::Parts(expected))
+                if given.len() == expected.len() =>
+            {
                 return self.parts(given, expected, place, depth);
             }
-            (Kind::Enum(given, _), Kind::Enum(expected, _)) => {
+            (TypeKind::Enum(given, _), TypeKind::Enum(expected, _)) => {
                 for (number, (variant, other)) in given.iter().zip(expected).enumerate() {
                     let are_named = !variant.name.is_empty() && !other.name.is_empty();
                     if are_named && number_of(expected, &variant.name) != Some(number) {
@@ -231,7 +235,12 @@ impl<'a> Comparison<'a> {
                             shown(&other.name, MAX_NAME),
                         ));
                     }
-                    self.compare(At::content(variant), At::content(other), &variant.name, depth)?;
+                    self.compare(
+                        TypePosition::content(variant),
+                        TypePosition::content(other),
+                        &variant.name,
+                        depth,
+                    )?;
                 }
                 true
             }
@@ -257,17 +266,17 @@ impl<'a> Comparison<'a> {
 
     fn parts(
         &mut self,
-        given: Parts<'a>,
-        expected: Parts<'a>,
+        given: FieldPositions<'a>,
+        expected: FieldPositions<'a>,
         place: &str,
         depth: usize,
     ) -> Result<(), TypeMismatch> {
         for part in 0..given.len() {
             let mut place = place;
-            if let Parts::Fields(fields) = given {
+            if let FieldPositions::Fields(fields) = given {
                 place = &fields[part].name;
                 // The caller reads the peer's name, which can be one of its aliases.
-                if !matches!(expected, Parts::Fields(others) if given.position(&others[part].name) == Some(part))
+                if !matches!(expected, FieldPositions::Fields(others) if given.position(&others[part].name) == Some(part))
                 {
                     expected.check_name(part, place)?;
                 }

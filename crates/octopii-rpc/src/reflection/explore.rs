@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::collections::BTreeSet;
 
-use super::run::{Goal, Observation, ProbeError, ProbeFn, Run, Step};
+use super::run::{ProbeError, ProbeFn, ProbeGoal, ProbeObservation, ProbeRun, ProbeStep};
 use super::{FieldInfo, TypeInfo, VariantContent, VariantInfo};
 
 /// Maximum number of fields in a struct, or of variants in an enum. Larger types are described by
@@ -14,7 +14,7 @@ const ATTEMPTS: usize = 4;
 
 /// Limits of a description.
 #[derive(Debug, Clone, Copy)]
-struct Extent {
+struct DescriptionLimits {
     /// Number of types, fields and variants.
     entries: usize,
     /// Number of fields in a struct, or of variants in an enum.
@@ -26,9 +26,11 @@ struct Extent {
 }
 
 /// Limits for one method. They take tens of milliseconds at most.
-const METHOD: Extent = Extent { entries: 1024, parts: MAX_PARTS, depth: 24, steps: 1 << 19 };
+const METHOD: DescriptionLimits =
+    DescriptionLimits { entries: 1024, parts: MAX_PARTS, depth: 24, steps: 1 << 19 };
 /// Limits for a stored type, which a node describes once at its start.
-const STORED: Extent = Extent { entries: 1 << 16, parts: 1024, depth: 64, steps: 1 << 25 };
+const STORED: DescriptionLimits =
+    DescriptionLimits { entries: 1 << 16, parts: 1024, depth: 64, steps: 1 << 25 };
 
 /// Types of a method.
 pub(super) struct TypeList {
@@ -42,7 +44,7 @@ pub(super) struct TypeList {
     entries: usize,
     /// Number of calls to deserializers so far.
     steps: Cell<u32>,
-    most: Extent,
+    most: DescriptionLimits,
     /// Indices of the types that ask the format for the type of a value or the name of a field.
     dynamic: BTreeSet<u32>,
 }
@@ -51,7 +53,7 @@ impl TypeList {
     /// Creates an empty list. Its exploration uses at most `steps` calls to deserializers, and at
     /// most the limit for one method.
     pub(super) fn new(readable: bool, steps: u32) -> Self {
-        let most = Extent { steps: steps.min(METHOD.steps), ..METHOD };
+        let most = DescriptionLimits { steps: steps.min(METHOD.steps), ..METHOD };
         Self {
             readable,
             types: Vec::new(),
@@ -70,7 +72,7 @@ impl TypeList {
 
     /// Determines the structure of a type. Returns its index.
     pub(super) fn explore(&mut self, explore: ProbeFn) -> u32 {
-        Explorer { types: self, explore, path: Vec::new() }.here()
+        TypeExplorer { types: self, explore, path: Vec::new() }.here()
     }
 
     pub(super) fn into_vec(self) -> Vec<TypeInfo> {
@@ -133,14 +135,14 @@ impl TypeList {
     }
 }
 
-struct Explorer<'a> {
+struct TypeExplorer<'a> {
     types: &'a mut TypeList,
     explore: ProbeFn,
     /// Path from the explored type to the current position.
-    path: Vec<Step>,
+    path: Vec<ProbeStep>,
 }
 
-impl Explorer<'_> {
+impl TypeExplorer<'_> {
     /// Determines the type at the current position. Returns its index.
     fn here(&mut self) -> u32 {
         if self.path.len() > self.types.most.depth {
@@ -151,50 +153,52 @@ impl Explorer<'_> {
         }
         let Some(seen) = self.look() else { return self.types.opaque("") };
         match seen {
-            Observation::Plain(TypeInfo::Opaque(expected)) => self.types.dynamic(expected),
-            Observation::Plain(info) => self.types.plain(info),
-            Observation::Optional => {
-                self.holding(None, |it| TypeInfo::Optional(it.at(Step::Inside)))
+            ProbeObservation::Plain(TypeInfo::Opaque(expected)) => self.types.dynamic(expected),
+            ProbeObservation::Plain(info) => self.types.plain(info),
+            ProbeObservation::Optional => {
+                self.holding(None, |it| TypeInfo::Optional(it.at(ProbeStep::Inside)))
             }
-            Observation::Sequence => {
-                self.holding(None, |it| TypeInfo::Sequence(it.at(Step::Inside)))
+            ProbeObservation::Sequence => {
+                self.holding(None, |it| TypeInfo::Sequence(it.at(ProbeStep::Inside)))
             }
-            Observation::Tuple(len) if len <= self.types.most.parts => {
+            ProbeObservation::Tuple(len) if len <= self.types.most.parts => {
                 self.holding(None, |it| TypeInfo::Tuple(it.elements(len)))
             }
-            Observation::Tuple(len) => self.types.opaque(format!("an array of {len} values")),
-            Observation::Map(expected) => {
-                self.path.push(Step::Key);
+            ProbeObservation::Tuple(len) => self.types.opaque(format!("an array of {len} values")),
+            ProbeObservation::Map(expected) => {
+                self.path.push(ProbeStep::Key);
                 let key = self.look();
                 self.path.pop();
-                if key == Some(Observation::Identifier) {
+                if key == Some(ProbeObservation::Identifier) {
                     // A struct with a flattened one inside: their fields cannot be distinguished.
                     return self.types.dynamic(expected);
                 }
                 self.holding(None, |it| TypeInfo::Map {
-                    key: it.at(Step::Key),
-                    value: it.at(Step::Value),
+                    key: it.at(ProbeStep::Key),
+                    value: it.at(ProbeStep::Value),
                 })
             }
             // Formats use such names for types that only they understand.
-            Observation::Newtype { name, .. }
-            | Observation::Struct { name, .. }
-            | Observation::Enum { name, .. }
+            ProbeObservation::Newtype { name, .. }
+            | ProbeObservation::Struct { name, .. }
+            | ProbeObservation::Enum { name, .. }
                 if name.starts_with('$') =>
             {
                 self.types.opaque("")
             }
-            Observation::Newtype { name, key } => self.holding(Some(key), |it| {
-                let inner = it.at(Step::Inside);
+            ProbeObservation::Newtype { name, key } => self.holding(Some(key), |it| {
+                let inner = it.at(ProbeStep::Inside);
                 TypeInfo::Newtype { name: name.to_owned(), inner }
             }),
-            Observation::Struct { name, key, fields } if fields.len() <= self.types.most.parts => {
+            ProbeObservation::Struct { name, key, fields }
+                if fields.len() <= self.types.most.parts =>
+            {
                 self.holding(Some(key), |it| match it.fields(fields) {
                     Some(fields) => TypeInfo::Struct { name: name.to_owned(), fields },
                     None => TypeInfo::Opaque(format!("struct {name}")),
                 })
             }
-            Observation::Enum { name, key, variants }
+            ProbeObservation::Enum { name, key, variants }
                 if variants.len() <= self.types.most.parts =>
             {
                 self.holding(Some(key), |it| {
@@ -203,14 +207,14 @@ impl Explorer<'_> {
                     TypeInfo::Enum { name: name.to_owned(), variants, open }
                 })
             }
-            Observation::Struct { name, .. } => self.types.opaque(format!("struct {name}")),
-            Observation::Enum { name, .. } => self.types.opaque(format!("enum {name}")),
-            Observation::Identifier
-            | Observation::UnitVariant
-            | Observation::NewtypeVariant
-            | Observation::TupleVariant(_)
-            | Observation::StructVariant(_)
-            | Observation::Given(_) => self.types.opaque(""),
+            ProbeObservation::Struct { name, .. } => self.types.opaque(format!("struct {name}")),
+            ProbeObservation::Enum { name, .. } => self.types.opaque(format!("enum {name}")),
+            ProbeObservation::Identifier
+            | ProbeObservation::UnitVariant
+            | ProbeObservation::NewtypeVariant
+            | ProbeObservation::TupleVariant(_)
+            | ProbeObservation::StructVariant(_)
+            | ProbeObservation::Given(_) => self.types.opaque(""),
         }
     }
 
@@ -233,7 +237,7 @@ impl Explorer<'_> {
         number
     }
 
-    fn at(&mut self, step: Step) -> u32 {
+    fn at(&mut self, step: ProbeStep) -> u32 {
         self.path.push(step);
         let number = self.here();
         self.path.pop();
@@ -241,7 +245,7 @@ impl Explorer<'_> {
     }
 
     fn elements(&mut self, len: usize) -> Vec<u32> {
-        (0..len).map(|element| self.at(Step::Element(element))).collect()
+        (0..len).map(|element| self.at(ProbeStep::Element(element))).collect()
     }
 
     /// Determines the fields of a struct. `names` contains their aliases. Returns `None` if it is
@@ -268,7 +272,7 @@ impl Explorer<'_> {
                 name: (*name).to_owned(),
                 aliases: aliases.map(|(alias, _)| (*alias).to_owned()).collect(),
                 required: self.is_required(name, &others),
-                type_index: self.at(Step::Field(name)),
+                type_index: self.at(ProbeStep::Field(name)),
             });
         }
         Some(fields)
@@ -277,8 +281,8 @@ impl Explorer<'_> {
     /// Returns the field that `name` refers to. Aliases refer to a field with another name. `None`
     /// if this is unknown, because the field accepts none of the supplied values.
     fn known_as(&self, name: &'static str) -> Option<&'static str> {
-        self.attempts(Goal::Give(&[name, name])).find_map(|seen| match seen {
-            Some(Observation::Given(Err(ProbeError::Duplicate(field)))) => Some(field),
+        self.attempts(ProbeGoal::Give(&[name, name])).find_map(|seen| match seen {
+            Some(ProbeObservation::Given(Err(ProbeError::Duplicate(field)))) => Some(field),
             _ => None,
         })
     }
@@ -286,10 +290,12 @@ impl Explorer<'_> {
     /// Returns whether a struct requires this field. `None` if this is unknown.
     fn is_required(&self, name: &'static str, others: &[&'static str]) -> Option<bool> {
         let mut required = None;
-        for seen in self.attempts(Goal::Give(others)) {
+        for seen in self.attempts(ProbeGoal::Give(others)) {
             let now = match seen {
-                Some(Observation::Given(Ok(()))) => false,
-                Some(Observation::Given(Err(ProbeError::Missing(field)))) if field == name => true,
+                Some(ProbeObservation::Given(Ok(()))) => false,
+                Some(ProbeObservation::Given(Err(ProbeError::Missing(field)))) if field == name => {
+                    true
+                }
                 _ => continue,
             };
             if required.is_some_and(|before| before != now) {
@@ -306,16 +312,18 @@ impl Explorer<'_> {
         let mut variants = Vec::with_capacity(names.len());
         let mut all_found = true;
         for (number, name) in names.iter().enumerate() {
-            self.path.push(Step::Variant(name, number as u32));
+            self.path.push(ProbeStep::Variant(name, number as u32));
             let seen = self.look();
             all_found &= seen.is_some();
             let content = match seen {
-                Some(Observation::UnitVariant) => VariantContent::Unit,
-                Some(Observation::NewtypeVariant) => VariantContent::Newtype(self.at(Step::Inside)),
-                Some(Observation::TupleVariant(len)) if len <= self.types.most.parts => {
+                Some(ProbeObservation::UnitVariant) => VariantContent::Unit,
+                Some(ProbeObservation::NewtypeVariant) => {
+                    VariantContent::Newtype(self.at(ProbeStep::Inside))
+                }
+                Some(ProbeObservation::TupleVariant(len)) if len <= self.types.most.parts => {
                     VariantContent::Tuple(self.elements(len))
                 }
-                Some(Observation::StructVariant(fields))
+                Some(ProbeObservation::StructVariant(fields))
                     if fields.len() <= self.types.most.parts =>
                 {
                     self.fields(fields).map_or(VariantContent::Opaque, VariantContent::Struct)
@@ -335,26 +343,26 @@ impl Explorer<'_> {
 
     /// Returns whether an enum accepts a name that none of its variants has.
     fn is_open(&mut self) -> bool {
-        self.path.push(Step::Variant("no variant has this name", u32::MAX));
+        self.path.push(ProbeStep::Variant("no variant has this name", u32::MAX));
         let open = self.look().is_some();
         self.path.pop();
         open
     }
 
-    fn look(&self) -> Option<Observation> {
-        self.attempts(Goal::Look).flatten().next()
+    fn look(&self) -> Option<ProbeObservation> {
+        self.attempts(ProbeGoal::Look).flatten().next()
     }
 
     /// Returns the results of successive attempts, as long as another attempt can have another
     /// result.
-    fn attempts(&self, goal: Goal<'_>) -> impl Iterator<Item = Option<Observation>> {
+    fn attempts(&self, goal: ProbeGoal<'_>) -> impl Iterator<Item = Option<ProbeObservation>> {
         let mut next = Some(0);
         std::iter::from_fn(move || {
             let attempt = next.take()?;
             if self.types.is_full() {
                 return None;
             }
-            let run = Run::new(self.types.readable, &self.path, goal, attempt);
+            let run = ProbeRun::new(self.types.readable, &self.path, goal, attempt);
             (self.explore)(&run);
             self.types.steps.set(self.types.steps.get().saturating_add(run.steps.get()));
             next = Some(attempt + 1).filter(|next| run.varies.get() && *next < ATTEMPTS);

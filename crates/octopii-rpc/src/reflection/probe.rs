@@ -1,8 +1,8 @@
 //! A deserializer that contains no data, and records the parts that a type requests.
 //!
 //! A type reveals its structure only by requesting its parts, one after the other. It requests the
-//! next part only if it accepts the value of the previous one. Each [`Run`] therefore follows one
-//! path, from a type to a single position inside it. It supplies arbitrary values for the parts
+//! next part only if it accepts the value of the previous one. Each [`ProbeRun`] therefore follows
+//! one path, from a type to a single position inside it. It supplies arbitrary values for the parts
 //! beside the path, records the request at the position, and then fails.
 
 use std::any::type_name;
@@ -15,35 +15,35 @@ use serde::de::{
 };
 
 use super::TypeInfo;
-use super::run::{Goal, Observation, ProbeError, Run, Step, expected};
+use super::run::{ProbeError, ProbeGoal, ProbeObservation, ProbeRun, ProbeStep, expected};
 
 type Name = &'static str;
-type Probed<T> = Result<T, ProbeError>;
+type ProbeResult<T> = Result<T, ProbeError>;
 
 /// Maximum depth of an arbitrary value.
 const MAX_DEPTH: usize = 16;
 
 /// Executes a run through `T`.
-pub(crate) fn explore<T: DeserializeOwned>(run: &Run<'_>) {
-    Probe { run, place: ProbePosition::Path(run.path) }
+pub(crate) fn explore<T: DeserializeOwned>(run: &ProbeRun<'_>) {
+    TypeProbe { run, place: ProbePosition::Path(run.path) }
         .start(&|probe| T::deserialize(probe).is_ok());
 }
 
 #[derive(Clone, Copy)]
-struct Probe<'a> {
-    run: &'a Run<'a>,
+struct TypeProbe<'a> {
+    run: &'a ProbeRun<'a>,
     place: ProbePosition<'a>,
 }
 
 #[derive(Clone, Copy)]
 enum ProbePosition<'a> {
     /// On the path, with these steps left.
-    Path(&'a [Step]),
+    Path(&'a [ProbeStep]),
     /// In an arbitrary value, at this depth.
     Beside(usize),
 }
 
-impl<'a> Probe<'a> {
+impl<'a> TypeProbe<'a> {
     fn start(self, deserialize: &dyn Fn(Self) -> bool) {
         // Only the observation matters. Most runs end with an error.
         if catch_unwind(AssertUnwindSafe(|| deserialize(self))).is_err() {
@@ -58,26 +58,26 @@ impl<'a> Probe<'a> {
 
     /// Records an observation at the end of the path, and ends the run. Before the end, the type
     /// behaves differently than in the earlier runs, so this records nothing.
-    fn end<T>(self, seen: Observation) -> Probed<T> {
-        if let (ProbePosition::Path([]), Goal::Look) = (self.place, self.run.goal) {
+    fn end<T>(self, seen: ProbeObservation) -> ProbeResult<T> {
+        if let (ProbePosition::Path([]), ProbeGoal::Look) = (self.place, self.run.goal) {
             self.run.seen.replace(Some(seen));
         }
         Err(ProbeError::Other)
     }
 
     /// Handles the request for a value without parts. Succeeds if the caller must supply one.
-    fn scalar(self, seen: Observation) -> Probed<()> {
+    fn scalar(self, seen: ProbeObservation) -> ProbeResult<()> {
         if let ProbePosition::Beside(_) = self.place { self.run.step() } else { self.end(seen) }
     }
 
-    fn opaque(self, visitor: &dyn Expected) -> Probed<()> {
-        self.scalar(Observation::Plain(TypeInfo::Opaque(expected(visitor))))
+    fn opaque(self, visitor: &dyn Expected) -> ProbeResult<()> {
+        self.scalar(ProbeObservation::Plain(TypeInfo::Opaque(expected(visitor))))
     }
 
     /// Returns the deserializer for the content of an option, a newtype or a list.
-    fn inside(self, seen: Observation) -> Probed<Self> {
+    fn inside(self, seen: ProbeObservation) -> ProbeResult<Self> {
         match self.place {
-            ProbePosition::Path([Step::Inside, rest @ ..]) => {
+            ProbePosition::Path([ProbeStep::Inside, rest @ ..]) => {
                 Ok(self.at(ProbePosition::Path(rest)))
             }
             ProbePosition::Path(_) => self.end(seen),
@@ -85,7 +85,7 @@ impl<'a> Probe<'a> {
         }
     }
 
-    fn deeper(self, depth: usize) -> Probed<Self> {
+    fn deeper(self, depth: usize) -> ProbeResult<Self> {
         self.run.step()?;
         if depth == MAX_DEPTH {
             Err(ProbeError::Other)
@@ -95,16 +95,18 @@ impl<'a> Probe<'a> {
     }
 
     /// Returns the elements of a tuple.
-    fn elements(self, seen: Observation, len: usize) -> Probed<Elements<'a>> {
+    fn elements(self, seen: ProbeObservation, len: usize) -> ProbeResult<ProbeElements<'a>> {
         match self.place {
-            ProbePosition::Path(&[Step::Element(before), ref rest @ ..]) => Ok(Elements {
-                before,
-                beside: self.at(ProbePosition::Beside(0)),
-                last: Some(self.at(ProbePosition::Path(rest))),
-            }),
+            ProbePosition::Path(&[ProbeStep::Element(before), ref rest @ ..]) => {
+                Ok(ProbeElements {
+                    before,
+                    beside: self.at(ProbePosition::Beside(0)),
+                    last: Some(self.at(ProbePosition::Path(rest))),
+                })
+            }
             ProbePosition::Path(_) => self.end(seen),
             ProbePosition::Beside(depth) => {
-                Ok(Elements { before: len, beside: self.deeper(depth)?, last: None })
+                Ok(ProbeElements { before: len, beside: self.deeper(depth)?, last: None })
             }
         }
     }
@@ -112,49 +114,55 @@ impl<'a> Probe<'a> {
     /// Supplies fields to a struct: those of the goal, the one on the path, or all.
     fn fields<'de, V: Visitor<'de>>(
         self,
-        seen: Observation,
+        seen: ProbeObservation,
         len: usize,
         visitor: V,
-    ) -> Probed<V::Value> {
+    ) -> ProbeResult<V::Value> {
         let (names, place) = match (self.place, self.run.goal) {
             // By position, because several names can refer to the same field.
             (ProbePosition::Beside(_), _) => return visitor.visit_seq(self.elements(seen, len)?),
-            (ProbePosition::Path([]), Goal::Give(names)) => (names, ProbePosition::Beside(0)),
-            (ProbePosition::Path([Step::Field(name), rest @ ..]), _) => {
+            (ProbePosition::Path([]), ProbeGoal::Give(names)) => (names, ProbePosition::Beside(0)),
+            (ProbePosition::Path([ProbeStep::Field(name), rest @ ..]), _) => {
                 (std::slice::from_ref(name), ProbePosition::Path(rest))
             }
             _ => return self.end(seen),
         };
-        let outcome = visitor.visit_map(Fields { names: names.iter(), value: self.at(place) });
+        let outcome = visitor.visit_map(ProbeFields { names: names.iter(), value: self.at(place) });
         let ProbePosition::Path([]) = self.place else { return outcome };
-        self.run.seen.replace(Some(Observation::Given(outcome.map(drop))));
+        self.run.seen.replace(Some(ProbeObservation::Given(outcome.map(drop))));
         Err(ProbeError::Other)
     }
 
-    fn entries(self, visitor: &dyn Expected) -> Probed<Entries<'a>> {
+    fn entries(self, visitor: &dyn Expected) -> ProbeResult<ProbeEntries<'a>> {
         let (key, value) = match self.place {
-            ProbePosition::Path([Step::Key, rest @ ..]) => {
+            ProbePosition::Path([ProbeStep::Key, rest @ ..]) => {
                 (Some(ProbePosition::Path(rest)), ProbePosition::Path(rest))
             }
-            ProbePosition::Path([Step::Value, rest @ ..]) => {
+            ProbePosition::Path([ProbeStep::Value, rest @ ..]) => {
                 (Some(ProbePosition::Beside(0)), ProbePosition::Path(rest))
             }
-            _ => (None, self.scalar(Observation::Map(expected(visitor))).map(|()| self.place)?),
+            _ => {
+                (None, self.scalar(ProbeObservation::Map(expected(visitor))).map(|()| self.place)?)
+            }
         };
-        Ok(Entries { key, value: self.at(value) })
+        Ok(ProbeEntries { key, value: self.at(value) })
     }
 
-    fn variant(self, seen: Observation, names: &'static [Name]) -> Probed<Variant<'a>> {
+    fn variant(
+        self,
+        seen: ProbeObservation,
+        names: &'static [Name],
+    ) -> ProbeResult<ProbeVariant<'a>> {
         match self.place {
-            ProbePosition::Path(&[Step::Variant(name, number), ref rest @ ..]) => {
-                Ok(Variant { name, number, content: self.at(ProbePosition::Path(rest)) })
+            ProbePosition::Path(&[ProbeStep::Variant(name, number), ref rest @ ..]) => {
+                Ok(ProbeVariant { name, number, content: self.at(ProbePosition::Path(rest)) })
             }
             ProbePosition::Path(_) => self.end(seen),
             ProbePosition::Beside(depth) => {
                 let number =
                     if names.len() > 1 { self.run.attempt().min(names.len() - 1) } else { 0 };
                 let name = names.get(number).ok_or(ProbeError::Other)?;
-                Ok(Variant { name, number: number as u32, content: self.deeper(depth)? })
+                Ok(ProbeVariant { name, number: number as u32, content: self.deeper(depth)? })
             }
         }
     }
@@ -175,10 +183,10 @@ impl<'a> Probe<'a> {
         }
     }
 
-    fn string(self, visitor: &dyn Expected) -> Probed<Name> {
+    fn string(self, visitor: &dyn Expected) -> ProbeResult<Name> {
         let content = Some(expected(visitor))
             .filter(|text| text != "a string" && text != "a borrowed string");
-        self.scalar(Observation::Plain(TypeInfo::Text(content.unwrap_or_default())))
+        self.scalar(ProbeObservation::Plain(TypeInfo::Text(content.unwrap_or_default())))
             .map(|()| self.text(visitor))
     }
 
@@ -190,14 +198,14 @@ impl<'a> Probe<'a> {
 
 macro_rules! plain {
     ($probe:ident; $($method:ident($($name:ty)?) => $info:ident $visit:ident($($value:expr)?)),*) => {
-        $(fn $method<V: Visitor<'de>>($probe, $(_: $name,)? visitor: V) -> Probed<V::Value> {
-            $probe.scalar(Observation::Plain(TypeInfo::$info))?;
+        $(fn $method<V: Visitor<'de>>($probe, $(_: $name,)? visitor: V) -> ProbeResult<V::Value> {
+            $probe.scalar(ProbeObservation::Plain(TypeInfo::$info))?;
             visitor.$visit($($value)?)
         })*
     };
 }
 
-impl<'de> Deserializer<'de> for Probe<'_> {
+impl<'de> Deserializer<'de> for TypeProbe<'_> {
     type Error = ProbeError;
 
     // One instead of zero, because some types exclude zero.
@@ -212,7 +220,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         deserialize_unit() => Unit visit_unit(), deserialize_unit_struct(Name) => Unit visit_unit()
     }
 
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Probed<V::Value> {
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> ProbeResult<V::Value> {
         self.opaque(&visitor)?;
         match self.run.attempt() {
             0 => visitor.visit_unit(),
@@ -224,52 +232,52 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         }
     }
 
-    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Probed<V::Value> {
+    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> ProbeResult<V::Value> {
         self.opaque(&visitor)?;
         visitor.visit_unit()
     }
 
-    fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Probed<V::Value> {
+    fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> ProbeResult<V::Value> {
         let text = self.string(&visitor)?;
         visitor.visit_str(text)
     }
 
-    fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Probed<V::Value> {
+    fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> ProbeResult<V::Value> {
         self.deserialize_str(visitor)
     }
 
-    fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Probed<V::Value> {
-        self.scalar(Observation::Identifier)?;
+    fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> ProbeResult<V::Value> {
+        self.scalar(ProbeObservation::Identifier)?;
         visitor.visit_str("")
     }
 
-    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Probed<V::Value> {
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> ProbeResult<V::Value> {
         if let ProbePosition::Beside(_) = self.place {
             self.run.step()?;
             return visitor.visit_none();
         }
-        visitor.visit_some(self.inside(Observation::Optional)?)
+        visitor.visit_some(self.inside(ProbeObservation::Optional)?)
     }
 
     fn deserialize_newtype_struct<V: Visitor<'de>>(
         self,
         name: Name,
         visitor: V,
-    ) -> Probed<V::Value> {
+    ) -> ProbeResult<V::Value> {
         visitor.visit_newtype_struct(
-            self.inside(Observation::Newtype { name, key: type_name::<V>() })?,
+            self.inside(ProbeObservation::Newtype { name, key: type_name::<V>() })?,
         )
     }
 
-    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Probed<V::Value> {
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> ProbeResult<V::Value> {
         // An arbitrary list is empty.
-        let last = Some(self.inside(Observation::Sequence)?)
+        let last = Some(self.inside(ProbeObservation::Sequence)?)
             .filter(|last| matches!(last.place, ProbePosition::Path(_)));
-        visitor.visit_seq(Elements { before: 0, beside: self, last })
+        visitor.visit_seq(ProbeElements { before: 0, beside: self, last })
     }
 
-    fn deserialize_tuple<V: Visitor<'de>>(self, len: usize, visitor: V) -> Probed<V::Value> {
-        visitor.visit_seq(self.elements(Observation::Tuple(len), len)?)
+    fn deserialize_tuple<V: Visitor<'de>>(self, len: usize, visitor: V) -> ProbeResult<V::Value> {
+        visitor.visit_seq(self.elements(ProbeObservation::Tuple(len), len)?)
     }
 
     fn deserialize_tuple_struct<V: Visitor<'de>>(
@@ -277,11 +285,11 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         _: Name,
         len: usize,
         visitor: V,
-    ) -> Probed<V::Value> {
+    ) -> ProbeResult<V::Value> {
         self.deserialize_tuple(len, visitor)
     }
 
-    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Probed<V::Value> {
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> ProbeResult<V::Value> {
         let entries = self.entries(&visitor)?;
         visitor.visit_map(entries)
     }
@@ -291,9 +299,9 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         name: Name,
         fields: &'static [Name],
         visitor: V,
-    ) -> Probed<V::Value> {
+    ) -> ProbeResult<V::Value> {
         self.fields(
-            Observation::Struct { name, key: type_name::<V>(), fields },
+            ProbeObservation::Struct { name, key: type_name::<V>(), fields },
             fields.len(),
             visitor,
         )
@@ -304,9 +312,12 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         name: Name,
         variants: &'static [Name],
         visitor: V,
-    ) -> Probed<V::Value> {
+    ) -> ProbeResult<V::Value> {
         visitor.visit_enum(
-            self.variant(Observation::Enum { name, key: type_name::<V>(), variants }, variants)?,
+            self.variant(
+                ProbeObservation::Enum { name, key: type_name::<V>(), variants },
+                variants,
+            )?,
         )
     }
 
@@ -316,20 +327,20 @@ impl<'de> Deserializer<'de> for Probe<'_> {
 }
 
 /// Fields that are supplied to a struct.
-struct Fields<'a> {
+struct ProbeFields<'a> {
     names: std::slice::Iter<'a, Name>,
-    value: Probe<'a>,
+    value: TypeProbe<'a>,
 }
 
-impl<'de> MapAccess<'de> for Fields<'_> {
+impl<'de> MapAccess<'de> for ProbeFields<'_> {
     type Error = ProbeError;
 
-    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Probed<Option<K::Value>> {
+    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> ProbeResult<Option<K::Value>> {
         let Some(name) = self.names.next() else { return Ok(None) };
         seed.deserialize(StrDeserializer::new(name)).map(Some)
     }
 
-    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Probed<S::Value> {
+    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> ProbeResult<S::Value> {
         // A field can be missing in a value inside this struct. That does not mean that it is
         // missing in this struct.
         seed.deserialize(self.value).map_err(|_| ProbeError::Other)
@@ -337,16 +348,19 @@ impl<'de> MapAccess<'de> for Fields<'_> {
 }
 
 /// Supplies `before` arbitrary elements, and then the one on the path.
-struct Elements<'a> {
+struct ProbeElements<'a> {
     before: usize,
-    beside: Probe<'a>,
-    last: Option<Probe<'a>>,
+    beside: TypeProbe<'a>,
+    last: Option<TypeProbe<'a>>,
 }
 
-impl<'de> SeqAccess<'de> for Elements<'_> {
+impl<'de> SeqAccess<'de> for ProbeElements<'_> {
     type Error = ProbeError;
 
-    fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Probed<Option<S::Value>> {
+    fn next_element_seed<S: DeserializeSeed<'de>>(
+        &mut self,
+        seed: S,
+    ) -> ProbeResult<Option<S::Value>> {
         let Some(next) = (if self.before > 0 { Some(self.beside) } else { self.last.take() })
         else {
             return Ok(None);
@@ -357,37 +371,40 @@ impl<'de> SeqAccess<'de> for Elements<'_> {
 }
 
 /// The entries of a map. Either their key or their value is on the path, or the map is empty.
-struct Entries<'a> {
+struct ProbeEntries<'a> {
     key: Option<ProbePosition<'a>>,
-    value: Probe<'a>,
+    value: TypeProbe<'a>,
 }
 
-impl<'de> MapAccess<'de> for Entries<'_> {
+impl<'de> MapAccess<'de> for ProbeEntries<'_> {
     type Error = ProbeError;
 
-    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Probed<Option<K::Value>> {
+    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> ProbeResult<Option<K::Value>> {
         let Some(key) = self.key else { return Ok(None) };
         self.value.run.step()?;
         seed.deserialize(self.value.at(key)).map(Some)
     }
 
-    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Probed<S::Value> {
+    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> ProbeResult<S::Value> {
         seed.deserialize(self.value)
     }
 }
 
 /// A variant, with its name for JSON and its number for bincode.
-struct Variant<'a> {
+struct ProbeVariant<'a> {
     name: Name,
     number: u32,
-    content: Probe<'a>,
+    content: TypeProbe<'a>,
 }
 
-impl<'de, 'a> EnumAccess<'de> for Variant<'a> {
+impl<'de, 'a> EnumAccess<'de> for ProbeVariant<'a> {
     type Error = ProbeError;
-    type Variant = Probe<'a>;
+    type Variant = TypeProbe<'a>;
 
-    fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Probed<(S::Value, Probe<'a>)> {
+    fn variant_seed<S: DeserializeSeed<'de>>(
+        self,
+        seed: S,
+    ) -> ProbeResult<(S::Value, TypeProbe<'a>)> {
         let variant = match self.content.run.readable {
             true => seed.deserialize(StrDeserializer::<ProbeError>::new(self.name)),
             false => seed.deserialize(U32Deserializer::new(self.number)),
@@ -396,31 +413,35 @@ impl<'de, 'a> EnumAccess<'de> for Variant<'a> {
     }
 }
 
-impl<'de> VariantAccess<'de> for Probe<'_> {
+impl<'de> VariantAccess<'de> for TypeProbe<'_> {
     type Error = ProbeError;
 
-    fn unit_variant(self) -> Probed<()> {
+    fn unit_variant(self) -> ProbeResult<()> {
         if let ProbePosition::Beside(_) = self.place {
             Ok(())
         } else {
-            self.end(Observation::UnitVariant)
+            self.end(ProbeObservation::UnitVariant)
         }
     }
 
-    fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Probed<S::Value> {
+    fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> ProbeResult<S::Value> {
         let is_beside = matches!(self.place, ProbePosition::Beside(_));
-        seed.deserialize(if is_beside { self } else { self.inside(Observation::NewtypeVariant)? })
+        seed.deserialize(if is_beside {
+            self
+        } else {
+            self.inside(ProbeObservation::NewtypeVariant)?
+        })
     }
 
-    fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Probed<V::Value> {
-        visitor.visit_seq(self.elements(Observation::TupleVariant(len), len)?)
+    fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> ProbeResult<V::Value> {
+        visitor.visit_seq(self.elements(ProbeObservation::TupleVariant(len), len)?)
     }
 
     fn struct_variant<V: Visitor<'de>>(
         self,
         fields: &'static [Name],
         visitor: V,
-    ) -> Probed<V::Value> {
-        self.fields(Observation::StructVariant(fields), fields.len(), visitor)
+    ) -> ProbeResult<V::Value> {
+        self.fields(ProbeObservation::StructVariant(fields), fields.len(), visitor)
     }
 }

@@ -23,7 +23,7 @@ impl MethodInfo {
     /// The result is a single line of limited length without control characters, even if the
     /// description comes from a hostile peer.
     pub fn json_signature(&self) -> String {
-        Renderer::new(self).signature()
+        TypeRenderer::new(self).signature()
     }
 
     /// Returns the definitions of the types named in [`json_signature`](Self::json_signature), one
@@ -32,13 +32,13 @@ impl MethodInfo {
     ///
     /// The lines have limited lengths and no control characters, as in the signature.
     pub fn json_types(&self) -> Vec<String> {
-        let mut renderer = Renderer::new(self);
+        let mut renderer = TypeRenderer::new(self);
         renderer.signature();
         renderer.definitions()
     }
 }
 
-struct Renderer<'a> {
+struct TypeRenderer<'a> {
     method: &'a MethodInfo,
     out: String,
     /// Number of bytes written so far, including those that were already returned.
@@ -50,7 +50,7 @@ struct Renderer<'a> {
     given: BTreeMap<String, usize>,
 }
 
-impl<'a> Renderer<'a> {
+impl<'a> TypeRenderer<'a> {
     fn new(method: &'a MethodInfo) -> Self {
         Self {
             method,

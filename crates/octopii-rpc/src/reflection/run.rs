@@ -8,7 +8,7 @@ use super::TypeInfo;
 
 /// A step from a type to one inside it.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Step {
+pub(super) enum ProbeStep {
     /// Into an option, a sequence, a newtype, or a variant with one value.
     Inside,
     /// To the key of a map.
@@ -25,7 +25,7 @@ pub(super) enum Step {
 
 /// Action at the end of the path.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Goal<'a> {
+pub(super) enum ProbeGoal<'a> {
     /// Records the request.
     Look,
     /// Supplies fields with these names to a struct, and records its reaction.
@@ -34,7 +34,7 @@ pub(super) enum Goal<'a> {
 
 /// Observation at the end of the path.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Observation {
+pub(super) enum ProbeObservation {
     Plain(TypeInfo),
     Optional,
     Sequence,
@@ -99,12 +99,12 @@ const MAX_EXPECTED: usize = 80;
 
 /// A run to one position.
 #[derive(Debug)]
-pub(crate) struct Run<'a> {
+pub(crate) struct ProbeRun<'a> {
     /// Whether the format is human-readable, like JSON, or binary, like bincode. Some types encode
     /// differently in these two.
     pub(super) readable: bool,
-    pub(super) path: &'a [Step],
-    pub(super) goal: Goal<'a>,
+    pub(super) path: &'a [ProbeStep],
+    pub(super) goal: ProbeGoal<'a>,
     /// Number of the attempt. It determines the supplied values, because no value suits every type.
     attempt: usize,
     /// Whether another attempt can have another result.
@@ -112,14 +112,19 @@ pub(crate) struct Run<'a> {
     /// Number of calls to deserializers.
     pub(super) steps: Cell<u32>,
     /// `None` until the run reaches the position.
-    pub(super) seen: RefCell<Option<Observation>>,
+    pub(super) seen: RefCell<Option<ProbeObservation>>,
 }
 
 /// Function that executes a run through a certain type.
-pub(crate) type ProbeFn = fn(&Run<'_>);
+pub(crate) type ProbeFn = fn(&ProbeRun<'_>);
 
-impl<'a> Run<'a> {
-    pub(super) fn new(readable: bool, path: &'a [Step], goal: Goal<'a>, attempt: usize) -> Self {
+impl<'a> ProbeRun<'a> {
+    pub(super) fn new(
+        readable: bool,
+        path: &'a [ProbeStep],
+        goal: ProbeGoal<'a>,
+        attempt: usize,
+    ) -> Self {
         let steps = Cell::new(path.len() as u32 + 1);
         Self {
             readable,

@@ -31,7 +31,7 @@ fn described<Req: DeserializeOwned, Resp: DeserializeOwned>() -> MethodInfo {
     TypeProbes { request: Some(explore::<Req>), response: Some(explore::<Resp>) }.describe(
         &mut info,
         true,
-        &mut Budget::default(),
+        &mut DescriptionBudget::default(),
     );
     info
 }

@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 
 use super::raw_name;
 use crate::evolution::MethodTypes;
-use crate::reflection::{Budget, SCHEMA, TYPES, TypeProbes, explore};
+use crate::reflection::{DescriptionBudget, SCHEMA, TYPES, TypeProbes, explore};
 use crate::reflection::{EXTENSIBLE, KEEPS, ProbeFn};
 use crate::status::{Code, Status};
 use crate::wire::body::MethodBodies;
@@ -120,11 +120,11 @@ impl Router {
         self.require(METHODS, Right::Connect)
             .require(SCHEMA, Right::Connect)
             .require(TYPES, Right::Connect);
-        let listed: Arc<OnceLock<Listed>> = Arc::default();
+        let listed: Arc<OnceLock<MethodListing>> = Arc::default();
         let methods = Arc::clone(&listed);
         self.register(METHODS, move |_: Context, (): ()| {
             let methods = Arc::clone(&methods);
-            async move { Ok(methods.get().map(Listed::infos).unwrap_or_default()) }
+            async move { Ok(methods.get().map(MethodListing::infos).unwrap_or_default()) }
         });
         self.describe(
             METHODS,
@@ -139,7 +139,7 @@ impl Router {
             bodies: method.bodies.clone(),
             schema: OnceLock::new(),
         });
-        listed.get_or_init(|| Listed { methods: methods.collect(), infos: OnceLock::new() });
+        listed.get_or_init(|| MethodListing { methods: methods.collect(), infos: OnceLock::new() });
         // Not in the list: only clients of this library call these.
         let of_one = Arc::clone(&listed);
         self.register(SCHEMA, move |_: Context, method: String| {
@@ -178,12 +178,12 @@ impl Router {
 }
 
 /// Methods that [`METHODS`] lists. The first call determines their types.
-struct Listed {
+struct MethodListing {
     methods: Vec<ListedMethod>,
     infos: OnceLock<Vec<MethodInfo>>,
 }
 
-impl Listed {
+impl MethodListing {
     fn infos(&self) -> Vec<MethodInfo> {
         let methods = self.methods.iter().map(|method| (method.info.clone(), method.probes));
         self.infos.get_or_init(|| describe_methods(methods)).clone()
@@ -224,7 +224,7 @@ impl ListedMethod {
     fn schema(&self) -> MethodInfo {
         let describe = || {
             let mut info = self.info.clone();
-            self.probes.describe(&mut info, false, &mut Budget::default());
+            self.probes.describe(&mut info, false, &mut DescriptionBudget::default());
             info
         };
         self.schema.get_or_init(describe).clone()
@@ -233,7 +233,7 @@ impl ListedMethod {
 
 /// Determines the types of methods, within the budget.
 fn describe_methods(methods: impl Iterator<Item = (MethodInfo, TypeProbes)>) -> Vec<MethodInfo> {
-    let mut left = Budget::default();
+    let mut left = DescriptionBudget::default();
     let describe_methods = |(mut info, probes): (MethodInfo, TypeProbes)| {
         probes.describe(&mut info, true, &mut left);
         info

@@ -39,8 +39,8 @@ pub struct ServerStats {
 /// Counts calls and request bytes by peer. A peer is a node id, so more connections do not raise
 /// its limits.
 #[derive(Debug)]
-pub(crate) struct Admission {
-    state: Mutex<Usages>,
+pub(crate) struct AdmissionControl {
+    state: Mutex<UsageTable>,
     idle: Notify,
     freed: Notify,
     pub(super) stopped: Arc<SetOnce<()>>,
@@ -50,10 +50,10 @@ pub(crate) struct Admission {
 }
 
 #[derive(Debug, Default)]
-struct Usages {
-    total: Usage,
+struct UsageTable {
+    total: ResourceUsage,
     /// Peers without calls and memory stay here for a while, because most of them call again.
-    peers: BTreeMap<NodeId, Usage>,
+    peers: BTreeMap<NodeId, ResourceUsage>,
     /// Number of peers with calls or memory.
     active: usize,
     draining: bool,
@@ -65,14 +65,14 @@ struct Usages {
 }
 
 #[derive(Debug, Default, Clone, Copy)]
-struct Usage {
+struct ResourceUsage {
     calls: usize,
     /// The calls among them that have a stream.
     streams: usize,
     bytes: usize,
 }
 
-impl Usage {
+impl ResourceUsage {
     fn call(has_stream: bool) -> Self {
         Self { calls: 1, streams: has_stream.into(), bytes: 0 }
     }
@@ -130,8 +130,8 @@ impl ShareLimit {
 
 /// A call in progress. Dropping it frees its place.
 #[derive(Debug)]
-pub(crate) struct Permit {
-    admission: Arc<Admission>,
+pub(crate) struct CallPermit {
+    admission: Arc<AdmissionControl>,
     peer: NodeId,
     has_stream: bool,
     has_failed: bool,
@@ -140,17 +140,17 @@ pub(crate) struct Permit {
 
 /// Memory for a request of a peer. Dropping it frees the memory.
 #[derive(Debug)]
-pub(crate) struct Memory {
-    admission: Arc<Admission>,
+pub(crate) struct MemoryPermit {
+    admission: Arc<AdmissionControl>,
     peer: NodeId,
     bytes: usize,
 }
 
 /// A stream with responses that may not have arrived yet. Dropping it ends the wait for them.
 #[derive(Debug)]
-pub(crate) struct Flushing(Arc<Admission>);
+pub(crate) struct FlushGuard(Arc<AdmissionControl>);
 
-impl Admission {
+impl AdmissionControl {
     pub(crate) fn new(options: &ServerOptions, monitor: Arc<Monitor>) -> Self {
         monitor.declare_limits(&["calls", "stream_calls", "request_memory", "request_size"]);
         Self {
@@ -171,16 +171,16 @@ impl Admission {
     }
 
     /// Admits a call of `peer`. Fails if the server is shutting down, or if a limit is reached.
-    pub(crate) fn begin(self: &Arc<Self>, peer: NodeId) -> Result<Permit, Status> {
+    pub(crate) fn begin(self: &Arc<Self>, peer: NodeId) -> Result<CallPermit, Status> {
         self.admit(peer, false)
     }
 
     /// Admits a call with a stream, like [`begin`](Self::begin).
-    pub(crate) fn begin_stream(self: &Arc<Self>, peer: NodeId) -> Result<Permit, Status> {
+    pub(crate) fn begin_stream(self: &Arc<Self>, peer: NodeId) -> Result<CallPermit, Status> {
         self.admit(peer, true)
     }
 
-    fn admit(self: &Arc<Self>, peer: NodeId, has_stream: bool) -> Result<Permit, Status> {
+    fn admit(self: &Arc<Self>, peer: NodeId, has_stream: bool) -> Result<CallPermit, Status> {
         let mut state = self.state.lock();
         if state.draining {
             return Err(draining());
@@ -209,14 +209,18 @@ impl Admission {
             self.monitor.hit("stream_calls");
             return Err(Status::new(Code::ResourceExhausted, message));
         }
-        state.take(peer, Usage::call(has_stream));
+        state.take(peer, ResourceUsage::call(has_stream));
         state.stats.total += 1;
         let sample = if has_stream { None } else { state.sampler.begin() };
-        Ok(Permit { admission: Arc::clone(self), peer, has_stream, has_failed: false, sample })
+        Ok(CallPermit { admission: Arc::clone(self), peer, has_stream, has_failed: false, sample })
     }
 
     /// Reserves memory for a request that `peer` has announced. Fails if a limit is reached.
-    pub(crate) fn reserve(self: &Arc<Self>, peer: NodeId, bytes: usize) -> Result<Memory, Status> {
+    pub(crate) fn reserve(
+        self: &Arc<Self>,
+        peer: NodeId,
+        bytes: usize,
+    ) -> Result<MemoryPermit, Status> {
         self.reserve_of(self.bytes, peer, bytes).inspect_err(|_| self.monitor.hit("request_memory"))
     }
 
@@ -225,7 +229,7 @@ impl Admission {
         share: ShareLimit,
         peer: NodeId,
         bytes: usize,
-    ) -> Result<Memory, Status> {
+    ) -> Result<MemoryPermit, Status> {
         let bytes = bytes.max(1);
         if bytes > self.bytes.all {
             let all = self.bytes.all;
@@ -251,8 +255,8 @@ impl Admission {
             )
             .with_advice(Advice::WhenFree));
         }
-        state.take(peer, Usage::memory(bytes));
-        Ok(Memory { admission: Arc::clone(self), peer, bytes })
+        state.take(peer, ResourceUsage::memory(bytes));
+        Ok(MemoryPermit { admission: Arc::clone(self), peer, bytes })
     }
 
     /// Reserves memory for a request of a call in progress. Waits for free memory, at most for
@@ -262,7 +266,7 @@ impl Admission {
         peer: NodeId,
         bytes: usize,
         limit: Duration,
-    ) -> Result<Memory, Status> {
+    ) -> Result<MemoryPermit, Status> {
         let waiting = async {
             loop {
                 let mut freed = std::pin::pin!(self.freed.notified());
@@ -298,9 +302,9 @@ impl Admission {
     }
 
     /// Registers a stream with responses, so that a shutdown waits until they have arrived.
-    pub(crate) fn flushing(self: &Arc<Self>) -> Flushing {
+    pub(crate) fn flushing(self: &Arc<Self>) -> FlushGuard {
         self.state.lock().flushing += 1;
-        Flushing(Arc::clone(self))
+        FlushGuard(Arc::clone(self))
     }
 
     /// Returns the number of calls in progress.
@@ -340,7 +344,7 @@ impl Admission {
         }
     }
 
-    fn give_back(&self, mut state: MutexGuard<'_, Usages>, peer: NodeId, usage: Usage) {
+    fn give_back(&self, mut state: MutexGuard<'_, UsageTable>, peer: NodeId, usage: ResourceUsage) {
         state.total.subtract(usage);
         if let Some(own) = state.peers.get_mut(&peer) {
             own.subtract(usage);
@@ -367,12 +371,12 @@ pub(super) fn draining() -> Status {
     Status::new(Code::Unavailable, DRAINING).with_advice(Advice::Elsewhere)
 }
 
-impl Usages {
+impl UsageTable {
     fn is_idle(&self) -> bool {
         self.total.calls == 0 && self.flushing == 0
     }
 
-    fn take(&mut self, peer: NodeId, usage: Usage) {
+    fn take(&mut self, peer: NodeId, usage: ResourceUsage) {
         let own = self.peers.entry(peer).or_default();
         self.active += usize::from(own.is_none());
         own.add(usage);
@@ -380,25 +384,25 @@ impl Usages {
     }
 }
 
-impl Permit {
+impl CallPermit {
     /// Counts the call as failed.
     pub(crate) fn fail(&mut self) {
         self.has_failed = true;
     }
 }
 
-impl Drop for Permit {
+impl Drop for CallPermit {
     fn drop(&mut self) {
         let mut state = self.admission.state.lock();
         state.stats.failed += u64::from(self.has_failed);
         if let Some(sample) = self.sample {
             sample.end(&mut state.stats.latency);
         }
-        self.admission.give_back(state, self.peer, Usage::call(self.has_stream));
+        self.admission.give_back(state, self.peer, ResourceUsage::call(self.has_stream));
     }
 }
 
-impl Drop for Flushing {
+impl Drop for FlushGuard {
     fn drop(&mut self) {
         let mut state = self.0.state.lock();
         state.flushing -= 1;
@@ -409,9 +413,13 @@ impl Drop for Flushing {
     }
 }
 
-impl Drop for Memory {
+impl Drop for MemoryPermit {
     fn drop(&mut self) {
-        self.admission.give_back(self.admission.state.lock(), self.peer, Usage::memory(self.bytes));
+        self.admission.give_back(
+            self.admission.state.lock(),
+            self.peer,
+            ResourceUsage::memory(self.bytes),
+        );
     }
 }
 
@@ -419,7 +427,7 @@ impl Drop for Memory {
 mod tests {
     use super::*;
 
-    fn admission(calls: usize, each: usize) -> Arc<Admission> {
+    fn admission(calls: usize, each: usize) -> Arc<AdmissionControl> {
         let options = ServerOptions {
             concurrent_calls: calls,
             concurrent_calls_per_peer: each,
@@ -427,7 +435,7 @@ mod tests {
             request_memory_per_peer: 60,
             ..ServerOptions::default()
         };
-        Arc::new(Admission::new(&options, Arc::new(Monitor::new(1))))
+        Arc::new(AdmissionControl::new(&options, Arc::new(Monitor::new(1))))
     }
 
     #[test]

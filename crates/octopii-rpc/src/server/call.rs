@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::call::context::EndOnDrop;
 use crate::call::late;
-use crate::server::admission::Memory;
+use crate::server::admission::MemoryPermit;
 use crate::server::handler::{AdmittedCall, begin, catch_panic, context, handle};
 use crate::server::{ServerShared, lane};
 use crate::wire::{
@@ -25,7 +25,7 @@ use crate::wire::{
 use crate::{Body, Cancellation, Code, Reply, Request, Shape, Status};
 
 /// Reason why a call ends without a complete response.
-enum Ending {
+enum AbortReason {
     /// The request is incomplete, so nothing was executed.
     NotBegun,
     /// The caller has given up, or its connection is lost.
@@ -34,7 +34,7 @@ enum Ending {
     Failed(Status),
 }
 
-impl From<Status> for Ending {
+impl From<Status> for AbortReason {
     fn from(status: Status) -> Self {
         Self::Failed(status)
     }
@@ -59,17 +59,17 @@ pub(super) async fn serve(shared: Arc<ServerShared>, incoming: Incoming) {
         Ok((frame, _memory)) => {
             run(&shared, &connection, &mut send, recv, frame, &mut deadline).await
         }
-        Err(Ending::Failed(status)) => Err(status.declined().into()),
+        Err(AbortReason::Failed(status)) => Err(status.declined().into()),
         Err(ending) => Err(ending),
     };
     let last = deadline.max(Executor::after(Instant::now(), shared.options.request_timeout));
     match outcome {
         Ok(()) => {}
-        Err(Ending::NotBegun) => return send.reset(REFUSED),
+        Err(AbortReason::NotBegun) => return send.reset(REFUSED),
 
         // Dropping the stream resets it. If the caller still reads, it receives an unknown outcome.
-        Err(Ending::Gone) => return,
-        Err(Ending::Failed(status)) => {
+        Err(AbortReason::Gone) => return,
+        Err(AbortReason::Failed(status)) => {
             // An error means that the caller is gone or does not read, so it cannot receive the
             // failure.
             if let Ok(Ok(())) = timeout_at(last, send.write_chunk(failure_frame(&status))).await {
@@ -91,7 +91,7 @@ async fn run(
     mut recv: RecvStream,
     frame: Bytes,
     deadline: &mut Instant,
-) -> Result<(), Ending> {
+) -> Result<(), AbortReason> {
     let AdmittedCall { method, head, body, mut permit, deadline: granted } =
         begin(shared, connection, frame, *deadline).map_err(Status::declined)?;
     *deadline = granted;
@@ -146,10 +146,10 @@ async fn run(
         }
     };
     let outcome = inherited.scope(answer).await;
-    if matches!(outcome, Err(Ending::Failed(_))) {
+    if matches!(outcome, Err(AbortReason::Failed(_))) {
         permit.fail();
     }
-    if matches!(outcome, Err(Ending::Failed(_)))
+    if matches!(outcome, Err(AbortReason::Failed(_)))
         && let Some(extras) = cancellation.take_metadata()
     {
         let mut frame = BytesMut::new();
@@ -168,7 +168,7 @@ async fn confirm(
     deadline: Instant,
     handling: Pin<&mut impl Future<Output = Result<Reply, Status>>>,
     started: Option<&Notify>,
-) -> Result<Option<Reply>, Ending> {
+) -> Result<Option<Reply>, AbortReason> {
     let mut accepting = pin!(async {
         tokio::select! {
             biased;
@@ -193,12 +193,12 @@ async fn write_extras(
     send: &mut SendStream,
     deadline: Instant,
     extras: &[u8],
-) -> Result<(), Ending> {
+) -> Result<(), AbortReason> {
     let mut frame = BytesMut::new();
     put_response_extras(extras, &mut frame);
     match timeout_at(deadline, send.write_chunk(frame.freeze())).await {
         Ok(Ok(())) => Ok(()),
-        Ok(Err(_)) | Err(_) => Err(Ending::Gone),
+        Ok(Err(_)) | Err(_) => Err(AbortReason::Gone),
     }
 }
 
@@ -207,12 +207,12 @@ async fn until<F: Future>(
     deadline: Instant,
     send: &mut SendStream,
     work: F,
-) -> Result<F::Output, Ending> {
+) -> Result<F::Output, AbortReason> {
     tokio::select! {
         biased;
         output = timeout_at(deadline, work) => output.map_err(|_| late().into()),
         // The caller has stopped reading, because it gave up or ran out of time.
-        _ = send.stopped() => Err(Ending::Gone),
+        _ = send.stopped() => Err(AbortReason::Gone),
     }
 }
 
@@ -220,7 +220,7 @@ async fn read_first(
     shared: &ServerShared,
     peer: NodeId,
     recv: &mut RecvStream,
-) -> Result<(Bytes, Option<Memory>), Ending> {
+) -> Result<(Bytes, Option<MemoryPermit>), AbortReason> {
     let limit = shared.options.max_request + REQUEST_OVERHEAD;
     let time = shared.options.request_timeout;
     let late =
@@ -229,20 +229,20 @@ async fn read_first(
     let len = timeout(time, recv.frame_len(limit)).await.map_err(late)?;
     let len = len.inspect_err(|e| shared.admission.count_oversized(e));
     let Some(len) = len.map_err(unreadable)? else {
-        return Err(Ending::NotBegun);
+        return Err(AbortReason::NotBegun);
     };
     // The number of streams limits the memory for small requests.
     let memory = if len > INLINE { Some(shared.admission.reserve(peer, len)?) } else { None };
     match recv.read_frame_within(limit, time).await.map_err(late)?.map_err(unreadable)? {
         Some(frame) => Ok((frame, memory)),
-        None => Err(Ending::NotBegun),
+        None => Err(AbortReason::NotBegun),
     }
 }
 
-fn unreadable(error: StreamError) -> Ending {
+fn unreadable(error: StreamError) -> AbortReason {
     match error {
-        StreamError::FrameTooLarge { .. } => Ending::Failed(cut_off(error)),
-        _ => Ending::NotBegun,
+        StreamError::FrameTooLarge { .. } => AbortReason::Failed(cut_off(error)),
+        _ => AbortReason::NotBegun,
     }
 }
 
@@ -258,7 +258,7 @@ fn requests(
         async move {
             let (mut recv, held) = state?;
             // The handler has taken the previous request.
-            drop::<Option<Memory>>(held);
+            drop::<Option<MemoryPermit>>(held);
             match next_request(&shared, peer, shape, &mut recv).await {
                 Ok(Some((item, memory))) => Some((Ok(item), Some((recv, memory)))),
                 Ok(None) => None,
@@ -275,7 +275,7 @@ async fn next_request(
     peer: NodeId,
     shape: Shape,
     recv: &mut RecvStream,
-) -> Result<Option<(Bytes, Option<Memory>)>, Status> {
+) -> Result<Option<(Bytes, Option<MemoryPermit>)>, Status> {
     let options = &shared.options;
     let len = recv.frame_len(options.max_request);
     // While responses can still arrive, a caller may have no request for a long time.
@@ -330,7 +330,7 @@ async fn respond(
     body: Bytes,
     deadline: Instant,
     cancellation: &Cancellation,
-) -> Result<(), Ending> {
+) -> Result<(), AbortReason> {
     let head = response_head(true, body.len())?;
     let last = deadline.max(Executor::after(Instant::now(), shared.options.request_timeout));
     let writing = async {
@@ -353,7 +353,7 @@ async fn respond(
             let _ = send.finish();
             Ok(())
         }
-        Ok(Err(_)) | Err(_) => Err(Ending::Gone),
+        Ok(Err(_)) | Err(_) => Err(AbortReason::Gone),
     }
 }
 
@@ -367,7 +367,7 @@ async fn respond_with_stream(
     mut stream: BoxStream<'_, Result<Bytes, Status>>,
     deadline: Instant,
     cancellation: &Cancellation,
-) -> Result<(), Ending> {
+) -> Result<(), AbortReason> {
     let mut batch = BytesMut::new();
     loop {
         let mut item = Some(until(deadline, send, catch_panic(stream.next())).await??);
@@ -404,7 +404,7 @@ async fn respond_with_stream(
         {
             Ok(Ok(Ok(()))) => {}
             // A caller that does not read cannot receive the reason.
-            Ok(Ok(Err(_)) | Err(_)) | Err(_) => return Err(Ending::Gone),
+            Ok(Ok(Err(_)) | Err(_)) | Err(_) => return Err(AbortReason::Gone),
         }
         if last {
             let _ = send.finish();

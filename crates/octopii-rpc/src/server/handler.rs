@@ -19,21 +19,21 @@ use tracing::{Instrument, Span};
 use crate::call::context::EndOnDrop;
 use crate::call::extensions::Extensions;
 use crate::call::span;
-use crate::router::{Handler, Method};
+use crate::router::{Handler, RegisteredMethod};
 use crate::server::ServerShared;
-use crate::server::admission::Permit;
+use crate::server::admission::CallPermit;
 use crate::server::admission::draining;
-use crate::wire::{self, Head};
+use crate::wire::{self, RequestHead};
 use crate::{Code, Context, Metadata, Reply, Request, Shape, Status};
 
 /// An admitted call.
 pub(super) struct AdmittedCall<'a> {
-    pub(super) method: &'a Method,
-    pub(super) head: Head<String, Metadata>,
+    pub(super) method: &'a RegisteredMethod,
+    pub(super) head: RequestHead<String, Metadata>,
     pub(super) body: Bytes,
     /// Held until the caller has taken the response. Unread responses therefore count as calls,
     /// which limits their memory.
-    pub(super) permit: Permit,
+    pub(super) permit: CallPermit,
     pub(super) deadline: Instant,
 }
 
@@ -68,7 +68,7 @@ pub(super) fn context(
     shared: &ServerShared,
     connection: &Connection,
     remote_addr: SocketAddr,
-    head: Head<String, Metadata>,
+    head: RequestHead<String, Metadata>,
     deadline: Instant,
     ended: &EndOnDrop,
 ) -> Context {

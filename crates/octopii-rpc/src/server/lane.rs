@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::call::context::EndOnDrop;
 use crate::call::late;
 use crate::server::ServerShared;
-use crate::server::admission::{Flushing, Permit};
+use crate::server::admission::{CallPermit, FlushGuard};
 use crate::server::handler::{AdmittedCall, begin, context, handle};
 use crate::wire::{
     INLINE, LaneRequest, MAX_LANE_PART, MAX_LANE_REQUEST, put_lane_extras, put_lane_failure,
@@ -39,21 +39,21 @@ pub(super) async fn serve(
     connection: Connection,
     mut send: SendStream,
     mut recv: RecvStream,
-    flushing: Flushing,
+    flushing: FlushGuard,
     is_served: bool,
 ) {
     let remote_addr = connection.remote_addr();
-    let out = Arc::default();
-    let running = Running::default();
-    let mut lane = LaneServer { shared: &shared, connection, remote_addr, out, running };
+    let queue = Arc::default();
+    let running = RunningCalls::default();
+    let mut lane = LaneServer { shared: &shared, connection, remote_addr, queue, running };
     let mut stopping = std::pin::pin!(shared.admission.stopping());
     let mut stopped = false;
     // The end of the connection vouches only for a lane that was never served. Any other needs its
     // regular end.
     let mut written = is_served.then(Instant::now);
-    let mut held = Held::default();
+    let mut held = BatchPermits::default();
     loop {
-        while let Some(mut parts) = lane.out.take(&mut held) {
+        while let Some(mut parts) = lane.queue.take(&mut held) {
             for id in held.ended.drain(..) {
                 lane.running.tasks.remove(&id);
             }
@@ -82,7 +82,7 @@ pub(super) async fn serve(
                 }
                 continue;
             }
-            () = lane.out.made.notified() => {
+            () = lane.queue.made.notified() => {
                 // Lets other calls add their responses to the same write.
                 tokio::task::yield_now().await;
                 continue;
@@ -135,15 +135,15 @@ struct LaneServer<'a> {
     shared: &'a Arc<ServerShared>,
     connection: Connection,
     remote_addr: SocketAddr,
-    out: Arc<Out>,
-    running: Running,
+    queue: Arc<ResponseQueue>,
+    running: RunningCalls,
 }
 
 impl LaneServer<'_> {
     /// Processes the frames that have arrived, as long as there is room for responses. Returns
     /// `false` if the lane must end.
     fn take_received(&mut self, recv: &mut RecvStream) -> bool {
-        while self.out.has_room() {
+        while self.queue.has_room() {
             match recv.read_frame(MAX_LANE_REQUEST).now_or_never() {
                 None => break,
                 Some(Ok(Some(frame))) => {
@@ -165,14 +165,14 @@ impl LaneServer<'_> {
                     return false;
                 }
                 if let Err(status) = self.call(id, frame) {
-                    self.out.respond(id, (Err(status.declined()), None), None, false);
+                    self.queue.respond(id, (Err(status.declined()), None), None, false);
                 }
                 true
             }
             Some(LaneRequest::Cancel(id)) => {
                 if let Some(task) = self.running.tasks.remove(&id) {
                     task.abort();
-                    self.out.state.lock().ended.retain(|ended| *ended != id);
+                    self.queue.state.lock().ended.retain(|ended| *ended != id);
                 }
                 true
             }
@@ -221,11 +221,11 @@ impl LaneServer<'_> {
             let done = call.as_mut().now_or_never();
             method.compute_score.record(now.elapsed());
             if let Some(result) = done {
-                self.out.respond(id, result, Some(permit), false);
+                self.queue.respond(id, result, Some(permit), false);
                 return Ok(());
             }
         }
-        let out = Arc::clone(&self.out);
+        let queue = Arc::clone(&self.queue);
         let task = self.shared.executor.spawn(async move {
             let call = std::future::poll_fn(move |cx| {
                 let Some(score) = not_begun.take() else { return call.as_mut().poll(cx) };
@@ -237,8 +237,8 @@ impl LaneServer<'_> {
             let result = timeout_at(deadline, call)
                 .await
                 .unwrap_or_else(|_| (Err(late()), cancellation.take_metadata()));
-            out.respond(id, result, Some(permit), true);
-            out.made.notify_one();
+            queue.respond(id, result, Some(permit), true);
+            queue.made.notify_one();
         });
         self.running.tasks.insert(id, task.abort_handle());
         Ok(())
@@ -248,52 +248,52 @@ impl LaneServer<'_> {
 /// Calls in tasks of their own, until their responses are taken for writing. Dropping this cancels
 /// them.
 #[derive(Default)]
-struct Running {
+struct RunningCalls {
     tasks: BTreeMap<u32, AbortHandle>,
 }
 
-impl Drop for Running {
+impl Drop for RunningCalls {
     fn drop(&mut self) {
         self.tasks.values().for_each(AbortHandle::abort);
     }
 }
 
 /// A response, and the metadata for the caller.
-type MadeResponse = (Result<Bytes, Status>, Option<BytesMut>);
+type FinishedResponse = (Result<Bytes, Status>, Option<BytesMut>);
 
 /// Responses that are not written yet.
 #[derive(Default)]
-struct Out {
-    state: Mutex<OutState>,
+struct ResponseQueue {
+    state: Mutex<ResponseQueueState>,
     made: Notify,
 }
 
 #[derive(Default)]
-struct OutState {
+struct ResponseQueueState {
     small: BytesMut,
     /// Permits of the responses in `small`. Unread responses therefore count as calls, which limits
     /// their memory.
-    permits: Vec<Permit>,
+    permits: Vec<CallPermit>,
     /// Long responses. Each write contains one part of one of them, in turn.
-    large: VecDeque<Large>,
+    large: VecDeque<LargeResponse>,
     /// Finished calls that had tasks of their own.
     ended: Vec<u32>,
 }
 
 /// Permits and call numbers that belong to a batch of responses until it is written.
 #[derive(Default)]
-struct Held {
-    permits: Vec<Permit>,
+struct BatchPermits {
+    permits: Vec<CallPermit>,
     ended: Vec<u32>,
 }
 
-struct Large {
+struct LargeResponse {
     id: u32,
     rest: Bytes,
-    permit: Option<Permit>,
+    permit: Option<CallPermit>,
 }
 
-impl Out {
+impl ResponseQueue {
     fn has_room(&self) -> bool {
         let state = self.state.lock();
         state.small.len() < BATCH && state.permits.len() < BATCH_CALLS
@@ -302,8 +302,8 @@ impl Out {
     fn respond(
         &self,
         id: u32,
-        (result, extras): MadeResponse,
-        mut permit: Option<Permit>,
+        (result, extras): FinishedResponse,
+        mut permit: Option<CallPermit>,
         task: bool,
     ) {
         let mut state = self.state.lock();
@@ -317,14 +317,14 @@ impl Out {
         }
         match result {
             Ok(body) if body.len() > INLINE => {
-                return state.large.push_back(Large { id, rest: body, permit });
+                return state.large.push_back(LargeResponse { id, rest: body, permit });
             }
             Ok(body) => {
                 put_lane_response(id, true, body.len(), &mut state.small);
                 state.small.extend_from_slice(&body);
             }
             Err(status) => {
-                permit.iter_mut().for_each(Permit::fail);
+                permit.iter_mut().for_each(CallPermit::fail);
                 put_lane_failure(id, &status, &mut state.small);
             }
         }
@@ -332,7 +332,7 @@ impl Out {
     }
 
     /// Returns the next data to write: all small responses, and one part of a long one.
-    fn take(&self, held: &mut Held) -> Option<[Bytes; 2]> {
+    fn take(&self, held: &mut BatchPermits) -> Option<[Bytes; 2]> {
         let mut state = self.state.lock();
         std::mem::swap(&mut state.ended, &mut held.ended);
         let mut piece = Bytes::new();

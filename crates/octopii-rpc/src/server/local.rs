@@ -55,7 +55,7 @@ impl LocalCall {
 }
 
 /// `None` is the regular end. Without it, the node has shut down.
-type Responses = mpsc::Sender<Option<Result<Bytes, Status>>>;
+type LocalResponses = mpsc::Sender<Option<Result<Bytes, Status>>>;
 
 impl Server {
     /// Returns the descriptions of all methods. Can take tens of milliseconds.
@@ -106,7 +106,7 @@ async fn run(
     peer: PeerIdentity,
     remote_addr: SocketAddr,
     LocalCall { method: mut name, shape, mut requests, timeout, started }: LocalCall,
-    responses: &Responses,
+    responses: &LocalResponses,
 ) -> Result<(), Status> {
     let method = shared.router.method(&mut name, shape)?;
     let options = &shared.options;

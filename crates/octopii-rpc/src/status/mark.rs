@@ -24,15 +24,15 @@ static HEARSAY: [u8; 2] = [3; 2];
 static ADDRESSES: Mutex<BTreeSet<usize>> = Mutex::new(BTreeSet::new());
 
 /// A copy of details. Its address is registered as long as it exists.
-struct Marked(Vec<u8>);
+struct MarkedDetails(Vec<u8>);
 
-impl AsRef<[u8]> for Marked {
+impl AsRef<[u8]> for MarkedDetails {
     fn as_ref(&self) -> &[u8] {
         &self.0
     }
 }
 
-impl Drop for Marked {
+impl Drop for MarkedDetails {
     fn drop(&mut self) {
         addresses().remove(&self.0.as_ptr().addr());
     }
@@ -47,7 +47,7 @@ pub(super) fn marked(details: &[u8]) -> Bytes {
     if details.is_empty() {
         return Bytes::from_static(&EMPTY[1..1]);
     }
-    let copy = Marked(details.to_vec());
+    let copy = MarkedDetails(details.to_vec());
     addresses().insert(copy.0.as_ptr().addr());
     Bytes::from_owner(copy)
 }

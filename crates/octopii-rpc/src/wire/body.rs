@@ -11,9 +11,9 @@ use std::sync::OnceLock;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
-use crate::codec::{Limits, Reencode, Writable, arguments};
+use crate::codec::{ReencodeFn, ValueLimits, Writable, arguments};
 use crate::evolution::MethodTypes;
-use crate::reflection::{Fit, Layout, ProbeFn};
+use crate::reflection::{Layout, ProbeFn, TypeFit};
 use crate::{Bincode, Code, Codec, CodecError, Encoding, SelfDescribing, Status};
 
 /// Start of a self-describing body.
@@ -33,7 +33,7 @@ pub(crate) fn named(value: &dyn Writable) -> Result<Bytes, CodecError> {
 }
 
 pub(crate) fn self_describing(value: &dyn Writable) -> Result<Vec<u8>, CodecError> {
-    SelfDescribing::encode_within(value, Limits::UNTRUSTED)
+    SelfDescribing::encode_within(value, ValueLimits::UNTRUSTED)
 }
 
 /// Returns the body for a self-describing value.
@@ -54,16 +54,16 @@ pub(crate) fn is_marked(body: &[u8]) -> bool {
 
 /// Format of the bodies of one call.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Format {
+pub(crate) struct BodyFormat {
     pub(crate) encoding: Encoding,
     pub(crate) reader: Option<ReaderId>,
     /// Finds fields that the receiving type drops. `None` if that type cannot be serialized.
-    pub(crate) reencode: Option<Reencode>,
+    pub(crate) reencode: Option<ReencodeFn>,
     /// For the request of a service, the names of its arguments.
     pub(crate) arguments: Option<&'static [&'static str]>,
 }
 
-impl Format {
+impl BodyFormat {
     pub(crate) fn decode<T: DeserializeOwned>(self, body: &[u8]) -> Result<T, CodecError> {
         if self.reader.is_some() && self.encoding == Encoding::Native && is_marked(body) {
             return SelfDescribing::decode_whole(&body[MARK.len()..], self.reencode);
@@ -84,7 +84,7 @@ impl Format {
 #[derive(Debug, Default)]
 pub(crate) struct MethodBodies {
     /// Response types of callers.
-    readers: [OnceLock<Box<Reader>>; MAX_READERS],
+    readers: [OnceLock<Box<ReaderType>>; MAX_READERS],
     /// The method's own response type. It stands in for callers that have not described theirs.
     own: OnceLock<(ProbeFn, OnceLock<Layout>)>,
     /// Present for a method of `service!`.
@@ -93,7 +93,7 @@ pub(crate) struct MethodBodies {
 
 /// The response type of a caller.
 #[derive(Debug, Clone)]
-struct Reader {
+struct ReaderType {
     id: ReaderId,
     layout: Layout,
     /// Whether it is a version of the method's own type that lacks fields.
@@ -123,7 +123,7 @@ impl MethodBodies {
             .declared
             .get()
             .and_then(|types| layout.reads(self.own_layout()?, types.is_extensible).ok());
-        let new = Reader { id, layout, is_older: is_older == Some(true) };
+        let new = ReaderType { id, layout, is_older: is_older == Some(true) };
         let mut readers =
             self.readers.iter().map(|slot| slot.get_or_init(|| Box::new(new.clone())));
         let is_stored = readers
@@ -138,7 +138,11 @@ impl MethodBodies {
     }
 
     /// Encodes a response, so that the caller decodes the same value or none.
-    pub(crate) fn encode(&self, format: Format, response: &dyn Writable) -> Result<Bytes, Status> {
+    pub(crate) fn encode(
+        &self,
+        format: BodyFormat,
+        response: &dyn Writable,
+    ) -> Result<Bytes, Status> {
         match (format.encoding, format.reader) {
             (Encoding::Json, _) => Encoding::Json.encode(response).map_err(unsent),
             (Encoding::Native, Some(id)) => self.encode_for(id, response),
@@ -150,7 +154,7 @@ impl MethodBodies {
     /// that the reader knows.
     fn encode_for(&self, id: ReaderId, response: &dyn Writable) -> Result<Bytes, Status> {
         let reader = self.readers.iter().map_while(OnceLock::get).find(|reader| reader.id == id);
-        if reader.is_some_and(|reader| reader.layout.fit(response) == Ok(Fit::Exact))
+        if reader.is_some_and(|reader| reader.layout.fit(response) == Ok(TypeFit::Exact))
             && let Ok(body) = Encoding::Native.encode(response)
             && !is_marked(&body)
         {

@@ -87,7 +87,7 @@ pub(super) fn take(bytes: &mut Bytes, len: usize) -> Result<Bytes, Status> {
 mod tests {
     use super::*;
     use crate::Metadata;
-    use crate::wire::Response;
+    use crate::wire::ResponseFrame;
 
     #[test]
     fn golden_metadata_of_responses() {
@@ -106,7 +106,7 @@ mod tests {
                 read_response_extras(Bytes::copy_from_slice(bytes), |n, v| metadata.insert(n, v));
             whole.then_some(metadata)
         };
-        let Response::Extras(back) = Response::decode(frame.freeze().slice(4..)) else {
+        let ResponseFrame::Extras(back) = ResponseFrame::decode(frame.freeze().slice(4..)) else {
             panic!("others")
         };
         assert_eq!(read(&back).unwrap().get_str("served-by"), Some("node 7"));

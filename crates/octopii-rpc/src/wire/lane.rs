@@ -4,9 +4,9 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::request::FIXED;
 use super::{
-    INLINE, OK, PART, REQUEST_OVERHEAD, RESPONSE_OVERHEAD, Response, VERSION, failure_frame,
+    INLINE, OK, PART, REQUEST_OVERHEAD, RESPONSE_OVERHEAD, ResponseFrame, VERSION, failure_frame,
 };
-use crate::wire::Head;
+use crate::wire::RequestHead;
 use crate::{Metadata, Status};
 
 /// Shape that marks a stream as a lane. No call has it.
@@ -16,7 +16,7 @@ const LANE_CANCEL: u8 = 1;
 /// Length of tag and call number in a frame to the server.
 const LANE_HEAD: usize = 1 + 4;
 
-impl Head<&str, &Metadata> {
+impl RequestHead<&str, &Metadata> {
     /// Appends the frame of a call.
     pub(crate) fn put_on_lane(
         &self,
@@ -97,7 +97,7 @@ pub(crate) fn put_lane_failure(id: u32, status: &Status, out: &mut BytesMut) {
 /// A frame from the server.
 pub(crate) enum LaneResponse {
     Part(Bytes),
-    Last(Response),
+    Last(ResponseFrame),
 }
 
 /// Decodes a frame from the server. Returns the call number and the content, or `None` if it is
@@ -107,5 +107,5 @@ pub(crate) fn decode_lane_response(mut frame: Bytes) -> Option<(u32, LaneRespons
     if frame.first() == Some(&PART) {
         return Some((id, LaneResponse::Part(frame.slice(1..))));
     }
-    Some((id, LaneResponse::Last(Response::decode(frame))))
+    Some((id, LaneResponse::Last(ResponseFrame::decode(frame))))
 }

@@ -22,7 +22,7 @@ pub(crate) const REQUEST_OVERHEAD: usize = FIXED + 255 + MAX_EXTRAS;
 
 /// Fields of a request before its body.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Head<S, M> {
+pub(crate) struct RequestHead<S, M> {
     pub(crate) method: S,
     pub(crate) shape: Shape,
     pub(crate) encoding: Encoding,
@@ -36,11 +36,11 @@ pub(crate) struct Head<S, M> {
 }
 
 pub(crate) struct RequestFrame {
-    pub(crate) head: Head<String, Metadata>,
+    pub(crate) head: RequestHead<String, Metadata>,
     pub(crate) body: Bytes,
 }
 
-impl Head<&str, &Metadata> {
+impl RequestHead<&str, &Metadata> {
     /// Encodes a frame up to its body, which has `body` bytes. The output starts with the length of
     /// the frame.
     pub(crate) fn encode(&self, body: usize) -> Result<BytesMut, Status> {
@@ -139,7 +139,7 @@ impl RequestFrame {
         let deadline = Duration::from_millis(frame.try_get_u32_le().map_err(malformed)?.into());
         let extras = usize::from(frame.try_get_u16_le().map_err(malformed)?);
         let mut extras = take(&mut frame, extras)?;
-        let mut head = Head {
+        let mut head = RequestHead {
             method,
             shape,
             encoding,
@@ -156,7 +156,7 @@ impl RequestFrame {
     }
 }
 
-impl Head<String, Metadata> {
+impl RequestHead<String, Metadata> {
     fn decode_extra(&mut self, extras: &mut Bytes) -> Result<(), Status> {
         let (tag, value) = take_extra(extras)?;
         match tag {
@@ -184,8 +184,8 @@ mod tests {
 
     const NONE: &Metadata = &Metadata::new();
 
-    fn head(method: &str) -> Head<&str, &Metadata> {
-        Head {
+    fn head(method: &str) -> RequestHead<&str, &Metadata> {
+        RequestHead {
             method,
             shape: Shape::Unary,
             encoding: Encoding::Native,
@@ -197,7 +197,7 @@ mod tests {
         }
     }
 
-    fn frame(head: &Head<&str, &Metadata>, body: &[u8]) -> Bytes {
+    fn frame(head: &RequestHead<&str, &Metadata>, body: &[u8]) -> Bytes {
         let mut out = head.encode(body.len()).unwrap();
         out.put_slice(body);
         assert_eq!(out.get_u32_le() as usize, out.len());
@@ -209,12 +209,12 @@ mod tests {
     fn golden_requests() {
         let plain = frame(&head("kv.get"), b"body");
         assert_eq!(plain, [&[1, 0, 0, 6][..], b"kv.get", &[2, 0, 0, 0, 0, 0], b"body"].concat());
-        let typed = frame(&Head { reader: ReaderId::new(7), ..head("") }, b"");
+        let typed = frame(&RequestHead { reader: ReaderId::new(7), ..head("") }, b"");
         assert_eq!(typed, [1, 0, 0, 0, 2, 0, 0, 0, 11, 0, 3, 8, 0, 7, 0, 0, 0, 0, 0, 0, 0][..]);
         let mut metadata = Metadata::new();
         metadata.insert("tenant", "acme").unwrap();
         let trace = TraceContext::from_bytes(&[7; 25]);
-        let rich = Head {
+        let rich = RequestHead {
             shape: Shape::Bidirectional,
             encoding: Encoding::Json,
             metadata: &metadata,

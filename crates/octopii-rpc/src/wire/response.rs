@@ -21,7 +21,7 @@ const HANDLED: u32 = 2;
 
 /// A frame of a response.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Response {
+pub(crate) enum ResponseFrame {
     /// One response of a stream.
     Item(Bytes),
     /// A single response, or the end of a stream.
@@ -72,7 +72,7 @@ pub(crate) fn failure_frame(status: &Status) -> Bytes {
     out.freeze()
 }
 
-impl Response {
+impl ResponseFrame {
     /// Decodes a frame without its length. A malformed frame becomes a failure with an unknown
     /// outcome.
     pub(crate) fn decode(mut frame: Bytes) -> Self {
@@ -133,21 +133,24 @@ mod tests {
     fn golden_responses() {
         assert_eq!(response_head(true, 4).unwrap(), [5, 0, 0, 0, 0]);
         assert_eq!(response_head(false, 4).unwrap(), [5, 0, 0, 0, 255]);
-        assert_eq!(Response::decode(Bytes::from_static(b"\0fine")), Response::Done("fine".into()));
         assert_eq!(
-            Response::decode(Bytes::from_static(b"\xfffine")),
-            Response::Item("fine".into())
+            ResponseFrame::decode(Bytes::from_static(b"\0fine")),
+            ResponseFrame::Done("fine".into())
+        );
+        assert_eq!(
+            ResponseFrame::decode(Bytes::from_static(b"\xfffine")),
+            ResponseFrame::Item("fine".into())
         );
         let brief = Status::new(Code::NotFound, "no")
             .with_details(Bytes::from_static(b"why"))
             .with_advice(Advice::After(Duration::from_millis(300)));
         let bytes = failure_frame(&brief);
         assert_eq!(bytes, b"\x0d\0\0\0\x05\x02\x2c\x01\0\0\x02\0nowhy"[..]);
-        assert_eq!(Response::decode(bytes.slice(4..)), Response::Failed(brief));
+        assert_eq!(ResponseFrame::decode(bytes.slice(4..)), ResponseFrame::Failed(brief));
         let full = Status::new(Code::ResourceExhausted, "").with_advice(Advice::WhenFree);
         let bytes = failure_frame(&full);
         assert_eq!(bytes, b"\x08\0\0\0\x08\x04\0\0\0\0\0\0"[..]);
-        assert_eq!(Response::decode(bytes.slice(4..)), Response::Failed(full));
+        assert_eq!(ResponseFrame::decode(bytes.slice(4..)), ResponseFrame::Failed(full));
     }
 
     #[test]
@@ -157,13 +160,13 @@ mod tests {
             .with_advice(Advice::Elsewhere);
         let bytes = failure_frame(&status).slice(4..);
         assert!(bytes.len() <= RESPONSE_OVERHEAD);
-        let back = Response::decode(bytes).single().unwrap_err();
+        let back = ResponseFrame::decode(bytes).single().unwrap_err();
         assert_eq!(
             (back.code, back.message.len(), back.details.len(), back.advice),
             (Code::NotFound, MAX_MESSAGE, MAX_DETAILS, Advice::Elsewhere)
         );
         for hostile in [&[][..], &[5], &[5, 0, 0, 0, 0, 0, 255, 255, 1], &[255]] {
-            let response = Response::decode(Bytes::copy_from_slice(hostile)).single();
+            let response = ResponseFrame::decode(Bytes::copy_from_slice(hostile)).single();
             assert_eq!(response.unwrap_err().code, Code::Unknown, "{hostile:?}");
         }
     }

@@ -8,12 +8,12 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
-use super::member::{Demand, Health, Lease, Member, Opening};
 use super::monitor;
-use super::pool::Pool;
+use super::pool::ServerPool;
+use super::pooled_server::{CallClass, LoadGuard, OpeningStreamGuard, PooledServer, ServerHealth};
 use super::servers::ServerSet;
 use crate::call::span;
-use crate::client::attempt::Attempt;
+use crate::client::attempt::CallAttempt;
 use crate::client::retry;
 use crate::status::{Advice, Code, Status};
 
@@ -22,30 +22,30 @@ use crate::status::{Advice, Code, Status};
 const RESTART: Duration = Duration::from_secs(2);
 
 /// The server for one attempt.
-pub(in crate::client) struct Choice {
+pub(in crate::client) struct ChosenServer {
     pub(in crate::client) addr: SocketAddr,
     /// Whether the call has just begun.
     pub(in crate::client) is_first: bool,
     pub(in crate::client) confirms_streams: bool,
     /// A stream drops its choice when the server has taken it.
-    _opening: Option<Opening>,
+    _opening: Option<OpeningStreamGuard>,
 }
 
 impl ServerSet {
     /// Runs `send` for one server after the other, within the deadline of the call.
     pub(in crate::client) async fn call<T, F: Future<Output = Result<T, Status>>>(
         &self,
-        attempt: Attempt<'_>,
+        attempt: CallAttempt<'_>,
         is_stream: bool,
-        send: impl Fn(Choice) -> F,
-    ) -> Result<(T, Lease), Status> {
-        let Attempt { client, method, prepared, .. } = attempt;
+        send: impl Fn(ChosenServer) -> F,
+    ) -> Result<(T, LoadGuard), Status> {
+        let CallAttempt { client, method, prepared, .. } = attempt;
         let pool = &self.pool(client)?;
-        let demand = Demand::new(method, is_stream);
+        let class = CallClass::new(method, is_stream);
         let mut call = BalancedCall {
             attempt,
             pool,
-            demand,
+            class,
             transient: None,
             is_waiting: false,
             tried: Vec::new(),
@@ -65,9 +65,9 @@ impl ServerSet {
 }
 
 struct BalancedCall<'a> {
-    attempt: Attempt<'a>,
-    pool: &'a Arc<Pool>,
-    demand: Demand,
+    attempt: CallAttempt<'a>,
+    pool: &'a Arc<ServerPool>,
+    class: CallClass,
     /// A failure of this round that can pass. It outweighs the lasting one of another server, such
     /// as an unknown method.
     transient: Option<Status>,
@@ -84,83 +84,83 @@ struct BalancedCall<'a> {
 impl BalancedCall<'_> {
     async fn run<T, F: Future<Output = Result<T, Status>>>(
         &mut self,
-        send: impl Fn(Choice) -> F,
-    ) -> Result<(T, Lease), Status> {
+        send: impl Fn(ChosenServer) -> F,
+    ) -> Result<(T, LoadGuard), Status> {
         let prepared = self.attempt.prepared;
         prepared.leaves_full_server.store(true, Ordering::Relaxed);
-        let first = self.pool.pick(prepared.start(), self.demand, &[]);
+        let first = self.pool.pick(prepared.start(), self.class, &[]);
         let mut is_first = first.is_some();
-        let mut lease = match first {
-            Some(lease) => lease,
+        let mut guard = match first {
+            Some(guard) => guard,
             None => Box::pin(self.wait_for_server()).await?,
         };
         loop {
-            span::record_server(&prepared.span, &lease.addr().into());
-            let sending = pin!(send(Choice {
-                addr: lease.addr(),
+            span::record_server(&prepared.span, &guard.addr().into());
+            let sending = pin!(send(ChosenServer {
+                addr: guard.addr(),
                 is_first,
-                confirms_streams: lease.confirms_streams,
-                _opening: lease.take_opening(),
+                confirms_streams: guard.confirms_streams,
+                _opening: guard.take_opening(),
             }));
-            let outcome = self.unless_down(&lease.member, sending).await;
-            lease.answer(outcome.as_ref().err());
+            let outcome = self.unless_down(&guard.server, sending).await;
+            guard.answer(outcome.as_ref().err());
             let status = match outcome {
                 Ok(response) => {
                     self.attempt.record_success();
-                    return Ok((response, lease));
+                    return Ok((response, guard));
                 }
                 Err(status) => prepared.failed(status),
             };
-            if !self.may_repeat(&lease.member, &status) {
-                return Err(name_server(status, lease.addr()));
+            if !self.may_repeat(&guard.server, &status) {
+                return Err(name_server(status, guard.addr()));
             }
             tracing::debug!(
-                server = %lease.addr(), method = self.attempt.method,
+                server = %guard.addr(), method = self.attempt.method,
                 "the call failed at this server, and can be retried: {status}"
             );
             if status.is_declined() && status.advice == Advice::Elsewhere {
                 // A layer can say the same about a single call, so only a probe shows whether the
                 // server drains.
-                lease.member.suspected.notify_one();
+                guard.server.suspected.notify_one();
             }
             if is_transient(&status) {
                 self.transient = Some(status.clone());
             }
-            self.tried.push(lease.addr());
-            drop(lease);
-            lease = match self.pick() {
-                Some(lease) => lease,
+            self.tried.push(guard.addr());
+            drop(guard);
+            guard = match self.pick() {
+                Some(guard) => guard,
                 None => Box::pin(self.next_round(status)).await?,
             };
             is_first = false;
         }
     }
 
-    fn pick(&self) -> Option<Lease> {
-        self.pool.pick(self.attempt.executor().now(), self.demand, &self.tried)
+    fn pick(&self) -> Option<LoadGuard> {
+        self.pool.pick(self.attempt.executor().now(), self.class, &self.tried)
     }
 
-    async fn wait_for_server(&mut self) -> Result<Lease, Status> {
-        let Attempt { client, prepared, .. } = self.attempt;
+    async fn wait_for_server(&mut self) -> Result<LoadGuard, Status> {
+        let CallAttempt { client, prepared, .. } = self.attempt;
         self.is_waiting = true;
-        let lease = monitor::wait_for_server(self.pool, client, self.demand, &self.tried).await;
+        let guard = monitor::wait_for_server(self.pool, client, self.class, &self.tried).await;
         self.is_waiting = false;
-        lease.map_err(|status| prepared.failed(status))
+        guard.map_err(|status| prepared.failed(status))
     }
 
     /// Waits for an attempt, but not for a server that cannot answer it.
     async fn unless_down<T>(
         &self,
-        member: &Member,
+        server: &PooledServer,
         mut sending: Pin<&mut impl Future<Output = Result<T, Status>>>,
     ) -> Result<T, Status> {
         loop {
-            let mut changed = pin!(member.changed.notified());
+            let mut changed = pin!(server.changed.notified());
             let step = poll_fn(|cx| {
                 if let Poll::Ready(outcome) = sending.as_mut().poll(cx) {
                     return Poll::Ready(Some(outcome));
                 }
-                match self.reason_to_leave(member) {
+                match self.reason_to_leave(server) {
                     Some(status) => Poll::Ready(Some(Err(status))),
                     None => changed.as_mut().poll(cx).map(|()| None),
                 }
@@ -171,20 +171,20 @@ impl BalancedCall<'_> {
         }
     }
 
-    fn reason_to_leave(&self, member: &Member) -> Option<Status> {
+    fn reason_to_leave(&self, server: &PooledServer) -> Option<Status> {
         let prepared = self.attempt.prepared;
-        match member.health() {
-            Health::Up => None,
+        match server.health() {
+            ServerHealth::Up => None,
             _ if prepared.progress.is_surely_unsent() => Some(
                 Status::new(
                     Code::Unavailable,
-                    format!("the server at {} does not accept calls", member.addr),
+                    format!("the server at {} does not accept calls", server.addr),
                 )
                 .declined(),
             ),
-            Health::Dead => Some(member.lost_call()),
-            Health::Silent if self.has_run_left() && self.pool.has(Health::Up) => {
-                Some(member.lost_call())
+            ServerHealth::Dead => Some(server.lost_call()),
+            ServerHealth::Silent if self.has_run_left() && self.pool.has(ServerHealth::Up) => {
+                Some(server.lost_call())
             }
             _ => None,
         }
@@ -195,7 +195,7 @@ impl BalancedCall<'_> {
         self.attempt.is_idempotent() && self.runs + 1 < self.attempt.max_attempts()
     }
 
-    fn may_repeat(&mut self, member: &Member, status: &Status) -> bool {
+    fn may_repeat(&mut self, server: &PooledServer, status: &Status) -> bool {
         if status.is_declined() {
             return true;
         }
@@ -206,15 +206,15 @@ impl BalancedCall<'_> {
         // The budget protects servers from an overload. The calls of a lost server only move their
         // load.
         let client = self.attempt.client;
-        let connection = client.endpoint.cached_connection(&member.addr.into());
-        let is_lost = member.health() != Health::Up
+        let connection = client.endpoint.cached_connection(&server.addr.into());
+        let is_lost = server.health() != ServerHealth::Up
             || connection.is_none_or(|connection| connection.is_closed());
         is_lost || client.retry_budget().take(client.endpoint.executor().now())
     }
 
     /// Begins again after every server that is up has failed, the last one with `status`.
-    async fn next_round(&mut self, status: Status) -> Result<Lease, Status> {
-        let Attempt { client, prepared, .. } = self.attempt;
+    async fn next_round(&mut self, status: Status) -> Result<LoadGuard, Status> {
+        let CallAttempt { client, prepared, .. } = self.attempt;
         let executor = client.endpoint.executor();
         let policy = client.retry_policy();
         let status = self.transient.take().unwrap_or(status);
@@ -224,14 +224,14 @@ impl BalancedCall<'_> {
             return self.wait_for_newer(status).await;
         }
         self.tried.clear();
-        let may_queue = status.advice == Advice::WhenFree && !self.demand.is_stream;
+        let may_queue = status.advice == Advice::WhenFree && !self.class.is_stream;
         if may_queue && prepared.leaves_full_server.swap(false, Ordering::Relaxed) {
             return self.wait_for_server().await;
         }
         self.rounds += 1;
         let pause = retry::wait(policy, &status, self.rounds);
         let is_overload = status.code == Code::ResourceExhausted && !prepared.options.idempotent;
-        let has_round_left = self.rounds < policy.max_attempts || !self.pool.has(Health::Up);
+        let has_round_left = self.rounds < policy.max_attempts || !self.pool.has(ServerHealth::Up);
         if !is_transient(&status)
             || is_overload
             || !has_round_left
@@ -245,14 +245,14 @@ impl BalancedCall<'_> {
 
     /// During an upgrade, the only server that knows a method or a field can be the one that
     /// restarts.
-    async fn wait_for_newer(&mut self, misfit: Status) -> Result<Lease, Status> {
+    async fn wait_for_newer(&mut self, misfit: Status) -> Result<LoadGuard, Status> {
         let executor = self.attempt.executor();
         let Some(absent) = self.pool.any_other(executor.now(), &self.tried) else {
             return Err(misfit);
         };
         let patience = RESTART.min(self.attempt.prepared.left(executor) / 2);
         tokio::select! { biased;
-            lease = self.wait_for_server() => return lease,
+            guard = self.wait_for_server() => return guard,
             () = executor.sleep(patience) => {}
         }
         self.is_waiting = false;

@@ -8,10 +8,10 @@ use futures_util::future::join_all;
 use octopii_macros::compile_once;
 use octopii_transport::Address;
 
-use super::member::Demand;
 use super::monitor;
-use super::pool::{DNS_PATIENCE, Pool};
-use super::servers::{ServerSet, Servers, Target};
+use super::pool::{DNS_PATIENCE, ServerPool};
+use super::pooled_server::CallClass;
+use super::servers::{CallTarget, ServerSet, Servers};
 use crate::client::Client;
 use crate::status::{Code, Status, dial_status};
 
@@ -26,11 +26,11 @@ impl Servers {
     pub async fn addresses(&self, client: &Client) -> Result<Vec<SocketAddr>, Status> {
         let mut all = BTreeSet::new();
         match &self.0 {
-            Target::One(address) => {
+            CallTarget::One(address) => {
                 let found = client.endpoint.resolve(address).await;
                 all.extend(found.map_err(|error| dial_status(&client.endpoint, &error).nested())?);
             }
-            Target::Several(set) => {
+            CallTarget::Several(set) => {
                 let pool = set.pool(client)?;
                 let listed = pool.list.borrow().clone();
                 let look_ups = listed.iter().map(|address| addresses_of(address, &pool, client));
@@ -52,14 +52,14 @@ impl Servers {
     pub async fn pick(&self, client: &Client, limit: Duration) -> Result<SocketAddr, Status> {
         let endpoint = &client.endpoint;
         let picked = match &self.0 {
-            Target::One(address) => {
+            CallTarget::One(address) => {
                 match endpoint.executor().timeout(limit, endpoint.connect(address)).await {
                     Some(Ok(connection)) => Ok(address.ip().unwrap_or(connection.remote_addr())),
                     Some(Err(error)) => Err(dial_status(endpoint, &error)),
                     None => Err(none_is_up(limit, &format!("{address}: no answer yet"))),
                 }
             }
-            Target::Several(set) => set.pick(client, limit).await,
+            CallTarget::Several(set) => set.pick(client, limit).await,
         };
         picked.map_err(Status::nested)
     }
@@ -68,9 +68,9 @@ impl Servers {
 impl ServerSet {
     async fn pick(&self, client: &Client, limit: Duration) -> Result<SocketAddr, Status> {
         let pool = &self.pool(client)?;
-        let waiting = monitor::wait_for_server(pool, client, Demand::new("", false), &[]);
+        let waiting = monitor::wait_for_server(pool, client, CallClass::new("", false), &[]);
         match client.endpoint.executor().timeout(limit, waiting).await {
-            Some(lease) => Ok(lease?.addr()),
+            Some(guard) => Ok(guard?.addr()),
             None => Err(none_is_up(limit, &pool.describe_outage(&self.origin))),
         }
     }
@@ -78,7 +78,7 @@ impl ServerSet {
 
 async fn addresses_of(
     address: &Address,
-    pool: &Pool,
+    pool: &ServerPool,
     client: &Client,
 ) -> Result<Vec<SocketAddr>, Status> {
     if let Some(addr) = address.ip() {

@@ -24,14 +24,14 @@ const CLEARLY_MORE_ERRORS: f32 = 1.0 / 3.0;
 /// server. Jobs of very different lengths therefore make no server look slow, and one good trial
 /// lets a server return.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Latency {
+pub(super) struct LatencyEstimate {
     /// Falls at once, and rises slowly.
     shortest: f32,
     mean: f32,
     samples: u8,
 }
 
-impl Latency {
+impl LatencyEstimate {
     pub(super) fn is_known(&self) -> bool {
         self.samples >= WARM_UP
     }
@@ -67,12 +67,12 @@ impl Latency {
 
 /// The share of the latest calls of one method at one server that have failed, with any code.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Errors {
+pub(super) struct ErrorRate {
     share: f32,
     samples: u8,
 }
 
-impl Errors {
+impl ErrorRate {
     pub(super) fn record(&mut self, has_failed: bool) {
         self.samples = MEMORY.min(self.samples + 1);
         self.share += (f32::from(has_failed) - self.share) / f32::from(self.samples);
@@ -80,23 +80,23 @@ impl Errors {
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Load {
+pub(super) struct ServerLoad {
     pub(super) in_flight: u32,
-    pub(super) errors: Errors,
+    pub(super) errors: ErrorRate,
     pub(super) is_ejected: bool,
     /// Whether its latest calls have all failed.
     pub(super) is_failing: bool,
     /// Number of the turn in which the server has last got a call of the method, or 0.
     pub(super) latest_turn: u64,
     /// `None` if it is unknown or outdated, so that the server gets a trial.
-    pub(super) latency: Option<Latency>,
+    pub(super) latency: Option<LatencyEstimate>,
 }
 
 /// Returns the position of the first of the cheapest loads.
-pub(super) fn cheapest(loads: &[Load]) -> Option<usize> {
-    let usual = |latency: Latency| latency.mean.max(latency.shortest);
+pub(super) fn cheapest(loads: &[ServerLoad]) -> Option<usize> {
+    let usual = |latency: LatencyEstimate| latency.mean.max(latency.shortest);
     let best = loads.iter().filter_map(|load| load.latency).map(usual).fold(MAX_LATENCY, f32::min);
-    let cost = |load: &Load| {
+    let cost = |load: &ServerLoad| {
         let slowness =
             load.latency.map(|latency| latency.shortest / best).filter(|slowness| *slowness > 2.0);
         (load.in_flight + 1) as f32 * slowness.unwrap_or(1.0).powi(2)
@@ -104,7 +104,7 @@ pub(super) fn cheapest(loads: &[Load]) -> Option<usize> {
 
     let fewest_errors = loads.iter().map(|load| load.errors.share).fold(1.0, f32::min);
     let oldest_turn = loads.iter().map(|load| load.latest_turn).min()?;
-    let may_be_chosen = |load: &Load| {
+    let may_be_chosen = |load: &ServerLoad| {
         load.errors.share - fewest_errors < CLEARLY_MORE_ERRORS || load.latest_turn == oldest_turn
     };
     loads
@@ -120,10 +120,10 @@ pub(super) fn cheapest(loads: &[Load]) -> Option<usize> {
 mod tests {
     use super::*;
 
-    fn load(in_flight: u32, samples: &[f32]) -> Load {
-        let mut latency = Latency::default();
+    fn load(in_flight: u32, samples: &[f32]) -> ServerLoad {
+        let mut latency = LatencyEstimate::default();
         samples.iter().for_each(|seconds| latency.record(*seconds));
-        Load { in_flight, latency: Some(latency), ..Load::default() }
+        ServerLoad { in_flight, latency: Some(latency), ..ServerLoad::default() }
     }
 
     #[test]
@@ -143,15 +143,21 @@ mod tests {
 
     #[test]
     fn a_failing_server_is_avoided_until_a_trial_succeeds() {
-        let mut failing = Latency::default();
+        let mut failing = LatencyEstimate::default();
         (0..30).for_each(|_| failing.record_failure());
         assert_eq!(
-            cheapest(&[Load { latency: Some(failing), ..Load::default() }, load(9, &[1.0])]),
+            cheapest(&[
+                ServerLoad { latency: Some(failing), ..ServerLoad::default() },
+                load(9, &[1.0])
+            ]),
             Some(1)
         );
         failing.record(1.0);
         assert_eq!(
-            cheapest(&[Load { latency: Some(failing), ..Load::default() }, load(9, &[1.0])]),
+            cheapest(&[
+                ServerLoad { latency: Some(failing), ..ServerLoad::default() },
+                load(9, &[1.0])
+            ]),
             Some(0)
         );
     }

@@ -1,4 +1,4 @@
-//! The task that keeps the members of a pool in step with its list, for as long as the pool gets
+//! The task that keeps the servers of a pool in step with its list, for as long as the pool gets
 //! calls.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,9 +14,9 @@ use octopii_transport::Address;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::member::{Demand, Health, Lease, Member};
-use super::pool::{DNS_PATIENCE, MAX_SERVERS, Pool};
-use super::prober::Prober;
+use super::pool::{DNS_PATIENCE, MAX_SERVERS, ServerPool};
+use super::pooled_server::{CallClass, LoadGuard, PooledServer, ServerHealth};
+use super::prober::HealthProber;
 use crate::client::Client;
 use crate::status::Status;
 
@@ -28,15 +28,15 @@ const STRAGGLERS: Duration = Duration::from_millis(50);
 
 /// Waits until a server that is not among the `tried` ones can take a call. Fails if none ever can.
 pub(super) async fn wait_for_server(
-    pool: &Arc<Pool>,
+    pool: &Arc<ServerPool>,
     client: &Client,
-    demand: Demand,
+    class: CallClass,
     tried: &[SocketAddr],
-) -> Result<Lease, Status> {
+) -> Result<LoadGuard, Status> {
     loop {
         let changed = pool.changed.notified();
-        if let Some(lease) = pool.pick(client.endpoint.executor().now(), demand, tried) {
-            return Ok(lease);
+        if let Some(guard) = pool.pick(client.endpoint.executor().now(), class, tried) {
+            return Ok(guard);
         }
         if let Some(status) = pool.lasting_error() {
             return Err(status);
@@ -47,31 +47,31 @@ pub(super) async fn wait_for_server(
 }
 
 /// Starts the task, unless it runs.
-fn wake(pool: &Arc<Pool>, client: &Client) {
+fn wake(pool: &Arc<ServerPool>, client: &Client) {
     let mut state = pool.state.lock();
     if state.monitor.is_none() {
-        let monitor = Monitor {
+        let monitor = ServerListMonitor {
             client: client.clone(),
             pool: Arc::clone(pool),
             found: BTreeMap::new(),
-            members: BTreeMap::new(),
+            servers: BTreeMap::new(),
             probers: JoinSet::new(),
         };
         state.monitor = Some(client.endpoint.executor().spawn(monitor.run()).abort_handle());
     }
 }
 
-struct Monitor {
+struct ServerListMonitor {
     client: Client,
-    pool: Arc<Pool>,
+    pool: Arc<ServerPool>,
     /// The addresses of each name. They stay while its look-up fails.
     found: BTreeMap<Address, Vec<SocketAddr>>,
     /// The listed servers, and former ones that still have calls.
-    members: BTreeMap<SocketAddr, (Arc<Member>, AbortHandle)>,
+    servers: BTreeMap<SocketAddr, (Arc<PooledServer>, AbortHandle)>,
     probers: JoinSet<()>,
 }
 
-impl Monitor {
+impl ServerListMonitor {
     async fn run(mut self) {
         let pool = Arc::clone(&self.pool);
         self.probers
@@ -93,12 +93,12 @@ impl Monitor {
                 () = changed => {}
             }
             let mut state = pool.state.lock();
-            if state.turns != turns || self.members.values().any(|(member, _)| !member.is_unused())
+            if state.turns != turns || self.servers.values().any(|(server, _)| !server.is_unused())
             {
                 turns = state.turns;
                 used_at = Instant::now();
             } else if used_at.elapsed() >= REST_AFTER {
-                state.members.clear();
+                state.servers.clear();
                 state.unresolved = None;
                 state.is_ready = false;
                 state.monitor = None;
@@ -108,11 +108,11 @@ impl Monitor {
         }
     }
 
-    /// Updates the members, and waits until the next look-up is due. A slow name does not delay the
+    /// Updates the servers, and waits until the next look-up is due. A slow name does not delay the
     /// others.
     async fn follow(&mut self, addresses: &[Address]) {
         self.found.retain(|name, _| addresses.contains(name));
-        self.update_members(addresses);
+        self.update_servers(addresses);
 
         let pool = &Arc::clone(&self.pool);
         let endpoint = &self.client.endpoint.clone();
@@ -131,7 +131,7 @@ impl Monitor {
                     Some((name, Ok(found))) if self.found.get(name) == Some(&found) => {}
                     Some((name, Ok(found))) => {
                         self.found.insert(name.clone(), found);
-                        self.update_members(addresses);
+                        self.update_servers(addresses);
                     }
                     Some((_, Err(status))) => unresolved = Some(status),
                     None => break,
@@ -153,56 +153,56 @@ impl Monitor {
         self.found.clone_from(&state.names);
         drop(state);
         if !is_complete {
-            self.update_members(addresses);
+            self.update_servers(addresses);
         }
     }
 
-    fn update_members(&mut self, addresses: &[Address]) {
+    fn update_servers(&mut self, addresses: &[Address]) {
         let named = self.found.values().flatten().copied();
         let listed = BTreeSet::from_iter(
             addresses.iter().filter_map(Address::ip).chain(named).take(MAX_SERVERS),
         );
-        let members = listed.iter().map(|addr| self.member(*addr)).collect();
-        self.pool.set_members(members);
+        let servers = listed.iter().map(|addr| self.server(*addr)).collect();
+        self.pool.set_servers(servers);
         // A killed server leaves the list at once, and its calls still need the verdict of its
         // prober.
         for (_, (_, prober)) in self
-            .members
-            .extract_if(.., |addr, (member, _)| !listed.contains(addr) && member.is_unused())
+            .servers
+            .extract_if(.., |addr, (server, _)| !listed.contains(addr) && server.is_unused())
         {
             prober.abort();
         }
         while self.probers.try_join_next().is_some() {}
     }
 
-    fn member(&mut self, addr: SocketAddr) -> Arc<Member> {
-        let (member, _) = self.members.entry(addr).or_insert_with(|| {
-            let member = Arc::new(Member::new(addr));
-            let prober = Prober {
+    fn server(&mut self, addr: SocketAddr) -> Arc<PooledServer> {
+        let (server, _) = self.servers.entry(addr).or_insert_with(|| {
+            let server = Arc::new(PooledServer::new(addr));
+            let prober = HealthProber {
                 client: self.client.clone(),
                 pool: Arc::clone(&self.pool),
-                member: Arc::clone(&member),
+                server: Arc::clone(&server),
             };
             (
-                member,
+                server,
                 self.probers
                     .spawn_on(Box::pin(prober.run()), self.client.endpoint.executor().handle()),
             )
         });
-        Arc::clone(member)
+        Arc::clone(server)
     }
 }
 
 /// Lets the first calls begin.
-async fn get_ready(pool: Arc<Pool>) {
+async fn get_ready(pool: Arc<ServerPool>) {
     while let changed = pool.changed.notified()
-        && !pool.has(Health::Up)
+        && !pool.has(ServerHealth::Up)
     {
         changed.await;
     }
     let probing = async {
         while let changed = pool.changed.notified()
-            && pool.has(Health::Unknown)
+            && pool.has(ServerHealth::Unknown)
         {
             changed.await;
         }

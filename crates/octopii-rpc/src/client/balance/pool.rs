@@ -11,9 +11,9 @@ use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use super::load::{Load, cheapest};
-use super::member::Demand;
-use super::member::{Health, Lease, Member, Turn};
+use super::load::{ServerLoad, cheapest};
+use super::pooled_server::CallClass;
+use super::pooled_server::{BalancerTurn, LoadGuard, PooledServer, ServerHealth};
 use crate::status::{Advice, Status, dial_status};
 
 /// Number of servers that one choice compares, and that an error names.
@@ -27,16 +27,16 @@ pub(super) const DNS_PATIENCE: Duration = Duration::from_secs(1);
 
 const RECENT: Duration = Duration::from_secs(10);
 
-pub(super) struct Pool {
+pub(super) struct ServerPool {
     pub(super) list: watch::Receiver<Vec<Address>>,
-    pub(super) state: Mutex<State>,
+    pub(super) state: Mutex<ServerPoolState>,
     /// Wakes the calls that wait for a server.
     pub(super) changed: Notify,
 }
 
 #[derive(Default)]
-pub(super) struct State {
-    pub(super) members: Vec<Arc<Member>>,
+pub(super) struct ServerPoolState {
+    pub(super) servers: Vec<Arc<PooledServer>>,
     latest_to_leave: Option<(SocketAddr, Instant)>,
     /// `None` while the pool rests.
     pub(super) monitor: Option<AbortHandle>,
@@ -53,15 +53,15 @@ pub(super) struct State {
     next: usize,
 }
 
-impl State {
-    /// Returns the position of the cheapest among the next members that have a `load`.
-    fn choose(&self, load: impl Fn(&Member) -> Option<Load>) -> Option<usize> {
+impl ServerPoolState {
+    /// Returns the position of the cheapest among the next servers that have a `load`.
+    fn choose(&self, load: impl Fn(&PooledServer) -> Option<ServerLoad>) -> Option<usize> {
         let mut positions = [0; COMPARED];
-        let mut loads = [Load::default(); COMPARED];
+        let mut loads = [ServerLoad::default(); COMPARED];
         let mut count = 0;
-        let first = self.next.checked_rem(self.members.len())?;
-        for position in (first..self.members.len()).chain(0..first) {
-            if let Some(load) = load(&self.members[position]) {
+        let first = self.next.checked_rem(self.servers.len())?;
+        for position in (first..self.servers.len()).chain(0..first) {
+            if let Some(load) = load(&self.servers[position]) {
                 positions[count] = position;
                 loads[count] = load;
                 count += 1;
@@ -74,31 +74,37 @@ impl State {
     }
 }
 
-impl Pool {
+impl ServerPool {
     pub(super) fn new(list: watch::Receiver<Vec<Address>>) -> Self {
         // Clients that make a single call must not all choose the same server.
-        let state = State { next: rand::random::<u16>().into(), ..State::default() };
+        let state =
+            ServerPoolState { next: rand::random::<u16>().into(), ..ServerPoolState::default() };
         Self { list, state: Mutex::new(state), changed: Notify::new() }
     }
 
-    pub(super) fn pick(&self, now: Instant, demand: Demand, tried: &[SocketAddr]) -> Option<Lease> {
+    pub(super) fn pick(
+        &self,
+        now: Instant,
+        class: CallClass,
+        tried: &[SocketAddr],
+    ) -> Option<LoadGuard> {
         let mut state = self.state.lock();
         state.turns += 1;
         if !state.is_ready {
             return None;
         }
-        let turn = Turn { number: state.turns, at: now };
-        let load = |member: &Member| {
-            if tried.contains(&member.addr) { None } else { member.load(turn, demand) }
+        let turn = BalancerTurn { number: state.turns, at: now };
+        let load = |server: &PooledServer| {
+            if tried.contains(&server.addr) { None } else { server.load(turn, class) }
         };
-        let mut loads = state.members.iter().filter_map(|member| load(member));
+        let mut loads = state.servers.iter().filter_map(|server| load(server));
         let has_working_server = loads.any(|load| !load.is_ejected && !load.is_failing);
-        let is_eligible = |load: &Load| !load.is_ejected || !has_working_server;
-        let eligible = state.choose(|member| load(member).filter(is_eligible));
+        let is_eligible = |load: &ServerLoad| !load.is_ejected || !has_working_server;
+        let eligible = state.choose(|server| load(server).filter(is_eligible));
         // A call can have ended since, and ejected the working server.
         let chosen = eligible.or_else(|| state.choose(load))?;
         state.next = chosen + 1;
-        Some(state.members[chosen].lease(turn, demand))
+        Some(state.servers[chosen].begin_call(turn, class))
     }
 
     /// Returns the addresses of a name, and remembers them.
@@ -113,8 +119,8 @@ impl Pool {
         Ok(found)
     }
 
-    pub(super) fn has(&self, health: Health) -> bool {
-        self.state.lock().members.iter().any(|member| member.health() == health)
+    pub(super) fn has(&self, health: ServerHealth) -> bool {
+        self.state.lock().servers.iter().any(|server| server.health() == health)
     }
 
     /// Returns a server that is listed, or has just left the list and may be restarting.
@@ -122,35 +128,40 @@ impl Pool {
         let state = self.state.lock();
         let left = state.latest_to_leave.filter(|(_, at)| now - *at < RECENT).map(|(addr, _)| addr);
         state
-            .members
+            .servers
             .iter()
-            .map(|member| member.addr)
+            .map(|server| server.addr)
             .chain(left)
             .find(|addr| !tried.contains(addr))
     }
 
-    pub(super) fn set_members(&self, members: Vec<Arc<Member>>) {
+    pub(super) fn set_servers(&self, servers: Vec<Arc<PooledServer>>) {
         let mut state = self.state.lock();
-        let listed = BTreeSet::from_iter(members.iter().map(|member| member.addr));
+        let listed = BTreeSet::from_iter(servers.iter().map(|server| server.addr));
         if let Some(left) =
-            state.members.iter().map(|member| member.addr).find(|addr| !listed.contains(addr))
+            state.servers.iter().map(|server| server.addr).find(|addr| !listed.contains(addr))
         {
             state.latest_to_leave = Some((left, Instant::now()));
         }
-        state.members = members;
+        state.servers = servers;
         self.changed.notify_waiters();
     }
 
-    pub(super) fn set_health(&self, member: &Member, health: Health, cause: Option<Status>) {
-        let mut record = member.record.lock();
+    pub(super) fn set_health(
+        &self,
+        server: &PooledServer,
+        health: ServerHealth,
+        cause: Option<Status>,
+    ) {
+        let mut record = server.record.lock();
         if record.health == health && record.cause == cause {
             return;
         }
-        tracing::debug!(server = %member.addr, ?health, cause = cause.as_ref().map(Status::to_string));
+        tracing::debug!(server = %server.addr, ?health, cause = cause.as_ref().map(Status::to_string));
         record.set_health(health);
         record.cause = cause;
         drop(record);
-        member.changed.notify_waiters();
+        server.changed.notify_waiters();
         self.changed.notify_waiters();
     }
 
@@ -159,30 +170,30 @@ impl Pool {
         let is_lasting =
             |cause: &Status| !cause.code.is_retryable() || cause.advice == Advice::Never;
         let state = self.state.lock();
-        if state.members.is_empty() {
+        if state.servers.is_empty() {
             return state.unresolved.clone().filter(is_lasting);
         }
         let causes = state
-            .members
+            .servers
             .iter()
-            .map(|member| member.record.lock().cause.clone().filter(is_lasting));
+            .map(|server| server.record.lock().cause.clone().filter(is_lasting));
         causes.reduce(Option::and)?
     }
 
     /// Says why no server of the list with the name `origin` is up.
     pub(super) fn describe_outage(&self, origin: &str) -> String {
         let state = self.state.lock();
-        let describe = |member: &Arc<Member>| {
-            let record = member.record.lock();
+        let describe = |server: &Arc<PooledServer>| {
+            let record = server.record.lock();
             format!(
                 "{}: {}",
-                member.addr,
+                server.addr,
                 record.cause.as_ref().map_or("no answer yet", |cause| &cause.message)
             )
         };
         let unresolved = state.unresolved.iter().map(|cause| cause.message.clone());
         let causes =
-            Vec::from_iter(state.members.iter().take(COMPARED).map(describe).chain(unresolved));
+            Vec::from_iter(state.servers.iter().take(COMPARED).map(describe).chain(unresolved));
         if causes.is_empty() {
             format!("no server address was found in {origin}")
         } else {

@@ -8,12 +8,12 @@ use bytes::Bytes;
 use octopii_transport::{Backoff, Connection};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use super::member::{Health, Member};
-use super::pool::Pool;
+use super::pool::ServerPool;
+use super::pooled_server::{PooledServer, ServerHealth};
 use crate::client::Client;
-use crate::client::attempt::Attempt;
+use crate::client::attempt::CallAttempt;
 use crate::client::capabilities::ServerCapabilities;
-use crate::client::prepared::{PreparedCall, Progress};
+use crate::client::prepared::{CallProgress, PreparedCall};
 use crate::status::dial_status;
 use crate::status::{Code, Status};
 use crate::wire::PROBE;
@@ -29,13 +29,13 @@ const SILENCE: Duration = Duration::from_millis(500);
 /// Time in which a live server disproves the report of a closed port. Four round trips are added.
 const REBUTTAL: Duration = Duration::from_millis(100);
 
-pub(super) struct Prober {
+pub(super) struct HealthProber {
     pub(super) client: Client,
-    pub(super) pool: Arc<Pool>,
-    pub(super) member: Arc<Member>,
+    pub(super) pool: Arc<ServerPool>,
+    pub(super) server: Arc<PooledServer>,
 }
 
-impl Prober {
+impl HealthProber {
     pub(super) async fn run(self) {
         let mut failures = 0_u32;
         let mut stalls = 0_u32;
@@ -43,39 +43,43 @@ impl Prober {
             match self.connect().await {
                 Ok(connection) => {
                     self.examine(&connection).await;
-                    if self.member.health() == Health::Up {
+                    if self.server.health() == ServerHealth::Up {
                         failures = 0;
                         self.wait_for_suspicion(&connection, &mut stalls).await;
                     }
                 }
-                Err(cause) => self.pool.set_health(&self.member, Health::Refusing, Some(cause)),
+                Err(cause) => {
+                    self.pool.set_health(&self.server, ServerHealth::Refusing, Some(cause));
+                }
             }
-            if self.member.health() != Health::Up {
+            if self.server.health() != ServerHealth::Up {
                 failures = failures.saturating_add(1);
                 sleep(RETRY.jittered(failures)).await;
             }
         }
     }
 
-    fn set_down(&self, health: Health, cause: &str) {
-        self.pool.set_health(&self.member, health, Some(Status::new(Code::Unavailable, cause)));
+    fn set_down(&self, health: ServerHealth, cause: &str) {
+        self.pool.set_health(&self.server, health, Some(Status::new(Code::Unavailable, cause)));
     }
 
     fn current_connection(&self) -> Option<Connection> {
         self.client
             .endpoint
-            .cached_connection(&self.member.addr.into())
+            .cached_connection(&self.server.addr.into())
             .filter(|connection| !connection.is_closed())
     }
 
     async fn connect(&self) -> Result<Connection, Status> {
         let endpoint = &self.client.endpoint;
-        let addr = self.member.addr;
+        let addr = self.server.addr;
         let open = self.current_connection();
-        match (&open, self.member.health()) {
-            (Some(doubted), Health::Dead) if doubted.is_in_doubt() => {}
+        match (&open, self.server.health()) {
+            (Some(doubted), ServerHealth::Dead) if doubted.is_in_doubt() => {}
             (Some(open), _) => return Ok(open.clone()),
-            (None, Health::Up) => self.set_down(Health::Refusing, "the connection was lost"),
+            (None, ServerHealth::Up) => {
+                self.set_down(ServerHealth::Refusing, "the connection was lost");
+            }
             (None, _) => {}
         }
         let dialling = async {
@@ -95,9 +99,9 @@ impl Prober {
     /// and would miss its restart.
     async fn knock(&self) -> Connection {
         let endpoint = &self.client.endpoint;
-        if self.member.health() == Health::Unknown {
-            endpoint.port_closed(self.member.addr).await;
-            self.set_down(Health::Refusing, "its port is closed");
+        if self.server.health() == ServerHealth::Unknown {
+            endpoint.port_closed(self.server.addr).await;
+            self.set_down(ServerHealth::Refusing, "its port is closed");
         }
         let mut next = Instant::now() + RETRY.pause(1);
         let mut knocks = 0_u32;
@@ -106,7 +110,7 @@ impl Prober {
             knocks = knocks.saturating_add(1);
             next = Instant::now() + RETRY.jittered(knocks);
             // The ordinary dial reports the errors.
-            if let Ok(Ok(connection)) = timeout_at(next, endpoint.reconnect(self.member.addr)).await
+            if let Ok(Ok(connection)) = timeout_at(next, endpoint.reconnect(self.server.addr)).await
             {
                 return connection;
             }
@@ -119,8 +123,8 @@ impl Prober {
         let patience = SILENCE + round_trips;
         let now = Instant::now();
         let prepared =
-            &PreparedCall::new(now, now + patience, patience.into(), Progress::on_connection());
-        let probe = Attempt {
+            &PreparedCall::new(now, now + patience, patience.into(), CallProgress::on_connection());
+        let probe = CallAttempt {
             client: &self.client,
             method: PROBE,
             request: &Bytes::new(),
@@ -130,17 +134,17 @@ impl Prober {
         let answer = tokio::select! {
             biased;
             answer = probe.exchange(connection) => answer,
-            () = self.died(connection, REBUTTAL + round_trips) => return self.set_down(Health::Dead, "its port is closed"),
-            () = sleep(patience) => return self.set_down(Health::Silent, "it has stopped answering"),
+            () = self.died(connection, REBUTTAL + round_trips) => return self.set_down(ServerHealth::Dead, "its port is closed"),
+            () = sleep(patience) => return self.set_down(ServerHealth::Silent, "it has stopped answering"),
         };
         match answer {
             Err(refusal) if refusal.code != Code::Unimplemented => {
-                self.set_down(Health::Refusing, &refusal.message);
+                self.set_down(ServerHealth::Refusing, &refusal.message);
             }
             answer => {
                 let confirms = ServerCapabilities::shows_confirmations(&answer) == Some(true);
-                self.member.record.lock().confirms_streams = confirms;
-                self.pool.set_health(&self.member, Health::Up, None);
+                self.server.record.lock().confirms_streams = confirms;
+                self.pool.set_health(&self.server, ServerHealth::Up, None);
             }
         }
     }
@@ -150,7 +154,7 @@ impl Prober {
     async fn died(&self, connection: &Connection, rebuttal: Duration) {
         loop {
             connection.doubted().await;
-            self.set_down(Health::Refusing, "its port is closed");
+            self.set_down(ServerHealth::Refusing, "its port is closed");
             let received = connection.stats().bytes_received;
             sleep(rebuttal).await;
             // A connection that another one has replaced is in doubt too.
@@ -165,7 +169,7 @@ impl Prober {
     async fn wait_for_suspicion(&self, connection: &Connection, stalls: &mut u32) {
         tokio::select! {
             biased;
-            () = self.member.suspected.notified() => {}
+            () = self.server.suspected.notified() => {}
             () = connection.closed() => {}
             () = connection.doubted() => {}
             () = self.stalled(stalls) => {}
@@ -176,13 +180,13 @@ impl Prober {
     /// that has happened in a row.
     async fn stalled(&self, stalls: &mut u32) {
         let progress = || {
-            let record = self.member.record.lock();
+            let record = self.server.record.lock();
             (record.calls > 0).then_some(record.answers)
         };
         loop {
             let before = progress();
             if before.is_none() {
-                self.member.called.notified().await;
+                self.server.called.notified().await;
             } else {
                 *stalls = stalls.saturating_add(1);
                 sleep(STALL.pause(*stalls)).await;

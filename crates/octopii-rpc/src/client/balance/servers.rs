@@ -10,7 +10,7 @@ use octopii_transport::Address;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::pool::Pool;
+use super::pool::ServerPool;
 use crate::client::{Client, ClientShared};
 use crate::status::{Code, Status};
 
@@ -47,10 +47,10 @@ use crate::status::{Code, Status};
 /// An address converts into a `Servers` without any of this: the calls to a host name stick to one
 /// of its servers, until that server drains.
 #[derive(Debug, Clone)]
-pub struct Servers(pub(in crate::client) Target);
+pub struct Servers(pub(in crate::client) CallTarget);
 
 #[derive(Debug, Clone)]
-pub(in crate::client) enum Target {
+pub(in crate::client) enum CallTarget {
     One(Address),
     Several(Arc<ServerSet>),
 }
@@ -107,7 +107,7 @@ pub fn changing_servers(list: watch::Receiver<Vec<Address>>, origin: String) -> 
 
 impl<A: Into<Address>> From<A> for Servers {
     fn from(addr: A) -> Self {
-        Self(Target::One(addr.into()))
+        Self(CallTarget::One(addr.into()))
     }
 }
 
@@ -117,7 +117,7 @@ impl From<&Self> for Servers {
     }
 }
 
-type OwnedPool = (Weak<ClientShared>, Arc<Pool>);
+type OwnedPool = (Weak<ClientShared>, Arc<ServerPool>);
 
 pub(in crate::client) struct ServerSet {
     /// The addresses, or the mistake in them.
@@ -131,7 +131,7 @@ pub(in crate::client) struct ServerSet {
 
 impl ServerSet {
     fn servers(list: Result<watch::Receiver<Vec<Address>>, String>, origin: String) -> Servers {
-        Servers(Target::Several(Arc::new(Self {
+        Servers(CallTarget::Several(Arc::new(Self {
             list,
             origin,
             first_pool: OnceLock::new(),
@@ -139,10 +139,10 @@ impl ServerSet {
         })))
     }
 
-    pub(super) fn pool(&self, client: &Client) -> Result<Cow<'_, Arc<Pool>>, Status> {
+    pub(super) fn pool(&self, client: &Client) -> Result<Cow<'_, Arc<ServerPool>>, Status> {
         let list =
             self.list.as_ref().map_err(|mistake| Status::new(Code::InvalidArgument, mistake))?;
-        let new = || (Arc::downgrade(&client.shared), Arc::new(Pool::new(list.clone())));
+        let new = || (Arc::downgrade(&client.shared), Arc::new(ServerPool::new(list.clone())));
         let is_own = |(owner, _): &OwnedPool| owner.as_ptr() == Arc::as_ptr(&client.shared);
         let first = self.first_pool.get_or_init(new);
         if is_own(first) {

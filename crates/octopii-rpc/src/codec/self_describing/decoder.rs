@@ -7,13 +7,13 @@ use serde::de::{
     VariantAccess, Visitor,
 };
 
-use super::token::{self, Error, Reader, Token};
+use super::token::{self, Error, Token, TokenReader};
 
 type Name = &'static str;
 
 #[derive(Debug)]
 pub(crate) struct Decoder<'de> {
-    reader: Reader<'de>,
+    reader: TokenReader<'de>,
     /// Whether an unknown field of a struct is an error.
     strict: bool,
     /// Whether a type has accepted any value or any field, as serde does to fill its buffer.
@@ -22,7 +22,7 @@ pub(crate) struct Decoder<'de> {
 
 impl<'de> Decoder<'de> {
     pub(crate) fn new(bytes: &'de [u8], strict: bool) -> Self {
-        Self { reader: Reader::new(bytes), strict, buffered: false }
+        Self { reader: TokenReader::new(bytes), strict, buffered: false }
     }
 
     /// Returns the number of unread bytes.
@@ -34,26 +34,29 @@ impl<'de> Decoder<'de> {
     fn visit<V: Visitor<'de>>(
         &mut self,
         token: Token<'de>,
-        expected: Expected,
+        expected: ExpectedValue,
         visitor: V,
     ) -> Result<V::Value, Error> {
         let kind = match token {
             Token::Some => return visitor.visit_some(self),
-            Token::List => Kind::List,
-            Token::Map => Kind::Map,
-            Token::Struct => Kind::Struct,
+            Token::List => ContainerKind::List,
+            Token::Map => ContainerKind::Map,
+            Token::Struct => ContainerKind::Struct,
             // serde's buffer expects a variant as a map with one entry.
-            Token::Variant(name) => Kind::Variant(Some(name)),
+            Token::Variant(name) => ContainerKind::Variant(Some(name)),
             scalar => return visit_scalar(scalar, visitor),
         };
         let (expected, exact) = match expected {
-            Expected::Struct(expected) if self.strict => (Some(expected), kind == Kind::List),
+            ExpectedValue::Struct(expected) if self.strict => {
+                (Some(expected), kind == ContainerKind::List)
+            }
             // Nothing shows which field is missing, so the later ones could move.
-            Expected::Tuple => (None, true),
+            ExpectedValue::Tuple => (None, true),
             _ => (None, false),
         };
-        let mut parts = Parts { decoder: self, kind, expected, ended: false, may_end: !exact };
-        let value = if kind == Kind::List {
+        let mut parts =
+            ContainerAccess { decoder: self, kind, expected, ended: false, may_end: !exact };
+        let value = if kind == ContainerKind::List {
             visitor.visit_seq(&mut parts)
         } else {
             visitor.visit_map(&mut parts)
@@ -65,13 +68,17 @@ impl<'de> Decoder<'de> {
         }
     }
 
-    fn next<V: Visitor<'de>>(&mut self, expected: Expected, visitor: V) -> Result<V::Value, Error> {
+    fn next<V: Visitor<'de>>(
+        &mut self,
+        expected: ExpectedValue,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
         let token = self.reader.token()?;
         self.visit(token, expected, visitor)
     }
 
     /// Fails if the next value belongs to a field that `expected` does not have, and contains data.
-    fn check_field(&mut self, expected: Struct, field: &str) -> Result<(), Error> {
+    fn check_field(&mut self, expected: ExpectedStruct, field: &str) -> Result<(), Error> {
         if expected.fields.contains(&field) {
             return Ok(());
         }
@@ -182,7 +189,7 @@ macro_rules! scalars {
 macro_rules! containers {
     ($($method:ident($($type:ty),*) => $expected:ident),*) => {
         $(fn $method<V: Visitor<'de>>(self, $(_: $type,)* visitor: V) -> Result<V::Value, Error> {
-            self.next(Expected::$expected, visitor)
+            self.next(ExpectedValue::$expected, visitor)
         })*
     };
 }
@@ -209,7 +216,7 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         self.buffered = true;
-        self.next(Expected::Any, visitor)
+        self.next(ExpectedValue::Any, visitor)
     }
 
     fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -244,7 +251,7 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
         fields: &'static [Name],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        self.next(Expected::Struct(Struct { name, fields }), visitor)
+        self.next(ExpectedValue::Struct(ExpectedStruct { name, fields }), visitor)
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
@@ -255,13 +262,13 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     ) -> Result<V::Value, Error> {
         match self.reader.token()? {
             Token::Text(name) => visitor.visit_enum(BorrowedStrDeserializer::new(name)),
-            Token::Variant(name) => visitor.visit_enum(Variant { decoder: self, name }),
+            Token::Variant(name) => visitor.visit_enum(VariantDecoder { decoder: self, name }),
             // A variant that has passed through a type such as `serde_json::Value`.
             Token::Map => {
                 let Token::Text(name) = self.reader.token()? else {
                     return Err(mismatch(Token::Map, &visitor));
                 };
-                let value = visitor.visit_enum(Variant { decoder: self, name })?;
+                let value = visitor.visit_enum(VariantDecoder { decoder: self, name })?;
                 if self.reader.skip(token::END) {
                     Ok(value)
                 } else {
@@ -279,20 +286,20 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
 
 /// The value that a type has asked for.
 #[derive(Debug, Clone, Copy)]
-enum Expected {
+enum ExpectedValue {
     Any,
     Tuple,
-    Struct(Struct),
+    Struct(ExpectedStruct),
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Struct {
+struct ExpectedStruct {
     name: Name,
     fields: &'static [Name],
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind<'de> {
+enum ContainerKind<'de> {
     List,
     Map,
     Struct,
@@ -301,30 +308,30 @@ enum Kind<'de> {
 }
 
 /// The elements or entries of a value.
-struct Parts<'a, 'de> {
+struct ContainerAccess<'a, 'de> {
     decoder: &'a mut Decoder<'de>,
-    kind: Kind<'de>,
+    kind: ContainerKind<'de>,
     /// The struct that must have every field.
-    expected: Option<Struct>,
+    expected: Option<ExpectedStruct>,
     ended: bool,
     /// False for a tuple. It does not show which of its fields is missing.
     may_end: bool,
 }
 
-impl Parts<'_, '_> {
+impl ContainerAccess<'_, '_> {
     #[inline]
     fn is_at_end(&mut self) -> bool {
         self.ended = self.ended
             || match self.kind {
-                Kind::List | Kind::Map => self.decoder.reader.skip(token::END),
-                Kind::Struct => self.decoder.reader.skip(token::NO_NAME),
-                Kind::Variant(name) => name.is_none(),
+                ContainerKind::List | ContainerKind::Map => self.decoder.reader.skip(token::END),
+                ContainerKind::Struct => self.decoder.reader.skip(token::NO_NAME),
+                ContainerKind::Variant(name) => name.is_none(),
             };
         self.ended
     }
 }
 
-impl<'de> SeqAccess<'de> for Parts<'_, 'de> {
+impl<'de> SeqAccess<'de> for ContainerAccess<'_, 'de> {
     type Error = Error;
 
     #[inline]
@@ -343,7 +350,7 @@ impl<'de> SeqAccess<'de> for Parts<'_, 'de> {
     }
 }
 
-impl<'de> MapAccess<'de> for Parts<'_, 'de> {
+impl<'de> MapAccess<'de> for ContainerAccess<'_, 'de> {
     type Error = Error;
 
     fn next_key_seed<S: DeserializeSeed<'de>>(
@@ -354,9 +361,9 @@ impl<'de> MapAccess<'de> for Parts<'_, 'de> {
             return Ok(None);
         }
         let name = match self.kind {
-            Kind::Struct => self.decoder.reader.name()?,
-            Kind::Variant(Some(name)) => {
-                self.kind = Kind::Variant(None);
+            ContainerKind::Struct => self.decoder.reader.name()?,
+            ContainerKind::Variant(Some(name)) => {
+                self.kind = ContainerKind::Variant(None);
                 name
             }
             _ if self.expected.is_none() => return seed.deserialize(&mut *self.decoder).map(Some),
@@ -377,12 +384,12 @@ impl<'de> MapAccess<'de> for Parts<'_, 'de> {
 }
 
 /// A variant with content.
-struct Variant<'a, 'de> {
+struct VariantDecoder<'a, 'de> {
     decoder: &'a mut Decoder<'de>,
     name: &'de str,
 }
 
-impl<'de> EnumAccess<'de> for Variant<'_, 'de> {
+impl<'de> EnumAccess<'de> for VariantDecoder<'_, 'de> {
     type Error = Error;
     type Variant = Self;
 
@@ -391,7 +398,7 @@ impl<'de> EnumAccess<'de> for Variant<'_, 'de> {
     }
 }
 
-impl<'de> VariantAccess<'de> for Variant<'_, 'de> {
+impl<'de> VariantAccess<'de> for VariantDecoder<'_, 'de> {
     type Error = Error;
 
     fn unit_variant(self) -> Result<(), Error> {
@@ -406,7 +413,7 @@ impl<'de> VariantAccess<'de> for Variant<'_, 'de> {
     }
 
     fn tuple_variant<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value, Error> {
-        self.decoder.next(Expected::Tuple, visitor)
+        self.decoder.next(ExpectedValue::Tuple, visitor)
     }
 
     fn struct_variant<V: Visitor<'de>>(

@@ -7,12 +7,12 @@
 use std::collections::{HashMap, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use super::token::{self, Error, Reader, Token};
-use crate::codec::limits::Level;
+use super::token::{self, Error, Token, TokenReader};
+use crate::codec::limits::NestingLevel;
 
 /// What counts as a loss.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Rule {
+pub(crate) enum LossRule {
     /// `after` has all data of `before`. A field that is `None` has none.
     AllData,
     /// `before` is what an older type has read from `after`, by skipping fields. It has no field of
@@ -22,7 +22,11 @@ pub(crate) enum Rule {
 }
 
 /// Returns whether elements of a list, or keys of a map, differ in `whole` and are equal in `kept`.
-pub(crate) fn has_new_twins(whole: &[u8], kept: &[u8], level: Level<'_>) -> Result<bool, Error> {
+pub(crate) fn has_new_twins(
+    whole: &[u8],
+    kept: &[u8],
+    level: NestingLevel<'_>,
+) -> Result<bool, Error> {
     let after = count_twins(kept, level)?;
     if after.is_empty() {
         return Ok(false);
@@ -32,8 +36,8 @@ pub(crate) fn has_new_twins(whole: &[u8], kept: &[u8], level: Level<'_>) -> Resu
 }
 
 /// Counts for each place the elements and keys that have parts, and equal an earlier one.
-fn count_twins(value: &[u8], level: Level<'_>) -> Result<HashMap<u64, usize>, Error> {
-    let mut document = Document::new(value, Rule::AllData);
+fn count_twins(value: &[u8], level: NestingLevel<'_>) -> Result<HashMap<u64, usize>, Error> {
+    let mut document = IndexedDocument::new(value, LossRule::AllData);
     document.twins = Some(HashMap::new());
     document.index(0, &mut |_| true, level)?;
     Ok(document.twins.unwrap_or_default())
@@ -43,17 +47,18 @@ fn count_twins(value: &[u8], level: Level<'_>) -> Result<HashMap<u64, usize>, Er
 pub(crate) fn find_loss(
     before: &[u8],
     after: &[u8],
-    rule: Rule,
-    level: Level<'_>,
+    rule: LossRule,
+    level: NestingLevel<'_>,
 ) -> Result<Option<String>, Error> {
     let mut places = HashSet::new();
     let mut record = |place| {
         places.insert(place);
         true
     };
-    let (before, root) = Document::read(before, rule, &mut record, level)?;
-    let (after, other) = Document::read(after, rule, &mut |place| places.contains(&place), level)?;
-    let Some(steps) = Comparison { before, after }.loss(root, other, level)? else {
+    let (before, root) = IndexedDocument::read(before, rule, &mut record, level)?;
+    let (after, other) =
+        IndexedDocument::read(after, rule, &mut |place| places.contains(&place), level)?;
+    let Some(steps) = LossFinder { before, after }.loss(root, other, level)? else {
         return Ok(None);
     };
     let steps: Vec<_> = steps.into_iter().rev().collect();
@@ -67,14 +72,14 @@ fn hash(value: impl Hash) -> u64 {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Value<'a> {
+struct EncodedValue<'a> {
     token: Token<'a>,
     /// Offset of the parts.
     at: usize,
     hash: u64,
 }
 
-impl<'a> Value<'a> {
+impl<'a> EncodedValue<'a> {
     /// Returns a value without parts, inside `somes` options. The options matter only around an
     /// empty value.
     fn scalar(token: Token<'a>, somes: usize) -> Self {
@@ -98,8 +103,8 @@ impl<'a> Value<'a> {
     }
 
     /// Returns whether `part` is a field without data. A type can omit it.
-    fn may_omit(self, part: Self, rule: Rule) -> bool {
-        rule == Rule::AllData && self.token == Token::Struct && part.token == Token::None
+    fn may_omit(self, part: Self, rule: LossRule) -> bool {
+        rule == LossRule::AllData && self.token == Token::Struct && part.token == Token::None
     }
 
     /// Returns the step of a path for this key, which is the one at `index` of its map.
@@ -117,38 +122,38 @@ impl<'a> Value<'a> {
 
 /// A list, map, struct or variant.
 #[derive(Debug, Clone, Copy)]
-struct Container {
+struct IndexedContainer {
     at: usize,
     end: usize,
     hash: u64,
 }
 
 /// Returns whether the entries at a place count for the hash.
-type Counts<'a> = dyn FnMut(u64) -> bool + 'a;
+type HashFilter<'a> = dyn FnMut(u64) -> bool + 'a;
 
 /// An element without a key, or an entry.
-type Part<'a> = (Option<Value<'a>>, Value<'a>);
+type ContainerEntry<'a> = (Option<EncodedValue<'a>>, EncodedValue<'a>);
 
-struct Document<'a> {
-    reader: Reader<'a>,
+struct IndexedDocument<'a> {
+    reader: TokenReader<'a>,
     /// Sorted by offset.
-    containers: Vec<Container>,
-    rule: Rule,
+    containers: Vec<IndexedContainer>,
+    rule: LossRule,
     /// `None` unless the reading counts twins.
     twins: Option<HashMap<u64, usize>>,
 }
 
-impl<'a> Document<'a> {
-    fn new(bytes: &'a [u8], rule: Rule) -> Self {
-        Self { reader: Reader::new(bytes), containers: Vec::new(), rule, twins: None }
+impl<'a> IndexedDocument<'a> {
+    fn new(bytes: &'a [u8], rule: LossRule) -> Self {
+        Self { reader: TokenReader::new(bytes), containers: Vec::new(), rule, twins: None }
     }
 
     fn read(
         bytes: &'a [u8],
-        rule: Rule,
-        counts: &mut Counts<'_>,
-        level: Level<'_>,
-    ) -> Result<(Self, Value<'a>), Error> {
+        rule: LossRule,
+        counts: &mut HashFilter<'_>,
+        level: NestingLevel<'_>,
+    ) -> Result<(Self, EncodedValue<'a>), Error> {
         let mut document = Self::new(bytes, rule);
         let root = document.index(0, counts, level)?;
         match document.reader.left() {
@@ -158,21 +163,21 @@ impl<'a> Document<'a> {
     }
 
     /// Reads the start of a value. Returns true if it is a container, which has no hash yet.
-    fn start(&mut self) -> Result<(Value<'a>, bool), Error> {
+    fn start(&mut self) -> Result<(EncodedValue<'a>, bool), Error> {
         let mut somes = 0;
         while self.reader.skip(token::SOME) {
             somes += 1;
         }
         Ok(match self.reader.token()? {
             token @ (Token::List | Token::Map | Token::Struct | Token::Variant(_)) => {
-                (Value { token, at: self.reader.at, hash: 0 }, true)
+                (EncodedValue { token, at: self.reader.at, hash: 0 }, true)
             }
-            token => (Value::scalar(token, somes), false),
+            token => (EncodedValue::scalar(token, somes), false),
         })
     }
 
     /// Reads the end of `container`, or returns false. A variant ends after one part.
-    fn ends(&mut self, container: Value<'a>) -> bool {
+    fn ends(&mut self, container: EncodedValue<'a>) -> bool {
         match container.token {
             Token::Variant(_) => self.reader.at > container.at,
             Token::Struct => self.reader.skip(token::NO_NAME),
@@ -181,29 +186,29 @@ impl<'a> Document<'a> {
     }
 
     /// Reads the key of the next part if it is a name.
-    fn name(&mut self, container: Value<'a>) -> Result<Option<Value<'a>>, Error> {
+    fn name(&mut self, container: EncodedValue<'a>) -> Result<Option<EncodedValue<'a>>, Error> {
         let name = match container.token {
             Token::Variant(name) => name,
             Token::Struct => self.reader.name()?,
             _ => return Ok(None),
         };
-        Ok(Some(Value::scalar(Token::Text(name), 0)))
+        Ok(Some(EncodedValue::scalar(Token::Text(name), 0)))
     }
 
     /// Reads a value for the first time. `place` is a hash of the keys that lead to it.
     fn index(
         &mut self,
         place: u64,
-        counts: &mut Counts<'_>,
-        level: Level<'_>,
-    ) -> Result<Value<'a>, Error> {
+        counts: &mut HashFilter<'_>,
+        level: NestingLevel<'_>,
+    ) -> Result<EncodedValue<'a>, Error> {
         let (mut value, is_container) = self.start()?;
         if !is_container {
             return Ok(value);
         }
         let level = level.deeper().map_err(Error::new)?;
         let number = self.containers.len();
-        self.containers.push(Container { at: value.at, end: 0, hash: 0 });
+        self.containers.push(IndexedContainer { at: value.at, end: 0, hash: 0 });
         let inside = hash(place);
         let mut sum = 0u64;
         let mut firsts = HashSet::new();
@@ -229,12 +234,13 @@ impl<'a> Document<'a> {
             }
         }
         value.hash = hash((7u8, value.has_entries(), sum));
-        self.containers[number] = Container { at: value.at, end: self.reader.at, hash: value.hash };
+        self.containers[number] =
+            IndexedContainer { at: value.at, end: self.reader.at, hash: value.hash };
         Ok(value)
     }
 
     /// Reads a value again, without its parts.
-    fn value(&mut self) -> Result<Value<'a>, Error> {
+    fn value(&mut self) -> Result<EncodedValue<'a>, Error> {
         let (mut value, is_container) = self.start()?;
         if is_container {
             let container =
@@ -245,7 +251,7 @@ impl<'a> Document<'a> {
         Ok(value)
     }
 
-    fn parts(&mut self, container: Value<'a>) -> Result<Vec<Part<'a>>, Error> {
+    fn parts(&mut self, container: EncodedValue<'a>) -> Result<Vec<ContainerEntry<'a>>, Error> {
         self.reader.at = container.at;
         let mut parts = Vec::new();
         while !self.ends(container) {
@@ -261,22 +267,22 @@ impl<'a> Document<'a> {
 }
 
 /// The steps to a lost part, from the last to the first. `None` if nothing is lost.
-type Loss = Option<Vec<String>>;
+type LossPath = Option<Vec<String>>;
 
-struct Comparison<'a> {
-    before: Document<'a>,
-    after: Document<'a>,
+struct LossFinder<'a> {
+    before: IndexedDocument<'a>,
+    after: IndexedDocument<'a>,
 }
 
-impl<'a> Comparison<'a> {
+impl<'a> LossFinder<'a> {
     fn loss(
         &mut self,
-        before: Value<'a>,
-        after: Value<'a>,
-        level: Level<'_>,
-    ) -> Result<Loss, Error> {
+        before: EncodedValue<'a>,
+        after: EncodedValue<'a>,
+        level: NestingLevel<'_>,
+    ) -> Result<LossPath, Error> {
         let are_texts = matches!((before.token, after.token), (Token::Text(_), Token::Text(_)));
-        if before.hash == after.hash || are_texts && self.before.rule == Rule::OnlySkipped {
+        if before.hash == after.hash || are_texts && self.before.rule == LossRule::OnlySkipped {
             return Ok(None);
         }
         if before.token == Token::List && after.token == Token::List {
@@ -290,10 +296,10 @@ impl<'a> Comparison<'a> {
 
     fn entries(
         &mut self,
-        before: Value<'a>,
-        after: Value<'a>,
-        level: Level<'_>,
-    ) -> Result<Loss, Error> {
+        before: EncodedValue<'a>,
+        after: EncodedValue<'a>,
+        level: NestingLevel<'_>,
+    ) -> Result<LossPath, Error> {
         // A key can occur several times. Each entry has one partner, so no part is compared twice.
         let mut others = HashMap::<_, Vec<_>>::new();
         for (key, part) in self.after.parts(after)?.into_iter().rev() {
@@ -312,22 +318,23 @@ impl<'a> Comparison<'a> {
         }
 
         // The hash of a key ignores the skipped fields, so a merged entry has the key of another.
-        let is_merged = |(key, _): &Part<'_>| {
+        let is_merged = |(key, _): &ContainerEntry<'_>| {
             others.get(&key.map(|key| key.hash)).is_some_and(|left| !left.is_empty())
         };
-        Ok((self.before.rule == Rule::OnlySkipped && parts.iter().any(is_merged)).then(Vec::new))
+        Ok((self.before.rule == LossRule::OnlySkipped && parts.iter().any(is_merged))
+            .then(Vec::new))
     }
 
     /// Compares two lists in their order, and then as sets.
     fn elements(
         &mut self,
-        before: Value<'a>,
-        after: Value<'a>,
-        level: Level<'_>,
-    ) -> Result<Loss, Error> {
+        before: EncodedValue<'a>,
+        after: EncodedValue<'a>,
+        level: NestingLevel<'_>,
+    ) -> Result<LossPath, Error> {
         let parts = self.before.parts(before)?;
         let others = self.after.parts(after)?;
-        if self.before.rule == Rule::OnlySkipped && parts.len() != others.len() {
+        if self.before.rule == LossRule::OnlySkipped && parts.len() != others.len() {
             return Ok(Some(Vec::new()));
         }
 

@@ -1,9 +1,9 @@
 //! Rewrites an encoded value for an older version of its type.
 
 use super::encoder::Encoder;
-use super::token::{self, Error, Reader, Token};
-use crate::codec::limits::Level;
-use crate::codec::position::{At, Kind, Parts, Types};
+use super::token::{self, Error, Token, TokenReader};
+use crate::codec::limits::NestingLevel;
+use crate::codec::position::{FieldPositions, TypeKind, TypePosition, TypeTable};
 use crate::codec::type_info::TypeInfo;
 
 /// Returns the value without the fields that the type lacks, and the first of its variants that the
@@ -12,10 +12,10 @@ pub(crate) fn narrow(
     bytes: &[u8],
     types: &[TypeInfo],
     root: u32,
-    level: Level<'_>,
+    level: NestingLevel<'_>,
 ) -> Result<(Vec<u8>, Option<String>), Error> {
-    let mut narrowing = Narrowing::new(bytes, types);
-    narrowing.value(Some(At::Type(root)), level)?;
+    let mut narrowing = ValueNarrower::new(bytes, types);
+    narrowing.value(Some(TypePosition::Type(root)), level)?;
     Ok((narrowing.encoder.out, narrowing.new_variant.map(str::to_owned)))
 }
 
@@ -23,33 +23,43 @@ pub(crate) fn narrow(
 pub(crate) fn length_of_values(
     bytes: &[u8],
     count: usize,
-    level: Level<'_>,
+    level: NestingLevel<'_>,
 ) -> Result<usize, Error> {
-    let mut skipping = Narrowing::new(bytes, &[]);
+    let mut skipping = ValueNarrower::new(bytes, &[]);
     for _ in 0..count {
         skipping.value(None, level)?;
     }
     Ok(skipping.reader.at)
 }
 
-struct Narrowing<'a> {
+struct ValueNarrower<'a> {
     bytes: &'a [u8],
-    reader: Reader<'a>,
-    types: Types<'a>,
+    reader: TokenReader<'a>,
+    types: TypeTable<'a>,
     /// Numbers the names again, because a removed field can contain the first use of a name.
     encoder: Encoder<&'a str>,
     new_variant: Option<&'a str>,
 }
 
-impl<'a> Narrowing<'a> {
+impl<'a> ValueNarrower<'a> {
     fn new(bytes: &'a [u8], types: &'a [TypeInfo]) -> Self {
-        let reader = Reader::new(bytes);
-        Self { bytes, reader, types: Types(types), encoder: Encoder::default(), new_variant: None }
+        let reader = TokenReader::new(bytes);
+        Self {
+            bytes,
+            reader,
+            types: TypeTable(types),
+            encoder: Encoder::default(),
+            new_variant: None,
+        }
     }
 
     /// Reads a value, and writes it if it has a position in the type. At an unknown position, it
     /// stays as it is.
-    fn value(&mut self, at: Option<At<'a>>, level: Level<'_>) -> Result<(), Error> {
+    fn value(
+        &mut self,
+        at: Option<TypePosition<'a>>,
+        level: NestingLevel<'_>,
+    ) -> Result<(), Error> {
         let start = self.reader.at;
         let is_kept = at.is_some();
         let token = self.reader.token()?;
@@ -63,15 +73,15 @@ impl<'a> Narrowing<'a> {
             Some(name) if is_kept => self.encoder.variant(tag, name)?,
             _ => self.copy(start, is_kept),
         }
-        let kind = self.types.kind(at.unwrap_or(At::Unknown));
-        let other = at.and(Some(At::Unknown));
+        let kind = self.types.kind(at.unwrap_or(TypePosition::Unknown));
+        let other = at.and(Some(TypePosition::Unknown));
         let content = match (name, kind) {
-            (Some(name), Kind::Enum(variants, _)) => {
+            (Some(name), TypeKind::Enum(variants, _)) => {
                 let variant = variants.iter().find(|variant| variant.name == name);
                 self.new_variant = self.new_variant.or(variant.is_none().then_some(name));
-                variant.map(At::content).or(other)
+                variant.map(TypePosition::content).or(other)
             }
-            (_, Kind::Optional(inner) | Kind::Sequence(inner)) => Some(inner),
+            (_, TypeKind::Optional(inner) | TypeKind::Sequence(inner)) => Some(inner),
             _ => other,
         };
         let deeper = || level.deeper().map_err(Error::new);
@@ -81,8 +91,12 @@ impl<'a> Narrowing<'a> {
                 let mut position = 0;
                 while !self.reader.skip(token::END) {
                     let part = match kind {
-                        Kind::Parts(elements @ Parts::Elements(_)) => Some(elements.get(position)),
-                        Kind::Sequence(At::Parts(entry)) => Some(entry.get(position % 2)),
+                        TypeKind::Parts(elements @ FieldPositions::Elements(_)) => {
+                            Some(elements.get(position))
+                        }
+                        TypeKind::Sequence(TypePosition::Parts(entry)) => {
+                            Some(entry.get(position % 2))
+                        }
                         _ => content,
                     };
                     self.value(part, deeper()?)?;
@@ -93,10 +107,10 @@ impl<'a> Narrowing<'a> {
                 while !self.reader.skip(token::NO_NAME) {
                     let name = self.reader.name()?;
                     let mut part = other;
-                    if let Kind::Parts(Parts::Fields(fields)) = kind {
+                    if let TypeKind::Parts(FieldPositions::Fields(fields)) = kind {
                         let field =
                             fields.iter().find(|field| field.names().any(|known| known == name));
-                        part = field.map(|field| At::Type(field.type_index));
+                        part = field.map(|field| TypePosition::Type(field.type_index));
                     }
                     if part.is_some() {
                         self.encoder.name(name)?;

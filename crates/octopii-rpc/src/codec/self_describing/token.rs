@@ -81,7 +81,7 @@ pub(crate) enum Token<'a> {
 }
 
 #[derive(Debug)]
-pub(crate) struct Reader<'a> {
+pub(crate) struct TokenReader<'a> {
     bytes: &'a [u8],
     /// Offset of the next byte. It can be set back to a value that was already read.
     pub(super) at: usize,
@@ -90,7 +90,7 @@ pub(crate) struct Reader<'a> {
     names_end: usize,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> TokenReader<'a> {
     pub(crate) fn new(bytes: &'a [u8]) -> Self {
         Self { bytes, at: 0, names: Vec::new(), names_end: 0 }
     }

@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::ejection::Ejection;
-use super::load::{Errors, Latency, Load};
+use super::load::{ErrorRate, LatencyEstimate, ServerLoad};
 use crate::status::{Code, Status};
 
 /// A slow server gets a trial this long after the end of its latest call, or after this number of
@@ -23,7 +23,7 @@ const FAILING: u8 = 3;
 const MAX_METHODS: usize = 1024;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Health {
+pub(super) enum ServerHealth {
     /// The first probe has not ended.
     #[default]
     Unknown,
@@ -36,9 +36,9 @@ pub(super) enum Health {
     Dead,
 }
 
-pub(super) struct Member {
+pub(super) struct PooledServer {
     pub(super) addr: SocketAddr,
-    pub(super) record: Mutex<Record>,
+    pub(super) record: Mutex<ServerRecord>,
     /// Wakes the calls in flight when the health has changed.
     pub(super) changed: Notify,
     /// Wakes the prober when an idle server gets a call.
@@ -48,8 +48,8 @@ pub(super) struct Member {
 }
 
 #[derive(Default)]
-pub(super) struct Record {
-    pub(super) health: Health,
+pub(super) struct ServerRecord {
+    pub(super) health: ServerHealth,
     /// Why the server is not up.
     pub(super) cause: Option<Status>,
     pub(super) confirms_streams: bool,
@@ -59,35 +59,37 @@ pub(super) struct Record {
     pub(super) streams: u32,
     pub(super) answers: u64,
     /// By the hash of a method.
-    methods: BTreeMap<u64, History>,
+    methods: BTreeMap<u64, MethodHistory>,
 }
 
-impl Record {
-    pub(super) fn set_health(&mut self, health: Health) {
+impl ServerRecord {
+    pub(super) fn set_health(&mut self, health: ServerHealth) {
         // The calls that its end has failed say nothing about a restarted server.
-        if health == Health::Up && matches!(self.health, Health::Refusing | Health::Dead) {
+        if health == ServerHealth::Up
+            && matches!(self.health, ServerHealth::Refusing | ServerHealth::Dead)
+        {
             self.methods.clear();
         }
-        if health == Health::Up && self.health == Health::Silent {
+        if health == ServerHealth::Up && self.health == ServerHealth::Silent {
             self.methods.values_mut().for_each(|history| history.ejection = None);
         }
         self.health = health;
     }
 }
 
-struct History {
+struct MethodHistory {
     /// The turn of the latest call, with the time at which a call has last begun or ended.
-    latest: Turn,
+    latest: BalancerTurn,
     /// A stream takes as long as it has something to say, so only its failure counts here.
-    latency: Latency,
-    errors: Errors,
+    latency: LatencyEstimate,
+    errors: ErrorRate,
     /// The latency of the successful calls alone. Timeouts must not make a timeout look usual.
-    answers: Latency,
+    answers: LatencyEstimate,
     failures_in_a_row: u8,
     ejection: Option<Ejection>,
 }
 
-impl History {
+impl MethodHistory {
     fn record_success(&mut self) {
         self.errors.record(false);
         self.failures_in_a_row = 0;
@@ -126,13 +128,13 @@ impl History {
 
 /// What a call needs from a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Demand {
+pub(super) struct CallClass {
     /// The hash of its method.
     method: u64,
     pub(super) is_stream: bool,
 }
 
-impl Demand {
+impl CallClass {
     pub(super) fn new(method: &str, is_stream: bool) -> Self {
         // FNV-1a. A collision only mixes two histories.
         let method = method.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
@@ -144,12 +146,12 @@ impl Demand {
 
 /// The moment at which a pool picks a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Turn {
+pub(super) struct BalancerTurn {
     pub(super) number: u64,
     pub(super) at: Instant,
 }
 
-impl Member {
+impl PooledServer {
     pub(super) fn new(addr: SocketAddr) -> Self {
         Self {
             addr,
@@ -160,7 +162,7 @@ impl Member {
         }
     }
 
-    pub(super) fn health(&self) -> Health {
+    pub(super) fn health(&self) -> ServerHealth {
         self.record.lock().health
     }
 
@@ -170,23 +172,23 @@ impl Member {
     }
 
     /// Returns `None` unless the server is up.
-    pub(super) fn load(&self, turn: Turn, demand: Demand) -> Option<Load> {
+    pub(super) fn load(&self, turn: BalancerTurn, class: CallClass) -> Option<ServerLoad> {
         let record = self.record.lock();
-        if record.health != Health::Up {
+        if record.health != ServerHealth::Up {
             return None;
         }
 
-        let in_flight = if demand.is_stream { record.streams } else { record.calls };
-        let Some(&History { latest, latency, errors, ejection, failures_in_a_row, .. }) =
-            record.methods.get(&demand.method)
+        let in_flight = if class.is_stream { record.streams } else { record.calls };
+        let Some(&MethodHistory { latest, latency, errors, ejection, failures_in_a_row, .. }) =
+            record.methods.get(&class.method)
         else {
-            return Some(Load { in_flight, ..Load::default() });
+            return Some(ServerLoad { in_flight, ..ServerLoad::default() });
         };
         let is_recent =
             turn.number - latest.number < TRIAL_CALLS && turn.at - latest.at < TRIAL_TIME;
         let latency = (is_recent && latency.is_known()).then_some(latency);
         let is_ejected = ejection.is_some_and(|ejection| ejection.lasts(latest.at, turn.at));
-        Some(Load {
+        Some(ServerLoad {
             in_flight,
             errors,
             is_ejected,
@@ -196,10 +198,10 @@ impl Member {
         })
     }
 
-    pub(super) fn lease(self: &Arc<Self>, turn: Turn, demand: Demand) -> Lease {
+    pub(super) fn begin_call(self: &Arc<Self>, turn: BalancerTurn, class: CallClass) -> LoadGuard {
         let mut record = self.record.lock();
         record.calls += 1;
-        record.streams += u32::from(demand.is_stream);
+        record.streams += u32::from(class.is_stream);
         if record.calls == 1 {
             self.called.notify_one();
         }
@@ -207,21 +209,21 @@ impl Member {
         if record.methods.len() > MAX_METHODS {
             record.methods.clear();
         }
-        let new = History {
+        let new = MethodHistory {
             latest: turn,
-            latency: Latency::default(),
-            errors: Errors::default(),
-            answers: Latency::default(),
+            latency: LatencyEstimate::default(),
+            errors: ErrorRate::default(),
+            answers: LatencyEstimate::default(),
             failures_in_a_row: 0,
             ejection: None,
         };
-        record.methods.entry(demand.method).or_insert(new).latest = turn;
-        Lease {
-            member: Arc::clone(self),
+        record.methods.entry(class.method).or_insert(new).latest = turn;
+        LoadGuard {
+            server: Arc::clone(self),
             confirms_streams: record.confirms_streams,
             since: turn.at,
             is_counted: true,
-            demand,
+            class,
         }
     }
 
@@ -234,19 +236,19 @@ impl Member {
 }
 
 /// The place of a call in the load of its server.
-pub(in crate::client) struct Lease {
-    pub(super) member: Arc<Member>,
+pub(in crate::client) struct LoadGuard {
+    pub(super) server: Arc<PooledServer>,
     pub(super) confirms_streams: bool,
     since: Instant,
-    /// Whether the lease still counts among the [`calls`](Record::calls).
+    /// Whether the guard still counts among the [`calls`](ServerRecord::calls).
     is_counted: bool,
-    demand: Demand,
+    class: CallClass,
 }
 
-/// The place of a stream among the [`calls`](Record::calls), until its server has taken it.
-pub(in crate::client) struct Opening(Arc<Member>);
+/// The place of a stream among the [`calls`](ServerRecord::calls), until its server has taken it.
+pub(in crate::client) struct OpeningStreamGuard(Arc<PooledServer>);
 
-impl Drop for Opening {
+impl Drop for OpeningStreamGuard {
     fn drop(&mut self) {
         let mut record = self.0.record.lock();
         record.calls -= 1;
@@ -254,17 +256,17 @@ impl Drop for Opening {
     }
 }
 
-impl Lease {
+impl LoadGuard {
     pub(in crate::client) fn addr(&self) -> SocketAddr {
-        self.member.addr
+        self.server.addr
     }
 
     /// Returns `None` for a unary call.
-    pub(super) fn take_opening(&mut self) -> Option<Opening> {
-        if !self.demand.is_stream {
+    pub(super) fn take_opening(&mut self) -> Option<OpeningStreamGuard> {
+        if !self.class.is_stream {
             return None;
         }
-        std::mem::take(&mut self.is_counted).then(|| Opening(Arc::clone(&self.member)))
+        std::mem::take(&mut self.is_counted).then(|| OpeningStreamGuard(Arc::clone(&self.server)))
     }
 
     /// Records the outcome of an attempt. A stream that is open can still fail before its first
@@ -277,12 +279,12 @@ impl Lease {
             return;
         }
 
-        let mut record = self.member.record.lock();
+        let mut record = self.server.record.lock();
         record.calls -= 1;
         record.answers += 1;
         // Among many calls, a sample is enough, and the clock is not free.
         let is_timed = record.calls <= 8 || record.answers.is_multiple_of(7);
-        let Some(history) = record.methods.get_mut(&self.demand.method) else { return };
+        let Some(history) = record.methods.get_mut(&self.class.method) else { return };
         if let Some(status) = failure {
             return history.record_failure(status, self.since);
         }
@@ -297,8 +299,8 @@ impl Lease {
 
     /// Records the first response of a stream, or the failure in its place.
     pub(in crate::client) fn judge_stream(&self, failure: Option<&Status>) {
-        let mut record = self.member.record.lock();
-        let Some(history) = record.methods.get_mut(&self.demand.method) else { return };
+        let mut record = self.server.record.lock();
+        let Some(history) = record.methods.get_mut(&self.class.method) else { return };
         if let Some(status) = failure {
             return history.record_failure(status, self.since);
         }
@@ -309,31 +311,31 @@ impl Lease {
 
     /// Records that the caller has left a stream before it knew of its acceptance.
     pub(in crate::client) fn abandon_stream(&self) {
-        if let Some(history) = self.member.record.lock().methods.get_mut(&self.demand.method) {
+        if let Some(history) = self.server.record.lock().methods.get_mut(&self.class.method) {
             history.errors.record(true);
         }
     }
 
-    /// Waits until the server of a call is dead. A call to a single address has no lease, and waits
+    /// Waits until the server of a call is dead. A call to a single address has no guard, and waits
     /// for ever.
-    pub(in crate::client) async fn lost(lease: Option<&Self>) -> Status {
-        let Some(Self { member, .. }) = lease else { return std::future::pending().await };
-        while let changed = member.changed.notified()
-            && member.health() != Health::Dead
+    pub(in crate::client) async fn lost(guard: Option<&Self>) -> Status {
+        let Some(Self { server, .. }) = guard else { return std::future::pending().await };
+        while let changed = server.changed.notified()
+            && server.health() != ServerHealth::Dead
         {
             changed.await;
         }
-        member.lost_call()
+        server.lost_call()
     }
 }
 
-impl Drop for Lease {
+impl Drop for LoadGuard {
     fn drop(&mut self) {
         if self.is_counted {
-            let mut record = self.member.record.lock();
+            let mut record = self.server.record.lock();
             record.calls -= 1;
-            if !self.demand.is_stream
-                && let Some(history) = record.methods.get_mut(&self.demand.method)
+            if !self.class.is_stream
+                && let Some(history) = record.methods.get_mut(&self.class.method)
             {
                 history.record_no_answer(self.since);
                 history.latency.record_at_least(self.since.elapsed().as_secs_f32());
@@ -341,8 +343,8 @@ impl Drop for Lease {
                 history.errors.record(true);
             }
         }
-        if self.demand.is_stream {
-            self.member.record.lock().streams -= 1;
+        if self.class.is_stream {
+            self.server.record.lock().streams -= 1;
         }
     }
 }

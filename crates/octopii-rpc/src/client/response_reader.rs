@@ -8,17 +8,17 @@ use futures_util::future::BoxFuture;
 use octopii_transport::{Connection, RecvStream, StreamError};
 
 use super::Client;
-use super::balance::Lease;
+use super::balance::LoadGuard;
 use super::own_stream::take_extras;
-use super::typed::Agreement;
+use super::typed::TypeAgreement;
 use crate::call::ResponseStream;
 use crate::status::{Code, Status};
 use crate::wire::metadata::ResponseMetadata;
-use crate::wire::{Response, UNREAD};
+use crate::wire::{ResponseFrame, UNREAD};
 
 /// How far the server has come with a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Stage {
+pub(super) enum StreamStage {
     Sent,
     /// The server has admitted the call, and no check has refused it at once.
     Confirmed,
@@ -28,36 +28,36 @@ pub(super) enum Stage {
     Answered,
 }
 
-pub(super) struct Reading {
+pub(super) struct ResponseReader {
     pub(super) client: Client,
     pub(super) connection: Connection,
     pub(super) recv: RecvStream,
     /// A server that does not report the stages is taken to have accepted the call.
-    pub(super) stage: Stage,
+    pub(super) stage: StreamStage,
     /// A response that has arrived during a wait for a stage.
-    pub(super) first: Option<Response>,
+    pub(super) first: Option<ResponseFrame>,
     pub(super) received: Option<ResponseMetadata>,
     /// Whether the call has a single response.
     pub(super) is_single: bool,
-    pub(super) agreement: Option<Arc<Agreement>>,
+    pub(super) agreement: Option<Arc<TypeAgreement>>,
     /// Present until the balancer has learnt whether the first response is an error.
-    pub(super) unjudged: Option<Arc<Lease>>,
+    pub(super) unjudged: Option<Arc<LoadGuard>>,
 }
 
 /// A caller need not read a refusal, and a handler that hangs sends none.
-impl Drop for Reading {
+impl Drop for ResponseReader {
     fn drop(&mut self) {
-        if let Some(Response::Failed(status)) = self.first.take() {
+        if let Some(ResponseFrame::Failed(status)) = self.first.take() {
             self.judge(Some(&status));
-        } else if let Some(lease) = self.unjudged.take_if(|_| self.stage < Stage::Accepted) {
-            lease.abandon_stream();
+        } else if let Some(guard) = self.unjudged.take_if(|_| self.stage < StreamStage::Accepted) {
+            guard.abandon_stream();
         }
     }
 }
 
-impl Reading {
+impl ResponseReader {
     /// Waits until the server has come this far, or has answered. Cancel-safe.
-    pub(super) async fn wait_for(&mut self, stage: Stage) -> Result<(), Status> {
+    pub(super) async fn wait_for(&mut self, stage: StreamStage) -> Result<(), Status> {
         while self.stage < stage {
             self.first = self.frame().await?;
         }
@@ -67,9 +67,9 @@ impl Reading {
     /// Fails if the server has answered with a failure for which `counts` is true.
     pub(super) fn check(&mut self, counts: fn(&Status) -> bool) -> Result<(), Status> {
         match self.first.take() {
-            Some(Response::Failed(status)) if counts(&status) => {
+            Some(ResponseFrame::Failed(status)) if counts(&status) => {
                 self.judge(Some(&status));
-                Err(Agreement::explain(self.agreement.as_deref(), status))
+                Err(TypeAgreement::explain(self.agreement.as_deref(), status))
             }
             other => {
                 self.first = other;
@@ -79,8 +79,8 @@ impl Reading {
     }
 
     fn judge(&mut self, failure: Option<&Status>) {
-        if let Some(lease) = self.unjudged.take() {
-            lease.judge_stream(failure);
+        if let Some(guard) = self.unjudged.take() {
+            guard.judge_stream(failure);
         }
     }
 
@@ -88,23 +88,23 @@ impl Reading {
     pub(super) fn until(self, interruption: BoxFuture<'static, Status>) -> ResponseStream<Bytes> {
         let responses =
             futures_util::stream::unfold(Some((self, interruption)), |state| async move {
-                let (mut reading, mut interruption) = state?;
+                let (mut reader, mut interruption) = state?;
                 let next = tokio::select! {
                     biased;
-                    next = reading.next() => {
-                        reading.judge(next.as_ref().err());
+                    next = reader.next() => {
+                        reader.judge(next.as_ref().err());
                         next
                     }
                     status = &mut interruption => {
                         if status.code == Code::DeadlineExceeded {
-                            reading.judge(Some(&status));
+                            reader.judge(Some(&status));
                         }
                         Err(status)
                     }
                 };
                 match next.transpose()? {
-                    Ok(body) if reading.is_single => Some((Ok(body), None)),
-                    Ok(body) => Some((Ok(body), Some((reading, interruption)))),
+                    Ok(body) if reader.is_single => Some((Ok(body), None)),
+                    Ok(body) => Some((Ok(body), Some((reader, interruption)))),
                     Err(status) => Some((Err(status.nested()), None)),
                 }
             });
@@ -119,11 +119,13 @@ impl Reading {
             }
         };
         match response {
-            Response::Item(body) if !self.is_single => Ok(Some(body)),
-            Response::Done(body) if self.is_single => Ok(Some(body)),
-            Response::Done(_) => Ok(None),
-            Response::Failed(status) => Err(Agreement::explain(self.agreement.as_deref(), status)),
-            Response::Item(_) | Response::Extras(_) => Err(Status::new(
+            ResponseFrame::Item(body) if !self.is_single => Ok(Some(body)),
+            ResponseFrame::Done(body) if self.is_single => Ok(Some(body)),
+            ResponseFrame::Done(_) => Ok(None),
+            ResponseFrame::Failed(status) => {
+                Err(TypeAgreement::explain(self.agreement.as_deref(), status))
+            }
+            ResponseFrame::Item(_) | ResponseFrame::Extras(_) => Err(Status::new(
                 Code::Unknown,
                 "the server broke the RPC protocol: its response does not fit this kind of call \
                  (single response or stream)",
@@ -132,7 +134,7 @@ impl Reading {
     }
 
     /// Reads one frame. Returns `None` if it has only extras.
-    async fn frame(&mut self) -> Result<Option<Response>, Status> {
+    async fn frame(&mut self) -> Result<Option<ResponseFrame>, Status> {
         let frame = self.recv.read_frame(self.client.max_frame()).await;
         if !self.is_single && matches!(frame, Err(StreamError::Reset(UNREAD))) {
             let message = "the responses were not read in time: read faster, or raise the deadline or the server's rpc.stream_idle";
@@ -140,13 +142,14 @@ impl Reading {
         }
 
         match self.client.decode_frame(&self.connection, &self.recv, frame)? {
-            Response::Extras(extras) => {
-                let reached = if extras.is_empty() { Stage::Accepted } else { Stage::Confirmed };
+            ResponseFrame::Extras(extras) => {
+                let reached =
+                    if extras.is_empty() { StreamStage::Accepted } else { StreamStage::Confirmed };
                 self.stage = self.stage.max(reached);
                 take_extras(extras, self.received.as_ref()).map(|()| None)
             }
             response => {
-                self.stage = Stage::Answered;
+                self.stage = StreamStage::Answered;
                 Ok(Some(response))
             }
         }

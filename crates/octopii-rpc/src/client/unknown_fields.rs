@@ -29,7 +29,7 @@ use crate::wire::metadata::Metadata;
 const PATIENCE: Duration = Duration::from_secs(10);
 
 #[derive(Clone)]
-pub(super) struct Inquiry {
+pub(super) struct UnknownFieldFallback {
     client: Client,
     types: &'static MethodTypes,
     server: Address,
@@ -40,7 +40,7 @@ pub(super) struct Inquiry {
     end: tokio::time::Instant,
 }
 
-impl Inquiry {
+impl UnknownFieldFallback {
     /// Returns `None` unless the call belongs to a service, and can have self-describing responses.
     pub(super) fn new(
         client: &Client,

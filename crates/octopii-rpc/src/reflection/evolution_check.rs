@@ -8,15 +8,15 @@
 use std::collections::BTreeSet;
 
 use super::compare::{MAX_PAIRS, TypeMismatch, same};
-use crate::codec::position::{At, Kind, MAX_DEPTH, Parts, Types};
+use crate::codec::position::{FieldPositions, MAX_DEPTH, TypeKind, TypePosition, TypeTable};
 use crate::codec::type_info::{FieldInfo, VariantInfo};
 
-type Checked = Result<(), TypeMismatch>;
+type EvolutionResult = Result<(), TypeMismatch>;
 
 /// A comparison. In its errors, "here" is the reader.
-pub(super) struct Growth<'a> {
-    reader: Types<'a>,
-    writer: Types<'a>,
+pub(super) struct EvolutionCheck<'a> {
+    reader: TypeTable<'a>,
+    writer: TypeTable<'a>,
     /// Whether the reader may skip a field that always has a value.
     may_skip: bool,
     /// Whether the writer has a field that the reader lacks.
@@ -27,8 +27,8 @@ pub(super) struct Growth<'a> {
     seen: BTreeSet<(u32, u32)>,
 }
 
-impl<'a> Growth<'a> {
-    pub(super) fn new(reader: Types<'a>, writer: Types<'a>, may_skip: bool) -> Self {
+impl<'a> EvolutionCheck<'a> {
+    pub(super) fn new(reader: TypeTable<'a>, writer: TypeTable<'a>, may_skip: bool) -> Self {
         Self {
             reader,
             writer,
@@ -46,12 +46,12 @@ impl<'a> Growth<'a> {
 
     pub(super) fn compare(
         &mut self,
-        read: At<'a>,
-        written: At<'a>,
+        read: TypePosition<'a>,
+        written: TypePosition<'a>,
         place: &str,
         depth: usize,
-    ) -> Checked {
-        if let (At::Type(read), At::Type(written)) = (read, written)
+    ) -> EvolutionResult {
+        if let (TypePosition::Type(read), TypePosition::Type(written)) = (read, written)
             && !self.seen.insert((read, written))
         {
             return Ok(());
@@ -60,34 +60,36 @@ impl<'a> Growth<'a> {
             return Ok(());
         }
         let depth = depth + 1;
-        let is_byte = |at| matches!(at, At::Byte(_));
+        let is_byte = |at| matches!(at, TypePosition::Byte(_));
         match (self.reader.kind(read), self.writer.kind(written)) {
-            (Kind::Unknown, _) | (Kind::Plain(_), Kind::Unknown) => Ok(()),
-            (_, Kind::Unknown) => {
+            (TypeKind::Unknown, _) | (TypeKind::Plain(_), TypeKind::Unknown) => Ok(()),
+            (_, TypeKind::Unknown) => {
                 self.has_unchecked_names = true;
                 Ok(())
             }
-            (Kind::Plain(read), Kind::Plain(written)) if same(read, written) => Ok(()),
-            (Kind::Optional(read), Kind::Optional(written))
-            | (Kind::Sequence(read), Kind::Sequence(written))
+            (TypeKind::Plain(read), TypeKind::Plain(written)) if same(read, written) => Ok(()),
+            (TypeKind::Optional(read), TypeKind::Optional(written))
+            | (TypeKind::Sequence(read), TypeKind::Sequence(written))
                 if is_byte(read) == is_byte(written) =>
             {
                 self.compare(read, written, place, depth)
             }
-            (Kind::Enum(read, _), Kind::Enum(written, _)) => {
+            (TypeKind::Enum(read, _), TypeKind::Enum(written, _)) => {
                 self.variants(read, written, place, depth)
             }
-            (Kind::Parts(Parts::Fields(read)), Kind::Parts(Parts::Fields(written))) => {
-                self.fields(read, written, place, depth)
-            }
-            (Kind::Parts(read @ Parts::Elements(_)), Kind::Parts(written @ Parts::Elements(_)))
-            | (Kind::Parts(read @ Parts::Entry(..)), Kind::Parts(written @ Parts::Entry(..)))
-                if read.len() == written.len() =>
-            {
-                (0..read.len()).try_for_each(|part| {
-                    self.compare(read.get(part), written.get(part), place, depth)
-                })
-            }
+            (
+                TypeKind::Parts(FieldPositions::Fields(read)),
+                TypeKind::Parts(FieldPositions::Fields(written)),
+            ) => self.fields(read, written, place, depth),
+            (
+                TypeKind::Parts(read @ FieldPositions::Elements(_)),
+                TypeKind::Parts(written @ FieldPositions::Elements(_)),
+            )
+            | (
+                TypeKind::Parts(read @ FieldPositions::Entry(..)),
+                TypeKind::Parts(written @ FieldPositions::Entry(..)),
+            ) if read.len() == written.len() => (0..read.len())
+                .try_for_each(|part| self.compare(read.get(part), written.get(part), place, depth)),
             _ => Err(TypeMismatch::new(place, self.reader.name(read), self.writer.name(written))),
         }
     }
@@ -98,7 +100,7 @@ impl<'a> Growth<'a> {
         written: &'a [FieldInfo],
         place: &str,
         depth: usize,
-    ) -> Checked {
+    ) -> EvolutionResult {
         let reads =
             |field: &FieldInfo, other: &FieldInfo| field.names().any(|name| *name == other.name);
         let mut unread = Vec::new();
@@ -106,8 +108,8 @@ impl<'a> Growth<'a> {
             match read.iter().find(|field| reads(field, other)) {
                 Some(field) => {
                     self.compare(
-                        At::Type(field.type_index),
-                        At::Type(other.type_index),
+                        TypePosition::Type(field.type_index),
+                        TypePosition::Type(other.type_index),
                         &field.name,
                         depth,
                     )?;
@@ -144,7 +146,7 @@ impl<'a> Growth<'a> {
         written: &'a [VariantInfo],
         place: &str,
         depth: usize,
-    ) -> Checked {
+    ) -> EvolutionResult {
         // Reflection has no names for the variants of an enum with aliases.
         if read.iter().chain(written).any(|variant| variant.name.is_empty()) {
             self.has_unchecked_names |= read.iter().any(|variant| !variant.name.is_empty());
@@ -154,7 +156,12 @@ impl<'a> Growth<'a> {
         for other in written {
             match read.iter().find(|variant| variant.name == other.name) {
                 Some(variant) => {
-                    self.compare(At::content(variant), At::content(other), &variant.name, depth)?;
+                    self.compare(
+                        TypePosition::content(variant),
+                        TypePosition::content(other),
+                        &variant.name,
+                        depth,
+                    )?;
                 }
                 None => unread = Some(other),
             }
