@@ -41,6 +41,17 @@ pub(crate) fn behind(node: NodeId) -> String {
     )
 }
 
+/// The leader refuses growth, because a member on which commits depend has no room.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the disk of node {node} is almost full, so the store cannot grow: delete keys, or free at \
+     least {missing_mib} MiB there{STILL_WORKING}"
+)]
+pub(crate) struct DiskFull {
+    node: NodeId,
+    missing_mib: u64,
+}
+
 /// The room of this node and of the other members, in bytes. It can be negative.
 pub(crate) struct Room(Mutex<Accounts>);
 
@@ -139,7 +150,7 @@ impl Room {
         accounts.reported.iter().map(|(id, (measured, _))| (*id, measured.room)).collect()
     }
 
-    /// Admits commands of `bytes` on the leader `own_id`. Otherwise returns the reason.
+    /// Admits commands of `bytes` on the leader `own_id`.
     ///
     /// `is_needed` gets a member without room and all such members. It returns whether commits
     /// depend on that member.
@@ -148,7 +159,7 @@ impl Room {
         own_id: NodeId,
         bytes: u64,
         is_needed: impl Fn(NodeId, &BTreeSet<NodeId>) -> bool,
-    ) -> Result<Admitted<'_>, String> {
+    ) -> Result<Admitted<'_>, DiskFull> {
         let mut accounts = self.0.lock();
         let bytes = bytes as i64;
         accounts.reported.retain(|_, (_, at)| at.elapsed() < REPORT_LIFETIME);
@@ -162,10 +173,7 @@ impl Room {
         let needed = others.filter(|(_, id)| is_needed(*id, &full));
         let (left, node) = needed.fold((left(&accounts.own), own_id), Ord::min);
         if left < 0 {
-            return Err(format!(
-                "the disk of node {node} is almost full, so the store cannot grow: delete keys, or free at least {} MiB there{STILL_WORKING}",
-                left.unsigned_abs().div_ceil(1 << 20)
-            ));
+            return Err(DiskFull { node, missing_mib: left.unsigned_abs().div_ceil(1 << 20) });
         }
         accounts.admitted += bytes;
         Ok(Admitted(self, bytes))

@@ -214,9 +214,10 @@ impl SharedMachine {
         } else if verified.header.is_store && !self.is_on_disk {
             "it was written by a state machine that stores its state on disk, but this node's \
              state machine stores its state in memory"
-        } else if let Err(reason) =
+        } else if let Err(error) =
             check_types(self.typed.as_deref(), &verified.header.version.types)
         {
+            let reason = error.to_string();
             return Err(SnapshotError::OtherTypes { path: verified.path, reason });
         } else {
             return Ok(verified);

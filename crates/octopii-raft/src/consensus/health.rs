@@ -36,7 +36,7 @@ impl Consensus {
         let rooms = machine.room.reports().into_iter().chain([(*node_id, machine.room.own())]);
         let silent = background::events::silent_members(&leader.operations.local, config);
         let refusal = match leader.network.admit(0) {
-            Err(refusal) if self.inner.raft.is_leader() => Some(refusal),
+            Err(refusal) if self.inner.raft.is_leader() => Some(refusal.to_string()),
             _ => None,
         };
         Troubles { silent, refusal, short: rooms.filter(|(_, room)| *room < SHORT).collect() }

@@ -190,7 +190,7 @@ async fn open(
         };
         tracing::warn!("{damage}; requesting a snapshot from the other members");
         let replaced = recovery.replace(&path, &wal).await;
-        replaced.map_err(|reason| StartError::NoReplacement { damage, reason })?;
+        replaced.map_err(|e| StartError::NoReplacement { damage, reason: e.to_string() })?;
         is_replaced = true;
     };
     let machine = on_disk.or(in_memory).expect("a state machine has one of both kinds");

@@ -102,8 +102,10 @@ async fn check_entries(
             Commands::Upgrade(upgrade) if upgrade.replaces == since => {
                 since = index;
                 is_marked = !upgrade.types.is_empty();
-                version::check_number(upgrade.number)
-                    .and_then(|()| check_types(Some(typed), &upgrade.types))
+                match version::check_number(upgrade.number) {
+                    Ok(()) => check_types(Some(typed), &upgrade.types).map_err(|e| e.to_string()),
+                    Err(unsupported) => Err(unsupported.to_string()),
+                }
             }
             Commands::Marked { since: marked, .. } if *marked == since => commands
                 .try_for_each(|command| typed.check(&command.payload, true))

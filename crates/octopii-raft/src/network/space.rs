@@ -12,15 +12,15 @@ use std::sync::atomic::Ordering;
 use octopii_transport::NodeId;
 use openraft::async_runtime::watch::WatchReceiver;
 
-use crate::apply::room::{Admitted, SHORT, WEIGHT};
+use crate::apply::room::{Admitted, DiskFull, SHORT, WEIGHT};
 use crate::network::member_client::Network;
 use crate::network::presence::Presence;
 use crate::protocol::types::{Entry, is_majority};
 use crate::protocol::version;
 
 impl Network {
-    /// Admits commands of `bytes` on the leader. Otherwise returns the reason.
-    pub(crate) fn admit(&self, bytes: u64) -> Result<Admitted<'_>, String> {
+    /// Admits commands of `bytes` on the leader.
+    pub(crate) fn admit(&self, bytes: u64) -> Result<Admitted<'_>, DiskFull> {
         self.machine.room.admit(self.node_id, bytes, |member, full| self.is_needed(member, full))
     }
 

@@ -69,15 +69,22 @@ pub(crate) struct Support {
     pub(crate) types: Vec<u8>,
 }
 
-/// Fails with the reason if this program lacks the version `number`.
-pub(crate) fn check_number(number: u32) -> Result<(), String> {
+/// The cluster has a version that this program lacks.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the cluster has version {number}, but this program supports the data formats only up to \
+     cluster version {LATEST}: start this node with a newer version of Octopii"
+)]
+pub(crate) struct UnsupportedVersion {
+    number: u32,
+}
+
+/// Checks that this program supports the version `number`.
+pub(crate) fn check_number(number: u32) -> Result<(), UnsupportedVersion> {
     if number <= LATEST {
         return Ok(());
     }
-    Err(format!(
-        "the cluster has version {number}, but this program supports the data formats only up to \
-         cluster version {LATEST}: start this node with a newer version of Octopii"
-    ))
+    Err(UnsupportedVersion { number })
 }
 
 /// Returns the reason why the member `node` keeps the cluster from a version of this program.

@@ -68,20 +68,30 @@ pub trait TypedMachine: Send + Sync {
     fn restore(&self, types: &[u8], snapshot: &mut dyn Read) -> io::Result<Result<(), String>>;
 }
 
+/// Why this program cannot read the data of a cluster's types.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum UnreadableTypes {
+    /// Contains the reason from [`TypedMachine::reads`].
+    #[error(
+        "{0}. Run a build of your program with the Rust types that the cluster uses, or with a \
+         migration from those types"
+    )]
+    Different(String),
+    #[error(
+        "this cluster runs a custom state machine: start this node with the same program as the \
+         other members"
+    )]
+    NoTypedMachine,
+}
+
 /// Checks that this program can read all data of `types`.
-pub(crate) fn check_types(typed: Option<&dyn TypedMachine>, types: &[u8]) -> Result<(), String> {
+pub(crate) fn check_types(
+    typed: Option<&dyn TypedMachine>,
+    types: &[u8],
+) -> Result<(), UnreadableTypes> {
     match typed {
         _ if types.is_empty() => Ok(()),
-        Some(typed) => typed.reads(typed.supported(), types).map_err(|difference| {
-            format!(
-                "{difference}. Run a build of your program with the Rust types that the cluster \
-                 uses, or with a migration from those types"
-            )
-        }),
-        None => Err(
-            "this cluster runs a custom state machine: start this node with the same program as \
-             the other members"
-                .to_owned(),
-        ),
+        Some(typed) => typed.reads(typed.supported(), types).map_err(UnreadableTypes::Different),
+        None => Err(UnreadableTypes::NoTypedMachine),
     }
 }

@@ -108,8 +108,9 @@ impl LeaderOperations {
         let mut check = |command: &Command| {
             if grows(command) {
                 let room = self.network.admit(command.encoded_len() as u64);
-                admitted.push(room.inspect_err(|_| {
+                admitted.push(room.map_err(|full| {
                     self.network.endpoint.monitor().hit(crate::stats::STORE_SPACE);
+                    full.to_string()
                 })?);
             }
             Ok(command.clone())

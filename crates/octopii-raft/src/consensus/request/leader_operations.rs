@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::config::RaftConfig;
 use crate::consensus::request::working_members::{
-    Obstacle, check_change, check_member, wait_until_caught_up,
+    Obstacle, UnfitMember, check_change, check_member, wait_until_caught_up,
 };
 use crate::core::muted;
 use crate::error::SHUT_DOWN;
@@ -498,7 +498,7 @@ impl LeaderOperations {
             check_member(&self.local, &self.network, to, deadline).await?;
             let end = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
             let caught_up = wait_until_caught_up(&self.local, to, end).await;
-            caught_up.map_err(|lag| format!("node {to} lags by {lag} entries"))
+            caught_up.map_err(|lag| UnfitMember::Lagging { id: to, lag })
         };
         if let Err(fault) = checking.await {
             return Attempt::Refused(format!("{fault}, so it cannot lead: choose another voter"));

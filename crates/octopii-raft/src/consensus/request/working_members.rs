@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use octopii_rpc::Status;
 use octopii_transport::NodeId;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -26,6 +27,19 @@ pub(super) enum Obstacle {
     NoQuorum(String),
     /// The new voters would have no quorum, or take no writes.
     Harmful(String),
+}
+
+/// Why a member cannot become a voter or the leader.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum UnfitMember {
+    #[error("node {0} is not a member")]
+    Unknown(NodeId),
+    #[error("node {0} has diverged from the majority")]
+    Diverged(NodeId),
+    #[error("node {id} does not work ({})", status.message)]
+    NotWorking { id: NodeId, status: Status },
+    #[error("node {id} lags by {lag} entries")]
+    Lagging { id: NodeId, lag: u64 },
 }
 
 /// Checks that the cluster would work with `voters`. Takes up to two thirds of the time until
@@ -149,14 +163,14 @@ pub(super) async fn check_member(
     network: &Network,
     id: NodeId,
     deadline: Instant,
-) -> Result<(), String> {
+) -> Result<(), UnfitMember> {
     let end = end_of_probes(network, deadline);
     if id == local.node_id {
         return Ok(());
     }
-    let member = local.member(id).ok_or_else(|| format!("node {id} is not a member"))?;
+    let member = local.member(id).ok_or(UnfitMember::Unknown(id))?;
     if network.differences.diverged().contains(&id) {
-        return Err(format!("node {id} has diverged from the majority"));
+        return Err(UnfitMember::Diverged(id));
     }
     loop {
         let left = end.saturating_duration_since(Instant::now());
@@ -165,7 +179,7 @@ pub(super) async fn check_member(
         let Err(status) = answer else { return Ok(()) };
         // A last request without time would hide the cause.
         if Instant::now() + 2 * PAUSE >= end {
-            return Err(format!("node {id} does not work ({})", status.message));
+            return Err(UnfitMember::NotWorking { id, status });
         }
         sleep_until(Instant::now() + PAUSE).await;
     }

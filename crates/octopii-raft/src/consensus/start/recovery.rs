@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use octopii_rpc::Client;
+use octopii_rpc::{Client, Status};
 use octopii_transfer::Transfer;
-use octopii_transport::{Endpoint, NodeId};
+use octopii_transport::{ConnectError, Endpoint, NodeId};
 use octopii_vfs::Vfs;
 use octopii_wal::WriteAheadLog;
 use openraft::EntryPayload;
@@ -47,22 +47,27 @@ pub(crate) struct SnapshotRecovery {
 
 impl SnapshotRecovery {
     /// Asks the other members, until one of them has sent a replacement. `damaged` is a snapshot,
-    /// or the record of a checkpoint. Returns the reason if none has within `bootstrap_timeout`.
-    pub(crate) async fn replace(&self, damaged: &Path, wal: &WriteAheadLog) -> Result<(), String> {
+    /// or the record of a checkpoint. Fails if none has within `bootstrap_timeout`.
+    pub(crate) async fn replace(
+        &self,
+        damaged: &Path,
+        wal: &WriteAheadLog,
+    ) -> Result<(), RecoveryError> {
         let executor = self.endpoint.executor();
         let vfs = Arc::clone(&self.vfs);
         let path = damaged.to_owned();
         let meta = executor.blocking(move || file::read_unverified(&*vfs, &path)).await;
-        let meta = meta.map_err(|e| format!("its list of members cannot be read: {e}"))?;
-        let last =
-            position(damaged).or(meta.last.map(Into::into)).ok_or("its log position is unknown")?;
+        let meta = meta.map_err(RecoveryError::UnreadableMembers)?;
+        let last = position(damaged)
+            .or(meta.last.map(Into::into))
+            .ok_or(RecoveryError::UnknownPosition)?;
         let members = self.current_members(meta.membership.nodes, last, wal).await?;
         let (meta, path) = self.fetch(members, last.index).await?;
 
         let vfs = Arc::clone(&self.vfs);
         let dir = self.state_dir.clone();
         let moving = executor.blocking(move || accept_replacement(&*vfs, &dir, &meta, &path));
-        moving.await.map_err(|e| e.to_string())?;
+        moving.await.map_err(RecoveryError::Save)?;
         tracing::info!("replaced the damaged snapshot with a snapshot from another member");
         Ok(())
     }
@@ -74,24 +79,23 @@ impl SnapshotRecovery {
         known: BTreeMap<NodeId, Member>,
         last: LogId,
         wal: &WriteAheadLog,
-    ) -> Result<BTreeMap<NodeId, Member>, String> {
+    ) -> Result<BTreeMap<NodeId, Member>, RecoveryError> {
         let wal = wal.clone();
         let changed = self.endpoint.executor().blocking(move || members_after(&wal, last)).await;
-        let changed = changed
-            .map_err(|e| format!("the list of members in the Raft log cannot be read: {e}"))?;
+        let changed = changed.map_err(RecoveryError::UnreadableLog)?;
         Ok(changed.unwrap_or(known))
     }
 
     /// Asks the other `members`, until one of them has sent an intact snapshot that contains the
-    /// entry `last`. Returns the reason if none has within `bootstrap_timeout`.
+    /// entry `last`. Fails if none has within `bootstrap_timeout`.
     pub(super) async fn fetch(
         &self,
         mut members: BTreeMap<NodeId, Member>,
         last: u64,
-    ) -> Result<(SnapshotMeta, PathBuf), String> {
+    ) -> Result<(SnapshotMeta, PathBuf), RecoveryError> {
         members.remove(&self.endpoint.node_id());
         if members.is_empty() {
-            return Err("the cluster has no other member".to_owned());
+            return Err(RecoveryError::NoOtherMember);
         }
         let known: Vec<NodeId> = members.keys().copied().collect();
         let admission = Box::new(move |from| known.contains(&from));
@@ -100,18 +104,18 @@ impl SnapshotRecovery {
         self.transfer.receive(SNAPSHOT_PURPOSE, SnapshotReceivePolicy(Arc::clone(&received)));
         let deadline = Instant::now() + self.config.bootstrap_timeout;
         loop {
-            let mut reasons = Vec::new();
+            let mut failures = Vec::new();
             for (id, member) in &members {
                 match self.request_from(*id, member, last, &received).await {
                     Ok(snapshot) => {
                         tracing::info!("received a snapshot from node {id}");
                         return Ok(snapshot);
                     }
-                    Err(reason) => reasons.push(format!("node {id}: {reason}")),
+                    Err(error) => failures.push((*id, error)),
                 }
             }
             if Instant::now() >= deadline {
-                return Err(format!("every request for a snapshot failed: {}", reasons.join("; ")));
+                return Err(RecoveryError::RequestsFailed(failures));
             }
             sleep(PAUSE).await;
         }
@@ -123,10 +127,12 @@ impl SnapshotRecovery {
         member: &Member,
         last: u64,
         received: &ReceivedSnapshots,
-    ) -> Result<(SnapshotMeta, PathBuf), String> {
+    ) -> Result<(SnapshotMeta, PathBuf), SnapshotRequestError> {
         let connecting = self.endpoint.connect_to(id, &member.addr);
         let connection = timeout_at(Instant::now() + CONNECT_TIMEOUT, connecting).await;
-        let connection = connection.map_err(|_| "no connection")?.map_err(|e| e.to_string())?;
+        let connection = connection
+            .map_err(|_| SnapshotRequestError::ConnectTimeout)?
+            .map_err(SnapshotRequestError::Connect)?;
         let header = RequestHeader {
             to: id,
             to_incarnation: member.incarnation,
@@ -139,20 +145,64 @@ impl SnapshotRecovery {
             request.into(),
             self.config.snapshot_timeout,
         );
-        let reply = asking.await.map_err(|status| status.to_string())?;
-        let reply: SnapshotReply = wire::decode(&reply).map_err(|e| e.to_string())?;
-        let path = received.take(id, &reply.digest).ok_or("the snapshot did not arrive")?;
+        let reply = asking.await.map_err(SnapshotRequestError::Call)?;
+        let reply: SnapshotReply =
+            wire::decode(&reply).map_err(SnapshotRequestError::InvalidReply)?;
+        let path = received.take(id, &reply.digest).ok_or(SnapshotRequestError::NotReceived)?;
 
         let vfs = Arc::clone(&self.vfs);
         let file = path.clone();
         let verifying = self.endpoint.executor().blocking(move || store::read_meta(&*vfs, &file));
-        let meta = verifying.await.map_err(|e| e.to_string())?;
+        let meta = verifying.await.map_err(SnapshotRequestError::Unreadable)?;
         let has_last = meta.last_log_id.is_some_and(|id| id.index >= last);
         if !has_last || reply.meta != (&meta).into() {
-            return Err("it has sent another snapshot than the requested one".to_owned());
+            return Err(SnapshotRequestError::WrongSnapshot);
         }
         Ok((meta, path))
     }
+}
+
+/// Why [`SnapshotRecovery`] has no replacement. The text follows a sentence about the snapshot.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RecoveryError {
+    #[error("its list of members cannot be read: {0}")]
+    UnreadableMembers(SnapshotError),
+    #[error("its log position is unknown")]
+    UnknownPosition,
+    #[error("the list of members in the Raft log cannot be read: {0}")]
+    UnreadableLog(io::Error),
+    #[error("the cluster has no other member")]
+    NoOtherMember,
+    /// Contains the errors of the last round.
+    #[error("every request for a snapshot failed: {}", describe_failures(.0))]
+    RequestsFailed(Vec<(NodeId, SnapshotRequestError)>),
+    #[error("{0}")]
+    Save(SnapshotError),
+}
+
+/// Why one member has supplied no snapshot.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SnapshotRequestError {
+    #[error("no connection")]
+    ConnectTimeout,
+    #[error("{0}")]
+    Connect(ConnectError),
+    #[error("{0}")]
+    Call(Status),
+    #[error("{0}")]
+    InvalidReply(io::Error),
+    #[error("the snapshot did not arrive")]
+    NotReceived,
+    #[error("{0}")]
+    Unreadable(SnapshotError),
+    #[error("it has sent another snapshot than the requested one")]
+    WrongSnapshot,
+}
+
+fn describe_failures(failures: &[(NodeId, SnapshotRequestError)]) -> String {
+    let reasons: Vec<_> =
+        failures.iter().map(|(id, error)| format!("node {id}: {error}")).collect();
+    reasons.join("; ")
 }
 
 /// Returns the latest members in the log, if they have changed after the entry `last`. Blocks.
