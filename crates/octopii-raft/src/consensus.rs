@@ -26,7 +26,7 @@ use futures_util::stream::BoxStream;
 use octopii_macros::compile_once;
 use octopii_rpc::Server;
 use octopii_transfer::Transfer;
-use octopii_transport::{Address, Endpoint, Executor, NodeId};
+use octopii_transport::{Address, Endpoint, Executor, Monitor, NodeId};
 use octopii_vfs::Vfs;
 use octopii_wal::WriteAheadLog;
 use parking_lot::Mutex;
@@ -46,6 +46,8 @@ use crate::consensus::survey::Survey;
 use crate::core::{Raft, shutdown};
 use crate::error::{BootstrapError, ConsensusError, SHUT_DOWN, StartError};
 use crate::log::store::LogStore;
+use crate::network::local_node::LocalNode;
+use crate::network::member_client::Network;
 use crate::network::removal::Removal;
 use crate::protocol::proposal::{Command, ProposalId, Proposer};
 use crate::released_text::{is_normal_stop, is_shut_down};
@@ -188,7 +190,7 @@ impl Consensus {
     pub async fn wait_for_earlier_cluster(&self) {
         let inner = Arc::clone(&self.inner);
         self.run(async move {
-            wait_for_call(&inner.leader.operations.local, &inner.leader.network, &inner.log).await;
+            wait_for_call(inner.local(), inner.network(), &inner.log).await;
         })
         .await;
     }
@@ -256,7 +258,7 @@ impl Consensus {
         let size = command.payload.len();
         let limit = self.inner.config.max_command;
         if size > limit {
-            self.inner.leader.network.endpoint.monitor().hit(stats::COMMAND_SIZE);
+            self.inner.monitor().hit(stats::COMMAND_SIZE);
             return Err(ConsensusError::TooLarge { size, limit });
         }
         if let Some(machine) = &self.inner.machine.disk_machine {
@@ -396,7 +398,7 @@ impl Consensus {
             self.inner.removal.is_removed(),
             self.inner.machine.version().number,
         );
-        let local = &self.inner.leader.operations.local;
+        let local = self.inner.local();
         let second_cluster = local.second_cluster().map(|error| error.to_string());
         match second_cluster.or_else(|| local.stop_reason.get().cloned()) {
             Some(reason) => Status { role: Role::Stopped, stopped: Some(reason), ..status },
@@ -407,14 +409,14 @@ impl Consensus {
     /// Returns the incarnation of every member. Two nodes belong to the same cluster if they have a
     /// member with the same id and incarnation. Sends no requests.
     pub fn incarnations(&self) -> BTreeMap<NodeId, u64> {
-        let membership = self.inner.leader.operations.local.membership();
+        let membership = self.inner.local().membership();
         membership.nodes().map(|(id, member)| (*id, member.incarnation)).collect()
     }
 
     /// Waits until consensus has stopped, after an error or a shutdown, and returns the reason.
     /// Cancel-safe.
     pub async fn stopped(&self) -> String {
-        self.inner.leader.operations.local.wait_while(|| true).await;
+        self.inner.local().wait_while(|| true).await;
         self.status().stopped.unwrap_or_else(|| SHUT_DOWN.to_owned())
     }
 
@@ -498,6 +500,18 @@ impl Drop for Inner {
 }
 
 impl Inner {
+    fn local(&self) -> &LocalNode {
+        self.leader.local()
+    }
+
+    fn network(&self) -> &Network {
+        &self.leader.network
+    }
+
+    fn monitor(&self) -> &Monitor {
+        self.network().endpoint.monitor()
+    }
+
     /// Waits for a place in the queue, adds a request, and waits for its answer.
     async fn enqueue<T>(
         &self,
@@ -509,7 +523,7 @@ impl Inner {
         let permit = match Arc::clone(&queue.permits).try_acquire_owned() {
             Ok(permit) => Some(permit),
             Err(_) => {
-                self.leader.network.endpoint.monitor().hit(stats::IN_FLIGHT);
+                self.monitor().hit(stats::IN_FLIGHT);
                 let left = deadline.saturating_duration_since(self.executor.now());
                 self.executor
                     .timeout(left, Arc::clone(&queue.permits).acquire_owned())

@@ -1,7 +1,7 @@
 //! Counters and latencies of consensus on one node.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use octopii_transport::{Histogram, NodeId};
@@ -106,18 +106,34 @@ pub(crate) const STORE_SPACE: &str = "store_space";
 pub(crate) struct Counters {
     pub(crate) leader_changes: AtomicU64,
     /// The latest term with a leader, and the time at which this node has learned of it.
-    pub(crate) elected: Mutex<Option<(u64, Instant)>>,
+    elected: Mutex<Option<(u64, Instant)>>,
     pub(crate) proposals: Requests,
     pub(crate) queries: Requests,
     /// On the leader: the latest entry that a member which has caught up must have stored by now.
     pub(crate) due_entry: AtomicU64,
     /// Whether this member has had no sign of a quorum for longer than an ordinary election.
-    pub(crate) has_lost_quorum: std::sync::atomic::AtomicBool,
+    pub(crate) has_lost_quorum: AtomicBool,
     /// Whether the latest attempt of this full leader to hand over has failed.
-    pub(crate) has_failed_hand_over: std::sync::atomic::AtomicBool,
+    pub(crate) has_failed_hand_over: AtomicBool,
 }
 
 impl Counters {
+    /// Records that this node has learned of the leader of `term` at the time `at`.
+    pub(crate) fn record_election(&self, term: u64, at: Instant) {
+        self.set_due_entry(0);
+        *self.elected.lock() = Some((term, at));
+        self.leader_changes.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn set_due_entry(&self, index: u64) {
+        self.due_entry.store(index, Ordering::Relaxed);
+    }
+
+    /// Records whether the quorum is lost, and returns whether it was before.
+    pub(crate) fn replace_lost_quorum(&self, is_lost: bool) -> bool {
+        self.has_lost_quorum.swap(is_lost, Ordering::Relaxed)
+    }
+
     /// Returns the time since this node has learned of the leader of `term`, or zero if that is not
     /// recorded yet.
     pub(crate) fn time_since_election(&self, term: u64) -> Duration {

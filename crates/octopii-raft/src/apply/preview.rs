@@ -29,7 +29,7 @@ pub(crate) fn preview<T>(
     let store = Box::new(LsmStore::open(&state_dir.join("store"), CACHE_BYTES)?);
     let checkpoints = CheckpointStore::new(store, RealVfs::shared(), state_dir);
     let latest = checkpoints.latest()?;
-    let first = latest.header.meta.last_log_id.map_or(0, |id| id.index + 1);
+    let first = latest.header.last_index().map_or(0, |index| index + 1);
     let application = Application::OnDisk(machine, latest.state());
     let mut state = ReplicatedState { header: latest.header, application, typed: None };
     // Without a limit, no time goes into trimming the history.

@@ -30,7 +30,7 @@ impl SharedMachine {
             .latest_checkpoint
             .lock()
             .clone()
-            .filter(|latest| latest.header.meta.last_log_id.is_some())
+            .filter(|latest| latest.header.last_index().is_some())
         {
             Some(latest) => {
                 Some((latest.header.meta.clone(), SnapshotData::Checkpoint(Box::new(latest))))
@@ -77,7 +77,7 @@ impl SharedMachine {
 
     fn write_file(&self) -> io::Result<u64> {
         let (header, source) = self.with_state(|state| {
-            self.growth().snapshot_begins(state.header.meta.last_log_id.map(|id| id.index));
+            self.growth().snapshot_begins(state.header.last_index());
             let Application::InMemory(machine) = &state.application else {
                 unreachable!("checked by the caller")
             };
@@ -95,7 +95,7 @@ impl SharedMachine {
         let space =
             check_space().or_else(|_| checkpoints.discard_staged().and_then(|()| check_space()));
         let begun = self.change(|state| {
-            self.growth().snapshot_begins(state.header.meta.last_log_id.map(|id| id.index));
+            self.growth().snapshot_begins(state.header.last_index());
             Ok(space.map(|()| {
                 (state.header.clone(), state.on_disk().expect(ON_DISK).begin_checkpoint())
             }))
@@ -197,7 +197,7 @@ impl SharedMachine {
 
     /// Forgets the entries that this node has applied before it installed a snapshot.
     fn continue_from(&self, header: &Header, snapshot_bytes: u64) {
-        let index = header.meta.last_log_id.map(|id| id.index);
+        let index = header.last_index();
         *self.growth() = LogGrowth::after(index, snapshot_bytes);
         *self.recent_revisions() = RecentRevisions::new(index, header.revision);
     }

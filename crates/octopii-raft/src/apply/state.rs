@@ -128,7 +128,7 @@ impl Applied {
             state.on_disk().map_or((0, 0, 0), |disk| {
                 (disk.latest_timer, disk.unsaved_bytes(), disk.deleted_bytes)
             });
-        let index = state.header.meta.last_log_id.map(|id| id.index);
+        let index = state.header.last_index();
         let revision = state.header.revision;
         let evicted = state.header.sessions.evicted();
         let formation = state.header.formation;

@@ -17,7 +17,7 @@ impl Consensus {
         let counters = &leader.network.counters;
         let applied = *machine.applied().borrow();
         Stats {
-            has_quorum: background::events::has_quorum(&leader.operations.local, removal, config),
+            has_quorum: background::events::has_quorum(leader.local(), removal, config),
             leader_changes: counters.leader_changes.load(Ordering::Relaxed),
             revision: applied.revision,
             proposals: counters.proposals.stats(),
@@ -34,7 +34,7 @@ impl Consensus {
     pub fn troubles(&self) -> Troubles {
         let Inner { leader, machine, config, node_id, .. } = &*self.inner;
         let rooms = machine.room.reports().into_iter().chain([(*node_id, machine.room.own())]);
-        let silent = background::events::silent_members(&leader.operations.local, config);
+        let silent = background::events::silent_members(leader.local(), config);
         let refusal = match leader.network.admit(0) {
             Err(refusal) if self.inner.raft.is_leader() => Some(refusal.to_string()),
             _ => None,
@@ -45,8 +45,8 @@ impl Consensus {
     /// Returns the faults of the members that this node knows of. Sends no requests.
     #[doc(hidden)]
     pub fn member_faults(&self) -> MemberFaults {
-        let local = &self.inner.leader.operations.local;
-        let network = &self.inner.leader.network;
+        let local = self.inner.local();
+        let network = self.inner.network();
         let mut diverged = network.differences.diverged();
         diverged.extend(self.is_diverged().then_some(local.node_id));
 
@@ -80,13 +80,13 @@ impl Consensus {
     #[doc(hidden)]
     pub fn refusals(&self) -> BTreeMap<NodeId, String> {
         let leader = &self.inner.leader;
-        leader.network.failures.refusals(&leader.operations.local, &leader.network.endpoint)
+        leader.network.failures.refusals(leader.local(), &leader.network.endpoint)
     }
 
     /// Returns the members that have recently left a request of this node unanswered.
     #[doc(hidden)]
     pub fn silent_members(&self) -> Vec<NodeId> {
         let leader = &self.inner.leader;
-        leader.network.failures.silent_members(&leader.operations.local)
+        leader.network.failures.silent_members(leader.local())
     }
 }

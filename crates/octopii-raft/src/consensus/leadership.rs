@@ -3,7 +3,6 @@
 //! openraft keeps a leader in its role until it hears of a newer term, which a partition can
 //! prevent for ever.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::stream::{BoxStream, StreamExt, unfold};
@@ -30,7 +29,7 @@ impl Consensus {
     /// consensus has stopped.
     #[compile_once]
     pub async fn wait_for_leader(&self, timeout: Duration) -> Option<(NodeId, Address)> {
-        let local = &self.inner.leader.operations.local;
+        let local = self.inner.local();
         let waiting = async {
             while self.status().role != Role::Stopped {
                 // A new member can hear of the leader before it has the list with its address.
@@ -115,7 +114,7 @@ impl Consensus {
 
     /// Waits for a change of the roles, but only briefly, because silence is no event.
     async fn next_poll(&self) {
-        let mut roles = self.inner.leader.operations.local.role_changes();
+        let mut roles = self.inner.local().role_changes();
         self.inner
             .executor
             .timeout(self.inner.config.heartbeat_interval / 2, roles.changed())
@@ -126,14 +125,13 @@ impl Consensus {
 
     fn is_cut_off(&self) -> bool {
         // The flag can be a second old.
-        self.inner.leader.network.counters.has_lost_quorum.load(Ordering::Relaxed)
-            && self.living_leader().is_none()
+        self.inner.network().has_lost_quorum() && self.living_leader().is_none()
     }
 
     fn living_leader(&self) -> Option<LeaderTerm> {
         // The times are those of the node's runtime. That of the caller can have a paused clock.
         let _clock = self.inner.executor.handle().enter();
         let leader = &self.inner.leader;
-        living_leader(&leader.operations.local, &self.inner.removal, &leader.network)
+        living_leader(leader.local(), &self.inner.removal, &leader.network)
     }
 }

@@ -110,8 +110,7 @@ impl Consensus {
                 return Ok(survey.clone());
             }
             let begun = Instant::now();
-            let survey =
-                Box::pin(collect(&inner.leader.operations.local, &inner.leader.network)).await?;
+            let survey = Box::pin(collect(inner.local(), inner.network())).await?;
             *last = Some((begun, survey.clone()));
             Ok(survey)
         });

@@ -39,6 +39,11 @@ impl LocalNode {
         self.raft.server_metrics().borrow_watched().committed_membership_config.clone()
     }
 
+    /// Returns the index of the last entry in the log of this node.
+    pub(crate) fn last_log_index(&self) -> Option<u64> {
+        self.raft.data_metrics().borrow_watched().last_log.map(|id| id.index)
+    }
+
     /// Returns whether this node leads. Use this after a change of the server metrics:
     /// `Raft::is_leader` reads other metrics, which openraft publishes later.
     pub(crate) fn is_leader(&self) -> bool {

@@ -238,6 +238,11 @@ impl MemberClient {
 }
 
 impl Network {
+    /// Returns whether this member has had no sign of a quorum for longer than an election takes.
+    pub(crate) fn has_lost_quorum(&self) -> bool {
+        self.counters.has_lost_quorum.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn header(&self, to: NodeId, member: &Member) -> RequestHeader {
         RequestHeader { to, to_incarnation: member.incarnation, from_incarnation: self.incarnation }
     }

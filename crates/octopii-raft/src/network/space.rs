@@ -39,6 +39,21 @@ impl Network {
         awaits_voter || hands_over
     }
 
+    /// Returns whether this node has less free space than its reserve.
+    pub(crate) fn is_disk_full(&self) -> bool {
+        self.machine.room.own() < 0
+    }
+
+    /// Returns the members that have recently reported a negative room, each with that room.
+    pub(crate) fn full_disk_reports(&self) -> impl Iterator<Item = (NodeId, i64)> {
+        self.machine.room.reports().into_iter().filter(|(_, room)| *room < 0)
+    }
+
+    /// Records the result of this full leader's latest attempt to hand over.
+    pub(crate) fn record_hand_over(&self, has_failed: bool) {
+        self.counters.has_failed_hand_over.store(has_failed, Ordering::Relaxed);
+    }
+
     /// Returns the voters to which this leader should hand over. There are none unless it is almost
     /// full, and they are a majority with plenty of room.
     pub(crate) fn successors_with_room(&self) -> BTreeSet<NodeId> {
@@ -54,14 +69,7 @@ impl Network {
 
     /// Returns whether the leader keeps these entries from a member.
     pub(super) fn holds_back(&self, member: NodeId, entries: &[Entry]) -> bool {
-        let full: BTreeSet<_> = self
-            .machine
-            .room
-            .reports()
-            .into_iter()
-            .filter(|(_, room)| *room < 0)
-            .map(|(id, _)| id)
-            .collect();
+        let full: BTreeSet<_> = self.full_disk_reports().map(|(id, _)| id).collect();
         full.contains(&member) && !self.is_needed(member, &full) && self.machine.grows_by(entries)
     }
 

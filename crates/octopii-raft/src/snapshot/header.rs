@@ -47,6 +47,11 @@ impl Default for Header {
 }
 
 impl Header {
+    /// Returns the index of the last log entry that the state contains.
+    pub(crate) fn last_index(&self) -> Option<u64> {
+        self.meta.last_log_id.map(|id| id.index)
+    }
+
     pub(crate) fn encode(&self) -> Vec<u8> {
         let meta = wire::encode(&WireSnapshotMeta::from(&self.meta));
         let mut out = [

@@ -4,7 +4,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use octopii_transport::{EventKind, NodeId};
@@ -176,7 +175,7 @@ impl Observer<'_> {
             if goal.since.elapsed() < self.network.check_time() {
                 return;
             }
-            self.network.counters.due_entry.store(goal.index, Ordering::Relaxed);
+            self.network.counters.set_due_entry(goal.index);
         }
         self.goal = leaders_end(metrics).map(|index| Goal { index, since: Instant::now() });
     }
@@ -219,9 +218,7 @@ impl Observer<'_> {
             self.last_contact = self.leader_since;
             self.lagging.clear();
             self.goal = None;
-            self.network.counters.due_entry.store(0, Ordering::Relaxed);
-            *self.network.counters.elected.lock() = Some((term, self.leader_since));
-            self.network.counters.leader_changes.fetch_add(1, Ordering::Relaxed);
+            self.network.counters.record_election(term, self.leader_since);
             self.record(EventKind::Elected, format!("node {id} is the leader in term {term}"));
         }
     }
@@ -237,7 +234,7 @@ impl Observer<'_> {
         };
         self.last_contact = self.last_contact.max(contact.unwrap_or(self.last_contact));
         let is_lost = now.duration_since(self.last_contact) >= patience;
-        match (self.network.counters.has_lost_quorum.swap(is_lost, Ordering::Relaxed), is_lost) {
+        match (self.network.counters.replace_lost_quorum(is_lost), is_lost) {
             (false, true) => {
                 let voters = metrics.membership_config.voter_ids().count();
                 let silent = if metrics.state.is_leader() { "majority" } else { "leader" };
@@ -299,8 +296,7 @@ impl Observer<'_> {
         };
         let Some(&is_voter) = votes(membership).get(&id) else { return };
         // A follower without room gets no entries, so it falls behind at once.
-        let is_full =
-            self.was_member && !metrics.state.is_leader() && self.network.machine.room.own() < 0;
+        let is_full = self.was_member && !metrics.state.is_leader() && self.network.is_disk_full();
         if self.leader.is_none() || is_full || !self.has_caught_up(metrics, stored) {
             return;
         }

@@ -2,7 +2,6 @@
 //! behind for lack of room.
 
 use std::io;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use octopii_transport::NodeId;
@@ -33,7 +32,7 @@ pub(crate) async fn run(leader: LeaderOperations) {
         local.wait_while(|| !local.is_leader() || local.membership().nodes().count() == 1).await;
         sleep(PAUSE).await;
         let has_failed = !hand_over(&leader).await;
-        leader.network.counters.has_failed_hand_over.store(has_failed, Ordering::Relaxed);
+        leader.network.record_hand_over(has_failed);
         let deleted = machine.applied().borrow().deleted_bytes;
         // An installed snapshot starts to count again.
         checked = deleted.min(checked);
@@ -73,7 +72,7 @@ async fn hand_over(leader: &LeaderOperations) -> bool {
 /// the entry that it needs next.
 fn stalled(leader: &LeaderOperations) -> Option<(NodeId, i64, u64)> {
     let metrics = leader.local.raft.data_metrics().borrow_watched().clone();
-    let reports = leader.network.machine.room.reports().into_iter().filter(|(_, room)| *room < 0);
+    let reports = leader.network.full_disk_reports();
     let behind = reports.filter_map(|(id, room)| {
         let matched = (*metrics.replication.as_ref()?.get(&id)?)?;
         (Some(matched) < metrics.last_applied).then_some((id, room, matched.index + 1))

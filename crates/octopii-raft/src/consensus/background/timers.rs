@@ -22,7 +22,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 
 /// Runs until consensus stops.
 pub(crate) async fn run(leader: LeaderClient, proposer: Arc<Proposer>) {
-    let mut metrics = leader.operations.local.role_changes();
+    let mut metrics = leader.local().role_changes();
     while let Ok(elected) = metrics.wait_until(|metrics| metrics.state.is_leader()).await {
         let term = elected.vote.leader_id;
         let schedule = leader.timers.begin();

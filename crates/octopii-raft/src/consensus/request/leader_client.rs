@@ -14,6 +14,7 @@ use crate::consensus::request::leader_operations::{Attempt, LeaderOperations};
 use crate::consensus::request::read_index::ReadIndex;
 use crate::consensus::request::schedule::Timers;
 use crate::error::{ConsensusError, SHUT_DOWN};
+use crate::network::local_node::LocalNode;
 use crate::network::member_client::Network;
 use crate::network::message::{self, Change, LeaderReply, Proposed, Upgraded};
 use crate::network::removal::Removal;
@@ -59,6 +60,14 @@ pub(crate) struct LeaderClient {
 }
 
 impl LeaderClient {
+    pub(crate) fn local(&self) -> &LocalNode {
+        &self.operations.local
+    }
+
+    pub(crate) fn request_timeout(&self) -> Duration {
+        self.network.config.request_timeout
+    }
+
     pub(crate) async fn ask(
         &self,
         request: &LeaderRequest,
@@ -75,9 +84,9 @@ impl LeaderClient {
     ) -> Result<LeaderAnswer, ConsensusError> {
         // The request may have waited in a queue, and that time counts too.
         let now = Instant::now();
-        let queued_at = deadline.checked_sub(self.network.config.request_timeout);
+        let queued_at = deadline.checked_sub(self.request_timeout());
         let start = queued_at.map_or(now, |at| at.min(now));
-        let mut leaders = LeaderWatch { metrics: self.operations.local.role_changes() };
+        let mut leaders = LeaderWatch { metrics: self.local().role_changes() };
         let mut failures = 0_u32;
         let mut asked = None;
         let mut last: Option<String> = None;
@@ -166,7 +175,7 @@ impl LeaderClient {
     /// from it. A proposal needs this entry before it is sent, so a failure changes nothing.
     pub(crate) async fn recent_commit(&self, deadline: Instant) -> Result<u64, ConsensusError> {
         let is_recent = |at: Instant| at.elapsed() < self.network.config.election_timeout_max;
-        if self.operations.local.raft.is_leader()
+        if self.local().raft.is_leader()
             || self.removal.last_leader_request().is_some_and(is_recent)
         {
             return Ok(self.known_commit());

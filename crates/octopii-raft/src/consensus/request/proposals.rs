@@ -82,7 +82,7 @@ pub(crate) async fn propose_all(
 
 async fn propose(leader: &LeaderClient, mut batch: Vec<Proposal>) {
     let mut is_committed = false;
-    let timeout = leader.network.config.request_timeout;
+    let timeout = leader.request_timeout();
     while let Some(deadline) = batch.iter().map(|proposal| proposal.deadline).min() {
         let answer = send(leader, &mut batch, deadline).await;
         let unknown = |last: String| {

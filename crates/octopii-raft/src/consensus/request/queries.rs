@@ -6,7 +6,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -38,7 +37,7 @@ pub(crate) async fn answer_all(
     let mut batch = Vec::new();
     let mut answering = JoinSet::new();
     let counters = &leader.network.counters;
-    let timeout = leader.network.config.request_timeout;
+    let timeout = leader.request_timeout();
     while !batch.is_empty() || queue.recv_many(&mut batch, usize::MAX).await > 0 {
         let deadline = batch[0].deadline;
         match wait_until_current(&leader, &machine, deadline).await {
@@ -78,7 +77,7 @@ async fn wait_until_current(
 ) -> Result<(), ConsensusError> {
     let index = leader.read_position(deadline).await?;
     let mut applied = machine.applied();
-    let waited = leader.network.config.request_timeout;
+    let waited = leader.request_timeout();
     let lags = |_| ConsensusError::NoQuorum {
         waited,
         last: format!("this node is behind: it has not yet applied Raft log entry {index}"),
@@ -88,15 +87,14 @@ async fn wait_until_current(
             return false;
         }
         sleep(leader.network.patience()).await;
-        leader.operations.local.raft.data_metrics().borrow_watched().last_log.map(|id| id.index)
-            < Some(index)
+        leader.local().last_log_index() < Some(index)
     };
     tokio::select! {
         biased;
         reached = timeout_at(deadline, applied.wait_for(|applied| applied.index >= Some(index))) => reached.map(drop).map_err(lags),
         true = is_stalled => Err(ConsensusError::Unreadable(behind(leader.network.node_id))),
         () = leader.removal.wait_until_removed() => Err(ConsensusError::Removed { node: leader.network.node_id }),
-        () = leader.operations.local.wait_while(|| true) => Err(ConsensusError::stopped(SHUT_DOWN)),
+        () = leader.local().wait_while(|| true) => Err(ConsensusError::stopped(SHUT_DOWN)),
     }
 }
 
