@@ -37,8 +37,8 @@ use tokio::time::Instant;
 use crate::apply::state::SharedMachine;
 use crate::config::RaftConfig;
 use crate::consensus::request::leader_client::{LeaderAnswer, LeaderClient, LeaderRequest};
-use crate::consensus::request::proposals::Proposal;
-use crate::consensus::request::queries::Query;
+use crate::consensus::request::proposals::PendingProposal;
+use crate::consensus::request::queries::PendingQuery;
 use crate::consensus::start::bootstrap::bootstrap;
 use crate::consensus::start::earlier_cluster::wait_for_call;
 use crate::consensus::status::{PeerProgress, Role, Status};
@@ -47,8 +47,8 @@ use crate::core::{Raft, shutdown};
 use crate::error::{BootstrapError, ConsensusError, SHUT_DOWN, StartError};
 use crate::log::store::LogStore;
 use crate::network::local_node::LocalNode;
-use crate::network::member_client::Network;
-use crate::network::removal::Removal;
+use crate::network::member_client::MemberNetwork;
+use crate::network::removal::RemovalDetector;
 use crate::protocol::proposal::{Command, ProposalId, Proposer};
 use crate::released_text::{is_normal_stop, is_shut_down};
 use crate::snapshot::stream::to_stream;
@@ -93,21 +93,21 @@ pub struct ConsensusOptions {
 /// Consensus stops on [`shutdown`](Consensus::shutdown), or when the last handle is dropped.
 #[derive(Clone)]
 pub struct Consensus {
-    inner: Arc<Inner>,
+    inner: Arc<ConsensusInner>,
 }
 
-struct Inner {
+struct ConsensusInner {
     executor: Executor,
     node_id: NodeId,
     raft: Raft,
     log: LogStore,
     machine: Arc<SharedMachine>,
     leader: LeaderClient,
-    queries: Queue<Query>,
+    queries: RequestQueue<PendingQuery>,
     proposer: Arc<Proposer>,
-    proposals: Queue<Proposal>,
+    proposals: RequestQueue<PendingProposal>,
     config: Arc<RaftConfig>,
-    removal: Arc<Removal>,
+    removal: Arc<RemovalDetector>,
     /// Start and result of the latest request for an upgrade. Concurrent callers share one.
     last_upgrade: tokio::sync::Mutex<Option<(Instant, Result<(), ConsensusError>)>>,
     /// Start and result of the latest survey. Concurrent callers share one.
@@ -280,7 +280,7 @@ impl Consensus {
         mut command: Command,
         is_own: bool,
     ) -> Result<Bytes, ConsensusError> {
-        let Inner { executor, proposer, proposals, config, .. } = &*self.inner;
+        let ConsensusInner { executor, proposer, proposals, config, .. } = &*self.inner;
         let waited = config.request_timeout;
         let deadline = executor.deadline(waited);
         let mut awaited = None;
@@ -293,7 +293,7 @@ impl Consensus {
                 command.id = open.id();
                 awaited = Some(open.awaited());
             }
-            Proposal { command, open, _permit, deadline, reply }
+            PendingProposal { command, open, _permit, deadline, reply }
         };
         let answer =
             self.inner.enqueue(proposals, deadline, proposal).await.map_err(|e| self.name_cause(e));
@@ -330,7 +330,7 @@ impl Consensus {
 
     async fn read_even_if_diverged(&self, query: Option<Bytes>) -> Result<Bytes, ConsensusError> {
         let deadline = self.inner.executor.deadline(self.inner.config.request_timeout);
-        let query = |_permit, reply| Query { query, _permit, deadline, reply };
+        let query = |_permit, reply| PendingQuery { query, _permit, deadline, reply };
         self.inner
             .enqueue(&self.inner.queries, deadline, query)
             .await
@@ -486,7 +486,7 @@ impl Consensus {
 
 const SHUTTING_DOWN: &str = "the runtime is shutting down";
 
-impl Drop for Inner {
+impl Drop for ConsensusInner {
     fn drop(&mut self) {
         // The receive policy for snapshots keeps a handle to the core, so the core does not stop by
         // itself. A repeated shutdown has no effect.
@@ -499,12 +499,12 @@ impl Drop for Inner {
     }
 }
 
-impl Inner {
+impl ConsensusInner {
     fn local(&self) -> &LocalNode {
         self.leader.local()
     }
 
-    fn network(&self) -> &Network {
+    fn network(&self) -> &MemberNetwork {
         &self.leader.network
     }
 
@@ -515,7 +515,7 @@ impl Inner {
     /// Waits for a place in the queue, adds a request, and waits for its answer.
     async fn enqueue<T>(
         &self,
-        queue: &Queue<T>,
+        queue: &RequestQueue<T>,
         deadline: Instant,
         request: impl FnOnce(OwnedSemaphorePermit, oneshot::Sender<Result<Bytes, ConsensusError>>) -> T,
     ) -> Result<Bytes, ConsensusError> {
@@ -541,12 +541,12 @@ impl Inner {
 }
 
 /// Requests for a task. A request holds its permit until it is answered.
-struct Queue<T> {
+struct RequestQueue<T> {
     requests: mpsc::UnboundedSender<T>,
     permits: Arc<Semaphore>,
 }
 
-impl<T> Queue<T> {
+impl<T> RequestQueue<T> {
     fn new(limit: usize) -> (Self, mpsc::UnboundedReceiver<T>) {
         let (requests, receiver) = mpsc::unbounded_channel();
         (Self { requests, permits: Arc::new(Semaphore::new(limit)) }, receiver)

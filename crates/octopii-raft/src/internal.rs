@@ -4,7 +4,7 @@
 //! `HttpToken`, `TokenRefusal` and `watch::WatchStats` are the exceptions, because the crate
 //! `octopii` publishes them.
 
-pub use crate::apply::room::STILL_WORKING;
+pub use crate::apply::headroom::STILL_WORKING;
 pub use crate::apply::state::DIVERGED;
 pub use crate::consensus::formation::Formation;
 pub use crate::consensus::survey::{MAX_LAG, Survey};

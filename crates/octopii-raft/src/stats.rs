@@ -103,12 +103,12 @@ pub(crate) const IN_FLIGHT: &str = "requests_in_flight";
 pub(crate) const STORE_SPACE: &str = "store_space";
 
 #[derive(Debug, Default)]
-pub(crate) struct Counters {
+pub(crate) struct ConsensusCounters {
     pub(crate) leader_changes: AtomicU64,
     /// The latest term with a leader, and the time at which this node has learned of it.
     elected: Mutex<Option<(u64, Instant)>>,
-    pub(crate) proposals: Requests,
-    pub(crate) queries: Requests,
+    pub(crate) proposals: RequestRecorder,
+    pub(crate) queries: RequestRecorder,
     /// On the leader: the latest entry that a member which has caught up must have stored by now.
     pub(crate) due_entry: AtomicU64,
     /// Whether this member has had no sign of a quorum for longer than an ordinary election.
@@ -117,7 +117,7 @@ pub(crate) struct Counters {
     pub(crate) has_failed_hand_over: AtomicBool,
 }
 
-impl Counters {
+impl ConsensusCounters {
     /// Records that this node has learned of the leader of `term` at the time `at`.
     pub(crate) fn record_election(&self, term: u64, at: Instant) {
         self.set_due_entry(0);
@@ -145,9 +145,9 @@ impl Counters {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Requests(Mutex<RequestStats>);
+pub(crate) struct RequestRecorder(Mutex<RequestStats>);
 
-impl Requests {
+impl RequestRecorder {
     /// Records a batch that ends now, with one lock and one reading of the clock. Each request
     /// began `timeout` before its deadline.
     pub(crate) fn record(

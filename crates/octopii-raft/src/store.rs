@@ -40,17 +40,17 @@ pub(crate) const HEADER_KEY: &[u8] = &[0];
 pub(crate) const MIN_HEADER: usize = blobs::MIN_VALUE as usize;
 
 /// New values by key. `None` removes the key. Cloning takes constant time.
-pub(crate) type Changes = OrdMap<Key, Option<Bytes>>;
+pub(crate) type StoreChanges = OrdMap<StoreKey, Option<Bytes>>;
 
-/// A short key is stored in place, so a search of [`Changes`] reads less memory.
-pub(crate) type Key = fjall::Slice;
+/// A short key is stored in place, so a search of [`StoreChanges`] reads less memory.
+pub(crate) type StoreKey = fjall::Slice;
 
 /// Keys and values in the order of the keys.
 pub type Entries<'a> = Box<dyn Iterator<Item = io::Result<(Bytes, Bytes)>> + Send + 'a>;
 
 /// What the store knows about a value without reading a blob file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Head {
+pub(crate) struct ValueHead {
     pub(crate) len: usize,
     /// The first 24 bytes, as little-endian numbers. Missing for a shorter value, for a long one
     /// outside the map of the state machine, for one among very many short values, and for one that
@@ -58,7 +58,7 @@ pub(crate) struct Head {
     pub(crate) numbers: Option<[u64; 3]>,
 }
 
-impl Head {
+impl ValueHead {
     pub(crate) fn of(value: &[u8]) -> Self {
         let numbers =
             value.as_chunks().0.first_chunk().map(|numbers| numbers.map(u64::from_le_bytes));
@@ -74,7 +74,7 @@ pub(crate) trait Store: Send {
     /// Returns the current content. Later writes do not change it.
     fn view(&self) -> Arc<dyn StoreView>;
 
-    fn apply(&mut self, changes: &Changes) -> io::Result<()>;
+    fn apply(&mut self, changes: &StoreChanges) -> io::Result<()>;
 
     /// Adds entries to a new content, which is invisible and is lost in a crash. Their keys must
     /// follow [`HEADER_KEY`] and those of earlier calls. After an error, the new content must be
@@ -101,7 +101,7 @@ pub(crate) trait Store: Send {
 
 /// Disk space of a store in bytes.
 #[derive(Default)]
-pub(crate) struct Size {
+pub(crate) struct StoreSize {
     pub(crate) total: u64,
     /// The part that a full compaction writes again.
     pub(crate) tables: u64,
@@ -120,27 +120,27 @@ pub(crate) trait StoreView: Send + Sync {
         self.get(key)
     }
 
-    fn head(&self, key: &[u8]) -> io::Result<Option<Head>> {
-        Ok(self.get(key)?.as_deref().map(Head::of))
+    fn head(&self, key: &[u8]) -> io::Result<Option<ValueHead>> {
+        Ok(self.get(key)?.as_deref().map(ValueHead::of))
     }
 
     /// Returns the entries in `start..end`, which is not empty.
-    fn range(&self, start: Key, end: Key) -> Entries<'static>;
+    fn range(&self, start: StoreKey, end: StoreKey) -> Entries<'static>;
 
     /// Like [`range`](Self::range), for a pass over much of the store. Its long values do not
     /// displace others from the cache.
-    fn range_once(&self, start: Key, end: Key) -> Entries<'static> {
+    fn range_once(&self, start: StoreKey, end: StoreKey) -> Entries<'static> {
         self.range(start, end)
     }
 
     /// Like [`range`](Self::range), but the values can be empty.
-    fn keys(&self, start: Key, end: Key) -> Entries<'static> {
+    fn keys(&self, start: StoreKey, end: StoreKey) -> Entries<'static> {
         self.range(start, end)
     }
 
     /// Returns the current size of the whole store.
-    fn size(&self) -> Size {
-        Size::default()
+    fn size(&self) -> StoreSize {
+        StoreSize::default()
     }
 
     /// Returns whether any read of this content has failed, or its verification.
@@ -150,15 +150,15 @@ pub(crate) trait StoreView: Send + Sync {
 }
 
 /// Returns the lowest key above `key`.
-fn key_after(key: &[u8]) -> Key {
+fn key_after(key: &[u8]) -> StoreKey {
     [key, &[0]].concat().into()
 }
 
 /// Returns the entries of `older` with the `changes` in `start..end`.
 pub(crate) fn merge(
-    changes: Changes,
+    changes: StoreChanges,
     start: &[u8],
-    end: Key,
+    end: StoreKey,
     older: Entries<'static>,
 ) -> Entries<'static> {
     let first_from = move |from: &[u8]| {
@@ -185,12 +185,12 @@ pub(crate) fn merge(
 }
 
 /// Content in memory.
-impl StoreView for Changes {
+impl StoreView for StoreChanges {
     fn get(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
         Ok(Self::get(self, key).cloned().flatten())
     }
 
-    fn range(&self, start: Key, end: Key) -> Entries<'static> {
+    fn range(&self, start: StoreKey, end: StoreKey) -> Entries<'static> {
         merge(self.clone(), &start, end, Box::new(std::iter::empty()))
     }
 }
@@ -220,7 +220,7 @@ mod tests {
 
     fn check<S: Store>(open: impl Fn() -> S) {
         let mut random = rand::rngs::StdRng::seed_from_u64(1);
-        let (key, byte) = (|n: u8| Key::new(&[n]), |n: u8| Bytes::from(vec![n]));
+        let (key, byte) = (|n: u8| StoreKey::new(&[n]), |n: u8| Bytes::from(vec![n]));
         let list = |entries: Entries<'_>| entries.map(Result::unwrap).collect::<Vec<_>>();
         let (mut store, mut model) = (open(), BTreeMap::new());
         for round in 0..120 {
@@ -228,7 +228,7 @@ mod tests {
                 let value = Bytes::from(vec![round; random.random_range(1..600)]);
                 (key(random.random_range(1..30)), random.random_bool(0.6).then_some(value))
             };
-            let changes: Changes = (0..10).map(&mut change).collect();
+            let changes: StoreChanges = (0..10).map(&mut change).collect();
             for (key, value) in changes.clone() {
                 let key = byte(key[0]);
                 model.remove(&key);

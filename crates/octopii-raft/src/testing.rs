@@ -26,7 +26,7 @@ use crate::snapshot::stream::{encode_entries, read_entry};
 use crate::state_machine::{Rejected, SnapshotSource, StateMachine};
 use crate::store::disk_machine::{DiskStateMachine, MachineError};
 use crate::store::state::StateView;
-use crate::store::{Changes, Key};
+use crate::store::{StoreChanges, StoreKey};
 
 /// Checks the rules of [`StateMachine`] with your commands. `new` returns the initial state. The
 /// answers to `queries` should show the whole state.
@@ -53,7 +53,7 @@ pub struct InMemory<M> {
 impl<M: DiskStateMachine> InMemory<M> {
     /// Starts with an empty map.
     pub fn new(machine: M) -> Self {
-        Self { machine, state: StateView::new(Arc::new(Changes::new()), FIRST_REVISION) }
+        Self { machine, state: StateView::new(Arc::new(StoreChanges::new()), FIRST_REVISION) }
     }
 }
 
@@ -87,9 +87,9 @@ impl<M: DiskStateMachine> StateMachine for InMemory<M> {
 
     fn restore(&mut self, snapshot: &mut dyn Read) -> io::Result<()> {
         let revision = u64::from_le_bytes(read_array(snapshot)?);
-        let mut content = Changes::new();
+        let mut content = StoreChanges::new();
         while let Some((key, value)) = read_entry(snapshot)? {
-            content.insert(Key::new(&key), Some(value));
+            content.insert(StoreKey::new(&key), Some(value));
         }
         self.state = StateView::new(Arc::new(content), revision);
         Ok(())

@@ -147,11 +147,11 @@ mod tests {
     use openraft::EntryPayload;
 
     use super::*;
-    use crate::protocol::proposal::{Command, Commands, Outcome, ProposalId};
+    use crate::protocol::proposal::{Command, CommandOutcome, EntryContent, ProposalId};
     use crate::protocol::session::MAX_CLIENTS;
     use crate::protocol::types::Entry;
     use crate::protocol::version::{FOURTH, LATEST, THIRD, Upgrade};
-    use crate::snapshot::header::Header;
+    use crate::snapshot::header::SnapshotHeader;
     use crate::snapshot::store::SnapshotStore;
     use crate::{KvCommand, KvResponse};
 
@@ -186,9 +186,9 @@ mod tests {
         let id = ProposalId { client: 5, sequence, settled: 0, seen: None };
         let payload = KvCommand::Put { key: b"k".to_vec(), value: vec![sequence as u8] }.encode();
         let at = LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index };
-        let payload = EntryPayload::Normal(Commands::Batch([Command::new(id, payload)].into()));
+        let payload = EntryPayload::Normal(EntryContent::Batch([Command::new(id, payload)].into()));
         let applied = machine.shared.apply(&Entry { log_id: at, payload }).unwrap().remove(0);
-        let Outcome::Reply(reply) = applied else { panic!("{applied:?}") };
+        let CommandOutcome::Reply(reply) = applied else { panic!("{applied:?}") };
         KvResponse::decode(&reply).unwrap()
     }
 
@@ -219,25 +219,29 @@ mod tests {
         );
     }
 
-    fn apply(machine: &RaftMachine, index: u64, content: Commands) -> io::Result<Vec<Outcome>> {
+    fn apply(
+        machine: &RaftMachine,
+        index: u64,
+        content: EntryContent,
+    ) -> io::Result<Vec<CommandOutcome>> {
         let log_id = LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index };
         machine.shared.apply(&Entry { log_id, payload: EntryPayload::Normal(content) })
     }
 
-    fn upgrade(replaces: u64, number: u32) -> Commands {
-        Commands::Upgrade(Upgrade { replaces, number, types: Vec::new() })
+    fn upgrade(replaces: u64, number: u32) -> EntryContent {
+        EntryContent::Upgrade(Upgrade { replaces, number, types: Vec::new() })
     }
 
     #[tokio::test]
     async fn entry_of_a_newer_release_stops_the_member() {
         for newer in
-            [upgrade(0, LATEST + 1), Commands::Newer { kind: 200, content: "later".into() }]
+            [upgrade(0, LATEST + 1), EntryContent::Newer { kind: 200, content: "later".into() }]
         {
             let dir = tempfile::tempdir().unwrap();
             let machine = machine(dir.path());
             let error = apply(&machine, 1, newer).unwrap_err().to_string();
             assert!(error.contains("newer version"), "{error}");
-            assert!(apply(&machine, 2, Commands::Batch([].into())).is_err());
+            assert!(apply(&machine, 2, EntryContent::Batch([].into())).is_err());
         }
     }
 
@@ -248,7 +252,7 @@ mod tests {
         for (index, (time, revision)) in
             (1..).zip([(now, now), (now + 9, now + 9), (5, now + 9 + 10u64.pow(12))])
         {
-            apply(&machine, index, Commands::SkipRevisions(Some(time))).unwrap();
+            apply(&machine, index, EntryContent::SkipRevisions(Some(time))).unwrap();
             assert_eq!(machine.shared.applied().borrow().revision, revision);
         }
     }
@@ -265,11 +269,14 @@ mod tests {
         let commands: Arc<[_]> =
             [Command::new(id, KvCommand::Delete { key: "k".into() }.encode())].into();
         assert_eq!(
-            apply(&machine, 3, Commands::Marked { since: 0, commands: Arc::clone(&commands) })
+            apply(&machine, 3, EntryContent::Marked { since: 0, commands: Arc::clone(&commands) })
                 .unwrap(),
             []
         );
-        assert_eq!(apply(&machine, 4, Commands::Marked { since: 1, commands }).unwrap().len(), 1);
+        assert_eq!(
+            apply(&machine, 4, EntryContent::Marked { since: 1, commands }).unwrap().len(),
+            1
+        );
     }
 
     /// One member applies the whole log. The other starts from a snapshot after each entry, also of
@@ -279,7 +286,7 @@ mod tests {
         let batch = |clients: std::ops::Range<u128>, seen| {
             let delete = KvCommand::Delete { key: "k".into() }.encode();
             let id = |client| ProposalId { client, sequence: 0, settled: 0, seen };
-            Commands::Batch(
+            EntryContent::Batch(
                 clients.map(|client| Command::new(id(client), delete.clone())).collect(),
             )
         };
@@ -299,13 +306,13 @@ mod tests {
         let (steady, restarted) = (machine(dirs.0.path()), machine(dirs.1.path()));
         for (index, (entry, is_late)) in (1..).zip(log) {
             let outcomes = apply(&steady, index, entry.clone()).unwrap();
-            assert_eq!(outcomes.contains(&Outcome::TooLate), is_late, "entry {index}");
+            assert_eq!(outcomes.contains(&CommandOutcome::TooLate), is_late, "entry {index}");
             assert!(apply(&restarted, index, entry).unwrap() == outcomes, "entry {index}");
             let saved = |machine: &RaftMachine| {
                 machine.shared.with_state(|state| state.header.encode()).unwrap()
             };
             assert!(saved(&steady) == saved(&restarted), "entry {index}");
-            let header = Header::read(dirs.1.path(), &mut &saved(&restarted)[..]).unwrap();
+            let header = SnapshotHeader::read(dirs.1.path(), &mut &saved(&restarted)[..]).unwrap();
             restarted.shared.with_state(|state| state.header = header).unwrap();
         }
     }

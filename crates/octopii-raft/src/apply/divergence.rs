@@ -9,7 +9,7 @@ use octopii_vfs::{OpenMode, read_file, write_file_durable};
 
 use crate::apply::revisions::Divergence;
 use crate::apply::state::SharedMachine;
-use crate::snapshot::stream::Parts;
+use crate::snapshot::stream::StreamedParts;
 
 /// Contains the [`Divergence`]. Without it, the node would answer reads between a restart and the
 /// next comparison.
@@ -99,7 +99,7 @@ impl SharedMachine {
         Ok(())
     }
 
-    fn write_backup(&self, path: &Path, parts: Parts) -> io::Result<()> {
+    fn write_backup(&self, path: &Path, parts: StreamedParts) -> io::Result<()> {
         let vfs = self.store.vfs();
         let temporary = self.store.dir().join("diverged.tmp");
         self.store.remove(&temporary);

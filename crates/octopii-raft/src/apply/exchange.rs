@@ -8,9 +8,9 @@ use std::sync::Arc;
 use crate::apply::state::SharedMachine;
 use crate::error::SnapshotError;
 use crate::protocol::types::SnapshotMeta;
-use crate::snapshot::segment::Segment;
+use crate::snapshot::segment::SegmentPosition;
 use crate::snapshot::store::SnapshotData;
-use crate::snapshot::stream::{self, Parts};
+use crate::snapshot::stream::{self, StreamedParts};
 use crate::snapshot::{file, received};
 
 impl SharedMachine {
@@ -22,7 +22,7 @@ impl SharedMachine {
     pub(crate) async fn open_outgoing(
         self: &Arc<Self>,
         snapshot: SnapshotData,
-    ) -> io::Result<(u64, Parts)> {
+    ) -> io::Result<(u64, StreamedParts)> {
         let shared = Arc::clone(self);
         let opening = move || match snapshot {
             SnapshotData::Checkpoint(checkpoint) => {
@@ -78,7 +78,7 @@ impl SharedMachine {
     pub(crate) async fn prepare_incoming(
         self: &Arc<Self>,
         meta: &SnapshotMeta,
-        segment: Segment,
+        segment: SegmentPosition,
         path: &Path,
     ) -> Result<SnapshotData, SnapshotError> {
         let shared = Arc::clone(self);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use octopii_vfs::RealVfs;
 use octopii_wal::WriteAheadLog;
 
-use super::replicated::{Application, ReplicatedState};
+use super::replicated::{ApplicationState, ReplicatedState};
 use crate::log::new_cluster;
 use crate::snapshot::checkpoint::CheckpointStore;
 use crate::store::disk_machine::DiskStateMachine;
@@ -30,7 +30,7 @@ pub(crate) fn preview<T>(
     let checkpoints = CheckpointStore::new(store, RealVfs::shared(), state_dir);
     let latest = checkpoints.latest()?;
     let first = latest.header.last_index().map_or(0, |index| index + 1);
-    let application = Application::OnDisk(machine, latest.state());
+    let application = ApplicationState::OnDisk(machine, latest.state());
     let mut state = ReplicatedState { header: latest.header, application, typed: None };
     // Without a limit, no time goes into trimming the history.
     new_cluster::read_from(wal, Some(first), |entry| {

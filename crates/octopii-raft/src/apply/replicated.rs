@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use openraft::EntryPayload;
 
-use crate::protocol::proposal::{Command, Commands, Outcome, ProposalId};
+use crate::protocol::proposal::{Command, CommandOutcome, EntryContent, ProposalId};
 use crate::protocol::session::MAX_REPLY_BYTES;
 use crate::protocol::types::{Entry, StoredMembership};
 use crate::protocol::version::{self, ClusterVersion, Upgrade};
-use crate::snapshot::header::Header;
+use crate::snapshot::header::SnapshotHeader;
 use crate::state_machine::typed::{TypedMachine, check_types};
 use crate::state_machine::{Rejected, StateMachine};
 use crate::store::disk_machine::{DiskStateMachine, MachineError};
@@ -21,12 +21,12 @@ use crate::store::state::StateView;
 const SKIPPED_REVISIONS: u64 = 1_000_000_000_000;
 
 pub(super) struct ReplicatedState {
-    pub(super) header: Header,
-    pub(super) application: Application,
+    pub(super) header: SnapshotHeader,
+    pub(super) application: ApplicationState,
     pub(super) typed: Option<Arc<dyn TypedMachine>>,
 }
 
-pub(super) enum Application {
+pub(super) enum ApplicationState {
     InMemory(Box<dyn StateMachine>),
     OnDisk(Arc<dyn DiskStateMachine>, StateView),
 }
@@ -67,7 +67,7 @@ impl ReplicatedState {
         entry: &Entry,
         history_bytes: u64,
         recorded: impl FnOnce(u64, &[u8]) -> io::Result<()>,
-    ) -> io::Result<Vec<Outcome>> {
+    ) -> io::Result<Vec<CommandOutcome>> {
         let mut outcomes = Vec::new();
         let mut events = Vec::new();
         self.header.sessions.enter(entry.log_id.index);
@@ -79,45 +79,52 @@ impl ReplicatedState {
             }
             // The leader has prepared these commands for types that the cluster no longer uses. It
             // proposes them again.
-            EntryPayload::Normal(Commands::Batch(_)) if !self.header.version.types.is_empty() => {}
-            EntryPayload::Normal(Commands::Marked { since, .. })
+            EntryPayload::Normal(EntryContent::Batch(_))
+                if !self.header.version.types.is_empty() => {}
+            EntryPayload::Normal(EntryContent::Marked { since, .. })
                 if *since != self.header.version.since => {}
-            EntryPayload::Normal(Commands::Batch(commands) | Commands::Marked { commands, .. }) => {
+            EntryPayload::Normal(
+                EntryContent::Batch(commands) | EntryContent::Marked { commands, .. },
+            ) => {
                 // Short commands can have long replies.
                 let mut reply_bytes = 0;
                 for command in commands.iter() {
                     let outcome =
                         self.apply_command(command, self.header.revision + 1, &mut events)?;
-                    let is_dropped =
-                        reply_bytes > MAX_REPLY_BYTES && matches!(outcome, Outcome::Reply(_));
+                    let is_dropped = reply_bytes > MAX_REPLY_BYTES
+                        && matches!(outcome, CommandOutcome::Reply(_));
                     reply_bytes += outcome.parts().1.len();
-                    outcomes.push(if is_dropped { Outcome::AlreadyApplied } else { outcome });
+                    outcomes.push(if is_dropped {
+                        CommandOutcome::AlreadyApplied
+                    } else {
+                        outcome
+                    });
                 }
-                if let Application::OnDisk(_, state) = &mut self.application {
+                if let ApplicationState::OnDisk(_, state) = &mut self.application {
                     state
                         .extend_history(&events, history_bytes)
                         .map_err(|e| io::Error::other(MachineError::Io(e)))?;
                     recorded(self.header.revision, &events)?;
                 }
             }
-            EntryPayload::Normal(Commands::Legacy(command)) => {
+            EntryPayload::Normal(EntryContent::Legacy(command)) => {
                 outcomes.push(self.apply_command(command, self.header.revision, &mut events)?);
             }
-            EntryPayload::Normal(Commands::SkipRevisions(time)) => {
+            EntryPayload::Normal(EntryContent::SkipRevisions(time)) => {
                 // Two restores of one backup cannot know of each other. Only the time orders them.
                 let revision = self.header.revision;
                 self.header.revision =
                     time.filter(|time| *time > revision).unwrap_or(revision + SKIPPED_REVISIONS);
-                if let Application::OnDisk(machine, state) = &mut self.application {
+                if let ApplicationState::OnDisk(machine, state) = &mut self.application {
                     state.skip_to(self.header.revision)?;
                     let version = self.header.version.number;
                     state.after_restore(&**machine, version).map_err(io::Error::other)?;
                 }
             }
-            EntryPayload::Normal(Commands::Upgrade(upgrade)) => {
+            EntryPayload::Normal(EntryContent::Upgrade(upgrade)) => {
                 self.upgrade(upgrade, entry.log_id.index)?;
             }
-            EntryPayload::Normal(Commands::Newer { kind, .. }) => {
+            EntryPayload::Normal(EntryContent::Newer { kind, .. }) => {
                 return Err(io::Error::other(format!(
                     "Raft log entry {} has the kind {kind}, which only a newer version of Octopii \
                      can read: start this node with that version",
@@ -173,7 +180,7 @@ impl ReplicatedState {
         command: &Command,
         revision: u64,
         events: &mut Vec<u8>,
-    ) -> io::Result<Outcome> {
+    ) -> io::Result<CommandOutcome> {
         let has_positions = self.header.version.number >= version::FOURTH;
         let seen = if has_positions { command.id.seen } else { None };
         let id = ProposalId { seen, ..command.id };
@@ -201,8 +208,8 @@ impl ReplicatedState {
                 .map(Ok)
                 .map_err(io::Error::other),
             None => catch_panic_with(remedy, || match &mut self.application {
-                Application::InMemory(machine) => Ok(machine.apply(&command.payload)?),
-                Application::OnDisk(machine, state) => state.apply_among(
+                ApplicationState::InMemory(machine) => Ok(machine.apply(&command.payload)?),
+                ApplicationState::OnDisk(machine, state) => state.apply_among(
                     &**machine,
                     revision,
                     version.number,
@@ -215,9 +222,9 @@ impl ReplicatedState {
         let outcome = match applied? {
             Ok(reply) => {
                 self.header.revision = revision;
-                Outcome::Reply(reply)
+                CommandOutcome::Reply(reply)
             }
-            Err(MachineError::Rejected(rejected)) => Outcome::Rejected(rejected),
+            Err(MachineError::Rejected(rejected)) => CommandOutcome::Rejected(rejected),
             // The error may come from a file or a socket of the application, so other members may
             // not have it.
             Err(MachineError::Io(error))
@@ -240,8 +247,8 @@ impl ReplicatedState {
     /// Returns the map of a state machine on disk.
     pub(super) fn on_disk(&mut self) -> Option<&mut StateView> {
         match &mut self.application {
-            Application::InMemory(_) => None,
-            Application::OnDisk(_, state) => Some(state),
+            ApplicationState::InMemory(_) => None,
+            ApplicationState::OnDisk(_, state) => Some(state),
         }
     }
 }

@@ -6,15 +6,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use crate::apply::growth::LogGrowth;
-use crate::apply::replicated::{Application, catch_panic};
+use crate::apply::replicated::{ApplicationState, catch_panic};
 use crate::apply::revisions::RecentRevisions;
 use crate::apply::state::SharedMachine;
 use crate::error::{SHUT_DOWN, SnapshotError};
 use crate::protocol::types::SnapshotMeta;
 use crate::snapshot::checkpoint::StagingGuard;
 use crate::snapshot::file::{self, RESERVED_FOR_LOG, VerifiedSnapshot};
-use crate::snapshot::header::Header;
-use crate::snapshot::segment::Segment;
+use crate::snapshot::header::SnapshotHeader;
+use crate::snapshot::segment::SegmentPosition;
 use crate::snapshot::store::SnapshotData;
 use crate::state_machine::typed::check_types;
 
@@ -78,7 +78,7 @@ impl SharedMachine {
     fn write_file(&self) -> io::Result<u64> {
         let (header, source) = self.with_state(|state| {
             self.growth().snapshot_begins(state.header.last_index());
-            let Application::InMemory(machine) = &state.application else {
+            let ApplicationState::InMemory(machine) = &state.application else {
                 unreachable!("checked by the caller")
             };
             (state.header.clone(), catch_panic(|| machine.capture()))
@@ -104,7 +104,7 @@ impl SharedMachine {
             Ok(begun) => begun,
             Err(no_space) => return Ok(Err(no_space)),
         };
-        header.sessions.shrink(if self.room.is_short() { 0 } else { SAVED_REPLY_BYTES });
+        header.sessions.shrink(if self.headroom.is_short() { 0 } else { SAVED_REPLY_BYTES });
         let written = checkpoints.write(header, &mut changes);
         let latest = self.change(|state| {
             written.inspect(|latest| {
@@ -136,7 +136,7 @@ impl SharedMachine {
         let mut verified = self.open_received(meta, path)?;
         let mut difference = None;
         let installed = self.change(|state| {
-            let Application::InMemory(machine) = &mut state.application else {
+            let ApplicationState::InMemory(machine) = &mut state.application else {
                 return Err(io::Error::other("a store installs only staged snapshots"));
             };
             match &self.typed {
@@ -166,7 +166,7 @@ impl SharedMachine {
     /// Adds a segment to the snapshot that the store receives. An error leaves the state as it is.
     pub(super) fn stage(
         &self,
-        segment: Segment,
+        segment: SegmentPosition,
         file: VerifiedSnapshot,
     ) -> io::Result<StagingGuard> {
         let mut checkpoints = self.checkpoints.lock();
@@ -196,7 +196,7 @@ impl SharedMachine {
     }
 
     /// Forgets the entries that this node has applied before it installed a snapshot.
-    fn continue_from(&self, header: &Header, snapshot_bytes: u64) {
+    fn continue_from(&self, header: &SnapshotHeader, snapshot_bytes: u64) {
         let index = header.last_index();
         *self.growth() = LogGrowth::after(index, snapshot_bytes);
         *self.recent_revisions() = RecentRevisions::new(index, header.revision);

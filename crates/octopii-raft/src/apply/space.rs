@@ -34,7 +34,7 @@ impl SharedMachine {
         let signed = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
         let spare = signed(free) - signed(2 * applied.unsaved_bytes);
         let room = spare - signed(RESERVE + 2 * header_bytes + table_bytes);
-        self.room.set_own(room, spare, applied.index.unwrap_or(0));
+        self.headroom.set_own(room, spare, applied.index.unwrap_or(0));
         Ok(())
     }
 
@@ -44,20 +44,20 @@ impl SharedMachine {
         if entries.is_empty() || !self.is_on_disk {
             return true;
         }
-        if self.room.is_outdated() {
+        if self.headroom.is_outdated() {
             let machine = Arc::clone(self);
             if let Err(error) = self.executor.blocking(move || machine.measure_room()).await {
                 tracing::debug!("cannot measure the free space: {error}");
             }
         }
-        let spare = self.room.spare();
+        let spare = self.headroom.spare();
         let can_store =
             spare >= RESERVED_FOR_LOG as i64 || (spare >= LAST_SPACE && !self.grows_by(entries));
         if can_store {
             let sizes = entries
                 .iter()
                 .map(|entry| (entry.log_id.index, entry_bytes(commands(entry)) as i64));
-            self.room.receive(sizes);
+            self.headroom.receive(sizes);
         }
         can_store
     }

@@ -13,16 +13,16 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::apply::growth::LogGrowth;
-use crate::apply::replicated::{Application, ReplicatedState, catch_panic};
+use crate::apply::headroom::DiskHeadroom;
+use crate::apply::replicated::{ApplicationState, ReplicatedState, catch_panic};
 use crate::apply::revisions::{Divergence, RecentRevisions};
-use crate::apply::room::Room;
 use crate::error::{ConsensusError, SHUT_DOWN};
 use crate::protocol::muting::unmute;
-use crate::protocol::proposal::Outcome;
+use crate::protocol::proposal::CommandOutcome;
 use crate::protocol::types::Entry;
-use crate::protocol::version::{self, ClusterVersion, Support};
+use crate::protocol::version::{self, ClusterVersion, SupportedVersions};
 use crate::snapshot::checkpoint::{Checkpoint, CheckpointStore};
-use crate::snapshot::header::Header;
+use crate::snapshot::header::SnapshotHeader;
 use crate::snapshot::store::SnapshotStore;
 use crate::state_machine::kind::MachineKind;
 use crate::state_machine::typed::TypedMachine;
@@ -60,7 +60,7 @@ pub(crate) struct SharedMachine {
     /// Copy of the map in `state`, in which timers, leases and tokens are current. A copy after
     /// each entry would slow down all commands, which could not change the map in place.
     for_renewals: Mutex<Option<StateView>>,
-    applied: watch::Sender<Applied>,
+    applied: watch::Sender<ApplyProgress>,
     /// Changes after a command that has called `StateWriter::signal`, and after a snapshot.
     pub(crate) signals: watch::Sender<()>,
     pub(crate) snapshot_written: Notify,
@@ -77,17 +77,17 @@ pub(crate) struct SharedMachine {
     pub(crate) is_on_disk: bool,
     /// The state machine, if it is on disk.
     pub(crate) disk_machine: Option<Arc<dyn DiskStateMachine>>,
-    pub(crate) room: Room,
+    pub(crate) headroom: DiskHeadroom,
     pub(crate) typed: Option<Arc<dyn TypedMachine>>,
     pub(crate) history_bytes: u64,
-    observers: Mutex<Vec<Arc<dyn Observer>>>,
+    observers: Mutex<Vec<Arc<dyn HistoryObserver>>>,
     /// Whether the last attempt to write a snapshot failed. Limits the warnings to one per series
     /// of failures.
     pub(super) has_failed: AtomicBool,
 }
 
 /// Follows the history of a state machine on disk. All commands wait for its methods.
-pub(crate) trait Observer: Send + Sync {
+pub(crate) trait HistoryObserver: Send + Sync {
     /// Receives the events of the commands up to `revision`, as a record of the history.
     fn applied(&self, revision: u64, events: &[u8]) -> io::Result<()>;
 
@@ -110,19 +110,19 @@ pub(crate) struct QueryAnswers {
 
 /// Progress of the state machine.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Applied {
+pub(crate) struct ApplyProgress {
     pub(crate) index: Option<u64>,
     pub(crate) revision: u64,
     pub(crate) latest_timer: u64,
     /// Memory of the changes that wait for a checkpoint.
     pub(crate) unsaved_bytes: u64,
     pub(crate) deleted_bytes: u64,
-    /// See [`Sessions::evicted`](crate::protocol::session::Sessions::evicted).
+    /// See [`SessionTable::evicted`](crate::protocol::session::SessionTable::evicted).
     pub(crate) evicted: u64,
     pub(crate) formation: u64,
 }
 
-impl Applied {
+impl ApplyProgress {
     fn of(state: &mut ReplicatedState) -> Self {
         let (latest_timer, unsaved_bytes, deleted_bytes) =
             state.on_disk().map_or((0, 0, 0), |disk| {
@@ -145,19 +145,22 @@ impl SharedMachine {
         history_bytes: u64,
     ) -> Arc<Self> {
         let (application, checkpoints, latest) = match machine {
-            OpenMachine::InMemory(machine) => (Application::InMemory(machine), None, None),
-            OpenMachine::OnDisk(machine, checkpoints, latest) => {
-                (Application::OnDisk(machine, latest.state()), Some(*checkpoints), Some(*latest))
-            }
+            OpenMachine::InMemory(machine) => (ApplicationState::InMemory(machine), None, None),
+            OpenMachine::OnDisk(machine, checkpoints, latest) => (
+                ApplicationState::OnDisk(machine, latest.state()),
+                Some(*checkpoints),
+                Some(*latest),
+            ),
         };
-        let header = latest.as_ref().map_or_else(Header::default, |latest| latest.header.clone());
+        let header =
+            latest.as_ref().map_or_else(SnapshotHeader::default, |latest| latest.header.clone());
         let (typed, disk_machine) = match &application {
-            Application::InMemory(machine) => (machine.typed(), None),
-            Application::OnDisk(machine, _) => (None, Some(Arc::clone(machine))),
+            ApplicationState::InMemory(machine) => (machine.typed(), None),
+            ApplicationState::OnDisk(machine, _) => (None, Some(Arc::clone(machine))),
         };
         let version = Mutex::new(Arc::clone(&header.version));
         let mut state = ReplicatedState { header, application, typed: typed.clone() };
-        let applied = Applied::of(&mut state);
+        let applied = ApplyProgress::of(&mut state);
         Arc::new(Self {
             executor,
             store,
@@ -165,7 +168,7 @@ impl SharedMachine {
             serves_store: OnceLock::new(),
             is_on_disk: checkpoints.is_some(),
             disk_machine,
-            room: Room::unknown(),
+            headroom: DiskHeadroom::unknown(),
             typed,
             version,
             checkpoints: Mutex::new(checkpoints),
@@ -250,7 +253,7 @@ impl SharedMachine {
         if self.blocking_steps.load(Ordering::Relaxed) > 0 {
             return true;
         }
-        let Some(Ok(ReplicatedState { application: Application::OnDisk(_, state), .. })) =
+        let Some(Ok(ReplicatedState { application: ApplicationState::OnDisk(_, state), .. })) =
             locked.as_deref()
         else {
             return true;
@@ -259,7 +262,7 @@ impl SharedMachine {
         payloads.any(|payload| payload.len() >= LARGE_COMMAND || machine.is_slow(state, payload))
     }
 
-    pub(crate) fn applied(&self) -> watch::Receiver<Applied> {
+    pub(crate) fn applied(&self) -> watch::Receiver<ApplyProgress> {
         self.applied.subscribe()
     }
 
@@ -272,7 +275,7 @@ impl SharedMachine {
         self.disk_machine.as_ref().is_some_and(|machine| machine.is_reserved(command))
     }
 
-    pub(crate) fn observe(&self, observer: Arc<dyn Observer>) {
+    pub(crate) fn observe(&self, observer: Arc<dyn HistoryObserver>) {
         let mut observers = self.observers.lock();
         observer.reached(self.applied.borrow().revision);
         observers.push(observer);
@@ -310,13 +313,13 @@ impl SharedMachine {
     }
 
     /// Returns the versions that this program supports.
-    pub(crate) fn support(&self) -> Support {
+    pub(crate) fn support(&self) -> SupportedVersions {
         let types = self.typed.as_ref().map(|typed| typed.supported().to_vec());
-        Support { number: version::LATEST, types: types.unwrap_or_default() }
+        SupportedVersions { number: version::LATEST, types: types.unwrap_or_default() }
     }
 
     /// Applies an entry of the log.
-    pub(super) fn apply(&self, entry: &Entry) -> io::Result<Vec<Outcome>> {
+    pub(super) fn apply(&self, entry: &Entry) -> io::Result<Vec<CommandOutcome>> {
         self.change(|state| {
             if let EntryPayload::Normal(commands) = &entry.payload {
                 self.growth().applied(commands.as_slice());
@@ -350,8 +353,8 @@ impl SharedMachine {
             Ok(QueryAnswers { revision, answers: answers.collect() })
         };
         match &mut state.application {
-            Application::InMemory(machine) => answer_all(&|query| Ok(machine.query(query)?)),
-            Application::OnDisk(machine, state) => {
+            ApplicationState::InMemory(machine) => answer_all(&|query| Ok(machine.query(query)?)),
+            ApplicationState::OnDisk(machine, state) => {
                 let machine = Arc::clone(machine);
                 let state = state.for_reader();
                 drop(locked);
@@ -439,7 +442,7 @@ impl SharedMachine {
                 if state.on_disk().is_some_and(|disk| std::mem::take(&mut disk.has_signalled)) {
                     self.signals.send_replace(());
                 }
-                self.applied.send_modify(|applied| *applied = Applied::of(state));
+                self.applied.send_modify(|applied| *applied = ApplyProgress::of(state));
                 self.observers
                     .lock()
                     .iter()

@@ -6,7 +6,7 @@ use octopii_transport::{Address, NodeId};
 use super::Consensus;
 use crate::consensus::request::leader_client::LeaderRequest;
 use crate::error::ConsensusError;
-use crate::network::message::Change;
+use crate::network::message::MembershipChange;
 
 impl Consensus {
     /// Adds the node at `addr` as a learner, which receives the log but does not vote. `addr` is an
@@ -22,7 +22,7 @@ impl Consensus {
         id: NodeId,
         addr: impl Into<Address>,
     ) -> Result<(), ConsensusError> {
-        self.change(Change::AddLearner { id, addr: addr.into() }).await
+        self.change(MembershipChange::AddLearner { id, addr: addr.into() }).await
     }
 
     /// Makes a learner a voter. Waits until the learner has caught up, within
@@ -32,19 +32,19 @@ impl Consensus {
     /// The leader refuses this and every other change of voters if it would end the quorum, or stop
     /// writes that work now.
     pub async fn promote_learner(&self, id: NodeId) -> Result<(), ConsensusError> {
-        self.change(Change::Promote { id }).await
+        self.change(MembershipChange::Promote { id }).await
     }
 
     /// Like [`promote_learner`](Self::promote_learner), but does nothing if the cluster has the
     /// configured number of [`voters`](crate::RaftConfig::voters).
     pub async fn promote_if_needed(&self, id: NodeId) -> Result<(), ConsensusError> {
-        self.change(Change::PromoteIfNeeded { id }).await
+        self.change(MembershipChange::PromoteIfNeeded { id }).await
     }
 
     /// Gives the vote of `old` to the learner `new` and removes `old`, in one change. `old` need
     /// not run.
     pub async fn replace(&self, old: NodeId, new: NodeId) -> Result<(), ConsensusError> {
-        self.change(Change::Replace { old, new }).await
+        self.change(MembershipChange::Replace { old, new }).await
     }
 
     /// Changes the address of a member. The member must already run at `addr`, with its data.
@@ -53,25 +53,29 @@ impl Consensus {
         id: NodeId,
         addr: impl Into<Address>,
     ) -> Result<(), ConsensusError> {
-        self.change(Change::Move { id, addr: addr.into() }).await
+        self.change(MembershipChange::Move { id, addr: addr.into() }).await
     }
 
     /// Removes a voter or a learner. A leader that removes itself steps down. Succeeds if the node
     /// is not a member.
     pub async fn remove(&self, id: NodeId) -> Result<(), ConsensusError> {
-        self.change(Change::Remove { id }).await
+        self.change(MembershipChange::Remove { id }).await
     }
 
     /// Asks the leader to transfer its leadership to the voter `to`, which must work. Returns
     /// before the election; [`status`](Self::status) shows the result.
     pub async fn transfer_leader(&self, to: NodeId) -> Result<(), ConsensusError> {
-        self.change(Change::TransferLeader { to }).await
+        self.change(MembershipChange::TransferLeader { to }).await
     }
 
     #[compile_once]
-    async fn change(&self, change: Change) -> Result<(), ConsensusError> {
+    async fn change(&self, change: MembershipChange) -> Result<(), ConsensusError> {
         let node_id = self.inner.node_id;
-        let removes_this_node = matches!(change, Change::Remove { id } | Change::Replace { old: id, .. } if id == node_id);
+        let removes_this_node = matches!(
+            change,
+            MembershipChange::Remove { id } | MembershipChange::Replace { old: id, .. }
+                if id == node_id
+        );
         match self.ask_leader(LeaderRequest::Change(change)).await {
             Ok(_) => Ok(()),
             Err(_) if removes_this_node && self.inner.removal.is_removed() => Ok(()),

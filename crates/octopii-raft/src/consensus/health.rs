@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use octopii_transport::NodeId;
 
-use super::{Consensus, Inner, background};
-use crate::apply::room::SHORT;
+use super::{Consensus, ConsensusInner, background};
+use crate::apply::headroom::SHORT;
 use crate::stats::{MemberFaults, Stats, Troubles};
 
 impl Consensus {
     /// Returns counters, latencies and the size of the store. Sends no requests.
     pub fn stats(&self) -> Stats {
-        let Inner { leader, machine, removal, config, log, .. } = &*self.inner;
+        let ConsensusInner { leader, machine, removal, config, log, .. } = &*self.inner;
         let counters = &leader.network.counters;
         let applied = *machine.applied().borrow();
         Stats {
@@ -25,15 +25,16 @@ impl Consensus {
             syncs: log.syncs(),
             store_bytes: machine.is_on_disk.then(|| machine.stored_bytes()),
             store_unsaved_bytes: machine.is_on_disk.then_some(applied.unsaved_bytes),
-            store_room: machine.is_on_disk.then(|| machine.room.own().max(0).unsigned_abs()),
+            store_room: machine.is_on_disk.then(|| machine.headroom.own().max(0).unsigned_abs()),
         }
     }
 
     /// Returns the obstacles to writes that this node knows of. Sends no requests.
     #[doc(hidden)]
     pub fn troubles(&self) -> Troubles {
-        let Inner { leader, machine, config, node_id, .. } = &*self.inner;
-        let rooms = machine.room.reports().into_iter().chain([(*node_id, machine.room.own())]);
+        let ConsensusInner { leader, machine, config, node_id, .. } = &*self.inner;
+        let rooms =
+            machine.headroom.reports().into_iter().chain([(*node_id, machine.headroom.own())]);
         let silent = background::events::silent_members(leader.local(), config);
         let refusal = match leader.network.admit(0) {
             Err(refusal) if self.inner.raft.is_leader() => Some(refusal.to_string()),

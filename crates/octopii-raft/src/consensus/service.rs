@@ -16,44 +16,44 @@ use serde_bytes::ByteBuf;
 
 use crate::apply::state::SharedMachine;
 use crate::consensus::background::comparison;
-use crate::consensus::background::dead_leader::DeadLeader;
-use crate::consensus::request::leader_operations::{Attempt, LeaderOperations};
+use crate::consensus::background::dead_leader::DeadLeaderDetector;
+use crate::consensus::request::leader_operations::{AttemptResult, LeaderOperations};
 use crate::consensus::request::read_index::ReadIndex;
-use crate::consensus::request::schedule::Timers;
+use crate::consensus::request::schedule::LeaderTimers;
 use crate::consensus::survey::{self, MemberView};
 use crate::core::muted;
 use crate::log::store::LogStore;
 use crate::network::append_order::AppendOrder;
 use crate::network::local_node::{LocalNode, refused};
-use crate::network::member_client::{Network, last_log_id};
+use crate::network::member_client::{MemberNetwork, last_log_id};
 use crate::network::message::{
-    self, Append, AppendReply, Hello, LeaderReply, MembershipReply, Proposed, Request,
-    RevisionSample,
+    self, AppendReply, AppendRequest, HelloReply, LeaderReply, MemberRequest, MembershipReply,
+    ProposeReply, RevisionSample,
 };
-use crate::network::removal::Removal;
+use crate::network::removal::RemovalDetector;
 use crate::protocol::types::{LogId, TypeConfig, Vote};
 use crate::protocol::wire::{self, WireVote};
 use crate::released_text::cause;
 use crate::snapshot::received::ReceivedSnapshots;
 
 /// State that all request handlers share.
-pub(crate) struct Service {
+pub(crate) struct MemberService {
     pub(crate) local: LocalNode,
     pub(crate) operations: LeaderOperations,
     pub(crate) read_index: Arc<ReadIndex>,
-    pub(crate) timers: Arc<Timers>,
+    pub(crate) timers: Arc<LeaderTimers>,
     pub(crate) received: Arc<ReceivedSnapshots>,
     pub(crate) machine: Arc<SharedMachine>,
-    pub(crate) network: Network,
+    pub(crate) network: MemberNetwork,
     pub(crate) append_order: AppendOrder,
-    pub(crate) removal: Arc<Removal>,
-    pub(crate) dead_leader: Arc<DeadLeader>,
+    pub(crate) removal: Arc<RemovalDetector>,
+    pub(crate) dead_leader: Arc<DeadLeaderDetector>,
     pub(crate) log: LogStore,
 }
 
-type Response<T> = Result<T, Status>;
+type HandlerResult<T> = Result<T, Status>;
 
-impl Service {
+impl MemberService {
     /// Returns a router with all consensus methods. The handlers keep the service, and thereby the
     /// consensus core, alive until the server stops.
     pub(crate) fn router(self: &Arc<Self>) -> Router {
@@ -77,7 +77,7 @@ impl Service {
                 router.register_raw($method, move |context, request| {
                     let service = Arc::clone(&service);
                     async move {
-                        let Request { header, body } = Bincode::decode(&request)?;
+                        let MemberRequest { header, body } = Bincode::decode(&request)?;
                         service.local.check_with_entry(&context, header, $entry(&body))?;
                         Ok(wire::encode(&service.$handler(context, body).await?).into())
                     }
@@ -108,8 +108,9 @@ impl Service {
         router
     }
 
-    async fn append(&self, context: Context, request: Bytes) -> Response<Bytes> {
-        let Append { header, position, request } = Append::decode(request).map_err(malformed)?;
+    async fn append(&self, context: Context, request: Bytes) -> HandlerResult<Bytes> {
+        let AppendRequest { header, position, request } =
+            AppendRequest::decode(request).map_err(malformed)?;
         let last = last_log_id(&request);
         self.local.check_with_entry(&context, header, last.max(request.leader_commit))?;
         let vote = WireVote::from(request.vote);
@@ -180,7 +181,7 @@ impl Service {
         &self,
         context: Context,
         request: message::VoteRequest,
-    ) -> Response<message::VoteReply> {
+    ) -> HandlerResult<message::VoteReply> {
         let request = self.checked_vote(&context, request)?;
         vote_reply(muted(self.local.raft.vote(request)).await)
     }
@@ -189,7 +190,7 @@ impl Service {
         &self,
         context: Context,
         request: message::VoteRequest,
-    ) -> Response<message::VoteReply> {
+    ) -> HandlerResult<message::VoteReply> {
         let request = self.checked_vote(&context, request)?;
         let reply = vote_reply(muted(self.local.raft.pre_vote(request)).await)?;
         // The request may have waited for the sync of a vote, so this check comes last.
@@ -200,7 +201,7 @@ impl Service {
         &self,
         context: &Context,
         request: message::VoteRequest,
-    ) -> Response<raft::VoteRequest<TypeConfig>> {
+    ) -> HandlerResult<raft::VoteRequest<TypeConfig>> {
         self.local.check_vote(context, &request.vote)?;
         // The core ignores the lease of its leader only for that leader's successor. The request
         // does not name the leader, but a successor campaigns in the next term.
@@ -218,8 +219,8 @@ impl Service {
     async fn transfer_leader(
         &self,
         context: Context,
-        request: message::TransferRequest,
-    ) -> Response<message::TransferReply> {
+        request: message::LeaderTransferRequest,
+    ) -> HandlerResult<message::LeaderTransferReply> {
         self.local.check_vote(&context, &request.from)?;
         let request = TransferLeaderRequest::new(
             request.from.into(),
@@ -227,15 +228,15 @@ impl Service {
             request.last.map(Into::into),
         );
         Ok(match muted(self.local.raft.handle_transfer_leader(request)).await.map_err(fatal)? {
-            Ok(()) => message::TransferReply::Accepted,
+            Ok(()) => message::LeaderTransferReply::Accepted,
             Err(TransferLeaderError::VoteChanged { expected, actual }) => {
-                message::TransferReply::VoteChanged {
+                message::LeaderTransferReply::VoteChanged {
                     expected: expected.into(),
                     actual: actual.into(),
                 }
             }
             Err(TransferLeaderError::LogNotFlushed { expected, actual }) => {
-                message::TransferReply::LogNotFlushed {
+                message::LeaderTransferReply::LogNotFlushed {
                     expected: expected.map(Into::into),
                     actual: actual.map(Into::into),
                 }
@@ -247,7 +248,7 @@ impl Service {
         &self,
         _: Context,
         leader: WireVote,
-    ) -> Response<message::LeaderGoneReply> {
+    ) -> HandlerResult<message::LeaderGoneReply> {
         Ok(self.dead_leader.confirm(leader.into()).await.map(Into::into))
     }
 
@@ -255,7 +256,7 @@ impl Service {
         &self,
         context: Context,
         request: message::InstallRequest,
-    ) -> Response<WireVote> {
+    ) -> HandlerResult<WireVote> {
         let message::InstallRequest { vote, meta, digest, segment } = request;
         self.local.check_vote(&context, &vote)?;
         let meta = meta.try_into().map_err(malformed)?;
@@ -303,7 +304,7 @@ impl Service {
         &self,
         context: Context,
         request: message::SnapshotRequest,
-    ) -> Response<message::SnapshotReply> {
+    ) -> HandlerResult<message::SnapshotReply> {
         let from = context.peer.node_id;
         if self.local.member(from).is_none() {
             return Err(refused(
@@ -320,14 +321,16 @@ impl Service {
         Ok(message::SnapshotReply { meta: (&meta).into(), digest })
     }
 
-    async fn propose(&self, context: Context, request: Bytes) -> Response<Bytes> {
+    async fn propose(&self, context: Context, request: Bytes) -> HandlerResult<Bytes> {
         let (header, commands) = message::decode_propose(request).map_err(malformed)?;
         self.local.check(&context, header)?;
         let proposed = match self.operations.propose_forwarded(commands, context.deadline).await {
-            Attempt::Done(outcomes) => Proposed::Applied(outcomes),
-            Attempt::NotLeader => Proposed::NotLeader,
-            Attempt::Refused(reason) | Attempt::Failed(reason) => Proposed::Failed(reason),
-            Attempt::Stopped(reason) => return Err(Status::new(Code::Unavailable, reason)),
+            AttemptResult::Done(outcomes) => ProposeReply::Applied(outcomes),
+            AttemptResult::NotLeader => ProposeReply::NotLeader,
+            AttemptResult::Refused(reason) | AttemptResult::Failed(reason) => {
+                ProposeReply::Failed(reason)
+            }
+            AttemptResult::Stopped(reason) => return Err(Status::new(Code::Unavailable, reason)),
         };
         Ok(proposed.encode())
     }
@@ -336,7 +339,7 @@ impl Service {
         &self,
         context: Context,
         request: Option<WireVote>,
-    ) -> Response<LeaderReply> {
+    ) -> HandlerResult<LeaderReply> {
         let found = self.read_index.find(context.peer.node_id, request).await;
         // The sender cannot apply the log up to this position without the commit notice.
         self.network.flush_notices.notify_waiters();
@@ -347,27 +350,31 @@ impl Service {
         &self,
         context: Context,
         request: (Option<WireVote>, Vec<u64>),
-    ) -> Response<LeaderReply> {
+    ) -> HandlerResult<LeaderReply> {
         let (vote, timers) = request;
         reply(self.timers.restart(context.peer.node_id, vote, timers).await, LeaderReply::Restarted)
     }
 
-    async fn current_vote(&self, _: Context, (): ()) -> Response<Option<WireVote>> {
+    async fn current_vote(&self, _: Context, (): ()) -> HandlerResult<Option<WireVote>> {
         // After a shutdown, another instance of this node can open the log and vote.
         self.local.raft.metrics().borrow_watched().running_state.clone().map_err(fatal)?;
         Ok(self.read_index.vote())
     }
 
-    async fn change(&self, context: Context, request: message::Change) -> Response<LeaderReply> {
+    async fn change(
+        &self,
+        context: Context,
+        request: message::MembershipChange,
+    ) -> HandlerResult<LeaderReply> {
         reply(self.operations.change(request, context.deadline).await, |()| LeaderReply::Changed)
     }
 
-    async fn version(&self, _: Context, (): ()) -> Response<message::VersionReply> {
+    async fn version(&self, _: Context, (): ()) -> HandlerResult<message::VersionReply> {
         let support = self.machine.support();
         Ok(message::VersionReply { support, applied: self.machine.applied().borrow().index })
     }
 
-    async fn view(&self, _: Context, (): ()) -> Response<MemberView> {
+    async fn view(&self, _: Context, (): ()) -> HandlerResult<MemberView> {
         let view = survey::view(&self.local, &self.network).await;
         view.map_err(|error| Status::new(Code::Unavailable, error.to_string()))
     }
@@ -376,15 +383,15 @@ impl Service {
         &self,
         context: Context,
         sample: RevisionSample,
-    ) -> Response<Option<RevisionSample>> {
+    ) -> HandlerResult<Option<RevisionSample>> {
         comparison::answer(&self.local, &self.network, context.peer.node_id, sample).await
     }
 
-    async fn machine_kind(&self, _: Context, (): ()) -> Response<String> {
+    async fn machine_kind(&self, _: Context, (): ()) -> HandlerResult<String> {
         Ok(self.machine.kind.to_owned())
     }
 
-    async fn upgrade(&self, _: Context, request: ByteBuf) -> Response<LeaderReply> {
+    async fn upgrade(&self, _: Context, request: ByteBuf) -> HandlerResult<LeaderReply> {
         let upgraded = self.operations.upgrade(&request).await;
         // The sender waits until it has applied the new version.
         self.network.flush_notices.notify_waiters();
@@ -395,19 +402,19 @@ impl Service {
         &self,
         _: Context,
         request: Vec<ByteBuf>,
-    ) -> Response<Vec<Option<String>>> {
+    ) -> HandlerResult<Vec<Option<String>>> {
         let check = |command: &ByteBuf| self.machine.typed.as_ref()?.check(command, true).err();
         Ok(request.iter().map(check).collect())
     }
 
-    async fn room(&self, context: Context, request: i64) -> Response<()> {
+    async fn room(&self, context: Context, request: i64) -> HandlerResult<()> {
         if self.local.member(context.peer.node_id).is_some() {
-            self.machine.room.report(context.peer.node_id, request);
+            self.machine.headroom.report(context.peer.node_id, request);
         }
         Ok(())
     }
 
-    async fn membership(&self, context: Context, (): ()) -> Response<MembershipReply> {
+    async fn membership(&self, context: Context, (): ()) -> HandlerResult<MembershipReply> {
         let committed = self.local.committed_membership();
         Ok(MembershipReply {
             as_of: (*committed.log_id()).map(Into::into),
@@ -415,9 +422,9 @@ impl Service {
         })
     }
 
-    async fn hello(&self, context: Context, request: Bytes) -> Response<Bytes> {
+    async fn hello(&self, context: Context, request: Bytes) -> HandlerResult<Bytes> {
         let request: message::HelloRequest = Bincode::decode(&request)?;
-        let hello = Hello {
+        let hello = HelloReply {
             node: self.local.node_id,
             incarnation: self.local.incarnation,
             is_blank: self.log.is_blank() && !self.local.has_lost_its_log(),
@@ -434,13 +441,16 @@ impl Service {
     }
 }
 
-fn reply<T>(attempt: Attempt<T>, done: impl FnOnce(T) -> LeaderReply) -> Response<LeaderReply> {
+fn reply<T>(
+    attempt: AttemptResult<T>,
+    done: impl FnOnce(T) -> LeaderReply,
+) -> HandlerResult<LeaderReply> {
     Ok(match attempt {
-        Attempt::Done(value) => done(value),
-        Attempt::NotLeader => LeaderReply::NotLeader,
-        Attempt::Refused(reason) => LeaderReply::Refused(reason),
-        Attempt::Failed(reason) => LeaderReply::Failed(reason),
-        Attempt::Stopped(reason) => return Err(Status::new(Code::Unavailable, reason)),
+        AttemptResult::Done(value) => done(value),
+        AttemptResult::NotLeader => LeaderReply::NotLeader,
+        AttemptResult::Refused(reason) => LeaderReply::Refused(reason),
+        AttemptResult::Failed(reason) => LeaderReply::Failed(reason),
+        AttemptResult::Stopped(reason) => return Err(Status::new(Code::Unavailable, reason)),
     })
 }
 
@@ -450,7 +460,7 @@ fn last_entry(request: &message::VoteRequest) -> Option<LogId> {
 
 fn vote_reply(
     answer: Result<raft::VoteResponse<TypeConfig>, RaftError<TypeConfig>>,
-) -> Response<message::VoteReply> {
+) -> HandlerResult<message::VoteReply> {
     let answer = answer.map_err(stopped)?;
     Ok(message::VoteReply {
         vote: answer.vote.into(),

@@ -20,10 +20,10 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::{ConsensusOptions, Inner, Queue, stored_types};
+use super::{ConsensusInner, ConsensusOptions, RequestQueue, stored_types};
 use crate::apply::adapter::RaftMachine;
 use crate::apply::state::{OpenMachine, SharedMachine};
-use crate::consensus::background::dead_leader::DeadLeader;
+use crate::consensus::background::dead_leader::DeadLeaderDetector;
 use crate::consensus::background::round_trip::monitor_round_trips;
 use crate::consensus::background::{
     candidacy, compaction, comparison, events, full_members, heartbeat, silent_members, space,
@@ -34,10 +34,10 @@ use crate::consensus::request::leader_operations::LeaderOperations;
 use crate::consensus::request::proposals::propose_all;
 use crate::consensus::request::queries::answer_all;
 use crate::consensus::request::read_index::ReadIndex;
-use crate::consensus::request::schedule::Timers;
-use crate::consensus::service::Service;
+use crate::consensus::request::schedule::LeaderTimers;
+use crate::consensus::service::MemberService;
 use crate::consensus::start::earlier_cluster::stop_second_cluster;
-use crate::consensus::start::open::Storage;
+use crate::consensus::start::open::StorageOptions;
 use crate::consensus::start::recovery::SnapshotRecovery;
 use crate::consensus::start::repair::repair_if_requested;
 use crate::core::{Raft, muted, role_changes, shutdown};
@@ -47,8 +47,8 @@ use crate::log::new_cluster;
 use crate::log::store::LogStore;
 use crate::network::append_order::AppendOrder;
 use crate::network::local_node::LocalNode;
-use crate::network::member_client::Network;
-use crate::network::removal::Removal;
+use crate::network::member_client::MemberNetwork;
+use crate::network::removal::RemovalDetector;
 use crate::protocol::proposal::Proposer;
 use crate::released_text;
 use crate::snapshot::checkpoint::record_path;
@@ -62,7 +62,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for the arrival of a request. Several large ones can share a slow link.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(70);
 
-pub(super) async fn start(options: ConsensusOptions) -> Result<Inner, StartError> {
+pub(super) async fn start(options: ConsensusOptions) -> Result<ConsensusInner, StartError> {
     let ConsensusOptions { endpoint, transfer, wal, vfs, state_dir, config, state_machine } =
         options;
     if wal.durability() != Durability::Synced {
@@ -76,7 +76,7 @@ pub(super) async fn start(options: ConsensusOptions) -> Result<Inner, StartError
         let wal = wal.clone();
         executor.blocking(move || ensure_incarnation(&wal, None)).await?
     };
-    let storage = Storage {
+    let storage = StorageOptions {
         executor: executor.clone(),
         wal: wal.clone(),
         vfs: Arc::clone(&vfs),
@@ -110,7 +110,7 @@ pub(super) async fn start(options: ConsensusOptions) -> Result<Inner, StartError
 
     let SnapshotRecovery { endpoint, client, transfer, config, .. } = recovery;
     let write_client = Client::new(&endpoint, StreamKind::Raft);
-    let network = Network {
+    let network = MemberNetwork {
         node_id,
         incarnation,
         endpoint,
@@ -158,7 +158,7 @@ pub(super) async fn start(options: ConsensusOptions) -> Result<Inner, StartError
 
 /// Opens the state on disk. Asks the other members for a snapshot if it is damaged.
 async fn open(
-    storage: &Storage,
+    storage: &StorageOptions,
     recovery: &SnapshotRecovery,
     machine: AnyStateMachine,
 ) -> Result<(LogStore, Arc<SharedMachine>), StartError> {
@@ -208,7 +208,7 @@ async fn open(
 
 /// Replaces the log of the previous cluster by a snapshot. New members must not see its
 /// memberships, because they would refuse the new incarnation of this node.
-async fn purge_old_log(raft: &Raft, network: &Network, last: u64) -> Result<(), StartError> {
+async fn purge_old_log(raft: &Raft, network: &MemberNetwork, last: u64) -> Result<(), StartError> {
     let failed = |error: &dyn std::fmt::Display| StartError::InvalidState(error.to_string());
     let wait = || raft.wait(Some(network.config.snapshot_timeout));
     // openraft does not report a snapshot that cannot be written.
@@ -226,8 +226,12 @@ async fn purge_old_log(raft: &Raft, network: &Network, last: u64) -> Result<(), 
     Ok(())
 }
 
-fn serve(local: LocalNode, network: Network, log: LogStore) -> Result<Inner, StartError> {
-    let Network { node_id, endpoint, config, machine, .. } = network.clone();
+fn serve(
+    local: LocalNode,
+    network: MemberNetwork,
+    log: LogStore,
+) -> Result<ConsensusInner, StartError> {
+    let MemberNetwork { node_id, endpoint, config, machine, .. } = network.clone();
     let executor = endpoint.executor().clone();
     let raft = local.raft.clone();
     endpoint.monitor().declare_limits(&[stats::COMMAND_SIZE, stats::IN_FLIGHT, stats::STORE_SPACE]);
@@ -238,11 +242,12 @@ fn serve(local: LocalNode, network: Network, log: LogStore) -> Result<Inner, Sta
         config: Arc::clone(&config),
         change_lock: Arc::default(),
     };
-    let removal = Removal::new(local.clone(), network.clone());
+    let removal = RemovalDetector::new(local.clone(), network.clone());
     let read_index = Arc::new(ReadIndex::new(local.clone(), network.clone(), log.clone()));
-    let timers = Arc::new(Timers::new(Arc::clone(&read_index), Arc::clone(&machine), log.clone()));
-    let dead_leader = Arc::new(DeadLeader::new(local.clone(), network.clone()));
-    let service = Arc::new(Service {
+    let timers =
+        Arc::new(LeaderTimers::new(Arc::clone(&read_index), Arc::clone(&machine), log.clone()));
+    let dead_leader = Arc::new(DeadLeaderDetector::new(local.clone(), network.clone()));
+    let service = Arc::new(MemberService {
         local: local.clone(),
         operations: operations.clone(),
         read_index: Arc::clone(&read_index),
@@ -265,8 +270,8 @@ fn serve(local: LocalNode, network: Network, log: LogStore) -> Result<Inner, Sta
         .map_err(|_| StartError::EndpointInUse)?;
     let leader =
         LeaderClient { read_index, timers, operations, network, removal: Arc::clone(&removal) };
-    let (proposals, proposed) = Queue::new(config.max_in_flight);
-    let (queries, asked) = Queue::new(config.max_in_flight);
+    let (proposals, proposed) = RequestQueue::new(config.max_in_flight);
+    let (queries, asked) = RequestQueue::new(config.max_in_flight);
     let mut tasks = JoinSet::new();
     let proposer = Proposer::new(rand::random());
     let mut spawn = |task: BoxFuture<'static, ()>| tasks.spawn_on(task, executor.handle());
@@ -276,7 +281,7 @@ fn serve(local: LocalNode, network: Network, log: LogStore) -> Result<Inner, Sta
         spawn(task);
     }
     let tasks = Mutex::new(tasks);
-    Ok(Inner {
+    Ok(ConsensusInner {
         executor,
         node_id,
         raft,
@@ -299,7 +304,7 @@ fn serve(local: LocalNode, network: Network, log: LogStore) -> Result<Inner, Sta
 /// Accepts the snapshots that members send.
 fn receive_snapshots(
     local: &LocalNode,
-    network: &Network,
+    network: &MemberNetwork,
     log: &LogStore,
 ) -> Arc<ReceivedSnapshots> {
     let local = local.clone();
@@ -322,7 +327,7 @@ fn receive_snapshots(
 /// Returns the tasks that run without a request.
 fn background_tasks(
     leader: &LeaderClient,
-    dead_leader: Arc<DeadLeader>,
+    dead_leader: Arc<DeadLeaderDetector>,
     log: &LogStore,
 ) -> Vec<BoxFuture<'static, ()>> {
     let LeaderClient { operations, network, removal, .. } = leader;

@@ -15,7 +15,7 @@ use openraft::storage::RaftLogReader;
 use crate::apply::state::SharedMachine;
 use crate::error::StartError;
 use crate::log::store::{LogStore, TOPIC};
-use crate::protocol::proposal::Commands;
+use crate::protocol::proposal::EntryContent;
 use crate::protocol::version;
 use crate::state_machine::typed::{TypedMachine, check_types};
 
@@ -99,7 +99,7 @@ async fn check_entries(
             .filter(|command| !command.is_refused && command.id.sequence >= command.id.settled)
             .peekable();
         let checked = match &content {
-            Commands::Upgrade(upgrade) if upgrade.replaces == since => {
+            EntryContent::Upgrade(upgrade) if upgrade.replaces == since => {
                 since = index;
                 is_marked = !upgrade.types.is_empty();
                 match version::check_number(upgrade.number) {
@@ -107,7 +107,7 @@ async fn check_entries(
                     Err(unsupported) => Err(unsupported.to_string()),
                 }
             }
-            Commands::Marked { since: marked, .. } if *marked == since => commands
+            EntryContent::Marked { since: marked, .. } if *marked == since => commands
                 .try_for_each(|command| typed.check(&command.payload, true))
                 .map_err(|reason| {
                     format!(
@@ -115,7 +115,9 @@ async fn check_entries(
                          Rust types match the entry, or add a migration from the entry's types"
                     )
                 }),
-            Commands::Batch(_) | Commands::Legacy(_) if !is_marked && commands.peek().is_some() => {
+            EntryContent::Batch(_) | EntryContent::Legacy(_)
+                if !is_marked && commands.peek().is_some() =>
+            {
                 if !std::mem::replace(&mut has_unmarked, true) {
                     check_unmarked(typed, recorded)?;
                 }

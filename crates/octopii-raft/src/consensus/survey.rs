@@ -20,7 +20,7 @@ use super::{Consensus, SHUTTING_DOWN};
 use crate::consensus::status::peer_progress;
 use crate::error::ConsensusError;
 use crate::network::local_node::LocalNode;
-use crate::network::member_client::Network;
+use crate::network::member_client::MemberNetwork;
 use crate::network::message::{self, VersionReply};
 use crate::protocol::member::Member;
 use crate::protocol::version;
@@ -59,17 +59,17 @@ pub struct Survey {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct MemberView {
     /// The answer of each member, including this one. `None` if there was none.
-    contacts: BTreeMap<NodeId, Option<Contact>>,
+    contacts: BTreeMap<NodeId, Option<ProbeResult>>,
     /// Members without room. Only the leader knows that of others.
     full: BTreeSet<NodeId>,
     is_damaged: bool,
     cluster_version: u32,
-    replication: Option<Replication>,
+    replication: Option<ReplicationView>,
 }
 
 /// The answer to a probe.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-struct Contact {
+struct ProbeResult {
     supports: u32,
     /// Last entry that the member has applied. A member of 0.1.0 does not tell.
     applied: Option<u64>,
@@ -77,14 +77,14 @@ struct Contact {
 
 /// What only the leader sees.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-struct Replication {
+struct ReplicationView {
     term: u64,
     lag: BTreeMap<NodeId, u64>,
     behind: BTreeSet<NodeId>,
 }
 
 /// The answer of a member to the request for its view.
-enum Answer {
+enum SurveyAnswer {
     View(MemberView),
     /// The member runs a release without views. Its links count as working, unless the other end
     /// finds them broken.
@@ -120,7 +120,7 @@ impl Consensus {
 
 pub(super) async fn collect(
     local: &LocalNode,
-    network: &Network,
+    network: &MemberNetwork,
 ) -> Result<Survey, ConsensusError> {
     let membership = local.membership();
     let applied = network.machine.applied().borrow().index.unwrap_or(0);
@@ -130,22 +130,22 @@ pub(super) async fn collect(
         others.map(|(&id, member)| async move { (id, ask_for_view(network, id, member).await) });
     let (own, answers) = join(view(local, network), join_all(asking)).await;
     let mut answers = BTreeMap::from_iter(answers);
-    answers.insert(local.node_id, Answer::View(own?));
+    answers.insert(local.node_id, SurveyAnswer::View(own?));
     let leader = local.leader().map(|(id, _)| id);
     Ok(summarize(membership.get_joint_config().clone(), &answers, committed, leader))
 }
 
-async fn ask_for_view(network: &Network, id: NodeId, member: &Member) -> Answer {
+async fn ask_for_view(network: &MemberNetwork, id: NodeId, member: &Member) -> SurveyAnswer {
     // A dead member must not take the longer time that a view needs.
     if probe(network, id, member).await.is_none() {
-        return Answer::Missing;
+        return SurveyAnswer::Missing;
     }
     match network.call(id, member, message::VIEW, (), 2 * network.check_time()).await {
-        Ok(view) => Answer::View(view),
-        Err(status) if status.code == Code::Unimplemented => Answer::OlderRelease,
+        Ok(view) => SurveyAnswer::View(view),
+        Err(status) if status.code == Code::Unimplemented => SurveyAnswer::OlderRelease,
         Err(status) => {
             tracing::debug!("node {id} has not reported its view of the cluster: {status}");
-            Answer::Missing
+            SurveyAnswer::Missing
         }
     }
 }
@@ -154,7 +154,7 @@ async fn ask_for_view(network: &Network, id: NodeId, member: &Member) -> Answer 
 /// asked.
 fn summarize(
     voters: Vec<BTreeSet<NodeId>>,
-    answers: &BTreeMap<NodeId, Answer>,
+    answers: &BTreeMap<NodeId, SurveyAnswer>,
     committed: u64,
     leader: Option<NodeId>,
 ) -> Survey {
@@ -162,7 +162,7 @@ fn summarize(
     let mut standing = Standing { voters, ..Standing::default() };
     let mut leaders = Vec::new();
     for (&from, answer) in answers {
-        let Answer::View(view) = answer else { continue };
+        let SurveyAnswer::View(view) = answer else { continue };
         survey.cluster_version = survey.cluster_version.max(view.cluster_version);
         standing.full.extend(&view.full);
         standing.damaged.extend(view.is_damaged.then_some(from));
@@ -183,7 +183,7 @@ fn summarize(
         }
     }
     let has_older_leader =
-        matches!(leader.and_then(|id| answers.get(&id)), Some(Answer::OlderRelease));
+        matches!(leader.and_then(|id| answers.get(&id)), Some(SurveyAnswer::OlderRelease));
     standing.is_lag_unknown = leaders.is_empty() && !has_older_leader;
     // A deposed leader may not know it yet.
     if let Some(replication) = leaders.into_iter().max_by_key(|replication| replication.term) {
@@ -195,14 +195,14 @@ fn summarize(
     standing.full.retain(|id| answers.contains_key(id));
     standing.cuts.retain(|cut| running.contains(&cut.to));
     standing.unchecked =
-        running.iter().copied().filter(|id| matches!(answers[id], Answer::Missing)).collect();
+        running.iter().copied().filter(|id| matches!(answers[id], SurveyAnswer::Missing)).collect();
     Survey { standing, ..survey }
 }
 
 /// Probes the other members, and returns what this one sees. Fails if its consensus has stopped.
 pub(crate) async fn view(
     local: &LocalNode,
-    network: &Network,
+    network: &MemberNetwork,
 ) -> Result<MemberView, ConsensusError> {
     let membership = local.membership();
     let others = membership.nodes().filter(|(id, _)| **id != local.node_id);
@@ -213,7 +213,7 @@ pub(crate) async fn view(
     let running_state = local.raft.metrics().borrow_watched().running_state.clone();
     running_state.map_err(|error| ConsensusError::Stopped(cause(&error)))?;
     let machine = &network.machine;
-    let own = Contact { supports: version::LATEST, applied: machine.applied().borrow().index };
+    let own = ProbeResult { supports: version::LATEST, applied: machine.applied().borrow().index };
     let mut contacts = BTreeMap::from_iter(contacts);
     contacts.insert(local.node_id, Some(own));
     Ok(MemberView {
@@ -227,7 +227,7 @@ pub(crate) async fn view(
 }
 
 /// Updates the free space of this node, which an idle node measures only every few seconds.
-async fn measure_room(network: &Network) {
+async fn measure_room(network: &MemberNetwork) {
     // On a disk that hangs, each measurement would occupy a thread.
     if !network.machine.is_on_disk || network.log.stall() >= network.patience() {
         return;
@@ -241,8 +241,8 @@ async fn measure_room(network: &Network) {
 }
 
 /// Returns the members without room. Only the leader gets the reports of the others.
-pub(super) fn full_members(network: &Network, is_leader: bool) -> BTreeSet<NodeId> {
-    let room = &network.machine.room;
+pub(super) fn full_members(network: &MemberNetwork, is_leader: bool) -> BTreeSet<NodeId> {
+    let room = &network.machine.headroom;
     let mut rooms = if is_leader { room.reports() } else { BTreeMap::new() };
     rooms.insert(network.node_id, room.own());
     rooms.into_iter().filter(|(_, room)| *room < 0).map(|(id, _)| id).collect()
@@ -252,7 +252,7 @@ pub(super) fn full_members(network: &Network, is_leader: bool) -> BTreeSet<NodeI
 ///
 /// A number of entries would be no measure: under load a sound member lacks many, and a stuck one
 /// can lack a single one.
-async fn replication(local: &LocalNode, limit: Duration) -> Option<Replication> {
+async fn replication(local: &LocalNode, limit: Duration) -> Option<ReplicationView> {
     if !local.raft.is_leader() {
         return None;
     }
@@ -267,7 +267,7 @@ async fn replication(local: &LocalNode, limit: Duration) -> Option<Replication> 
     // After a timeout, the progress names the members that are late.
     drop(stored.await);
     let progress = Some(peer_progress(&local.raft)).filter(|progress| !progress.is_empty())?;
-    Some(Replication {
+    Some(ReplicationView {
         term: local.raft.metrics().borrow_watched().current_term,
         lag: progress.iter().filter(|it| it.matched.is_some()).map(|it| (it.id, it.lag)).collect(),
         behind: progress.iter().filter(|it| it.matched < goal).map(|it| it.id).collect(),
@@ -276,7 +276,7 @@ async fn replication(local: &LocalNode, limit: Duration) -> Option<Replication> 
 
 /// Returns the answer of a member whose consensus runs with its data. `None` if there is none
 /// within the time limit.
-async fn probe(network: &Network, id: NodeId, member: &Member) -> Option<Contact> {
+async fn probe(network: &MemberNetwork, id: NodeId, member: &Member) -> Option<ProbeResult> {
     let endpoint = &network.endpoint;
     let was_connected = endpoint.cached_connection(&member.addr).is_some();
     let contact = call_until_answered(network, id, member).await;
@@ -286,7 +286,11 @@ async fn probe(network: &Network, id: NodeId, member: &Member) -> Option<Contact
     contact
 }
 
-async fn call_until_answered(network: &Network, id: NodeId, member: &Member) -> Option<Contact> {
+async fn call_until_answered(
+    network: &MemberNetwork,
+    id: NodeId,
+    member: &Member,
+) -> Option<ProbeResult> {
     let end = Instant::now() + network.check_time();
     loop {
         match call(network, id, member, end.saturating_duration_since(Instant::now())).await {
@@ -301,11 +305,11 @@ async fn call_until_answered(network: &Network, id: NodeId, member: &Member) -> 
 }
 
 async fn call(
-    network: &Network,
+    network: &MemberNetwork,
     id: NodeId,
     member: &Member,
     limit: Duration,
-) -> Result<Contact, Status> {
+) -> Result<ProbeResult, Status> {
     // A member whose consensus has stopped still tells its version, but not its vote.
     let (vote, reply) = join(
         network.call::<_, Option<WireVote>>(id, member, message::CURRENT_VOTE, (), limit),
@@ -315,10 +319,10 @@ async fn call(
     vote?;
     match reply {
         Ok(reply) => {
-            Ok(Contact { supports: reply.support.number, applied: reply.applied.or(Some(0)) })
+            Ok(ProbeResult { supports: reply.support.number, applied: reply.applied.or(Some(0)) })
         }
         Err(status) if status.code == Code::Unimplemented => {
-            Ok(Contact { supports: version::FIRST, applied: None })
+            Ok(ProbeResult { supports: version::FIRST, applied: None })
         }
         Err(status) => Err(status),
     }
@@ -330,22 +334,23 @@ mod tests {
 
     /// Returns the view of a member that reaches those of the members 1 to 3 that have `applied` an
     /// entry.
-    fn seeing(applied: [Option<u64>; 3]) -> Answer {
-        let contacts = applied.map(|applied| applied.map(|_| Contact { supports: 4, applied }));
-        Answer::View(MemberView {
+    fn seeing(applied: [Option<u64>; 3]) -> SurveyAnswer {
+        let contacts = applied.map(|applied| applied.map(|_| ProbeResult { supports: 4, applied }));
+        SurveyAnswer::View(MemberView {
             contacts: (1..).zip(contacts).collect(),
             ..MemberView::default()
         })
     }
 
-    fn standing(answers: [Answer; 3]) -> Standing {
+    fn standing(answers: [SurveyAnswer; 3]) -> Standing {
         summarize(vec![[1, 2, 3].into()], &(1..).zip(answers).collect(), 500, Some(2)).standing
     }
 
     #[test]
     fn members_of_an_older_release_count_unless_they_lag() {
-        let beside_older =
-            |applied| standing([seeing(applied), Answer::OlderRelease, Answer::OlderRelease]);
+        let beside_older = |applied| {
+            standing([seeing(applied), SurveyAnswer::OlderRelease, SurveyAnswer::OlderRelease])
+        };
         assert_eq!(beside_older([Some(500); 3]).may_fail(), Some(1));
         assert_eq!(beside_older([Some(500), Some(450), Some(20)]).behind, [3].into());
     }
@@ -353,7 +358,7 @@ mod tests {
     #[test]
     fn nobody_is_spare_without_the_view_of_a_leader() {
         let electing =
-            standing([seeing([Some(500); 3]), seeing([Some(500); 3]), Answer::OlderRelease]);
+            standing([seeing([Some(500); 3]), seeing([Some(500); 3]), SurveyAnswer::OlderRelease]);
         assert_eq!(electing.may_fail(), Some(0));
         assert!(!electing.may_stop(2));
     }
@@ -361,9 +366,9 @@ mod tests {
     #[test]
     fn dead_member_is_no_cut() {
         let without_third = || seeing([Some(500), Some(500), None]);
-        let dead = standing([without_third(), without_third(), Answer::Missing]);
+        let dead = standing([without_third(), without_third(), SurveyAnswer::Missing]);
         assert_eq!((dead.running, dead.cuts), ([1, 2].into(), [].into()));
-        let cut_off = standing([without_third(), seeing([Some(500); 3]), Answer::Missing]);
+        let cut_off = standing([without_third(), seeing([Some(500); 3]), SurveyAnswer::Missing]);
         assert_eq!(
             (cut_off.unchecked, cut_off.cuts),
             ([3].into(), [Cut { from: 1, to: 3 }].into())

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use octopii_macros::compile_once;
 use tokio::time::{Instant, timeout_at};
 
-use super::{Consensus, Inner, SHUTTING_DOWN};
+use super::{Consensus, ConsensusInner, SHUTTING_DOWN};
 use crate::consensus::request::leader_client::{LeaderAnswer, LeaderRequest};
 use crate::error::ConsensusError;
 use crate::network::message::Upgraded;
@@ -53,7 +53,7 @@ impl Consensus {
     }
 }
 
-impl Inner {
+impl ConsensusInner {
     async fn upgrade(&self) -> Result<(), ConsensusError> {
         let machine = &self.machine;
         let waited = self.config.request_timeout;

@@ -8,12 +8,12 @@ use std::io;
 
 use bytes::{Buf, Bytes};
 
-use crate::kv::leases::{Lease, Weight, weight};
+use crate::kv::leases::{Lease, TransactionWeight, weight};
 use crate::kv::message::{Condition, KeyRange, KvChange, KvEntry, KvEvent, KvResponse};
 use crate::snapshot::header::FIRST_REVISION;
 use crate::store::disk_machine::MachineError;
 use crate::store::state::{StateView, StateWriter, check_key};
-use crate::store::{Head, damaged};
+use crate::store::{ValueHead, damaged};
 
 pub(crate) const KEY_LIMIT: usize = 65_000;
 
@@ -35,7 +35,7 @@ pub(super) fn stored_value(created: u64, modified: u64, lease: Option<u64>, valu
 
 /// An existing key without its value. For a removal, the revisions can be 0.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Stored {
+pub(super) struct KeyMetadata {
     created: u64,
     modified: u64,
     pub(super) lease: Option<u64>,
@@ -55,18 +55,23 @@ pub(super) fn get(state: &StateView, key: &[u8]) -> io::Result<Option<KvEntry>> 
 
 /// Returns the three numbers of a key, and the length of its value. Reads the value only if `head`
 /// lacks the numbers.
-fn complete(state: &StateView, key: &[u8], head: Head) -> io::Result<Stored> {
+fn complete(state: &StateView, key: &[u8], head: ValueHead) -> io::Result<KeyMetadata> {
     let read = || {
         Ok::<_, io::Error>(
-            state.get_once(&stored_key(key))?.and_then(|value| Head::of(&value).numbers),
+            state.get_once(&stored_key(key))?.and_then(|value| ValueHead::of(&value).numbers),
         )
     };
     let numbers = head.numbers.map_or_else(read, |numbers| Ok(Some(numbers)))?;
     let [created, modified, lease] = numbers.ok_or_else(|| damaged("a value is too short"))?;
-    Ok(Stored { created, modified, lease: Some(lease).filter(|lease| *lease != 0), len: head.len })
+    Ok(KeyMetadata {
+        created,
+        modified,
+        lease: Some(lease).filter(|lease| *lease != 0),
+        len: head.len,
+    })
 }
 
-fn find(state: &StateView, key: &[u8]) -> io::Result<Option<Stored>> {
+fn find(state: &StateView, key: &[u8]) -> io::Result<Option<KeyMetadata>> {
     state.head(&stored_key(key))?.map(|head| complete(state, key, head)).transpose()
 }
 
@@ -100,8 +105,8 @@ fn names(state: &StateView, keys: &KeyRange) -> Box<dyn Iterator<Item = io::Resu
 pub(super) fn removable(
     state: &StateView,
     keys: &KeyRange,
-    total: &mut Weight,
-) -> Result<Vec<(Vec<u8>, Stored)>, MachineError> {
+    total: &mut TransactionWeight,
+) -> Result<Vec<(Vec<u8>, KeyMetadata)>, MachineError> {
     // A range that is too large is rejected before any further work.
     let mut found = Vec::new();
     let mut heads = Vec::new();
@@ -120,11 +125,13 @@ pub(super) fn removable(
     // An earlier release has left the lease of a key only in its value, but each lease also lists
     // its keys.
     let leases = Lease::by_key(state, keys, unread)?;
-    let describe = |(key, head): (Vec<u8>, Head)| {
+    let describe = |(key, head): (Vec<u8>, ValueHead)| {
         let stored = match &leases {
-            Some(leases) if head.numbers.is_none() => {
-                Stored { lease: leases.get(&key[..]).copied(), len: head.len, ..Stored::default() }
-            }
+            Some(leases) if head.numbers.is_none() => KeyMetadata {
+                lease: leases.get(&key[..]).copied(),
+                len: head.len,
+                ..KeyMetadata::default()
+            },
             _ => complete(state, &key, head)?,
         };
         Ok((key, stored))
@@ -199,7 +206,7 @@ pub(super) fn replace(
 ) -> Result<Option<Vec<u8>>, MachineError> {
     let previous = state.get_once(&stored_key(key))?;
     let stored =
-        previous.as_ref().map(|value| complete(state, key, Head::of(value))).transpose()?;
+        previous.as_ref().map(|value| complete(state, key, ValueHead::of(value))).transpose()?;
     change(state, key, stored, value, None)?;
     Ok(previous.map(|previous| decode(key, &previous)).transpose()?.map(|entry| entry.value))
 }
@@ -208,7 +215,7 @@ pub(super) fn replace(
 pub(super) fn remove(
     state: &mut StateWriter<'_>,
     keys: &KeyRange,
-    total: &mut Weight,
+    total: &mut TransactionWeight,
 ) -> Result<u64, MachineError> {
     let found = removable(state, keys, total)?;
     let mut bytes = 0;
@@ -228,14 +235,18 @@ pub(super) fn remove_leased(
     key: &[u8],
     lease: u64,
 ) -> Result<(), MachineError> {
-    let stored = |head: Head| Stored { lease: Some(lease), len: head.len, ..Stored::default() };
+    let stored = |head: ValueHead| KeyMetadata {
+        lease: Some(lease),
+        len: head.len,
+        ..KeyMetadata::default()
+    };
     change(state, key, state.head(&stored_key(key))?.map(stored), None, None)
 }
 
 fn change(
     state: &mut StateWriter<'_>,
     key: &[u8],
-    previous: Option<Stored>,
+    previous: Option<KeyMetadata>,
     value: Option<&[u8]>,
     lease: Option<u64>,
 ) -> Result<(), MachineError> {

@@ -32,9 +32,9 @@ pub(super) fn weight(key: &[u8]) -> usize {
 
 /// Weight of what a transaction has read and removed.
 #[derive(Default)]
-pub(super) struct Weight(usize);
+pub(super) struct TransactionWeight(usize);
 
-impl Weight {
+impl TransactionWeight {
     pub(super) fn add(&mut self, bytes: usize) -> Result<(), Rejected> {
         if self.0 >= MAX_WEIGHT {
             return Err(Rejected::new("a transaction can read or remove at most 4 MiB: split it"));

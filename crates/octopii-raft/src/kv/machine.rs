@@ -9,7 +9,7 @@ use octopii_transport::NodeId;
 use crate::kv::access::message::{ACCESS, AccessCommand};
 use crate::kv::access::owners;
 use crate::kv::command::{LockCommand, StoreCommand};
-use crate::kv::leases::{Lease, Weight, weight};
+use crate::kv::leases::{Lease, TransactionWeight, weight};
 use crate::kv::message::{
     KeyRange, KvCommand, KvQuery, KvReply, KvResponse, KvTransaction, Operation, PAGE_END,
 };
@@ -262,7 +262,7 @@ fn commit(
     let succeeded = keys::all_hold(state, &conditions)?;
     let mut deleted = 0;
     let mut entries = Vec::new();
-    let mut total = Weight::default();
+    let mut total = TransactionWeight::default();
     for operation in if succeeded { then } else { otherwise } {
         match operation {
             Operation::Put { key, value, lease } => keys::set(state, &key, Some(&value), lease)?,
@@ -298,21 +298,21 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::store::state::Space;
-    use crate::store::{Changes, Key, StoreView};
+    use crate::store::state::KeyNamespace;
+    use crate::store::{StoreChanges, StoreKey, StoreView};
 
-    struct UnreadableValues(Changes);
+    struct UnreadableValues(StoreChanges);
 
     impl StoreView for UnreadableValues {
         fn get(&self, _: &[u8]) -> io::Result<Option<Bytes>> {
             Err(io::Error::other("a value was read"))
         }
 
-        fn range(&self, _: Key, _: Key) -> Entries<'static> {
+        fn range(&self, _: StoreKey, _: StoreKey) -> Entries<'static> {
             Box::new(std::iter::once(Err(io::Error::other("a value was read"))))
         }
 
-        fn keys(&self, start: Key, end: Key) -> Entries<'static> {
+        fn keys(&self, start: StoreKey, end: StoreKey) -> Entries<'static> {
             StoreView::range(&self.0, start, end)
         }
     }
@@ -320,8 +320,9 @@ mod tests {
     /// The values can be gigabytes, and all other commands would wait for them.
     #[test]
     fn range_with_too_many_keys_is_rejected_without_reading_its_values() {
-        let key =
-            |n: u32| Space::Application.key(&keys::stored_key(format!("{n:060000}").as_bytes()));
+        let key = |n: u32| {
+            KeyNamespace::Application.key(&keys::stored_key(format!("{n:060000}").as_bytes()))
+        };
         let stored = UnreadableValues((0..71).map(|n| (key(n), Some(Bytes::new()))).collect());
         let then = vec![Operation::Delete(KeyRange::prefix(""))];
         let command =
@@ -334,7 +335,7 @@ mod tests {
 
     #[test]
     fn commands_for_many_keys_are_slow() {
-        let mut state = StateView::new(Arc::new(Changes::new()), 1);
+        let mut state = StateView::new(Arc::new(StoreChanges::new()), 1);
         let puts = |count: u16, lease| {
             let put =
                 |n: u16| Operation::Put { key: n.to_be_bytes().into(), value: Vec::new(), lease };
@@ -361,9 +362,9 @@ mod tests {
     }
 
     /// Reads a key and a range, and turns their errors into an answer or a rejection.
-    struct Careless;
+    struct ErrorHidingMachine;
 
-    impl DiskStateMachine for Careless {
+    impl DiskStateMachine for ErrorHidingMachine {
         fn apply(
             &self,
             state: &mut StateWriter<'_>,
@@ -387,15 +388,20 @@ mod tests {
         let apply = |state: &mut StateView, machine: &dyn DiskStateMachine, command: &[u8]| {
             state.apply(machine, 2, version::LATEST, command, &mut Vec::new())
         };
-        let mut state = StateView::new(Arc::new(UnreadableValues(Changes::new())), 1);
+        let mut state = StateView::new(Arc::new(UnreadableValues(StoreChanges::new())), 1);
         for request in [&b"get"[..], b"count"] {
-            assert!(matches!(state.query(&Careless, request), Err(MachineError::Io(_))));
-            assert!(matches!(apply(&mut state, &Careless, request), Err(MachineError::Io(_))));
+            assert!(matches!(state.query(&ErrorHidingMachine, request), Err(MachineError::Io(_))));
+            assert!(matches!(
+                apply(&mut state, &ErrorHidingMachine, request),
+                Err(MachineError::Io(_))
+            ));
             assert!(state.has_failed());
-            assert!(apply(&mut state, &Careless, b"nothing").is_ok());
+            assert!(apply(&mut state, &ErrorHidingMachine, b"nothing").is_ok());
         }
-        let truncated =
-            Changes::unit(Space::Application.key(&keys::stored_key(b"k")), Some("x".into()));
+        let truncated = StoreChanges::unit(
+            KeyNamespace::Application.key(&keys::stored_key(b"k")),
+            Some("x".into()),
+        );
         let mut state = StateView::new(Arc::new(truncated), 1);
         let (delete, get) =
             (KvCommand::Delete { key: "k".into() }, KvQuery::Get { key: "k".into() });

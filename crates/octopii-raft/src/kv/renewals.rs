@@ -11,7 +11,7 @@ use octopii_macros::compile_once;
 
 use crate::consensus::Consensus;
 use crate::error::ConsensusError;
-use crate::kv::access::owners::{self, Owner};
+use crate::kv::access::owners::{self, LeaseOwner};
 use crate::kv::leases::Lease;
 use crate::protocol::version;
 use crate::state_machine::Rejected;
@@ -34,7 +34,7 @@ impl Consensus {
     #[compile_once]
     pub(super) async fn renew_leases_of(
         &self,
-        owner: Option<Owner>,
+        owner: Option<LeaseOwner>,
         leases: Vec<u64>,
     ) -> Result<Vec<bool>, ConsensusError> {
         if leases.len() > Self::MAX_RENEWALS {

@@ -13,8 +13,8 @@ use octopii_transport::{NodeId, Right, Rights};
 
 use crate::consensus::Consensus;
 use crate::error::ConsensusError;
-use crate::kv::access::message::{Guarded, TokenRefusal};
-use crate::kv::access::owners::Owner;
+use crate::kv::access::message::{GuardedReply, TokenRefusal};
+use crate::kv::access::owners::LeaseOwner;
 use crate::kv::command::{FOR_NODE, LockCommand, StoreCommand};
 use crate::kv::locks;
 use crate::kv::message::{Condition, KeyRange, KvCommand, KvQuery, Operation, PAGE_END};
@@ -115,7 +115,7 @@ impl StoreCaller {
             return Ok(reply);
         }
         let denied = |message| Err(Status::new(Code::PermissionDenied, message));
-        match wire::decode::<Guarded>(&reply)
+        match wire::decode::<GuardedReply>(&reply)
             .map_err(|e| Status::new(Code::Unknown, e.to_string()))?
         {
             Ok(reply) => Ok(reply.into_vec().into()),
@@ -130,7 +130,7 @@ impl StoreCaller {
     /// Like [`Consensus::renew_leases`], but a limited certificate renews only its own leases.
     pub async fn renew_leases(&self, leases: Vec<u64>) -> Result<Vec<bool>, ConsensusError> {
         self.consensus
-            .renew_leases_of(self.owns_leases().then(|| Owner::Node(self.owner())), leases)
+            .renew_leases_of(self.owns_leases().then(|| LeaseOwner::Node(self.owner())), leases)
             .await
     }
 

@@ -9,16 +9,16 @@ use octopii_vfs::Vfs;
 use serde::de::DeserializeOwned;
 
 use super::access::message::{
-    ACCESS, AccessCommand, Guarded, HttpToken, Idempotency, TokenRefusal, id_of,
+    ACCESS, AccessCommand, GuardedReply, HttpToken, Idempotency, TokenRefusal, id_of,
 };
-use super::access::owners::Owner;
+use super::access::owners::LeaseOwner;
 use super::access::{idempotency, owners, tokens};
 use crate::consensus::Consensus;
 use crate::error::{ConsensusError, SnapshotError};
 use crate::protocol::{version, wire};
 use crate::snapshot::{file, restore, stream};
 use crate::state_machine::Rejected;
-use crate::store::state::{Space, StateView};
+use crate::store::state::{KeyNamespace, StateView};
 
 /// Returns the tokens in the backup that [`stage_backup`](crate::stage_backup) has put into
 /// `state_dir`. Blocks.
@@ -28,7 +28,7 @@ pub fn staged_http_tokens(
 ) -> Result<Vec<HttpToken>, SnapshotError> {
     let mut backup = file::open(vfs, &restore::staged(state_dir))?;
     let mut found = Vec::new();
-    let key_of = |id| Space::Application.key(&tokens::stored_key(id));
+    let key_of = |id| KeyNamespace::Application.key(&tokens::stored_key(id));
     let first = key_of(0);
     let last = key_of(u64::MAX);
     while backup.header.is_store
@@ -104,7 +104,7 @@ impl Consensus {
         self.require_store()?;
         let owner =
             self.machine().read_for_renewal(move |state| owners::find(state, lease)).await?;
-        Ok(if let Some(Owner::Token(id)) = owner { Some(id) } else { None })
+        Ok(if let Some(LeaseOwner::Token(id)) = owner { Some(id) } else { None })
     }
 
     /// Proposes a transaction, or a command for a lease or a lock, for the token with this id. The
@@ -120,7 +120,7 @@ impl Consensus {
         command: Bytes,
     ) -> Result<Result<Bytes, TokenRefusal>, ConsensusError> {
         let command = AccessCommand::ForToken { token, idempotency, command: command.into() };
-        match (self.propose_access::<Guarded>(&command).await, idempotency) {
+        match (self.propose_access::<GuardedReply>(&command).await, idempotency) {
             // The leader rejects a command for lack of space before the store can see that it is a
             // copy.
             (Err(rejected @ ConsensusError::Rejected(_)), Some(mark)) => {

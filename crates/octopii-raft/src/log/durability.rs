@@ -15,7 +15,7 @@ use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 
 use crate::log::store::LogStore;
-use crate::protocol::proposal::{Command, Commands, ProposalId};
+use crate::protocol::proposal::{Command, EntryContent, ProposalId};
 use crate::protocol::types::TypeConfig;
 use crate::protocol::types::{Entry, LeaderId, LogId, Vote};
 
@@ -36,9 +36,9 @@ impl SyncGate {
 
 /// Opens the gate at the end of a test, even after a panic. Otherwise dropping the log would wait
 /// forever for its sync.
-struct OpenAtEnd(SyncGate);
+struct OpenGateOnDrop(SyncGate);
 
-impl Drop for OpenAtEnd {
+impl Drop for OpenGateOnDrop {
     fn drop(&mut self) {
         self.0.set_closed(false);
     }
@@ -75,7 +75,7 @@ fn entry(index: u64, payload: &[u8]) -> Entry {
     let id = ProposalId { client: 1, sequence: index, settled: 0, seen: None };
     let command = Command::new(id, Bytes::copy_from_slice(payload));
     let log_id = LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index };
-    Entry { log_id, payload: openraft::EntryPayload::Normal(Commands::Batch([command].into())) }
+    Entry { log_id, payload: openraft::EntryPayload::Normal(EntryContent::Batch([command].into())) }
 }
 
 /// Time for a wrong answer to arrive. A busy machine can hide such an answer, but cannot cause one.
@@ -89,7 +89,7 @@ async fn votes_and_entries_are_acknowledged_after_their_sync() {
     let wal = WriteAheadLog::open(dir.path(), options).unwrap();
     let executor = Executor::new(tokio::runtime::Handle::current());
     let mut log = LogStore::open(executor.clone(), wal).unwrap();
-    let _open_at_end = OpenAtEnd(gate.clone());
+    let _open_at_end = OpenGateOnDrop(gate.clone());
     let vote = |term| Vote { leader_id: LeaderId { term, node_id: 1 }, committed: false };
     log.save_vote(&vote(1)).await.unwrap();
 
@@ -128,7 +128,7 @@ async fn slow_disk_delays_only_appends() {
     let wal = WriteAheadLog::open(dir.path(), options).unwrap();
     let executor = Executor::new(tokio::runtime::Handle::current());
     let mut log = LogStore::open(executor.clone(), wal).unwrap();
-    let _open_at_end = OpenAtEnd(gate.clone());
+    let _open_at_end = OpenGateOnDrop(gate.clone());
     let vote = Vote { leader_id: LeaderId { term: 1, node_id: 1 }, committed: true };
     log.save_vote(&vote).await.unwrap();
 

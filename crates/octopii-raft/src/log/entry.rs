@@ -16,7 +16,7 @@ use std::io;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use openraft::EntryPayload;
 
-use crate::protocol::proposal::{Command, Commands, decode_batch, encode_batch};
+use crate::protocol::proposal::{Command, EntryContent, decode_batch, encode_batch};
 use crate::protocol::types::{Entry, LeaderId, LogId};
 use crate::protocol::wire::{self, WireMembership};
 
@@ -37,17 +37,17 @@ const HEADER: usize = 1 + 8 + 8 + 8;
 pub(crate) fn encode(entry: &Entry) -> Bytes {
     let has_seen = |commands: &[Command]| commands.iter().any(|command| command.id.seen.is_some());
     let kind = match &entry.payload {
-        EntryPayload::Normal(Commands::Batch(commands)) if has_seen(commands) => SEEN_BATCH,
-        EntryPayload::Normal(Commands::Marked { commands, .. }) if has_seen(commands) => {
+        EntryPayload::Normal(EntryContent::Batch(commands)) if has_seen(commands) => SEEN_BATCH,
+        EntryPayload::Normal(EntryContent::Marked { commands, .. }) if has_seen(commands) => {
             SEEN_MARKED
         }
         EntryPayload::Blank => BLANK,
-        EntryPayload::Normal(Commands::Legacy(_)) => COMMAND,
-        EntryPayload::Normal(Commands::Batch(_)) => BATCH,
-        EntryPayload::Normal(Commands::SkipRevisions(_)) => SKIP,
-        EntryPayload::Normal(Commands::Upgrade(_)) => UPGRADE,
-        EntryPayload::Normal(Commands::Marked { .. }) => MARKED,
-        EntryPayload::Normal(Commands::Newer { kind, .. }) => *kind,
+        EntryPayload::Normal(EntryContent::Legacy(_)) => COMMAND,
+        EntryPayload::Normal(EntryContent::Batch(_)) => BATCH,
+        EntryPayload::Normal(EntryContent::SkipRevisions(_)) => SKIP,
+        EntryPayload::Normal(EntryContent::Upgrade(_)) => UPGRADE,
+        EntryPayload::Normal(EntryContent::Marked { .. }) => MARKED,
+        EntryPayload::Normal(EntryContent::Newer { kind, .. }) => *kind,
         EntryPayload::Membership(_) => MEMBERSHIP,
     };
     let mut out = BytesMut::with_capacity(HEADER);
@@ -56,16 +56,18 @@ pub(crate) fn encode(entry: &Entry) -> Bytes {
     out.put_u64_le(entry.log_id.leader_id.term);
     out.put_u64_le(entry.log_id.leader_id.node_id);
     match &entry.payload {
-        EntryPayload::Blank | EntryPayload::Normal(Commands::SkipRevisions(None)) => {}
-        EntryPayload::Normal(Commands::SkipRevisions(Some(time))) => out.put_u64_le(*time),
-        EntryPayload::Normal(Commands::Legacy(command)) => command.encode_to(&mut out),
-        EntryPayload::Normal(Commands::Batch(commands)) => encode_batch(commands, &mut out),
-        EntryPayload::Normal(Commands::Upgrade(upgrade)) => out.put_slice(&wire::encode(upgrade)),
-        EntryPayload::Normal(Commands::Marked { since, commands }) => {
+        EntryPayload::Blank | EntryPayload::Normal(EntryContent::SkipRevisions(None)) => {}
+        EntryPayload::Normal(EntryContent::SkipRevisions(Some(time))) => out.put_u64_le(*time),
+        EntryPayload::Normal(EntryContent::Legacy(command)) => command.encode_to(&mut out),
+        EntryPayload::Normal(EntryContent::Batch(commands)) => encode_batch(commands, &mut out),
+        EntryPayload::Normal(EntryContent::Upgrade(upgrade)) => {
+            out.put_slice(&wire::encode(upgrade));
+        }
+        EntryPayload::Normal(EntryContent::Marked { since, commands }) => {
             out.put_u64_le(*since);
             encode_batch(commands, &mut out);
         }
-        EntryPayload::Normal(Commands::Newer { content, .. }) => out.put_slice(content),
+        EntryPayload::Normal(EntryContent::Newer { content, .. }) => out.put_slice(content),
         EntryPayload::Membership(membership) => {
             out.put_slice(&wire::encode(&WireMembership::from(membership)));
         }
@@ -83,22 +85,22 @@ pub(crate) fn decode(mut bytes: Bytes) -> io::Result<Entry> {
     let leader_id = LeaderId { term: bytes.get_u64_le(), node_id: bytes.get_u64_le() };
     let payload = match kind {
         BLANK if bytes.is_empty() => EntryPayload::Blank,
-        COMMAND => EntryPayload::Normal(Commands::Legacy(Command::decode(bytes)?)),
-        BATCH | SEEN_BATCH => EntryPayload::Normal(Commands::Batch(decode_batch(bytes)?)),
-        SKIP if bytes.is_empty() => EntryPayload::Normal(Commands::SkipRevisions(None)),
+        COMMAND => EntryPayload::Normal(EntryContent::Legacy(Command::decode(bytes)?)),
+        BATCH | SEEN_BATCH => EntryPayload::Normal(EntryContent::Batch(decode_batch(bytes)?)),
+        SKIP if bytes.is_empty() => EntryPayload::Normal(EntryContent::SkipRevisions(None)),
         SKIP if bytes.len() == 8 => {
-            EntryPayload::Normal(Commands::SkipRevisions(Some(bytes.get_u64_le())))
+            EntryPayload::Normal(EntryContent::SkipRevisions(Some(bytes.get_u64_le())))
         }
         MEMBERSHIP => EntryPayload::Membership(wire::decode::<WireMembership>(&bytes)?.try_into()?),
-        UPGRADE => EntryPayload::Normal(Commands::Upgrade(wire::decode(&bytes)?)),
+        UPGRADE => EntryPayload::Normal(EntryContent::Upgrade(wire::decode(&bytes)?)),
         MARKED | SEEN_MARKED => {
             let since = bytes.try_get_u64_le()?;
-            EntryPayload::Normal(Commands::Marked { since, commands: decode_batch(bytes)? })
+            EntryPayload::Normal(EntryContent::Marked { since, commands: decode_batch(bytes)? })
         }
         BLANK | SKIP => {
             return Err(invalid("the Raft log entry has the wrong length for its kind"));
         }
-        _ => EntryPayload::Normal(Commands::Newer { kind, content: bytes }),
+        _ => EntryPayload::Normal(EntryContent::Newer { kind, content: bytes }),
     };
     Ok(Entry { log_id: LogId { leader_id, index }, payload })
 }
@@ -106,12 +108,12 @@ pub(crate) fn decode(mut bytes: Bytes) -> io::Result<Entry> {
 /// Returns an entry without content that stands for the entry `log_id`. No stored entry looks like
 /// it, and a member that tried to apply it would stop.
 pub(crate) fn placeholder(log_id: LogId) -> Entry {
-    let nothing = Commands::Newer { kind: BLANK, content: Bytes::new() };
+    let nothing = EntryContent::Newer { kind: BLANK, content: Bytes::new() };
     Entry { log_id, payload: EntryPayload::Normal(nothing) }
 }
 
 pub(crate) fn is_placeholder(entry: &Entry) -> bool {
-    matches!(entry.payload, EntryPayload::Normal(Commands::Newer { kind: BLANK, .. }))
+    matches!(entry.payload, EntryPayload::Normal(EntryContent::Newer { kind: BLANK, .. }))
 }
 
 fn invalid(what: &'static str) -> io::Error {
@@ -128,7 +130,7 @@ mod tests {
     use crate::protocol::types::Membership;
     use crate::protocol::version::Upgrade;
 
-    fn round_trip(payload: EntryPayload<Commands, Membership>) {
+    fn round_trip(payload: EntryPayload<EntryContent, Membership>) {
         let entry = Entry {
             log_id: LogId { leader_id: LeaderId { term: 3, node_id: 9 }, index: 77 },
             payload,
@@ -141,27 +143,33 @@ mod tests {
         let id = ProposalId { client: u128::MAX - 5, sequence: 6, settled: 2, seen: None };
         round_trip(EntryPayload::Blank);
         let commands = ["put", ""].map(|payload| Command::new(id, payload.into()));
-        round_trip(EntryPayload::Normal(Commands::Legacy(commands[0].clone())));
+        round_trip(EntryPayload::Normal(EntryContent::Legacy(commands[0].clone())));
         let typed = commands.clone().map(|command| Command {
             is_typed: true,
             is_refused: command.payload.is_empty(),
             ..command
         });
         let seen = Command::new(ProposalId { seen: Some(70), ..id }, "put".into());
-        round_trip(EntryPayload::Normal(Commands::Batch(
+        round_trip(EntryPayload::Normal(EntryContent::Batch(
             [commands[0].clone(), seen.clone()].into(),
         )));
-        round_trip(EntryPayload::Normal(Commands::Marked { since: 4, commands: [seen].into() }));
-        round_trip(EntryPayload::Normal(Commands::Batch(commands.into())));
-        round_trip(EntryPayload::Normal(Commands::Marked { since: 4, commands: typed.into() }));
-        round_trip(EntryPayload::Normal(Commands::Upgrade(Upgrade {
+        round_trip(EntryPayload::Normal(EntryContent::Marked {
+            since: 4,
+            commands: [seen].into(),
+        }));
+        round_trip(EntryPayload::Normal(EntryContent::Batch(commands.into())));
+        round_trip(EntryPayload::Normal(EntryContent::Marked { since: 4, commands: typed.into() }));
+        round_trip(EntryPayload::Normal(EntryContent::Upgrade(Upgrade {
             replaces: 4,
             number: 9,
             types: vec![1],
         })));
-        round_trip(EntryPayload::Normal(Commands::Newer { kind: 200, content: "later".into() }));
-        round_trip(EntryPayload::Normal(Commands::SkipRevisions(None)));
-        round_trip(EntryPayload::Normal(Commands::SkipRevisions(Some(7))));
+        round_trip(EntryPayload::Normal(EntryContent::Newer {
+            kind: 200,
+            content: "later".into(),
+        }));
+        round_trip(EntryPayload::Normal(EntryContent::SkipRevisions(None)));
+        round_trip(EntryPayload::Normal(EntryContent::SkipRevisions(Some(7))));
         let nodes = BTreeMap::from([
             (1, Member::default()),
             (2, Member::default()),
@@ -212,7 +220,7 @@ mod tests {
         let id = ProposalId { client: 1, sequence: 2, settled: 3, seen: None };
         let entry = Entry {
             log_id: LogId { leader_id: LeaderId { term: 5, node_id: 6 }, index: 4 },
-            payload: EntryPayload::Normal(Commands::Legacy(Command::new(
+            payload: EntryPayload::Normal(EntryContent::Legacy(Command::new(
                 id,
                 Bytes::from_static(b"x"),
             ))),

@@ -15,7 +15,7 @@ use crate::log::entry;
 use crate::log::incarnation::INCARNATION;
 use crate::log::store::{EARLIER_MEMBER, LogStore, TOPIC, metadata};
 use crate::protocol::member::Member;
-use crate::protocol::proposal::Commands;
+use crate::protocol::proposal::EntryContent;
 use crate::protocol::types::{Entry, LeaderId, LogId, Membership, Vote};
 use crate::protocol::wire;
 
@@ -63,7 +63,10 @@ pub(crate) async fn begin(
     let now = UNIX_EPOCH.elapsed().map_or(0, |since| since.as_micros() as u64);
     let entries = [
         Entry { log_id: LogId { leader_id, index }, payload: EntryPayload::Membership(membership) },
-        Entry { log_id: end, payload: EntryPayload::Normal(Commands::SkipRevisions(Some(now))) },
+        Entry {
+            log_id: end,
+            payload: EntryPayload::Normal(EntryContent::SkipRevisions(Some(now))),
+        },
     ];
     log.save_committed(Some(end)).await?;
     log.append(entries, IOFlushed::noop()).await?;

@@ -33,7 +33,7 @@ struct AppendSequence {
 /// The request cannot be processed: a new sequence has replaced its sequence, its number is
 /// outdated, or too many requests wait.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Closed;
+pub(crate) struct SequenceClosed;
 
 /// Permission to pass a request to consensus. Dropping it admits the next request of the sequence.
 #[derive(Debug)]
@@ -52,17 +52,19 @@ impl AppendOrder {
         &self,
         from: NodeId,
         position: AppendPosition,
-    ) -> Result<AppendPermit<'_>, Closed> {
+    ) -> Result<AppendPermit<'_>, SequenceClosed> {
         let waiting = {
             let mut sequences = self.sequences.lock();
             let id = position.sequence;
             if sequences.get(&from).is_none_or(|current| current.id < id) {
                 sequences.insert(from, AppendSequence { id, next: 0, waiting: BTreeMap::new() });
             }
-            let current =
-                sequences.get_mut(&from).filter(|current| current.id == id).ok_or(Closed)?;
+            let current = sequences
+                .get_mut(&from)
+                .filter(|current| current.id == id)
+                .ok_or(SequenceClosed)?;
             if position.number < current.next || current.waiting.len() >= MAX_WAITING {
-                return Err(Closed);
+                return Err(SequenceClosed);
             }
             (position.number > current.next).then(|| {
                 let (wake, woken) = oneshot::channel();
@@ -71,7 +73,7 @@ impl AppendOrder {
             })
         };
         if let Some(woken) = waiting {
-            woken.await.map_err(|_| Closed)?;
+            woken.await.map_err(|_| SequenceClosed)?;
         }
         Ok(AppendPermit { order: self, from, position })
     }
@@ -134,7 +136,7 @@ mod tests {
         let mut stuck = Box::pin(order.wait_for_turn(1, position(7, 1)));
         assert!(stuck.as_mut().now_or_never().is_none());
         let _permit = order.wait_for_turn(1, position(8, 0)).now_or_never().unwrap().unwrap();
-        assert_eq!(stuck.as_mut().now_or_never().unwrap().unwrap_err(), Closed);
+        assert_eq!(stuck.as_mut().now_or_never().unwrap().unwrap_err(), SequenceClosed);
         assert!(order.wait_for_turn(1, position(7, 2)).now_or_never().unwrap().is_err());
         assert!(
             order.wait_for_turn(2, position(7, 0)).now_or_never().unwrap().is_ok(),

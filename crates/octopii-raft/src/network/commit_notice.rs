@@ -17,13 +17,13 @@ use crate::protocol::types::TypeConfig;
 /// Maximum delay of a notice. Watchers on followers see a change this much later.
 const MAX_DELAY: Duration = Duration::from_millis(3);
 
-type Request = AppendEntriesRequest<TypeConfig>;
+type RaftAppendRequest = AppendEntriesRequest<TypeConfig>;
 
 /// Drops the notices that another request follows soon. `flush` ends the delay of a notice.
 pub(super) fn merge_notices(
-    requests: impl Stream<Item = Request> + Unpin,
+    requests: impl Stream<Item = RaftAppendRequest> + Unpin,
     flush: &Notify,
-) -> impl Stream<Item = Request> {
+) -> impl Stream<Item = RaftAppendRequest> {
     stream::unfold(requests.fuse(), move |mut requests| async move {
         let mut request = requests.next().await?;
         let mut delay = pin!(sleep(MAX_DELAY));
@@ -50,12 +50,17 @@ mod tests {
     use super::*;
     use crate::protocol::types::{Entry, LeaderId, LogId, Vote};
 
-    fn request(entries: usize) -> Request {
+    fn request(entries: usize) -> RaftAppendRequest {
         let leader_id = LeaderId { term: 1, node_id: 1 };
         let entry =
             Entry { log_id: LogId { leader_id, index: 0 }, payload: openraft::EntryPayload::Blank };
         let vote = Vote { leader_id, committed: true };
-        Request { vote, prev_log_id: None, leader_commit: None, entries: vec![entry; entries] }
+        RaftAppendRequest {
+            vote,
+            prev_log_id: None,
+            leader_commit: None,
+            entries: vec![entry; entries],
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -10,15 +10,15 @@ use crate::network::message::RevisionSample;
 use crate::stats::Difference;
 
 #[derive(Default)]
-pub(crate) struct Differences {
-    members: Mutex<BTreeMap<NodeId, Mismatch>>,
+pub(crate) struct RevisionDifferences {
+    members: Mutex<BTreeMap<NodeId, RevisionMismatch>>,
     /// Wakes the comparison when another member has revealed a difference.
     pub(crate) found: Notify,
 }
 
 /// The latest comparison with a member that has shown different revisions.
 #[derive(Debug, Clone, Copy)]
-struct Mismatch {
+struct RevisionMismatch {
     /// Entry at which the difference was found.
     since: u64,
     own: RevisionSample,
@@ -27,27 +27,27 @@ struct Mismatch {
 
 /// What a comparison has changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Finding {
+pub(crate) enum AgreementChange {
     Differs,
     AgreesAgain,
 }
 
-impl Differences {
+impl RevisionDifferences {
     /// Records two samples of the same index.
     pub(crate) fn record(
         &self,
         member: NodeId,
         own: RevisionSample,
         other: RevisionSample,
-    ) -> Option<Finding> {
+    ) -> Option<AgreementChange> {
         let mut members = self.members.lock();
         let is_equal = own.revision == other.revision;
         let Some(known) = members.get_mut(&member) else {
             if is_equal {
                 return None;
             }
-            members.insert(member, Mismatch { since: own.index, own, other });
-            return Some(Finding::Differs);
+            members.insert(member, RevisionMismatch { since: own.index, own, other });
+            return Some(AgreementChange::Differs);
         };
 
         known.other.is_diverged = other.is_diverged;
@@ -55,7 +55,7 @@ impl Differences {
             return None;
         }
         if !is_equal {
-            *known = Mismatch { own, other, ..*known };
+            *known = RevisionMismatch { own, other, ..*known };
             return None;
         }
         // Two different states can reach the same revision by skipping different commands. So they
@@ -65,7 +65,7 @@ impl Differences {
             return None;
         }
         members.remove(&member);
-        Some(Finding::AgreesAgain)
+        Some(AgreementChange::AgreesAgain)
     }
 
     /// Returns the earliest entry at which a difference was found.
@@ -79,7 +79,7 @@ impl Differences {
     }
 
     pub(crate) fn all(&self) -> BTreeMap<NodeId, Difference> {
-        let difference = |Mismatch { own, other, .. }: &Mismatch| Difference {
+        let difference = |RevisionMismatch { own, other, .. }: &RevisionMismatch| Difference {
             index: own.index,
             own_revision: own.revision,
             other_revision: other.revision,
@@ -104,19 +104,19 @@ mod tests {
 
     #[test]
     fn difference_ends_only_when_a_rebuilt_state_agrees_at_a_later_entry() {
-        let differences = Differences::default();
+        let differences = RevisionDifferences::default();
         let compare = |index, revision, epoch| {
             differences.record(2, sample(index, 50, 1), sample(index, revision, epoch))
         };
         assert_eq!(compare(10, 50, 2), None);
-        assert_eq!(compare(11, 49, 2), Some(Finding::Differs));
+        assert_eq!(compare(11, 49, 2), Some(AgreementChange::Differs));
         assert_eq!(compare(12, 49, 2), None);
 
         assert_eq!(compare(13, 50, 2), None, "each state has skipped one command");
         assert_eq!(compare(10, 50, 3), None, "the member has not replayed the command yet");
         assert_eq!(differences.all()[&2].index, 12);
 
-        assert_eq!(compare(12, 50, 3), Some(Finding::AgreesAgain));
+        assert_eq!(compare(12, 50, 3), Some(AgreementChange::AgreesAgain));
         assert!(differences.all().is_empty());
     }
 }

@@ -16,14 +16,14 @@ const RECENT: Duration = Duration::from_secs(3);
 const MAX_REASON: usize = 200;
 
 #[derive(Default)]
-pub(crate) struct Failures {
+pub(crate) struct MemberFailures {
     silent: Mutex<BTreeMap<NodeId, Instant>>,
     dials: Mutex<BTreeMap<NodeId, (Instant, ConnectError)>>,
     /// Id and incarnation of the members that have lost acknowledged entries.
     reverted: Mutex<BTreeSet<(NodeId, u64)>>,
 }
 
-impl Failures {
+impl MemberFailures {
     pub(super) fn record_silence(&self, member: NodeId) {
         self.silent.lock().insert(member, Instant::now());
     }

@@ -30,9 +30,11 @@ use crate::config::RaftConfig;
 use crate::log::store::LogStore;
 use crate::log::sync_watch::LONGEST_ELECTION;
 use crate::network::commit_notice::merge_notices;
-use crate::network::differences::Differences;
-use crate::network::failures::Failures;
-use crate::network::message::{self, Append, AppendPosition, AppendReply, Request, RequestHeader};
+use crate::network::differences::RevisionDifferences;
+use crate::network::failures::MemberFailures;
+use crate::network::message::{
+    self, AppendPosition, AppendReply, AppendRequest, MemberRequest, RequestHeader,
+};
 use crate::network::snapshot_transfer::SnapshotTransfer;
 use crate::protocol::member::Member;
 use crate::protocol::muting::{polled_with, unmute};
@@ -53,7 +55,7 @@ pub(super) const NO_ROOM: &str = "the member's disk has no room";
 
 /// Sends requests to all other members.
 #[derive(Clone)]
-pub(crate) struct Network {
+pub(crate) struct MemberNetwork {
     pub(crate) node_id: NodeId,
     pub(crate) incarnation: u64,
     pub(crate) endpoint: Endpoint,
@@ -66,9 +68,9 @@ pub(crate) struct Network {
     pub(crate) config: Arc<RaftConfig>,
     pub(crate) machine: Arc<SharedMachine>,
     pub(crate) log: LogStore,
-    pub(crate) failures: Arc<Failures>,
-    pub(crate) differences: Arc<Differences>,
-    pub(crate) counters: Arc<crate::stats::Counters>,
+    pub(crate) failures: Arc<MemberFailures>,
+    pub(crate) differences: Arc<RevisionDifferences>,
+    pub(crate) counters: Arc<crate::stats::ConsensusCounters>,
     /// Number of append sequences and snapshots so far; see [`AppendPosition`].
     pub(crate) sequences: Arc<AtomicU64>,
     /// Index of the last committed entry that a leader has announced. This node may lack the entry.
@@ -86,7 +88,7 @@ pub(crate) struct Network {
     pub(crate) snapshot_damaged_at: Arc<parking_lot::Mutex<Option<Instant>>>,
 }
 
-impl RaftNetworkFactory<TypeConfig> for Network {
+impl RaftNetworkFactory<TypeConfig> for MemberNetwork {
     type Network = MemberClient;
 
     async fn new_client(&mut self, target: NodeId, member: &Member) -> MemberClient {
@@ -106,7 +108,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 
 /// Sends requests to one member. The endpoint pools the connections and re-establishes them.
 pub(crate) struct MemberClient {
-    pub(super) network: Network,
+    pub(super) network: MemberNetwork,
     pub(super) target: NodeId,
     pub(super) member: Member,
     /// Whether the append requests are numbered to keep their order. Heartbeats are not, because
@@ -129,7 +131,8 @@ impl MemberClient {
         let last = last_log_id(&request);
         let header = self.network.header(self.target, &self.member);
         let body =
-            Append { header, position: position.map(|(position, _)| position), request }.encode();
+            AppendRequest { header, position: position.map(|(position, _)| position), request }
+                .encode();
         let deadline = if self.is_ordered {
             // With a fixed limit, large requests would never arrive over a slow link.
             let transmission = Duration::from_secs(body.len() as u64 / MIN_APPEND_RATE);
@@ -237,7 +240,7 @@ impl MemberClient {
     }
 }
 
-impl Network {
+impl MemberNetwork {
     /// Returns whether this member has had no sign of a quorum for longer than an election takes.
     pub(crate) fn has_lost_quorum(&self) -> bool {
         self.counters.has_lost_quorum.load(Ordering::Relaxed)
@@ -260,7 +263,7 @@ impl Network {
         B: serde::Serialize + Sync,
         R: serde::de::DeserializeOwned,
     {
-        let request = wire::encode(&Request { header: self.header(to, member), body });
+        let request = wire::encode(&MemberRequest { header: self.header(to, member), body });
         let reply = self.call_raw(to, member, method, request.into(), deadline).await?;
         wire::decode(&reply).map_err(|e| {
             Status::new(
@@ -406,32 +409,32 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let body = message::TransferRequest {
+        let body = message::LeaderTransferRequest {
             from: (*request.from_leader()).into(),
             to: *request.to_node_id(),
             last: request.last_log_id().copied().map(Into::into),
         };
         let deadline = option.hard_ttl();
-        let reply: message::TransferReply = self
+        let reply: message::LeaderTransferReply = self
             .network
             .call(self.target, &self.member, message::TRANSFER, body, deadline)
             .await
             .map_err(|status| self.to_rpc_error(RPCTypes::TransferLeader, &status, deadline))?;
         Ok(match reply {
-            message::TransferReply::Accepted => {
+            message::LeaderTransferReply::Accepted => {
                 // The successor asks for votes only after it has stored its own.
                 if self.target == *request.to_node_id() {
                     self.network.log.expect_election();
                 }
                 Ok(())
             }
-            message::TransferReply::VoteChanged { expected, actual } => {
+            message::LeaderTransferReply::VoteChanged { expected, actual } => {
                 Err(TransferLeaderError::VoteChanged {
                     expected: expected.into(),
                     actual: actual.into(),
                 })
             }
-            message::TransferReply::LogNotFlushed { expected, actual } => {
+            message::LeaderTransferReply::LogNotFlushed { expected, actual } => {
                 Err(TransferLeaderError::LogNotFlushed {
                     expected: expected.map(Into::into),
                     actual: actual.map(Into::into),

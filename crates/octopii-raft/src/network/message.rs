@@ -14,19 +14,19 @@ use openraft::raft::AppendEntriesRequest;
 use serde::{Deserialize, Serialize};
 
 use crate::log::entry;
-use crate::protocol::proposal::{Command, Outcome, decode_batch, encode_batch, take_part};
+use crate::protocol::proposal::{Command, CommandOutcome, decode_batch, encode_batch, take_part};
 use crate::protocol::types::TypeConfig;
-use crate::protocol::version::Support;
+use crate::protocol::version::SupportedVersions;
 use crate::protocol::wire::{self, WireLogId, WireSnapshotMeta, WireVote};
-use crate::snapshot::segment::Segment;
+use crate::snapshot::segment::SegmentPosition;
 
-/// Sends entries of the leader's log; see [`Append`].
+/// Sends entries of the leader's log; see [`AppendRequest`].
 pub(crate) const APPEND: &str = "raft.append";
 /// Requests a vote: [`VoteRequest`] → [`VoteReply`].
 pub(crate) const VOTE: &str = "raft.vote";
 /// Asks whether the receiver would grant a vote: [`VoteRequest`] → [`VoteReply`].
 pub(crate) const PRE_VOTE: &str = "raft.pre_vote";
-/// Announces the next leader to a member: [`TransferRequest`] → [`TransferReply`].
+/// Announces the next leader to a member: [`LeaderTransferRequest`] → [`LeaderTransferReply`].
 pub(crate) const TRANSFER: &str = "raft.transfer_leader";
 /// Installs a snapshot, or stages a segment of it, after its transfer: [`InstallRequest`] →
 /// [`WireVote`].
@@ -40,11 +40,11 @@ pub(crate) const PROPOSE: &str = "raft.propose_batch";
 pub(crate) const READ_INDEX: &str = "raft.read_position";
 /// Asks for the durable vote of the receiver: `()` → an optional [`WireVote`].
 pub(crate) const CURRENT_VOTE: &str = "raft.current_vote";
-/// Asks the leader for a membership change: [`Change`] → [`LeaderReply`].
+/// Asks the leader for a membership change: [`MembershipChange`] → [`LeaderReply`].
 pub(crate) const CHANGE: &str = "raft.change";
 /// Asks whether the sender is a member: `()` → [`MembershipReply`].
 pub(crate) const MEMBERSHIP: &str = "raft.standing";
-/// Asks a node for its identity and state: [`HelloRequest`] → [`Hello`].
+/// Asks a node for its identity and state: [`HelloRequest`] → [`HelloReply`].
 pub(crate) const HELLO: &str = "raft.hello";
 
 /// Asks a node for the versions that it supports: `()` → [`VersionReply`].
@@ -88,7 +88,7 @@ pub(crate) struct RequestHeader {
 
 /// A request to another member.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Request<T> {
+pub(crate) struct MemberRequest<T> {
     pub(crate) header: RequestHeader,
     pub(crate) body: T,
 }
@@ -108,14 +108,14 @@ pub(crate) struct VoteReply {
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct TransferRequest {
+pub(crate) struct LeaderTransferRequest {
     pub(crate) from: WireVote,
     pub(crate) to: NodeId,
     pub(crate) last: Option<WireLogId>,
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) enum TransferReply {
+pub(crate) enum LeaderTransferReply {
     Accepted,
     VoteChanged { expected: WireVote, actual: WireVote },
     LogNotFlushed { expected: Option<WireLogId>, actual: Option<WireLogId> },
@@ -127,7 +127,7 @@ pub(crate) struct InstallRequest {
     pub(crate) meta: WireSnapshotMeta,
     /// SHA-256 of the transferred file.
     pub(crate) digest: [u8; 32],
-    pub(crate) segment: Segment,
+    pub(crate) segment: SegmentPosition,
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -149,7 +149,7 @@ pub(crate) struct HelloRequest {
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct Hello {
+pub(crate) struct HelloReply {
     pub(crate) node: NodeId,
     pub(crate) incarnation: u64,
     /// Whether this node has never voted or stored an entry.
@@ -163,7 +163,7 @@ pub(crate) struct Hello {
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct VersionReply {
-    pub(crate) support: Support,
+    pub(crate) support: SupportedVersions,
     /// Last entry that the node has applied.
     pub(crate) applied: Option<u64>,
 }
@@ -197,7 +197,7 @@ pub(crate) struct MembershipReply {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Change {
+pub(crate) enum MembershipChange {
     AddLearner { id: NodeId, addr: octopii_transport::Address },
     Promote { id: NodeId },
     Remove { id: NodeId },
@@ -243,7 +243,7 @@ pub(crate) struct AppendPosition {
 
 /// Entries of the leader's log. The encoding begins with the length of the head (4 bytes) and the
 /// head in bincode. The entries follow, each after its length (4 bytes).
-pub(crate) struct Append {
+pub(crate) struct AppendRequest {
     pub(crate) header: RequestHeader,
     pub(crate) position: Option<AppendPosition>,
     pub(crate) request: AppendEntriesRequest<TypeConfig>,
@@ -258,7 +258,7 @@ struct AppendHead {
     commit: Option<WireLogId>,
 }
 
-impl Append {
+impl AppendRequest {
     pub(crate) fn encode(&self) -> Bytes {
         let head = wire::encode(&AppendHead {
             header: self.header,
@@ -317,10 +317,10 @@ pub(crate) fn decode_propose(mut bytes: Bytes) -> io::Result<(RequestHeader, Arc
 
 /// Response of a node to commands for the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Proposed {
+pub(crate) enum ProposeReply {
     /// Outcomes of the first commands. The sender proposes the others again, and then gets their
     /// stored outcomes.
-    Applied(Vec<Outcome>),
+    Applied(Vec<CommandOutcome>),
     NotLeader,
     Failed(String),
 }
@@ -330,7 +330,7 @@ const MAX_OUTCOME_BYTES: usize = 4 << 20;
 /// The longest reply that fits into a response of 16 MiB, behind two kinds and its length.
 const MAX_REPLY_BYTES: usize = (16 << 20) - 6;
 
-impl Proposed {
+impl ProposeReply {
     /// Encodes the kind in one byte. The reason follows, or kind, length and content of each
     /// outcome.
     pub(crate) fn encode(&self) -> Bytes {
@@ -343,8 +343,8 @@ impl Proposed {
         for outcome in outcomes {
             let (kind, content) = match outcome {
                 // The proposer would refuse the response, and ask again until its deadline.
-                Outcome::Reply(reply) if reply.len() > MAX_REPLY_BYTES => {
-                    Outcome::AlreadyApplied.parts()
+                CommandOutcome::Reply(reply) if reply.len() > MAX_REPLY_BYTES => {
+                    CommandOutcome::AlreadyApplied.parts()
                 }
                 outcome => outcome.parts(),
             };
@@ -363,7 +363,7 @@ impl Proposed {
             0 if !bytes.is_empty() => {
                 let mut outcomes = Vec::new();
                 while let Ok(kind) = bytes.try_get_u8() {
-                    outcomes.push(Outcome::from_parts(kind, take_part(&mut bytes)?)?);
+                    outcomes.push(CommandOutcome::from_parts(kind, take_part(&mut bytes)?)?);
                 }
                 Ok(Self::Applied(outcomes))
             }

@@ -10,11 +10,11 @@ use octopii_rpc::Code;
 use octopii_transport::{Address, ConnectError};
 use tokio::time::timeout;
 
-use crate::network::member_client::Network;
+use crate::network::member_client::MemberNetwork;
 use crate::network::message::{self, HelloRequest};
 use crate::protocol::wire;
 
-impl Network {
+impl MemberNetwork {
     /// Returns the time within which a working node answers: 500 ms, or longer for distant members.
     pub(crate) fn patience(&self) -> Duration {
         self.config.heartbeat_interval.saturating_mul(2).max(Duration::from_millis(500))

@@ -12,22 +12,22 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::network::local_node::LocalNode;
-use crate::network::member_client::Network;
+use crate::network::member_client::MemberNetwork;
 use crate::network::message::{self, HELLO_TIMEOUT, MembershipReply};
 use crate::protocol::types::LogId;
 
 /// Tracks whether this node has been removed.
-pub(crate) struct Removal {
+pub(crate) struct RemovalDetector {
     local: LocalNode,
-    network: Network,
+    network: MemberNetwork,
     /// Time at which this node last accepted entries or a heartbeat.
     last_leader_request: watch::Sender<Option<Instant>>,
-    verdict: watch::Sender<Verdict>,
+    own_membership: watch::Sender<OwnMembership>,
 }
 
 /// What this node knows about its own membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Verdict {
+enum OwnMembership {
     Member,
     /// The committed membership at this index of the log lacks this node.
     Removed {
@@ -35,7 +35,7 @@ enum Verdict {
     },
 }
 
-impl Verdict {
+impl OwnMembership {
     /// Returns whether the request of a leader that has committed up to `commit` shows that this
     /// node was added again.
     ///
@@ -46,20 +46,20 @@ impl Verdict {
     }
 }
 
-impl Removal {
-    pub(crate) fn new(local: LocalNode, network: Network) -> Arc<Self> {
+impl RemovalDetector {
+    pub(crate) fn new(local: LocalNode, network: MemberNetwork) -> Arc<Self> {
         let last_leader_request = watch::Sender::new(None);
-        let verdict = watch::Sender::new(Verdict::Member);
-        Arc::new(Self { local, network, last_leader_request, verdict })
+        let own_membership = watch::Sender::new(OwnMembership::Member);
+        Arc::new(Self { local, network, last_leader_request, own_membership })
     }
 
     /// Records a request from a leader that has committed the log up to `commit`.
     pub(crate) fn record_leader_request(&self, commit: u64) {
         self.last_leader_request.send_replace(Some(Instant::now()));
-        self.verdict.send_if_modified(|verdict| {
-            let is_refuted = verdict.is_refuted_by(commit);
+        self.own_membership.send_if_modified(|own_membership| {
+            let is_refuted = own_membership.is_refuted_by(commit);
             if is_refuted {
-                *verdict = Verdict::Member;
+                *own_membership = OwnMembership::Member;
             }
             is_refuted
         });
@@ -78,13 +78,17 @@ impl Removal {
 
     /// Returns whether this node has detected its removal.
     pub(crate) fn is_removed(&self) -> bool {
-        *self.verdict.borrow() != Verdict::Member
+        *self.own_membership.borrow() != OwnMembership::Member
     }
 
     /// Waits until this node has detected its removal. Cancel-safe.
     pub(crate) async fn wait_until_removed(&self) {
         // The wait cannot fail, because `self` owns the sender.
-        let _ = self.verdict.subscribe().wait_for(|verdict| *verdict != Verdict::Member).await;
+        let _ = self
+            .own_membership
+            .subscribe()
+            .wait_for(|own_membership| *own_membership != OwnMembership::Member)
+            .await;
     }
 
     /// Runs [`check`](Self::check) repeatedly. Never returns.
@@ -105,12 +109,14 @@ impl Removal {
         if has_leader || self.is_removed() || self.local.raft.is_leader() {
             return self.is_removed();
         }
-        let verdict = tokio::select! {
+        let own_membership = tokio::select! {
             biased;
-            _ = request.changed() => Verdict::Member,
-            verdict = self.ask_members() => verdict,
+            _ = request.changed() => OwnMembership::Member,
+            own_membership = self.ask_members() => own_membership,
         };
-        if verdict != Verdict::Member && self.verdict.send_replace(verdict) == Verdict::Member {
+        if own_membership != OwnMembership::Member
+            && self.own_membership.send_replace(own_membership) == OwnMembership::Member
+        {
             let node = self.local.node_id;
             let message = format!(
                 "node {node} has been removed from the cluster and refuses requests. To use this machine again, start a node with \
@@ -123,7 +129,7 @@ impl Removal {
 
     /// Asks the other members whether this node has been removed. The answer with the newest
     /// membership decides, unless this node has a newer one.
-    async fn ask_members(&self) -> Verdict {
+    async fn ask_members(&self) -> OwnMembership {
         let membership = self.local.membership();
         let others = membership.nodes().filter(|(id, _)| **id != self.local.node_id);
         let answers = join_all(others.map(|(id, member)| {
@@ -141,9 +147,9 @@ impl Removal {
             Some(MembershipReply { is_member: false, as_of })
                 if as_of.map(LogId::from) >= *membership.log_id() =>
             {
-                Verdict::Removed { as_of: as_of.map_or(0, |id| id.index) }
+                OwnMembership::Removed { as_of: as_of.map_or(0, |id| id.index) }
             }
-            _ => Verdict::Member,
+            _ => OwnMembership::Member,
         }
     }
 
@@ -156,11 +162,11 @@ impl Removal {
 
 #[cfg(test)]
 mod tests {
-    use super::Verdict;
+    use super::OwnMembership;
 
     #[test]
     fn late_request_from_before_a_removal_does_not_undo_it() {
-        let removed = Verdict::Removed { as_of: 7 };
+        let removed = OwnMembership::Removed { as_of: 7 };
         assert_eq!([6, 7, 8].map(|commit| removed.is_refuted_by(commit)), [false, false, true]);
     }
 }

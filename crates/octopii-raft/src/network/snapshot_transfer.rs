@@ -16,13 +16,13 @@ use crate::protocol::wire::WireVote;
 /// The attempts to bring one member up to date with a snapshot.
 #[derive(Default)]
 pub(super) struct SnapshotTransfer {
-    running: Option<Running>,
+    running: Option<RunningTransfer>,
     /// Last entry that the member has, once it has installed a snapshot.
     pub(super) reached: Option<LogId>,
     pub(super) pause: SnapshotPause,
 }
 
-struct Running {
+struct RunningTransfer {
     /// Has one task, which returns the vote of the member.
     task: JoinSet<Result<WireVote, Status>>,
     /// Last entry in the snapshot.
@@ -48,7 +48,7 @@ impl SnapshotTransfer {
     ) {
         let mut task = JoinSet::new();
         task.spawn_on(sending, executor.handle());
-        self.running = Some(Running { task, last, begun: Instant::now(), room });
+        self.running = Some(RunningTransfer { task, last, begun: Instant::now(), room });
     }
 
     /// Waits for the running transfer, if there is one, and returns the vote of the `member`.

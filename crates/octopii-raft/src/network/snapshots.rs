@@ -17,17 +17,17 @@ use rustix::io::Errno;
 use tokio::io::AsyncWriteExt;
 use tokio::time::Instant;
 
-use crate::apply::room::SHORT;
+use crate::apply::headroom::SHORT;
 use crate::apply::state::DIVERGED;
-use crate::network::member_client::{MemberClient, NO_ROOM, Network, retry_later};
+use crate::network::member_client::{MemberClient, MemberNetwork, NO_ROOM, retry_later};
 use crate::network::message;
 use crate::protocol::member::Member;
 use crate::protocol::types::{LeaderId, LogId, Membership, TypeConfig, Vote};
 use crate::protocol::wire::WireVote;
 use crate::snapshot::received::SNAPSHOT_PURPOSE;
-use crate::snapshot::segment::Segment;
+use crate::snapshot::segment::SegmentPosition;
 use crate::snapshot::store::SnapshotData;
-use crate::snapshot::stream::{Parts, to_stream};
+use crate::snapshot::stream::{StreamedParts, to_stream};
 
 /// A segment takes one second at `snapshot_rate`, but ends after this many bytes.
 const MAX_SEGMENT: u64 = 64 << 20;
@@ -129,7 +129,7 @@ impl MemberClient {
     }
 }
 
-impl Network {
+impl MemberNetwork {
     /// Sends a snapshot to a member and lets it install it. Returns the vote of the member.
     async fn install_snapshot(
         &self,
@@ -150,7 +150,8 @@ impl Network {
             self.call::<_, WireVote>(to, member, message::INSTALL, body, timeout)
         };
         let answer = if let SnapshotData::Checkpoint(checkpoint) = snapshot {
-            let is_short = self.machine.room.reports().get(&to).is_some_and(|room| *room < SHORT);
+            let is_short =
+                self.machine.headroom.reports().get(&to).is_some_and(|room| *room < SHORT);
             let split = move || {
                 if is_short { checkpoint.into_lean_segments() } else { checkpoint.into_segments() }
             };
@@ -162,7 +163,7 @@ impl Network {
             let mut digest = send(segments.next(bytes)).await?;
             let mut number = 0;
             while !segments.is_complete() {
-                let staging = install(digest, Segment { attempt, number, is_last: false });
+                let staging = install(digest, SegmentPosition { attempt, number, is_last: false });
                 let (answer, next) = tokio::try_join!(staging, send(segments.next(bytes)))?;
                 if answer.leader != vote.leader {
                     return Ok(answer);
@@ -170,11 +171,11 @@ impl Network {
                 digest = next;
                 number += 1;
             }
-            install(digest, Segment { attempt, number, is_last: true }).await?
+            install(digest, SegmentPosition { attempt, number, is_last: true }).await?
         } else {
             install(
                 self.send_snapshot(to, addr, snapshot).await.map_err(unavailable)?,
-                Segment::WHOLE,
+                SegmentPosition::WHOLE,
             )
             .await?
         };
@@ -194,7 +195,12 @@ impl Network {
         self.send_parts(to, addr, parts).await
     }
 
-    async fn send_parts(&self, to: NodeId, addr: SocketAddr, parts: Parts) -> io::Result<[u8; 32]> {
+    async fn send_parts(
+        &self,
+        to: NodeId,
+        addr: SocketAddr,
+        parts: StreamedParts,
+    ) -> io::Result<[u8; 32]> {
         let mut parts = to_stream(self.machine.executor.clone(), parts);
         let (mut writer, reader) = tokio::io::duplex(1 << 20);
         let reading = async {

@@ -12,16 +12,18 @@ use std::sync::atomic::Ordering;
 use octopii_transport::NodeId;
 use openraft::async_runtime::watch::WatchReceiver;
 
-use crate::apply::room::{Admitted, DiskFull, SHORT, WEIGHT};
-use crate::network::member_client::Network;
-use crate::network::presence::Presence;
+use crate::apply::headroom::{DiskFull, SHORT, SpaceReservation, WEIGHT};
+use crate::network::liveness::MemberLiveness;
+use crate::network::member_client::MemberNetwork;
 use crate::protocol::types::{Entry, is_majority};
 use crate::protocol::version;
 
-impl Network {
+impl MemberNetwork {
     /// Admits commands of `bytes` on the leader.
-    pub(crate) fn admit(&self, bytes: u64) -> Result<Admitted<'_>, DiskFull> {
-        self.machine.room.admit(self.node_id, bytes, |member, full| self.is_needed(member, full))
+    pub(crate) fn admit(&self, bytes: u64) -> Result<SpaceReservation<'_>, DiskFull> {
+        self.machine
+            .headroom
+            .admit(self.node_id, bytes, |member, full| self.is_needed(member, full))
     }
 
     /// Returns whether the cluster may soon take growth that [`admit`](Self::admit) refuses now: a
@@ -31,7 +33,7 @@ impl Network {
         let Some(metrics) = self.metrics.get() else { return false };
         let membership = metrics.borrow_watched().membership_config.clone();
         let awaits_voter =
-            membership.voter_ids().any(|id| self.voter_presence(id) == Presence::Unknown);
+            membership.voter_ids().any(|id| self.voter_liveness(id) == MemberLiveness::Unknown);
         // Deletions wait with the growth in their batch, so nothing waits for a hand-over that has
         // failed before.
         let hands_over = !self.counters.has_failed_hand_over.load(Ordering::Relaxed)
@@ -41,12 +43,12 @@ impl Network {
 
     /// Returns whether this node has less free space than its reserve.
     pub(crate) fn is_disk_full(&self) -> bool {
-        self.machine.room.own() < 0
+        self.machine.headroom.own() < 0
     }
 
     /// Returns the members that have recently reported a negative room, each with that room.
     pub(crate) fn full_disk_reports(&self) -> impl Iterator<Item = (NodeId, i64)> {
-        self.machine.room.reports().into_iter().filter(|(_, room)| *room < 0)
+        self.machine.headroom.reports().into_iter().filter(|(_, room)| *room < 0)
     }
 
     /// Records the result of this full leader's latest attempt to hand over.
@@ -57,7 +59,7 @@ impl Network {
     /// Returns the voters to which this leader should hand over. There are none unless it is almost
     /// full, and they are a majority with plenty of room.
     pub(crate) fn successors_with_room(&self) -> BTreeSet<NodeId> {
-        let room = &self.machine.room;
+        let room = &self.machine.headroom;
         // A leader refuses large commands before it is full, so they never make it full.
         if room.own() >= WEIGHT * self.config.max_command as i64 {
             return BTreeSet::new();
@@ -78,14 +80,14 @@ impl Network {
     fn majority_without(&self, others: &BTreeSet<NodeId>) -> Option<BTreeSet<NodeId>> {
         let membership = self.metrics.get()?.borrow_watched().membership_config.clone();
         let running =
-            membership.voter_ids().filter(|id| self.voter_presence(*id) == Presence::Running);
+            membership.voter_ids().filter(|id| self.voter_liveness(*id) == MemberLiveness::Running);
         let rest = running.filter(|id| !others.contains(id)).collect();
         (self.machine.version().number >= version::FOURTH && is_majority(&membership, &rest))
             .then_some(rest)
     }
 
-    fn voter_presence(&self, voter: NodeId) -> Presence {
-        self.presence(voter, (2 * self.config.election_timeout_max).max(4 * self.patience()))
+    fn voter_liveness(&self, voter: NodeId) -> MemberLiveness {
+        self.liveness(voter, (2 * self.config.election_timeout_max).max(4 * self.patience()))
     }
 
     /// Returns whether commits depend on `member`, which is one of the `full` members.
@@ -101,7 +103,7 @@ impl Network {
     pub(super) fn room_beside_store(&self, member: NodeId) -> Option<i64> {
         Some(
             self.machine
-                .room
+                .headroom
                 .reports()
                 .get(&member)?
                 .saturating_sub_unsigned(self.machine.stored_bytes()),

@@ -37,20 +37,20 @@ thread_local! {
 }
 
 /// Restores whether this thread was muted when it is dropped. Never hold it across an `.await`.
-pub(crate) struct Muting(bool);
+pub(crate) struct LogMuteGuard(bool);
 
 /// For a call into openraft. Has no effect if the subscriber asks for the level `debug` of
 /// consensus.
-pub(crate) fn mute() -> Muting {
-    Muting(set_muted(true))
+pub(crate) fn mute() -> LogMuteGuard {
+    LogMuteGuard(set_muted(true))
 }
 
 /// For code that openraft calls, and whose lines the application must see.
-pub(crate) fn unmute() -> Muting {
-    Muting(set_muted(false))
+pub(crate) fn unmute() -> LogMuteGuard {
+    LogMuteGuard(set_muted(false))
 }
 
-impl Drop for Muting {
+impl Drop for LogMuteGuard {
     fn drop(&mut self) {
         set_muted(self.0);
     }
@@ -80,7 +80,7 @@ fn set_muted(is_muted: bool) -> bool {
 
 /// Polls `future` under the guard that `muting` returns.
 pub(crate) fn polled_with<F: Future + Unpin>(
-    muting: fn() -> Muting,
+    muting: fn() -> LogMuteGuard,
     mut future: F,
 ) -> impl Future<Output = F::Output> {
     poll_fn(move |cx| {

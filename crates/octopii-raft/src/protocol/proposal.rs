@@ -140,7 +140,7 @@ fn take(bytes: &mut Bytes, len: u32) -> io::Result<Bytes> {
 
 /// Content of a log entry for the state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Commands {
+pub(crate) enum EntryContent {
     /// Each applied command gets the next revision.
     Batch(Arc<[Command]>),
     /// A command of a version without revisions. It gets none, because the members have replaced
@@ -157,7 +157,7 @@ pub(crate) enum Commands {
     Newer { kind: u8, content: Bytes },
 }
 
-impl Commands {
+impl EntryContent {
     pub(crate) fn as_slice(&self) -> &[Command] {
         match self {
             Self::Batch(commands) | Self::Marked { commands, .. } => commands,
@@ -167,7 +167,7 @@ impl Commands {
     }
 }
 
-impl fmt::Display for Commands {
+impl fmt::Display for EntryContent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} commands", self.as_slice().len())
     }
@@ -175,7 +175,7 @@ impl fmt::Display for Commands {
 
 /// Result of applying a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Outcome {
+pub(crate) enum CommandOutcome {
     Reply(Bytes),
     Rejected(Rejected),
     /// The command was applied before, and its reply is no longer stored. It was not applied again.
@@ -185,7 +185,7 @@ pub(crate) enum Outcome {
     TooLate,
 }
 
-impl Outcome {
+impl CommandOutcome {
     /// Returns the kind and the content, for snapshots and messages.
     pub(crate) fn parts(&self) -> (u8, &[u8]) {
         match self {

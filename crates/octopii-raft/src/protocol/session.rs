@@ -12,7 +12,7 @@ use std::io::{Read, Write};
 
 use imbl::OrdMap;
 
-use crate::protocol::proposal::{Outcome, ProposalId};
+use crate::protocol::proposal::{CommandOutcome, ProposalId};
 use crate::protocol::wire::{read_array, read_bytes};
 use crate::state_machine::Rejected;
 
@@ -34,8 +34,8 @@ const DROPPED_REASON: &str = "the command was rejected, but the reason is no lon
 
 /// Recent outcomes of all clients. Cloning takes constant time, and the clone is a snapshot.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Sessions {
-    clients: OrdMap<u128, Session>,
+pub(crate) struct SessionTable {
+    clients: OrdMap<u128, ClientSession>,
     /// Clients in the order of their last commands.
     clients_by_use: OrdMap<u64, u128>,
     /// Size of the replies in `clients`, in bytes.
@@ -47,18 +47,18 @@ pub(crate) struct Sessions {
 }
 
 #[derive(Debug, Clone, Default)]
-struct Session {
+struct ClientSession {
     last_used: u64,
     /// Index of the entry with the last command.
     last_index: u64,
-    /// [`Sessions::evicted`] when this session began. It lacks the outcomes of an earlier session
-    /// of its client.
+    /// [`SessionTable::evicted`] when this session began. It lacks the outcomes of an earlier
+    /// session of its client.
     complete_after: u64,
     settled: u64,
-    outcomes: OrdMap<u64, Outcome>,
+    outcomes: OrdMap<u64, CommandOutcome>,
 }
 
-impl Sessions {
+impl SessionTable {
     /// Sets the index of the entry that contains the next commands.
     pub(crate) fn enter(&mut self, index: u64) {
         self.index = index;
@@ -86,7 +86,7 @@ impl Sessions {
     /// Must be called for every command, in log order.
     ///
     /// [`finish`]: Sessions::finish
-    pub(crate) fn begin(&mut self, id: ProposalId) -> Option<Outcome> {
+    pub(crate) fn begin(&mut self, id: ProposalId) -> Option<CommandOutcome> {
         self.mark_used(id.client);
         let session = self.clients.get_mut(&id.client)?;
         session.last_index = self.index;
@@ -98,10 +98,10 @@ impl Sessions {
                 session.outcomes.remove(&sequence).map_or(0, |outcome| size(&outcome));
         }
         if id.sequence < session.settled {
-            return Some(Outcome::AlreadyApplied);
+            return Some(CommandOutcome::AlreadyApplied);
         }
         let is_late = id.seen.is_some_and(|seen| seen < session.complete_after);
-        session.outcomes.get(&id.sequence).cloned().or(is_late.then_some(Outcome::TooLate))
+        session.outcomes.get(&id.sequence).cloned().or(is_late.then_some(CommandOutcome::TooLate))
     }
 
     /// Returns whether no command has ever arrived.
@@ -110,7 +110,7 @@ impl Sessions {
     }
 
     /// Stores the outcome of an applied command.
-    pub(crate) fn finish(&mut self, id: ProposalId, outcome: Outcome) {
+    pub(crate) fn finish(&mut self, id: ProposalId, outcome: CommandOutcome) {
         let Some(session) = self.clients.get_mut(&id.client) else { return };
         self.reply_bytes += size(&outcome);
         session.outcomes.insert(id.sequence, outcome);
@@ -136,8 +136,10 @@ impl Sessions {
                     return;
                 }
                 let rest = match outcome {
-                    Outcome::Rejected(_) => Outcome::Rejected(Rejected::new(DROPPED_REASON)),
-                    _ => Outcome::AlreadyApplied,
+                    CommandOutcome::Rejected(_) => {
+                        CommandOutcome::Rejected(Rejected::new(DROPPED_REASON))
+                    }
+                    _ => CommandOutcome::AlreadyApplied,
                 };
                 if size(&outcome) > small.max(size(&rest)) {
                     self.reply_bytes -= size(&outcome) - size(&rest);
@@ -158,10 +160,10 @@ impl Sessions {
                 session.last_used = index;
             }
             None => {
-                let session = Session {
+                let session = ClientSession {
                     last_used: index,
                     complete_after: self.evicted,
-                    ..Session::default()
+                    ..ClientSession::default()
                 };
                 self.clients.insert(client, session);
             }
@@ -196,7 +198,7 @@ impl Sessions {
         Ok(())
     }
 
-    /// Reads the output of [`write_to`](Sessions::write_to).
+    /// Reads the output of [`write_to`](SessionTable::write_to).
     pub(crate) fn read_from(from: &mut dyn Read) -> io::Result<Self> {
         let mut sessions = Self::default();
         for _ in 0..u64::from_le_bytes(read_array(from)?) {
@@ -207,14 +209,15 @@ impl Sessions {
             for _ in 0..u64::from_le_bytes(read_array(from)?) {
                 let sequence = u64::from_le_bytes(read_array(from)?);
                 let [kind] = read_array(from)?;
-                let outcome = Outcome::from_parts(kind, read_bytes(from)?)?;
+                let outcome = CommandOutcome::from_parts(kind, read_bytes(from)?)?;
                 sessions.reply_bytes += size(&outcome);
                 outcomes.insert(sequence, outcome);
             }
             sessions.clients_by_use.insert(last_used, client);
-            sessions
-                .clients
-                .insert(client, Session { last_used, settled, outcomes, ..Session::default() });
+            sessions.clients.insert(
+                client,
+                ClientSession { last_used, settled, outcomes, ..ClientSession::default() },
+            );
         }
         Ok(sessions)
     }
@@ -226,13 +229,13 @@ impl Sessions {
         out.extend(sessions.chain([self.evicted]).flat_map(u64::to_le_bytes));
     }
 
-    /// Reads the output of [`write_positions`](Sessions::write_positions).
+    /// Reads the output of [`write_positions`](SessionTable::write_positions).
     pub(crate) fn read_positions(&mut self, from: &mut dyn Read) -> io::Result<()> {
         let mut next = || read_array(from).map(u64::from_le_bytes);
         for (client, session) in self.clients.clone() {
             self.clients.insert(
                 client,
-                Session { last_index: next()?, complete_after: next()?, ..session },
+                ClientSession { last_index: next()?, complete_after: next()?, ..session },
             );
         }
         self.evicted = next()?;
@@ -241,7 +244,7 @@ impl Sessions {
 }
 
 /// Returns the size of the application's bytes in an outcome.
-fn size(outcome: &Outcome) -> usize {
+fn size(outcome: &CommandOutcome) -> usize {
     outcome.parts().1.len()
 }
 
@@ -255,13 +258,13 @@ mod tests {
         ProposalId { client, sequence, settled, seen: None }
     }
 
-    fn reply(text: &'static str) -> Outcome {
-        Outcome::Reply(Bytes::from_static(text.as_bytes()))
+    fn reply(text: &'static str) -> CommandOutcome {
+        CommandOutcome::Reply(Bytes::from_static(text.as_bytes()))
     }
 
     #[test]
     fn copies_return_the_first_outcome_in_any_order() {
-        let mut sessions = Sessions::default();
+        let mut sessions = SessionTable::default();
         assert_eq!(sessions.begin(id(1, 5, 4)), None);
         sessions.finish(id(1, 5, 4), reply("five"));
         assert_eq!(sessions.begin(id(1, 4, 4)), None, "smaller numbers can arrive later");
@@ -272,17 +275,17 @@ mod tests {
 
     #[test]
     fn settled_proposals_are_dropped_and_never_applied_again() {
-        let mut sessions = Sessions::default();
+        let mut sessions = SessionTable::default();
         assert_eq!(sessions.begin(id(1, 0, 0)), None);
         sessions.finish(id(1, 0, 0), reply("zero"));
         assert_eq!(sessions.begin(id(1, 1, 1)), None);
-        assert_eq!(sessions.begin(id(1, 0, 0)), Some(Outcome::AlreadyApplied));
+        assert_eq!(sessions.begin(id(1, 0, 0)), Some(CommandOutcome::AlreadyApplied));
         assert!(sessions.clients[&1].outcomes.is_empty());
     }
 
     #[test]
     fn least_recent_client_is_dropped_first() {
-        let mut sessions = Sessions::default();
+        let mut sessions = SessionTable::default();
         for client in 0..MAX_CLIENTS as u128 {
             sessions.begin(id(client, 0, 0));
         }
@@ -296,15 +299,15 @@ mod tests {
     /// Each `octopii kv put` is a client that proposes once and settles nothing.
     #[test]
     fn dropped_replies_do_not_allow_a_second_apply() {
-        let mut sessions = Sessions::default();
+        let mut sessions = SessionTable::default();
         let large = Bytes::from(vec![7; 1 << 20]);
         for client in 0..200 {
             assert_eq!(sessions.begin(id(client, 0, 0)), None);
-            sessions.finish(id(client, 0, 0), Outcome::Reply(large.clone()));
+            sessions.finish(id(client, 0, 0), CommandOutcome::Reply(large.clone()));
             assert!(sessions.reply_bytes <= MAX_REPLY_BYTES, "{}", sessions.reply_bytes);
         }
-        assert_eq!(sessions.begin(id(0, 0, 0)), Some(Outcome::AlreadyApplied));
-        assert_eq!(sessions.begin(id(199, 0, 0)), Some(Outcome::Reply(large)));
+        assert_eq!(sessions.begin(id(0, 0, 0)), Some(CommandOutcome::AlreadyApplied));
+        assert_eq!(sessions.begin(id(199, 0, 0)), Some(CommandOutcome::Reply(large)));
         let kept: usize =
             sessions.clients.values().flat_map(|session| session.outcomes.values()).map(size).sum();
         assert_eq!(sessions.reply_bytes, kept);
@@ -313,33 +316,34 @@ mod tests {
     /// One long command keeps a client from settling all commands after it.
     #[test]
     fn replies_of_one_client_are_bounded() {
-        let mut sessions = Sessions::default();
+        let mut sessions = SessionTable::default();
         let large = Bytes::from(vec![7; 1 << 20]);
         for sequence in 1..200 {
             assert_eq!(sessions.begin(id(1, sequence, 0)), None);
-            sessions.finish(id(1, sequence, 0), Outcome::Reply(large.clone()));
+            sessions.finish(id(1, sequence, 0), CommandOutcome::Reply(large.clone()));
             assert!(sessions.reply_bytes <= MAX_REPLY_BYTES, "{}", sessions.reply_bytes);
         }
-        assert_eq!(sessions.begin(id(1, 1, 0)), Some(Outcome::AlreadyApplied));
-        assert_eq!(sessions.begin(id(1, 199, 0)), Some(Outcome::Reply(large)));
+        assert_eq!(sessions.begin(id(1, 1, 0)), Some(CommandOutcome::AlreadyApplied));
+        assert_eq!(sessions.begin(id(1, 199, 0)), Some(CommandOutcome::Reply(large)));
     }
 
     /// Otherwise a copy of a command would have another answer after a change of the leader.
     #[test]
     fn restored_sessions_drop_the_same_replies() {
-        let written = |sessions: &Sessions| {
+        let written = |sessions: &SessionTable| {
             let mut bytes = Vec::new();
             sessions.write_to(&mut bytes).unwrap();
             bytes
         };
-        let (mut first, mut second) = (Sessions::default(), Sessions::default());
+        let (mut first, mut second) = (SessionTable::default(), SessionTable::default());
         for client in 0..100 {
             if client == 50 {
-                second = Sessions::read_from(&mut written(&first).as_slice()).unwrap();
+                second = SessionTable::read_from(&mut written(&first).as_slice()).unwrap();
             }
             for sessions in [&mut first, &mut second] {
                 sessions.begin(id(client, 0, 0));
-                sessions.finish(id(client, 0, 0), Outcome::Reply(Bytes::from(vec![7; 1 << 20])));
+                sessions
+                    .finish(id(client, 0, 0), CommandOutcome::Reply(Bytes::from(vec![7; 1 << 20])));
             }
         }
         assert!(written(&first) == written(&second));
@@ -347,12 +351,12 @@ mod tests {
 
     #[test]
     fn sessions_survive_a_snapshot() {
-        let mut sessions = Sessions::default();
+        let mut sessions = SessionTable::default();
         for (sequence, outcome) in [
             reply("done"),
             reply(""),
-            Outcome::Rejected(Rejected::new("no")),
-            Outcome::AlreadyApplied,
+            CommandOutcome::Rejected(Rejected::new("no")),
+            CommandOutcome::AlreadyApplied,
         ]
         .into_iter()
         .enumerate()
@@ -362,14 +366,17 @@ mod tests {
         }
         let mut bytes = Vec::new();
         sessions.write_to(&mut bytes).unwrap();
-        let mut restored = Sessions::read_from(&mut bytes.as_slice()).unwrap();
+        let mut restored = SessionTable::read_from(&mut bytes.as_slice()).unwrap();
         assert_eq!(restored.begin(id(7, 0, 0)), Some(reply("done")));
-        assert_eq!(restored.begin(id(7, 2, 0)), Some(Outcome::Rejected(Rejected::new("no"))));
-        assert!(Sessions::read_from(&mut &bytes[..bytes.len() - 1]).is_err());
+        assert_eq!(
+            restored.begin(id(7, 2, 0)),
+            Some(CommandOutcome::Rejected(Rejected::new("no")))
+        );
+        assert!(SessionTable::read_from(&mut &bytes[..bytes.len() - 1]).is_err());
     }
 
     /// Applies one command in the entry `index`.
-    fn apply(sessions: &mut Sessions, index: u64, id: ProposalId) -> Option<Outcome> {
+    fn apply(sessions: &mut SessionTable, index: u64, id: ProposalId) -> Option<CommandOutcome> {
         sessions.enter(index);
         sessions.begin(id).or_else(|| {
             sessions.finish(id, reply("done"));
@@ -381,7 +388,7 @@ mod tests {
         ProposalId { seen: Some(seen), ..id(client, sequence, 0) }
     }
 
-    fn evict_all(sessions: &mut Sessions, index: u64) {
+    fn evict_all(sessions: &mut SessionTable, index: u64) {
         for client in 0..MAX_CLIENTS as u128 {
             assert_eq!(
                 apply(sessions, index, after(index - 1, u128::from(index) << 64 | client, 0)),
@@ -392,7 +399,7 @@ mod tests {
 
     #[test]
     fn copy_is_refused_after_its_session_was_evicted() {
-        let mut sessions = Sessions::default();
+        let mut sessions = SessionTable::default();
         assert_eq!(apply(&mut sessions, 10, after(9, 1, 0)), None);
         evict_all(&mut sessions, 11);
         assert_eq!(
@@ -400,10 +407,10 @@ mod tests {
             None,
             "the client begins a new session"
         );
-        assert_eq!(apply(&mut sessions, 13, after(9, 1, 0)), Some(Outcome::TooLate));
+        assert_eq!(apply(&mut sessions, 13, after(9, 1, 0)), Some(CommandOutcome::TooLate));
         assert_eq!(
             apply(&mut sessions, 14, after(9, 2, 0)),
-            Some(Outcome::TooLate),
+            Some(CommandOutcome::TooLate),
             "it may be a copy too"
         );
         assert_eq!(
@@ -416,7 +423,7 @@ mod tests {
 
     #[test]
     fn session_that_was_never_evicted_accepts_old_positions() {
-        let mut sessions = Sessions::default();
+        let mut sessions = SessionTable::default();
         for index in 1..2 * MAX_CLIENTS as u64 {
             assert_eq!(apply(&mut sessions, index, after(index - 1, u128::from(index), 0)), None);
             assert_eq!(apply(&mut sessions, index, after(0, 0, index)), None);
@@ -426,11 +433,11 @@ mod tests {
 
     #[test]
     fn checkpoint_keeps_small_replies_and_rejections() {
-        let (mut sessions, large) = (Sessions::default(), "x".repeat(1000));
+        let (mut sessions, large) = (SessionTable::default(), "x".repeat(1000));
         let outcomes = [
             reply("small"),
-            Outcome::Reply(large.clone().into()),
-            Outcome::Rejected(Rejected::new(large)),
+            CommandOutcome::Reply(large.clone().into()),
+            CommandOutcome::Rejected(Rejected::new(large)),
         ];
         for (client, outcome) in (0..).zip(outcomes) {
             sessions.begin(id(client, 0, 0));
@@ -439,8 +446,8 @@ mod tests {
         sessions.shrink(0);
         let expected = [
             reply("small"),
-            Outcome::AlreadyApplied,
-            Outcome::Rejected(Rejected::new(DROPPED_REASON)),
+            CommandOutcome::AlreadyApplied,
+            CommandOutcome::Rejected(Rejected::new(DROPPED_REASON)),
         ];
         assert_eq!([0, 1, 2].map(|client| sessions.begin(id(client, 0, 0))), expected.map(Some));
         assert_eq!(sessions.reply_bytes, "small".len() + DROPPED_REASON.len());

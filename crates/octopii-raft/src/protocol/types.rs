@@ -7,12 +7,12 @@ use openraft::type_config::alias;
 
 use crate::protocol::member::Member;
 use crate::protocol::muting::MutedRuntime;
-use crate::protocol::proposal::{Commands, Outcome};
+use crate::protocol::proposal::{CommandOutcome, EntryContent};
 
 openraft::declare_raft_types!(
     pub(crate) TypeConfig:
-        D = Commands,
-        R = Vec<Outcome>,
+        D = EntryContent,
+        R = Vec<CommandOutcome>,
         Node = Member,
         AsyncRuntime = MutedRuntime,
 );

@@ -62,7 +62,7 @@ pub(crate) struct Upgrade {
 
 /// The versions that one program supports.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Support {
+pub(crate) struct SupportedVersions {
     pub(crate) number: u32,
     /// Output of [`TypedMachine::supported`](crate::internal::TypedMachine::supported), or empty.
     #[serde(with = "serde_bytes")]

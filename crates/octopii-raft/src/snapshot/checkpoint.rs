@@ -13,13 +13,13 @@ use octopii_vfs::{Vfs, write_file_durable};
 
 use crate::protocol::version::ClusterVersion;
 use crate::snapshot::file::{VerifiedSnapshot, trailer};
-use crate::snapshot::header::Header;
-use crate::snapshot::segment::{Segment, Segments};
-use crate::snapshot::stream::{self, Parts};
+use crate::snapshot::header::SnapshotHeader;
+use crate::snapshot::segment::{SegmentEncoder, SegmentPosition};
+use crate::snapshot::stream::{self, StreamedParts};
 use crate::state_machine::kind::MachineKind;
 use crate::store::disk_machine::DiskStateMachine;
-use crate::store::state::{Space, StateView};
-use crate::store::{Changes, Entries, HEADER_KEY, MIN_HEADER, Store, StoreView, damaged};
+use crate::store::state::{KeyNamespace, StateView};
+use crate::store::{Entries, HEADER_KEY, MIN_HEADER, Store, StoreChanges, StoreView, damaged};
 
 /// Returns the path of the record in the directory of the snapshots.
 pub(crate) fn record_path(dir: &Path) -> PathBuf {
@@ -27,7 +27,7 @@ pub(crate) fn record_path(dir: &Path) -> PathBuf {
 }
 
 /// Encodes a header for the store, with at least [`MIN_HEADER`] bytes.
-fn padded(header: &Header) -> Bytes {
+fn padded(header: &SnapshotHeader) -> Bytes {
     let mut encoded = header.encode();
     encoded.resize(encoded.len().max(MIN_HEADER), 0);
     encoded.into()
@@ -36,7 +36,7 @@ fn padded(header: &Header) -> Bytes {
 /// A durable state in the store.
 #[derive(Clone)]
 pub(crate) struct Checkpoint {
-    pub(crate) header: Header,
+    pub(crate) header: SnapshotHeader,
     pub(crate) stored: Arc<dyn StoreView>,
     /// Size of the encoded header. Each checkpoint writes it again.
     pub(crate) header_bytes: u64,
@@ -48,22 +48,22 @@ impl Checkpoint {
     }
 
     /// Returns the content as several snapshot files. Blocks.
-    pub(crate) fn into_segments(self) -> Segments {
+    pub(crate) fn into_segments(self) -> SegmentEncoder {
         let entries = self.state().content();
-        Segments::new(self.header, entries)
+        SegmentEncoder::new(self.header, entries)
     }
 
     /// Like [`into_segments`](Self::into_segments), without what a node drops when it is short of
     /// space.
-    pub(crate) fn into_lean_segments(mut self) -> Segments {
+    pub(crate) fn into_lean_segments(mut self) -> SegmentEncoder {
         let entries = self.state().content_without_history();
         self.header.sessions.shrink(0);
-        Segments::new(self.header, entries)
+        SegmentEncoder::new(self.header, entries)
     }
 
     /// Returns the content of a snapshot file. Blocks.
-    pub(crate) fn into_parts(self, kind: MachineKind) -> Parts {
-        let kind = (Bytes::from_owner(Space::Kind.key(&[])), kind.into());
+    pub(crate) fn into_parts(self, kind: MachineKind) -> StreamedParts {
+        let kind = (Bytes::from_owner(KeyNamespace::Kind.key(&[])), kind.into());
         stream::encode(&self.header, Box::new(self.state().content().chain([Ok(kind)])))
     }
 }
@@ -72,9 +72,9 @@ impl Checkpoint {
 pub(crate) type StagingGuard = Arc<()>;
 
 /// A snapshot that the store has received in part or as a whole.
-struct Staged {
-    header: Header,
-    last: Segment,
+struct StagedSnapshot {
+    header: SnapshotHeader,
+    last: SegmentPosition,
     guard: StagingGuard,
 }
 
@@ -83,7 +83,7 @@ pub(crate) struct CheckpointStore {
     store: Box<dyn Store>,
     vfs: Arc<dyn Vfs>,
     record: PathBuf,
-    staged: Option<Staged>,
+    staged: Option<StagedSnapshot>,
 }
 
 impl CheckpointStore {
@@ -99,20 +99,21 @@ impl CheckpointStore {
         let stored = self.store.view();
         let Some(bytes) = stored.get(HEADER_KEY)? else {
             return Ok(Checkpoint {
-                header: Header { is_store: true, ..Header::default() },
+                header: SnapshotHeader { is_store: true, ..SnapshotHeader::default() },
                 stored,
                 header_bytes: 0,
             });
         };
-        let header = Header::read(&self.record, &mut &bytes[..]).map_err(io::Error::other)?;
+        let header =
+            SnapshotHeader::read(&self.record, &mut &bytes[..]).map_err(io::Error::other)?;
         Ok(Checkpoint { header, stored, header_bytes: bytes.len() as u64 })
     }
 
     /// Writes the changes since the latest checkpoint and their header in one atomic step.
     pub(crate) fn write(
         &mut self,
-        header: Header,
-        changes: &mut Changes,
+        header: SnapshotHeader,
+        changes: &mut StoreChanges,
     ) -> io::Result<Checkpoint> {
         // The log of another leader can overtake an interrupted transfer.
         if self
@@ -136,7 +137,7 @@ impl CheckpointStore {
         machine: &dyn DiskStateMachine,
         snapshot: VerifiedSnapshot,
     ) -> io::Result<Checkpoint> {
-        self.stage(machine, Segment::WHOLE, snapshot, || false)?;
+        self.stage(machine, SegmentPosition::WHOLE, snapshot, || false)?;
         self.commit_staged()
     }
 
@@ -145,7 +146,7 @@ impl CheckpointStore {
     pub(crate) fn stage(
         &mut self,
         machine: &dyn DiskStateMachine,
-        segment: Segment,
+        segment: SegmentPosition,
         VerifiedSnapshot { header, mut payload, .. }: VerifiedSnapshot,
         is_closed: impl Fn() -> bool + Sync,
     ) -> io::Result<StagingGuard> {
@@ -157,8 +158,8 @@ impl CheckpointStore {
             // An imported state no longer has the types of its snapshot.
             let version =
                 ClusterVersion { types: Vec::new(), follows_other_types: false, ..*header.version };
-            Staged {
-                header: Header { is_store: true, version: Arc::new(version), ..header },
+            StagedSnapshot {
+                header: SnapshotHeader { is_store: true, version: Arc::new(version), ..header },
                 last: segment,
                 guard: StagingGuard::default(),
             }
@@ -178,7 +179,7 @@ impl CheckpointStore {
                 (key, _) if key.len() > StateView::MAX_KEY => {
                     Err(damaged("a key is too long for the store"))
                 }
-                (key, value) => Ok((Bytes::from_owner(Space::Application.key(&key)), value)),
+                (key, value) => Ok((Bytes::from_owner(KeyNamespace::Application.key(&key)), value)),
             }))
         };
         let entries = entries.map(|entry| {
@@ -192,7 +193,7 @@ impl CheckpointStore {
     /// Replaces the content of the store by the staged snapshot, in one atomic step.
     pub(crate) fn commit_staged(&mut self) -> io::Result<Checkpoint> {
         let complete = self.staged.take_if(|staged| staged.last.is_last);
-        let Staged { header, .. } =
+        let StagedSnapshot { header, .. } =
             complete.ok_or_else(|| io::Error::other("the snapshot is incomplete"))?;
         self.store.commit_staged(padded(&header))?;
         self.record(&header)?;
@@ -207,11 +208,11 @@ impl CheckpointStore {
 
     /// Writes the record, as a snapshot file without sessions and state. Its version keeps an older
     /// program from taking a newer store for a damaged one.
-    pub(crate) fn record(&self, header: &Header) -> io::Result<()> {
-        let mut bytes = Header {
+    pub(crate) fn record(&self, header: &SnapshotHeader) -> io::Result<()> {
+        let mut bytes = SnapshotHeader {
             meta: header.meta.clone(),
             version: Arc::clone(&header.version),
-            ..Header::default()
+            ..SnapshotHeader::default()
         }
         .encode();
         bytes.extend(trailer(bytes.len() as u64, crc32c::crc32c(&bytes)));
@@ -239,8 +240,10 @@ mod tests {
         for calls in 0..100 {
             let disk = SimDisk::with_dir("/state");
             let mut store = open(&disk);
-            let header = Header { is_store: true, revision: 7, ..Header::default() };
-            let mut changes = Changes::unit(Space::Application.key(b"key"), Some("value".into()));
+            let header =
+                SnapshotHeader { is_store: true, revision: 7, ..SnapshotHeader::default() };
+            let mut changes =
+                StoreChanges::unit(KeyNamespace::Application.key(b"key"), Some("value".into()));
             disk.kill_after(calls);
             let is_written = store.write(header, &mut changes).is_ok();
 
@@ -261,9 +264,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let store = LsmStore::open(&dir.path().join("store"), 1 << 20).unwrap();
         let mut store = CheckpointStore::new(Box::new(store), RealVfs::shared(), dir.path());
-        let header = Header { is_store: true, revision: 7, ..Header::default() };
-        store.staged =
-            Some(Staged { header, last: Segment::WHOLE, guard: StagingGuard::default() });
+        let header = SnapshotHeader { is_store: true, revision: 7, ..SnapshotHeader::default() };
+        store.staged = Some(StagedSnapshot {
+            header,
+            last: SegmentPosition::WHOLE,
+            guard: StagingGuard::default(),
+        });
 
         let installed = store.commit_staged().unwrap();
 
@@ -282,7 +288,10 @@ mod tests {
         };
         let write = |store: &mut CheckpointStore, value| {
             store
-                .write(Header::default(), &mut Changes::unit(Space::Application.key(b"key"), value))
+                .write(
+                    SnapshotHeader::default(),
+                    &mut StoreChanges::unit(KeyNamespace::Application.key(b"key"), value),
+                )
                 .unwrap()
         };
         let mut store = open();

@@ -1,5 +1,5 @@
-//! File format of a snapshot: a [`Header`], the state, then the length (8 bytes) and the CRC32C (4)
-//! of both.
+//! File format of a snapshot: a [`SnapshotHeader`], the state, then the length (8 bytes) and the
+//! CRC32C (4) of both.
 //!
 //! `docs/formats/raft.md` has the details. A file gets its final name only when it is complete and
 //! synced.
@@ -14,7 +14,7 @@ use octopii_vfs::{FileHandle, OpenMode, Vfs};
 
 use crate::error::SnapshotError;
 use crate::protocol::wire::WireSnapshotMeta;
-use crate::snapshot::header::{Header, read_meta};
+use crate::snapshot::header::{SnapshotHeader, read_meta};
 use crate::state_machine::SnapshotSource;
 
 pub(super) const TRAILER: u64 = 12;
@@ -33,7 +33,7 @@ pub(crate) const RESERVED_FOR_LOG: u64 = 16 << 20;
 pub(crate) fn write(
     vfs: &dyn Vfs,
     path: &Path,
-    header: &Header,
+    header: &SnapshotHeader,
     source: Box<dyn SnapshotSource>,
     is_closed: &AtomicBool,
 ) -> io::Result<()> {
@@ -78,7 +78,7 @@ pub(crate) fn open(vfs: &dyn Vfs, path: &Path) -> Result<VerifiedSnapshot, Snaps
         return Err(damaged("its checksum does not match"));
     }
     let mut payload = BufReader::with_capacity(BUFFER, SnapshotReader { file, at: 0, end });
-    let header = Header::read(path, &mut payload)?;
+    let header = SnapshotHeader::read(path, &mut payload)?;
     Ok(VerifiedSnapshot { path: path.to_owned(), header, size, payload })
 }
 
@@ -120,7 +120,7 @@ fn checksum(file: &FileHandle, end: u64) -> io::Result<u32> {
 #[derive(Debug)]
 pub(crate) struct VerifiedSnapshot {
     pub(crate) path: PathBuf,
-    pub(crate) header: Header,
+    pub(crate) header: SnapshotHeader,
     pub(crate) size: u64,
     /// The state.
     pub(crate) payload: BufReader<SnapshotReader>,
@@ -140,7 +140,7 @@ struct SnapshotWriter<'a> {
 impl SnapshotWriter<'_> {
     fn write_snapshot(
         mut self,
-        header: &Header,
+        header: &SnapshotHeader,
         source: Box<dyn SnapshotSource>,
     ) -> io::Result<()> {
         self.write_all(&header.encode())?;
@@ -210,25 +210,25 @@ mod tests {
 
     static OPEN: AtomicBool = AtomicBool::new(false);
 
-    struct Bytes(Vec<u8>);
+    struct BytesSource(Vec<u8>);
 
-    impl SnapshotSource for Bytes {
+    impl SnapshotSource for BytesSource {
         fn write_to(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
             out.write_all(&self.0)
         }
     }
 
-    struct Failing;
+    struct FailingSource;
 
-    impl SnapshotSource for Failing {
+    impl SnapshotSource for FailingSource {
         fn write_to(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
             out.write_all(&vec![7; 2 * BUFFER])?;
             Err(io::ErrorKind::StorageFull.into())
         }
     }
 
-    fn header() -> Header {
-        let mut header = Header { revision: 7, ..Header::default() };
+    fn header() -> SnapshotHeader {
+        let mut header = SnapshotHeader { revision: 7, ..SnapshotHeader::default() };
         header.meta.last_log_id =
             Some(LogId { leader_id: LeaderId { term: 2, node_id: 1 }, index: 9 });
         header
@@ -239,7 +239,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("s.snap");
         let body: Vec<u8> = (0..3 * BUFFER as u32 + 17).map(|i| (i * 31) as u8).collect();
-        write(&RealVfs, &path, &header(), Box::new(Bytes(body.clone())), &OPEN).unwrap();
+        write(&RealVfs, &path, &header(), Box::new(BytesSource(body.clone())), &OPEN).unwrap();
         let mut verified = open(&RealVfs, &path).unwrap();
         assert_eq!(verified.header.encode(), header().encode());
         let mut read = Vec::new();
@@ -251,7 +251,7 @@ mod tests {
     fn damaged_and_truncated_snapshots_are_detected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("s.snap");
-        write(&RealVfs, &path, &header(), Box::new(Bytes(vec![5; 40])), &OPEN).unwrap();
+        write(&RealVfs, &path, &header(), Box::new(BytesSource(vec![5; 40])), &OPEN).unwrap();
         let whole = octopii_vfs::read_file(&RealVfs, &path, 1 << 20).unwrap();
         for at in 0..whole.len() {
             let mut damaged = whole.clone();
@@ -273,11 +273,11 @@ mod tests {
     fn snapshot_of_a_newer_version_is_not_called_damaged() {
         let dir = tempfile::tempdir().unwrap();
         let (path, number) = (dir.path().join("s.snap"), LATEST + 1);
-        let newer = Header {
+        let newer = SnapshotHeader {
             version: ClusterVersion { number, ..ClusterVersion::default() }.into(),
             ..header()
         };
-        write(&RealVfs, &path, &newer, Box::new(Bytes(Vec::new())), &OPEN).unwrap();
+        write(&RealVfs, &path, &newer, Box::new(BytesSource(Vec::new())), &OPEN).unwrap();
         assert!(
             matches!(open(&RealVfs, &path), Err(SnapshotError::Version { found, .. }) if found == number)
         );
@@ -287,7 +287,7 @@ mod tests {
     fn failed_write_leaves_no_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("s.snap");
-        let error = write(&RealVfs, &path, &header(), Box::new(Failing), &OPEN).unwrap_err();
+        let error = write(&RealVfs, &path, &header(), Box::new(FailingSource), &OPEN).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::StorageFull);
         assert!(RealVfs.read_dir(dir.path()).unwrap().is_empty());
     }
@@ -311,7 +311,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("s.snap");
         let write = |free| {
-            let source = Box::new(Bytes(vec![5; 1000]));
+            let source = Box::new(BytesSource(vec![5; 1000]));
             write(&SmallDisk(free), &path, &header(), source, &OPEN)
         };
         assert_eq!(write(RESERVED_FOR_LOG + 1000).unwrap_err().kind(), io::ErrorKind::StorageFull);

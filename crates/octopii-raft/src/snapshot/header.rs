@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::error::SnapshotError;
-use crate::protocol::session::Sessions;
+use crate::protocol::session::SessionTable;
 use crate::protocol::types::SnapshotMeta;
 use crate::protocol::version::{self, ClusterVersion};
 use crate::protocol::wire::{self, WireSnapshotMeta, read_array, read_bytes};
@@ -20,7 +20,7 @@ pub(crate) const FIRST_REVISION: u64 = 1;
 
 /// Log position, membership, cluster version, revision and sessions of a state. Cloning is cheap.
 #[derive(Debug, Clone)]
-pub(crate) struct Header {
+pub(crate) struct SnapshotHeader {
     pub(crate) meta: SnapshotMeta,
     /// Its number is also the format version of the snapshot, so every member can read it.
     pub(crate) version: Arc<ClusterVersion>,
@@ -28,25 +28,25 @@ pub(crate) struct Header {
     /// Whether the state consists of the entries of a store. Otherwise, the state machine defines
     /// its format.
     pub(crate) is_store: bool,
-    pub(crate) sessions: Sessions,
+    pub(crate) sessions: SessionTable,
     /// Distinguishes this cluster from others of the same authority. 0 before cluster version 4.
     pub(crate) formation: u64,
 }
 
-impl Default for Header {
+impl Default for SnapshotHeader {
     fn default() -> Self {
         Self {
             meta: SnapshotMeta::default(),
             version: Arc::default(),
             revision: FIRST_REVISION,
             is_store: false,
-            sessions: Sessions::default(),
+            sessions: SessionTable::default(),
             formation: 0,
         }
     }
 }
 
-impl Header {
+impl SnapshotHeader {
     /// Returns the index of the last log entry that the state contains.
     pub(crate) fn last_index(&self) -> Option<u64> {
         self.meta.last_log_id.map(|id| id.index)
@@ -91,7 +91,7 @@ impl Header {
             header.version =
                 Arc::new(read_bytes(from).and_then(|bytes| wire::decode(&bytes)).map_err(io)?);
         }
-        header.sessions = Sessions::read_from(from).map_err(io)?;
+        header.sessions = SessionTable::read_from(from).map_err(io)?;
         if version >= version::FOURTH {
             header.sessions.read_positions(from).map_err(io)?;
             header.formation = u64::from_le_bytes(read_array(from).map_err(io)?);

@@ -18,13 +18,13 @@ use crate::snapshot::file::RESERVED_FOR_LOG;
 pub(crate) const SNAPSHOT_PURPOSE: &str = "raft-snapshot";
 
 /// Returns whether a node may send snapshots to this node.
-pub(crate) type Admission = Box<dyn Fn(NodeId) -> bool + Send + Sync>;
+pub(crate) type SenderFilter = Box<dyn Fn(NodeId) -> bool + Send + Sync>;
 
 /// The latest two files from each sender. A segment can overtake the request for the previous one.
 pub(crate) struct ReceivedSnapshots {
     vfs: Arc<dyn Vfs>,
     dir: PathBuf,
-    admission: Admission,
+    admission: SenderFilter,
     received: Mutex<BTreeMap<NodeId, Vec<ReceivedSnapshot>>>,
 }
 
@@ -35,7 +35,7 @@ struct ReceivedSnapshot {
 
 impl ReceivedSnapshots {
     /// Creates an empty collection that stores received files in `dir`.
-    pub(crate) fn new(vfs: Arc<dyn Vfs>, dir: PathBuf, admission: Admission) -> Arc<Self> {
+    pub(crate) fn new(vfs: Arc<dyn Vfs>, dir: PathBuf, admission: SenderFilter) -> Arc<Self> {
         Arc::new(Self { vfs, dir, admission, received: Mutex::default() })
     }
 

@@ -13,7 +13,7 @@ use crate::error::{SnapshotError, StartError};
 use crate::log::new_cluster;
 use crate::snapshot::checkpoint::record_path;
 use crate::snapshot::file;
-use crate::snapshot::header::{Header, has_magic};
+use crate::snapshot::header::{SnapshotHeader, has_magic};
 use crate::snapshot::store::{path_of, position, read_meta};
 
 pub(crate) fn staged(state_dir: &Path) -> PathBuf {
@@ -70,7 +70,7 @@ fn check_head(head: &[u8]) -> Result<(), SnapshotError> {
         };
         return Err(describe_content(head).map_or(unknown, SnapshotError::NotABackup));
     }
-    match Header::read(path, &mut &head[..]) {
+    match SnapshotHeader::read(path, &mut &head[..]) {
         Err(error @ SnapshotError::Version { .. }) => Err(error),
         // The header can be longer than `head`. The checksum of the whole file covers it.
         _ => Ok(()),

@@ -11,13 +11,13 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::protocol::wire::WireLeader;
-use crate::snapshot::header::Header;
-use crate::snapshot::stream::{self, Parts};
+use crate::snapshot::header::SnapshotHeader;
+use crate::snapshot::stream::{self, StreamedParts};
 use crate::store::Entries;
 
 /// Position of a file in a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Segment {
+pub(crate) struct SegmentPosition {
     /// The sender and a number that it uses only once. Each attempt can split a checkpoint
     /// differently.
     pub(crate) attempt: (WireLeader, u64),
@@ -25,7 +25,7 @@ pub(crate) struct Segment {
     pub(crate) is_last: bool,
 }
 
-impl Segment {
+impl SegmentPosition {
     /// A snapshot in one file.
     pub(crate) const WHOLE: Self =
         Self { attempt: (WireLeader { term: 0, node: 0 }, 0), number: 0, is_last: true };
@@ -36,19 +36,19 @@ impl Segment {
 }
 
 /// Encodes the segments of a checkpoint. Only the first one contains the sessions.
-pub(crate) struct Segments {
-    header: Header,
+pub(crate) struct SegmentEncoder {
+    header: SnapshotHeader,
     /// `None` after the last entry.
     rest: Arc<Mutex<Option<Entries<'static>>>>,
 }
 
-impl Segments {
-    pub(crate) fn new(header: Header, entries: Entries<'static>) -> Self {
+impl SegmentEncoder {
+    pub(crate) fn new(header: SnapshotHeader, entries: Entries<'static>) -> Self {
         Self { header, rest: Arc::new(Mutex::new(Some(entries))) }
     }
 
     /// Returns the next segment, of about `bytes`. The previous one must have been read to its end.
-    pub(crate) fn next(&mut self, mut bytes: u64) -> Parts {
+    pub(crate) fn next(&mut self, mut bytes: u64) -> StreamedParts {
         let rest = Arc::clone(&self.rest);
         let entries = std::iter::from_fn(move || {
             if bytes == 0 {
@@ -65,7 +65,11 @@ impl Segments {
             }
             entry
         });
-        let later = Header { meta: self.header.meta.clone(), is_store: true, ..Header::default() };
+        let later = SnapshotHeader {
+            meta: self.header.meta.clone(),
+            is_store: true,
+            ..SnapshotHeader::default()
+        };
         stream::encode(&std::mem::replace(&mut self.header, later), Box::new(entries))
     }
 
@@ -87,20 +91,21 @@ mod tests {
     use crate::snapshot::checkpoint::{Checkpoint, CheckpointStore, StagingGuard};
     use crate::snapshot::file;
     use crate::store::lsm::LsmStore;
-    use crate::store::{Changes, Key};
+    use crate::store::{StoreChanges, StoreKey};
 
     /// A store, and the three segments of a snapshot with five keys at revision 7.
-    struct Receiver {
+    struct TestReceiver {
         store: CheckpointStore,
         dir: tempfile::TempDir,
     }
 
-    impl Receiver {
+    impl TestReceiver {
         fn new() -> Self {
             let dir = tempfile::tempdir().unwrap();
-            let content: Changes =
-                (0..5).map(|n| (Key::new(&[1, n]), Some(Bytes::new()))).collect();
-            let header = Header { revision: 7, is_store: true, ..Header::default() };
+            let content: StoreChanges =
+                (0..5).map(|n| (StoreKey::new(&[1, n]), Some(Bytes::new()))).collect();
+            let header =
+                SnapshotHeader { revision: 7, is_store: true, ..SnapshotHeader::default() };
             let mut segments =
                 Checkpoint { header, stored: Arc::new(content), header_bytes: 0 }.into_segments();
             for number in 0..3 {
@@ -114,7 +119,7 @@ mod tests {
 
         fn stage(&mut self, attempt: u64, number: u64) -> io::Result<StagingGuard> {
             let file = file::open(&RealVfs, &self.dir.path().join(number.to_string())).unwrap();
-            let segment = Segment {
+            let segment = SegmentPosition {
                 attempt: (WireLeader { term: 1, node: 1 }, attempt),
                 number,
                 is_last: number == 2,
@@ -130,7 +135,7 @@ mod tests {
 
     #[test]
     fn only_consecutive_segments_of_one_attempt_are_staged() {
-        let mut receiver = Receiver::new();
+        let mut receiver = TestReceiver::new();
         for (attempt, number, is_ok) in [
             (1, 1, false),
             (1, 0, true),
@@ -153,18 +158,18 @@ mod tests {
 
     #[test]
     fn staged_snapshot_stays_until_its_installation() {
-        let mut receiver = Receiver::new();
+        let mut receiver = TestReceiver::new();
         let _guards = [0, 1, 2].map(|number| receiver.stage(1, number).unwrap());
         receiver.stage(2, 0).unwrap_err();
-        receiver.store.write(Header::default(), &mut Changes::new()).unwrap();
+        receiver.store.write(SnapshotHeader::default(), &mut StoreChanges::new()).unwrap();
         receiver.install();
     }
 
     #[test]
     fn checkpoint_discards_an_overtaken_snapshot() {
-        let mut receiver = Receiver::new();
+        let mut receiver = TestReceiver::new();
         receiver.stage(1, 0).unwrap();
-        receiver.store.write(Header::default(), &mut Changes::new()).unwrap();
+        receiver.store.write(SnapshotHeader::default(), &mut StoreChanges::new()).unwrap();
         receiver.stage(1, 1).unwrap_err();
     }
 }

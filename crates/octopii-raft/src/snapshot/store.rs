@@ -12,7 +12,7 @@ use crate::error::SnapshotError;
 use crate::protocol::types::{LeaderId, LogId, SnapshotMeta};
 use crate::snapshot::checkpoint::{Checkpoint, StagingGuard};
 use crate::snapshot::file;
-use crate::snapshot::header::Header;
+use crate::snapshot::header::SnapshotHeader;
 use crate::state_machine::SnapshotSource;
 
 /// Subdirectory for received snapshots that are not installed yet.
@@ -33,7 +33,7 @@ pub(crate) enum SnapshotData {
 pub(crate) struct SnapshotStore {
     vfs: Arc<dyn Vfs>,
     dir: PathBuf,
-    files: Mutex<Files>,
+    files: Mutex<SnapshotFiles>,
     /// Held while a snapshot is written. Two snapshots of the same position would use the same
     /// temporary file.
     writing: Mutex<()>,
@@ -41,7 +41,7 @@ pub(crate) struct SnapshotStore {
 }
 
 #[derive(Debug, Default)]
-struct Files {
+struct SnapshotFiles {
     current: Option<(SnapshotMeta, PathBuf)>,
     /// The previous snapshot. Its file is kept, because a transfer to another member may still read
     /// it.
@@ -107,7 +107,7 @@ impl SnapshotStore {
         for unneeded in snapshots {
             vfs.remove_file(&unneeded).map_err(io)?;
         }
-        let files = Mutex::new(Files { current, previous: None });
+        let files = Mutex::new(SnapshotFiles { current, previous: None });
         Ok(Self {
             vfs,
             dir: dir.to_owned(),
@@ -139,7 +139,7 @@ impl SnapshotStore {
     /// the previous snapshot remains the current one.
     pub(crate) fn write(
         &self,
-        header: &Header,
+        header: &SnapshotHeader,
         source: Box<dyn SnapshotSource>,
     ) -> io::Result<u64> {
         let _writing = self.writing.lock();

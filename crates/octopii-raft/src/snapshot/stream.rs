@@ -11,18 +11,21 @@ use octopii_vfs::{OpenMode, Vfs};
 
 use crate::protocol::wire::read_bytes;
 use crate::snapshot::file::{TRAILER, trailer};
-use crate::snapshot::header::Header;
+use crate::snapshot::header::SnapshotHeader;
 use crate::store::{Entries, HOW_TO_REPAIR};
 
 /// Maximum size of a part in bytes.
 const PART: usize = 256 << 10;
 
 /// Parts of a long answer. Reading them blocks the thread.
-pub(crate) type Parts = Box<dyn Iterator<Item = io::Result<Bytes>> + Send>;
+pub(crate) type StreamedParts = Box<dyn Iterator<Item = io::Result<Bytes>> + Send>;
 
 /// Reads each part on a blocking thread when the consumer asks for it. Ends after an error.
-pub(crate) fn to_stream(executor: Executor, parts: Parts) -> BoxStream<'static, io::Result<Bytes>> {
-    let next = |state: Option<(Executor, Parts)>| async move {
+pub(crate) fn to_stream(
+    executor: Executor,
+    parts: StreamedParts,
+) -> BoxStream<'static, io::Result<Bytes>> {
+    let next = |state: Option<(Executor, StreamedParts)>| async move {
         let (executor, mut parts) = state?;
         let (part, parts) = executor.blocking(move || Some((parts.next()?, parts))).await?;
         if let Some(error) =
@@ -36,7 +39,7 @@ pub(crate) fn to_stream(executor: Executor, parts: Parts) -> BoxStream<'static, 
     unfold(Some((executor, parts)), next).fuse().boxed()
 }
 
-pub(crate) fn read_file(vfs: &dyn Vfs, path: &Path) -> io::Result<Parts> {
+pub(crate) fn read_file(vfs: &dyn Vfs, path: &Path) -> io::Result<StreamedParts> {
     let file = vfs.open(path, OpenMode::Read)?;
     let len = file.len()?;
     Ok(Box::new((0..len).step_by(PART).map(move |at| {
@@ -46,7 +49,7 @@ pub(crate) fn read_file(vfs: &dyn Vfs, path: &Path) -> io::Result<Parts> {
 }
 
 /// Encodes the entries of a store as a snapshot file.
-pub(crate) fn encode(header: &Header, entries: Entries<'static>) -> Parts {
+pub(crate) fn encode(header: &SnapshotHeader, entries: Entries<'static>) -> StreamedParts {
     let mut ready = Bytes::from(header.encode());
     let mut len = ready.len() as u64;
     let mut crc = crc32c::crc32c(&ready);

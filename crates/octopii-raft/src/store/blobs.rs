@@ -24,7 +24,7 @@ use lsm_tree::checksum::ChecksummedWriter;
 use lsm_tree::coding::Encode;
 use lsm_tree::{AbstractTree, AnyTree, BlobFile, InternalValue, SeqNo, Slice, ValueType};
 
-use super::Key;
+use super::StoreKey;
 use super::error::{convert, mismatch};
 use crate::protocol::wire::read_array;
 
@@ -53,7 +53,7 @@ const READ_BUFFER: usize = 64 << 10;
 pub(super) const RECORD_HEADER: usize = 38;
 
 /// A key and its value.
-type Record = (Key, Slice);
+type BlobRecord = (StoreKey, Slice);
 
 pub(super) fn options() -> KvSeparationOptions {
     // The default compression depends on the features that an application selects for fjall.
@@ -77,18 +77,18 @@ pub(super) fn budget(bytes: u64) -> u64 {
 
 /// Chooses the blob files to empty.
 #[derive(Default)]
-pub(super) struct Collector {
-    files: BTreeMap<u64, FileState>,
+pub(super) struct BlobGarbageCollector {
+    files: BTreeMap<u64, BlobFileState>,
 }
 
 #[derive(Clone, Copy)]
-struct FileState {
+struct BlobFileState {
     size: u64,
     /// An emptied file stays until a compaction has dropped its old pointers.
     is_emptied: bool,
 }
 
-impl Collector {
+impl BlobGarbageCollector {
     /// Empties files of about `budget` bytes. `write` must write their live values again, which it
     /// gets in the order of their keys.
     pub(super) fn empty_files(
@@ -96,7 +96,7 @@ impl Collector {
         tree: &AnyTree,
         budget: u64,
         min_percent: u64,
-        write: impl FnOnce(&mut dyn Iterator<Item = io::Result<Record>>) -> io::Result<()>,
+        write: impl FnOnce(&mut dyn Iterator<Item = io::Result<BlobRecord>>) -> io::Result<()>,
     ) -> io::Result<()> {
         let mut chosen = self.candidates(tree, min_percent)?;
         let mut bytes = 0;
@@ -107,7 +107,7 @@ impl Collector {
         });
         write(&mut live_records(tree, &chosen)?)?;
         for (file, size) in chosen {
-            self.files.insert(file.id(), FileState { size, is_emptied: true });
+            self.files.insert(file.id(), BlobFileState { size, is_emptied: true });
         }
         Ok(())
     }
@@ -127,11 +127,15 @@ impl Collector {
         let mut chosen = Vec::new();
         let mut small = Vec::new();
         for file in version.blob_files.iter() {
-            let Garbage { values, bytes } = garbage.get(&file.id()).copied().unwrap_or_default();
+            let BlobGarbage { values, bytes } =
+                garbage.get(&file.id()).copied().unwrap_or_default();
             if let Entry::Vacant(state) = self.files.entry(file.id()) {
-                state.insert(FileState { size: file.path().metadata()?.len(), is_emptied: false });
+                state.insert(BlobFileState {
+                    size: file.path().metadata()?.len(),
+                    is_emptied: false,
+                });
             }
-            let FileState { size, is_emptied } = self.files[&file.id()];
+            let BlobFileState { size, is_emptied } = self.files[&file.id()];
             if is_emptied || values >= file.len() {
                 continue;
             }
@@ -158,7 +162,7 @@ impl Collector {
 fn live_records(
     tree: &AnyTree,
     files: &[(BlobFile, u64)],
-) -> io::Result<impl Iterator<Item = io::Result<Record>>> {
+) -> io::Result<impl Iterator<Item = io::Result<BlobRecord>>> {
     let mut readers = Vec::new();
     let mut heads = BinaryHeap::new();
     for (index, (file, _)) in files.iter().enumerate() {
@@ -192,7 +196,7 @@ pub(super) fn has_unused_file(tree: &AnyTree) -> io::Result<bool> {
 
 /// The values of a file that no table points to.
 #[derive(Clone, Copy, Default)]
-struct Garbage {
+struct BlobGarbage {
     values: u64,
     bytes: u64,
 }
@@ -201,14 +205,14 @@ struct Garbage {
 // within version 3.
 
 /// Returns the garbage by the id of its file.
-fn decode_garbage(map: &FragmentationMap) -> io::Result<BTreeMap<u64, Garbage>> {
+fn decode_garbage(map: &FragmentationMap) -> io::Result<BTreeMap<u64, BlobGarbage>> {
     let mut rest = &map.encode_into_vec()[..];
     let entries = (0..rest.try_get_u32_le()?).map(|_| {
         let id = rest.try_get_u64_le()?;
         let values = rest.try_get_u32_le()?.into();
         let _uncompressed = rest.try_get_u64_le()?;
         let bytes = rest.try_get_u64_le()?;
-        Ok((id, Garbage { values, bytes }))
+        Ok((id, BlobGarbage { values, bytes }))
     });
     entries.collect()
 }
@@ -220,19 +224,19 @@ fn current_file(tree: &AnyTree, key: &[u8]) -> io::Result<Option<u64>> {
 }
 
 /// Location of a value in a blob file.
-pub(super) struct Pointer {
+pub(super) struct BlobPointer {
     pub(super) offset: u64,
     pub(super) file: u64,
     pub(super) len: u64,
 }
 
 /// Returns `None` if the entry of a table is not a pointer.
-pub(super) fn decode_pointer(entry: &InternalValue) -> Option<Pointer> {
+pub(super) fn decode_pointer(entry: &InternalValue) -> Option<BlobPointer> {
     if entry.key.value_type != ValueType::Indirection {
         return None;
     }
     let mut numbers = decode_numbers(&entry.value);
-    Some(Pointer { offset: numbers.next()?, file: numbers.next()?, len: numbers.next()? })
+    Some(BlobPointer { offset: numbers.next()?, file: numbers.next()?, len: numbers.next()? })
 }
 
 /// Returns the numbers of a pointer, which are in LEB128: the offset, the file, two lengths, and
@@ -250,7 +254,7 @@ pub(super) fn decode_numbers(pointer: &[u8]) -> impl Iterator<Item = u64> {
 )]
 pub(super) fn read_records(
     file: &BlobFile,
-) -> io::Result<impl Iterator<Item = io::Result<Record>>> {
+) -> io::Result<impl Iterator<Item = io::Result<BlobRecord>>> {
     let mut reader =
         BufReader::with_capacity(READ_BUFFER, File::open(file.path()).map_err(convert)?);
     let size = reader.get_ref().metadata()?.len();
@@ -262,7 +266,7 @@ pub(super) fn read_record(
     reader: &mut impl Read,
     max_len: u64,
     path: impl Fn() -> PathBuf,
-) -> io::Result<Record> {
+) -> io::Result<BlobRecord> {
     let header: [u8; RECORD_HEADER] = read_array(reader).map_err(convert)?;
     let (magic, mut rest) = header.split_at(4);
     let checksum = rest.get_u128_le();
@@ -273,7 +277,7 @@ pub(super) fn read_record(
     if magic != b"BLOB" || len != uncompressed_len || u64::from(len) > max_len {
         return Err(mismatch(&path()));
     }
-    let key = Key::from_reader(reader, key_len.into()).map_err(convert)?;
+    let key = StoreKey::from_reader(reader, key_len.into()).map_err(convert)?;
     let value = Slice::from_reader(reader, len as usize).map_err(convert)?;
     let mut hasher = ChecksummedWriter::new(io::sink());
     hasher.write_all(&key)?;

@@ -21,10 +21,10 @@ use lsm_tree::table::filter::standard_bloom::Builder as BloomFilter;
 use lsm_tree::{AbstractTree, AnyTree, Guard, SeqNo};
 use octopii_vfs::{RealVfs, Vfs};
 
-use super::Changes;
-use super::blobs::{Collector, MIN_VALUE, decode_pointer, has_unused_file};
+use super::StoreChanges;
+use super::blobs::{BlobGarbageCollector, MIN_VALUE, decode_pointer, has_unused_file};
 use super::error::convert;
-use super::views::Views;
+use super::views::OpenViews;
 
 /// Number of writes that one compaction merges. The first level holds as many tables.
 const MERGED_WRITES: u8 = 16;
@@ -73,7 +73,11 @@ impl Compactor {
 
     /// Counts the entries that `changes` deletes, except those that the next regular compaction
     /// reaches.
-    pub(super) fn count_deleted(&mut self, tree: &AnyTree, changes: &Changes) -> io::Result<()> {
+    pub(super) fn count_deleted(
+        &mut self,
+        tree: &AnyTree,
+        changes: &StoreChanges,
+    ) -> io::Result<()> {
         let version = tree.current_version();
         // Level 0 has the latest writes. They are merged into the next level with tables, unless
         // that one is full.
@@ -95,7 +99,11 @@ impl Compactor {
     }
 
     /// Returns whether a full compaction is worth its cost, and the disk has room for it.
-    fn is_full_due(&self, keyspace: &Keyspace, collector: &Collector) -> io::Result<bool> {
+    fn is_full_due(
+        &self,
+        keyspace: &Keyspace,
+        collector: &BlobGarbageCollector,
+    ) -> io::Result<bool> {
         let freed = self.deleted_bytes + collector.emptied_bytes(&keyspace.tree);
         Ok(freed >= MIN_FREED.max(keyspace.disk_space() * MIN_FREED_PERCENT / 100)
             && RealVfs.free_space(keyspace.path())? >= RESERVED + 2 * table_bytes(&keyspace.tree))
@@ -108,7 +116,7 @@ impl Compactor {
     /// Returns whether a view is older than the previous write. A compaction keeps all entries
     /// since that view, and the view keeps the replaced files. A full compaction would only take
     /// more space then.
-    pub(super) fn has_old_view(&self, views: &Views) -> bool {
+    pub(super) fn has_old_view(&self, views: &OpenViews) -> bool {
         Some(views.oldest()) <= self.writes[0]
     }
 
@@ -116,9 +124,9 @@ impl Compactor {
     /// not delay it.
     fn begins_full(
         &mut self,
-        views: &Views,
+        views: &OpenViews,
         keyspace: &Keyspace,
-        collector: &Collector,
+        collector: &BlobGarbageCollector,
     ) -> io::Result<bool> {
         let is_due = self.is_full_due(keyspace, collector)?;
         let waits_for = self.full_waits_for.or(self.writes[0]);
@@ -140,9 +148,9 @@ impl Compactor {
     #[expect(clippy::disallowed_methods, reason = "the simulator has another store")]
     pub(super) fn keep_up(
         &mut self,
-        views: &Views,
+        views: &OpenViews,
         keyspace: &Keyspace,
-        collector: &Collector,
+        collector: &BlobGarbageCollector,
     ) -> io::Result<()> {
         loop {
             if !self.is_running() {
@@ -184,7 +192,7 @@ impl Drop for Compactor {
 }
 
 fn compact(
-    views: &Views,
+    views: &OpenViews,
     keyspace: &Keyspace,
     mut old: OldVersions,
     mut is_full: bool,

@@ -18,7 +18,7 @@ use imbl::OrdMap;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::{Entries, Key, key_after};
+use super::{Entries, StoreKey, key_after};
 
 /// Time for one entry from which a gap is worth the new search behind it.
 const SLOW: Duration = Duration::from_micros(200);
@@ -32,14 +32,14 @@ const MAX_REPORTS: usize = 32;
 
 /// Ranges without a key. Cloning takes constant time.
 #[derive(Clone, Default)]
-pub(super) struct Gaps {
+pub(super) struct KeyGaps {
     /// The start of each gap by its end. Gaps neither overlap nor touch.
-    starts: OrdMap<Key, Key>,
+    starts: OrdMap<StoreKey, StoreKey>,
     bytes: usize,
 }
 
-impl Gaps {
-    pub(super) fn add(&mut self, mut start: Key, mut end: Key) {
+impl KeyGaps {
+    pub(super) fn add(&mut self, mut start: StoreKey, mut end: StoreKey) {
         while let Some((other_start, other_end)) =
             self.ending_from(&start).filter(|other| other.0 <= end)
         {
@@ -51,7 +51,7 @@ impl Gaps {
     }
 
     /// Takes a key that now exists out of its gap.
-    pub(super) fn split(&mut self, key: &Key) {
+    pub(super) fn split(&mut self, key: &StoreKey) {
         // A gap that ends at `key` does not touch the next one, so that one cannot contain `key`.
         if let Some((start, end)) =
             self.ending_from(key).filter(|(start, end)| start <= key && key < end)
@@ -68,9 +68,9 @@ impl Gaps {
     /// Returns the parts of `start..end` outside the gaps.
     pub(super) fn outside(
         &self,
-        mut start: Key,
-        end: Key,
-    ) -> impl Iterator<Item = (Key, Key)> + use<> {
+        mut start: StoreKey,
+        end: StoreKey,
+    ) -> impl Iterator<Item = (StoreKey, StoreKey)> + use<> {
         let gaps = self.clone();
         std::iter::from_fn(move || {
             let mut next = gaps.ending_from(&start);
@@ -84,11 +84,11 @@ impl Gaps {
     }
 
     /// Returns the first gap that ends at `key` or later.
-    fn ending_from(&self, key: &[u8]) -> Option<(Key, Key)> {
+    fn ending_from(&self, key: &[u8]) -> Option<(StoreKey, StoreKey)> {
         self.starts.get_next(key).map(|(end, start)| (start.clone(), end.clone()))
     }
 
-    fn insert(&mut self, start: Key, end: Key) {
+    fn insert(&mut self, start: StoreKey, end: StoreKey) {
         if self.bytes > MAX_BYTES {
             *self = Self::default();
         }
@@ -98,7 +98,7 @@ impl Gaps {
         }
     }
 
-    fn remove(&mut self, start: &Key, end: &Key) {
+    fn remove(&mut self, start: &StoreKey, end: &StoreKey) {
         self.bytes -= OVERHEAD + start.len() + end.len();
         self.starts.remove(end);
     }
@@ -107,25 +107,25 @@ impl Gaps {
 /// Ranges in which the store has no key, apart from those that a change in memory hides. Clones
 /// share them, so they pass from the readers to the state.
 #[derive(Clone, Default)]
-pub(super) struct Reports(Arc<Mutex<Vec<(Key, Key)>>>);
+pub(super) struct GapReports(Arc<Mutex<Vec<(StoreKey, StoreKey)>>>);
 
-impl Reports {
-    pub(super) fn push(&self, start: Key, end: Key) {
+impl GapReports {
+    pub(super) fn push(&self, start: StoreKey, end: StoreKey) {
         let mut reports = self.0.lock();
         if reports.len() < MAX_REPORTS && start < end {
             reports.push((start, end));
         }
     }
 
-    pub(super) fn take(&self) -> Vec<(Key, Key)> {
+    pub(super) fn take(&self) -> Vec<(StoreKey, StoreKey)> {
         std::mem::take(&mut self.0.lock())
     }
 
     /// Reports the slow stretches between `entries`, which are those of `start..end`.
     pub(super) fn observe(
         &self,
-        start: Key,
-        end: Key,
+        start: StoreKey,
+        end: StoreKey,
         mut entries: Entries<'static>,
     ) -> Entries<'static> {
         let reports = self.clone();
@@ -139,7 +139,7 @@ impl Reports {
             is_over |= matches!(next, Some(Err(_)));
             if !is_over && begun.elapsed() >= SLOW {
                 let from = previous.as_deref().map_or_else(|| start.clone(), key_after);
-                reports.push(from, key.as_deref().map_or_else(|| end.clone(), Key::new));
+                reports.push(from, key.as_deref().map_or_else(|| end.clone(), StoreKey::new));
             }
             is_over = is_over || next.is_none();
             previous = key;

@@ -11,8 +11,8 @@ use octopii_vfs::{RealVfs, Vfs};
 
 use super::blobs::{MIN_VALUE, decode_numbers};
 use super::error::convert;
-use super::state::Space;
-use super::{Head, damaged};
+use super::state::KeyNamespace;
+use super::{ValueHead, damaged};
 
 /// Tables that are this many times as large as their long values get no heads. A few values do not
 /// justify a second write.
@@ -20,15 +20,15 @@ const MAX_RATIO: u64 = 16;
 
 /// The heads of the long values in one write, in their order.
 #[derive(Default)]
-pub(super) struct Heads {
+pub(super) struct ValueHeads {
     numbers: Vec<[u64; 3]>,
     value_bytes: u64,
 }
 
-impl Heads {
+impl ValueHeads {
     pub(super) fn collect(&mut self, entry: &InternalValue) {
         if is_wanted(entry) && entry.value.len() >= MIN_VALUE as usize {
-            self.numbers.extend(Head::of(&entry.value).numbers);
+            self.numbers.extend(ValueHead::of(&entry.value).numbers);
             self.value_bytes += entry.value.len() as u64;
         }
     }
@@ -72,7 +72,7 @@ impl Heads {
 }
 
 fn is_wanted(entry: &InternalValue) -> bool {
-    entry.key.user_key[0] == Space::Application as u8
+    entry.key.user_key[0] == KeyNamespace::Application as u8
 }
 
 fn append_head(pointer: &mut Vec<u8>, numbers: [u64; 3]) {
@@ -86,12 +86,12 @@ fn append_head(pointer: &mut Vec<u8>, numbers: [u64; 3]) {
 }
 
 /// Returns the head of the value that the entry of a table contains, or points to.
-pub(super) fn decode(entry: &InternalValue) -> Head {
+pub(super) fn decode(entry: &InternalValue) -> ValueHead {
     if entry.key.value_type != ValueType::Indirection {
-        return Head::of(&entry.value);
+        return ValueHead::of(&entry.value);
     }
     let mut numbers = decode_numbers(&entry.value).skip(3);
     let len = numbers.next().unwrap_or(0) as usize;
     let mut head = || Some([numbers.next()?, numbers.next()?, numbers.next()?]);
-    Head { len, numbers: head() }
+    ValueHead { len, numbers: head() }
 }

@@ -9,11 +9,11 @@ use bytes::{Buf, Bytes};
 use serde::{Deserialize, Serialize};
 
 use crate::protocol::wire;
-use crate::store::state::{Space, StateView, Values};
+use crate::store::state::{KeyNamespace, StateView, Values};
 use crate::store::{Entries, damaged};
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Bounds {
+struct HistoryBounds {
     /// No record has a lower revision. A search begins here, behind the removed records.
     first_record: u64,
     /// The history is complete from this revision on.
@@ -45,7 +45,7 @@ impl StateView {
     ) -> io::Result<u64> {
         let mut bytes = 0;
         let mut previous = 0;
-        for record in self.by_revision(Space::History, from) {
+        for record in self.by_revision(KeyNamespace::History, from) {
             let mut rest = &record?.1[..];
             while !rest.is_empty() {
                 let (revision, event) = next_event(&mut rest)?;
@@ -72,7 +72,7 @@ impl StateView {
         let mut bounds = self.bounds()?;
         bounds.bytes += events.len() as u64;
         self.write(
-            Space::History.key(&self.revision().to_be_bytes()),
+            KeyNamespace::History.key(&self.revision().to_be_bytes()),
             Some(Bytes::copy_from_slice(events)),
         );
         self.trim(bounds, keep_bytes)
@@ -85,11 +85,11 @@ impl StateView {
     }
 
     /// Stores `bounds`, less the records that it removes.
-    fn trim(&mut self, mut bounds: Bounds, keep_bytes: u64) -> io::Result<()> {
+    fn trim(&mut self, mut bounds: HistoryBounds, keep_bytes: u64) -> io::Result<()> {
         // With the surplus, one search of the store removes several records.
         if bounds.bytes > keep_bytes.saturating_add(keep_bytes / 256) {
-            let first = Space::History.key(&bounds.first_record.to_be_bytes());
-            for record in self.scan(first, Space::History.end(), Values::Omitted) {
+            let first = KeyNamespace::History.key(&bounds.first_record.to_be_bytes());
+            for record in self.scan(first, KeyNamespace::History.end(), Values::Omitted) {
                 let key = record?.0;
                 let last = key.slice(1..).try_get_u64()?;
                 let rest = bounds
@@ -98,8 +98,8 @@ impl StateView {
                 if rest < keep_bytes {
                     break;
                 }
-                self.write(Space::History.key(&last.to_be_bytes()), None);
-                bounds = Bounds {
+                self.write(KeyNamespace::History.key(&last.to_be_bytes()), None);
+                bounds = HistoryBounds {
                     first_record: last + 1,
                     complete_from: bounds.complete_from.max(last + 1),
                     bytes: rest,
@@ -113,29 +113,34 @@ impl StateView {
     /// Continues at a higher revision. Watchers cannot resume from an earlier one.
     pub(crate) fn skip_to(&mut self, revision: u64) -> io::Result<()> {
         self.set_revision(revision);
-        self.set_bounds(&Bounds { complete_from: revision, ..self.bounds()? });
+        self.set_bounds(&HistoryBounds { complete_from: revision, ..self.bounds()? });
         Ok(())
     }
 
     /// Like [`content`](Self::content), but with an empty history.
     pub(crate) fn content_without_history(&self) -> Entries<'static> {
         let next = self.revision() + 1;
-        let bounds = wire::encode(&Bounds { first_record: next, complete_from: next, bytes: 0 });
-        let bounds = (Bytes::from_owner(Space::HistoryBounds.key(&[])), bounds.into());
-        let timers = self.scan(Space::HistoryBounds.end(), Space::Timers.end(), Values::Included);
+        let bounds =
+            wire::encode(&HistoryBounds { first_record: next, complete_from: next, bytes: 0 });
+        let bounds = (Bytes::from_owner(KeyNamespace::HistoryBounds.key(&[])), bounds.into());
+        let timers = self.scan(
+            KeyNamespace::HistoryBounds.end(),
+            KeyNamespace::Timers.end(),
+            Values::Included,
+        );
         Box::new(
-            self.scan(Space::Header.end(), Space::Application.end(), Values::Once)
+            self.scan(KeyNamespace::Header.end(), KeyNamespace::Application.end(), Values::Once)
                 .chain([Ok(bounds)])
                 .chain(timers),
         )
     }
 
-    fn bounds(&self) -> io::Result<Bounds> {
-        self.read(&Space::HistoryBounds.key(&[]))?
-            .map_or(Ok(Bounds::default()), |bytes| wire::decode(&bytes))
+    fn bounds(&self) -> io::Result<HistoryBounds> {
+        self.read(&KeyNamespace::HistoryBounds.key(&[]))?
+            .map_or(Ok(HistoryBounds::default()), |bytes| wire::decode(&bytes))
     }
 
-    fn set_bounds(&mut self, bounds: &Bounds) {
-        self.write(Space::HistoryBounds.key(&[]), Some(wire::encode(bounds).into()));
+    fn set_bounds(&mut self, bounds: &HistoryBounds) {
+        self.write(KeyNamespace::HistoryBounds.key(&[]), Some(wire::encode(bounds).into()));
     }
 }

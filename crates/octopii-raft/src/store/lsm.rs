@@ -21,13 +21,16 @@ use lsm_tree::file::{BLOBS_FOLDER, CURRENT_VERSION_FILE, TABLES_FOLDER};
 use lsm_tree::{AbstractTree, AnyTree, Guard, InternalValue, SeqNo, Slice, ValueType};
 use octopii_vfs::{RealVfs, Vfs};
 
-use super::blobs::{self, Collector};
+use super::blobs::{self, BlobGarbageCollector};
 use super::compactor::{Compactor, idle_strategy, live_table_bytes, table_bytes};
 use super::error::convert;
-use super::heads::{self, Heads};
-use super::verify::{Verifier, explain_failed_open, verify_files, verify_manifests};
-use super::views::Views;
-use super::{Changes, Entries, HEADER_KEY, Head, Key, Size, Store, StoreView, damaged, uncached};
+use super::heads::{self, ValueHeads};
+use super::verify::{StoreVerifier, explain_failed_open, verify_files, verify_manifests};
+use super::views::OpenViews;
+use super::{
+    Entries, HEADER_KEY, Store, StoreChanges, StoreKey, StoreSize, StoreView, ValueHead, damaged,
+    uncached,
+};
 
 /// Free disk space that the garbage collection leaves to the log, to checkpoints and to
 /// compactions.
@@ -47,17 +50,17 @@ const VERIFY_WAIT: Duration = Duration::from_secs(1);
 
 pub(crate) struct LsmStore {
     compactor: Compactor,
-    collector: Collector,
+    collector: BlobGarbageCollector,
     keyspace: Keyspace,
     /// Holds the staged entries.
     spare: Option<Keyspace>,
     /// Highest key in `spare`, or `None` if it is unused.
-    last_staged: Option<Key>,
+    last_staged: Option<StoreKey>,
     /// Name of the newest keyspace.
     last_number: u64,
-    views: Views,
+    views: OpenViews,
     database: Database,
-    verifier: Arc<Verifier>,
+    verifier: Arc<StoreVerifier>,
 }
 
 impl LsmStore {
@@ -90,14 +93,14 @@ impl LsmStore {
         numbers.sort_unstable();
         let mut store = Self {
             compactor: Compactor::default(),
-            collector: Collector::default(),
+            collector: BlobGarbageCollector::default(),
             keyspace: keyspace(&database, numbers.first().copied().unwrap_or(0))?,
             spare: None,
             last_staged: None,
             last_number: numbers.last().copied().unwrap_or(0),
-            views: Views::new(&database),
+            views: OpenViews::new(&database),
             database,
-            verifier: Verifier::new(dir),
+            verifier: StoreVerifier::new(dir),
         };
         for number in numbers.into_iter().skip(1) {
             let newer = keyspace(&store.database, number)?;
@@ -141,7 +144,7 @@ impl LsmStore {
 
     fn switch_to(&mut self, spare: Keyspace) -> io::Result<()> {
         self.compactor = Compactor::default();
-        self.collector = Collector::default();
+        self.collector = BlobGarbageCollector::default();
         self.spare = None;
         self.last_staged = None;
         self.verifier = self.verifier.renew();
@@ -232,7 +235,7 @@ fn delete(database: &Database, keyspace: Keyspace) -> io::Result<()> {
 fn ingest(
     database: &Database,
     keyspace: &Keyspace,
-    changes: impl Iterator<Item = io::Result<(Key, Option<impl Into<Slice>>)>>,
+    changes: impl Iterator<Item = io::Result<(StoreKey, Option<impl Into<Slice>>)>>,
 ) -> io::Result<u64> {
     let mut changes = changes.peekable();
     if changes.peek().is_none() {
@@ -241,7 +244,7 @@ fn ingest(
     let tree = &keyspace.tree;
     let mut bytes = 0;
     let mut failure = None;
-    let mut heads = Heads::default();
+    let mut heads = ValueHeads::default();
     let seqno = database.supervisor.seqno.next();
     let entries = changes.map(|change| {
         let (key, value) = change.map_err(|error| {
@@ -276,7 +279,7 @@ impl Store for LsmStore {
         })
     }
 
-    fn apply(&mut self, changes: &Changes) -> io::Result<()> {
+    fn apply(&mut self, changes: &StoreChanges) -> io::Result<()> {
         self.compactor.begin_write(self.database.seqno());
         let bytes = ingest(
             &self.database,
@@ -302,7 +305,7 @@ impl Store for LsmStore {
             if key[..] <= last[..] || key.len() > usize::from(u16::MAX) {
                 return Err(damaged("a key is out of order or too long"));
             }
-            *last = Key::new(&key);
+            *last = StoreKey::new(&key);
             Ok((last.clone(), Some(Slice::new(&value))))
         });
         let mut checked = checked.fuse();
@@ -366,7 +369,7 @@ impl Store for LsmStore {
 
 struct LsmView {
     /// Dropped before the keyspace, which can delete its files.
-    verifier: Arc<Verifier>,
+    verifier: Arc<StoreVerifier>,
     snapshot: Arc<Snapshot>,
     keyspace: Keyspace,
 }
@@ -376,8 +379,8 @@ impl StoreView for LsmView {
         self.verifier.has_failed()
     }
 
-    fn size(&self) -> Size {
-        Size { total: self.keyspace.disk_space(), tables: table_bytes(&self.keyspace.tree) }
+    fn size(&self) -> StoreSize {
+        StoreSize { total: self.keyspace.disk_space(), tables: table_bytes(&self.keyspace.tree) }
     }
 
     fn get(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
@@ -391,7 +394,7 @@ impl StoreView for LsmView {
         Ok(value.inspect_err(|_| self.verifier.record_failure())?.map(Bytes::from_owner))
     }
 
-    fn head(&self, key: &[u8]) -> io::Result<Option<Head>> {
+    fn head(&self, key: &[u8]) -> io::Result<Option<ValueHead>> {
         let entry = self.keyspace.tree.get_internal_entry(key, self.snapshot.seqno());
         Ok(entry
             .inspect_err(|_| self.verifier.record_failure())
@@ -400,7 +403,7 @@ impl StoreView for LsmView {
             .map(heads::decode))
     }
 
-    fn range(&self, start: Key, end: Key) -> Entries<'static> {
+    fn range(&self, start: StoreKey, end: StoreKey) -> Entries<'static> {
         // An iterator of the snapshot would keep the store locked, and all files that later
         // compactions replace. An iterator of the tree keeps only the files that it reads.
         let entries = self.keyspace.tree.range(start..end, self.snapshot.seqno(), None);
@@ -411,7 +414,7 @@ impl StoreView for LsmView {
         }))
     }
 
-    fn range_once(&self, start: Key, end: Key) -> Entries<'static> {
+    fn range_once(&self, start: StoreKey, end: StoreKey) -> Entries<'static> {
         let explain = self.verifier.for_long_read();
         Box::new(
             uncached::scan(self.keyspace.tree.clone(), &(start..end), self.snapshot.seqno()).map(
@@ -423,7 +426,7 @@ impl StoreView for LsmView {
         )
     }
 
-    fn keys(&self, start: Key, end: Key) -> Entries<'static> {
+    fn keys(&self, start: StoreKey, end: StoreKey) -> Entries<'static> {
         let entries = self.keyspace.tree.range(start..end, self.snapshot.seqno(), None);
         let explain = self.verifier.for_long_read();
         Box::new(entries.map(move |entry| {

@@ -11,14 +11,14 @@ use bytes::Bytes;
 use octopii_vfs::{Vfs, read_file, write_file_durable};
 use serde_bytes::ByteBuf;
 
-use super::{Changes, Entries, HEADER_KEY, Key, Store, StoreView};
+use super::{Entries, HEADER_KEY, Store, StoreChanges, StoreKey, StoreView};
 use crate::protocol::wire;
 
 pub(crate) struct SimulatedStore {
     vfs: Arc<dyn Vfs>,
     path: PathBuf,
-    content: Changes,
-    staged: Changes,
+    content: StoreChanges,
+    staged: StoreChanges,
 }
 
 impl SimulatedStore {
@@ -28,12 +28,14 @@ impl SimulatedStore {
             read => wire::decode(&read?)?,
         };
         let bytes = |buffer: ByteBuf| Bytes::from(buffer.into_vec());
-        let content =
-            entries.into_iter().map(|(key, value)| (Key::new(&key), Some(bytes(value)))).collect();
-        Ok(Self { vfs, path: path.to_owned(), content, staged: Changes::new() })
+        let content = entries
+            .into_iter()
+            .map(|(key, value)| (StoreKey::new(&key), Some(bytes(value))))
+            .collect();
+        Ok(Self { vfs, path: path.to_owned(), content, staged: StoreChanges::new() })
     }
 
-    fn write(&mut self, content: Changes) -> io::Result<()> {
+    fn write(&mut self, content: StoreChanges) -> io::Result<()> {
         let bytes = serde_bytes::Bytes::new;
         let entries: Vec<_> = content
             .iter()
@@ -50,7 +52,7 @@ impl Store for SimulatedStore {
         Arc::new(self.content.clone())
     }
 
-    fn apply(&mut self, changes: &Changes) -> io::Result<()> {
+    fn apply(&mut self, changes: &StoreChanges) -> io::Result<()> {
         let mut content = self.content.clone();
         content.extend(changes.clone());
         self.write(content)
@@ -59,7 +61,7 @@ impl Store for SimulatedStore {
     fn stage(&mut self, entries: Entries<'_>) -> io::Result<()> {
         for entry in entries {
             let (key, value) = entry?;
-            self.staged.insert(Key::new(&key), Some(value));
+            self.staged.insert(StoreKey::new(&key), Some(value));
         }
         Ok(())
     }

@@ -17,12 +17,12 @@ use bytes::{Buf, BufMut, Bytes};
 pub(super) use self::search::Values;
 use crate::protocol::types::StoredMembership;
 use crate::state_machine::Rejected;
-use crate::store::gaps::{Gaps, Reports};
-use crate::store::{Changes, Entries, Head, Key, StoreView, damaged};
+use crate::store::gaps::{GapReports, KeyGaps};
+use crate::store::{Entries, StoreChanges, StoreKey, StoreView, ValueHead, damaged};
 
 /// First byte of a key in the store.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Space {
+pub(crate) enum KeyNamespace {
     /// Log position, revision and sessions.
     Header = 0,
     Application = 1,
@@ -35,15 +35,15 @@ pub(crate) enum Space {
     Kind = 5,
 }
 
-impl Space {
-    pub(crate) fn key(self, rest: &[u8]) -> Key {
+impl KeyNamespace {
+    pub(crate) fn key(self, rest: &[u8]) -> StoreKey {
         // A short key needs no allocation this way.
-        Key::from_reader(&mut io::Read::chain(&[self as u8][..], rest), 1 + rest.len())
+        StoreKey::from_reader(&mut io::Read::chain(&[self as u8][..], rest), 1 + rest.len())
             .expect("the length is right")
     }
 
-    pub(super) fn end(self) -> Key {
-        Key::new(&[self as u8 + 1])
+    pub(super) fn end(self) -> StoreKey {
+        StoreKey::new(&[self as u8 + 1])
     }
 }
 
@@ -51,14 +51,14 @@ impl Space {
 #[derive(Clone)]
 pub struct StateView {
     /// Changes since the latest checkpoint began.
-    recent: Changes,
+    recent: StoreChanges,
     /// Changes that a checkpoint is writing.
-    writing: Changes,
+    writing: StoreChanges,
     stored: Arc<dyn StoreView>,
     /// Ranges of the map without keys.
-    gaps: Gaps,
+    gaps: KeyGaps,
     /// Reports about `stored`, for further gaps.
-    reports: Reports,
+    reports: GapReports,
     revision: u64,
     /// Approximate memory of `recent`, in bytes.
     recent_bytes: u64,
@@ -138,22 +138,25 @@ impl StateView {
         entries.map(|entry| entry.map(|(key, _)| key.slice(1..)))
     }
 
-    fn stored_range(start: &[u8], end: Option<&[u8]>) -> (Key, Key) {
-        (Self::stored_key(start), end.map_or_else(|| Space::Application.end(), Self::stored_key))
+    fn stored_range(start: &[u8], end: Option<&[u8]>) -> (StoreKey, StoreKey) {
+        (
+            Self::stored_key(start),
+            end.map_or_else(|| KeyNamespace::Application.end(), Self::stored_key),
+        )
     }
 
     /// Shortens a key that is too long to exist. The rest has no effect on its order.
-    fn stored_key(key: &[u8]) -> Key {
-        Space::Application.key(&key[..key.len().min(Self::MAX_KEY + 1)])
+    fn stored_key(key: &[u8]) -> StoreKey {
+        KeyNamespace::Application.key(&key[..key.len().min(Self::MAX_KEY + 1)])
     }
 
     pub(crate) fn new(stored: Arc<dyn StoreView>, revision: u64) -> Self {
         Self {
-            recent: Changes::new(),
-            writing: Changes::new(),
+            recent: StoreChanges::new(),
+            writing: StoreChanges::new(),
             stored,
-            gaps: Gaps::default(),
-            reports: Reports::default(),
+            gaps: KeyGaps::default(),
+            reports: GapReports::default(),
             revision,
             recent_bytes: 0,
             latest_timer: 0,
@@ -175,13 +178,13 @@ impl StateView {
     }
 
     /// Like [`get`](Self::get), but does not read a long value from the disk.
-    pub(crate) fn head(&self, key: &[u8]) -> io::Result<Option<Head>> {
+    pub(crate) fn head(&self, key: &[u8]) -> io::Result<Option<ValueHead>> {
         self.read_head(&Self::stored_key(key))
     }
 
-    pub(super) fn read_head(&self, key: &[u8]) -> io::Result<Option<Head>> {
+    pub(super) fn read_head(&self, key: &[u8]) -> io::Result<Option<ValueHead>> {
         self.unsaved(key)
-            .map_or_else(|| self.stored.head(key), |value| Ok(value.as_deref().map(Head::of)))
+            .map_or_else(|| self.stored.head(key), |value| Ok(value.as_deref().map(ValueHead::of)))
     }
 
     fn unsaved(&self, key: &[u8]) -> Option<Option<Bytes>> {
@@ -189,7 +192,7 @@ impl StateView {
     }
 
     /// Changes a key, and returns its previous change.
-    pub(super) fn write(&mut self, key: Key, value: Option<Bytes>) -> Option<Option<Bytes>> {
+    pub(super) fn write(&mut self, key: StoreKey, value: Option<Bytes>) -> Option<Option<Bytes>> {
         self.recent_bytes +=
             (CHANGE_OVERHEAD + key.len() + value.as_ref().map_or(0, Bytes::len)) as u64;
         if value.is_some() {
@@ -201,7 +204,7 @@ impl StateView {
     /// Returns the values of a space with revisions as its keys, from the revision `from` on.
     pub(super) fn by_revision(
         &self,
-        space: Space,
+        space: KeyNamespace,
         from: u64,
     ) -> impl Iterator<Item = io::Result<(u64, Bytes)>> + use<> {
         self.scan(space.key(&from.to_be_bytes()), space.end(), Values::Included).map(|entry| {
@@ -212,12 +215,12 @@ impl StateView {
 
     /// Returns the entries of all spaces except the header.
     pub(crate) fn content(&self) -> Entries<'static> {
-        self.scan(Space::Header.end(), Space::Timers.end(), Values::Once)
+        self.scan(KeyNamespace::Header.end(), KeyNamespace::Timers.end(), Values::Once)
     }
 
     /// Returns the timers that were set at the revision `from` or later.
     pub(crate) fn timers(&self, from: u64) -> impl Iterator<Item = io::Result<Timer>> + use<> {
-        self.by_revision(Space::Timers, from).map(|entry| {
+        self.by_revision(KeyNamespace::Timers, from).map(|entry| {
             let (revision, value) = entry?;
             let (delay, command) =
                 value.split_first_chunk().ok_or_else(|| damaged("a timer is too short"))?;
@@ -227,7 +230,7 @@ impl StateView {
     }
 
     pub(crate) fn has_timer(&self, revision: u64) -> io::Result<bool> {
-        Ok(self.read(&Space::Timers.key(&revision.to_be_bytes()))?.is_some())
+        Ok(self.read(&KeyNamespace::Timers.key(&revision.to_be_bytes()))?.is_some())
     }
 
     pub(super) fn set_revision(&mut self, revision: u64) {
@@ -240,7 +243,7 @@ impl StateView {
     }
 
     /// Returns the changes for a checkpoint. The previous checkpoint must have ended.
-    pub(crate) fn begin_checkpoint(&mut self) -> Changes {
+    pub(crate) fn begin_checkpoint(&mut self) -> StoreChanges {
         self.writing = std::mem::take(&mut self.recent);
         self.recent_bytes = 0;
         self.writing.clone()
@@ -250,8 +253,8 @@ impl StateView {
     pub(crate) fn end_checkpoint(&mut self, stored: Arc<dyn StoreView>) {
         self.learn_gaps();
         // Later reports about the previous view would miss the keys of the checkpoint.
-        self.reports = Reports::default();
-        self.writing = Changes::new();
+        self.reports = GapReports::default();
+        self.writing = StoreChanges::new();
         self.stored = stored;
         self.concerns_renewals = true;
     }
@@ -263,7 +266,7 @@ pub struct StateWriter<'a> {
     state: &'a mut StateView,
     events: &'a mut Vec<u8>,
     /// The changed keys with their previous changes.
-    undo: Vec<(Key, Option<Option<Bytes>>)>,
+    undo: Vec<(StoreKey, Option<Option<Bytes>>)>,
     revision_before: u64,
     events_before: usize,
     /// Version that every member supports at this position of the log.
@@ -275,14 +278,14 @@ impl<'a> StateWriter<'a> {
     /// Sets `key`. Fails if it is longer than [`StateView::MAX_KEY`].
     pub fn put(&mut self, key: &[u8], value: impl Into<Bytes>) -> Result<(), Rejected> {
         check_key(key, StateView::MAX_KEY)?;
-        self.change(Space::Application.key(key), Some(value.into()));
+        self.change(KeyNamespace::Application.key(key), Some(value.into()));
         Ok(())
     }
 
     /// Removes `key` if it exists.
     pub fn delete(&mut self, key: &[u8]) {
         if key.len() <= StateView::MAX_KEY {
-            self.change(Space::Application.key(key), None);
+            self.change(KeyNamespace::Application.key(key), None);
             self.count_deleted(key.len());
         }
     }
@@ -353,15 +356,15 @@ impl<'a> StateWriter<'a> {
         let value = [&(delay.as_millis() as u64).to_le_bytes(), command].concat();
         self.state.latest_timer = self.revision;
         self.notify_renewals();
-        self.change(Space::Timers.key(&self.revision.to_be_bytes()), Some(value.into()));
+        self.change(KeyNamespace::Timers.key(&self.revision.to_be_bytes()), Some(value.into()));
     }
 
     pub(crate) fn cancel_timer(&mut self, revision: u64) {
         self.notify_renewals();
-        self.change(Space::Timers.key(&revision.to_be_bytes()), None);
+        self.change(KeyNamespace::Timers.key(&revision.to_be_bytes()), None);
     }
 
-    fn change(&mut self, key: Key, value: Option<Bytes>) {
+    fn change(&mut self, key: StoreKey, value: Option<Bytes>) {
         let before = self.state.write(key.clone(), value);
         self.undo.push((key, before));
     }
@@ -369,7 +372,7 @@ impl<'a> StateWriter<'a> {
     pub(super) fn roll_back(self) {
         // A report can depend on a removal by this command.
         if !self.undo.is_empty() {
-            self.state.reports = Reports::default();
+            self.state.reports = GapReports::default();
         }
         for (key, before) in self.undo.into_iter().rev() {
             match before {

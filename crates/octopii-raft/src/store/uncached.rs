@@ -14,9 +14,9 @@ use std::sync::Arc;
 use lsm_tree::file::BLOBS_FOLDER;
 use lsm_tree::{AbstractTree, AnyTree, InternalValue, SeqNo, Slice, Tree, ValueType};
 
-use super::blobs::{Pointer, RECORD_HEADER, decode_pointer, read_record};
+use super::blobs::{BlobPointer, RECORD_HEADER, decode_pointer, read_record};
 use super::error::{convert, mismatch};
-use super::{Key, damaged};
+use super::{StoreKey, damaged};
 
 /// Bytes that a scan reads at once. Each blob file is sorted, so the following records are the next
 /// ones that it needs there.
@@ -27,7 +27,7 @@ const ALL_WINDOWS: usize = 16 << 20;
 /// Returns the value of `key` for the view at `seqno`.
 pub(super) fn get(tree: &AnyTree, key: &[u8], seqno: SeqNo) -> io::Result<Option<Slice>> {
     let entry = tree.get_internal_entry(key, seqno).map_err(convert)?;
-    entry.map(|entry| Reader::default().value(tree, &entry)).transpose()
+    entry.map(|entry| UncachedBlobReader::default().value(tree, &entry)).transpose()
 }
 
 /// Returns the entries in `keys` for the view at `seqno`. The result keeps their files on disk.
@@ -35,12 +35,12 @@ pub(super) fn get(tree: &AnyTree, key: &[u8], seqno: SeqNo) -> io::Result<Option
 /// Its start briefly blocks all other reads, so it does not suit frequent searches.
 pub(super) fn scan(
     tree: AnyTree,
-    keys: &Range<Key>,
+    keys: &Range<StoreKey>,
     seqno: SeqNo,
-) -> impl Iterator<Item = io::Result<(Key, Slice)>> + use<> {
+) -> impl Iterator<Item = io::Result<(StoreKey, Slice)>> + use<> {
     let version = tree.get_version_history_lock().get_version_for_snapshot(seqno);
     let window = WINDOW.min(ALL_WINDOWS / tree.blob_file_count().max(1));
-    let mut reader = Reader { window, ..Reader::default() };
+    let mut reader = UncachedBlobReader { window, ..UncachedBlobReader::default() };
     Tree::create_internal_range(version, keys, seqno, None).map(move |entry| {
         let entry = entry.map_err(convert)?;
         reader.value(&tree, &entry).map(|value| (entry.key.user_key, value))
@@ -48,20 +48,20 @@ pub(super) fn scan(
 }
 
 #[derive(Default)]
-struct Reader {
+struct UncachedBlobReader {
     /// Length of a read for short records.
     window: usize,
     /// The offset and the bytes of the latest read, by the id of its file.
     windows: BTreeMap<u64, (u64, Vec<u8>)>,
 }
 
-impl Reader {
+impl UncachedBlobReader {
     /// Returns the value that the entry of a table contains, or points to.
     fn value(&mut self, tree: &AnyTree, entry: &InternalValue) -> io::Result<Slice> {
         if entry.key.value_type != ValueType::Indirection {
             return Ok(entry.value.clone());
         }
-        let Pointer { offset, file, len } =
+        let BlobPointer { offset, file, len } =
             decode_pointer(entry).ok_or_else(|| damaged("a pointer is too short"))?;
         let needed = RECORD_HEADER + entry.key.user_key.len() + len as usize;
         let verify = |mut record: &[u8]| {

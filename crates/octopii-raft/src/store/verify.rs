@@ -26,7 +26,7 @@ use super::error::{convert, mismatch};
 use super::{HOW_TO_REPAIR, REPLACED, damaged};
 
 /// Verifies a store, and records its failures. Dropping it ends the verification.
-pub(super) struct Verifier {
+pub(super) struct StoreVerifier {
     marker: PathBuf,
     has_failed: AtomicBool,
     /// Whether the marker is on the disk.
@@ -34,7 +34,7 @@ pub(super) struct Verifier {
     is_replaced: Arc<AtomicBool>,
 }
 
-impl Verifier {
+impl StoreVerifier {
     pub(super) fn new(dir: &Path) -> Arc<Self> {
         Self::with_marker(dir.join("needs-verification"))
     }
@@ -275,18 +275,18 @@ mod tests {
 
     use super::*;
     use crate::store::lsm::LsmStore;
-    use crate::store::state::Space;
-    use crate::store::{Changes, Key, Store};
+    use crate::store::state::KeyNamespace;
+    use crate::store::{Store, StoreChanges, StoreKey};
 
     #[test]
     fn damage_found_after_a_start_fails_the_next_one() {
         let dir = tempfile::tempdir().unwrap();
-        let ((found, checks), running) = (sync_channel(1), Verifier::new(dir.path()));
+        let ((found, checks), running) = (sync_channel(1), StoreVerifier::new(dir.path()));
         running.verify(checks.into_iter(), Duration::ZERO).unwrap();
         found.send(Err(damaged("a block"))).unwrap();
         eventually_blocking("a marker", || running.marker.exists());
 
-        let start = |check| Verifier::new(dir.path()).verify(once(check), Duration::ZERO);
+        let start = |check| StoreVerifier::new(dir.path()).verify(once(check), Duration::ZERO);
         start(Err(damaged("a block"))).unwrap_err();
         start(Ok(())).unwrap();
         assert!(!running.marker.exists());
@@ -300,13 +300,13 @@ mod tests {
     fn fill(dir: &Path) -> PathBuf {
         let mut store = LsmStore::open(dir, 1 << 20).unwrap();
         for n in [1, 2] {
-            store.apply(&Changes::unit(Key::new(&[7]), Some(value(n)))).unwrap();
+            store.apply(&StoreChanges::unit(StoreKey::new(&[7]), Some(value(n)))).unwrap();
         }
         dir.join("keyspaces/1")
     }
 
     fn open_verified(dir: &Path) -> io::Result<LsmStore> {
-        Verifier::new(dir).record_failure();
+        StoreVerifier::new(dir).record_failure();
         LsmStore::open(dir, 1 << 20)
     }
 
@@ -321,9 +321,9 @@ mod tests {
     #[test]
     fn only_the_current_keyspace_needs_its_blob_folder() {
         let dir = tempfile::tempdir().unwrap();
-        let key = [Space::Application as u8];
+        let key = [KeyNamespace::Application as u8];
         let mut store = LsmStore::open(dir.path(), 1 << 20).unwrap();
-        store.apply(&Changes::unit(Key::new(&key), Some(value(1)))).unwrap();
+        store.apply(&StoreChanges::unit(StoreKey::new(&key), Some(value(1)))).unwrap();
         drop(store);
 
         // A crash or a full disk has interrupted the creation of a spare keyspace.

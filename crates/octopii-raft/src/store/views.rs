@@ -9,13 +9,13 @@ use lsm_tree::SeqNo;
 use parking_lot::Mutex;
 
 #[derive(Clone)]
-pub(super) struct Views {
+pub(super) struct OpenViews {
     database: Database,
     /// Oldest first.
     open: Arc<Mutex<Vec<Weak<Snapshot>>>>,
 }
 
-impl Views {
+impl OpenViews {
     pub(super) fn new(database: &Database) -> Self {
         Self { database: database.clone(), open: Arc::default() }
     }

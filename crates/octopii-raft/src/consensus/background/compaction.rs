@@ -8,7 +8,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
 
 use crate::core::{Raft, muted};
-use crate::network::member_client::Network;
+use crate::network::member_client::MemberNetwork;
 use crate::protocol::types::TypeConfig;
 
 /// Pause between two checks. openraft ignores requests for a snapshot while it writes one.
@@ -21,7 +21,7 @@ const MIN_FREE: u64 = 256 << 20;
 const SHORT_KEEP: u64 = 16 << 20;
 
 /// Runs until it is cancelled, or a request finds consensus stopped.
-pub(crate) async fn run(raft: Raft, network: Network) {
+pub(crate) async fn run(raft: Raft, network: MemberNetwork) {
     let mut applied = network.machine.applied();
     while let Ok(has_work) = muted(compact(&raft, &network)).await {
         if !has_work {
@@ -36,7 +36,7 @@ pub(crate) async fn run(raft: Raft, network: Network) {
 }
 
 /// Returns whether a snapshot or a purge is due.
-async fn compact(raft: &Raft, network: &Network) -> Result<bool, Fatal<TypeConfig>> {
+async fn compact(raft: &Raft, network: &MemberNetwork) -> Result<bool, Fatal<TypeConfig>> {
     let machine = &network.machine;
     let config = &network.config;
     let (is_due, written) = {
@@ -57,8 +57,11 @@ async fn compact(raft: &Raft, network: &Network) -> Result<bool, Fatal<TypeConfi
     };
     let is_pending = is_due || written > saved;
     let Some(saved) = saved else { return Ok(is_pending) };
-    let keep_bytes =
-        if machine.room.is_short() { config.keep_bytes.min(SHORT_KEEP) } else { config.keep_bytes };
+    let keep_bytes = if machine.headroom.is_short() {
+        config.keep_bytes.min(SHORT_KEEP)
+    } else {
+        config.keep_bytes
+    };
     let mut last =
         machine.growth().purgeable(keep_bytes, saved).max(outdated.filter(|last| *last <= saved));
     if last <= purged {
@@ -66,7 +69,7 @@ async fn compact(raft: &Raft, network: &Network) -> Result<bool, Fatal<TypeConfi
     }
     let replicated = replicated(raft, network);
     let shared = Arc::clone(machine);
-    let may_keep = replicated < last && !machine.room.is_short();
+    let may_keep = replicated < last && !machine.headroom.is_short();
     if may_keep && machine.executor.blocking(move || shared.check_space(MIN_FREE).is_ok()).await {
         last = last.min(replicated.max(machine.growth().followed_by(config.catch_up_bytes, saved)));
     }
@@ -83,7 +86,7 @@ async fn compact(raft: &Raft, network: &Network) -> Result<bool, Fatal<TypeConfi
 ///
 /// A member that receives a snapshot needs all entries after it. Without them, it would need the
 /// next snapshot.
-fn replicated(raft: &Raft, network: &Network) -> Option<u64> {
+fn replicated(raft: &Raft, network: &MemberNetwork) -> Option<u64> {
     let in_transit = &network.snapshots_in_transit;
     let recently = network.config.append_timeout;
     if in_transit.receiver_count() > 0

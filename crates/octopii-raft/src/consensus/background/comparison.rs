@@ -21,9 +21,9 @@ use tokio::time::{sleep, timeout};
 
 use crate::apply::revisions::Divergence;
 use crate::apply::state::DIVERGED;
-use crate::network::differences::Finding;
+use crate::network::differences::AgreementChange;
 use crate::network::local_node::LocalNode;
-use crate::network::member_client::Network;
+use crate::network::member_client::MemberNetwork;
 use crate::network::message::{self, RevisionSample};
 use crate::protocol::member::Member;
 use crate::protocol::types::{StoredMembership, is_majority};
@@ -32,7 +32,7 @@ use crate::protocol::types::{StoredMembership, is_majority};
 const PAUSE: Duration = Duration::from_millis(250);
 
 /// Runs until consensus stops.
-pub(crate) async fn run(local: LocalNode, network: Network) {
+pub(crate) async fn run(local: LocalNode, network: MemberNetwork) {
     let mut applied = network.machine.applied();
     let mut roles = local.role_changes();
     while local.raft.metrics().borrow_watched().running_state.is_ok() {
@@ -57,7 +57,7 @@ pub(crate) async fn run(local: LocalNode, network: Network) {
 /// Returns `None` if this node no longer remembers that entry.
 pub(crate) async fn answer(
     local: &LocalNode,
-    network: &Network,
+    network: &MemberNetwork,
     from: NodeId,
     other: RevisionSample,
 ) -> Result<Option<RevisionSample>, Status> {
@@ -77,7 +77,7 @@ pub(crate) async fn answer(
 }
 
 /// Returns whether there is nothing more to find out until the state or the leader changes.
-async fn compare(local: &LocalNode, network: &Network, own: RevisionSample) -> bool {
+async fn compare(local: &LocalNode, network: &MemberNetwork, own: RevisionSample) -> bool {
     let is_calm = || network.differences.all().is_empty() && !network.machine.is_diverged();
     if is_calm() {
         let leader = local.leader().filter(|(id, _)| *id != local.node_id);
@@ -96,7 +96,7 @@ async fn compare(local: &LocalNode, network: &Network, own: RevisionSample) -> b
     is_calm()
 }
 
-async fn compare_with_all(local: &LocalNode, network: &Network, own: RevisionSample) {
+async fn compare_with_all(local: &LocalNode, network: &MemberNetwork, own: RevisionSample) {
     let membership = local.membership();
     network.differences.retain(|id| membership.get_node(&id).is_some());
     let others = membership.nodes().filter(|(id, _)| **id != local.node_id);
@@ -118,7 +118,7 @@ async fn compare_with_all(local: &LocalNode, network: &Network, own: RevisionSam
 
 /// Stops or resumes the answers of this node, if a majority of the voters has the same revision.
 async fn judge(
-    network: &Network,
+    network: &MemberNetwork,
     membership: &StoredMembership,
     own: RevisionSample,
     revisions: &BTreeMap<NodeId, u64>,
@@ -158,7 +158,7 @@ async fn judge(
 
 /// Compares this node with a member, and returns the member's revision if it remembers the entry.
 async fn ask(
-    network: &Network,
+    network: &MemberNetwork,
     id: NodeId,
     member: &Member,
     own: RevisionSample,
@@ -171,10 +171,10 @@ async fn ask(
     Ok(Some(other.revision))
 }
 
-fn record(network: &Network, member: NodeId, own: RevisionSample, other: RevisionSample) {
+fn record(network: &MemberNetwork, member: NodeId, own: RevisionSample, other: RevisionSample) {
     let monitor = network.endpoint.monitor();
     match network.differences.record(member, own, other) {
-        Some(Finding::Differs) => {
+        Some(AgreementChange::Differs) => {
             let message = format!(
                 "node {member} has revision {} at Raft log entry {}, but this node has revision \
                  {}, so one of them has skipped a command: see `octopii cluster status`",
@@ -183,7 +183,7 @@ fn record(network: &Network, member: NodeId, own: RevisionSample, other: Revisio
             monitor.record(EventKind::Diverged, message);
             network.differences.found.notify_one();
         }
-        Some(Finding::AgreesAgain) => {
+        Some(AgreementChange::AgreesAgain) => {
             let message = format!("node {member} has the same revision as this node again");
             monitor.record(EventKind::Converged, message);
         }
@@ -191,7 +191,7 @@ fn record(network: &Network, member: NodeId, own: RevisionSample, other: Revisio
     }
 }
 
-fn sample_at(network: &Network, index: u64) -> Option<RevisionSample> {
+fn sample_at(network: &MemberNetwork, index: u64) -> Option<RevisionSample> {
     let recent = network.machine.recent_revisions();
     Some(RevisionSample {
         index,

@@ -25,9 +25,9 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::core::muted;
 use crate::network::local_node::LocalNode;
-use crate::network::member_client::Network;
+use crate::network::member_client::MemberNetwork;
 use crate::network::message::{self, LeaderGoneReply, MembershipReply};
-use crate::network::removal::Removal;
+use crate::network::removal::RemovalDetector;
 use crate::protocol::types::{LogId, Vote, is_majority};
 use crate::protocol::wire::WireVote;
 
@@ -43,9 +43,9 @@ const PROBE_EVERY: Duration = Duration::from_millis(10);
 /// apply.
 const ROUNDS: usize = 3;
 
-pub(crate) struct DeadLeader {
+pub(crate) struct DeadLeaderDetector {
     local: LocalNode,
-    network: Network,
+    network: MemberNetwork,
     /// The vote of the leader, and the connection to it. The endpoint forgets a connection when it
     /// is closed.
     followed: Mutex<Option<(Vote, Connection)>>,
@@ -54,8 +54,8 @@ pub(crate) struct DeadLeader {
     heard: Mutex<Option<Instant>>,
 }
 
-impl DeadLeader {
-    pub(crate) fn new(local: LocalNode, network: Network) -> Self {
+impl DeadLeaderDetector {
+    pub(crate) fn new(local: LocalNode, network: MemberNetwork) -> Self {
         Self { local, network, followed: Mutex::default(), heard: Mutex::default() }
     }
 
@@ -71,7 +71,7 @@ impl DeadLeader {
     }
 
     /// Runs until it is cancelled.
-    pub(crate) async fn run(self: Arc<Self>, removal: Arc<Removal>) {
+    pub(crate) async fn run(self: Arc<Self>, removal: Arc<RemovalDetector>) {
         loop {
             // After a restart, the stored vote can name a leader that is long gone.
             removal.next_leader_request().await;

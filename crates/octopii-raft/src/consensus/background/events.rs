@@ -15,21 +15,21 @@ use tokio::time::{Instant, timeout};
 use crate::config::RaftConfig;
 use crate::log::sync_watch::DISK_HANGS;
 use crate::network::local_node::LocalNode;
-use crate::network::member_client::Network;
-use crate::network::removal::Removal;
+use crate::network::member_client::MemberNetwork;
+use crate::network::removal::RemovalDetector;
 use crate::protocol::types::{StoredMembership, TypeConfig};
 use crate::released_text;
 use crate::store::HOW_TO_REPAIR;
 
-type Metrics = openraft::RaftMetrics<TypeConfig>;
+type RaftMetrics = openraft::RaftMetrics<TypeConfig>;
 
 /// Interval of the checks for silence and progress. Other changes wake the task at once.
 const TICK: Duration = Duration::from_secs(1);
 
 /// Runs until consensus stops.
-pub(crate) async fn run(local: LocalNode, network: Network, removal: Arc<Removal>) {
+pub(crate) async fn run(local: LocalNode, network: MemberNetwork, removal: Arc<RemovalDetector>) {
     let mut changes = local.role_changes();
-    let mut observer = Observer {
+    let mut reporter = ClusterEventReporter {
         local: &local,
         network: &network,
         was_member: local.member(local.node_id).is_some(),
@@ -40,7 +40,7 @@ pub(crate) async fn run(local: LocalNode, network: Network, removal: Arc<Removal
         is_disk_hanging: false,
         membership: None,
         lagging: BTreeSet::new(),
-        goal: None,
+        target: None,
     };
     loop {
         let metrics = local.raft.metrics().borrow_watched().clone();
@@ -48,11 +48,11 @@ pub(crate) async fn run(local: LocalNode, network: Network, removal: Arc<Removal
             break;
         }
         if !removal.is_removed() {
-            observer.observe(&metrics, silence(&metrics, &removal));
+            reporter.observe(&metrics, silence(&metrics, &removal));
         }
         let is_alone = metrics.state.is_leader() && metrics.membership_config.nodes().count() == 1;
         let is_settled =
-            is_alone && observer.membership.as_ref() == Some(&metrics.membership_config);
+            is_alone && reporter.membership.as_ref() == Some(&metrics.membership_config);
         let changed = match is_settled {
             true => Ok(changes.changed().await),
             false => timeout(TICK, changes.changed()).await,
@@ -73,7 +73,11 @@ pub(crate) async fn run(local: LocalNode, network: Network, removal: Arc<Removal
 
 /// Returns whether a majority has answered this leader recently, or a leader has called this
 /// follower.
-pub(crate) fn has_quorum(local: &LocalNode, removal: &Removal, config: &RaftConfig) -> bool {
+pub(crate) fn has_quorum(
+    local: &LocalNode,
+    removal: &RemovalDetector,
+    config: &RaftConfig,
+) -> bool {
     let metrics = local.raft.metrics().borrow_watched().clone();
     metrics.running_state.is_ok()
         && silence(&metrics, removal).is_some_and(|silence| silence < patience(config))
@@ -89,8 +93,8 @@ pub(crate) struct LeaderTerm {
 /// Returns the leader, unless this node has had no sign of a quorum for too long.
 pub(crate) fn living_leader(
     local: &LocalNode,
-    removal: &Removal,
-    network: &Network,
+    removal: &RemovalDetector,
+    network: &MemberNetwork,
 ) -> Option<LeaderTerm> {
     let metrics = local.raft.metrics().borrow_watched().clone();
     // The votes are the first sign of a quorum.
@@ -114,7 +118,7 @@ pub(crate) fn silent_members(local: &LocalNode, config: &RaftConfig) -> BTreeSet
 }
 
 /// Returns the time since the last sign of a quorum, if there was one.
-fn silence(metrics: &Metrics, removal: &Removal) -> Option<Duration> {
+fn silence(metrics: &RaftMetrics, removal: &RemovalDetector) -> Option<Duration> {
     match metrics.state.is_leader() {
         true if metrics.membership_config.voter_ids().eq([metrics.id]) => Some(Duration::ZERO),
         true => metrics.last_quorum_acked.map(|at| at.elapsed()),
@@ -128,9 +132,9 @@ fn patience(config: &RaftConfig) -> Duration {
 }
 
 /// The state that the events so far describe.
-struct Observer<'a> {
+struct ClusterEventReporter<'a> {
     local: &'a LocalNode,
-    network: &'a Network,
+    network: &'a MemberNetwork,
     /// Whether this node was a member at its start.
     was_member: bool,
     /// The latest leader and its term.
@@ -145,18 +149,18 @@ struct Observer<'a> {
     lagging: BTreeSet<NodeId>,
     /// A member has caught up when it has stored this entry of the leader. Under load, it always
     /// lacks the very latest ones.
-    goal: Option<Goal>,
+    target: Option<CatchUpTarget>,
 }
 
 /// The end of the leader's log at a recent time.
 #[derive(Clone, Copy)]
-struct Goal {
+struct CatchUpTarget {
     index: u64,
     since: Instant,
 }
 
-impl Observer<'_> {
-    fn observe(&mut self, metrics: &Metrics, silence: Option<Duration>) {
+impl ClusterEventReporter<'_> {
+    fn observe(&mut self, metrics: &RaftMetrics, silence: Option<Duration>) {
         // After a restart, the stored vote names a leader that may be gone.
         if silence.is_some() || metrics.state.is_leader() {
             self.observe_leader(metrics);
@@ -164,26 +168,27 @@ impl Observer<'_> {
         self.observe_quorum(metrics, silence);
         self.observe_membership(metrics);
         self.observe_members(metrics);
-        self.renew_goal(metrics);
+        self.renew_target(metrics);
         self.observe_store();
         self.observe_disk();
     }
 
-    /// Moves the goal when the members have had their time to reach it.
-    fn renew_goal(&mut self, metrics: &Metrics) {
-        if let Some(goal) = self.goal {
-            if goal.since.elapsed() < self.network.check_time() {
+    /// Moves the target when the members have had their time to reach it.
+    fn renew_target(&mut self, metrics: &RaftMetrics) {
+        if let Some(target) = self.target {
+            if target.since.elapsed() < self.network.check_time() {
                 return;
             }
-            self.network.counters.set_due_entry(goal.index);
+            self.network.counters.set_due_entry(target.index);
         }
-        self.goal = leaders_end(metrics).map(|index| Goal { index, since: Instant::now() });
+        self.target =
+            leaders_end(metrics).map(|index| CatchUpTarget { index, since: Instant::now() });
     }
 
     /// Returns whether a member that has stored the log up to `index` has caught up.
-    fn has_caught_up(&self, metrics: &Metrics, index: u64) -> bool {
-        let goal = self.goal.map(|goal| goal.index).or(leaders_end(metrics));
-        goal.is_some_and(|goal| index >= goal)
+    fn has_caught_up(&self, metrics: &RaftMetrics, index: u64) -> bool {
+        let target = self.target.map(|target| target.index).or(leaders_end(metrics));
+        target.is_some_and(|target| index >= target)
     }
 
     fn observe_disk(&mut self) {
@@ -209,7 +214,7 @@ impl Observer<'_> {
         self.is_damaged = is_damaged;
     }
 
-    fn observe_leader(&mut self, metrics: &Metrics) {
+    fn observe_leader(&mut self, metrics: &RaftMetrics) {
         let Some(id) = metrics.current_leader else { return };
         let term = metrics.current_term;
         if self.leader.replace((id, term)) != Some((id, term)) {
@@ -217,13 +222,13 @@ impl Observer<'_> {
             // A majority has just voted.
             self.last_contact = self.leader_since;
             self.lagging.clear();
-            self.goal = None;
+            self.target = None;
             self.network.counters.record_election(term, self.leader_since);
             self.record(EventKind::Elected, format!("node {id} is the leader in term {term}"));
         }
     }
 
-    fn observe_quorum(&mut self, metrics: &Metrics, silence: Option<Duration>) {
+    fn observe_quorum(&mut self, metrics: &RaftMetrics, silence: Option<Duration>) {
         let now = Instant::now();
         let patience = patience(&self.network.config);
         let is_member = metrics.membership_config.get_node(&metrics.id).is_some();
@@ -258,7 +263,7 @@ impl Observer<'_> {
         }
     }
 
-    fn observe_membership(&mut self, metrics: &Metrics) {
+    fn observe_membership(&mut self, metrics: &RaftMetrics) {
         let now = &metrics.committed_membership_config;
         let Some(before) = self.membership.clone() else { return self.observe_start(metrics) };
         if now.log_id() <= before.log_id() {
@@ -280,7 +285,7 @@ impl Observer<'_> {
                 );
             }
         }
-        // `Removal` reports the removal of this node.
+        // `RemovalDetector` reports the removal of this node.
         for id in before.keys().filter(|id| !after.contains_key(id) && **id != metrics.id) {
             self.lagging.remove(id);
             self.record(EventKind::Removed, format!("node {id} has been removed from the cluster"));
@@ -288,7 +293,7 @@ impl Observer<'_> {
     }
 
     /// Reports that this node has caught up after its start.
-    fn observe_start(&mut self, metrics: &Metrics) {
+    fn observe_start(&mut self, metrics: &RaftMetrics) {
         let id = metrics.id;
         let membership = &metrics.committed_membership_config;
         let (Some(_), Some(stored)) = (current_commit(metrics), metrics.last_log_index) else {
@@ -312,7 +317,7 @@ impl Observer<'_> {
     }
 
     /// Reports on the leader that members fall silent and catch up.
-    fn observe_members(&mut self, metrics: &Metrics) {
+    fn observe_members(&mut self, metrics: &RaftMetrics) {
         let (Some(answers), Some(matches)) = (&metrics.heartbeat, &metrics.replication) else {
             return;
         };
@@ -343,7 +348,7 @@ impl Observer<'_> {
     fn describe_silence(&self, id: NodeId) -> String {
         let addr = self.local.member(id).map(|it| format!(" at {}", it.addr)).unwrap_or_default();
         let mut sentence = format!("node {id}{addr} does not answer");
-        let Network { failures, endpoint, .. } = self.network;
+        let MemberNetwork { failures, endpoint, .. } = self.network;
         if let Some(reason) = failures.refusals(self.local, endpoint).get(&id) {
             sentence += &format!(", because one side refuses the other's certificate ({reason})");
         } else if let Some(error) = failures.dial_errors(self.local, endpoint).get(&id) {
@@ -358,13 +363,13 @@ impl Observer<'_> {
 }
 
 /// Returns the end of the leader's log, as far as this node knows it.
-fn leaders_end(metrics: &Metrics) -> Option<u64> {
+fn leaders_end(metrics: &RaftMetrics) -> Option<u64> {
     if metrics.state.is_leader() { metrics.last_log_index } else { current_commit(metrics) }
 }
 
 /// Returns the last committed entry. That of an earlier term does not count, because it can be far
 /// behind.
-fn current_commit(metrics: &Metrics) -> Option<u64> {
+fn current_commit(metrics: &RaftMetrics) -> Option<u64> {
     let committed = metrics.cluster_committed?;
     (committed.leader_id.term == metrics.current_term).then_some(committed.index)
 }

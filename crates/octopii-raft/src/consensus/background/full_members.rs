@@ -8,7 +8,7 @@ use octopii_transport::NodeId;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep};
 
-use crate::consensus::request::leader_operations::{Attempt, LeaderOperations};
+use crate::consensus::request::leader_operations::{AttemptResult, LeaderOperations};
 use crate::core::muted;
 
 /// Pause between two checks. The members have reported to a new leader by then.
@@ -60,7 +60,7 @@ pub(crate) async fn run(leader: LeaderOperations) {
 async fn hand_over(leader: &LeaderOperations) -> bool {
     let successors = leader.network.successors_with_room();
     for &to in &successors {
-        if leader.transfer(to, Instant::now() + PAUSE).await == Attempt::Done(()) {
+        if leader.transfer(to, Instant::now() + PAUSE).await == AttemptResult::Done(()) {
             tracing::warn!("this node's disk is almost full, so node {to} is now the leader");
             return true;
         }

@@ -12,7 +12,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
-use crate::consensus::request::leader_operations::{Attempt, LeaderOperations};
+use crate::consensus::request::leader_operations::{AttemptResult, LeaderOperations};
 use crate::core::muted;
 use crate::network::message;
 use crate::protocol::types::is_majority;
@@ -79,8 +79,8 @@ pub(super) async fn run(operations: &LeaderOperations, heartbeat: &Notify) {
     // The next leader can still answer the requests that have waited that long.
     let limit =
         (operations.config.request_timeout / 2).max(2 * operations.config.election_timeout_max);
-    let mut applying = Stall::new();
-    let mut storing = Stall::new();
+    let mut applying = StallTimer::new();
+    let mut storing = StallTimer::new();
     let mut paused_until = Instant::now();
     let mut pause = DAMAGE_PAUSE;
     loop {
@@ -118,28 +118,28 @@ pub(super) async fn run(operations: &LeaderOperations, heartbeat: &Notify) {
         };
         if let Some(to) = successor(operations, beyond).await {
             match operations.transfer(to, Instant::now() + limit).await {
-                Attempt::Stopped(_) => return,
-                Attempt::NotLeader => {}
-                Attempt::Refused(reason) => {
+                AttemptResult::Stopped(_) => return,
+                AttemptResult::NotLeader => {}
+                AttemptResult::Refused(reason) => {
                     tracing::warn!("{fault}, but the leadership cannot be transferred: {reason}");
                 }
                 _ => tracing::warn!("{fault}, so node {to} takes over as the leader"),
             }
         }
-        applying = Stall::new();
-        storing = Stall::new();
+        applying = StallTimer::new();
+        storing = StallTimer::new();
     }
 }
 
 /// Measures how long a position has stayed behind the committed entries without moving.
-struct Stall {
+struct StallTimer {
     /// The position, while it is behind.
     waiting: Option<Option<u64>>,
     term: u64,
     since: Instant,
 }
 
-impl Stall {
+impl StallTimer {
     fn new() -> Self {
         Self { waiting: None, term: 0, since: Instant::now() }
     }
@@ -188,7 +188,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn stall_ends_with_its_term() {
         let minute = Duration::from_secs(60);
-        let mut stall = Stall::new();
+        let mut stall = StallTimer::new();
         stall.observe(1, None, Some(5));
         tokio::time::advance(minute).await;
         stall.observe(1, None, Some(6));

@@ -18,8 +18,8 @@ use crate::consensus::background::handover;
 use crate::consensus::request::leader_operations::LeaderOperations;
 use crate::core::muted;
 use crate::network::local_node::LocalNode;
-use crate::network::member_client::Network;
-use crate::network::message::{self, Append};
+use crate::network::member_client::MemberNetwork;
+use crate::network::message::{self, AppendRequest};
 
 /// Number of queueing delays by which the latest answered heartbeat can be older than the lease.
 /// It has waited in the queue, so has the next one, and a silence of openraft can lie between them.
@@ -41,7 +41,7 @@ pub(crate) async fn run(operations: LeaderOperations) {
     }
 }
 
-async fn send(local: &LocalNode, network: &Network, sent: &Notify) {
+async fn send(local: &LocalNode, network: &MemberNetwork, sent: &Notify) {
     let mut changes = local.role_changes();
     loop {
         local.wait_while(|| !local.is_leader()).await;
@@ -69,7 +69,7 @@ async fn send(local: &LocalNode, network: &Network, sent: &Notify) {
 
 /// Returns the members whose answers are late by no more than a queue explains. There are none if
 /// the majority is later than that, because this leader must then let the others elect a new one.
-fn late_members(local: &LocalNode, network: &Network) -> Vec<NodeId> {
+fn late_members(local: &LocalNode, network: &MemberNetwork) -> Vec<NodeId> {
     let metrics = local.raft.data_metrics().borrow_watched().clone();
     let overdue = network.config.heartbeat_interval * 3 / 2;
     let answered = metrics.heartbeat.into_iter().flatten();
@@ -95,7 +95,7 @@ fn late_members(local: &LocalNode, network: &Network) -> Vec<NodeId> {
 
 /// Sends a heartbeat that only keeps the member from starting an election. Its answer counts
 /// neither for the lease nor for a read.
-async fn reassure(local: &LocalNode, network: &Network, id: NodeId) {
+async fn reassure(local: &LocalNode, network: &MemberNetwork, id: NodeId) {
     let role = local.raft.server_metrics().borrow_watched().clone();
     let Some(member) = role.membership_config.get_node(&id) else { return };
     if !role.state.is_leader() {
@@ -107,7 +107,8 @@ async fn reassure(local: &LocalNode, network: &Network, id: NodeId) {
         entries: Vec::new(),
         leader_commit: None,
     };
-    let body = Append { header: network.header(id, member), position: None, request }.encode();
+    let body =
+        AppendRequest { header: network.header(id, member), position: None, request }.encode();
     let limit = network.config.heartbeat_interval;
     // Only the arrival of the request matters.
     let _ = network.call_raw(id, member, message::APPEND, body, limit).await;

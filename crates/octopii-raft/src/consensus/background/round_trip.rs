@@ -6,7 +6,7 @@ use octopii_transport::{NodeId, Profile};
 
 use crate::config::RaftConfig;
 use crate::network::local_node::LocalNode;
-use crate::network::member_client::Network;
+use crate::network::member_client::MemberNetwork;
 
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 
@@ -15,7 +15,7 @@ const SLOW_LIMIT: u32 = 5;
 
 /// Monitors the round trips until a member is too far away for the heartbeat interval. Then logs a
 /// warning and returns.
-pub(crate) async fn monitor_round_trips(local: LocalNode, network: Network) {
+pub(crate) async fn monitor_round_trips(local: LocalNode, network: MemberNetwork) {
     let mut slow = 0;
     while slow < SLOW_LIMIT {
         local.wait_while_alone().await;
@@ -37,7 +37,7 @@ pub(crate) async fn monitor_round_trips(local: LocalNode, network: Network) {
     }
 }
 
-fn farthest(local: &LocalNode, network: &Network) -> Option<(NodeId, Duration)> {
+fn farthest(local: &LocalNode, network: &MemberNetwork) -> Option<(NodeId, Duration)> {
     let connections = network.endpoint.connections();
     // Without a membership, check every connection: nodes that are too far apart may fail to form a
     // cluster.

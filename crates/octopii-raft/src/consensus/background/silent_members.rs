@@ -11,12 +11,12 @@ use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use crate::network::local_node::LocalNode;
-use crate::network::member_client::Network;
+use crate::network::member_client::MemberNetwork;
 use crate::network::message::{self, MembershipReply};
-use crate::network::removal::Removal;
+use crate::network::removal::RemovalDetector;
 
 /// Runs until consensus stops.
-pub(crate) async fn run(local: LocalNode, network: Network, removal: Arc<Removal>) {
+pub(crate) async fn run(local: LocalNode, network: MemberNetwork, removal: Arc<RemovalDetector>) {
     let patience = network.patience();
     // The leader expects answers from all members. A follower looks for the others only if it has
     // no leader.

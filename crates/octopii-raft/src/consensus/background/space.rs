@@ -10,10 +10,10 @@ use octopii_transport::EventKind;
 use octopii_wal::WriteAheadLog;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::apply::room::{PLENTY, SHORT, behind};
+use crate::apply::headroom::{PLENTY, SHORT, behind};
 use crate::apply::state::SharedMachine;
 use crate::network::local_node::LocalNode;
-use crate::network::member_client::Network;
+use crate::network::member_client::MemberNetwork;
 use crate::network::message;
 
 /// History that a node keeps while it is short of space.
@@ -33,7 +33,7 @@ const IDLE: Duration = Duration::from_secs(1);
 const MAX_ROUNDS: usize = 16;
 
 /// Measures the room, and reports a shortage to the leader. Runs until it is cancelled.
-pub(crate) async fn watch(local: LocalNode, network: Network) {
+pub(crate) async fn watch(local: LocalNode, network: MemberNetwork) {
     let machine = &network.machine;
     let mut was_full = false;
     let monitor = network.endpoint.monitor();
@@ -42,11 +42,11 @@ pub(crate) async fn watch(local: LocalNode, network: Network) {
     let mut is_behind = false;
     let mut was_stalled = false;
     loop {
-        let was_short = machine.room.is_short();
+        let was_short = machine.headroom.is_short();
         if let Err(error) = blocking(machine, SharedMachine::measure_room).await {
             tracing::debug!("cannot measure the free space: {error}");
         }
-        let room = machine.room.own();
+        let room = machine.headroom.own();
         if room < 0 && !was_full {
             let message = "the disk is almost full, so the store on this node refuses writes that \
                 need more space: delete keys, or free some disk space";
@@ -95,7 +95,7 @@ pub(crate) async fn reclaim(machine: Arc<SharedMachine>, wal: WriteAheadLog) {
         sleep(IDLE).await;
         let now = *applied.borrow();
         let size = machine.stored_bytes();
-        let is_short = machine.room.is_short();
+        let is_short = machine.headroom.is_short();
         // An installed snapshot starts to count again.
         deleted_before = now.deleted_bytes.min(deleted_before);
         let deleted = now.deleted_bytes - deleted_before;

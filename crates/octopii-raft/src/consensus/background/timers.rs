@@ -11,10 +11,10 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{sleep, timeout_at};
 
 use crate::consensus::request::leader_client::LeaderClient;
-use crate::consensus::request::leader_operations::Attempt;
-use crate::consensus::request::schedule::{Progress, Schedule};
+use crate::consensus::request::leader_operations::AttemptResult;
+use crate::consensus::request::schedule::{ScheduleProgress, TimerSchedule};
 use crate::error::ConsensusError;
-use crate::protocol::proposal::{Command, Commands, Proposer};
+use crate::protocol::proposal::{Command, EntryContent, Proposer};
 use crate::protocol::types::LeaderId;
 
 /// Minimum time between two searches for new timers.
@@ -40,26 +40,26 @@ pub(crate) async fn run(leader: LeaderClient, proposer: Arc<Proposer>) {
 async fn lead(
     leader: &LeaderClient,
     term: LeaderId,
-    schedule: &Schedule,
+    schedule: &TimerSchedule,
     proposer: &Arc<Proposer>,
 ) -> Result<Infallible, ConsensusError> {
     let machine = &leader.network.machine;
     let mut applied = machine.applied();
     loop {
         let schedule = schedule.clone();
-        let Progress { expired, next_end, unseen } =
+        let ScheduleProgress { expired, next_end, unseen } =
             machine.read(move |state| schedule.advance(state)).await?;
         if !expired.is_empty() {
             let open: Vec<_> = expired.iter().map(|_| proposer.open()).collect();
             let commands =
                 open.iter().zip(expired).map(|(open, payload)| Command::new(open.id(), payload));
-            let commands = Commands::Batch(commands.collect());
+            let commands = EntryContent::Batch(commands.collect());
             // No later leader may write these commands, because it may have restarted their timers.
             // For the same reason, this term must not begin another schedule before they are
             // applied.
             while !matches!(
                 leader.operations.write_in_term(term, commands.clone()).await,
-                Attempt::Done(())
+                AttemptResult::Done(())
             ) {
                 sleep(PAUSE).await;
             }

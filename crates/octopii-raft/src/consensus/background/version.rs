@@ -2,10 +2,10 @@
 
 use octopii_transport::EventKind;
 
-use crate::network::member_client::Network;
+use crate::network::member_client::MemberNetwork;
 
 /// Runs until it is cancelled. `is_member` is whether this node has started with a membership.
-pub(crate) async fn run(network: Network, is_member: bool) {
+pub(crate) async fn run(network: MemberNetwork, is_member: bool) {
     let record =
         |message: String| network.endpoint.monitor().record(EventKind::ClusterVersion, message);
     // A node without a membership has yet to learn the version of its cluster.

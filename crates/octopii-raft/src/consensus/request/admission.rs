@@ -13,15 +13,15 @@ use tokio::time::Instant;
 use crate::apply::replicated::catch_panic;
 use crate::apply::state::DIVERGED;
 use crate::config::COMMAND_LIMIT;
-use crate::consensus::request::leader_operations::{Attempt, LeaderOperations};
+use crate::consensus::request::leader_operations::{AttemptResult, LeaderOperations};
 use crate::network::message;
-use crate::protocol::proposal::{Command, Commands, Outcome};
+use crate::protocol::proposal::{Command, CommandOutcome, EntryContent};
 use crate::protocol::version::{self, ClusterVersion};
 use crate::state_machine::typed::TypedMachine;
 use crate::store::disk_machine::DiskStateMachine;
 
 /// A command for the log, or the reason why it is refused.
-type Checked = Result<Command, String>;
+type CheckedCommand = Result<Command, String>;
 
 const OUTDATED: &str = "the cluster version has changed";
 const VALIDATE_PANICKED: &str = "`validate` has panicked on the leader";
@@ -42,7 +42,7 @@ impl LeaderOperations {
         &self,
         mut commands: Arc<[Command]>,
         deadline: Instant,
-    ) -> Attempt<Vec<Outcome>> {
+    ) -> AttemptResult<Vec<CommandOutcome>> {
         let machine = &self.network.machine;
         // Older members cannot record a refusal.
         if let Some(disk_machine) = &machine.disk_machine
@@ -64,11 +64,11 @@ impl LeaderOperations {
         &self,
         commands: Arc<[Command]>,
         deadline: Instant,
-    ) -> Attempt<Vec<Outcome>> {
+    ) -> AttemptResult<Vec<CommandOutcome>> {
         let machine = &self.network.machine;
         // The replies would come from this state. The proposer tries the next leader.
         if machine.is_diverged() {
-            return Attempt::Failed(DIVERGED.to_owned());
+            return AttemptResult::Failed(DIVERGED.to_owned());
         }
         if let Some(typed) = &machine.typed {
             return Box::pin(self.propose_typed(&**typed, commands)).await;
@@ -79,7 +79,7 @@ impl LeaderOperations {
             (Err(_), Some(disk_machine)) if machine.version().number > version::FIRST => {
                 Box::pin(self.propose_on_full_disk(&**disk_machine, &commands, deadline)).await
             }
-            (_admitted, _) => self.write(Commands::Batch(commands)).await,
+            (_admitted, _) => self.write(EntryContent::Batch(commands)).await,
         }
     }
 
@@ -88,9 +88,9 @@ impl LeaderOperations {
         disk_machine: &dyn DiskStateMachine,
         commands: &[Command],
         deadline: Instant,
-    ) -> Attempt<Vec<Outcome>> {
+    ) -> AttemptResult<Vec<CommandOutcome>> {
         if !self.local.is_leader() {
-            return Attempt::NotLeader;
+            return AttemptResult::NotLeader;
         }
 
         // A refusal is final, whereas the proposer repeats a failed attempt, also at the next
@@ -100,7 +100,7 @@ impl LeaderOperations {
         let grows =
             |command: &Command| !command.is_refused && disk_machine.needs_space(&command.payload);
         if commands.iter().any(grows) && can_wait && self.network.may_admit_soon() {
-            return Attempt::Failed(AWAITS_ROOM.to_owned());
+            return AttemptResult::Failed(AWAITS_ROOM.to_owned());
         }
 
         let machine = &self.network.machine;
@@ -123,14 +123,14 @@ impl LeaderOperations {
         &self,
         typed: &dyn TypedMachine,
         commands: Arc<[Command]>,
-    ) -> Attempt<Vec<Outcome>> {
+    ) -> AttemptResult<Vec<CommandOutcome>> {
         let version = self.network.machine.version();
         if version.types.is_empty() {
             // The proposer of a typed command has applied an upgrade that this node has not reached
             // yet.
             return match commands.iter().any(|command| command.is_typed) {
-                true => Attempt::Failed(OUTDATED.to_owned()),
-                false => self.write_unless_outdated(Commands::Batch(commands)).await,
+                true => AttemptResult::Failed(OUTDATED.to_owned()),
+                false => self.write_unless_outdated(EntryContent::Batch(commands)).await,
             };
         }
         let mut room = COMMAND_LIMIT + (1 << 20);
@@ -142,7 +142,7 @@ impl LeaderOperations {
                 .ok_or("the command is too large once it is encoded for the Raft log: split it")?;
             Ok(Command { is_typed: true, ..Command::new(command.id, payload) })
         };
-        let mut checked: Vec<Checked> = commands.iter().map(&mut check).collect();
+        let mut checked: Vec<CheckedCommand> = commands.iter().map(&mut check).collect();
         if typed.has_hidden_commands() {
             self.ask_members(&mut checked).await;
         }
@@ -155,29 +155,34 @@ impl LeaderOperations {
         &self,
         version: &ClusterVersion,
         commands: &[Command],
-        checked: Vec<Checked>,
-    ) -> Attempt<Vec<Outcome>> {
+        checked: Vec<CheckedCommand>,
+    ) -> AttemptResult<Vec<CommandOutcome>> {
         let checked = commands
             .iter()
             .zip(checked)
             .map(|(command, checked)| checked.unwrap_or_else(|why| refusal(command, why)));
         let entry = match version.types.is_empty() {
-            true => Commands::Batch(checked.collect()),
-            false => Commands::Marked { since: version.since, commands: checked.collect() },
+            true => EntryContent::Batch(checked.collect()),
+            false => EntryContent::Marked { since: version.since, commands: checked.collect() },
         };
         self.write_unless_outdated(entry).await
     }
 
-    async fn write_unless_outdated(&self, entry: Commands) -> Attempt<Vec<Outcome>> {
+    async fn write_unless_outdated(
+        &self,
+        entry: EntryContent,
+    ) -> AttemptResult<Vec<CommandOutcome>> {
         match self.write(entry).await {
-            Attempt::Done(outcomes) if outcomes.is_empty() => Attempt::Failed(OUTDATED.to_owned()),
+            AttemptResult::Done(outcomes) if outcomes.is_empty() => {
+                AttemptResult::Failed(OUTDATED.to_owned())
+            }
             written => written,
         }
     }
 
     /// Refuses the commands that a running member cannot read. Any other member stops when it meets
     /// such a command.
-    async fn ask_members(&self, prepared: &mut [Checked]) {
+    async fn ask_members(&self, prepared: &mut [CheckedCommand]) {
         let membership = self.local.membership();
         let recently = self.config.election_timeout_max;
         let payloads: Vec<_> = prepared

@@ -10,16 +10,16 @@ use octopii_transport::{Backoff, NodeId};
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, timeout_at};
 
-use crate::consensus::request::leader_operations::{Attempt, LeaderOperations};
+use crate::consensus::request::leader_operations::{AttemptResult, LeaderOperations};
 use crate::consensus::request::read_index::ReadIndex;
-use crate::consensus::request::schedule::Timers;
+use crate::consensus::request::schedule::LeaderTimers;
 use crate::error::{ConsensusError, SHUT_DOWN};
 use crate::network::local_node::LocalNode;
-use crate::network::member_client::Network;
-use crate::network::message::{self, Change, LeaderReply, Proposed, Upgraded};
-use crate::network::removal::Removal;
+use crate::network::member_client::MemberNetwork;
+use crate::network::message::{self, LeaderReply, MembershipChange, ProposeReply, Upgraded};
+use crate::network::removal::RemovalDetector;
 use crate::protocol::member::Member;
-use crate::protocol::proposal::{Command, Outcome};
+use crate::protocol::proposal::{Command, CommandOutcome};
 use crate::protocol::types::ServerMetrics;
 use crate::protocol::version::runs_older_release;
 
@@ -28,7 +28,7 @@ use crate::protocol::version::runs_older_release;
 pub(crate) enum LeaderRequest {
     Propose(Arc<[Command]>),
     ReadIndex,
-    Change(Change),
+    Change(MembershipChange),
     /// Contains the newest types of this node.
     Upgrade(Vec<u8>),
     /// Contains the revisions of the timers.
@@ -39,7 +39,7 @@ pub(crate) enum LeaderRequest {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum LeaderAnswer {
     /// Outcomes of the first commands, at least one if there are any.
-    Outcomes(Vec<Outcome>),
+    Outcomes(Vec<CommandOutcome>),
     ReadIndex(u64),
     Changed,
     Upgraded(Upgraded),
@@ -54,9 +54,9 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_m
 pub(crate) struct LeaderClient {
     pub(crate) operations: LeaderOperations,
     pub(crate) read_index: Arc<ReadIndex>,
-    pub(crate) timers: Arc<Timers>,
-    pub(crate) network: Network,
-    pub(crate) removal: Arc<Removal>,
+    pub(crate) timers: Arc<LeaderTimers>,
+    pub(crate) network: MemberNetwork,
+    pub(crate) removal: Arc<RemovalDetector>,
 }
 
 impl LeaderClient {
@@ -123,9 +123,9 @@ impl LeaderClient {
                     // If this node is the leader, the attempt returns the cause of the stop.
                     Err(stopped) if leader == self.network.node_id => {
                         let attempt = timeout_at(deadline, attempting).await;
-                        attempt.unwrap_or(Attempt::Stopped(stopped))
+                        attempt.unwrap_or(AttemptResult::Stopped(stopped))
                     }
-                    Err(stopped) => Attempt::Stopped(stopped),
+                    Err(stopped) => AttemptResult::Stopped(stopped),
                 },
                 () = tokio::time::sleep_until(deadline) => {
                     let silent = match leader == self.network.node_id {
@@ -137,20 +137,20 @@ impl LeaderClient {
                 }
             };
             match attempt {
-                Attempt::Done(answer) => return Ok(answer),
-                Attempt::Refused(reason) if matches!(request, LeaderRequest::Change(_)) => {
+                AttemptResult::Done(answer) => return Ok(answer),
+                AttemptResult::Refused(reason) if matches!(request, LeaderRequest::Change(_)) => {
                     return Err(ConsensusError::Refused(reason));
                 }
                 // The leader refuses the requests of this node. An earlier attempt may have
                 // succeeded.
-                Attempt::Refused(reason) => return Err(timeout_error(start, Some(reason))),
-                Attempt::Stopped(reason) if leader == self.network.node_id => {
+                AttemptResult::Refused(reason) => return Err(timeout_error(start, Some(reason))),
+                AttemptResult::Stopped(reason) if leader == self.network.node_id => {
                     return Err(ConsensusError::Stopped(reason));
                 }
-                Attempt::Failed(reason) | Attempt::Stopped(reason) => {
+                AttemptResult::Failed(reason) | AttemptResult::Stopped(reason) => {
                     last = Some(format!("node {leader}: {reason}"));
                 }
-                Attempt::NotLeader => {}
+                AttemptResult::NotLeader => {}
             }
             failures = failures.saturating_add(1);
             let until = deadline.min(Instant::now() + BACKOFF.pause(failures));
@@ -205,9 +205,9 @@ impl LeaderClient {
         member: &Member,
         request: &LeaderRequest,
         deadline: Instant,
-    ) -> Attempt<LeaderAnswer> {
+    ) -> AttemptResult<LeaderAnswer> {
         if matches!(request, LeaderRequest::Propose(commands) if commands.is_empty()) {
-            return Attempt::Done(LeaderAnswer::Outcomes(Vec::new()));
+            return AttemptResult::Done(LeaderAnswer::Outcomes(Vec::new()));
         }
         if leader == self.network.node_id {
             return match request {
@@ -268,15 +268,19 @@ impl LeaderClient {
             }
         };
         match reply {
-            Ok(LeaderReply::ReadIndex(index)) => Attempt::Done(LeaderAnswer::ReadIndex(index)),
-            Ok(LeaderReply::Changed) => Attempt::Done(LeaderAnswer::Changed),
-            Ok(LeaderReply::Upgraded(upgraded)) => Attempt::Done(LeaderAnswer::Upgraded(upgraded)),
-            Ok(LeaderReply::Restarted(restarted)) => {
-                Attempt::Done(LeaderAnswer::Restarted(restarted))
+            Ok(LeaderReply::ReadIndex(index)) => {
+                AttemptResult::Done(LeaderAnswer::ReadIndex(index))
             }
-            Ok(LeaderReply::NotLeader) => Attempt::NotLeader,
-            Ok(LeaderReply::Refused(reason)) => Attempt::Refused(reason),
-            Ok(LeaderReply::Failed(reason)) => Attempt::Failed(reason),
+            Ok(LeaderReply::Changed) => AttemptResult::Done(LeaderAnswer::Changed),
+            Ok(LeaderReply::Upgraded(upgraded)) => {
+                AttemptResult::Done(LeaderAnswer::Upgraded(upgraded))
+            }
+            Ok(LeaderReply::Restarted(restarted)) => {
+                AttemptResult::Done(LeaderAnswer::Restarted(restarted))
+            }
+            Ok(LeaderReply::NotLeader) => AttemptResult::NotLeader,
+            Ok(LeaderReply::Refused(reason)) => AttemptResult::Refused(reason),
+            Ok(LeaderReply::Failed(reason)) => AttemptResult::Failed(reason),
             Err(status) => to_attempt(&status),
         }
     }
@@ -287,40 +291,42 @@ impl LeaderClient {
         member: &Member,
         commands: &[Command],
         left: Duration,
-    ) -> Attempt<LeaderAnswer> {
+    ) -> AttemptResult<LeaderAnswer> {
         let body = message::encode_propose(self.network.header(leader, member), commands);
         let reply = match self.network.call_raw(leader, member, message::PROPOSE, body, left).await
         {
             Ok(reply) => reply,
             Err(status) => return to_attempt(&status),
         };
-        match Proposed::decode(reply) {
-            Ok(Proposed::Applied(outcomes)) => Attempt::Done(LeaderAnswer::Outcomes(outcomes)),
-            Ok(Proposed::NotLeader) => Attempt::NotLeader,
-            Ok(Proposed::Failed(reason)) => Attempt::Failed(reason),
-            Err(error) => Attempt::Failed(error.to_string()),
+        match ProposeReply::decode(reply) {
+            Ok(ProposeReply::Applied(outcomes)) => {
+                AttemptResult::Done(LeaderAnswer::Outcomes(outcomes))
+            }
+            Ok(ProposeReply::NotLeader) => AttemptResult::NotLeader,
+            Ok(ProposeReply::Failed(reason)) => AttemptResult::Failed(reason),
+            Err(error) => AttemptResult::Failed(error.to_string()),
         }
     }
 }
 
-impl<T> Attempt<T> {
-    pub(super) fn map<U>(self, f: impl FnOnce(T) -> U) -> Attempt<U> {
+impl<T> AttemptResult<T> {
+    pub(super) fn map<U>(self, f: impl FnOnce(T) -> U) -> AttemptResult<U> {
         match self {
-            Self::Done(value) => Attempt::Done(f(value)),
-            Self::NotLeader => Attempt::NotLeader,
-            Self::Refused(reason) => Attempt::Refused(reason),
-            Self::Failed(reason) => Attempt::Failed(reason),
-            Self::Stopped(reason) => Attempt::Stopped(reason),
+            Self::Done(value) => AttemptResult::Done(f(value)),
+            Self::NotLeader => AttemptResult::NotLeader,
+            Self::Refused(reason) => AttemptResult::Refused(reason),
+            Self::Failed(reason) => AttemptResult::Failed(reason),
+            Self::Stopped(reason) => AttemptResult::Stopped(reason),
         }
     }
 }
 
-fn to_attempt<T>(status: &Status) -> Attempt<T> {
+fn to_attempt<T>(status: &Status) -> AttemptResult<T> {
     match status.code {
         Code::PermissionDenied | Code::InvalidArgument | Code::Unimplemented => {
-            Attempt::Refused(status.to_string())
+            AttemptResult::Refused(status.to_string())
         }
-        _ => Attempt::Failed(status.to_string()),
+        _ => AttemptResult::Failed(status.to_string()),
     }
 }
 

@@ -14,22 +14,22 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::config::RaftConfig;
 use crate::consensus::request::working_members::{
-    Obstacle, UnfitMember, check_change, check_member, wait_until_caught_up,
+    UnfitMember, VoterChangeError, check_change, check_member, wait_until_caught_up,
 };
 use crate::core::muted;
 use crate::error::SHUT_DOWN;
 use crate::network::local_node::LocalNode;
-use crate::network::member_client::Network;
-use crate::network::message::{self, Change, Hello, HelloRequest};
+use crate::network::member_client::MemberNetwork;
+use crate::network::message::{self, HelloReply, HelloRequest, MembershipChange};
 use crate::protocol::member::Member;
-use crate::protocol::proposal::{Command, Commands, Outcome};
+use crate::protocol::proposal::{Command, CommandOutcome, EntryContent};
 use crate::protocol::types::{LeaderId, StoredMembership, TypeConfig};
 use crate::protocol::wire;
 use crate::released_text::cause;
 
 /// Result of an attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Attempt<T> {
+pub(crate) enum AttemptResult<T> {
     Done(T),
     /// The node is not the leader.
     NotLeader,
@@ -41,12 +41,12 @@ pub(crate) enum Attempt<T> {
     Stopped(String),
 }
 
-/// Performs the leader's operations on this node. They return [`Attempt::NotLeader`] if another
-/// node leads.
+/// Performs the leader's operations on this node. They return [`AttemptResult::NotLeader`] if
+/// another node leads.
 #[derive(Clone)]
 pub(crate) struct LeaderOperations {
     pub(crate) local: LocalNode,
-    pub(crate) network: Network,
+    pub(crate) network: MemberNetwork,
     pub(crate) config: Arc<RaftConfig>,
     /// Serializes the membership changes of this node. A replacement takes two entries.
     pub(crate) change_lock: Arc<Mutex<()>>,
@@ -54,34 +54,44 @@ pub(crate) struct LeaderOperations {
 
 impl LeaderOperations {
     /// Commits and applies one entry.
-    pub(super) async fn write(&self, commands: Commands) -> Attempt<Vec<Outcome>> {
+    pub(super) async fn write(&self, commands: EntryContent) -> AttemptResult<Vec<CommandOutcome>> {
         match muted(self.local.raft.client_write(commands)).await {
-            Ok(response) => Attempt::Done(response.data),
+            Ok(response) => AttemptResult::Done(response.data),
             Err(error) => from_write_error(error),
         }
     }
 
     /// Like [`write`](Self::write), but only in the term of `leader`.
-    pub(crate) async fn write_in_term(&self, leader: LeaderId, commands: Commands) -> Attempt<()> {
+    pub(crate) async fn write_in_term(
+        &self,
+        leader: LeaderId,
+        commands: EntryContent,
+    ) -> AttemptResult<()> {
         let (responder, applied) = ProgressResponder::complete_only();
         let writing = self.local.raft.write(commands).with_leader(leader).responder(responder);
         if let Err(error) = muted(writing.into_future()).await {
-            return Attempt::Stopped(cause(&error));
+            return AttemptResult::Stopped(cause(&error));
         }
         match applied.await {
-            Ok(Ok(_)) => Attempt::Done(()),
+            Ok(Ok(_)) => AttemptResult::Done(()),
             Ok(Err(error)) => from_write_error(RaftError::APIError(error)),
-            Err(_) => Attempt::Stopped(SHUT_DOWN.to_owned()),
+            Err(_) => AttemptResult::Stopped(SHUT_DOWN.to_owned()),
         }
     }
 
     /// Changes the membership. Repeating a completed change succeeds.
-    pub(crate) async fn change(&self, change: Change, deadline: Instant) -> Attempt<()> {
-        let Some(term) = self.term_as_leader() else { return Attempt::NotLeader };
+    pub(crate) async fn change(
+        &self,
+        change: MembershipChange,
+        deadline: Instant,
+    ) -> AttemptResult<()> {
+        let Some(term) = self.term_as_leader() else { return AttemptResult::NotLeader };
         match self.change_as_leader(change, deadline).await {
             // The checks take time. A node that has lost the leadership meanwhile sees no progress
             // of the members, and its successor may reach those that it does not.
-            Attempt::Refused(_) if self.term_as_leader() != Some(term) => Attempt::NotLeader,
+            AttemptResult::Refused(_) if self.term_as_leader() != Some(term) => {
+                AttemptResult::NotLeader
+            }
             attempt => attempt,
         }
     }
@@ -93,24 +103,33 @@ impl LeaderOperations {
         metrics.state.is_leader().then_some(metrics.current_term)
     }
 
-    async fn change_as_leader(&self, change: Change, deadline: Instant) -> Attempt<()> {
-        if !matches!(change, Change::TransferLeader { .. }) && !self.is_change_complete() {
-            return Attempt::Failed(IN_PROGRESS.to_owned());
+    async fn change_as_leader(
+        &self,
+        change: MembershipChange,
+        deadline: Instant,
+    ) -> AttemptResult<()> {
+        if !matches!(change, MembershipChange::TransferLeader { .. }) && !self.is_change_complete()
+        {
+            return AttemptResult::Failed(IN_PROGRESS.to_owned());
         }
         match change {
-            Change::AddLearner { id, addr } => match self.find(id, addr, deadline).await {
-                Ok(member) => self.add_learner(id, member).await,
-                Err(reason) => Attempt::Refused(reason),
-            },
-            Change::Move { id, addr } => match self.find(id, addr, deadline).await {
+            MembershipChange::AddLearner { id, addr } => {
+                match self.find(id, addr, deadline).await {
+                    Ok(member) => self.add_learner(id, member).await,
+                    Err(reason) => AttemptResult::Refused(reason),
+                }
+            }
+            MembershipChange::Move { id, addr } => match self.find(id, addr, deadline).await {
                 Ok(member) => self.move_member(id, member).await,
-                Err(reason) => Attempt::Refused(reason),
+                Err(reason) => AttemptResult::Refused(reason),
             },
-            Change::Promote { id } => self.promote(id, usize::MAX, deadline).await,
-            Change::PromoteIfNeeded { id } => self.promote(id, self.config.voters, deadline).await,
-            Change::Replace { old, new } => self.replace(old, new, deadline).await,
-            Change::Remove { id } => self.remove(id, deadline).await,
-            Change::TransferLeader { to } => self.transfer(to, deadline).await,
+            MembershipChange::Promote { id } => self.promote(id, usize::MAX, deadline).await,
+            MembershipChange::PromoteIfNeeded { id } => {
+                self.promote(id, self.config.voters, deadline).await
+            }
+            MembershipChange::Replace { old, new } => self.replace(old, new, deadline).await,
+            MembershipChange::Remove { id } => self.remove(id, deadline).await,
+            MembershipChange::TransferLeader { to } => self.transfer(to, deadline).await,
         }
     }
 
@@ -156,14 +175,14 @@ impl LeaderOperations {
         Ok(Member { addr, incarnation: hello.incarnation })
     }
 
-    async fn move_member(&self, id: NodeId, member: Member) -> Attempt<()> {
+    async fn move_member(&self, id: NodeId, member: Member) -> AttemptResult<()> {
         match self.local.member(id) {
-            None => Attempt::Refused(format!(
+            None => AttemptResult::Refused(format!(
                 "node {id} is not a member, so it cannot be moved: add it instead"
             )),
-            Some(known) if known == member => Attempt::Done(()),
+            Some(known) if known == member => AttemptResult::Done(()),
             Some(known) if self.runs_twice(id, &known.addr, &member.addr).await => {
-                Attempt::Refused(format!(
+                AttemptResult::Refused(format!(
                     "node {id} is running both at {} and at {}: stop the process that uses a copy \
                      of the data directory, and never start that copy again",
                     known.addr, member.addr
@@ -186,11 +205,11 @@ impl LeaderOperations {
         matches!(tokio::join!(instance(first), instance(second)), (Some(first), Some(second)) if first != second)
     }
 
-    async fn add_learner(&self, id: NodeId, member: Member) -> Attempt<()> {
+    async fn add_learner(&self, id: NodeId, member: Member) -> AttemptResult<()> {
         match self.local.member(id) {
-            Some(known) if known == member => return Attempt::Done(()),
+            Some(known) if known == member => return AttemptResult::Done(()),
             Some(known) => {
-                return Attempt::Refused(format!(
+                return AttemptResult::Refused(format!(
                     "node {id} is a member already, with the address {}",
                     known.addr
                 ));
@@ -203,7 +222,7 @@ impl LeaderOperations {
         if let Some((other, Member { addr, .. })) =
             membership.nodes().find(|(_, member)| is_wildcard(member))
         {
-            return Attempt::Refused(format!(
+            return AttemptResult::Refused(format!(
                 "node {id} would not be able to reach node {other} at the wildcard address \
                  {addr}: give node {other} a real address first (`octopii cluster move`)"
             ));
@@ -211,11 +230,11 @@ impl LeaderOperations {
         // The lock keeps the version from rising between the check and the change.
         let _changing = self.change_lock.lock().await;
         match self.check_joiner(id, &member).await {
-            Attempt::Done(()) => {}
+            AttemptResult::Done(()) => {}
             refused => return refused,
         }
         match muted(self.local.raft.add_learner(id, member, false)).await {
-            Ok(_) => Attempt::Done(()),
+            Ok(_) => AttemptResult::Done(()),
             Err(error) => from_write_error(error),
         }
     }
@@ -227,7 +246,7 @@ impl LeaderOperations {
         id: NodeId,
         addr: &Address,
         deadline: Duration,
-    ) -> Result<Hello, HelloError> {
+    ) -> Result<HelloReply, HelloError> {
         let end = Instant::now() + deadline;
         let no_answer = HelloError::NoAnswer;
         let connection = match timeout_at(end, self.network.endpoint.connect_to(id, addr)).await {
@@ -242,7 +261,7 @@ impl LeaderOperations {
         let left = end.saturating_duration_since(Instant::now());
         let answer =
             self.network.client.call_on(&connection, message::HELLO, request.into(), left).await;
-        let hello: Hello = answer
+        let hello: HelloReply = answer
             .map_err(|status| status.to_string())
             .and_then(|answer| wire::decode(&answer).map_err(|e| e.to_string()))
             .map_err(no_answer)?;
@@ -250,16 +269,16 @@ impl LeaderOperations {
     }
 
     /// Makes a learner a voter, unless there are `enough` voters.
-    async fn promote(&self, id: NodeId, enough: usize, deadline: Instant) -> Attempt<()> {
+    async fn promote(&self, id: NodeId, enough: usize, deadline: Instant) -> AttemptResult<()> {
         let ready = self.wait_for_learner(id, deadline).await;
-        if ready != Attempt::Done(()) {
+        if ready != AttemptResult::Done(()) {
             return ready;
         }
         let Some((_changing, mut voters)) = self.lock_voters().await else {
-            return Attempt::Failed(IN_PROGRESS.to_owned());
+            return AttemptResult::Failed(IN_PROGRESS.to_owned());
         };
         if voters.len() >= enough || !voters.insert(id) {
-            return Attempt::Done(());
+            return AttemptResult::Done(());
         }
         if let Err(attempt) = self.check_new_voters(&voters, Some(id), None, deadline).await {
             return attempt;
@@ -268,60 +287,62 @@ impl LeaderOperations {
     }
 
     /// Gives the vote of `old` to `new` and removes `old`, in one change.
-    async fn replace(&self, old: NodeId, new: NodeId, deadline: Instant) -> Attempt<()> {
+    async fn replace(&self, old: NodeId, new: NodeId, deadline: Instant) -> AttemptResult<()> {
         if old == new {
-            return Attempt::Refused(format!(
+            return AttemptResult::Refused(format!(
                 "node {old} cannot replace itself: give the new node another id"
             ));
         }
         let ready = self.wait_for_learner(new, deadline).await;
-        if ready != Attempt::Done(()) {
+        if ready != AttemptResult::Done(()) {
             return ready;
         }
         let Some((_changing, voters)) = self.lock_voters().await else {
-            return Attempt::Failed(IN_PROGRESS.to_owned());
+            return AttemptResult::Failed(IN_PROGRESS.to_owned());
         };
         match (self.local.member(old).is_some(), voters.contains(&new)) {
             (true, false) => self.commit_removal(voters, old, Some(new), deadline).await,
-            (true, true) => Attempt::Refused(format!(
+            (true, true) => AttemptResult::Refused(format!(
                 "node {new} is already a voter, so it cannot replace node {old}: choose a learner \
                  as the replacement, or just remove node {old}"
             )),
-            (false, true) => Attempt::Done(()),
-            (false, false) => Attempt::Refused(format!("node {old} is not a member: check its id")),
+            (false, true) => AttemptResult::Done(()),
+            (false, false) => {
+                AttemptResult::Refused(format!("node {old} is not a member: check its id"))
+            }
         }
     }
 
     /// Waits until a learner has caught up. Returns at once for a voter.
-    async fn wait_for_learner(&self, id: NodeId, deadline: Instant) -> Attempt<()> {
+    async fn wait_for_learner(&self, id: NodeId, deadline: Instant) -> AttemptResult<()> {
         let membership = self.local.membership();
         if membership.voter_ids().any(|voter| voter == id) {
-            return Attempt::Done(());
+            return AttemptResult::Done(());
         }
         if membership.get_node(&id).is_none() {
-            return Attempt::Refused(format!("node {id} is not a learner: add it first"));
+            return AttemptResult::Refused(format!("node {id} is not a learner: add it first"));
         }
         // A lagging voter would delay every commit that needs its vote.
         // The last quarter of the time is for the commit of the change.
         let end = deadline - deadline.saturating_duration_since(Instant::now()) / 4;
         match wait_until_caught_up(&self.local, id, end).await {
-            Ok(()) => Attempt::Done(()),
-            Err(lag) => Attempt::Refused(format!(
+            Ok(()) => AttemptResult::Done(()),
+            Err(lag) => AttemptResult::Refused(format!(
                 "learner {id} lags by {lag} Raft log entries, and cannot be promoted until it has \
                  caught up: check that it runs, and try again later"
             )),
         }
     }
 
-    async fn remove(&self, id: NodeId, deadline: Instant) -> Attempt<()> {
+    async fn remove(&self, id: NodeId, deadline: Instant) -> AttemptResult<()> {
         let Some((_changing, voters)) = self.lock_voters().await else {
-            return Attempt::Failed(IN_PROGRESS.to_owned());
+            return AttemptResult::Failed(IN_PROGRESS.to_owned());
         };
         if self.local.member(id).is_none() {
-            return Attempt::Done(());
+            return AttemptResult::Done(());
         }
         if voters == [id].into() {
-            return Attempt::Refused(format!(
+            return AttemptResult::Refused(format!(
                 "node {id} is the only voter: promote another node first"
             ));
         }
@@ -342,10 +363,10 @@ impl LeaderOperations {
         old: NodeId,
         successor: Option<NodeId>,
         deadline: Instant,
-    ) -> Attempt<()> {
+    ) -> AttemptResult<()> {
         if !voters.contains(&old) {
             if let Err(reason) = self.ask_machine(&voters, Some(old)).await {
-                return Attempt::Refused(reason);
+                return AttemptResult::Refused(reason);
             }
             return self.commit_change(ChangeMembers::RemoveNodes([old].into()), true).await;
         }
@@ -365,32 +386,34 @@ impl LeaderOperations {
         added: Option<NodeId>,
         removed: Option<NodeId>,
         deadline: Instant,
-    ) -> Result<(), Attempt<()>> {
+    ) -> Result<(), AttemptResult<()>> {
         if let Some(id) = added {
             let checked = check_member(&self.local, &self.network, id, deadline).await;
             checked.map_err(|fault| {
-                Attempt::Refused(format!("{fault}, so it cannot vote: start it first"))
+                AttemptResult::Refused(format!("{fault}, so it cannot vote: start it first"))
             })?;
             // An earlier release may have added the learner.
             if let Some(member) = self.local.member(id)
-                && let Attempt::Refused(reason) | Attempt::Failed(reason) =
+                && let AttemptResult::Refused(reason) | AttemptResult::Failed(reason) =
                     self.check_kind(id, &member).await
             {
-                return Err(Attempt::Refused(reason));
+                return Err(AttemptResult::Refused(reason));
             }
         }
-        self.test_voters(voters, deadline).await.map_err(|obstacle| match obstacle {
-            Obstacle::NoQuorum(faults) if removed.is_some() => {
-                Attempt::Failed(format!("no majority of the voters is working: {faults}"))
+        self.test_voters(voters, deadline).await.map_err(|error| match error {
+            VoterChangeError::NoQuorum(faults) if removed.is_some() => {
+                AttemptResult::Failed(format!("no majority of the voters is working: {faults}"))
             }
-            Obstacle::NoQuorum(faults) | Obstacle::Harmful(faults) => Attempt::Refused(format!(
-                "the change would leave the cluster without a quorum: {faults}. First repair, replace or remove the \
-                 voters that cannot store a write"
-            )),
+            VoterChangeError::NoQuorum(faults) | VoterChangeError::Harmful(faults) => {
+                AttemptResult::Refused(format!(
+                    "the change would leave the cluster without a quorum: {faults}. First repair, \
+                     replace or remove the voters that cannot store a write"
+                ))
+            }
         })?;
         // This check is the last one, so that the state cannot change much before the membership
         // does.
-        self.ask_machine(voters, removed).await.map_err(Attempt::Refused)
+        self.ask_machine(voters, removed).await.map_err(AttemptResult::Refused)
     }
 
     /// Writes an entry that changes nothing, and judges `voters` by the members that store it.
@@ -398,13 +421,13 @@ impl LeaderOperations {
         &self,
         voters: &BTreeSet<NodeId>,
         deadline: Instant,
-    ) -> Result<(), Obstacle> {
+    ) -> Result<(), VoterChangeError> {
         let last = self.local.raft.metrics().borrow_watched().last_log_index;
         let test_entry = last.map_or(0, |last| last + 1);
         let writing = async {
             // A new leader refuses writes until a majority has answered it.
             let write = || Box::pin(self.propose([Command::no_op()].into(), deadline));
-            while !matches!(write().await, Attempt::Done(_)) {
+            while !matches!(write().await, AttemptResult::Done(_)) {
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
             std::future::pending().await
@@ -433,9 +456,13 @@ impl LeaderOperations {
     }
 
     /// Commits a change. The caller holds `change_lock`.
-    async fn commit_change(&self, change: ChangeMembers<u64, Member>, retain: bool) -> Attempt<()> {
+    async fn commit_change(
+        &self,
+        change: ChangeMembers<u64, Member>,
+        retain: bool,
+    ) -> AttemptResult<()> {
         match muted(self.local.raft.change_membership(change, retain)).await {
-            Ok(_) => Attempt::Done(()),
+            Ok(_) => AttemptResult::Done(()),
             Err(error) => from_write_error(error),
         }
     }
@@ -486,12 +513,12 @@ impl LeaderOperations {
         }
     }
 
-    pub(crate) async fn transfer(&self, to: NodeId, deadline: Instant) -> Attempt<()> {
+    pub(crate) async fn transfer(&self, to: NodeId, deadline: Instant) -> AttemptResult<()> {
         if !self.local.membership().voter_ids().any(|voter| voter == to) {
-            return Attempt::Refused(format!("node {to} is not a voter"));
+            return AttemptResult::Refused(format!("node {to} is not a voter"));
         }
         if to == self.local.node_id {
-            return Attempt::Done(());
+            return AttemptResult::Done(());
         }
         // The leader accepts no writes from here on, until the next election.
         let checking = async {
@@ -501,16 +528,18 @@ impl LeaderOperations {
             caught_up.map_err(|lag| UnfitMember::Lagging { id: to, lag })
         };
         if let Err(fault) = checking.await {
-            return Attempt::Refused(format!("{fault}, so it cannot lead: choose another voter"));
+            return AttemptResult::Refused(format!(
+                "{fault}, so it cannot lead: choose another voter"
+            ));
         }
         // openraft would ignore the request without an error.
         if !self.local.raft.is_leader() {
-            return Attempt::NotLeader;
+            return AttemptResult::NotLeader;
         }
         if let Err(error) = muted(self.local.raft.trigger().transfer_leader(to)).await {
-            return Attempt::Stopped(cause(&error));
+            return AttemptResult::Stopped(cause(&error));
         }
-        Attempt::Done(())
+        AttemptResult::Done(())
     }
 }
 
@@ -532,17 +561,19 @@ fn is_joint(membership: &StoredMembership) -> bool {
 
 const IN_PROGRESS: &str = "an earlier membership change is still in progress";
 
-fn from_write_error<T>(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Attempt<T> {
+fn from_write_error<T>(
+    error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>,
+) -> AttemptResult<T> {
     match error {
-        RaftError::Fatal(error) => Attempt::Stopped(cause(&error)),
-        RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => Attempt::NotLeader,
+        RaftError::Fatal(error) => AttemptResult::Stopped(cause(&error)),
+        RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => AttemptResult::NotLeader,
         RaftError::APIError(error @ ClientWriteError::LogEntryDiscarded(_)) => {
-            Attempt::Failed(error.to_string())
+            AttemptResult::Failed(error.to_string())
         }
         RaftError::APIError(ClientWriteError::ChangeMembershipError(
             error @ (ChangeMembershipError::InProgress(_)
             | ChangeMembershipError::UncommittedLeaderLog(_)),
-        )) => Attempt::Failed(error.to_string()),
-        RaftError::APIError(error) => Attempt::Refused(error.to_string()),
+        )) => AttemptResult::Failed(error.to_string()),
+        RaftError::APIError(error) => AttemptResult::Refused(error.to_string()),
     }
 }

@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::consensus::request::leader_client::{LeaderAnswer, LeaderClient, LeaderRequest};
 use crate::error::ConsensusError;
-use crate::protocol::proposal::{Command, OpenProposal, Outcome};
+use crate::protocol::proposal::{Command, CommandOutcome, OpenProposal};
 use crate::protocol::version;
 
 /// Size at which a batch is full, in bytes.
@@ -32,7 +32,7 @@ const NO_OUTCOME: &str = "the command is in the Raft log, but this node has not 
     result: read the state to see its effect";
 
 /// A command that waits for its reply.
-pub(crate) struct Proposal {
+pub(crate) struct PendingProposal {
     pub(crate) command: Command,
     /// Present if this node has numbered the command.
     pub(crate) open: Option<OpenProposal>,
@@ -45,7 +45,7 @@ pub(crate) struct Proposal {
 /// Proposes the commands in `queue` until it is closed.
 pub(crate) async fn propose_all(
     leader: LeaderClient,
-    mut queue: mpsc::UnboundedReceiver<Proposal>,
+    mut queue: mpsc::UnboundedReceiver<PendingProposal>,
 ) {
     let mut in_flight = FuturesUnordered::new();
     let mut wait_until = Instant::now();
@@ -80,7 +80,7 @@ pub(crate) async fn propose_all(
     }
 }
 
-async fn propose(leader: &LeaderClient, mut batch: Vec<Proposal>) {
+async fn propose(leader: &LeaderClient, mut batch: Vec<PendingProposal>) {
     let mut is_committed = false;
     let timeout = leader.request_timeout();
     while let Some(deadline) = batch.iter().map(|proposal| proposal.deadline).min() {
@@ -90,10 +90,10 @@ async fn propose(leader: &LeaderClient, mut batch: Vec<Proposal>) {
             ConsensusError::NoQuorum { waited, last }
         };
         let to_reply = |outcome| match outcome {
-            Outcome::Reply(reply) => Ok(reply),
-            Outcome::Rejected(rejected) => Err(rejected.into()),
-            Outcome::AlreadyApplied => Err(ConsensusError::ReplyLost),
-            Outcome::TooLate => Err(unknown(TOO_LATE.to_owned())),
+            CommandOutcome::Reply(reply) => Ok(reply),
+            CommandOutcome::Rejected(rejected) => Err(rejected.into()),
+            CommandOutcome::AlreadyApplied => Err(ConsensusError::ReplyLost),
+            CommandOutcome::TooLate => Err(unknown(TOO_LATE.to_owned())),
         };
         let has_failed = answer.is_err();
         let replies: Vec<_> = match answer {
@@ -123,7 +123,7 @@ async fn propose(leader: &LeaderClient, mut batch: Vec<Proposal>) {
 
 async fn send(
     leader: &LeaderClient,
-    batch: &mut Vec<Proposal>,
+    batch: &mut Vec<PendingProposal>,
     deadline: Instant,
 ) -> Result<LeaderAnswer, ConsensusError> {
     if leader.network.machine.version().number >= version::FOURTH {
@@ -135,7 +135,7 @@ async fn send(
         }
         // A client from before a restore can name a future entry.
         let commit = leader.recent_commit(deadline).await?;
-        for Proposal { command: Command { id, .. }, .. } in &mut *batch {
+        for PendingProposal { command: Command { id, .. }, .. } in &mut *batch {
             id.seen = Some(id.seen.map_or(commit, |seen| seen.min(commit)));
         }
     }

@@ -10,7 +10,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::apply::room::behind;
+use crate::apply::headroom::behind;
 use crate::apply::state::SharedMachine;
 use crate::consensus::request::leader_client::LeaderClient;
 use crate::error::{ConsensusError, SHUT_DOWN};
@@ -19,7 +19,7 @@ use crate::error::{ConsensusError, SHUT_DOWN};
 const MAX_BATCHES: usize = 4;
 
 /// A query that waits for its answer.
-pub(crate) struct Query {
+pub(crate) struct PendingQuery {
     /// `None` only waits until the state of this node is current.
     pub(crate) query: Option<Bytes>,
     /// Limits the length of the queue.
@@ -32,7 +32,7 @@ pub(crate) struct Query {
 pub(crate) async fn answer_all(
     leader: LeaderClient,
     machine: Arc<SharedMachine>,
-    mut queue: mpsc::UnboundedReceiver<Query>,
+    mut queue: mpsc::UnboundedReceiver<PendingQuery>,
 ) {
     let mut batch = Vec::new();
     let mut answering = JoinSet::new();
@@ -83,7 +83,7 @@ async fn wait_until_current(
         last: format!("this node is behind: it has not yet applied Raft log entry {index}"),
     };
     let is_stalled = async {
-        if machine.room.own() >= 0 {
+        if machine.headroom.own() >= 0 {
             return false;
         }
         sleep(leader.network.patience()).await;
@@ -99,7 +99,7 @@ async fn wait_until_current(
 }
 
 /// Returns whether the whole batch has failed.
-fn answer(machine: &SharedMachine, batch: Vec<Query>) -> bool {
+fn answer(machine: &SharedMachine, batch: Vec<PendingQuery>) -> bool {
     let mut answers = match machine.query(batch.iter().filter_map(|query| query.query.as_deref())) {
         Ok(found) => found.answers.into_iter(),
         Err(error) => {
@@ -107,14 +107,14 @@ fn answer(machine: &SharedMachine, batch: Vec<Query>) -> bool {
             return true;
         }
     };
-    for Query { query, reply, .. } in batch {
+    for PendingQuery { query, reply, .. } in batch {
         // An error means that the query was cancelled.
         let _ = reply.send(query.and_then(|_| answers.next()).unwrap_or(Ok(Bytes::new())));
     }
     false
 }
 
-fn fail(queries: impl Iterator<Item = Query>, error: &ConsensusError) {
+fn fail(queries: impl Iterator<Item = PendingQuery>, error: &ConsensusError) {
     // An error means that the query was cancelled.
     queries.for_each(|query| drop(query.reply.send(Err(error.clone()))));
 }

@@ -15,11 +15,11 @@ use futures_util::stream::FuturesUnordered;
 use octopii_transport::NodeId;
 use parking_lot::Mutex;
 
-use crate::consensus::request::leader_operations::Attempt;
+use crate::consensus::request::leader_operations::AttemptResult;
 use crate::core::muted;
 use crate::log::store::LogStore;
 use crate::network::local_node::LocalNode;
-use crate::network::member_client::Network;
+use crate::network::member_client::MemberNetwork;
 use crate::network::message;
 use crate::protocol::types::{LeaderId, StoredMembership, Vote, is_majority};
 use crate::protocol::wire::WireVote;
@@ -30,14 +30,14 @@ const ASK_ALL_AFTER: Duration = Duration::from_millis(5);
 
 pub(crate) struct ReadIndex {
     local: LocalNode,
-    network: Network,
+    network: MemberNetwork,
     log: LogStore,
     /// The members that have confirmed the latest read.
     majority: Mutex<BTreeSet<NodeId>>,
 }
 
 impl ReadIndex {
-    pub(crate) fn new(local: LocalNode, network: Network, log: LogStore) -> Self {
+    pub(crate) fn new(local: LocalNode, network: MemberNetwork, log: LogStore) -> Self {
         Self { local, network, log, majority: Mutex::default() }
     }
 
@@ -48,7 +48,7 @@ impl ReadIndex {
 
     /// Returns the position for the queries of node `from`. That node has read its `vote` after
     /// they began.
-    pub(crate) async fn find(&self, from: NodeId, vote: Option<WireVote>) -> Attempt<u64> {
+    pub(crate) async fn find(&self, from: NodeId, vote: Option<WireVote>) -> AttemptResult<u64> {
         let state = self.local.raft.with_raft_state(|state| {
             let committed = state.cluster_committed().max(state.local_committed()).copied();
             let membership = state.membership_state.effective().clone();
@@ -59,12 +59,12 @@ impl ReadIndex {
         });
         let (leader, committed, membership) = match muted(state).await {
             Ok(Some(state)) => state,
-            Ok(None) => return Attempt::NotLeader,
-            Err(error) => return Attempt::Stopped(cause(&error)),
+            Ok(None) => return AttemptResult::NotLeader,
+            Err(error) => return AttemptResult::Stopped(cause(&error)),
         };
         // Until then, a new leader does not know how far the previous one has committed.
         let Some(committed) = committed.filter(|id| id.leader_id == leader) else {
-            return Attempt::Failed(
+            return AttemptResult::Failed(
                 "the new leader cannot serve reads until it has committed its first Raft log entry"
                     .to_owned(),
             );
@@ -72,10 +72,11 @@ impl ReadIndex {
         let mut confirmed = BTreeSet::from([self.local.node_id]);
         confirmed.extend(is_for(leader, vote).then_some(from));
         match self.confirm(leader, &membership, confirmed).await {
-            Ok(()) => Attempt::Done(committed.index),
-            Err(causes) => {
-                Attempt::Failed(format!("no majority confirms the leader ({})", causes.join("; ")))
-            }
+            Ok(()) => AttemptResult::Done(committed.index),
+            Err(causes) => AttemptResult::Failed(format!(
+                "no majority confirms the leader ({})",
+                causes.join("; ")
+            )),
         }
     }
 

@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::apply::space::commands;
 use crate::apply::state::SharedMachine;
-use crate::consensus::request::leader_operations::Attempt;
+use crate::consensus::request::leader_operations::AttemptResult;
 use crate::consensus::request::read_index::ReadIndex;
 use crate::error::ConsensusError;
 use crate::log::store::LogStore;
@@ -31,14 +31,14 @@ const BATCH: usize = 256;
 const PATIENCE: Duration = Duration::from_millis(10);
 
 /// The schedule of the latest term in which this node was the leader.
-pub(crate) struct Timers {
+pub(crate) struct LeaderTimers {
     read_index: Arc<ReadIndex>,
     machine: Arc<SharedMachine>,
     log: LogStore,
-    latest: Mutex<Schedule>,
+    latest: Mutex<TimerSchedule>,
 }
 
-impl Timers {
+impl LeaderTimers {
     pub(crate) fn new(
         read_index: Arc<ReadIndex>,
         machine: Arc<SharedMachine>,
@@ -49,8 +49,8 @@ impl Timers {
 
     /// Returns a new schedule. The commands of the previous one must be applied, or belong to an
     /// earlier term.
-    pub(crate) fn begin(&self) -> Schedule {
-        let schedule = Schedule::default();
+    pub(crate) fn begin(&self) -> TimerSchedule {
+        let schedule = TimerSchedule::default();
         *self.latest.lock() = schedule.clone();
         schedule
     }
@@ -62,11 +62,11 @@ impl Timers {
         from: NodeId,
         vote: Option<WireVote>,
         revisions: Vec<u64>,
-    ) -> Attempt<Vec<bool>> {
+    ) -> AttemptResult<Vec<bool>> {
         // A schedule that begins after this line counts from a later time.
         let schedule = self.latest.lock().clone();
         let index = match self.read_index.find(from, vote).await {
-            Attempt::Done(index) => index,
+            AttemptResult::Done(index) => index,
             failed => return failed.map(|_| Vec::new()),
         };
         // Waiting is usually cheaper than a look at the entries.
@@ -90,7 +90,9 @@ impl Timers {
             };
             self.machine.read_for_renewal(restart_all).await
         };
-        restarting.await.map_or_else(|error| Attempt::Failed(error.to_string()), Attempt::Done)
+        restarting
+            .await
+            .map_or_else(|error| AttemptResult::Failed(error.to_string()), AttemptResult::Done)
     }
 
     /// Returns the timers that no unapplied entry up to `index` can end. A follower may have
@@ -127,10 +129,10 @@ impl Timers {
 /// The timers that the leader has seen in one term. Some of them have been cancelled since. Clones
 /// share them.
 #[derive(Clone, Default)]
-pub(crate) struct Schedule(Arc<Mutex<Running>>);
+pub(crate) struct TimerSchedule(Arc<Mutex<RunningTimers>>);
 
 #[derive(Default)]
-struct Running {
+struct RunningTimers {
     /// Timers by their revision, with their end.
     timers: BTreeMap<u64, (Instant, Timer)>,
     ends: BTreeSet<(Instant, u64)>,
@@ -140,18 +142,18 @@ struct Running {
     live: usize,
 }
 
-/// Result of [`Schedule::advance`].
-pub(crate) struct Progress {
+/// Result of [`TimerSchedule::advance`].
+pub(crate) struct ScheduleProgress {
     /// Commands of the expired timers. These timers cannot be restarted any more.
     pub(crate) expired: Vec<Bytes>,
     pub(crate) next_end: Option<Instant>,
     pub(crate) unseen: u64,
 }
 
-impl Schedule {
+impl TimerSchedule {
     /// Adds the new timers, and removes the expired ones.
-    pub(crate) fn advance(&self, state: &StateView) -> io::Result<Progress> {
-        let Running { timers, ends, unseen, live } = &mut *self.0.lock();
+    pub(crate) fn advance(&self, state: &StateView) -> io::Result<ScheduleProgress> {
+        let RunningTimers { timers, ends, unseen, live } = &mut *self.0.lock();
         let now = Instant::now();
         for timer in state.timers(*unseen) {
             let timer = timer?;
@@ -176,7 +178,11 @@ impl Schedule {
                 expired.extend(command);
             }
         }
-        Ok(Progress { expired, next_end: ends.first().map(|(end, _)| *end), unseen: *unseen })
+        Ok(ScheduleProgress {
+            expired,
+            next_end: ends.first().map(|(end, _)| *end),
+            unseen: *unseen,
+        })
     }
 
     /// Frees the memory of the timers. They count as expired.
@@ -188,7 +194,7 @@ impl Schedule {
 
     /// Returns whether the timer now lasts for its whole delay.
     fn restart(&self, revision: u64) -> bool {
-        let Running { timers, ends, unseen, .. } = &mut *self.0.lock();
+        let RunningTimers { timers, ends, unseen, .. } = &mut *self.0.lock();
         let Some((end, timer)) = timers.get_mut(&revision) else {
             // A new timer has not started yet.
             return revision >= *unseen;

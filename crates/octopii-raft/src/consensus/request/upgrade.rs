@@ -12,11 +12,11 @@ use octopii_rpc::{Code, Status};
 use octopii_transport::{EventKind, NodeId};
 use openraft::async_runtime::watch::WatchReceiver;
 
-use crate::consensus::request::leader_operations::{Attempt, LeaderOperations};
+use crate::consensus::request::leader_operations::{AttemptResult, LeaderOperations};
 use crate::network::message::{self, Upgraded, VersionReply};
 use crate::protocol::member::Member;
-use crate::protocol::proposal::Commands;
-use crate::protocol::version::{self, Support, Upgrade, runs_older_release};
+use crate::protocol::proposal::EntryContent;
+use crate::protocol::version::{self, SupportedVersions, Upgrade, runs_older_release};
 use crate::state_machine::kind::{self, MachineKind};
 
 /// Pause between two attempts, while this program supports more than the cluster uses.
@@ -35,8 +35,9 @@ impl LeaderOperations {
                 return;
             }
             match self.upgrade(newest).await {
-                Attempt::Done(Upgraded { obstacle: None, .. }) | Attempt::Stopped(_) => return,
-                Attempt::Done(Upgraded { obstacle: Some(obstacle), .. })
+                AttemptResult::Done(Upgraded { obstacle: None, .. })
+                | AttemptResult::Stopped(_) => return,
+                AttemptResult::Done(Upgraded { obstacle: Some(obstacle), .. })
                     if logged.as_ref() != Some(&obstacle) =>
                 {
                     let number = machine.version().number;
@@ -52,9 +53,9 @@ impl LeaderOperations {
 
     /// Raises the version as far as all members allow. `wanted` are the newest types of the node
     /// that asks.
-    pub(crate) async fn upgrade(&self, wanted: &[u8]) -> Attempt<Upgraded> {
+    pub(crate) async fn upgrade(&self, wanted: &[u8]) -> AttemptResult<Upgraded> {
         if !self.local.is_leader() {
-            return Attempt::NotLeader;
+            return AttemptResult::NotLeader;
         }
         let machine = &self.network.machine;
         let membership = self.local.membership();
@@ -71,19 +72,22 @@ impl LeaderOperations {
         let (upgrade, obstacle) = match answers.and_then(|members| self.select(members, wanted)) {
             Ok(selected) => selected,
             Err(obstacle) => {
-                return Attempt::Done(Upgraded { since: version.since, obstacle: Some(obstacle) });
+                return AttemptResult::Done(Upgraded {
+                    since: version.since,
+                    obstacle: Some(obstacle),
+                });
             }
         };
         if upgrade.number > version.number || upgrade.types != version.types {
             if self.local.membership().log_id() != membership.log_id() {
-                return Attempt::Failed("the membership has changed".to_owned());
+                return AttemptResult::Failed("the membership has changed".to_owned());
             }
-            let written = self.write(Commands::Upgrade(upgrade.clone())).await;
+            let written = self.write(EntryContent::Upgrade(upgrade.clone())).await;
             let now = machine.version();
-            if !matches!(written, Attempt::Done(_)) {
+            if !matches!(written, AttemptResult::Done(_)) {
                 return written.map(|_| Upgraded { since: now.since, obstacle: None });
             } else if (now.number, &now.types) != (upgrade.number, &upgrade.types) {
-                return Attempt::Failed(
+                return AttemptResult::Failed(
                     "the upgrade failed, because an earlier leader had already changed the \
                      cluster's data formats: try again"
                         .to_owned(),
@@ -95,14 +99,14 @@ impl LeaderOperations {
                 now.number
             );
         }
-        Attempt::Done(Upgraded { since: machine.version().since, obstacle })
+        AttemptResult::Done(Upgraded { since: machine.version().since, obstacle })
     }
 
     /// Returns the newest version that all members support, and the reason if it is not the wanted
     /// one.
     fn select(
         &self,
-        members: Vec<(NodeId, Support)>,
+        members: Vec<(NodeId, SupportedVersions)>,
         wanted: &[u8],
     ) -> Result<(Upgrade, Option<String>), String> {
         let version = self.network.machine.version();
@@ -138,15 +142,15 @@ impl LeaderOperations {
 
     /// Checks that a node runs the same kind of state machine as this one. A node of an earlier
     /// release cannot tell.
-    pub(crate) async fn check_kind(&self, id: NodeId, member: &Member) -> Attempt<()> {
+    pub(crate) async fn check_kind(&self, id: NodeId, member: &Member) -> AttemptResult<()> {
         let own = self.network.machine.kind;
         match self.kind_of(id, member).await {
-            Ok(Some(kind)) if kind != own => Attempt::Refused(format!(
+            Ok(Some(kind)) if kind != own => AttemptResult::Refused(format!(
                 "node {id} runs a {kind}, but node {} runs a {own}: start every member with the same state machine",
                 self.local.node_id
             )),
-            Ok(_) => Attempt::Done(()),
-            Err(status) => Attempt::Failed(format!(
+            Ok(_) => AttemptResult::Done(()),
+            Err(status) => AttemptResult::Failed(format!(
                 "cannot ask node {id} which state machine it runs: {status}"
             )),
         }
@@ -156,25 +160,25 @@ impl LeaderOperations {
     pub(crate) async fn check_common_types(
         &self,
         members: &BTreeMap<NodeId, Member>,
-    ) -> Attempt<()> {
-        let Some(typed) = &self.network.machine.typed else { return Attempt::Done(()) };
+    ) -> AttemptResult<()> {
+        let Some(typed) = &self.network.machine.typed else { return AttemptResult::Done(()) };
         let mut supported = Vec::new();
         for (&id, member) in members {
             match self.support_of(id, member).await {
                 Ok(support) if support.types.is_empty() => {}
                 Ok(support) => supported.push((id, support.types)),
                 Err(status) => {
-                    return Attempt::Failed(format!(
+                    return AttemptResult::Failed(format!(
                         "node {id} does not report its version: {status}"
                     ));
                 }
             }
         }
         match typed.select(&[], &supported) {
-            Ok(_) => Attempt::Done(()),
-            Err(difference) => {
-                Attempt::Refused(format!("{difference}. Restart all members with the same types"))
-            }
+            Ok(_) => AttemptResult::Done(()),
+            Err(difference) => AttemptResult::Refused(format!(
+                "{difference}. Restart all members with the same types"
+            )),
         }
     }
 
@@ -195,8 +199,8 @@ impl LeaderOperations {
     }
 
     /// Checks that a node can read the log and the snapshots of this cluster.
-    pub(super) async fn check_joiner(&self, id: NodeId, member: &Member) -> Attempt<()> {
-        if let refused @ (Attempt::Refused(_) | Attempt::Failed(_)) =
+    pub(super) async fn check_joiner(&self, id: NodeId, member: &Member) -> AttemptResult<()> {
+        if let refused @ (AttemptResult::Refused(_) | AttemptResult::Failed(_)) =
             self.check_kind(id, member).await
         {
             return refused;
@@ -211,17 +215,19 @@ impl LeaderOperations {
         let mut applied = machine.applied();
         let applying = async { applied.wait_for(|applied| applied.index >= last).await.is_ok() };
         if tokio::time::timeout(message::HELLO_TIMEOUT, applying).await != Ok(true) {
-            return Attempt::Failed("the leader is still applying its Raft log".to_owned());
+            return AttemptResult::Failed("the leader is still applying its Raft log".to_owned());
         }
         let support = match self.support_of(id, member).await {
             Ok(support) => support,
             Err(status) => {
-                return Attempt::Failed(format!("node {id} does not report its version: {status}"));
+                return AttemptResult::Failed(format!(
+                    "node {id} does not report its version: {status}"
+                ));
             }
         };
         let version = machine.version();
         if support.number < version.number {
-            return Attempt::Refused(format!(
+            return AttemptResult::Refused(format!(
                 "the cluster uses the data formats of cluster version {}, but {}, which supports \
                  only cluster version {}: upgrade Octopii on node {id}, then add the node again",
                 version.number,
@@ -229,9 +235,9 @@ impl LeaderOperations {
                 support.number
             ));
         }
-        let Some(typed) = &machine.typed else { return Attempt::Done(()) };
+        let Some(typed) = &machine.typed else { return AttemptResult::Done(()) };
         if support.number <= version::FIRST {
-            return Attempt::Done(());
+            return AttemptResult::Done(());
         }
         let is_unchanged = typed.is_unchanged(&support.types);
         let fits = if version.types.is_empty() {
@@ -240,7 +246,7 @@ impl LeaderOperations {
             typed.reads(&support.types, &version.types)
         };
         match fits {
-            Err(difference) => Attempt::Refused(format!(
+            Err(difference) => AttemptResult::Refused(format!(
                 "on node {id}, {difference}: start node {id} with the same types as the members"
             )),
             Ok(())
@@ -248,22 +254,23 @@ impl LeaderOperations {
                     && version.follows_other_types
                     && purged < Some(version.since) =>
             {
-                Attempt::Failed(format!(
+                AttemptResult::Failed(format!(
                     "node {id} cannot join yet: the Raft log still has commands with older data \
                      types, which that node may not be able to read"
                 ))
             }
-            Ok(()) => Attempt::Done(()),
+            Ok(()) => AttemptResult::Done(()),
         }
     }
 
-    async fn support_of(&self, id: NodeId, member: &Member) -> Result<Support, Status> {
+    async fn support_of(&self, id: NodeId, member: &Member) -> Result<SupportedVersions, Status> {
         if id == self.local.node_id {
             return Ok(self.network.machine.support());
         }
         let reply = self.ask_version(id, member).await?;
-        Ok(reply
-            .map_or(Support { number: version::FIRST, types: Vec::new() }, |reply| reply.support))
+        Ok(reply.map_or(SupportedVersions { number: version::FIRST, types: Vec::new() }, |reply| {
+            reply.support
+        }))
     }
 
     /// Returns `None` if the node is too old to know the request.

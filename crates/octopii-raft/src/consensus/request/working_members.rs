@@ -9,10 +9,10 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::consensus::survey;
+use crate::network::liveness::MemberLiveness;
 use crate::network::local_node::LocalNode;
-use crate::network::member_client::Network;
+use crate::network::member_client::MemberNetwork;
 use crate::network::message;
-use crate::network::presence::Presence;
 use crate::protocol::types::is_majority;
 use crate::protocol::wire::WireVote;
 use crate::standing::Standing;
@@ -21,7 +21,7 @@ use crate::standing::Standing;
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Why the voters cannot change now. Each variant says what is wrong with the members.
-pub(super) enum Obstacle {
+pub(super) enum VoterChangeError {
     /// The current voters commit nothing. The change would stay in the log, and take effect at some
     /// later time.
     NoQuorum(String),
@@ -49,11 +49,11 @@ pub(super) enum UnfitMember {
 /// it stores that entry, because a member with a hung disk still answers.
 pub(super) async fn check_change(
     local: &LocalNode,
-    network: &Network,
+    network: &MemberNetwork,
     voters: &BTreeSet<NodeId>,
     test_entry: u64,
     deadline: Instant,
-) -> Result<(), Obstacle> {
+) -> Result<(), VoterChangeError> {
     let begun = Instant::now();
     let end_for_slow = begun + deadline.saturating_duration_since(begun) * 2 / 3;
     let end_for_silent = end_of_probes(network, deadline);
@@ -92,10 +92,10 @@ pub(super) async fn check_change(
     faults.extend(late.map(|id| format!("node {id} is behind, or its disk hangs")));
     faults.extend(Standing { behind: BTreeSet::new(), ..standing.clone() }.ailments());
     if !has_quorum {
-        return Err(Obstacle::NoQuorum(faults.join(", ")));
+        return Err(VoterChangeError::NoQuorum(faults.join(", ")));
     }
     if !standing.allows_change(voters) {
-        return Err(Obstacle::Harmful(faults.join(", ")));
+        return Err(VoterChangeError::Harmful(faults.join(", ")));
     }
     Ok(())
 }
@@ -103,13 +103,14 @@ pub(super) async fn check_change(
 /// Returns the findings of a survey that matter for a change to `voters`.
 async fn survey_for(
     local: &LocalNode,
-    network: &Network,
+    network: &MemberNetwork,
     voters: &BTreeSet<NodeId>,
     end: Instant,
-) -> Result<Standing, Obstacle> {
+) -> Result<Standing, VoterChangeError> {
     let surveying = survey::collect(local, network);
     if !voters.contains(&local.node_id) {
-        let survey = surveying.await.map_err(|error| Obstacle::NoQuorum(error.to_string()))?;
+        let survey =
+            surveying.await.map_err(|error| VoterChangeError::NoQuorum(error.to_string()))?;
         return Ok(survey.standing);
     }
     // A leader that stays needs no links between its followers, and sees their progress itself. The
@@ -123,11 +124,12 @@ async fn survey_for(
 /// ones.
 fn observe(
     standing: &mut Standing,
-    network: &Network,
+    network: &MemberNetwork,
     stored: &BTreeSet<NodeId>,
     late: &BTreeSet<NodeId>,
 ) {
-    let is_running = |id: &NodeId| network.presence(*id, network.patience()) != Presence::Down;
+    let is_running =
+        |id: &NodeId| network.liveness(*id, network.patience()) != MemberLiveness::Down;
     standing.behind = late.iter().copied().filter(is_running).collect();
     standing.running = stored | &standing.behind;
     standing.full.extend(survey::full_members(network, true));
@@ -160,7 +162,7 @@ pub(super) async fn wait_until_caught_up(
 /// wrong. Takes up to half of the time until `deadline`.
 pub(super) async fn check_member(
     local: &LocalNode,
-    network: &Network,
+    network: &MemberNetwork,
     id: NodeId,
     deadline: Instant,
 ) -> Result<(), UnfitMember> {
@@ -186,7 +188,7 @@ pub(super) async fn check_member(
 }
 
 /// Returns the time at which a member that has not answered counts as down.
-fn end_of_probes(network: &Network, deadline: Instant) -> Instant {
+fn end_of_probes(network: &MemberNetwork, deadline: Instant) -> Instant {
     let now = Instant::now();
     now + (deadline.saturating_duration_since(now) / 2).min(4 * network.patience())
 }

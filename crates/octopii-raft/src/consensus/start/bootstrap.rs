@@ -18,11 +18,11 @@ use openraft::errors::{InitializeError, RaftError};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-use crate::consensus::request::leader_operations::{Attempt, HelloError, LeaderOperations};
+use crate::consensus::request::leader_operations::{AttemptResult, HelloError, LeaderOperations};
 use crate::core::muted;
 use crate::error::{BootstrapError, SHUT_DOWN, UnreachableMember};
 use crate::log::store::LogStore;
-use crate::network::message::{HELLO_TIMEOUT, Hello};
+use crate::network::message::{HELLO_TIMEOUT, HelloReply};
 use crate::protocol::member::Member;
 
 /// Pause between two rounds of requests to the other members.
@@ -98,7 +98,7 @@ fn is_member(node: &LeaderOperations) -> Result<bool, BootstrapError> {
 async fn send_hellos(
     node: &LeaderOperations,
     members: &BTreeMap<NodeId, Address>,
-) -> Result<(BTreeMap<NodeId, Hello>, Vec<UnreachableMember>), BootstrapError> {
+) -> Result<(BTreeMap<NodeId, HelloReply>, Vec<UnreachableMember>), BootstrapError> {
     let others = members.iter().filter(|(id, _)| **id != node.local.node_id);
     let hellos =
         join_all(others.map(|(id, addr)| async move {
@@ -115,8 +115,10 @@ async fn send_hellos(
             Ok(hello) => {
                 let member = Member { addr: addr.clone(), incarnation: hello.incarnation };
                 match node.check_kind(expected, &member).await {
-                    Attempt::Refused(reason) => return Err(BootstrapError::OtherMachine(reason)),
-                    Attempt::Failed(reason) if !hello.has_membership => {
+                    AttemptResult::Refused(reason) => {
+                        return Err(BootstrapError::OtherMachine(reason));
+                    }
+                    AttemptResult::Failed(reason) if !hello.has_membership => {
                         add_missing(expected, addr, reason);
                     }
                     _ => _ = answers.insert(expected, hello),
@@ -141,7 +143,7 @@ async fn send_hellos(
 async fn initialize(
     node: &LeaderOperations,
     members: &BTreeMap<NodeId, Address>,
-    answers: &BTreeMap<NodeId, Hello>,
+    answers: &BTreeMap<NodeId, HelloReply>,
 ) -> Result<(), BootstrapError> {
     let incarnation =
         |id: &NodeId| answers.get(id).map_or(node.local.incarnation, |hello| hello.incarnation);
@@ -150,8 +152,8 @@ async fn initialize(
         .map(|(id, addr)| (*id, Member { addr: addr.clone(), incarnation: incarnation(id) }))
         .collect();
     match node.check_common_types(&members).await {
-        Attempt::Refused(reason) => return Err(BootstrapError::OtherMachine(reason)),
-        Attempt::Done(()) if members.keys().next() == Some(&node.local.node_id) => {}
+        AttemptResult::Refused(reason) => return Err(BootstrapError::OtherMachine(reason)),
+        AttemptResult::Done(()) if members.keys().next() == Some(&node.local.node_id) => {}
         // The next round asks a silent member again.
         _ => return Ok(()),
     }

@@ -12,11 +12,11 @@
 use crate::core::shutdown;
 use crate::log::store::LogStore;
 use crate::network::local_node::LocalNode;
-use crate::network::member_client::Network;
+use crate::network::member_client::MemberNetwork;
 
 /// Waits until the members of an earlier cluster would have called this node. Returns at once if
 /// its log is not blank, and as soon as a member calls.
-pub(crate) async fn wait_for_call(local: &LocalNode, network: &Network, log: &LogStore) {
+pub(crate) async fn wait_for_call(local: &LocalNode, network: &MemberNetwork, log: &LogStore) {
     if log.is_blank() {
         // `silent_members` needs up to three times the patience for a call, and an election can
         // come first.

@@ -23,12 +23,12 @@ use crate::state_machine::kind::{self, MachineKind};
 use crate::store::disk_machine::DiskStateMachine;
 use crate::store::lsm::LsmStore;
 use crate::store::simulated::SimulatedStore;
-use crate::store::state::Space;
+use crate::store::state::KeyNamespace;
 use crate::store::{Store, damaged};
 
 /// Location of the durable state.
 #[derive(Clone)]
-pub(crate) struct Storage {
+pub(crate) struct StorageOptions {
     pub(crate) executor: Executor,
     pub(crate) wal: WriteAheadLog,
     pub(crate) vfs: Arc<dyn Vfs>,
@@ -37,7 +37,7 @@ pub(crate) struct Storage {
     pub(crate) kind: MachineKind,
 }
 
-impl Storage {
+impl StorageOptions {
     /// Opens the log, the snapshots and the store of a state machine on disk. Makes them consistent
     /// after a power cut or damage on the disk. Blocks.
     pub(crate) fn open(
@@ -70,7 +70,7 @@ impl Storage {
             }
             // With a blank log, the content comes from a backup.
             if log.is_blank()
-                && let Some(stored) = latest.stored.get(&Space::Kind.key(&[]))?
+                && let Some(stored) = latest.stored.get(&KeyNamespace::Kind.key(&[]))?
                 && let Some(stored) = kind::parse(&stored).filter(|stored| *stored != self.kind)
             {
                 return Err(StartError::OtherMachine { stored, own: self.kind });
@@ -175,7 +175,7 @@ mod tests {
 
     fn open_in(dir: &TempDir) -> Result<(LogStore, SnapshotStore), StartError> {
         let wal = WriteAheadLog::open(dir.path().join("wal"), Options::default()).unwrap();
-        let storage = Storage {
+        let storage = StorageOptions {
             executor: executor(),
             wal,
             vfs: RealVfs::shared(),

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::config::RaftConfig;
 use crate::error::SnapshotError;
 use crate::log::new_cluster::read_from;
-use crate::network::message::{self, Request, RequestHeader, SnapshotReply, SnapshotRequest};
+use crate::network::message::{self, MemberRequest, RequestHeader, SnapshotReply, SnapshotRequest};
 use crate::protocol::member::Member;
 use crate::protocol::types::{LogId, SnapshotMeta};
 use crate::protocol::wire;
@@ -138,7 +138,7 @@ impl SnapshotRecovery {
             to_incarnation: member.incarnation,
             from_incarnation: self.incarnation,
         };
-        let request = wire::encode(&Request { header, body: SnapshotRequest { last } });
+        let request = wire::encode(&MemberRequest { header, body: SnapshotRequest { last } });
         let asking = self.client.call_on(
             &connection,
             message::SNAPSHOT,

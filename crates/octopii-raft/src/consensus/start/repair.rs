@@ -14,7 +14,7 @@ use crate::consensus::start::recovery::SnapshotRecovery;
 use crate::core::muted;
 use crate::error::StartError;
 use crate::released_text::cause;
-use crate::snapshot::segment::Segment;
+use crate::snapshot::segment::SegmentPosition;
 
 /// The operator creates this file in the state directory. The repair removes it.
 const REQUEST: &str = "repair";
@@ -64,7 +64,7 @@ async fn replace_state(recovery: &SnapshotRecovery, mut machine: RaftMachine) ->
     let fetched = recovery.fetch(members.map_err(io::Error::other)?, last).await;
     let (meta, path) = fetched.map_err(io::Error::other)?;
 
-    let staged = shared.prepare_incoming(&meta, Segment::WHOLE, &path).await;
+    let staged = shared.prepare_incoming(&meta, SegmentPosition::WHOLE, &path).await;
     machine.install_snapshot(&meta, staged.map_err(io::Error::other)?).await?;
     if let Some(last) = meta.last_log_id {
         shared.executor.blocking(move || log.finish_install(last)).await?;

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `hi`, token, key | the hash of the command, and its reply |
 //! | `hq`, revision | token, key and weight of the entry from this revision |
-//! | `hs` | the [`Table`] |
+//! | `hs` | the [`IdempotencyTable`] |
 //! | `hw`, token | the weight of its entries |
 //!
 //! A timer removes the entries that existed when it was set. No member reads a clock for this, so
@@ -38,7 +38,7 @@ const OVERHEAD: u64 = 100;
 pub(crate) const BATCH: usize = 1024;
 
 #[derive(Default, Serialize, Deserialize)]
-struct Table {
+struct IdempotencyTable {
     weight: u64,
     /// Revision of the latest timer.
     timer: u64,
@@ -111,7 +111,7 @@ pub(crate) fn start_timer(state: &mut StateWriter<'_>) -> Result<(), MachineErro
     store(state, table(state)?)
 }
 
-fn store(state: &mut StateWriter<'_>, mut table: Table) -> Result<(), MachineError> {
+fn store(state: &mut StateWriter<'_>, mut table: IdempotencyTable) -> Result<(), MachineError> {
     let revision = state.revision();
     // A revision has only one timer.
     if table.weight > 0 && !state.has_timer(table.timer)? && !state.has_timer(revision)? {
@@ -120,13 +120,18 @@ fn store(state: &mut StateWriter<'_>, mut table: Table) -> Result<(), MachineErr
     Ok(state.put(b"hs", wire::encode(&table))?)
 }
 
-fn set_timer(state: &mut StateWriter<'_>, table: &mut Table, delay: Duration, until: u64) {
+fn set_timer(
+    state: &mut StateWriter<'_>,
+    table: &mut IdempotencyTable,
+    delay: Duration,
+    until: u64,
+) {
     table.timer = state.revision();
     state.set_timer(delay, &AccessCommand::Forget { timer: table.timer, until }.encode());
 }
 
-fn table(state: &StateView) -> io::Result<Table> {
-    state.get(b"hs")?.map_or_else(|| Ok(Table::default()), |bytes| wire::decode(&bytes))
+fn table(state: &StateView) -> io::Result<IdempotencyTable> {
+    state.get(b"hs")?.map_or_else(|| Ok(IdempotencyTable::default()), |bytes| wire::decode(&bytes))
 }
 
 fn token_weight(state: &StateView, token: u64) -> io::Result<u64> {

@@ -154,7 +154,7 @@ pub(crate) enum AccessCommand {
     Create { token: HttpToken, now: u64 },
     /// Removes the token with this id. Replies whether it existed.
     Revoke(u64),
-    /// Applies a command for the token with this id. Replies with a [`Guarded`].
+    /// Applies a command for the token with this id. Replies with a [`GuardedReply`].
     ForToken {
         token: u64,
         idempotency: Option<Idempotency>,
@@ -179,4 +179,4 @@ impl AccessCommand {
 }
 
 /// The reply to the command of a token, or its refusal.
-pub(crate) type Guarded = Result<serde_bytes::ByteBuf, TokenRefusal>;
+pub(crate) type GuardedReply = Result<serde_bytes::ByteBuf, TokenRefusal>;

@@ -12,22 +12,28 @@ use crate::store::state::{StateView, StateWriter};
 
 /// The holder of a token, or of a limited certificate. Leases of other certificates have no owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Owner {
+pub(crate) enum LeaseOwner {
     Token(u64),
     /// Hash of the node id and the prefixes.
     Node(u64),
 }
 
-pub(crate) fn find(state: &StateView, lease: u64) -> io::Result<Option<Owner>> {
+pub(crate) fn find(state: &StateView, lease: u64) -> io::Result<Option<LeaseOwner>> {
     let Some(mut stored) = state.get(&stored_key(lease))? else { return Ok(None) };
     let id = stored.try_get_u64_le()?;
-    Ok(Some(if stored.is_empty() { Owner::Token(id) } else { Owner::Node(id) }))
+    Ok(Some(if stored.is_empty() { LeaseOwner::Token(id) } else { LeaseOwner::Node(id) }))
 }
 
-pub(crate) fn set(state: &mut StateWriter<'_>, lease: u64, owner: Owner) -> Result<(), Rejected> {
+pub(crate) fn set(
+    state: &mut StateWriter<'_>,
+    lease: u64,
+    owner: LeaseOwner,
+) -> Result<(), Rejected> {
     match owner {
-        Owner::Token(id) => state.put(&stored_key(lease), id.to_le_bytes().to_vec()),
-        Owner::Node(id) => state.put(&stored_key(lease), [&id.to_le_bytes()[..], &[1]].concat()),
+        LeaseOwner::Token(id) => state.put(&stored_key(lease), id.to_le_bytes().to_vec()),
+        LeaseOwner::Node(id) => {
+            state.put(&stored_key(lease), [&id.to_le_bytes()[..], &[1]].concat())
+        }
     }
 }
 

@@ -8,7 +8,7 @@ use crate::kv::machine::KvStore;
 use crate::kv::message::KvCommand;
 use crate::protocol::member::Member;
 use crate::protocol::types::{Membership, StoredMembership};
-use crate::store::Changes;
+use crate::store::StoreChanges;
 
 /// A store with the voters 1, 2 and 3, and the learner 4.
 struct Store {
@@ -21,7 +21,7 @@ impl Store {
     fn new() -> Self {
         let members = (1..=4).map(|node| (node, 10 * node)).collect();
         Self {
-            state: StateView::new(Arc::new(Changes::new()), 1),
+            state: StateView::new(Arc::new(StoreChanges::new()), 1),
             members,
             version: version::LATEST,
         }

@@ -11,11 +11,11 @@ use std::io;
 
 use bytes::Bytes;
 
-use crate::kv::access::message::{AccessCommand, Guarded, Idempotency, TokenRefusal};
-use crate::kv::access::owners::Owner;
+use crate::kv::access::message::{AccessCommand, GuardedReply, Idempotency, TokenRefusal};
+use crate::kv::access::owners::LeaseOwner;
 use crate::kv::access::{idempotency, owners, tokens};
 use crate::kv::command::{LockCommand, LockLease, StoreCommand};
-use crate::kv::leases::{Lease, Weight};
+use crate::kv::leases::{Lease, TransactionWeight};
 use crate::kv::message::{KeyRange, KvCommand, Operation};
 use crate::kv::{keys, releases};
 use crate::protocol::wire;
@@ -24,12 +24,12 @@ use crate::store::disk_machine::MachineError;
 use crate::store::state::{StateView, StateWriter};
 
 /// Applies a command of the store.
-type Apply = fn(&mut StateWriter<'_>, StoreCommand<'_>) -> Result<Bytes, MachineError>;
+type ApplyFn = fn(&mut StateWriter<'_>, StoreCommand<'_>) -> Result<Bytes, MachineError>;
 
 pub(in crate::kv) fn apply(
     state: &mut StateWriter<'_>,
     command: AccessCommand,
-    apply_inner: Apply,
+    apply_inner: ApplyFn,
 ) -> Result<Bytes, MachineError> {
     // A renewal over HTTP needs its token.
     if matches!(command, AccessCommand::Create { .. } | AccessCommand::Revoke(_)) {
@@ -67,13 +67,13 @@ fn apply_for(
     id: u64,
     mark: Option<Idempotency>,
     command: &[u8],
-    apply_inner: Apply,
+    apply_inner: ApplyFn,
 ) -> Result<Result<Bytes, TokenRefusal>, MachineError> {
     let Some(token) = tokens::find(state, id)? else {
         // A waiter must be able to leave. Otherwise it would get the lock, and block it.
         return Ok(match StoreCommand::decode(command, state.cluster_version) {
             Ok(leave @ StoreCommand::Lock(LockCommand::Leave { lease, .. }))
-                if owners::find(state, lease)? == Some(Owner::Token(id)) =>
+                if owners::find(state, lease)? == Some(LeaseOwner::Token(id)) =>
             {
                 Ok(apply_inner(state, leave)?)
             }
@@ -88,7 +88,7 @@ fn apply_for(
     let command = StoreCommand::decode(command, state.cluster_version)?;
     let reply = apply_checked(
         state,
-        Holder { owner: Owner::Token(id), is_operator: token.is_operator },
+        CredentialHolder { owner: LeaseOwner::Token(id), is_operator: token.is_operator },
         command,
         apply_inner,
     )?;
@@ -98,34 +98,34 @@ fn apply_for(
     Ok(reply)
 }
 
-/// Applies a command for a limited certificate. Replies with a [`Guarded`].
+/// Applies a command for a limited certificate. Replies with a [`GuardedReply`].
 pub(in crate::kv) fn apply_for_node(
     state: &mut StateWriter<'_>,
     owner: u64,
     command: &[u8],
-    apply_inner: Apply,
+    apply_inner: ApplyFn,
 ) -> Result<Bytes, MachineError> {
     let command = StoreCommand::decode(command, state.cluster_version)?;
-    let holder = Holder { owner: Owner::Node(owner), is_operator: false };
+    let holder = CredentialHolder { owner: LeaseOwner::Node(owner), is_operator: false };
     Ok(encode(apply_checked(state, holder, command, apply_inner)?).into())
 }
 
 fn encode(reply: Result<Bytes, TokenRefusal>) -> Vec<u8> {
-    wire::encode::<Guarded>(&reply.map(|reply| Vec::from(reply).into()))
+    wire::encode::<GuardedReply>(&reply.map(|reply| Vec::from(reply).into()))
 }
 
 #[derive(Clone, Copy)]
-struct Holder {
-    owner: Owner,
+struct CredentialHolder {
+    owner: LeaseOwner,
     /// Whether it can change keys with the lease of another holder.
     is_operator: bool,
 }
 
 fn apply_checked(
     state: &mut StateWriter<'_>,
-    holder: Holder,
+    holder: CredentialHolder,
     command: StoreCommand<'_>,
-    apply_inner: Apply,
+    apply_inner: ApplyFn,
 ) -> Result<Result<Bytes, TokenRefusal>, MachineError> {
     if let Some(refusal) = check(state, holder, &command)? {
         return Ok(Err(refusal));
@@ -146,11 +146,11 @@ fn apply_checked(
 /// rule for.
 fn check(
     state: &StateView,
-    holder: Holder,
+    holder: CredentialHolder,
     command: &StoreCommand<'_>,
 ) -> Result<Option<TokenRefusal>, MachineError> {
     // Members of 0.1.1 reject some commands for tokens, so all members must.
-    let is_node = matches!(holder.owner, Owner::Node(_));
+    let is_node = matches!(holder.owner, LeaseOwner::Node(_));
     Ok(match command {
         StoreCommand::Public(KvCommand::GrantLease(_)) => None,
         StoreCommand::Public(KvCommand::RenewLease(lease))
@@ -191,7 +191,7 @@ fn check(
 
 fn check_operations(
     state: &StateView,
-    holder: Holder,
+    holder: CredentialHolder,
     operations: &[Operation],
 ) -> Result<Option<TokenRefusal>, MachineError> {
     for operation in operations {
@@ -216,10 +216,10 @@ fn check_operations(
 
 fn has_foreign_key(
     state: &StateView,
-    holder: Holder,
+    holder: CredentialHolder,
     changed: &KeyRange,
 ) -> Result<bool, MachineError> {
-    for (_, stored) in keys::removable(state, changed, &mut Weight::default())? {
+    for (_, stored) in keys::removable(state, changed, &mut TransactionWeight::default())? {
         if let Some(lease) = stored.lease
             && owners::find(state, lease)? != Some(holder.owner)
         {
@@ -229,11 +229,15 @@ fn has_foreign_key(
     Ok(false)
 }
 
-fn check_lease(state: &StateView, holder: Holder, lease: u64) -> io::Result<Option<TokenRefusal>> {
+fn check_lease(
+    state: &StateView,
+    holder: CredentialHolder,
+    lease: u64,
+) -> io::Result<Option<TokenRefusal>> {
     if owners::find(state, lease)? == Some(holder.owner) {
         return Ok(None);
     }
     // For a certificate, the command itself reports the end of a lease, as it does without limits.
-    let ended = matches!(holder.owner, Owner::Token(_)).then_some(TokenRefusal::LeaseEnded);
+    let ended = matches!(holder.owner, LeaseOwner::Token(_)).then_some(TokenRefusal::LeaseEnded);
     Ok(Lease::find(state, lease)?.map_or(ended, |_| Some(TokenRefusal::ForeignLease)))
 }

@@ -17,7 +17,7 @@ use tokio::time::sleep;
 
 use crate::kv::message::KeyRange;
 use crate::kv::watch::message::{Request, Update};
-use crate::kv::watch::subscriptions::{Delivery, Subscriptions};
+use crate::kv::watch::subscriptions::{ClientSubscriptions, Delivery};
 
 /// Time without a change or a confirmation after which the feed looks for a node with a quorum.
 const SILENCE: Duration = Duration::from_millis(500);
@@ -54,20 +54,20 @@ pub trait Source: Send + Sync + 'static {
 
 /// The feed of a client. It has a stream only while there are watches. Dropping it ends its task.
 pub struct Feed {
-    shared: Arc<Shared>,
+    shared: Arc<SharedFeed>,
     task: OnceLock<AbortHandle>,
 }
 
-struct Shared {
-    subscriptions: Mutex<Subscriptions>,
+struct SharedFeed {
+    subscriptions: Mutex<ClientSubscriptions>,
     has_request: Notify,
 }
 
 impl Feed {
     /// Creates a feed that queues up to `buffer` bytes for each watch.
     pub fn new(buffer: usize) -> Self {
-        let shared = Shared {
-            subscriptions: Mutex::new(Subscriptions::new(buffer)),
+        let shared = SharedFeed {
+            subscriptions: Mutex::new(ClientSubscriptions::new(buffer)),
             has_request: Notify::new(),
         };
         Self { shared: Arc::new(shared), task: OnceLock::new() }
@@ -84,7 +84,7 @@ impl Feed {
         from: u64,
     ) -> Option<Subscriber> {
         self.task.get_or_init(|| {
-            let task = Task {
+            let task = FeedTask {
                 source: source(),
                 shared: Arc::clone(&self.shared),
                 failures: 0,
@@ -113,7 +113,7 @@ impl std::fmt::Debug for Feed {
 
 /// One watch of a feed. Dropping it removes the watch.
 pub struct Subscriber {
-    shared: Arc<Shared>,
+    shared: Arc<SharedFeed>,
     id: u64,
 }
 
@@ -141,9 +141,9 @@ impl Drop for Subscriber {
     }
 }
 
-impl Shared {
+impl SharedFeed {
     /// Changes the subscriptions, and wakes the tasks that have work afterwards.
-    fn change<T>(&self, change: impl FnOnce(&mut Subscriptions) -> T) -> T {
+    fn change<T>(&self, change: impl FnOnce(&mut ClientSubscriptions) -> T) -> T {
         let mut all = self.subscriptions.lock();
         let result = change(&mut all);
         let ready = std::mem::take(&mut all.ready);
@@ -163,14 +163,14 @@ impl Shared {
     }
 }
 
-struct Task<S> {
+struct FeedTask<S> {
     source: S,
-    shared: Arc<Shared>,
+    shared: Arc<SharedFeed>,
     failures: u32,
     silence: Duration,
 }
 
-impl<S: Source> Task<S> {
+impl<S: Source> FeedTask<S> {
     async fn run(mut self) {
         let mut next = None;
         loop {
@@ -189,7 +189,7 @@ impl<S: Source> Task<S> {
                 }
                 Err(status) => Err(status),
             };
-            self.shared.change(Subscriptions::restart);
+            self.shared.change(ClientSubscriptions::restart);
             match outcome {
                 Ok(node) => next = node,
                 Err(status) => self.after_failure(&status).await,
@@ -257,7 +257,7 @@ impl<S: Source> Task<S> {
 /// Waits while `current` is silent, until another node reaches a quorum or no watch is left.
 async fn search<S: Source>(
     source: &S,
-    shared: &Shared,
+    shared: &SharedFeed,
     current: &S::Node,
     silence: Duration,
 ) -> Option<S::Node> {
@@ -275,7 +275,7 @@ async fn search<S: Source>(
 }
 
 /// The runtime can end before the watches. Their own requests then report that.
-impl<S> Drop for Task<S> {
+impl<S> Drop for FeedTask<S> {
     fn drop(&mut self) {
         self.shared.change(|all| all.set_polling(true));
     }

@@ -13,19 +13,19 @@ use crate::kv::message::KeyRange;
 
 /// Ranges with a value each. An operation takes logarithmic time, and a search at most that for
 /// each result.
-pub(super) struct RangeIndex<T>(Tree<T>);
+pub(super) struct RangeIndex<T>(RangeTree<T>);
 
-type Tree<T> = Option<Box<Node<T>>>;
+type RangeTree<T> = Option<Box<RangeNode<T>>>;
 
-struct Node<T> {
+struct RangeNode<T> {
     keys: Arc<KeyRange>,
     value: T,
     /// The range with the farthest end, of this node and those below it.
     farthest: Arc<KeyRange>,
     /// No node below has a higher one.
     priority: u32,
-    left: Tree<T>,
-    right: Tree<T>,
+    left: RangeTree<T>,
+    right: RangeTree<T>,
 }
 
 impl<T> Default for RangeIndex<T> {
@@ -40,7 +40,7 @@ impl<T: Ord + Copy> RangeIndex<T> {
         let (before, after) = split(self.0.take(), (&keys.start, value));
         let farthest = Arc::clone(&keys);
         let priority = rand::random();
-        let node = Node { keys, value, farthest, priority, left: None, right: None };
+        let node = RangeNode { keys, value, farthest, priority, left: None, right: None };
         self.0 = join(join(before, Some(Box::new(node))), after);
     }
 
@@ -54,7 +54,7 @@ impl<T: Ord + Copy> RangeIndex<T> {
     }
 }
 
-impl<T: Copy> Node<T> {
+impl<T: Copy> RangeNode<T> {
     fn position(&self) -> (&[u8], T) {
         (&self.keys.start, self.value)
     }
@@ -75,7 +75,7 @@ fn ends_after(keys: &KeyRange, key: &[u8]) -> bool {
     keys.end.as_deref().is_none_or(|end| end > key)
 }
 
-fn find<T: Copy>(mut tree: &Tree<T>, key: &[u8], found: &mut impl FnMut(T)) {
+fn find<T: Copy>(mut tree: &RangeTree<T>, key: &[u8], found: &mut impl FnMut(T)) {
     while let Some(node) = tree
         && ends_after(&node.farthest, key)
     {
@@ -92,7 +92,7 @@ fn find<T: Copy>(mut tree: &Tree<T>, key: &[u8], found: &mut impl FnMut(T)) {
 }
 
 /// Returns the nodes before `position`, and the others.
-fn split<T: Ord + Copy>(tree: Tree<T>, position: (&[u8], T)) -> (Tree<T>, Tree<T>) {
+fn split<T: Ord + Copy>(tree: RangeTree<T>, position: (&[u8], T)) -> (RangeTree<T>, RangeTree<T>) {
     let Some(mut node) = tree else { return (None, None) };
     let other;
     if node.position() < position {
@@ -106,7 +106,7 @@ fn split<T: Ord + Copy>(tree: Tree<T>, position: (&[u8], T)) -> (Tree<T>, Tree<T
     }
 }
 
-fn join<T: Copy>(before: Tree<T>, after: Tree<T>) -> Tree<T> {
+fn join<T: Copy>(before: RangeTree<T>, after: RangeTree<T>) -> RangeTree<T> {
     let mut top = match (before, after) {
         (None, only) | (only, None) => return only,
         (Some(mut before), Some(after)) if before.priority > after.priority => {
@@ -122,7 +122,7 @@ fn join<T: Copy>(before: Tree<T>, after: Tree<T>) -> Tree<T> {
     Some(top)
 }
 
-fn remove<T: Ord + Copy>(tree: &mut Tree<T>, position: (&[u8], T)) {
+fn remove<T: Ord + Copy>(tree: &mut RangeTree<T>, position: (&[u8], T)) {
     let Some(node) = tree else { return };
     match position.cmp(&node.position()) {
         Ordering::Less => remove(&mut node.left, position),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::apply::state::Observer;
+use crate::apply::state::HistoryObserver;
 use crate::kv::keys::split_event;
 use crate::kv::message::{KeyRange, KvEvent};
 use crate::kv::watch::index::RangeIndex;
@@ -28,36 +28,36 @@ pub struct WatchStats {
     pub overflows: u64,
 }
 
-pub(super) struct Registry {
+pub(super) struct WatchRegistry {
     /// Maximum [`weight`] of all subscriptions.
     pub(super) limit: usize,
     /// Maximum size of the queue of a session.
     pub(super) queue_bytes: usize,
-    state: Mutex<State>,
+    state: Mutex<RegistryState>,
 }
 
 #[derive(Default)]
-struct State {
+struct RegistryState {
     /// The latest revision that the queues account for.
     revision: u64,
     /// The values are the ids of a session and of its subscription.
     index: RangeIndex<(u64, u64)>,
-    queues: BTreeMap<u64, Queue>,
+    queues: BTreeMap<u64, SessionQueue>,
     last_session: u64,
     weight: usize,
     stats: WatchStats,
     is_closed: bool,
 }
 
-struct Queue {
-    news: News,
+struct SessionQueue {
+    pending: PendingEvents,
     bytes: usize,
     wake: Arc<Notify>,
 }
 
 /// The changes for a session since it last took them.
 #[derive(Default)]
-pub(super) struct News {
+pub(super) struct PendingEvents {
     pub(super) events: Vec<SelectedEvent<Arc<KvEvent>>>,
     /// The events from this revision on are only in the history.
     pub(super) missed_from: Option<u64>,
@@ -69,7 +69,7 @@ fn weight(keys: &KeyRange) -> usize {
     1 + range_bytes(keys) / 1024
 }
 
-impl Registry {
+impl WatchRegistry {
     pub(super) fn new(limit: usize, queue_bytes: usize) -> Self {
         Self { limit, queue_bytes, state: Mutex::default() }
     }
@@ -78,12 +78,14 @@ impl Registry {
         self.state.lock().stats
     }
 
-    /// Adds a session and returns its id. `wake` is notified when it has news.
+    /// Adds a session and returns its id. `wake` is notified when it has pending events.
     pub(super) fn open(&self, wake: Arc<Notify>) -> u64 {
         let mut state = self.state.lock();
         state.last_session += 1;
         let session = state.last_session;
-        state.queues.insert(session, Queue { news: News::default(), bytes: 0, wake });
+        state
+            .queues
+            .insert(session, SessionQueue { pending: PendingEvents::default(), bytes: 0, wake });
         session
     }
 
@@ -120,22 +122,22 @@ impl Registry {
         state.index.remove(keys, (session, id));
     }
 
-    /// Returns the news of a session, and the first revision after them. Returns `None` if the
+    /// Returns the events of a session, and the first revision after them. Returns `None` if the
     /// registry is closed.
-    pub(super) fn take(&self, session: u64) -> Option<(News, u64)> {
+    pub(super) fn take(&self, session: u64) -> Option<(PendingEvents, u64)> {
         let state = &mut *self.state.lock();
         if state.is_closed {
             return None;
         }
         let queue = state.queues.get_mut(&session)?;
         queue.bytes = 0;
-        Some((std::mem::take(&mut queue.news), state.revision + 1))
+        Some((std::mem::take(&mut queue.pending), state.revision + 1))
     }
 }
 
-impl Observer for Registry {
+impl HistoryObserver for WatchRegistry {
     fn applied(&self, revision: u64, mut events: &[u8]) -> io::Result<()> {
-        let State { revision: latest, index, queues, stats, .. } = &mut *self.state.lock();
+        let RegistryState { revision: latest, index, queues, stats, .. } = &mut *self.state.lock();
         *latest = revision;
         while !events.is_empty() && !queues.is_empty() {
             let (revision, event) = next_event(&mut events)?;
@@ -143,7 +145,7 @@ impl Observer for Registry {
             let mut shared = None;
             index.find(key, |(session, id)| {
                 if let Some(queue) =
-                    queues.get_mut(&session).filter(|queue| queue.news.missed_from.is_none())
+                    queues.get_mut(&session).filter(|queue| queue.pending.missed_from.is_none())
                 {
                     let event = || {
                         Arc::new(KvEvent { key: key.to_vec(), value: value.map(<[u8]>::to_vec) })
@@ -168,21 +170,25 @@ impl Observer for Registry {
     }
 }
 
-impl Queue {
+impl SessionQueue {
     fn push(&mut self, revision: u64, event: &Arc<KvEvent>, id: u64) {
         self.bytes += size_of_val(&id);
-        match self.news.events.last_mut() {
+        match self.pending.events.last_mut() {
             Some(last) if Arc::ptr_eq(&last.event, event) => return last.ids.push(id),
             Some(_) => {}
             None => self.wake.notify_one(),
         }
         self.bytes += event_bytes(event);
-        self.news.events.push(SelectedEvent { revision, event: Arc::clone(event), ids: vec![id] });
+        self.pending.events.push(SelectedEvent {
+            revision,
+            event: Arc::clone(event),
+            ids: vec![id],
+        });
     }
 
     /// Leaves all events from `revision` on to the history. A revision is never split between both.
     fn miss_from(&mut self, revision: u64) {
-        let News { events, missed_from } = &mut self.news;
+        let PendingEvents { events, missed_from } = &mut self.pending;
         events.truncate(events.partition_point(|queued| queued.revision < revision));
         missed_from.get_or_insert(revision);
         self.wake.notify_one();

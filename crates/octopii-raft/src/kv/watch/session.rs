@@ -15,7 +15,7 @@ use octopii_rpc::{Code, Status};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-use crate::apply::state::{DIVERGED, Observer};
+use crate::apply::state::{DIVERGED, HistoryObserver};
 use crate::consensus::Consensus;
 use crate::kv::keys;
 use crate::kv::message::{KeyRange, KvChange, KvResponse};
@@ -23,7 +23,7 @@ use crate::kv::watch::index::RangeIndex;
 use crate::kv::watch::message::{
     NewSubscription, Progress, Request, SelectedEvent, Update, event_bytes,
 };
-use crate::kv::watch::registry::{Registry, WatchStats};
+use crate::kv::watch::registry::{WatchRegistry, WatchStats};
 
 /// Interval at which a session confirms with a quorum that its node is current.
 const CONFIRM_EVERY: Duration = Duration::from_millis(300);
@@ -46,7 +46,7 @@ const STEP: usize = 256;
 #[derive(Clone)]
 pub struct Publisher {
     consensus: Consensus,
-    registry: Arc<Registry>,
+    registry: Arc<WatchRegistry>,
     started: Instant,
 }
 
@@ -56,8 +56,8 @@ impl Publisher {
     pub fn new(consensus: &Consensus, limit: usize) -> Self {
         let machine = consensus.machine();
         let registry =
-            Arc::new(Registry::new(limit, machine.history_bytes.min(QUEUE_BYTES) as usize));
-        machine.observe(Arc::clone(&registry) as Arc<dyn Observer>);
+            Arc::new(WatchRegistry::new(limit, machine.history_bytes.min(QUEUE_BYTES) as usize));
+        machine.observe(Arc::clone(&registry) as Arc<dyn HistoryObserver>);
         Self { consensus: consensus.clone(), registry, started: machine.executor.now() }
     }
 
@@ -88,7 +88,7 @@ impl Publisher {
             return stream::iter([Err(Status::new(Code::FailedPrecondition, refusal))]).boxed();
         }
         let wake = Arc::new(Notify::new());
-        let session = Session {
+        let session = FeedSession {
             id: self.registry.open(Arc::clone(&wake)),
             publisher: self.clone(),
             wake,
@@ -127,44 +127,44 @@ impl Publisher {
     }
 }
 
-struct Session {
+struct FeedSession {
     id: u64,
     publisher: Publisher,
     wake: Arc<Notify>,
     requests: BoxStream<'static, Result<Request, Status>>,
     confirmation: BoxFuture<'static, ()>,
-    subscriptions: BTreeMap<u64, Subscription>,
+    subscriptions: BTreeMap<u64, ServedSubscription>,
     /// Selects the events of the history without the lock of the registry.
     index: RangeIndex<u64>,
     last_id: u64,
     /// First revision that the session has not taken from its queue.
     next_queued: u64,
-    pass: Option<Pass>,
+    pass: Option<HistoryPass>,
     /// For subscriptions that begin before the position of the current pass.
-    next_pass: Option<Pass>,
+    next_pass: Option<HistoryPass>,
 }
 
-struct Subscription {
+struct ServedSubscription {
     keys: Arc<KeyRange>,
     /// The subscription receives no event before this revision.
     from: u64,
-    stage: Stage,
+    stage: SubscriptionStage,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Stage {
+enum SubscriptionStage {
     Live,
     InPass,
     InNextPass,
 }
 
-struct Pass {
+struct HistoryPass {
     /// Next revision to read.
     position: u64,
     ids: BTreeSet<u64>,
 }
 
-impl Session {
+impl FeedSession {
     /// Waits for the next update. Returns `None` after the last request.
     async fn next(&mut self) -> Result<Option<Update>, Status> {
         self.publisher.consensus.check_store().await?;
@@ -215,7 +215,8 @@ impl Session {
             let keys = Arc::new(keys);
             if let Some(first_queued) = self.publisher.registry.add(self.id, id, &keys) {
                 self.index.insert(Arc::clone(&keys), id);
-                self.subscriptions.insert(id, Subscription { keys, from, stage: Stage::Live });
+                self.subscriptions
+                    .insert(id, ServedSubscription { keys, from, stage: SubscriptionStage::Live });
                 if from < first_queued {
                     self.fall_behind(id, from);
                 }
@@ -228,7 +229,7 @@ impl Session {
     }
 
     fn remove(&mut self, id: u64) {
-        let Some(Subscription { keys, .. }) = self.subscriptions.remove(&id) else { return };
+        let Some(ServedSubscription { keys, .. }) = self.subscriptions.remove(&id) else { return };
         self.publisher.registry.remove(self.id, id, &keys);
         self.index.remove(&keys, id);
         for pass in [&mut self.pass, &mut self.next_pass].into_iter().flatten() {
@@ -239,33 +240,35 @@ impl Session {
     /// Lets a live subscription continue in the history, at `revision` or at its own later start.
     fn fall_behind(&mut self, id: u64, revision: u64) {
         let Some(subscription) =
-            self.subscriptions.get_mut(&id).filter(|it| it.stage == Stage::Live)
+            self.subscriptions.get_mut(&id).filter(|it| it.stage == SubscriptionStage::Live)
         else {
             return;
         };
         let from = subscription.from.max(revision);
         let (pass, stage) = match &self.pass {
-            Some(pass) if from < pass.position => (&mut self.next_pass, Stage::InNextPass),
-            _ => (&mut self.pass, Stage::InPass),
+            Some(pass) if from < pass.position => {
+                (&mut self.next_pass, SubscriptionStage::InNextPass)
+            }
+            _ => (&mut self.pass, SubscriptionStage::InPass),
         };
         subscription.from = from;
         subscription.stage = stage;
-        let pass = pass.get_or_insert_with(|| Pass { position: from, ids: BTreeSet::new() });
+        let pass = pass.get_or_insert_with(|| HistoryPass { position: from, ids: BTreeSet::new() });
         pass.position = pass.position.min(from);
         pass.ids.insert(id);
     }
 
-    fn receives(&self, id: u64, revision: u64, stage: Stage) -> bool {
+    fn receives(&self, id: u64, revision: u64, stage: SubscriptionStage) -> bool {
         self.subscriptions.get(&id).is_some_and(|it| it.stage == stage && revision >= it.from)
     }
 
     fn take_queue(&mut self, update: &mut Update) -> Result<(), Status> {
         let closed =
             || Status::new(Code::Unavailable, "the node is shutting down: ask another one");
-        let (news, next) = self.publisher.registry.take(self.id).ok_or_else(closed)?;
+        let (pending, next) = self.publisher.registry.take(self.id).ok_or_else(closed)?;
         self.next_queued = next;
-        for SelectedEvent { revision, event, mut ids } in news.events {
-            ids.retain(|id| self.receives(*id, revision, Stage::Live));
+        for SelectedEvent { revision, event, mut ids } in pending.events {
+            ids.retain(|id| self.receives(*id, revision, SubscriptionStage::Live));
             if !ids.is_empty() {
                 update.events.push(SelectedEvent {
                     revision,
@@ -274,7 +277,7 @@ impl Session {
                 });
             }
         }
-        if let Some(missed) = news.missed_from {
+        if let Some(missed) = pending.missed_from {
             let affected =
                 self.subscriptions.iter().filter(|(_, it)| it.from < next).map(|(id, _)| *id);
             Vec::from_iter(affected).into_iter().for_each(|id| self.fall_behind(id, missed));
@@ -284,7 +287,7 @@ impl Session {
 
     /// Advances the current pass by one page.
     async fn read_history(&mut self, update: &mut Update) -> Result<(), Status> {
-        let Some(Pass { position: from, ids }) = &self.pass else { return Ok(()) };
+        let Some(HistoryPass { position: from, ids }) = &self.pass else { return Ok(()) };
         let from = *from;
         let mut next = self.next_queued;
         if !ids.is_empty() {
@@ -307,15 +310,15 @@ impl Session {
             return Ok(());
         }
         // The history can be ahead of the queue. `from` then excludes the events that are in both.
-        self.set_stage(&pass, Stage::Live, next);
+        self.set_stage(&pass, SubscriptionStage::Live, next);
         if let Some(pass) = self.next_pass.take() {
-            self.set_stage(&pass, Stage::InPass, 0);
+            self.set_stage(&pass, SubscriptionStage::InPass, 0);
             self.pass = Some(pass);
         }
         Ok(())
     }
 
-    fn set_stage(&mut self, pass: &Pass, stage: Stage, from: u64) {
+    fn set_stage(&mut self, pass: &HistoryPass, stage: SubscriptionStage, from: u64) {
         for id in &pass.ids {
             let subscription =
                 self.subscriptions.get_mut(id).expect("`remove` also changes the passes");
@@ -336,7 +339,9 @@ impl Session {
             for event in events {
                 let mut ids = Vec::new();
                 self.index.find(&event.key, |id| {
-                    ids.extend(self.receives(id, revision, Stage::InPass).then_some(id));
+                    ids.extend(
+                        self.receives(id, revision, SubscriptionStage::InPass).then_some(id),
+                    );
                 });
                 total_ids += ids.len();
                 if total_ids > MAX_IDS {
@@ -367,14 +372,14 @@ impl Session {
     }
 }
 
-impl Drop for Session {
+impl Drop for FeedSession {
     fn drop(&mut self) {
         let session = self.id;
         let registry = Arc::clone(&self.publisher.registry);
         let subscriptions = std::mem::take(&mut self.subscriptions);
         registry.end(session);
         self.publisher.consensus.machine().executor.spawn(async move {
-            for (count, (id, Subscription { keys, .. })) in (1..).zip(subscriptions) {
+            for (count, (id, ServedSubscription { keys, .. })) in (1..).zip(subscriptions) {
                 registry.remove(session, id, &keys);
                 yield_at(count).await;
             }

@@ -57,11 +57,11 @@ pub enum End {
 }
 
 #[derive(Default)]
-pub(super) struct Subscriptions {
+pub(super) struct ClientSubscriptions {
     /// Bytes that can wait for one watch.
     buffer: usize,
-    watches: BTreeMap<u64, Watch>,
-    by_id: BTreeMap<u64, Subscription>,
+    watches: BTreeMap<u64, WatchQueue>,
+    by_id: BTreeMap<u64, ClientSubscription>,
     /// The id of each subscription, by its keys and its next revision.
     by_position: BTreeMap<(Arc<KeyRange>, u64), u64>,
     /// Latest id of a watch or a subscription.
@@ -81,7 +81,7 @@ pub(super) struct Subscriptions {
     pub(super) ready: Vec<Waker>,
 }
 
-struct Subscription {
+struct ClientSubscription {
     keys: Arc<KeyRange>,
     /// The feed will deliver every change from this revision on.
     next: u64,
@@ -89,7 +89,7 @@ struct Subscription {
 }
 
 #[derive(Default)]
-struct Watch {
+struct WatchQueue {
     subscription: u64,
     from: u64,
     queue: Vec<Arc<KvChange>>,
@@ -99,7 +99,7 @@ struct Watch {
     waker: Option<Waker>,
 }
 
-impl Subscriptions {
+impl ClientSubscriptions {
     pub(super) fn new(buffer: usize) -> Self {
         Self { buffer, ..Self::default() }
     }
@@ -117,7 +117,7 @@ impl Subscriptions {
         let bound = |key: &[u8]| key[..key.len().min(KEY_LIMIT + 1)].to_vec();
         let keys = KeyRange { start: bound(&keys.start), end: keys.end.as_deref().map(bound) };
         let id = self.new_id();
-        self.watches.insert(id, Watch { from, ..Watch::default() });
+        self.watches.insert(id, WatchQueue { from, ..WatchQueue::default() });
         self.subscribe(id, Arc::new(keys), from);
         Some(id)
     }
@@ -159,7 +159,7 @@ impl Subscriptions {
         let first = self.removed.len().saturating_sub(REQUEST_BYTES / size_of::<u64>());
         let mut request = Request { remove: self.removed.split_off(first), add: Vec::new() };
         let mut bytes = 0;
-        for (id, Subscription { keys, next, .. }) in self.by_id.range(self.last_sent + 1..) {
+        for (id, ClientSubscription { keys, next, .. }) in self.by_id.range(self.last_sent + 1..) {
             // All removals come first, because they make room at the node.
             if bytes > REQUEST_BYTES || !self.removed.is_empty() {
                 break;
@@ -253,7 +253,8 @@ impl Subscriptions {
             _ => {
                 let id = self.new_id();
                 self.by_position.insert(position, id);
-                self.by_id.insert(id, Subscription { keys, next: from, watches: BTreeSet::new() });
+                self.by_id
+                    .insert(id, ClientSubscription { keys, next: from, watches: BTreeSet::new() });
                 id
             }
         };
@@ -275,7 +276,7 @@ impl Subscriptions {
         }
     }
 
-    fn remove(&mut self, id: u64) -> Option<Subscription> {
+    fn remove(&mut self, id: u64) -> Option<ClientSubscription> {
         let subscription = self.by_id.remove(&id)?;
         self.by_position.remove(&(Arc::clone(&subscription.keys), subscription.next));
         self.removed.extend((id <= self.last_sent).then_some(id));
@@ -333,7 +334,8 @@ impl Subscriptions {
     /// watch subscribes again.
     fn end(&mut self, id: u64, reason: impl Fn(u64) -> Option<End>) {
         let position = self.by_id.contains_key(&id).then(|| self.position(id));
-        let Some((position, Subscription { keys, watches, .. })) = position.zip(self.remove(id))
+        let Some((position, ClientSubscription { keys, watches, .. })) =
+            position.zip(self.remove(id))
         else {
             return;
         };

@@ -7,23 +7,23 @@ use rand::{Rng, SeedableRng};
 
 use super::*;
 use crate::store::state::{StateView, StateWriter};
-use crate::store::{Changes, StoreView};
+use crate::store::{StoreChanges, StoreView};
 
 /// A store that never compacts. It counts the entries that searches pass, and every `stride`th one
 /// is slow.
 #[derive(Clone)]
-struct Tables {
-    content: Changes,
+struct UncompactedStore {
+    content: StoreChanges,
     passed: Arc<AtomicUsize>,
     stride: usize,
 }
 
-impl StoreView for Tables {
+impl StoreView for UncompactedStore {
     fn get(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
         StoreView::get(&self.content, key)
     }
 
-    fn range(&self, mut start: Key, end: Key) -> Entries<'static> {
+    fn range(&self, mut start: StoreKey, end: StoreKey) -> Entries<'static> {
         let Self { content, passed, stride } = self.clone();
         let all = std::iter::from_fn(move || {
             let (key, value) = content.get_next(&start).filter(|(key, _)| **key < end)?;
@@ -40,15 +40,16 @@ impl StoreView for Tables {
     }
 }
 
-struct Node {
+struct TestNode {
     state: StateView,
-    tables: Tables,
-    writing: Option<Changes>,
+    tables: UncompactedStore,
+    writing: Option<StoreChanges>,
 }
 
-impl Node {
+impl TestNode {
     fn new(stride: usize) -> Self {
-        let tables = Tables { content: Changes::new(), passed: Arc::default(), stride };
+        let tables =
+            UncompactedStore { content: StoreChanges::new(), passed: Arc::default(), stride };
         Self { state: StateView::new(Arc::new(tables.clone()), 1), tables, writing: None }
     }
 
@@ -100,7 +101,7 @@ fn numbers(entries: impl Iterator<Item = io::Result<(Bytes, Bytes)>>) -> Vec<u32
 #[test]
 fn queue_with_a_backlog_is_not_quadratic() {
     for stuck in [0, 1] {
-        let mut node = Node::new(20);
+        let mut node = TestNode::new(20);
         node.set(0..3000, Some("job"));
         node.checkpoint();
         for job in stuck..3000 {
@@ -116,7 +117,7 @@ fn queue_with_a_backlog_is_not_quadratic() {
 
 #[test]
 fn queue_with_random_keys_passes_its_removed_keys_once() {
-    let (mut node, mut random) = (Node::new(20), rand::rngs::StdRng::seed_from_u64(1));
+    let (mut node, mut random) = (TestNode::new(20), rand::rngs::StdRng::seed_from_u64(1));
     node.set((0..3000).map(|_| random.random()), None);
     node.checkpoint();
     node.set((0..5).map(|_| random.random()), Some("job"));
@@ -130,7 +131,7 @@ fn queue_with_random_keys_passes_its_removed_keys_once() {
 
 #[test]
 fn searches_return_what_a_map_returns() {
-    let (mut node, mut random) = (Node::new(5), rand::rngs::StdRng::seed_from_u64(2));
+    let (mut node, mut random) = (TestNode::new(5), rand::rngs::StdRng::seed_from_u64(2));
     let (mut model, mut readers) = (BTreeMap::new(), Vec::new());
     // Some keys directly follow each other.
     let key = |n: u8| [&[n / 2][..], &[0][..usize::from(n % 2)]].concat();
@@ -179,7 +180,7 @@ fn searches_return_what_a_map_returns() {
 #[test]
 fn late_report_hides_no_new_key() {
     for (count, has_checkpoint) in [(1, false), (3000, false), (1, true)] {
-        let mut node = Node::new(1);
+        let mut node = TestNode::new(1);
         node.set([5000], None);
         node.checkpoint();
         let reader = node.state.for_reader().range(&[], None);
@@ -194,7 +195,7 @@ fn late_report_hides_no_new_key() {
 
 #[test]
 fn damaged_entry_is_not_skipped() {
-    let mut node = Node::new(1);
+    let mut node = TestNode::new(1);
     node.set([1], Some("damaged"));
     node.checkpoint();
     for _ in 0..2 {
@@ -205,7 +206,7 @@ fn damaged_entry_is_not_skipped() {
 /// A view keeps the store open, and its obsolete files on disk.
 #[test]
 fn reader_does_not_keep_its_view() {
-    let mut node = Node::new(1);
+    let mut node = TestNode::new(1);
     node.set([2, 4], None);
     node.set([1, 3, 5], Some("job"));
     node.checkpoint();
@@ -219,8 +220,9 @@ fn reader_does_not_keep_its_view() {
 
 #[test]
 fn backlog_keeps_the_gap_before_it() {
-    let (mut gaps, job) =
-        (Gaps::default(), |n: u32| Key::from([&n.to_be_bytes()[..], &[7; 10_000]].concat()));
+    let (mut gaps, job) = (KeyGaps::default(), |n: u32| {
+        StoreKey::from([&n.to_be_bytes()[..], &[7; 10_000]].concat())
+    });
     gaps.add([0].into(), [255].into());
     (1..500).for_each(|n| gaps.split(&job(n)));
     assert_eq!(gaps.outside([0].into(), [255].into()).next().unwrap().0, job(1));
@@ -228,7 +230,7 @@ fn backlog_keeps_the_gap_before_it() {
 
 #[test]
 fn memory_is_bounded() {
-    let mut gaps = Gaps::default();
+    let mut gaps = KeyGaps::default();
     for n in 1..500_u32 {
         gaps.add(n.to_be_bytes().into(), [&n.to_be_bytes()[..], &[7; 10_000]].concat().into());
         assert!(

@@ -14,10 +14,10 @@ use self::image::{Image, assert_that_cuts_forget};
 use super::*;
 
 /// Returns the changes of a write. Its header is its number.
-fn changes(number: u64) -> Changes {
+fn changes(number: u64) -> StoreChanges {
     let mut random = StdRng::seed_from_u64(number);
     let change = |_| {
-        let key = Key::from(random.random_range(256..2000_u16).to_be_bytes());
+        let key = StoreKey::from(random.random_range(256..2000_u16).to_be_bytes());
         let value = Bytes::from(number.to_le_bytes().repeat(1 << random.random_range(0..12)));
         (key, random.random_bool(0.8).then_some(value))
     };
@@ -44,12 +44,12 @@ fn write_until_failure(mut store: LsmStore, acknowledged: &AtomicU64) -> io::Res
 
 /// The content after all writes up to `number`.
 #[derive(Default)]
-struct Model {
-    content: Changes,
+struct ExpectedContent {
+    content: StoreChanges,
     number: u64,
 }
 
-impl Model {
+impl ExpectedContent {
     /// Opens the store, which must contain exactly the writes up to `acknowledged` or a later one.
     fn recover(&mut self, image: &Image, acknowledged: u64) -> LsmStore {
         let store = LsmStore::open(&image.dir(), 1 << 20).unwrap();
@@ -69,7 +69,7 @@ impl Model {
 fn store_survives_power_cuts_on_ext4() {
     let cuts: u64 = std::env::var("OCTOPII_CUTS").map_or(15, |n| n.parse().unwrap());
     let mut image = Image::new();
-    let mut model = Model::default();
+    let mut model = ExpectedContent::default();
     let mut random = StdRng::seed_from_u64(1);
     assert_that_cuts_forget(&mut image);
     let mut store = model.recover(&image, 0);
@@ -94,7 +94,7 @@ fn store_survives_power_cuts_on_ext4() {
 #[ignore = "needs root and mkfs.ext4: just power-cuts"]
 fn full_disk_does_not_damage_the_store() {
     let image = Image::new();
-    let mut model = Model::default();
+    let mut model = ExpectedContent::default();
     let mut store = model.recover(&image, 0);
     let filler = image.dir().with_file_name("filler");
     for room in (1..40).map(|step| step * 100_000) {

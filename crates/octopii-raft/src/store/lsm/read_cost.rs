@@ -25,12 +25,12 @@ fn open(dir: &Path) -> LsmStore {
 }
 
 /// Returns a long key, so that few keys make a large index.
-fn key(number: u32) -> Key {
+fn key(number: u32) -> StoreKey {
     [&[1][..], &number.to_be_bytes(), &[7; 150]].concat().into()
 }
 
 /// Returns entries with even numbers.
-fn entries() -> impl Iterator<Item = (Key, Bytes)> + Send {
+fn entries() -> impl Iterator<Item = (StoreKey, Bytes)> + Send {
     (0..KEYS).map(|n| (key(2 * n), Bytes::from_static(b"value")))
 }
 
@@ -163,7 +163,9 @@ fn snapshot_reads_many_values_at_once_and_leaves_them_out_of_the_cache() {
     // Each file has keys from the whole range.
     for part in 0..8 {
         let entries = (0..1000).map(|n| entry(8 * n + part));
-        store.apply(&entries.map(|(key, value)| (Key::new(&key), Some(value))).collect()).unwrap();
+        store
+            .apply(&entries.map(|(key, value)| (StoreKey::new(&key), Some(value))).collect())
+            .unwrap();
     }
     let content = StateView::new(store.view(), 1).content();
     let reads =

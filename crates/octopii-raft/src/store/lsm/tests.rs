@@ -42,7 +42,7 @@ fn churn(hot: usize, key_len: usize, value_len: usize) -> Vec<u64> {
     // `format!` would pad one character at a time.
     let key = |n: usize| format!("{n:<4}") + &" ".repeat(key_len - 4);
     for round in 0..160 {
-        let (mut changes, value) = (Changes::new(), Bytes::from(vec![round as u8; value_len]));
+        let (mut changes, value) = (StoreChanges::new(), Bytes::from(vec![round as u8; value_len]));
         for key in (0..hot).chain([hot + round]).map(key) {
             changes.insert(key.as_str().into(), Some(value.clone()));
             model.insert(Bytes::from(key), value.clone());
@@ -84,7 +84,7 @@ fn deleted_values_in_lower_levels_free_their_space() {
     {
         let dir = tempfile::tempdir().unwrap();
         let (mut store, value) = (open(dir.path()), Bytes::from(vec![7; value_len]));
-        let key = |n: u32| Key::from((n | 1 << 24).to_be_bytes());
+        let key = |n: u32| StoreKey::from((n | 1 << 24).to_be_bytes());
         let write_to_level = |store: &LsmStore, level, keys: std::ops::Range<u32>| {
             ingest(&store.database, &store.keyspace, keys.map(|n| Ok((key(n), Some(&value[..])))))
                 .unwrap();
@@ -92,7 +92,7 @@ fn deleted_values_in_lower_levels_free_their_space() {
         };
         write_to_level(&store, 6, 0..count);
         write_to_level(&store, 5, 0..1);
-        let mut changes: Changes =
+        let mut changes: StoreChanges =
             (0..count).filter(|n| n % 10 != 0).map(|n| (key(n), None::<Bytes>)).collect();
         if restarts {
             ingest(
@@ -107,7 +107,7 @@ fn deleted_values_in_lower_levels_free_their_space() {
         for _ in 0..8 {
             store.apply(&changes).unwrap();
             store.compactor.join().unwrap();
-            changes = Changes::unit(key(0), Some(value.clone()));
+            changes = StoreChanges::unit(key(0), Some(value.clone()));
         }
         let folders = [TABLES_FOLDER, BLOBS_FOLDER]
             .map(|name| RealVfs.read_dir(&store.keyspace.path().join(name)));
@@ -129,7 +129,7 @@ fn deleted_values_in_lower_levels_free_their_space() {
 fn replacement_under_a_reader_is_no_damage() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path());
-    store.apply(&Changes::unit([7].into(), Some(vec![7; 300].into()))).unwrap();
+    store.apply(&StoreChanges::unit([7].into(), Some(vec![7; 300].into()))).unwrap();
     let (readers, old) = (readers(&store), store.keyspace.path().to_owned());
     store.commit_staged("header".into()).unwrap();
     // The thread of fjall can hold the old content for a moment.
@@ -145,7 +145,7 @@ fn replacement_under_a_reader_is_no_damage() {
 fn failed_read_after_a_shutdown_names_the_shutdown() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path());
-    store.apply(&Changes::unit([7].into(), Some(vec![7; 300].into()))).unwrap();
+    store.apply(&StoreChanges::unit([7].into(), Some(vec![7; 300].into()))).unwrap();
     let readers = readers(&store);
     drop((store, dir));
     for mut reader in readers {
@@ -159,7 +159,7 @@ fn full_compaction_waits_for_an_old_view() {
     let dir = tempfile::tempdir().unwrap();
     let (mut store, value) = (open(dir.path()), Bytes::from(vec![7; 100_000]));
     let write = |store: &mut LsmStore, keys: std::ops::Range<u8>, value: Option<&Bytes>| {
-        store.apply(&keys.map(|n| (Key::from([1, n]), value.cloned())).collect()).unwrap();
+        store.apply(&keys.map(|n| (StoreKey::from([1, n]), value.cloned())).collect()).unwrap();
         store.compactor.join().unwrap();
     };
     write(&mut store, 0..1, Some(&Bytes::new()));
@@ -169,7 +169,7 @@ fn full_compaction_waits_for_an_old_view() {
         ingest(
             &store.database,
             &store.keyspace,
-            keys.map(|n| Ok((Key::from([1, n]), Some(&value[..])))),
+            keys.map(|n| Ok((StoreKey::from([1, n]), Some(&value[..])))),
         )
         .unwrap();
         store.keyspace.tree.compact(Arc::new(MoveDown(0, level)), 0).unwrap();
@@ -198,8 +198,8 @@ fn collector_moves_only_current_values() {
     let dir = tempfile::tempdir().unwrap();
     let (mut store, value) = (open(dir.path()), |n| Bytes::from(vec![n; 300]));
     // Only the first file has garbage.
-    store.apply(&(1..5).map(|n| (Key::from([n]), Some(value(0)))).collect()).unwrap();
-    store.apply(&Changes::unit([1].into(), Some(value(1))).update([2].into(), None)).unwrap();
+    store.apply(&(1..5).map(|n| (StoreKey::from([n]), Some(value(0)))).collect()).unwrap();
+    store.apply(&StoreChanges::unit([1].into(), Some(value(1))).update([2].into(), None)).unwrap();
     store.compactor.join().unwrap();
     store.keyspace.tree.major_compact(1 << 20, SeqNo::MAX).unwrap();
     store.collect_garbage(u64::MAX, 0, 1).unwrap();
@@ -211,7 +211,7 @@ fn collector_moves_only_current_values() {
 fn damaged_value_is_neither_moved_nor_returned() {
     let dir = tempfile::tempdir().unwrap();
     let (mut store, value) = (open(dir.path()), Some(Bytes::from(vec![7; 300])));
-    store.apply(&(1..4).map(|n| (Key::from([n]), value.clone())).collect()).unwrap();
+    store.apply(&(1..4).map(|n| (StoreKey::from([n]), value.clone())).collect()).unwrap();
     let file = File::options().write(true).open(store.keyspace.path().join("blobs/0")).unwrap();
     file.write_all_at(&[8], 500).unwrap();
     assert_eq!(
@@ -235,7 +235,9 @@ fn scan_reports_a_damaged_misplaced_or_missing_value() {
         let dir = tempfile::tempdir().unwrap();
         let mut store = open(dir.path());
         store
-            .apply(&(1..100).map(|n| (Key::from([n]), Some(Bytes::from(vec![n; 300])))).collect())
+            .apply(
+                &(1..100).map(|n| (StoreKey::from([n]), Some(Bytes::from(vec![n; 300])))).collect(),
+            )
             .unwrap();
         let file = File::options()
             .read(true)
@@ -265,7 +267,7 @@ fn reader_keeps_the_blob_files_that_it_needs() {
     for scan in SCANS {
         let dir = tempfile::tempdir().unwrap();
         let (mut store, value) = (open(dir.path()), |n| Bytes::from(vec![n; 300]));
-        let changes = |n| Changes::unit([7].into(), Some(value(n)));
+        let changes = |n| StoreChanges::unit([7].into(), Some(value(n)));
         store.apply(&changes(0)).unwrap();
         let (mut reader, first) = (scan(&*store.view()), store.keyspace.path().join("blobs/0"));
         for n in 1..60 {
@@ -282,7 +284,8 @@ fn reader_keeps_the_blob_files_that_it_needs() {
 #[test]
 fn failed_compaction_fails_a_later_write() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut store, changes) = (open(dir.path()), Changes::unit([7].into(), Some(Bytes::new())));
+    let (mut store, changes) =
+        (open(dir.path()), StoreChanges::unit([7].into(), Some(Bytes::new())));
     store.apply(&changes).unwrap();
     RealVfs.remove_file(&store.keyspace.path().join("tables/0")).unwrap();
     let error = (0..50).try_for_each(|_| store.apply(&changes)).unwrap_err();
@@ -293,7 +296,7 @@ fn failed_compaction_fails_a_later_write() {
 #[test]
 fn header_decides_about_an_interrupted_replacement() {
     let dir = tempfile::tempdir().unwrap();
-    open(dir.path()).apply(&Changes::unit("old".into(), Some(Bytes::new()))).unwrap();
+    open(dir.path()).apply(&StoreChanges::unit("old".into(), Some(Bytes::new()))).unwrap();
     for (staged, has_header, expected) in
         [("lost", false, "old"), ("new", true, "new"), ("lost", false, "new")]
     {
@@ -313,7 +316,7 @@ fn header_decides_about_an_interrupted_replacement() {
 fn store_opens_without_the_content_of_its_spare() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path());
-    store.apply(&Changes::unit("old".into(), Some(Bytes::new()))).unwrap();
+    store.apply(&StoreChanges::unit("old".into(), Some(Bytes::new()))).unwrap();
     store.stage(one_entry("staged")).unwrap();
     remove_content(&store.spare().unwrap()).unwrap();
     drop(store);
@@ -357,7 +360,7 @@ fn store_without_blob_files_still_works() {
     let (dir, value) = (tempfile::tempdir().unwrap(), Bytes::from(vec![7; 300]));
     Database::builder(&dir).open().unwrap().keyspace("0", KeyspaceCreateOptions::default).unwrap();
     for key in 1..=20 {
-        open(dir.path()).apply(&Changes::unit([key].into(), Some(value.clone()))).unwrap();
+        open(dir.path()).apply(&StoreChanges::unit([key].into(), Some(value.clone()))).unwrap();
     }
     assert_eq!(Vec::from_iter(content(&open(dir.path())).into_values()), vec![value; 20]);
 }

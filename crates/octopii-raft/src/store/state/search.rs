@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::StateView;
-use crate::store::{Entries, Key, StoreView, key_after, merge};
+use crate::store::{Entries, StoreKey, StoreView, key_after, merge};
 
 /// Maximum number of gaps from one report, if keys in memory divide its range.
 const MAX_PIECES: usize = 1024;
@@ -21,7 +21,7 @@ pub(in crate::store) enum Values {
 }
 
 impl Values {
-    fn scan(self, stored: &dyn StoreView, start: Key, end: Key) -> Entries<'static> {
+    fn scan(self, stored: &dyn StoreView, start: StoreKey, end: StoreKey) -> Entries<'static> {
         match self {
             Self::Included => stored.range(start, end),
             Self::Once => stored.range_once(start, end),
@@ -31,7 +31,7 @@ impl Values {
 
     /// Like [`scan`](Self::scan), but reads a range of one key at once, which is far cheaper than a
     /// search.
-    fn read(self, stored: &dyn StoreView, start: Key, end: Key) -> Entries<'static> {
+    fn read(self, stored: &dyn StoreView, start: StoreKey, end: StoreKey) -> Entries<'static> {
         let value = match self {
             _ if end != key_after(&start) => return self.scan(stored, start, end),
             Self::Included | Self::Once => stored.get(&start),
@@ -45,7 +45,12 @@ impl Values {
 
 impl StateView {
     /// Returns the entries in `start..end`.
-    pub(in crate::store) fn scan(&self, start: Key, end: Key, values: Values) -> Entries<'static> {
+    pub(in crate::store) fn scan(
+        &self,
+        start: StoreKey,
+        end: StoreKey,
+        values: Values,
+    ) -> Entries<'static> {
         if start >= end {
             return Box::new(empty());
         }
@@ -59,7 +64,11 @@ impl StateView {
     }
 
     /// Like [`scan`](Self::scan), but skips the gaps, and reports new ones.
-    pub(super) fn search(&self, (start, end): (Key, Key), values: Values) -> Entries<'static> {
+    pub(super) fn search(
+        &self,
+        (start, end): (StoreKey, StoreKey),
+        values: Values,
+    ) -> Entries<'static> {
         let mut parts = self.gaps.outside(start.clone(), end.clone()).peekable();
         let Some(first) = parts.next() else { return Box::new(empty()) };
         let recent = self.recent.clone();
@@ -67,7 +76,7 @@ impl StateView {
         let reports = self.reports.clone();
         // A merge reads ahead in the store, so only the store can tell which stretch was slow
         // there.
-        let with_changes = move |(start, end): (Key, Key), stored| {
+        let with_changes = move |(start, end): (StoreKey, StoreKey), stored| {
             let stored = reports.observe(start.clone(), end.clone(), stored);
             merge(recent.clone(), &start, end.clone(), merge(writing.clone(), &start, end, stored))
         };
@@ -104,11 +113,12 @@ impl StateView {
         for (start, end) in self.reports.take() {
             for (start, mut end) in self.gaps.outside(start, end) {
                 // Every key that was set since the report is still in memory.
-                let exists = |key: &&Key| matches!(self.unsaved(key), Some(Some(_)));
+                let exists = |key: &&StoreKey| matches!(self.unsaved(key), Some(Some(_)));
                 let mut keys = Vec::new();
                 for changes in [&self.recent, &self.writing] {
-                    let set =
-                        changes.range::<_, Key>(&start..&end).filter(|(_, value)| value.is_some());
+                    let set = changes
+                        .range::<_, StoreKey>(&start..&end)
+                        .filter(|(_, value)| value.is_some());
                     keys.extend(set.map(|(key, _)| key).filter(exists).take(MAX_PIECES).cloned());
                 }
                 keys.sort_unstable();

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 use crate::apply::adapter::RaftMachine;
 use crate::log::store::LogStore;
-use crate::protocol::proposal::{Command, Commands, ProposalId};
+use crate::protocol::proposal::{Command, EntryContent, ProposalId};
 use crate::protocol::types::{Entry, LeaderId, LogId, TypeConfig, Vote};
 use crate::snapshot::store::SnapshotStore;
 
@@ -52,7 +52,7 @@ fn entry(term: u64, index: u64, bytes: usize) -> Entry {
     let command = Command::new(proposal, vec![index as u8; bytes].into());
     Entry {
         log_id: id(term, index),
-        payload: openraft::EntryPayload::Normal(Commands::Batch([command].into())),
+        payload: openraft::EntryPayload::Normal(EntryContent::Batch([command].into())),
     }
 }
 

@@ -4,15 +4,17 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::kv::access::idempotency::{BATCH, LIFETIME, MAX_TOKEN_WEIGHT};
-use crate::kv::access::message::{AccessCommand, Guarded, HttpToken, Idempotency, TokenRefusal};
+use crate::kv::access::message::{
+    AccessCommand, GuardedReply, HttpToken, Idempotency, TokenRefusal,
+};
 use crate::kv::access::tokens::{self, MAX_TOKENS};
 use crate::kv::keys;
 use crate::protocol::version;
 use crate::protocol::wire;
-use crate::store::Changes;
+use crate::store::StoreChanges;
 use crate::{KvCommand, KvReply, KvStore, KvTransaction, MachineError, Operation, StateView};
 
-struct Store(StateView);
+struct TestStore(StateView);
 
 fn token(id: u64, expires: u64) -> HttpToken {
     let hash = std::array::from_fn(|at| id.to_be_bytes()[at % 8]);
@@ -27,10 +29,10 @@ fn put(value: impl Into<Vec<u8>>) -> KvCommand {
     run(vec![Operation::Put { key: b"a".to_vec(), value: value.into(), lease: None }])
 }
 
-impl Store {
+impl TestStore {
     /// Creates a store with the tokens 1 and 2.
     fn new() -> Self {
-        let mut store = Self(StateView::new(Arc::new(Changes::new()), 1));
+        let mut store = Self(StateView::new(Arc::new(StoreChanges::new()), 1));
         for id in [1, 2] {
             store.apply(&AccessCommand::Create { token: token(id, 100), now: 0 }.encode()).unwrap();
         }
@@ -47,7 +49,7 @@ impl Store {
         let idempotency = Some(Idempotency::new(&key.to_le_bytes(), &command));
         let reply =
             self.apply(&AccessCommand::ForToken { token, idempotency, command }.encode()).unwrap();
-        wire::decode::<Guarded>(&reply)
+        wire::decode::<GuardedReply>(&reply)
             .unwrap()
             .map(|reply| KvReply::decode(&reply).unwrap().revision)
     }
@@ -69,7 +71,7 @@ impl Store {
 
 #[test]
 fn keys_last_for_their_lifetime_and_then_leave_nothing() {
-    let mut store = Store::new();
+    let mut store = TestStore::new();
     let first = store.once(1, 0, &put("first")).unwrap();
     let later: Vec<_> =
         (1..=BATCH + 1).map(|key| store.once(1, key, &put("later")).unwrap()).collect();
@@ -89,7 +91,7 @@ fn keys_last_for_their_lifetime_and_then_leave_nothing() {
 
 #[test]
 fn key_of_a_grant_ends_after_the_lease() {
-    let (mut store, ttl) = (Store::new(), Duration::from_secs(1));
+    let (mut store, ttl) = (TestStore::new(), Duration::from_secs(1));
     let lease = store.once(1, 0, &KvCommand::GrantLease(ttl)).unwrap();
     assert_eq!(store.once(1, 0, &KvCommand::GrantLease(ttl)), Ok(lease));
     assert_eq!([store.expire(), store.expire()], [ttl, LIFETIME]);
@@ -98,7 +100,7 @@ fn key_of_a_grant_ends_after_the_lease() {
 
 #[test]
 fn full_table_refuses_new_keys_of_one_token_and_keeps_the_old_ones() {
-    let mut store = Store::new();
+    let mut store = TestStore::new();
     store.apply(&put(vec![0_u8; 4 << 20]).encode()).unwrap();
     let (get, fitting) =
         (run(vec![Operation::Get(b"a".to_vec())]), (MAX_TOKEN_WEIGHT >> 22) as usize);
@@ -112,11 +114,11 @@ fn full_table_refuses_new_keys_of_one_token_and_keeps_the_old_ones() {
 
 #[test]
 fn only_expired_tokens_make_room() {
-    let mut store = Store::new();
-    let mut state = Changes::new();
+    let mut store = TestStore::new();
+    let mut state = StoreChanges::new();
     for id in 1..=MAX_TOKENS as u64 {
-        let key =
-            crate::store::state::Space::Application.key(&[&b"ht"[..], &id.to_be_bytes()].concat());
+        let key = crate::store::state::KeyNamespace::Application
+            .key(&[&b"ht"[..], &id.to_be_bytes()].concat());
         state.insert(key, Some(wire::encode(&token(id, if id == 7 { 50 } else { 100 })).into()));
     }
     store.0 = StateView::new(Arc::new(state), 1);
@@ -129,7 +131,7 @@ fn only_expired_tokens_make_room() {
 
 #[test]
 fn tokens_need_version_three_and_cannot_manage_tokens() {
-    let (mut store, revoke) = (Store::new(), AccessCommand::Revoke(2).encode());
+    let (mut store, revoke) = (TestStore::new(), AccessCommand::Revoke(2).encode());
     let early = store.0.apply(&KvStore, 10, version::FIRST, &revoke, &mut Vec::new());
     assert!(early.unwrap_err().to_string().contains("needs cluster version 3"));
     let nested = AccessCommand::ForToken { token: 1, idempotency: None, command: revoke.to_vec() };
@@ -140,13 +142,13 @@ fn tokens_need_version_three_and_cannot_manage_tokens() {
 #[test]
 fn certificates_need_version_four_and_share_no_lease_with_a_token() {
     let for_node = |command: &[u8]| [&[132][..], &1_u64.to_le_bytes(), command].concat();
-    let (mut store, grant) = (Store::new(), KvCommand::GrantLease(Duration::from_secs(1)));
+    let (mut store, grant) = (TestStore::new(), KvCommand::GrantLease(Duration::from_secs(1)));
     let early =
         store.0.apply(&KvStore, 10, version::THIRD, &for_node(&grant.encode()), &mut Vec::new());
     assert!(early.unwrap_err().to_string().contains("needs cluster version 4"));
     let of_token = store.once(1, 0, &grant).unwrap();
     let reply = store.apply(&for_node(&KvCommand::RevokeLease(of_token).encode())).unwrap();
-    assert_eq!(wire::decode::<Guarded>(&reply).unwrap(), Err(TokenRefusal::ForeignLease));
+    assert_eq!(wire::decode::<GuardedReply>(&reply).unwrap(), Err(TokenRefusal::ForeignLease));
     store.apply(&for_node(&grant.encode())).unwrap();
     assert_eq!(
         store.once(1, 1, &KvCommand::RevokeLease(store.0.revision())),

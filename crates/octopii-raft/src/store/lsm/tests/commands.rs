@@ -35,8 +35,8 @@ fn put(key: &str, len: usize, lease: Option<u64>) -> Operation {
 }
 
 /// Returns a state in memory, and the changes that lead to it.
-fn filled(leases: usize) -> (StateView, Changes) {
-    let mut state = StateView::new(Arc::new(Changes::new()), LEASE - 1);
+fn filled(leases: usize) -> (StateView, StoreChanges) {
+    let mut state = StateView::new(Arc::new(StoreChanges::new()), LEASE - 1);
     for _ in 0..leases {
         run(&mut state, &KvCommand::GrantLease(Duration::from_secs(9)));
     }
@@ -48,7 +48,7 @@ fn filled(leases: usize) -> (StateView, Changes) {
     (state, changes)
 }
 
-fn write_without_heads(store: &LsmStore, changes: &Changes) {
+fn write_without_heads(store: &LsmStore, changes: &StoreChanges) {
     let mut ingestion = store.keyspace.start_ingestion().unwrap();
     for (key, value) in changes {
         value.iter().try_for_each(|value| ingestion.write(key.clone(), &value[..])).unwrap();
@@ -114,7 +114,7 @@ fn values_of_an_earlier_release_are_removed_unread() {
     write_without_heads(&store, &changes);
     assert_eq!(
         store.view().head(b"\x01ka/0").unwrap(),
-        Some(Head { len: 24 + VALUE, numbers: None })
+        Some(ValueHead { len: 24 + VALUE, numbers: None })
     );
     check(&store, &memory, &removals(), 0);
     check(&store, &memory, &overwrites(), 2);
@@ -164,13 +164,14 @@ fn each_pointer_gets_the_head_of_its_own_value() {
         Bytes::from_iter((0..lens[usize::from(n) % 7]).map(|at: usize| n.wrapping_mul(at as u8)))
     };
     let keys = || (0..3).flat_map(|space| (0..=255).map(move |n| [space, n]));
-    let changes =
-        keys().map(|key| (Key::from(key), (key[1] % 11 != 0).then(|| value(key[1])))).collect();
+    let changes = keys()
+        .map(|key| (StoreKey::from(key), (key[1] % 11 != 0).then(|| value(key[1]))))
+        .collect();
     let mut store = LsmStore::open(dir.path(), 1 << 20).unwrap();
     store.apply(&changes).unwrap();
     let view = store.view();
     for (key, value) in changes {
-        let mut expected = value.as_deref().map(Head::of);
+        let mut expected = value.as_deref().map(ValueHead::of);
         expected
             .iter_mut()
             .filter(|head| key[0] != 1 && head.len >= 256)
@@ -184,7 +185,7 @@ fn each_pointer_gets_the_head_of_its_own_value() {
     drop((view, store));
 
     std::fs::remove_dir_all(dir.path().join("keyspaces/1/blobs")).unwrap();
-    Verifier::new(dir.path()).record_failure();
+    StoreVerifier::new(dir.path()).record_failure();
     assert_eq!(
         LsmStore::open(dir.path(), 1 << 20).err().unwrap().kind(),
         io::ErrorKind::InvalidData
@@ -199,10 +200,10 @@ fn one_long_value_does_not_double_a_large_write() {
     store
         .apply(
             &(0..=255)
-                .map(|n| (Key::from([1, n]), value(if n == 9 { 300 } else { 100 })))
+                .map(|n| (StoreKey::from([1, n]), value(if n == 9 { 300 } else { 100 })))
                 .collect(),
         )
         .unwrap();
     assert!(store.keyspace.path().join("tables/0").exists());
-    assert_eq!(store.view().head(&[1, 9]).unwrap(), Some(Head { len: 300, numbers: None }));
+    assert_eq!(store.view().head(&[1, 9]).unwrap(), Some(ValueHead { len: 300, numbers: None }));
 }

@@ -6,27 +6,27 @@ use octopii_transport::NodeId;
 use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 
-use crate::network::member_client::Network;
+use crate::network::member_client::MemberNetwork;
 
 /// What the leader knows about a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Presence {
+pub(crate) enum MemberLiveness {
     Running,
     /// The leader is new, and the first answer of the member can still arrive.
     Unknown,
     Down,
 }
 
-impl Network {
+impl MemberNetwork {
     /// Returns whether a member runs. It counts as down after a silence of `limit`.
-    pub(crate) fn presence(&self, member: NodeId, limit: Duration) -> Presence {
+    pub(crate) fn liveness(&self, member: NodeId, limit: Duration) -> MemberLiveness {
         if member == self.node_id {
-            return Presence::Running;
+            return MemberLiveness::Running;
         }
         match self.time_since_answer(member) {
-            Some(silence) if silence < limit => Presence::Running,
-            None if self.time_since_election() < limit => Presence::Unknown,
-            _ => Presence::Down,
+            Some(silence) if silence < limit => MemberLiveness::Running,
+            None if self.time_since_election() < limit => MemberLiveness::Unknown,
+            _ => MemberLiveness::Down,
         }
     }
 
@@ -35,10 +35,12 @@ impl Network {
     /// After a failover, the old leader is unknown. All requests together wait for it only for the
     /// [`patience`](Self::patience).
     pub(crate) fn time_to_answer(&self, member: NodeId, limit: Duration) -> Option<Duration> {
-        match self.presence(member, limit) {
-            Presence::Running => Some(limit),
-            Presence::Unknown => self.patience().min(limit).checked_sub(self.time_since_election()),
-            Presence::Down => None,
+        match self.liveness(member, limit) {
+            MemberLiveness::Running => Some(limit),
+            MemberLiveness::Unknown => {
+                self.patience().min(limit).checked_sub(self.time_since_election())
+            }
+            MemberLiveness::Down => None,
         }
     }
 

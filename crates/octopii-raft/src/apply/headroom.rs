@@ -53,11 +53,11 @@ pub(crate) struct DiskFull {
 }
 
 /// The room of this node and of the other members, in bytes. It can be negative.
-pub(crate) struct Room(Mutex<Accounts>);
+pub(crate) struct DiskHeadroom(Mutex<HeadroomAccounts>);
 
-struct Accounts {
-    own: Measured,
-    reported: BTreeMap<NodeId, (Measured, Instant)>,
+struct HeadroomAccounts {
+    own: HeadroomSample,
+    reported: BTreeMap<NodeId, (HeadroomSample, Instant)>,
     /// Size of all commands that this node has admitted as the leader, and of those that have
     /// ended.
     admitted: i64,
@@ -70,25 +70,25 @@ struct Accounts {
 }
 
 #[derive(Clone, Copy)]
-struct Measured {
+struct HeadroomSample {
     room: i64,
-    /// [`Accounts::ended`] at that time. The measurement lacks all later commands.
+    /// [`HeadroomAccounts::ended`] at that time. The measurement lacks all later commands.
     ended: i64,
 }
 
 /// Counts a command until it is applied.
-pub(crate) struct Admitted<'a>(&'a Room, i64);
+pub(crate) struct SpaceReservation<'a>(&'a DiskHeadroom, i64);
 
-impl Drop for Admitted<'_> {
+impl Drop for SpaceReservation<'_> {
     fn drop(&mut self) {
         self.0.0.lock().ended += self.1;
     }
 }
 
-impl Room {
+impl DiskHeadroom {
     pub(super) fn unknown() -> Self {
-        let own = Measured { room: i64::MAX, ended: 0 };
-        Self(Mutex::new(Accounts {
+        let own = HeadroomSample { room: i64::MAX, ended: 0 };
+        Self(Mutex::new(HeadroomAccounts {
             own,
             reported: BTreeMap::new(),
             admitted: 0,
@@ -107,7 +107,7 @@ impl Room {
         let mut accounts = self.0.lock();
         accounts.received.retain(|index, _| *index > applied);
         accounts.spare = Some((spare, Instant::now()));
-        accounts.own = Measured { room, ended: accounts.ended };
+        accounts.own = HeadroomSample { room, ended: accounts.ended };
     }
 
     pub(crate) fn is_short(&self) -> bool {
@@ -139,15 +139,15 @@ impl Room {
     /// behind.
     pub(crate) fn report(&self, member: NodeId, room: i64) {
         let mut accounts = self.0.lock();
-        let measured = Measured { room, ended: accounts.ended };
-        accounts.reported.insert(member, (measured, Instant::now()));
+        let sample = HeadroomSample { room, ended: accounts.ended };
+        accounts.reported.insert(member, (sample, Instant::now()));
     }
 
     /// Returns the room of the members that have reported it recently.
     pub(crate) fn reports(&self) -> BTreeMap<NodeId, i64> {
         let mut accounts = self.0.lock();
         accounts.reported.retain(|_, (_, at)| at.elapsed() < REPORT_LIFETIME);
-        accounts.reported.iter().map(|(id, (measured, _))| (*id, measured.room)).collect()
+        accounts.reported.iter().map(|(id, (sample, _))| (*id, sample.room)).collect()
     }
 
     /// Admits commands of `bytes` on the leader `own_id`.
@@ -159,16 +159,16 @@ impl Room {
         own_id: NodeId,
         bytes: u64,
         is_needed: impl Fn(NodeId, &BTreeSet<NodeId>) -> bool,
-    ) -> Result<Admitted<'_>, DiskFull> {
+    ) -> Result<SpaceReservation<'_>, DiskFull> {
         let mut accounts = self.0.lock();
         let bytes = bytes as i64;
         accounts.reported.retain(|_, (_, at)| at.elapsed() < REPORT_LIFETIME);
-        let left = |measured: &Measured| {
-            measured.room.saturating_sub(WEIGHT * (accounts.admitted + bytes - measured.ended))
+        let left = |sample: &HeadroomSample| {
+            sample.room.saturating_sub(WEIGHT * (accounts.admitted + bytes - sample.ended))
         };
-        let short = accounts.reported.iter().filter(|(_, (measured, _))| measured.room < SHORT);
+        let short = accounts.reported.iter().filter(|(_, (sample, _))| sample.room < SHORT);
         let others =
-            short.map(|(id, (measured, _))| (left(measured), *id)).filter(|(left, _)| *left < 0);
+            short.map(|(id, (sample, _))| (left(sample), *id)).filter(|(left, _)| *left < 0);
         let full = others.clone().map(|(_, id)| id).collect();
         let needed = others.filter(|(_, id)| is_needed(*id, &full));
         let (left, node) = needed.fold((left(&accounts.own), own_id), Ord::min);
@@ -176,6 +176,6 @@ impl Room {
             return Err(DiskFull { node, missing_mib: left.unsigned_abs().div_ceil(1 << 20) });
         }
         accounts.admitted += bytes;
-        Ok(Admitted(self, bytes))
+        Ok(SpaceReservation(self, bytes))
     }
 }
