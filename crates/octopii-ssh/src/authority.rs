@@ -13,9 +13,9 @@ use super::message::Request;
 use super::transport::Transport;
 
 /// Its key never leaves the memory of the command.
-pub(super) struct Authority(ClusterAuthority);
+pub(super) struct SessionAuthority(ClusterAuthority);
 
-impl Authority {
+impl SessionAuthority {
     pub(super) fn generate() -> Result<Self, Error> {
         // ssh has verified the host and carries the keys, so a wrong clock on either side need not
         // stop the command.
@@ -39,7 +39,7 @@ impl Hosts {
     /// Returns the request for each path, with a new certificate. Only `client` gets the task.
     pub(super) fn requests(
         &self,
-        authority: &Authority,
+        authority: &SessionAuthority,
         client: NodeId,
     ) -> Result<Vec<Request>, Error> {
         let request = |index| {

@@ -179,7 +179,7 @@ fn script(transport: Transport, protocol: u32, digest: Option<Digest>) -> String
 
 /// A line of the script.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum ScriptStep {
     /// The remote side runs. Frames follow.
     Ready,
     /// No suitable Octopii is installed or cached, or the upload did not fit into the last place.
@@ -198,15 +198,15 @@ pub(super) enum Step {
 }
 
 /// The streams of the script.
-pub(super) struct Dialogue {
+pub(super) struct ScriptStreams {
     pub(super) stdout: BufReader<ChildStdout>,
     pub(super) stdin: ChildStdin,
 }
 
-impl Dialogue {
+impl ScriptStreams {
     /// Returns the next line of the script. Skips the text of login scripts, whose last line may
     /// have no end.
-    pub(super) async fn next(&mut self) -> io::Result<Step> {
+    pub(super) async fn next(&mut self) -> io::Result<ScriptStep> {
         let mut text = (&mut self.stdout).take(MAX_TEXT);
         let mut last = String::new();
         loop {
@@ -223,8 +223,8 @@ impl Dialogue {
             }
             let line = String::from_utf8_lossy(&bytes);
             match line.rsplit_once(&format!("{MARKER}: ")).map(|(_, step)| step) {
-                Some("ready\n") => return Ok(Step::Ready),
-                Some("library\n") => return Ok(Step::Library),
+                Some("ready\n") => return Ok(ScriptStep::Ready),
+                Some("library\n") => return Ok(ScriptStep::Library),
                 Some(step) if step.ends_with("\r\n") => {
                     return Err(io::Error::other(
                         "the ssh session has a terminal, which corrupts binary data: turn off \
@@ -237,13 +237,13 @@ impl Dialogue {
                     let has_gzip = word() == "gzip";
                     let c_library = CLibrary::parse(word());
                     let system = word().chars().take(100).collect();
-                    return Ok(Step::Absent { system, has_gzip, c_library });
+                    return Ok(ScriptStep::Absent { system, has_gzip, c_library });
                 }
                 Some(step) if step.starts_with("unfit ") => {
                     let words = step["unfit ".len()..].trim();
                     let (c_library, reason) = words.split_once(' ').unwrap_or((words, ""));
                     let reason = reason.chars().take(300).collect();
-                    return Ok(Step::Unfit { c_library: CLibrary::parse(c_library), reason });
+                    return Ok(ScriptStep::Unfit { c_library: CLibrary::parse(c_library), reason });
                 }
                 _ if line.trim().is_empty() => {}
                 _ => last = line.trim().chars().take(200).collect(),
@@ -251,12 +251,12 @@ impl Dialogue {
         }
     }
 
-    /// Answers [`Step::Absent`]: another login has meanwhile uploaded this program.
+    /// Answers [`ScriptStep::Absent`]: another login has meanwhile uploaded this program.
     pub(super) async fn search_again(&mut self) -> io::Result<()> {
         self.write_line("again").await
     }
 
-    /// Answers [`Step::Library`] after the last one.
+    /// Answers [`ScriptStep::Library`] after the last one.
     pub(super) async fn end_libraries(&mut self) -> io::Result<()> {
         self.write_line("").await
     }

@@ -11,13 +11,13 @@ use tokio::task::JoinSet;
 const MAX_ADDRESSES: usize = 8;
 
 /// The addresses at which a host may be reachable.
-pub(super) struct Candidates {
+pub(super) struct CandidateAddrs {
     pub(super) listens: SocketAddr,
     /// Its sender ends with the look-up.
     resolved: watch::Receiver<Vec<SocketAddr>>,
 }
 
-impl Candidates {
+impl CandidateAddrs {
     /// Begins to look the `name` of the host up.
     pub(super) fn look_up(name: String, listens: SocketAddr) -> Self {
         let (found, resolved) = watch::channel(Vec::new());

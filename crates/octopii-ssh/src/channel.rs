@@ -14,13 +14,13 @@ pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(5);
 /// Maximum size of a job, in bytes.
 pub(super) const MAX_JOB: usize = 256 << 20;
 
-pub(super) type Reader = Box<dyn AsyncRead + Send + Unpin>;
-pub(super) type Writer = Box<dyn AsyncWrite + Send + Unpin>;
+pub(super) type BoxedReader = Box<dyn AsyncRead + Send + Unpin>;
+pub(super) type BoxedWriter = Box<dyn AsyncWrite + Send + Unpin>;
 
 /// Both directions of an ssh connection.
-pub(super) struct Channel {
-    pub(super) frames: Frames<Reader>,
-    pub(super) writer: Writer,
+pub(super) struct SshChannel {
+    pub(super) frames: Frames<BoxedReader>,
+    pub(super) writer: BoxedWriter,
 }
 
 /// Queues a message behind the datagrams.
@@ -28,7 +28,7 @@ pub(super) fn queue(pipe: &Pipe, message: &Message) -> io::Result<()> {
     pipe.push(Kind::Message, &serde_json::to_vec(message)?)
 }
 
-impl Channel {
+impl SshChannel {
     pub(super) fn new(
         reader: impl AsyncRead + Send + Unpin + 'static,
         writer: impl AsyncWrite + Send + Unpin + 'static,

@@ -32,7 +32,7 @@ pub(super) struct Sending {
 
 /// Watches the datagrams of an older host, which cannot take part in a trial.
 #[derive(Default)]
-pub(super) struct OlderHost {
+pub(super) struct LegacyThrottleDetector {
     /// Number of consecutive checks with signs of a throttle.
     signs: u32,
 }
@@ -48,7 +48,7 @@ impl Sending {
     }
 }
 
-impl OlderHost {
+impl LegacyThrottleDetector {
     /// Records a check, at which a ping over ssh has taken `ping`. Returns whether the data should
     /// move to ssh for good.
     pub(super) fn is_throttled(&mut self, sending: Sending, ping: Duration) -> bool {
@@ -73,7 +73,7 @@ mod tests {
     #[test]
     fn older_host_leaves_udp_only_after_lasting_and_clear_signs() {
         let leaves = |checks: [(u32, f64, u32); 3]| {
-            let mut host = OlderHost::default();
+            let mut host = LegacyThrottleDetector::default();
             checks.into_iter().any(|(rate, loss, rtt_ms)| {
                 host.is_throttled(Sending { rate, loss, rtt_ms }, Duration::from_millis(20))
             })

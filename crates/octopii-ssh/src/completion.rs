@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::address::HostPath;
 use super::event::Events;
 use super::message::MARKER;
-use super::process::{HostSettings, Program};
+use super::process::{SshCommand, SshHostConfig};
 
 /// The user's shell is blocked meanwhile. This limit permits a login over a satellite.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -36,11 +36,11 @@ const SCRIPT: &str = r#"
 ///
 /// Logs in with `program`, and lets ssh ask no question.
 pub async fn complete_path(program: OsString, typed: &HostPath) -> io::Result<Vec<String>> {
-    let program = Program { line: program, may_forward: false, connect_timeout: None };
+    let program = SshCommand { line: program, may_forward: false, connect_timeout: None };
     let silent: Events = Arc::new(|_| {});
     let words = ["/bin/sh".to_owned()];
     let (_process, stdout, mut stdin) =
-        program.spawn(&typed.login(), &words, false, &HostSettings::default(), &silent)?;
+        program.spawn(&typed.login(), &words, false, &SshHostConfig::default(), &silent)?;
 
     // On standard input, the path does not pass the login shell.
     let path = typed.path.to_string_lossy().replace('\'', r"'\''");

@@ -17,36 +17,39 @@ use octopii::identity::Identity;
 use tokio::io::DuplexStream;
 
 pub use self::broker::Broker;
-use self::message::{Granted, Mandate, Wish};
+use self::message::{GrantedLogin, LoginRequest, SourceHostConfig};
 use super::address::HostPath;
 use super::bootstrap::Launch;
-use super::channel::Channel;
+use super::channel::SshChannel;
 use super::error::Error;
 use super::login::{Hosts, Login};
 use super::message::{Consent, SILENCE, Task};
 use super::node::login_address;
 use super::probe::ProbeTokens;
-use super::process::HostSettings;
-use super::streams::{Streams, read_value, write_value};
+use super::process::SshHostConfig;
+use super::streams::{StreamMultiplexer, read_value, write_value};
 
 /// What a source host has got from its command.
 #[derive(Clone)]
 pub struct Delegation {
-    mandate: Arc<Mandate>,
-    streams: Streams,
+    config: Arc<SourceHostConfig>,
+    streams: StreamMultiplexer,
 }
 
 impl Delegation {
     /// Reads the first value on the stream of the `job`.
-    pub(crate) async fn receive(job: &mut DuplexStream, streams: Streams) -> io::Result<Self> {
-        Ok(Self { mandate: Arc::new(read_value(job).await?), streams })
+    pub(crate) async fn receive(
+        job: &mut DuplexStream,
+        streams: StreamMultiplexer,
+    ) -> io::Result<Self> {
+        Ok(Self { config: Arc::new(read_value(job).await?), streams })
     }
 
     /// Returns the destinations, without anything that only their logins need.
     pub fn hosts(&self) -> Hosts {
-        let mandate = &self.mandate;
+        let config = &self.config;
         Hosts {
-            paths: mandate.destinations.iter().cloned().map(HostPath::from).collect(),
+            paths: config.destinations.iter().cloned().map(HostPath::from).collect(),
             task: Task::ReceiveFrom(Consent::default()),
             file: None,
             more: Vec::new(),
@@ -58,21 +61,21 @@ impl Delegation {
             connect_timeout: None,
             silence: SILENCE,
             items: 0,
-            transport: mandate.transport,
-            data_port: mandate.data_port,
-            retries: mandate.retries,
-            is_watch: mandate.is_watch,
+            transport: config.transport,
+            data_port: config.data_port,
+            retries: config.retries,
+            is_watch: config.is_watch,
             is_stream: false,
         }
     }
 
     pub(crate) fn identity(&self) -> Result<Identity, Error> {
-        Identity::from_pem(&self.mandate.identity).map_err(Error::failed)
+        Identity::from_pem(&self.config.identity).map_err(Error::failed)
     }
 
     /// Returns the port that the user has opened on this host if it is free, and otherwise 0.
     pub(crate) fn free_port(&self) -> u16 {
-        let port = self.mandate.source_port;
+        let port = self.config.source_port;
         if UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).is_ok() { port } else { 0 }
     }
 
@@ -84,19 +87,20 @@ impl Delegation {
         probe: Option<ProbeTokens>,
         is_first: bool,
     ) -> Result<Login, Error> {
-        let wish = Wish { index, is_first, probe, ip: login_address() };
+        let login_request = LoginRequest { index, is_first, probe, ip: login_address() };
         let mut stream = self.streams.open();
-        write_value(&mut stream, &wish).await.map_err(Error::lost)?;
-        let answer: Result<Granted, Error> = read_value(&mut stream).await.map_err(Error::lost)?;
-        let Granted { started, host_name, answer_time } = answer?;
+        write_value(&mut stream, &login_request).await.map_err(Error::lost)?;
+        let answer: Result<GrantedLogin, Error> =
+            read_value(&mut stream).await.map_err(Error::lost)?;
+        let GrantedLogin { started, host_name, answer_time } = answer?;
 
         let (reader, writer) = tokio::io::split(stream);
         Ok(Login {
             process: None,
-            channel: Channel::new(reader, writer),
+            channel: SshChannel::new(reader, writer),
             started,
             // The destination knocks at the source host directly, also after a jump host.
-            settings: HostSettings { host_name, is_direct: true, ..HostSettings::default() },
+            settings: SshHostConfig { host_name, is_direct: true, ..SshHostConfig::default() },
             // A knock is requested through two ssh connections.
             answer_time: 2 * answer_time,
         })

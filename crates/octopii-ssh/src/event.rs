@@ -65,16 +65,16 @@ pub enum Route {
 }
 
 /// Reports [`Event::Asking`], and [`Event::Asked`] when it is dropped.
-pub(crate) struct Question<'a>(&'a Events);
+pub(crate) struct PromptGuard<'a>(&'a Events);
 
-impl<'a> Question<'a> {
+impl<'a> PromptGuard<'a> {
     pub(crate) fn begin(events: &'a Events) -> Self {
         events(Event::Asking);
         Self(events)
     }
 }
 
-impl Drop for Question<'_> {
+impl Drop for PromptGuard<'_> {
     fn drop(&mut self) {
         (self.0)(Event::Asked);
     }

@@ -1,7 +1,7 @@
 //! One host of a command: keeps a remote side running there, and logs in again on request.
 
 mod path;
-mod pings;
+mod pinger;
 mod search;
 mod trial;
 mod udp_watch;
@@ -18,20 +18,20 @@ use octopii::{NodeId, OctopiiNode};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use self::path::Path;
-use self::pings::Pings;
+use self::path::PathSelector;
+use self::pinger::SshPinger;
 use super::address::HostPath;
+use super::backoff::{LOST_DELAY, LoginBackoff};
 use super::channel::unexpected;
 use super::delegation::Delegation;
 use super::error::Error;
 use super::event::{Event, Events};
-use super::login::{Login, Logins};
+use super::login::{Login, LoginManager};
 use super::message::{Message, Pong, Request};
 use super::paths::advice::ADVICE;
-use super::pauses::{LOST_DELAY, Pauses};
 use super::probe::ProbeTokens;
-use super::process::Process;
-use super::remote_host::State;
+use super::process::SshProcess;
+use super::remote_host::HostState;
 use super::transport::Transport;
 use super::tunnel::Tunnel;
 
@@ -39,8 +39,8 @@ use super::tunnel::Tunnel;
 const SILENT: Duration = Duration::from_secs(5);
 
 /// What the hosts of a command share.
-pub(super) struct Common {
-    pub(super) access: Access,
+pub(super) struct SessionContext {
+    pub(super) login_method: LoginMethod,
     pub(super) transport: Transport,
     pub(super) node: OctopiiNode,
     pub(super) tunnels: Tunnels,
@@ -50,19 +50,19 @@ pub(super) struct Common {
     pub(super) has_one_host: bool,
     /// Whether the test of UDP precedes the first connection.
     pub(super) chooses_first: bool,
-    pub(super) phase: watch::Sender<Phase>,
+    pub(super) phase: watch::Sender<SessionPhase>,
 }
 
 /// Who runs ssh.
-pub(super) enum Access {
-    Own(Box<Logins>),
+pub(super) enum LoginMethod {
+    Own(Box<LoginManager>),
     /// This process is the source host of `send --from`.
     ThroughCommand(Delegation),
 }
 
 /// How far the command has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Phase {
+pub(super) enum SessionPhase {
     Running,
     /// The job has ended, and the node waits for its last calls and transfers.
     Draining,
@@ -72,17 +72,17 @@ pub(super) enum Phase {
     Closed,
 }
 
-pub(super) struct Host {
-    pub(super) common: Arc<Common>,
+pub(super) struct HostSupervisor {
+    pub(super) context: Arc<SessionContext>,
     pub(super) target: HostPath,
     /// Position among the hosts of the command.
     pub(super) index: usize,
     pub(super) node_id: NodeId,
     pub(super) request: Request,
-    pub(super) state: Arc<watch::Sender<State>>,
+    pub(super) state: Arc<watch::Sender<HostState>>,
 }
 
-impl Host {
+impl HostSupervisor {
     /// Runs until the command closes, or no further login is allowed.
     pub(super) async fn run(self) {
         self.log_in_on_request().await;
@@ -90,17 +90,17 @@ impl Host {
     }
 
     async fn log_in_on_request(&self) -> Option<()> {
-        let Common { node, tunnels, transport, chooses_first, .. } = &*self.common;
+        let SessionContext { node, tunnels, transport, chooses_first, .. } = &*self.context;
         let mut tunnel =
             Tunnel::new(node.clone(), tunnels.clone(), self.index, *transport, *chooses_first);
         let mut port = self.request.port;
-        let mut pauses = Pauses::default();
+        let mut backoff = LoginBackoff::default();
         loop {
             let probe = (!tunnel.is_final && !self.request.tcp).then(ProbeTokens::random);
             let request = Request { port, probe, ..self.request.clone() };
             let logins_before = self.state.borrow().logins;
             let login = self.log_in(&request, &mut tunnel);
-            let login = self.until(Phase::Finished, Box::pin(login)).await?;
+            let login = self.until(SessionPhase::Finished, Box::pin(login)).await?;
 
             let begun = Instant::now();
             let loss = match login {
@@ -118,7 +118,7 @@ impl Host {
             let has_login_failed = self.state.borrow().logins == logins_before;
             self.record_loss(&loss, has_login_failed);
 
-            self.until(Phase::Finished, sleep(pauses.after(begun.elapsed()))).await?;
+            self.until(SessionPhase::Finished, sleep(backoff.after(begun.elapsed()))).await?;
             if let Some(addr) = self.addr() {
                 node.peer(addr).disconnect();
             }
@@ -127,14 +127,14 @@ impl Host {
             if node.transfer_service().is_aborted() {
                 return None;
             }
-            (self.common.events)(Event::Lost { host: &self.target, error: &loss });
+            (self.context.events)(Event::Lost { host: &self.target, error: &loss });
         }
     }
 
     fn record_loss(&self, loss: &Error, has_login_failed: bool) {
         let is_first_login = self.addr().is_none() && self.state.borrow().failed_logins == 0;
-        if is_first_login && !self.common.has_one_host {
-            (self.common.events)(Event::Failed { host: &self.target, error: loss });
+        if is_first_login && !self.context.has_one_host {
+            (self.context.events)(Event::Failed { host: &self.target, error: loss });
         }
 
         self.state.send_modify(|state| {
@@ -149,23 +149,23 @@ impl Host {
 
     /// Waits until the job needs another login. Returns `None` if there must be none.
     async fn until_wanted(&self) -> Option<()> {
-        if !self.common.may_log_in_again {
+        if !self.context.may_log_in_again {
             return None;
         }
         // A watch must be ready for the next change.
-        if self.common.is_watch && self.addr().is_some() {
+        if self.context.is_watch && self.addr().is_some() {
             return Some(());
         }
         let mut state = self.state.subscribe();
         let wanted = async { drop(state.wait_for(|state| state.is_wanted).await) };
-        self.until(Phase::Finished, wanted).await
+        self.until(SessionPhase::Finished, wanted).await
     }
 
     async fn log_in(&self, request: &Request, tunnel: &mut Tunnel) -> Result<Login, Error> {
-        match &self.common.access {
-            Access::Own(logins) => logins.start(&self.target, request, tunnel).await,
-            Access::ThroughCommand(delegation) => {
-                (self.common.events)(Event::LoggingIn);
+        match &self.context.login_method {
+            LoginMethod::Own(logins) => logins.start(&self.target, request, tunnel).await,
+            LoginMethod::ThroughCommand(delegation) => {
+                (self.context.events)(Event::LoggingIn);
                 let is_first = self.addr().is_none();
                 let login = delegation.log_in(self.index, request.probe, is_first).await?;
                 tunnel.open().await;
@@ -207,7 +207,7 @@ impl Host {
                 Message::Failed(reason) => Err(io::Error::other(reason)),
                 _ => Err(unexpected()),
             });
-        let path = Path {
+        let path = PathSelector {
             host: self,
             tunnel,
             request,
@@ -219,15 +219,15 @@ impl Host {
             tokio::select! {
                 ended = moving => ended.err().unwrap_or_else(|| io::ErrorKind::UnexpectedEof.into()),
                 never = self.watch_silence(latest.clone()) => match never {},
-                Err(error) = path.run(Pings::new(&pipe, latest)) => error,
+                Err(error) = path.run(SshPinger::new(&pipe, latest)) => error,
             }
         };
 
         // The end of ssh also ends QUIC. A version before 0.1.4 would wait for the end of QUIC.
         let ends_with_ssh = started.moves && !request.tcp;
-        let last_phase = if ends_with_ssh { Phase::Finished } else { Phase::Closed };
+        let last_phase = if ends_with_ssh { SessionPhase::Finished } else { SessionPhase::Closed };
         let error = self.until(last_phase, Box::pin(serving)).await;
-        self.common.tunnels.mark_ended(tunnel.addr);
+        self.context.tunnels.mark_ended(tunnel.addr);
         // The reason takes seconds if ssh hangs. Meanwhile, transfers must not spend their retries.
         if let Some(error) = &error
             && self.addr().is_some()
@@ -235,12 +235,12 @@ impl Host {
             self.state.send_modify(|state| state.loss = Some(Error::lost(error)));
         }
 
-        let ending = OptionFuture::from(process.map(Process::end)).await;
+        let exit = OptionFuture::from(process.map(SshProcess::end)).await;
         let error = error?;
         if error.kind() == io::ErrorKind::HostUnreachable {
             return Some(Error::unreachable(error));
         }
-        let reason = ending.map_or_else(|| error.to_string(), |ending| ending.reason(&error));
+        let reason = exit.map_or_else(|| error.to_string(), |exit| exit.reason(&error));
         Some(Error::lost(reason))
     }
 
@@ -255,8 +255,8 @@ impl Host {
     }
 
     /// Returns `None` if the command reaches `phase` before `work` ends.
-    async fn until<T>(&self, phase: Phase, work: impl Future<Output = T>) -> Option<T> {
-        let mut current = self.common.phase.subscribe();
+    async fn until<T>(&self, phase: SessionPhase, work: impl Future<Output = T>) -> Option<T> {
+        let mut current = self.context.phase.subscribe();
         tokio::select! {
             biased;
             _ = current.wait_for(|current| *current >= phase) => None,

@@ -9,11 +9,11 @@ use octopii::network::Executor;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
-use super::bootstrap::{Dialogue, Step};
+use super::bootstrap::{ScriptStep, ScriptStreams};
 use super::c_library::CLibrary;
 use super::channel::unexpected;
 use super::event::{Event, Events};
-use super::upload::{NoUpload, Upload, UploadFile, Uploads};
+use super::upload::{NoUploadReason, ProgramUpload, UploadCache, UploadFile};
 
 /// Number of places that the script tries for an upload.
 const MAX_UPLOADS: usize = 5;
@@ -25,14 +25,14 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(300);
 pub(super) struct Installer {
     may_upload: bool,
     events: Events,
-    uploads: Uploads,
+    uploads: UploadCache,
     /// For each `[user@]host`, whether an upload has begun. A running upload holds the lock, so a
     /// host with several roles gets only one.
     has_uploaded: Mutex<BTreeMap<String, Arc<Mutex<bool>>>>,
 }
 
 /// Why the dialogue after a login has failed.
-pub(super) enum Obstacle {
+pub(super) enum InstallError {
     Io(io::Error),
     Upload(io::Error),
     /// The host has no suitable Octopii, and gets none for this reason.
@@ -41,16 +41,20 @@ pub(super) enum Obstacle {
     Advised(String),
 }
 
-impl From<NoUpload> for Obstacle {
-    fn from(why: NoUpload) -> Self {
+impl From<NoUploadReason> for InstallError {
+    fn from(why: NoUploadReason) -> Self {
         match why {
-            NoUpload::OtherSystem(_) | NoUpload::Unreadable(_) => Self::Missing(why.to_string()),
-            NoUpload::Unavailable(_) | NoUpload::CLibrary(_) => Self::Advised(why.to_string()),
+            NoUploadReason::OtherSystem(_) | NoUploadReason::Unreadable(_) => {
+                Self::Missing(why.to_string())
+            }
+            NoUploadReason::Unavailable(_) | NoUploadReason::CLibrary(_) => {
+                Self::Advised(why.to_string())
+            }
         }
     }
 }
 
-impl From<io::Error> for Obstacle {
+impl From<io::Error> for InstallError {
     fn from(error: io::Error) -> Self {
         Self::Io(error)
     }
@@ -59,35 +63,43 @@ impl From<io::Error> for Obstacle {
 /// The script of one login.
 struct HostScript<'a> {
     login: &'a str,
-    dialogue: &'a mut Dialogue,
+    streams: &'a mut ScriptStreams,
     has_gzip: bool,
 }
 
 impl Installer {
     pub(super) fn new(may_upload: bool, events: Events, executor: Executor) -> Self {
-        Self { may_upload, events, uploads: Uploads::new(executor), has_uploaded: Mutex::default() }
+        Self {
+            may_upload,
+            events,
+            uploads: UploadCache::new(executor),
+            has_uploaded: Mutex::default(),
+        }
     }
 
     /// Answers the script from its first `step` on, until the remote side runs.
     pub(super) async fn run(
         &self,
         login: &str,
-        dialogue: &mut Dialogue,
-        mut step: Step,
-    ) -> Result<(), Obstacle> {
-        if let Step::Absent { system, has_gzip, c_library } = step {
+        streams: &mut ScriptStreams,
+        mut step: ScriptStep,
+    ) -> Result<(), InstallError> {
+        if let ScriptStep::Absent { system, has_gzip, c_library } = step {
             let upload = self.uploads.select(&system, c_library).await?;
             if !self.may_upload {
-                return Err(Obstacle::Missing("--no-upload forbids an upload".to_owned()));
+                return Err(InstallError::Missing("--no-upload forbids an upload".to_owned()));
             }
-            step =
-                self.install_once(&mut HostScript { login, dialogue, has_gzip }, &upload).await?;
+            step = self.install_once(&mut HostScript { login, streams, has_gzip }, &upload).await?;
         }
 
         match step {
-            Step::Ready => Ok(()),
-            Step::Unfit { c_library, reason } => Err(self.explain_unfit(c_library, &reason).await),
-            Step::Absent { .. } | Step::Library => Err(Obstacle::Upload(unexpected())),
+            ScriptStep::Ready => Ok(()),
+            ScriptStep::Unfit { c_library, reason } => {
+                Err(self.explain_unfit(c_library, &reason).await)
+            }
+            ScriptStep::Absent { .. } | ScriptStep::Library => {
+                Err(InstallError::Upload(unexpected()))
+            }
         }
     }
 
@@ -95,14 +107,14 @@ impl Installer {
     async fn install_once(
         &self,
         host: &mut HostScript<'_>,
-        upload: &Upload,
-    ) -> Result<Step, Obstacle> {
+        upload: &ProgramUpload,
+    ) -> Result<ScriptStep, InstallError> {
         let turn = Arc::clone(self.has_uploaded.lock().await.entry(host.login.into()).or_default());
         let mut has_uploaded = turn.lock().await;
         if *has_uploaded {
-            host.dialogue.search_again().await?;
+            host.streams.search_again().await?;
             let step = host.next_step(Duration::ZERO).await?;
-            if !matches!(step, Step::Absent { .. }) {
+            if !matches!(step, ScriptStep::Absent { .. }) {
                 return Ok(step);
             }
         }
@@ -114,57 +126,57 @@ impl Installer {
         let _ending = UploadGuard { events: &self.events, login };
         for _ in 0..MAX_UPLOADS {
             let step = self.fill_place(host, upload).await?;
-            if !matches!(step, Step::Absent { .. }) {
+            if !matches!(step, ScriptStep::Absent { .. }) {
                 return Ok(step);
             }
         }
-        Err(Obstacle::Upload(unexpected()))
+        Err(InstallError::Upload(unexpected()))
     }
 
     /// Sends the program, and its libraries if the script asks for them.
     async fn fill_place(
         &self,
         host: &mut HostScript<'_>,
-        upload: &Upload,
-    ) -> Result<Step, Obstacle> {
+        upload: &ProgramUpload,
+    ) -> Result<ScriptStep, InstallError> {
         let begun = Instant::now();
         for file in std::iter::once(&upload.program).chain(&upload.libraries) {
             self.send(host, file).await?;
             // The last megabytes still wait in ssh. They need less time than all the others.
             let step = host.next_step(begun.elapsed()).await?;
-            if step != Step::Library {
+            if step != ScriptStep::Library {
                 return Ok(step);
             }
         }
-        host.dialogue.end_libraries().await.map_err(Obstacle::Upload)?;
+        host.streams.end_libraries().await.map_err(InstallError::Upload)?;
         host.next_step(Duration::ZERO).await
     }
 
-    async fn send(&self, host: &mut HostScript<'_>, file: &UploadFile) -> Result<(), Obstacle> {
+    async fn send(&self, host: &mut HostScript<'_>, file: &UploadFile) -> Result<(), InstallError> {
         let content = self.uploads.content(file, host.has_gzip).await?;
         let login = host.login;
         let size = content.len() as u64;
         let on_progress = |sent| (self.events)(Event::UploadProgress { login, sent, size });
-        host.dialogue.upload(file, content, on_progress).await.map_err(Obstacle::Upload)
+        host.streams.upload(file, content, on_progress).await.map_err(InstallError::Upload)
     }
 
-    async fn explain_unfit(&self, c_library: CLibrary, reason: &str) -> Obstacle {
+    async fn explain_unfit(&self, c_library: CLibrary, reason: &str) -> InstallError {
         let failure = format!(
             "the uploaded binary does not run there ({}; deleting the host's cache, normally \
              ~/.cache/octopii, repeats the upload)",
             reason.escape_debug()
         );
         match self.uploads.own_obstacle(c_library).await {
-            Some(why) => Obstacle::Advised(format!("{failure}; {why}")),
-            None => Obstacle::Missing(failure),
+            Some(why) => InstallError::Advised(format!("{failure}; {why}")),
+            None => InstallError::Missing(failure),
         }
     }
 }
 
 impl HostScript<'_> {
-    async fn next_step(&mut self, extra_time: Duration) -> Result<Step, Obstacle> {
-        let step = timeout(CHECK_TIMEOUT + extra_time, self.dialogue.next()).await;
-        step.map_err(io::Error::from).flatten().map_err(Obstacle::Upload)
+    async fn next_step(&mut self, extra_time: Duration) -> Result<ScriptStep, InstallError> {
+        let step = timeout(CHECK_TIMEOUT + extra_time, self.streams.next()).await;
+        step.map_err(io::Error::from).flatten().map_err(InstallError::Upload)
     }
 }
 

@@ -20,6 +20,7 @@
 
 mod address;
 mod authority;
+mod backoff;
 mod binary;
 mod bootstrap;
 mod c_library;
@@ -27,6 +28,7 @@ mod candidates;
 mod channel;
 mod compat;
 mod completion;
+mod cross_arch;
 mod delegation;
 mod error;
 mod event;
@@ -39,9 +41,7 @@ mod login;
 mod login_queue;
 mod message;
 mod node;
-mod other_program;
 mod paths;
-mod pauses;
 mod permits;
 mod probe;
 mod process;

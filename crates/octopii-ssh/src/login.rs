@@ -12,14 +12,14 @@ use tokio::time::{Instant, timeout};
 
 use super::address::{HostPath, names_file};
 use super::binary::own_digest;
-use super::bootstrap::{self, Dialogue, Launch, Step};
-use super::channel::{Channel, unexpected};
+use super::bootstrap::{self, Launch, ScriptStep, ScriptStreams};
+use super::channel::{SshChannel, unexpected};
 use super::error::{Error, ErrorKind};
-use super::event::{Events, Question};
-use super::installer::{Installer, Obstacle};
+use super::event::{Events, PromptGuard};
+use super::installer::{InstallError, Installer};
 use super::login_queue::LoginQueues;
 use super::message::{Message, Request, Started, Task};
-use super::process::{Ending, HostSettings, Process, Program};
+use super::process::{SshCommand, SshExit, SshHostConfig, SshProcess};
 use super::released_text::is_missing_path;
 use super::transport::Transport;
 use super::tunnel::Tunnel;
@@ -79,8 +79,8 @@ pub struct Hosts {
 }
 
 /// Logs in to the hosts of one command.
-pub(super) struct Logins {
-    program: Program,
+pub(super) struct LoginManager {
+    program: SshCommand,
     transport: Transport,
     launch: Launch,
     task: Task,
@@ -98,33 +98,33 @@ pub(super) struct Logins {
 /// A running remote side.
 pub(super) struct Login {
     /// `None` on a source host, because the user's machine runs ssh.
-    pub(super) process: Option<Process>,
-    pub(super) channel: Channel,
+    pub(super) process: Option<SshProcess>,
+    pub(super) channel: SshChannel,
     pub(super) started: Started,
-    pub(super) settings: HostSettings,
+    pub(super) settings: SshHostConfig,
     /// Time from the request to `started`: a round trip, and the start of the node.
     pub(super) answer_time: Duration,
 }
 
 /// A remote side that waits for its first message.
-pub(super) struct Waiting {
-    pub(super) process: Process,
-    pub(super) channel: Channel,
-    pub(super) settings: HostSettings,
+pub(super) struct IdleLogin {
+    pub(super) process: SshProcess,
+    pub(super) channel: SshChannel,
+    pub(super) settings: SshHostConfig,
 }
 
 /// A login that has not reached the script.
 struct FailedLogin {
     failure: Error,
     /// `None` unless the program has run and failed.
-    ending: Option<Ending>,
+    exit: Option<SshExit>,
 }
 
-impl Logins {
+impl LoginManager {
     pub(super) fn new(hosts: &Hosts, events: Events, executor: Executor) -> Self {
         // With the user's agent, a source host could log in to the destinations itself.
         let may_forward = !matches!(hosts.task, Task::ReceiveFrom(_));
-        let program = Program {
+        let program = SshCommand {
             line: hosts.program.clone(),
             may_forward,
             connect_timeout: hosts.connect_timeout,
@@ -190,38 +190,38 @@ impl Logins {
         request: Request,
         tunnel: &mut Tunnel,
     ) -> Result<Login, Error> {
-        let waiting = self.reach(host).await?;
+        let idle = self.reach(host).await?;
         let first_frames = tunnel.open().await;
-        self.ask(host, waiting, request, &first_frames).await
+        self.ask(host, idle, request, &first_frames).await
     }
 
     /// Logs in to `host`, and starts the remote side there.
-    pub(super) async fn reach(&self, host: &HostPath) -> Result<Waiting, Error> {
+    pub(super) async fn reach(&self, host: &HostPath) -> Result<IdleLogin, Error> {
         let login = host.login();
         let (command, settings) = tokio::join!(self.command(), self.settings(&login));
         let logging_in = self.queues.run(&settings, self.log_in(&login, command, &settings));
-        let (process, mut dialogue, step) = logging_in.await?;
+        let (process, mut streams, step) = logging_in.await?;
         process.clear_messages();
 
-        if let Err(obstacle) = self.installer.run(&login, &mut dialogue, step).await {
-            drop(dialogue);
-            return Err(self.give_up(&login, process, obstacle).await);
+        if let Err(failure) = self.installer.run(&login, &mut streams, step).await {
+            drop(streams);
+            return Err(self.give_up(&login, process, failure).await);
         }
 
-        let channel = Channel::new(dialogue.stdout, dialogue.stdin);
-        Ok(Waiting { process, channel, settings })
+        let channel = SshChannel::new(streams.stdout, streams.stdin);
+        Ok(IdleLogin { process, channel, settings })
     }
 
     /// Gives a remote side its task. The `first_frames` of the tunnel follow the request.
     pub(super) async fn ask(
         &self,
         host: &HostPath,
-        waiting: Waiting,
+        idle: IdleLogin,
         request: Request,
         first_frames: &[u8],
     ) -> Result<Login, Error> {
         let login = host.login();
-        let Waiting { process, mut channel, settings } = waiting;
+        let IdleLogin { process, mut channel, settings } = idle;
         let request = Request { proxied: !settings.is_direct, ..request };
         let limit = self.answer_timeout(request.job.len());
         let sent = channel.send(&Message::Start(request), first_frames).await;
@@ -242,7 +242,7 @@ impl Logins {
             Err(error) => error,
         };
         drop(channel);
-        Err(self.give_up(&login, process, Obstacle::Io(error)).await)
+        Err(self.give_up(&login, process, InstallError::Io(error)).await)
     }
 
     /// Returns the command for the login shell.
@@ -255,7 +255,7 @@ impl Logins {
         self.command.get_or_init(preparing).await
     }
 
-    async fn settings(&self, login: &str) -> HostSettings {
+    async fn settings(&self, login: &str) -> SshHostConfig {
         let program = self.program.clone();
         let login = login.to_owned();
         let reading = self.executor.blocking(move || program.settings(&login));
@@ -263,28 +263,28 @@ impl Logins {
     }
 
     /// Ends a login whose streams the caller has closed, and explains why no remote side runs.
-    async fn give_up(&self, login: &str, process: Process, obstacle: Obstacle) -> Error {
-        if let Obstacle::Io(error) | Obstacle::Upload(error) = &obstacle
+    async fn give_up(&self, login: &str, process: SshProcess, failure: InstallError) -> Error {
+        if let InstallError::Io(error) | InstallError::Upload(error) = &failure
             && let Err(timed_out) = self.check_time(login, error)
         {
             return timed_out;
         }
 
-        let ending = process.end().await;
-        let why = match obstacle {
-            Obstacle::Io(e) => {
-                let reason = ending.reason(&e);
+        let exit = process.end().await;
+        let why = match failure {
+            InstallError::Io(e) => {
+                let reason = exit.reason(&e);
                 return Error::failed(format!("Octopii did not start on {login}: {reason}"));
             }
-            Obstacle::Upload(e) if ending.is_lost() => {
+            InstallError::Upload(e) if exit.is_lost() => {
                 return Error::failed(format!(
                     "lost the ssh connection to {login} during the upload of Octopii ({}): repeat the command",
-                    ending.reason(&e)
+                    exit.reason(&e)
                 ));
             }
-            Obstacle::Upload(e) => format!("the upload failed ({})", ending.reason(&e)),
-            Obstacle::Missing(why) => why,
-            Obstacle::Advised(why) => {
+            InstallError::Upload(e) => format!("the upload failed ({})", exit.reason(&e)),
+            InstallError::Missing(why) => why,
+            InstallError::Advised(why) => {
                 return Error::failed(format!("{login} has no suitable Octopii, and {why}"));
             }
         };
@@ -299,28 +299,28 @@ impl Logins {
         &self,
         login: &str,
         command: &str,
-        settings: &HostSettings,
-    ) -> Result<(Process, Dialogue, Step), Error> {
+        settings: &SshHostConfig,
+    ) -> Result<(SshProcess, ScriptStreams, ScriptStep), Error> {
         // Several hosts log in at once, without questions. Those that need an answer then take
         // turns.
         let line = &[command.to_owned()];
-        let FailedLogin { failure, ending } =
+        let FailedLogin { failure, exit } =
             match self.attempt(login, line, self.terminal.is_none(), settings).await {
                 Ok(started) => return Ok(started),
                 Err(failed) => failed,
             };
 
-        let second = match (ending, &self.terminal) {
-            (Some(ending), Some(terminal)) if ending.needs_answer() => {
+        let second = match (exit, &self.terminal) {
+            (Some(exit), Some(terminal)) if exit.needs_answer() => {
                 let _turn = terminal.lock().await;
                 self.attempt(login, line, true, settings).await
             }
-            (Some(ending), _) if !self.program.is_openssh() && ending.may_lack_shell() => {
+            (Some(exit), _) if !self.program.is_openssh() && exit.may_lack_shell() => {
                 self.attempt(login, &bootstrap::as_words(command), true, settings).await
             }
             _ => return Err(failure),
         };
-        second.map_err(|second| match second.ending.as_ref().and_then(Ending::code) {
+        second.map_err(|second| match second.exit.as_ref().and_then(SshExit::code) {
             Some(bootstrap::JOINED) => failure,
             _ => second.failure,
         })
@@ -331,15 +331,15 @@ impl Logins {
         login: &str,
         words: &[String],
         may_ask: bool,
-        settings: &HostSettings,
-    ) -> Result<(Process, Dialogue, Step), FailedLogin> {
-        let _question = may_ask.then(|| Question::begin(&self.events));
+        settings: &SshHostConfig,
+    ) -> Result<(SshProcess, ScriptStreams, ScriptStep), FailedLogin> {
+        let _prompt = may_ask.then(|| PromptGuard::begin(&self.events));
         let spawned = self.program.spawn(login, words, may_ask, settings, &self.events);
         let (process, stdout, stdin) = spawned.map_err(|e| FailedLogin {
             failure: Error::failed(format!("cannot run ssh: {e}")),
-            ending: None,
+            exit: None,
         })?;
-        let mut dialogue = Dialogue { stdout: BufReader::new(stdout), stdin };
+        let mut streams = ScriptStreams { stdout: BufReader::new(stdout), stdin };
 
         let showing = async {
             tokio::time::sleep(SHOW_MESSAGES).await;
@@ -347,32 +347,32 @@ impl Logins {
             tokio::time::sleep(self.time_limit.unwrap_or(LOGIN_TIMEOUT)).await;
         };
         let first = tokio::select! {
-            first = dialogue.next() => first,
+            first = streams.next() => first,
             () = self.program.until_connect_timeout() => {
                 let message = format!("{login} has not answered within the --timeout");
-                return Err(FailedLogin { failure: Error::unreachable(message), ending: None });
+                return Err(FailedLogin { failure: Error::unreachable(message), exit: None });
             }
             () = showing => Err(io::Error::new(io::ErrorKind::TimedOut, format!("no answer for {LOGIN_TIMEOUT:?}"))),
         };
         process.show_messages(false);
         let error = match first {
-            Ok(step) => return Ok((process, dialogue, step)),
+            Ok(step) => return Ok((process, streams, step)),
             Err(error) => error,
         };
 
-        self.check_time(login, &error).map_err(|failure| FailedLogin { failure, ending: None })?;
-        drop(dialogue);
-        let ending = process.end().await;
-        let failure = self.explain_login(login, &ending, &error);
-        Err(FailedLogin { failure, ending: Some(ending) })
+        self.check_time(login, &error).map_err(|failure| FailedLogin { failure, exit: None })?;
+        drop(streams);
+        let exit = process.end().await;
+        let failure = self.explain_login(login, &exit, &error);
+        Err(FailedLogin { failure, exit: Some(exit) })
     }
 
     /// Returns the error for a program that has ended before the first line of the script.
-    fn explain_login(&self, login: &str, ending: &Ending, error: &io::Error) -> Error {
-        let reason = ending.reason(error);
+    fn explain_login(&self, login: &str, exit: &SshExit, error: &io::Error) -> Error {
+        let reason = exit.reason(error);
         // As with `--rsync-path='sudo rsync'`.
         let has_own_launch = !matches!(self.launch, Launch::Script);
-        match ending.code() {
+        match exit.code() {
             // The codes of a shell that cannot run a program.
             Some(126 | 127) => Error::failed(format!(
                 "cannot log in to {login}: {reason}; install ssh, or name another command with -e"

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::process::HostSettings;
+use super::process::SshHostConfig;
 
 /// By default, sshd refuses more than ten logins in progress.
 const MAX_LOGINS: usize = 8;
@@ -25,7 +25,7 @@ pub(super) struct LoginQueues(Mutex<BTreeMap<Option<String>, Arc<Semaphore>>>);
 
 impl LoginQueues {
     /// Runs the `login` to a host with these settings when its turn has come.
-    pub(super) async fn run<T>(&self, host: &HostSettings, login: impl Future<Output = T>) -> T {
+    pub(super) async fn run<T>(&self, host: &SshHostConfig, login: impl Future<Output = T>) -> T {
         let server = if host.is_direct { host.host_name.clone() } else { None };
         let new_queue = || Arc::new(Semaphore::new(MAX_LOGINS));
         let queue = Arc::clone(self.0.lock().entry(server).or_insert_with(new_queue));
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     /// Returns the second at which the last of 17 logins begins, if each takes this long.
-    async fn last_start(settings: impl Fn(usize) -> HostSettings, seconds: u64) -> u64 {
+    async fn last_start(settings: impl Fn(usize) -> SshHostConfig, seconds: u64) -> u64 {
         let queues = LoginQueues::default();
         let start = Instant::now();
         let login = async || {
@@ -62,14 +62,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_logins_through_one_server_take_turns() {
-        let direct = |name: String| HostSettings {
+        let direct = |name: String| SshHostConfig {
             host_name: Some(name),
             is_direct: true,
-            ..HostSettings::default()
+            ..SshHostConfig::default()
         };
         assert_eq!(last_start(|n| direct(format!("web{n}")), 130).await, 0);
         assert_eq!(last_start(|_| direct("web".to_owned()), 1).await, 2);
-        assert_eq!(last_start(|_| HostSettings::default(), 1).await, 2);
-        assert_eq!(last_start(|_| HostSettings::default(), 130).await, 6, "dead hosts");
+        assert_eq!(last_start(|_| SshHostConfig::default(), 1).await, 2);
+        assert_eq!(last_start(|_| SshHostConfig::default(), 130).await, 6, "dead hosts");
     }
 }

@@ -50,11 +50,11 @@ impl TemporaryNode {
 }
 
 /// Gives a node its task.
-pub(super) type Permit<'a> = &'a dyn Fn(NodeBuilder) -> Result<NodeBuilder, Error>;
+pub(super) type ConfigureNode<'a> = &'a dyn Fn(NodeBuilder) -> Result<NodeBuilder, Error>;
 
 /// How a node reaches the other side.
 #[derive(Clone, Copy)]
-pub(super) struct Network<'a> {
+pub(super) struct NodeNetworkConfig<'a> {
     pub(super) bind: SocketAddr,
     /// Whether the node accepts connections.
     pub(super) listens: bool,
@@ -64,14 +64,14 @@ pub(super) struct Network<'a> {
     pub(super) silence: Duration,
 }
 
-/// Starts a node that refuses all files, unless `permit` gives it a task.
+/// Starts a node that refuses all files, unless `configure` gives it a task.
 pub(super) async fn start(
     runtime: &OctopiiRuntime,
     identity: Identity,
-    network: Network<'_>,
-    permit: Permit<'_>,
+    network: NodeNetworkConfig<'_>,
+    configure: ConfigureNode<'_>,
 ) -> Result<TemporaryNode, Error> {
-    let Network { bind, listens, tunnels, is_tcp, silence } = network;
+    let NodeNetworkConfig { bind, listens, tunnels, is_tcp, silence } = network;
     let dir = private_dir()
         .map_err(|e| Error::failed(format!("cannot make a temporary directory: {e}")))?;
     let mut config = temporary_config(dir.path(), bind, identity);
@@ -99,7 +99,7 @@ pub(super) async fn start(
     let builder = builder.defer_sweeps().resume_by_destination();
     let builder =
         builder.receive(INBOX, Refuse(NOT_REQUESTED)).receive_trees(INBOX, Refuse(NOT_REQUESTED));
-    let node = permit(builder)?.start(runtime).await.map_err(Error::failed)?;
+    let node = configure(builder)?.start(runtime).await.map_err(Error::failed)?;
     Ok(TemporaryNode { node, data_dir: needs_dir.then_some(dir) })
 }
 

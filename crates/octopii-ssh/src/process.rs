@@ -56,7 +56,7 @@ const LAST_WARNINGS: Duration = Duration::from_millis(20);
 
 /// The command that logs in, as a line of the shell.
 #[derive(Debug, Clone)]
-pub(super) struct Program {
+pub(super) struct SshCommand {
     pub(super) line: OsString,
     /// Whether the configuration of ssh may hand the user's agent or Kerberos ticket to a host.
     pub(super) may_forward: bool,
@@ -66,7 +66,7 @@ pub(super) struct Program {
 
 /// The settings of ssh for one host. The default is for a program whose settings are unknown.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct HostSettings {
+pub(super) struct SshHostConfig {
     pub(super) host_name: Option<String>,
     /// Whether a connection that ssh opens for sharing continues in the background.
     pub(super) persists: bool,
@@ -79,24 +79,24 @@ pub(super) struct HostSettings {
 /// A running login. Dropping it ends the program, unless the host has ended the session.
 ///
 /// It stays in the process group of this command, so that it can ask questions on the terminal.
-pub(super) struct Process {
+pub(super) struct SshProcess {
     child: Child,
     /// Another handle of its standard output. `None` once the host has ended the session.
     output: Option<OwnedFd>,
-    messages: Arc<Mutex<Messages>>,
+    messages: Arc<Mutex<SshStderr>>,
     reading: JoinSet<()>,
     events: Events,
 }
 
 #[derive(Default)]
-struct Messages {
+struct SshStderr {
     lines: VecDeque<String>,
     are_shown: bool,
     removed: BTreeMap<u32, u64>,
 }
 
 /// How a login has ended.
-pub(super) struct Ending {
+pub(super) struct SshExit {
     /// `None` if the program has not ended in time.
     pub(super) status: Option<ExitStatus>,
     /// Its last messages, on one line.
@@ -105,7 +105,7 @@ pub(super) struct Ending {
     pub(super) removed: BTreeMap<u32, u64>,
 }
 
-impl Program {
+impl SshCommand {
     /// Returns whether the program has the options of OpenSSH.
     pub(super) fn is_openssh(&self) -> bool {
         let line = self.line.to_string_lossy();
@@ -120,9 +120,9 @@ impl Program {
         login: &str,
         words: &[String],
         may_ask: bool,
-        settings: &HostSettings,
+        settings: &SshHostConfig,
         events: &Events,
-    ) -> io::Result<(Process, ChildStdout, ChildStdin)> {
+    ) -> io::Result<(SshProcess, ChildStdout, ChildStdin)> {
         let mut command = Command::from(self.command());
         if self.is_openssh() {
             command.args(OPENSSH_OPTIONS);
@@ -171,7 +171,7 @@ impl Program {
         ));
         let output = Some(stdout.as_fd().try_clone_to_owned()?);
         Ok((
-            Process { child, output, messages, reading, events: Arc::clone(events) },
+            SshProcess { child, output, messages, reading, events: Arc::clone(events) },
             stdout,
             stdin,
         ))
@@ -186,12 +186,12 @@ impl Program {
     }
 
     /// Returns what the configuration of OpenSSH says about a host. Connects to nothing. Blocks.
-    pub(super) fn settings(&self, login: &str) -> Option<HostSettings> {
+    pub(super) fn settings(&self, login: &str) -> Option<SshHostConfig> {
         if !self.is_openssh() {
             return None;
         }
         let printed = self.command().args(["-G", login]).stdin(Stdio::null()).output().ok()?.stdout;
-        Some(HostSettings::parse(&String::from_utf8_lossy(&printed)))
+        Some(SshHostConfig::parse(&String::from_utf8_lossy(&printed)))
     }
 
     fn command(&self) -> std::process::Command {
@@ -202,7 +202,7 @@ impl Program {
     }
 }
 
-impl HostSettings {
+impl SshHostConfig {
     /// Reads the output of `ssh -G`.
     fn parse(printed: &str) -> Self {
         let value = |key| printed.lines().find_map(|line| line.strip_prefix(key));
@@ -219,7 +219,7 @@ impl HostSettings {
     }
 }
 
-impl Process {
+impl SshProcess {
     /// Reports the messages so far and all later ones, or stops reporting them.
     pub(super) fn show_messages(&self, are_shown: bool) {
         let mut messages = self.messages.lock();
@@ -235,7 +235,7 @@ impl Process {
     }
 
     /// Waits for the end of the program. The caller has closed its input.
-    pub(super) async fn end(mut self) -> Ending {
+    pub(super) async fn end(mut self) -> SshExit {
         let draining = async {
             let mut output =
                 Receiver::from_owned_fd(self.output.as_ref()?.try_clone().ok()?).ok()?;
@@ -256,14 +256,14 @@ impl Process {
                 "another process keeps the standard error of ssh open"
             );
         }
-        let Messages { lines, removed, .. } = std::mem::take(&mut *self.messages.lock());
+        let SshStderr { lines, removed, .. } = std::mem::take(&mut *self.messages.lock());
         let last: Vec<_> =
             lines.iter().skip(lines.len().saturating_sub(LINES_IN_ERROR)).cloned().collect();
-        Ending { status, messages: last.join(" / "), removed }
+        SshExit { status, messages: last.join(" / "), removed }
     }
 }
 
-impl Drop for Process {
+impl Drop for SshProcess {
     fn drop(&mut self) {
         // Unlike SIGKILL, this lets ssh restore the terminal during a question.
         if self.output.is_some()
@@ -275,7 +275,7 @@ impl Drop for Process {
     }
 }
 
-impl Ending {
+impl SshExit {
     /// Returns whether the login could succeed if it may ask the user.
     pub(super) fn needs_answer(&self) -> bool {
         released_text::needs_answer(&self.messages)
@@ -312,7 +312,7 @@ impl Ending {
 async fn read_messages(
     stderr: ChildStderr,
     login: String,
-    messages: Arc<Mutex<Messages>>,
+    messages: Arc<Mutex<SshStderr>>,
     events: Events,
 ) {
     events(Event::LoggingIn);
@@ -366,15 +366,15 @@ mod tests {
     use super::*;
 
     /// Runs a script in place of ssh.
-    async fn run(program: &Path, script: &str, may_forward: bool) -> Ending {
+    async fn run(program: &Path, script: &str, may_forward: bool) -> SshExit {
         let install = r#"printf '#!/bin/sh\n%s\n' "$1" >"$0"; chmod +x "$0""#;
         let mut installing = Command::new("sh");
         installing.args(["-c", install]).arg(program).arg(script).status().await.unwrap();
 
-        let program = Program { line: program.into(), may_forward, connect_timeout: None };
+        let program = SshCommand { line: program.into(), may_forward, connect_timeout: None };
         let events: Events = Arc::new(|_| {});
         let (process, ..) =
-            program.spawn("web1", &[], true, &HostSettings::default(), &events).unwrap();
+            program.spawn("web1", &[], true, &SshHostConfig::default(), &events).unwrap();
         process.end().await
     }
 
@@ -384,16 +384,16 @@ mod tests {
         let script = format!(
             "exec >&2; echo '{REMOVED}0 7'; echo '{REMOVED}0 1'; printf '%{MAX_LINE}s{REMOVED}1 5\\n' x; exit 1"
         );
-        let ending = run(&dir.path().join("login"), &script, true).await;
-        assert_eq!(ending.removed, BTreeMap::from([(0, 7)]));
+        let exit = run(&dir.path().join("login"), &script, true).await;
+        assert_eq!(exit.removed, BTreeMap::from([(0, 7)]));
     }
 
     #[tokio::test]
     async fn openssh_can_be_kept_from_forwarding_the_agent() {
         let dir = tempfile::tempdir().unwrap();
         for may_forward in [true, false] {
-            let ending = run(&dir.path().join("ssh"), "echo $* >&2; exit 1", may_forward).await;
-            assert_eq!(ending.messages.contains(" -a -k "), !may_forward, "{}", ending.messages);
+            let exit = run(&dir.path().join("ssh"), "echo $* >&2; exit 1", may_forward).await;
+            assert_eq!(exit.messages.contains(" -a -k "), !may_forward, "{}", exit.messages);
         }
     }
 
@@ -406,7 +406,7 @@ mod tests {
             ("hostname web1\nproxycommand nc %h %p\n", false),
             ("usage: ssh host command\n", false),
         ] {
-            assert_eq!(HostSettings::parse(printed).is_direct, is_direct, "{printed}");
+            assert_eq!(SshHostConfig::parse(printed).is_direct, is_direct, "{printed}");
         }
     }
 }

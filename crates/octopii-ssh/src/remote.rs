@@ -28,9 +28,9 @@ use tokio::net::unix::pipe::{Receiver, Sender};
 use tokio::task::JoinSet;
 
 pub use self::jobs::{AfterSwitch, Jobs};
-use self::probes::Knocker;
+use self::probes::HolePuncher;
 use super::binary::{measure, open_own_binary};
-use super::channel::{Channel, enlarge, queue, unexpected};
+use super::channel::{SshChannel, enlarge, queue, unexpected};
 use super::compat::{Sending, pad};
 use super::error::Error;
 use super::message::{
@@ -117,7 +117,7 @@ async fn attend(
     node: &OctopiiNode,
     request: &Request,
     started: Started,
-    channel: Channel,
+    channel: SshChannel,
     tunnels: Tunnels,
     stop: Stop,
 ) -> io::Result<()> {
@@ -132,14 +132,14 @@ async fn attend(
     tunnels.open_with(command, Arc::<Pipe>::clone(&pipe), path);
 
     let mut answering = JoinSet::new();
-    let mut knocker = None;
+    let mut hole_puncher = None;
     let probes_seen = Arc::default();
     if let Some(tokens) = request.probe {
         let probes = tunnels.expect_probes(tokens.command);
         let task =
             probes::answer(tunnels.clone(), command, tokens, probes, Arc::clone(&probes_seen));
         answering.spawn_on(task, node.executor().handle());
-        knocker = Some(Knocker::new(tunnels.clone(), tokens, request.source.as_ref()));
+        hole_puncher = Some(HolePuncher::new(tunnels.clone(), tokens, request.source.as_ref()));
     }
 
     if request.proxied {
@@ -150,13 +150,13 @@ async fn attend(
     queue(&pipe, &Message::Started(started))?;
 
     let silence = request.silence();
-    let mut responder = Responder {
+    let mut responder = MessageResponder {
         node: node.clone(),
         tunnels,
         pipe: Arc::clone(&pipe),
         command,
         command_id: request.client,
-        knocker,
+        hole_puncher,
         probes_seen,
     };
     let serving = node.executor().run(async move {
@@ -180,19 +180,19 @@ async fn attend(
 }
 
 /// Handles the messages of the command.
-struct Responder {
+struct MessageResponder {
     node: OctopiiNode,
     tunnels: Tunnels,
     pipe: Arc<Pipe>,
     /// The address of the command's tunnel.
     command: SocketAddr,
     command_id: NodeId,
-    knocker: Option<Knocker>,
+    hole_puncher: Option<HolePuncher>,
     /// Number of probes in the current test of UDP.
     probes_seen: Arc<AtomicUsize>,
 }
 
-impl Responder {
+impl MessageResponder {
     fn handle(&mut self, message: Message) -> io::Result<()> {
         match message {
             Message::Ping(number) => {
@@ -206,8 +206,8 @@ impl Responder {
             }
             Message::Pad(len) => pad(&self.pipe, len)?,
             Message::Knock(port) => {
-                if let Some(knocker) = &mut self.knocker {
-                    knocker.knock(port);
+                if let Some(hole_puncher) = &mut self.hole_puncher {
+                    hole_puncher.knock(port);
                 }
             }
             Message::Try => {
@@ -216,7 +216,7 @@ impl Responder {
             }
             Message::Return => self.tunnels.set_path(self.command, DatagramPath::Undecided),
             Message::Stay => {
-                self.knocker = None;
+                self.hole_puncher = None;
                 self.tunnels.set_path(self.command, DatagramPath::Tunnel);
             }
             _ => return Err(unexpected()),
@@ -241,12 +241,12 @@ fn verify_upload(path: Option<&Path>, expected: Digest) -> io::Result<()> {
 }
 
 /// Announces the frames, and takes standard input and output for them. They are pipes or sockets.
-fn open_channel() -> io::Result<Channel> {
+fn open_channel() -> io::Result<SshChannel> {
     writeln!(io::stdout(), "{MARKER}: ready")?;
 
     let reader = Receiver::from_owned_fd_unchecked(take_stream(io::stdin())?)?;
     let writer = Sender::from_owned_fd_unchecked(take_stream(io::stdout())?)?;
-    Ok(Channel::new(reader, writer))
+    Ok(SshChannel::new(reader, writer))
 }
 
 /// Returns a descriptor of `stream` that does not block.

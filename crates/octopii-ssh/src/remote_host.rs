@@ -19,13 +19,13 @@ use super::error::Error;
 pub struct RemoteHost {
     pub(super) target: HostPath,
     retries: u32,
-    pub(super) state: Arc<watch::Sender<State>>,
+    pub(super) state: Arc<watch::Sender<HostState>>,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct State {
+pub(super) struct HostState {
     /// Set when the node has connected for the first time.
-    pub(super) reached: Option<Reached>,
+    pub(super) reached: Option<ReachedHost>,
     /// Why the host has no ssh connection now.
     pub(super) loss: Option<Error>,
     /// Whether the host has not answered for a few seconds, although it is not lost yet.
@@ -41,7 +41,7 @@ pub(super) struct State {
 }
 
 #[derive(Debug, Clone)]
-pub(super) struct Reached {
+pub(super) struct ReachedHost {
     pub(super) addr: SocketAddr,
     /// Paths with which the node fetches or lists what the host shares: the first of the requested
     /// ones, at least one.
@@ -92,12 +92,13 @@ impl RemoteHost {
     /// Makes one login if the host is lost, and returns whether it is connected. Concurrent calls
     /// share that login. The pause before it grows with each failure.
     pub async fn restore(&self) -> bool {
-        let attempts = |state: &State| state.logins + state.failed_logins;
+        let attempts = |state: &HostState| state.logins + state.failed_logins;
         let before = attempts(&self.state.borrow());
         self.state.send_modify(|state| state.is_wanted = state.loss.is_some());
 
-        let has_result =
-            |state: &State| state.loss.is_none() || attempts(state) != before || state.has_ended;
+        let has_result = |state: &HostState| {
+            state.loss.is_none() || attempts(state) != before || state.has_ended
+        };
         self.until(has_result).await;
         self.loss().is_none()
     }
@@ -107,7 +108,7 @@ impl RemoteHost {
         self.until(|state| state.is_silent || state.loss.is_some()).await;
     }
 
-    pub(super) async fn until(&self, is_met: impl FnMut(&State) -> bool) {
+    pub(super) async fn until(&self, is_met: impl FnMut(&HostState) -> bool) {
         // No error is possible, because this value holds the sender.
         drop(self.state.subscribe().wait_for(is_met).await);
     }

@@ -17,14 +17,14 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::authority::{Authority, node_id};
+use super::authority::{SessionAuthority, node_id};
 use super::delegation::Delegation;
 use super::error::{Error, ErrorKind};
 use super::event::{Event, Events};
-use super::host::{Access, Common, Host, Phase};
-use super::login::{Hosts, Logins};
+use super::host::{HostSupervisor, LoginMethod, SessionContext, SessionPhase};
+use super::login::{Hosts, LoginManager};
 use super::message::Request;
-use super::node::{self, Network, TemporaryNode};
+use super::node::{self, NodeNetworkConfig, TemporaryNode};
 use super::remote_host::{LoginsOnDemand, RemoteHost};
 use super::signals::Stop;
 use super::transport::Transport;
@@ -36,19 +36,19 @@ pub const STOPPED_AT_START: &str = "stopped before the transfer began";
 /// [`close`](Self::close).
 pub struct Session {
     local: TemporaryNode,
-    common: Arc<Common>,
+    context: Arc<SessionContext>,
     hosts: Vec<RemoteHost>,
     tasks: JoinSet<()>,
 }
 
 /// What differs between a command and the source host of `send --from`.
-struct Side {
+struct SessionSetup {
     identity: Identity,
     /// The UDP port of the node, or 0.
     port: u16,
     /// One for each host.
     requests: Vec<Request>,
-    access: Access,
+    login_method: LoginMethod,
 }
 
 impl Session {
@@ -82,14 +82,20 @@ impl Session {
         prepare: &'a dyn Fn(NodeBuilder) -> NodeBuilder,
     ) -> LocalBoxFuture<'a, Result<Self, Error>> {
         Box::pin(async move {
-            let authority = Authority::generate()?;
+            let authority = SessionAuthority::generate()?;
             let client = node_id("client", rustix::system::uname().nodename().to_bytes());
             let identity = authority.issue(client)?;
             let requests = hosts.requests(&authority, client)?;
 
-            let logins = Logins::new(hosts, Arc::clone(&events), Executor::new(Handle::current()));
-            let side = Side { identity, port: 0, requests, access: Access::Own(Box::new(logins)) };
-            Self::connect(runtime, hosts, side, events, prepare).await
+            let logins =
+                LoginManager::new(hosts, Arc::clone(&events), Executor::new(Handle::current()));
+            let setup = SessionSetup {
+                identity,
+                port: 0,
+                requests,
+                login_method: LoginMethod::Own(Box::new(logins)),
+            };
+            Self::connect(runtime, hosts, setup, events, prepare).await
         })
     }
 
@@ -106,27 +112,28 @@ impl Session {
             let request = |index| hosts.request(index, String::new(), identity.node_id());
             let requests = (0..hosts.paths.len()).map(request).collect();
 
-            let access = Access::ThroughCommand(delegation.clone());
-            let side = Side { identity, port: delegation.free_port(), requests, access };
-            Self::connect(runtime, &hosts, side, events, &|builder| builder).await
+            let login_method = LoginMethod::ThroughCommand(delegation.clone());
+            let setup =
+                SessionSetup { identity, port: delegation.free_port(), requests, login_method };
+            Self::connect(runtime, &hosts, setup, events, &|builder| builder).await
         })
     }
 
     async fn connect(
         runtime: &OctopiiRuntime,
         hosts: &Hosts,
-        side: Side,
+        setup: SessionSetup,
         events: Events,
         prepare: &dyn Fn(NodeBuilder) -> NodeBuilder,
     ) -> Result<Self, Error> {
-        let Side { identity, port, requests, access } = side;
+        let SessionSetup { identity, port, requests, login_method } = setup;
 
         // A host name selects both address families.
         let mut bind =
             client_bind_address(&["localhost:1".parse::<Address>().map_err(Error::failed)?]);
         bind.set_port(port);
         let tunnels = Tunnels::default();
-        let network = Network {
+        let network = NodeNetworkConfig {
             bind,
             listens: false,
             tunnels: &tunnels,
@@ -142,10 +149,11 @@ impl Session {
         let executor = local.node().executor().clone();
         // A connection that can move keeps searching for a larger MTU, even while it is idle. A
         // watch or a pipe can be idle for long. The tunnel of a source host is a detour.
-        let chooses_first =
-            hosts.is_watch || hosts.is_stream || matches!(access, Access::ThroughCommand(_));
-        let common = Arc::new(Common {
-            access,
+        let chooses_first = hosts.is_watch
+            || hosts.is_stream
+            || matches!(login_method, LoginMethod::ThroughCommand(_));
+        let context = Arc::new(SessionContext {
+            login_method,
             transport: hosts.transport,
             node: local.node().clone(),
             tunnels,
@@ -154,21 +162,28 @@ impl Session {
             is_watch: hosts.is_watch,
             has_one_host: hosts.paths.len() == 1,
             chooses_first,
-            phase: watch::Sender::new(Phase::Running),
+            phase: watch::Sender::new(SessionPhase::Running),
         });
 
         let remotes: Vec<_> =
             hosts.paths.iter().map(|path| RemoteHost::new(path.clone(), hosts.retries)).collect();
-        common.node.transfer_service().set_reconnect(Arc::new(LoginsOnDemand(remotes.clone())));
+        context.node.transfer_service().set_reconnect(Arc::new(LoginsOnDemand(remotes.clone())));
 
         let mut tasks = JoinSet::new();
         for (index, request) in requests.into_iter().enumerate() {
             let RemoteHost { target, state, .. } = remotes[index].clone();
             let node_id = hosts.node_id(index);
-            let host = Host { common: Arc::clone(&common), target, index, node_id, request, state };
+            let host = HostSupervisor {
+                context: Arc::clone(&context),
+                target,
+                index,
+                node_id,
+                request,
+                state,
+            };
             tasks.spawn_on(host.run(), executor.handle());
         }
-        Ok(Self { local, common, hosts: remotes, tasks })
+        Ok(Self { local, context, hosts: remotes, tasks })
     }
 
     /// Waits for the first login to each host. Fails if none has worked.
@@ -192,7 +207,7 @@ impl Session {
 
     /// Returns the local node.
     pub fn node(&self) -> &OctopiiNode {
-        &self.common.node
+        &self.context.node
     }
 
     /// Returns all hosts, in the order of the command.
@@ -236,20 +251,20 @@ impl Session {
     /// Stops the node, and waits until the remote sides and their logins have ended.
     pub fn close(self) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let Self { local, common, tasks, .. } = self;
-            common.phase.send_replace(Phase::Draining);
-            (common.events)(Event::Closing);
+            let Self { local, context, tasks, .. } = self;
+            context.phase.send_replace(SessionPhase::Draining);
+            (context.events)(Event::Closing);
 
             let finishing = async {
-                common.node.disconnecting().await;
+                context.node.disconnecting().await;
                 // A host must still learn of a cancelled transfer, to remove its partial file.
-                let stats = common.node.transfer_service().stats();
+                let stats = context.node.transfer_service().stats();
                 if stats.sent.failed == 0 && stats.received.failed == 0 {
-                    common.phase.send_replace(Phase::Finished);
+                    context.phase.send_replace(SessionPhase::Finished);
                 }
             };
             tokio::join!(local.close(), finishing);
-            common.phase.send_replace(Phase::Closed);
+            context.phase.send_replace(SessionPhase::Closed);
             tasks.join_all().await;
         })
     }
@@ -265,7 +280,7 @@ pub fn start_alone<'a>(
     prepare: &'a dyn Fn(NodeBuilder) -> NodeBuilder,
 ) -> LocalBoxFuture<'a, Result<(TemporaryNode, SocketAddr), Error>> {
     Box::pin(async move {
-        let identity = Authority::generate()?.issue(node_id("local", b""))?;
+        let identity = SessionAuthority::generate()?.issue(node_id("local", b""))?;
 
         let tunnels = Tunnels::default();
         let bind = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
@@ -275,7 +290,8 @@ pub fn start_alone<'a>(
         // forbidden.
         let permit =
             |builder: NodeBuilder| Ok(prepare(builder.socket(Arc::new(Pipe::default()), [0; 32])));
-        let network = Network { bind, listens: true, tunnels: &tunnels, is_tcp: false, silence };
+        let network =
+            NodeNetworkConfig { bind, listens: true, tunnels: &tunnels, is_tcp: false, silence };
         let local = node::start(runtime, identity, network, &permit).await?;
 
         local.node().set_bulk_route(BulkRoute::Memory(MemoryLink::default()));

@@ -21,8 +21,8 @@ use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
 
-use self::frame::Action;
-use super::channel::{Channel, KEEP_ALIVE, MAX_JOB, Reader, Writer, unexpected};
+use self::frame::StreamAction;
+use super::channel::{BoxedReader, BoxedWriter, KEEP_ALIVE, MAX_JOB, SshChannel, unexpected};
 
 /// Bytes of a stream that can be unread. OpenSSH has the same window for all of them.
 const WINDOW: usize = 2 << 20;
@@ -42,23 +42,23 @@ const JOB: u32 = 0;
 
 /// One end of the connection. Only the source host opens streams. Dropping a stream closes it.
 #[derive(Clone)]
-pub(super) struct Streams {
+pub(super) struct StreamMultiplexer {
     outgoing: mpsc::Sender<Vec<u8>>,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<MultiplexerState>>,
     /// The runtime that carries the streams. Any other one can use them.
     handle: Handle,
 }
 
-struct State {
-    open: BTreeMap<u32, Slot>,
+struct MultiplexerState {
+    open: BTreeMap<u32, StreamSlot>,
     latest: u32,
-    /// Until [`Streams::carry`] takes it.
+    /// Until [`StreamMultiplexer::carry`] takes it.
     outgoing: Option<mpsc::Receiver<Vec<u8>>>,
     has_ended: bool,
 }
 
 /// The part of a stream that the reader of the connection needs. Dropping it ends the stream.
-struct Slot {
+struct StreamSlot {
     arrived: mpsc::UnboundedSender<Vec<u8>>,
     /// What the other side may still send.
     room: Arc<Semaphore>,
@@ -67,31 +67,35 @@ struct Slot {
 }
 
 /// Takes the streams that the other side opens.
-pub(super) struct Acceptor {
+pub(super) struct StreamAcceptor {
     opened: mpsc::Sender<DuplexStream>,
     /// The task of each stream holds one.
     places: Arc<Semaphore>,
 }
 
 /// Which side has opened a stream.
-enum Opener {
+enum StreamInitiator {
     Both,
     This,
     Other { _place: OwnedSemaphorePermit },
 }
 
 /// Ends all streams with the connection.
-struct EndGuard(Arc<Mutex<State>>);
+struct CloseStreamsGuard(Arc<Mutex<MultiplexerState>>);
 
-impl Streams {
+impl StreamMultiplexer {
     /// Returns the end, and the stream of the job.
     pub(super) fn new() -> (Self, DuplexStream) {
         let (outgoing, waiting) = mpsc::channel(MAX_OUTGOING);
-        let state =
-            State { open: BTreeMap::new(), latest: JOB, outgoing: Some(waiting), has_ended: false };
+        let state = MultiplexerState {
+            open: BTreeMap::new(),
+            latest: JOB,
+            outgoing: Some(waiting),
+            has_ended: false,
+        };
         let streams =
             Self { outgoing, state: Arc::new(Mutex::new(state)), handle: Handle::current() };
-        let job = streams.add(JOB, Opener::Both);
+        let job = streams.add(JOB, StreamInitiator::Both);
         (streams, job)
     }
 
@@ -101,18 +105,18 @@ impl Streams {
         state.latest = state.latest.wrapping_add(1).max(JOB + 1);
         let id = state.latest;
         drop(state);
-        self.add(id, Opener::This)
+        self.add(id, StreamInitiator::This)
     }
 
     /// Returns a future that carries the streams, until the other side closes the connection or
     /// sends nothing for `silence`. Dropping it ends them.
     pub(super) fn carry(
         self,
-        channel: Channel,
+        channel: SshChannel,
         silence: Duration,
-        acceptor: Option<Acceptor>,
+        acceptor: Option<StreamAcceptor>,
     ) -> impl Future<Output = io::Result<()>> {
-        let guard = EndGuard(Arc::clone(&self.state));
+        let guard = CloseStreamsGuard(Arc::clone(&self.state));
         async move {
             let _guard = guard;
             let outgoing = self.state.lock().outgoing.take().ok_or_else(unexpected)?;
@@ -126,9 +130,9 @@ impl Streams {
     /// Never waits for a stream, because the windows limit what can arrive.
     async fn read_frames(
         &self,
-        mut frames: Frames<Reader>,
+        mut frames: Frames<BoxedReader>,
         silence: Duration,
-        acceptor: Option<Acceptor>,
+        acceptor: Option<StreamAcceptor>,
     ) -> io::Result<()> {
         while let Some((kind, body)) = frames.next(silence).await? {
             match (kind, frame::decode(&body)) {
@@ -140,43 +144,54 @@ impl Streams {
         Ok(())
     }
 
-    fn handle(&self, id: u32, action: Action<'_>, acceptor: Option<&Acceptor>) -> io::Result<()> {
+    fn handle(
+        &self,
+        id: u32,
+        action: StreamAction<'_>,
+        acceptor: Option<&StreamAcceptor>,
+    ) -> io::Result<()> {
         let mut state = self.state.lock();
         match (action, state.open.get(&id)) {
-            (Action::Open, Some(_)) => return Err(unexpected()),
-            (Action::Open, None) => {
+            (StreamAction::Open, Some(_)) => return Err(unexpected()),
+            (StreamAction::Open, None) => {
                 drop(state);
                 return self.accept(id, acceptor.ok_or_else(unexpected)?);
             }
             // This side has closed the stream meanwhile.
             (_, None) => {}
-            (Action::Data(piece), Some(slot)) => {
+            (StreamAction::Data(piece), Some(slot)) => {
                 slot.room.try_acquire_many(cost(piece)).map_err(|_| unexpected())?.forget();
                 slot.arrived.send(piece.to_vec()).map_err(io::Error::other)?;
             }
-            (Action::Credit(granted), Some(slot)) => {
+            (StreamAction::Credit(granted), Some(slot)) => {
                 if granted as usize > WINDOW - slot.credit.available_permits() {
                     return Err(unexpected());
                 }
                 slot.credit.add_permits(granted as usize);
             }
-            (Action::Close, Some(_)) => drop(state.open.remove(&id)),
+            (StreamAction::Close, Some(_)) => drop(state.open.remove(&id)),
         }
         Ok(())
     }
 
-    fn accept(&self, id: u32, Acceptor { opened, places }: &Acceptor) -> io::Result<()> {
+    fn accept(
+        &self,
+        id: u32,
+        StreamAcceptor { opened, places }: &StreamAcceptor,
+    ) -> io::Result<()> {
         let place = Arc::clone(places).try_acquire_owned().map_err(|_| unexpected())?;
-        opened.try_send(self.add(id, Opener::Other { _place: place })).map_err(|_| unexpected())
+        opened
+            .try_send(self.add(id, StreamInitiator::Other { _place: place }))
+            .map_err(|_| unexpected())
     }
 
     /// Starts the task of a stream, and returns the end for its user.
-    fn add(&self, id: u32, opener: Opener) -> DuplexStream {
+    fn add(&self, id: u32, opener: StreamInitiator) -> DuplexStream {
         let (user, own) = tokio::io::duplex(2 * PIECE);
         let (arrived, mut arrivals) = mpsc::unbounded_channel();
         let room = Arc::new(Semaphore::new(WINDOW));
         let credit = Arc::new(Semaphore::new(WINDOW));
-        let slot = Slot { arrived, room: Arc::clone(&room), credit: Arc::clone(&credit) };
+        let slot = StreamSlot { arrived, room: Arc::clone(&room), credit: Arc::clone(&credit) };
 
         let mut state = self.state.lock();
         if state.has_ended {
@@ -187,8 +202,8 @@ impl Streams {
 
         let streams = self.clone();
         self.handle.spawn(async move {
-            if matches!(opener, Opener::This) {
-                streams.send(id, Action::Open).await;
+            if matches!(opener, StreamInitiator::This) {
+                streams.send(id, StreamAction::Open).await;
             }
             let (from_user, to_user) = tokio::io::split(own);
             tokio::select! {
@@ -196,7 +211,7 @@ impl Streams {
                 () = streams.pass_in(id, to_user, &mut arrivals, &room) => {}
             }
             if streams.state.lock().open.remove(&id).is_some() {
-                streams.send(id, Action::Close).await;
+                streams.send(id, StreamAction::Close).await;
             }
             drop(opener);
         });
@@ -210,7 +225,7 @@ impl Streams {
             let piece = &buffer[..len];
             if let Ok(taken) = credit.acquire_many(cost(piece)).await {
                 taken.forget();
-                self.send(id, Action::Data(piece)).await;
+                self.send(id, StreamAction::Data(piece)).await;
             }
         }
     }
@@ -231,19 +246,19 @@ impl Streams {
             freed += cost(&piece);
             if freed as usize >= WINDOW / 4 {
                 room.add_permits(freed as usize);
-                self.send(id, Action::Credit(std::mem::take(&mut freed))).await;
+                self.send(id, StreamAction::Credit(std::mem::take(&mut freed))).await;
             }
         }
     }
 
-    async fn send(&self, id: u32, action: Action<'_>) {
+    async fn send(&self, id: u32, action: StreamAction<'_>) {
         if self.outgoing.send(frame::encode(id, action)).await.is_err() {
             tracing::debug!(target: "octopii::ssh::streams", "the connection has ended");
         }
     }
 }
 
-impl Acceptor {
+impl StreamAcceptor {
     /// Returns an acceptor for at most `limit` streams at a time, and the queue of these streams.
     pub(super) fn new(limit: usize) -> (Self, mpsc::Receiver<DuplexStream>) {
         let (opened, accepted) = mpsc::channel(limit);
@@ -251,13 +266,13 @@ impl Acceptor {
     }
 }
 
-impl Drop for Slot {
+impl Drop for StreamSlot {
     fn drop(&mut self) {
         self.credit.close();
     }
 }
 
-impl Drop for EndGuard {
+impl Drop for CloseStreamsGuard {
     fn drop(&mut self) {
         let mut state = self.0.lock();
         state.has_ended = true;
@@ -270,7 +285,10 @@ fn cost(piece: &[u8]) -> u32 {
     (piece.len() + PIECE_COST) as u32
 }
 
-async fn write_frames(mut writer: Writer, mut outgoing: mpsc::Receiver<Vec<u8>>) -> io::Result<()> {
+async fn write_frames(
+    mut writer: BoxedWriter,
+    mut outgoing: mpsc::Receiver<Vec<u8>>,
+) -> io::Result<()> {
     let mut bodies = Vec::new();
     let mut encoded = Vec::new();
     loop {

@@ -12,8 +12,8 @@ use tokio::sync::{Mutex, OnceCell};
 
 use super::binary::{Measured, measure, open_own_binary, own_digest, own_system, remember};
 use super::c_library::{CLibrary, GlibcVersion, OF_PACKAGES, needed_glibc};
+use super::cross_arch::{CrossArchProgram, Processor, ProgramLookupError};
 use super::libraries::loaded_libraries;
-use super::other_program::{OtherProgram, Processor, Unavailable};
 
 /// Level of gzip. Higher ones save few bytes, and take more time than those bytes on most links.
 const LEVEL: u32 = 2;
@@ -22,14 +22,14 @@ const LEVEL: u32 = 2;
 const MAX_THREADS: usize = 8;
 
 /// The programs that a command uploads. Simultaneous uploads share them.
-pub(super) struct Uploads {
+pub(super) struct UploadCache {
     executor: Executor,
     /// Each program stays in memory only as long as an upload uses it.
-    loaded: Mutex<BTreeMap<Source, Weak<Upload>>>,
+    loaded: Mutex<BTreeMap<ProgramSource, Weak<ProgramUpload>>>,
 }
 
 /// A program for a host.
-pub(super) struct Upload {
+pub(super) struct ProgramUpload {
     pub(super) program: UploadFile,
     /// For a host on which the program does not run by itself. Empty if this machine lacks them.
     pub(super) libraries: Vec<UploadFile>,
@@ -49,24 +49,24 @@ pub(super) struct UploadFile {
 
 /// Why a host gets no program.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum NoUpload {
+pub(super) enum NoUploadReason {
     #[error("the local octopii binary does not run on {0}")]
     OtherSystem(String),
     #[error("the local octopii binary cannot be read for the upload ({0})")]
     Unreadable(#[from] io::Error),
     #[error(transparent)]
-    Unavailable(#[from] Unavailable),
+    Unavailable(#[from] ProgramLookupError),
     #[error("{0}")]
     CLibrary(String),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Source {
+enum ProgramSource {
     Own,
     Other(Processor),
 }
 
-impl Uploads {
+impl UploadCache {
     pub(super) fn new(executor: Executor) -> Self {
         Self { executor, loaded: Mutex::default() }
     }
@@ -76,32 +76,34 @@ impl Uploads {
         &self,
         system: &str,
         c_library: CLibrary,
-    ) -> Result<Arc<Upload>, NoUpload> {
+    ) -> Result<Arc<ProgramUpload>, NoUploadReason> {
         let source = match Processor::of_system(system) {
-            _ if system == own_system() => Source::Own,
-            Some(processor) => Source::Other(processor),
+            _ if system == own_system() => ProgramSource::Own,
+            Some(processor) => ProgramSource::Other(processor),
             None if system.is_empty() => {
-                return Err(NoUpload::OtherSystem("a system where `uname -sm` fails".to_owned()));
+                return Err(NoUploadReason::OtherSystem(
+                    "a system where `uname -sm` fails".to_owned(),
+                ));
             }
-            None => return Err(NoUpload::OtherSystem(system.to_owned())),
+            None => return Err(NoUploadReason::OtherSystem(system.to_owned())),
         };
 
         let loaded = self.load(source).await;
         let obstacle = match &loaded {
             Ok(upload) if upload.libraries.is_empty() => upload.obstacle(c_library),
             // Do not advise a package that could not run there either.
-            Err(NoUpload::Unavailable(_)) => c_library.obstacle("a package", OF_PACKAGES),
+            Err(NoUploadReason::Unavailable(_)) => c_library.obstacle("a package", OF_PACKAGES),
             Ok(_) | Err(_) => None,
         };
         match obstacle {
-            Some(why) => Err(NoUpload::CLibrary(why)),
+            Some(why) => Err(NoUploadReason::CLibrary(why)),
             None => loaded,
         }
     }
 
     /// Returns why this program needs another C library, if that is certain.
     pub(super) async fn own_obstacle(&self, c_library: CLibrary) -> Option<String> {
-        self.load(Source::Own).await.ok()?.obstacle(c_library)
+        self.load(ProgramSource::Own).await.ok()?.obstacle(c_library)
     }
 
     /// Returns the bytes to send.
@@ -109,7 +111,7 @@ impl Uploads {
         &self,
         file: &'a UploadFile,
         has_gzip: bool,
-    ) -> Result<&'a [u8], NoUpload> {
+    ) -> Result<&'a [u8], NoUploadReason> {
         if !has_gzip {
             return Ok(&file.plain);
         }
@@ -118,15 +120,15 @@ impl Uploads {
         Ok(file.compressed.get_or_try_init(compress).await?)
     }
 
-    async fn load(&self, source: Source) -> Result<Arc<Upload>, NoUpload> {
+    async fn load(&self, source: ProgramSource) -> Result<Arc<ProgramUpload>, NoUploadReason> {
         let mut loaded = self.loaded.lock().await;
         if let Some(upload) = loaded.get(&source).and_then(Weak::upgrade) {
             return Ok(upload);
         }
 
         let loading = self.executor.blocking(move || match source {
-            Source::Own => Upload::own(),
-            Source::Other(processor) => Upload::other(processor),
+            ProgramSource::Own => ProgramUpload::own(),
+            ProgramSource::Other(processor) => ProgramUpload::other(processor),
         });
         let upload = Arc::new(loading.await?);
         loaded.insert(source, Arc::downgrade(&upload));
@@ -134,9 +136,9 @@ impl Uploads {
     }
 }
 
-impl Upload {
+impl ProgramUpload {
     /// Reads this program. Blocks.
-    fn own() -> Result<Self, NoUpload> {
+    fn own() -> Result<Self, NoUploadReason> {
         let mut file = open_own_binary()?;
         let mut plain = Vec::new();
         file.read_to_end(&mut plain)?;
@@ -158,8 +160,8 @@ impl Upload {
     }
 
     /// Reads the program for another processor. Blocks.
-    fn other(processor: Processor) -> Result<Self, NoUpload> {
-        let other = OtherProgram::load(processor)?;
+    fn other(processor: Processor) -> Result<Self, NoUploadReason> {
+        let other = CrossArchProgram::load(processor)?;
         // A login knows only the digest of this program. Hosts with different processors can share
         // a home directory.
         let name = format!("{}-{}", own_digest()?, processor.name);

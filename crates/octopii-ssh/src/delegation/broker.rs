@@ -12,39 +12,39 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::destination::{Asked, Destination, Terms};
-use super::message::{Mandate, Wish};
+use super::destination::{DestinationLogins, DestinationTerms, PendingLogin};
+use super::message::{LoginRequest, SourceHostConfig};
 use crate::address::HostPath;
-use crate::authority::{Authority, node_id};
+use crate::authority::{SessionAuthority, node_id};
+use crate::backoff::{LONGEST_PAUSE, LOST_DELAY, LoginBackoff};
 use crate::channel::unexpected;
 use crate::error::Error;
 use crate::event::{Event, Events};
-use crate::login::{Hosts, Logins, Waiting};
+use crate::login::{Hosts, IdleLogin, LoginManager};
 use crate::message::{Message, SILENCE};
-use crate::pauses::{LONGEST_PAUSE, LOST_DELAY, Pauses};
 use crate::permits::Permits;
-use crate::process::Process;
-use crate::streams::{Acceptor, Streams, read_value, write_value};
+use crate::process::SshProcess;
+use crate::streams::{StreamAcceptor, StreamMultiplexer, read_value, write_value};
 
 /// Holds the logins to the source host and the destinations. End it with [`close`](Self::close).
 pub struct Broker {
-    logins: Arc<Logins>,
+    logins: Arc<LoginManager>,
     events: Events,
     source: HostPath,
-    mandate: Mandate,
+    config: SourceHostConfig,
     login: Option<SourceLogin>,
     /// Number of consecutive logins to the source host that have failed, or were lost soon.
     failures: u32,
-    pauses: Pauses,
-    terms: watch::Sender<Terms>,
+    backoff: LoginBackoff,
+    terms: watch::Sender<DestinationTerms>,
     /// For each destination, the queue of its task.
-    wishes: Arc<[mpsc::Sender<Asked>]>,
+    login_requests: Arc<[mpsc::Sender<PendingLogin>]>,
     destinations: JoinSet<()>,
 }
 
 /// A running remote side on the source host.
 struct SourceLogin {
-    process: Process,
+    process: SshProcess,
     carrying: JoinSet<io::Result<()>>,
     begun: Instant,
 }
@@ -53,11 +53,11 @@ impl Broker {
     /// Begins to log in to the `hosts`. They change nothing before the source host asks for them.
     /// Needs a runtime.
     pub fn start(source: HostPath, hosts: &Hosts, events: Events) -> Result<Self, Error> {
-        let authority = Authority::generate()?;
+        let authority = SessionAuthority::generate()?;
         let client = node_id("source", source.login().as_bytes());
         // Only one process on a host can have the port, and a destination needs it more.
         let is_destination = hosts.paths.iter().any(|other| other.host == source.host);
-        let mandate = Mandate {
+        let config = SourceHostConfig {
             identity: authority.issue(client)?.to_pem(),
             destinations: hosts.paths.iter().cloned().map(Into::into).collect(),
             transport: hosts.transport,
@@ -71,13 +71,13 @@ impl Broker {
         let mut all = hosts.clone();
         all.paths.push(source.clone());
         let executor = Executor::new(Handle::current());
-        let logins = Arc::new(Logins::new(&all, Arc::clone(&events), executor));
+        let logins = Arc::new(LoginManager::new(&all, Arc::clone(&events), executor));
 
         let terms = watch::Sender::default();
-        let mut wishes = Vec::new();
+        let mut login_requests = Vec::new();
         let mut destinations = JoinSet::new();
         for host in hosts.paths.iter().cloned().zip(hosts.requests(&authority, client)?) {
-            let destination = Destination::new(
+            let destination = DestinationLogins::new(
                 Arc::clone(&logins),
                 Arc::clone(&events),
                 host,
@@ -85,7 +85,7 @@ impl Broker {
                 terms.subscribe(),
             );
             let (queue, queued) = mpsc::channel(1);
-            wishes.push(queue);
+            login_requests.push(queue);
             destinations.spawn(destination.run(queued));
         }
 
@@ -93,12 +93,12 @@ impl Broker {
             logins,
             events,
             source,
-            mandate,
+            config,
             login: None,
             failures: 0,
-            pauses: Pauses::default(),
+            backoff: LoginBackoff::default(),
             terms,
-            wishes: wishes.into(),
+            login_requests: login_requests.into(),
             destinations,
         })
     }
@@ -115,26 +115,26 @@ impl Broker {
     /// Logs in to the source host, and returns the stream to its job.
     pub fn connect(&mut self) -> BoxFuture<'_, Result<DuplexStream, Error>> {
         Box::pin(async move {
-            let Waiting { process, mut channel, settings } =
+            let IdleLogin { process, mut channel, settings } =
                 self.logins.reach(&self.source).await?;
             let name = settings.host_name.unwrap_or_else(|| self.source.host.clone());
             self.terms.send_modify(|terms| terms.source_name = name);
 
-            let (streams, mut job) = Streams::new();
+            let (streams, mut job) = StreamMultiplexer::new();
             // The stream of a lost login can end after the next one has begun.
-            let (acceptor, accepted) = Acceptor::new(4 * self.wishes.len());
-            let wishes = Arc::clone(&self.wishes);
+            let (acceptor, accepted) = StreamAcceptor::new(4 * self.login_requests.len());
+            let login_requests = Arc::clone(&self.login_requests);
             let mut carrying = JoinSet::new();
             carrying.spawn(async move {
                 channel.send(&Message::Delegate, &[]).await?;
                 tokio::select! {
                     ended = streams.carry(channel, SILENCE + LOST_DELAY, Some(acceptor)) => ended,
-                    Err(error) = dispatch(accepted, &wishes) => Err(error),
+                    Err(error) = dispatch(accepted, &login_requests) => Err(error),
                 }
             });
             self.login = Some(SourceLogin { process, carrying, begun: Instant::now() });
 
-            if let Err(e) = write_value(&mut job, &self.mandate).await {
+            if let Err(e) = write_value(&mut job, &self.config).await {
                 tracing::debug!(target: "octopii::ssh::host", "cannot send the job to the source \
                     host: {e}");
             }
@@ -157,8 +157,8 @@ impl Broker {
 
             let mut loss = self.explain(error).await;
             loop {
-                sleep(self.pauses.after(lasted)).await;
-                if self.failures >= self.mandate.retries {
+                sleep(self.backoff.after(lasted)).await;
+                if self.failures >= self.config.retries {
                     let login = self.source.login();
                     let message = format!("{login}: {loss}; repeat the command to continue");
                     return Err(Error::new(loss.kind(), message));
@@ -192,9 +192,9 @@ impl Broker {
 
     /// Closes all logins, and waits until the remote sides have ended.
     pub fn close(self) -> BoxFuture<'static, ()> {
-        let Self { login, terms, wishes, destinations, .. } = self;
+        let Self { login, terms, login_requests, destinations, .. } = self;
         Box::pin(async move {
-            drop((terms, wishes));
+            drop((terms, login_requests));
             if let Some(SourceLogin { process, mut carrying, .. }) = login {
                 carrying.shutdown().await;
                 process.end().await;
@@ -207,17 +207,17 @@ impl Broker {
 /// Passes each stream of the source host to the destination that it asks for.
 async fn dispatch(
     mut accepted: mpsc::Receiver<DuplexStream>,
-    wishes: &[mpsc::Sender<Asked>],
+    login_requests: &[mpsc::Sender<PendingLogin>],
 ) -> io::Result<()> {
     // The acceptor limits their number.
     let mut queueing = JoinSet::new();
     while let Some(mut stream) = accepted.recv().await {
-        // A source host that is stopping closes a stream before its wish.
-        let Ok(wish) = read_value::<Wish>(&mut stream).await else { continue };
-        let queue = wishes.get(wish.index).ok_or_else(unexpected)?.clone();
-        // A dead destination can still have the wish of an earlier login of the source host in its
-        // queue. The other destinations must not wait for that.
-        queueing.spawn(async move { queue.send((wish, stream)).await.is_ok() });
+        // A source host that is stopping closes a stream before its request.
+        let Ok(login_request) = read_value::<LoginRequest>(&mut stream).await else { continue };
+        let queue = login_requests.get(login_request.index).ok_or_else(unexpected)?.clone();
+        // A dead destination can still have the request of an earlier login of the source host in
+        // its queue. The other destinations must not wait for that.
+        queueing.spawn(async move { queue.send((login_request, stream)).await.is_ok() });
         while let Some(was_queued) = queueing.try_join_next() {
             if !was_queued? {
                 return Err(unexpected());

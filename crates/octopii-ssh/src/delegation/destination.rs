@@ -13,21 +13,21 @@ use tokio::io::{AsyncWrite, AsyncWriteExt, BufReader, DuplexStream};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::message::{Granted, Wish};
+use super::message::{GrantedLogin, LoginRequest};
 use crate::address::HostPath;
-use crate::channel::{Channel, KEEP_ALIVE, Reader};
+use crate::backoff::{LOST_DELAY, LoginBackoff};
+use crate::channel::{BoxedReader, KEEP_ALIVE, SshChannel};
 use crate::error::Error;
 use crate::event::{Event, Events};
-use crate::login::{Hosts, Login, Logins, Waiting};
+use crate::login::{Hosts, IdleLogin, Login, LoginManager};
 use crate::message::{Message, Request, SILENCE, SourceHost};
-use crate::pauses::{LOST_DELAY, Pauses};
 use crate::permits::Permits;
-use crate::process::Process;
+use crate::process::SshProcess;
 use crate::streams::write_value;
 
 /// What the command has learnt after the logins have begun.
 #[derive(Default)]
-pub(super) struct Terms {
+pub(super) struct DestinationTerms {
     /// The name under which ssh has reached the source host.
     pub(super) source_name: String,
     pub(super) permits: Permits,
@@ -35,34 +35,34 @@ pub(super) struct Terms {
     pub(super) file: Option<OsString>,
 }
 
-pub(super) struct Destination {
-    logins: Arc<Logins>,
+pub(super) struct DestinationLogins {
+    logins: Arc<LoginManager>,
     events: Events,
     target: HostPath,
     request: Request,
     retries: u32,
     is_watch: bool,
     /// Its sender ends with the command.
-    terms: watch::Receiver<Terms>,
+    terms: watch::Receiver<DestinationTerms>,
     /// Whether a remote side has run there.
     was_reached: bool,
-    pauses: Pauses,
+    backoff: LoginBackoff,
     /// The earliest time for a further login, however often the source host asks.
     next_login: Instant,
     /// For each permit, the number of entries that the earlier remote sides have removed.
     removed: Vec<u64>,
 }
 
-/// A wish, with the stream for its answer.
-pub(super) type Asked = (Wish, DuplexStream);
+/// A request for a login, with the stream for its answer.
+pub(super) type PendingLogin = (LoginRequest, DuplexStream);
 
-impl Destination {
+impl DestinationLogins {
     pub(super) fn new(
-        logins: Arc<Logins>,
+        logins: Arc<LoginManager>,
         events: Events,
         (target, request): (HostPath, Request),
         hosts: &Hosts,
-        terms: watch::Receiver<Terms>,
+        terms: watch::Receiver<DestinationTerms>,
     ) -> Self {
         Self {
             logins,
@@ -73,29 +73,29 @@ impl Destination {
             is_watch: hosts.is_watch,
             terms,
             was_reached: false,
-            pauses: Pauses::default(),
+            backoff: LoginBackoff::default(),
             next_login: Instant::now(),
             removed: Vec::new(),
         }
     }
 
-    /// Serves the `wishes` one after the other, until the command ends.
-    pub(super) async fn run(mut self, mut wishes: mpsc::Receiver<Asked>) {
+    /// Serves the `login_requests` one after the other, until the command ends.
+    pub(super) async fn run(mut self, mut login_requests: mpsc::Receiver<PendingLogin>) {
         // The first login takes its time beside that of the source host.
         let reaching = self.logins.reach(&self.target);
         let Some(mut first) = until_end(self.terms.clone(), reaching).await else { return };
-        let mut asked = tokio::select! {
-            asked = wishes.recv() => asked,
+        let mut pending = tokio::select! {
+            pending = login_requests.recv() => pending,
             never = keep_waiting(first.as_mut().ok()) => match never {},
         };
 
         let mut first = Some(first);
-        while let Some((wish, stream)) = asked {
-            self.serve(first.take(), wish, stream).await;
-            asked = wishes.recv().await;
+        while let Some((login_request, stream)) = pending {
+            self.serve(first.take(), login_request, stream).await;
+            pending = login_requests.recv().await;
         }
 
-        if let Some(Ok(Waiting { process, channel, .. })) = first {
+        if let Some(Ok(IdleLogin { process, channel, .. })) = first {
             drop(channel);
             process.end().await;
         }
@@ -104,27 +104,30 @@ impl Destination {
     /// Starts a remote side, and joins it to the `stream` until one of them ends.
     async fn serve(
         &mut self,
-        first: Option<Result<Waiting, Error>>,
-        wish: Wish,
+        first: Option<Result<IdleLogin, Error>>,
+        login_request: LoginRequest,
         mut stream: DuplexStream,
     ) {
-        let Some(login) = until_end(self.terms.clone(), self.start(first, wish)).await else {
+        let Some(login) = until_end(self.terms.clone(), self.start(first, login_request)).await
+        else {
             return;
         };
         let Login { process, channel, started, settings, answer_time } = match login {
             Ok(login) => login,
-            Err(error) => return tell(write_value(&mut stream, &Err::<Granted, _>(error))).await,
+            Err(error) => {
+                return tell(write_value(&mut stream, &Err::<GrantedLogin, _>(error))).await;
+            }
         };
 
         let begun = Instant::now();
-        let granted = Granted { started, host_name: settings.host_name, answer_time };
+        let granted = GrantedLogin { started, host_name: settings.host_name, answer_time };
         tell(write_value(&mut stream, &Ok::<_, Error>(granted))).await;
         let joined = until_end(self.terms.clone(), join(channel, &mut stream)).await;
         self.pause(begun.elapsed());
 
-        let Some(ending) = OptionFuture::from(process.map(Process::end)).await else { return };
+        let Some(exit) = OptionFuture::from(process.map(SshProcess::end)).await else { return };
         self.removed.resize(self.terms.borrow().permits.items.len(), 0);
-        for (position, count) in &ending.removed {
+        for (position, count) in &exit.removed {
             if let Some(removed) = self.removed.get_mut(*position as usize) {
                 *removed = (*removed).max(*count);
             }
@@ -132,8 +135,8 @@ impl Destination {
 
         if let Some(Err(error)) = joined {
             let (reader, writer) = tokio::io::split(stream);
-            let mut source = Channel::new(reader, writer);
-            tell(source.send(&Message::Failed(ending.reason(&error)), &[])).await;
+            let mut source = SshChannel::new(reader, writer);
+            tell(source.send(&Message::Failed(exit.reason(&error)), &[])).await;
         }
     }
 
@@ -142,13 +145,13 @@ impl Destination {
     /// already started without it.
     async fn start(
         &mut self,
-        mut first: Option<Result<Waiting, Error>>,
-        wish: Wish,
+        mut first: Option<Result<IdleLogin, Error>>,
+        login_request: LoginRequest,
     ) -> Result<Login, Error> {
         let is_running_watch = self.is_watch && first.is_none();
-        let mut retries = if wish.is_first { self.retries } else { 0 };
+        let mut retries = if login_request.is_first { self.retries } else { 0 };
         let login = loop {
-            let error = match self.log_in(first.take(), &wish).await {
+            let error = match self.log_in(first.take(), &login_request).await {
                 Ok(login) => break login,
                 Err(error) => error,
             };
@@ -162,7 +165,7 @@ impl Destination {
         };
 
         self.was_reached = true;
-        if wish.is_first {
+        if login_request.is_first {
             // The other hosts dial this port, so later remote sides take it over.
             self.request.port = login.started.addr.port();
         }
@@ -171,11 +174,11 @@ impl Destination {
 
     async fn log_in(
         &self,
-        first: Option<Result<Waiting, Error>>,
-        wish: &Wish,
+        first: Option<Result<IdleLogin, Error>>,
+        login_request: &LoginRequest,
     ) -> Result<Login, Error> {
         sleep_until(self.next_login).await;
-        let request = self.request_for(wish)?;
+        let request = self.request_for(login_request)?;
         let waiting = match first {
             Some(first) => first?,
             None => self.logins.reach(&self.target).await?,
@@ -185,20 +188,20 @@ impl Destination {
 
     /// Delays the login after one that has `lasted` this long.
     fn pause(&mut self, lasted: Duration) {
-        self.next_login = Instant::now() + self.pauses.after(lasted);
+        self.next_login = Instant::now() + self.backoff.after(lasted);
     }
 
     /// The source host chooses only what it needs to reach the destination.
-    fn request_for(&self, wish: &Wish) -> Result<Request, Error> {
-        let Terms { source_name, permits, file } = &*self.terms.borrow();
+    fn request_for(&self, login_request: &LoginRequest) -> Result<Request, Error> {
+        let DestinationTerms { source_name, permits, file } = &*self.terms.borrow();
         let mut permits = permits.clone();
         for (permit, removed) in permits.items.iter_mut().zip(&self.removed) {
             permit.removed = *removed;
         }
 
         Ok(Request {
-            probe: wish.probe,
-            source: Some(SourceHost { name: source_name.clone(), ip: wish.ip }),
+            probe: login_request.probe,
+            source: Some(SourceHost { name: source_name.clone(), ip: login_request.ip }),
             file: file.clone().map(|name| (name, self.request.task)),
             items: permits.items.len() as u64,
             job: Bincode::encode(&permits).map_err(Error::failed)?,
@@ -209,7 +212,7 @@ impl Destination {
 
 /// Returns `None` if the command, which has the sender of the `terms`, ends before `work`.
 async fn until_end<T>(
-    mut terms: watch::Receiver<Terms>,
+    mut terms: watch::Receiver<DestinationTerms>,
     work: impl Future<Output = T>,
 ) -> Option<T> {
     tokio::select! {
@@ -219,8 +222,8 @@ async fn until_end<T>(
 }
 
 /// Keeps a remote side from giving up, while the source host needs a password or an upload.
-async fn keep_waiting(waiting: Option<&mut Waiting>) -> Infallible {
-    if let Some(Waiting { channel, .. }) = waiting {
+async fn keep_waiting(waiting: Option<&mut IdleLogin>) -> Infallible {
+    if let Some(IdleLogin { channel, .. }) = waiting {
         // After a failure, the request fails too, and reports the cause.
         while channel.keep_alive().await.is_ok() {
             sleep(KEEP_ALIVE).await;
@@ -231,8 +234,8 @@ async fn keep_waiting(waiting: Option<&mut Waiting>) -> Infallible {
 
 /// Passes frames in both directions, until the source host closes its stream. Fails if the
 /// destination is lost.
-async fn join(channel: Channel, stream: &mut DuplexStream) -> io::Result<()> {
-    let Channel { frames, mut writer } = channel;
+async fn join(channel: SshChannel, stream: &mut DuplexStream) -> io::Result<()> {
+    let SshChannel { frames, mut writer } = channel;
     let (from_source, to_source) = tokio::io::split(stream);
     let mut from_source = BufReader::with_capacity(pipe::BUFFER, from_source);
     tokio::select! {
@@ -244,7 +247,7 @@ async fn join(channel: Channel, stream: &mut DuplexStream) -> io::Result<()> {
 
 /// Passes only whole frames, so that the reason for a loss can follow them.
 async fn pass_frames(
-    mut frames: Frames<Reader>,
+    mut frames: Frames<BoxedReader>,
     mut source: impl AsyncWrite + Unpin,
 ) -> io::Result<()> {
     let mut encoded = Vec::new();

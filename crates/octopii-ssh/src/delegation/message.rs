@@ -15,10 +15,10 @@ use crate::transport::Transport;
 /// First value on the stream of the job.
 // No `Debug`: it contains a private key.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Mandate {
+pub(super) struct SourceHostConfig {
     /// Certificate and key of the source host, in PEM.
     pub(super) identity: String,
-    pub(super) destinations: Vec<Address>,
+    pub(super) destinations: Vec<PortableHostPath>,
     pub(super) transport: Transport,
     /// The UDP ports of the destinations and of the source host, or 0 for free ones.
     pub(super) data_port: u16,
@@ -29,7 +29,7 @@ pub(super) struct Mandate {
 
 /// A [`HostPath`] for serde, which refuses a `PathBuf` that is not UTF-8.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Address {
+pub(super) struct PortableHostPath {
     user: Option<String>,
     host: String,
     path: OsString,
@@ -37,7 +37,7 @@ pub(super) struct Address {
 
 /// First value on a further stream: the source host asks for a login.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Wish {
+pub(super) struct LoginRequest {
     /// Position of the destination.
     pub(super) index: usize,
     /// Whether this remote side of the source host has not reached the destination yet.
@@ -47,23 +47,23 @@ pub(super) struct Wish {
     pub(super) ip: Option<IpAddr>,
 }
 
-/// The answer to a [`Wish`], unless it is an error. The frames of the destination follow.
+/// The answer to a [`LoginRequest`], unless it is an error. The frames of the destination follow.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Granted {
+pub(super) struct GrantedLogin {
     pub(super) started: Started,
     /// The name that ssh has connected to.
     pub(super) host_name: Option<String>,
     pub(super) answer_time: Duration,
 }
 
-impl From<HostPath> for Address {
+impl From<HostPath> for PortableHostPath {
     fn from(HostPath { user, host, path }: HostPath) -> Self {
         Self { user, host, path: path.into() }
     }
 }
 
-impl From<Address> for HostPath {
-    fn from(Address { user, host, path }: Address) -> Self {
+impl From<PortableHostPath> for HostPath {
+    fn from(PortableHostPath { user, host, path }: PortableHostPath) -> Self {
         Self { user, host, path: path.into() }
     }
 }
@@ -85,7 +85,7 @@ mod tests {
             moves: true,
         };
         let host_name = Some("b".to_owned());
-        let granted = Granted { started, host_name, answer_time: Duration::new(2, 3) };
+        let granted = GrantedLogin { started, host_name, answer_time: Duration::new(2, 3) };
         let released = [0, 10, 0, 0, 1, 22, 1, 1, b'a', 0, 1, 1, 1, b'b', 2, 3];
         assert_eq!(Bincode::encode(&granted).unwrap(), released);
     }

@@ -14,15 +14,15 @@ use octopii::internal::DatagramPath;
 use octopii::network::PeerStats;
 use tokio::time::{Instant, sleep};
 
-use super::pings::{Pings, UDP_DELAY};
-use super::search::Prober;
-use super::{Host, Phase};
-use crate::candidates::Candidates;
+use super::pinger::{SshPinger, UDP_DELAY};
+use super::search::UdpProber;
+use super::{HostSupervisor, SessionPhase};
+use crate::candidates::CandidateAddrs;
 use crate::channel::queue;
 use crate::event::{Event, Route};
 use crate::message::{Message, Request, Started};
-use crate::process::HostSettings;
-use crate::remote_host::Reached;
+use crate::process::SshHostConfig;
+use crate::remote_host::ReachedHost;
 use crate::transport::Transport;
 use crate::tunnel::Tunnel;
 
@@ -40,36 +40,36 @@ const LARGE_TIME: Duration = Duration::from_secs(3);
 const LARGE_CHECK: Duration = Duration::from_millis(10);
 
 /// The path to one remote side.
-pub(super) struct Path<'a> {
-    pub(super) host: &'a Host,
+pub(super) struct PathSelector<'a> {
+    pub(super) host: &'a HostSupervisor,
     pub(super) tunnel: &'a mut Tunnel,
     pub(super) request: &'a Request,
     pub(super) started: &'a Started,
-    pub(super) settings: &'a HostSettings,
+    pub(super) settings: &'a SshHostConfig,
     pub(super) answer_time: Duration,
 }
 
-impl Path<'_> {
+impl PathSelector<'_> {
     /// Connects the node to the remote side, and keeps it on the best path.
-    pub(super) async fn run(mut self, mut pings: Pings<'_>) -> io::Result<Infallible> {
-        let transport = self.host.common.transport;
+    pub(super) async fn run(mut self, mut pinger: SshPinger<'_>) -> io::Result<Infallible> {
+        let transport = self.host.context.transport;
         let route = if transport == Transport::Tcp {
             Route::Tcp(self.dial_tcp().await?)
         } else {
-            self.connect(&mut pings).await?
+            self.connect(&mut pinger).await?
         };
         self.report(route);
         self.publish(if let Route::Tcp(addr) = route { addr } else { self.tunnel.addr });
 
         if matches!(transport, Transport::Udp | Transport::Tcp) {
             // The ssh connection was idle during the dial, and the host ends after a long silence.
-            pings.send()?;
+            pinger.send()?;
         }
 
         if let Route::Udp(addr) = route
             && transport == Transport::Auto
         {
-            self.until_udp_loses(addr, &mut pings).await?;
+            self.until_udp_loses(addr, &mut pinger).await?;
             self.stay_on_ssh()?;
             self.tunnel.dial(self.request.silence()).await?;
         } else if matches!(route, Route::Ssh) && !self.tunnel.is_final {
@@ -80,31 +80,31 @@ impl Path<'_> {
 
         loop {
             sleep(CHECK_INTERVAL).await;
-            pings.send()?;
+            pinger.send()?;
         }
     }
 
     /// Chooses between UDP and ssh, and connects. The job can begin before this returns.
-    async fn connect(&mut self, pings: &mut Pings<'_>) -> io::Result<Route> {
+    async fn connect(&mut self, pinger: &mut SshPinger<'_>) -> io::Result<Route> {
         let mut early_dial = self.tunnel.take_early_dial(self.request.silence());
         if !self.started.moves && !self.tunnel.is_final {
             // With a version before 0.1.4, this connection could never leave the tunnel.
             early_dial = None;
         }
         let Some(early_dial) = early_dial else {
-            return self.choose_and_dial(pings).await;
+            return self.choose_and_dial(pinger).await;
         };
 
         let mut dialling = pin!(early_dial);
-        let mut choosing = pin!(self.choose(pings));
+        let mut choosing = pin!(self.choose(pinger));
         tokio::select! {
             biased;
             route = &mut choosing => dialling.await.and(route),
             dialled = &mut dialling => {
                 dialled?;
                 // Several hosts relay to each other, at the addresses that the choice finds.
-                if self.host.common.has_one_host {
-                    (self.host.common.events)(Event::Undecided { host: &self.host.target });
+                if self.host.context.has_one_host {
+                    (self.host.context.events)(Event::Undecided { host: &self.host.target });
                     self.publish(self.tunnel.addr);
                 }
                 choosing.await
@@ -113,11 +113,11 @@ impl Path<'_> {
     }
 
     /// Chooses first, and then opens a connection that is made for that path.
-    async fn choose_and_dial(&mut self, pings: &mut Pings<'_>) -> io::Result<Route> {
-        let route = self.choose(pings).await?;
+    async fn choose_and_dial(&mut self, pinger: &mut SshPinger<'_>) -> io::Result<Route> {
+        let route = self.choose(pinger).await?;
         // A transfer that resumes after a lost login can have dialled through the tunnel meanwhile.
-        self.host.common.node.peer(self.tunnel.addr).disconnect();
-        if matches!(route, Route::Udp(_)) && self.dial_udp(pings).await? {
+        self.host.context.node.peer(self.tunnel.addr).disconnect();
+        if matches!(route, Route::Udp(_)) && self.dial_udp(pinger).await? {
             return Ok(route);
         }
 
@@ -127,8 +127,8 @@ impl Path<'_> {
     }
 
     /// Returns whether a handshake passes over UDP. A firewall can block QUIC, and pass the probes.
-    async fn dial_udp(&self, pings: &mut Pings<'_>) -> io::Result<bool> {
-        if self.host.common.transport == Transport::Udp {
+    async fn dial_udp(&self, pinger: &mut SshPinger<'_>) -> io::Result<bool> {
+        if self.host.context.transport == Transport::Udp {
             return match self.tunnel.dial(UDP_PATIENCE).await {
                 Err(e) if e.kind() == io::ErrorKind::TimedOut => Err(self.unreachable("udp")),
                 dialled => dialled.map(|()| true),
@@ -137,49 +137,52 @@ impl Path<'_> {
         tokio::select! {
             biased;
             dialled = self.tunnel.dial(self.request.silence()) => dialled.map(|()| true),
-            overdue = pings.until_overdue(UDP_DELAY) => overdue.map(|()| false),
+            overdue = pinger.until_overdue(UDP_DELAY) => overdue.map(|()| false),
         }
     }
 
     /// Tests UDP, and moves the data there if it works.
-    async fn choose(&self, pings: &mut Pings<'_>) -> io::Result<Route> {
-        let common = &self.host.common;
+    async fn choose(&self, pinger: &mut SshPinger<'_>) -> io::Result<Route> {
+        let context = &self.host.context;
         let listens = self.started.addr;
         let found = if self.started.is_known && !self.tunnel.is_final {
-            self.find_udp(pings).await?
+            self.find_udp(pinger).await?
         } else {
             None
         };
 
         // Other hosts may reach an address that the command does not reach.
         let unverified = (!listens.ip().is_loopback()).then_some(listens);
-        common.tunnels.set_public_addr(self.tunnel.addr, found.or(unverified));
+        context.tunnels.set_public_addr(self.tunnel.addr, found.or(unverified));
 
         match found {
             Some(addr) => {
-                common.tunnels.set_path(self.tunnel.addr, DatagramPath::Udp(addr));
+                context.tunnels.set_path(self.tunnel.addr, DatagramPath::Udp(addr));
                 Ok(Route::Udp(addr))
             }
-            None if common.transport == Transport::Udp => Err(self.unreachable("udp")),
+            None if context.transport == Transport::Udp => Err(self.unreachable("udp")),
             None => Ok(Route::Ssh),
         }
     }
 
     /// Returns the address at which the remote side answers over UDP.
-    pub(super) async fn find_udp(&self, pings: &mut Pings<'_>) -> io::Result<Option<SocketAddr>> {
-        let common = &self.host.common;
-        let needs_udp = common.transport == Transport::Udp;
+    pub(super) async fn find_udp(
+        &self,
+        pinger: &mut SshPinger<'_>,
+    ) -> io::Result<Option<SocketAddr>> {
+        let context = &self.host.context;
+        let needs_udp = context.transport == Transport::Udp;
         let candidates = self.candidates();
 
         if let Some(tokens) = self.request.probe
             && self.started.moves
         {
-            let prober = Prober {
-                tunnels: &common.tunnels,
+            let prober = UdpProber {
+                tunnels: &context.tunnels,
                 pipe: &self.tunnel.pipe,
                 tokens,
                 candidates: &candidates,
-                knock_port: self.settings.is_direct.then(|| common.node.local_addr().port()),
+                knock_port: self.settings.is_direct.then(|| context.node.local_addr().port()),
                 patience: if needs_udp { UDP_PATIENCE } else { Duration::ZERO },
                 answer_time: self.answer_time,
                 knocked: Default::default(),
@@ -189,17 +192,17 @@ impl Path<'_> {
                     self.until_job_is_large().await;
                 }
             };
-            return prober.find(pings, may_ping).await;
+            return prober.find(pinger, may_ping).await;
         }
 
         // A version before 0.1.4 answers no probes, so a connection is the test.
         let found = tokio::select! {
             biased;
-            found = candidates.dial(&common.node, self.host.node_id) => found,
-            blocked = pings.until_udp_is_blocked(), if !needs_udp => blocked.map(|()| None)?,
+            found = candidates.dial(&context.node, self.host.node_id) => found,
+            blocked = pinger.until_udp_is_blocked(), if !needs_udp => blocked.map(|()| None)?,
         };
         if let Some(addr) = found {
-            common.node.peer(addr).disconnect();
+            context.node.peer(addr).disconnect();
         }
         Ok(found)
     }
@@ -209,14 +212,14 @@ impl Path<'_> {
         if !self.started.is_known {
             return Err(self.unreachable("tcp"));
         }
-        let candidates = self.host.addr().map_or_else(|| self.candidates(), Candidates::only);
-        let found = candidates.dial(&self.host.common.node, self.host.node_id).await;
+        let candidates = self.host.addr().map_or_else(|| self.candidates(), CandidateAddrs::only);
+        let found = candidates.dial(&self.host.context.node, self.host.node_id).await;
         found.ok_or_else(|| self.unreachable("tcp"))
     }
 
-    fn candidates(&self) -> Candidates {
+    fn candidates(&self) -> CandidateAddrs {
         let name = self.settings.host_name.as_ref().unwrap_or(&self.host.target.host);
-        Candidates::look_up(name.clone(), self.started.addr)
+        CandidateAddrs::look_up(name.clone(), self.started.addr)
     }
 
     /// Returns the error for a `transport` that the user has selected.
@@ -248,7 +251,7 @@ impl Path<'_> {
     }
 
     pub(super) fn connections(&self) -> impl Iterator<Item = PeerStats> {
-        let all = self.host.common.node.connections();
+        let all = self.host.context.node.connections();
         all.into_iter().filter(|stats| stats.peer.node_id == self.host.node_id)
     }
 
@@ -257,7 +260,7 @@ impl Path<'_> {
         if self.started.moves {
             queue(&self.tunnel.pipe, &Message::Stay)?;
         }
-        self.host.common.tunnels.set_path(self.tunnel.addr, DatagramPath::Tunnel);
+        self.host.context.tunnels.set_path(self.tunnel.addr, DatagramPath::Tunnel);
         self.tunnel.is_final = true;
         Ok(())
     }
@@ -265,7 +268,7 @@ impl Path<'_> {
     /// Lets the job use the host.
     fn publish(&self, addr: SocketAddr) {
         if self.host.addr().is_none() {
-            (self.host.common.events)(Event::Ready { host: &self.host.target, addr });
+            (self.host.context.events)(Event::Ready { host: &self.host.target, addr });
         }
 
         // A host must not answer for the sources of another one.
@@ -276,7 +279,7 @@ impl Path<'_> {
             if state.reached.is_none() || state.loss.is_some() {
                 state.logins += 1;
             }
-            state.reached = Some(Reached { addr, shared });
+            state.reached = Some(ReachedHost { addr, shared });
             state.loss = None;
             state.is_silent = false;
             state.failed_logins_in_a_row = 0;
@@ -285,9 +288,9 @@ impl Path<'_> {
     }
 
     pub(super) fn report(&self, route: Route) {
-        let common = &self.host.common;
-        if *common.phase.borrow() == Phase::Running {
-            (common.events)(Event::Routed { host: &self.host.target, route });
+        let context = &self.host.context;
+        if *context.phase.borrow() == SessionPhase::Running {
+            (context.events)(Event::Routed { host: &self.host.target, route });
         }
     }
 }

@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::pings::{Pings, UDP_DELAY};
-use crate::candidates::Candidates;
+use super::pinger::{SshPinger, UDP_DELAY};
+use crate::candidates::CandidateAddrs;
 use crate::channel::queue;
 use crate::message::Message;
 use crate::probe::{MAX_KNOCKS, ProbeKind, ProbeTokens};
@@ -32,11 +32,11 @@ const LONGEST_ROUND: Duration = Duration::from_millis(500);
 const LATE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Tests UDP with probes, which need no connection.
-pub(super) struct Prober<'a> {
+pub(super) struct UdpProber<'a> {
     pub(super) tunnels: &'a Tunnels,
     pub(super) pipe: &'a Pipe,
     pub(super) tokens: ProbeTokens,
-    pub(super) candidates: &'a Candidates,
+    pub(super) candidates: &'a CandidateAddrs,
     /// The UDP port of the command, if the host may send to it first.
     pub(super) knock_port: Option<u16>,
     /// Least time for which the search goes on after its rounds.
@@ -47,19 +47,19 @@ pub(super) struct Prober<'a> {
     pub(super) knocked: Mutex<BTreeSet<SocketAddr>>,
 }
 
-impl Prober<'_> {
+impl UdpProber<'_> {
     /// Returns the address of the host, if UDP works in both directions. Sends no ping before
     /// `may_ping` completes: behind a jump host, each pong delays a small job.
     pub(super) async fn find(
         &self,
-        pings: &mut Pings<'_>,
+        pinger: &mut SshPinger<'_>,
         may_ping: impl Future<Output = ()>,
     ) -> io::Result<Option<SocketAddr>> {
         let probes = self.tunnels.expect_probes(self.tokens.host);
         tokio::select! {
             biased;
             Some(addr) = self.listen(probes) => Ok(Some(addr)),
-            asked = self.ask(pings, may_ping) => asked.map(|()| None),
+            asked = self.ask(pinger, may_ping) => asked.map(|()| None),
         }
     }
 
@@ -82,7 +82,7 @@ impl Prober<'_> {
     /// Sends probes until an answer is overdue.
     async fn ask(
         &self,
-        pings: &mut Pings<'_>,
+        pinger: &mut SshPinger<'_>,
         may_ping: impl Future<Output = ()>,
     ) -> io::Result<()> {
         self.greet(self.candidates.listens);
@@ -102,17 +102,17 @@ impl Prober<'_> {
 
         may_ping.await;
         // This waits for a busy host, which may not have read its UDP socket yet.
-        pings.ping().await?;
+        pinger.ping().await?;
         self.greet_all();
         sleep(ROUND_PAUSE).await;
 
         // If a probe has reached the host, its answer may only be lost or late.
-        let is_heard = pings.ping().await?.has_received_udp;
+        let is_heard = pinger.ping().await?.has_received_udp;
         let wait = if is_heard { self.patience.max(UDP_DELAY) } else { self.patience };
         let end = Instant::now() + wait;
         while Instant::now() < end {
             self.greet_all();
-            pings.send()?;
+            pinger.send()?;
             sleep(LATE_INTERVAL).await;
         }
         Ok(())

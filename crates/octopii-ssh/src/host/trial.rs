@@ -43,7 +43,7 @@ const PATIENCE: u32 = 8;
 
 /// What both sides have sent up to one check.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Check {
+pub(super) struct TrafficSample {
     pub(super) at: Instant,
     /// Round trip of the ssh connection.
     pub(super) ping: Duration,
@@ -56,7 +56,7 @@ pub(super) struct ThrottleDetector {
     /// The end of the latest trial, or the start.
     since: Instant,
     trials: u32,
-    previous: Option<Check>,
+    previous: Option<TrafficSample>,
     /// Bytes of the busier direction after `since`.
     delivered: u64,
     dropped: u64,
@@ -67,7 +67,7 @@ pub(super) struct ThrottleDetector {
 
 /// A race of the ssh connection against the rate that UDP had.
 #[derive(Debug, PartialEq)]
-pub(super) struct Trial {
+pub(super) struct SshTrial {
     /// In bytes per second.
     udp_rate: f64,
     /// A path wins when it is ahead by this time. So a trial delays the job by no more.
@@ -75,7 +75,7 @@ pub(super) struct Trial {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Winner {
+pub(super) enum TrialWinner {
     Ssh,
     Udp,
 }
@@ -96,7 +96,7 @@ impl ThrottleDetector {
 
     /// Records a check, and returns a trial if one is due. After a trial, call
     /// [`restart`](Self::restart).
-    pub(super) fn check(&mut self, check: Check) -> Option<Trial> {
+    pub(super) fn check(&mut self, check: TrafficSample) -> Option<SshTrial> {
         let previous = self.previous.replace(check)?;
         let own = increase(previous.own, check.own);
         let of_host = increase(previous.of_host, check.of_host);
@@ -127,7 +127,7 @@ impl ThrottleDetector {
             return None;
         }
         self.trials += 1;
-        Some(Trial { udp_rate, stake })
+        Some(SshTrial { udp_rate, stake })
     }
 
     /// Forgets the traffic so far, because the data has just returned to UDP.
@@ -136,14 +136,14 @@ impl ThrottleDetector {
     }
 }
 
-impl Trial {
+impl SshTrial {
     /// Returns the winner if there is one, after ssh has carried `bytes` in the time `elapsed`.
-    pub(super) fn winner(&self, bytes: u64, elapsed: Duration) -> Option<Winner> {
+    pub(super) fn winner(&self, bytes: u64, elapsed: Duration) -> Option<TrialWinner> {
         let lead = bytes as f64 / self.udp_rate - elapsed.as_secs_f64();
         if lead > self.stake.as_secs_f64() {
-            Some(Winner::Ssh)
+            Some(TrialWinner::Ssh)
         } else if -lead > self.stake.as_secs_f64() || elapsed > PATIENCE * self.stake {
-            Some(Winner::Udp)
+            Some(TrialWinner::Udp)
         } else {
             None
         }
@@ -186,8 +186,8 @@ mod tests {
             let own = if is_pull { SentTotals::default() } else { total };
             let of_host = if is_pull { total } else { SentTotals::default() };
             let at = start + second * SECOND;
-            if let Some(trial) = detector.check(Check { at, ping: PING, own, of_host }) {
-                assert_eq!(trial, Trial { udp_rate: each.delivered as f64, stake: MIN_STAKE });
+            if let Some(trial) = detector.check(TrafficSample { at, ping: PING, own, of_host }) {
+                assert_eq!(trial, SshTrial { udp_rate: each.delivered as f64, stake: MIN_STAKE });
                 begun.push(second);
                 detector.restart(at);
             }
@@ -225,15 +225,15 @@ mod tests {
 
     #[test]
     fn trial_ends_as_soon_as_a_path_is_clearly_ahead() {
-        let trial = Trial { udp_rate: 1e6, stake: MIN_STAKE };
+        let trial = SshTrial { udp_rate: 1e6, stake: MIN_STAKE };
         // Returns the winner and its millisecond, for this number of bytes per millisecond.
         let race = |rate: u64| {
             let winner = |ms| trial.winner(rate * ms, Duration::from_millis(ms));
             (1..).find_map(|ms| Some((winner(ms)?, ms))).unwrap()
         };
-        assert_eq!(race(0), (Winner::Udp, 251));
-        assert_eq!(race(1_000), (Winner::Udp, 2_001));
-        assert_eq!(race(1_300), (Winner::Ssh, 834));
-        assert_eq!(race(40_000), (Winner::Ssh, 7));
+        assert_eq!(race(0), (TrialWinner::Udp, 251));
+        assert_eq!(race(1_000), (TrialWinner::Udp, 2_001));
+        assert_eq!(race(1_300), (TrialWinner::Ssh, 834));
+        assert_eq!(race(40_000), (TrialWinner::Ssh, 7));
     }
 }

@@ -12,11 +12,11 @@ use octopii::internal::{DatagramPath, SentTotals};
 use octopii::rpc::ECHO;
 use tokio::time::{Instant, sleep};
 
-use super::path::{CHECK_INTERVAL, Path};
-use super::pings::{Pings, UDP_DELAY};
-use super::trial::{Check, ThrottleDetector, Trial, Winner};
+use super::path::{CHECK_INTERVAL, PathSelector};
+use super::pinger::{SshPinger, UDP_DELAY};
+use super::trial::{SshTrial, ThrottleDetector, TrafficSample, TrialWinner};
 use crate::channel::queue;
-use crate::compat::OlderHost;
+use crate::compat::LegacyThrottleDetector;
 use crate::event::Route;
 use crate::message::{Message, Pong};
 
@@ -26,78 +26,78 @@ const SILENT: Duration = Duration::from_millis(500);
 /// Interval at which a trial looks for its winner.
 const TRIAL_STEP: Duration = Duration::from_millis(20);
 
-impl Path<'_> {
+impl PathSelector<'_> {
     /// Waits until ssh is the better path than UDP to `addr`, and reports why.
     pub(super) async fn until_udp_loses(
         &self,
         mut addr: SocketAddr,
-        pings: &mut Pings<'_>,
+        pinger: &mut SshPinger<'_>,
     ) -> io::Result<()> {
         let mut detector = ThrottleDetector::new(Instant::now());
-        let mut older_host = OlderHost::default();
+        let mut legacy_detector = LegacyThrottleDetector::default();
         let mut was_silent = false;
         // The first check is the baseline, and shows whether the host knows trials.
-        detector.check(self.check(pings).await?.0);
+        detector.check(self.check(pinger).await?.0);
         loop {
             sleep(CHECK_INTERVAL).await;
-            if self.is_udp_silent(pings).await? {
+            if self.is_udp_silent(pinger).await? {
                 self.report(Route::SshAfterLoss);
                 // A firewall can pass the probes, and block QUIC.
-                if was_silent || !pings.knows_trials() {
+                if was_silent || !pinger.knows_trials() {
                     return Ok(());
                 }
                 was_silent = true;
-                self.set_path(DatagramPath::Trial, pings)?;
-                let Some(found) = self.find_udp(pings).await? else { return Ok(()) };
+                self.set_path(DatagramPath::Trial, pinger)?;
+                let Some(found) = self.find_udp(pinger).await? else { return Ok(()) };
                 addr = found;
                 self.report(Route::UdpAgain(addr));
             } else {
                 was_silent = false;
-                let (check, pong) = self.check(pings).await?;
+                let (check, pong) = self.check(pinger).await?;
                 if let Some(sending) = pong.sending
-                    && !pings.knows_trials()
-                    && older_host.is_throttled(sending, check.ping)
+                    && !pinger.knows_trials()
+                    && legacy_detector.is_throttled(sending, check.ping)
                 {
                     break;
                 }
 
                 let Some(trial) = detector.check(check) else { continue };
-                self.set_path(DatagramPath::Trial, pings)?;
-                if self.race(&trial).await == Winner::Ssh {
+                self.set_path(DatagramPath::Trial, pinger)?;
+                if self.race(&trial).await == TrialWinner::Ssh {
                     break;
                 }
             }
-            self.set_path(DatagramPath::Udp(addr), pings)?;
+            self.set_path(DatagramPath::Udp(addr), pinger)?;
             detector.restart(Instant::now());
         }
         self.report(Route::SshAfterThrottle);
         Ok(())
     }
 
-    async fn check(&self, pings: &mut Pings<'_>) -> io::Result<(Check, Pong)> {
+    async fn check(&self, pinger: &mut SshPinger<'_>) -> io::Result<(TrafficSample, Pong)> {
         let asked_at = Instant::now();
-        let pong = pings.ping().await?;
+        let pong = pinger.ping().await?;
         let at = Instant::now();
         let of_host = pong.sent.unwrap_or_default();
-        Ok((Check { at, ping: at - asked_at, own: self.sent(), of_host }, pong))
+        Ok((TrafficSample { at, ping: at - asked_at, own: self.sent(), of_host }, pong))
     }
 
-    async fn is_udp_silent(&self, pings: &mut Pings<'_>) -> io::Result<bool> {
+    async fn is_udp_silent(&self, pinger: &mut SshPinger<'_>) -> io::Result<bool> {
         // An older host leaves UDP for good, which a short pause does not justify.
-        let delay = if pings.knows_trials() { SILENT } else { UDP_DELAY };
+        let delay = if pinger.knows_trials() { SILENT } else { UDP_DELAY };
         let delivered = self.sent().delivered;
-        let rpc = self.host.common.node.rpc();
+        let rpc = self.host.context.node.rpc();
         let echo = rpc.call_raw(self.tunnel.addr, ECHO, Bytes::new(), self.request.silence());
         tokio::select! {
             biased;
             Ok(_) = echo => Ok(false),
-            overdue = pings.until_overdue(delay) => {
+            overdue = pinger.until_overdue(delay) => {
                 overdue.map(|()| self.sent().delivered == delivered)
             }
         }
     }
 
-    async fn race(&self, trial: &Trial) -> Winner {
+    async fn race(&self, trial: &SshTrial) -> TrialWinner {
         let before = self.delivered_bytes();
         // With a window full of dropped packets, ssh gets no data until a timer expires.
         let latest_start = Instant::now() + CHECK_INTERVAL;
@@ -116,7 +116,7 @@ impl Path<'_> {
     }
 
     fn sent(&self) -> SentTotals {
-        self.host.common.tunnels.sent_totals(self.tunnel.addr)
+        self.host.context.tunnels.sent_totals(self.tunnel.addr)
     }
 
     /// Returns the bytes that have arrived, in both directions.
@@ -126,12 +126,12 @@ impl Path<'_> {
     }
 
     /// Begins a trial, or returns to UDP.
-    fn set_path(&self, path: DatagramPath, pings: &Pings<'_>) -> io::Result<()> {
-        if pings.knows_trials() {
+    fn set_path(&self, path: DatagramPath, pinger: &SshPinger<'_>) -> io::Result<()> {
+        if pinger.knows_trials() {
             let news = if path == DatagramPath::Trial { Message::Try } else { Message::Return };
             queue(&self.tunnel.pipe, &news)?;
         }
-        self.host.common.tunnels.set_path(self.tunnel.addr, path);
+        self.host.context.tunnels.set_path(self.tunnel.addr, path);
         Ok(())
     }
 }

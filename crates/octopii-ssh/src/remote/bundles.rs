@@ -13,18 +13,18 @@ use octopii::transfer::{
 };
 use octopii_vfs::DirHandle;
 
-use super::limits::Limits;
+use super::limits::PermitEnforcer;
 use crate::node::NOT_REQUESTED;
 
 #[derive(Debug, Clone)]
-pub(super) struct ClientBundles {
+pub(super) struct BundlePolicy {
     pub(super) client: NodeId,
     pub(super) dir: PathBuf,
     pub(super) archive: bool,
-    pub(super) limits: Option<Arc<Limits>>,
+    pub(super) limits: Option<Arc<PermitEnforcer>>,
 }
 
-impl TreePolicy for ClientBundles {
+impl TreePolicy for BundlePolicy {
     fn accept(&self, offer: &TreeOffer) -> Result<TreeDestination, Refusal> {
         if offer.peer.node_id != self.client || offer.dry_run {
             return Err(Refusal::rejected(NOT_REQUESTED));
@@ -48,13 +48,13 @@ impl TreePolicy for ClientBundles {
     }
 }
 
-impl AcceptedNames for ClientBundles {
+impl AcceptedNames for BundlePolicy {
     fn accepts(&self, name: &OsStr) -> bool {
         self.limits.as_ref().is_none_or(|limits| limits.permits_file(name))
     }
 }
 
-impl SharedRoot for ClientBundles {
+impl SharedRoot for BundlePolicy {
     fn is_new(&self) -> bool {
         false
     }

@@ -12,9 +12,9 @@ use octopii::transfer::{
 use octopii::{NodeBuilder, NodeId, TransferError};
 use tempfile::TempDir;
 
-use super::bundles::ClientBundles;
+use super::bundles::BundlePolicy;
 use super::destination::InboxDir;
-use super::limits::Limits;
+use super::limits::PermitEnforcer;
 use crate::message::Consent;
 use crate::node::NOT_REQUESTED;
 
@@ -25,19 +25,24 @@ pub(super) fn install(
     dir: &InboxDir,
     client: NodeId,
     consent: Consent,
-    limits: Option<Limits>,
+    limits: Option<PermitEnforcer>,
 ) -> NodeBuilder {
     let Consent { delete, force, archive, dry_run } = consent;
     let limits = limits.map(Arc::new);
 
     // Anyone who can log in can already change these files, so they are replaced without an option.
     let inbox = InboxPolicy::new(dir.path()).existing(Existing::Replace).privileged(archive);
-    let files =
-        ClientFiles { client, dry_run, limits: limits.clone(), inbox, name: dir.file_name.clone() };
+    let files = ClientFilePolicy {
+        client,
+        dry_run,
+        limits: limits.clone(),
+        inbox,
+        name: dir.file_name.clone(),
+    };
 
     if !dry_run && dir.file_name.is_none() {
         let bundles =
-            ClientBundles { client, dir: dir.path().to_owned(), archive, limits: limits.clone() };
+            BundlePolicy { client, dir: dir.path().to_owned(), archive, limits: limits.clone() };
         builder = builder.receive_trees(BUNDLE, bundles);
     }
 
@@ -46,7 +51,7 @@ pub(super) fn install(
         .links(limits.as_ref().is_none_or(|limits| limits.links))
         .delete(delete)
         .privileged(archive);
-    let trees = ClientTrees {
+    let trees = ClientTreePolicy {
         client,
         force,
         dry_run,
@@ -61,16 +66,16 @@ pub(super) fn install(
 }
 
 /// An inbox for the files of the client alone. The other hosts have certificates too.
-struct ClientFiles {
+struct ClientFilePolicy {
     client: NodeId,
     dry_run: bool,
-    limits: Option<Arc<Limits>>,
+    limits: Option<Arc<PermitEnforcer>>,
     inbox: InboxPolicy,
     /// Replaces the name of the offer.
     name: Option<String>,
 }
 
-impl ReceivePolicy for ClientFiles {
+impl ReceivePolicy for ClientFilePolicy {
     fn accept(&self, offer: &Offer) -> Result<Destination, Refusal> {
         if offer.peer.node_id != self.client {
             return Err(Refusal::rejected(NOT_REQUESTED));
@@ -97,19 +102,19 @@ impl ReceivePolicy for ClientFiles {
 }
 
 /// The same for directories.
-struct ClientTrees {
+struct ClientTreePolicy {
     client: NodeId,
     force: bool,
     dry_run: bool,
     archive: bool,
-    limits: Option<Arc<Limits>>,
+    limits: Option<Arc<PermitEnforcer>>,
     inbox: TreeInbox,
     /// The destination and the directories above it, as far as they were missing.
     missing: Vec<PathBuf>,
     _stand_in: Option<Arc<TempDir>>,
 }
 
-impl TreePolicy for ClientTrees {
+impl TreePolicy for ClientTreePolicy {
     fn accept(&self, offer: &TreeOffer) -> Result<TreeDestination, Refusal> {
         if offer.peer.node_id != self.client || offer.dry_run != self.dry_run {
             return Err(Refusal::rejected(NOT_REQUESTED));

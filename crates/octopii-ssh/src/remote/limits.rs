@@ -15,8 +15,8 @@ use crate::node::NOT_REQUESTED;
 use crate::permits::{Permit, Permits};
 
 #[derive(Debug)]
-pub(super) struct Limits {
-    items: BTreeMap<OsString, Item>,
+pub(super) struct PermitEnforcer {
+    items: BTreeMap<OsString, PermittedItem>,
     pub(super) links: bool,
     max_delete: Option<u64>,
     /// Whether `max_delete` is for all transfers of a directory together. A source host could
@@ -26,7 +26,7 @@ pub(super) struct Limits {
 }
 
 #[derive(Debug)]
-struct Item {
+struct PermittedItem {
     /// Position among the permits.
     position: usize,
     /// `None` for a file.
@@ -34,13 +34,13 @@ struct Item {
     removed: AtomicU64,
 }
 
-impl Limits {
+impl PermitEnforcer {
     pub(super) fn decode(job: &[u8]) -> Result<Self, Error> {
         let permits: Permits = Bincode::decode(job).map_err(Error::failed)?;
         let mut items = BTreeMap::new();
         for (position, Permit { name, exclude, removed }) in permits.items.into_iter().enumerate() {
             let exclude = exclude.map(Exclude::from);
-            items.insert(name, Item { position, exclude, removed: removed.into() });
+            items.insert(name, PermittedItem { position, exclude, removed: removed.into() });
         }
 
         Ok(Self {
@@ -67,7 +67,7 @@ impl Limits {
     /// Fails unless a directory can have this name.
     pub(super) fn check_directory(&self, name: &Path) -> Result<(), Refusal> {
         match self.item(name) {
-            Some(Item { exclude: Some(_), .. }) => Ok(()),
+            Some(PermittedItem { exclude: Some(_), .. }) => Ok(()),
             _ => Err(Refusal::rejected(NOT_REQUESTED)),
         }
     }
@@ -93,7 +93,7 @@ impl Limits {
     /// continues the count. It uses standard error, because the source host can break the frames.
     /// Blocks.
     pub(super) fn report_removals(&self, name: &Path) {
-        let Some(Item { position, removed, .. }) = self.item(name) else { return };
+        let Some(PermittedItem { position, removed, .. }) = self.item(name) else { return };
         let removed = removed.load(Relaxed);
         if removed == 0 {
             return;
@@ -107,7 +107,7 @@ impl Limits {
         }
     }
 
-    fn item(&self, name: impl AsRef<OsStr>) -> Option<&Item> {
+    fn item(&self, name: impl AsRef<OsStr>) -> Option<&PermittedItem> {
         self.items.get(name.as_ref())
     }
 }

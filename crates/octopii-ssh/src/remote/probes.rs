@@ -8,7 +8,7 @@ use octopii::internal::Probe;
 use octopii::network::Tunnels;
 use tokio::sync::mpsc;
 
-use crate::candidates::Candidates;
+use crate::candidates::CandidateAddrs;
 use crate::message::SourceHost;
 use crate::node::client_address;
 use crate::probe::{MAX_KNOCKS, ProbeKind, ProbeTokens};
@@ -36,22 +36,22 @@ pub(super) async fn answer(
 
 /// Sends the first datagram to the command or the source host, so that the firewall of this host
 /// admits the replies.
-pub(super) struct Knocker {
+pub(super) struct HolePuncher {
     tunnels: Tunnels,
     tokens: ProbeTokens,
     /// A knock cannot name another address than these.
-    targets: Option<Candidates>,
+    targets: Option<CandidateAddrs>,
     knocks: u32,
 }
 
-impl Knocker {
+impl HolePuncher {
     /// Without a `source`, knocks at the address from which sshd says that the login came.
     pub(super) fn new(tunnels: Tunnels, tokens: ProbeTokens, source: Option<&SourceHost>) -> Self {
         let targets = match source {
             Some(SourceHost { name, ip }) => {
-                ip.map(|ip| Candidates::look_up(name.clone(), (ip, 0).into()))
+                ip.map(|ip| CandidateAddrs::look_up(name.clone(), (ip, 0).into()))
             }
-            None => client_address().map(|ip| Candidates::only((ip, 0).into())),
+            None => client_address().map(|ip| CandidateAddrs::only((ip, 0).into())),
         };
         Self { tunnels, tokens, targets, knocks: 0 }
     }
@@ -61,7 +61,7 @@ impl Knocker {
             return;
         }
         self.knocks += 1;
-        for target in self.targets.iter().flat_map(Candidates::known) {
+        for target in self.targets.iter().flat_map(CandidateAddrs::known) {
             self.tokens.send(&self.tunnels, ProbeKind::Knock, SocketAddr::new(target.ip(), port));
         }
     }

@@ -14,13 +14,13 @@ use crate::paths::shell::{WILDCARDS, expand_home};
 
 /// The shared paths of one login.
 #[derive(Default)]
-pub(super) struct Shares {
+pub(super) struct SharedPaths {
     by_name: BTreeMap<String, PathBuf>,
     /// How the command fetches each of the typed paths, as far as they are shared.
     pub(super) fetched: Vec<String>,
 }
 
-impl Shares {
+impl SharedPaths {
     /// Shares at least the first of the `typed` paths. Ends before a further one that cannot be
     /// shared, which the command then asks for with another login.
     pub(super) fn find<'a>(typed: impl Iterator<Item = &'a OsString>) -> Result<Self, Error> {

@@ -6,19 +6,19 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::jobs::Jobs;
-use crate::channel::Channel;
+use crate::channel::SshChannel;
 use crate::delegation::Delegation;
 use crate::error::Error;
 use crate::message::SILENCE;
 use crate::signals::Stop;
-use crate::streams::Streams;
+use crate::streams::StreamMultiplexer;
 
 /// Time for the transfers to stop. They can hang on a dead file system.
 const STOP_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Runs the job of the command, until the connection ends or a signal arrives.
-pub(super) async fn serve(channel: Channel, jobs: &dyn Jobs, stop: Stop) -> Result<(), Error> {
-    let (streams, mut job) = Streams::new();
+pub(super) async fn serve(channel: SshChannel, jobs: &dyn Jobs, stop: Stop) -> Result<(), Error> {
+    let (streams, mut job) = StreamMultiplexer::new();
     let carrying = streams.clone().carry(channel, SILENCE, None);
     let mut working = pin!(async {
         let delegation = Delegation::receive(&mut job, streams).await?;

@@ -14,11 +14,11 @@ use tokio::time::Instant;
 use super::destination::InboxDir;
 use super::inbox;
 use super::jobs::Jobs;
-use super::limits::Limits;
-use super::shares::Shares;
+use super::limits::PermitEnforcer;
+use super::shares::SharedPaths;
 use crate::error::Error;
 use crate::message::{Request, Started, Task};
-use crate::node::{self, Network, TemporaryNode};
+use crate::node::{self, NodeNetworkConfig, TemporaryNode};
 use crate::paths::advice;
 use crate::paths::shell::expand_home;
 
@@ -28,10 +28,10 @@ const HANDOVER: Duration = Duration::from_secs(5);
 const HANDOVER_CHECK: Duration = Duration::from_millis(50);
 
 /// A task with its paths. These are prepared once, even if the node needs a second start.
-struct Assignment<'a> {
+struct PreparedTask<'a> {
     request: &'a Request,
     task: Task,
-    shares: Shares,
+    shares: SharedPaths,
     destination: InboxDir,
     jobs: &'a dyn Jobs,
     /// Set when the node runs.
@@ -54,9 +54,9 @@ pub(super) async fn start(
     let identity = Identity::from_pem(&request.identity).map_err(Error::failed)?;
 
     let typed = [&request.path].into_iter().chain(&request.more);
-    let mut shares = Shares::default();
+    let mut shares = SharedPaths::default();
     if matches!(task, Task::Share { .. }) {
-        shares = Shares::find(typed.clone())?;
+        shares = SharedPaths::find(typed.clone())?;
     }
     warn_of_links(task, typed.take(shares.fetched.len().max(1)));
 
@@ -69,7 +69,7 @@ pub(super) async fn start(
         destination = InboxDir::prepare(&request.path, file, consent.dry_run)?;
     }
 
-    let assignment = Assignment {
+    let prepared = PreparedTask {
         request,
         task,
         shares,
@@ -78,24 +78,31 @@ pub(super) async fn start(
         node: Arc::default(),
         answer: OnceLock::new(),
     };
-    let permit = |builder| assignment.permit(builder);
-    let network =
-        Network { bind, listens: true, tunnels, is_tcp: request.tcp, silence: request.silence() };
+    let permit = |builder| prepared.permit(builder);
+    let network = NodeNetworkConfig {
+        bind,
+        listens: true,
+        tunnels,
+        is_tcp: request.tcp,
+        silence: request.silence(),
+    };
     let mut local = node::start(runtime, identity.clone(), network, &permit).await;
     if local.is_err() && bind.port() != 0 {
         // A simultaneous command can have taken the port since the check, or another program has it
         // for TCP.
         let free = SocketAddr::new(bind.ip(), 0);
-        local = node::start(runtime, identity, Network { bind: free, ..network }, &permit).await;
+        local =
+            node::start(runtime, identity, NodeNetworkConfig { bind: free, ..network }, &permit)
+                .await;
     }
     let local = local?;
 
     if request.bulk {
         local.node().set_bulk_route(BulkRoute::Listen);
     }
-    assignment.node.get_or_init(|| local.node().clone());
+    prepared.node.get_or_init(|| local.node().clone());
 
-    let mut answers = assignment.shares.fetched.into_iter().chain(assignment.answer.into_inner());
+    let mut answers = prepared.shares.fetched.into_iter().chain(prepared.answer.into_inner());
     let started = Started {
         addr: local.node().local_addr(),
         is_known: login_ip.is_some(),
@@ -106,7 +113,7 @@ pub(super) async fn start(
     Ok((local, started))
 }
 
-impl Assignment<'_> {
+impl PreparedTask<'_> {
     fn permit(&self, builder: NodeBuilder) -> Result<NodeBuilder, Error> {
         let Request { client, job, path, .. } = self.request;
         let node = Arc::clone(&self.node);
@@ -115,7 +122,7 @@ impl Assignment<'_> {
                 Ok(inbox::install(builder, &self.destination, *client, consent, None))
             }
             Task::ReceiveFrom(consent) => {
-                let limits = Some(Limits::decode(job)?);
+                let limits = Some(PermitEnforcer::decode(job)?);
                 Ok(inbox::install(builder, &self.destination, *client, consent, limits))
             }
             Task::Share { archive, copied } => {

@@ -14,7 +14,7 @@ use tokio::io::DuplexStream;
 use super::*;
 use crate::delegation::Delegation;
 use crate::message::Consent;
-use crate::node::{self, Network};
+use crate::node::{self, NodeNetworkConfig};
 use crate::permits::{Permit, Permits};
 
 /// The tests give no task with a job.
@@ -120,7 +120,7 @@ impl Scene {
     async fn node(&self, authority: &ClusterAuthority, id: NodeId) -> OctopiiNode {
         let (identity, bind) =
             (authority.issue_as(id, PeerRole::Client).unwrap(), ([127, 0, 0, 1], 0).into());
-        let network = Network {
+        let network = NodeNetworkConfig {
             bind,
             listens: false,
             tunnels: &Tunnels::default(),

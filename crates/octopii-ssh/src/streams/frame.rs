@@ -6,7 +6,7 @@ const CREDIT: u8 = 3;
 const CLOSE: u8 = 4;
 
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Action<'a> {
+pub(super) enum StreamAction<'a> {
     Open,
     Data(&'a [u8]),
     /// Frees this part of the window.
@@ -14,24 +14,24 @@ pub(super) enum Action<'a> {
     Close,
 }
 
-pub(super) fn encode(stream: u32, action: Action<'_>) -> Vec<u8> {
+pub(super) fn encode(stream: u32, action: StreamAction<'_>) -> Vec<u8> {
     let (first, rest): (u8, &[u8]) = match action {
-        Action::Open => (OPEN, &[]),
-        Action::Data(content) => (DATA, content),
-        Action::Credit(bytes) => (CREDIT, &bytes.to_le_bytes()),
-        Action::Close => (CLOSE, &[]),
+        StreamAction::Open => (OPEN, &[]),
+        StreamAction::Data(content) => (DATA, content),
+        StreamAction::Credit(bytes) => (CREDIT, &bytes.to_le_bytes()),
+        StreamAction::Close => (CLOSE, &[]),
     };
     [&[first], &stream.to_le_bytes()[..], rest].concat()
 }
 
-pub(super) fn decode(body: &[u8]) -> Option<(u32, Action<'_>)> {
+pub(super) fn decode(body: &[u8]) -> Option<(u32, StreamAction<'_>)> {
     let (first, rest) = body.split_first()?;
     let (stream, rest) = rest.split_first_chunk()?;
     let action = match (*first, rest) {
-        (OPEN, []) => Action::Open,
-        (DATA, content) => Action::Data(content),
-        (CREDIT, bytes) => Action::Credit(u32::from_le_bytes(bytes.try_into().ok()?)),
-        (CLOSE, []) => Action::Close,
+        (OPEN, []) => StreamAction::Open,
+        (DATA, content) => StreamAction::Data(content),
+        (CREDIT, bytes) => StreamAction::Credit(u32::from_le_bytes(bytes.try_into().ok()?)),
+        (CLOSE, []) => StreamAction::Close,
         _ => return None,
     };
     Some((u32::from_le_bytes(*stream), action))

@@ -11,20 +11,20 @@ struct CommandEnd {
     carrying: JoinHandle<io::Result<()>>,
 }
 
-fn channel(stream: DuplexStream) -> Channel {
+fn channel(stream: DuplexStream) -> SshChannel {
     let (reader, writer) = tokio::io::split(stream);
-    Channel::new(reader, writer)
+    SshChannel::new(reader, writer)
 }
 
 fn command_end() -> (CommandEnd, DuplexStream) {
     let (own, raw) = tokio::io::duplex(4096);
-    let (streams, job) = Streams::new();
-    let (acceptor, accepted) = Acceptor::new(8);
+    let (streams, job) = StreamMultiplexer::new();
+    let (acceptor, accepted) = StreamAcceptor::new(8);
     let carrying = tokio::spawn(streams.carry(channel(own), PATIENCE, Some(acceptor)));
     (CommandEnd { job, accepted, carrying }, raw)
 }
 
-fn frame(id: u32, action: Action<'_>) -> Vec<u8> {
+fn frame(id: u32, action: StreamAction<'_>) -> Vec<u8> {
     let mut encoded = Vec::new();
     pipe::encode(Kind::Job, &frame::encode(id, action), &mut encoded).unwrap();
     encoded
@@ -33,7 +33,7 @@ fn frame(id: u32, action: Action<'_>) -> Vec<u8> {
 #[tokio::test]
 async fn an_unread_stream_holds_up_no_other_one_and_loses_nothing() {
     let (mut command, raw) = command_end();
-    let (source, mut job) = Streams::new();
+    let (source, mut job) = StreamMultiplexer::new();
     tokio::spawn(source.clone().carry(channel(raw), PATIENCE, None));
 
     let content = Vec::from_iter(0..251_u8).repeat((3 * WINDOW).div_ceil(251));
@@ -56,7 +56,7 @@ async fn an_unread_stream_holds_up_no_other_one_and_loses_nothing() {
 #[tokio::test]
 async fn the_end_of_the_connection_ends_streams_behind_their_last_bytes() {
     let (mut command, mut raw) = command_end();
-    raw.write_all(&frame(JOB, Action::Data(b"last"))).await.unwrap();
+    raw.write_all(&frame(JOB, StreamAction::Data(b"last"))).await.unwrap();
     drop(raw);
 
     let mut received = Vec::new();
@@ -67,14 +67,14 @@ async fn the_end_of_the_connection_ends_streams_behind_their_last_bytes() {
 #[tokio::test]
 async fn a_source_host_cannot_fill_the_memory() {
     for frames in [
-        frame(JOB, Action::Data(&[0; PIECE])).repeat(2 * WINDOW / PIECE),
-        frame(JOB, Action::Data(&[0])).repeat(4 * WINDOW / PIECE_COST),
-        (1..20).flat_map(|id| frame(id, Action::Open)).collect(),
+        frame(JOB, StreamAction::Data(&[0; PIECE])).repeat(2 * WINDOW / PIECE),
+        frame(JOB, StreamAction::Data(&[0])).repeat(4 * WINDOW / PIECE_COST),
+        (1..20).flat_map(|id| frame(id, StreamAction::Open)).collect(),
         (1..20)
-            .flat_map(|id| [frame(id, Action::Open), frame(id, Action::Close)].concat())
+            .flat_map(|id| [frame(id, StreamAction::Open), frame(id, StreamAction::Close)].concat())
             .collect(),
-        frame(JOB, Action::Open),
-        frame(JOB, Action::Credit(1)),
+        frame(JOB, StreamAction::Open),
+        frame(JOB, StreamAction::Credit(1)),
     ] {
         let (command, mut raw) = command_end();
         let _writing = tokio::spawn(async move { (raw.write_all(&frames).await, raw) });

@@ -12,17 +12,17 @@ const FIRST_PAUSE: Duration = Duration::from_millis(250);
 pub(super) const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 
 /// The pause doubles until a login lasts for the longest one.
-pub(super) struct Pauses {
+pub(super) struct LoginBackoff {
     next: Duration,
 }
 
-impl Default for Pauses {
+impl Default for LoginBackoff {
     fn default() -> Self {
         Self { next: FIRST_PAUSE }
     }
 }
 
-impl Pauses {
+impl LoginBackoff {
     /// Returns the pause after a login that has `lasted` this long.
     pub(super) fn after(&mut self, lasted: Duration) -> Duration {
         let pause = if lasted > LONGEST_PAUSE { FIRST_PAUSE } else { self.next };

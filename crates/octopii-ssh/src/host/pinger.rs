@@ -20,13 +20,13 @@ pub(super) const UDP_DELAY: Duration = Duration::from_secs(3);
 /// Number of pings that the host must answer before an answer over UDP is overdue.
 const OVERDUE_PINGS: u32 = 6;
 
-pub(super) struct Pings<'a> {
+pub(super) struct SshPinger<'a> {
     pipe: &'a Pipe,
     latest: watch::Receiver<Pong>,
     sent: u64,
 }
 
-impl<'a> Pings<'a> {
+impl<'a> SshPinger<'a> {
     pub(super) fn new(pipe: &'a Pipe, latest: watch::Receiver<Pong>) -> Self {
         Self { pipe, latest, sent: 0 }
     }

@@ -43,7 +43,7 @@ const PROCESSORS: [Processor; 2] = [
 ];
 
 /// This version of Octopii, for another processor.
-pub(super) struct OtherProgram {
+pub(super) struct CrossArchProgram {
     pub(super) path: PathBuf,
     /// The content of the file, in the format of gzip.
     pub(super) compressed: Vec<u8>,
@@ -52,7 +52,7 @@ pub(super) struct OtherProgram {
 
 /// Why there is no program for a processor. The text includes the next step.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Unavailable {
+pub(super) enum ProgramLookupError {
     #[error(
         "the local octopii binary does not run on Linux {}: install an Octopii package on this \
          machine, because the packages include a binary to upload to such hosts. Or set \
@@ -69,10 +69,10 @@ pub(super) enum Unavailable {
     )]
     Directory { dir: PathBuf, cause: io::Error },
     #[error(
-        "{} {flaw}: replace it with the file from {PACKAGE_DIR} in an Octopii {VERSION} package",
+        "{} {reason}: replace it with the file from {PACKAGE_DIR} in an Octopii {VERSION} package",
         path.display()
     )]
-    File { path: PathBuf, flaw: Flaw },
+    File { path: PathBuf, reason: ProgramFileError },
     #[error(
         "cannot upload Octopii: {} belongs to another user, who could use it to run anything on \
          the host. If you trust that user and want to allow the upload, set {DIR_VARIABLE} to the \
@@ -84,7 +84,7 @@ pub(super) enum Unavailable {
 
 /// What is wrong with the file of a program.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Flaw {
+pub(super) enum ProgramFileError {
     #[error("cannot be read ({0})")]
     Unreadable(#[from] io::Error),
     #[error("is not a regular file")]
@@ -116,57 +116,59 @@ impl Processor {
     }
 }
 
-impl OtherProgram {
-    pub(super) fn load(processor: Processor) -> Result<Self, Unavailable> {
+impl CrossArchProgram {
+    pub(super) fn load(processor: Processor) -> Result<Self, ProgramLookupError> {
         let path = match std::env::var_os(DIR_VARIABLE).filter(|dir| !dir.is_empty()) {
             Some(dir) => find_in_named_dir(dir.into(), processor)?,
             None => find_in_package(processor)?,
         };
-        Self::read(&path, processor).map_err(|flaw| Unavailable::File { path, flaw })
+        Self::read(&path, processor).map_err(|reason| ProgramLookupError::File { path, reason })
     }
 
-    fn read(path: &Path, processor: Processor) -> Result<Self, Flaw> {
+    fn read(path: &Path, processor: Processor) -> Result<Self, ProgramFileError> {
         // Opening a pipe would wait for its writer.
         if !fs::metadata(path)?.is_file() {
-            return Err(Flaw::NotRegular);
+            return Err(ProgramFileError::NotRegular);
         }
-        let compressed = read_limited(File::open(path)?)?.ok_or(Flaw::TooLarge)?;
+        let compressed = read_limited(File::open(path)?)?.ok_or(ProgramFileError::TooLarge)?;
         let plain = read_limited(MultiGzDecoder::new(&compressed[..]));
-        let plain = plain.map_err(Flaw::Compression)?.ok_or(Flaw::TooLarge)?;
+        let plain =
+            plain.map_err(ProgramFileError::Compression)?.ok_or(ProgramFileError::TooLarge)?;
 
         // The table of sections is at the end, so this also detects a truncated program.
-        let elf = ElfBytes::<AnyEndian>::minimal_parse(&plain).map_err(|_| Flaw::NoProgram)?;
+        let elf = ElfBytes::<AnyEndian>::minimal_parse(&plain)
+            .map_err(|_| ProgramFileError::NoProgram)?;
         if elf.ehdr.e_machine != processor.elf_machine {
-            return Err(Flaw::OtherProcessor(processor));
+            return Err(ProgramFileError::OtherProcessor(processor));
         }
-        let version = version_of(&plain).ok_or(Flaw::NoVersion)?;
+        let version = version_of(&plain).ok_or(ProgramFileError::NoVersion)?;
         if version != VERSION {
-            return Err(Flaw::OtherVersion(version));
+            return Err(ProgramFileError::OtherVersion(version));
         }
         Ok(Self { path: path.to_owned(), compressed, plain })
     }
 }
 
-fn find_in_named_dir(dir: PathBuf, processor: Processor) -> Result<PathBuf, Unavailable> {
+fn find_in_named_dir(dir: PathBuf, processor: Processor) -> Result<PathBuf, ProgramLookupError> {
     // With the final dot, a file is an error too.
     match fs::metadata(dir.join(".")) {
         Ok(_) => Ok(dir.join(processor.file_name())),
-        Err(cause) => Err(Unavailable::Directory { dir, cause }),
+        Err(cause) => Err(ProgramLookupError::Directory { dir, cause }),
     }
 }
 
-fn find_in_package(processor: Processor) -> Result<PathBuf, Unavailable> {
+fn find_in_package(processor: Processor) -> Result<PathBuf, ProgramLookupError> {
     for bin in names_of_own_dir() {
         let Some(prefix) = bin.parent() else { continue };
         let path = prefix.join(PACKAGE_DIR).join(processor.file_name());
         match foreign_part(&path) {
             Ok(None) => return Ok(path),
-            Ok(Some(part)) => return Err(Unavailable::OtherOwner(part.to_owned())),
+            Ok(Some(part)) => return Err(ProgramLookupError::OtherOwner(part.to_owned())),
             Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-            Err(e) => return Err(Unavailable::File { path, flaw: e.into() }),
+            Err(e) => return Err(ProgramLookupError::File { path, reason: e.into() }),
         }
     }
-    Err(Unavailable::NotInstalled(processor))
+    Err(ProgramLookupError::NotInstalled(processor))
 }
 
 /// Returns the directory of this program, and then the symlinks to it that the user may have used.
