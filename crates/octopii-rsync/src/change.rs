@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::flags::{Class, Flags};
+use super::flags::{EntryClass, Flags};
 
 /// Gets the changes of a run in rsync's order, with the removals last. It runs on blocking threads.
-pub(super) type Report = Arc<dyn Fn(Change) + Send + Sync>;
+pub(super) type ChangeCallback = Arc<dyn Fn(Change) + Send + Sync>;
 
 /// An event at the destination. Entries that fail are not among them: the sending end knows these
 /// best.
@@ -55,20 +55,20 @@ pub(crate) struct Item {
 
 impl Item {
     /// Returns an item without metadata.
-    pub(super) fn new(flags: Flags, path: &Path, class: Class) -> Self {
+    pub(super) fn new(flags: Flags, path: &Path, class: EntryClass) -> Self {
         let mut path =
             if path == "" { b".".to_vec() } else { path.as_os_str().as_bytes().to_vec() };
-        if class == Class::Directory {
+        if class == EntryClass::Directory {
             path.push(b'/');
         }
         Self { flags, path, link: Vec::new(), size: 0, mode: 0, modified: 0, owner: (0, 0) }
     }
 }
 
-/// A number of entries for each [`Class`].
+/// A number of entries for each [`EntryClass`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub(super) struct Counts([u64; Class::ALL.len()]);
+pub(super) struct Counts([u64; EntryClass::ALL.len()]);
 
 impl Counts {
     pub(super) fn total(self) -> u64 {
@@ -76,16 +76,16 @@ impl Counts {
     }
 }
 
-impl Index<Class> for Counts {
+impl Index<EntryClass> for Counts {
     type Output = u64;
 
-    fn index(&self, class: Class) -> &u64 {
+    fn index(&self, class: EntryClass) -> &u64 {
         &self.0[class as usize]
     }
 }
 
-impl IndexMut<Class> for Counts {
-    fn index_mut(&mut self, class: Class) -> &mut u64 {
+impl IndexMut<EntryClass> for Counts {
+    fn index_mut(&mut self, class: EntryClass) -> &mut u64 {
         &mut self.0[class as usize]
     }
 }

@@ -2,7 +2,7 @@
 
 /// One item of `--chmod`, such as `Dg+s` or `F644`.
 #[derive(Debug, Default)]
-pub(super) struct Chmod {
+pub(super) struct ChmodRule {
     /// `Some(true)` for directories only, `Some(false)` for all other entries.
     only_dirs: Option<bool>,
     clears: u32,
@@ -16,7 +16,7 @@ pub(super) struct Chmod {
     copy: (u32, u32),
 }
 
-impl Chmod {
+impl ChmodRule {
     pub(super) fn parse(item: &str, umask: u32) -> Option<Self> {
         let rest = item.strip_prefix(['D', 'F']);
         let only_dirs = rest.map(|_| item.starts_with('D'));
@@ -78,7 +78,7 @@ mod tests {
             ("Fgo-rx", [0o4700, 0o600, 0o755]),
             ("D00750", [0o4751, 0o600, 0o750]),
         ] {
-            let chmod = Chmod::parse(item, 0o22).unwrap();
+            let chmod = ChmodRule::parse(item, 0o22).unwrap();
             let apply = |(mode, is_directory)| chmod.apply(mode, mode, is_directory);
             assert_eq!(
                 [(0o4751, false), (0o600, false), (0o755, true)].map(apply),
@@ -87,7 +87,7 @@ mod tests {
             );
         }
         for item in ["", "D", "8", "17777", "u+r-w", "q+r", "u+q"] {
-            assert!(Chmod::parse(item, 0o22).is_none(), "{item}");
+            assert!(ChmodRule::parse(item, 0o22).is_none(), "{item}");
         }
     }
 }

@@ -5,25 +5,25 @@
 //!
 //! 1. [`skip`]: do the options leave it out?
 //! 2. [`metadata`]: which mode, owner, time and attributes does it get?
-//! 3. [`survey`] and [`compare`]: how do the existing entry and those of `--link-dest` differ from
+//! 3. [`context`] and [`compare`]: how do the existing entry and those of `--link-dest` differ from
 //!    that? With `-H`, [`hard_links`] knows its other names.
 //! 4. [`choice`]: is it kept, linked or stored?
 //! 5. [`itemize`]: what does `-i` print?
 //!
-//! With `-H`, a scan precedes the copy (see [`Pass`]), and only the first name of a file takes
-//! step 4.
+//! With `-H`, a scan precedes the copy (see [`TransferPass`]), and only the first name of a file
+//! takes step 4.
 
 mod choice;
 mod compare;
+mod context;
 mod decision;
 mod entry;
 mod hard_links;
 mod itemize;
 mod metadata;
+mod multi_link_files;
 mod own_files;
-mod shared_files;
 mod skip;
-mod survey;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::ffi::OsStrExt;
@@ -39,21 +39,21 @@ use octopii::transfer::{Digest, FailureCode, Refusal, TreeDestination, TreeOffer
 use octopii_vfs::{DirHandle, EntryKind, RealVfs, Status, Vfs};
 use parking_lot::Mutex;
 
-use self::compare::Snapshot;
-use self::decision::Decided;
-use self::entry::Entry;
+use self::compare::LinkDestDir;
+use self::decision::EntryDecision;
+use self::entry::ListedEntry;
 use self::hard_links::HardLinks;
 use self::metadata::MetadataRules;
-use self::shared_files::SharedFiles;
-use super::change::{Change, Item, Report, Totals};
+use self::multi_link_files::MultiLinkFiles;
+use super::change::{Change, ChangeCallback, Item, Totals};
 use super::error::Error;
-use super::flags::{Class, Flags};
-use super::keep::Keep;
+use super::flags::{EntryClass, Flags};
+use super::keep::DestinationLayers;
 use super::links;
 use super::options::Options;
-use super::scope::Scope;
+use super::scope::TransferScope;
 
-/// The `meta` of a transfer that precedes the copy, and stores nothing. See [`Pass`].
+/// The `meta` of a transfer that precedes the copy, and stores nothing. See [`TransferPass`].
 pub(super) const FIRST_PASS: &[u8] = b"prelude";
 
 /// The name of such a transfer if it lists all files. Version 0.1.3 ignores the name.
@@ -63,18 +63,18 @@ pub(super) const FULL_SCAN: &str = "rsync-all";
 pub(super) struct Destination {
     rules: Arc<MetadataRules>,
     dir: PathBuf,
-    scope: Scope,
-    report: Report,
+    scope: TransferScope,
+    report: ChangeCallback,
     /// Lines to report when the first transfer begins.
     notices: Vec<String>,
-    snapshots: OnceLock<Vec<Snapshot>>,
-    state: Mutex<State>,
-    keep: Mutex<Keep>,
+    snapshots: OnceLock<Vec<LinkDestDir>>,
+    state: Mutex<DestinationState>,
+    keep: Mutex<DestinationLayers>,
 }
 
 /// The purpose of a transfer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum Pass {
+enum TransferPass {
     /// Finds the existing names of hard links. A single pass would learn the later names too late.
     Scan,
     /// Also removes what the source lacks, before the copy needs the space.
@@ -85,29 +85,29 @@ enum Pass {
 
 /// The report of an entry, which waits until all earlier entries are done.
 #[derive(Debug)]
-struct Waiting {
+struct PendingChange {
     change: Change,
     is_done: bool,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct DestinationState {
     /// Whether the run has created the directory, and no transfer into it has ended yet.
     is_new: bool,
     real_dir: PathBuf,
     /// Where this command keeps its state and its uploaded program, below the destination.
     own_dirs: Vec<PathBuf>,
-    pass: Pass,
+    pass: TransferPass,
     /// Whether a first pass has removed what the source lacks.
     has_removed: bool,
     /// By the number of the entry. The window of the transfer limits their number.
-    waiting: BTreeMap<u64, Waiting>,
+    waiting: BTreeMap<u64, PendingChange>,
     /// Number of entries that this attempt has seen, and the most that an earlier one has seen.
     seen: u64,
     seen_before: u64,
     totals: Totals,
     hard_links: HardLinks,
-    shared_files: SharedFiles,
+    multi_link_files: MultiLinkFiles,
     /// Directories that an entry of another kind replaces.
     replaced: BTreeSet<PathBuf>,
     /// The latest directory with a new entry, and the permissions that it allows.
@@ -115,7 +115,7 @@ struct State {
 }
 
 /// The real paths of the destination, after [`Destination::create`].
-struct Created {
+struct CreatedPaths {
     /// The directory that the receiver opens. In a dry run, that is the nearest ancestor that
     /// exists.
     opened: PathBuf,
@@ -127,7 +127,7 @@ pub(super) fn check(options: &Options) -> Result<(), Error> {
     MetadataRules::new(options).map(drop)
 }
 
-impl Pass {
+impl TransferPass {
     fn of(offer: &TreeOffer, options: &Options) -> Self {
         if offer.meta != FIRST_PASS {
             Self::Copy
@@ -144,8 +144,8 @@ impl Destination {
     pub(super) fn new(
         options: &Options,
         dir: PathBuf,
-        scope: Scope,
-        report: Report,
+        scope: TransferScope,
+        report: ChangeCallback,
     ) -> Result<Self, Error> {
         let mut rules = MetadataRules::new(options)?;
         let notices = rules.resolve_chown();
@@ -172,7 +172,7 @@ impl Destination {
             ));
         }
 
-        let Created { opened, real } = self.create(self.snapshots.get().is_none())?;
+        let CreatedPaths { opened, real } = self.create(self.snapshots.get().is_none())?;
         if let Some(dir) = &options.backup_dir
             && let Err(e) = links::resolve(options, &real.join(dir))
         {
@@ -186,9 +186,9 @@ impl Destination {
         let state = &mut *self.state.lock();
         state.own_dirs = own_files::below(&real);
         state.real_dir = real;
-        state.pass = Pass::of(offer, options);
-        if state.pass != Pass::Copy {
-            state.shared_files = SharedFiles::begin_scan(offer.name == Path::new(FULL_SCAN));
+        state.pass = TransferPass::of(offer, options);
+        if state.pass != TransferPass::Copy {
+            state.multi_link_files = MultiLinkFiles::begin_scan(offer.name == Path::new(FULL_SCAN));
         }
 
         let mut to = TreeDestination::new(opened, "destination");
@@ -198,7 +198,7 @@ impl Destination {
     }
 
     /// Creates the directory, except in a dry run. The `is_first` attempt reports that.
-    fn create(&self, is_first: bool) -> Result<Created, Refusal> {
+    fn create(&self, is_first: bool) -> Result<CreatedPaths, Refusal> {
         let options = &self.rules.options;
         let rejected = |e| self.refusal(FailureCode::Rejected, e);
         let dir = std::path::absolute(&self.dir).map_err(rejected)?;
@@ -232,7 +232,7 @@ impl Destination {
 
         let real = real_above.join(dir.strip_prefix(above).unwrap_or(&dir));
         let opened = if options.dry_run { real_above } else { real.clone() };
-        Ok(Created { opened, real })
+        Ok(CreatedPaths { opened, real })
     }
 
     fn refusal(&self, code: FailureCode, why: impl fmt::Display) -> Refusal {
@@ -246,7 +246,7 @@ impl Destination {
 
     /// Opens the directories of `--link-dest`, and warns of those that it cannot use. `real` is the
     /// path of the destination.
-    fn open_snapshots(&self, real: &Path) -> Vec<Snapshot> {
+    fn open_snapshots(&self, real: &Path) -> Vec<LinkDestDir> {
         let mut snapshots = Vec::new();
         for typed in self.rules.options.link_dest.iter().map(Path::new) {
             match self.open_snapshot(real, typed) {
@@ -261,13 +261,13 @@ impl Destination {
         snapshots
     }
 
-    fn open_snapshot(&self, real: &Path, typed: &Path) -> io::Result<Snapshot> {
+    fn open_snapshot(&self, real: &Path, typed: &Path) -> io::Result<LinkDestDir> {
         let (path, dir) = open_snapshot(&RealVfs, real, typed)?;
         links::check_dir(&self.rules.options, &real.join(typed), &*dir)?;
-        Ok(Snapshot { path, dir })
+        Ok(LinkDestDir { path, dir })
     }
 
-    fn snapshots(&self) -> &[Snapshot] {
+    fn snapshots(&self) -> &[LinkDestDir] {
         self.snapshots.get().map_or(&[], Vec::as_slice)
     }
 
@@ -277,7 +277,7 @@ impl Destination {
     }
 
     /// Reports the changes that are done, as far as all earlier ones are.
-    fn flush(&self, state: &mut State) {
+    fn flush(&self, state: &mut DestinationState) {
         while let Some(next) = state.waiting.first_entry().filter(|next| next.get().is_done) {
             let change = next.remove().change;
             if let Change::Item(item) = &change {
@@ -303,13 +303,13 @@ impl Destination {
         state.replaced = BTreeSet::new();
         state.new_mode = None;
         state.hard_links.forget_firsts();
-        if is_complete && state.pass != Pass::Copy {
-            state.shared_files.end_scan();
+        if is_complete && state.pass != TransferPass::Copy {
+            state.multi_link_files.end_scan();
         }
         match state.pass {
-            Pass::Scan => {}
-            Pass::ScanAndRemove => state.has_removed |= is_complete,
-            Pass::Copy => {
+            TransferPass::Scan => {}
+            TransferPass::ScanAndRemove => state.has_removed |= is_complete,
+            TransferPass::Copy => {
                 state.is_new = false;
                 state.seen_before = state.seen.max(state.seen_before);
                 (self.report)(Change::Totals(state.totals));
@@ -335,14 +335,14 @@ impl SharedRoot for Destination {
     }
 
     fn requests_files(&self) -> bool {
-        self.state.lock().pass == Pass::Copy
+        self.state.lock().pass == TransferPass::Copy
     }
 
     fn open(&self, base: DirHandle, dir: &Path) -> io::Result<DirHandle> {
         if !self.rules.options.dry_run {
             links::check_dir(&self.rules.options, &self.dir, &*base)?;
         }
-        let (keep, view) = Keep::open(&self.rules.options, base, dir, &self.report)?;
+        let (keep, view) = DestinationLayers::open(&self.rules.options, base, dir, &self.report)?;
         *self.keep.lock() = keep;
         Ok(view)
     }
@@ -354,7 +354,7 @@ impl SharedRoot for Destination {
 
 impl Rules for Destination {
     fn conventions(&self) -> Conventions {
-        let keeps_times = self.rules.sets_time(Class::Directory);
+        let keeps_times = self.rules.sets_time(EntryClass::Directory);
         Conventions {
             order: Order::DirectoriesLast,
             directory_mode: 0,
@@ -376,14 +376,14 @@ impl Rules for Destination {
         listed: &'a Listed,
         place: &'a EntryPlace<'a>,
     ) -> Result<Box<dyn Decision + 'a>, EntryFailure> {
-        let mut entry = Entry::new(listed)?;
+        let mut entry = ListedEntry::new(listed)?;
         let follows_link = self.rules.options.keep_dirlinks || self.is_only_implied(entry.path);
         self.keep.lock().prepare(entry.path, entry.is_directory(), follows_link);
         // Only now, because the view can have begun to follow a link under this name.
         entry.occupant = place.found()?;
         match self.decide_entry(entry, place)? {
-            Decided::Final(action) => Ok(Box::new(action)),
-            Decided::Tentative(decision) => Ok(decision),
+            EntryDecision::Final(action) => Ok(Box::new(action)),
+            EntryDecision::Tentative(decision) => Ok(decision),
         }
     }
 
@@ -465,7 +465,7 @@ impl Rules for Destination {
         found: &Status,
         remove: &dyn Fn() -> io::Result<()>,
     ) -> io::Result<bool> {
-        let State { totals, replaced, .. } = &mut *self.state.lock();
+        let DestinationState { totals, replaced, .. } = &mut *self.state.lock();
         if replaced.remove(path) {
             return remove().map(|()| true);
         }
@@ -486,8 +486,8 @@ impl Rules for Destination {
             removed => removed?,
         }
 
-        totals.deleted[Class::of(found)] += 1;
-        (self.report)(Change::Item(Item::new(Flags::Removed, path, Class::of(found))));
+        totals.deleted[EntryClass::of(found)] += 1;
+        (self.report)(Change::Item(Item::new(Flags::Removed, path, EntryClass::of(found))));
         Ok(true)
     }
 }

@@ -11,9 +11,9 @@ use octopii::internal::HashCache;
 use octopii_vfs::DirHandle;
 use serde::{Deserialize, Serialize};
 
-pub(super) use self::receiver::Receiver;
-pub(super) use self::sender::Sender;
-use super::change::{Change, Progress, Report};
+pub(super) use self::receiver::ReceivingEnd;
+pub(super) use self::sender::SendingEnd;
+use super::change::{Change, ChangeCallback, Progress};
 use super::error::ExitCode;
 use super::released_text::{is_mixed_copy, is_not_copied};
 
@@ -69,7 +69,7 @@ impl Event {
 }
 
 /// Gets the events. It can block.
-pub(super) type Events = Arc<dyn Fn(Event) + Send + Sync>;
+pub(super) type EventCallback = Arc<dyn Fn(Event) + Send + Sync>;
 
 /// What both ends of a local copy share.
 pub(super) struct LocalCopy {
@@ -84,7 +84,7 @@ impl LocalCopy {
     }
 }
 
-fn changes(events: &Events) -> Report {
+fn changes(events: &EventCallback) -> ChangeCallback {
     let events = Arc::clone(events);
     Arc::new(move |change| events(Event::Change(change)))
 }
@@ -106,17 +106,17 @@ mod tests {
         }
         std::fs::write(path("site/page"), "").unwrap();
         std::os::unix::fs::symlink(path("victim"), path("link")).unwrap();
-        let (options, events): (_, Events) =
+        let (options, events): (_, EventCallback) =
             (Arc::new(Options::parse(&["-a".into()]).unwrap()), Arc::new(drop));
         let receiver =
-            Receiver::new(&options, &[path("site/")], path("out").as_ref(), &events).unwrap();
+            ReceivingEnd::new(&options, &[path("site/")], path("out").as_ref(), &events).unwrap();
         runtime.block_on(Box::pin(async {
             let (local, own) =
                 start_alone(&runtime, LONGEST_WAIT, &|it| receiver.install(it)).await.unwrap();
             for (source, file_name) in [("link", receiver.file_name.clone()), ("site/", None)] {
                 let (options, events, sources) =
                     (Arc::clone(&options), Arc::clone(&events), vec![path(source)]);
-                Sender {
+                SendingEnd {
                     options,
                     sources,
                     file_name,

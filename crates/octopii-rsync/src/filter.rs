@@ -8,7 +8,7 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
 use super::error::{Error, ExitCode};
-use super::literals::Literals;
+use super::literals::LiteralRuleIndex;
 use super::pattern::Pattern;
 
 /// Maximum number of files that the rules of the command, or of one directory, merge.
@@ -24,12 +24,12 @@ const CVS_IGNORED: &str = "RCS SCCS CVS CVS.adm RCSLOG cvslog.* tags TAGS .make.
     *.bak *.BAK *.orig *.rej .del-* *.a *.olb *.o *.obj *.so *.exe *.Z *.elc *.ln core .svn/ .git/ .hg/ .bzr/";
 
 /// Returns the content of a file with rules.
-pub(super) type Read<'a> = &'a dyn Fn(&Path) -> io::Result<Vec<u8>>;
+pub(super) type ReadRuleFile<'a> = &'a dyn Fn(&Path) -> io::Result<Vec<u8>>;
 
 /// The rules that are in effect in one directory. A clone is cheap.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Filter {
-    rules: Arc<Vec<Rule>>,
+    rules: Arc<Vec<FilterRule>>,
     /// Absolute path of the root of the transfer.
     root: Arc<PathBuf>,
     from0: bool,
@@ -38,7 +38,7 @@ pub(super) struct Filter {
 
 /// What the rules are asked about an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Question {
+pub(super) enum FilterQuery {
     Hide,
     Protect,
     /// Like `Protect`, in a directory that is being removed. Perishable rules do not count there.
@@ -46,23 +46,23 @@ pub(super) enum Question {
 }
 
 #[derive(Debug, Clone)]
-enum Rule {
-    Matches(Arc<Matches>),
+enum FilterRule {
+    Matches(Arc<PatternRuleGroup>),
     /// The name and the modifiers of a `dir-merge`, and the rules that it has read, the newest
     /// first.
-    PerDirectory(Arc<(PathBuf, Vec<u8>)>, Vec<Rule>),
+    PerDirectory(Arc<(PathBuf, Vec<u8>)>, Vec<FilterRule>),
 }
 
 /// Consecutive rules with a pattern. Either all or none of them are [common](Filter::common).
 #[derive(Debug)]
-struct Matches {
-    list: Vec<Match>,
-    literals: Literals,
+struct PatternRuleGroup {
+    list: Vec<PatternRule>,
+    literals: LiteralRuleIndex,
 }
 
 #[derive(Debug)]
-struct Match {
-    /// See [`Literals::text`].
+struct PatternRule {
+    /// See [`LiteralRuleIndex::text`].
     literal: Option<Vec<u8>>,
     is_common: bool,
     pattern: Pattern,
@@ -76,21 +76,21 @@ struct Match {
     is_only_directory: bool,
     is_negated: bool,
     is_exclude: bool,
-    /// Whether the rule answers each [`Question`].
+    /// Whether the rule answers each [`FilterQuery`].
     answers: [bool; 3],
 }
 
 /// Parses rules. Two modifiers are ours: `o` marks the patterns of `--exclude` and `--include`, and
 /// `h` those of this machine.
-pub(super) struct Parser<'a> {
+pub(super) struct FilterParser<'a> {
     filter: Filter,
-    read: Read<'a>,
+    read: ReadRuleFile<'a>,
     /// Absolute path of the directory with the rule files. Empty for the rules of the command.
     dir: &'a Path,
     merged: usize,
-    rules: Vec<Rule>,
+    rules: Vec<FilterRule>,
     /// The rules with a pattern that follow `rules`.
-    matches: Vec<Match>,
+    matches: Vec<PatternRule>,
     is_cleared: bool,
     has_changed: bool,
 }
@@ -101,8 +101,8 @@ pub(super) fn lines(content: &[u8], from0: bool) -> impl Iterator<Item = &[u8]> 
     content.split(|byte| ends.contains(byte)).filter(|line| !matches!(line, [] | [b'#' | b';', ..]))
 }
 
-impl<'a> Parser<'a> {
-    pub(super) fn new(from0: bool, delete_excluded: bool, read: Read<'a>) -> Self {
+impl<'a> FilterParser<'a> {
+    pub(super) fn new(from0: bool, delete_excluded: bool, read: ReadRuleFile<'a>) -> Self {
         Filter { from0, delete_excluded, ..Filter::default() }.parser(Path::new(""), read)
     }
 
@@ -236,11 +236,12 @@ impl<'a> Parser<'a> {
             return self.add_file(name, &modifiers);
         }
         self.end_matches();
-        self.rules.push(Rule::PerDirectory(Arc::new((name.to_owned(), modifiers)), Vec::new()));
+        self.rules
+            .push(FilterRule::PerDirectory(Arc::new((name.to_owned(), modifiers)), Vec::new()));
         Ok(())
     }
 
-    fn add_match(&mut self, rule: Match) {
+    fn add_match(&mut self, rule: PatternRule) {
         if self.matches.last().is_some_and(|last| last.is_common != rule.is_common) {
             self.end_matches();
         }
@@ -250,8 +251,8 @@ impl<'a> Parser<'a> {
     fn end_matches(&mut self) {
         let mut list = std::mem::take(&mut self.matches);
         if !list.is_empty() {
-            let literals = Literals::new(list.iter_mut().map(|rule| rule.literal.take()));
-            self.rules.push(Rule::Matches(Arc::new(Matches { list, literals })));
+            let literals = LiteralRuleIndex::new(list.iter_mut().map(|rule| rule.literal.take()));
+            self.rules.push(FilterRule::Matches(Arc::new(PatternRuleGroup { list, literals })));
         }
     }
 
@@ -270,15 +271,15 @@ impl<'a> Parser<'a> {
         Ok(())
     }
 
-    fn compile(&self, text: &[u8], is_exclude: bool, modifiers: &[u8]) -> Match {
+    fn compile(&self, text: &[u8], is_exclude: bool, modifiers: &[u8]) -> PatternRule {
         let has = |letter| modifiers.contains(&letter);
         let is_only_directory = text.len() > 1 && text.ends_with(b"/");
         let text = &text[..text.len() - usize::from(is_only_directory)];
         let is_anchored = text.starts_with(b"/");
         let protects = has(b'r') || !has(b's') && !self.filter.delete_excluded;
         let is_local = is_anchored && self.dir.has_root();
-        Match {
-            literal: if has(b'!') { None } else { Literals::text(text) },
+        PatternRule {
+            literal: if has(b'!') { None } else { LiteralRuleIndex::text(text) },
             is_common: !is_local && !has_any(modifiers, b"/h"),
             pattern: Pattern::new(text),
             directory: text.strip_suffix(b"/***").map(Pattern::new),
@@ -296,21 +297,21 @@ impl<'a> Parser<'a> {
     /// of the earlier ones.
     fn merge(
         &mut self,
-        rules: &[Rule],
+        rules: &[FilterRule],
         is_due: &dyn Fn(&Path) -> bool,
         seen: &mut Vec<PathBuf>,
-    ) -> Result<Vec<Rule>, Error> {
+    ) -> Result<Vec<FilterRule>, Error> {
         let mut merged = Vec::new();
         for rule in rules {
             match rule {
-                Rule::PerDirectory(merge, _) if seen.contains(&merge.0) => {}
-                Rule::PerDirectory(..) if seen.len() == MAX_MERGED => {
+                FilterRule::PerDirectory(merge, _) if seen.contains(&merge.0) => {}
+                FilterRule::PerDirectory(..) if seen.len() == MAX_MERGED => {
                     return Err(Error::new(
                         ExitCode::USAGE,
                         format!("{:?} has more than {MAX_MERGED} `dir-merge` rules", self.dir),
                     ));
                 }
-                Rule::PerDirectory(merge, inherited) if is_due(&merge.0) => {
+                FilterRule::PerDirectory(merge, inherited) if is_due(&merge.0) => {
                     let (name, modifiers) = &**merge;
                     seen.push(name.clone());
                     let file = self.dir.join(name.file_name().unwrap_or_default());
@@ -328,7 +329,7 @@ impl<'a> Parser<'a> {
                     if !std::mem::take(&mut self.is_cleared) && !has_any(modifiers, b"nC") {
                         own.extend_from_slice(inherited);
                     }
-                    merged.push(Rule::PerDirectory(
+                    merged.push(FilterRule::PerDirectory(
                         Arc::clone(merge),
                         self.merge(&own, is_due, seen)?,
                     ));
@@ -351,27 +352,26 @@ impl Filter {
     /// Returns the rules before the first one that depends on where the transfer is, or on the
     /// files there.
     pub(super) fn common(&self) -> Self {
-        let rules = self
-            .rules
-            .iter()
-            .take_while(|rule| matches!(rule, Rule::Matches(rules) if rules.list[0].is_common));
+        let rules = self.rules.iter().take_while(
+            |rule| matches!(rule, FilterRule::Matches(rules) if rules.list[0].is_common),
+        );
         Self { rules: Arc::new(rules.cloned().collect()), ..self.clone() }
     }
 
     /// Returns whether directories can add rules.
     pub(super) fn has_merges(&self) -> bool {
-        self.rules.iter().any(|rule| matches!(rule, Rule::PerDirectory(..)))
+        self.rules.iter().any(|rule| matches!(rule, FilterRule::PerDirectory(..)))
     }
 
     /// Adds the rules of the directory at `path` in the transfer. These must be the rules of its
     /// parent.
-    pub(super) fn enter(&self, path: &Path, read: Read<'_>) -> Result<Self, Error> {
+    pub(super) fn enter(&self, path: &Path, read: ReadRuleFile<'_>) -> Result<Self, Error> {
         self.merge(&normalize(&self.root.join(path)), &|_| true, read)
     }
 
     /// Adds the rules that a name such as `/.rsync-filter` finds above the first directory, which
     /// is at `path`.
-    pub(super) fn scan_above(&self, path: &Path, read: Read<'_>) -> Result<Self, Error> {
+    pub(super) fn scan_above(&self, path: &Path, read: ReadRuleFile<'_>) -> Result<Self, Error> {
         let first = normalize(&self.root.join(path));
         let above: Vec<_> = first.ancestors().skip(1).collect();
         above.into_iter().rev().try_fold(self.clone(), |filter, dir| {
@@ -383,15 +383,15 @@ impl Filter {
     }
 
     /// Returns whether the entry at `path` in the transfer is hidden, or protected.
-    pub(super) fn excludes(&self, question: Question, path: &Path, is_dir: bool) -> bool {
+    pub(super) fn excludes(&self, query: FilterQuery, path: &Path, is_dir: bool) -> bool {
         if self.rules.is_empty() {
             return false;
         }
         let root = &self.root.as_os_str().as_bytes()[..prefix_len(&self.root)];
         let absolute = [root, path.as_os_str().as_bytes()].join(&b'/');
-        let is_match = |rule: &Match| {
+        let is_match = |rule: &PatternRule| {
             let subject = absolute.get(rule.start.unwrap_or(root.len())..).unwrap_or_default();
-            rule.answers[question as usize] && rule.matches(subject, is_dir) != rule.is_negated
+            rule.answers[query as usize] && rule.matches(subject, is_dir) != rule.is_negated
         };
         decide(&self.rules, &absolute, &is_match) == Some(true)
     }
@@ -400,7 +400,7 @@ impl Filter {
         &self,
         dir: &Path,
         is_due: &dyn Fn(&Path) -> bool,
-        read: Read<'_>,
+        read: ReadRuleFile<'_>,
     ) -> Result<Self, Error> {
         if !self.has_merges() {
             return Ok(self.clone());
@@ -415,8 +415,8 @@ impl Filter {
         })
     }
 
-    fn parser<'a>(&self, dir: &'a Path, read: Read<'a>) -> Parser<'a> {
-        Parser {
+    fn parser<'a>(&self, dir: &'a Path, read: ReadRuleFile<'a>) -> FilterParser<'a> {
+        FilterParser {
             filter: self.clone(),
             read,
             dir,
@@ -429,7 +429,7 @@ impl Filter {
     }
 }
 
-impl Match {
+impl PatternRule {
     /// `path` begins with a slash.
     fn matches(&self, path: &[u8], is_dir: bool) -> bool {
         let fits = |text: &[u8]| {
@@ -448,13 +448,17 @@ impl Match {
     }
 }
 
-fn decide(rules: &[Rule], path: &[u8], is_match: &dyn Fn(&Match) -> bool) -> Option<bool> {
+fn decide(
+    rules: &[FilterRule],
+    path: &[u8],
+    is_match: &dyn Fn(&PatternRule) -> bool,
+) -> Option<bool> {
     rules.iter().find_map(|rule| match rule {
-        Rule::Matches(rules) => rules
+        FilterRule::Matches(rules) => rules
             .literals
             .first(path, |at| is_match(&rules.list[at]))
             .map(|at| rules.list[at].is_exclude),
-        Rule::PerDirectory(_, rules) => decide(rules, path, is_match),
+        FilterRule::PerDirectory(_, rules) => decide(rules, path, is_match),
     })
 }
 

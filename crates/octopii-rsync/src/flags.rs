@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// The kinds of entries that rsync tells apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Class {
+pub(super) enum EntryClass {
     File,
     Directory,
     Link,
@@ -22,16 +22,16 @@ pub(super) enum Class {
 pub(super) enum Flags {
     Removed,
     Listed {
-        update: Update,
-        class: Class,
+        update: UpdateKind,
+        class: EntryClass,
         /// `None` for a new entry.
-        changes: Option<Changes>,
+        changes: Option<ChangedAttributes>,
     },
 }
 
 /// How an entry has got its content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Update {
+pub(super) enum UpdateKind {
     Transferred,
     /// Made at the destination, without content from the source.
     Created,
@@ -41,7 +41,7 @@ pub(super) enum Update {
 
 /// The parts of an entry that differ from its source.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Changes {
+pub(super) struct ChangedAttributes {
     /// The checksum of a file, the target of a link, or the number of a device.
     pub(super) value: bool,
     pub(super) size: bool,
@@ -55,7 +55,7 @@ pub(super) struct Changes {
     pub(super) attributes: bool,
 }
 
-impl Class {
+impl EntryClass {
     pub(super) const ALL: [Self; 5] =
         [Self::File, Self::Directory, Self::Link, Self::Device, Self::Special];
 
@@ -80,7 +80,7 @@ impl Class {
     }
 }
 
-impl Update {
+impl UpdateKind {
     const ALL: [Self; 4] = [Self::Transferred, Self::Created, Self::HardLinked, Self::Kept];
 
     fn letter(self) -> char {
@@ -93,7 +93,7 @@ impl Update {
     }
 }
 
-impl Changes {
+impl ChangedAttributes {
     pub(super) fn is_empty(self) -> bool {
         self == Self::default()
     }
@@ -101,7 +101,7 @@ impl Changes {
 
 impl Flags {
     pub(super) fn is_transfer(self) -> bool {
-        matches!(self, Self::Listed { update: Update::Transferred, .. })
+        matches!(self, Self::Listed { update: UpdateKind::Transferred, .. })
     }
 
     /// Returns whether the entry is equal to the one that it was compared with.
@@ -111,8 +111,8 @@ impl Flags {
     }
 
     pub(super) fn is_only_time_of_directory(self) -> bool {
-        let changes = Some(Changes { time: true, ..Changes::default() });
-        self == Self::Listed { update: Update::Kept, class: Class::Directory, changes }
+        let changes = Some(ChangedAttributes { time: true, ..ChangedAttributes::default() });
+        self == Self::Listed { update: UpdateKind::Kept, class: EntryClass::Directory, changes }
     }
 }
 
@@ -159,7 +159,7 @@ impl From<String> for Flags {
             return Self::Removed;
         }
         let has = |letter| letters.as_str().contains(letter);
-        let changes = Changes {
+        let changes = ChangedAttributes {
             value: has('c'),
             size: has('s'),
             time: has('t') || has('T'),
@@ -171,14 +171,14 @@ impl From<String> for Flags {
             attributes: has('x'),
         };
         Self::Listed {
-            update: Update::ALL
+            update: UpdateKind::ALL
                 .into_iter()
                 .find(|it| update == Some(it.letter()))
-                .unwrap_or(Update::Kept),
-            class: Class::ALL
+                .unwrap_or(UpdateKind::Kept),
+            class: EntryClass::ALL
                 .into_iter()
                 .find(|it| class == Some(it.letter()))
-                .unwrap_or(Class::File),
+                .unwrap_or(EntryClass::File),
             changes: (!has('+')).then_some(changes),
         }
     }

@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::change::Change;
-use super::ends::{Event, Events, Receiver, Sender};
+use super::ends::{Event, EventCallback, ReceivingEnd, SendingEnd};
 use super::error::{Error, ExitCode};
 use super::keep::running_writes::WRITES;
 use super::options::Options;
@@ -53,15 +53,15 @@ pub(super) struct Job {
     pub(super) sources: Vec<OsString>,
     pub(super) destination: OsString,
     pub(super) is_pull: bool,
-    /// In a pull, the [`Receiver::file_name`] of the command.
+    /// In a pull, the [`ReceivingEnd::file_name`] of the command.
     pub(super) file_name: Option<OsString>,
 }
 
-/// The answer to a job, with the [`Receiver::file_name`] of the host.
-pub(super) type Answer = Result<Option<OsString>, Error>;
+/// The answer to a job, with the [`ReceivingEnd::file_name`] of the host.
+pub(super) type JobAnswer = Result<Option<OsString>, Error>;
 
 /// The events on their way to the command.
-struct Queue {
+struct EventQueue {
     waiting: mpsc::Receiver<Event>,
     /// The number of the latest call.
     latest: Option<u64>,
@@ -69,7 +69,7 @@ struct Queue {
     answer: Vec<Event>,
 }
 
-/// Gives the node of a host its job, and returns the `Answer` in JSON. `node` is set before the
+/// Gives the node of a host its job, and returns the `JobAnswer` in JSON. `node` is set before the
 /// first call.
 pub fn serve(
     job: &[u8],
@@ -77,13 +77,13 @@ pub fn serve(
     node: Arc<OnceLock<OctopiiNode>>,
 ) -> (NodeBuilder, String) {
     let (queued, waiting) = mpsc::sync_channel(MAX_EVENTS);
-    let events: Events = Arc::new(move |event: Event| {
+    let events: EventCallback = Arc::new(move |event: Event| {
         if queued.send(event.into_released()).is_err() {
             tracing::debug!(target: "octopii::rsync::host", "dropped an event, because the client \
                 no longer reads events");
         }
     });
-    let (builder, sender, answer): (_, _, Answer) = match open(job, &events) {
+    let (builder, sender, answer): (_, _, JobAnswer) = match open(job, &events) {
         Ok((sender, None)) => (builder, Some(sender), Ok(None)),
         Ok((_, Some(mut receiver))) => {
             receiver.ending = Some(Arc::clone(&events));
@@ -95,7 +95,7 @@ pub fn serve(
     // The events of a sender must arrive before the files that they describe.
     let linger = if sender.is_some() { Duration::ZERO } else { LINGER };
     let sender = Mutex::new(sender);
-    let queue = Arc::new(Mutex::new(Queue { waiting, latest: None, answer: Vec::new() }));
+    let queue = Arc::new(Mutex::new(EventQueue { waiting, latest: None, answer: Vec::new() }));
     let mut router = Router::new();
     let own = Arc::clone(&node);
     let ending = Arc::clone(&events);
@@ -123,7 +123,7 @@ pub fn finish_writes() -> BoxFuture<'static, ()> {
     Box::pin(WRITES.finish())
 }
 
-fn open(job: &[u8], events: &Events) -> Result<(Sender, Option<Receiver>), Error> {
+fn open(job: &[u8], events: &EventCallback) -> Result<(SendingEnd, Option<ReceivingEnd>), Error> {
     let unknown = |e| {
         Error::new(
             ExitCode::UNSUPPORTED,
@@ -158,23 +158,30 @@ fn open(job: &[u8], events: &Events) -> Result<(Sender, Option<Receiver>), Error
                 format!("{} matches several destinations: name one", destination.display()),
             ));
         };
-        receiver = Some(Receiver::new(&options, &sources, path.as_ref(), events)?);
+        receiver = Some(ReceivingEnd::new(&options, &sources, path.as_ref(), events)?);
     }
     // After a loss, the command logs in again, and the next remote side continues.
     Ok((
-        Sender { options, sources, file_name, events: Arc::clone(events), local: None, retries: 0 },
+        SendingEnd {
+            options,
+            sources,
+            file_name,
+            events: Arc::clone(events),
+            local: None,
+            retries: 0,
+        },
         receiver,
     ))
 }
 
-async fn end(node: OctopiiNode, events: Events, sent: u64) -> Result<(), octopii::Status> {
+async fn end(node: OctopiiNode, events: EventCallback, sent: u64) -> Result<(), octopii::Status> {
     node.executor().blocking(move || events(Event::End(sent))).await;
     Ok(())
 }
 
 /// Blocks.
-fn take(queue: &Mutex<Queue>, number: u64, linger: Duration) -> Vec<Event> {
-    let Queue { waiting, latest, answer } = &mut *queue.lock();
+fn take(queue: &Mutex<EventQueue>, number: u64, linger: Duration) -> Vec<Event> {
+    let EventQueue { waiting, latest, answer } = &mut *queue.lock();
     if latest.replace(number) != Some(number) {
         *answer = Vec::new();
         let mut names = 0;

@@ -16,8 +16,8 @@ use super::keep::in_place::mixed;
 use super::keep::running_writes::WRITES;
 use super::options::Options;
 use super::output::Printer;
-use super::output::messages::{Messages, Streams};
-use super::paths::Paths;
+use super::output::messages::{MessageWriter, Streams};
+use super::paths::RunPaths;
 use super::run::Run;
 
 const USAGE: &str = "\
@@ -77,8 +77,8 @@ pub fn run<'a>(
         let mut run = Run::new(runtime, ssh_events);
         let ending = try_run(&mut run, words, streams).await.unwrap_or_else(|error| {
             // The error can be that the log cannot be opened.
-            let mut messages = Messages::open(&Options::of_log(words), streams)
-                .unwrap_or_else(|_| Messages::without_log(streams));
+            let mut messages = MessageWriter::open(&Options::of_log(words), streams)
+                .unwrap_or_else(|_| MessageWriter::without_log(streams));
             messages.fail(error.code, &error.message);
             Ending::Code(messages.finish())
         });
@@ -100,7 +100,7 @@ async fn try_run(
         return Ok(Ending::Version);
     }
 
-    let paths = Paths::new(&options)?;
+    let paths = RunPaths::new(&options)?;
     let printer = Arc::new(Mutex::new(Printer::new(&options, &paths, streams)?));
     let shared = Arc::clone(&printer);
     let events = Arc::new(move |event| shared.lock().print(event));

@@ -6,10 +6,10 @@
 mod backups;
 mod changed_pieces;
 mod delayed;
-mod elsewhere;
 pub(super) mod in_place;
 mod private_dir;
 mod real_paths;
+mod redirect;
 pub(super) mod running_writes;
 mod sparse;
 
@@ -20,13 +20,13 @@ use std::sync::Arc;
 
 use octopii_vfs::{DirHandle, VfsDir};
 
-use self::backups::Backups;
-use self::delayed::Delayed;
-use self::elsewhere::Elsewhere;
-use self::in_place::{InPlace, Reporter};
+use self::backups::BackupLayer;
+use self::delayed::DelayedUpdates;
+use self::in_place::{InPlaceLayer, PartialWriteReporter};
 use self::real_paths::RealPaths;
-use self::sparse::Sparse;
-use super::change::Report;
+use self::redirect::StagingRedirect;
+use self::sparse::SparseLayer;
+use super::change::ChangeCallback;
 use super::options::Options;
 
 /// Start of the names that are neither sent, backed up nor removed.
@@ -34,21 +34,21 @@ const HIDDEN: &str = ".octopii-";
 
 /// The layers of one attempt. All methods block.
 #[derive(Debug, Default)]
-pub(super) struct Keep {
+pub(super) struct DestinationLayers {
     paths: Option<Arc<RealPaths>>,
-    backups: Option<Arc<Backups>>,
-    delayed: Option<Arc<Delayed>>,
-    elsewhere: Option<Arc<Elsewhere>>,
-    pub(super) in_place: Option<Arc<InPlace>>,
+    backups: Option<Arc<BackupLayer>>,
+    delayed: Option<Arc<DelayedUpdates>>,
+    redirect: Option<Arc<StagingRedirect>>,
+    pub(super) in_place: Option<Arc<InPlaceLayer>>,
 }
 
-impl Keep {
+impl DestinationLayers {
     /// Also returns the view of `base`, which has the real path `dir`.
     pub(super) fn open(
         options: &Options,
         base: DirHandle,
         dir: &Path,
-        report: &Report,
+        report: &ChangeCallback,
     ) -> io::Result<(Self, DirHandle)> {
         let mut keep = Self::default();
         let mut view = base;
@@ -56,25 +56,25 @@ impl Keep {
             let paths = keep.paths.insert(Arc::new(RealPaths::new(view, dir)?));
             view = Arc::clone(paths) as _;
             if options.backup {
-                let backups = Backups::new(Arc::clone(paths), options)?;
+                let backups = BackupLayer::new(Arc::clone(paths), options)?;
                 view = Arc::clone(keep.backups.insert(Arc::new(backups))) as _;
             }
         }
         if options.delay_updates && !options.dry_run {
-            view = Arc::clone(keep.delayed.insert(Arc::new(Delayed::new(view)))) as _;
+            view = Arc::clone(keep.delayed.insert(Arc::new(DelayedUpdates::new(view)))) as _;
         }
         if options.inplace && !options.dry_run {
-            view = Arc::clone(keep.elsewhere.insert(Arc::new(Elsewhere::new(view, dir)))) as _;
-            let layer = InPlace::new(
+            view = Arc::clone(keep.redirect.insert(Arc::new(StagingRedirect::new(view, dir)))) as _;
+            let layer = InPlaceLayer::new(
                 view,
                 keep.backups.clone(),
                 options.sparse,
-                Reporter(Arc::clone(report)),
+                PartialWriteReporter(Arc::clone(report)),
             );
             view = Arc::clone(keep.in_place.insert(Arc::new(layer))) as _;
         }
         if options.sparse {
-            view = Arc::new(Sparse(view));
+            view = Arc::new(SparseLayer(view));
         }
         Ok((keep, view))
     }
@@ -100,8 +100,7 @@ impl Keep {
     /// Returns the absolute path of an entry, if a followed link leads to it, or if it is a hidden
     /// file in the private directory.
     pub(super) fn behind_link(&self, path: &Path) -> Option<PathBuf> {
-        if let Some(diverted) =
-            self.elsewhere.as_ref().and_then(|elsewhere| elsewhere.absolute(path))
+        if let Some(diverted) = self.redirect.as_ref().and_then(|redirect| redirect.absolute(path))
         {
             return Some(diverted);
         }
@@ -111,8 +110,8 @@ impl Keep {
     /// Fails if `--inplace` would stage a new entry elsewhere, from where it could not get its
     /// name.
     pub(super) fn check_creatable(&self, path: &Path) -> io::Result<()> {
-        match self.elsewhere.as_ref().zip(path.parent()) {
-            Some((elsewhere, dir)) => elsewhere.check_writable(dir),
+        match self.redirect.as_ref().zip(path.parent()) {
+            Some((redirect, dir)) => redirect.check_writable(dir),
             None => Ok(()),
         }
     }
@@ -120,8 +119,8 @@ impl Keep {
     /// Removes the expired hidden files outside the destination. Call it after the copy, which
     /// could continue them.
     pub(super) fn sweep(&self) {
-        if let Some(elsewhere) = &self.elsewhere {
-            elsewhere.release();
+        if let Some(redirect) = &self.redirect {
+            redirect.release();
         }
         private_dir::sweep();
     }
@@ -160,9 +159,11 @@ mod tests {
         let (dir, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let (path, mut options) = (dir.path().canonicalize().unwrap(), Options::default());
         options.keep_dirlinks = true;
-        let report: Report = Arc::new(drop);
-        let open =
-            || Keep::open(&options, RealVfs.open_dir(&path).unwrap(), &path, &report).unwrap();
+        let report: ChangeCallback = Arc::new(drop);
+        let open = || {
+            DestinationLayers::open(&options, RealVfs.open_dir(&path).unwrap(), &path, &report)
+                .unwrap()
+        };
         symlink(outside.path(), path.join("old")).unwrap();
         symlink("new", path.join("indirect")).unwrap();
         let (_, view) = open();

@@ -10,7 +10,7 @@ use octopii_vfs::{RealVfs, read_file};
 use parking_lot::Mutex;
 use rustix::fs::OFlags;
 
-use super::change::{Change, Report};
+use super::change::{Change, ChangeCallback};
 use super::links;
 use super::options::Options;
 use crate::utf16::{SAVE_AS_UTF8, is_blank, is_utf16};
@@ -30,7 +30,7 @@ const MAX_WARNINGS: usize = 1024;
 /// rsync completes.
 #[derive(Default)]
 pub(super) struct RuleFiles {
-    report: Option<Report>,
+    report: Option<ChangeCallback>,
     from0: bool,
     /// A file is read several times, but gets one warning.
     warned: Mutex<BTreeSet<PathBuf>>,
@@ -74,7 +74,7 @@ impl Options {
 }
 
 impl RuleFiles {
-    pub(super) fn new(options: &Options, report: Report) -> Self {
+    pub(super) fn new(options: &Options, report: ChangeCallback) -> Self {
         let files = Self { report: Some(report), from0: options.from0, warned: Mutex::default() };
         // The parser reads this file itself, and reports its other errors.
         if options.cvs_exclude

@@ -6,13 +6,13 @@ use super::pattern::has_wildcards;
 
 /// The positions of rules. One without wildcards can match only a path that ends with its text.
 #[derive(Debug, Default)]
-pub(super) struct Literals {
+pub(super) struct LiteralRuleIndex {
     by_text: BTreeMap<Vec<u8>, Vec<usize>>,
     longest: usize,
     others: Vec<usize>,
 }
 
-impl Literals {
+impl LiteralRuleIndex {
     /// Returns the end that all paths with this pattern have.
     pub(super) fn text(pattern: &[u8]) -> Option<Vec<u8>> {
         (!has_wildcards(pattern)).then(|| pattern.strip_prefix(b"/").unwrap_or(pattern).to_vec())

@@ -46,9 +46,9 @@ pub(super) fn describe(options: &Options, status: &Status, attributes: &mut Exte
 /// The local ids for those of the sender. A file that has changed in transit comes without names,
 /// and needs them too.
 #[derive(Debug, Default)]
-pub(super) struct LocalIds(Mutex<BTreeMap<(char, u32), u32>>);
+pub(super) struct OwnerIdMap(Mutex<BTreeMap<(char, u32), u32>>);
 
-impl LocalIds {
+impl OwnerIdMap {
     /// Returns the id with the same name, or else the same id. `kind` is `u` or `g`.
     pub(super) fn get(&self, kind: char, id: u32, attributes: &ExtendedAttributes) -> u32 {
         let mut known = self.0.lock();

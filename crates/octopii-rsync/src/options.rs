@@ -61,8 +61,8 @@ options! {
         has_plain_numbers: bool,
         /// Whether `--list-only` shows the targets of links.
         lists_targets: bool,
-        /// The filters, in their order. `-F` is among them as [`Rule::Filter`].
-        rules: Vec<Rule>,
+        /// The filters, in their order. `-F` is among them as [`FilterOption::Filter`].
+        rules: Vec<FilterOption>,
         files_from: Option<OsString>,
         max_size: Option<u64>,
         min_size: Option<u64>,
@@ -100,7 +100,7 @@ options! {
 
 /// A filter as it was typed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Rule {
+pub(super) enum FilterOption {
     Exclude(OsString),
     Include(OsString),
     ExcludeFrom(OsString),
@@ -300,8 +300,8 @@ impl Options {
             }
             "one-file-system" | "x" => count(&mut self.one_file_system),
             "F" if is_on => {
-                let [first, second] =
-                    [": /.rsync-filter", "- .rsync-filter"].map(|it| Rule::Filter(it.into()));
+                let [first, second] = [": /.rsync-filter", "- .rsync-filter"]
+                    .map(|it| FilterOption::Filter(it.into()));
                 self.rules.push(if self.rules.contains(&first) { second } else { first });
             }
             _ if has(ACCEPTED, name) => {}
@@ -315,11 +315,11 @@ impl Options {
         let text = value.to_string_lossy();
         let value = value.to_owned();
         match name {
-            "exclude" => self.rules.push(Rule::Exclude(value)),
-            "include" => self.rules.push(Rule::Include(value)),
-            "exclude-from" => self.rules.push(Rule::ExcludeFrom(value)),
-            "include-from" => self.rules.push(Rule::IncludeFrom(value)),
-            "filter" | "f" => self.rules.push(Rule::Filter(value)),
+            "exclude" => self.rules.push(FilterOption::Exclude(value)),
+            "include" => self.rules.push(FilterOption::Include(value)),
+            "exclude-from" => self.rules.push(FilterOption::ExcludeFrom(value)),
+            "include-from" => self.rules.push(FilterOption::IncludeFrom(value)),
+            "filter" | "f" => self.rules.push(FilterOption::Filter(value)),
             "files-from" => self.files_from = Some(value),
             "max-size" => self.max_size = Some(size(&text, 1)?),
             "min-size" => self.min_size = Some(size(&text, 1)?),
@@ -382,8 +382,9 @@ impl Options {
             .filter(|dir| !dir.is_empty() && dir != "." && !dir.as_bytes().starts_with(b"/"))
         {
             let dir = std::path::Path::new(&dir).join("");
-            self.rules
-                .push(Rule::Filter([OsStr::new("-p "), dir.as_os_str()].into_iter().collect()));
+            self.rules.push(FilterOption::Filter(
+                [OsStr::new("-p "), dir.as_os_str()].into_iter().collect(),
+            ));
         }
         // A list is a dry run into an empty directory.
         if self.list_only {
@@ -450,7 +451,10 @@ mod tests {
             (options.verbose, options.rsh, options.suffix),
             (2, Some("ssh".into()), ".old".into())
         );
-        assert_eq!(options.rules, [Rule::Exclude("-x".into()), Rule::Filter("-_y".into())]);
+        assert_eq!(
+            options.rules,
+            [FilterOption::Exclude("-x".into()), FilterOption::Filter("-_y".into())]
+        );
         assert_eq!(options.paths, ["a", "b", "-n"]);
         assert!(parse("--no-p -a a b").perms);
     }

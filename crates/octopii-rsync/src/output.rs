@@ -7,22 +7,22 @@ use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 use std::time::Instant;
 
-use self::format::{Format, escape};
-use self::messages::{Messages, Streams};
+use self::format::{OutFormat, escape};
+use self::messages::{MessageWriter, Streams};
 use super::change::{Change, Counts, Item, Progress, Totals};
 use super::ends::Event;
 use super::error::{Error, ExitCode};
-use super::flags::{Class, Flags};
+use super::flags::{EntryClass, Flags};
 use super::options::Options;
-use super::paths::Paths;
+use super::paths::RunPaths;
 use super::released_text::NOT_COPIED;
 
 pub(super) struct Printer {
     options: Arc<Options>,
-    format: Format,
+    format: OutFormat,
     destination: Vec<u8>,
     streams: &'static dyn Streams,
-    messages: Messages,
+    messages: MessageWriter,
     /// See [`Event::Renamed`].
     source_name: Option<Vec<u8>>,
     totals: Totals,
@@ -36,16 +36,16 @@ pub(super) struct Printer {
 impl Printer {
     pub(super) fn new(
         options: &Arc<Options>,
-        paths: &Paths,
+        paths: &RunPaths,
         streams: &'static dyn Streams,
     ) -> Result<Self, Error> {
         let destination = paths.destination.as_bytes();
         let mut printer = Self {
             options: Arc::clone(options),
-            format: Format::new(options, paths)?,
+            format: OutFormat::new(options, paths)?,
             destination: escape(destination.strip_suffix(b"/").unwrap_or(destination), options),
             streams,
-            messages: Messages::open(options, streams)?,
+            messages: MessageWriter::open(options, streams)?,
             source_name: None,
             totals: Totals::default(),
             started: Instant::now(),
@@ -235,7 +235,7 @@ impl Printer {
         let counts = |counts: Counts| {
             let kinds = ["reg", "dir", "link", "dev", "special"]
                 .iter()
-                .zip(Class::ALL.map(|class| counts[class]))
+                .zip(EntryClass::ALL.map(|class| counts[class]))
                 .filter(|(_, n)| *n > 0);
             let kinds: Vec<_> =
                 kinds.map(|(kind, n)| format!("{kind}: {}", self.format.count(n))).collect();

@@ -9,14 +9,14 @@ use super::error::{Error, ExitCode};
 use super::options::Options;
 
 /// The paths of a run, without their host.
-pub(super) struct Paths {
+pub(super) struct RunPaths {
     pub(super) sources: Vec<OsString>,
     pub(super) destination: OsString,
     pub(super) host: Option<HostPath>,
     pub(super) is_pull: bool,
 }
 
-impl Paths {
+impl RunPaths {
     pub(super) fn new(options: &Options) -> Result<Self, Error> {
         let usage = |message: &str| Err(Error::new(ExitCode::USAGE, message));
         let (typed, destination) = match &options.paths[..] {

@@ -2,10 +2,10 @@
 
 /// A pattern that must match a whole text.
 #[derive(Debug)]
-pub(super) struct Pattern(Vec<Token>);
+pub(super) struct Pattern(Vec<PatternToken>);
 
 #[derive(Debug, PartialEq, Eq)]
-enum Token {
+enum PatternToken {
     Byte(u8),
     /// `?` or a class, with one bit for each byte that matches.
     Set(Box<[u128; 2]>),
@@ -25,16 +25,16 @@ impl Pattern {
         while let Some(&byte) = text.split_off_first() {
             let token = match byte {
                 b'*' if tokens
-                    .pop_if(|last| matches!(last, Token::Star | Token::Stars))
+                    .pop_if(|last| matches!(last, PatternToken::Star | PatternToken::Stars))
                     .is_some() =>
                 {
-                    Some(Token::Stars)
+                    Some(PatternToken::Stars)
                 }
-                b'*' => Some(Token::Star),
+                b'*' => Some(PatternToken::Star),
                 b'?' => Some(set(|_| true)),
                 b'[' => class(&mut text),
-                b'\\' if is_wild => text.split_off_first().copied().map(Token::Byte),
-                _ => Some(Token::Byte(byte)),
+                b'\\' if is_wild => text.split_off_first().copied().map(PatternToken::Byte),
+                _ => Some(PatternToken::Byte(byte)),
             };
             let Some(token) = token else { return Self(vec![set(|_| false)]) };
             tokens.push(token);
@@ -43,7 +43,7 @@ impl Pattern {
     }
 
     pub(super) fn begins_with_stars(&self) -> bool {
-        self.0.first() == Some(&Token::Stars)
+        self.0.first() == Some(&PatternToken::Stars)
     }
 
     /// After a mismatch, only the latest `*` and the latest `**` take more bytes, so no pattern
@@ -56,13 +56,13 @@ impl Pattern {
         loop {
             match (self.0.get(token), text.get(at)) {
                 (None, None) => return true,
-                (Some(Token::Star), _) => star = Some((token, at)),
-                (Some(Token::Stars), _) => {
+                (Some(PatternToken::Star), _) => star = Some((token, at)),
+                (Some(PatternToken::Stars), _) => {
                     star = None;
                     stars = Some((token, at));
                 }
-                (Some(Token::Byte(wanted)), Some(byte)) if wanted == byte => at += 1,
-                (Some(Token::Set(bits)), Some(byte))
+                (Some(PatternToken::Byte(wanted)), Some(byte)) if wanted == byte => at += 1,
+                (Some(PatternToken::Set(bits)), Some(byte))
                     if bits[usize::from(byte / 128)] >> (byte % 128) & 1 == 1 =>
                 {
                     at += 1;
@@ -82,15 +82,15 @@ impl Pattern {
     }
 }
 
-fn set(has: impl Fn(u8) -> bool) -> Token {
+fn set(has: impl Fn(u8) -> bool) -> PatternToken {
     let mut bits = [0; 2];
     let members = (0..=u8::MAX).filter(|byte| *byte != b'/' && has(*byte));
     members.for_each(|byte| bits[usize::from(byte / 128)] |= 1 << (byte % 128));
-    Token::Set(Box::new(bits))
+    PatternToken::Set(Box::new(bits))
 }
 
 /// Takes the rest of a class such as `[!a-z[:digit:]]` from `text`.
-fn class(text: &mut &[u8]) -> Option<Token> {
+fn class(text: &mut &[u8]) -> Option<PatternToken> {
     let is_negated = matches!(text.first(), Some(b'!' | b'^')) && text.split_off_first().is_some();
     let take = |text: &mut &[u8]| match *text.split_off_first()? {
         b'\\' => text.split_off_first().copied(),

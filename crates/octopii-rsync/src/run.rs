@@ -22,13 +22,15 @@ use tokio::sync::watch;
 
 use super::change::Change;
 use super::destination;
-use super::ends::{Event, Events, LONGEST_WAIT, LocalCopy, RETRIES, Receiver, Sender};
+use super::ends::{
+    Event, EventCallback, LONGEST_WAIT, LocalCopy, RETRIES, ReceivingEnd, SendingEnd,
+};
 use super::error::{Error, ExitCode};
-use super::host::{Answer, END, EVENTS, Job, WAIT};
+use super::host::{END, EVENTS, Job, JobAnswer, WAIT};
 use super::keep::running_writes::WRITES;
 use super::options::Options;
-use super::paths::{self, Paths};
-use super::scope::Scope;
+use super::paths::{self, RunPaths};
+use super::scope::TransferScope;
 
 /// Time by which a connection outlasts `--timeout`, so that the run ends with the exit code for a
 /// timeout.
@@ -68,12 +70,12 @@ impl<'a> Run<'a> {
     pub(super) async fn copy(
         &mut self,
         options: Arc<Options>,
-        paths: Paths,
-        events: Events,
+        paths: RunPaths,
+        events: EventCallback,
     ) -> Result<(), Error> {
-        let Paths { sources, mut destination, host, is_pull } = paths;
+        let RunPaths { sources, mut destination, host, is_pull } = paths;
         // This reads the lists, and finds wrong rules and values before a login.
-        Scope::new(&options, &sources, None)?;
+        TransferScope::new(&options, &sources, None)?;
         destination::check(&options)?;
         if options.list_only {
             let dir = ssh::private_dir().map_err(|e| {
@@ -86,7 +88,7 @@ impl<'a> Run<'a> {
         let local = host.is_none().then(|| Arc::new(LocalCopy::new()));
         let mut receiver = None;
         if is_pull || host.is_none() {
-            let own = Receiver::new(&options, &sources, destination.as_ref(), &events)?;
+            let own = ReceivingEnd::new(&options, &sources, destination.as_ref(), &events)?;
             receiver.insert(own).local = local.clone();
         }
         let receiver = receiver.as_ref();
@@ -99,7 +101,7 @@ impl<'a> Run<'a> {
         // A file can be past the last check of its transfer, and still wait for its backup.
         let mut stop = Stop(Box::pin(signal.0.map(|()| drop(WRITES.close()))));
 
-        let sender = Sender {
+        let sender = SendingEnd {
             options: Arc::clone(&options),
             sources,
             file_name: receiver.and_then(|receiver| receiver.file_name.clone()),
@@ -152,7 +154,7 @@ fn without_progress(events: &ssh::Events) -> ssh::Events {
 /// Returns the login to `host`, with the job for its end of the run.
 fn plan_login(
     host: ssh::HostPath,
-    sender: &Sender,
+    sender: &SendingEnd,
     destination: OsString,
     is_pull: bool,
 ) -> Result<Hosts, Error> {
@@ -194,12 +196,12 @@ fn plan_login(
 async fn copy_with_host(
     session: &Session,
     hosts: &Hosts,
-    sender: Sender,
-    receiver: Option<&Receiver>,
+    sender: SendingEnd,
+    receiver: Option<&ReceivingEnd>,
     stop: &mut Stop,
 ) -> Result<(), Error> {
     let events = Arc::clone(&sender.events);
-    let answer: Answer = serde_json::from_str(&session.shared()[0]).map_err(|e| {
+    let answer: JobAnswer = serde_json::from_str(&session.shared()[0]).map_err(|e| {
         Error::new(ExitCode::PROTOCOL, format!("cannot understand the host's answer: {e}"))
     })?;
     let file_name = match answer {
@@ -211,7 +213,7 @@ async fn copy_with_host(
     };
 
     let remote = &session.hosts()[0];
-    let host = Host {
+    let host = HostConnection {
         session,
         remote,
         addr: remote.first_login().await?,
@@ -219,7 +221,7 @@ async fn copy_with_host(
         limit: hosts.time_limit,
         silence: hosts.silence,
     };
-    let sender = receiver.is_none().then_some(Sender { file_name, ..sender });
+    let sender = receiver.is_none().then_some(SendingEnd { file_name, ..sender });
     let mut running = Box::pin(host.run(sender, receiver, &events));
     stop.guard_transfer(session.node(), STOPPED, running.as_mut()).await?
 }
@@ -285,7 +287,7 @@ fn lost(why: &str) -> Error {
     )
 }
 
-struct Host<'a> {
+struct HostConnection<'a> {
     session: &'a Session,
     remote: &'a ssh::RemoteHost,
     addr: SocketAddr,
@@ -294,13 +296,13 @@ struct Host<'a> {
     silence: Duration,
 }
 
-impl Host<'_> {
+impl HostConnection<'_> {
     /// Passes the events of the host on. In a push, sends meanwhile.
     async fn run(
         &self,
-        sender: Option<Sender>,
-        receiver: Option<&Receiver>,
-        events: &Events,
+        sender: Option<SendingEnd>,
+        receiver: Option<&ReceivingEnd>,
+        events: &EventCallback,
     ) -> Result<(), Error> {
         let sent = match sender {
             Some(sender) => self.push(sender, events).await?,
@@ -314,7 +316,7 @@ impl Host<'_> {
     }
 
     /// Sends, and passes the events of the host on. Returns the number of bytes that were sent.
-    async fn push(&self, sender: Sender, events: &Events) -> Result<u64, Error> {
+    async fn push(&self, sender: SendingEnd, events: &EventCallback) -> Result<u64, Error> {
         let (ends, mut new_end) = watch::channel(());
         let listening = async {
             let mut number = 0;
@@ -368,8 +370,8 @@ impl Host<'_> {
     async fn listen(
         &self,
         number: &mut u64,
-        receiver: Option<&Receiver>,
-        events: &Events,
+        receiver: Option<&ReceivingEnd>,
+        events: &EventCallback,
     ) -> Result<u64, Error> {
         let mut failures = 0;
         let mut was_lost = false;

@@ -11,9 +11,9 @@ use std::sync::OnceLock;
 use parking_lot::Mutex;
 
 use super::error::{Error, ExitCode};
-use super::filter::{Filter, Parser, Question, lines, normalize};
+use super::filter::{Filter, FilterParser, FilterQuery, lines, normalize};
 use super::lists::RuleFiles;
-use super::options::{Options, Rule};
+use super::options::{FilterOption, Options};
 use super::pattern::{Pattern, has_wildcards};
 
 /// Maximum number of directories with remembered rules.
@@ -21,19 +21,19 @@ const MAX_ENTERED: usize = 1 << 22;
 
 /// A source, or an entry of `--files-from`.
 #[derive(Debug)]
-pub(super) struct Argument {
+pub(super) struct SourceArgument {
     /// Directory that is the root of the transfer for this source. It can be empty.
     pub(super) base: PathBuf,
     /// Path below `base`, and below the destination.
     pub(super) name: PathBuf,
-    pub(super) role: Role,
+    pub(super) role: PathRole,
     /// Whether the root is an implied directory too, as in `-R ./a`.
     pub(super) implies_root: bool,
 }
 
 /// Why the arguments bring a path into the transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Role {
+pub(super) enum PathRole {
     /// It is above an argument of `-R`.
     Implied,
     Named,
@@ -41,7 +41,7 @@ pub(super) enum Role {
     Content,
 }
 
-impl Role {
+impl PathRole {
     fn bit(self) -> u8 {
         1 << self as u8
     }
@@ -49,26 +49,26 @@ impl Role {
 
 /// The paths that the arguments bring into the transfer, relative to the destination.
 #[derive(Debug, Default)]
-struct Requested {
-    /// One [bit](Role::bit) for each role of a path.
+struct RequestedPaths {
+    /// One [bit](PathRole::bit) for each role of a path.
     roles: BTreeMap<OsString, u8>,
-    wildcards: Vec<Wildcard>,
+    wildcards: Vec<WildcardPath>,
     /// Set for `HOST:~`. Only the host knows that name, and its first choice counts.
     home: Option<OnceLock<OsString>>,
 }
 
 /// A path that the host of a pull expands.
 #[derive(Debug)]
-struct Wildcard {
+struct WildcardPath {
     typed: PathBuf,
     pattern: Pattern,
-    role: Role,
+    role: PathRole,
 }
 
 /// The receiving end's view of the arguments and rules. Paths are relative to the destination.
 #[derive(Debug)]
-pub(super) struct Scope {
-    requested: Requested,
+pub(super) struct TransferScope {
+    requested: RequestedPaths,
     recursive: bool,
     /// Whether the only source is a file that gets another name.
     pub(super) is_renamed: bool,
@@ -84,13 +84,13 @@ pub(super) struct Scope {
 /// Parses the rules of the command.
 pub(super) fn filter(options: &Options) -> Result<Filter, Error> {
     let read = |name: &Path| options.read(name.as_os_str());
-    let mut parser = Parser::new(options.from0, options.delete_excluded, &read);
+    let mut parser = FilterParser::new(options.from0, options.delete_excluded, &read);
     options.rules.iter().try_for_each(|rule| match rule {
-        Rule::Exclude(pattern) => parser.add(pattern.as_bytes(), b"o-"),
-        Rule::Include(pattern) => parser.add(pattern.as_bytes(), b"o+"),
-        Rule::ExcludeFrom(name) => parser.add_file(name.as_ref(), b"o-"),
-        Rule::IncludeFrom(name) => parser.add_file(name.as_ref(), b"o+"),
-        Rule::Filter(rule) => parser.add(rule.as_bytes(), b""),
+        FilterOption::Exclude(pattern) => parser.add(pattern.as_bytes(), b"o-"),
+        FilterOption::Include(pattern) => parser.add(pattern.as_bytes(), b"o+"),
+        FilterOption::ExcludeFrom(name) => parser.add_file(name.as_ref(), b"o-"),
+        FilterOption::IncludeFrom(name) => parser.add_file(name.as_ref(), b"o+"),
+        FilterOption::Filter(rule) => parser.add(rule.as_bytes(), b""),
     })?;
 
     // `--delete` must not remove the backups beside the files.
@@ -109,7 +109,7 @@ pub(super) fn filter(options: &Options) -> Result<Filter, Error> {
 pub(super) fn arguments(
     options: &Options,
     sources: &[OsString],
-    each: &mut dyn FnMut(Argument),
+    each: &mut dyn FnMut(SourceArgument),
 ) -> Result<(), Error> {
     let Some(list) = &options.files_from else {
         return sources
@@ -131,19 +131,19 @@ pub(super) fn arguments(
         // Even an absolute path of the list begins in `dir`.
         let base = normalize(&argument.base);
         let base = Path::new(dir).join(base.strip_prefix("/").unwrap_or(&base));
-        each(Argument { base, ..argument });
+        each(SourceArgument { base, ..argument });
     }
     Ok(())
 }
 
 /// Splits a source into the part that stays behind, and the part that the destination repeats.
-fn split(typed: &[u8], options: &Options) -> Result<Argument, Error> {
+fn split(typed: &[u8], options: &Options) -> Result<SourceArgument, Error> {
     let last = typed.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
-    let role = if matches!(last, b"" | b"." | b"..") { Role::Content } else { Role::Named };
+    let role = if matches!(last, b"" | b"." | b"..") { PathRole::Content } else { PathRole::Named };
 
     let base_len = if options.relative {
         relative_base_len(typed)
-    } else if role == Role::Named {
+    } else if role == PathRole::Named {
         typed.len() - last.len()
     } else {
         typed.len()
@@ -165,7 +165,7 @@ fn split(typed: &[u8], options: &Options) -> Result<Argument, Error> {
     let implies_root = name.starts_with(b"./");
     let name = normalize(as_path(name));
     let name = name.strip_prefix("/").unwrap_or(&name).to_owned();
-    Ok(Argument { base: as_path(base).to_owned(), name, role, implies_root })
+    Ok(SourceArgument { base: as_path(base).to_owned(), name, role, implies_root })
 }
 
 /// `-R` repeats what follows the first `/./`, or else the whole path without its leading slash.
@@ -180,7 +180,7 @@ fn as_path(bytes: &[u8]) -> &Path {
     Path::new(OsStr::from_bytes(bytes))
 }
 
-impl Scope {
+impl TransferScope {
     /// `sources` can have wildcards that the host expands. `rename` is the new name of a single
     /// file.
     pub(super) fn new(
@@ -193,7 +193,7 @@ impl Scope {
         let expands = !options.is_remote
             && options.files_from.is_none()
             && sources.first() != options.paths.first();
-        let mut requested = Requested::default();
+        let mut requested = RequestedPaths::default();
         arguments(options, sources, &mut |argument| requested.add(&argument, expands))?;
         if requested.home.is_some() && options.relative {
             let why = "-R does not accept this source with `~`, because the host could then \
@@ -202,8 +202,8 @@ impl Scope {
         }
 
         if let Some(name) = rename {
-            requested = Requested::default();
-            requested.roles.insert(name.to_owned(), Role::Named.bit());
+            requested = RequestedPaths::default();
+            requested.roles.insert(name.to_owned(), PathRole::Named.bit());
         }
 
         let filter = filter(options)?;
@@ -222,9 +222,9 @@ impl Scope {
     /// check the rules behind one that depends on the files of the sender.
     pub(super) fn admits(&self, path: &Path, is_dir: bool) -> bool {
         if self.is_renamed {
-            return self.requested.has(path, Role::Named);
+            return self.requested.has(path, PathRole::Named);
         }
-        if is_dir && self.requested.has(path, Role::Implied) {
+        if is_dir && self.requested.has(path, PathRole::Implied) {
             return true;
         }
 
@@ -232,12 +232,12 @@ impl Scope {
         let is_wanted = self.requested.is_named(path)
             || path.parent().is_some_and(|dir| self.deletes_in(dir))
             || (is_dir && self.requested.take_as_home(path));
-        is_wanted && !self.common.excludes(Question::Hide, path, is_dir)
+        is_wanted && !self.common.excludes(FilterQuery::Hide, path, is_dir)
     }
 
     /// Returns whether the command has asked for the content of a directory.
     pub(super) fn deletes_in(&self, dir: &Path) -> bool {
-        self.requested.has(dir, Role::Content)
+        self.requested.has(dir, PathRole::Content)
             || (self.recursive && dir.ancestors().any(|dir| self.requested.is_named(dir)))
     }
 
@@ -265,8 +265,9 @@ impl Scope {
         is_dir: bool,
         is_in_removed: bool,
     ) -> io::Result<bool> {
-        let question = if is_in_removed { Question::ProtectInRemoved } else { Question::Protect };
-        Ok(self.enter(root, path.parent().unwrap_or(path))?.excludes(question, path, is_dir))
+        let query =
+            if is_in_removed { FilterQuery::ProtectInRemoved } else { FilterQuery::Protect };
+        Ok(self.enter(root, path.parent().unwrap_or(path))?.excludes(query, path, is_dir))
     }
 
     /// Returns the rules in a directory. Call it before the run changes a rule file there: as in
@@ -302,10 +303,10 @@ impl Scope {
     }
 }
 
-impl Requested {
+impl RequestedPaths {
     /// Adds an argument with its implied directories. `expands` is whether a host expands it.
-    fn add(&mut self, argument: &Argument, expands: bool) {
-        let Argument { base, name, role, implies_root } = argument;
+    fn add(&mut self, argument: &SourceArgument, expands: bool) {
+        let SourceArgument { base, name, role, implies_root } = argument;
         let begins_at_home =
             base == Path::new("") && !implies_root && name.as_os_str().as_bytes().starts_with(b"~");
         if expands && begins_at_home {
@@ -314,18 +315,18 @@ impl Requested {
 
         for dir in name.ancestors().skip(1) {
             if *implies_root || dir != Path::new("") {
-                self.add_path(dir, Role::Implied, expands);
+                self.add_path(dir, PathRole::Implied, expands);
             }
         }
         self.add_path(name, *role, expands);
     }
 
-    fn add_path(&mut self, path: &Path, role: Role, expands: bool) {
+    fn add_path(&mut self, path: &Path, role: PathRole, expands: bool) {
         *self.roles.entry(path.as_os_str().to_owned()).or_default() |= role.bit();
 
         let text = path.as_os_str().as_bytes();
         if expands && has_wildcards(text) {
-            self.wildcards.push(Wildcard {
+            self.wildcards.push(WildcardPath {
                 typed: path.to_owned(),
                 pattern: Pattern::new(text),
                 role,
@@ -333,7 +334,7 @@ impl Requested {
         }
     }
 
-    fn has(&self, path: &Path, role: Role) -> bool {
+    fn has(&self, path: &Path, role: PathRole) -> bool {
         let is_typed =
             self.roles.get(path.as_os_str()).is_some_and(|roles| roles & role.bit() != 0);
         is_typed || self.wildcards.iter().any(|it| it.role == role && it.matches(path))
@@ -341,7 +342,7 @@ impl Requested {
 
     fn is_named(&self, path: &Path) -> bool {
         let is_home = self.home.as_ref().and_then(OnceLock::get).is_some_and(|home| home == path);
-        is_home || self.has(path, Role::Named) || self.has(path, Role::Content)
+        is_home || self.has(path, PathRole::Named) || self.has(path, PathRole::Content)
     }
 
     /// Accepts `path` as the name of the home directory, unless the host has chosen one before.
@@ -351,7 +352,7 @@ impl Requested {
     }
 }
 
-impl Wildcard {
+impl WildcardPath {
     /// As in a shell, a wildcard matches neither a leading dot nor the empty path.
     fn matches(&self, path: &Path) -> bool {
         self.pattern.matches(path.as_os_str().as_bytes())

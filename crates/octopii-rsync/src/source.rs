@@ -19,10 +19,10 @@ use octopii_vfs::{
 };
 use parking_lot::Mutex;
 
-use self::removal::Removal;
+use self::removal::SourceRemover;
 pub(super) use self::removal::is_same_file;
-use self::tree::{Found, Tree};
-use super::change::Report;
+use self::tree::{SourceEntry, SourceTree};
+use super::change::ChangeCallback;
 use super::error::Error;
 use super::options::Options;
 
@@ -30,32 +30,32 @@ use super::options::Options;
 pub(super) const NO_SOURCE: &str = "octopii.no-source";
 
 /// The sources of a run. All methods block.
-pub(super) struct Source {
-    tree: Tree,
+pub(super) struct SourceView {
+    tree: SourceTree,
     /// The name of the only file at the destination, and in `tree`.
     renamed: OnceLock<(OsString, OsString)>,
-    latest: Mutex<Option<(OsString, Found)>>,
-    removal: Removal,
+    latest: Mutex<Option<(OsString, SourceEntry)>>,
+    removal: SourceRemover,
     shows_only_hard_links: AtomicBool,
     /// The real paths of large files, and the path in the list that has asked for each of them
     /// first.
     origins: Mutex<BTreeMap<PathBuf, PathBuf>>,
 }
 
-impl Source {
+impl SourceView {
     /// Looks the sources up. `report` hears of those that are missing or skipped, and of later
     /// errors.
     pub(super) fn new(
         options: &Options,
         sources: &[OsString],
-        report: Report,
+        report: ChangeCallback,
     ) -> Result<Arc<Self>, Error> {
-        let tree = Tree::new(options, sources, report)?;
+        let tree = SourceTree::new(options, sources, report)?;
         Ok(Arc::new(Self {
             tree,
             renamed: OnceLock::new(),
             latest: Mutex::default(),
-            removal: Removal::default(),
+            removal: SourceRemover::default(),
             shows_only_hard_links: AtomicBool::default(),
             origins: Mutex::default(),
         }))
@@ -126,12 +126,12 @@ impl Source {
         self.tree.options.remove_source_files && !self.tree.options.dry_run
     }
 
-    fn find(&self, path: &Path) -> io::Result<Found> {
+    fn find(&self, path: &Path) -> io::Result<SourceEntry> {
         self.tree.find(self.in_tree(path))
     }
 
     /// Like `find`, but without a system call for the entry that the sender is describing.
-    fn find_again(&self, path: &Path) -> io::Result<Found> {
+    fn find_again(&self, path: &Path) -> io::Result<SourceEntry> {
         let latest = self.latest.lock().clone().filter(|(latest, _)| **latest == *path.as_os_str());
         latest.map_or_else(|| self.find(path), |(_, found)| Ok(found))
     }
@@ -148,13 +148,13 @@ macro_rules! read_only {
     };
 }
 
-impl fmt::Debug for Source {
+impl fmt::Debug for SourceView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("the sources of octopii rsync")
     }
 }
 
-impl VfsDir for Source {
+impl VfsDir for SourceView {
     fn attributes(&self, path: &Path) -> io::Result<Attributes> {
         match self.find(path) {
             Err(_) if !self.tree.is_complete(path.parent().unwrap_or(path)) => {

@@ -21,7 +21,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use filter::{Parser, Question};
+use filter::{FilterParser, FilterQuery};
 use flags::Flags;
 use libfuzzer_sys::fuzz_target;
 
@@ -35,18 +35,18 @@ fuzz_target!(|data: &[u8]| {
     assert_eq!(Flags::from(flags.to_string()), flags);
     let read = |_: &Path| Ok(rules.to_vec());
     for modifiers in ["", "o-", "w", "C"] {
-        let mut parser = Parser::new(false, false, &read);
+        let mut parser = FilterParser::new(false, false, &read);
         parser.add(b"P **", b"").unwrap();
         if parser.add_file(Path::new("rules"), modifiers.as_bytes()).is_ok() {
             let filter = parser.finish();
-            filter.common().excludes(Question::ProtectInRemoved, path, true);
+            filter.common().excludes(FilterQuery::ProtectInRemoved, path, true);
             let above = filter.at(Path::new("/a")).scan_above(Path::new("b"), &read);
             let Ok(filter) = above.and_then(|filter| filter.enter(Path::new("b"), &read)) else {
                 continue;
             };
-            filter.excludes(Question::Hide, path, true);
+            filter.excludes(FilterQuery::Hide, path, true);
             let may_clear = rules.contains(&b'!') || rules.windows(5).any(|word| word == b"clear");
-            assert!(may_clear || filter.excludes(Question::Protect, path, false));
+            assert!(may_clear || filter.excludes(FilterQuery::Protect, path, false));
         }
     }
 });

@@ -1,21 +1,21 @@
-//! Chooses whether an entry other than a directory is kept, linked or stored. Only the facts count,
-//! so nothing here reads the disk.
+//! Chooses whether an entry other than a directory is kept, linked or stored. Only the existing
+//! copies count, so nothing here reads the disk.
 
-use super::compare::{Compared, FileId};
+use super::compare::{ComparedEntry, FileId};
 
 /// What exists for an entry.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Facts {
+pub(super) struct ExistingCopies {
     /// The entry at the destination.
-    pub(super) existing: Option<Compared>,
+    pub(super) existing: Option<ComparedEntry>,
     /// The best match in the snapshots.
-    pub(super) in_snapshot: Option<Compared>,
+    pub(super) in_snapshot: Option<ComparedEntry>,
     pub(super) has_link_dest: bool,
 }
 
 /// A way to the first or only name of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Choice {
+pub(super) enum ContentChoice {
     /// The existing file stays as it is, because it is the equal file of a snapshot.
     KeepShared,
     /// The name becomes a hard link to the equal file of a snapshot.
@@ -26,42 +26,42 @@ pub(super) enum Choice {
     Store,
 }
 
-impl Choice {
+impl ContentChoice {
     /// Snapshots come before the destination, so that an equal file takes its space only once.
     const BY_PREFERENCE: [Self; 4] =
         [Self::KeepShared, Self::LinkToSnapshot, Self::Keep, Self::Store];
 }
 
-impl Facts {
+impl ExistingCopies {
     /// Returns the possible choices, the best one first. A later one applies if the file system
     /// refuses a hard link.
-    pub(super) fn choices(self) -> impl Iterator<Item = Choice> {
-        Choice::BY_PREFERENCE.into_iter().filter(move |choice| self.allows(*choice))
+    pub(super) fn choices(self) -> impl Iterator<Item = ContentChoice> {
+        ContentChoice::BY_PREFERENCE.into_iter().filter(move |choice| self.allows(*choice))
     }
 
     /// Returns the existing file that has the name after this choice.
-    pub(super) fn file_after(&self, choice: Choice) -> Option<FileId> {
+    pub(super) fn file_after(&self, choice: ContentChoice) -> Option<FileId> {
         match choice {
-            Choice::KeepShared | Choice::Keep => self.existing.map(|it| it.id()),
-            Choice::LinkToSnapshot => self.in_snapshot.map(|it| it.id()),
-            Choice::Store => None,
+            ContentChoice::KeepShared | ContentChoice::Keep => self.existing.map(|it| it.id()),
+            ContentChoice::LinkToSnapshot => self.in_snapshot.map(|it| it.id()),
+            ContentChoice::Store => None,
         }
     }
 
-    fn allows(&self, choice: Choice) -> bool {
-        let equal = self.in_snapshot.filter(Compared::is_equal);
+    fn allows(&self, choice: ContentChoice) -> bool {
+        let equal = self.in_snapshot.filter(ComparedEntry::is_equal);
         match choice {
-            Choice::KeepShared => self
+            ContentChoice::KeepShared => self
                 .existing
                 .zip(equal)
                 .is_some_and(|(existing, equal)| existing.id() == equal.id()),
-            Choice::LinkToSnapshot => equal.is_some(),
-            Choice::Keep => self.existing.is_some_and(|existing| self.can_stay(&existing)),
-            Choice::Store => true,
+            ContentChoice::LinkToSnapshot => equal.is_some(),
+            ContentChoice::Keep => self.existing.is_some_and(|existing| self.can_stay(&existing)),
+            ContentChoice::Store => true,
         }
     }
 
-    fn can_stay(&self, existing: &Compared) -> bool {
+    fn can_stay(&self, existing: &ComparedEntry) -> bool {
         // New metadata would reach all names of the file, and a snapshot must not change.
         let may_be_in_snapshot = self.has_link_dest && existing.status.links != 1;
         existing.is_equal() || (existing.has_content && !may_be_in_snapshot)

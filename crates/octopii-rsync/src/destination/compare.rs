@@ -6,16 +6,16 @@ use std::path::{Path, PathBuf};
 
 use octopii_vfs::{DirHandle, Status};
 
-use super::entry::{Entry, Lookup};
-use super::metadata::{MetadataRules, Wanted};
-use crate::flags::{Changes, Class};
+use super::entry::{EntryLookup, ListedEntry};
+use super::metadata::{MetadataRules, WantedMetadata};
+use crate::flags::{ChangedAttributes, EntryClass};
 use crate::names::is_acl;
 
 /// Device and inode. All names of a file have the same.
 pub(super) type FileId = (u64, u64);
 
 /// A directory of `--link-dest`.
-pub(super) struct Snapshot {
+pub(super) struct LinkDestDir {
     /// Absolute, and without links.
     pub(super) path: PathBuf,
     pub(super) dir: DirHandle,
@@ -23,30 +23,30 @@ pub(super) struct Snapshot {
 
 /// An existing entry of the same class as a listed one.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Compared {
+pub(super) struct ComparedEntry {
     pub(super) status: Status,
     /// By the test that the options select.
     pub(super) has_content: bool,
     /// The differences in the size, and in the metadata that the options keep.
-    pub(super) changes: Changes,
+    pub(super) changes: ChangedAttributes,
 }
 
 /// An entry of a snapshot.
-pub(super) struct InSnapshot<'a> {
-    pub(super) snapshot: &'a Snapshot,
+pub(super) struct LinkDestMatch<'a> {
+    pub(super) snapshot: &'a LinkDestDir,
     pub(super) name: PathBuf,
-    pub(super) compared: Compared,
+    pub(super) compared: ComparedEntry,
 }
 
 /// One listed entry, with the metadata that it gets.
-pub(super) struct Comparer<'a> {
+pub(super) struct EntryComparer<'a> {
     pub(super) rules: &'a MetadataRules,
-    pub(super) entry: &'a Entry<'a>,
-    pub(super) wanted: &'a Wanted,
-    pub(super) lookup: &'a dyn Lookup,
+    pub(super) entry: &'a ListedEntry<'a>,
+    pub(super) wanted: &'a WantedMetadata,
+    pub(super) lookup: &'a dyn EntryLookup,
 }
 
-impl Compared {
+impl ComparedEntry {
     pub(super) fn id(&self) -> FileId {
         self.status.attributes.id
     }
@@ -57,15 +57,15 @@ impl Compared {
     }
 }
 
-impl Comparer<'_> {
+impl EntryComparer<'_> {
     /// Compares the entry with the one at `path` in `dir`, which has this `status`.
-    pub(super) fn compare(&self, dir: &DirHandle, path: &Path, status: Status) -> Compared {
+    pub(super) fn compare(&self, dir: &DirHandle, path: &Path, status: Status) -> ComparedEntry {
         let has_content = self.has_content(dir, path, &status);
-        let mut changes = Changes {
+        let mut changes = ChangedAttributes {
             size: status.attributes.len != self.entry.len,
             time: self.wanted.modified.is_some() && !self.has_time(&status),
             mode: self.lacks_mode(status.attributes.mode),
-            ..Changes::default()
+            ..ChangedAttributes::default()
         };
         if let Some((user, group)) = status.owner {
             changes.user = self.wanted.user.is_some_and(|wanted| wanted != user);
@@ -81,24 +81,24 @@ impl Comparer<'_> {
                 Err(_) => changes.attributes = true,
             }
         }
-        Compared { status, has_content, changes }
+        ComparedEntry { status, has_content, changes }
     }
 
     /// Returns the best match under one of `names`: an equal entry, or else one with the content,
     /// or else any of its class. Among matches that are as good, the first one wins.
     pub(super) fn find_in_snapshots<'s>(
         &self,
-        snapshots: &'s [Snapshot],
+        snapshots: &'s [LinkDestDir],
         names: &[&Path],
-    ) -> Option<InSnapshot<'s>> {
+    ) -> Option<LinkDestMatch<'s>> {
         let mut matches = Vec::new();
         for &name in names {
             for snapshot in snapshots {
                 if let Ok(status) = snapshot.dir.status(name)
-                    && Class::of(&status) == self.entry.class
+                    && EntryClass::of(&status) == self.entry.class
                 {
                     let compared = self.compare(&snapshot.dir, name, status);
-                    matches.push(InSnapshot { snapshot, name: name.to_owned(), compared });
+                    matches.push(LinkDestMatch { snapshot, name: name.to_owned(), compared });
                 }
             }
         }
@@ -108,12 +108,14 @@ impl Comparer<'_> {
     fn has_content(&self, dir: &DirHandle, path: &Path, status: &Status) -> bool {
         let options = &self.rules.options;
         match self.entry.class {
-            Class::File if status.attributes.len != self.entry.len => false,
-            Class::File if options.checksum => self.lookup.has_digest(dir, path),
-            Class::File if options.size_only => true,
-            Class::File => self.has_time(status) && !options.ignore_times,
-            Class::Link => dir.read_link(path).is_ok_and(|to| to.as_bytes() == self.entry.target),
-            Class::Directory | Class::Device | Class::Special => {
+            EntryClass::File if status.attributes.len != self.entry.len => false,
+            EntryClass::File if options.checksum => self.lookup.has_digest(dir, path),
+            EntryClass::File if options.size_only => true,
+            EntryClass::File => self.has_time(status) && !options.ignore_times,
+            EntryClass::Link => {
+                dir.read_link(path).is_ok_and(|to| to.as_bytes() == self.entry.target)
+            }
+            EntryClass::Directory | EntryClass::Device | EntryClass::Special => {
                 status.special == self.entry.special
             }
         }
@@ -126,7 +128,7 @@ impl Comparer<'_> {
     fn lacks_mode(&self, found: u32) -> bool {
         let options = &self.rules.options;
         let is_executable = |mode: u32| mode & 0o111 != 0;
-        if self.entry.class == Class::Link {
+        if self.entry.class == EntryClass::Link {
             false
         } else if options.perms {
             found != self.wanted.mode

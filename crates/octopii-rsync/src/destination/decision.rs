@@ -7,31 +7,31 @@ use octopii::internal::rules::Layout;
 use octopii::internal::rules::{Action, Basis, Decision, EntryFailure, Metadata};
 use octopii::transfer::FailureReason;
 
-use super::choice::{Choice, Facts};
-use super::entry::{Entry, Lookup};
-use super::hard_links::{Donor, FirstName, LinkKey, Name, ScannedName};
-use super::itemize::Line;
+use super::choice::{ContentChoice, ExistingCopies};
+use super::context::EntryContext;
+use super::entry::{EntryLookup, ListedEntry};
+use super::hard_links::{FirstName, HardLinkKey, HardLinkRole, ReusedName, ScannedName};
+use super::itemize::ItemizedLine;
 use super::skip::should_skip;
-use super::survey::Survey;
-use super::{Destination, Pass, State, Waiting};
+use super::{Destination, DestinationState, PendingChange, TransferPass};
 use crate::change::Change;
-use crate::flags::{Class, Update};
-use crate::keep::in_place::InPlace;
+use crate::flags::{EntryClass, UpdateKind};
+use crate::keep::in_place::InPlaceLayer;
 use crate::source::is_same_file;
 
 /// The decision about an entry that is neither a directory nor a further name. It is recorded only
 /// after the receiver has tried it, because the file system can refuse a hard link.
 pub(super) struct ContentDecision<'a> {
-    survey: Survey<'a>,
+    context: EntryContext<'a>,
     /// Set if further names will follow.
-    key: Option<LinkKey>,
+    key: Option<HardLinkKey>,
     /// Number of choices that have not worked.
     refused: usize,
     /// Set if new content goes into the existing file.
-    in_place: Option<Arc<InPlace>>,
+    in_place: Option<Arc<InPlaceLayer>>,
 }
 
-pub(super) enum Decided<'a> {
+pub(super) enum EntryDecision<'a> {
     /// The only action, which is recorded already.
     Final(Action),
     Tentative(Box<ContentDecision<'a>>),
@@ -40,68 +40,79 @@ pub(super) enum Decided<'a> {
 impl Destination {
     pub(super) fn decide_entry<'a>(
         &'a self,
-        entry: Entry<'a>,
-        lookup: &'a dyn Lookup,
-    ) -> Result<Decided<'a>, EntryFailure> {
+        entry: ListedEntry<'a>,
+        lookup: &'a dyn EntryLookup,
+    ) -> Result<EntryDecision<'a>, EntryFailure> {
         let options = &self.rules.options;
         let state = &mut *self.state.lock();
         self.check_requested(&entry)?;
 
-        let key =
-            if options.hard_links && !entry.is_directory() { LinkKey::of(&entry) } else { None };
+        let key = if options.hard_links && !entry.is_directory() {
+            HardLinkKey::of(&entry)
+        } else {
+            None
+        };
         // A name that the options skip must keep its content too.
-        let scans_names = state.pass != Pass::Copy && options.inplace && entry.class == Class::File;
+        let scans_names =
+            state.pass != TransferPass::Copy && options.inplace && entry.class == EntryClass::File;
         if scans_names && let Some(found) = entry.occupant_of_its_class() {
-            state.shared_files.note(&found, key.clone());
+            state.multi_link_files.note(&found, key.clone());
         }
 
         if let Some(reason) = should_skip(&self.rules, &entry) {
-            let notice =
-                if state.pass == Pass::Copy { reason.notice(options, &entry) } else { None };
+            let notice = if state.pass == TransferPass::Copy {
+                reason.notice(options, &entry)
+            } else {
+                None
+            };
             return Ok(self.conclude(state, &entry, Action::Skip, notice));
         }
         let is_existing_directory = entry.is_directory() && entry.occupant_of_its_class().is_some();
-        if state.pass != Pass::Copy && !is_existing_directory {
+        if state.pass != TransferPass::Copy && !is_existing_directory {
             let action = self.scan(state, &entry, key)?;
             return Ok(self.conclude(state, &entry, action, None));
         }
         self.check_is_no_source(&entry, lookup)?;
 
         let name = state.hard_links.classify(key);
-        let mut survey = Survey::new(self, state, lookup, entry, name.key_if_first());
-        if survey.has_nothing_to_append() {
+        let mut context = EntryContext::new(self, state, lookup, entry, name.key_if_first());
+        if context.has_nothing_to_append() {
             return Ok(self.conclude(state, &entry, Action::Skip, None));
         }
         let other_names = name.key_if_first().map(|key| state.hard_links.names_in_snapshots(key));
-        survey.search_snapshots(&other_names.unwrap_or_default());
+        context.search_snapshots(&other_names.unwrap_or_default());
 
         if entry.is_directory() {
-            return Ok(self.directory(state, &survey));
+            return Ok(self.directory(state, &context));
         }
-        if let Name::First(key) = &name {
-            state.hard_links.reserve_first(key, entry.path, survey.later.as_ref())?;
+        if let HardLinkRole::First(key) = &name {
+            state.hard_links.reserve_first(key, entry.path, context.later.as_ref())?;
         }
         if entry.replaces_directory() {
             state.replaced.insert(entry.path.to_owned());
         }
         let key = match name {
-            Name::Further(first) => return Ok(self.further_name(state, &survey, &first)),
-            Name::First(key) => Some(key),
-            Name::Only => None,
+            HardLinkRole::Further(first) => return Ok(self.further_name(state, &context, &first)),
+            HardLinkRole::First(key) => Some(key),
+            HardLinkRole::Only => None,
         };
         let in_place = self.in_place(state, &entry);
-        let decision = ContentDecision { survey, key, refused: 0, in_place };
-        if decision.in_place.is_none() && decision.choice() == Choice::Store {
+        let decision = ContentDecision { context, key, refused: 0, in_place };
+        if decision.in_place.is_none() && decision.choice() == ContentChoice::Store {
             let checked = self.keep.lock().check_creatable(entry.path);
             checked.map_err(|e| EntryFailure::of_disk("creating it", e))?;
         }
-        Ok(Decided::Tentative(Box::new(decision)))
+        Ok(EntryDecision::Tentative(Box::new(decision)))
     }
 
     /// A write reaches all names of a file. One of them can be in a snapshot or a release, still
     /// need its backup, be the only copy of a moved source, or have another source by now.
-    fn in_place(&self, state: &State, entry: &Entry<'_>) -> Option<Arc<InPlace>> {
-        if entry.class != Class::File {
+    fn in_place(
+        &self,
+        state: &DestinationState,
+        entry: &ListedEntry<'_>,
+    ) -> Option<Arc<InPlaceLayer>> {
+        if entry.class != EntryClass::File {
             return None;
         }
         let options = &self.rules.options;
@@ -115,7 +126,7 @@ impl Destination {
         // A single file has no scan.
         if options.hard_links
             && !self.scope.is_renamed
-            && !state.shared_files.has_one_source(&found)
+            && !state.multi_link_files.has_one_source(&found)
         {
             return None;
         }
@@ -129,7 +140,7 @@ impl Destination {
     }
 
     /// In a pull, the host chooses the entries.
-    fn check_requested(&self, entry: &Entry<'_>) -> Result<(), EntryFailure> {
+    fn check_requested(&self, entry: &ListedEntry<'_>) -> Result<(), EntryFailure> {
         if entry.is_root()
             || self.rules.options.is_remote
             || self.scope.admits(entry.path, entry.is_directory())
@@ -143,8 +154,8 @@ impl Destination {
     /// `--remove-source-files` would remove the only copy.
     fn check_is_no_source(
         &self,
-        entry: &Entry<'_>,
-        lookup: &dyn Lookup,
+        entry: &ListedEntry<'_>,
+        lookup: &dyn EntryLookup,
     ) -> Result<(), EntryFailure> {
         if self.rules.options.remove_source_files
             && entry.occupant_of_its_class().is_some()
@@ -161,9 +172,9 @@ impl Destination {
     /// Remembers where the destination and the snapshots have a file with several names.
     fn scan(
         &self,
-        state: &mut State,
-        entry: &Entry<'_>,
-        key: Option<LinkKey>,
+        state: &mut DestinationState,
+        entry: &ListedEntry<'_>,
+        key: Option<HardLinkKey>,
     ) -> Result<Action, EntryFailure> {
         let path = entry.path;
         let Some(key) = key else {
@@ -183,56 +194,65 @@ impl Destination {
         Ok(Action::Skip)
     }
 
-    fn directory(&self, state: &mut State, survey: &Survey<'_>) -> Decided<'static> {
+    fn directory(
+        &self,
+        state: &mut DestinationState,
+        context: &EntryContext<'_>,
+    ) -> EntryDecision<'static> {
         let options = &self.rules.options;
-        let path = survey.entry.path;
-        let is_removal_due = options.delete && !state.has_removed && state.pass != Pass::Scan;
+        let path = context.entry.path;
+        let is_removal_due =
+            options.delete && !state.has_removed && state.pass != TransferPass::Scan;
         let prunes = is_removal_due && self.scope.deletes_in(path);
         if options.delete && !options.delete_after {
             // Reads the rule files before the run replaces them. An error returns before the first
             // removal here, and prevents it.
             let _ = self.scope.enter(&self.dir, path);
         }
-        let update = if survey.existing.is_some() { Update::Kept } else { Update::Created };
-        let line = Line { update, baseline: survey.baseline(), linked_to: None };
-        let action = Action::Enter { setter: Some(survey.setter()), prunes };
-        self.conclude(state, &survey.entry, action, survey.change(line))
+        let update =
+            if context.existing.is_some() { UpdateKind::Kept } else { UpdateKind::Created };
+        let line = ItemizedLine { update, baseline: context.baseline(), linked_to: None };
+        let action = Action::Enter { setter: Some(context.setter()), prunes };
+        self.conclude(state, &context.entry, action, context.change(line))
     }
 
     /// A further name follows the first one, whatever it has itself.
     fn further_name(
         &self,
-        state: &mut State,
-        survey: &Survey<'_>,
+        state: &mut DestinationState,
+        context: &EntryContext<'_>,
         first: &FirstName,
-    ) -> Decided<'static> {
-        let entry = &survey.entry;
-        let mut line =
-            Line { update: Update::HardLinked, baseline: survey.baseline(), linked_to: None };
+    ) -> EntryDecision<'static> {
+        let entry = &context.entry;
+        let mut line = ItemizedLine {
+            update: UpdateKind::HardLinked,
+            baseline: context.baseline(),
+            linked_to: None,
+        };
         let is_linked_already =
-            survey.existing.is_some_and(|existing| first.file == Some(existing.id()));
+            context.existing.is_some_and(|existing| first.file == Some(existing.id()));
         if !is_linked_already {
             line.linked_to = Some(&first.path);
             let action =
                 Action::LinkToEarlier { first: first.entry, first_path: first.path.clone() };
-            return self.conclude(state, entry, action, survey.change(line));
+            return self.conclude(state, entry, action, context.change(line));
         }
-        if let Some(donor) = &first.donor
-            && donor.path == entry.path
+        if let Some(reused_name) = &first.reused_name
+            && reused_name.path == entry.path
         {
-            line.update = Update::Kept;
-            line.baseline = Some(donor.before);
+            line.update = UpdateKind::Kept;
+            line.baseline = Some(reused_name.before);
         }
-        self.conclude(state, entry, Action::Keep { correction: None }, survey.change(line))
+        self.conclude(state, entry, Action::Keep { correction: None }, context.change(line))
     }
 
     fn conclude(
         &self,
-        state: &mut State,
-        entry: &Entry<'_>,
+        state: &mut DestinationState,
+        entry: &ListedEntry<'_>,
         action: Action,
         change: Option<Change>,
-    ) -> Decided<'static> {
+    ) -> EntryDecision<'static> {
         let is_in_place = match action {
             // An earlier attempt can have failed to create a directory.
             Action::Enter { .. } => entry.occupant.is_some() || self.rules.options.dry_run,
@@ -240,34 +260,34 @@ impl Destination {
             _ => false,
         };
         state.record(entry, change, is_in_place);
-        Decided::Final(action)
+        EntryDecision::Final(action)
     }
 }
 
-impl State {
+impl DestinationState {
     /// Counts an entry, and queues its `change`. If the entry `is_in_place`, an earlier attempt
     /// that has seen it has reported it too.
-    fn record(&mut self, entry: &Entry<'_>, change: Option<Change>, is_in_place: bool) {
+    fn record(&mut self, entry: &ListedEntry<'_>, change: Option<Change>, is_in_place: bool) {
         self.totals.listed[entry.class] += 1;
         self.totals.listed_bytes = self.totals.listed_bytes.saturating_add(entry.size());
         self.seen = entry.number + 1;
         let is_repeated = is_in_place && entry.number < self.seen_before;
         if !is_repeated && let Some(change) = change {
-            self.waiting.insert(entry.number, Waiting { change, is_done: false });
+            self.waiting.insert(entry.number, PendingChange { change, is_done: false });
         }
     }
 }
 
 impl Decision for ContentDecision<'_> {
     fn action(&self) -> Action {
-        match (self.choice(), &self.survey.in_snapshot) {
-            (Choice::KeepShared, _) => self.keep(None),
-            (Choice::Keep, _) => self.keep(self.correction()),
-            (Choice::LinkToSnapshot, Some(found)) => Action::LinkToExisting {
+        match (self.choice(), &self.context.in_snapshot) {
+            (ContentChoice::KeepShared, _) => self.keep(None),
+            (ContentChoice::Keep, _) => self.keep(self.correction()),
+            (ContentChoice::LinkToSnapshot, Some(found)) => Action::LinkToExisting {
                 original: found.snapshot.path.join(&found.name),
                 correction: None,
             },
-            (Choice::LinkToSnapshot, None) | (Choice::Store, _) => self.store(),
+            (ContentChoice::LinkToSnapshot, None) | (ContentChoice::Store, _) => self.store(),
         }
     }
 
@@ -280,41 +300,41 @@ impl Decision for ContentDecision<'_> {
     }
 
     fn confirm(&mut self) {
-        let Survey { destination, entry, .. } = &self.survey;
+        let EntryContext { destination, entry, .. } = &self.context;
         let state = &mut *destination.state.lock();
         if let Some(key) = self.key.take() {
             let rewritten =
                 self.in_place.as_ref().and(entry.occupant).map(|found| found.attributes.id);
-            let file = self.facts().file_after(self.choice()).or(rewritten);
+            let file = self.copies().file_after(self.choice()).or(rewritten);
             let first = FirstName {
                 entry: entry.number,
                 path: entry.path.to_owned(),
                 file,
-                donor: self.donor(),
+                reused_name: self.reused_name(),
             };
             state.hard_links.note_first(key, first);
         }
         let line = self.line();
-        state.record(entry, self.survey.change(line), line.update == Update::Kept);
+        state.record(entry, self.context.change(line), line.update == UpdateKind::Kept);
     }
 }
 
 impl ContentDecision<'_> {
-    fn facts(&self) -> Facts {
-        Facts {
-            existing: self.survey.existing,
-            in_snapshot: self.survey.in_snapshot.as_ref().map(|found| found.compared),
-            has_link_dest: !self.survey.destination.rules.options.link_dest.is_empty(),
+    fn copies(&self) -> ExistingCopies {
+        ExistingCopies {
+            existing: self.context.existing,
+            in_snapshot: self.context.in_snapshot.as_ref().map(|found| found.compared),
+            has_link_dest: !self.context.destination.rules.options.link_dest.is_empty(),
         }
     }
 
-    pub(super) fn choice(&self) -> Choice {
-        self.facts().choices().nth(self.refused).unwrap_or(Choice::Store)
+    pub(super) fn choice(&self) -> ContentChoice {
+        self.copies().choices().nth(self.refused).unwrap_or(ContentChoice::Store)
     }
 
     /// Keeps the existing file. If only a later name has it, this name needs a link to it.
     fn keep(&self, correction: Option<Metadata>) -> Action {
-        match &self.survey.later {
+        match &self.context.later {
             Some(later) => Action::LinkToExisting { original: later.real.clone(), correction },
             None => Action::Keep { correction },
         }
@@ -322,31 +342,31 @@ impl ContentDecision<'_> {
 
     /// Returns the metadata for the existing file, unless it needs no change.
     fn correction(&self) -> Option<Metadata> {
-        let Facts { existing, has_link_dest, .. } = self.facts();
+        let ExistingCopies { existing, has_link_dest, .. } = self.copies();
         // An equal file can still have another time, within `--modify-window`. In a snapshot, that
         // must stay too.
-        let may_keep_time = self.survey.tolerates_time() || has_link_dest;
+        let may_keep_time = self.context.tolerates_time() || has_link_dest;
         let needs_no_correction =
             may_keep_time && existing.is_some_and(|existing| existing.is_equal());
         (!needs_no_correction).then(|| self.metadata())
     }
 
     fn store(&self) -> Action {
-        match self.survey.entry.node() {
+        match self.context.entry.node() {
             Some(node) => Action::Create { node, metadata: Some(self.metadata()) },
             None => self.request(),
         }
     }
 
     fn request(&self) -> Action {
-        let Survey { destination, entry, lookup, .. } = &self.survey;
+        let EntryContext { destination, entry, lookup, .. } = &self.context;
         let basis = self.basis();
         let mut layout =
             if destination.rules.options.sparse { Layout::Sparse } else { Layout::OfSource };
         let Some(in_place) = &self.in_place else {
             return Action::Request { metadata: self.metadata(), basis, layout };
         };
-        let rewrite = in_place.expect(entry.number, entry.path, self.survey.setter());
+        let rewrite = in_place.expect(entry.number, entry.path, self.context.setter());
         // The update of another name would change the pieces that this one relies on.
         if entry.occupant.is_some_and(|found| found.links <= 1) {
             layout = Layout::Behind(Arc::clone(&rewrite) as _);
@@ -356,51 +376,54 @@ impl ContentDecision<'_> {
 
     /// Returns an older version under another path, so that only the differences from it travel.
     fn basis(&self) -> Option<Basis> {
-        if let Some(found) = &self.survey.in_snapshot {
+        if let Some(found) = &self.context.in_snapshot {
             return Some(Basis::new(
                 found.snapshot.dir.clone(),
                 found.name.clone(),
                 found.compared.has_content,
             ));
         }
-        let later = self.survey.later.as_ref()?;
+        let later = self.context.later.as_ref()?;
         let may_be_equal = false;
         Some(Basis::new(later.top.clone(), later.below_top().to_owned(), may_be_equal))
     }
 
     fn metadata(&self) -> Metadata {
-        self.survey.lookup.metadata(self.survey.entry.inode, self.survey.setter())
+        self.context.lookup.metadata(self.context.entry.inode, self.context.setter())
     }
 
-    fn donor(&self) -> Option<Box<Donor>> {
-        if !matches!(self.choice(), Choice::KeepShared | Choice::Keep) {
+    fn reused_name(&self) -> Option<Box<ReusedName>> {
+        if !matches!(self.choice(), ContentChoice::KeepShared | ContentChoice::Keep) {
             return None;
         }
-        Some(Box::new(Donor {
-            path: self.survey.later.as_ref()?.path.clone(),
-            before: self.survey.existing?,
+        Some(Box::new(ReusedName {
+            path: self.context.later.as_ref()?.path.clone(),
+            before: self.context.existing?,
         }))
     }
 
-    fn line(&self) -> Line<'_> {
-        let survey = &self.survey;
-        let mut line =
-            Line { update: Update::HardLinked, baseline: survey.baseline(), linked_to: None };
+    fn line(&self) -> ItemizedLine<'_> {
+        let context = &self.context;
+        let mut line = ItemizedLine {
+            update: UpdateKind::HardLinked,
+            baseline: context.baseline(),
+            linked_to: None,
+        };
         match self.choice() {
-            Choice::KeepShared | Choice::Keep => match &survey.later {
+            ContentChoice::KeepShared | ContentChoice::Keep => match &context.later {
                 Some(later) => line.linked_to = Some(&later.path),
-                None => line.update = Update::Kept,
+                None => line.update = UpdateKind::Kept,
             },
-            Choice::LinkToSnapshot => match &survey.in_snapshot {
-                Some(found) if found.name != survey.known_name() => {
+            ContentChoice::LinkToSnapshot => match &context.in_snapshot {
+                Some(found) if found.name != context.known_name() => {
                     line.linked_to = Some(&found.name);
                 }
-                _ => line.baseline = self.facts().in_snapshot,
+                _ => line.baseline = self.copies().in_snapshot,
             },
-            Choice::Store => {
+            ContentChoice::Store => {
                 let is_local_copy = line.baseline.is_some_and(|baseline| baseline.has_content);
-                let travels = survey.entry.class == Class::File && !is_local_copy;
-                line.update = if travels { Update::Transferred } else { Update::Created };
+                let travels = context.entry.class == EntryClass::File && !is_local_copy;
+                line.update = if travels { UpdateKind::Transferred } else { UpdateKind::Created };
             }
         }
         line

@@ -9,15 +9,15 @@ use octopii::internal::rules::{
 use octopii::transfer::FailureReason;
 use octopii_vfs::{DirHandle, SpecialFile, Status};
 
-use crate::flags::Class;
+use crate::flags::EntryClass;
 
 /// A listed entry, and what has its name at the destination. The sender chooses all but that.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Entry<'a> {
+pub(super) struct ListedEntry<'a> {
     /// Position in the manifest. The destination itself has 0.
     pub(super) number: u64,
     pub(super) path: &'a Path,
-    pub(super) class: Class,
+    pub(super) class: EntryClass,
     /// Length of a regular file.
     pub(super) len: u64,
     /// Target of a symbolic link.
@@ -29,13 +29,13 @@ pub(super) struct Entry<'a> {
 }
 
 /// What the rules need from the running transfer: an [`EntryPlace`], or a stand-in in tests.
-pub(super) trait Lookup {
+pub(super) trait EntryLookup {
     fn base(&self) -> &DirHandle;
     fn has_digest(&self, dir: &DirHandle, path: &Path) -> bool;
     fn metadata(&self, source: &Inode, setter: Arc<dyn SetMetadata>) -> Metadata;
 }
 
-impl<'a> Entry<'a> {
+impl<'a> ListedEntry<'a> {
     /// Returns the entry without its occupant.
     pub(super) fn new(listed: &'a Listed) -> Result<Self, EntryFailure> {
         let undescribed = || {
@@ -56,13 +56,15 @@ impl<'a> Entry<'a> {
             occupant: None,
         };
         match &listed.content {
-            Content::File { size, .. } => Ok(Self { len: *size, ..plain(Class::File) }),
-            Content::Directory { .. } => Ok(plain(Class::Directory)),
-            Content::Link { target, .. } => Ok(Self { target, ..plain(Class::Link) }),
+            Content::File { size, .. } => Ok(Self { len: *size, ..plain(EntryClass::File) }),
+            Content::Directory { .. } => Ok(plain(EntryClass::Directory)),
+            Content::Link { target, .. } => Ok(Self { target, ..plain(EntryClass::Link) }),
             Content::Special(kind @ (SpecialFile::Pipe | SpecialFile::Socket)) => {
-                Ok(Self { special: Some(*kind), ..plain(Class::Special) })
+                Ok(Self { special: Some(*kind), ..plain(EntryClass::Special) })
             }
-            Content::Special(kind) => Ok(Self { special: Some(*kind), ..plain(Class::Device) }),
+            Content::Special(kind) => {
+                Ok(Self { special: Some(*kind), ..plain(EntryClass::Device) })
+            }
             _ => Err(undescribed()),
         }
     }
@@ -72,17 +74,17 @@ impl<'a> Entry<'a> {
     }
 
     pub(super) fn is_directory(&self) -> bool {
-        self.class == Class::Directory
+        self.class == EntryClass::Directory
     }
 
     /// Returns the occupant if it has the same class. rsync compares an entry with no other.
     pub(super) fn occupant_of_its_class(&self) -> Option<Status> {
-        self.occupant.filter(|found| Class::of(found) == self.class)
+        self.occupant.filter(|found| EntryClass::of(found) == self.class)
     }
 
     pub(super) fn replaces_directory(&self) -> bool {
         !self.is_directory()
-            && self.occupant.is_some_and(|found| Class::of(&found) == Class::Directory)
+            && self.occupant.is_some_and(|found| EntryClass::of(&found) == EntryClass::Directory)
     }
 
     /// Returns the size that rsync prints and counts.
@@ -93,13 +95,13 @@ impl<'a> Entry<'a> {
     /// Returns the link or the special file, which needs no content from the sender.
     pub(super) fn node(&self) -> Option<Node> {
         match self.class {
-            Class::Link => Some(Node::Link(self.target.to_owned())),
+            EntryClass::Link => Some(Node::Link(self.target.to_owned())),
             _ => self.special.map(Node::Special),
         }
     }
 }
 
-impl Lookup for EntryPlace<'_> {
+impl EntryLookup for EntryPlace<'_> {
     fn base(&self) -> &DirHandle {
         EntryPlace::base(self)
     }

@@ -3,12 +3,13 @@
 //!
 //! The *first name* of a file in the manifest gets a decision of its own, and each further name
 //! becomes a link to it. That decision needs the names that the manifest lists later, because the
-//! destination or a snapshot can have the file only under one of those. A [scan](super::Pass::Scan)
-//! therefore collects them before the copy.
+//! destination or a snapshot can have the file only under one of those. A
+//! [scan](super::TransferPass::Scan) therefore collects them before the copy.
 //!
 //! Say the source has one file under `a`, `b` and `c`, and the destination has it only under `b`.
 //! The scan notes `b`. The first name `a` finds it as its *later name*, and becomes a link to it,
-//! which makes `b` its *donor*. Of the *further names*, `b` stays, and `c` becomes a link to `a`.
+//! which makes `b` its *reused name*. Of the *further names*, `b` stays, and `c` becomes a link to
+//! `a`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,8 +18,8 @@ use octopii::internal::rules::EntryFailure;
 use octopii::transfer::FailureReason;
 use octopii_vfs::{DirHandle, RealVfs, Status, Vfs};
 
-use super::compare::{Compared, FileId};
-use super::entry::Entry;
+use super::compare::{ComparedEntry, FileId};
+use super::entry::ListedEntry;
 use crate::names::{INODE, value};
 
 /// Maximum memory for the names of the scan, and for those of an attempt, in bytes, and the cost of
@@ -31,26 +32,26 @@ const MAX_IN_SNAPSHOTS: usize = 20;
 
 /// What all names of one file at the source have in common.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct LinkKey(Vec<u8>);
+pub(super) struct HardLinkKey(Vec<u8>);
 
 /// The sources with several names.
 #[derive(Debug, Default)]
 pub(super) struct HardLinks {
-    firsts: BTreeMap<LinkKey, FirstName>,
+    firsts: BTreeMap<HardLinkKey, FirstName>,
     /// The first name that the scan has found at the destination. As in rsync, that one keeps its
     /// file.
-    at_destination: BTreeMap<LinkKey, ScannedName>,
+    at_destination: BTreeMap<HardLinkKey, ScannedName>,
     /// The names that the scan has found in snapshots, one for each file there.
-    in_snapshots: BTreeMap<LinkKey, Vec<(FileId, PathBuf)>>,
+    in_snapshots: BTreeMap<HardLinkKey, Vec<(FileId, PathBuf)>>,
     first_bytes: usize,
     scanned_bytes: usize,
 }
 
 /// The place of an entry among the names of its file.
-pub(super) enum Name {
+pub(super) enum HardLinkRole {
     /// Without `-H`, every name counts as the only one.
     Only,
-    First(LinkKey),
+    First(HardLinkKey),
     Further(FirstName),
 }
 
@@ -62,15 +63,15 @@ pub(super) struct FirstName {
     /// The existing file that has this name from now on. `None` if it gets a new one.
     pub(super) file: Option<FileId>,
     /// Set if that file has come from a later name.
-    pub(super) donor: Option<Box<Donor>>,
+    pub(super) reused_name: Option<Box<ReusedName>>,
 }
 
 /// A later name whose file the first name has taken, and corrected. Its line of `-i` shows what has
 /// differed `before`.
 #[derive(Debug, Clone)]
-pub(super) struct Donor {
+pub(super) struct ReusedName {
     pub(super) path: PathBuf,
-    pub(super) before: Compared,
+    pub(super) before: ComparedEntry,
 }
 
 /// A name that the scan has found at the destination.
@@ -91,17 +92,17 @@ pub(super) struct LaterName {
     pub(super) status: Status,
 }
 
-impl LinkKey {
+impl HardLinkKey {
     /// Returns `None` for an entry with one name. With the class and the target in the key, a host
     /// cannot smuggle a symbolic link past the options as a further name.
-    pub(super) fn of(entry: &Entry<'_>) -> Option<Self> {
+    pub(super) fn of(entry: &ListedEntry<'_>) -> Option<Self> {
         let inode = value(&entry.inode.attributes, INODE).filter(|inode| inode.len() == 16)?;
         Some(Self([inode, &[entry.class as u8], entry.target].concat()))
     }
 }
 
-impl Name {
-    pub(super) fn key_if_first(&self) -> Option<&LinkKey> {
+impl HardLinkRole {
+    pub(super) fn key_if_first(&self) -> Option<&HardLinkKey> {
         match self {
             Self::First(key) => Some(key),
             Self::Only | Self::Further(_) => None,
@@ -118,7 +119,7 @@ impl LaterName {
 impl HardLinks {
     pub(super) fn note_at_destination(
         &mut self,
-        key: LinkKey,
+        key: HardLinkKey,
         name: ScannedName,
     ) -> Result<(), EntryFailure> {
         if !self.at_destination.contains_key(&key) {
@@ -129,7 +130,7 @@ impl HardLinks {
     }
 
     /// Returns `None` if no name has existed, or if it leads to another file by now. Blocks.
-    pub(super) fn name_at_destination(&self, key: &LinkKey) -> Option<LaterName> {
+    pub(super) fn name_at_destination(&self, key: &HardLinkKey) -> Option<LaterName> {
         let ScannedName { path, real, id } = self.at_destination.get(key)?;
         let top = RealVfs.open_dir("/".as_ref()).ok()?;
         let status = top.status(real.strip_prefix("/").ok()?).ok()?;
@@ -143,7 +144,7 @@ impl HardLinks {
 
     pub(super) fn note_in_snapshot(
         &mut self,
-        key: &LinkKey,
+        key: &HardLinkKey,
         path: &Path,
         id: FileId,
     ) -> Result<(), EntryFailure> {
@@ -155,14 +156,14 @@ impl HardLinks {
         Ok(())
     }
 
-    pub(super) fn names_in_snapshots(&self, key: &LinkKey) -> Vec<&Path> {
+    pub(super) fn names_in_snapshots(&self, key: &HardLinkKey) -> Vec<&Path> {
         self.in_snapshots.get(key).into_iter().flatten().map(|(_, path)| path.as_path()).collect()
     }
 
     /// Fails if there is no memory for a first name, before anything has changed for it.
     pub(super) fn reserve_first(
         &mut self,
-        key: &LinkKey,
+        key: &HardLinkKey,
         path: &Path,
         later: Option<&LaterName>,
     ) -> Result<(), EntryFailure> {
@@ -173,16 +174,16 @@ impl HardLinks {
         )
     }
 
-    pub(super) fn note_first(&mut self, key: LinkKey, first: FirstName) {
+    pub(super) fn note_first(&mut self, key: HardLinkKey, first: FirstName) {
         self.firsts.insert(key, first);
     }
 
     /// Returns the place of the next entry among the names of its file.
-    pub(super) fn classify(&self, key: Option<LinkKey>) -> Name {
-        let Some(key) = key else { return Name::Only };
+    pub(super) fn classify(&self, key: Option<HardLinkKey>) -> HardLinkRole {
+        let Some(key) = key else { return HardLinkRole::Only };
         match self.firsts.get(&key) {
-            Some(first) => Name::Further(first.clone()),
-            None => Name::First(key),
+            Some(first) => HardLinkRole::Further(first.clone()),
+            None => HardLinkRole::First(key),
         }
     }
 
@@ -193,7 +194,11 @@ impl HardLinks {
     }
 }
 
-fn charge_memory(total: &mut usize, key: &LinkKey, paths: &[&Path]) -> Result<(), EntryFailure> {
+fn charge_memory(
+    total: &mut usize,
+    key: &HardLinkKey,
+    paths: &[&Path],
+) -> Result<(), EntryFailure> {
     *total +=
         NAME_COST + key.0.len() + paths.iter().map(|path| path.as_os_str().len()).sum::<usize>();
     if *total > MAX_NAMES {

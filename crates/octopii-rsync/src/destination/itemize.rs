@@ -4,30 +4,30 @@
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use super::compare::Compared;
-use super::entry::Entry;
-use super::metadata::{MetadataRules, Wanted};
+use super::compare::ComparedEntry;
+use super::entry::ListedEntry;
+use super::metadata::{MetadataRules, WantedMetadata};
 use crate::change::Item;
-use crate::flags::{Changes, Class, Flags, Update};
+use crate::flags::{ChangedAttributes, EntryClass, Flags, UpdateKind};
 
 /// What has happened to an entry, as rsync tells it.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Line<'a> {
-    pub(super) update: Update,
+pub(super) struct ItemizedLine<'a> {
+    pub(super) update: UpdateKind,
     /// The entry whose differences the line shows. Without one, the entry counts as new.
-    pub(super) baseline: Option<Compared>,
+    pub(super) baseline: Option<ComparedEntry>,
     /// The other name of the file, which follows ` => `.
     pub(super) linked_to: Option<&'a Path>,
 }
 
-impl Line<'_> {
+impl ItemizedLine<'_> {
     /// Returns `None` if the options ask for no line. `has_existed` is whether the destination had
     /// the entry.
     pub(super) fn item(
         &self,
         rules: &MetadataRules,
-        entry: &Entry<'_>,
-        wanted: &Wanted,
+        entry: &ListedEntry<'_>,
+        wanted: &WantedMetadata,
         has_existed: bool,
     ) -> Option<Item> {
         let options = &rules.options;
@@ -44,7 +44,7 @@ impl Line<'_> {
         }
         let link = match self.linked_to {
             Some(name) => [b" => ", name.as_os_str().as_bytes()].concat(),
-            None if entry.class == Class::Link => [b" -> ", entry.target].concat(),
+            None if entry.class == EntryClass::Link => [b" -> ", entry.target].concat(),
             None => Vec::new(),
         };
         Some(Item {
@@ -57,15 +57,22 @@ impl Line<'_> {
         })
     }
 
-    fn changes(&self, rules: &MetadataRules, entry: &Entry<'_>, baseline: &Compared) -> Changes {
+    fn changes(
+        &self,
+        rules: &MetadataRules,
+        entry: &ListedEntry<'_>,
+        baseline: &ComparedEntry,
+    ) -> ChangedAttributes {
         let options = &rules.options;
         let mut changes = baseline.changes;
         changes.value = match entry.class {
-            Class::File => self.update == Update::Transferred && options.checksum,
-            Class::Directory => false,
-            Class::Link | Class::Device | Class::Special => self.update == Update::Created,
+            EntryClass::File => self.update == UpdateKind::Transferred && options.checksum,
+            EntryClass::Directory => false,
+            EntryClass::Link | EntryClass::Device | EntryClass::Special => {
+                self.update == UpdateKind::Created
+            }
         };
-        if self.update == Update::Created && entry.is_directory() && options.times {
+        if self.update == UpdateKind::Created && entry.is_directory() && options.times {
             // A new directory is compared with that of a snapshot, and its time counts even with
             // `-O`.
             changes.time =
@@ -74,18 +81,18 @@ impl Line<'_> {
             changes.time = true;
             // With `-t -J`, rsync has the small letter for a link, although it gets the current
             // time.
-            changes.is_time_now = !(entry.class == Class::Link && options.times);
+            changes.is_time_now = !(entry.class == EntryClass::Link && options.times);
         }
         changes
     }
 
-    fn is_made_anew(&self, baseline: &Compared) -> bool {
+    fn is_made_anew(&self, baseline: &ComparedEntry) -> bool {
         let has_other_metadata =
-            !Changes { size: false, time: false, ..baseline.changes }.is_empty();
+            !ChangedAttributes { size: false, time: false, ..baseline.changes }.is_empty();
         match self.update {
-            Update::Transferred => true,
-            Update::Created => !baseline.has_content || has_other_metadata,
-            Update::HardLinked | Update::Kept => self.linked_to.is_some(),
+            UpdateKind::Transferred => true,
+            UpdateKind::Created => !baseline.has_content || has_other_metadata,
+            UpdateKind::HardLinked | UpdateKind::Kept => self.linked_to.is_some(),
         }
     }
 }

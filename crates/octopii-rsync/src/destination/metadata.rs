@@ -13,11 +13,11 @@ use octopii_vfs::{ExtendedAttributes, Timestamp, VfsInode};
 use rustix::fs::Mode;
 use rustix::process::{getegid, geteuid, getgroups, umask};
 
-use crate::change::{Change, Report};
-use crate::chmod::Chmod;
+use crate::change::{Change, ChangeCallback};
+use crate::chmod::ChmodRule;
 use crate::error::{Error, ExitCode};
-use crate::flags::Class;
-use crate::names::{ACLS, LocalIds, account, acl_entries, acl_kind, is_acl};
+use crate::flags::EntryClass;
+use crate::names::{ACLS, OwnerIdMap, account, acl_entries, acl_kind, is_acl};
 use crate::options::Options;
 
 /// Tags of ACL entries.
@@ -30,20 +30,20 @@ const ACL_OTHERS: u16 = 32;
 #[derive(Debug)]
 pub(super) struct MetadataRules {
     pub(super) options: Options,
-    chmod: Vec<Chmod>,
+    chmod: Vec<ChmodRule>,
     pub(super) umask: u32,
     /// The groups that this user can give a file. `None` for root, which can choose users too.
     pub(super) groups: Option<Vec<u32>>,
     /// User and group of `--chown`.
     chown_user: Option<u32>,
     chown_group: Option<u32>,
-    ids: LocalIds,
+    ids: OwnerIdMap,
 }
 
 /// What the destination adds to the metadata of one entry.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Circumstances {
-    pub(super) class: Class,
+pub(super) struct MetadataContext {
+    pub(super) class: EntryClass,
     /// Mode of the existing entry of this class.
     pub(super) found_mode: Option<u32>,
     /// Permissions that a new entry can have without `-p`.
@@ -54,7 +54,7 @@ pub(super) struct Circumstances {
 
 /// The metadata of one entry. `None` stays as it is.
 #[derive(Debug, Default)]
-pub(super) struct Wanted {
+pub(super) struct WantedMetadata {
     pub(super) mode: u32,
     pub(super) modified: Option<Timestamp>,
     pub(super) user: Option<u32>,
@@ -65,16 +65,16 @@ pub(super) struct Wanted {
 }
 
 /// Sets the metadata of one entry.
-pub(super) struct Setter {
+pub(super) struct MetadataSetter {
     pub(super) rules: Arc<MetadataRules>,
-    pub(super) report: Report,
+    pub(super) report: ChangeCallback,
     pub(super) path: PathBuf,
-    pub(super) circumstances: Circumstances,
+    pub(super) metadata_context: MetadataContext,
     /// The time of the existing entry, if that can stay within `--modify-window`.
     pub(super) tolerated_time: Option<Timestamp>,
 }
 
-impl Wanted {
+impl WantedMetadata {
     /// Returns the wanted user and group, with those of `other` where the options set none.
     pub(super) fn owner_or(&self, other: (u32, u32)) -> (u32, u32) {
         (self.user.unwrap_or(other.0), self.group.unwrap_or(other.1))
@@ -88,7 +88,7 @@ impl MetadataRules {
         umask(mask);
         let umask = u32::from(mask.bits() as u16);
         let parse = |item| {
-            Chmod::parse(item, umask).ok_or_else(|| {
+            ChmodRule::parse(item, umask).ok_or_else(|| {
                 Error::new(ExitCode::USAGE, format!("--chmod has an invalid item: {item:?}"))
             })
         };
@@ -108,7 +108,7 @@ impl MetadataRules {
             groups,
             chown_user: None,
             chown_group: None,
-            ids: LocalIds::default(),
+            ids: OwnerIdMap::default(),
         })
     }
 
@@ -137,16 +137,24 @@ impl MetadataRules {
         self.groups.is_none()
     }
 
-    pub(super) fn wanted(&self, source: &Inode, circumstances: Circumstances) -> Wanted {
-        let Circumstances { class, found_mode, new_mode, ignores_source } = circumstances;
-        let inherits = class == Class::Directory
+    pub(super) fn wanted(
+        &self,
+        source: &Inode,
+        metadata_context: MetadataContext,
+    ) -> WantedMetadata {
+        let MetadataContext { class, found_mode, new_mode, ignores_source } = metadata_context;
+        let inherits = class == EntryClass::Directory
             && found_mode.is_none()
             && (ignores_source || !self.options.perms);
         if ignores_source {
-            return Wanted { mode: found_mode.unwrap_or(new_mode), inherits, ..Wanted::default() };
+            return WantedMetadata {
+                mode: found_mode.unwrap_or(new_mode),
+                inherits,
+                ..WantedMetadata::default()
+            };
         }
-        Wanted {
-            mode: self.mode(source, circumstances),
+        WantedMetadata {
+            mode: self.mode(source, metadata_context),
             modified: self.sets_time(class).then_some(source.modified),
             user: self.user(source),
             group: self.group(source),
@@ -155,8 +163,8 @@ impl MetadataRules {
         }
     }
 
-    fn mode(&self, source: &Inode, circumstances: Circumstances) -> u32 {
-        let is_directory = circumstances.class == Class::Directory;
+    fn mode(&self, source: &Inode, metadata_context: MetadataContext) -> u32 {
+        let is_directory = metadata_context.class == EntryClass::Directory;
         let mode = self
             .chmod
             .iter()
@@ -164,8 +172,10 @@ impl MetadataRules {
         if self.options.perms {
             return mode;
         }
-        let Some(found) = circumstances.found_mode else { return mode & circumstances.new_mode };
-        if !self.options.executability || circumstances.class != Class::File {
+        let Some(found) = metadata_context.found_mode else {
+            return mode & metadata_context.new_mode;
+        };
+        if !self.options.executability || metadata_context.class != EntryClass::File {
             found
         } else if mode & 0o111 == 0 {
             found & !0o111
@@ -212,10 +222,10 @@ impl MetadataRules {
         Some(attributes)
     }
 
-    pub(super) fn sets_time(&self, class: Class) -> bool {
+    pub(super) fn sets_time(&self, class: EntryClass) -> bool {
         let is_omitted = match class {
-            Class::Directory => self.options.omit_dir_times,
-            Class::Link => self.options.omit_link_times,
+            EntryClass::Directory => self.options.omit_dir_times,
+            EntryClass::Link => self.options.omit_link_times,
             _ => false,
         };
         self.options.times && !is_omitted
@@ -228,7 +238,11 @@ impl MetadataRules {
 
     /// Returns the extended attributes for an entry that has this `mode` now. `None` if the options
     /// copy none.
-    pub(super) fn attributes(&self, wanted: &Wanted, mode: u32) -> Option<WantedAttributes<'_>> {
+    pub(super) fn attributes(
+        &self,
+        wanted: &WantedMetadata,
+        mode: u32,
+    ) -> Option<WantedAttributes<'_>> {
         let mut values = wanted.attributes.clone()?;
         // Three entries of an ACL are the mode, which has its own rules.
         let permissions = |tag, bits| match tag {
@@ -254,16 +268,16 @@ impl AttributeScope for MetadataRules {
     }
 }
 
-impl SetMetadata for Setter {
+impl SetMetadata for MetadataSetter {
     fn set(&self, target: io::Result<Box<dyn VfsInode>>, source: &Inode) {
-        if let Err(e) = self.write(target, &self.rules.wanted(source, self.circumstances)) {
+        if let Err(e) = self.write(target, &self.rules.wanted(source, self.metadata_context)) {
             let path = display_path(&self.path);
             (self.report)(Change::Error(format!("cannot set the metadata of ./{path}: {e}")));
         }
     }
 
     fn prepare_directory(&self, target: io::Result<Box<dyn VfsInode>>, source: &Inode) {
-        let mut wanted = self.rules.wanted(source, self.circumstances);
+        let mut wanted = self.rules.wanted(source, self.metadata_context);
         wanted.mode |= 0o700;
         wanted.modified = None;
         if let Err(e) = self.write(target, &wanted) {
@@ -276,11 +290,15 @@ impl SetMetadata for Setter {
     }
 }
 
-impl Setter {
+impl MetadataSetter {
     /// Returns the first error. Blocks.
-    fn write(&self, target: io::Result<Box<dyn VfsInode>>, wanted: &Wanted) -> io::Result<()> {
+    fn write(
+        &self,
+        target: io::Result<Box<dyn VfsInode>>,
+        wanted: &WantedMetadata,
+    ) -> io::Result<()> {
         // Other runs can use the destination itself.
-        if self.circumstances.ignores_source && self.path.as_os_str().is_empty() {
+        if self.metadata_context.ignores_source && self.path.as_os_str().is_empty() {
             return Ok(());
         }
         let target = target?;
@@ -301,7 +319,7 @@ impl Setter {
     }
 }
 
-impl fmt::Debug for Setter {
+impl fmt::Debug for MetadataSetter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Setter").field("path", &self.path).finish_non_exhaustive()
     }

@@ -6,16 +6,16 @@ use std::os::unix::ffi::OsStrExt;
 use octopii::internal::is_unsafe_link;
 use octopii::transfer::display_path;
 
-use super::entry::Entry;
+use super::entry::ListedEntry;
 use super::metadata::MetadataRules;
 use crate::change::Change;
-use crate::flags::Class;
+use crate::flags::EntryClass;
 use crate::options::Options;
 use crate::released_text::NOT_COPIED;
 
 /// Why an entry is left out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Skip {
+pub(super) enum SkipReason {
     /// `--existing`
     New,
     /// `--ignore-existing`
@@ -33,53 +33,57 @@ pub(super) enum Skip {
 }
 
 /// Returns the first reason, in the order in which rsync checks them.
-pub(super) fn should_skip(rules: &MetadataRules, entry: &Entry<'_>) -> Option<Skip> {
+pub(super) fn should_skip(rules: &MetadataRules, entry: &ListedEntry<'_>) -> Option<SkipReason> {
     let options = &rules.options;
     if entry.is_root() {
         return None;
     }
     if options.existing && entry.occupant.is_none() {
-        return Some(Skip::New);
+        return Some(SkipReason::New);
     }
     // New entries can lie in an existing directory.
     let is_entered = entry.is_directory() && entry.occupant_of_its_class().is_some();
     if options.ignore_existing && entry.occupant.is_some() && !is_entered {
-        return Some(Skip::Exists);
+        return Some(SkipReason::Exists);
     }
     if !is_copied(rules, entry.class) {
-        return Some(Skip::NotCopied);
+        return Some(SkipReason::NotCopied);
     }
     match entry.class {
-        Class::Link if options.safe_links && is_unsafe_link(entry.target, entry.path) => {
-            Some(Skip::UnsafeLink)
+        EntryClass::Link if options.safe_links && is_unsafe_link(entry.target, entry.path) => {
+            Some(SkipReason::UnsafeLink)
         }
-        Class::File if options.max_size.is_some_and(|max| entry.len > max) => Some(Skip::TooLarge),
-        Class::File if options.min_size.is_some_and(|min| entry.len < min) => Some(Skip::TooSmall),
-        Class::File if options.update && is_newer_at_destination(rules, entry) => {
-            Some(Skip::NewerAtDestination)
+        EntryClass::File if options.max_size.is_some_and(|max| entry.len > max) => {
+            Some(SkipReason::TooLarge)
+        }
+        EntryClass::File if options.min_size.is_some_and(|min| entry.len < min) => {
+            Some(SkipReason::TooSmall)
+        }
+        EntryClass::File if options.update && is_newer_at_destination(rules, entry) => {
+            Some(SkipReason::NewerAtDestination)
         }
         _ => None,
     }
 }
 
-fn is_copied(rules: &MetadataRules, class: Class) -> bool {
+fn is_copied(rules: &MetadataRules, class: EntryClass) -> bool {
     match class {
-        Class::File | Class::Directory => true,
-        Class::Link => rules.options.links,
-        Class::Device => rules.options.devices && rules.is_superuser(),
-        Class::Special => rules.options.specials,
+        EntryClass::File | EntryClass::Directory => true,
+        EntryClass::Link => rules.options.links,
+        EntryClass::Device => rules.options.devices && rules.is_superuser(),
+        EntryClass::Special => rules.options.specials,
     }
 }
 
-fn is_newer_at_destination(rules: &MetadataRules, entry: &Entry<'_>) -> bool {
+fn is_newer_at_destination(rules: &MetadataRules, entry: &ListedEntry<'_>) -> bool {
     let Some(found) = entry.occupant_of_its_class() else { return false };
     let time = found.attributes.modified;
     time > entry.inode.modified && !rules.is_same_time(time, entry.inode.modified)
 }
 
-impl Skip {
+impl SkipReason {
     /// Returns rsync's line about the entry, if the options ask for one.
-    pub(super) fn notice(self, options: &Options, entry: &Entry<'_>) -> Option<Change> {
+    pub(super) fn notice(self, options: &Options, entry: &ListedEntry<'_>) -> Option<Change> {
         // The word of `--info`, and the number of `-v` that turn it on.
         let (topic, verbosity) = match self {
             Self::NotCopied => ("nonreg", 0),

@@ -3,19 +3,19 @@
 use octopii::internal::rules::{Action, Inode, Metadata, SetMetadata};
 use octopii_vfs::{Attributes, Timestamp};
 
-use super::choice::{Choice, Facts};
-use super::compare::{Compared, Comparer};
-use super::entry::Lookup;
-use super::itemize::Line;
-use super::metadata::Circumstances;
-use super::skip::{Skip, should_skip};
+use super::choice::{ContentChoice, ExistingCopies};
+use super::compare::{ComparedEntry, EntryComparer};
+use super::entry::EntryLookup;
+use super::itemize::ItemizedLine;
+use super::metadata::MetadataContext;
+use super::skip::{SkipReason, should_skip};
 use super::*;
-use crate::flags::{Changes, Update};
+use crate::flags::{ChangedAttributes, UpdateKind};
 
 /// A directory in which no file has the digest of the source.
 struct Plain(DirHandle);
 
-impl Lookup for Plain {
+impl EntryLookup for Plain {
     fn base(&self) -> &DirHandle {
         &self.0
     }
@@ -47,8 +47,8 @@ fn rules(words: &str) -> MetadataRules {
     rules
 }
 
-fn entry(path: &str, class: Class) -> Entry<'_> {
-    Entry {
+fn entry(path: &str, class: EntryClass) -> ListedEntry<'_> {
+    ListedEntry {
         number: path.len() as u64,
         path: path.as_ref(),
         class,
@@ -73,28 +73,28 @@ fn status(kind: EntryKind, len: u64, seconds: i64, mode: u32) -> Status {
 fn destination(words: &str) -> (tempfile::TempDir, Destination) {
     let dir = tempfile::tempdir().unwrap();
     let options = options(words);
-    let scope = Scope::new(&options, &options.paths[..1], None).unwrap();
+    let scope = TransferScope::new(&options, &options.paths[..1], None).unwrap();
     let to = Destination::new(&options, dir.path().into(), scope, Arc::new(drop)).unwrap();
     (dir, to)
 }
 
 /// Returns what a pull with these words makes of an entry of the host. No real sender lists what
 /// was not requested.
-fn rule(words: &str, path: &str, class: Class) -> &'static str {
+fn rule(words: &str, path: &str, class: EntryClass) -> &'static str {
     let (_dir, to) = destination(words);
     decide(&to, entry(path, class))
 }
 
-fn decide(to: &Destination, entry: Entry<'_>) -> &'static str {
+fn decide(to: &Destination, entry: ListedEntry<'_>) -> &'static str {
     match to.decide_entry(entry, &Plain(RealVfs.open_dir(&to.dir).unwrap())) {
         Err(_) => "refused",
-        Ok(Decided::Final(Action::Skip)) => "skipped",
-        Ok(Decided::Final(Action::Enter { prunes: true, .. })) => "pruned",
-        Ok(Decided::Final(Action::Enter { prunes: false, .. })) => "entered",
-        Ok(Decided::Final(Action::LinkToEarlier { .. })) => "linked",
-        Ok(Decided::Final(other)) => panic!("{other:?}"),
-        Ok(Decided::Tentative(mut decision)) => {
-            assert_eq!(decision.choice(), Choice::Store);
+        Ok(EntryDecision::Final(Action::Skip)) => "skipped",
+        Ok(EntryDecision::Final(Action::Enter { prunes: true, .. })) => "pruned",
+        Ok(EntryDecision::Final(Action::Enter { prunes: false, .. })) => "entered",
+        Ok(EntryDecision::Final(Action::LinkToEarlier { .. })) => "linked",
+        Ok(EntryDecision::Final(other)) => panic!("{other:?}"),
+        Ok(EntryDecision::Tentative(mut decision)) => {
+            assert_eq!(decision.choice(), ContentChoice::Store);
             decision.confirm();
             "stored"
         }
@@ -103,27 +103,27 @@ fn decide(to: &Destination, entry: Entry<'_>) -> &'static str {
 
 #[test]
 fn options_skip_entries() {
-    use Class::{Directory, File, Link};
+    use EntryClass::{Directory, File, Link};
     let file = |seconds| Some(status(EntryKind::File, 10, seconds, 0o755));
     let directory = Some(status(EntryKind::Directory, 0, 200, 0o755));
     for (words, class, occupant, expected) in [
         ("-a", File, file(200), None),
-        ("--existing", File, None, Some(Skip::New)),
+        ("--existing", File, None, Some(SkipReason::New)),
         ("--existing", File, directory, None),
-        ("--existing", Link, None, Some(Skip::New)),
-        ("--ignore-existing", File, file(0), Some(Skip::Exists)),
-        ("--ignore-existing", Directory, file(0), Some(Skip::Exists)),
+        ("--existing", Link, None, Some(SkipReason::New)),
+        ("--ignore-existing", File, file(0), Some(SkipReason::Exists)),
+        ("--ignore-existing", Directory, file(0), Some(SkipReason::Exists)),
         ("--ignore-existing", Directory, directory, None),
         ("--max-size=10 --min-size=10", File, None, None),
-        ("--max-size=9", File, None, Some(Skip::TooLarge)),
-        ("--min-size=11", File, None, Some(Skip::TooSmall)),
+        ("--max-size=9", File, None, Some(SkipReason::TooLarge)),
+        ("--min-size=11", File, None, Some(SkipReason::TooSmall)),
         ("-u", File, file(100), None),
-        ("-u", File, file(101), Some(Skip::NewerAtDestination)),
+        ("-u", File, file(101), Some(SkipReason::NewerAtDestination)),
         ("-u --modify-window=1", File, file(101), None),
         ("-u", File, directory, None),
     ] {
         assert_eq!(
-            should_skip(&rules(words), &Entry { occupant, ..entry("x", class) }),
+            should_skip(&rules(words), &ListedEntry { occupant, ..entry("x", class) }),
             expected,
             "{words}"
         );
@@ -153,21 +153,21 @@ fn options_select_the_differences_of_a_file() {
         ("-tE", 10, 100, 0o600, Some(".f...p.....")),
     ] {
         let rules = &rules(words);
-        let entry = &entry("x", Class::File);
+        let entry = &entry("x", EntryClass::File);
         let wanted = &rules.wanted(
             &SOURCE,
-            Circumstances {
-                class: Class::File,
+            MetadataContext {
+                class: EntryClass::File,
                 found_mode: Some(mode),
                 new_mode: 0,
                 ignores_source: false,
             },
         );
         let found = status(EntryKind::File, len, seconds, mode);
-        let compared = Comparer { rules, entry, wanted, lookup: &lookup }
+        let compared = EntryComparer { rules, entry, wanted, lookup: &lookup }
             .compare(&lookup.0, entry.path, found);
-        let update = if compared.has_content { Update::Kept } else { Update::Transferred };
-        let item = Line { update, baseline: Some(compared), linked_to: None }
+        let update = if compared.has_content { UpdateKind::Kept } else { UpdateKind::Transferred };
+        let item = ItemizedLine { update, baseline: Some(compared), linked_to: None }
             .item(rules, entry, wanted, true);
         assert_eq!(item.map(|item| item.flags.to_string()).as_deref(), expected, "{words}");
     }
@@ -175,19 +175,21 @@ fn options_select_the_differences_of_a_file() {
 
 #[test]
 fn snapshots_are_preferred_and_never_changed() {
-    use Choice::{Keep, KeepShared, LinkToSnapshot, Store};
+    use ContentChoice::{Keep, KeepShared, LinkToSnapshot, Store};
     let equal = |inode, links| {
         let mut status = status(EntryKind::File, 10, 100, 0o755);
         status.attributes.id = (0, inode);
         status.links = links;
-        Some(Compared { status, has_content: true, changes: Changes::default() })
+        Some(ComparedEntry { status, has_content: true, changes: ChangedAttributes::default() })
     };
     let other_mode = |inode, links| {
-        equal(inode, links)
-            .map(|it| Compared { changes: Changes { mode: true, ..it.changes }, ..it })
+        equal(inode, links).map(|it| ComparedEntry {
+            changes: ChangedAttributes { mode: true, ..it.changes },
+            ..it
+        })
     };
     let outdated =
-        |inode, links| equal(inode, links).map(|it| Compared { has_content: false, ..it });
+        |inode, links| equal(inode, links).map(|it| ComparedEntry { has_content: false, ..it });
     for (existing, in_snapshot, has_link_dest, expected) in [
         (None, None, false, &[Store][..]),
         (outdated(1, 1), None, false, &[Store]),
@@ -201,14 +203,14 @@ fn snapshots_are_preferred_and_never_changed() {
         (equal(1, 1), equal(2, 1), true, &[LinkToSnapshot, Keep, Store]),
         (equal(1, 2), equal(1, 2), true, &[KeepShared, LinkToSnapshot, Keep, Store]),
     ] {
-        let facts = Facts { existing, in_snapshot, has_link_dest };
-        assert_eq!(Vec::from_iter(facts.choices()), expected, "{facts:?}");
+        let copies = ExistingCopies { existing, in_snapshot, has_link_dest };
+        assert_eq!(Vec::from_iter(copies.choices()), expected, "{copies:?}");
     }
 }
 
 #[test]
 fn host_cannot_write_or_remove_more_than_was_asked() {
-    use Class::{Directory, File};
+    use EntryClass::{Directory, File};
     for (words, path, kind, expected) in [
         ("-a src dst", "src/f", File, "stored"),
         ("-a src dst", ".profile", File, "refused"),
@@ -228,12 +230,12 @@ fn host_cannot_write_or_remove_more_than_was_asked() {
 #[test]
 fn host_cannot_create_what_the_options_do_not_copy() {
     for (words, kind, expected) in [
-        ("-rl src/ dst", Class::Link, "stored"),
-        ("-r src/ dst", Class::Link, "skipped"),
-        ("-a --safe-links src/ dst", Class::Link, "skipped"),
-        ("-r --specials src/ dst", Class::Special, "stored"),
-        ("-r --specials src/ dst", Class::Device, "skipped"),
-        ("-r --devices src/ dst", Class::Special, "skipped"),
+        ("-rl src/ dst", EntryClass::Link, "stored"),
+        ("-r src/ dst", EntryClass::Link, "skipped"),
+        ("-a --safe-links src/ dst", EntryClass::Link, "skipped"),
+        ("-r --specials src/ dst", EntryClass::Special, "stored"),
+        ("-r --specials src/ dst", EntryClass::Device, "skipped"),
+        ("-r --devices src/ dst", EntryClass::Special, "skipped"),
     ] {
         assert_eq!(rule(words, "x", kind), expected, "{words}");
     }
@@ -244,11 +246,11 @@ fn host_cannot_move_a_symbolic_link_up_as_a_hard_link() {
     let (_dir, to) = destination("-aH --safe-links src/ dst");
     let attributes = vec![("octopii.inode".into(), vec![7; 16])];
     let inode = &Inode { mode: 0o777, modified: Default::default(), owner: None, attributes };
-    let rule = |path, kind, target| decide(&to, Entry { target, inode, ..entry(path, kind) });
-    assert_eq!(rule("a/inside", Class::Link, b"../x"), "stored");
-    assert_eq!(rule("b/inside", Class::Link, b"../x"), "linked");
-    assert_eq!(rule("outside", Class::Link, b"x"), "stored");
-    assert_eq!(rule("file", Class::File, b""), "stored");
+    let rule = |path, kind, target| decide(&to, ListedEntry { target, inode, ..entry(path, kind) });
+    assert_eq!(rule("a/inside", EntryClass::Link, b"../x"), "stored");
+    assert_eq!(rule("b/inside", EntryClass::Link, b"../x"), "linked");
+    assert_eq!(rule("outside", EntryClass::Link, b"x"), "stored");
+    assert_eq!(rule("file", EntryClass::File, b""), "stored");
 }
 
 #[test]
@@ -272,8 +274,8 @@ fn owners_and_attributes_follow_only_the_options_and_map_by_name() {
         let rules = rules(words);
         let wanted = rules.wanted(
             &inode,
-            Circumstances {
-                class: Class::File,
+            MetadataContext {
+                class: EntryClass::File,
                 found_mode: None,
                 new_mode: 0o755,
                 ignores_source: false,

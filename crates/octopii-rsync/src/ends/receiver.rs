@@ -13,19 +13,19 @@ use octopii::transfer::{
 use octopii::{NodeBuilder, TransferError};
 use parking_lot::Mutex;
 
-use super::{Event, Events, LONGEST_WAIT, LocalCopy, ONE_DIRECTORY, ONE_FILE, changes};
+use super::{Event, EventCallback, LONGEST_WAIT, LocalCopy, ONE_DIRECTORY, ONE_FILE, changes};
 use crate::destination::{Destination, FIRST_PASS};
 use crate::error::{Error, ExitCode};
 use crate::lists::RuleFiles;
 use crate::options::Options;
-use crate::scope::Scope;
+use crate::scope::TransferScope;
 
 const NO_PARENT: &str = "the destination's parent directory is missing: create it, or add --mkpath";
 
 /// The receiving end. Only the sender knows whether the run has one file, so there is a destination
 /// for each case.
 #[derive(Clone)]
-pub(crate) struct Receiver {
+pub(crate) struct ReceivingEnd {
     directory: Arc<Destination>,
     parent: Option<Arc<Destination>>,
     has_existed: bool,
@@ -39,16 +39,16 @@ pub(crate) struct Receiver {
     pub(crate) local: Option<Arc<LocalCopy>>,
     /// On a host, gets the last event after a copy without failures. No further transfer follows
     /// such a copy.
-    pub(crate) ending: Option<Events>,
+    pub(crate) ending: Option<EventCallback>,
 }
 
-impl Receiver {
+impl ReceivingEnd {
     /// Changes nothing yet.
     pub(crate) fn new(
         options: &Options,
         sources: &[OsString],
         path: &Path,
-        events: &Events,
+        events: &EventCallback,
     ) -> Result<Self, Error> {
         let file_name = name_of_file(path);
         let parent_dir = Path::new(".").join(path.with_file_name(""));
@@ -86,7 +86,7 @@ impl Receiver {
     }
 }
 
-impl TreePolicy for Receiver {
+impl TreePolicy for ReceivingEnd {
     fn accept(&self, offer: &TreeOffer) -> Result<TreeDestination, Refusal> {
         let is_one_file =
             offer.purpose == ONE_FILE || (offer.purpose == ONE_DIRECTORY && !self.has_existed);
@@ -166,9 +166,9 @@ fn destination(
     sources: &[OsString],
     dir: PathBuf,
     rename: Option<&OsStr>,
-    events: &Events,
+    events: &EventCallback,
 ) -> Result<Arc<Destination>, Error> {
-    let mut scope = Scope::new(options, sources, rename)?;
+    let mut scope = TransferScope::new(options, sources, rename)?;
     scope.rule_files = RuleFiles::new(options, changes(events));
     Destination::new(options, dir, scope, changes(events)).map(Arc::new)
 }

@@ -17,25 +17,27 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::failures::{explain, explain_entry};
-use super::{Event, Events, LONGEST_WAIT, LocalCopy, ONE_DIRECTORY, ONE_FILE, RETRIES, changes};
+use super::{
+    Event, EventCallback, LONGEST_WAIT, LocalCopy, ONE_DIRECTORY, ONE_FILE, RETRIES, changes,
+};
 use crate::change::Progress;
 use crate::destination::{FIRST_PASS, FULL_SCAN};
 use crate::error::{Error, ExitCode};
 use crate::options::Options;
-use crate::source::Source;
+use crate::source::SourceView;
 
 /// Time between two reports of the progress.
 const PROGRESS_PERIOD: Duration = Duration::from_millis(500);
 
-type Outcome = Result<Option<Box<TreeReport>>, TransferError>;
+type PassResult = Result<Option<Box<TreeReport>>, TransferError>;
 
 /// The sending end.
-pub(crate) struct Sender {
+pub(crate) struct SendingEnd {
     pub(crate) options: Arc<Options>,
     pub(crate) sources: Vec<OsString>,
-    /// See [`Receiver::file_name`](super::Receiver::file_name).
+    /// See [`ReceivingEnd::file_name`](super::ReceivingEnd::file_name).
     pub(crate) file_name: Option<OsString>,
-    pub(crate) events: Events,
+    pub(crate) events: EventCallback,
     /// Present in a local copy.
     pub(crate) local: Option<Arc<LocalCopy>>,
     pub(crate) retries: u32,
@@ -43,7 +45,7 @@ pub(crate) struct Sender {
 
 /// The result of a sender. Its failures are events.
 #[derive(Default)]
-pub(crate) struct Sent {
+pub(crate) struct SendSummary {
     /// Content bytes.
     pub(crate) bytes: u64,
     /// Whether the last copy has ended in its first attempt.
@@ -51,11 +53,11 @@ pub(crate) struct Sent {
 }
 
 /// The transfers of one run: perhaps a first pass, the copy, and further copies after a full disk.
-struct Passes<'a> {
-    sender: &'a Sender,
+struct PassRunner<'a> {
+    sender: &'a SendingEnd,
     node: &'a OctopiiNode,
     to: SocketAddr,
-    source: &'a Arc<Source>,
+    source: &'a Arc<SourceView>,
     plan: TransferPlan,
     /// The report of a first pass that has removed what the source lacks.
     removals: Option<Box<TreeReport>>,
@@ -63,9 +65,9 @@ struct Passes<'a> {
     sent_before: u64,
 }
 
-impl Sender {
+impl SendingEnd {
     /// Sends the sources, and reports every failure.
-    pub(crate) async fn run(self, node: &OctopiiNode, to: SocketAddr) -> Sent {
+    pub(crate) async fn run(self, node: &OctopiiNode, to: SocketAddr) -> SendSummary {
         let sender = Arc::new(self);
         let executor = node.executor();
         let own = Arc::clone(&sender);
@@ -73,11 +75,11 @@ impl Sender {
         let Ok(opened) = timeout(limit, executor.blocking(move || own.open())).await else {
             let why = "the source paths could not be opened within the --timeout".to_owned();
             executor.blocking(move || (sender.events)(Event::Failed(ExitCode::TIMEOUT, why))).await;
-            return Sent::default();
+            return SendSummary::default();
         };
-        let Some((source, plan)) = opened else { return Sent::default() };
+        let Some((source, plan)) = opened else { return SendSummary::default() };
 
-        let mut passes = Passes {
+        let mut passes = PassRunner {
             sender: &sender,
             node,
             to,
@@ -87,24 +89,24 @@ impl Sender {
             sent_before: 0,
         };
         let outcome = Box::pin(passes.send()).await;
-        let Passes { removals, sent_before, .. } = passes;
+        let PassRunner { removals, sent_before, .. } = passes;
         let is_first_attempt = matches!(&outcome, Ok(Some(report)) if report.retries == 0);
 
         let is_stopped = stop_check(node);
         if is_stopped() {
-            return Sent::default();
+            return SendSummary::default();
         }
         let concluding =
             move || sender.conclude(&source, outcome, removals.as_deref(), &is_stopped);
-        Sent { bytes: sent_before + executor.blocking(concluding).await, is_first_attempt }
+        SendSummary { bytes: sent_before + executor.blocking(concluding).await, is_first_attempt }
     }
 
     /// Reports the outcome of the last transfer, and returns the number of bytes that it has sent.
     /// Blocks.
     fn conclude(
         &self,
-        source: &Source,
-        outcome: Outcome,
+        source: &SourceView,
+        outcome: PassResult,
         removals: Option<&TreeReport>,
         is_stopped: &dyn Fn() -> bool,
     ) -> u64 {
@@ -139,10 +141,10 @@ impl Sender {
     }
 
     /// Returns `None` if there is nothing to send. Blocks.
-    fn open(&self) -> Option<(Arc<Source>, TransferPlan)> {
+    fn open(&self) -> Option<(Arc<SourceView>, TransferPlan)> {
         let options = &*self.options;
         let mut plan = TransferPlan::push();
-        let source = match Source::new(options, &self.sources, changes(&self.events)) {
+        let source = match SourceView::new(options, &self.sources, changes(&self.events)) {
             Ok(source) => source,
             Err(Error { code, message }) => {
                 (self.events)(Event::Failed(code, message));
@@ -192,7 +194,7 @@ impl Sender {
     /// Adds the callbacks, and also returns the place of the latest progress.
     fn observe(
         &self,
-        source: &Arc<Source>,
+        source: &Arc<SourceView>,
         mut plan: TransferPlan,
     ) -> (TransferPlan, Arc<Mutex<Option<Progress>>>) {
         let source = Arc::clone(source);
@@ -218,9 +220,9 @@ impl Sender {
     }
 }
 
-impl Passes<'_> {
+impl PassRunner<'_> {
     /// Returns the outcome of the last copy.
-    async fn send(&mut self) -> Outcome {
+    async fn send(&mut self) -> PassResult {
         let options = &*self.sender.options;
         if options.delete_before {
             self.removals = self.first_pass(true).await?;
@@ -260,7 +262,7 @@ impl Passes<'_> {
 
     /// Lists the sources without sending them. If it `removes`, the receiver also removes what they
     /// lack.
-    async fn first_pass(&self, removes: bool) -> Outcome {
+    async fn first_pass(&self, removes: bool) -> PassResult {
         let mut plan = self.plan.clone();
         let removes = removes && plan.delete();
         plan.set_meta(Bytes::from_static(FIRST_PASS)).set_checksum(false).set_delete(removes);
@@ -277,7 +279,7 @@ impl Passes<'_> {
     }
 
     /// Sends the content, and reports its progress.
-    async fn copy(&self) -> Outcome {
+    async fn copy(&self) -> PassResult {
         let (plan, latest) = self.sender.observe(self.source, self.plan.clone());
         let mut sending = pin!(self.transfer(plan));
         // The threads of the node must not wait for a slow reader, so the callback itself reports
@@ -295,7 +297,7 @@ impl Passes<'_> {
         }
     }
 
-    async fn transfer(&self, plan: TransferPlan) -> Outcome {
+    async fn transfer(&self, plan: TransferPlan) -> PassResult {
         let receipt = self.node.transfer(self.source.content(), self.to).plan(plan).await?;
         Ok(receipt.tree)
     }
@@ -314,11 +316,11 @@ fn stop_check(node: &OctopiiNode) -> impl Fn() -> bool + Send + use<> {
     move || service.is_aborted()
 }
 
-fn sent_bytes(outcome: &Outcome) -> u64 {
+fn sent_bytes(outcome: &PassResult) -> u64 {
     outcome.iter().flatten().map(|report| report.sent_bytes).sum()
 }
 
-fn lacks_space(outcome: &Outcome) -> bool {
+fn lacks_space(outcome: &PassResult) -> bool {
     match outcome {
         // After another error of the disk, an old entry can be the only copy of a renamed file.
         Ok(Some(report)) => {

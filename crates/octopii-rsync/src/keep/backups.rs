@@ -21,7 +21,7 @@ use crate::names::is_acl;
 use crate::options::Options;
 
 #[derive(Debug)]
-pub(super) struct Backups {
+pub(super) struct BackupLayer {
     paths: Arc<RealPaths>,
     /// Real path of `--backup-dir`.
     dir: Option<PathBuf>,
@@ -33,14 +33,14 @@ pub(super) struct Backups {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Way {
+enum BackupMethod {
     FurtherName,
     Copy,
 }
 
 /// How a backup gets its content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Origin {
+enum BackupOrigin {
     Linked,
     Copied,
     /// The file system has refused a hard link, so the entry itself is renamed.
@@ -57,7 +57,7 @@ struct KeptMetadata {
     others: bool,
 }
 
-impl Backups {
+impl BackupLayer {
     pub(super) fn new(paths: Arc<RealPaths>, options: &Options) -> io::Result<Self> {
         let dir = match &options.backup_dir {
             Some(typed) => Some(resolve_dir(&paths, options, typed.as_ref())?),
@@ -97,7 +97,7 @@ impl Backups {
 
     /// Makes the backup of a file that keeps its inode.
     pub(super) fn copy_before_write(&self, path: &Path) -> io::Result<()> {
-        self.with_backup(path, Way::Copy, |_| Ok(()))
+        self.with_backup(path, BackupMethod::Copy, |_| Ok(()))
     }
 
     /// Makes the backup of `path`, and then calls `change` with whether the backup has taken the
@@ -105,7 +105,7 @@ impl Backups {
     fn with_backup(
         &self,
         path: &Path,
-        way: Way,
+        method: BackupMethod,
         change: impl FnOnce(bool) -> io::Result<()>,
     ) -> io::Result<()> {
         let top = &self.paths.top;
@@ -125,7 +125,7 @@ impl Backups {
         let backup = self.choose_name(path, &real, &taken);
         // Not the kind of the cause: the receiver takes `NotFound` for a successful removal.
         let failed = |e| io::Error::other(format!("cannot back up this file: {e}"));
-        let is_moved = self.store(&real, &found, &backup, way).map_err(failed)?;
+        let is_moved = self.store(&real, &found, &backup, method).map_err(failed)?;
         if backup.starts_with(&self.paths.dir) {
             taken.insert(self.paths.hasher.hash_one(&backup));
         }
@@ -154,7 +154,13 @@ impl Backups {
     }
 
     /// Returns whether the entry has lost its name, because it can have no second one.
-    fn store(&self, real: &Path, found: &Status, backup: &Path, way: Way) -> io::Result<bool> {
+    fn store(
+        &self,
+        real: &Path,
+        found: &Status,
+        backup: &Path,
+        method: BackupMethod,
+    ) -> io::Result<bool> {
         let top = &self.paths.top;
         let parent = backup.parent().unwrap_or(backup);
         self.create_dir(parent)?;
@@ -164,29 +170,29 @@ impl Backups {
         let _ = top.remove_dir(backup);
 
         let hidden = parent.join(format!("{HIDDEN}{:x}.new", self.paths.hasher.hash_one(backup)));
-        let origin = match way {
-            Way::Copy => Origin::Copied,
-            Way::FurtherName => match top.create_hard_link(&hidden, real) {
-                Ok(()) => Origin::Linked,
-                Err(e) if e.kind() == io::ErrorKind::CrossesDevices => Origin::Copied,
-                Err(_) => Origin::Moved,
+        let origin = match method {
+            BackupMethod::Copy => BackupOrigin::Copied,
+            BackupMethod::FurtherName => match top.create_hard_link(&hidden, real) {
+                Ok(()) => BackupOrigin::Linked,
+                Err(e) if e.kind() == io::ErrorKind::CrossesDevices => BackupOrigin::Copied,
+                Err(_) => BackupOrigin::Moved,
             },
         };
         let stored = match origin {
-            Origin::Linked => top.rename(&hidden, backup, true),
-            Origin::Copied => self
-                .copy(real, found, &hidden, way)
+            BackupOrigin::Linked => top.rename(&hidden, backup, true),
+            BackupOrigin::Copied => self
+                .copy(real, found, &hidden, method)
                 .and_then(|()| top.rename(&hidden, backup, true)),
-            Origin::Moved => top.rename(real, backup, true),
+            BackupOrigin::Moved => top.rename(real, backup, true),
         };
         // It is left after an error, and if the earlier backup is the same file.
         let _ = top.remove_file(&hidden);
         stored?;
 
-        if origin == Origin::Copied || !self.paths.is_file_system_sync_reliable() {
+        if origin == BackupOrigin::Copied || !self.paths.is_file_system_sync_reliable() {
             top.sync_dir(parent)?;
         }
-        Ok(origin == Origin::Moved)
+        Ok(origin == BackupOrigin::Moved)
     }
 
     /// Creates a real directory durably. Below `--backup-dir`, it is like the one in the
@@ -249,7 +255,7 @@ impl Backups {
     }
 
     /// Copies an entry that can get no further name. A file is durable when this returns.
-    fn copy(&self, from: &Path, found: &Status, to: &Path, way: Way) -> io::Result<()> {
+    fn copy(&self, from: &Path, found: &Status, to: &Path, method: BackupMethod) -> io::Result<()> {
         let top = &self.paths.top;
         let mut file = None;
         match (found.attributes.kind, found.special) {
@@ -267,7 +273,7 @@ impl Backups {
 
         let inode = top.open_inode(to)?;
         // As in rsync, the backup of `--inplace` has an owner only if the run keeps owners.
-        let keeps_owner = way == Way::FurtherName || self.kept.user || self.kept.group;
+        let keeps_owner = method == BackupMethod::FurtherName || self.kept.user || self.kept.group;
         let mut has_owner = false;
         if keeps_owner && let Some((user, group)) = found.owner {
             has_owner = tolerate(inode.set_owner(user, group));
@@ -307,13 +313,13 @@ fn tolerate(set: io::Result<()>) -> bool {
     set.is_ok()
 }
 
-impl vfs::DirLayer for Backups {
+impl vfs::DirLayer for BackupLayer {
     fn inner(&self) -> &dyn VfsDir {
         &*self.paths
     }
 
     fn rename(&self, from: &Path, to: &Path, replace: bool) -> io::Result<()> {
-        self.with_backup(to, Way::FurtherName, |_| self.inner().rename(from, to, replace))
+        self.with_backup(to, BackupMethod::FurtherName, |_| self.inner().rename(from, to, replace))
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
@@ -321,7 +327,7 @@ impl vfs::DirLayer for Backups {
         if self.dir.is_none() && self.is_backup(path) {
             return self.inner().remove_file(path);
         }
-        self.with_backup(path, Way::FurtherName, |is_free| {
+        self.with_backup(path, BackupMethod::FurtherName, |is_free| {
             if is_free { Ok(()) } else { self.inner().remove_file(path) }
         })
     }

@@ -28,7 +28,7 @@ const BLOCK: u64 = 1 << 20;
 const MAX_REQUESTS: usize = 24;
 
 /// Random bytes at the start of the hidden file, which tell it from a plain copy.
-pub(super) type Key = [u8; 8];
+pub(super) type PiecesMarker = [u8; 8];
 
 /// Reads and writes like the whole new version. A kept piece that has changed cannot be read.
 #[derive(Debug)]
@@ -40,7 +40,11 @@ pub(super) struct ChangedPieces {
 impl ChangedPieces {
     /// Takes over a file that is empty, or that an interrupted run has left. Without an `old`
     /// version, keeps no piece.
-    pub(super) fn begin(hidden: FileHandle, old: Option<FileHandle>, key: Key) -> io::Result<Self> {
+    pub(super) fn begin(
+        hidden: FileHandle,
+        old: Option<FileHandle>,
+        key: PiecesMarker,
+    ) -> io::Result<Self> {
         let pieces = Self { hidden, old };
         let stamp = pieces.stamp_of_old()?;
         if pieces.recorded_stamp()? != stamp
@@ -56,7 +60,7 @@ impl ChangedPieces {
     pub(super) fn open(
         hidden: &FileHandle,
         old: &FileHandle,
-        key: Key,
+        key: PiecesMarker,
     ) -> io::Result<Option<Self>> {
         let pieces = Self { hidden: FileHandle::clone(hidden), old: Some(FileHandle::clone(old)) };
         let has_key =
@@ -86,7 +90,7 @@ impl ChangedPieces {
     }
 
     fn recorded_stamp(&self) -> io::Result<u64> {
-        self.number_at(size_of::<Key>() as u64)
+        self.number_at(size_of::<PiecesMarker>() as u64)
     }
 
     /// Returns the offset of a block in which a kept piece has changed, after it has passed over
@@ -238,7 +242,7 @@ mod tests {
 
     use super::*;
 
-    const KEY: Key = *b"01234567";
+    const KEY: PiecesMarker = *b"01234567";
 
     struct Files {
         hidden: FileHandle,

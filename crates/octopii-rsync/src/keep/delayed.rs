@@ -19,7 +19,7 @@ use super::{HIDDEN, is_hidden};
 /// A destination in which a waiting version already stands for its name, so that it can get further
 /// names.
 #[derive(Debug)]
-pub(super) struct Delayed {
+pub(super) struct DelayedUpdates {
     dir: DirHandle,
     /// Start of the hidden names of all runs on this machine, and of those of this attempt.
     family: String,
@@ -29,7 +29,7 @@ pub(super) struct Delayed {
     list: Mutex<Option<File>>,
 }
 
-impl Delayed {
+impl DelayedUpdates {
     pub(super) fn new(dir: DirHandle) -> Self {
         let host = Digest::of(rustix::system::uname().nodename().to_bytes()).to_string();
         let family = format!("{HIDDEN}delayed-{}-", &host[..8]);
@@ -116,7 +116,7 @@ impl Delayed {
     }
 }
 
-impl vfs::DirLayer for Delayed {
+impl vfs::DirLayer for DelayedUpdates {
     fn inner(&self) -> &dyn VfsDir {
         &*self.dir
     }

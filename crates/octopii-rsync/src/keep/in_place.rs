@@ -15,25 +15,25 @@ use octopii_vfs::{self as vfs, DirHandle, FileHandle, OpenMode, VfsDir, VfsFile,
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
-use super::backups::Backups;
-use super::changed_pieces::{ChangedPieces, Key, PIECE};
+use super::backups::BackupLayer;
+use super::changed_pieces::{ChangedPieces, PIECE, PiecesMarker};
 use super::running_writes::WRITES;
 use super::sparse::write_with_holes;
-use crate::change::{Change, Report};
+use crate::change::{Change, ChangeCallback};
 
 #[derive(Debug)]
-pub(crate) struct InPlace {
+pub(crate) struct InPlaceLayer {
     dir: DirHandle,
-    backups: Option<Arc<Backups>>,
+    backups: Option<Arc<BackupLayer>>,
     is_sparse: bool,
-    report: Reporter,
-    expected: Mutex<Expected>,
+    report: PartialWriteReporter,
+    expected: Mutex<PendingRewrites>,
 }
 
 /// Tells the user about a file that a failed write has left mixed.
-pub(super) struct Reporter(pub(super) Report);
+pub(super) struct PartialWriteReporter(pub(super) ChangeCallback);
 
-impl std::fmt::Debug for Reporter {
+impl std::fmt::Debug for PartialWriteReporter {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Reporter")
     }
@@ -46,28 +46,28 @@ pub(crate) fn mixed(path: &Path) -> String {
 
 /// The updates of the entries without an outcome.
 #[derive(Debug, Default)]
-struct Expected {
-    by_path: BTreeMap<PathBuf, Arc<Rewrite>>,
+struct PendingRewrites {
+    by_path: BTreeMap<PathBuf, Arc<InPlaceRewrite>>,
     paths: BTreeMap<u64, PathBuf>,
 }
 
 /// One file that keeps its inode.
 #[derive(Debug)]
-pub(crate) struct Rewrite {
+pub(crate) struct InPlaceRewrite {
     dir: DirHandle,
     path: PathBuf,
-    key: Key,
+    key: PiecesMarker,
     setter: Arc<dyn SetMetadata>,
     /// The metadata of the version that has arrived.
     source: Mutex<Option<Inode>>,
 }
 
-impl InPlace {
+impl InPlaceLayer {
     pub(super) fn new(
         dir: DirHandle,
-        backups: Option<Arc<Backups>>,
+        backups: Option<Arc<BackupLayer>>,
         is_sparse: bool,
-        report: Reporter,
+        report: PartialWriteReporter,
     ) -> Self {
         Self { dir, backups, is_sparse, report, expected: Mutex::default() }
     }
@@ -79,8 +79,8 @@ impl InPlace {
         entry: u64,
         path: &Path,
         setter: Arc<dyn SetMetadata>,
-    ) -> Arc<Rewrite> {
-        let rewrite = Arc::new(Rewrite {
+    ) -> Arc<InPlaceRewrite> {
+        let rewrite = Arc::new(InPlaceRewrite {
             dir: Arc::clone(&self.dir),
             path: path.to_owned(),
             key: RandomState::new().hash_one(entry).to_le_bytes(),
@@ -100,7 +100,7 @@ impl InPlace {
         }
     }
 
-    fn write(&self, hidden: &Path, rewrite: &Rewrite) -> io::Result<()> {
+    fn write(&self, hidden: &Path, rewrite: &InPlaceRewrite) -> io::Result<()> {
         let source = rewrite.source.lock().take().ok_or(io::ErrorKind::InvalidData)?;
         let arrived = self.dir.open(hidden, OpenMode::ReadWrite)?;
         let old = self.open_writable(&rewrite.path)?;
@@ -229,7 +229,7 @@ impl InPlace {
     }
 }
 
-impl vfs::DirLayer for InPlace {
+impl vfs::DirLayer for InPlaceLayer {
     fn inner(&self) -> &dyn VfsDir {
         &*self.dir
     }
@@ -243,7 +243,7 @@ impl vfs::DirLayer for InPlace {
     }
 }
 
-impl Overlay for Rewrite {
+impl Overlay for InPlaceRewrite {
     fn key(&self) -> &[u8] {
         &self.key
     }
@@ -255,7 +255,7 @@ impl Overlay for Rewrite {
     }
 }
 
-impl SetMetadata for Rewrite {
+impl SetMetadata for InPlaceRewrite {
     fn set(&self, _hidden: io::Result<Box<dyn VfsInode>>, source: &Inode) {
         *self.source.lock() = Some(source.clone());
     }

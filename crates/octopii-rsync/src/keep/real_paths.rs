@@ -65,12 +65,12 @@ impl RealPaths {
     }
 
     /// Returns the real path for `rest` in the real directory `at`, and adds all paths on the way
-    /// to `way`. The path need not exist.
+    /// to `method`. The path need not exist.
     pub(super) fn resolve(
         &self,
         mut at: PathBuf,
         rest: &Path,
-        way: &mut Vec<PathBuf>,
+        method: &mut Vec<PathBuf>,
     ) -> io::Result<PathBuf> {
         let mut rest = rest.to_owned();
         let mut links = 0;
@@ -82,7 +82,7 @@ impl RealPaths {
                 Component::CurDir | Component::Prefix(_) => {}
             }
             rest = rest.components().skip(1).collect();
-            way.push(at.clone());
+            method.push(at.clone());
 
             if let Ok(link) = self.top.attributes(&at)
                 && link.kind == EntryKind::Link
@@ -129,9 +129,9 @@ impl RealPaths {
     /// Treats a symbolic link at `path` as the directory that it leads to, if there is one.
     fn follow(&self, path: &Path) {
         let link = self.real(path);
-        let mut way = Vec::new();
+        let mut method = Vec::new();
         let (Some(parent), Some(name)) = (link.parent(), link.file_name()) else { return };
-        let Ok(dir) = self.resolve(parent.to_owned(), name.as_ref(), &mut way) else { return };
+        let Ok(dir) = self.resolve(parent.to_owned(), name.as_ref(), &mut method) else { return };
         if dir == link
             || !self.top.attributes(&dir).is_ok_and(|found| found.kind == EntryKind::Directory)
         {
@@ -139,7 +139,7 @@ impl RealPaths {
         }
 
         self.uses_top.store(true, Ordering::Relaxed);
-        let needed = way.iter().flat_map(|path| path.ancestors()).map(Path::to_owned);
+        let needed = method.iter().flat_map(|path| path.ancestors()).map(Path::to_owned);
         self.needed.lock().extend(needed);
         self.followed.write().insert(path.to_owned(), dir);
     }

@@ -13,34 +13,34 @@ const CHECK_PERIOD: Duration = Duration::from_millis(20);
 pub(crate) static WRITES: RunningWrites = RunningWrites::new();
 
 #[derive(Debug)]
-pub(crate) struct RunningWrites(Mutex<State>);
+pub(crate) struct RunningWrites(Mutex<WritesState>);
 
 #[derive(Debug)]
-struct State {
+struct WritesState {
     paths: Vec<PathBuf>,
     is_closed: bool,
 }
 
 /// Ends a write when dropped.
 #[derive(Debug)]
-pub(super) struct Running<'a> {
+pub(super) struct WriteGuard<'a> {
     writes: &'a RunningWrites,
     path: &'a Path,
 }
 
 impl RunningWrites {
     const fn new() -> Self {
-        Self(Mutex::new(State { paths: Vec::new(), is_closed: false }))
+        Self(Mutex::new(WritesState { paths: Vec::new(), is_closed: false }))
     }
 
     /// Fails if the process is about to end.
-    pub(super) fn begin<'a>(&'a self, path: &'a Path) -> io::Result<Running<'a>> {
+    pub(super) fn begin<'a>(&'a self, path: &'a Path) -> io::Result<WriteGuard<'a>> {
         let mut state = self.0.lock();
         if state.is_closed {
             return Err(io::ErrorKind::Interrupted.into());
         }
         state.paths.push(path.to_owned());
-        Ok(Running { writes: self, path })
+        Ok(WriteGuard { writes: self, path })
     }
 
     /// Refuses further writes, and returns the files of those that still run.
@@ -59,7 +59,7 @@ impl RunningWrites {
     }
 }
 
-impl Drop for Running<'_> {
+impl Drop for WriteGuard<'_> {
     fn drop(&mut self) {
         let paths = &mut self.writes.0.lock().paths;
         if let Some(at) = paths.iter().position(|path| path == self.path) {

@@ -11,12 +11,12 @@ const PAGE: usize = 4096;
 
 /// A destination in which the pages of zeroes of a new file are holes.
 #[derive(Debug)]
-pub(super) struct Sparse(pub(super) DirHandle);
+pub(super) struct SparseLayer(pub(super) DirHandle);
 
 #[derive(Debug)]
 struct SparseFile(FileHandle);
 
-impl vfs::DirLayer for Sparse {
+impl vfs::DirLayer for SparseLayer {
     fn inner(&self) -> &dyn VfsDir {
         &*self.0
     }

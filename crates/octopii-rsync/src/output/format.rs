@@ -7,13 +7,13 @@ use chrono::{DateTime, Local, Utc};
 
 use crate::change::Item;
 use crate::error::{Error, ExitCode};
-use crate::flags::{Class, Flags, Update};
+use crate::flags::{EntryClass, Flags, UpdateKind};
 use crate::options::Options;
-use crate::paths::Paths;
+use crate::paths::RunPaths;
 
 const TIME: &str = "%Y/%m/%d %H:%M:%S";
 
-pub(super) struct Format {
+pub(super) struct OutFormat {
     options: Arc<Options>,
     pub(super) is_pull: bool,
     is_push: bool,
@@ -41,8 +41,8 @@ fn has(format: &[u8], letters: &[u8]) -> bool {
     pieces(format).any(|(_, _, letter)| letter.is_some_and(|letter| letters.contains(&letter)))
 }
 
-impl Format {
-    pub(super) fn new(options: &Arc<Options>, paths: &Paths) -> Result<Self, Error> {
+impl OutFormat {
+    pub(super) fn new(options: &Arc<Options>, paths: &RunPaths) -> Result<Self, Error> {
         let printed = match &options.out_format {
             Some(format) => Some(format.as_bytes()),
             None if options.itemize_changes > 0 => Some(&b"%i %n%L"[..]),
@@ -93,22 +93,24 @@ impl Format {
         }
         let up_to_date = || (options.level("name") > 1).then(|| named("", " is uptodate"));
         match update {
-            Update::Kept if class != Class::Directory => up_to_date(),
-            Update::Kept if !changes.is_some_and(|changes| changes.time) => None,
-            Update::HardLinked if item.flags.is_unchanged() && item.link.is_empty() => up_to_date(),
+            UpdateKind::Kept if class != EntryClass::Directory => up_to_date(),
+            UpdateKind::Kept if !changes.is_some_and(|changes| changes.time) => None,
+            UpdateKind::HardLinked if item.flags.is_unchanged() && item.link.is_empty() => {
+                up_to_date()
+            }
             _ => formatted(),
         }
     }
 
     /// Returns the line of `--list-only`.
-    fn listing(&self, item: &Item, class: Class) -> Vec<u8> {
+    fn listing(&self, item: &Item, class: EntryClass) -> Vec<u8> {
         let options = &*self.options;
         let kind = match class {
-            Class::File => '-',
-            Class::Directory => 'd',
-            Class::Link => 'l',
-            Class::Device => 'c',
-            Class::Special => 'p',
+            EntryClass::File => '-',
+            EntryClass::Directory => 'd',
+            EntryClass::Link => 'l',
+            EntryClass::Device => 'c',
+            EntryClass::Special => 'p',
         };
         let size = self.number(item.size);
         let width = if options.has_plain_numbers { 11 } else { 14 };
@@ -117,7 +119,8 @@ impl Format {
             permissions(item.mode),
             time(item.modified, TIME)
         );
-        let link = if options.lists_targets && class == Class::Link { &item.link[..] } else { &[] };
+        let link =
+            if options.lists_targets && class == EntryClass::Link { &item.link[..] } else { &[] };
         [start.into_bytes(), escape(&[unslashed(item), link].concat(), options)].concat()
     }
 

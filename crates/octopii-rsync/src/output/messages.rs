@@ -31,7 +31,7 @@ pub trait Streams: Sync {
     fn stdout_error(&self) -> Option<String>;
 }
 
-pub(crate) struct Messages {
+pub(crate) struct MessageWriter {
     streams: &'static dyn Streams,
     log: Option<File>,
     code: Option<ExitCode>,
@@ -39,7 +39,7 @@ pub(crate) struct Messages {
     has_file_in_use: bool,
 }
 
-impl Messages {
+impl MessageWriter {
     pub(crate) fn without_log(streams: &'static dyn Streams) -> Self {
         Self { streams, log: None, code: None, has_file_in_use: false }
     }

@@ -9,14 +9,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use octopii::internal::ViewError;
 use parking_lot::Mutex;
 
-use crate::change::{Change, Report};
+use crate::change::{Change, ChangeCallback};
 use crate::options::Options;
 
 /// Maximum number of errors that are remembered.
 const MAX_REPORTED: usize = 4096;
 
-pub(super) struct Errors {
-    report: Report,
+pub(super) struct SourceErrorReporter {
+    report: ChangeCallback,
     /// An entry is looked up several times, but its error is reported once.
     reported: Mutex<BTreeSet<String>>,
     /// Whether a gap stops the removals, and whether one has done so.
@@ -24,8 +24,8 @@ pub(super) struct Errors {
     has_stopped: AtomicBool,
 }
 
-impl Errors {
-    pub(super) fn new(options: &Options, report: Report) -> Self {
+impl SourceErrorReporter {
+    pub(super) fn new(options: &Options, report: ChangeCallback) -> Self {
         let is_careful = options.delete && !options.ignore_errors;
         Self { report, reported: Mutex::default(), is_careful, has_stopped: false.into() }
     }

@@ -25,10 +25,11 @@ const IN_MEMORY: usize = 16 << 20;
 /// Minimum number of listed entries that keep their record. The window of the sender is smaller.
 const RECENT: usize = 1 << 17;
 
-/// The sources to remove. A record has the [`Version`] and the real path, with a NUL at its end.
+/// The sources to remove. A record has the [`FileFingerprint`] and the real path, with a NUL at its
+/// end.
 #[derive(Default)]
-pub(super) struct Removal {
-    listed: Mutex<Listed>,
+pub(super) struct SourceRemover {
+    listed: Mutex<UnacknowledgedSources>,
     acknowledged: Mutex<Option<io::Result<SpooledTempFile>>>,
     /// The times of up to [`RECENT`] directories before their first removal, by device and inode.
     times: Mutex<BTreeMap<(u64, u64), Timestamp>>,
@@ -36,14 +37,14 @@ pub(super) struct Removal {
 
 /// Records without an acknowledgement. A skipped entry never gets one, so the oldest are dropped.
 #[derive(Default)]
-struct Listed {
+struct UnacknowledgedSources {
     newer: BTreeMap<OsString, Vec<u8>>,
     older: BTreeMap<OsString, Vec<u8>>,
 }
 
 /// Tells whether a file has changed.
 #[derive(Clone, Copy)]
-struct Version {
+struct FileFingerprint {
     /// A hash of the attributes.
     hash: u64,
     /// Time of the last change in nanoseconds, which also shows a write that hides its time. It is
@@ -51,10 +52,10 @@ struct Version {
     changed: i64,
 }
 
-impl Removal {
+impl SourceRemover {
     /// Notes the version of the file at `real` that the manifest has at `path`.
     pub(super) fn note_listed(&self, path: &Path, real: PathBuf, listed: &Attributes) {
-        let mut record = Version::of(&real, listed).encode();
+        let mut record = FileFingerprint::of(&real, listed).encode();
         record.extend(real.as_os_str().as_bytes());
         record.push(0);
         self.listed.lock().insert(path, record);
@@ -115,7 +116,7 @@ impl Removal {
         records.rewind()?;
         let mut has_removed = false;
         while !is_stopped() && !records.fill_buf()?.is_empty() {
-            let listed = Version::read(&mut records)?;
+            let listed = FileFingerprint::read(&mut records)?;
             let mut path = Vec::new();
             records.read_until(0, &mut path)?;
             let path = path.strip_suffix(b"\0").ok_or(ErrorKind::UnexpectedEof)?;
@@ -131,10 +132,10 @@ impl Removal {
         Ok(has_removed)
     }
 
-    fn remove(&self, path: &Path, listed: Version) -> io::Result<()> {
+    fn remove(&self, path: &Path, listed: FileFingerprint) -> io::Result<()> {
         let dir = RealVfs.open_dir(path.parent().unwrap_or(path))?;
         let name = Path::new(path.file_name().unwrap_or_default());
-        let now = Version::of(path, &dir.attributes(name)?);
+        let now = FileFingerprint::of(path, &dir.attributes(name)?);
         if now.differs_from(listed) {
             return Err(io::Error::other(
                 "it has changed during the transfer: run the command again",
@@ -150,7 +151,7 @@ impl Removal {
     }
 }
 
-impl Listed {
+impl UnacknowledgedSources {
     fn insert(&mut self, path: &Path, record: Vec<u8>) {
         if self.newer.len() == RECENT {
             self.older = std::mem::take(&mut self.newer);
@@ -164,7 +165,7 @@ impl Listed {
     }
 }
 
-impl Version {
+impl FileFingerprint {
     fn of(path: &Path, found: &Attributes) -> Self {
         let mut hasher = DefaultHasher::new();
         (found.id, found.len, found.mode, found.modified).hash(&mut hasher);

@@ -8,7 +8,7 @@ use octopii_vfs::{EntryKind, RealVfs, Vfs};
 
 use super::*;
 use crate::change::Change;
-use crate::scope::Scope;
+use crate::scope::TransferScope;
 
 struct Home {
     dir: tempfile::TempDir,
@@ -46,16 +46,17 @@ impl Home {
         (options, sources)
     }
 
-    fn source(&self, words: &str) -> Arc<Source> {
+    fn source(&self, words: &str) -> Arc<SourceView> {
         let ((options, sources), said) = (self.options(words), Arc::clone(&self.said));
-        Source::new(&options, &sources, Arc::new(move |change| said.lock().push(change))).unwrap()
+        SourceView::new(&options, &sources, Arc::new(move |change| said.lock().push(change)))
+            .unwrap()
     }
 
     /// Returns the scope of a pull.
-    fn scope(&self, words: &str) -> Result<Scope, Error> {
+    fn scope(&self, words: &str) -> Result<TransferScope, Error> {
         let (mut options, sources) = self.options(words);
         options.paths[0] = "host:".into();
-        Scope::new(&options, &sources, None)
+        TransferScope::new(&options, &sources, None)
     }
 
     /// Returns the file list. The receiver of a pull must admit all of it.
@@ -242,7 +243,7 @@ fn delayed_copy_of_an_earlier_attempt_does_not_count() {
 #[test]
 fn incomplete_list_proves_no_absence() {
     let home = Home::new("s/f t/g");
-    let answer = |source: &Source| cause(&source.attributes("stray".as_ref()).unwrap_err());
+    let answer = |source: &SourceView| cause(&source.attributes("stray".as_ref()).unwrap_err());
     assert_eq!(answer(&home.source("-r --delete @s/ @missing/")), Some(ViewError::Incomplete));
     let source = home.source("-r --delete @s/ @t/");
     assert_eq!(answer(&source), None);

@@ -18,17 +18,17 @@ use octopii_vfs::{
 };
 use parking_lot::Mutex;
 
-use super::errors::{Errors, is_left_out};
-use crate::filter::{Filter, Question};
+use super::errors::{SourceErrorReporter, is_left_out};
+use crate::filter::{Filter, FilterQuery};
 use crate::links;
 use crate::lists::RuleFiles;
 use crate::options::Options;
-use crate::scope::Role;
+use crate::scope::PathRole;
 
 /// Maximum number of cached directories. Each can keep descriptors open.
 const MAX_CACHED: usize = 64;
 
-pub(super) struct Tree {
+pub(super) struct SourceTree {
     pub(super) options: Options,
     /// Number of arguments that are in the list.
     pub(super) arguments: usize,
@@ -36,12 +36,12 @@ pub(super) struct Tree {
     places: BTreeMap<OsString, BTreeMap<OsString, Vec<Arc<ArgumentPlace>>>>,
     /// For some directories, the real ones that supply their content, each with its own rules
     /// added.
-    layers: Mutex<BTreeMap<OsString, Arc<[Found]>>>,
+    layers: Mutex<BTreeMap<OsString, Arc<[SourceEntry]>>>,
     /// The latest entry that has kept directories from `-m`.
     content: Mutex<PathBuf>,
     checked: links::CheckedDirs,
     rule_files: RuleFiles,
-    pub(super) errors: Errors,
+    pub(super) errors: SourceErrorReporter,
 }
 
 /// An argument, or one of its implied directories.
@@ -50,7 +50,7 @@ struct ArgumentPlace {
     /// Position among the arguments.
     order: usize,
     base: Arc<Path>,
-    role: Role,
+    role: PathRole,
     /// The rules of the directory above it.
     filter: Filter,
     /// Device and inode at the start, if its content is sent.
@@ -59,7 +59,7 @@ struct ArgumentPlace {
 
 /// A real entry.
 #[derive(Debug, Clone)]
-pub(super) struct Found {
+pub(super) struct SourceEntry {
     pub(super) dir: DirHandle,
     pub(super) below: PathBuf,
     pub(super) status: Status,
@@ -73,7 +73,7 @@ pub(super) struct Found {
     filter: Filter,
 }
 
-impl Found {
+impl SourceEntry {
     pub(super) fn is_dir(&self) -> bool {
         self.status.attributes.kind == EntryKind::Directory
     }
@@ -89,7 +89,7 @@ impl Found {
     }
 }
 
-impl Tree {
+impl SourceTree {
     fn places(&self, parent: &OsStr, name: &OsStr) -> &[Arc<ArgumentPlace>] {
         self.places.get(parent).and_then(|names| names.get(name)).map_or(&[], Vec::as_slice)
     }
@@ -152,7 +152,7 @@ impl Tree {
     }
 
     /// Returns the entry at `path`.
-    pub(super) fn find(&self, path: &Path) -> io::Result<Found> {
+    pub(super) fn find(&self, path: &Path) -> io::Result<SourceEntry> {
         let found = self.choose(path)?;
         let is_pruned = self.options.prune_empty_dirs && found.is_dir() && !self.has_files(path);
         if is_pruned { Err(io::Error::other(ViewError::Hidden)) } else { Ok(found) }
@@ -172,14 +172,14 @@ impl Tree {
 
     /// Of several entries with one path, rsync sends a directory, and otherwise that of the first
     /// argument.
-    fn choose(&self, path: &Path) -> io::Result<Found> {
+    fn choose(&self, path: &Path) -> io::Result<SourceEntry> {
         if path == Path::new("") && !self.has_root() {
             let dir = RealVfs.open_dir(Path::new("/"))?;
             let filter = Filter::default();
             let place = ArgumentPlace {
                 order: 0,
                 base: path.into(),
-                role: Role::Implied,
+                role: PathRole::Implied,
                 filter,
                 id: None,
             };
@@ -194,11 +194,11 @@ impl Tree {
         let newest =
             all.iter().map(|found| found.status.attributes.modified).max().unwrap_or_default();
         let first = all.into_iter().min_by_key(|found| (!found.is_dir(), found.place.order));
-        Ok(Found { has_content, newest, ..first.ok_or(ErrorKind::NotFound)? })
+        Ok(SourceEntry { has_content, newest, ..first.ok_or(ErrorKind::NotFound)? })
     }
 
     /// Returns the entries that the arguments have at `path`, and at least one.
-    fn find_all(&self, path: &Path) -> io::Result<Vec<Found>> {
+    fn find_all(&self, path: &Path) -> io::Result<Vec<SourceEntry>> {
         let (parent, name) = split(path);
         let mut all = Vec::new();
         let mut error = None;
@@ -232,8 +232,8 @@ impl Tree {
         Ok(all)
     }
 
-    fn open_place(&self, place: &Arc<ArgumentPlace>, path: &Path) -> io::Result<Found> {
-        let (above, name) = if place.role == Role::Named {
+    fn open_place(&self, place: &Arc<ArgumentPlace>, path: &Path) -> io::Result<SourceEntry> {
+        let (above, name) = if place.role == PathRole::Named {
             split(path)
         } else {
             (path.as_os_str(), OsStr::new(""))
@@ -241,13 +241,13 @@ impl Tree {
         // With the dot, a base that cannot be searched fails here.
         let dir = self.checked.open(&self.options, &place.base.join(".").join(above))?;
         let found = self.look(&dir, name.into(), place, &place.filter, path)?;
-        let is_entered =
-            place.role == Role::Content || place.role == Role::Named && self.options.recursive;
-        Ok(Found { has_content: found.is_dir() && is_entered, ..found })
+        let is_entered = place.role == PathRole::Content
+            || place.role == PathRole::Named && self.options.recursive;
+        Ok(SourceEntry { has_content: found.is_dir() && is_entered, ..found })
     }
 
-    fn child(&self, parent: &Found, name: &OsStr, path: &Path) -> io::Result<Found> {
-        let is_hidden = |is_dir| parent.filter.excludes(Question::Hide, path, is_dir);
+    fn child(&self, parent: &SourceEntry, name: &OsStr, path: &Path) -> io::Result<SourceEntry> {
+        let is_hidden = |is_dir| parent.filter.excludes(FilterQuery::Hide, path, is_dir);
         let found = match self.look(
             &parent.dir,
             parent.below.join(name),
@@ -271,7 +271,10 @@ impl Tree {
         if stops > 1 || is_hidden(found.is_dir()) {
             return Err(io::Error::other(ViewError::Hidden));
         }
-        Ok(Found { has_content: found.is_dir() && self.options.recursive && stops == 0, ..found })
+        Ok(SourceEntry {
+            has_content: found.is_dir() && self.options.recursive && stops == 0,
+            ..found
+        })
     }
 
     /// Looks an entry up, and follows a link if the options say so.
@@ -282,13 +285,13 @@ impl Tree {
         place: &Arc<ArgumentPlace>,
         filter: &Filter,
         path: &Path,
-    ) -> io::Result<Found> {
+    ) -> io::Result<SourceEntry> {
         let status = dir.status(&below)?;
         let dir = Arc::clone(dir);
         let place = Arc::clone(place);
         let filter = filter.clone();
         let unfollowed = status.attributes;
-        let found = Found {
+        let found = SourceEntry {
             dir,
             below,
             status,
@@ -314,7 +317,7 @@ impl Tree {
         let dir = RealVfs.open_dir(target.parent().unwrap_or(&target))?;
         let status = dir.status(&below)?;
         let is_target = |dir: &Path| {
-            let is_same = |layer: &Found| layer.status.attributes.id == status.attributes.id;
+            let is_same = |layer: &SourceEntry| layer.status.attributes.id == status.attributes.id;
             self.layers(dir).is_ok_and(|layers| {
                 layers.iter().any(|it| it.place.order == found.place.order && is_same(it))
             })
@@ -326,11 +329,11 @@ impl Tree {
                  the symlink",
             ));
         }
-        Ok(Found { dir, below, status, ..found })
+        Ok(SourceEntry { dir, below, status, ..found })
     }
 
     /// Returns the real directories that supply the content of `dir`.
-    fn layers(&self, dir: &Path) -> io::Result<Arc<[Found]>> {
+    fn layers(&self, dir: &Path) -> io::Result<Arc<[SourceEntry]>> {
         let cached = |dir: &Path| self.layers.lock().get(dir.as_os_str()).cloned();
         if let Some(layers) = cached(dir) {
             return Ok(layers);
@@ -347,7 +350,7 @@ impl Tree {
             };
             let entered = all.into_iter().filter(|found| found.has_content).filter_map(|found| {
                 let filter = found.filter.enter(dir, &|path| self.rule_files.read(path));
-                Some(Found {
+                Some(SourceEntry {
                     filter: filter.map_err(|error| self.errors.gap(error.message)).ok()?,
                     ..found
                 })
@@ -369,7 +372,8 @@ impl Tree {
             let Some(path) = todo.pop() else { return false };
             match self.choose(&path) {
                 Ok(found)
-                    if found.is_dir() && !found.filter.excludes(Question::Protect, &path, true) =>
+                    if found.is_dir()
+                        && !found.filter.excludes(FilterQuery::Protect, &path, true) =>
                 {
                     todo.extend(self.list(&path).into_iter().flatten().map(|name| path.join(name)));
                 }

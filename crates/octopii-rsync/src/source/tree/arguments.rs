@@ -8,13 +8,13 @@ use std::sync::Arc;
 use octopii::transfer::display_path;
 use octopii_vfs::{RealVfs, Vfs};
 
-use super::{ArgumentPlace, Errors, Tree, split};
-use crate::change::Report;
+use super::{ArgumentPlace, SourceErrorReporter, SourceTree, split};
+use crate::change::ChangeCallback;
 use crate::error::{Error, ExitCode};
-use crate::filter::{Filter, Question};
+use crate::filter::{Filter, FilterQuery};
 use crate::lists::RuleFiles;
 use crate::options::Options;
-use crate::scope::{self, Argument, Role};
+use crate::scope::{self, PathRole, SourceArgument};
 
 /// The directory of an argument.
 struct ArgumentDir {
@@ -23,11 +23,11 @@ struct ArgumentDir {
     filter: Filter,
 }
 
-impl Tree {
+impl SourceTree {
     pub(in crate::source) fn new(
         options: &Options,
         sources: &[OsString],
-        report: Report,
+        report: ChangeCallback,
     ) -> Result<Self, Error> {
         if let (Some(_), [dir]) = (&options.files_from, sources) {
             RealVfs.open_dir(&Path::new(".").join(dir).join(".")).map_err(|e| {
@@ -36,7 +36,7 @@ impl Tree {
         }
 
         let rule_files = RuleFiles::new(options, Arc::clone(&report));
-        let errors = Errors::new(options, report);
+        let errors = SourceErrorReporter::new(options, report);
         let mut tree = Self {
             options: options.clone(),
             arguments: Default::default(),
@@ -79,7 +79,7 @@ impl Tree {
         Ok(tree)
     }
 
-    fn add(&mut self, argument: &Argument, mut place: ArgumentPlace) -> Result<(), Error> {
+    fn add(&mut self, argument: &SourceArgument, mut place: ArgumentPlace) -> Result<(), Error> {
         let name = &argument.name;
         let is_root = *name == Path::new("");
         if argument.implies_root && !is_root {
@@ -98,11 +98,11 @@ impl Tree {
 
         let options = &self.options;
         let is_dir = found.is_dir();
-        if !is_root && place.filter.excludes(Question::Hide, name, is_dir) {
+        if !is_root && place.filter.excludes(FilterQuery::Hide, name, is_dir) {
             // The rule files of a directory count only once that directory is in the list.
             let has_parents = name.ancestors().count() > 2;
             let lists_parents = options.implied_dirs && has_parents && (options.dirs || !is_dir);
-            if lists_parents && !typed_rules.excludes(Question::Hide, name, is_dir) {
+            if lists_parents && !typed_rules.excludes(FilterQuery::Hide, name, is_dir) {
                 self.arguments += 1;
                 self.insert_above(name, &ArgumentPlace { filter: typed_rules, ..place });
             }
@@ -130,13 +130,13 @@ impl Tree {
         if !self.options.implied_dirs || self.has_root() || !place.base.is_dir() {
             return;
         }
-        if place.filter.excludes(Question::Hide, Path::new("."), true) {
+        if place.filter.excludes(FilterQuery::Hide, Path::new("."), true) {
             return;
         }
 
         if self.options.dirs {
             self.arguments += 1;
-            self.insert(Path::new(""), ArgumentPlace { role: Role::Implied, ..place.clone() });
+            self.insert(Path::new(""), ArgumentPlace { role: PathRole::Implied, ..place.clone() });
         } else {
             self.errors.notice("skipping directory .".to_owned());
         }
@@ -169,7 +169,7 @@ impl Tree {
 
     fn insert_above(&mut self, name: &Path, place: &ArgumentPlace) {
         for dir in name.ancestors().skip(1).filter(|dir| *dir != Path::new("")) {
-            self.insert(dir, ArgumentPlace { role: Role::Implied, ..place.clone() });
+            self.insert(dir, ArgumentPlace { role: PathRole::Implied, ..place.clone() });
         }
     }
 

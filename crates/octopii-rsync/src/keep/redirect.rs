@@ -19,7 +19,7 @@ use super::is_hidden;
 use super::private_dir::PrivateDir;
 
 #[derive(Debug)]
-pub(super) struct Elsewhere {
+pub(super) struct StagingRedirect {
     dir: DirHandle,
     /// Real path of `dir`.
     path: PathBuf,
@@ -28,12 +28,12 @@ pub(super) struct Elsewhere {
 }
 
 /// A path in the private directory.
-struct Diverted<'a> {
+struct RedirectedPath<'a> {
     private: &'a PrivateDir,
     path: PathBuf,
 }
 
-impl Elsewhere {
+impl StagingRedirect {
     pub(super) fn new(dir: DirHandle, path: &Path) -> Self {
         Self { dir, path: path.to_owned(), private: OnceLock::new() }
     }
@@ -50,7 +50,7 @@ impl Elsewhere {
         }
     }
 
-    fn divert(&self, path: &Path) -> Option<Diverted<'_>> {
+    fn divert(&self, path: &Path) -> Option<RedirectedPath<'_>> {
         // A staging directory, or a small file beside its destination.
         let hidden = path.ancestors().filter(|it| is_hidden(it)).last()?;
         let dir = hidden.parent()?;
@@ -59,11 +59,13 @@ impl Elsewhere {
             return None;
         }
 
-        let Diverted { private, path: stand_in } = self.stand_in(dir)?;
+        let RedirectedPath { private, path: stand_in } = self.stand_in(dir)?;
         match private.handle.create_dir(&stand_in) {
             // The access then fails in the read-only directory.
             Err(e) if e.kind() != io::ErrorKind::AlreadyExists => None,
-            _ => Some(Diverted { private, path: stand_in.join(path.strip_prefix(dir).ok()?) }),
+            _ => {
+                Some(RedirectedPath { private, path: stand_in.join(path.strip_prefix(dir).ok()?) })
+            }
         }
     }
 
@@ -73,15 +75,15 @@ impl Elsewhere {
         })
     }
 
-    fn stand_in(&self, dir: &Path) -> Option<Diverted<'_>> {
+    fn stand_in(&self, dir: &Path) -> Option<RedirectedPath<'_>> {
         let private = self.private.get_or_init(PrivateDir::open).as_ref()?;
         let real: PathBuf = self.path.join(dir).components().collect();
         let name = Digest::of(real.as_os_str().as_bytes()).to_string();
-        Some(Diverted { private, path: name[..32].into() })
+        Some(RedirectedPath { private, path: name[..32].into() })
     }
 }
 
-impl DirLayer for Elsewhere {
+impl DirLayer for StagingRedirect {
     fn inner(&self) -> &dyn VfsDir {
         &*self.dir
     }

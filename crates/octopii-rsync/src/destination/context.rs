@@ -6,40 +6,40 @@ use std::sync::Arc;
 
 use octopii_vfs::{DirHandle, Status};
 
-use super::compare::{Compared, Comparer, InSnapshot};
-use super::entry::{Entry, Lookup};
-use super::hard_links::{LaterName, LinkKey};
-use super::itemize::Line;
-use super::metadata::{Circumstances, Setter, Wanted, default_mode};
-use super::{Destination, Pass, State};
+use super::compare::{ComparedEntry, EntryComparer, LinkDestMatch};
+use super::entry::{EntryLookup, ListedEntry};
+use super::hard_links::{HardLinkKey, LaterName};
+use super::itemize::ItemizedLine;
+use super::metadata::{MetadataContext, MetadataSetter, WantedMetadata, default_mode};
+use super::{Destination, DestinationState, TransferPass};
 use crate::change::Change;
-use crate::flags::Class;
+use crate::flags::EntryClass;
 use crate::names::{ACLS, value};
 use crate::source::NO_SOURCE;
 
 /// All that is known about an entry that the options copy.
-pub(super) struct Survey<'a> {
+pub(super) struct EntryContext<'a> {
     pub(super) destination: &'a Destination,
-    pub(super) lookup: &'a dyn Lookup,
-    pub(super) entry: Entry<'a>,
+    pub(super) lookup: &'a dyn EntryLookup,
+    pub(super) entry: ListedEntry<'a>,
     /// The entry at the destination: under its own name, or else under `later`.
-    pub(super) existing: Option<Compared>,
+    pub(super) existing: Option<ComparedEntry>,
     /// With `-H`, the name under which the destination has a file whose first name is new.
     pub(super) later: Option<LaterName>,
     /// The best match below `--link-dest`, after [`search_snapshots`](Self::search_snapshots).
-    pub(super) in_snapshot: Option<InSnapshot<'a>>,
-    circumstances: Circumstances,
-    wanted: Wanted,
+    pub(super) in_snapshot: Option<LinkDestMatch<'a>>,
+    metadata_context: MetadataContext,
+    wanted: WantedMetadata,
 }
 
-impl<'a> Survey<'a> {
+impl<'a> EntryContext<'a> {
     /// Looks at the destination. `first_of` is set if the entry is the first one of several names.
     pub(super) fn new(
         destination: &'a Destination,
-        state: &mut State,
-        lookup: &'a dyn Lookup,
-        entry: Entry<'a>,
-        first_of: Option<&LinkKey>,
+        state: &mut DestinationState,
+        lookup: &'a dyn EntryLookup,
+        entry: ListedEntry<'a>,
+        first_of: Option<&HardLinkKey>,
     ) -> Self {
         let later = match first_of {
             Some(key) if entry.occupant_of_its_class().is_none() => {
@@ -48,10 +48,10 @@ impl<'a> Survey<'a> {
             _ => None,
         };
         let found = later.as_ref().map(|later| later.status).or(entry.occupant_of_its_class());
-        let circumstances = destination.circumstances(state, lookup.base(), &entry, found);
-        let wanted = destination.rules.wanted(entry.inode, circumstances);
+        let metadata_context = destination.metadata_context(state, lookup.base(), &entry, found);
+        let wanted = destination.rules.wanted(entry.inode, metadata_context);
         let comparer =
-            Comparer { rules: &destination.rules, entry: &entry, wanted: &wanted, lookup };
+            EntryComparer { rules: &destination.rules, entry: &entry, wanted: &wanted, lookup };
         let existing = found.map(|status| match &later {
             Some(later) => comparer.compare(&later.top, later.below_top(), status),
             None => comparer.compare(lookup.base(), entry.path, status),
@@ -63,7 +63,7 @@ impl<'a> Survey<'a> {
             existing,
             later,
             in_snapshot: None,
-            circumstances,
+            metadata_context,
             wanted,
         }
     }
@@ -73,11 +73,11 @@ impl<'a> Survey<'a> {
     pub(super) fn search_snapshots(&mut self, other_names: &[&Path]) {
         // rsync takes any other class from a snapshot only if the entry is new.
         let is_new = self.existing.is_none() && !self.entry.replaces_directory();
-        if self.entry.class != Class::File && !is_new {
+        if self.entry.class != EntryClass::File && !is_new {
             return;
         }
         let snapshots = self.destination.snapshots();
-        let comparer = Comparer {
+        let comparer = EntryComparer {
             rules: &self.destination.rules,
             entry: &self.entry,
             wanted: &self.wanted,
@@ -107,7 +107,7 @@ impl<'a> Survey<'a> {
             .occupant_of_its_class()
             .is_some_and(|found| found.attributes.len >= self.entry.len);
         self.destination.rules.options.append_verify
-            && self.entry.class == Class::File
+            && self.entry.class == EntryClass::File
             && is_as_long
             && !self.has_content()
     }
@@ -119,20 +119,20 @@ impl<'a> Survey<'a> {
             || (self.has_content() && !self.destination.rules.options.checksum)
     }
 
-    pub(super) fn setter(&self) -> Arc<Setter> {
+    pub(super) fn setter(&self) -> Arc<MetadataSetter> {
         let existing_time = self.existing.map(|existing| existing.status.attributes.modified);
-        Arc::new(Setter {
+        Arc::new(MetadataSetter {
             rules: Arc::clone(&self.destination.rules),
             report: Arc::clone(&self.destination.report),
             path: self.entry.path.to_owned(),
-            circumstances: self.circumstances,
+            metadata_context: self.metadata_context,
             tolerated_time: if self.tolerates_time() { existing_time } else { None },
         })
     }
 
-    /// Returns the usual [`Line::baseline`]: what has the entry's own name, at the destination or
-    /// else in a snapshot.
-    pub(super) fn baseline(&self) -> Option<Compared> {
+    /// Returns the usual [`ItemizedLine::baseline`]: what has the entry's own name, at the
+    /// destination or else in a snapshot.
+    pub(super) fn baseline(&self) -> Option<ComparedEntry> {
         if self.later.is_some() {
             return None;
         }
@@ -141,8 +141,8 @@ impl<'a> Survey<'a> {
     }
 
     /// Returns what to report when the entry is done.
-    pub(super) fn change(&self, line: Line<'_>) -> Option<Change> {
-        if self.circumstances.ignores_source {
+    pub(super) fn change(&self, line: ItemizedLine<'_>) -> Option<Change> {
+        if self.metadata_context.ignores_source {
             return None;
         }
         line.item(&self.destination.rules, &self.entry, &self.wanted, self.existing.is_some())
@@ -151,14 +151,14 @@ impl<'a> Survey<'a> {
 }
 
 impl Destination {
-    fn circumstances(
+    fn metadata_context(
         &self,
-        state: &mut State,
+        state: &mut DestinationState,
         base: &DirHandle,
-        entry: &Entry<'_>,
+        entry: &ListedEntry<'_>,
         found: Option<Status>,
-    ) -> Circumstances {
-        let ignores_source = if state.pass != Pass::Copy {
+    ) -> MetadataContext {
+        let ignores_source = if state.pass != TransferPass::Copy {
             true
         } else if entry.is_root() {
             !self.scope.has_root() || value(&entry.inode.attributes, NO_SOURCE).is_some()
@@ -166,7 +166,7 @@ impl Destination {
             self.is_only_implied(entry.path)
         };
         let needs_new_mode = found.is_none() && (ignores_source || !self.rules.options.perms);
-        Circumstances {
+        MetadataContext {
             class: entry.class,
             found_mode: found.map(|found| found.attributes.mode),
             new_mode: if needs_new_mode { self.new_mode(state, base, entry.path) } else { 0 },
@@ -176,7 +176,7 @@ impl Destination {
 
     /// Returns the permissions that the default ACL of its directory, or else the umask, allows a
     /// new entry.
-    fn new_mode(&self, state: &mut State, base: &DirHandle, path: &Path) -> u32 {
+    fn new_mode(&self, state: &mut DestinationState, base: &DirHandle, path: &Path) -> u32 {
         let dir = path.parent().unwrap_or(path);
         if let Some((known, mode)) = &state.new_mode
             && known == dir

@@ -3,20 +3,20 @@
 //!
 //! A write reaches all names. If the source has separated two of them, it would give one the
 //! content of the other. The later name can be anywhere in the manifest, so the
-//! [scan](super::Pass::Scan) finds that out.
+//! [scan](super::TransferPass::Scan) finds that out.
 
 use std::collections::BTreeMap;
 
 use octopii_vfs::Status;
 
 use super::compare::FileId;
-use super::hard_links::LinkKey;
+use super::hard_links::HardLinkKey;
 
 /// Maximum number of files that are remembered. Further ones are replaced.
 const MAX_FILES: usize = 1 << 20;
 
 #[derive(Debug, Default)]
-pub(super) struct SharedFiles {
+pub(super) struct MultiLinkFiles {
     by_id: BTreeMap<FileId, ListedNames>,
     /// Whether the scan lists all files. That of version 0.1.3 lists only those with several names
     /// at the source.
@@ -29,17 +29,17 @@ pub(super) struct SharedFiles {
 struct ListedNames {
     count: u64,
     /// The source of the first name. `None` if it has no other one.
-    source: Option<LinkKey>,
+    source: Option<HardLinkKey>,
     are_separated: bool,
 }
 
-impl SharedFiles {
+impl MultiLinkFiles {
     pub(super) fn begin_scan(is_full_scan: bool) -> Self {
         Self { is_full_scan, ..Self::default() }
     }
 
     /// Notes the file that the destination has under a listed name.
-    pub(super) fn note(&mut self, found: &Status, source: Option<LinkKey>) {
+    pub(super) fn note(&mut self, found: &Status, source: Option<HardLinkKey>) {
         if let Some(names) = self.by_id.get_mut(&found.attributes.id) {
             names.count += 1;
             names.are_separated |= source.is_none() || source != names.source;
@@ -76,7 +76,7 @@ mod tests {
         let mut found = RealVfs.open_dir("/".as_ref()).unwrap().status("".as_ref()).unwrap();
         found.links = 2;
         for is_full_scan in [false, true] {
-            let mut files = SharedFiles::begin_scan(is_full_scan);
+            let mut files = MultiLinkFiles::begin_scan(is_full_scan);
             assert!(!files.has_one_source(&found));
 
             files.note(&found, None);
