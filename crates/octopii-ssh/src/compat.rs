@@ -7,7 +7,8 @@ use std::time::Duration;
 use octopii::internal::pipe::{Kind, Pipe};
 use octopii::{NodeId, OctopiiNode};
 use octopii_sha256::internal::sha256;
-use serde::{Deserialize, Serialize};
+
+use crate::protocol::message::Sending;
 
 /// Below this number of bytes per second, a connection is idle.
 const IDLE: u32 = 4_000;
@@ -19,16 +20,6 @@ const DELAY: Duration = Duration::from_millis(50);
 
 /// Number of consecutive checks with such signs after which the data moves to ssh.
 const PATIENCE: u32 = 3;
-
-/// What the host has sent to the command in the last second.
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
-pub(super) struct Sending {
-    /// Bytes that were not lost.
-    rate: u32,
-    /// Share of the packets that were lost.
-    loss: f64,
-    rtt_ms: u32,
-}
 
 /// Watches the datagrams of an older host, which cannot take part in a trial.
 #[derive(Default)]

@@ -18,16 +18,16 @@ use tokio::io::DuplexStream;
 
 pub use self::broker::Broker;
 use self::message::{GrantedLogin, LoginRequest, SourceHostConfig};
-use super::address::HostPath;
-use super::bootstrap::Launch;
-use super::channel::SshChannel;
 use super::error::Error;
+use super::login::bootstrap::Launch;
+use super::login::process::SshHostConfig;
 use super::login::{Hosts, Login};
-use super::message::{Consent, SILENCE, Task};
 use super::node::login_address;
-use super::probe::ProbeTokens;
-use super::process::SshHostConfig;
-use super::streams::{StreamMultiplexer, read_value, write_value};
+use super::paths::address::HostPath;
+use super::protocol::channel::SshChannel;
+use super::protocol::message::{Consent, SILENCE, Task};
+use super::protocol::probe::ProbeTokens;
+use super::protocol::streams::{StreamMultiplexer, read_value, write_value};
 
 /// What a source host has got from its command.
 #[derive(Clone)]

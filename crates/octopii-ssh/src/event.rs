@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::address::HostPath;
-use super::binary::Measured;
 use super::error::Error;
+use super::paths::address::HostPath;
+use super::upload::binary::Measured;
 
 /// Gets the events of a session, in the task where they happen.
 pub type Events = Arc<dyn Fn(Event<'_>) + Send + Sync>;

@@ -1,24 +1,24 @@
 //! Items for `octopii-rsync` and `octopii-cli`. They can change with every version.
 
-pub use crate::address::HostPath;
-pub use crate::binary::{Measured, measure};
-pub use crate::bootstrap::{LOGIN_HOME, Launch};
-pub use crate::completion::complete_path;
 pub use crate::delegation::{Broker, Delegation};
 pub use crate::error::{Error, ErrorKind};
 pub use crate::event::{Event, Events, Route};
 pub use crate::login::Hosts;
-pub use crate::message::{
+pub use crate::login::bootstrap::{LOGIN_HOME, Launch};
+pub use crate::login::completion::complete_path;
+pub use crate::login::process::TICKET_VARIABLE;
+pub use crate::node::{TemporaryNode, private_dir};
+pub use crate::paths::address::HostPath;
+pub use crate::protocol::message::{
     Consent, CopiedLinks, LONGEST_OUTAGE, REMOTE_OUTPUT, SILENCE, Task, WARNING,
 };
-pub use crate::node::{TemporaryNode, private_dir};
-pub use crate::permits::{Permit, Permits, PortableExclude};
-pub use crate::process::TICKET_VARIABLE;
-pub use crate::remote_host::RemoteHost;
+pub use crate::protocol::permits::{Permit, Permits, PortableExclude};
+pub use crate::protocol::streams::{read_value, write_value};
+pub use crate::protocol::transport::{Transport, parse_data_port};
+pub use crate::session::remote_host::RemoteHost;
 pub use crate::session::{STOPPED_AT_START, Session, start_alone};
 pub use crate::signals::{ListenError, Stop, Stopped, listen};
-pub use crate::streams::{read_value, write_value};
-pub use crate::transport::{Transport, parse_data_port};
+pub use crate::upload::binary::{Measured, measure};
 
 pub mod paths {
     //! Checks of the paths that a user has typed.

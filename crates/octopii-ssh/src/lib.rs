@@ -18,39 +18,18 @@
 
 #![expect(clippy::disallowed_methods, reason = "real processes and hosts are never simulated")]
 
-mod address;
-mod authority;
-mod backoff;
-mod binary;
-mod bootstrap;
-mod c_library;
-mod candidates;
-mod channel;
 mod compat;
-mod completion;
-mod cross_arch;
 mod delegation;
 mod error;
 mod event;
-mod host;
-mod installer;
 #[doc(hidden)]
 pub mod internal;
-mod libraries;
 mod login;
-mod login_queue;
-mod message;
 mod node;
 mod paths;
-mod permits;
-mod probe;
-mod process;
+mod protocol;
 mod released_text;
 mod remote;
-mod remote_host;
 mod session;
 mod signals;
-mod streams;
-mod transport;
-mod tunnel;
 mod upload;

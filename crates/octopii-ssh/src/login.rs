@@ -1,5 +1,13 @@
 //! Logs in to a host, and starts the remote side there.
 
+pub(super) mod authority;
+pub(super) mod backoff;
+pub(super) mod bootstrap;
+pub(super) mod completion;
+mod installer;
+pub(super) mod process;
+mod queue;
+
 use std::ffi::OsString;
 use std::io;
 use std::time::Duration;
@@ -10,19 +18,19 @@ use tokio::io::BufReader;
 use tokio::sync::{Mutex, OnceCell};
 use tokio::time::{Instant, timeout};
 
-use super::address::{HostPath, names_file};
-use super::binary::own_digest;
-use super::bootstrap::{self, Launch, ScriptStep, ScriptStreams};
-use super::channel::{SshChannel, unexpected};
+use self::bootstrap::{Launch, ScriptStep, ScriptStreams};
+use self::installer::{InstallError, Installer};
+use self::process::{SshCommand, SshExit, SshHostConfig, SshProcess};
+use self::queue::LoginQueues;
 use super::error::{Error, ErrorKind};
 use super::event::{Events, PromptGuard};
-use super::installer::{InstallError, Installer};
-use super::login_queue::LoginQueues;
-use super::message::{Message, Request, Started, Task};
-use super::process::{SshCommand, SshExit, SshHostConfig, SshProcess};
+use super::node::tunnel::Tunnel;
+use super::paths::address::{HostPath, names_file};
+use super::protocol::channel::{SshChannel, unexpected};
+use super::protocol::message::{Message, Request, Started, Task};
+use super::protocol::transport::Transport;
 use super::released_text::is_missing_path;
-use super::transport::Transport;
-use super::tunnel::Tunnel;
+use super::upload::binary::own_digest;
 
 /// Time limit for a login with its questions.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(300);

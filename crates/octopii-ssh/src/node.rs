@@ -1,5 +1,8 @@
 //! The temporary node that each side runs.
 
+pub(super) mod candidates;
+pub(super) mod tunnel;
+
 use std::fs::Permissions;
 use std::io::{self, Write};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -16,7 +19,7 @@ use octopii::{NodeBuilder, OctopiiNode, OctopiiRuntime, Settings};
 use tempfile::TempDir;
 
 use super::error::Error;
-use super::message::SILENCE;
+use super::protocol::message::SILENCE;
 
 /// Reason for the refusal of everything but the task.
 pub(super) const NOT_REQUESTED: &str = "the command that opened the ssh connection has not asked \

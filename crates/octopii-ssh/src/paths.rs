@@ -3,6 +3,7 @@
 //! The machine that has a path checks it. That can be a host, so the remote side and the command
 //! share these checks.
 
+pub(super) mod address;
 pub(crate) mod advice;
 pub(crate) mod foreign_links;
 pub(crate) mod shell;

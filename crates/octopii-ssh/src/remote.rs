@@ -29,14 +29,14 @@ use tokio::task::JoinSet;
 
 pub use self::jobs::{AfterSwitch, Jobs};
 use self::probes::HolePuncher;
-use super::binary::{measure, open_own_binary};
-use super::channel::{SshChannel, enlarge, queue, unexpected};
-use super::compat::{Sending, pad};
+use super::compat::pad;
 use super::error::Error;
-use super::message::{
-    DELEGATION_PROTOCOL, MARKER, Message, PROTOCOL, Pong, Request, SILENCE, Started, Task,
+use super::protocol::channel::{SshChannel, enlarge, queue, unexpected};
+use super::protocol::message::{
+    DELEGATION_PROTOCOL, MARKER, Message, PROTOCOL, Pong, Request, SILENCE, Sending, Started, Task,
 };
 use super::signals::Stop;
+use super::upload::binary::{measure, open_own_binary};
 
 /// Port in the address that stands for the command in its tunnel. No UDP client has this port.
 const TUNNEL_PORT: u16 = 22;

@@ -1,5 +1,8 @@
 //! The local node of a command, connected to all its hosts.
 
+mod host;
+pub(super) mod remote_host;
+
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::pin;
@@ -17,17 +20,17 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::authority::{SessionAuthority, node_id};
+use self::host::{HostSupervisor, LoginMethod, SessionContext, SessionPhase};
+use self::remote_host::{LoginsOnDemand, RemoteHost};
 use super::delegation::Delegation;
 use super::error::{Error, ErrorKind};
 use super::event::{Event, Events};
-use super::host::{HostSupervisor, LoginMethod, SessionContext, SessionPhase};
+use super::login::authority::{SessionAuthority, node_id};
 use super::login::{Hosts, LoginManager};
-use super::message::Request;
 use super::node::{self, NodeNetworkConfig, TemporaryNode};
-use super::remote_host::{LoginsOnDemand, RemoteHost};
+use super::protocol::message::Request;
+use super::protocol::transport::Transport;
 use super::signals::Stop;
-use super::transport::Transport;
 
 /// What the user learns after a signal during the first logins.
 pub const STOPPED_AT_START: &str = "stopped before the transfer began";

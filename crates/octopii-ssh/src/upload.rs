@@ -1,5 +1,10 @@
 //! Selects the program for a host, and brings it into the form in which it is uploaded.
 
+pub(super) mod binary;
+pub(super) mod c_library;
+mod cross_arch;
+mod libraries;
+
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::num::NonZero;
@@ -10,10 +15,10 @@ use flate2::write::GzEncoder;
 use octopii::network::Executor;
 use tokio::sync::{Mutex, OnceCell};
 
-use super::binary::{Measured, measure, open_own_binary, own_digest, own_system, remember};
-use super::c_library::{CLibrary, GlibcVersion, OF_PACKAGES, needed_glibc};
-use super::cross_arch::{CrossArchProgram, Processor, ProgramLookupError};
-use super::libraries::loaded_libraries;
+use self::binary::{Measured, measure, open_own_binary, own_digest, own_system, remember};
+use self::c_library::{CLibrary, GlibcVersion, OF_PACKAGES, needed_glibc};
+use self::cross_arch::{CrossArchProgram, Processor, ProgramLookupError};
+use self::libraries::loaded_libraries;
 
 /// Level of gzip. Higher ones save few bytes, and take more time than those bytes on most links.
 const LEVEL: u32 = 2;

@@ -4,10 +4,10 @@
 #![no_main]
 
 // The parsers need no other part of their crate.
-#[path = "../../../crates/octopii-ssh/src/address.rs"]
+#[path = "../../../crates/octopii-ssh/src/paths/address.rs"]
 #[expect(dead_code, reason = "only the parser is fuzzed")]
 mod address;
-#[path = "../../../crates/octopii-ssh/src/streams/frame.rs"]
+#[path = "../../../crates/octopii-ssh/src/protocol/streams/frame.rs"]
 mod frame;
 
 use std::ffi::OsStr;

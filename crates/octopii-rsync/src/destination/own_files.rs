@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use octopii::internal::real_path;
 
-/// Returns the state and the cache of uploads (`bootstrap.rs` in `octopii-ssh`), as far as they lie
-/// below the real path `destination`. They can still appear during the run. Blocks.
+/// Returns the state and the cache of uploads (`login/bootstrap.rs` in `octopii-ssh`), as far as
+/// they lie below the real path `destination`. They can still appear during the run. Blocks.
 pub(super) fn below(destination: &Path) -> Vec<PathBuf> {
     let own = [upload_cache(), octopii::identity::state_dir().ok()];
     let mut inside = Vec::new();

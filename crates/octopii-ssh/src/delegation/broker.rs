@@ -14,17 +14,17 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::destination::{DestinationLogins, DestinationTerms, PendingLogin};
 use super::message::{LoginRequest, SourceHostConfig};
-use crate::address::HostPath;
-use crate::authority::{SessionAuthority, node_id};
-use crate::backoff::{LONGEST_PAUSE, LOST_DELAY, LoginBackoff};
-use crate::channel::unexpected;
 use crate::error::Error;
 use crate::event::{Event, Events};
+use crate::login::authority::{SessionAuthority, node_id};
+use crate::login::backoff::{LONGEST_PAUSE, LOST_DELAY, LoginBackoff};
+use crate::login::process::SshProcess;
 use crate::login::{Hosts, IdleLogin, LoginManager};
-use crate::message::{Message, SILENCE};
-use crate::permits::Permits;
-use crate::process::SshProcess;
-use crate::streams::{StreamAcceptor, StreamMultiplexer, read_value, write_value};
+use crate::paths::address::HostPath;
+use crate::protocol::channel::unexpected;
+use crate::protocol::message::{Message, SILENCE};
+use crate::protocol::permits::Permits;
+use crate::protocol::streams::{StreamAcceptor, StreamMultiplexer, read_value, write_value};
 
 /// Holds the logins to the source host and the destinations. End it with [`close`](Self::close).
 pub struct Broker {

@@ -14,16 +14,16 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::message::{GrantedLogin, LoginRequest};
-use crate::address::HostPath;
-use crate::backoff::{LOST_DELAY, LoginBackoff};
-use crate::channel::{BoxedReader, KEEP_ALIVE, SshChannel};
 use crate::error::Error;
 use crate::event::{Event, Events};
+use crate::login::backoff::{LOST_DELAY, LoginBackoff};
+use crate::login::process::SshProcess;
 use crate::login::{Hosts, IdleLogin, Login, LoginManager};
-use crate::message::{Message, Request, SILENCE, SourceHost};
-use crate::permits::Permits;
-use crate::process::SshProcess;
-use crate::streams::write_value;
+use crate::paths::address::HostPath;
+use crate::protocol::channel::{BoxedReader, KEEP_ALIVE, SshChannel};
+use crate::protocol::message::{Message, Request, SILENCE, SourceHost};
+use crate::protocol::permits::Permits;
+use crate::protocol::streams::write_value;
 
 /// What the command has learnt after the logins have begun.
 #[derive(Default)]

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::address::HostPath;
-use crate::message::Started;
-use crate::probe::ProbeTokens;
-use crate::transport::Transport;
+use crate::paths::address::HostPath;
+use crate::protocol::message::Started;
+use crate::protocol::probe::ProbeTokens;
+use crate::protocol::transport::Transport;
 
 /// First value on the stream of the job.
 // No `Debug`: it contains a private key.

@@ -9,9 +9,9 @@ use octopii::internal::{check_creatable, create_dir_durable, real_path};
 use octopii::transfer::{display_path, encode_name};
 use tempfile::TempDir;
 
-use crate::address::names_file;
 use crate::error::Error;
 use crate::node::private_dir;
+use crate::paths::address::names_file;
 use crate::paths::advice;
 use crate::paths::shell::expand_home;
 

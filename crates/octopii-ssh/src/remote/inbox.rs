@@ -15,8 +15,8 @@ use tempfile::TempDir;
 use super::bundles::BundlePolicy;
 use super::destination::InboxDir;
 use super::limits::PermitEnforcer;
-use crate::message::Consent;
 use crate::node::NOT_REQUESTED;
+use crate::protocol::message::Consent;
 
 /// Lets `client` store files and directories in `dir`. That is the command, or a source host within
 /// its `limits`.

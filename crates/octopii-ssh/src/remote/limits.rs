@@ -10,9 +10,9 @@ use octopii::rpc::{Bincode, Codec};
 use octopii::transfer::{Exclude, Refusal, TreeTerms, decode_name};
 
 use crate::error::Error;
-use crate::message::REMOVED;
 use crate::node::NOT_REQUESTED;
-use crate::permits::{Permit, Permits};
+use crate::protocol::message::REMOVED;
+use crate::protocol::permits::{Permit, Permits};
 
 #[derive(Debug)]
 pub(super) struct PermitEnforcer {

@@ -8,10 +8,10 @@ use octopii::internal::Probe;
 use octopii::network::Tunnels;
 use tokio::sync::mpsc;
 
-use crate::candidates::CandidateAddrs;
-use crate::message::SourceHost;
+use crate::node::candidates::CandidateAddrs;
 use crate::node::client_address;
-use crate::probe::{MAX_KNOCKS, ProbeKind, ProbeTokens};
+use crate::protocol::message::SourceHost;
+use crate::protocol::probe::{MAX_KNOCKS, ProbeKind, ProbeTokens};
 
 /// Maximum number of probes of one test that get an answer. The command sends far fewer to one
 /// address.

@@ -6,12 +6,12 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::jobs::Jobs;
-use crate::channel::SshChannel;
 use crate::delegation::Delegation;
 use crate::error::Error;
-use crate::message::SILENCE;
+use crate::protocol::channel::SshChannel;
+use crate::protocol::message::SILENCE;
+use crate::protocol::streams::StreamMultiplexer;
 use crate::signals::Stop;
-use crate::streams::StreamMultiplexer;
 
 /// Time for the transfers to stop. They can hang on a dead file system.
 const STOP_TIMEOUT: Duration = Duration::from_secs(4);

@@ -17,10 +17,10 @@ use super::jobs::Jobs;
 use super::limits::PermitEnforcer;
 use super::shares::SharedPaths;
 use crate::error::Error;
-use crate::message::{Request, Started, Task};
 use crate::node::{self, NodeNetworkConfig, TemporaryNode};
 use crate::paths::advice;
 use crate::paths::shell::expand_home;
+use crate::protocol::message::{Request, Started, Task};
 
 /// Time for an earlier remote side to free its port and its partial files, and interval of the
 /// checks.

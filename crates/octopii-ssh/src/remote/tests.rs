@@ -13,9 +13,9 @@ use tokio::io::DuplexStream;
 
 use super::*;
 use crate::delegation::Delegation;
-use crate::message::Consent;
 use crate::node::{self, NodeNetworkConfig};
-use crate::permits::{Permit, Permits};
+use crate::protocol::message::Consent;
+use crate::protocol::permits::{Permit, Permits};
 
 /// The tests give no task with a job.
 struct NoJobs;

@@ -12,10 +12,10 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{ChildStdin, ChildStdout};
 use tokio::time::timeout;
 
-use super::c_library::CLibrary;
-use super::message::{MARKER, Task};
-use super::transport::Transport;
-use super::upload::UploadFile;
+use crate::protocol::message::{MARKER, Task};
+use crate::protocol::transport::Transport;
+use crate::upload::UploadFile;
+use crate::upload::c_library::CLibrary;
 
 /// Maximum number of bytes that login scripts can print before a line of the script.
 const MAX_TEXT: u64 = 1 << 20;
@@ -126,7 +126,7 @@ const SCRIPT: &str = r#"
 pub const LOGIN_HOME: &str = "OCTOPII_LOGIN_HOME";
 
 /// See [`as_words`].
-pub(super) const JOINED: i32 = 113;
+pub(crate) const JOINED: i32 = 113;
 
 /// How the login shell starts the remote side.
 #[derive(Clone)]
@@ -141,7 +141,7 @@ pub enum Launch {
 
 /// Returns the command for the login shell. With the `digest` of this program, the script finds an
 /// earlier upload without a question.
-pub(super) fn command(
+pub(crate) fn command(
     launch: &Launch,
     task: Task,
     transport: Transport,
@@ -163,7 +163,7 @@ pub(super) fn command(
 ///
 /// A program that joins the words for a shell, as ssh does, would run a garbled line. That ends
 /// with [`JOINED`] first.
-pub(super) fn as_words(command: &str) -> [String; 4] {
+pub(crate) fn as_words(command: &str) -> [String; 4] {
     let line = format!(r#": ; [ "$0" = octopii ] || exit {JOINED}; {command}"#);
     ["/bin/sh", "-c", &line, "octopii"].map(str::to_owned)
 }
@@ -179,7 +179,7 @@ fn script(transport: Transport, protocol: u32, digest: Option<Digest>) -> String
 
 /// A line of the script.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum ScriptStep {
+pub(crate) enum ScriptStep {
     /// The remote side runs. Frames follow.
     Ready,
     /// No suitable Octopii is installed or cached, or the upload did not fit into the last place.
@@ -198,15 +198,15 @@ pub(super) enum ScriptStep {
 }
 
 /// The streams of the script.
-pub(super) struct ScriptStreams {
-    pub(super) stdout: BufReader<ChildStdout>,
-    pub(super) stdin: ChildStdin,
+pub(crate) struct ScriptStreams {
+    pub(crate) stdout: BufReader<ChildStdout>,
+    pub(crate) stdin: ChildStdin,
 }
 
 impl ScriptStreams {
     /// Returns the next line of the script. Skips the text of login scripts, whose last line may
     /// have no end.
-    pub(super) async fn next(&mut self) -> io::Result<ScriptStep> {
+    pub(crate) async fn next(&mut self) -> io::Result<ScriptStep> {
         let mut text = (&mut self.stdout).take(MAX_TEXT);
         let mut last = String::new();
         loop {
@@ -252,12 +252,12 @@ impl ScriptStreams {
     }
 
     /// Answers [`ScriptStep::Absent`]: another login has meanwhile uploaded this program.
-    pub(super) async fn search_again(&mut self) -> io::Result<()> {
+    pub(crate) async fn search_again(&mut self) -> io::Result<()> {
         self.write_line("again").await
     }
 
     /// Answers [`ScriptStep::Library`] after the last one.
-    pub(super) async fn end_libraries(&mut self) -> io::Result<()> {
+    pub(crate) async fn end_libraries(&mut self) -> io::Result<()> {
         self.write_line("").await
     }
 
@@ -267,7 +267,7 @@ impl ScriptStreams {
 
     /// Answers either with the `content` of a `file`. `on_progress` gets the number of bytes that
     /// ssh has taken.
-    pub(super) async fn upload(
+    pub(crate) async fn upload(
         &mut self,
         file: &UploadFile,
         content: &[u8],

@@ -13,10 +13,10 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::pinger::{SshPinger, UDP_DELAY};
-use crate::candidates::CandidateAddrs;
-use crate::channel::queue;
-use crate::message::Message;
-use crate::probe::{MAX_KNOCKS, ProbeKind, ProbeTokens};
+use crate::node::candidates::CandidateAddrs;
+use crate::protocol::channel::queue;
+use crate::protocol::message::Message;
+use crate::protocol::probe::{MAX_KNOCKS, ProbeKind, ProbeTokens};
 
 /// Time for which the first round waits for the look-up of the name. Later rounds use a later
 /// result.

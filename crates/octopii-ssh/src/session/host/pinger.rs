@@ -8,8 +8,8 @@ use octopii::internal::pipe::Pipe;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::channel::queue;
-use crate::message::{Message, Pong};
+use crate::protocol::channel::queue;
+use crate::protocol::message::{Message, Pong};
 
 /// Time by which the first UDP datagram can arrive later than a ping on the ssh connection.
 const FIRST_DATAGRAM: Duration = Duration::from_millis(80);

@@ -38,7 +38,7 @@ pub fn measure(mut file: impl Read) -> io::Result<Measured> {
 ///
 /// A wrong digest can only select another program from the cache of a host, or cause an upload.
 /// That upload corrects it.
-pub(super) fn own_digest() -> io::Result<Digest> {
+pub(crate) fn own_digest() -> io::Result<Digest> {
     let binary = open_own_binary()?;
     if let Some(digest) = recall(&binary) {
         return Ok(digest);
@@ -50,7 +50,7 @@ pub(super) fn own_digest() -> io::Result<Digest> {
 }
 
 /// Stores the digest of this program. Without a state directory, each command computes it.
-pub(super) fn remember(binary: &File, digest: Digest) {
+pub(crate) fn remember(binary: &File, digest: Digest) {
     if let Err(e) = write_digest(binary, digest) {
         tracing::debug!(target: "octopii::ssh::binary", "cannot store the digest: {e}");
     }
@@ -88,7 +88,7 @@ fn write_digest(binary: &File, digest: Digest) -> io::Result<()> {
 
 /// Opens this program. On Linux, that works even if its file has been replaced. Elsewhere, the host
 /// detects a replacement by the digest.
-pub(super) fn open_own_binary() -> io::Result<File> {
+pub(crate) fn open_own_binary() -> io::Result<File> {
     if cfg!(target_os = "linux") {
         File::open("/proc/self/exe")
     } else {
@@ -97,7 +97,7 @@ pub(super) fn open_own_binary() -> io::Result<File> {
 }
 
 /// Returns the system of this machine, as `uname -sm` prints it.
-pub(super) fn own_system() -> String {
+pub(crate) fn own_system() -> String {
     let system = rustix::system::uname();
     format!("{} {}", system.sysname().to_string_lossy(), system.machine().to_string_lossy())
 }

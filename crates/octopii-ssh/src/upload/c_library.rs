@@ -12,11 +12,11 @@ use elf::gnu_symver::VerNeedIterator;
 use elf::{ElfStream, ParseError};
 
 /// The packages run with this version, as `dist/build` checks.
-pub(super) const OF_PACKAGES: GlibcVersion = GlibcVersion { major: 2, minor: 17 };
+pub(crate) const OF_PACKAGES: GlibcVersion = GlibcVersion { major: 2, minor: 17 };
 
 /// The C library of a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum CLibrary {
+pub(crate) enum CLibrary {
     Glibc(GlibcVersion),
     /// Without a loader for programs of glibc.
     Musl,
@@ -26,14 +26,14 @@ pub(super) enum CLibrary {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct GlibcVersion {
+pub(crate) struct GlibcVersion {
     major: u32,
     minor: u32,
 }
 
 impl CLibrary {
     /// Reads the word of the script: `musl`, `32-bit`, a version of glibc, or anything else.
-    pub(super) fn parse(word: &str) -> Self {
+    pub(crate) fn parse(word: &str) -> Self {
         match word {
             "musl" => Self::Musl,
             "32-bit" if cfg!(target_pointer_width = "64") => Self::Only32Bits,
@@ -42,7 +42,7 @@ impl CLibrary {
     }
 
     /// Returns the cause and the next step, if a `program` that needs this version cannot run.
-    pub(super) fn obstacle(self, program: &str, needed: GlibcVersion) -> Option<String> {
+    pub(crate) fn obstacle(self, program: &str, needed: GlibcVersion) -> Option<String> {
         let (found, advice) = match self {
             Self::Unknown => return None,
             Self::Only32Bits => {
@@ -87,7 +87,7 @@ impl fmt::Display for GlibcVersion {
 
 /// Returns the oldest version of the system's glibc with which `program` starts. Returns `None` if
 /// it does not use that library.
-pub(super) fn needed_glibc(program: &[u8]) -> Result<Option<GlibcVersion>, ParseError> {
+pub(crate) fn needed_glibc(program: &[u8]) -> Result<Option<GlibcVersion>, ParseError> {
     let mut elf = ElfStream::<AnyEndian, _>::open_stream(Cursor::new(program))?;
 
     // A program from Nix, for example, brings its own loader and library.

@@ -8,21 +8,20 @@ use octopii::NodeId;
 use octopii::internal::{CopyLinks, SentTotals};
 use serde::{Deserialize, Serialize};
 
-use super::compat::Sending;
 use super::probe::ProbeTokens;
 
 /// Version of everything that both sides must agree on. A host with another one gets an upload.
-pub(super) const PROTOCOL: u32 = 1;
+pub(crate) const PROTOCOL: u32 = 1;
 
 /// The same for [`Task::Rsync`] and [`Task::Release`], which a host with only [`PROTOCOL`] lacks.
-pub(super) const RSYNC_PROTOCOL: u32 = 2;
+pub(crate) const RSYNC_PROTOCOL: u32 = 2;
 
 /// The same for a [`Task::Share`] that follows links. An earlier version would ignore that, and
 /// omit their content.
-pub(super) const LINKS_PROTOCOL: u32 = 3;
+pub(crate) const LINKS_PROTOCOL: u32 = 3;
 
 /// The same for all hosts of `send --from`. An earlier version would ignore the permits.
-pub(super) const DELEGATION_PROTOCOL: u32 = 4;
+pub(crate) const DELEGATION_PROTOCOL: u32 = 4;
 
 /// Default time without data after which the remote side ends. The command sends a ping every
 /// second, or datagrams.
@@ -33,7 +32,7 @@ pub const SILENCE: Duration = Duration::from_secs(30);
 pub const LONGEST_OUTAGE: Duration = Duration::from_secs(15 * 60);
 
 /// Begins the lines that the host prints before the first frame.
-pub(super) const MARKER: &str = "octopii-ssh";
+pub(crate) const MARKER: &str = "octopii-ssh";
 
 /// Start of the line for a warning on standard error. The command recognizes the warnings of a host
 /// by it.
@@ -45,12 +44,12 @@ pub const REMOTE_OUTPUT: &str = "octopii: output: ";
 
 /// Start of a line on standard error with the position of a permit, and the number of entries that
 /// were removed under it so far.
-pub(super) const REMOVED: &str = "octopii: removed: ";
+pub(crate) const REMOVED: &str = "octopii: removed: ";
 
 // No `Debug`: a request contains a private key.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Message {
+pub(crate) enum Message {
     Start(Request),
     /// Replaces the request for the source host of `send --from`. Streams follow.
     Delegate,
@@ -76,59 +75,59 @@ pub(super) enum Message {
 
 /// First message of the command.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Request {
+pub(crate) struct Request {
     /// Certificate and key of the remote side, in PEM.
-    pub(super) identity: String,
+    pub(crate) identity: String,
     /// Node of the command, or of its source host. The other certificates belong to hosts, which
     /// can only relay.
-    pub(super) client: NodeId,
+    pub(crate) client: NodeId,
     /// UDP port of an earlier remote side that this one replaces, the port that the user has
     /// chosen, or 0.
-    pub(super) port: u16,
-    pub(super) path: OsString,
-    pub(super) task: Task,
+    pub(crate) port: u16,
+    pub(crate) path: OsString,
+    pub(crate) task: Task,
     /// Name of the only file that the command sends, and a task that replaces `task`. Version 0.1.1
     /// ignores both.
-    pub(super) file: Option<(OsString, Task)>,
+    pub(crate) file: Option<(OsString, Task)>,
     /// Further paths to share. Version 0.1.1 ignores them.
     #[serde(default)]
-    pub(super) more: Vec<OsString>,
+    pub(crate) more: Vec<OsString>,
     /// Whether the remote side also listens on TCP, and relays over it. Version 0.1.1 ignores it.
     #[serde(default)]
-    pub(super) tcp: bool,
+    pub(crate) tcp: bool,
     /// Whether the remote side takes part in bulk connections. Version 0.1.2 ignores it.
     #[serde(default)]
-    pub(super) bulk: bool,
+    pub(crate) bulk: bool,
     /// Seconds without data after which the remote side ends. Version 0.1.3 ignores it, and waits
     /// for 30 s.
-    pub(super) silence: Option<u32>,
+    pub(crate) silence: Option<u32>,
     /// Number of files and directories that the command sends. Version 0.1.3 ignores it.
     #[serde(default)]
-    pub(super) items: u64,
+    pub(crate) items: u64,
     /// For the probes that test UDP. Without them, a connection that begins in the tunnel stays
     /// there. Version 0.1.3 ignores it.
-    pub(super) probe: Option<ProbeTokens>,
+    pub(crate) probe: Option<ProbeTokens>,
     /// Whether the login may pass a jump host or a proxy. Version 0.1.3 ignores it.
     #[serde(default)]
-    pub(super) proxied: bool,
+    pub(crate) proxied: bool,
     /// Where the sender of [`Task::ReceiveFrom`] is.
-    pub(super) source: Option<SourceHost>,
+    pub(crate) source: Option<SourceHost>,
     /// The details of the task. They can exceed a message, so they have frames of their own.
     #[serde(skip)]
-    pub(super) job: Vec<u8>,
+    pub(crate) job: Vec<u8>,
 }
 
 /// The addresses at which a destination can knock.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct SourceHost {
+pub(crate) struct SourceHost {
     /// The name that ssh connects to.
-    pub(super) name: String,
+    pub(crate) name: String,
     /// The address at which the host has accepted its login.
-    pub(super) ip: Option<IpAddr>,
+    pub(crate) ip: Option<IpAddr>,
 }
 
 impl Request {
-    pub(super) fn silence(&self) -> Duration {
+    pub(crate) fn silence(&self) -> Duration {
         self.silence.map_or(SILENCE, |seconds| Duration::from_secs(seconds.into()))
     }
 }
@@ -176,7 +175,7 @@ impl Task {
     }
 
     /// Returns the protocol that a host needs for this task.
-    pub(super) fn protocol(self) -> u32 {
+    pub(crate) fn protocol(self) -> u32 {
         match self {
             Self::Share { copied, .. } if copied.selected().is_on() => LINKS_PROTOCOL,
             Self::Share { .. } | Self::Receive(_) => PROTOCOL,
@@ -208,30 +207,40 @@ impl CopiedLinks {
 
 /// Answer to a [`Request`]. `send --from` also passes it on in bincode, so it can get no new field.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Started {
+pub(crate) struct Started {
     /// UDP address of the remote side.
-    pub(super) addr: SocketAddr,
+    pub(crate) addr: SocketAddr,
     /// Whether the ssh connection has arrived at this IP address. If not, it is a loopback address.
-    pub(super) is_known: bool,
+    pub(crate) is_known: bool,
     /// Path with which the command fetches or lists what is shared, or the answer to a job.
-    pub(super) shared: String,
+    pub(crate) shared: String,
     /// The same for as many of the further paths as the host shares, in their order. `None` from
     /// version 0.1.1.
-    pub(super) more: Option<Vec<String>>,
+    pub(crate) more: Option<Vec<String>>,
     /// Whether the remote side answers probes, and can move a connection from ssh to UDP. Version
     /// 0.1.3 cannot.
     #[serde(default)]
-    pub(super) moves: bool,
+    pub(crate) moves: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
-pub(super) struct Pong {
+pub(crate) struct Pong {
     /// Number of the ping.
-    pub(super) number: u64,
+    pub(crate) number: u64,
     /// Whether any datagram has reached the remote side over UDP.
-    pub(super) has_received_udp: bool,
+    pub(crate) has_received_udp: bool,
     /// What the remote side sends to the command. `None` from version 0.1.1.
-    pub(super) sending: Option<Sending>,
+    pub(crate) sending: Option<Sending>,
     /// The same as totals, which replace `sending`. `None` before version 0.1.5.
-    pub(super) sent: Option<SentTotals>,
+    pub(crate) sent: Option<SentTotals>,
+}
+
+/// What the host has sent to the command in the last second.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(crate) struct Sending {
+    /// Bytes that were not lost.
+    pub(crate) rate: u32,
+    /// Share of the packets that were lost.
+    pub(crate) loss: f64,
+    pub(crate) rtt_ms: u32,
 }

@@ -42,7 +42,7 @@ const JOB: u32 = 0;
 
 /// One end of the connection. Only the source host opens streams. Dropping a stream closes it.
 #[derive(Clone)]
-pub(super) struct StreamMultiplexer {
+pub(crate) struct StreamMultiplexer {
     outgoing: mpsc::Sender<Vec<u8>>,
     state: Arc<Mutex<MultiplexerState>>,
     /// The runtime that carries the streams. Any other one can use them.
@@ -67,7 +67,7 @@ struct StreamSlot {
 }
 
 /// Takes the streams that the other side opens.
-pub(super) struct StreamAcceptor {
+pub(crate) struct StreamAcceptor {
     opened: mpsc::Sender<DuplexStream>,
     /// The task of each stream holds one.
     places: Arc<Semaphore>,
@@ -85,7 +85,7 @@ struct CloseStreamsGuard(Arc<Mutex<MultiplexerState>>);
 
 impl StreamMultiplexer {
     /// Returns the end, and the stream of the job.
-    pub(super) fn new() -> (Self, DuplexStream) {
+    pub(crate) fn new() -> (Self, DuplexStream) {
         let (outgoing, waiting) = mpsc::channel(MAX_OUTGOING);
         let state = MultiplexerState {
             open: BTreeMap::new(),
@@ -100,7 +100,7 @@ impl StreamMultiplexer {
     }
 
     /// Opens a stream. After the end of the connection, it ends at once.
-    pub(super) fn open(&self) -> DuplexStream {
+    pub(crate) fn open(&self) -> DuplexStream {
         let mut state = self.state.lock();
         state.latest = state.latest.wrapping_add(1).max(JOB + 1);
         let id = state.latest;
@@ -110,7 +110,7 @@ impl StreamMultiplexer {
 
     /// Returns a future that carries the streams, until the other side closes the connection or
     /// sends nothing for `silence`. Dropping it ends them.
-    pub(super) fn carry(
+    pub(crate) fn carry(
         self,
         channel: SshChannel,
         silence: Duration,
@@ -260,7 +260,7 @@ impl StreamMultiplexer {
 
 impl StreamAcceptor {
     /// Returns an acceptor for at most `limit` streams at a time, and the queue of these streams.
-    pub(super) fn new(limit: usize) -> (Self, mpsc::Receiver<DuplexStream>) {
+    pub(crate) fn new(limit: usize) -> (Self, mpsc::Receiver<DuplexStream>) {
         let (opened, accepted) = mpsc::channel(limit);
         (Self { opened, places: Arc::new(Semaphore::new(limit)) }, accepted)
     }

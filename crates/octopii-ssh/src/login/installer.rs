@@ -10,10 +10,10 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
 use super::bootstrap::{ScriptStep, ScriptStreams};
-use super::c_library::CLibrary;
-use super::channel::unexpected;
-use super::event::{Event, Events};
-use super::upload::{NoUploadReason, ProgramUpload, UploadCache, UploadFile};
+use crate::event::{Event, Events};
+use crate::protocol::channel::unexpected;
+use crate::upload::c_library::CLibrary;
+use crate::upload::{NoUploadReason, ProgramUpload, UploadCache, UploadFile};
 
 /// Number of places that the script tries for an upload.
 const MAX_UPLOADS: usize = 5;

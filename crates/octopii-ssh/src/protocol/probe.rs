@@ -7,10 +7,10 @@ use octopii::network::Tunnels;
 use serde::{Deserialize, Serialize};
 
 /// Number of times that the command asks a host to send first. A host sends no more than that.
-pub(super) const MAX_KNOCKS: u32 = 3;
+pub(crate) const MAX_KNOCKS: u32 = 3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ProbeKind {
+pub(crate) enum ProbeKind {
     /// From the command. The host answers it.
     Hello = 1,
     /// From the host, to the source of a hello. It proves that UDP works in both directions.
@@ -22,17 +22,17 @@ pub(super) enum ProbeKind {
 /// The secrets in the probes of each side. A hello also goes to private addresses, where another
 /// machine can get it. That machine must not be able to answer.
 #[derive(Clone, Copy, Serialize, Deserialize)]
-pub(super) struct ProbeTokens {
-    pub(super) command: ProbeToken,
-    pub(super) host: ProbeToken,
+pub(crate) struct ProbeTokens {
+    pub(crate) command: ProbeToken,
+    pub(crate) host: ProbeToken,
 }
 
 impl ProbeTokens {
-    pub(super) fn random() -> Self {
+    pub(crate) fn random() -> Self {
         Self { command: rand::random(), host: rand::random() }
     }
 
-    pub(super) fn send(&self, tunnels: &Tunnels, kind: ProbeKind, to: SocketAddr) {
+    pub(crate) fn send(&self, tunnels: &Tunnels, kind: ProbeKind, to: SocketAddr) {
         let (token, size) = match kind {
             ProbeKind::Hello => (&self.command, ProbeSize::Full),
             ProbeKind::Answer => (&self.host, ProbeSize::Full),

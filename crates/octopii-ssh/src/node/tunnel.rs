@@ -12,17 +12,17 @@ use octopii::network::Tunnels;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::node;
-use super::transport::Transport;
+use crate::node;
+use crate::protocol::transport::Transport;
 
-pub(super) struct Tunnel {
+pub(crate) struct Tunnel {
     node: OctopiiNode,
     tunnels: Tunnels,
     /// The node knows the host under this address, whatever carries the data.
-    pub(super) addr: SocketAddr,
-    pub(super) pipe: Arc<Pipe>,
+    pub(crate) addr: SocketAddr,
+    pub(crate) pipe: Arc<Pipe>,
     /// Whether the host stays on ssh for the rest of the command.
-    pub(super) is_final: bool,
+    pub(crate) is_final: bool,
     /// Whether `--transport` lets the data use ssh.
     carries_data: bool,
     /// Whether the handshake begins together with the request to the host.
@@ -33,7 +33,7 @@ pub(super) struct Tunnel {
 impl Tunnel {
     /// Returns the tunnel for the host at this position of the command. If it `chooses_first`, no
     /// connection begins before UDP is tested.
-    pub(super) fn new(
+    pub(crate) fn new(
         node: OctopiiNode,
         tunnels: Tunnels,
         index: usize,
@@ -57,7 +57,7 @@ impl Tunnel {
     }
 
     /// Opens the tunnel for a new remote side. Returns the frames that follow the request.
-    pub(super) async fn open(&mut self) -> Vec<u8> {
+    pub(crate) async fn open(&mut self) -> Vec<u8> {
         self.early_dial.shutdown().await;
         self.pipe.restart();
         let path = if self.is_final { DatagramPath::Tunnel } else { DatagramPath::Undecided };
@@ -80,7 +80,7 @@ impl Tunnel {
     }
 
     /// Takes the dial that [`open`](Self::open) has begun. Dropping the future ends that dial.
-    pub(super) fn take_early_dial(
+    pub(crate) fn take_early_dial(
         &mut self,
         limit: Duration,
     ) -> Option<impl Future<Output = io::Result<()>> + use<>> {
@@ -95,7 +95,7 @@ impl Tunnel {
     }
 
     /// Opens a connection that is made for the current path. New streams use it.
-    pub(super) async fn dial(&self, limit: Duration) -> io::Result<()> {
+    pub(crate) async fn dial(&self, limit: Duration) -> io::Result<()> {
         timeout(limit, node::connect(&self.node, self.addr)).await?
     }
 }

@@ -17,14 +17,14 @@ use tokio::time::{Instant, sleep};
 use super::pinger::{SshPinger, UDP_DELAY};
 use super::search::UdpProber;
 use super::{HostSupervisor, SessionPhase};
-use crate::candidates::CandidateAddrs;
-use crate::channel::queue;
 use crate::event::{Event, Route};
-use crate::message::{Message, Request, Started};
-use crate::process::SshHostConfig;
-use crate::remote_host::ReachedHost;
-use crate::transport::Transport;
-use crate::tunnel::Tunnel;
+use crate::login::process::SshHostConfig;
+use crate::node::candidates::CandidateAddrs;
+use crate::node::tunnel::Tunnel;
+use crate::protocol::channel::queue;
+use crate::protocol::message::{Message, Request, Started};
+use crate::protocol::transport::Transport;
+use crate::session::remote_host::ReachedHost;
 
 /// Interval of the checks of both paths.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -9,27 +9,27 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use super::message::{Message, Request};
 
 /// Interval of the frames on a connection that has nothing else to carry.
-pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(5);
+pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
 /// Maximum size of a job, in bytes.
-pub(super) const MAX_JOB: usize = 256 << 20;
+pub(crate) const MAX_JOB: usize = 256 << 20;
 
-pub(super) type BoxedReader = Box<dyn AsyncRead + Send + Unpin>;
-pub(super) type BoxedWriter = Box<dyn AsyncWrite + Send + Unpin>;
+pub(crate) type BoxedReader = Box<dyn AsyncRead + Send + Unpin>;
+pub(crate) type BoxedWriter = Box<dyn AsyncWrite + Send + Unpin>;
 
 /// Both directions of an ssh connection.
-pub(super) struct SshChannel {
-    pub(super) frames: Frames<BoxedReader>,
-    pub(super) writer: BoxedWriter,
+pub(crate) struct SshChannel {
+    pub(crate) frames: Frames<BoxedReader>,
+    pub(crate) writer: BoxedWriter,
 }
 
 /// Queues a message behind the datagrams.
-pub(super) fn queue(pipe: &Pipe, message: &Message) -> io::Result<()> {
+pub(crate) fn queue(pipe: &Pipe, message: &Message) -> io::Result<()> {
     pipe.push(Kind::Message, &serde_json::to_vec(message)?)
 }
 
 impl SshChannel {
-    pub(super) fn new(
+    pub(crate) fn new(
         reader: impl AsyncRead + Send + Unpin + 'static,
         writer: impl AsyncWrite + Send + Unpin + 'static,
     ) -> Self {
@@ -38,7 +38,7 @@ impl SshChannel {
 
     /// Returns a future that moves the frames of `pipe`, until the other side closes the channel or
     /// sends nothing for `silence`.
-    pub(super) fn carry(
+    pub(crate) fn carry(
         self,
         pipe: &Pipe,
         silence: Duration,
@@ -52,7 +52,7 @@ impl SshChannel {
     }
 
     /// Sends a message, and further encoded `frames` in the same write.
-    pub(super) async fn send(&mut self, message: &Message, frames: &[u8]) -> io::Result<()> {
+    pub(crate) async fn send(&mut self, message: &Message, frames: &[u8]) -> io::Result<()> {
         let mut encoded = Vec::new();
         if let Message::Start(request) = message {
             request
@@ -66,14 +66,14 @@ impl SshChannel {
     }
 
     /// Sends a frame without meaning, so that the other side keeps waiting.
-    pub(super) async fn keep_alive(&mut self) -> io::Result<()> {
+    pub(crate) async fn keep_alive(&mut self) -> io::Result<()> {
         let mut encoded = Vec::new();
         pipe::encode(Kind::Padding, &[], &mut encoded)?;
         self.writer.write_all(&encoded).await
     }
 
     /// Receives a message before the first datagram.
-    pub(super) async fn receive(&mut self, limit: Duration) -> io::Result<Message> {
+    pub(crate) async fn receive(&mut self, limit: Duration) -> io::Result<Message> {
         let mut job = Vec::new();
         let body = loop {
             match self.frames.next(limit).await? {
@@ -96,7 +96,7 @@ impl SshChannel {
 /// Enlarges the buffer of a pipe of the kernel, so that the processes at its ends wait less for
 /// each other.
 #[cfg(target_os = "linux")]
-pub(super) fn enlarge(end: impl std::os::fd::AsFd) {
+pub(crate) fn enlarge(end: impl std::os::fd::AsFd) {
     // It can be a socket, or the user can be at the limit for pipes.
     if let Err(e) = rustix::pipe::fcntl_setpipe_size(end, pipe::BUFFER) {
         tracing::debug!(target: "octopii::ssh::channel", "cannot enlarge a pipe's buffer: {e}");
@@ -105,8 +105,8 @@ pub(super) fn enlarge(end: impl std::os::fd::AsFd) {
 
 /// Other systems choose the size themselves.
 #[cfg(not(target_os = "linux"))]
-pub(super) fn enlarge(_: impl std::os::fd::AsFd) {}
+pub(crate) fn enlarge(_: impl std::os::fd::AsFd) {}
 
-pub(super) fn unexpected() -> io::Error {
+pub(crate) fn unexpected() -> io::Error {
     io::Error::other("the other side has sent an unexpected message")
 }

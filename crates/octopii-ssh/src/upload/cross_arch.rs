@@ -31,7 +31,7 @@ static VERSION_MARK: &str = concat!("\0octopii-program-version=", env!("CARGO_PK
 
 /// A processor for which Linux packages exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Processor {
+pub(crate) struct Processor {
     /// As `uname -m` prints it.
     pub(super) name: &'static str,
     elf_machine: u16,
@@ -52,7 +52,7 @@ pub(super) struct CrossArchProgram {
 
 /// Why there is no program for a processor. The text includes the next step.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ProgramLookupError {
+pub(crate) enum ProgramLookupError {
     #[error(
         "the local octopii binary does not run on Linux {}: install an Octopii package on this \
          machine, because the packages include a binary to upload to such hosts. Or set \
@@ -84,7 +84,7 @@ pub(super) enum ProgramLookupError {
 
 /// What is wrong with the file of a program.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ProgramFileError {
+pub(crate) enum ProgramFileError {
     #[error("cannot be read ({0})")]
     Unreadable(#[from] io::Error),
     #[error("is not a regular file")]

@@ -11,15 +11,15 @@ use tokio::task::JoinSet;
 const MAX_ADDRESSES: usize = 8;
 
 /// The addresses at which a host may be reachable.
-pub(super) struct CandidateAddrs {
-    pub(super) listens: SocketAddr,
+pub(crate) struct CandidateAddrs {
+    pub(crate) listens: SocketAddr,
     /// Its sender ends with the look-up.
     resolved: watch::Receiver<Vec<SocketAddr>>,
 }
 
 impl CandidateAddrs {
     /// Begins to look the `name` of the host up.
-    pub(super) fn look_up(name: String, listens: SocketAddr) -> Self {
+    pub(crate) fn look_up(name: String, listens: SocketAddr) -> Self {
         let (found, resolved) = watch::channel(Vec::new());
         // A look-up cannot be cancelled, and the end of the command must not wait for it.
         let resolving = std::thread::Builder::new().spawn(move || {
@@ -34,17 +34,17 @@ impl CandidateAddrs {
     }
 
     /// Returns only this address.
-    pub(super) fn only(listens: SocketAddr) -> Self {
+    pub(crate) fn only(listens: SocketAddr) -> Self {
         Self { listens, resolved: watch::channel(Vec::new()).1 }
     }
 
     /// Returns the addresses that are known so far.
-    pub(super) fn known(&self) -> Vec<SocketAddr> {
+    pub(crate) fn known(&self) -> Vec<SocketAddr> {
         [&[self.listens], &self.resolved.borrow()[..]].concat()
     }
 
     /// Waits for the look-up, and returns its further addresses.
-    pub(super) async fn others(&self) -> Vec<SocketAddr> {
+    pub(crate) async fn others(&self) -> Vec<SocketAddr> {
         let mut resolved = self.resolved.clone();
         while resolved.changed().await.is_ok() {}
         resolved.borrow().clone()
@@ -52,7 +52,7 @@ impl CandidateAddrs {
 
     /// Returns the first address at which the node `expected` accepts a connection. That connection
     /// stays open.
-    pub(super) async fn dial(&self, node: &OctopiiNode, expected: NodeId) -> Option<SocketAddr> {
+    pub(crate) async fn dial(&self, node: &OctopiiNode, expected: NodeId) -> Option<SocketAddr> {
         let try_address = |addr| {
             let peer = node.peer(addr);
             async move { peer.reconnect().await.is_ok_and(|id| id == expected).then_some(addr) }

@@ -20,20 +20,20 @@ use tokio::time::{Instant, sleep, timeout};
 
 use self::path::PathSelector;
 use self::pinger::SshPinger;
-use super::address::HostPath;
-use super::backoff::{LOST_DELAY, LoginBackoff};
-use super::channel::unexpected;
-use super::delegation::Delegation;
-use super::error::Error;
-use super::event::{Event, Events};
-use super::login::{Login, LoginManager};
-use super::message::{Message, Pong, Request};
-use super::paths::advice::ADVICE;
-use super::probe::ProbeTokens;
-use super::process::SshProcess;
 use super::remote_host::HostState;
-use super::transport::Transport;
-use super::tunnel::Tunnel;
+use crate::delegation::Delegation;
+use crate::error::Error;
+use crate::event::{Event, Events};
+use crate::login::backoff::{LOST_DELAY, LoginBackoff};
+use crate::login::process::SshProcess;
+use crate::login::{Login, LoginManager};
+use crate::node::tunnel::Tunnel;
+use crate::paths::address::HostPath;
+use crate::paths::advice::ADVICE;
+use crate::protocol::channel::unexpected;
+use crate::protocol::message::{Message, Pong, Request};
+use crate::protocol::probe::ProbeTokens;
+use crate::protocol::transport::Transport;
 
 /// Time without an answer to the pings after which other hosts no longer wait for this one.
 const SILENT: Duration = Duration::from_secs(5);

@@ -7,29 +7,29 @@ use octopii::NodeId;
 use octopii::identity::{ClusterAuthority, Identity, PeerRole};
 use octopii_sha256::internal::sha256;
 
-use super::error::Error;
-use super::login::Hosts;
-use super::message::Request;
-use super::transport::Transport;
+use super::Hosts;
+use crate::error::Error;
+use crate::protocol::message::Request;
+use crate::protocol::transport::Transport;
 
 /// Its key never leaves the memory of the command.
-pub(super) struct SessionAuthority(ClusterAuthority);
+pub(crate) struct SessionAuthority(ClusterAuthority);
 
 impl SessionAuthority {
-    pub(super) fn generate() -> Result<Self, Error> {
+    pub(crate) fn generate() -> Result<Self, Error> {
         // ssh has verified the host and carries the keys, so a wrong clock on either side need not
         // stop the command.
         Ok(Self(ClusterAuthority::generate().map_err(Error::failed)?.ignoring_clocks()))
     }
 
-    pub(super) fn issue(&self, id: NodeId) -> Result<Identity, Error> {
+    pub(crate) fn issue(&self, id: NodeId) -> Result<Identity, Error> {
         self.0.issue_as(id, PeerRole::Client).map_err(Error::failed)
     }
 }
 
 impl Hosts {
     /// Returns the id of the remote side for the path at `index`.
-    pub(super) fn node_id(&self, index: usize) -> NodeId {
+    pub(crate) fn node_id(&self, index: usize) -> NodeId {
         // A command can name a host several times, with different directories.
         let login = self.paths[index].login();
         let earlier = self.paths[..index].iter().filter(|other| other.login() == login).count();
@@ -37,7 +37,7 @@ impl Hosts {
     }
 
     /// Returns the request for each path, with a new certificate. Only `client` gets the task.
-    pub(super) fn requests(
+    pub(crate) fn requests(
         &self,
         authority: &SessionAuthority,
         client: NodeId,
@@ -50,7 +50,7 @@ impl Hosts {
     }
 
     /// Returns the request to the remote side for the path at `index`.
-    pub(super) fn request(&self, index: usize, identity: String, client: NodeId) -> Request {
+    pub(crate) fn request(&self, index: usize, identity: String, client: NodeId) -> Request {
         let target = &self.paths[index];
         // Only one remote side on a host can have the port, and a tunnel needs none.
         let is_first = self.paths[..index].iter().all(|other| other.host != target.host);
@@ -78,7 +78,7 @@ impl Hosts {
 
 /// Returns an id that is the same when the command is repeated, so that interrupted transfers
 /// resume.
-pub(super) fn node_id(role: &str, name: &[u8]) -> NodeId {
+pub(crate) fn node_id(role: &str, name: &[u8]) -> NodeId {
     let digest = sha256(&[role.as_bytes(), name].concat());
     NodeId::from_le_bytes(*digest.first_chunk().expect("8 of 32 bytes")) >> 2
 }

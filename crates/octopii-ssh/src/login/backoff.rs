@@ -4,15 +4,15 @@ use std::time::Duration;
 
 /// Time that the command waits longer than the remote side, so that it has ended before another
 /// login.
-pub(super) const LOST_DELAY: Duration = Duration::from_secs(5);
+pub(crate) const LOST_DELAY: Duration = Duration::from_secs(5);
 
 /// Ctrl-C also ends ssh. The first pause lets the command notice the signal first.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 
-pub(super) const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+pub(crate) const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 
 /// The pause doubles until a login lasts for the longest one.
-pub(super) struct LoginBackoff {
+pub(crate) struct LoginBackoff {
     next: Duration,
 }
 
@@ -24,7 +24,7 @@ impl Default for LoginBackoff {
 
 impl LoginBackoff {
     /// Returns the pause after a login that has `lasted` this long.
-    pub(super) fn after(&mut self, lasted: Duration) -> Duration {
+    pub(crate) fn after(&mut self, lasted: Duration) -> Duration {
         let pause = if lasted > LONGEST_PAUSE { FIRST_PAUSE } else { self.next };
         self.next = (2 * pause).min(LONGEST_PAUSE);
         pause

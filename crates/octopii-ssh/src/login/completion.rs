@@ -8,10 +8,10 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-use super::address::HostPath;
-use super::event::Events;
-use super::message::MARKER;
 use super::process::{SshCommand, SshHostConfig};
+use crate::event::Events;
+use crate::paths::address::HostPath;
+use crate::protocol::message::MARKER;
 
 /// The user's shell is blocked meanwhile. This limit permits a login over a satellite.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);

@@ -15,10 +15,10 @@ use tokio::time::{Instant, sleep};
 use super::path::{CHECK_INTERVAL, PathSelector};
 use super::pinger::{SshPinger, UDP_DELAY};
 use super::trial::{SshTrial, ThrottleDetector, TrafficSample, TrialWinner};
-use crate::channel::queue;
 use crate::compat::LegacyThrottleDetector;
 use crate::event::Route;
-use crate::message::{Message, Pong};
+use crate::protocol::channel::queue;
+use crate::protocol::message::{Message, Pong};
 
 /// UDP is silent if nothing is acknowledged for this time, while ssh answers.
 const SILENT: Duration = Duration::from_millis(500);

@@ -18,11 +18,11 @@ use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::channel;
-use super::event::{Event, Events};
-use super::message::{REMOTE_OUTPUT, REMOVED, WARNING};
-use super::paths::advice::ADVICE;
-use super::released_text;
+use crate::event::{Event, Events};
+use crate::paths::advice::ADVICE;
+use crate::protocol::channel;
+use crate::protocol::message::{REMOTE_OUTPUT, REMOVED, WARNING};
+use crate::released_text;
 
 /// Environment variable with a ticket. That is a secret, so ssh does not inherit it.
 pub const TICKET_VARIABLE: &str = "OCTOPII_TICKET";
@@ -56,30 +56,30 @@ const LAST_WARNINGS: Duration = Duration::from_millis(20);
 
 /// The command that logs in, as a line of the shell.
 #[derive(Debug, Clone)]
-pub(super) struct SshCommand {
-    pub(super) line: OsString,
+pub(crate) struct SshCommand {
+    pub(crate) line: OsString,
     /// Whether the configuration of ssh may hand the user's agent or Kerberos ticket to a host.
-    pub(super) may_forward: bool,
+    pub(crate) may_forward: bool,
     /// Longest wait for a host that answers nothing.
-    pub(super) connect_timeout: Option<Duration>,
+    pub(crate) connect_timeout: Option<Duration>,
 }
 
 /// The settings of ssh for one host. The default is for a program whose settings are unknown.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct SshHostConfig {
-    pub(super) host_name: Option<String>,
+pub(crate) struct SshHostConfig {
+    pub(crate) host_name: Option<String>,
     /// Whether a connection that ssh opens for sharing continues in the background.
-    pub(super) persists: bool,
+    pub(crate) persists: bool,
     /// Whether ssh itself connects to the host, without a jump host or a proxy command.
-    pub(super) is_direct: bool,
+    pub(crate) is_direct: bool,
     /// Whether the user has set `ConnectTimeout`.
-    pub(super) has_connect_timeout: bool,
+    pub(crate) has_connect_timeout: bool,
 }
 
 /// A running login. Dropping it ends the program, unless the host has ended the session.
 ///
 /// It stays in the process group of this command, so that it can ask questions on the terminal.
-pub(super) struct SshProcess {
+pub(crate) struct SshProcess {
     child: Child,
     /// Another handle of its standard output. `None` once the host has ended the session.
     output: Option<OwnedFd>,
@@ -96,18 +96,18 @@ struct SshStderr {
 }
 
 /// How a login has ended.
-pub(super) struct SshExit {
+pub(crate) struct SshExit {
     /// `None` if the program has not ended in time.
-    pub(super) status: Option<ExitStatus>,
+    pub(crate) status: Option<ExitStatus>,
     /// Its last messages, on one line.
     messages: String,
     /// The numbers of entries that the host has removed, by the position of their permit.
-    pub(super) removed: BTreeMap<u32, u64>,
+    pub(crate) removed: BTreeMap<u32, u64>,
 }
 
 impl SshCommand {
     /// Returns whether the program has the options of OpenSSH.
-    pub(super) fn is_openssh(&self) -> bool {
+    pub(crate) fn is_openssh(&self) -> bool {
         let line = self.line.to_string_lossy();
         line.split_whitespace()
             .next()
@@ -115,7 +115,7 @@ impl SshCommand {
     }
 
     /// Runs `words` on a host. Without `may_ask`, OpenSSH fails instead of asking a question.
-    pub(super) fn spawn(
+    pub(crate) fn spawn(
         &self,
         login: &str,
         words: &[String],
@@ -178,7 +178,7 @@ impl SshCommand {
     }
 
     /// Waits for the connect timeout of a program that has no option for it.
-    pub(super) async fn until_connect_timeout(&self) {
+    pub(crate) async fn until_connect_timeout(&self) {
         match self.connect_timeout {
             Some(limit) if !self.is_openssh() => tokio::time::sleep(limit).await,
             _ => std::future::pending().await,
@@ -186,7 +186,7 @@ impl SshCommand {
     }
 
     /// Returns what the configuration of OpenSSH says about a host. Connects to nothing. Blocks.
-    pub(super) fn settings(&self, login: &str) -> Option<SshHostConfig> {
+    pub(crate) fn settings(&self, login: &str) -> Option<SshHostConfig> {
         if !self.is_openssh() {
             return None;
         }
@@ -221,7 +221,7 @@ impl SshHostConfig {
 
 impl SshProcess {
     /// Reports the messages so far and all later ones, or stops reporting them.
-    pub(super) fn show_messages(&self, are_shown: bool) {
+    pub(crate) fn show_messages(&self, are_shown: bool) {
         let mut messages = self.messages.lock();
         messages.are_shown = are_shown;
         if are_shown {
@@ -230,12 +230,12 @@ impl SshProcess {
     }
 
     /// Drops the messages so far, such as a banner. They explain no later error.
-    pub(super) fn clear_messages(&self) {
+    pub(crate) fn clear_messages(&self) {
         self.messages.lock().lines.clear();
     }
 
     /// Waits for the end of the program. The caller has closed its input.
-    pub(super) async fn end(mut self) -> SshExit {
+    pub(crate) async fn end(mut self) -> SshExit {
         let draining = async {
             let mut output =
                 Receiver::from_owned_fd(self.output.as_ref()?.try_clone().ok()?).ok()?;
@@ -277,27 +277,27 @@ impl Drop for SshProcess {
 
 impl SshExit {
     /// Returns whether the login could succeed if it may ask the user.
-    pub(super) fn needs_answer(&self) -> bool {
+    pub(crate) fn needs_answer(&self) -> bool {
         released_text::needs_answer(&self.messages)
     }
 
-    pub(super) fn code(&self) -> Option<i32> {
+    pub(crate) fn code(&self) -> Option<i32> {
         self.status?.code()
     }
 
     /// Returns whether ssh has ended without an exit code of the host: it has failed, hung or been
     /// killed.
-    pub(super) fn is_lost(&self) -> bool {
+    pub(crate) fn is_lost(&self) -> bool {
         matches!(self.code(), None | Some(255))
     }
 
     /// Returns whether the program may have failed because it has no shell for the line.
-    pub(super) fn may_lack_shell(&self) -> bool {
+    pub(crate) fn may_lack_shell(&self) -> bool {
         matches!(self.code(), Some(126 | 127)) || released_text::is_not_started(&self.messages)
     }
 
     /// Returns the messages of the program. Without any, returns its exit status or else `error`.
-    pub(super) fn reason(&self, error: &io::Error) -> String {
+    pub(crate) fn reason(&self, error: &io::Error) -> String {
         let is_end =
             matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::BrokenPipe);
         match self.status {

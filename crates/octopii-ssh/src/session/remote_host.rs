@@ -8,8 +8,8 @@ use octopii::internal::Reconnect;
 use octopii::network::ConnectError;
 use tokio::sync::watch;
 
-use super::address::HostPath;
-use super::error::Error;
+use crate::error::Error;
+use crate::paths::address::HostPath;
 
 /// The logins to one host. Clones are handles to the same host.
 ///
@@ -17,39 +17,39 @@ use super::error::Error;
 /// caller alone decides how often to try.
 #[derive(Debug, Clone)]
 pub struct RemoteHost {
-    pub(super) target: HostPath,
+    pub(crate) target: HostPath,
     retries: u32,
-    pub(super) state: Arc<watch::Sender<HostState>>,
+    pub(crate) state: Arc<watch::Sender<HostState>>,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct HostState {
+pub(crate) struct HostState {
     /// Set when the node has connected for the first time.
-    pub(super) reached: Option<ReachedHost>,
+    pub(crate) reached: Option<ReachedHost>,
     /// Why the host has no ssh connection now.
-    pub(super) loss: Option<Error>,
+    pub(crate) loss: Option<Error>,
     /// Whether the host has not answered for a few seconds, although it is not lost yet.
-    pub(super) is_silent: bool,
+    pub(crate) is_silent: bool,
     /// Number of remote sides that the node has reached.
-    pub(super) logins: u64,
-    pub(super) failed_logins: u64,
-    pub(super) failed_logins_in_a_row: u32,
+    pub(crate) logins: u64,
+    pub(crate) failed_logins: u64,
+    pub(crate) failed_logins_in_a_row: u32,
     /// Whether a caller waits for the next login.
-    pub(super) is_wanted: bool,
+    pub(crate) is_wanted: bool,
     /// Whether no further login is possible.
-    pub(super) has_ended: bool,
+    pub(crate) has_ended: bool,
 }
 
 #[derive(Debug, Clone)]
-pub(super) struct ReachedHost {
-    pub(super) addr: SocketAddr,
+pub(crate) struct ReachedHost {
+    pub(crate) addr: SocketAddr,
     /// Paths with which the node fetches or lists what the host shares: the first of the requested
     /// ones, at least one.
-    pub(super) shared: Vec<String>,
+    pub(crate) shared: Vec<String>,
 }
 
 impl RemoteHost {
-    pub(super) fn new(target: HostPath, retries: u32) -> Self {
+    pub(crate) fn new(target: HostPath, retries: u32) -> Self {
         Self { target, retries, state: Arc::default() }
     }
 
@@ -108,7 +108,7 @@ impl RemoteHost {
         self.until(|state| state.is_silent || state.loss.is_some()).await;
     }
 
-    pub(super) async fn until(&self, is_met: impl FnMut(&HostState) -> bool) {
+    pub(crate) async fn until(&self, is_met: impl FnMut(&HostState) -> bool) {
         // No error is possible, because this value holds the sender.
         drop(self.state.subscribe().wait_for(is_met).await);
     }
@@ -116,7 +116,7 @@ impl RemoteHost {
 
 /// Lets the transfers of a session ask for logins.
 #[derive(Debug)]
-pub(super) struct LoginsOnDemand(pub(super) Vec<RemoteHost>);
+pub(crate) struct LoginsOnDemand(pub(crate) Vec<RemoteHost>);
 
 impl LoginsOnDemand {
     fn find(&self, peer: SocketAddr) -> Option<&RemoteHost> {
