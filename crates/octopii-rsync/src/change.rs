@@ -1,5 +1,7 @@
 //! What the receiving end of a run reports. The command turns it into output and an exit code.
 
+pub(super) mod flags;
+
 use std::ops::{Index, IndexMut};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -7,7 +9,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::flags::{EntryClass, Flags};
+use self::flags::{EntryClass, Flags};
 
 /// Gets the changes of a run in rsync's order, with the removals last. It runs on blocking threads.
 pub(super) type ChangeCallback = Arc<dyn Fn(Change) + Send + Sync>;

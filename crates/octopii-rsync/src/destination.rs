@@ -13,6 +13,7 @@
 //! With `-H`, a scan precedes the copy (see [`TransferPass`]), and only the first name of a file
 //! takes step 4.
 
+mod chmod;
 mod choice;
 mod compare;
 mod context;
@@ -45,13 +46,13 @@ use self::entry::ListedEntry;
 use self::hard_links::HardLinks;
 use self::metadata::MetadataRules;
 use self::multi_link_files::MultiLinkFiles;
+use super::change::flags::{EntryClass, Flags};
 use super::change::{Change, ChangeCallback, Item, Totals};
 use super::error::Error;
-use super::flags::{EntryClass, Flags};
 use super::keep::DestinationLayers;
 use super::links;
 use super::options::Options;
-use super::scope::TransferScope;
+use super::selection::scope::TransferScope;
 
 /// The `meta` of a transfer that precedes the copy, and stores nothing. See [`TransferPass`].
 pub(super) const FIRST_PASS: &[u8] = b"prelude";

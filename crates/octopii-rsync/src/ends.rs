@@ -1,6 +1,7 @@
 //! The sending and the receiving end of a run. Each can be in the command or on the host.
 
 mod failures;
+pub(super) mod host;
 mod receiver;
 mod sender;
 

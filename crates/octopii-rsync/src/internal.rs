@@ -1,6 +1,6 @@
 //! Items for `octopii-cli`. They can change with every version.
 
-pub use crate::host::{finish_writes, serve};
+pub use crate::ends::host::{finish_writes, serve};
+pub use crate::invocation::output::messages::Streams;
 pub use crate::invocation::{Ending, run, usage, version, words};
-pub use crate::output::messages::Streams;
-pub use crate::utf16::{SAVE_AS_UTF8, is_utf16};
+pub use crate::selection::utf16::{SAVE_AS_UTF8, is_utf16};

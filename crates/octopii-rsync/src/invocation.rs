@@ -1,5 +1,9 @@
 //! One call of `octopii rsync`, from its words to its exit code.
 
+pub(super) mod output;
+mod paths;
+mod run;
+
 use std::ffi::OsString;
 use std::path::Path;
 use std::pin::pin;
@@ -11,14 +15,14 @@ use octopii::transfer::display_path;
 use octopii_ssh::internal::{self as ssh, Stop};
 use parking_lot::Mutex;
 
+use self::output::Printer;
+use self::output::messages::{MessageWriter, Streams};
+use self::paths::RunPaths;
+use self::run::Run;
 use super::error::{Error, ExitCode};
 use super::keep::in_place::mixed;
 use super::keep::running_writes::WRITES;
 use super::options::Options;
-use super::output::Printer;
-use super::output::messages::{MessageWriter, Streams};
-use super::paths::RunPaths;
-use super::run::Run;
 
 const USAGE: &str = "\
 Copy files as rsync does, verify them, and sync them to disk

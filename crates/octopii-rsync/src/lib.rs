@@ -12,27 +12,16 @@
 #![expect(clippy::disallowed_methods, reason = "the files that the user names are never simulated")]
 
 mod change;
-mod chmod;
 mod destination;
 mod ends;
 mod error;
-mod filter;
-mod flags;
-mod host;
 #[doc(hidden)]
 pub mod internal;
 mod invocation;
 mod keep;
 mod links;
-mod lists;
-mod literals;
 mod names;
 mod options;
-mod output;
-mod paths;
-mod pattern;
 mod released_text;
-mod run;
-mod scope;
+mod selection;
 mod source;
-mod utf16;

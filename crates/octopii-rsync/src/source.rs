@@ -117,7 +117,7 @@ impl SourceView {
         let follows_links =
             options.copy_links || options.copy_dirlinks || options.copy_unsafe_links;
         let has_rule_files =
-            !super::scope::filter(options).is_ok_and(|filter| !filter.has_merges());
+            !super::selection::scope::filter(options).is_ok_and(|filter| !filter.has_merges());
         let changes_list = follows_links || has_rule_files || self.tree.common_base().is_none();
         self.is_moving() && !harms_copies && !changes_list
     }

@@ -7,14 +7,14 @@
 #[path = "../../../crates/octopii-rsync/src/error.rs"]
 #[expect(dead_code, reason = "the rules have only some of the errors")]
 mod error;
-#[path = "../../../crates/octopii-rsync/src/filter.rs"]
+#[path = "../../../crates/octopii-rsync/src/selection/filter.rs"]
 mod filter;
-#[path = "../../../crates/octopii-rsync/src/flags.rs"]
+#[path = "../../../crates/octopii-rsync/src/change/flags.rs"]
 #[expect(dead_code, reason = "only the parser is fuzzed")]
 mod flags;
-#[path = "../../../crates/octopii-rsync/src/literals.rs"]
+#[path = "../../../crates/octopii-rsync/src/selection/literals.rs"]
 mod literals;
-#[path = "../../../crates/octopii-rsync/src/pattern.rs"]
+#[path = "../../../crates/octopii-rsync/src/selection/pattern.rs"]
 mod pattern;
 
 use std::ffi::OsStr;

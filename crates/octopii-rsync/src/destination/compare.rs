@@ -8,7 +8,7 @@ use octopii_vfs::{DirHandle, Status};
 
 use super::entry::{EntryLookup, ListedEntry};
 use super::metadata::{MetadataRules, WantedMetadata};
-use crate::flags::{ChangedAttributes, EntryClass};
+use crate::change::flags::{ChangedAttributes, EntryClass};
 use crate::names::is_acl;
 
 /// Device and inode. All names of a file have the same.

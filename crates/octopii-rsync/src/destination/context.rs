@@ -13,7 +13,7 @@ use super::itemize::ItemizedLine;
 use super::metadata::{MetadataContext, MetadataSetter, WantedMetadata, default_mode};
 use super::{Destination, DestinationState, TransferPass};
 use crate::change::Change;
-use crate::flags::EntryClass;
+use crate::change::flags::EntryClass;
 use crate::names::{ACLS, value};
 use crate::source::NO_SOURCE;
 

@@ -15,7 +15,7 @@ use super::itemize::ItemizedLine;
 use super::skip::should_skip;
 use super::{Destination, DestinationState, PendingChange, TransferPass};
 use crate::change::Change;
-use crate::flags::{EntryClass, UpdateKind};
+use crate::change::flags::{EntryClass, UpdateKind};
 use crate::keep::in_place::InPlaceLayer;
 use crate::source::is_same_file;
 

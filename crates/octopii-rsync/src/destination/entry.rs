@@ -9,7 +9,7 @@ use octopii::internal::rules::{
 use octopii::transfer::FailureReason;
 use octopii_vfs::{DirHandle, SpecialFile, Status};
 
-use crate::flags::EntryClass;
+use crate::change::flags::EntryClass;
 
 /// A listed entry, and what has its name at the destination. The sender chooses all but that.
 #[derive(Debug, Clone, Copy)]

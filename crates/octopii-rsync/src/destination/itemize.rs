@@ -8,7 +8,7 @@ use super::compare::ComparedEntry;
 use super::entry::ListedEntry;
 use super::metadata::{MetadataRules, WantedMetadata};
 use crate::change::Item;
-use crate::flags::{ChangedAttributes, EntryClass, Flags, UpdateKind};
+use crate::change::flags::{ChangedAttributes, EntryClass, Flags, UpdateKind};
 
 /// What has happened to an entry, as rsync tells it.
 #[derive(Debug, Clone, Copy)]

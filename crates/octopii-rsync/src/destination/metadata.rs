@@ -13,10 +13,10 @@ use octopii_vfs::{ExtendedAttributes, Timestamp, VfsInode};
 use rustix::fs::Mode;
 use rustix::process::{getegid, geteuid, getgroups, umask};
 
+use super::chmod::ChmodRule;
+use crate::change::flags::EntryClass;
 use crate::change::{Change, ChangeCallback};
-use crate::chmod::ChmodRule;
 use crate::error::{Error, ExitCode};
-use crate::flags::EntryClass;
 use crate::names::{ACLS, OwnerIdMap, account, acl_entries, acl_kind, is_acl};
 use crate::options::Options;
 

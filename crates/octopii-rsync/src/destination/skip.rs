@@ -9,7 +9,7 @@ use octopii::transfer::display_path;
 use super::entry::ListedEntry;
 use super::metadata::MetadataRules;
 use crate::change::Change;
-use crate::flags::EntryClass;
+use crate::change::flags::EntryClass;
 use crate::options::Options;
 use crate::released_text::NOT_COPIED;
 

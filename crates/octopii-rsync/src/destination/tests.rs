@@ -10,7 +10,7 @@ use super::itemize::ItemizedLine;
 use super::metadata::MetadataContext;
 use super::skip::{SkipReason, should_skip};
 use super::*;
-use crate::flags::{ChangedAttributes, UpdateKind};
+use crate::change::flags::{ChangedAttributes, UpdateKind};
 
 /// A directory in which no file has the digest of the source.
 struct Plain(DirHandle);
@@ -256,7 +256,7 @@ fn host_cannot_move_a_symbolic_link_up_as_a_hard_link() {
 #[test]
 fn owners_and_attributes_follow_only_the_options_and_map_by_name() {
     let (name, id) =
-        (1..100).find_map(|id: u32| super::super::names::account('u', &id.to_string())).unwrap();
+        (1..100).find_map(|id: u32| crate::names::account('u', &id.to_string())).unwrap();
     let acl = |id: u32| [[2, 0, 0, 0], [2, 0, 6, 0], id.to_le_bytes()].concat();
     let attributes = [
         ("octopii.names", format!("u70000:{name}\ng70000:no such group\n").into_bytes()),

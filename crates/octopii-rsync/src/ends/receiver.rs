@@ -16,9 +16,9 @@ use parking_lot::Mutex;
 use super::{Event, EventCallback, LONGEST_WAIT, LocalCopy, ONE_DIRECTORY, ONE_FILE, changes};
 use crate::destination::{Destination, FIRST_PASS};
 use crate::error::{Error, ExitCode};
-use crate::lists::RuleFiles;
 use crate::options::Options;
-use crate::scope::TransferScope;
+use crate::selection::lists::RuleFiles;
+use crate::selection::scope::TransferScope;
 
 const NO_PARENT: &str = "the destination's parent directory is missing: create it, or add --mkpath";
 

@@ -8,7 +8,7 @@ use octopii_vfs::{EntryKind, RealVfs, Vfs};
 
 use super::*;
 use crate::change::Change;
-use crate::scope::TransferScope;
+use crate::selection::scope::TransferScope;
 
 struct Home {
     dir: tempfile::TempDir,

@@ -19,11 +19,11 @@ use octopii_vfs::{
 use parking_lot::Mutex;
 
 use super::errors::{SourceErrorReporter, is_left_out};
-use crate::filter::{Filter, FilterQuery};
 use crate::links;
-use crate::lists::RuleFiles;
 use crate::options::Options;
-use crate::scope::PathRole;
+use crate::selection::filter::{Filter, FilterQuery};
+use crate::selection::lists::RuleFiles;
+use crate::selection::scope::PathRole;
 
 /// Maximum number of cached directories. Each can keep descriptors open.
 const MAX_CACHED: usize = 64;

@@ -11,10 +11,10 @@ use octopii_vfs::{RealVfs, Vfs};
 use super::{ArgumentPlace, SourceErrorReporter, SourceTree, split};
 use crate::change::ChangeCallback;
 use crate::error::{Error, ExitCode};
-use crate::filter::{Filter, FilterQuery};
-use crate::lists::RuleFiles;
 use crate::options::Options;
-use crate::scope::{self, PathRole, SourceArgument};
+use crate::selection::filter::{Filter, FilterQuery};
+use crate::selection::lists::RuleFiles;
+use crate::selection::scope::{self, PathRole, SourceArgument};
 
 /// The directory of an argument.
 struct ArgumentDir {

@@ -1,7 +1,7 @@
 //! Everything that a run prints, in rsync's form, and its exit code.
 
 mod format;
-pub(super) mod messages;
+pub(crate) mod messages;
 
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
@@ -9,13 +9,13 @@ use std::time::Instant;
 
 use self::format::{OutFormat, escape};
 use self::messages::{MessageWriter, Streams};
-use super::change::{Change, Counts, Item, Progress, Totals};
-use super::ends::Event;
-use super::error::{Error, ExitCode};
-use super::flags::{EntryClass, Flags};
-use super::options::Options;
 use super::paths::RunPaths;
-use super::released_text::NOT_COPIED;
+use crate::change::flags::{EntryClass, Flags};
+use crate::change::{Change, Counts, Item, Progress, Totals};
+use crate::ends::Event;
+use crate::error::{Error, ExitCode};
+use crate::options::Options;
+use crate::released_text::NOT_COPIED;
 
 pub(super) struct Printer {
     options: Arc<Options>,

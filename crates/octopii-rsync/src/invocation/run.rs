@@ -20,17 +20,17 @@ use serde::de::DeserializeOwned;
 use tempfile::TempDir;
 use tokio::sync::watch;
 
-use super::change::Change;
-use super::destination;
-use super::ends::{
+use super::paths::{self, RunPaths};
+use crate::change::Change;
+use crate::destination;
+use crate::ends::host::{END, EVENTS, Job, JobAnswer, WAIT};
+use crate::ends::{
     Event, EventCallback, LONGEST_WAIT, LocalCopy, RETRIES, ReceivingEnd, SendingEnd,
 };
-use super::error::{Error, ExitCode};
-use super::host::{END, EVENTS, Job, JobAnswer, WAIT};
-use super::keep::running_writes::WRITES;
-use super::options::Options;
-use super::paths::{self, RunPaths};
-use super::scope::TransferScope;
+use crate::error::{Error, ExitCode};
+use crate::keep::running_writes::WRITES;
+use crate::options::Options;
+use crate::selection::scope::TransferScope;
 
 /// Time by which a connection outlasts `--timeout`, so that the run ends with the exit code for a
 /// timeout.

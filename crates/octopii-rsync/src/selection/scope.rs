@@ -10,30 +10,30 @@ use std::sync::OnceLock;
 
 use parking_lot::Mutex;
 
-use super::error::{Error, ExitCode};
 use super::filter::{Filter, FilterParser, FilterQuery, lines, normalize};
 use super::lists::RuleFiles;
-use super::options::{FilterOption, Options};
 use super::pattern::{Pattern, has_wildcards};
+use crate::error::{Error, ExitCode};
+use crate::options::{FilterOption, Options};
 
 /// Maximum number of directories with remembered rules.
 const MAX_ENTERED: usize = 1 << 22;
 
 /// A source, or an entry of `--files-from`.
 #[derive(Debug)]
-pub(super) struct SourceArgument {
+pub(crate) struct SourceArgument {
     /// Directory that is the root of the transfer for this source. It can be empty.
-    pub(super) base: PathBuf,
+    pub(crate) base: PathBuf,
     /// Path below `base`, and below the destination.
-    pub(super) name: PathBuf,
-    pub(super) role: PathRole,
+    pub(crate) name: PathBuf,
+    pub(crate) role: PathRole,
     /// Whether the root is an implied directory too, as in `-R ./a`.
-    pub(super) implies_root: bool,
+    pub(crate) implies_root: bool,
 }
 
 /// Why the arguments bring a path into the transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum PathRole {
+pub(crate) enum PathRole {
     /// It is above an argument of `-R`.
     Implied,
     Named,
@@ -67,22 +67,22 @@ struct WildcardPath {
 
 /// The receiving end's view of the arguments and rules. Paths are relative to the destination.
 #[derive(Debug)]
-pub(super) struct TransferScope {
+pub(crate) struct TransferScope {
     requested: RequestedPaths,
     recursive: bool,
     /// Whether the only source is a file that gets another name.
-    pub(super) is_renamed: bool,
+    pub(crate) is_renamed: bool,
     filter: Filter,
     /// The first rules, as far as they are the same on every machine.
     common: Filter,
     /// The rules of directories, as they were when they were first needed.
     entered: Mutex<BTreeMap<OsString, Filter>>,
     /// Silent by default.
-    pub(super) rule_files: RuleFiles,
+    pub(crate) rule_files: RuleFiles,
 }
 
 /// Parses the rules of the command.
-pub(super) fn filter(options: &Options) -> Result<Filter, Error> {
+pub(crate) fn filter(options: &Options) -> Result<Filter, Error> {
     let read = |name: &Path| options.read(name.as_os_str());
     let mut parser = FilterParser::new(options.from0, options.delete_excluded, &read);
     options.rules.iter().try_for_each(|rule| match rule {
@@ -106,7 +106,7 @@ pub(super) fn filter(options: &Options) -> Result<Filter, Error> {
 }
 
 /// Passes the sources to `each`, or the entries of `--files-from`.
-pub(super) fn arguments(
+pub(crate) fn arguments(
     options: &Options,
     sources: &[OsString],
     each: &mut dyn FnMut(SourceArgument),
@@ -183,7 +183,7 @@ fn as_path(bytes: &[u8]) -> &Path {
 impl TransferScope {
     /// `sources` can have wildcards that the host expands. `rename` is the new name of a single
     /// file.
-    pub(super) fn new(
+    pub(crate) fn new(
         options: &Options,
         sources: &[OsString],
         rename: Option<&OsStr>,
@@ -220,7 +220,7 @@ impl TransferScope {
 
     /// Returns whether the command has asked for this entry, and has not excluded it. Nobody can
     /// check the rules behind one that depends on the files of the sender.
-    pub(super) fn admits(&self, path: &Path, is_dir: bool) -> bool {
+    pub(crate) fn admits(&self, path: &Path, is_dir: bool) -> bool {
         if self.is_renamed {
             return self.requested.has(path, PathRole::Named);
         }
@@ -236,29 +236,29 @@ impl TransferScope {
     }
 
     /// Returns whether the command has asked for the content of a directory.
-    pub(super) fn deletes_in(&self, dir: &Path) -> bool {
+    pub(crate) fn deletes_in(&self, dir: &Path) -> bool {
         self.requested.has(dir, PathRole::Content)
             || (self.recursive && dir.ancestors().any(|dir| self.requested.is_named(dir)))
     }
 
     /// Returns whether a directory is in the transfer only because `-R` names a path below it.
-    pub(super) fn is_implied(&self, dir: &Path) -> bool {
+    pub(crate) fn is_implied(&self, dir: &Path) -> bool {
         !self.requested.is_named(dir) && !dir.parent().is_some_and(|dir| self.deletes_in(dir))
     }
 
     /// Returns whether the destination itself gets the metadata of a source.
-    pub(super) fn has_root(&self) -> bool {
+    pub(crate) fn has_root(&self) -> bool {
         self.requested.roles.contains_key(OsStr::new(""))
     }
 
     /// Returns the first path that the run writes to, however its source is spelled.
-    pub(super) fn first_name(&self) -> &OsStr {
+    pub(crate) fn first_name(&self) -> &OsStr {
         self.requested.roles.keys().next().map_or(OsStr::new(""), |name| name)
     }
 
     /// Returns whether the rules keep an entry below the destination `root` from `--delete`.
     /// Blocks.
-    pub(super) fn protects(
+    pub(crate) fn protects(
         &self,
         root: &Path,
         path: &Path,
@@ -272,7 +272,7 @@ impl TransferScope {
 
     /// Returns the rules in a directory. Call it before the run changes a rule file there: as in
     /// rsync, the earlier rules decide about removals. Blocks.
-    pub(super) fn enter(&self, root: &Path, dir: &Path) -> io::Result<Filter> {
+    pub(crate) fn enter(&self, root: &Path, dir: &Path) -> io::Result<Filter> {
         let dir = if self.filter.has_merges() { dir } else { Path::new("") };
         let mut entered = self.entered.lock();
         let read_rules = |path: &Path| self.rule_files.read(path);
@@ -298,7 +298,7 @@ impl TransferScope {
     }
 
     /// Lets the new rule files decide, for `--delete-after`.
-    pub(super) fn forget_rules(&self) {
+    pub(crate) fn forget_rules(&self) {
         self.entered.lock().clear();
     }
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// The kinds of entries that rsync tells apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum EntryClass {
+pub(crate) enum EntryClass {
     File,
     Directory,
     Link,
@@ -19,7 +19,7 @@ pub(super) enum EntryClass {
 /// A host sends the flags as their text, such as `>f.st......`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "String", into = "String")]
-pub(super) enum Flags {
+pub(crate) enum Flags {
     Removed,
     Listed {
         update: UpdateKind,
@@ -31,7 +31,7 @@ pub(super) enum Flags {
 
 /// How an entry has got its content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum UpdateKind {
+pub(crate) enum UpdateKind {
     Transferred,
     /// Made at the destination, without content from the source.
     Created,
@@ -41,25 +41,25 @@ pub(super) enum UpdateKind {
 
 /// The parts of an entry that differ from its source.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct ChangedAttributes {
+pub(crate) struct ChangedAttributes {
     /// The checksum of a file, the target of a link, or the number of a device.
-    pub(super) value: bool,
-    pub(super) size: bool,
-    pub(super) time: bool,
+    pub(crate) value: bool,
+    pub(crate) size: bool,
+    pub(crate) time: bool,
     /// Whether the new time is that of the transfer, instead of that of the source.
-    pub(super) is_time_now: bool,
-    pub(super) mode: bool,
-    pub(super) user: bool,
-    pub(super) group: bool,
-    pub(super) acls: bool,
-    pub(super) attributes: bool,
+    pub(crate) is_time_now: bool,
+    pub(crate) mode: bool,
+    pub(crate) user: bool,
+    pub(crate) group: bool,
+    pub(crate) acls: bool,
+    pub(crate) attributes: bool,
 }
 
 impl EntryClass {
-    pub(super) const ALL: [Self; 5] =
+    pub(crate) const ALL: [Self; 5] =
         [Self::File, Self::Directory, Self::Link, Self::Device, Self::Special];
 
-    pub(super) fn of(status: &Status) -> Self {
+    pub(crate) fn of(status: &Status) -> Self {
         match (status.attributes.kind, status.special) {
             (EntryKind::File, _) => Self::File,
             (EntryKind::Directory, _) => Self::Directory,
@@ -94,23 +94,23 @@ impl UpdateKind {
 }
 
 impl ChangedAttributes {
-    pub(super) fn is_empty(self) -> bool {
+    pub(crate) fn is_empty(self) -> bool {
         self == Self::default()
     }
 }
 
 impl Flags {
-    pub(super) fn is_transfer(self) -> bool {
+    pub(crate) fn is_transfer(self) -> bool {
         matches!(self, Self::Listed { update: UpdateKind::Transferred, .. })
     }
 
     /// Returns whether the entry is equal to the one that it was compared with.
-    pub(super) fn is_unchanged(self) -> bool {
+    pub(crate) fn is_unchanged(self) -> bool {
         !self.is_transfer()
             && matches!(self, Self::Listed { changes: Some(changes), .. } if changes.is_empty())
     }
 
-    pub(super) fn is_only_time_of_directory(self) -> bool {
+    pub(crate) fn is_only_time_of_directory(self) -> bool {
         let changes = Some(ChangedAttributes { time: true, ..ChangedAttributes::default() });
         self == Self::Listed { update: UpdateKind::Kept, class: EntryClass::Directory, changes }
     }

@@ -21,20 +21,20 @@ use octopii_ssh::internal::LOGIN_HOME;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::change::Change;
-use super::ends::{Event, EventCallback, ReceivingEnd, SendingEnd};
-use super::error::{Error, ExitCode};
-use super::keep::running_writes::WRITES;
-use super::options::Options;
+use super::{Event, EventCallback, ReceivingEnd, SendingEnd};
+use crate::change::Change;
+use crate::error::{Error, ExitCode};
+use crate::keep::running_writes::WRITES;
+use crate::options::Options;
 
 /// Returns the next events for a growing number, and the same ones again for the same number.
-pub(super) const EVENTS: &str = "rsync.events";
+pub(crate) const EVENTS: &str = "rsync.events";
 
 /// Tells a receiving host that the transfer has ended. It knows that of a copy without failures.
-pub(super) const END: &str = "rsync.end";
+pub(crate) const END: &str = "rsync.end";
 
 /// Time for which a call waits for the first event.
-pub(super) const WAIT: Duration = Duration::from_millis(500);
+pub(crate) const WAIT: Duration = Duration::from_millis(500);
 
 /// Time for which the answer of a receiving host waits for the last event. That event usually
 /// follows the others at once, and would otherwise need a further round trip.
@@ -46,19 +46,19 @@ const MAX_NAMES: usize = 1 << 20;
 
 /// What the command asks of the host.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Job {
-    pub(super) words: Vec<OsString>,
-    pub(super) lists: BTreeMap<OsString, Vec<u8>>,
+pub(crate) struct Job {
+    pub(crate) words: Vec<OsString>,
+    pub(crate) lists: BTreeMap<OsString, Vec<u8>>,
     /// The paths, without their hosts.
-    pub(super) sources: Vec<OsString>,
-    pub(super) destination: OsString,
-    pub(super) is_pull: bool,
+    pub(crate) sources: Vec<OsString>,
+    pub(crate) destination: OsString,
+    pub(crate) is_pull: bool,
     /// In a pull, the [`ReceivingEnd::file_name`] of the command.
-    pub(super) file_name: Option<OsString>,
+    pub(crate) file_name: Option<OsString>,
 }
 
 /// The answer to a job, with the [`ReceivingEnd::file_name`] of the host.
-pub(super) type JobAnswer = Result<Option<OsString>, Error>;
+pub(crate) type JobAnswer = Result<Option<OsString>, Error>;
 
 /// The events on their way to the command.
 struct EventQueue {

@@ -7,9 +7,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
-use super::error::{Error, ExitCode};
 use super::literals::LiteralRuleIndex;
 use super::pattern::Pattern;
+use crate::error::{Error, ExitCode};
 
 /// Maximum number of files that the rules of the command, or of one directory, merge.
 const MAX_MERGED: usize = 256;
@@ -24,11 +24,11 @@ const CVS_IGNORED: &str = "RCS SCCS CVS CVS.adm RCSLOG cvslog.* tags TAGS .make.
     *.bak *.BAK *.orig *.rej .del-* *.a *.olb *.o *.obj *.so *.exe *.Z *.elc *.ln core .svn/ .git/ .hg/ .bzr/";
 
 /// Returns the content of a file with rules.
-pub(super) type ReadRuleFile<'a> = &'a dyn Fn(&Path) -> io::Result<Vec<u8>>;
+pub(crate) type ReadRuleFile<'a> = &'a dyn Fn(&Path) -> io::Result<Vec<u8>>;
 
 /// The rules that are in effect in one directory. A clone is cheap.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Filter {
+pub(crate) struct Filter {
     rules: Arc<Vec<FilterRule>>,
     /// Absolute path of the root of the transfer.
     root: Arc<PathBuf>,
@@ -38,7 +38,7 @@ pub(super) struct Filter {
 
 /// What the rules are asked about an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum FilterQuery {
+pub(crate) enum FilterQuery {
     Hide,
     Protect,
     /// Like `Protect`, in a directory that is being removed. Perishable rules do not count there.
@@ -82,7 +82,7 @@ struct PatternRule {
 
 /// Parses rules. Two modifiers are ours: `o` marks the patterns of `--exclude` and `--include`, and
 /// `h` those of this machine.
-pub(super) struct FilterParser<'a> {
+pub(crate) struct FilterParser<'a> {
     filter: Filter,
     read: ReadRuleFile<'a>,
     /// Absolute path of the directory with the rule files. Empty for the rules of the command.
@@ -96,23 +96,23 @@ pub(super) struct FilterParser<'a> {
 }
 
 /// Returns the entries of a list, without empty ones and comments.
-pub(super) fn lines(content: &[u8], from0: bool) -> impl Iterator<Item = &[u8]> {
+pub(crate) fn lines(content: &[u8], from0: bool) -> impl Iterator<Item = &[u8]> {
     let ends: &[u8] = if from0 { b"\0" } else { b"\n\r" };
     content.split(|byte| ends.contains(byte)).filter(|line| !matches!(line, [] | [b'#' | b';', ..]))
 }
 
 impl<'a> FilterParser<'a> {
-    pub(super) fn new(from0: bool, delete_excluded: bool, read: ReadRuleFile<'a>) -> Self {
+    pub(crate) fn new(from0: bool, delete_excluded: bool, read: ReadRuleFile<'a>) -> Self {
         Filter { from0, delete_excluded, ..Filter::default() }.parser(Path::new(""), read)
     }
 
-    pub(super) fn finish(mut self) -> Filter {
+    pub(crate) fn finish(mut self) -> Filter {
         self.end_matches();
         Filter { rules: Arc::new(self.rules), ..self.filter }
     }
 
     /// Adds the rules in a file. `modifiers` are those of the rule that names the file.
-    pub(super) fn add_file(&mut self, name: &Path, modifiers: &[u8]) -> Result<(), Error> {
+    pub(crate) fn add_file(&mut self, name: &Path, modifiers: &[u8]) -> Result<(), Error> {
         let path = self.dir.join(name);
         self.add_content(&path, (self.read)(&path), modifiers)
     }
@@ -162,7 +162,7 @@ impl<'a> FilterParser<'a> {
     }
 
     /// Adds one rule, which has the `inherited` modifiers beside its own.
-    pub(super) fn add(&mut self, line: &[u8], inherited: &[u8]) -> Result<(), Error> {
+    pub(crate) fn add(&mut self, line: &[u8], inherited: &[u8]) -> Result<(), Error> {
         let wrong = |code, why: &str| {
             Err(Error::new(code, format!("the filter rule {:?} {why}", OsStr::from_bytes(line))))
         };
@@ -343,7 +343,7 @@ impl<'a> FilterParser<'a> {
 
 impl Filter {
     /// Returns the rules for a transfer of the directory `root`.
-    pub(super) fn at(&self, root: &Path) -> Self {
+    pub(crate) fn at(&self, root: &Path) -> Self {
         let root =
             std::path::absolute(Path::new(".").join(root)).unwrap_or_else(|_| root.to_owned());
         Self { root: Arc::new(normalize(&root)), ..self.clone() }
@@ -351,7 +351,7 @@ impl Filter {
 
     /// Returns the rules before the first one that depends on where the transfer is, or on the
     /// files there.
-    pub(super) fn common(&self) -> Self {
+    pub(crate) fn common(&self) -> Self {
         let rules = self.rules.iter().take_while(
             |rule| matches!(rule, FilterRule::Matches(rules) if rules.list[0].is_common),
         );
@@ -359,19 +359,19 @@ impl Filter {
     }
 
     /// Returns whether directories can add rules.
-    pub(super) fn has_merges(&self) -> bool {
+    pub(crate) fn has_merges(&self) -> bool {
         self.rules.iter().any(|rule| matches!(rule, FilterRule::PerDirectory(..)))
     }
 
     /// Adds the rules of the directory at `path` in the transfer. These must be the rules of its
     /// parent.
-    pub(super) fn enter(&self, path: &Path, read: ReadRuleFile<'_>) -> Result<Self, Error> {
+    pub(crate) fn enter(&self, path: &Path, read: ReadRuleFile<'_>) -> Result<Self, Error> {
         self.merge(&normalize(&self.root.join(path)), &|_| true, read)
     }
 
     /// Adds the rules that a name such as `/.rsync-filter` finds above the first directory, which
     /// is at `path`.
-    pub(super) fn scan_above(&self, path: &Path, read: ReadRuleFile<'_>) -> Result<Self, Error> {
+    pub(crate) fn scan_above(&self, path: &Path, read: ReadRuleFile<'_>) -> Result<Self, Error> {
         let first = normalize(&self.root.join(path));
         let above: Vec<_> = first.ancestors().skip(1).collect();
         above.into_iter().rev().try_fold(self.clone(), |filter, dir| {
@@ -383,7 +383,7 @@ impl Filter {
     }
 
     /// Returns whether the entry at `path` in the transfer is hidden, or protected.
-    pub(super) fn excludes(&self, query: FilterQuery, path: &Path, is_dir: bool) -> bool {
+    pub(crate) fn excludes(&self, query: FilterQuery, path: &Path, is_dir: bool) -> bool {
         if self.rules.is_empty() {
             return false;
         }
@@ -486,7 +486,7 @@ fn prefix_len(dir: &Path) -> usize {
 }
 
 /// Resolves `.` and `..` without looking at the disk. A `..` at the top is dropped.
-pub(super) fn normalize(path: &Path) -> PathBuf {
+pub(crate) fn normalize(path: &Path) -> PathBuf {
     path.components().fold(PathBuf::new(), |mut plain, part| {
         match part {
             Component::ParentDir => drop(plain.pop()),

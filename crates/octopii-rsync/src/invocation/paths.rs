@@ -5,8 +5,8 @@ use std::os::unix::ffi::OsStrExt;
 
 use octopii_ssh::internal::{HostPath, Launch};
 
-use super::error::{Error, ExitCode};
-use super::options::Options;
+use crate::error::{Error, ExitCode};
+use crate::options::Options;
 
 /// The paths of a run, without their host.
 pub(super) struct RunPaths {

@@ -10,13 +10,13 @@ use octopii_vfs::{RealVfs, read_file};
 use parking_lot::Mutex;
 use rustix::fs::OFlags;
 
-use super::change::{Change, ChangeCallback};
-use super::links;
-use super::options::Options;
-use crate::utf16::{SAVE_AS_UTF8, is_blank, is_utf16};
+use super::utf16::{SAVE_AS_UTF8, is_blank, is_utf16};
+use crate::change::{Change, ChangeCallback};
+use crate::links;
+use crate::options::Options;
 
 /// Maximum size of all lists and rule files of a run, in bytes.
-pub(super) const MAX_LISTS: usize = 128 << 20;
+pub(crate) const MAX_LISTS: usize = 128 << 20;
 
 /// Maximum size of a rule file in a directory, in bytes.
 const MAX_RULES: u64 = 4 << 20;
@@ -29,7 +29,7 @@ const MAX_WARNINGS: usize = 1024;
 /// One in UTF-16 causes only a warning. Such a `.gitignore` can lie anywhere in a backup, which
 /// rsync completes.
 #[derive(Default)]
-pub(super) struct RuleFiles {
+pub(crate) struct RuleFiles {
     report: Option<ChangeCallback>,
     from0: bool,
     /// A file is read several times, but gets one warning.
@@ -40,7 +40,7 @@ impl Options {
     /// Returns the content of a list or rule file on the machine of the command. `-` is standard
     /// input. The command reads each file once, before the login, and the host gets the same
     /// content.
-    pub(super) fn read(&self, name: &OsStr) -> io::Result<Vec<u8>> {
+    pub(crate) fn read(&self, name: &OsStr) -> io::Result<Vec<u8>> {
         let mut lists = self.lists.lock();
         if !lists.contains_key(name) && !self.is_remote {
             let file: Box<dyn Read> = if name == "-" {
@@ -74,7 +74,7 @@ impl Options {
 }
 
 impl RuleFiles {
-    pub(super) fn new(options: &Options, report: ChangeCallback) -> Self {
+    pub(crate) fn new(options: &Options, report: ChangeCallback) -> Self {
         let files = Self { report: Some(report), from0: options.from0, warned: Mutex::default() };
         // The parser reads this file itself, and reports its other errors.
         if options.cvs_exclude
@@ -85,7 +85,7 @@ impl RuleFiles {
         files
     }
 
-    pub(super) fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+    pub(crate) fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         // Opening a pipe would wait for ever.
         if !path.metadata()?.is_file() {
             return Ok(Vec::new());

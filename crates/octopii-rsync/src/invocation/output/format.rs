@@ -6,10 +6,10 @@ use std::sync::Arc;
 use chrono::{DateTime, Local, Utc};
 
 use crate::change::Item;
+use crate::change::flags::{EntryClass, Flags, UpdateKind};
 use crate::error::{Error, ExitCode};
-use crate::flags::{EntryClass, Flags, UpdateKind};
+use crate::invocation::paths::RunPaths;
 use crate::options::Options;
-use crate::paths::RunPaths;
 
 const TIME: &str = "%Y/%m/%d %H:%M:%S";
 
