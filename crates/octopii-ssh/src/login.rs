@@ -42,9 +42,6 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// something.
 const SHOW_MESSAGES: Duration = Duration::from_secs(2);
 
-const NO_FULL_PATH: &str = "Octopii 0.1.1 accepts only a directory as the destination (no full \
-    path to a file): name the file's directory, or upgrade Octopii on the host";
-
 /// The hosts of a command, and what it needs from them.
 #[derive(Clone)]
 pub struct Hosts {
@@ -164,35 +161,17 @@ impl LoginManager {
         request: &Request,
         tunnel: &mut Tunnel,
     ) -> Result<Login, Error> {
-        // Version 0.1.1 would create a directory at the full path of a file. It is first asked to
-        // share such a path, which fails if the path is absent. Later versions take the task from
-        // `Request::file` instead.
         let is_full_path =
             request.file.as_ref().is_some_and(|(name, _)| names_file(&request.path, name));
-        if !is_full_path {
-            return self.request(host, request.clone(), tunnel).await;
+        if is_full_path {
+            return self.start_for_file_path(host, request, tunnel).await;
         }
 
-        let sharing = Request { task: Task::plain_share(), ..request.clone() };
-        let login = match self.request(host, sharing, tunnel).await {
-            Err(error) if error.kind() == ErrorKind::MissingPath => {
-                return Err(Error::failed(format!("{error}; {NO_FULL_PATH}")));
-            }
-            login => login?,
-        };
-        let is_old_host = login.started.more.is_none();
-        if !is_old_host {
-            return Ok(login);
-        }
-
-        drop(login.channel);
-        if let Some(process) = login.process {
-            process.end().await;
-        }
         self.request(host, request.clone(), tunnel).await
     }
 
-    async fn request(
+    /// Starts the remote side with exactly this `request`.
+    pub(super) async fn request(
         &self,
         host: &HostPath,
         request: Request,

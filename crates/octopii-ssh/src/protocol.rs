@@ -1,5 +1,6 @@
 //! What the command and its remote side exchange. `docs/formats/ssh.md` describes the bytes.
 
+pub(super) mod capabilities;
 pub(super) mod channel;
 pub(super) mod message;
 pub(super) mod permits;

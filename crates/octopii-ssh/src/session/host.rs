@@ -30,6 +30,7 @@ use crate::login::{Login, LoginManager};
 use crate::node::tunnel::Tunnel;
 use crate::paths::address::HostPath;
 use crate::paths::advice::ADVICE;
+use crate::protocol::capabilities::HostCapabilities;
 use crate::protocol::channel::unexpected;
 use crate::protocol::message::{Message, Pong, Request};
 use crate::protocol::probe::ProbeTokens;
@@ -196,6 +197,7 @@ impl HostSupervisor {
     /// Uses one ssh connection. Returns why it was lost, or `None` if the command has closed it.
     async fn serve(&self, login: Login, request: &Request, tunnel: &mut Tunnel) -> Option<Error> {
         let Login { process, channel, started, settings, answer_time } = login;
+        let capabilities = HostCapabilities::new(&started);
         let pipe = Arc::clone(&tunnel.pipe);
         let (pongs, latest) = watch::channel(Pong::default());
         let moving =
@@ -212,6 +214,7 @@ impl HostSupervisor {
             tunnel,
             request,
             started: &started,
+            capabilities,
             settings: &settings,
             answer_time,
         };
@@ -223,8 +226,7 @@ impl HostSupervisor {
             }
         };
 
-        // The end of ssh also ends QUIC. A version before 0.1.4 would wait for the end of QUIC.
-        let ends_with_ssh = started.moves && !request.tcp;
+        let ends_with_ssh = capabilities.ends_with_ssh && !request.tcp;
         let last_phase = if ends_with_ssh { SessionPhase::Finished } else { SessionPhase::Closed };
         let error = self.until(last_phase, Box::pin(serving)).await;
         self.context.tunnels.mark_ended(tunnel.addr);

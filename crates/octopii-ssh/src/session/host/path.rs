@@ -17,10 +17,12 @@ use tokio::time::{Instant, sleep};
 use super::pinger::{SshPinger, UDP_DELAY};
 use super::search::UdpProber;
 use super::{HostSupervisor, SessionPhase};
+use crate::compat;
 use crate::event::{Event, Route};
 use crate::login::process::SshHostConfig;
 use crate::node::candidates::CandidateAddrs;
 use crate::node::tunnel::Tunnel;
+use crate::protocol::capabilities::HostCapabilities;
 use crate::protocol::channel::queue;
 use crate::protocol::message::{Message, Request, Started};
 use crate::protocol::transport::Transport;
@@ -45,6 +47,7 @@ pub(super) struct PathSelector<'a> {
     pub(super) tunnel: &'a mut Tunnel,
     pub(super) request: &'a Request,
     pub(super) started: &'a Started,
+    pub(super) capabilities: HostCapabilities,
     pub(super) settings: &'a SshHostConfig,
     pub(super) answer_time: Duration,
 }
@@ -87,8 +90,8 @@ impl PathSelector<'_> {
     /// Chooses between UDP and ssh, and connects. The job can begin before this returns.
     async fn connect(&mut self, pinger: &mut SshPinger<'_>) -> io::Result<Route> {
         let mut early_dial = self.tunnel.take_early_dial(self.request.silence());
-        if !self.started.moves && !self.tunnel.is_final {
-            // With a version before 0.1.4, this connection could never leave the tunnel.
+        if !self.capabilities.migrates_to_udp && !self.tunnel.is_final {
+            // This connection could never leave the tunnel.
             early_dial = None;
         }
         let Some(early_dial) = early_dial else {
@@ -175,7 +178,7 @@ impl PathSelector<'_> {
         let candidates = self.candidates();
 
         if let Some(tokens) = self.request.probe
-            && self.started.moves
+            && self.capabilities.answers_probes
         {
             let prober = UdpProber {
                 tunnels: &context.tunnels,
@@ -195,16 +198,9 @@ impl PathSelector<'_> {
             return prober.find(pinger, may_ping).await;
         }
 
-        // A version before 0.1.4 answers no probes, so a connection is the test.
-        let found = tokio::select! {
-            biased;
-            found = candidates.dial(&context.node, self.host.node_id) => found,
-            blocked = pinger.until_udp_is_blocked(), if !needs_udp => blocked.map(|()| None)?,
-        };
-        if let Some(addr) = found {
-            context.node.peer(addr).disconnect();
-        }
-        Ok(found)
+        let until_blocked = (!needs_udp).then(|| pinger.until_udp_is_blocked());
+        compat::find_udp_by_dialling(&context.node, self.host.node_id, candidates, until_blocked)
+            .await
     }
 
     /// Connects over TCP, and returns the address. After a new login, the host must keep it.
@@ -257,7 +253,7 @@ impl PathSelector<'_> {
 
     /// Keeps the host on ssh for the rest of the command. Its datagrams can now grow.
     fn stay_on_ssh(&mut self) -> io::Result<()> {
-        if self.started.moves {
+        if self.capabilities.migrates_to_udp {
             queue(&self.tunnel.pipe, &Message::Stay)?;
         }
         self.host.context.tunnels.set_path(self.tunnel.addr, DatagramPath::Tunnel);

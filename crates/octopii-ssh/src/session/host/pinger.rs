@@ -45,11 +45,6 @@ impl<'a> SshPinger<'a> {
             .map_err(io::Error::other)
     }
 
-    /// Returns whether the host is known to take part in trials of ssh. Version 0.1.4 does not.
-    pub(super) fn knows_trials(&self) -> bool {
-        self.latest.borrow().sent.is_some()
-    }
-
     /// Waits until a dial that has begun together with this call should have succeeded. If no
     /// datagram reaches the host, that takes two round trips, or one and [`FIRST_DATAGRAM`].
     pub(super) async fn until_udp_is_blocked(&mut self) -> io::Result<()> {

@@ -29,7 +29,7 @@ const TRIAL_STEP: Duration = Duration::from_millis(20);
 impl PathSelector<'_> {
     /// Waits until ssh is the better path than UDP to `addr`, and reports why.
     pub(super) async fn until_udp_loses(
-        &self,
+        &mut self,
         mut addr: SocketAddr,
         pinger: &mut SshPinger<'_>,
     ) -> io::Result<()> {
@@ -37,17 +37,20 @@ impl PathSelector<'_> {
         let mut legacy_detector = LegacyThrottleDetector::default();
         let mut was_silent = false;
         // The first check is the baseline, and shows whether the host knows trials.
-        detector.check(self.check(pinger).await?.0);
+        let (baseline, pong) = self.check(pinger).await?;
+        self.capabilities.complete(&pong);
+        detector.check(baseline);
+
         loop {
             sleep(CHECK_INTERVAL).await;
             if self.is_udp_silent(pinger).await? {
                 self.report(Route::SshAfterLoss);
                 // A firewall can pass the probes, and block QUIC.
-                if was_silent || !pinger.knows_trials() {
+                if was_silent || !self.capabilities.supports_trials {
                     return Ok(());
                 }
                 was_silent = true;
-                self.set_path(DatagramPath::Trial, pinger)?;
+                self.set_path(DatagramPath::Trial)?;
                 let Some(found) = self.find_udp(pinger).await? else { return Ok(()) };
                 addr = found;
                 self.report(Route::UdpAgain(addr));
@@ -55,19 +58,19 @@ impl PathSelector<'_> {
                 was_silent = false;
                 let (check, pong) = self.check(pinger).await?;
                 if let Some(sending) = pong.sending
-                    && !pinger.knows_trials()
+                    && !self.capabilities.supports_trials
                     && legacy_detector.is_throttled(sending, check.ping)
                 {
                     break;
                 }
 
                 let Some(trial) = detector.check(check) else { continue };
-                self.set_path(DatagramPath::Trial, pinger)?;
+                self.set_path(DatagramPath::Trial)?;
                 if self.race(&trial).await == TrialWinner::Ssh {
                     break;
                 }
             }
-            self.set_path(DatagramPath::Udp(addr), pinger)?;
+            self.set_path(DatagramPath::Udp(addr))?;
             detector.restart(Instant::now());
         }
         self.report(Route::SshAfterThrottle);
@@ -83,8 +86,8 @@ impl PathSelector<'_> {
     }
 
     async fn is_udp_silent(&self, pinger: &mut SshPinger<'_>) -> io::Result<bool> {
-        // An older host leaves UDP for good, which a short pause does not justify.
-        let delay = if pinger.knows_trials() { SILENT } else { UDP_DELAY };
+        // A host without trials leaves UDP for good, which a short pause does not justify.
+        let delay = if self.capabilities.supports_trials { SILENT } else { UDP_DELAY };
         let delivered = self.sent().delivered;
         let rpc = self.host.context.node.rpc();
         let echo = rpc.call_raw(self.tunnel.addr, ECHO, Bytes::new(), self.request.silence());
@@ -126,8 +129,8 @@ impl PathSelector<'_> {
     }
 
     /// Begins a trial, or returns to UDP.
-    fn set_path(&self, path: DatagramPath, pinger: &SshPinger<'_>) -> io::Result<()> {
-        if pinger.knows_trials() {
+    fn set_path(&self, path: DatagramPath) -> io::Result<()> {
+        if self.capabilities.supports_trials {
             let news = if path == DatagramPath::Trial { Message::Try } else { Message::Return };
             queue(&self.tunnel.pipe, &news)?;
         }
