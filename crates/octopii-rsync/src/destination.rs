@@ -165,7 +165,7 @@ impl Destination {
 
     /// Begins an attempt.
     pub(super) fn accept(&self, offer: &TreeOffer) -> Result<TreeDestination, Refusal> {
-        let options = &self.rules.options;
+        let options = self.options();
         if offer.dry_run != options.dry_run {
             return Err(Refusal::new(
                 FailureCode::Rejected,
@@ -200,7 +200,7 @@ impl Destination {
 
     /// Creates the directory, except in a dry run. The `is_first` attempt reports that.
     fn create(&self, is_first: bool) -> Result<CreatedPaths, Refusal> {
-        let options = &self.rules.options;
+        let options = self.options();
         let rejected = |e| self.refusal(FailureCode::Rejected, e);
         let dir = std::path::absolute(&self.dir).map_err(rejected)?;
         let missing: Vec<_> = dir.ancestors().take_while(|dir| is_missing(dir)).collect();
@@ -249,7 +249,7 @@ impl Destination {
     /// path of the destination.
     fn open_snapshots(&self, real: &Path) -> Vec<LinkDestDir> {
         let mut snapshots = Vec::new();
-        for typed in self.rules.options.link_dest.iter().map(Path::new) {
+        for typed in self.options().link_dest.iter().map(Path::new) {
             match self.open_snapshot(real, typed) {
                 Ok(snapshot) => snapshots.push(snapshot),
                 Err(e) => {
@@ -274,7 +274,7 @@ impl Destination {
 
     /// Returns whether `--no-implied-dirs` applies: the directory only leads to a source of `-R`.
     fn is_only_implied(&self, path: &Path) -> bool {
-        !self.rules.options.implied_dirs && self.scope.is_implied(path)
+        !self.options().implied_dirs && self.scope.is_implied(path)
     }
 
     /// Reports the changes that are done, as far as all earlier ones are.
@@ -294,7 +294,7 @@ impl Destination {
             self.warn(format!("a temporary file of --delay-updates was left behind: {e}"));
         }
         // Until then, this run can still continue an expired file.
-        if is_complete && self.requests_files() && !self.rules.options.dry_run {
+        if is_complete && self.requests_files() && !self.options().dry_run {
             self.keep.lock().sweep();
         }
 
@@ -319,6 +319,10 @@ impl Destination {
         state.totals.listed = Default::default();
         state.totals.listed_bytes = 0;
     }
+
+    fn options(&self) -> &Options {
+        &self.rules.options
+    }
 }
 
 impl SharedRoot for Destination {
@@ -340,7 +344,7 @@ impl SharedRoot for Destination {
     }
 
     fn open(&self, base: DirHandle, dir: &Path) -> io::Result<DirHandle> {
-        if !self.rules.options.dry_run {
+        if !self.options().dry_run {
             links::check_dir(&self.rules.options, &self.dir, &*base)?;
         }
         let (keep, view) = DestinationLayers::open(&self.rules.options, base, dir, &self.report)?;
@@ -364,8 +368,8 @@ impl Rules for Destination {
             refuses_aliases: false,
             predicts_space: false,
             finds_moved_by_size: false,
-            links_moved: self.rules.options.delete && !self.rules.options.inplace,
-            updates_together: self.rules.options.delay_updates,
+            links_moved: self.options().delete && !self.options().inplace,
+            updates_together: self.options().delay_updates,
             restored_times: if keeps_times { RestoredTimes::Listed } else { RestoredTimes::None },
             not_empty: "a directory with this name is not empty: add `--force` to replace it, \
                         which deletes its contents",
@@ -378,7 +382,7 @@ impl Rules for Destination {
         place: &'a EntryPlace<'a>,
     ) -> Result<Box<dyn Decision + 'a>, EntryFailure> {
         let mut entry = ListedEntry::new(listed)?;
-        let follows_link = self.rules.options.keep_dirlinks || self.is_only_implied(entry.path);
+        let follows_link = self.options().keep_dirlinks || self.is_only_implied(entry.path);
         self.keep.lock().prepare(entry.path, entry.is_directory(), follows_link);
         // Only now, because the view can have begun to follow a link under this name.
         entry.occupant = place.found()?;
@@ -408,11 +412,11 @@ impl Rules for Destination {
     }
 
     fn finish(&self, is_stopped: &dyn Fn() -> bool) -> io::Result<()> {
-        if self.rules.options.delete_after {
+        if self.options().delete_after {
             self.scope.forget_rules();
         }
         let finished = self.keep.lock().finish(is_stopped);
-        if self.rules.options.delay_updates && is_stopped() {
+        if self.options().delay_updates && is_stopped() {
             let warning = "--delay-updates was interrupted, so some files may still have their old \
                  versions: repeat the command";
             self.warn(warning.to_owned());
@@ -456,7 +460,7 @@ impl Rules for Destination {
         }
 
         // With `-x`, a mount point stays, and so does a directory that may be one.
-        let keeps_mounts = self.rules.options.one_file_system > 0;
+        let keeps_mounts = self.options().one_file_system > 0;
         is_directory && keeps_mounts && base.crosses_mount(path).unwrap_or(true)
     }
 
@@ -470,14 +474,14 @@ impl Rules for Destination {
         if replaced.remove(path) {
             return remove().map(|()| true);
         }
-        if self.rules.options.max_delete.is_some_and(|most| totals.deleted.total() >= most) {
+        if self.options().max_delete.is_some_and(|most| totals.deleted.total() >= most) {
             totals.over_limit += 1;
             return Ok(false);
         }
 
         match remove() {
             // It has got the backups of its content.
-            Err(e) if e.kind() == io::ErrorKind::DirectoryNotEmpty && self.rules.options.backup => {
+            Err(e) if e.kind() == io::ErrorKind::DirectoryNotEmpty && self.options().backup => {
                 (self.report)(Change::Notice(format!(
                     "cannot delete non-empty directory: {}",
                     display_path(path)

@@ -4,6 +4,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use octopii::internal::rules::Metadata;
 use octopii_vfs::{DirHandle, Status};
 
 use super::compare::{ComparedEntry, EntryComparer, LinkDestMatch};
@@ -106,7 +107,7 @@ impl<'a> EntryContext<'a> {
             .entry
             .occupant_of_its_class()
             .is_some_and(|found| found.attributes.len >= self.entry.len);
-        self.destination.rules.options.append_verify
+        self.destination.options().append_verify
             && self.entry.class == EntryClass::File
             && is_as_long
             && !self.has_content()
@@ -115,8 +116,7 @@ impl<'a> EntryContext<'a> {
     /// Returns whether an existing time within `--modify-window` stays. With `-c`, rsync corrects
     /// that of a file too.
     pub(super) fn tolerates_time(&self) -> bool {
-        self.entry.is_directory()
-            || (self.has_content() && !self.destination.rules.options.checksum)
+        self.entry.is_directory() || (self.has_content() && !self.destination.options().checksum)
     }
 
     pub(super) fn setter(&self) -> Arc<MetadataSetter> {
@@ -148,6 +148,15 @@ impl<'a> EntryContext<'a> {
         line.item(&self.destination.rules, &self.entry, &self.wanted, self.existing.is_some())
             .map(Change::Item)
     }
+
+    pub(super) fn has_link_dest(&self) -> bool {
+        !self.destination.options().link_dest.is_empty()
+    }
+
+    /// Returns the metadata that the receiver sets on the entry.
+    pub(super) fn metadata(&self) -> Metadata {
+        self.lookup.metadata(self.entry.inode, self.setter())
+    }
 }
 
 impl Destination {
@@ -165,7 +174,7 @@ impl Destination {
         } else {
             self.is_only_implied(entry.path)
         };
-        let needs_new_mode = found.is_none() && (ignores_source || !self.rules.options.perms);
+        let needs_new_mode = found.is_none() && (ignores_source || !self.options().perms);
         MetadataContext {
             class: entry.class,
             found_mode: found.map(|found| found.attributes.mode),

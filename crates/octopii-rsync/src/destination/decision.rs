@@ -43,7 +43,7 @@ impl Destination {
         entry: ListedEntry<'a>,
         lookup: &'a dyn EntryLookup,
     ) -> Result<EntryDecision<'a>, EntryFailure> {
-        let options = &self.rules.options;
+        let options = self.options();
         let state = &mut *self.state.lock();
         self.check_requested(&entry)?;
 
@@ -115,7 +115,7 @@ impl Destination {
         if entry.class != EntryClass::File {
             return None;
         }
-        let options = &self.rules.options;
+        let options = self.options();
         let keep = self.keep.lock();
         let layer = keep.in_place.clone()?;
         let found = entry.occupant_of_its_class()?;
@@ -142,7 +142,7 @@ impl Destination {
     /// In a pull, the host chooses the entries.
     fn check_requested(&self, entry: &ListedEntry<'_>) -> Result<(), EntryFailure> {
         if entry.is_root()
-            || self.rules.options.is_remote
+            || self.options().is_remote
             || self.scope.admits(entry.path, entry.is_directory())
         {
             return Ok(());
@@ -157,7 +157,7 @@ impl Destination {
         entry: &ListedEntry<'_>,
         lookup: &dyn EntryLookup,
     ) -> Result<(), EntryFailure> {
-        if self.rules.options.remove_source_files
+        if self.options().remove_source_files
             && entry.occupant_of_its_class().is_some()
             && is_same_file(&entry.inode.attributes, &**lookup.base(), entry.path)
         {
@@ -179,7 +179,7 @@ impl Destination {
         let path = entry.path;
         let Some(key) = key else {
             // A snapshot can have such a file in a directory that the destination lacks.
-            let looks = self.rules.options.hard_links && !self.snapshots().is_empty();
+            let looks = self.options().hard_links && !self.snapshots().is_empty();
             return Ok(if looks { Action::Look } else { Action::Skip });
         };
         for found in self.snapshots().iter().filter_map(|snapshot| snapshot.dir.status(path).ok()) {
@@ -199,7 +199,7 @@ impl Destination {
         state: &mut DestinationState,
         context: &EntryContext<'_>,
     ) -> EntryDecision<'static> {
-        let options = &self.rules.options;
+        let options = self.options();
         let path = context.entry.path;
         let is_removal_due =
             options.delete && !state.has_removed && state.pass != TransferPass::Scan;
@@ -255,7 +255,7 @@ impl Destination {
     ) -> EntryDecision<'static> {
         let is_in_place = match action {
             // An earlier attempt can have failed to create a directory.
-            Action::Enter { .. } => entry.occupant.is_some() || self.rules.options.dry_run,
+            Action::Enter { .. } => entry.occupant.is_some() || self.options().dry_run,
             Action::Skip | Action::Keep { .. } => true,
             _ => false,
         };
@@ -324,7 +324,7 @@ impl ContentDecision<'_> {
         ExistingCopies {
             existing: self.context.existing,
             in_snapshot: self.context.in_snapshot.as_ref().map(|found| found.compared),
-            has_link_dest: !self.context.destination.rules.options.link_dest.is_empty(),
+            has_link_dest: self.context.has_link_dest(),
         }
     }
 
@@ -348,12 +348,12 @@ impl ContentDecision<'_> {
         let may_keep_time = self.context.tolerates_time() || has_link_dest;
         let needs_no_correction =
             may_keep_time && existing.is_some_and(|existing| existing.is_equal());
-        (!needs_no_correction).then(|| self.metadata())
+        (!needs_no_correction).then(|| self.context.metadata())
     }
 
     fn store(&self) -> Action {
         match self.context.entry.node() {
-            Some(node) => Action::Create { node, metadata: Some(self.metadata()) },
+            Some(node) => Action::Create { node, metadata: Some(self.context.metadata()) },
             None => self.request(),
         }
     }
@@ -362,9 +362,9 @@ impl ContentDecision<'_> {
         let EntryContext { destination, entry, lookup, .. } = &self.context;
         let basis = self.basis();
         let mut layout =
-            if destination.rules.options.sparse { Layout::Sparse } else { Layout::OfSource };
+            if destination.options().sparse { Layout::Sparse } else { Layout::OfSource };
         let Some(in_place) = &self.in_place else {
-            return Action::Request { metadata: self.metadata(), basis, layout };
+            return Action::Request { metadata: self.context.metadata(), basis, layout };
         };
         let rewrite = in_place.expect(entry.number, entry.path, self.context.setter());
         // The update of another name would change the pieces that this one relies on.
@@ -386,10 +386,6 @@ impl ContentDecision<'_> {
         let later = self.context.later.as_ref()?;
         let may_be_equal = false;
         Some(Basis::new(later.top.clone(), later.below_top().to_owned(), may_be_equal))
-    }
-
-    fn metadata(&self) -> Metadata {
-        self.context.lookup.metadata(self.context.entry.inode, self.context.setter())
     }
 
     fn reused_name(&self) -> Option<Box<ReusedName>> {

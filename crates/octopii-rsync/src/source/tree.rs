@@ -74,6 +74,11 @@ pub(super) struct SourceEntry {
 }
 
 impl SourceEntry {
+    /// Returns the device and the inode.
+    fn file_id(&self) -> (u64, u64) {
+        self.status.attributes.id
+    }
+
     pub(super) fn is_dir(&self) -> bool {
         self.status.attributes.kind == EntryKind::Directory
     }
@@ -207,9 +212,7 @@ impl SourceTree {
         let named = self.places(parent, name).iter().map(|place| {
             let found = self.open_place(place, path);
             // A directory that is being removed appears emptier than the one that has replaced it.
-            if place.id.is_some()
-                && place.id != found.as_ref().ok().map(|found| found.status.attributes.id)
-            {
+            if place.id.is_some() && place.id != found.as_ref().ok().map(|found| found.file_id()) {
                 self.errors.unreadable(
                     &place.base.join(path),
                     &io::Error::other("it was removed or replaced during the transfer"),
@@ -264,8 +267,7 @@ impl SourceTree {
             }
             found => found?,
         };
-        let is_mount =
-            found.is_dir() && found.status.attributes.id.0 != parent.status.attributes.id.0;
+        let is_mount = found.is_dir() && found.file_id().0 != parent.file_id().0;
         let stops =
             if is_mount && self.options.recursive { self.options.one_file_system } else { 0 };
         if stops > 1 || is_hidden(found.is_dir()) {
@@ -317,7 +319,7 @@ impl SourceTree {
         let dir = RealVfs.open_dir(target.parent().unwrap_or(&target))?;
         let status = dir.status(&below)?;
         let is_target = |dir: &Path| {
-            let is_same = |layer: &SourceEntry| layer.status.attributes.id == status.attributes.id;
+            let is_same = |layer: &SourceEntry| layer.file_id() == status.attributes.id;
             self.layers(dir).is_ok_and(|layers| {
                 layers.iter().any(|it| it.place.order == found.place.order && is_same(it))
             })

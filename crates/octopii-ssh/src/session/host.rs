@@ -128,14 +128,14 @@ impl HostSupervisor {
             if node.transfer_service().is_aborted() {
                 return None;
             }
-            (self.context.events)(Event::Lost { host: &self.target, error: &loss });
+            self.emit(Event::Lost { host: &self.target, error: &loss });
         }
     }
 
     fn record_loss(&self, loss: &Error, has_login_failed: bool) {
         let is_first_login = self.addr().is_none() && self.state.borrow().failed_logins == 0;
-        if is_first_login && !self.context.has_one_host {
-            (self.context.events)(Event::Failed { host: &self.target, error: loss });
+        if is_first_login && !self.is_only_host() {
+            self.emit(Event::Failed { host: &self.target, error: loss });
         }
 
         self.state.send_modify(|state| {
@@ -166,13 +166,37 @@ impl HostSupervisor {
         match &self.context.login_method {
             LoginMethod::Own(logins) => logins.start(&self.target, request, tunnel).await,
             LoginMethod::ThroughCommand(delegation) => {
-                (self.context.events)(Event::LoggingIn);
+                self.emit(Event::LoggingIn);
                 let is_first = self.addr().is_none();
                 let login = delegation.log_in(self.index, request.probe, is_first).await?;
                 tunnel.open().await;
                 Ok(login)
             }
         }
+    }
+
+    fn name(&self) -> &str {
+        &self.target.host
+    }
+
+    fn is_only_host(&self) -> bool {
+        self.context.has_one_host
+    }
+
+    fn node(&self) -> &OctopiiNode {
+        &self.context.node
+    }
+
+    fn tunnels(&self) -> &Tunnels {
+        &self.context.tunnels
+    }
+
+    fn transport(&self) -> Transport {
+        self.context.transport
+    }
+
+    fn emit(&self, event: Event<'_>) {
+        (self.context.events)(event);
     }
 
     fn addr(&self) -> Option<SocketAddr> {
@@ -184,7 +208,7 @@ impl HostSupervisor {
     fn warn_of_other_port(&self, port: u16) {
         let chosen = self.request.port;
         if chosen != 0 && chosen != port {
-            let host = &self.target.host;
+            let host = self.name();
             tracing::warn!(
                 target: ADVICE,
                 "port {chosen} on {host} is in use or needs root, so this command uses port {port} \

@@ -118,7 +118,7 @@ impl SourceTree {
         if found.has_content && !options.relative {
             place.filter = place.filter.scan_above(name, &|path| self.rule_files.read(path))?;
         }
-        let id = found.has_content.then_some(found.status.attributes.id);
+        let id = found.has_content.then_some(found.file_id());
         self.arguments += 1;
         self.insert_above(name, &place);
         self.insert(name, ArgumentPlace { id, ..place });

@@ -55,7 +55,7 @@ pub(super) struct PathSelector<'a> {
 impl PathSelector<'_> {
     /// Connects the node to the remote side, and keeps it on the best path.
     pub(super) async fn run(mut self, mut pinger: SshPinger<'_>) -> io::Result<Infallible> {
-        let transport = self.host.context.transport;
+        let transport = self.host.transport();
         let route = if transport == Transport::Tcp {
             Route::Tcp(self.dial_tcp().await?)
         } else {
@@ -106,8 +106,8 @@ impl PathSelector<'_> {
             dialled = &mut dialling => {
                 dialled?;
                 // Several hosts relay to each other, at the addresses that the choice finds.
-                if self.host.context.has_one_host {
-                    (self.host.context.events)(Event::Undecided { host: &self.host.target });
+                if self.host.is_only_host() {
+                    self.host.emit(Event::Undecided { host: &self.host.target });
                     self.publish(self.tunnel.addr);
                 }
                 choosing.await
@@ -119,7 +119,7 @@ impl PathSelector<'_> {
     async fn choose_and_dial(&mut self, pinger: &mut SshPinger<'_>) -> io::Result<Route> {
         let route = self.choose(pinger).await?;
         // A transfer that resumes after a lost login can have dialled through the tunnel meanwhile.
-        self.host.context.node.peer(self.tunnel.addr).disconnect();
+        self.host.node().peer(self.tunnel.addr).disconnect();
         if matches!(route, Route::Udp(_)) && self.dial_udp(pinger).await? {
             return Ok(route);
         }
@@ -131,7 +131,7 @@ impl PathSelector<'_> {
 
     /// Returns whether a handshake passes over UDP. A firewall can block QUIC, and pass the probes.
     async fn dial_udp(&self, pinger: &mut SshPinger<'_>) -> io::Result<bool> {
-        if self.host.context.transport == Transport::Udp {
+        if self.host.transport() == Transport::Udp {
             return match self.tunnel.dial(UDP_PATIENCE).await {
                 Err(e) if e.kind() == io::ErrorKind::TimedOut => Err(self.unreachable("udp")),
                 dialled => dialled.map(|()| true),
@@ -209,18 +209,18 @@ impl PathSelector<'_> {
             return Err(self.unreachable("tcp"));
         }
         let candidates = self.host.addr().map_or_else(|| self.candidates(), CandidateAddrs::only);
-        let found = candidates.dial(&self.host.context.node, self.host.node_id).await;
+        let found = candidates.dial(self.host.node(), self.host.node_id).await;
         found.ok_or_else(|| self.unreachable("tcp"))
     }
 
     fn candidates(&self) -> CandidateAddrs {
-        let name = self.settings.host_name.as_ref().unwrap_or(&self.host.target.host);
-        CandidateAddrs::look_up(name.clone(), self.started.addr)
+        let name = self.settings.host_name.as_deref().unwrap_or(self.host.name());
+        CandidateAddrs::look_up(name.to_owned(), self.started.addr)
     }
 
     /// Returns the error for a `transport` that the user has selected.
     fn unreachable(&self, transport: &str) -> io::Error {
-        let host = &self.host.target.host;
+        let host = self.host.name();
         let path = transport.to_uppercase();
         let message = format!(
             "{path} does not reach {host}: open a port in the host's firewall, and pass that port \
@@ -247,7 +247,7 @@ impl PathSelector<'_> {
     }
 
     pub(super) fn connections(&self) -> impl Iterator<Item = PeerStats> {
-        let all = self.host.context.node.connections();
+        let all = self.host.node().connections();
         all.into_iter().filter(|stats| stats.peer.node_id == self.host.node_id)
     }
 
@@ -256,7 +256,7 @@ impl PathSelector<'_> {
         if self.capabilities.migrates_to_udp {
             queue(&self.tunnel.pipe, &Message::Stay)?;
         }
-        self.host.context.tunnels.set_path(self.tunnel.addr, DatagramPath::Tunnel);
+        self.host.tunnels().set_path(self.tunnel.addr, DatagramPath::Tunnel);
         self.tunnel.is_final = true;
         Ok(())
     }
@@ -264,7 +264,7 @@ impl PathSelector<'_> {
     /// Lets the job use the host.
     fn publish(&self, addr: SocketAddr) {
         if self.host.addr().is_none() {
-            (self.host.context.events)(Event::Ready { host: &self.host.target, addr });
+            self.host.emit(Event::Ready { host: &self.host.target, addr });
         }
 
         // A host must not answer for the sources of another one.

@@ -89,7 +89,7 @@ impl PathSelector<'_> {
         // A host without trials leaves UDP for good, which a short pause does not justify.
         let delay = if self.capabilities.supports_trials { SILENT } else { UDP_DELAY };
         let delivered = self.sent().delivered;
-        let rpc = self.host.context.node.rpc();
+        let rpc = self.host.node().rpc();
         let echo = rpc.call_raw(self.tunnel.addr, ECHO, Bytes::new(), self.request.silence());
         tokio::select! {
             biased;
@@ -119,7 +119,7 @@ impl PathSelector<'_> {
     }
 
     fn sent(&self) -> SentTotals {
-        self.host.context.tunnels.sent_totals(self.tunnel.addr)
+        self.host.tunnels().sent_totals(self.tunnel.addr)
     }
 
     /// Returns the bytes that have arrived, in both directions.
@@ -134,7 +134,7 @@ impl PathSelector<'_> {
             let news = if path == DatagramPath::Trial { Message::Try } else { Message::Return };
             queue(&self.tunnel.pipe, &news)?;
         }
-        self.host.context.tunnels.set_path(self.tunnel.addr, path);
+        self.host.tunnels().set_path(self.tunnel.addr, path);
         Ok(())
     }
 }
