@@ -40,7 +40,7 @@ pub(crate) use self::ssh::{Remote, SshArgs};
 pub(crate) use self::transfer::{Ack, Recv, Send, TicketArgs, TransferArgs};
 pub(crate) use self::usage::{exit_with_usage_error, parse_or_exit};
 pub(crate) use self::wal::{WalCommand, WalDump};
-use crate::context::Context;
+use crate::context::CommandContext;
 use crate::exit::Failure;
 
 /// Copy and verify files, roll out releases, and share state between machines
@@ -212,7 +212,7 @@ type Addresses = Vec<Address>;
 const LOCAL_NODES: &str = "127.0.0.1:4701,127.0.0.1:4702,127.0.0.1:4703";
 
 impl Target {
-    pub(crate) fn client(&self, cx: &mut Context) -> Result<Client, Failure> {
+    pub(crate) fn client(&self, cx: &mut CommandContext) -> Result<Client, Failure> {
         cx.client(&self.nodes.concat(), self.identity.as_deref(), self.timeout)
     }
 }

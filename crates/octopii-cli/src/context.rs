@@ -23,7 +23,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::exit::Failure;
-use crate::output::{Output, WithName};
+use crate::output::{Output, WithFileName};
 use crate::process::systemd;
 use crate::{identity, revocations, setting_names};
 
@@ -35,7 +35,7 @@ const HANDSHAKE: Duration = Duration::from_secs(5);
 
 /// Owns the nodes, clients and HTTP port of a command. `main` closes them, so a command can return
 /// at any point.
-pub(crate) struct Context {
+pub(crate) struct CommandContext {
     pub(crate) runtime: OctopiiRuntime,
     pub(crate) output: Output,
     /// For the clients and the temporary nodes.
@@ -49,7 +49,7 @@ pub(crate) struct Context {
     pub(crate) dirs: Vec<TempDir>,
 }
 
-impl Context {
+impl CommandContext {
     pub(crate) fn new(runtime: OctopiiRuntime, output: Output) -> Self {
         Self {
             runtime,

@@ -16,12 +16,12 @@ use octopii::transfer::{Pairing, TransferPlan, TreeReport};
 use octopii::{Address, NodeId, OctopiiNode};
 use octopii_ssh::internal::{Hosts, RemoteHost, STOPPED_AT_START, Session, Stop};
 
-pub(crate) use self::stream::Producer;
-use crate::context::Context;
-use crate::exit::{Failure, Kind};
+pub(crate) use self::stream::StreamProducer;
+use crate::context::CommandContext;
+use crate::exit::{Failure, FailureKind};
 use crate::output::Output;
 use crate::output::progress::TransferBars;
-use crate::ticket::Meeting;
+use crate::ticket::PairingPlan;
 
 /// How a command reaches the other side.
 pub(crate) enum Route {
@@ -32,7 +32,7 @@ pub(crate) enum Route {
         id: Option<NodeId>,
     },
     Hosts(Hosts),
-    Ticket(Meeting),
+    Ticket(PairingPlan),
 }
 
 /// A started node, and the peers that it sends to or fetches from. End it with
@@ -49,7 +49,7 @@ pub(crate) struct Delivery {
 
 /// The names of the peers in the output, with their addresses or errors.
 #[derive(Clone, Default)]
-pub(crate) struct Resolution {
+pub(crate) struct ResolvedPeers {
     /// For a host name, the first of its addresses that answered.
     pub(crate) found: Vec<(String, SocketAddr)>,
     /// Host names that could not be resolved, or without a peer that answers, and hosts of ssh
@@ -69,14 +69,22 @@ impl Route {
 
     /// Like [`open`](Self::open), but waits for no login. The delivery to ssh hosts then has no
     /// `peers` yet.
-    pub(crate) async fn start(&self, cx: &mut Context, stop: Stop) -> Result<Delivery, Failure> {
+    pub(crate) async fn start(
+        &self,
+        cx: &mut CommandContext,
+        stop: Stop,
+    ) -> Result<Delivery, Failure> {
         let Self::Hosts(hosts) = self else { return self.open(cx, stop).await };
         let session = Session::start(&cx.runtime, hosts, cx.output.ssh_events(), &|it| it).await?;
         Ok(Delivery::over(session, cx.output, stop))
     }
 
     /// Starts the local node. A host that cannot be reached does not stop the others.
-    pub(crate) async fn open(&self, cx: &mut Context, mut stop: Stop) -> Result<Delivery, Failure> {
+    pub(crate) async fn open(
+        &self,
+        cx: &mut CommandContext,
+        mut stop: Stop,
+    ) -> Result<Delivery, Failure> {
         let output = cx.output;
         Ok(match self {
             Self::Peers { peers, identity, id } => {
@@ -90,9 +98,9 @@ impl Route {
                         .await?;
                 Delivery::over(session, output, stop)
             }
-            Self::Ticket(meeting) => {
+            Self::Ticket(pairing_plan) => {
                 let pairing = stop
-                    .guard("stopped before anything was sent", pin!(meeting.pair(cx)))
+                    .guard("stopped before anything was sent", pin!(pairing_plan.pair(cx)))
                     .await??;
                 let delivery = Delivery::new(pairing.node().clone(), Vec::new(), output, stop);
                 Delivery { pairing: Some(pairing), ..delivery }
@@ -119,7 +127,7 @@ impl Delivery {
 
     /// Resolves all names in parallel. Call it for each transfer, because addresses can change. If
     /// the user stops the command, fails with `advice`.
-    pub(crate) async fn resolve(&mut self, advice: &str) -> Result<Resolution, Failure> {
+    pub(crate) async fn resolve(&mut self, advice: &str) -> Result<ResolvedPeers, Failure> {
         let resolving = join_all(self.peers.iter().map(async |(_, address)| match address.ip() {
             Some(addr) => {
                 let host = self.session.as_ref().and_then(|session| session.host_at(addr));
@@ -128,7 +136,7 @@ impl Delivery {
             None => self.node.connect(address).await.map(|peer| peer.addr()),
         }));
         let resolved = self.stop.guard(advice, pin!(resolving)).await?;
-        let mut peers = Resolution::default();
+        let mut peers = ResolvedPeers::default();
         for ((label, _), addr) in self.peers.iter().cloned().zip(resolved) {
             match addr {
                 Ok(addr) => peers.found.push((label, addr)),
@@ -197,7 +205,7 @@ pub(crate) fn lost_host(host: &RemoteHost, addr: SocketAddr) -> Option<ConnectEr
 
 /// Names the only host in a failure, or replaces the failure by the loss of that host.
 fn in_terms_of_host(failure: Failure, session: &Session) -> Failure {
-    if failure.kind == Kind::Stopped {
+    if failure.kind == FailureKind::Stopped {
         return failure;
     }
     if let Some(loss) = session.loss() {
@@ -209,7 +217,7 @@ fn in_terms_of_host(failure: Failure, session: &Session) -> Failure {
     }
 }
 
-impl Resolution {
+impl ResolvedPeers {
     pub(crate) fn addresses(&self) -> impl Iterator<Item = SocketAddr> {
         self.found.iter().map(|(_, addr)| *addr)
     }

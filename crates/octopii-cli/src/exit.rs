@@ -14,7 +14,7 @@ use octopii_ssh::internal::{self as ssh, ListenError, Stopped};
 /// Error of a command.
 #[derive(Debug, Clone)]
 pub(crate) struct Failure {
-    pub(crate) kind: Kind,
+    pub(crate) kind: FailureKind,
     /// The exit code: that of the kind, or that of a program which the command has started.
     pub(crate) code: u8,
     message: String,
@@ -29,7 +29,7 @@ pub(crate) fn forbid(is_wrong: bool, message: &str) -> Result<(), Failure> {
 
 /// Kinds of errors, with their exit codes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum FailureKind {
     Failed = 1,
     Usage = 2,
     Unknown = 3,
@@ -43,25 +43,25 @@ pub(crate) enum Kind {
 }
 
 impl Failure {
-    pub(crate) fn new(kind: Kind, message: impl fmt::Display) -> Self {
+    pub(crate) fn new(kind: FailureKind, message: impl fmt::Display) -> Self {
         Self { kind, code: kind as u8, message: one_line(message), cause: None }
     }
 
     pub(crate) fn failed(message: impl fmt::Display) -> Self {
-        Self::new(Kind::Failed, message)
+        Self::new(FailureKind::Failed, message)
     }
 
     pub(crate) fn usage(message: impl fmt::Display) -> Self {
-        Self::new(Kind::Usage, message)
+        Self::new(FailureKind::Usage, message)
     }
 
     pub(crate) fn unreachable(message: impl fmt::Display) -> Self {
-        Self::new(Kind::Unreachable, message)
+        Self::new(FailureKind::Unreachable, message)
     }
 
     /// Returns the result of a command with its own messages and exit codes.
     pub(crate) fn reported(code: u8) -> Result<(), Self> {
-        if code == 0 { Ok(()) } else { Err(Self { code, ..Self::new(Kind::Reported, "") }) }
+        if code == 0 { Ok(()) } else { Err(Self { code, ..Self::new(FailureKind::Reported, "") }) }
     }
 
     /// Names the file that an error is about.
@@ -128,9 +128,9 @@ impl fmt::Display for Failure {
 impl From<Status> for Failure {
     fn from(status: Status) -> Self {
         let kind = match status.code {
-            Code::Unavailable => Kind::Unreachable,
-            code if code.is_outcome_unknown() => Kind::Unknown,
-            _ => Kind::Failed,
+            Code::Unavailable => FailureKind::Unreachable,
+            code if code.is_outcome_unknown() => FailureKind::Unknown,
+            _ => FailureKind::Failed,
         };
         Self::new(kind, status.message)
     }
@@ -144,9 +144,9 @@ impl From<FetchError> for Failure {
             error => is_dial(error),
         };
         let kind = match error {
-            FetchError::Transfer(TransferError::OutcomeUnknown { .. }) => Kind::Unknown,
-            _ if is_unreachable => Kind::Unreachable,
-            _ => Kind::Failed,
+            FetchError::Transfer(TransferError::OutcomeUnknown { .. }) => FailureKind::Unknown,
+            _ if is_unreachable => FailureKind::Unreachable,
+            _ => FailureKind::Failed,
         };
         let failure = Self::new(kind, &error);
         Self { cause: Some(Arc::new(error)), ..failure }
@@ -165,10 +165,10 @@ impl From<TransferError> for Failure {
 impl From<ssh::Error> for Failure {
     fn from(error: ssh::Error) -> Self {
         let kind = match error.kind() {
-            ssh::ErrorKind::Unreachable => Kind::Unreachable,
-            ssh::ErrorKind::TimedOut => Kind::Unknown,
-            ssh::ErrorKind::Stopped => Kind::Stopped,
-            ssh::ErrorKind::MissingPath | ssh::ErrorKind::Failed => Kind::Failed,
+            ssh::ErrorKind::Unreachable => FailureKind::Unreachable,
+            ssh::ErrorKind::TimedOut => FailureKind::Unknown,
+            ssh::ErrorKind::Stopped => FailureKind::Stopped,
+            ssh::ErrorKind::MissingPath | ssh::ErrorKind::Failed => FailureKind::Failed,
         };
         Self::new(kind, error)
     }
@@ -176,7 +176,7 @@ impl From<ssh::Error> for Failure {
 
 impl From<Stopped> for Failure {
     fn from(stopped: Stopped) -> Self {
-        Self::new(Kind::Stopped, stopped)
+        Self::new(FailureKind::Stopped, stopped)
     }
 }
 

@@ -33,8 +33,8 @@ use crate::command::{
     call, cluster, completion, demo, get, http_token, kv, ls, manual, node, recv, release, remote,
     rsync, send, share, token, up, wal,
 };
-use crate::context::Context;
-use crate::exit::{Failure, Kind};
+use crate::context::CommandContext;
+use crate::exit::{Failure, FailureKind};
 use crate::output::{Output, log};
 use crate::plan::Plan;
 use crate::process::{huge_pages, orphans};
@@ -129,8 +129,8 @@ fn main() -> ExitCode {
     log::print_repeated();
     log::STDOUT.drain(log::LAST_WAIT);
     match &outcome {
-        Err(failure) if failure.kind == Kind::Usage => args::exit_with_usage_error(failure),
-        Err(failure) if failure.kind == Kind::Reported => {}
+        Err(failure) if failure.kind == FailureKind::Usage => args::exit_with_usage_error(failure),
+        Err(failure) if failure.kind == FailureKind::Reported => {}
         Err(failure) => output.failure(failure),
         Ok(()) => {}
     }
@@ -141,7 +141,7 @@ fn main() -> ExitCode {
 fn run(output: Output, command: Command) -> Result<(), Failure> {
     let runtime = OctopiiRuntime::try_new(threads(&command))
         .map_err(|e| Failure::failed(format!("cannot start threads: {e}")))?;
-    let mut cx = Context::new(runtime.clone(), output);
+    let mut cx = CommandContext::new(runtime.clone(), output);
     (cx.settings.endpoint.tcp, cx.settings.endpoint.transport) = command.network();
     cx.settings.endpoint.listens_for_bulk = command.listens_for_bulk();
     let asks_local_nodes = command.asks_local_nodes();
@@ -152,7 +152,7 @@ fn run(output: Output, command: Command) -> Result<(), Failure> {
     });
     runtime.shutdown(std::time::Duration::from_secs(2));
     let outcome = outcome.map_err(|failure| match failure.kind {
-        Kind::Unreachable if asks_local_nodes => Failure::unreachable(format!(
+        FailureKind::Unreachable if asks_local_nodes => Failure::unreachable(format!(
             "{failure}; `octopii up` starts the local nodes, and --node selects other nodes"
         )),
         _ => failure,
@@ -161,7 +161,7 @@ fn run(output: Output, command: Command) -> Result<(), Failure> {
 }
 
 /// The futures are large, and only one of them runs. Behind a pointer, each is compiled on its own.
-fn dispatch(cx: &mut Context, command: Command) -> LocalBoxFuture<'_, Result<(), Failure>> {
+fn dispatch(cx: &mut CommandContext, command: Command) -> LocalBoxFuture<'_, Result<(), Failure>> {
     let output = cx.output;
     match command {
         Command::Demo(args) => Box::pin(demo::run(cx, args)),

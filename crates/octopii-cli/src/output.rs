@@ -317,13 +317,13 @@ pub(crate) fn escape_json(json: &str) -> String {
 }
 
 /// Adds names of files to JSON objects. `json!` panics for a path that is not UTF-8.
-pub(crate) trait WithName {
+pub(crate) trait WithFileName {
     /// Adds the exact name. If it is not UTF-8, `field` has the escaped text, and `{field}_hex` has
     /// the bytes.
     fn with_name(self, field: &str, name: impl AsRef<OsStr>) -> Value;
 }
 
-impl WithName for Value {
+impl WithFileName for Value {
     fn with_name(mut self, field: &str, name: impl AsRef<OsStr>) -> Value {
         let name = name.as_ref();
         self[field] =

@@ -23,17 +23,17 @@ use octopii::transfer::{Exclude, PairingOptions, Ticket, TicketUse, TransferPlan
 use octopii::{Address, NodeId};
 use octopii_ssh::internal::{HostPath, Hosts, Launch, SILENCE, Task, Transport};
 
-pub(crate) use self::patterns::{Entries, MAX_READ, local_entries};
+pub(crate) use self::patterns::{DirectoryEntries, MAX_READ, local_entries};
 pub(crate) use self::pull::{Pull, listing};
 pub(crate) use self::push::from::{RemoteSources, carried_options};
 pub(crate) use self::push::sources;
-pub(crate) use self::push::{Item, ItemKind, Push, ReleaseOptions};
+pub(crate) use self::push::{Push, ReleaseOptions, SendItem, SendItemKind};
 use crate::args::{IdentityArgs, PatternArg, SshArgs, TicketArgs, TransferArgs};
 use crate::delivery::Route;
 use crate::exit::{Failure, forbid};
 use crate::output::CommandLine;
 use crate::output::log::ADVICE;
-use crate::ticket::Meeting;
+use crate::ticket::PairingPlan;
 
 const LISTENS_ON_TCP: &str = "--tcp is for the side that listens: leave it out, because this side \
     falls back to TCP automatically. To force TCP, use --transport tcp";
@@ -63,7 +63,7 @@ impl<C> Plan<C> {
 
 /// Returns the patterns for the entries of a source. A file has none.
 pub(crate) fn excluded_inside(args: &[PatternArg], source: &Path) -> Result<Exclude, Failure> {
-    let patterns = patterns::Patterns::read(args)?;
+    let patterns = patterns::FilterPatterns::read(args)?;
     if source.is_dir() { patterns.inside(source, true) } else { Ok(Exclude::default()) }
 }
 
@@ -147,12 +147,12 @@ fn warn_of_slash(source: &dyn Display, copy: &dyn Display) {
 
 /// Resolves the flags for a ticket. Without a `ticket`, the command prints one that `permits` the
 /// `other` command.
-pub(crate) fn meeting(
+pub(crate) fn pairing_plan(
     args: &TicketArgs,
     ticket: Option<Ticket>,
     permits: TicketUse,
     other: CommandLine,
-) -> Result<Meeting, Failure> {
+) -> Result<PairingPlan, Failure> {
     let TicketArgs { keep: reusable, ttl, listen: bind, advertise, tcp } = args.clone();
     forbid(ticket.is_some() && tcp, LISTENS_ON_TCP)?;
     forbid(
@@ -161,7 +161,7 @@ pub(crate) fn meeting(
     )?;
     let options = PairingOptions { bind, reusable, ..PairingOptions::default() };
     let lifetime = ttl.or((!reusable).then_some(options.lifetime));
-    Ok(Meeting { ticket, permits, other, options, lifetime, advertise })
+    Ok(PairingPlan { ticket, permits, other, options, lifetime, advertise })
 }
 
 /// Fails if two inputs would share standard input. The second one would be empty. `others` counts

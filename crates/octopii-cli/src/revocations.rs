@@ -17,7 +17,7 @@ use crate::exit::Failure;
 /// An endpoint holds no more revocations.
 const MAX_ENTRIES: usize = 4096;
 
-type Entry = [u8; Revocation::LEN];
+type RevocationEntry = [u8; Revocation::LEN];
 
 /// The file of one node id. A `recv` and a `share` can use it at the same time.
 #[derive(Debug)]
@@ -25,7 +25,7 @@ struct RevocationFile {
     /// The path, or why there is none.
     path: Result<PathBuf, String>,
     /// The entries that this process has read at its start, or has written last.
-    known: Mutex<BTreeSet<Entry>>,
+    known: Mutex<BTreeSet<RevocationEntry>>,
 }
 
 /// Lets a node with the identity `own` begin with the revocations of its earlier runs, and store
@@ -43,7 +43,7 @@ pub(crate) fn remember(builder: NodeBuilder, own: &Identity) -> Result<NodeBuild
         .revocations(stored, Some(Arc::new(RevocationFile { path, known: Mutex::new(known) }))))
 }
 
-fn read_at_start(path: &Path) -> Result<BTreeSet<Entry>, Failure> {
+fn read_at_start(path: &Path) -> Result<BTreeSet<RevocationEntry>, Failure> {
     match read(path) {
         // A service can have the home of another user, in which it has never stored anything.
         Err(e) if e.kind() != io::ErrorKind::InvalidData && !path.exists() => {
@@ -63,14 +63,14 @@ fn read_at_start(path: &Path) -> Result<BTreeSet<Entry>, Failure> {
     }
 }
 
-fn read(path: &Path) -> io::Result<BTreeSet<Entry>> {
+fn read(path: &Path) -> io::Result<BTreeSet<RevocationEntry>> {
     let bytes = match read_file(&RealVfs, path, (MAX_ENTRIES * Revocation::LEN) as u64) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Vec::new(),
         read => read?,
     };
     let (entries, rest) = bytes.as_chunks();
     if !rest.is_empty()
-        || entries.iter().any(|entry: &Entry| Revocation::from_bytes(entry).is_err())
+        || entries.iter().any(|entry: &RevocationEntry| Revocation::from_bytes(entry).is_err())
     {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "the revocations are damaged"));
     }
@@ -88,7 +88,7 @@ impl RevocationStore for RevocationFile {
 impl RevocationFile {
     /// Replaces the entries of this process with `own`, and keeps those that another process has
     /// added.
-    fn merge_into(&self, path: &Path, own: BTreeSet<Entry>) -> io::Result<()> {
+    fn merge_into(&self, path: &Path, own: BTreeSet<RevocationEntry>) -> io::Result<()> {
         let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
         create_dir_durable(dir)?;
         let lock = std::fs::OpenOptions::new().create(true).append(true).open(dir.join("lock"))?;

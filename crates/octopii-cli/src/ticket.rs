@@ -18,7 +18,7 @@ use octopii::vfs::{decode_text, describe_content};
 use octopii_ssh::internal::TICKET_VARIABLE;
 use serde_json::json;
 
-use crate::context::Context;
+use crate::context::CommandContext;
 use crate::exit::Failure;
 use crate::files::read_limited;
 use crate::output::CommandLine;
@@ -157,7 +157,7 @@ fn read_pasted() -> io::Result<String> {
 }
 
 /// How two machines meet: with the ticket of the other one, or with one that this command prints.
-pub(crate) struct Meeting {
+pub(crate) struct PairingPlan {
     pub(crate) ticket: Option<Ticket>,
     /// The use of a printed ticket.
     pub(crate) permits: TicketUse,
@@ -169,14 +169,14 @@ pub(crate) struct Meeting {
     pub(crate) advertise: Option<(String, u16)>,
 }
 
-impl Meeting {
+impl PairingPlan {
     /// Returns whether the command waits for further machines after the first one.
     pub(crate) fn serves_many(&self) -> bool {
         self.options.reusable && self.ticket.is_none()
     }
 
     /// Connects to the issuer of the ticket. Without a ticket, issues and prints one.
-    pub(crate) async fn pair(&self, cx: &mut Context) -> Result<Pairing, Failure> {
+    pub(crate) async fn pair(&self, cx: &mut CommandContext) -> Result<Pairing, Failure> {
         let runtime = &cx.runtime;
         let options = self.options.clone();
         let advertised = match &self.advertise {
@@ -215,7 +215,7 @@ impl Meeting {
     /// Prints the command for the other machine. Fails if nobody can read it.
     fn print_ticket(
         &self,
-        cx: &Context,
+        cx: &CommandContext,
         pairing: &Pairing,
         advertised: &[SocketAddr],
     ) -> Result<(), Failure> {

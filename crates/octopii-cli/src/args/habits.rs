@@ -17,14 +17,14 @@ use crate::exit::Failure;
 
 /// What the name of a command says about the direction of its copy.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Direction {
+enum CopyDirection {
     Upload,
     Download,
     /// The last path is the destination, wherever it is.
     Either,
 }
 
-impl Direction {
+impl CopyDirection {
     /// Also knows what other tools call `send` and `get`.
     fn of(command: &str) -> Option<Self> {
         match command {
@@ -49,15 +49,15 @@ pub(super) fn suggestion() -> Option<String> {
     let words = std::env::args_os().skip(1).filter(|word| word != "--json");
     let words: Vec<_> = words.map(OsString::into_string).collect::<Result<_, _>>().ok()?;
     let (typed, words) = words.split_first()?;
-    let direction = Direction::of(typed)?;
+    let direction = CopyDirection::of(typed)?;
     let has_ticket = std::env::var_os("OCTOPII_TICKET").is_some()
         || words.iter().any(|word| Ticket::resembles(word));
     if has_ticket {
         return None;
     }
-    let mut line = Line::parse(words)?;
+    let mut line = TypedArguments::parse(words)?;
     line.add_colon(typed);
-    let is_between_hosts = direction != Direction::Download && line.name_source_host();
+    let is_between_hosts = direction != CopyDirection::Download && line.name_source_host();
     let command = if is_between_hosts { "send" } else { line.command(typed, direction)? };
     if command == "send" && line.has_doubtful_destination() {
         return None;
@@ -73,7 +73,7 @@ pub(super) fn suggestion() -> Option<String> {
 
 /// The words after the command.
 #[derive(Default)]
-struct Line {
+struct TypedArguments {
     options: Vec<String>,
     /// The value of `-e`.
     login: Option<String>,
@@ -83,7 +83,7 @@ struct Line {
     is_corrected: bool,
 }
 
-impl Line {
+impl TypedArguments {
     fn parse(words: &[String]) -> Option<Self> {
         let all = Args::command();
         let known = all
@@ -197,10 +197,10 @@ impl Line {
     }
 
     /// Returns the command that copies in the direction of the paths.
-    fn command(&self, typed: &str, direction: Direction) -> Option<&'static str> {
+    fn command(&self, typed: &str, direction: CopyDirection) -> Option<&'static str> {
         let (first, last) = match &self.paths[..] {
             [only] if is_remote(only) && typed == "ls" => return Some("ls"),
-            [only] if is_remote(only) && direction != Direction::Upload => return Some("get"),
+            [only] if is_remote(only) && direction != CopyDirection::Upload => return Some("get"),
             [first, .., last] if typed != "ls" => (first, last),
             _ => return None,
         };
@@ -208,18 +208,18 @@ impl Line {
         // Against the direction of the command, the user can also have swapped source and
         // destination.
         if exists(first) && is_remote(last) {
-            let may_be_swapped = direction == Direction::Download && !is_only_host(last);
+            let may_be_swapped = direction == CopyDirection::Download && !is_only_host(last);
             return (!may_be_swapped).then_some("send");
         }
         if is_remote(first) && !is_remote(last) {
             let (_, name) = first.rsplit_once([':', '/'])?;
             let is_like_download = last == "." && !name.is_empty() && !exists(name);
             let may_be_swapped =
-                direction == Direction::Upload && exists(last) && !is_like_download;
+                direction == CopyDirection::Upload && exists(last) && !is_like_download;
             return (!may_be_swapped).then_some("get");
         }
         let is_local = exists(first) && !self.paths.iter().any(|path| is_remote(path));
-        (is_local && direction == Direction::Either).then_some("rsync")
+        (is_local && direction == CopyDirection::Either).then_some("rsync")
     }
 
     /// Returns whether `send` would write to a remote path that scp would read, because it is not

@@ -18,16 +18,16 @@ const EXAMPLES: &str = include_str!("examples.txt");
 const MAX_WIDTH: usize = 100;
 
 /// A heading with its commands.
-type Group = (&'static str, &'static [&'static str]);
+type CommandGroup = (&'static str, &'static [&'static str]);
 
-const GROUPS: [Group; 4] = [
+const GROUPS: [CommandGroup; 4] = [
     ("Copy files", &["send", "get", "ls", "rsync", "recv", "share"]),
     ("Use a cluster or a service", &["release", "kv", "call"]),
     ("Run a cluster", &["up", "node", "cluster", "token", "http-token", "wal"]),
     ("Learn more", &["demo", "completions", "help"]),
 ];
 
-const CLUSTER_GROUPS: [Group; 4] = [
+const CLUSTER_GROUPS: [CommandGroup; 4] = [
     ("Members", &["status", "add", "promote", "remove", "replace", "move", "transfer-leader"]),
     ("Backups and recovery", &["backup", "restore", "recover"]),
     (
@@ -123,7 +123,7 @@ fn add_examples(command: Command, parent: &str) -> Command {
 }
 
 /// Lists the subcommands under the headings of `groups`. clap itself has only one heading for them.
-fn group_commands(command: Command, groups: &[Group]) -> Command {
+fn group_commands(command: Command, groups: &[CommandGroup]) -> Command {
     let heading = *command.get_styles().get_header();
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
     for (title, names) in groups {

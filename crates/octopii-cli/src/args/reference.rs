@@ -26,7 +26,7 @@ const COMMON: &str = "Common options";
 
 /// An option or an argument. Commands share it if all of this is equal.
 #[derive(Clone, PartialEq)]
-struct Flag {
+struct DocumentedArg {
     heading: Option<String>,
     name: String,
     row: [String; 2],
@@ -38,7 +38,7 @@ fn reference_page_is_current() {
     root.build();
     let commands: Vec<_> =
         visible(&root).map(|command| (command, flags(command, Some(&root)))).collect();
-    let owners = |flag: &Flag| -> Vec<_> {
+    let owners = |flag: &DocumentedArg| -> Vec<_> {
         let owners =
             commands.iter().filter(|(_, flags)| flag.name.starts_with('-') && flags.contains(flag));
         owners.map(|(command, _)| format!("`{}`", command.get_name())).collect()
@@ -72,8 +72,9 @@ fn reference_page_is_current() {
         if let Some(sets) = &common {
             page += &format!("For {}.\n\n", sets[0].join(", "));
         }
-        let users =
-            |flag: &Flag| if common.is_some() { String::new() } else { owners(flag).join(", ") };
+        let users = |flag: &DocumentedArg| {
+            if common.is_some() { String::new() } else { owners(flag).join(", ") }
+        };
         let rows: Vec<_> = flags
             .iter()
             .map(|flag| [flag.row[0].clone(), flag.row[1].clone(), users(flag)])
@@ -103,7 +104,12 @@ fn transfers_group_their_options_and_every_usage_names_the_binary() {
     }
 }
 
-fn section(level: &str, command: &Command, own: &[Flag], shared: &[Flag]) -> String {
+fn section(
+    level: &str,
+    command: &Command,
+    own: &[DocumentedArg],
+    shared: &[DocumentedArg],
+) -> String {
     let usage = command.clone().render_usage().to_string();
     let usage: Vec<_> = usage.trim_start_matches("Usage:").lines().map(str::trim).collect();
     let name = command.get_bin_name().unwrap();
@@ -127,7 +133,7 @@ fn section(level: &str, command: &Command, own: &[Flag], shared: &[Flag]) -> Str
 }
 
 /// Formats one table for each heading of the help.
-fn tables(flags: &[Flag]) -> String {
+fn tables(flags: &[DocumentedArg]) -> String {
     let mut headings = unique(flags.iter().map(|flag| flag.heading.as_deref()));
     headings.sort_by_key(Option::is_some);
     let table = |heading: Option<&str>| {
@@ -143,7 +149,7 @@ fn visible(command: &Command) -> impl Iterator<Item = &Command> {
 }
 
 /// Returns the documented arguments, without those that the command inherits.
-fn flags(command: &Command, parent: Option<&Command>) -> Vec<Flag> {
+fn flags(command: &Command, parent: Option<&Command>) -> Vec<DocumentedArg> {
     let is_inherited = |arg: &Arg| {
         let mut inherited = parent.into_iter().flat_map(Command::get_arguments);
         inherited.any(|outer| {
@@ -154,7 +160,7 @@ fn flags(command: &Command, parent: Option<&Command>) -> Vec<Flag> {
     arguments.filter_map(flag).collect()
 }
 
-fn flag(arg: &Arg) -> Option<Flag> {
+fn flag(arg: &Arg) -> Option<DocumentedArg> {
     let mut meaning = sentence(&arg.get_help()?.to_string());
     if arg.get_action().takes_values() {
         let values: Vec<_> =
@@ -174,7 +180,7 @@ fn flag(arg: &Arg) -> Option<Flag> {
     let short = arg.get_short().map_or(String::new(), |short| format!("`-{short}`, "));
     let form = arg.to_string().replace(['<', '>'], "");
     let form = if arg.is_positional() { form.as_str() } else { form.trim_end_matches("...") };
-    Some(Flag {
+    Some(DocumentedArg {
         heading: arg.get_help_heading().map(str::to_owned),
         name: arg.get_long().map_or_else(|| form.to_owned(), |long| format!("--{long}")),
         row: [format!("{short}`{form}`"), meaning],

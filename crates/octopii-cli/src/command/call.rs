@@ -13,11 +13,11 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
 use crate::args::Call;
-use crate::context::Context;
+use crate::context::CommandContext;
 use crate::exit::Failure;
 use crate::output::{CommandLine, Output};
 
-pub(crate) async fn run(cx: &mut Context, args: Call) -> Result<(), Failure> {
+pub(crate) async fn run(cx: &mut CommandContext, args: Call) -> Result<(), Failure> {
     let client = cx.client(
         std::slice::from_ref(&args.peer),
         args.identity.identity.as_deref(),

@@ -18,15 +18,18 @@ use octopii::{Client, NodeId};
 use serde_json::json;
 
 use crate::args::{ClusterCommand, Targeted};
-use crate::context::Context;
+use crate::context::CommandContext;
 use crate::exit::{Failure, one_line};
 use crate::members::ClusterStatus;
 use crate::output::log::ADVICE;
 use crate::output::{
-    CommandLine, Output, WithName, confirm, relative_time, unix_seconds, with_rights,
+    CommandLine, Output, WithFileName, confirm, relative_time, unix_seconds, with_rights,
 };
 
-pub(crate) async fn run(cx: &mut Context, args: Targeted<ClusterCommand>) -> Result<(), Failure> {
+pub(crate) async fn run(
+    cx: &mut CommandContext,
+    args: Targeted<ClusterCommand>,
+) -> Result<(), Failure> {
     let output = cx.output;
     let mut client = || args.target.client(cx);
     let mut lost = Vec::new();

@@ -16,7 +16,7 @@ use clap_complete::Shell;
 use octopii_ssh::internal::{HostPath, complete_path};
 use serde_json::json;
 
-use self::position::{CursorPosition, Expected};
+use self::position::{CompletionKind, CursorPosition};
 use self::syntax::TypedLine;
 use crate::args::Args;
 use crate::exit::Failure;
@@ -74,13 +74,15 @@ pub(crate) async fn print_candidates(output: Output, shell: Shell) -> Result<(),
     let position = CursorPosition::after(&line.words);
 
     let expected = position.expects(&line.current);
-    let is_local = matches!(expected, Expected::NoHost | Expected::HostOrLocalPath);
+    let is_local = matches!(expected, CompletionKind::NoHost | CompletionKind::HostOrLocalPath);
     let mut endings = match expected {
-        Expected::NoHost => Vec::new(),
-        Expected::SourceHost => hosts::complete(&line.current, ""),
-        Expected::Host | Expected::HostOrLocalPath => hosts::complete(&line.current, ":"),
-        Expected::RemotePath(typed) => complete_remote(&position, &typed).await,
-        Expected::PathOnSourceHost(typed) => {
+        CompletionKind::NoHost => Vec::new(),
+        CompletionKind::SourceHost => hosts::complete(&line.current, ""),
+        CompletionKind::Host | CompletionKind::HostOrLocalPath => {
+            hosts::complete(&line.current, ":")
+        }
+        CompletionKind::RemotePath(typed) => complete_remote(&position, &typed).await,
+        CompletionKind::PathOnSourceHost(typed) => {
             let mut endings = complete_remote(&position, &typed).await;
             endings.retain(|ending| stays_a_source(&format!("{}{ending}", line.current)));
             if position.has_operand {

@@ -15,7 +15,7 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use crate::args::Demo;
-use crate::context::Context;
+use crate::context::CommandContext;
 use crate::exit::Failure;
 use crate::local_cluster::{LocalCluster, free_addresses};
 use crate::output::Output;
@@ -35,7 +35,7 @@ const OWN: NodeId = 1;
 
 const STOPPED: &str = "stopped before the demo was complete";
 
-pub(crate) async fn run(cx: &mut Context, args: Demo) -> Result<(), Failure> {
+pub(crate) async fn run(cx: &mut CommandContext, args: Demo) -> Result<(), Failure> {
     if let Some(path) = &args.file
         && !path.metadata().map_err(|e| Failure::at(path, e))?.is_file()
     {
@@ -59,7 +59,7 @@ async fn run_steps(demo: &mut DemoCluster, args: &Demo) -> Result<(), Failure> {
 }
 
 impl DemoCluster {
-    async fn start(cx: &Context, dir: PathBuf) -> Result<Self, Failure> {
+    async fn start(cx: &CommandContext, dir: PathBuf) -> Result<Self, Failure> {
         let started = Instant::now();
         let authority_dir = dir.join("authority");
         let mut cluster = LocalCluster::new(
@@ -145,7 +145,7 @@ fn claim_failed(claim: impl std::fmt::Display) -> Failure {
     Failure::failed(format!("the demo could not verify that {claim}"))
 }
 
-fn demo_directory(cx: &mut Context, requested: Option<&Path>) -> Result<PathBuf, Failure> {
+fn demo_directory(cx: &mut CommandContext, requested: Option<&Path>) -> Result<PathBuf, Failure> {
     if let Some(dir) = requested {
         return std::fs::create_dir(dir).map(|()| dir.to_owned()).map_err(|e| Failure::at(dir, e));
     }

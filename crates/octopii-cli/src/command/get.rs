@@ -20,13 +20,13 @@ use serde_json::json;
 use tokio::io::stdout;
 use tokio::time::timeout;
 
-use self::destination::{Destination, warn_of_number};
-use self::wildcards::{Match, last_name};
-use crate::context::Context;
+use self::destination::{LocalDestination, warn_of_number};
+use self::wildcards::{RemoteMatch, last_name};
+use crate::context::CommandContext;
 use crate::delivery::{Delivery, check_entries, has_arrived, printer, report_watch};
-use crate::exit::{Failure, Kind};
+use crate::exit::{Failure, FailureKind};
 use crate::output::progress::TransferBars;
-use crate::output::{Output, WithName};
+use crate::output::{Output, WithFileName};
 use crate::plan::{Plan, Pull, surprises, together};
 
 /// Time for a fetch to report its result after its node has shut down.
@@ -36,9 +36,9 @@ const LAST_RESULT: Duration = Duration::from_millis(250);
 const AT_ONCE: usize = 8;
 
 /// Fetches the sources one after the other. A failure does not stop the others.
-pub(crate) async fn run(cx: &mut Context, plans: Vec<Plan<Pull>>) -> Result<(), Failure> {
+pub(crate) async fn run(cx: &mut CommandContext, plans: Vec<Plan<Pull>>) -> Result<(), Failure> {
     surprises::warn_of_idle_events(cx.output);
-    let mut sources = Sources { todo: plans.into(), ..Sources::default() };
+    let mut sources = FetchQueue { todo: plans.into(), ..FetchQueue::default() };
     let mut next = Stop::listen()?;
     while let Some((plan, later)) = sources.todo.make_contiguous().split_first_mut() {
         sources.has_several |= !later.is_empty();
@@ -60,7 +60,7 @@ pub(crate) async fn run(cx: &mut Context, plans: Vec<Plan<Pull>>) -> Result<(), 
     }
     match (sources.failed.len(), sources.fetched) {
         (0, _) => Ok(()),
-        (_, 0) if sources.failed.iter().all(|kind| *kind == Kind::Unreachable) => {
+        (_, 0) if sources.failed.iter().all(|kind| *kind == FailureKind::Unreachable) => {
             Err(Failure::unreachable("no peer could be reached"))
         }
         (failed, fetched) => {
@@ -71,15 +71,15 @@ pub(crate) async fn run(cx: &mut Context, plans: Vec<Plan<Pull>>) -> Result<(), 
 
 /// The remaining sources of the command, and the results of the others.
 #[derive(Default)]
-struct Sources {
+struct FetchQueue {
     todo: VecDeque<Plan<Pull>>,
     has_several: bool,
     names: BTreeSet<PathBuf>,
     fetched: usize,
-    failed: Vec<Kind>,
+    failed: Vec<FailureKind>,
 }
 
-impl Sources {
+impl FetchQueue {
     /// Fetches the next source, and the following ones that its login shares too.
     async fn fetch_shared(&mut self, delivery: &mut Delivery) -> Result<(), Failure> {
         let typed = || vec![self.todo[0].content.path.clone().unwrap_or_default()];
@@ -105,7 +105,7 @@ impl Sources {
         &mut self,
         delivery: &mut Delivery,
         plan: &Plan<Pull>,
-        found: Vec<Match>,
+        found: Vec<RemoteMatch>,
     ) -> Result<(), Failure> {
         self.has_several |= found.len() > 1;
         let mut rest = VecDeque::from(found);
@@ -163,7 +163,7 @@ impl Sources {
         &self,
         delivery: &mut Delivery,
         plan: &Plan<Pull>,
-        matches: &VecDeque<Match>,
+        matches: &VecDeque<RemoteMatch>,
     ) -> Result<VecDeque<Option<Fetched>>, Failure> {
         // The last match is alone, because it can mark the end.
         let files =
@@ -198,7 +198,9 @@ impl Sources {
         failure: Failure,
     ) -> Result<(), Failure> {
         let is_lost = delivery.session.as_ref().and_then(Session::loss).is_some();
-        if !self.has_several || is_lost || matches!(failure.kind, Kind::Unreachable | Kind::Stopped)
+        if !self.has_several
+            || is_lost
+            || matches!(failure.kind, FailureKind::Unreachable | FailureKind::Stopped)
         {
             return Err(failure);
         }
@@ -211,7 +213,7 @@ impl Sources {
 
     /// Prints a failure, or returns it if it is the result of the command.
     fn report(&mut self, output: Output, failure: Failure) -> Result<(), Failure> {
-        if !self.has_several || failure.kind == Kind::Stopped {
+        if !self.has_several || failure.kind == FailureKind::Stopped {
             return Err(failure);
         }
         output.failure(&failure);
@@ -304,7 +306,7 @@ async fn fetch(delivery: &mut Delivery, plan: &Plan<Pull>, path: String) -> Resu
         destination = &parent;
     }
 
-    let place = Destination::new(destination, &name, &options);
+    let place = LocalDestination::new(destination, &name, &options);
     let warn_if_numbered = |copy: &Path| {
         if !is_piped && !expected.contains(&copy.file_name().map(Into::into)) {
             place.warn_of_number(copy);
@@ -410,7 +412,7 @@ fn check_file(plan: &Plan<Pull>, fetched: &Fetched) -> Result<(), Failure> {
 /// a signal is an error.
 async fn is_known_directory(delivery: &mut Delivery, path: &str) -> Result<bool, Failure> {
     match wildcards::is_directory(delivery, path).await {
-        Err(failure) if failure.kind != Kind::Stopped => Ok(false),
+        Err(failure) if failure.kind != FailureKind::Stopped => Ok(false),
         answer => answer,
     }
 }
@@ -418,7 +420,7 @@ async fn is_known_directory(delivery: &mut Delivery, path: &str) -> Result<bool,
 /// Returns the failure for an `error` of the destination, or prints that the source was skipped.
 fn report_refusal(
     output: Output,
-    place: &Destination<'_>,
+    place: &LocalDestination<'_>,
     error: &FetchError,
     is_directory: bool,
 ) -> Result<(), Failure> {
@@ -443,7 +445,7 @@ async fn watch(
     output: Output,
     peer: &str,
     fetch: Fetch,
-    place: &Destination<'_>,
+    place: &LocalDestination<'_>,
     on_first: &dyn Fn(&Path),
 ) -> Result<(), Failure> {
     let mut watch = fetch.watch()?;

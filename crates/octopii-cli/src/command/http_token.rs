@@ -6,11 +6,14 @@ use octopii::identity::{HttpToken, HttpTokenRequest, PeerRole};
 use serde_json::{Value, json};
 
 use crate::args::{HttpTokenCommand, Targeted};
-use crate::context::Context;
+use crate::context::CommandContext;
 use crate::exit::Failure;
 use crate::output::{CommandLine, display_name, relative_time};
 
-pub(crate) async fn run(cx: &mut Context, args: Targeted<HttpTokenCommand>) -> Result<(), Failure> {
+pub(crate) async fn run(
+    cx: &mut CommandContext,
+    args: Targeted<HttpTokenCommand>,
+) -> Result<(), Failure> {
     let client = args.target.client(cx)?;
     let output = cx.output;
     match args.command {

@@ -29,18 +29,21 @@ use octopii_ssh::internal::Stop;
 
 use self::dump::MAX_VALUE;
 use crate::args::{KvCommand, Targeted};
-use crate::context::Context;
-use crate::exit::{Failure, Kind, forbid};
+use crate::context::CommandContext;
+use crate::exit::{Failure, FailureKind, forbid};
 use crate::files::read_limited;
 use crate::output::log::ADVICE;
 use crate::output::{Output, display_name};
 
-pub(crate) async fn run(cx: &mut Context, args: Targeted<KvCommand>) -> Result<(), Failure> {
+pub(crate) async fn run(cx: &mut CommandContext, args: Targeted<KvCommand>) -> Result<(), Failure> {
     let client = args.target.client(cx)?;
     let kv = &client.kv();
     let output = cx.output;
     let missing = |key: &OsString| {
-        Failure::new(Kind::NoSuchKey, format!("no such key: {}", display_name(key.as_bytes())))
+        Failure::new(
+            FailureKind::NoSuchKey,
+            format!("no such key: {}", display_name(key.as_bytes())),
+        )
     };
     warn_of_empty_name(&args.command);
     let keeps_running = matches!(
@@ -124,7 +127,7 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<KvCommand>) -> Result<(
             holder::run(
                 &client,
                 "lock",
-                pin!(claim::Claim::lock(kv, &name, ttl, wait)),
+                pin!(claim::KeyClaim::lock(kv, &name, ttl, wait)),
                 ttl,
                 &command,
             )
@@ -132,7 +135,7 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<KvCommand>) -> Result<(
         }
         #[cfg(target_os = "linux")]
         KvCommand::Hold { key, value, ttl, command } => {
-            let claiming = claim::Claim::key(kv, key.into_vec(), value.into_vec(), ttl);
+            let claiming = claim::KeyClaim::key(kv, key.into_vec(), value.into_vec(), ttl);
             holder::run(&client, "key", pin!(claiming), ttl, &command).await?;
         }
         #[cfg(not(target_os = "linux"))]
@@ -212,7 +215,7 @@ async fn put(
         Some(entry) => format!("not set: the key was changed at revision {}", entry.modified),
         None => "not set: the key does not exist".to_owned(),
     };
-    Err(Failure::new(Kind::ConditionFailed, unmet))
+    Err(Failure::new(FailureKind::ConditionFailed, unmet))
 }
 
 fn read_value(file: Option<&Path>) -> Result<Vec<u8>, Failure> {

@@ -8,14 +8,14 @@ use octopii_ssh::internal::paths::WILDCARDS;
 use serde_json::json;
 
 use crate::args::{Ls, with_suggestion};
-use crate::context::Context;
+use crate::context::CommandContext;
 use crate::delivery::Route;
-use crate::delivery::search::Search;
+use crate::delivery::search::WildcardSearch;
 use crate::exit::Failure;
-use crate::output::{Output, WithName, bytes};
+use crate::output::{Output, WithFileName, bytes};
 use crate::plan;
 
-pub(crate) async fn run(cx: &mut Context, args: Ls) -> Result<(), Failure> {
+pub(crate) async fn run(cx: &mut CommandContext, args: Ls) -> Result<(), Failure> {
     let (route, path) = plan::listing(args).map_err(with_suggestion)?;
     let output = cx.output;
     // Only a login needs an orderly end. Its messages are no part of the list.
@@ -27,7 +27,7 @@ pub(crate) async fn run(cx: &mut Context, args: Ls) -> Result<(), Failure> {
         .unwrap_or_default();
     let listing = async {
         let (label, peer) = &delivery.peers[0];
-        let search = Search::new(&delivery.node, peer);
+        let search = WildcardSearch::new(&delivery.node, peer);
         if path.contains(WILDCARDS) && !search.exists(&path).await {
             return list_matches(output, search, label, &path).await;
         }
@@ -47,7 +47,7 @@ pub(crate) async fn run(cx: &mut Context, args: Ls) -> Result<(), Failure> {
 /// has one.
 async fn list_matches(
     output: Output,
-    mut search: Search<'_>,
+    mut search: WildcardSearch<'_>,
     label: &str,
     path: &str,
 ) -> Result<(), Failure> {

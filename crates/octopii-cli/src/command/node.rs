@@ -16,14 +16,14 @@ use tokio::sync::mpsc;
 
 use crate::args::Node;
 use crate::command::node::join_token::read_join_token;
-use crate::context::Context;
+use crate::context::CommandContext;
 use crate::delivery::printer;
 use crate::exit::Failure;
 use crate::output::{CommandLine, Output};
 use crate::process::systemd;
 use crate::{identity, setting_names};
 
-pub(crate) async fn run(cx: &mut Context, args: Node) -> Result<(), Failure> {
+pub(crate) async fn run(cx: &mut CommandContext, args: Node) -> Result<(), Failure> {
     let Node { until_eof, replace, no_add, .. } = args;
     let has_join = args.join.is_some();
     let output = cx.output;
@@ -154,7 +154,7 @@ async fn join(
 }
 
 /// Reads the certificates again.
-async fn reload(cx: &Context, node: &OctopiiNode) {
+async fn reload(cx: &CommandContext, node: &OctopiiNode) {
     if let Some(server) = &cx.http
         && let Err(e) = server.reload_certificate().await
     {

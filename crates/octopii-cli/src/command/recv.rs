@@ -1,6 +1,6 @@
 //! `octopii recv`.
 
-mod arrival;
+mod event;
 mod progress;
 mod stdout;
 
@@ -19,16 +19,16 @@ use octopii_ssh::internal::Stop;
 use serde_json::json;
 use tokio::sync::mpsc;
 
-use self::arrival::Arrival;
-use self::progress::{ReceiveBars, Watched};
-use self::stdout::Stdout;
+use self::event::ReceiveEvent;
+use self::progress::{PolicyWithBars, ReceiveBars};
+use self::stdout::StdoutPolicy;
 use crate::args::Recv;
-use crate::context::Context;
-use crate::exit::{Failure, Kind, forbid};
+use crate::context::CommandContext;
+use crate::exit::{Failure, FailureKind, forbid};
 use crate::identity::check_bind;
 use crate::output::{CommandLine, counted};
 use crate::plan;
-use crate::ticket::{self, Meeting};
+use crate::ticket::{self, PairingPlan};
 
 /// Address for local nodes.
 const LOCAL: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 4700);
@@ -37,24 +37,25 @@ const NO_DIRECTORY: &str = "`recv --stdout` cannot receive a directory: send an 
     `send --exec 'tar -c DIR' dir.tar`";
 
 /// Where the files of all senders go.
-struct Inbox {
+struct RecvInbox {
     args: Recv,
     bars: ReceiveBars,
-    arrived: mpsc::Sender<Arrival>,
-    stdout: Option<Stdout>,
+    arrived: mpsc::Sender<ReceiveEvent>,
+    stdout: Option<StdoutPolicy>,
 }
 
-pub(crate) async fn run(cx: &mut Context, mut args: Recv) -> Result<(), Failure> {
-    let meeting = prepare(&mut args)?;
+pub(crate) async fn run(cx: &mut CommandContext, mut args: Recv) -> Result<(), Failure> {
+    let pairing_plan = prepare(&mut args)?;
     let output = cx.output;
-    let holds_ticket = meeting.as_ref().is_some_and(|meeting| meeting.ticket.is_some());
+    let holds_ticket =
+        pairing_plan.as_ref().is_some_and(|pairing_plan| pairing_plan.ticket.is_some());
     let mut stop = Stop::listen()?;
     let (arrived, mut arrivals) = mpsc::channel(1024);
-    let stdout = args.stdout.then(|| Stdout::new(arrived.clone()));
-    let inbox = Inbox { bars: ReceiveBars::new(output, args.count), args, arrived, stdout };
+    let stdout = args.stdout.then(|| StdoutPolicy::new(arrived.clone()));
+    let inbox = RecvInbox { bars: ReceiveBars::new(output, args.count), args, arrived, stdout };
     if !holds_ticket {
         match inbox.listen(cx).await {
-            Err(e) if meeting.is_some() => {
+            Err(e) if pairing_plan.is_some() => {
                 tracing::warn!(
                     "cannot open the port for senders on this machine, so they need the ticket \
                      too: {e}"
@@ -65,11 +66,11 @@ pub(crate) async fn run(cx: &mut Context, mut args: Recv) -> Result<(), Failure>
     }
     let serves_nodes = !cx.nodes.is_empty();
     let mut pairing = None;
-    if let Some(meeting) = &meeting {
+    if let Some(pairing_plan) = &pairing_plan {
         let (files, trees) = inbox.policies(false);
-        pairing.insert(meeting.pair(cx).await?).accept(files, trees);
+        pairing.insert(pairing_plan.pair(cx).await?).accept(files, trees);
     }
-    let serves_many = meeting.as_ref().is_some_and(Meeting::serves_many);
+    let serves_many = pairing_plan.as_ref().is_some_and(PairingPlan::serves_many);
     let mut outcome = tokio::select! {
         () = &mut stop.0 => inbox.stopped(cx, holds_ticket),
         outcome = inbox.print_arrivals(cx, &mut arrivals) => outcome,
@@ -82,19 +83,19 @@ pub(crate) async fn run(cx: &mut Context, mut args: Recv) -> Result<(), Failure>
     }
     cx.close().await;
     // Report files that were acknowledged during the shutdown.
-    while let Ok(arrival) = arrivals.try_recv() {
-        arrival.print(output);
+    while let Ok(event) = arrivals.try_recv() {
+        event.print(output);
         // It has the cause, while the other machine reports only that a transfer has failed.
-        if let Arrival::End(Err(failure)) = arrival {
+        if let ReceiveEvent::End(Err(failure)) = event {
             outcome = Err(failure);
         }
     }
-    outcome.and_then(|()| inbox.stdout.as_ref().map_or(Ok(()), Stdout::check))
+    outcome.and_then(|()| inbox.stdout.as_ref().map_or(Ok(()), StdoutPolicy::check))
 }
 
 /// Checks the arguments, and creates the directory. Returns `None` if the command is only for
 /// peers.
-fn prepare(args: &mut Recv) -> Result<Option<Meeting>, Failure> {
+fn prepare(args: &mut Recv) -> Result<Option<PairingPlan>, Failure> {
     // In `octopii recv -`, the directory is missing.
     if args.ticket.is_none() && args.dir.as_os_str() == "-" {
         args.ticket = Some(std::mem::replace(&mut args.dir, ".".into()).into());
@@ -108,7 +109,9 @@ fn prepare(args: &mut Recv) -> Result<Option<Meeting>, Failure> {
         has_http && (ticket.is_some() || args.stdout),
         "--http does not work with a ticket or with --stdout",
     )?;
-    let meeting = if ticket.is_none() && (args.bind.is_some() || identity.is_some() || has_http) {
+    let pairing_plan = if ticket.is_none()
+        && (args.bind.is_some() || identity.is_some() || has_http)
+    {
         let message = "--advertise applies only when this command prints a ticket, and it prints \
             none with --bind, --identity or --http: leave out either --advertise or those options. \
             With a ticket, --listen sets the address to listen on";
@@ -117,18 +120,18 @@ fn prepare(args: &mut Recv) -> Result<Option<Meeting>, Failure> {
         None
     } else {
         let other = CommandLine::new("send FILE").typed(|name| name == "links");
-        Some(plan::meeting(&args.issued, ticket, TicketUse::Send, other)?)
+        Some(plan::pairing_plan(&args.issued, ticket, TicketUse::Send, other)?)
     };
     match args.stdout {
         true => forbid(args.dir != Path::new("."), "use either a directory or --stdout, not both")?,
         false => prepare_directory(&args.dir)?,
     }
-    Ok(meeting)
+    Ok(pairing_plan)
 }
 
-impl Inbox {
+impl RecvInbox {
     /// Starts a node that receives from peers, or from this user's local nodes.
-    async fn listen(&self, cx: &mut Context) -> Result<(), Failure> {
+    async fn listen(&self, cx: &mut CommandContext) -> Result<(), Failure> {
         let args = &self.args;
         let bind = self.args.bind.unwrap_or(LOCAL);
         let (files, trees) = self.policies(true);
@@ -146,7 +149,10 @@ impl Inbox {
     }
 
     /// Returns policies that report every arrival, for a node or else for a ticket.
-    fn policies(&self, is_node: bool) -> (Watched<dyn ReceivePolicy>, Watched<dyn TreePolicy>) {
+    fn policies(
+        &self,
+        is_node: bool,
+    ) -> (PolicyWithBars<dyn ReceivePolicy>, PolicyWithBars<dyn TreePolicy>) {
         let Self { args, bars, arrived, stdout } = self;
         if let Some(stdout) = stdout {
             return (
@@ -158,36 +164,36 @@ impl Inbox {
         // printing is slower than receiving.
         let arrived = arrived.clone();
         let arrivals = Arc::clone(&bars.arrivals);
-        let report = move |arrival| {
+        let report = move |event| {
             arrivals.fetch_add(1, Ordering::Relaxed);
-            drop(arrived.blocking_send(arrival));
+            drop(arrived.blocking_send(event));
         };
         let files = report.clone();
         let trees = report;
         let files = InboxPolicy::new(&args.dir)
             .existing(args.existing.files)
             .privileged(args.privileged)
-            .on_received(move |chunk| files(Arrival::File(Box::new(chunk))));
+            .on_received(move |chunk| files(ReceiveEvent::File(Box::new(chunk))));
         let trees = TreeInbox::new(&args.dir)
             .existing(args.existing.directories)
             .fresh(args.existing.is_fresh)
             .links(args.links)
             .privileged(args.privileged)
             .delete(args.delete)
-            .on_received(move |tree| trees(Arrival::Tree(Box::new(tree))));
+            .on_received(move |tree| trees(ReceiveEvent::Tree(Box::new(tree))));
         (bars.watch(Box::new(files)), bars.watch(Box::new(trees)))
     }
 
     /// Prints what arrives, until `--count` is reached or nothing more can arrive. Cancel safe.
     async fn print_arrivals(
         &self,
-        cx: &Context,
-        arrivals: &mut mpsc::Receiver<Arrival>,
+        cx: &CommandContext,
+        arrivals: &mut mpsc::Receiver<ReceiveEvent>,
     ) -> Result<(), Failure> {
         for _ in 0..self.args.count.unwrap_or(u64::MAX) {
             match arrivals.recv().await {
-                Some(Arrival::End(outcome)) => return outcome,
-                Some(arrival) => arrival.print(cx.output),
+                Some(ReceiveEvent::End(outcome)) => return outcome,
+                Some(event) => event.print(cx.output),
                 None => break,
             }
         }
@@ -195,14 +201,14 @@ impl Inbox {
     }
 
     /// Returns the result of a command that the user has stopped.
-    fn stopped(&self, cx: &Context, holds_ticket: bool) -> Result<(), Failure> {
+    fn stopped(&self, cx: &CommandContext, holds_ticket: bool) -> Result<(), Failure> {
         let count = self.bars.count();
         if count > 0 && self.stdout.is_none() {
             let advice = "Start this command again to continue";
             cx.output.line(format_args!("unfinished transfers: {count}. {advice}"));
         }
         if holds_ticket {
-            Err(Failure::new(Kind::Stopped, "stopped before everything arrived"))
+            Err(Failure::new(FailureKind::Stopped, "stopped before everything arrived"))
         } else {
             Ok(())
         }

@@ -18,16 +18,19 @@ use serde_json::json;
 use tokio::signal::unix::SignalKind;
 
 use crate::args::{ReleaseCommand, ReleaseFollow, ReleasePut, SwitchArgs, Targeted, WaitArgs};
-use crate::context::{self, Context};
-use crate::exit::{Failure, Kind, one_line};
+use crate::context::{self, CommandContext};
+use crate::exit::{Failure, FailureKind, one_line};
 use crate::identity;
 use crate::output::log::ADVICE;
-use crate::output::progress::Bars;
-use crate::output::{Output, WithName, bytes, counted};
+use crate::output::progress::ProgressBars;
+use crate::output::{Output, WithFileName, bytes, counted};
 use crate::plan::excluded_inside;
 use crate::process::hook::Hook;
 
-pub(crate) async fn run(cx: &mut Context, args: Targeted<ReleaseCommand>) -> Result<(), Failure> {
+pub(crate) async fn run(
+    cx: &mut CommandContext,
+    args: Targeted<ReleaseCommand>,
+) -> Result<(), Failure> {
     let client = args.target.client(cx)?;
     let mut stop = Stop::listen()?;
     let output = cx.output;
@@ -56,7 +59,7 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<ReleaseCommand>) -> Res
             "stopped: `octopii release status` shows the state, and repeating the command resumes \
              the transfer"
         };
-        return Err(Failure::new(Kind::Stopped, advice));
+        return Err(Failure::new(FailureKind::Stopped, advice));
     };
     if is_service {
         client.close().await;
@@ -371,7 +374,7 @@ async fn with_bar<T>(
     name: &str,
     transfer: impl AsyncFnOnce(Releases) -> Result<T, Status>,
 ) -> Result<T, Failure> {
-    let bar = Bars::new(output).add(name);
+    let bar = ProgressBars::new(output).add(name);
     let shown = bar.clone();
     let outcome =
         transfer(releases.clone().on_progress(move |progress| shown.set_tree(&progress))).await;
@@ -381,8 +384,8 @@ async fn with_bar<T>(
 
 fn failure(status: Status) -> Failure {
     match status.code {
-        Code::NotFound => Failure::new(Kind::NoSuchKey, status.message),
-        Code::Aborted => Failure::new(Kind::ConditionFailed, status.message),
+        Code::NotFound => Failure::new(FailureKind::NoSuchKey, status.message),
+        Code::Aborted => Failure::new(FailureKind::ConditionFailed, status.message),
         _ => status.into(),
     }
 }

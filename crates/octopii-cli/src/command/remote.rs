@@ -11,14 +11,18 @@ use octopii_ssh::internal::{Delegation, REMOTE_OUTPUT};
 use tokio::io::DuplexStream;
 
 use crate::args::Remote;
-use crate::context::Context;
+use crate::context::CommandContext;
 use crate::exit::Failure;
 use crate::process::hook::Hook;
 
 /// Does the part of the source host in `send --from`.
-type SendFromHere = fn(Delegation, DuplexStream) -> BoxFuture<'static, io::Result<()>>;
+type SourceHostJob = fn(Delegation, DuplexStream) -> BoxFuture<'static, io::Result<()>>;
 
-pub(crate) async fn run(cx: &Context, args: Remote, send: SendFromHere) -> Result<(), Failure> {
+pub(crate) async fn run(
+    cx: &CommandContext,
+    args: Remote,
+    send: SourceHostJob,
+) -> Result<(), Failure> {
     if let Some(file) = &args.unlink {
         remote::remove_upload(file);
     }
@@ -32,7 +36,7 @@ pub(crate) async fn run(cx: &Context, args: Remote, send: SendFromHere) -> Resul
 }
 
 struct HostJobs {
-    send: SendFromHere,
+    send: SourceHostJob,
 }
 
 impl Jobs for HostJobs {

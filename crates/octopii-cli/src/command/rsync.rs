@@ -5,18 +5,18 @@ use std::ffi::OsString;
 use octopii_rsync::internal::{self as rsync, Ending, Streams};
 
 use crate::args::help;
-use crate::context::Context;
+use crate::context::CommandContext;
 use crate::exit::{Failure, forbid};
 use crate::output::log::{LAST_WAIT, STDERR};
-use crate::output::progress::Bars;
+use crate::output::progress::ProgressBars;
 use crate::output::{write, write_error};
 
-pub(crate) async fn run(cx: &Context, words: Vec<OsString>) -> Result<(), Failure> {
+pub(crate) async fn run(cx: &CommandContext, words: Vec<OsString>) -> Result<(), Failure> {
     forbid(cx.output.is_json(), "rsync has no --json: use --out-format")?;
 
     // The output is that of rsync. A bar leaves nothing behind, and explains a slow first run.
-    let ssh_events = cx.output.ssh_events_with_bars(Bars::new(cx.output.quiet(false)));
-    let text = match rsync::run(&cx.runtime, &words, &OwnStreams, ssh_events).await {
+    let ssh_events = cx.output.ssh_events_with_bars(ProgressBars::new(cx.output.quiet(false)));
+    let text = match rsync::run(&cx.runtime, &words, &StandardStreams, ssh_events).await {
         Ending::Code(code) => return Failure::reported(code),
         Ending::Help => help::of_own_parser("rsync", &rsync::usage()),
         Ending::Version => rsync::version(env!("OCTOPII_VERSION")),
@@ -25,9 +25,9 @@ pub(crate) async fn run(cx: &Context, words: Vec<OsString>) -> Result<(), Failur
     Ok(())
 }
 
-struct OwnStreams;
+struct StandardStreams;
 
-impl Streams for OwnStreams {
+impl Streams for StandardStreams {
     fn write_stdout(&self, bytes: &[u8]) {
         write(bytes);
     }

@@ -17,30 +17,36 @@ mod watch;
 use futures_util::FutureExt;
 use octopii_ssh::internal::Stop;
 
-use self::ledger::Resumption;
-use crate::context::Context;
+use self::ledger::SourceHostResumption;
+use crate::context::CommandContext;
 use crate::delivery::{Delivery, Route};
 use crate::exit::Failure;
 use crate::plan::{Plan, Push, surprises};
 
-pub(crate) async fn run(cx: &mut Context, mut plan: Plan<Push>) -> Result<(), Failure> {
+pub(crate) async fn run(cx: &mut CommandContext, mut plan: Plan<Push>) -> Result<(), Failure> {
     surprises::warn_of_idle_events(cx.output);
     let mut delivery = match plan.content.is_to_all {
         true => to_all::open(cx, &mut plan).boxed_local().await?,
         false => plan.route.start(cx, Stop::listen()?).await?,
     };
-    if let (Route::Ticket(meeting), Some(pairing)) = (&plan.route, &delivery.pairing) {
-        return paired::send(pairing, &mut delivery.stop, cx.output, &plan, meeting.serves_many())
-            .await;
+    if let (Route::Ticket(pairing_plan), Some(pairing)) = (&plan.route, &delivery.pairing) {
+        return paired::send(
+            pairing,
+            &mut delivery.stop,
+            cx.output,
+            &plan,
+            pairing_plan.serves_many(),
+        )
+        .await;
     }
-    deliver(delivery, &plan, Resumption::default()).await
+    deliver(delivery, &plan, SourceHostResumption::default()).await
 }
 
 /// Runs a plan on a route whose logins may still be in progress, and closes the route.
 async fn deliver(
     mut delivery: Delivery,
     plan: &Plan<Push>,
-    resumption: Resumption<'_>,
+    resumption: SourceHostResumption<'_>,
 ) -> Result<(), Failure> {
     let outcome = match plan.content.release {
         Some(options) => {

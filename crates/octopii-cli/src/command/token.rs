@@ -4,11 +4,14 @@ use octopii::identity::{TokenRequest, TokenState};
 use serde_json::json;
 
 use crate::args::{Targeted, TokenCommand};
-use crate::context::Context;
+use crate::context::CommandContext;
 use crate::exit::Failure;
 use crate::output::{CommandLine, relative_time, unix_seconds, with_rights};
 
-pub(crate) async fn run(cx: &mut Context, args: Targeted<TokenCommand>) -> Result<(), Failure> {
+pub(crate) async fn run(
+    cx: &mut CommandContext,
+    args: Targeted<TokenCommand>,
+) -> Result<(), Failure> {
     let client = args.target.client(cx)?;
     let output = cx.output;
     match args.command {

@@ -17,12 +17,12 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::args::Up;
-use crate::context::Context;
+use crate::context::CommandContext;
 use crate::exit::Failure;
 use crate::local_cluster::{LocalCluster, START_TIMEOUT};
-use crate::output::{CommandLine, Output, WithName, unix_seconds};
+use crate::output::{CommandLine, Output, WithFileName, unix_seconds};
 
-pub(crate) async fn run(cx: &mut Context, args: Up) -> Result<(), Failure> {
+pub(crate) async fn run(cx: &mut CommandContext, args: Up) -> Result<(), Failure> {
     let mut stop = Stop::listen()?;
     if args.base_port > u16::MAX - 2 {
         return Err(Failure::failed(

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use crate::args::{WalCommand, WalDump};
 use crate::exit::{Failure, one_line};
-use crate::output::{CommandLine, Output, WithName, bytes, counted, display_name};
+use crate::output::{CommandLine, Output, WithFileName, bytes, counted, display_name};
 
 /// Maximum number of characters of an entry in text output.
 const MAX_SHOWN: usize = 60;

@@ -16,14 +16,14 @@ use serde_json::{Value, json};
 use crate::compat;
 use crate::exit::{Failure, one_line};
 use crate::output::log::ADVICE;
-use crate::output::progress::Tally;
-use crate::output::{Output, WithName, bytes, counted};
+use crate::output::progress::ByteCounts;
+use crate::output::{Output, WithFileName, bytes, counted};
 
 /// Maximum number of failed entries in text output. `--json` prints more.
 const MAX_SHOWN: usize = 20;
 
 /// Prints the result of a peer for one file or directory of `send`.
-pub(crate) struct Printer<'a> {
+pub(crate) struct ResultPrinter<'a> {
     pub(crate) output: Output,
     pub(crate) node: &'a OctopiiNode,
     /// `None` if no transfer has begun.
@@ -37,8 +37,13 @@ pub(crate) struct Printer<'a> {
     pub(crate) duration: Duration,
 }
 
-impl Printer<'_> {
-    pub(crate) fn file(&self, peer: &str, result: &Result<Receipt, TransferError>, tally: Tally) {
+impl ResultPrinter<'_> {
+    pub(crate) fn file(
+        &self,
+        peer: &str,
+        result: &Result<Receipt, TransferError>,
+        tally: ByteCounts,
+    ) {
         let resumed = tally.resumed;
         let bulk = self.report_bulk(peer);
         // A wildcard can have many results.
@@ -74,10 +79,10 @@ impl Printer<'_> {
         &self,
         peer: &str,
         result: &Result<Receipt, TransferError>,
-        tally: Tally,
+        tally: ByteCounts,
         bulk: u64,
     ) -> Value {
-        let Tally { resumed, resent, verified, .. } = tally;
+        let ByteCounts { resumed, resent, verified, .. } = tally;
         let receipt = result.as_ref().ok();
         let mut object = compat::sent_file(json!({
             "peer": peer,

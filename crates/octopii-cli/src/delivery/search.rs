@@ -16,7 +16,7 @@ const MAX_MATCHES: usize = 100_000;
 const MAX_LINKS: usize = 10;
 
 /// The search for the matches of one path.
-pub(crate) struct Search<'a> {
+pub(crate) struct WildcardSearch<'a> {
     node: &'a OctopiiNode,
     peer: &'a Address,
     /// The matches of the current part of the path. Their names are whole paths.
@@ -27,7 +27,7 @@ pub(crate) struct Search<'a> {
     links: Vec<String>,
 }
 
-impl<'a> Search<'a> {
+impl<'a> WildcardSearch<'a> {
     pub(crate) fn new(node: &'a OctopiiNode, peer: &'a Address) -> Self {
         Self { node, peer, found: Vec::new(), unreadable: Vec::new(), links: Vec::new() }
     }

@@ -31,22 +31,22 @@ const SHELLS: [&str; 2] = ["bash", "/bin/sh"];
 
 /// Origin of a stream.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Producer {
+pub(crate) enum StreamProducer {
     Stdin,
     Command { shell: &'static str, has_pipefail: bool, script: OsString },
 }
 
 /// Bytes of a producer. The stream ends only if the producer has succeeded and no signal has
 /// arrived.
-pub(crate) struct Stream {
+pub(crate) struct ProducerStream {
     /// `None` after their end.
     bytes: Option<Pin<Box<dyn AsyncRead + Send>>>,
-    outcome: Outcome,
+    outcome: ProducerExit,
 }
 
-type Outcome = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
+type ProducerExit = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
 
-impl Producer {
+impl StreamProducer {
     /// Returns `None` if the command sends files.
     pub(crate) fn of(exec: Option<&OsStr>, is_stdin: bool) -> Result<Option<Self>, Failure> {
         match exec {
@@ -79,12 +79,12 @@ impl Producer {
     }
 
     /// Starts the command, if there is one. Dropping the stream ends it.
-    pub(crate) fn start(self) -> Result<Stream, Failure> {
+    pub(crate) fn start(self) -> Result<ProducerStream, Failure> {
         let stop = Stop::listen()?;
-        let (bytes, ended): (Pin<Box<dyn AsyncRead + Send>>, Outcome) = match self {
+        let (bytes, ended): (Pin<Box<dyn AsyncRead + Send>>, ProducerExit) = match self {
             Self::Stdin => (Box::pin(tokio::io::stdin()), Box::pin(ready(Ok(())))),
             Self::Command { shell, has_pipefail, script } => {
-                let started = Shell::spawn(shell, has_pipefail, &script);
+                let started = ShellProcess::spawn(shell, has_pipefail, &script);
                 let (shell, output) =
                     started.map_err(|e| Failure::failed(format!("cannot run {shell}: {e}")))?;
                 (Box::pin(output), Box::pin(shell.wait()))
@@ -99,11 +99,11 @@ impl Producer {
                 () = tokio::time::sleep(SIGNAL_DELAY) => outcome,
             }
         };
-        Ok(Stream { bytes: Some(bytes), outcome: Box::pin(outcome) })
+        Ok(ProducerStream { bytes: Some(bytes), outcome: Box::pin(outcome) })
     }
 }
 
-impl AsyncRead for Stream {
+impl AsyncRead for ProducerStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -127,9 +127,9 @@ impl AsyncRead for Stream {
 ///
 /// It stays in the process group of this command, so that its programs can ask for passwords on the
 /// terminal.
-struct Shell(Child);
+struct ShellProcess(Child);
 
-impl Shell {
+impl ShellProcess {
     fn spawn(
         shell: &str,
         has_pipefail: bool,
@@ -163,7 +163,7 @@ impl Shell {
     }
 }
 
-impl Drop for Shell {
+impl Drop for ShellProcess {
     fn drop(&mut self) {
         if !matches!(self.0.try_wait(), Ok(None)) {
             return;
@@ -194,9 +194,9 @@ mod tests {
     fn pipelines_need_a_shell_with_pipefail() {
         // `false` stands for a shell that refuses the option.
         let shells = ["no-such-shell", "false"];
-        let refusal = Producer::command("false | gzip".as_ref(), &shells).unwrap_err();
+        let refusal = StreamProducer::command("false | gzip".as_ref(), &shells).unwrap_err();
         assert!(refusal.to_string().contains("install bash"), "{refusal}");
-        let plain = Producer::command("cat dump".as_ref(), &shells).unwrap();
-        assert!(matches!(plain, Producer::Command { has_pipefail: false, .. }), "{plain:?}");
+        let plain = StreamProducer::command("cat dump".as_ref(), &shells).unwrap();
+        assert!(matches!(plain, StreamProducer::Command { has_pipefail: false, .. }), "{plain:?}");
     }
 }

@@ -48,10 +48,12 @@ const MAX_WAITING: usize = 1 << 20;
 pub(crate) const LAST_WAIT: Duration = Duration::from_secs(5);
 
 /// Logs, progress and errors.
-pub(crate) static STDERR: Log = Log::new(|| io::stderr().as_fd().try_clone_to_owned());
+pub(crate) static STDERR: NonBlockingLog =
+    NonBlockingLog::new(|| io::stderr().as_fd().try_clone_to_owned());
 
 /// Events of a service.
-pub(crate) static STDOUT: Log = Log::new(|| io::stdout().as_fd().try_clone_to_owned());
+pub(crate) static STDOUT: NonBlockingLog =
+    NonBlockingLog::new(|| io::stdout().as_fd().try_clone_to_owned());
 
 /// Sends the messages of the library to [`STDERR`]. `OCTOPII_LOG` overrides the `default` filter.
 ///
@@ -61,7 +63,7 @@ pub(crate) fn init(default: &str, is_transfer: bool) {
     let counts_warnings = is_transfer && std::env::var_os("OCTOPII_LOG").is_none();
     let filter = EnvFilter::try_from_env("OCTOPII_LOG").unwrap_or_else(|_| EnvFilter::new(default));
     let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| &STDERR);
-    subscriber.log_internal_errors(false).event_format(Lines { counts_warnings }).init();
+    subscriber.log_internal_errors(false).event_format(LogFormatter { counts_warnings }).init();
 }
 
 /// Prints how often warnings were repeated, at the end of the command.
@@ -73,11 +75,11 @@ pub(crate) fn print_repeated() {
 }
 
 /// Formats [`ADVICE`] as a plain line, and everything else with time and level.
-struct Lines {
+struct LogFormatter {
     counts_warnings: bool,
 }
 
-impl<S: Subscriber + for<'a> LookupSpan<'a>> FormatEvent<S, DefaultFields> for Lines {
+impl<S: Subscriber + for<'a> LookupSpan<'a>> FormatEvent<S, DefaultFields> for LogFormatter {
     fn format_event(
         &self,
         cx: &FmtContext<'_, S, DefaultFields>,
@@ -109,15 +111,15 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> FormatEvent<S, DefaultFields> for L
 }
 
 /// A queue in front of a stream. Its own thread writes to the stream.
-pub(crate) struct Log {
+pub(crate) struct NonBlockingLog {
     /// Returns a copy of the descriptor. A write that blocks then does not hold the lock of the
     /// standard library.
     open: fn() -> io::Result<OwnedFd>,
-    queue: Mutex<Queue>,
+    queue: Mutex<LogQueue>,
     changed: Condvar,
 }
 
-struct Queue {
+struct LogQueue {
     waiting: Vec<u8>,
     dropped: u64,
     has_thread: bool,
@@ -125,9 +127,10 @@ struct Queue {
     busy_since: Option<Instant>,
 }
 
-impl Log {
+impl NonBlockingLog {
     const fn new(open: fn() -> io::Result<OwnedFd>) -> Self {
-        let queue = Queue { waiting: Vec::new(), dropped: 0, has_thread: false, busy_since: None };
+        let queue =
+            LogQueue { waiting: Vec::new(), dropped: 0, has_thread: false, busy_since: None };
         Self { open, queue: Mutex::new(queue), changed: Condvar::new() }
     }
 
@@ -202,7 +205,7 @@ impl Log {
 }
 
 /// Each write is one event of the library. Its fields can come from peers.
-impl Write for &'static Log {
+impl Write for &'static NonBlockingLog {
     fn write(&mut self, text: &[u8]) -> io::Result<usize> {
         self.line(display_text(text.strip_suffix(b"\n").unwrap_or(text)));
         Ok(text.len())

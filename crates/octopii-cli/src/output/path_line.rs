@@ -16,16 +16,16 @@ use super::{Output, relay};
 const LATE_MOVE_DELAY: Duration = Duration::from_millis(500);
 
 /// Only a command with one host begins before its path is chosen.
-static STATE: Mutex<State> = Mutex::new(State { held: None, has_named_ssh: false });
+static STATE: Mutex<PathLineState> = Mutex::new(PathLineState { held: None, has_named_ssh: false });
 
-struct State {
+struct PathLineState {
     /// Is printed before the next result.
-    held: Option<Line>,
+    held: Option<NetworkPathLine>,
     /// Whether a result has forced the line out before the choice.
     has_named_ssh: bool,
 }
 
-struct Line {
+struct NetworkPathLine {
     output: Output,
     host: String,
     route: Route,
@@ -35,8 +35,8 @@ struct Line {
 
 /// Notes that the job has begun in the ssh connection.
 pub(super) fn hold(output: Output, host: String) {
-    let held = Some(Line { output, host, route: Route::Ssh, is_move: false });
-    *STATE.lock() = State { held, has_named_ssh: false };
+    let held = Some(NetworkPathLine { output, host, route: Route::Ssh, is_move: false });
+    *STATE.lock() = PathLineState { held, has_named_ssh: false };
 }
 
 /// Prints the line that was held back, because a result follows.
@@ -54,7 +54,7 @@ pub(super) fn print(output: Output, host: String, route: Route) {
     let mut state = STATE.lock();
     state.held = None;
     let is_move = std::mem::take(&mut state.has_named_ssh);
-    let line = Line { output, host, route, is_move };
+    let line = NetworkPathLine { output, host, route, is_move };
 
     match route {
         Route::Ssh if is_move => {}
@@ -94,7 +94,7 @@ pub(super) fn close() {
     }
 }
 
-impl Line {
+impl NetworkPathLine {
     fn print(self) {
         let Self { output, host, route, is_move } = self;
         let via = match route {

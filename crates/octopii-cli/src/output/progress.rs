@@ -2,7 +2,7 @@
 
 mod events;
 pub(crate) mod mirror;
-mod pace;
+mod rate_estimator;
 mod terminal;
 
 use std::collections::BTreeMap;
@@ -18,9 +18,9 @@ use indicatif::{
 use octopii::transfer::{Phase, Progress, TransferPlan, TreeProgress, display_path};
 use parking_lot::Mutex;
 
-use self::events::Events;
-use self::pace::Pace;
-use self::terminal::Terminal;
+use self::events::ProgressEventPrinter;
+use self::rate_estimator::RateEstimator;
+use self::terminal::QueuedTerminal;
 use crate::exit::one_line;
 use crate::output::{Output, bytes, relay, screen};
 
@@ -30,18 +30,19 @@ const FILE_WEIGHT: u64 = 64 << 10;
 
 /// Progress bars, each above a line for its files. Hidden unless standard error is a terminal. They
 /// fit 60 columns.
-pub(crate) struct Bars(Arc<MultiProgress>);
+pub(crate) struct ProgressBars(Arc<MultiProgress>);
 
-impl Bars {
+impl ProgressBars {
     pub(crate) fn new(output: Output) -> Self {
-        let has_terminal = relay::get().is_none() && Terminal::is_capable();
+        let has_terminal = relay::get().is_none() && QueuedTerminal::is_capable();
         if !output.interactive() || !has_terminal {
             return Self(Arc::new(MultiProgress::with_draw_target(ProgressDrawTarget::hidden())));
         }
 
         // Transfers and uploads run at the same time, and must not draw over each other.
         static ON_TERMINAL: LazyLock<Arc<MultiProgress>> = LazyLock::new(|| {
-            let target = ProgressDrawTarget::term_like_with_hz(Box::new(Terminal::default()), 20);
+            let target =
+                ProgressDrawTarget::term_like_with_hz(Box::new(QueuedTerminal::default()), 20);
             Arc::new(MultiProgress::with_draw_target(target))
         });
         Self(Arc::clone(&ON_TERMINAL))
@@ -66,11 +67,11 @@ impl Bars {
         if !self.0.is_hidden() {
             screen::show(&self.0);
         }
-        let files = Files {
+        let files = FileProgress {
             counts: String::new(),
             current: String::new(),
-            bytes: Pace::starting_at(0),
-            work: Pace::starting_at(0),
+            bytes: RateEstimator::starting_at(0),
+            work: RateEstimator::starting_at(0),
         };
         Bar { bar, text, files: Arc::new(Mutex::new(files)), _all: Arc::clone(&self.0) }
     }
@@ -97,18 +98,18 @@ fn shorten(path: &str, room: usize) -> String {
 pub(crate) struct Bar {
     bar: ProgressBar,
     text: Arc<Mutex<String>>,
-    files: Arc<Mutex<Files>>,
+    files: Arc<Mutex<FileProgress>>,
     /// Keeps the bars known to [`screen`].
     _all: Arc<MultiProgress>,
 }
 
 /// What a bar knows about its files.
-struct Files {
+struct FileProgress {
     counts: String,
     current: String,
-    bytes: Pace,
+    bytes: RateEstimator,
     /// The bytes plus the weights of the files.
-    work: Pace,
+    work: RateEstimator,
 }
 
 impl Bar {
@@ -194,11 +195,11 @@ impl Bar {
         self.show_files(&files);
     }
 
-    fn show_files(&self, files: &Files) {
+    fn show_files(&self, files: &FileProgress) {
         if self.bar.is_hidden() {
             return;
         }
-        let (columns, _) = Terminal::size();
+        let (columns, _) = QueuedTerminal::size();
         let room = usize::from(columns).saturating_sub(files.counts.len() + 2);
         screen::draw(|| {
             self.bar.set_message(format!("{}{}", files.counts, shorten(&files.current, room)));
@@ -211,13 +212,13 @@ pub(crate) struct TransferBars {
     bars: BTreeMap<SocketAddr, Bar>,
     /// Whether the user sees them, on this machine or on another one.
     is_seen: bool,
-    tallies: Arc<Mutex<BTreeMap<SocketAddr, Tally>>>,
-    events: Option<Arc<Events>>,
+    tallies: Arc<Mutex<BTreeMap<SocketAddr, ByteCounts>>>,
+    events: Option<Arc<ProgressEventPrinter>>,
 }
 
 /// Resumed and repeated bytes of one peer.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Tally {
+pub(crate) struct ByteCounts {
     /// Bytes that the peer already had when the transfer started.
     pub(crate) resumed: u64,
     /// Bytes that were sent again after a lost connection.
@@ -228,7 +229,7 @@ pub(crate) struct Tally {
     sent: u64,
 }
 
-impl Tally {
+impl ByteCounts {
     fn update(&mut self, now: &Progress) {
         // A lower value means that a new attempt has started.
         if now.sent < self.sent {
@@ -242,7 +243,7 @@ impl Tally {
 impl TransferBars {
     /// Creates a bar with a label for each peer.
     pub(crate) fn new(output: Output, peers: &[(String, SocketAddr)]) -> Self {
-        let all = Bars::new(output);
+        let all = ProgressBars::new(output);
         let bars: Vec<_> = peers.iter().map(|(label, addr)| (*addr, all.add(label))).collect();
         let is_relayed = output.interactive() && relay::get().is_some();
         if is_relayed {
@@ -261,8 +262,9 @@ impl TransferBars {
         source: &Path,
         peers: &[(String, SocketAddr)],
     ) -> Self {
-        self.events =
-            output.has_progress_events.then(|| Arc::new(Events::new(output, source, peers)));
+        self.events = output
+            .has_progress_events
+            .then(|| Arc::new(ProgressEventPrinter::new(output, source, peers)));
         self
     }
 
@@ -298,7 +300,7 @@ impl TransferBars {
                 // Only the first value counts: later ones include bytes that this command has sent.
                 let first = || {
                     is_first = true;
-                    Tally { resumed: progress.resumed, ..Tally::default() }
+                    ByteCounts { resumed: progress.resumed, ..ByteCounts::default() }
                 };
                 tallies.lock().entry(progress.peer).or_insert_with(first).update(&progress);
             }
@@ -328,7 +330,7 @@ impl TransferBars {
     }
 
     /// Returns the counters of a peer, or zeroes if nothing was sent to it.
-    pub(crate) fn tally(&self, peer: SocketAddr) -> Tally {
+    pub(crate) fn tally(&self, peer: SocketAddr) -> ByteCounts {
         self.tallies.lock().get(&peer).copied().unwrap_or_default()
     }
 
@@ -359,9 +361,9 @@ mod tests {
 
     /// A terminal that records everything.
     #[derive(Debug, Clone)]
-    struct Screen(u16, Arc<Mutex<Vec<String>>>);
+    struct RecordingTerminal(u16, Arc<Mutex<Vec<String>>>);
 
-    impl TermLike for Screen {
+    impl TermLike for RecordingTerminal {
         fn width(&self) -> u16 {
             self.0
         }
@@ -401,10 +403,11 @@ mod tests {
     }
 
     /// Returns the last lines that `draw` shows on a terminal of this width.
-    fn screen(width: u16, draw: impl FnOnce(&Bars)) -> String {
+    fn screen(width: u16, draw: impl FnOnce(&ProgressBars)) -> String {
         let lines = Arc::default();
-        let target = ProgressDrawTarget::term_like(Box::new(Screen(width, Arc::clone(&lines))));
-        draw(&Bars(Arc::new(MultiProgress::with_draw_target(target))));
+        let target =
+            ProgressDrawTarget::term_like(Box::new(RecordingTerminal(width, Arc::clone(&lines))));
+        draw(&ProgressBars(Arc::new(MultiProgress::with_draw_target(target))));
         let lines = lines.lock();
         lines.iter().rev().find(|line| line.contains('[')).cloned().unwrap_or_default()
     }
@@ -459,8 +462,9 @@ mod tests {
 
     #[test]
     fn resumed_bytes_do_not_count_for_the_rate() {
-        let bar = Bars(Arc::new(MultiProgress::with_draw_target(ProgressDrawTarget::hidden())))
-            .add("peer");
+        let bar =
+            ProgressBars(Arc::new(MultiProgress::with_draw_target(ProgressDrawTarget::hidden())))
+                .add("peer");
         bar.set(0, 10 << 30, "connecting");
         bar.start_at(9 << 30);
         std::thread::sleep(Duration::from_millis(50));

@@ -5,18 +5,18 @@ use std::sync::OnceLock;
 
 use serde::{Deserialize, Serialize};
 
-static RELAY: OnceLock<Relay> = OnceLock::new();
+static RELAY: OnceLock<OutputRelay> = OnceLock::new();
 
 /// Replaces standard output and the terminal.
-pub(crate) struct Relay {
+pub(crate) struct OutputRelay {
     /// The name of this host, as the user has typed it.
     pub(crate) host: String,
     pub(crate) screen: UserScreen,
-    pub(crate) sink: Box<dyn Sink>,
+    pub(crate) sink: Box<dyn RelaySink>,
 }
 
 /// The way to the user's machine.
-pub(crate) trait Sink: Send + Sync {
+pub(crate) trait RelaySink: Send + Sync {
     /// Blocks while the user's machine is behind, as a write to standard output does.
     fn print(&self, printed: Printed);
 
@@ -43,10 +43,10 @@ pub(crate) struct UserScreen {
 }
 
 /// Passes all further results of this process to the `relay`.
-pub(crate) fn install(relay: Relay) {
+pub(crate) fn install(relay: OutputRelay) {
     RELAY.get_or_init(|| relay);
 }
 
-pub(super) fn get() -> Option<&'static Relay> {
+pub(super) fn get() -> Option<&'static OutputRelay> {
     RELAY.get()
 }

@@ -9,30 +9,30 @@ use parking_lot::Mutex;
 use serde_json::json;
 
 use super::log::{HAS_LOGIN, STDERR};
-use super::progress::{Bar, Bars};
+use super::progress::{Bar, ProgressBars};
 use super::warnings::WARNINGS;
 use super::{Output, bytes, path_line};
 
 /// The progress bars of the running uploads.
-struct Uploads {
-    bars: Bars,
+struct ProgramUploadBars {
+    bars: ProgressBars,
     by_login: Mutex<BTreeMap<String, Bar>>,
 }
 
 impl Output {
     /// Returns the callback that prints the events of a session.
     pub(crate) fn ssh_events(self) -> Events {
-        self.ssh_events_with_bars(Bars::new(self))
+        self.ssh_events_with_bars(ProgressBars::new(self))
     }
 
     /// Like [`ssh_events`](Self::ssh_events), but shows uploads on these bars.
-    pub(crate) fn ssh_events_with_bars(self, bars: Bars) -> Events {
-        let uploads = Uploads { bars, by_login: Mutex::default() };
+    pub(crate) fn ssh_events_with_bars(self, bars: ProgressBars) -> Events {
+        let uploads = ProgramUploadBars { bars, by_login: Mutex::default() };
         Arc::new(move |event| print(self, &uploads, event))
     }
 }
 
-fn print(output: Output, uploads: &Uploads, event: Event<'_>) {
+fn print(output: Output, uploads: &ProgramUploadBars, event: Event<'_>) {
     match event {
         Event::LoggingIn => HAS_LOGIN.store(true, Ordering::Relaxed),
         Event::Asking => super::screen::pause(),
@@ -79,7 +79,7 @@ fn print_upload(output: Output, login: &str, binary: Measured, size: u64) {
     );
 }
 
-impl Uploads {
+impl ProgramUploadBars {
     fn show(&self, login: &str, sent: u64, size: u64) {
         let mut by_login = self.by_login.lock();
         let bar = by_login.entry(login.to_owned()).or_insert_with(|| self.bars.add(login));

@@ -17,23 +17,23 @@ const MAX_DETAILS: usize = 20;
 /// Time after which a warning is printed again. `recv` and `--watch` can run for months.
 const REMINDER: Duration = Duration::from_secs(60);
 
-pub(crate) static WARNINGS: Mutex<Warnings> =
-    Mutex::new(Warnings { hosts: BTreeMap::new(), seen: BTreeMap::new() });
+pub(crate) static WARNINGS: Mutex<WarningAggregator> =
+    Mutex::new(WarningAggregator { hosts: BTreeMap::new(), seen: BTreeMap::new() });
 
-pub(crate) struct Warnings {
+pub(crate) struct WarningAggregator {
     /// The names of ssh hosts, by the addresses under which the library logs them.
     hosts: BTreeMap<String, String>,
-    seen: BTreeMap<String, Repeats>,
+    seen: BTreeMap<String, RepeatedWarning>,
 }
 
-struct Repeats {
+struct RepeatedWarning {
     printed_at: Instant,
     count: u64,
     /// The details of the first ones.
     details: Vec<String>,
 }
 
-impl Warnings {
+impl WarningAggregator {
     pub(crate) fn name_host(&mut self, addr: SocketAddr, name: String) {
         self.hosts.insert(addr.to_string(), name);
     }
@@ -65,7 +65,7 @@ impl Warnings {
         if self.seen.len() < MAX_COUNTED {
             self.seen.insert(
                 text.clone(),
-                Repeats { printed_at: Instant::now(), count: 0, details: Vec::new() },
+                RepeatedWarning { printed_at: Instant::now(), count: 0, details: Vec::new() },
             );
         }
         Some(if details.is_empty() { text } else { format!("{text} ({})", details.join(", ")) })
@@ -80,7 +80,7 @@ impl Warnings {
     }
 }
 
-impl Repeats {
+impl RepeatedWarning {
     fn describe(&self) -> Option<String> {
         let times = match self.count {
             0 => return None,

@@ -22,7 +22,7 @@ use octopii::transfer::{Exclude, display_path};
 use octopii_rsync::internal::{SAVE_AS_UTF8, is_utf16};
 use octopii_ssh::internal::paths::warn_of_foreign_links;
 
-pub(crate) use self::anchor::{Entries, MAX_READ, local_entries};
+pub(crate) use self::anchor::{DirectoryEntries, MAX_READ, local_entries};
 use crate::args::PatternArg;
 use crate::exit::Failure;
 use crate::files::read_limited;
@@ -40,7 +40,7 @@ const OTHERS: [&str; 2] = ["/*", "*.*"];
 /// All patterns of the command: those in the order of git, and those for the rest that no
 /// `--include` matches.
 #[derive(Debug, Default)]
-pub(super) struct Patterns {
+pub(super) struct FilterPatterns {
     all: Exclude,
     /// For each line of `all`, the directory of its `.gitignore`.
     bases: Vec<Option<PathBuf>>,
@@ -53,13 +53,13 @@ pub(super) struct Patterns {
 
 /// What a path of the command line leads to.
 #[derive(Clone, Copy)]
-pub(super) struct Shape {
+pub(super) struct PathKind {
     pub(super) is_file: bool,
     pub(super) is_dir: bool,
 }
 
 /// A pattern with its place on the command line.
-struct Line {
+struct PatternLine {
     text: String,
     is_include: bool,
     is_from_file: bool,
@@ -68,7 +68,7 @@ struct Line {
     base: Option<PathBuf>,
 }
 
-impl Patterns {
+impl FilterPatterns {
     /// Reads and checks the patterns. Those of `--exclude` override those of files.
     pub(super) fn read(args: &[PatternArg]) -> Result<Self, Failure> {
         let mut lines = Vec::new();
@@ -84,7 +84,7 @@ impl Patterns {
         );
         let mut patterns = Self::default();
         if lines.iter().any(|line| line.is_include) {
-            let is_rest = |line: &mut Line| {
+            let is_rest = |line: &mut PatternLine| {
                 !line.is_include
                     && line.base.is_none()
                     && EVERYTHING.iter().chain(&OTHERS).any(|rest| *rest == line.text.trim())
@@ -102,7 +102,7 @@ impl Patterns {
         // In the order of git, earlier groups come last.
         for group in lines.chunk_by_mut(|a, b| a.is_include == b.is_include).rev() {
             group.sort_by_key(|line| !line.is_from_file);
-            for Line { text, is_include, origin, base, .. } in group {
+            for PatternLine { text, is_include, origin, base, .. } in group {
                 let added = if *is_include {
                     patterns.include(text)
                 } else {
@@ -111,7 +111,7 @@ impl Patterns {
                 added.map_err(|why| Failure::failed(format!("{origin}: {why}")))?;
             }
         }
-        for Line { text, origin, .. } in lines.iter().filter(|line| line.is_include) {
+        for PatternLine { text, origin, .. } in lines.iter().filter(|line| line.is_include) {
             if patterns.all.matches(Path::new(text.trim()), text.trim().ends_with('/')) {
                 tracing::warn!(
                     target: ADVICE,
@@ -159,7 +159,7 @@ impl Patterns {
     /// Returns whether a path of the command line is left out. If it is the only one and ends with
     /// a slash, the patterns apply only to its content.
     pub(super) fn excludes(&self, path: &Path, is_alone: bool) -> bool {
-        let shape = Shape { is_file: path.is_file(), is_dir: path.is_dir() };
+        let shape = PathKind { is_file: path.is_file(), is_dir: path.is_dir() };
         if !self.has_gitignore || is_alone && names_content(path) {
             return self.excludes_remote(path, shape, is_alone);
         }
@@ -182,7 +182,7 @@ impl Patterns {
 
     /// Like [`excludes`](Self::excludes), for a path of a host. The lines of a `.gitignore` count
     /// like all others.
-    pub(super) fn excludes_remote(&self, path: &Path, shape: Shape, is_alone: bool) -> bool {
+    pub(super) fn excludes_remote(&self, path: &Path, shape: PathKind, is_alone: bool) -> bool {
         if is_alone && names_content(path) {
             return false;
         }
@@ -270,7 +270,7 @@ impl Patterns {
         &self,
         dir: &Path,
         is_alone: bool,
-        list: &impl AsyncFn(&Path) -> Entries,
+        list: &impl AsyncFn(&Path) -> DirectoryEntries,
         remedy: &str,
     ) {
         for ((_, pattern), _) in self.lines().filter(|(_, base)| base.is_none()) {
@@ -312,7 +312,7 @@ impl Patterns {
 }
 
 /// Matches a path of the command line. `all` has the `own` patterns, and those for the rest.
-fn is_left_out(path: &Path, shape: Shape, own: &Exclude, all: &Exclude) -> bool {
+fn is_left_out(path: &Path, shape: PathKind, own: &Exclude, all: &Exclude) -> bool {
     let spellings = spellings(path);
     // A directory can contain included files.
     let is_rest = shape.is_file && spellings.iter().all(|spelling| all.matches(spelling, false));
@@ -328,9 +328,9 @@ pub(super) fn names_content(path: &Path) -> bool {
 /// exclude, as in rsync.
 fn lines_of(
     &PatternArg { is_include, ref text, ref file }: &PatternArg,
-) -> Result<Vec<Line>, Failure> {
+) -> Result<Vec<PatternLine>, Failure> {
     let option = if is_include { "--include" } else { "--exclude" };
-    let typed = |text: &str| Line {
+    let typed = |text: &str| PatternLine {
         text: text.to_owned(),
         is_include,
         is_from_file: false,
@@ -357,7 +357,7 @@ fn lines_of(
                 _ => (line, is_include),
             };
             let origin = format!("{file}: line {number}");
-            lines.push(Line {
+            lines.push(PatternLine {
                 text: text.to_owned(),
                 is_include,
                 is_from_file: true,
@@ -389,7 +389,7 @@ fn second_readings<'a>(pattern: &'a str, dir: &Path, is_alone: bool) -> Vec<(&'a
 /// Returns an entry that `{head}/{rest}` matches only if `head` is the name of the directory,
 /// although it can also be a directory inside.
 async fn ambiguity(
-    list: &impl AsyncFn(&Path) -> Entries,
+    list: &impl AsyncFn(&Path) -> DirectoryEntries,
     head: &str,
     rest: &str,
 ) -> Option<PathBuf> {
@@ -448,8 +448,8 @@ fn read_text(path: &Path) -> Result<String, String> {
 mod tests {
     use super::*;
 
-    fn patterns(lines: &[&str]) -> Patterns {
-        let mut patterns = Patterns::default();
+    fn patterns(lines: &[&str]) -> FilterPatterns {
+        let mut patterns = FilterPatterns::default();
         lines.iter().for_each(|line| patterns.add(line, None).unwrap());
         patterns
     }
@@ -533,9 +533,12 @@ mod tests {
             };
             assert!(git(&["init", "-q"]).unwrap().status.success());
             let file = Some(shop.join(".gitignore"));
-            let patterns =
-                Patterns::read(&[PatternArg { is_include: false, text: String::new(), file }])
-                    .unwrap();
+            let patterns = FilterPatterns::read(&[PatternArg {
+                is_include: false,
+                text: String::new(),
+                file,
+            }])
+            .unwrap();
             for name in FILES {
                 let is_ignored = git(&["check-ignore", "-q", name]).unwrap().status.success();
                 let (file, top) = (shop.join(name), shop.join(name.split('/').next().unwrap()));

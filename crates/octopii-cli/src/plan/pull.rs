@@ -11,7 +11,7 @@ use octopii::transfer::{
 use octopii_ssh::internal::paths::{WILDCARDS, warn_of_foreign_links};
 use octopii_ssh::internal::{HostPath, Task};
 
-use super::patterns::{Entries, Patterns};
+use super::patterns::{DirectoryEntries, FilterPatterns};
 use super::surprises::has_time_of_day;
 use super::surprises::{looks_remote, warn_of_port};
 use super::{
@@ -49,11 +49,11 @@ pub(crate) struct Pull {
     /// Whether the user has typed `--existing replace`, and so allows the update of a directory
     /// from another source.
     pub(crate) restores: bool,
-    patterns: Rc<Patterns>,
+    patterns: Rc<FilterPatterns>,
     list: Option<Vec<(PathBuf, Depth)>>,
 }
 
-enum Source {
+enum FetchSource {
     /// A path that a peer shares, or a digest that one of several peers has.
     Peers(Vec<Address>, Option<String>),
     Host(HostPath),
@@ -79,7 +79,7 @@ impl Plan<Pull> {
             warn_of_foreign_links([&destination]);
         }
 
-        let patterns = Rc::new(Patterns::read(&flags.patterns.0)?);
+        let patterns = Rc::new(FilterPatterns::read(&flags.patterns.0)?);
         let list = match &flags.files_from {
             Some(list) => Some(list::read_for_peer(list, flags.recursive)?),
             None => None,
@@ -100,8 +100,10 @@ impl Plan<Pull> {
         let mut plans = Vec::new();
         for source in sources {
             let plan = match source {
-                Source::Peers(peers, path) => Self::from_peers(&args, peers, path, common.clone())?,
-                Source::Host(host) => Self::from_host(&args, host, common.clone())?,
+                FetchSource::Peers(peers, path) => {
+                    Self::from_peers(&args, peers, path, common.clone())?
+                }
+                FetchSource::Host(host) => Self::from_host(&args, host, common.clone())?,
             };
             check_transport(&plan.route, &flags.ssh)?;
             plans.push(plan);
@@ -204,7 +206,11 @@ impl Pull {
 
     /// Warns of each pattern whose two readings match different entries. `list` reads a directory
     /// below `path`.
-    pub(crate) async fn warn_of_readings(&self, path: &str, list: impl AsyncFn(&Path) -> Entries) {
+    pub(crate) async fn warn_of_readings(
+        &self,
+        path: &str,
+        list: impl AsyncFn(&Path) -> DirectoryEntries,
+    ) {
         self.patterns.warn_of_readings(Path::new(path), true, &list, "").await;
     }
 
@@ -222,8 +228,8 @@ impl Pull {
 /// Returns the route of `ls`, and the path to list unless the host names it.
 pub(crate) fn listing(args: Ls) -> Result<(Route, Option<String>), Failure> {
     let (route, path) = match locate(&args.from)?.ok_or_else(|| no_source(&args.from))? {
-        Source::Peers(peers, path) => (to_peers(peers, &args.identity, None), path),
-        Source::Host(host) => {
+        FetchSource::Peers(peers, path) => (to_peers(peers, &args.identity, None), path),
+        FetchSource::Host(host) => {
             (Route::Hosts(over_ssh(vec![host], Task::plain_share(), &args.ssh, None)), None)
         }
     };
@@ -266,18 +272,18 @@ fn fetch_options(args: &Get, name: Option<&OsStr>, existing: Existing) -> Transf
 
 /// Splits the positional arguments into the sources and the destination. The last of several is
 /// always local.
-fn split(args: &Get) -> Result<(Vec<Source>, PathBuf), Failure> {
+fn split(args: &Get) -> Result<(Vec<FetchSource>, PathBuf), Failure> {
     let mut sources = Vec::new();
     let mut rest = &args.from[..];
     if args.sha256.is_some() {
         let peers: Vec<_> = rest.iter().map_while(|typed| typed.to_str()?.parse().ok()).collect();
         forbid(peers.is_empty(), "name a peer, such as 127.0.0.1:4700")?;
         rest = &rest[peers.len()..];
-        sources.push(Source::Peers(peers, None));
+        sources.push(FetchSource::Peers(peers, None));
     }
     while args.sha256.is_none() && (sources.is_empty() || rest.len() > 1) {
         match locate(&rest[0])? {
-            Some(Source::Peers(peers, Some(path))) if path.is_empty() => {
+            Some(FetchSource::Peers(peers, Some(path))) if path.is_empty() => {
                 let peer = &peers[0];
                 let ls = CommandLine::new("ls").arg(&peers[0]).same_peers();
                 let message =
@@ -303,7 +309,7 @@ fn split(args: &Get) -> Result<(Vec<Source>, PathBuf), Failure> {
 
 /// Fails or warns if the user may have meant the last argument as another source.
 fn check_is_local(destination: &Path, has_several: bool) -> Result<(), Failure> {
-    let is_peer = matches!(locate(destination.as_os_str()), Ok(Some(Source::Peers(..))));
+    let is_peer = matches!(locate(destination.as_os_str()), Ok(Some(FetchSource::Peers(..))));
     forbid(
         is_peer && has_several,
         "the last argument looks remote, but is taken as the local destination: add a directory \
@@ -326,12 +332,12 @@ fn check_is_local(destination: &Path, has_several: bool) -> Result<(), Failure> 
 }
 
 /// Parses `HOST:PORT[:PATH]` as a peer, and other text with a colon as a path on a host.
-fn locate(typed: &OsStr) -> Result<Option<Source>, Failure> {
+fn locate(typed: &OsStr) -> Result<Option<FetchSource>, Failure> {
     let text = encode_name(typed);
     let splits = text.match_indices(':').map(|(at, _)| (&text[..at], &text[at + 1..]));
     match splits.chain([(&*text, "")]).find_map(|(peer, path)| Some((peer.parse().ok()?, path))) {
-        Some((peer, path)) => Ok(Some(Source::Peers(vec![peer], Some(path.to_owned())))),
-        None => Ok(HostPath::parse(typed).map_err(Failure::usage)?.map(Source::Host)),
+        Some((peer, path)) => Ok(Some(FetchSource::Peers(vec![peer], Some(path.to_owned())))),
+        None => Ok(HostPath::parse(typed).map_err(Failure::usage)?.map(FetchSource::Host)),
     }
 }
 

@@ -21,17 +21,17 @@ use octopii_ssh::internal::paths::{warn_of_followed_links, warn_of_foreign_links
 use octopii_ssh::internal::{Consent, HostPath, Hosts, LONGEST_OUTAGE, TICKET_VARIABLE, Task};
 use serde_json::json;
 
-use super::patterns::Patterns;
+use super::patterns::FilterPatterns;
 use super::surprises::{looks_remote, warn_of_idle, warn_of_single_file};
 use super::{
-    LISTENS_ON_TCP, Plan, check_standard_input, check_transport, ends_with_slash, list, meeting,
-    options, over_ssh, to_peers, warn_of_slash,
+    LISTENS_ON_TCP, Plan, check_standard_input, check_transport, ends_with_slash, list, options,
+    over_ssh, pairing_plan, to_peers, warn_of_slash,
 };
 use crate::args::{Ack, Send};
-use crate::delivery::{Producer, Route};
+use crate::delivery::{Route, StreamProducer};
 use crate::exit::{Failure, forbid};
 use crate::output::log::ADVICE;
-use crate::output::{CommandLine, Output, WithName};
+use crate::output::{CommandLine, Output, WithFileName};
 use crate::process::hook::Hook;
 use crate::ticket;
 
@@ -39,7 +39,7 @@ const ONE_NAME: &str = "--as works with only one file or directory";
 
 /// The sources of a plan. Its route names the destinations.
 pub(crate) struct Push {
-    pub(crate) items: Vec<Item>,
+    pub(crate) items: Vec<SendItem>,
     /// Whether the peers of the route only name the destinations, which are the members of their
     /// cluster.
     pub(crate) is_to_all: bool,
@@ -56,18 +56,18 @@ pub(crate) struct ReleaseOptions {
 }
 
 /// Something to send.
-pub(crate) struct Item {
+pub(crate) struct SendItem {
     /// For a stream, its name at the peer.
     pub(crate) path: PathBuf,
-    pub(crate) kind: ItemKind,
+    pub(crate) kind: SendItemKind,
     /// The options of the plan, as they apply to this item.
     pub(crate) options: TransferPlan,
 }
 
 #[derive(PartialEq)]
-pub(crate) enum ItemKind {
+pub(crate) enum SendItemKind {
     File,
-    Stream(Producer),
+    Stream(StreamProducer),
     Directory,
     /// One of several paths, which exists but cannot be sent for this reason. A wildcard of the
     /// shell matches such paths.
@@ -75,7 +75,7 @@ pub(crate) enum ItemKind {
 }
 
 /// The positional arguments: the sources, and then the peers, the hosts or a ticket.
-struct Operands {
+struct SendOperands {
     paths: Vec<PathBuf>,
     peers: Vec<Address>,
     hosts: Vec<HostPath>,
@@ -86,11 +86,11 @@ struct Operands {
 impl Plan<Push> {
     /// Resolves the arguments, and prints the paths that the patterns exclude.
     pub(crate) fn send(args: Send, output: Output) -> Result<Self, Failure> {
-        let operands = Operands::parse(&args)?;
+        let operands = SendOperands::parse(&args)?;
         operands.check(&args)?;
         let uses_ticket = operands.uses_ticket(&args);
         let receivers = operands.receivers();
-        let Operands { paths, peers, hosts, ticket } = operands;
+        let SendOperands { paths, peers, hosts, ticket } = operands;
 
         let mut options = send_options(&args);
         // The members of a cluster are not known yet.
@@ -104,7 +104,7 @@ impl Plan<Push> {
         let route = if uses_ticket {
             let ticket = ticket::read(ticket.as_deref().map(Path::as_os_str), TicketUse::Send)?;
             let other = consenting_recv(&options);
-            Route::Ticket(meeting(&args.issued, ticket, TicketUse::Receive, other)?)
+            Route::Ticket(pairing_plan(&args.issued, ticket, TicketUse::Receive, other)?)
         } else if args.to_all {
             to_peers(args.nodes.concat(), &flags.identity, None)
         } else if hosts.is_empty() {
@@ -134,7 +134,7 @@ impl Plan<Push> {
     /// Warns of surprising symbolic links among the sources, which are on this machine.
     fn warn_of_links(&self) {
         let items = &self.content.items;
-        if matches!(items[0].kind, ItemKind::Stream(_)) {
+        if matches!(items[0].kind, SendItemKind::Stream(_)) {
             return;
         }
         warn_of_foreign_links(items.iter().map(|item| &item.path));
@@ -146,11 +146,11 @@ impl Plan<Push> {
 
     fn warn_of_surprises(&self) {
         let items = &self.content.items;
-        let is_stream = matches!(items[0].kind, ItemKind::Stream(_));
+        let is_stream = matches!(items[0].kind, SendItemKind::Stream(_));
         if is_stream {
             warn_of_idle(&["exclude", "include", "exclude-from", "include-from"], "on a stream");
         }
-        let directories = items.iter().filter(|item| item.kind == ItemKind::Directory).count();
+        let directories = items.iter().filter(|item| item.kind == SendItemKind::Directory).count();
         if directories == 0 {
             warn_of_idle(
                 &["delete", "source-id"],
@@ -189,10 +189,10 @@ impl Plan<Push> {
     }
 }
 
-impl Item {
-    fn new(path: PathBuf, kind: ItemKind, options: &TransferPlan) -> Self {
+impl SendItem {
+    fn new(path: PathBuf, kind: SendItemKind, options: &TransferPlan) -> Self {
         let mut options = options.clone();
-        if kind == ItemKind::Directory {
+        if kind == SendItemKind::Directory {
             // --no-resume and --ack are only for the files on the command line.
             options.set_only_directory(true).set_resume(true).set_ack(None);
         }
@@ -205,7 +205,7 @@ impl Item {
     }
 }
 
-impl Operands {
+impl SendOperands {
     fn parse(args: &Send) -> Result<Self, Failure> {
         let mut paths: Vec<_> = args.paths_and_peers.iter().map(PathBuf::from).collect();
         let peers = take_peers(&mut paths);
@@ -254,8 +254,8 @@ impl Operands {
 }
 
 /// Fails if an option does not work with these items, or on this kind of route.
-fn check_options(args: &Send, items: &[Item], uses_ticket: bool) -> Result<(), Failure> {
-    let has_directory = items.iter().any(|item| item.kind == ItemKind::Directory);
+fn check_options(args: &Send, items: &[SendItem], uses_ticket: bool) -> Result<(), Failure> {
+    let has_directory = items.iter().any(|item| item.kind == SendItemKind::Directory);
     if args.quorum.is_some() && has_directory {
         return Err(Failure::failed(
             "--quorum does not work for a directory: leave it out to wait for all peers",
@@ -284,7 +284,12 @@ fn release_to_hosts(args: &Send, hosts: Vec<HostPath>) -> Result<Hosts, Failure>
     Ok(Hosts { job, ..over_ssh(hosts, Task::Release, &flags.ssh, Some(flags)) })
 }
 
-fn copy_to_hosts(args: &Send, hosts: Vec<HostPath>, items: &mut [Item], is_alone: bool) -> Hosts {
+fn copy_to_hosts(
+    args: &Send,
+    hosts: Vec<HostPath>,
+    items: &mut [SendItem],
+    is_alone: bool,
+) -> Hosts {
     let flags = &args.transfer;
     warn_of_slashes(args, &hosts, items);
     let file = only_file(args, &hosts, items, is_alone);
@@ -293,7 +298,7 @@ fn copy_to_hosts(args: &Send, hosts: Vec<HostPath>, items: &mut [Item], is_alone
         Hosts { file, items: items.len() as u64, ..over_ssh(hosts, task, &flags.ssh, Some(flags)) };
 
     // A pipe can be read only once, so it cannot continue after a new login.
-    if let [Item { kind: ItemKind::Stream(_), options, .. }] = items {
+    if let [SendItem { kind: SendItemKind::Stream(_), options, .. }] = items {
         hosts.is_stream = true;
         hosts.silence = LONGEST_OUTAGE;
         options.set_idle_timeout(LONGEST_OUTAGE);
@@ -301,10 +306,10 @@ fn copy_to_hosts(args: &Send, hosts: Vec<HostPath>, items: &mut [Item], is_alone
     hosts
 }
 
-fn warn_of_slashes(args: &Send, hosts: &[HostPath], items: &[Item]) {
+fn warn_of_slashes(args: &Send, hosts: &[HostPath], items: &[SendItem]) {
     if args.transfer.delete
         && args.name.is_none()
-        && let Some(Item { path, .. }) = items.iter().find(|item| ends_with_slash(&item.path))
+        && let Some(SendItem { path, .. }) = items.iter().find(|item| ends_with_slash(&item.path))
     {
         let copy = HostPath { path: hosts[0].path.join(name_of(path)), ..hosts[0].clone() };
         warn_of_slash(&display_path(path), &copy);
@@ -314,9 +319,14 @@ fn warn_of_slashes(args: &Send, hosts: &[HostPath], items: &[Item]) {
 /// Returns the name of the only file. If a host knows it, its path can be the full path of that
 /// file. `is_alone` is whether the user has typed only one source, before the patterns excluded
 /// any.
-fn only_file(args: &Send, hosts: &[HostPath], items: &[Item], is_alone: bool) -> Option<OsString> {
+fn only_file(
+    args: &Send,
+    hosts: &[HostPath],
+    items: &[SendItem],
+    is_alone: bool,
+) -> Option<OsString> {
     let name = items[0].name();
-    let is_one_file = is_alone && items[0].kind != ItemKind::Directory;
+    let is_one_file = is_alone && items[0].kind != SendItemKind::Directory;
     // A path with another name must not override `--as`.
     let agrees = args.name.is_none()
         || hosts.iter().all(|host| host.path.file_name() == Some(name.as_os_str()));
@@ -414,12 +424,12 @@ fn items(
     options: &TransferPlan,
     receivers: usize,
     output: Output,
-) -> Result<Vec<Item>, Failure> {
-    if let Some(producer) = Producer::of(args.exec.as_deref(), args.stdin)? {
+) -> Result<Vec<SendItem>, Failure> {
+    if let Some(producer) = StreamProducer::of(args.exec.as_deref(), args.stdin)? {
         return Ok(vec![stream_item(&paths, producer, options.clone(), receivers)?]);
     }
 
-    let patterns = Patterns::read(&args.transfer.patterns.0)?;
+    let patterns = FilterPatterns::read(&args.transfer.patterns.0)?;
     let is_alone = paths.len() == 1;
     let (excluded, paths): (Vec<_>, Vec<_>) =
         paths.into_iter().partition(|path| patterns.excludes(path, is_alone));
@@ -429,15 +439,15 @@ fn items(
     for path in &paths {
         let kind = match kind_of(path, receivers) {
             Err(why) if paths.len() > 1 && path.symlink_metadata().is_ok() => {
-                ItemKind::Unusable(why.to_string())
+                SendItemKind::Unusable(why.to_string())
             }
             Err(why) if paths.len() > 1 => {
                 return Err(Failure::new(why.kind, format_args!("{why}. Nothing was sent")));
             }
             kind => kind?,
         };
-        let mut item = Item::new(path.clone(), kind, options);
-        if item.kind == ItemKind::Directory {
+        let mut item = SendItem::new(path.clone(), kind, options);
+        if item.kind == SendItemKind::Directory {
             item.options.set_exclude(patterns.inside(path, is_alone)?);
         }
         items.push(item);
@@ -472,9 +482,9 @@ fn report_excluded(excluded: &[PathBuf], left: usize, output: Output) -> Result<
 }
 
 /// Gives each item the real paths of all sources, each with whether it is sent whole.
-fn tell_of_each_other(items: &mut [Item]) {
+fn tell_of_each_other(items: &mut [SendItem]) {
     // Only a directory needs them, and a wildcard can have many matches.
-    if items.iter().all(|item| item.kind != ItemKind::Directory) {
+    if items.iter().all(|item| item.kind != SendItemKind::Directory) {
         return;
     }
 
@@ -494,10 +504,10 @@ fn tell_of_each_other(items: &mut [Item]) {
 
 /// Restricts the only item to the paths of `--files-from`, which `read` returns for its directory.
 fn select_listed(
-    items: &mut [Item],
+    items: &mut [SendItem],
     read: impl FnOnce(&Path) -> Result<Vec<(PathBuf, Depth)>, Failure>,
 ) -> Result<(), Failure> {
-    let [Item { path, kind: ItemKind::Directory, options }] = items else {
+    let [SendItem { path, kind: SendItemKind::Directory, options }] = items else {
         let message = "with --files-from, name one source: the directory that the listed paths are \
                        relative to, such as `.`";
         return Err(Failure::usage(message));
@@ -514,13 +524,13 @@ fn select_listed(
 
 fn stream_item(
     names: &[PathBuf],
-    producer: Producer,
+    producer: StreamProducer,
     mut options: TransferPlan,
     receivers: usize,
-) -> Result<Item, Failure> {
+) -> Result<SendItem, Failure> {
     let (option, what) = match producer {
-        Producer::Stdin => ("--stdin", "standard input"),
-        Producer::Command { .. } => ("--exec", "the output of a command"),
+        StreamProducer::Stdin => ("--stdin", "standard input"),
+        StreamProducer::Command { .. } => ("--exec", "the output of a command"),
     };
     let [name] = names else {
         return Err(Failure::failed(format!(
@@ -535,18 +545,18 @@ fn stream_item(
     check_file_name(&encode_name(name))
         .map_err(|why| Failure::at(name, format!("{why}; choose another name")))?;
     options.set_name(Some(encode_name(name)));
-    Ok(Item { path: name.clone(), kind: ItemKind::Stream(producer), options })
+    Ok(SendItem { path: name.clone(), kind: SendItemKind::Stream(producer), options })
 }
 
 /// Fails unless `path` is a readable file or directory.
-fn kind_of(path: &Path, receivers: usize) -> Result<ItemKind, Failure> {
+fn kind_of(path: &Path, receivers: usize) -> Result<SendItemKind, Failure> {
     let metadata = path.metadata().map_err(|e| explain_missing(path, &e, receivers))?;
     let shown = display_path(path);
     if !metadata.is_dir() && !metadata.is_file() {
         return Err(Failure::failed(format!("{shown} is neither a file nor a directory")));
     }
     std::fs::File::open(path).map_err(|e| Failure::failed(format!("cannot read {shown}: {e}")))?;
-    Ok(if metadata.is_dir() { ItemKind::Directory } else { ItemKind::File })
+    Ok(if metadata.is_dir() { SendItemKind::Directory } else { SendItemKind::File })
 }
 
 /// Returns the failure for a source that cannot be found, with advice on its likely cause.
@@ -582,11 +592,12 @@ fn name_of(path: &Path) -> OsString {
 /// Fails if two sources have one name. At a peer that replaces, the second would destroy the first.
 /// `identify` returns the same for two paths of one file.
 fn check_names_differ(
-    items: &[Item],
+    items: &[SendItem],
     identify: &dyn Fn(&Path) -> io::Result<PathBuf>,
 ) -> Result<(), Failure> {
     let mut known = BTreeMap::new();
-    for Item { path, .. } in items.iter().filter(|item| !matches!(item.kind, ItemKind::Unusable(_)))
+    for SendItem { path, .. } in
+        items.iter().filter(|item| !matches!(item.kind, SendItemKind::Unusable(_)))
     {
         let name = name_of(path);
         let real = |path| identify(path).map_err(|e| Failure::at(path, e));

@@ -8,14 +8,14 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::args::{Args, Command};
-use crate::exit::Kind;
+use crate::exit::FailureKind;
 use crate::output::Output;
 
 /// The directory `site` and the file `notes`. In a command line, `@` stands for the directory above
 /// them.
-struct Files(TempDir);
+struct SourceFixture(TempDir);
 
-impl Files {
+impl SourceFixture {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir_all(dir.path().join("site/css")).unwrap();
@@ -44,7 +44,7 @@ impl Files {
     }
 }
 
-fn assert_fails<C>(plan: Result<Plan<C>, Failure>, kind: Kind, words: &str) {
+fn assert_fails<C>(plan: Result<Plan<C>, Failure>, kind: FailureKind, words: &str) {
     let Err(failure) = plan else { panic!("no error with {words:?}") };
     assert!(failure.kind == kind && failure.to_string().contains(words), "{words:?}: {failure:?}");
 }
@@ -53,13 +53,13 @@ fn describe(route: &Route) -> String {
     match route {
         Route::Peers { peers, .. } => peers.iter().map(|peer| format!("peer {peer};")).collect(),
         Route::Hosts(hosts) => hosts.paths.iter().map(|host| format!("host {host};")).collect(),
-        Route::Ticket(meeting) => meeting.other.to_string(),
+        Route::Ticket(pairing_plan) => pairing_plan.other.to_string(),
     }
 }
 
 #[test]
 fn wrong_usage_of_send_is_found() {
-    let files = Files::new();
+    let files = SourceFixture::new();
     for (line, words) in [
         ("web1:4700", "name the files to send, before the destination"),
         ("-", "name the files to send, before the destination"),
@@ -82,13 +82,13 @@ fn wrong_usage_of_send_is_found() {
         ("@notes web1: --watch", "--watch needs exactly one directory"),
         ("@site @site/css web1: --watch", "--watch needs exactly one directory"),
     ] {
-        assert_fails(files.send(line), Kind::Usage, words);
+        assert_fails(files.send(line), FailureKind::Usage, words);
     }
 }
 
 #[test]
 fn wrong_usage_of_get_is_found() {
-    let files = Files::new();
+    let files = SourceFixture::new();
     for (line, words) in [
         ("web1:4700", "name a file or directory"),
         ("web1:4700:", "name a file or directory"),
@@ -110,13 +110,13 @@ fn wrong_usage_of_get_is_found() {
         ("a:1:logs - -n", "destination on disk"),
         ("a:1:logs --files-from - --exclude-from -", "only once"),
     ] {
-        assert_fails(files.get(line), Kind::Usage, words);
+        assert_fails(files.get(line), FailureKind::Usage, words);
     }
 }
 
 #[test]
 fn local_files_are_checked() {
-    let files = Files::new();
+    let files = SourceFixture::new();
     for (line, words) in [
         ("@notes web1", "add a colon"),
         ("/dev/null web1:", "neither a file nor a directory"),
@@ -125,15 +125,15 @@ fn local_files_are_checked() {
         ("--stdin name a: b:", "one peer only"),
         ("--stdin one two a:", "needs exactly one name"),
     ] {
-        assert_fails(files.send(line), Kind::Failed, words);
+        assert_fails(files.send(line), FailureKind::Failed, words);
     }
-    assert_fails(files.get("web1:logs /dev/null"), Kind::Failed, "is a device");
-    assert_fails(files.get("web1:~ @site"), Kind::Failed, "copy would have no name");
+    assert_fails(files.get("web1:logs /dev/null"), FailureKind::Failed, "is a device");
+    assert_fails(files.get("web1:~ @site"), FailureKind::Failed, "copy would have no name");
 }
 
 #[test]
 fn the_last_arguments_of_send_select_the_route() {
-    let files = Files::new();
+    let files = SourceFixture::new();
     for (line, items, route) in [
         ("@notes @site a:1 [::1]:2", 2, "peer a:1;peer [::1]:2;"),
         ("@notes a:srv b: a:srv", 1, "host a:srv;host b:;"),
@@ -149,7 +149,7 @@ fn the_last_arguments_of_send_select_the_route() {
 
 #[test]
 fn get_splits_route_path_destination_and_name() {
-    let files = Files::new();
+    let files = SourceFixture::new();
     for (line, route, path, destination, name) in [
         ("web1:4700:logs/a:1 copies/", "peer web1:4700;", Some("logs/a:1"), "copies/", None),
         ("[::1]:4700:logs --as x", "peer [::1]:4700;", Some("logs"), ".", Some("x")),
@@ -170,7 +170,7 @@ fn get_splits_route_path_destination_and_name() {
 
 #[test]
 fn shared_flags_mean_the_same_for_send_and_get() {
-    let files = Files::new();
+    let files = SourceFixture::new();
     let flags = "-a -c -l -z=7 --delete --max-delete 3 --strict --no-resume --retries 9 --timeout 2s --limit-rate 1k";
     let sent = files.send(&format!("@site a:1 {flags}")).unwrap();
     for options in [sent.options, files.get(&format!("a:1:site {flags}")).unwrap().options] {
@@ -198,7 +198,7 @@ fn shared_flags_mean_the_same_for_send_and_get() {
 
 #[test]
 fn send_and_get_keep_their_own_defaults() {
-    let files = Files::new();
+    let files = SourceFixture::new();
     let get = |line| files.get(line).unwrap().options;
     assert!(!files.send("@site a:1").unwrap().options.links());
     assert!(get("a:1:site").links() && !get("a:1:site --no-links").links());
@@ -210,7 +210,7 @@ fn send_and_get_keep_their_own_defaults() {
 
 #[test]
 fn options_for_files_leave_directories_alone() {
-    let plan = Files::new().send("@notes @site a:1 --no-resume --ack received").unwrap();
+    let plan = SourceFixture::new().send("@notes @site a:1 --no-resume --ack received").unwrap();
     let options = plan.content.items.iter().map(|item| (item.options.resume(), item.options.ack()));
     assert_eq!(options.collect::<Vec<_>>(), [(false, Some(AckLevel::Received)), (true, None)]);
 }

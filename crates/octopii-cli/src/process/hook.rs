@@ -31,7 +31,7 @@ const RELAY: &str = "command -p cat || command -p cat >/dev/null";
 pub(crate) struct Hook(pub(crate) Option<OsString>, pub(crate) Duration);
 
 /// Kills the programs of a command that has not ended.
-struct Running(Child);
+struct KillOnDrop(Child);
 
 impl Hook {
     /// Passes the output on to standard error, with `mark` before each line. An error ends with its
@@ -69,7 +69,7 @@ async fn run(
         .env("OCTOPII_RELEASE_VERSION", version.version().to_string())
         .env("OCTOPII_RELEASE_PATH", version.path());
     // On a host of ssh, standard input and output carry the connection.
-    let mut child = Running(huge_pages::spawn(
+    let mut child = KillOnDrop(huge_pages::spawn(
         command.stdin(Stdio::null()).stdout(input.try_clone()?).stderr(input),
     )?);
     drop(command);
@@ -109,7 +109,7 @@ fn print_output(mark: &'static str, last: watch::Sender<String>) -> io::Result<i
     Ok(input)
 }
 
-impl Drop for Running {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         if matches!(self.0.try_wait(), Ok(None)) {
             let killed =

@@ -35,7 +35,7 @@ fn check_arguments(method: &MethodInfo, request: Value) -> Result<Value, Failure
     let request = order_arguments(method, request).map_err(|problem| mismatch(method, &problem))?;
     let checker = TypeChecker { types: &method.types };
     match method.request.map(|number| checker.check(number, &request, 0)) {
-        Some(Err(Problem { path, what })) => {
+        Some(Err(TypeMismatch { path, what })) => {
             let path = short(path.strip_prefix('.').unwrap_or(&path), 4 * MAX_SHOWN);
             Err(mismatch(
                 method,
@@ -111,30 +111,30 @@ struct TypeChecker<'a> {
 }
 
 /// A value that does not fit. Its path grows on the way back to the request.
-struct Problem {
+struct TypeMismatch {
     path: String,
     what: String,
 }
 
-type Checked = Result<(), Problem>;
+type TypeCheckResult = Result<(), TypeMismatch>;
 
-fn problem(what: String) -> Checked {
-    Err(Problem { path: String::new(), what })
+fn problem(what: String) -> TypeCheckResult {
+    Err(TypeMismatch { path: String::new(), what })
 }
 
-fn wrong(value: &Value, wanted: &str) -> Checked {
+fn wrong(value: &Value, wanted: &str) -> TypeCheckResult {
     problem(format!("is {} instead of {wanted}", brief(value)))
 }
 
-fn in_field(name: &str, checked: Checked) -> Checked {
-    checked.map_err(|inner| Problem {
+fn in_field(name: &str, checked: TypeCheckResult) -> TypeCheckResult {
+    checked.map_err(|inner| TypeMismatch {
         path: format!(".{}{}", short(name, MAX_SHOWN), inner.path),
         ..inner
     })
 }
 
 impl TypeChecker<'_> {
-    fn check(&self, number: u32, value: &Value, depth: usize) -> Checked {
+    fn check(&self, number: u32, value: &Value, depth: usize) -> TypeCheckResult {
         if depth >= MAX_DEPTH {
             return Ok(());
         }
@@ -197,7 +197,7 @@ impl TypeChecker<'_> {
         open: bool,
         value: &Value,
         depth: usize,
-    ) -> Checked {
+    ) -> TypeCheckResult {
         let only = value
             .as_object()
             .filter(|given| given.len() == 1)
@@ -233,15 +233,16 @@ impl TypeChecker<'_> {
         types: impl Iterator<Item = &'a u32>,
         value: &Value,
         depth: usize,
-    ) -> Checked {
+    ) -> TypeCheckResult {
         let Value::Array(values) = value else { return wrong(value, "an array") };
         types.zip(values).enumerate().try_for_each(|(place, (number, value))| {
             let checked = self.check(*number, value, depth);
-            checked.map_err(|inner| Problem { path: format!("[{place}]{}", inner.path), ..inner })
+            checked
+                .map_err(|inner| TypeMismatch { path: format!("[{place}]{}", inner.path), ..inner })
         })
     }
 
-    fn fields(&self, fields: &[FieldInfo], value: &Value, depth: usize) -> Checked {
+    fn fields(&self, fields: &[FieldInfo], value: &Value, depth: usize) -> TypeCheckResult {
         let given = match value {
             Value::Object(given) if fields.len() <= MAX_PARTS => given,
             // Serde also accepts the fields of a struct as an array.

@@ -15,7 +15,7 @@ use octopii_ssh::internal::Stop;
 use serde_json::{Value, json};
 
 use crate::context;
-use crate::exit::{Failure, Kind};
+use crate::exit::{Failure, FailureKind};
 use crate::output::log::{ADVICE, STDERR};
 use crate::output::{CommandLine, Output, bytes, counted};
 
@@ -48,7 +48,7 @@ pub(super) async fn save(
     tokio::select! {
         biased;
         saved = saving => saved,
-        () = stop.0 => Err(Failure::new(Kind::Stopped, "the backup was interrupted")),
+        () = stop.0 => Err(Failure::new(FailureKind::Stopped, "the backup was interrupted")),
     }
 }
 
@@ -138,7 +138,7 @@ async fn copy_to_file(client: &Client, file: &mut File) -> Result<(String, Value
     let mut causes = Vec::new();
     loop {
         let failure = match copy(client.backup().await?, file).await {
-            Err(failure) if failure.kind == Kind::Unreachable => failure,
+            Err(failure) if failure.kind == FailureKind::Unreachable => failure,
             copied => return copied,
         };
         if causes.len() == MAX_RETRIES || causes.contains(&failure.to_string()) {

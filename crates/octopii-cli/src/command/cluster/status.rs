@@ -13,7 +13,7 @@ use octopii::{Address, Client, NodeId};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use self::health::Health;
+use self::health::ClusterHealth;
 use crate::args::MemberName;
 use crate::exit::{Failure, one_line};
 use crate::members::ClusterStatus;
@@ -31,8 +31,8 @@ pub(super) async fn show(
 ) -> Result<(), Failure> {
     let begun = Instant::now();
     loop {
-        let health = Health::examine(client).await;
-        if let (Some(id), Ok(Health { cluster, outcome: Ok(()), .. })) = (may_stop, &health)
+        let health = ClusterHealth::examine(client).await;
+        if let (Some(id), Ok(ClusterHealth { cluster, outcome: Ok(()), .. })) = (may_stop, &health)
             && cluster.members.iter().all(|member| member.id != id)
         {
             let status = CommandLine::new("cluster status").same_peers();
@@ -55,8 +55,8 @@ pub(super) async fn show(
     }
 }
 
-fn print(health: &Health, output: Output) {
-    let Health { cluster, reports, verdict, .. } = health;
+fn print(health: &ClusterHealth, output: Output) {
+    let ClusterHealth { cluster, reports, verdict, .. } = health;
     table(health, output);
     for Report { node_id, over_tcp, .. } in reports {
         let others: Vec<_> =
@@ -110,7 +110,10 @@ fn print(health: &Health, output: Output) {
     output.line(format_args!("voters that may still fail: {spare}"));
 }
 
-fn table(Health { cluster, reports, verdict, has_majority, .. }: &Health, output: Output) {
+fn table(
+    ClusterHealth { cluster, reports, verdict, has_majority, .. }: &ClusterHealth,
+    output: Output,
+) {
     output.line(row([
         "NODE",
         "ADDRESS",

@@ -9,7 +9,7 @@ use crate::args::Args;
 
 /// What the word at the cursor can become.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Expected {
+pub(super) enum CompletionKind {
     /// A command, an option, its value, or a local path.
     NoHost,
     Host,
@@ -77,29 +77,33 @@ impl CursorPosition {
     }
 
     /// `typed` is the beginning of the word at the cursor.
-    pub(super) fn expects(&self, typed: &str) -> Expected {
-        let Some(command) = self.command else { return Expected::NoHost };
+    pub(super) fn expects(&self, typed: &str) -> CompletionKind {
+        let Some(command) = self.command else { return CompletionKind::NoHost };
         if self.open_option.as_deref() == Some("from") {
-            return Expected::SourceHost;
+            return CompletionKind::SourceHost;
         }
         if self.open_option.is_some() || typed.starts_with('-') {
-            return Expected::NoHost;
+            return CompletionKind::NoHost;
         }
 
         let is_first_source = command == CopyCommand::Send && !self.has_operand;
         if !is_first_source && let Some(remote) = parse_beginning(typed) {
             let is_local_file = command == CopyCommand::Send && begins_local_name(typed);
-            return if is_local_file { Expected::NoHost } else { Expected::RemotePath(remote) };
+            return if is_local_file {
+                CompletionKind::NoHost
+            } else {
+                CompletionKind::RemotePath(remote)
+            };
         }
         if let Some(host) = &self.source_host {
             let source = parse_beginning(&format!("{}:{typed}", host.trim_end_matches(':')));
-            return source.map_or(Expected::NoHost, Expected::PathOnSourceHost);
+            return source.map_or(CompletionKind::NoHost, CompletionKind::PathOnSourceHost);
         }
 
         match command {
-            _ if is_first_source => Expected::NoHost,
-            CopyCommand::GetOrLs if !self.has_operand => Expected::Host,
-            _ => Expected::HostOrLocalPath,
+            _ if is_first_source => CompletionKind::NoHost,
+            CopyCommand::GetOrLs if !self.has_operand => CompletionKind::Host,
+            _ => CompletionKind::HostOrLocalPath,
         }
     }
 
@@ -162,16 +166,16 @@ mod tests {
     fn word_depends_on_command_and_options() {
         let on_web1 = |path: &str| HostPath { user: None, host: "web1".into(), path: path.into() };
         for (typed, expected) in [
-            ("send ", Expected::NoHost),
-            ("send --exclude x --compress we", Expected::NoHost),
-            ("send -z site we", Expected::HostOrLocalPath),
-            ("send site --identity web1:", Expected::NoHost),
-            ("send --from we", Expected::SourceHost),
-            ("send --from=web1 lo", Expected::PathOnSourceHost(on_web1("lo"))),
-            ("--json get -ae 'ssh -p 2' ", Expected::Host),
-            ("ls web1:20", Expected::RemotePath(on_web1("20"))),
-            ("rsync -a ./web1:x", Expected::HostOrLocalPath),
-            ("kv get web1:", Expected::NoHost),
+            ("send ", CompletionKind::NoHost),
+            ("send --exclude x --compress we", CompletionKind::NoHost),
+            ("send -z site we", CompletionKind::HostOrLocalPath),
+            ("send site --identity web1:", CompletionKind::NoHost),
+            ("send --from we", CompletionKind::SourceHost),
+            ("send --from=web1 lo", CompletionKind::PathOnSourceHost(on_web1("lo"))),
+            ("--json get -ae 'ssh -p 2' ", CompletionKind::Host),
+            ("ls web1:20", CompletionKind::RemotePath(on_web1("20"))),
+            ("rsync -a ./web1:x", CompletionKind::HostOrLocalPath),
+            ("kv get web1:", CompletionKind::NoHost),
         ] {
             let line = TypedLine::parse(&format!("octopii {typed}"));
             assert_eq!(

@@ -7,7 +7,7 @@ use octopii::{NodeId, OctopiiNode};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::keys::{Acknowledged, check, put};
+use super::keys::{AcknowledgedKeys, check, put};
 use super::{DemoCluster, OWN, claim_failed};
 use crate::args::Sabotage;
 use crate::exit::Failure;
@@ -23,11 +23,12 @@ const CATCH_UP_LIMIT: Duration = Duration::from_secs(20);
 
 pub(super) async fn show(
     demo: &mut DemoCluster,
-    mut acknowledged: Acknowledged,
+    mut acknowledged: AcknowledgedKeys,
     sabotage: Option<Sabotage>,
 ) -> Result<(), Failure> {
     let leader = leader_in_a_process(demo).await?;
-    let mut puts = Puts { node: demo.node.clone(), next: 0, written: Acknowledged::new() };
+    let mut puts =
+        PutWorkload { node: demo.node.clone(), next: 0, written: AcknowledgedKeys::new() };
     let killed_at = OnceCell::new();
     let killing = async {
         sleep(BEFORE).await;
@@ -144,13 +145,13 @@ async fn catch_up(demo: &DemoCluster, id: NodeId) -> Result<u64, Failure> {
 }
 
 /// A stream of puts through one node.
-struct Puts {
+struct PutWorkload {
     node: OctopiiNode,
     next: u64,
-    written: Acknowledged,
+    written: AcknowledgedKeys,
 }
 
-impl Puts {
+impl PutWorkload {
     /// Returns whether the put was acknowledged. After an error, the key may or may not exist.
     async fn put_next(&mut self) -> bool {
         let key = format!("stream-{:06}", self.next);

@@ -14,7 +14,7 @@ use crate::args::Sabotage;
 use crate::exit::Failure;
 
 /// Acknowledged keys with their values. They must never be lost.
-pub(super) type Acknowledged = BTreeMap<String, String>;
+pub(super) type AcknowledgedKeys = BTreeMap<String, String>;
 
 const KEYS: usize = 1_000;
 const WRITERS: usize = 32;
@@ -22,7 +22,7 @@ const WRITERS: usize = 32;
 pub(super) async fn show(
     demo: &DemoCluster,
     sabotage: Option<Sabotage>,
-) -> Result<Acknowledged, Failure> {
+) -> Result<AcknowledgedKeys, Failure> {
     let started = Instant::now();
     let write = async |n| {
         let key = format!("key-{n:05}");
@@ -32,7 +32,7 @@ pub(super) async fn show(
             .map_err(|e| claim_failed(format!("{key} is replicated: {e}")))?;
         Ok::<_, Failure>((key, value))
     };
-    let acknowledged: Acknowledged =
+    let acknowledged: AcknowledgedKeys =
         stream::iter(0..KEYS).map(&write).buffer_unordered(WRITERS).try_collect().await?;
     let duration = started.elapsed();
     if sabotage == Some(Sabotage::AcknowledgedKey) {
@@ -63,7 +63,7 @@ pub(super) async fn put(
 /// Checks that one node returns every acknowledged key with its value.
 pub(super) async fn check(
     demo: &DemoCluster,
-    acknowledged: &Acknowledged,
+    acknowledged: &AcknowledgedKeys,
     node: &str,
     addr: SocketAddr,
 ) -> Result<(), Failure> {
@@ -84,8 +84,11 @@ pub(super) async fn check(
 }
 
 /// Reads all keys through one node. The reads are linearizable.
-async fn read_all(demo: &DemoCluster, addr: SocketAddr) -> Result<Acknowledged, octopii::Status> {
-    let mut found = Acknowledged::new();
+async fn read_all(
+    demo: &DemoCluster,
+    addr: SocketAddr,
+) -> Result<AcknowledgedKeys, octopii::Status> {
+    let mut found = AcknowledgedKeys::new();
     let mut start = Vec::new();
     loop {
         let query = KvQuery::Range { start: start.clone(), end: None, limit: 1_000 };

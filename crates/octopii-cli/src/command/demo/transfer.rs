@@ -17,7 +17,7 @@ use super::{DemoCluster, claim_failed};
 use crate::args::Sabotage;
 use crate::exit::Failure;
 use crate::output::progress::TransferBars;
-use crate::output::{WithName, bytes};
+use crate::output::{WithFileName, bytes};
 
 /// Size of the generated file in bytes.
 const SAMPLE: usize = 256 << 20;

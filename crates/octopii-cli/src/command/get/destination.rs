@@ -9,7 +9,7 @@ use octopii_ssh::internal::paths::quoted;
 use crate::output::log::ADVICE;
 
 /// The place of one source, as it was before the fetch.
-pub(super) struct Destination<'a> {
+pub(super) struct LocalDestination<'a> {
     typed: &'a Path,
     /// The path of the copy inside `typed`, if that is a directory to fetch into.
     inside: Option<PathBuf>,
@@ -18,7 +18,7 @@ pub(super) struct Destination<'a> {
     lacks_slash: bool,
 }
 
-impl<'a> Destination<'a> {
+impl<'a> LocalDestination<'a> {
     /// `name` is the last name of the source.
     pub(super) fn new(typed: &'a Path, name: &Path, options: &TransferPlan) -> Self {
         let has_slash = typed.as_os_str().as_encoded_bytes().ends_with(b"/");

@@ -6,14 +6,14 @@ use std::pin::pin;
 use octopii::transfer::{Exclude, SharedKind, decode_name, encode_name};
 
 use crate::delivery::Delivery;
-use crate::delivery::search::Search;
+use crate::delivery::search::WildcardSearch;
 use crate::exit::Failure;
-use crate::plan::{Entries, MAX_READ, Plan, Pull};
+use crate::plan::{DirectoryEntries, MAX_READ, Plan, Pull};
 
 const STOPPED: &str = "stopped before the transfer began";
 
 /// A path at the peer, with its kind and size if a wildcard has matched it.
-pub(super) type Match = (String, Option<(SharedKind, u64)>);
+pub(super) type RemoteMatch = (String, Option<(SharedKind, u64)>);
 
 /// Returns what to fetch for a source that the peer has at `path`: that path, or the matches that
 /// `--exclude` leaves. Their destination becomes a directory. Fails without a match. Adds the
@@ -23,7 +23,7 @@ pub(super) async fn expand(
     plan: &mut Plan<Pull>,
     path: String,
     unreadable: &mut Vec<Failure>,
-) -> Result<Vec<Match>, Failure> {
+) -> Result<Vec<RemoteMatch>, Failure> {
     let shown = plan.host().map_or_else(|| path.clone(), |host| encode_name(host.path.as_os_str()));
     let Plan { content: pull, options, .. } = plan;
     let is_other = |typed: &String| {
@@ -34,7 +34,7 @@ pub(super) async fn expand(
             "the host offered a different name than you requested, so nothing was written",
         ));
     }
-    let mut search = Search::new(&delivery.node, &delivery.peers[0].1);
+    let mut search = WildcardSearch::new(&delivery.node, &delivery.peers[0].1);
     let expanding = async {
         if !pull.is_pattern || search.exists(&path).await {
             return Ok(vec![(path.clone(), None)]);
@@ -86,7 +86,7 @@ pub(super) async fn is_directory(delivery: &mut Delivery, path: &str) -> Result<
     let path = path.trim_matches('/');
     let (dir, name) = path.rsplit_once('/').unwrap_or(("", path));
     let part = format!("{name}/");
-    let mut search = Search::new(&delivery.node, &delivery.peers[0].1);
+    let mut search = WildcardSearch::new(&delivery.node, &delivery.peers[0].1);
     let listing = search.add_matches(dir, &part, None);
     delivery.stop.guard(STOPPED, pin!(listing)).await??;
     Ok(search.found.iter().any(|found| found.name == path))
@@ -102,7 +102,7 @@ pub(super) async fn warn_of_readings(
     let peer = &delivery.peers[0].1;
     let list = async |below: &Path| {
         let dir = encode_name(Path::new(&decode_name(path)).join(below));
-        let mut found = Entries::new();
+        let mut found = DirectoryEntries::new();
         let Ok(mut entries) = node.list_shared(peer, dir.trim_end_matches('/')).await else {
             return found;
         };

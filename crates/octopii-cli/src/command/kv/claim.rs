@@ -7,15 +7,15 @@ use octopii::{Code, Kv, Status};
 use tokio::time::sleep;
 
 use super::watch;
-use crate::exit::{Failure, Kind};
+use crate::exit::{Failure, FailureKind};
 
 /// A key with a lease. The claim is lost when the lease ends or the key changes.
-pub(super) enum Claim {
+pub(super) enum KeyClaim {
     Lock(Lock),
     Key { lease: Lease, key: Vec<u8>, revision: u64 },
 }
 
-impl Claim {
+impl KeyClaim {
     pub(super) async fn lock(
         kv: &Kv,
         name: &str,
@@ -29,7 +29,7 @@ impl Claim {
         let taken = format!(
             "another process has the lock, or has set the key locks/{name}: try later, or raise --wait"
         );
-        lock.map(Self::Lock).ok_or_else(|| Failure::new(Kind::ConditionFailed, taken))
+        lock.map(Self::Lock).ok_or_else(|| Failure::new(FailureKind::ConditionFailed, taken))
     }
 
     pub(super) async fn key(

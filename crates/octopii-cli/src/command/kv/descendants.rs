@@ -13,12 +13,12 @@ use tokio::time::{Instant, sleep};
 const KILL_WAIT: Duration = Duration::from_secs(10);
 
 /// The processes below this one.
-pub(super) struct Descendants {
+pub(super) struct DescendantProcesses {
     /// Children from before, such as the reader in `octopii … > >(tee log)`.
     spared: Vec<Pid>,
 }
 
-impl Descendants {
+impl DescendantProcesses {
     /// Makes this process the parent of every descendant that loses its own. Spares the current
     /// children.
     pub(super) fn adopt() -> io::Result<Self> {

@@ -33,11 +33,11 @@ const CONSUL_API: [&str; 7] =
 const CONSUL_SCOPE: [&str; 2] = ["namespace", "partition"];
 
 /// Receives a key and its value.
-type Sink<'a> = &'a mut dyn FnMut(Vec<u8>, Vec<u8>) -> Result<(), String>;
+type KeyValueSink<'a> = &'a mut dyn FnMut(Vec<u8>, Vec<u8>) -> Result<(), String>;
 
 /// Passes each key without a lease to `sink`, and returns the number of the others. After an error,
 /// use none of the keys.
-pub(super) fn read(mut input: impl Read, sink: Sink<'_>) -> Result<u64, String> {
+pub(super) fn read(mut input: impl Read, sink: KeyValueSink<'_>) -> Result<u64, String> {
     let mut start = Vec::new();
     let left = &Cell::new(MAX_TEXT);
     input.by_ref().take(3).read_to_end(&mut start).map_err(|e| e.to_string())?;
@@ -56,9 +56,10 @@ pub(super) fn read(mut input: impl Read, sink: Sink<'_>) -> Result<u64, String> 
                 .to_owned(),
         );
     }
-    let text = Text { input, utf16, ready: VecDeque::new(), left };
+    let text = Utf8Reader { input, utf16, ready: VecDeque::new(), left };
     let mut json = serde_json::Deserializer::from_reader(BufReader::new(text));
-    let mut keys = Keys { sink, left, is_in_etcd: false, leased: 0, has_values: None, scope: None };
+    let mut keys =
+        DumpVisitor { sink, left, is_in_etcd: false, leased: 0, has_values: None, scope: None };
     // A syntax error means that the input has not ended.
     while let Err(more) = json.end() {
         match if more.is_syntax() { keys.deserialize(&mut json) } else { Err(more) } {
@@ -81,8 +82,8 @@ pub(super) fn read(mut input: impl Read, sink: Sink<'_>) -> Result<u64, String> 
 }
 
 /// Finds the keys in objects, and in arrays of them.
-struct Keys<'a> {
-    sink: Sink<'a>,
+struct DumpVisitor<'a> {
+    sink: KeyValueSink<'a>,
     left: &'a Cell<usize>,
     is_in_etcd: bool,
     leased: u64,
@@ -92,7 +93,7 @@ struct Keys<'a> {
     scope: Option<[Option<Value>; 2]>,
 }
 
-impl Keys<'_> {
+impl DumpVisitor<'_> {
     fn accept(&mut self, fields: &Map<String, Value>) -> Result<(), String> {
         let has = |name| fields.contains_key(name);
         if fields.get("more").is_some_and(|more| more != false) {
@@ -173,7 +174,7 @@ fn bytes(
     bytes.map(Some).map_err(|_| format!("a {name} is not valid base64 or hexadecimal text"))
 }
 
-impl<'de> DeserializeSeed<'de> for &mut Keys<'_> {
+impl<'de> DeserializeSeed<'de> for &mut DumpVisitor<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<(), D::Error> {
@@ -182,7 +183,7 @@ impl<'de> DeserializeSeed<'de> for &mut Keys<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for &mut Keys<'_> {
+impl<'de> Visitor<'de> for &mut DumpVisitor<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -223,7 +224,7 @@ impl<'de> Visitor<'de> for &mut Keys<'_> {
 type ByteOrder = fn([u8; 2]) -> u16;
 
 /// The input as UTF-8. PowerShell and Notepad write UTF-16.
-struct Text<'a, R> {
+struct Utf8Reader<'a, R> {
     input: R,
     utf16: Option<ByteOrder>,
     /// The rest of a converted character.
@@ -232,7 +233,7 @@ struct Text<'a, R> {
     left: &'a Cell<usize>,
 }
 
-impl<R: BufRead> Read for Text<'_, R> {
+impl<R: BufRead> Read for Utf8Reader<'_, R> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         if let Some(order) = self.utf16
             && self.ready.is_empty()
@@ -361,7 +362,7 @@ mod tests {
     fn endless_value_is_not_read_to_its_end() {
         let (input, left) = (BufReader::new(io::repeat(b'a')), &Cell::new(100));
         let error = io::copy(
-            &mut Text { input, utf16: None, ready: VecDeque::new(), left },
+            &mut Utf8Reader { input, utf16: None, ready: VecDeque::new(), left },
             &mut io::sink(),
         );
         assert!(error.unwrap_err().to_string().contains("exceeds 8 MiB"));

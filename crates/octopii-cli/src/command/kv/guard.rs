@@ -26,7 +26,7 @@ use tokio::net::UnixStream;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
-use super::descendants::Descendants;
+use super::descendants::DescendantProcesses;
 
 /// First argument of a guard.
 const FLAG: &str = "--guard-lock";
@@ -40,7 +40,7 @@ const GRACE: Duration = Duration::from_secs(5);
 
 /// Message of the holder.
 #[derive(Serialize, Deserialize)]
-pub(super) enum Order {
+pub(super) enum GuardInstruction {
     /// The lock lasts until this time of [`now`].
     RunUntil(Duration),
     /// Asks the command to end.
@@ -52,7 +52,7 @@ pub(super) enum Order {
 
 /// Last message of the guard. Except after `Failed`, no process of the command is left.
 #[derive(Serialize, Deserialize)]
-pub(super) enum Report {
+pub(super) enum GuardReport {
     /// The command has ended with this wait status. `has_leftovers` is true if the guard had to end
     /// other processes.
     Ended {
@@ -114,10 +114,10 @@ async fn serve(socket: &OsString, command: &mut Command) -> io::Result<()> {
     if holder.peer_cred()?.pid() != getppid().map(|pid| pid.as_raw_nonzero().get()) {
         return Err(io::ErrorKind::NotConnected.into());
     }
-    let descendants = Descendants::adopt()?;
+    let descendants = DescendantProcesses::adopt()?;
     let report = supervise(&mut holder, &descendants, command).await;
     let report =
-        descendants.kill().await.and(report).unwrap_or_else(|e| Report::Failed(e.to_string()));
+        descendants.kill().await.and(report).unwrap_or_else(|e| GuardReport::Failed(e.to_string()));
     send(&mut holder, &report).await
 }
 
@@ -140,15 +140,15 @@ fn spawn_and_leave_group(command: &mut Command) -> io::Result<Pid> {
 /// Runs the command until all its processes have ended, or until they must be killed.
 async fn supervise(
     holder: &mut UnixStream,
-    descendants: &Descendants,
+    descendants: &DescendantProcesses,
     command: &mut Command,
-) -> io::Result<Report> {
+) -> io::Result<GuardReport> {
     let mut orders = BufReader::new(holder).lines();
     let mut ended = signal(SignalKind::child())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut until = match receive(&mut orders).await {
-        Some(Order::RunUntil(until)) if now() < until => until,
-        _ => return Ok(Report::Lost),
+        Some(GuardInstruction::RunUntil(until)) if now() < until => until,
+        _ => return Ok(GuardReport::Lost),
     };
     let child = spawn_and_leave_group(command)?;
     // If a service manager sends these signals to every process, they must not end the guard.
@@ -168,27 +168,27 @@ async fn supervise(
             (Ok(Some(_)), _) => continue,
             (Ok(None), _) => {}
             (Err(Errno::CHILD), Some(status)) => {
-                return Ok(Report::Ended { status, has_leftovers });
+                return Ok(GuardReport::Ended { status, has_leftovers });
             }
             (Err(e), _) => return Err(e.into()),
         }
         let must_stop = tokio::select! {
             biased;
             order = receive(&mut orders) => match order {
-                Some(Order::RunUntil(later)) => {
+                Some(GuardInstruction::RunUntil(later)) => {
                     until = later;
                     false
                 }
-                Some(Order::Stop) => true,
+                Some(GuardInstruction::Stop) => true,
                 Some(order) => {
-                    let signal = if matches!(order, Order::User1) { Signal::USR1 } else { Signal::USR2 };
+                    let signal = if matches!(order, GuardInstruction::User1) { Signal::USR1 } else { Signal::USR2 };
                     // A command of another user refuses the signal.
                     let _ = status.is_none().then(|| kill_process(child, signal));
                     false
                 }
-                None => return Ok(Report::Lost),
+                None => return Ok(GuardReport::Lost),
             },
-            () = sleep(until.saturating_sub(now())) => return Ok(Report::Lost),
+            () = sleep(until.saturating_sub(now())) => return Ok(GuardReport::Lost),
             _ = ended.recv() => false,
             // A service manager signals every process of the service.
             _ = terminate.recv() => true,

@@ -17,9 +17,9 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{sleep, timeout};
 
-use super::claim::Claim;
-use super::descendants::Descendants;
-use super::guard::{self, Order, Report};
+use super::claim::KeyClaim;
+use super::descendants::DescendantProcesses;
+use super::guard::{self, GuardInstruction, GuardReport};
 use crate::exit::Failure;
 use crate::process::huge_pages;
 
@@ -27,20 +27,20 @@ use crate::process::huge_pages;
 pub(super) async fn run(
     client: &Client,
     noun: &str,
-    claiming: Pin<&mut dyn Future<Output = Result<Claim, Failure>>>,
+    claiming: Pin<&mut dyn Future<Output = Result<KeyClaim, Failure>>>,
     ttl: Duration,
     command: &[OsString],
 ) -> Result<(), Failure> {
     let kv = &client.kv();
     let cannot_run = |e| Failure::failed(format!("cannot run {}: {e}", command[0].display()));
     let mut stop = Stop::listen()?.or_hangup()?;
-    let descendants = Descendants::adopt().map_err(cannot_run)?;
+    let descendants = DescendantProcesses::adopt().map_err(cannot_run)?;
     let claim =
         stop.guard(&format!("interrupted while waiting for the {noun}"), claiming).await??;
     let report = tokio::select! {
         biased;
         report = run_guarded(&claim, ttl, command, stop) => report,
-        () = claim.lost(kv) => Ok(Report::Lost),
+        () = claim.lost(kv) => Ok(GuardReport::Lost),
     };
     // The claim is released only after the last process.
     descendants.kill().await.map_err(|e| {
@@ -49,14 +49,14 @@ pub(super) async fn run(
         ))
     })?;
     let outcome = match report.map_err(cannot_run) {
-        Ok(Report::Ended { status, has_leftovers }) => {
+        Ok(GuardReport::Ended { status, has_leftovers }) => {
             if has_leftovers {
                 tracing::warn!("killed the processes that the command left behind");
             }
             let status = ExitStatus::from_raw(status);
             if status.success() { Ok(()) } else { Err(Failure::child(status)) }
         }
-        Ok(Report::Lost) => {
+        Ok(GuardReport::Lost) => {
             let cause = client.refusal().await;
             let advice = cause.as_deref().unwrap_or(
                 "check that the cluster is healthy and that no other client writes the key, \
@@ -66,7 +66,7 @@ pub(super) async fn run(
                 "the {noun} is lost, so the command was killed: {advice}"
             )));
         }
-        Ok(Report::Failed(reason)) => Err(cannot_run(io::Error::other(reason))),
+        Ok(GuardReport::Failed(reason)) => Err(cannot_run(io::Error::other(reason))),
         Err(failure) => Err(failure),
     };
     match claim.release(kv).await {
@@ -90,16 +90,17 @@ pub(super) async fn run(
 /// Runs the command below a guard, and sends the guard the end of the claim and the signals of this
 /// process.
 async fn run_guarded(
-    claim: &Claim,
+    claim: &KeyClaim,
     ttl: Duration,
     command: &[OsString],
     mut stop: Stop,
-) -> io::Result<Report> {
+) -> io::Result<GuardReport> {
     let name = format!("lock-{:016x}", RandomState::new().hash_one(()));
     let listener =
         std::os::unix::net::UnixListener::bind_addr(&SocketAddr::from_abstract_name(&name)?)?;
     listener.set_nonblocking(true)?;
-    let token = if let Claim::Lock(lock) = claim { Some(lock.token().to_string()) } else { None };
+    let token =
+        if let KeyClaim::Lock(lock) = claim { Some(lock.token().to_string()) } else { None };
     let guard = huge_pages::spawn(
         guard::command(&name, command).envs(token.map(|it| ("OCTOPII_LOCK_TOKEN", it))),
     )?;
@@ -111,17 +112,20 @@ async fn run_guarded(
     let ordering = async {
         let mut is_stopping = false;
         // After an error, the report says why the guard is gone.
-        while guard::send(&mut orders, &Order::RunUntil(guard::now() + claim.remaining()))
-            .await
-            .is_ok()
+        while guard::send(
+            &mut orders,
+            &GuardInstruction::RunUntil(guard::now() + claim.remaining()),
+        )
+        .await
+        .is_ok()
         {
             let order = tokio::select! {
                 () = sleep(ttl / 20) => continue,
-                () = &mut stop.0, if !is_stopping => Order::Stop,
-                _ = user1.recv() => Order::User1,
-                _ = user2.recv() => Order::User2,
+                () = &mut stop.0, if !is_stopping => GuardInstruction::Stop,
+                _ = user1.recv() => GuardInstruction::User1,
+                _ = user2.recv() => GuardInstruction::User2,
             };
-            is_stopping |= matches!(order, Order::Stop);
+            is_stopping |= matches!(order, GuardInstruction::Stop);
             // The next message fails as well.
             let _ = guard::send(&mut orders, &order).await;
         }

@@ -14,7 +14,7 @@ use octopii_ssh::internal::Stop;
 use serde_json::json;
 
 use super::dump;
-use crate::exit::{Failure, Kind, forbid};
+use crate::exit::{Failure, FailureKind, forbid};
 use crate::output::{Output, counted, display_name};
 
 /// Most keys in a transaction. Other writes wait while the store applies it.
@@ -84,7 +84,7 @@ pub(super) async fn run(
         let message = format!(
             "the import failed after at least {done} of {total} keys, so repeat the import: {cause}"
         );
-        Failure::new(Kind::Unknown, message)
+        Failure::new(FailureKind::Unknown, message)
     };
     for read in 0..total {
         let pair = read_part(&mut copy).and_then(|key| Ok((key, read_part(&mut copy)?)));

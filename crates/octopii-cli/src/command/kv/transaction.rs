@@ -8,7 +8,7 @@ use octopii::kv::Transaction;
 use serde_json::json;
 
 use super::print;
-use crate::exit::{Failure, Kind};
+use crate::exit::{Failure, FailureKind};
 use crate::output::{Output, display_name};
 
 pub(super) async fn run(kv: &Kv, output: Output, words: &[OsString]) -> Result<(), Failure> {
@@ -26,21 +26,21 @@ pub(super) async fn run(kv: &Kv, output: Output, words: &[OsString]) -> Result<(
         .collect();
     output.object(&json!({ "revision": done.revision, "succeeded": done.succeeded, "deleted": done.deleted, "entries": entries }));
     if !done.succeeded {
-        return Err(Failure::new(Kind::ConditionFailed, "a condition does not hold"));
+        return Err(Failure::new(FailureKind::ConditionFailed, "a condition does not hold"));
     }
     output.line("ok");
     Ok(())
 }
 
 #[derive(Clone, Copy)]
-enum Section {
+enum TransactionSection {
     If,
     Then,
     Else,
 }
 
 fn parse<'a>(mut steps: Transaction<'a>, words: &[&[u8]]) -> Result<Transaction<'a>, String> {
-    use Section::{Else, If, Then};
+    use TransactionSection::{Else, If, Then};
     let (mut section, mut words) = match words {
         [b"if", rest @ ..] => (If, rest),
         all => (Then, all),

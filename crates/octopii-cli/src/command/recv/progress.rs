@@ -15,23 +15,23 @@ use parking_lot::Mutex;
 
 use crate::output::Output;
 use crate::output::log::ADVICE;
-use crate::output::progress::{Bar, Bars};
+use crate::output::progress::{Bar, ProgressBars};
 
 /// Identifies a transfer: the sender chooses the second part.
-type Key = (NodeId, TransferId);
+type TransferKey = (NodeId, TransferId);
 
 /// Progress bars of the transfers in progress, one per file or directory.
 #[derive(Clone)]
 pub(super) struct ReceiveBars {
-    all: Arc<Bars>,
+    all: Arc<ProgressBars>,
     output: Output,
-    active: Arc<Mutex<BTreeMap<Key, Incoming>>>,
+    active: Arc<Mutex<BTreeMap<TransferKey, IncomingProgress>>>,
     /// Number of files and directories that have arrived.
     pub(super) arrivals: Arc<AtomicU64>,
     limit: Option<u64>,
 }
 
-struct Incoming {
+struct IncomingProgress {
     bar: Bar,
     files: u64,
     bytes: u64,
@@ -39,7 +39,7 @@ struct Incoming {
     partial: BTreeMap<PathBuf, u64>,
 }
 
-impl Incoming {
+impl IncomingProgress {
     fn show_directory(&self, current: &Path) {
         let size = self.partial.values().copied().fold(self.bytes, u64::saturating_add);
         self.bar.set_current(current);
@@ -50,7 +50,7 @@ impl Incoming {
 impl ReceiveBars {
     pub(super) fn new(output: Output, limit: Option<u64>) -> Self {
         Self {
-            all: Arc::new(Bars::new(output)),
+            all: Arc::new(ProgressBars::new(output)),
             output,
             active: Arc::default(),
             arrivals: Arc::default(),
@@ -75,17 +75,23 @@ impl ReceiveBars {
     }
 
     /// Returns a policy that shows the transfers of `policy`.
-    pub(super) fn watch<P: ?Sized>(&self, policy: Box<P>) -> Watched<P> {
-        Watched { policy, bars: self.clone() }
+    pub(super) fn watch<P: ?Sized>(&self, policy: Box<P>) -> PolicyWithBars<P> {
+        PolicyWithBars { policy, bars: self.clone() }
     }
 
     /// Updates the bar of a transfer. The first call adds it, at `position`.
-    fn update(&self, key: Key, name: &Path, position: u64, update: impl FnOnce(&mut Incoming)) {
+    fn update(
+        &self,
+        key: TransferKey,
+        name: &Path,
+        position: u64,
+        update: impl FnOnce(&mut IncomingProgress),
+    ) {
         let start = || {
             let bar = self.all.add(display_path(name));
             bar.start_at(position);
             bar.set_current(name);
-            Incoming { bar, files: 0, bytes: 0, partial: BTreeMap::new() }
+            IncomingProgress { bar, files: 0, bytes: 0, partial: BTreeMap::new() }
         };
         update(self.active.lock().entry(key).or_insert_with(start));
     }
@@ -102,7 +108,7 @@ impl ReceiveBars {
         }
     }
 
-    fn remove(&self, key: Key) {
+    fn remove(&self, key: TransferKey) {
         if let Some(incoming) = self.active.lock().remove(&key) {
             incoming.bar.clear();
         }
@@ -110,12 +116,12 @@ impl ReceiveBars {
 }
 
 /// A policy with progress bars.
-pub(super) struct Watched<P: ?Sized> {
+pub(super) struct PolicyWithBars<P: ?Sized> {
     policy: Box<P>,
     bars: ReceiveBars,
 }
 
-impl ReceivePolicy for Watched<dyn ReceivePolicy> {
+impl ReceivePolicy for PolicyWithBars<dyn ReceivePolicy> {
     fn accept(&self, offer: &Offer) -> Result<Destination, Refusal> {
         self.bars.admit()?;
         self.policy.accept(offer)
@@ -168,7 +174,7 @@ impl ReceivePolicy for Watched<dyn ReceivePolicy> {
     }
 }
 
-impl TreePolicy for Watched<dyn TreePolicy> {
+impl TreePolicy for PolicyWithBars<dyn TreePolicy> {
     fn accept(&self, offer: &TreeOffer) -> Result<TreeDestination, Refusal> {
         self.bars.admit()?;
         self.policy.accept(offer)

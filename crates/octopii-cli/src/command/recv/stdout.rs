@@ -11,7 +11,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-use super::arrival::Arrival;
+use super::event::ReceiveEvent;
 use crate::exit::Failure;
 
 /// Time in which the sender of a file can continue after an interruption. Its retries are up to 5 s
@@ -20,9 +20,9 @@ const RESUME: Duration = Duration::from_secs(15);
 
 /// A policy that writes the first file to standard output, and refuses the others.
 #[derive(Clone)]
-pub(super) struct Stdout {
+pub(super) struct StdoutPolicy {
     pipe: Pipe,
-    arrived: mpsc::Sender<Arrival>,
+    arrived: mpsc::Sender<ReceiveEvent>,
     is_complete: Arc<AtomicBool>,
     failures: Arc<AtomicU64>,
     runtime: Handle,
@@ -30,8 +30,8 @@ pub(super) struct Stdout {
     ends: bool,
 }
 
-impl Stdout {
-    pub(super) fn new(arrived: mpsc::Sender<Arrival>) -> Self {
+impl StdoutPolicy {
+    pub(super) fn new(arrived: mpsc::Sender<ReceiveEvent>) -> Self {
         let pipe = Pipe::new(tokio::io::stdout());
         let runtime = Handle::current();
         Self {
@@ -64,7 +64,7 @@ fn incomplete(reason: impl std::fmt::Display) -> Failure {
 }
 
 // A failed send means that the command has ended.
-impl ReceivePolicy for Stdout {
+impl ReceivePolicy for StdoutPolicy {
     fn accept(&self, _: &Offer) -> Result<Destination, Refusal> {
         match self.is_complete.load(Ordering::Relaxed) {
             true => Err(Refusal::rejected(
@@ -81,9 +81,9 @@ impl ReceivePolicy for Stdout {
     fn received(&self, mut chunk: ReceivedChunk) {
         chunk.location = Location::File("-".into());
         self.is_complete.store(true, Ordering::Relaxed);
-        let _ = self.arrived.blocking_send(Arrival::File(Box::new(chunk)));
+        let _ = self.arrived.blocking_send(ReceiveEvent::File(Box::new(chunk)));
         if self.ends {
-            let _ = self.arrived.blocking_send(Arrival::End(Ok(())));
+            let _ = self.arrived.blocking_send(ReceiveEvent::End(Ok(())));
         }
     }
 
@@ -111,7 +111,7 @@ impl ReceivePolicy for Stdout {
                     return;
                 }
             }
-            let _ = this.arrived.send(Arrival::End(Err(failure))).await;
+            let _ = this.arrived.send(ReceiveEvent::End(Err(failure))).await;
         });
     }
 }

@@ -17,7 +17,7 @@ use super::item::ItemSender;
 use crate::output::log::ADVICE;
 use crate::output::progress::TransferBars;
 use crate::plan::together::{AT_ONCE, SMALL, is_plain};
-use crate::plan::{Item, ItemKind, Plan, Push};
+use crate::plan::{Plan, Push, SendItem, SendItemKind};
 
 /// Limits for one bundle.
 const MAX_FILES: usize = 4096;
@@ -30,7 +30,7 @@ const TARGET_DURATION: Duration = Duration::from_secs(5);
 const FIRST_BYTES: u64 = 512 << 10;
 
 /// Forms and sends the bundles for one destination.
-pub(super) struct Bundler {
+pub(super) struct SmallFileBundler {
     is_supported: bool,
     /// The first item that has not been in a bundle.
     next_item: usize,
@@ -38,7 +38,7 @@ pub(super) struct Bundler {
     max_bytes: u64,
 }
 
-impl Bundler {
+impl SmallFileBundler {
     pub(super) fn new(is_supported: bool) -> Self {
         Self { is_supported, next_item: 0, max_bytes: FIRST_BYTES }
     }
@@ -108,22 +108,22 @@ fn next_size(bytes: u64, duration: Duration) -> u64 {
 }
 
 /// A symlink is followed, so its target is not in the directory of the bundle.
-fn size_if_small(item: &Item) -> Option<u64> {
-    if item.kind != ItemKind::File || name_of(item).as_bytes().starts_with(b".octopii-") {
+fn size_if_small(item: &SendItem) -> Option<u64> {
+    if item.kind != SendItemKind::File || name_of(item).as_bytes().starts_with(b".octopii-") {
         return None;
     }
     let found = item.path.symlink_metadata().ok()?;
     (found.is_file() && found.len() <= SMALL).then_some(found.len())
 }
 
-fn name_of(item: &Item) -> &OsStr {
+fn name_of(item: &SendItem) -> &OsStr {
     item.path.file_name().unwrap_or_default()
 }
 
 /// Sends the `items` as a directory, and shows their progress as that of this directory.
 async fn transfer(
     sender: ItemSender<'_>,
-    items: &[Item],
+    items: &[SendItem],
     peer: &(String, SocketAddr),
 ) -> Result<(Bundle, Receipt), TransferError> {
     let dir = Path::new(".").join(items[0].path.with_file_name(""));

@@ -17,24 +17,24 @@ use octopii_ssh::internal::{RemoteHost, STOPPED_AT_START};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::sleep_until;
 
-use super::bundle::Bundler;
-use super::gathering::Gathering;
-use super::item::{Answer, ItemSender, Outcome, Receivers};
-use super::ledger::{Ledger, Resumption};
-use super::print_queue::{Position, PrintQueue};
+use super::bundle::SmallFileBundler;
+use super::gathering::DestinationGrouper;
+use super::item::{ItemReceivers, ItemSender, PeerAnswer, PeerOutcome};
+use super::ledger::{OutcomeLedger, SourceHostResumption};
+use super::print_queue::{OutputPosition, PrintQueue};
 use super::{describe_absent, together};
 use crate::delivery::{Delivery, lost_host};
-use crate::exit::{Failure, Kind};
-use crate::plan::{ItemKind, Plan, Push};
+use crate::exit::{Failure, FailureKind};
+use crate::plan::{Plan, Push, SendItemKind};
 
 /// An ssh host, or a running node.
-enum Destination {
+enum SendDestination {
     Host(RemoteHost),
     Peer(String, Address),
 }
 
 /// A destination that shares the transfer of an item.
-struct Member {
+struct GroupMember {
     at: usize,
     peer: (String, SocketAddr),
     /// Dropped when the destination has its outcome.
@@ -42,21 +42,21 @@ struct Member {
 }
 
 /// A shared transfer that is due.
-struct Group {
+struct TransferGroup {
     item: usize,
-    members: Vec<Member>,
+    members: Vec<GroupMember>,
 }
 
-struct Sending<'a> {
+struct SendScheduler<'a> {
     sender: ItemSender<'a>,
-    destinations: Vec<Destination>,
-    gathering: Gathering<Member>,
+    destinations: Vec<SendDestination>,
+    grouper: DestinationGrouper<GroupMember>,
     /// Holds at most one group for each destination.
-    due: mpsc::UnboundedSender<Group>,
-    ledger: RefCell<Ledger<'a>>,
+    due: mpsc::UnboundedSender<TransferGroup>,
+    ledger: RefCell<OutcomeLedger<'a>>,
     /// Outcomes by destination and item. Each waits for those of the items before it.
-    uncounted: RefCell<BTreeMap<(usize, usize), Outcome>>,
-    unprinted: RefCell<PrintQueue<Outcome>>,
+    uncounted: RefCell<BTreeMap<(usize, usize), PeerOutcome>>,
+    unprinted: RefCell<PrintQueue<PeerOutcome>>,
     recorded: Notify,
 }
 
@@ -64,48 +64,48 @@ struct Sending<'a> {
 pub(super) async fn send(
     delivery: &mut Delivery,
     plan: &Plan<Push>,
-    resumption: Resumption<'_>,
+    resumption: SourceHostResumption<'_>,
 ) -> Result<(), Failure> {
     let Delivery { node, peers, output, stop, session, .. } = delivery;
     let destinations: Vec<_> = match session {
-        Some(session) => session.hosts().iter().cloned().map(Destination::Host).collect(),
+        Some(session) => session.hosts().iter().cloned().map(SendDestination::Host).collect(),
         None => {
-            peers.iter().map(|peer| Destination::Peer(peer.0.clone(), peer.1.clone())).collect()
+            peers.iter().map(|peer| SendDestination::Peer(peer.0.clone(), peer.1.clone())).collect()
         }
     };
     let all = destinations.len();
-    let labels = destinations.iter().map(Destination::label).collect();
+    let labels = destinations.iter().map(SendDestination::label).collect();
     let (due, groups) = mpsc::unbounded_channel();
-    let sending = Sending {
+    let scheduler = SendScheduler {
         sender: ItemSender { node, output: *output, plan },
         destinations,
-        gathering: Gathering::new(all),
+        grouper: DestinationGrouper::new(all),
         due,
-        ledger: RefCell::new(Ledger::new(*output, plan, labels, resumption)),
+        ledger: RefCell::new(OutcomeLedger::new(*output, plan, labels, resumption)),
         uncounted: RefCell::default(),
         unprinted: RefCell::new(PrintQueue::new()),
         recorded: Notify::new(),
     };
 
-    if stop.guard_transfer(node, "", pin!(sending.run(groups))).await.is_err() {
-        return sending.conclude_stopped();
+    if stop.guard_transfer(node, "", pin!(scheduler.run(groups))).await.is_err() {
+        return scheduler.conclude_stopped();
     }
 
-    let absent = sending.ledger.borrow().absent();
+    let absent = scheduler.ledger.borrow().absent();
     if let Some(session) = session
         && absent == all
     {
         return Ok(session.first_logins().await?);
     }
-    sending.ledger.borrow().conclude()?;
+    scheduler.ledger.borrow().conclude()?;
     if all - absent < plan.options.quorum().unwrap_or(all) {
         return Err(Failure::failed(describe_absent(absent, all)));
     }
     Ok(())
 }
 
-impl Sending<'_> {
-    async fn run(&self, groups: mpsc::UnboundedReceiver<Group>) {
+impl SendScheduler<'_> {
+    async fn run(&self, groups: mpsc::UnboundedReceiver<TransferGroup>) {
         let serving = join_all((0..self.destinations.len()).map(|at| self.serve(at).boxed_local()));
         let mut working = pin!(async {
             tokio::select! {
@@ -127,7 +127,7 @@ impl Sending<'_> {
     }
 
     async fn serve(&self, at: usize) {
-        if let Destination::Host(host) = &self.destinations[at]
+        if let SendDestination::Host(host) = &self.destinations[at]
             && host.first_login().await.is_err()
         {
             self.ledger.borrow_mut().mark_absent(at);
@@ -135,28 +135,28 @@ impl Sending<'_> {
         } else {
             self.send_items(at).await;
         }
-        self.gathering.leave(at);
+        self.grouper.leave(at);
     }
 
     async fn send_items(&self, at: usize) {
         let ItemSender { node, plan, .. } = self.sender;
         let destination = &self.destinations[at];
         let mut takes_any_order = None;
-        let mut bundler = Bundler::new(matches!(destination, Destination::Host(_)));
+        let mut bundler = SmallFileBundler::new(matches!(destination, SendDestination::Host(_)));
         loop {
             let next = self.ledger.borrow().next_item(at);
             let Some(item) = plan.content.items.get(next) else { return };
             if self.ledger.borrow().has_only_unreachable_left() {
                 let failure = Failure::unreachable("not tried, because no peer answers");
-                self.record(at, next, Outcome::without_transfer(Answer::NotTried(failure)));
+                self.record(at, next, PeerOutcome::without_transfer(PeerAnswer::NotTried(failure)));
                 continue;
             }
 
             let addr = match self.resolve(destination).await {
                 Ok(addr) => addr,
                 Err(error) => {
-                    let answer = Answer::failed(item, error.into());
-                    self.record(at, next, Outcome::without_transfer(answer));
+                    let answer = PeerAnswer::failed(item, error.into());
+                    self.record(at, next, PeerOutcome::without_transfer(answer));
                     continue;
                 }
             };
@@ -164,7 +164,7 @@ impl Sending<'_> {
 
             if let Some(items) = bundler.select(plan, next) {
                 for (item, receipt) in bundler.send(self.sender, items, &peer).boxed_local().await {
-                    self.record(at, item, Outcome::of_receipt(addr, receipt));
+                    self.record(at, item, PeerOutcome::of_receipt(addr, receipt));
                 }
                 continue;
             }
@@ -189,13 +189,13 @@ impl Sending<'_> {
     }
 
     /// Returns the address of a destination. That of a host name can change between two items.
-    async fn resolve(&self, destination: &Destination) -> Result<SocketAddr, ConnectError> {
+    async fn resolve(&self, destination: &SendDestination) -> Result<SocketAddr, ConnectError> {
         match destination {
-            Destination::Host(host) => match host.addr() {
+            SendDestination::Host(host) => match host.addr() {
                 Some(addr) => lost_host(host, addr).map_or(Ok(addr), Err),
                 None => Err(ConnectError::EndpointClosed),
             },
-            Destination::Peer(_, address) => match address.ip() {
+            SendDestination::Peer(_, address) => match address.ip() {
                 Some(addr) => Ok(addr),
                 None => self.sender.node.connect(address).await.map(|peer| peer.addr()),
             },
@@ -205,14 +205,14 @@ impl Sending<'_> {
     /// Sends one item, together with other destinations if that can save an upload.
     async fn send_item(&self, at: usize, item: usize, peer: (String, SocketAddr)) {
         let (waiting, has_outcome) = oneshot::channel();
-        let member = Member { at, peer, _waiting: waiting };
+        let member = GroupMember { at, peer, _waiting: waiting };
         if !self.is_shared(item) {
-            return self.send_to_group(Group { item, members: vec![member] }).await;
+            return self.send_to_group(TransferGroup { item, members: vec![member] }).await;
         }
 
-        if let Some(members) = self.gathering.join(at, item, member).await {
+        if let Some(members) = self.grouper.join(at, item, member).await {
             // The receiver outlives this future.
-            drop(self.due.send(Group { item, members }));
+            drop(self.due.send(TransferGroup { item, members }));
         }
         let Err(_) = has_outcome.await;
     }
@@ -224,14 +224,14 @@ impl Sending<'_> {
         }
         let is_large = || item.path.metadata().is_ok_and(|found| found.len() >= WORTH_A_CHAIN);
         match item.kind {
-            ItemKind::Directory => is_worth_relaying(&item.path),
-            ItemKind::File => item.options.quorum().is_some() || is_large(),
-            ItemKind::Stream(_) | ItemKind::Unusable(_) => false,
+            SendItemKind::Directory => is_worth_relaying(&item.path),
+            SendItemKind::File => item.options.quorum().is_some() || is_large(),
+            SendItemKind::Stream(_) | SendItemKind::Unusable(_) => false,
         }
     }
 
     /// Runs the shared transfers. None belongs to a destination, which goes on after its outcome.
-    async fn run_groups(&self, mut groups: mpsc::UnboundedReceiver<Group>) -> Infallible {
+    async fn run_groups(&self, mut groups: mpsc::UnboundedReceiver<TransferGroup>) -> Infallible {
         let mut running = FuturesUnordered::new();
         loop {
             tokio::select! {
@@ -241,9 +241,9 @@ impl Sending<'_> {
         }
     }
 
-    async fn send_to_group(&self, Group { item, members }: Group) {
+    async fn send_to_group(&self, TransferGroup { item, members }: TransferGroup) {
         let peers: Vec<_> = members.iter().map(|member| member.peer.clone()).collect();
-        let to = Receivers { peers: &peers, have_bars: true };
+        let to = ItemReceivers { peers: &peers, have_bars: true };
 
         let members = RefCell::new(members.into_iter().enumerate().collect::<BTreeMap<_, _>>());
         let record = |position, outcome| {
@@ -255,7 +255,7 @@ impl Sending<'_> {
     }
 
     /// Counts and prints the outcome of an item, in the order of the items.
-    fn record(&self, at: usize, item: usize, outcome: Outcome) {
+    fn record(&self, at: usize, item: usize, outcome: PeerOutcome) {
         self.uncounted.borrow_mut().insert((at, item), outcome);
         loop {
             let next = self.ledger.borrow().next_item(at);
@@ -266,20 +266,20 @@ impl Sending<'_> {
         self.recorded.notify_waiters();
     }
 
-    fn count(&self, at: usize, item: usize, mut outcome: Outcome) {
+    fn count(&self, at: usize, item: usize, mut outcome: PeerOutcome) {
         let destination = &self.destinations[at];
         let source = &self.sender.plan.content.items[item];
         // The loss of a host says more than the failed dial.
-        if let (Destination::Host(host), Some(TransferError::Connect(_))) =
+        if let (SendDestination::Host(host), Some(TransferError::Connect(_))) =
             (destination, outcome.answer.error())
             && let Some((addr, loss)) = host.addr().zip(host.loss())
         {
             let error = ConnectError::InvalidAddress { addr, reason: loss.to_string() };
-            outcome.answer = Answer::failed(source, error.into());
+            outcome.answer = PeerAnswer::failed(source, error.into());
         }
 
         self.ledger.borrow_mut().record(at, item, &outcome.answer);
-        self.unprinted.borrow_mut().push(Position { item, destination: at }, outcome);
+        self.unprinted.borrow_mut().push(OutputPosition { item, destination: at }, outcome);
     }
 
     fn print_in_order(&self) {
@@ -303,10 +303,10 @@ impl Sending<'_> {
     }
 
     /// Prints the outcomes before `end`, or else all.
-    fn print_before(&self, end: Option<Position>) {
+    fn print_before(&self, end: Option<OutputPosition>) {
         let peers = self.destinations.len() - self.ledger.borrow().absent();
         let due = self.unprinted.borrow_mut().take(end);
-        for (Position { item, destination }, outcome) in due {
+        for (OutputPosition { item, destination }, outcome) in due {
             let item = &self.sender.plan.content.items[item];
             self.sender.print(item, &self.destinations[destination].label(), peers, &outcome);
         }
@@ -329,15 +329,15 @@ impl Sending<'_> {
         for at in 0..self.destinations.len() {
             let next = self.ledger.borrow().next_item(at);
             for (position, item) in items.iter().enumerate().skip(next) {
-                let answer = Answer::failed(item, TransferError::Unfinished);
-                self.record(at, position, Outcome::without_transfer(answer));
+                let answer = PeerAnswer::failed(item, TransferError::Unfinished);
+                self.record(at, position, PeerOutcome::without_transfer(answer));
             }
         }
     }
 
     fn conclude_stopped(&self) -> Result<(), Failure> {
-        if !self.destinations.iter().any(Destination::is_reached) {
-            return Err(Failure::new(Kind::Stopped, STOPPED_AT_START));
+        if !self.destinations.iter().any(SendDestination::is_reached) {
+            return Err(Failure::new(FailureKind::Stopped, STOPPED_AT_START));
         }
         for ((at, item), outcome) in self.uncounted.take() {
             self.count(at, item, outcome);
@@ -374,7 +374,7 @@ fn is_worth_relaying(dir: &Path) -> bool {
     false
 }
 
-impl Destination {
+impl SendDestination {
     fn label(&self) -> String {
         match self {
             Self::Host(host) => host.target().to_string(),

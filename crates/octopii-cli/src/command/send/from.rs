@@ -17,14 +17,14 @@ pub(crate) use self::source::serve;
 use super::item::advice_after_stop;
 use super::summary::{ItemResult, conclude};
 use crate::args::Send;
-use crate::exit::{Failure, Kind};
+use crate::exit::{Failure, FailureKind};
 use crate::output::Output;
-use crate::output::progress::mirror::Mirror;
+use crate::output::progress::mirror::MirroredBars;
 use crate::output::relay::{Printed, UserScreen};
-use crate::plan::{Entries, Plan, Push, RemoteSources, carried_options, surprises};
+use crate::plan::{DirectoryEntries, Plan, Push, RemoteSources, carried_options, surprises};
 
 /// What outlives a login to the source host.
-struct Job {
+struct SendFromJob {
     sources: RemoteSources,
     output: Output,
     broker: Broker,
@@ -40,7 +40,7 @@ struct Job {
 }
 
 /// Why one login has not completed the job.
-enum Interruption {
+enum AttemptError {
     Lost(io::Error),
     Failed(Failure),
 }
@@ -50,7 +50,7 @@ pub(crate) async fn run(output: Output, host: HostPath, args: Send) -> Result<()
     surprises::warn_of_idle_events(output);
     let mut stop = Stop::listen()?;
     let broker = Broker::start(sources.host.clone(), &sources.destinations, output.ssh_events())?;
-    let mut job = Job {
+    let mut job = SendFromJob {
         sources,
         output,
         broker,
@@ -67,15 +67,15 @@ pub(crate) async fn run(output: Output, host: HostPath, args: Send) -> Result<()
     outcome
 }
 
-impl Job {
+impl SendFromJob {
     async fn run(&mut self) -> Result<(), Failure> {
         let mut stream = self.broker.connect().await?;
         loop {
             self.has_advanced = false;
             let error = match self.attempt(stream).await {
                 Ok(()) => return Ok(()),
-                Err(Interruption::Failed(failure)) => return Err(failure),
-                Err(Interruption::Lost(error)) => error,
+                Err(AttemptError::Failed(failure)) => return Err(failure),
+                Err(AttemptError::Lost(error)) => error,
             };
             stream = match self.broker.reconnect(error, self.has_advanced).await {
                 Ok(stream) => stream,
@@ -85,7 +85,7 @@ impl Job {
     }
 
     /// Lets one remote side send the sources that have no result yet.
-    async fn attempt(&mut self, mut stream: DuplexStream) -> Result<(), Interruption> {
+    async fn attempt(&mut self, mut stream: DuplexStream) -> Result<(), AttemptError> {
         let plan = match self.plan.take() {
             Some(plan) => plan,
             None => self.make_plan(&mut stream).await?,
@@ -102,7 +102,7 @@ impl Job {
         write_value(&mut stream, &Instruction::Send(order)).await?;
 
         let peers = self.sources.destinations.paths.len();
-        let mut bars = Mirror::new(self.output);
+        let mut bars = MirroredBars::new(self.output);
         // A destination misses nothing before the first result of this login.
         let mut reached = None;
         loop {
@@ -132,13 +132,13 @@ impl Job {
                     .into());
                 }
                 Report::Done(None) => return Ok(()),
-                Report::Done(Some(fault)) => return Err(Interruption::Failed(fault.into())),
+                Report::Done(Some(fault)) => return Err(AttemptError::Failed(fault.into())),
             }
         }
     }
 
     /// Makes the plan, and tells the destinations what they may accept.
-    async fn make_plan(&self, stream: &mut DuplexStream) -> Result<Plan<Push>, Interruption> {
+    async fn make_plan(&self, stream: &mut DuplexStream) -> Result<Plan<Push>, AttemptError> {
         let paths = self.sources.paths.iter().map(Into::into).collect();
         write_value(stream, &Instruction::Find(paths)).await?;
         let found = read_value(stream).await?;
@@ -147,7 +147,7 @@ impl Job {
         // A listing only serves a warning. The order that follows meets any error again.
         let list = async |dir: &Path| list(*stream.lock().await, dir).await.unwrap_or_default();
         let planned = self.sources.plan(found, &list, self.output).await;
-        let planned = planned.map_err(Interruption::Failed)?;
+        let planned = planned.map_err(AttemptError::Failed)?;
         self.broker.permit(planned.permits, planned.file);
         Ok(planned.plan)
     }
@@ -155,7 +155,7 @@ impl Job {
     /// Returns the result of a job that the source host has not ended. Prints the summary in its
     /// place.
     fn conclude_early(&self, cause: Failure) -> Result<(), Failure> {
-        let is_stopped = cause.kind == Kind::Stopped;
+        let is_stopped = cause.kind == FailureKind::Stopped;
         let plan = match &self.plan {
             // A signal is the regular end of a watch.
             Some(plan) if plan.is_watch && is_stopped => return Ok(()),
@@ -165,7 +165,7 @@ impl Job {
         let Some(current) = plan.content.items.get(self.finished.len()) else { return Err(cause) };
 
         let failure = if is_stopped {
-            Failure::new(Kind::Stopped, advice_after_stop(current))
+            Failure::new(FailureKind::Stopped, advice_after_stop(current))
         } else {
             cause
         };
@@ -175,12 +175,12 @@ impl Job {
     }
 }
 
-async fn list(stream: &mut DuplexStream, dir: &Path) -> io::Result<Entries> {
+async fn list(stream: &mut DuplexStream, dir: &Path) -> io::Result<DirectoryEntries> {
     write_value(stream, &Instruction::List(dir.into())).await?;
     read_value(stream).await
 }
 
-impl From<io::Error> for Interruption {
+impl From<io::Error> for AttemptError {
     fn from(error: io::Error) -> Self {
         Self::Lost(error)
     }

@@ -24,21 +24,21 @@ const LONGEST_WAIT: Duration = Duration::from_secs(5);
 const TRANSFER_PER_WAIT: u32 = 5;
 
 /// Forms the groups. `M` is what a destination contributes to its group.
-pub(super) struct Gathering<M> {
-    state: RefCell<State<M>>,
+pub(super) struct DestinationGrouper<M> {
+    state: RefCell<GrouperState<M>>,
     changed: Notify,
 }
 
-struct State<M> {
+struct GrouperState<M> {
     /// The destinations that have not left, by their position in the command.
-    destinations: BTreeMap<usize, Progress>,
+    destinations: BTreeMap<usize, DestinationTiming>,
     /// The groups that have not started, by their item.
-    forming: BTreeMap<usize, Group<M>>,
+    forming: BTreeMap<usize, FormingGroup<M>>,
     started_groups: u64,
 }
 
 #[derive(Default)]
-struct Progress {
+struct DestinationTiming {
     /// The waits that its transfers have not earned yet, as of the start of its latest group.
     debt: Duration,
     started: Option<Instant>,
@@ -48,15 +48,15 @@ struct Progress {
     item: Option<usize>,
 }
 
-struct Group<M> {
+struct FormingGroup<M> {
     members: BTreeMap<usize, M>,
     last_joined: Instant,
 }
 
-impl<M> Gathering<M> {
+impl<M> DestinationGrouper<M> {
     pub(super) fn new(destinations: usize) -> Self {
-        let destinations = (0..destinations).map(|at| (at, Progress::default())).collect();
-        let state = State { destinations, forming: BTreeMap::new(), started_groups: 0 };
+        let destinations = (0..destinations).map(|at| (at, DestinationTiming::default())).collect();
+        let state = GrouperState { destinations, forming: BTreeMap::new(), started_groups: 0 };
         Self { state: RefCell::new(state), changed: Notify::new() }
     }
 
@@ -89,13 +89,13 @@ impl<M> Gathering<M> {
     }
 }
 
-impl<M> State<M> {
+impl<M> GrouperState<M> {
     /// Returns whether the group is new.
     fn join(&mut self, destination: usize, item: usize, member: M) -> bool {
         self.destinations.entry(destination).or_default().item = Some(item);
 
         let now = Instant::now();
-        let empty = || Group { members: BTreeMap::new(), last_joined: now };
+        let empty = || FormingGroup { members: BTreeMap::new(), last_joined: now };
         let group = self.forming.entry(item).or_insert_with(empty);
         group.members.insert(destination, member);
         group.last_joined = now;
@@ -108,13 +108,14 @@ impl<M> State<M> {
         let members = group.members.keys().filter_map(|at| self.destinations.get(at));
         let previous_groups: BTreeSet<_> = members.map(|member| member.group).collect();
 
-        let is_expected =
-            |other: &Progress| other.item < Some(item) && previous_groups.contains(&other.group);
+        let is_expected = |other: &DestinationTiming| {
+            other.item < Some(item) && previous_groups.contains(&other.group)
+        };
         self.destinations.values().any(is_expected).then_some(group.last_joined + LONGEST_GAP)
     }
 
     fn debt(&self, destination: usize) -> Duration {
-        let Some(Progress { debt, started: Some(started), .. }) =
+        let Some(DestinationTiming { debt, started: Some(started), .. }) =
             self.destinations.get(&destination)
         else {
             return Duration::ZERO;
@@ -123,7 +124,7 @@ impl<M> State<M> {
     }
 
     fn start(&mut self, item: usize, debt: Duration) -> Option<Vec<M>> {
-        let Group { members, .. } = self.forming.remove(&item)?;
+        let FormingGroup { members, .. } = self.forming.remove(&item)?;
         self.started_groups += 1;
         for at in members.keys() {
             let member = self.destinations.entry(*at).or_default();
@@ -145,17 +146,17 @@ mod tests {
     /// Each destination reaches each item at the given millisecond. Returns the millisecond at
     /// which each group starts, with its item and its members.
     async fn groups(arrivals: &[&[u64]]) -> Vec<(u128, usize, Vec<usize>)> {
-        let gathering = Gathering::new(arrivals.len());
+        let grouper = DestinationGrouper::new(arrivals.len());
         let begun = Instant::now();
         let started = RefCell::new(Vec::new());
         let run = async |(at, times): (usize, &&[u64])| {
             for (item, millis) in times.iter().enumerate() {
                 sleep(Duration::from_millis(*millis).saturating_sub(begun.elapsed())).await;
-                if let Some(members) = gathering.join(at, item, at).await {
+                if let Some(members) = grouper.join(at, item, at).await {
                     started.borrow_mut().push((begun.elapsed().as_millis(), item, members));
                 }
             }
-            gathering.leave(at);
+            grouper.leave(at);
         };
         join_all(arrivals.iter().enumerate().map(run)).await;
         started.into_inner()
@@ -185,18 +186,18 @@ mod tests {
     /// Returns the seconds in which a destination with transfers of 1 s gets 100 items, beside one
     /// whose transfers take `slower` milliseconds. Also returns how many they share.
     async fn beside(slower: u64) -> (u64, usize) {
-        let gathering = Gathering::new(2);
+        let grouper = DestinationGrouper::new(2);
         let shared = RefCell::new(0);
         let run = async |at, millis| {
             let begun = Instant::now();
             for item in 0..100 {
                 let (member, has_started) = tokio::sync::oneshot::channel::<()>();
-                let members = gathering.join(at, item, member).await;
+                let members = grouper.join(at, item, member).await;
                 *shared.borrow_mut() += usize::from(members.is_some_and(|all| all.len() == 2));
                 has_started.await.unwrap_err();
                 sleep(Duration::from_millis(millis)).await;
             }
-            gathering.leave(at);
+            grouper.leave(at);
             begun.elapsed().as_secs()
         };
         let (seconds, _) = tokio::join!(run(0, 1_000), run(1, slower));

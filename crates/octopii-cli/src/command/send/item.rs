@@ -11,11 +11,11 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::delivery::has_arrived;
-use crate::delivery::printer::{self, Printer};
+use crate::delivery::printer::{self, ResultPrinter};
 use crate::exit::Failure;
 use crate::output::Output;
-use crate::output::progress::{Tally, TransferBars};
-use crate::plan::{Item, ItemKind, Plan, Push};
+use crate::output::progress::{ByteCounts, TransferBars};
+use crate::plan::{Plan, Push, SendItem, SendItemKind};
 
 /// Sends the items of a plan, and prints their outcomes.
 #[derive(Clone, Copy)]
@@ -27,22 +27,22 @@ pub(super) struct ItemSender<'a> {
 
 /// Whom one transfer goes to.
 #[derive(Clone, Copy)]
-pub(super) struct Receivers<'a> {
+pub(super) struct ItemReceivers<'a> {
     /// Their names in the output, with their addresses.
     pub(super) peers: &'a [(String, SocketAddr)],
     pub(super) have_bars: bool,
 }
 
 /// What has become of one item at one peer.
-pub(super) struct Outcome {
-    pub(super) answer: Answer,
+pub(super) struct PeerOutcome {
+    pub(super) answer: PeerAnswer,
     /// `None` if the peer has no address.
     addr: Option<SocketAddr>,
-    tally: Tally,
+    tally: ByteCounts,
     duration: Duration,
 }
 
-pub(super) enum Answer {
+pub(super) enum PeerAnswer {
     File(Result<Receipt, TransferError>),
     Directory(Result<Box<TreeReport>, TransferError>),
     /// Whether the peer lacks a file of this size, in a dry run.
@@ -56,9 +56,9 @@ impl ItemSender<'_> {
     /// future is large.
     pub(super) async fn send(
         self,
-        item: &Item,
-        to: Receivers<'_>,
-        on_outcome: &dyn Fn(usize, Outcome),
+        item: &SendItem,
+        to: ItemReceivers<'_>,
+        on_outcome: &dyn Fn(usize, PeerOutcome),
     ) {
         let started = Instant::now();
         let shown = if to.have_bars && !item.options.dry_run() { to.peers } else { &[] };
@@ -66,7 +66,7 @@ impl ItemSender<'_> {
             TransferBars::new(self.output, shown).with_events(self.output, &item.path, to.peers);
 
         let mut is_open = vec![true; to.peers.len()];
-        let mut on_answer = |addr, answer: Answer| {
+        let mut on_answer = |addr, answer: PeerAnswer| {
             let size = answer.size_if_complete();
             // A command can name one peer twice.
             let is_awaited = |at: &usize| to.peers[*at].1 == addr && is_open[*at];
@@ -78,11 +78,14 @@ impl ItemSender<'_> {
                 bars.finish(addr, size);
             }
             let duration = started.elapsed();
-            on_outcome(at, Outcome { answer, addr: Some(addr), tally: bars.tally(addr), duration });
+            on_outcome(
+                at,
+                PeerOutcome { answer, addr: Some(addr), tally: bars.tally(addr), duration },
+            );
         };
         if let Err(failure) = self.transfer(item, to, &bars, &mut on_answer).await {
             for (_, addr) in to.peers {
-                on_answer(*addr, Answer::NotTried(failure.clone()));
+                on_answer(*addr, PeerAnswer::NotTried(failure.clone()));
             }
         }
     }
@@ -90,24 +93,24 @@ impl ItemSender<'_> {
     /// Can pass the answer of a peer on twice. Fails if the source cannot be used.
     async fn transfer(
         self,
-        item: &Item,
-        to: Receivers<'_>,
+        item: &SendItem,
+        to: ItemReceivers<'_>,
         bars: &TransferBars,
-        on_answer: &mut dyn FnMut(SocketAddr, Answer),
+        on_answer: &mut dyn FnMut(SocketAddr, PeerAnswer),
     ) -> Result<(), Failure> {
         let source = match &item.kind {
-            ItemKind::Unusable(why) => return Err(Failure::failed(why)),
-            ItemKind::Stream(producer) => Source::stream(producer.clone().start()?),
-            ItemKind::File | ItemKind::Directory => Source::from(&item.path),
+            SendItemKind::Unusable(why) => return Err(Failure::failed(why)),
+            SendItemKind::Stream(producer) => Source::stream(producer.clone().start()?),
+            SendItemKind::File | SendItemKind::Directory => Source::from(&item.path),
         };
         let mut options = self.options(item, to, bars);
         let transfer = self.node.transfer_to_all(source, to.peers.iter().map(|peer| peer.1));
 
-        if options.dry_run() && item.kind != ItemKind::Directory {
+        if options.dry_run() && item.kind != SendItemKind::Directory {
             let answers = transfer.plan(options).would_send().await;
             let size = item.path.metadata().map_err(|e| Failure::at(&item.path, e))?.len();
             for (addr, is_needed) in answers {
-                on_answer(addr, Answer::IsNeeded(is_needed, size));
+                on_answer(addr, PeerAnswer::IsNeeded(is_needed, size));
             }
             return Ok(());
         }
@@ -123,18 +126,18 @@ impl ItemSender<'_> {
             tokio::select! {
                 biased;
                 Some((addr, result)) = early_results.recv() => {
-                    on_answer(addr, Answer::of(item, result));
+                    on_answer(addr, PeerAnswer::of(item, result));
                 }
                 results = &mut sending => break results,
             }
         };
         for (addr, result) in results {
-            on_answer(addr, Answer::of(item, result));
+            on_answer(addr, PeerAnswer::of(item, result));
         }
         Ok(())
     }
 
-    fn options(self, item: &Item, to: Receivers<'_>, bars: &TransferBars) -> TransferPlan {
+    fn options(self, item: &SendItem, to: ItemReceivers<'_>, bars: &TransferBars) -> TransferPlan {
         let mut options = item.options.clone();
         // The command counts the peers of all transfers of an item.
         options.set_quorum(None);
@@ -159,8 +162,8 @@ impl ItemSender<'_> {
     }
 
     /// Prints the outcome at one of the `peers`.
-    pub(super) fn print(self, item: &Item, peer: &str, peers: usize, outcome: &Outcome) {
-        let printer = Printer {
+    pub(super) fn print(self, item: &SendItem, peer: &str, peers: usize, outcome: &PeerOutcome) {
+        let printer = ResultPrinter {
             output: self.output,
             node: self.node,
             addr: outcome.addr,
@@ -170,49 +173,49 @@ impl ItemSender<'_> {
             duration: outcome.duration,
         };
         match &outcome.answer {
-            Answer::File(result) => printer.file(peer, result, outcome.tally),
-            Answer::Directory(report) => {
+            PeerAnswer::File(result) => printer.file(peer, result, outcome.tally),
+            PeerAnswer::Directory(report) => {
                 printer.directory(peer, report.as_deref(), item.options.dry_run());
                 if let Ok(report) = report {
                     printer::warn_if_emptied(peer, report, &item.options);
                 }
             }
-            Answer::IsNeeded(is_needed, size) => printer.dry_run_file(peer, is_needed, *size),
-            Answer::NotTried(_) => {}
+            PeerAnswer::IsNeeded(is_needed, size) => printer.dry_run_file(peer, is_needed, *size),
+            PeerAnswer::NotTried(_) => {}
         }
     }
 }
 
-impl Outcome {
+impl PeerOutcome {
     /// Returns the outcome of a file that has arrived in a bundle.
     pub(super) fn of_receipt(addr: SocketAddr, receipt: Receipt) -> Self {
-        let mut tally = Tally::default();
+        let mut tally = ByteCounts::default();
         tally.resumed = receipt.resumed;
         Self {
             duration: receipt.duration,
-            answer: Answer::File(Ok(receipt)),
+            answer: PeerAnswer::File(Ok(receipt)),
             addr: Some(addr),
             tally,
         }
     }
 
     /// Returns an outcome for which no transfer has begun.
-    pub(super) fn without_transfer(answer: Answer) -> Self {
-        Self { answer, addr: None, tally: Tally::default(), duration: Duration::ZERO }
+    pub(super) fn without_transfer(answer: PeerAnswer) -> Self {
+        Self { answer, addr: None, tally: ByteCounts::default(), duration: Duration::ZERO }
     }
 }
 
-impl Answer {
-    fn of(item: &Item, result: Result<Receipt, TransferError>) -> Self {
-        if item.kind != ItemKind::Directory {
+impl PeerAnswer {
+    fn of(item: &SendItem, result: Result<Receipt, TransferError>) -> Self {
+        if item.kind != SendItemKind::Directory {
             return Self::File(result);
         }
         let not_a_directory = || SourceError::NotADirectory(item.path.clone()).into();
         Self::Directory(result.and_then(|receipt| receipt.tree.ok_or_else(not_a_directory)))
     }
 
-    pub(super) fn failed(item: &Item, error: TransferError) -> Self {
-        if item.options.dry_run() && item.kind != ItemKind::Directory {
+    pub(super) fn failed(item: &SendItem, error: TransferError) -> Self {
+        if item.options.dry_run() && item.kind != SendItemKind::Directory {
             return Self::IsNeeded(Err(error), 0);
         }
         Self::of(item, Err(error))
@@ -238,14 +241,14 @@ impl Answer {
 }
 
 /// Returns what remains if the user stops the transfer of this item.
-pub(super) fn advice_after_stop(Item { kind, options, .. }: &Item) -> &'static str {
+pub(super) fn advice_after_stop(SendItem { kind, options, .. }: &SendItem) -> &'static str {
     match kind {
-        ItemKind::Directory if options.dry_run() => "stopped; a dry run changes nothing",
+        SendItemKind::Directory if options.dry_run() => "stopped; a dry run changes nothing",
         _ if options.dry_run() => "stopped; nothing was sent",
-        ItemKind::Directory => {
+        SendItemKind::Directory => {
             "stopped; the peers keep the received files, so send the directory again to continue"
         }
-        ItemKind::File if options.resume() => "stopped; send the file again to continue",
+        SendItemKind::File if options.resume() => "stopped; send the file again to continue",
         _ => "stopped before every peer had the file; send it again",
     }
 }

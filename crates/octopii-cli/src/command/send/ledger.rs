@@ -3,15 +3,15 @@
 use octopii::TransferError;
 use octopii::transfer::{Digest, TransferId, display_path};
 
-use super::item::{Answer, advice_after_stop};
-use super::print_queue::Position;
+use super::item::{PeerAnswer, advice_after_stop};
+use super::print_queue::OutputPosition;
 use super::summary::{self, DestinationResult, ItemResult};
 use crate::delivery::EntryFailures;
 use crate::delivery::printer::{is_host, is_skipped};
-use crate::exit::{Failure, Kind};
+use crate::exit::{Failure, FailureKind};
 use crate::output::Output;
 use crate::output::log::ADVICE;
-use crate::plan::{Item, ItemKind, Plan, Push};
+use crate::plan::{Plan, Push, SendItem, SendItemKind};
 
 /// Items in a row that do not reach a peer before the others are given up. Each costs the timeout
 /// of a connection.
@@ -19,29 +19,29 @@ const MAX_UNREACHABLE: usize = 3;
 
 /// Links a source host with its command, which outlives it.
 #[derive(Default)]
-pub(super) struct Resumption<'a> {
+pub(super) struct SourceHostResumption<'a> {
     /// The results of the first items, from earlier logins.
     pub(super) finished: Vec<ItemResult>,
     /// The destinations that have been offered all of those. The others start at the first item.
     pub(super) served: Vec<String>,
-    pub(super) on_result: Option<&'a dyn Fn(NewResult<'_>)>,
+    pub(super) on_result: Option<&'a dyn Fn(CompletedItem<'_>)>,
     /// Gets the number of items that a destination has passed, if it is ahead of all others.
     pub(super) on_progress: Option<&'a dyn Fn(usize)>,
 }
 
 /// An item has an outcome at each destination.
-pub(super) struct NewResult<'a> {
+pub(super) struct CompletedItem<'a> {
     pub(super) position: usize,
     pub(super) result: &'a ItemResult,
     /// The destinations that have been offered this item, and all before it.
     pub(super) served: Vec<String>,
 }
 
-pub(super) struct Ledger<'a> {
+pub(super) struct OutcomeLedger<'a> {
     output: Output,
     plan: &'a Plan<Push>,
-    resumption: Resumption<'a>,
-    accounts: Vec<Account>,
+    resumption: SourceHostResumption<'a>,
+    accounts: Vec<DestinationAccount>,
     tallies: Vec<ItemTally>,
     /// The results of the first items.
     results: Vec<ItemResult>,
@@ -50,7 +50,7 @@ pub(super) struct Ledger<'a> {
 }
 
 /// The outcomes at one destination.
-struct Account {
+struct DestinationAccount {
     result: DestinationResult,
     first_item: usize,
     next_item: usize,
@@ -75,17 +75,17 @@ pub(super) struct ItemTally {
     directory_transfer: Option<TransferId>,
 }
 
-impl<'a> Ledger<'a> {
+impl<'a> OutcomeLedger<'a> {
     pub(super) fn new(
         output: Output,
         plan: &'a Plan<Push>,
         labels: Vec<String>,
-        resumption: Resumption<'a>,
+        resumption: SourceHostResumption<'a>,
     ) -> Self {
         let account = |label: String| {
             let is_served = resumption.served.contains(&label);
             let earlier = if is_served { &resumption.finished[..] } else { &[] };
-            Account {
+            DestinationAccount {
                 result: DestinationResult::after(label, earlier),
                 first_item: earlier.len(),
                 next_item: earlier.len(),
@@ -121,7 +121,7 @@ impl<'a> Ledger<'a> {
         self.accounts.len() - self.present().count()
     }
 
-    pub(super) fn record(&mut self, destination: usize, item: usize, answer: &Answer) {
+    pub(super) fn record(&mut self, destination: usize, item: usize, answer: &PeerAnswer) {
         let account = &mut self.accounts[destination];
         let mut own = ItemTally::default();
         own.add(&account.result.label, answer);
@@ -156,9 +156,9 @@ impl<'a> Ledger<'a> {
     }
 
     /// Returns the first outcome that is still to come.
-    pub(super) fn first_missing(&self) -> Option<Position> {
+    pub(super) fn first_missing(&self) -> Option<OutputPosition> {
         let next = self.accounts.iter().map(|account| account.next_item).enumerate();
-        next.map(|(destination, item)| Position { item, destination })
+        next.map(|(destination, item)| OutputPosition { item, destination })
             .filter(|position| position.item < self.tallies.len())
             .min()
     }
@@ -173,7 +173,7 @@ impl<'a> Ledger<'a> {
     /// Returns how many more peers must get an item, if the command has a quorum.
     fn missing_for_quorum(&self, item: usize) -> Option<usize> {
         let quorum = self.plan.options.quorum()?;
-        if matches!(self.plan.content.items[item].kind, ItemKind::Unusable(_)) {
+        if matches!(self.plan.content.items[item].kind, SendItemKind::Unusable(_)) {
             return Some(usize::from(self.tallies[item].answers == 0));
         }
         Some(quorum.saturating_sub(self.tallies[item].good()))
@@ -190,7 +190,7 @@ impl<'a> Ledger<'a> {
         let next = self.present().map(|account| account.next_item + 1).max().unwrap_or(0);
         for item in self.results.len()..begun.max(next).min(self.tallies.len()) {
             let advice = advice_after_stop(&self.plan.content.items[item]);
-            let stopped = || ItemResult::failed(Failure::new(Kind::Stopped, advice));
+            let stopped = || ItemResult::failed(Failure::new(FailureKind::Stopped, advice));
             self.results.push(if self.is_complete(item) { self.result(item) } else { stopped() });
         }
     }
@@ -202,7 +202,7 @@ impl<'a> Ledger<'a> {
         summary::conclude(self.output, self.plan, &self.results, peers, &destinations)
     }
 
-    fn present(&self) -> impl Iterator<Item = &Account> {
+    fn present(&self) -> impl Iterator<Item = &DestinationAccount> {
         self.accounts.iter().filter(|account| !account.result.is_absent)
     }
 
@@ -233,7 +233,7 @@ impl<'a> Ledger<'a> {
                 && tally.answers > 0
             {
                 let served = self.present().map(|it| it.result.label.clone()).collect();
-                on_result(NewResult { position, result: &result, served });
+                on_result(CompletedItem { position, result: &result, served });
             }
             self.results.push(result);
         }
@@ -251,24 +251,24 @@ impl<'a> Ledger<'a> {
 
 impl ItemTally {
     /// Adds the answer of the peer with this name.
-    pub(super) fn add(&mut self, peer: &str, answer: &Answer) {
+    pub(super) fn add(&mut self, peer: &str, answer: &PeerAnswer) {
         self.answers += 1;
         match answer {
-            Answer::File(Ok(receipt)) => self.digest = Some(receipt.digest),
-            Answer::Directory(Ok(report)) => {
+            PeerAnswer::File(Ok(receipt)) => self.digest = Some(receipt.digest),
+            PeerAnswer::Directory(Ok(report)) => {
                 self.directory_transfer = Some(report.id);
                 self.entries.add(report);
             }
-            Answer::IsNeeded(Ok(is_needed), _) => self.unchanged += usize::from(!is_needed),
-            Answer::NotTried(failure) => {
+            PeerAnswer::IsNeeded(Ok(is_needed), _) => self.unchanged += usize::from(!is_needed),
+            PeerAnswer::NotTried(failure) => {
                 self.failed += 1;
                 self.not_tried += 1;
-                self.unreachable += usize::from(failure.kind == Kind::Unreachable);
+                self.unreachable += usize::from(failure.kind == FailureKind::Unreachable);
                 self.first_failure.get_or_insert_with(|| failure.clone());
             }
-            Answer::File(Err(error))
-            | Answer::Directory(Err(error))
-            | Answer::IsNeeded(Err(error), _) => self.add_error(peer, error),
+            PeerAnswer::File(Err(error))
+            | PeerAnswer::Directory(Err(error))
+            | PeerAnswer::IsNeeded(Err(error), _) => self.add_error(peer, error),
         }
     }
 
@@ -299,7 +299,7 @@ impl ItemTally {
         self.answers - self.failed
     }
 
-    pub(super) fn result(&self, item: &Item) -> ItemResult {
+    pub(super) fn result(&self, item: &SendItem) -> ItemResult {
         let checked =
             self.check_peers(item).and_then(|()| self.entries.check(item.options.strict()));
         let is_skipped = self.skipped == self.answers;
@@ -315,7 +315,7 @@ impl ItemTally {
     }
 
     /// Fails if too few peers have the item.
-    fn check_peers(&self, item: &Item) -> Result<(), Failure> {
+    fn check_peers(&self, item: &SendItem) -> Result<(), Failure> {
         let all = self.answers;
         let good = self.good();
         let quorum = item.options.quorum();
@@ -327,7 +327,7 @@ impl ItemTally {
             return Err(first.clone());
         }
 
-        let noun = if item.kind == ItemKind::Directory { "directory" } else { "file" };
+        let noun = if item.kind == SendItemKind::Directory { "directory" } else { "file" };
         let message = match quorum {
             _ if good == 0 => format!("no peer received the {noun}"),
             Some(quorum) => {
@@ -340,7 +340,7 @@ impl ItemTally {
         }
         if self.unknown == self.failed {
             let message = format!("{message}, or its acknowledgement was lost");
-            return Err(Failure::new(Kind::Unknown, message));
+            return Err(Failure::new(FailureKind::Unknown, message));
         }
         Err(Failure::failed(message))
     }

@@ -11,13 +11,13 @@ use octopii::transfer::{Exclude, FailureCode, Pairing, PairingError, TransferId}
 use octopii::{Peer, TransferError};
 use octopii_ssh::internal::Stop;
 
-use super::item::{ItemSender, Outcome, Receivers};
+use super::item::{ItemReceivers, ItemSender, PeerOutcome};
 use super::ledger::ItemTally;
 use super::summary::{ItemResult, conclude};
-use crate::delivery::Producer;
+use crate::delivery::StreamProducer;
 use crate::exit::Failure;
 use crate::output::Output;
-use crate::plan::{Item, ItemKind, Plan, Push};
+use crate::plan::{Plan, Push, SendItem, SendItemKind};
 use crate::ticket;
 
 /// Sends all items to the other side. With `serves_many`, serves all machines that come, until the
@@ -32,8 +32,9 @@ pub(super) async fn send(
     let sender = ItemSender { node: pairing.node(), output, plan };
     let has_read_stdin = Cell::new(false);
     let finished = FinishedDirectories::default();
-    let send = async |peer: Peer, item: &Item| {
-        if item.kind == ItemKind::Stream(Producer::Stdin) && has_read_stdin.replace(true) {
+    let send = async |peer: Peer, item: &SendItem| {
+        if item.kind == SendItemKind::Stream(StreamProducer::Stdin) && has_read_stdin.replace(true)
+        {
             let failure = Failure::failed(
                 "cannot send standard input again, because it can be read only once: use --exec, \
                  or send a file",
@@ -84,12 +85,12 @@ pub(super) async fn send(
 }
 
 /// Sends an item to one machine, and prints the result.
-async fn send_item(sender: ItemSender<'_>, item: &Item, addr: SocketAddr) -> ItemResult {
+async fn send_item(sender: ItemSender<'_>, item: &SendItem, addr: SocketAddr) -> ItemResult {
     let label = addr.to_string();
     let peers = [(label.clone(), addr)];
-    let to = Receivers { peers: &peers, have_bars: true };
+    let to = ItemReceivers { peers: &peers, have_bars: true };
     let tally = RefCell::new(ItemTally::default());
-    let on_outcome = |_, outcome: Outcome| {
+    let on_outcome = |_, outcome: PeerOutcome| {
         sender.print(item, &label, 1, &outcome);
         tally.borrow_mut().add(&label, &outcome.answer);
     };
@@ -112,7 +113,7 @@ const MAX_REMEMBERED: usize = 64;
 struct FinishedDirectories(RefCell<BTreeMap<PathBuf, Vec<TransferId>>>);
 
 impl FinishedDirectories {
-    fn record(&self, item: &Item, result: &ItemResult) {
+    fn record(&self, item: &SendItem, result: &ItemResult) {
         let Some(id) = result.directory_transfer else { return };
         let mut directories = self.0.borrow_mut();
         let ids = directories.entry(item.path.clone()).or_default();
@@ -133,7 +134,7 @@ impl FinishedDirectories {
     /// receiver admits a repetition of the transfer that made its copy, even if it refuses others.
     ///
     /// After any other error, returns `None`, so that the real transfer meets and reports it.
-    async fn refused_copy(&self, peer: &Peer, item: &Item) -> Option<TransferId> {
+    async fn refused_copy(&self, peer: &Peer, item: &SendItem) -> Option<TransferId> {
         let ids = self.0.borrow().get(&item.path).cloned()?;
         if !is_name_taken(peer, item).await {
             return None;
@@ -150,7 +151,7 @@ impl FinishedDirectories {
 }
 
 /// Returns whether the peer refuses a new transfer of the directory because its name exists.
-async fn is_name_taken(peer: &Peer, item: &Item) -> bool {
+async fn is_name_taken(peer: &Peer, item: &SendItem) -> bool {
     match offer(peer, item, TransferId::random()).await {
         Err(TransferError::Refused { refusal, .. }) => refusal.code == FailureCode::Exists,
         Ok(()) | Err(_) => false,
@@ -159,7 +160,7 @@ async fn is_name_taken(peer: &Peer, item: &Item) -> bool {
 
 /// Asks whether the peer admits the directory under this id, in a dry run without entries. A real
 /// repetition would bypass `--existing`, and undo what a user has changed in the copy.
-async fn offer(peer: &Peer, item: &Item, id: TransferId) -> Result<(), TransferError> {
+async fn offer(peer: &Peer, item: &SendItem, id: TransferId) -> Result<(), TransferError> {
     let mut everything = Exclude::default();
     everything.add("*");
     let mut options = item.options.clone();

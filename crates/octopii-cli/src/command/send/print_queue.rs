@@ -11,13 +11,13 @@ const LONGEST_WAIT: Duration = Duration::from_secs(1);
 
 /// The place of a result in the output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Position {
+pub(super) struct OutputPosition {
     pub(super) item: usize,
     pub(super) destination: usize,
 }
 
 pub(super) struct PrintQueue<T> {
-    held: BTreeMap<Position, T>,
+    held: BTreeMap<OutputPosition, T>,
     /// When all results are due. `None` if the queue is empty.
     deadline: Option<Instant>,
 }
@@ -27,7 +27,7 @@ impl<T> PrintQueue<T> {
         Self { held: BTreeMap::new(), deadline: None }
     }
 
-    pub(super) fn push(&mut self, position: Position, result: T) {
+    pub(super) fn push(&mut self, position: OutputPosition, result: T) {
         self.held.insert(position, result);
         self.deadline.get_or_insert_with(|| Instant::now() + LONGEST_WAIT);
     }
@@ -37,7 +37,10 @@ impl<T> PrintQueue<T> {
     }
 
     /// Removes the results before the `first_missing` one, or else all.
-    pub(super) fn take(&mut self, first_missing: Option<Position>) -> BTreeMap<Position, T> {
+    pub(super) fn take(
+        &mut self,
+        first_missing: Option<OutputPosition>,
+    ) -> BTreeMap<OutputPosition, T> {
         let later = first_missing.map(|first| self.held.split_off(&first)).unwrap_or_default();
         if later.is_empty() {
             self.deadline = None;

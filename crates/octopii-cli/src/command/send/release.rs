@@ -13,20 +13,20 @@ use octopii::{Status, TransferError};
 use octopii_ssh::internal::{RemoteHost, STOPPED_AT_START};
 use serde_json::json;
 
-use self::switch::Switch;
+use self::switch::HostRollout;
 use super::describe_absent;
 use crate::delivery::Delivery;
 use crate::exit::{Failure, one_line};
 use crate::output::Output;
 use crate::output::log::ADVICE;
 use crate::output::progress::TransferBars;
-use crate::plan::{Item, ReleaseOptions};
+use crate::plan::{ReleaseOptions, SendItem};
 
 const NOT_SWITCHED: &str =
     "stopped; no host has switched in this run, so repeat the command to continue";
 
 /// A host that has the version.
-struct Host {
+struct PreparedHost {
     label: String,
     remote: RemoteHost,
     addr: SocketAddr,
@@ -38,7 +38,7 @@ struct Host {
 
 pub(super) async fn send(
     delivery: &mut Delivery,
-    item: &Item,
+    item: &SendItem,
     options: ReleaseOptions,
 ) -> Result<(), Failure> {
     let output = delivery.output;
@@ -81,7 +81,7 @@ pub(super) async fn send(
         )));
     }
     let retries = item.options.retries();
-    Switch::new(output, &sender, &hosts, options, retries).run(&node, &mut delivery.stop).await
+    HostRollout::new(output, &sender, &hosts, options, retries).run(&node, &mut delivery.stop).await
 }
 
 /// Waits for the first login to each host. Fails unless all of them have worked.
@@ -106,7 +106,7 @@ async fn prepare(
     peers: &[(String, SocketAddr)],
     remotes: Vec<RemoteHost>,
     needs_way_back: bool,
-) -> Vec<Result<Host, Status>> {
+) -> Vec<Result<PreparedHost, Status>> {
     let addresses: Vec<_> = peers.iter().map(|(_, addr)| *addr).collect();
     let uploads = sender.upload(&addresses).await;
     let describe = async |remote: RemoteHost, addr, upload: Result<(u64, u64), Status>| {
@@ -114,13 +114,13 @@ async fn prepare(
         let (version, sent_bytes) = upload?;
         let history =
             if needs_way_back { sender.ways_back(addr).await? } else { History::default() };
-        Ok(Host { label, remote, addr, version, sent_bytes, history })
+        Ok(PreparedHost { label, remote, addr, version, sent_bytes, history })
     };
     let hosts = remotes.into_iter().zip(&addresses).zip(uploads);
     join_all(hosts.map(|((remote, addr), upload)| describe(remote, *addr, upload))).await
 }
 
-impl Host {
+impl PreparedHost {
     fn has_switched_before(&self) -> bool {
         self.history.linked == Some(self.version)
     }

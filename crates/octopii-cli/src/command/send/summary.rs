@@ -4,8 +4,8 @@ use octopii::transfer::{Digest, TransferId, display_path};
 use serde_json::{Value, json};
 
 use crate::delivery::printer::also;
-use crate::exit::{Failure, Kind};
-use crate::output::{Output, WithName, counted};
+use crate::exit::{Failure, FailureKind};
+use crate::output::{Output, WithFileName, counted};
 use crate::plan::{Plan, Push};
 
 /// Result of sending one item to all peers.
@@ -110,8 +110,9 @@ pub(super) fn conclude(
         name_failures(output, plan, results);
     }
     let failures: Vec<_> = results.iter().filter_map(|result| result.failure.as_ref()).collect();
-    let unreachable = failures.iter().filter(|failure| failure.kind == Kind::Unreachable).count();
-    if let Some(&stopped) = failures.iter().find(|failure| failure.kind == Kind::Stopped) {
+    let unreachable =
+        failures.iter().filter(|failure| failure.kind == FailureKind::Unreachable).count();
+    if let Some(&stopped) = failures.iter().find(|failure| failure.kind == FailureKind::Stopped) {
         return Err(stopped.clone());
     }
     match (failures.last(), results.len()) {
@@ -121,7 +122,7 @@ pub(super) fn conclude(
         }
         (Some(&last), 1) => Err(last.clone()),
         (_, all) if unreachable == all => Err(Failure::unreachable("no peer could be reached")),
-        (Some(&last), _) if failures.iter().all(|failure| failure.kind == Kind::Unknown) => {
+        (Some(&last), _) if failures.iter().all(|failure| failure.kind == FailureKind::Unknown) => {
             Err(last.clone())
         }
         (_, all) => {
@@ -138,7 +139,7 @@ fn name_failures(output: Output, plan: &Plan<Push>, results: &[ItemResult]) {
     }
     for (item, result) in plan.content.items.iter().zip(results) {
         if let Some(failure) =
-            result.failure.as_ref().filter(|failure| failure.kind != Kind::Stopped)
+            result.failure.as_ref().filter(|failure| failure.kind != FailureKind::Stopped)
         {
             output.name_failure(format_args!("{}: {failure}", display_path(&item.path)));
         }

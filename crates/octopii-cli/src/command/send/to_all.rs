@@ -9,7 +9,7 @@ use octopii::raft::Member;
 use octopii::{Address, Client};
 use octopii_ssh::internal::Stop;
 
-use crate::context::Context;
+use crate::context::CommandContext;
 use crate::delivery::{Delivery, Route};
 use crate::exit::Failure;
 use crate::members::ClusterStatus;
@@ -20,7 +20,10 @@ const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Replaces the nodes in the route of the plan with the members of their cluster, and opens the
 /// route.
-pub(super) async fn open(cx: &mut Context, plan: &mut Plan<Push>) -> Result<Delivery, Failure> {
+pub(super) async fn open(
+    cx: &mut CommandContext,
+    plan: &mut Plan<Push>,
+) -> Result<Delivery, Failure> {
     let Route::Peers { peers, identity, .. } = &mut plan.route else {
         return plan.route.open(cx, Stop::listen()?).await;
     };

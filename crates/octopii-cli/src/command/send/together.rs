@@ -12,9 +12,9 @@ use futures_util::future::join_all;
 use octopii::TransferError;
 use octopii::transfer::FailureCode;
 
-use super::item::{ItemSender, Outcome, Receivers};
+use super::item::{ItemReceivers, ItemSender, PeerOutcome};
 use crate::plan::together::{self, AT_ONCE};
-use crate::plan::{ItemKind, Plan, Push};
+use crate::plan::{Plan, Push, SendItemKind};
 
 /// Returns the items from `start` on that can travel together.
 pub(super) fn select(plan: &Plan<Push>, start: usize) -> Range<usize> {
@@ -26,7 +26,7 @@ pub(super) fn select(plan: &Plan<Push>, start: usize) -> Range<usize> {
     let rest = items.get(start..items.len() - 1).unwrap_or_default();
 
     let files = rest.iter().map(|item| {
-        let found = (item.kind == ItemKind::File).then(|| item.path.metadata())?.ok()?;
+        let found = (item.kind == SendItemKind::File).then(|| item.path.metadata())?.ok()?;
         Some((item.path.as_path(), found.len()))
     });
     start..start + together::count(&plan.options, files)
@@ -37,17 +37,17 @@ pub(super) async fn send(
     sender: ItemSender<'_>,
     items: Range<usize>,
     peer: &(String, SocketAddr),
-    on_outcome: &dyn Fn(usize, Outcome),
+    on_outcome: &dyn Fn(usize, PeerOutcome),
 ) {
-    let to = Receivers { peers: std::slice::from_ref(peer), have_bars: false };
-    let send = async |at: usize, on_outcome: &dyn Fn(usize, Outcome)| {
+    let to = ItemReceivers { peers: std::slice::from_ref(peer), have_bars: false };
+    let send = async |at: usize, on_outcome: &dyn Fn(usize, PeerOutcome)| {
         let item = &sender.plan.content.items[at];
         sender.send(item, to, &|_, outcome| on_outcome(at, outcome)).boxed_local().await;
     };
 
     // The peer takes fewer files at a time, and has not begun these.
     let refused = RefCell::new(Vec::new());
-    let unless_busy = |at, outcome: Outcome| match outcome.answer.error() {
+    let unless_busy = |at, outcome: PeerOutcome| match outcome.answer.error() {
         Some(TransferError::Refused { refusal, .. }) if refusal.code == FailureCode::Busy => {
             refused.borrow_mut().push(at);
         }

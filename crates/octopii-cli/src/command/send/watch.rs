@@ -11,12 +11,12 @@ use octopii_ssh::internal::{RemoteHost, STOPPED_AT_START, Session};
 use serde_json::json;
 
 use super::describe_absent;
-use super::gathering::Gathering;
+use super::gathering::DestinationGrouper;
 use super::item::ItemSender;
 use crate::delivery::{Delivery, printer, report_watch};
 use crate::exit::{Failure, one_line};
 use crate::output::Output;
-use crate::plan::{Item, Plan, Push};
+use crate::plan::{Plan, Push, SendItem};
 
 /// Sends a directory and its changes until the user stops the command. Prints a line for each
 /// transfer.
@@ -48,7 +48,7 @@ async fn watch_hosts(
     has_started: &Cell<bool>,
 ) -> Result<(), Failure> {
     let hosts = session.hosts();
-    let gathering = Gathering::new(hosts.len());
+    let grouper = DestinationGrouper::new(hosts.len());
     let absent = Cell::new(0);
     let watch_host = async |(at, host): (usize, &RemoteHost)| {
         let addr = loop {
@@ -58,14 +58,14 @@ async fn watch_hosts(
                 Err(error) if has_started.get() => return Err(Failure::failed(error)),
                 Err(_) => {
                     absent.set(absent.get() + 1);
-                    gathering.leave(at);
+                    grouper.leave(at);
                     return Ok(());
                 }
             };
         };
 
         let peer = (host.target().to_string(), addr.into());
-        let Some(peers) = gathering.join(at, 0, peer).await else { return Ok(()) };
+        let Some(peers) = grouper.join(at, 0, peer).await else { return Ok(()) };
         if absent.get() > 0 {
             let absent = describe_absent(absent.get(), hosts.len());
             let message = format!("{absent}, and --watch starts only if every host is ready");
@@ -95,7 +95,7 @@ async fn watch_peers(sender: ItemSender<'_>, peers: &[(String, Address)]) -> Res
 
 async fn print_events(
     output: Output,
-    dir: &Item,
+    dir: &SendItem,
     peers: &[(String, Address)],
     mut watch: Watch,
 ) -> Result<(), Failure> {

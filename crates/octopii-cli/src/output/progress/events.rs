@@ -9,33 +9,33 @@ use octopii::transfer::{Phase, Progress};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use super::pace::Pace;
-use crate::output::{Output, WithName};
+use super::rate_estimator::RateEstimator;
+use crate::output::{Output, WithFileName};
 
 /// Minimum time between two events for one peer, apart from the last one of a transfer.
 const INTERVAL: Duration = Duration::from_millis(500);
 
 /// The limit is for the whole command, because thousands of small files are as many transfers.
-static THROTTLE: Mutex<Throttle> = Mutex::new(Throttle(BTreeMap::new()));
+static THROTTLE: Mutex<EventThrottle> = Mutex::new(EventThrottle(BTreeMap::new()));
 
 /// Prints the progress of one file, stream or directory at each of its peers.
-pub(super) struct Events {
+pub(super) struct ProgressEventPrinter {
     output: Output,
     path: PathBuf,
     labels: BTreeMap<SocketAddr, String>,
-    peers: Mutex<BTreeMap<SocketAddr, PeerState>>,
+    peers: Mutex<BTreeMap<SocketAddr, PeerProgress>>,
 }
 
-struct PeerState {
+struct PeerProgress {
     latest: Progress,
-    pace: Pace,
+    rate_estimator: RateEstimator,
     has_printed: bool,
 }
 
 /// The times of the recent events, by peer.
-struct Throttle(BTreeMap<SocketAddr, Instant>);
+struct EventThrottle(BTreeMap<SocketAddr, Instant>);
 
-impl Events {
+impl ProgressEventPrinter {
     pub(super) fn new(output: Output, path: &Path, peers: &[(String, SocketAddr)]) -> Self {
         let labels = peers.iter().map(|(label, addr)| (*addr, label.clone())).collect();
         Self { output, path: path.to_owned(), labels, peers: Mutex::default() }
@@ -45,15 +45,15 @@ impl Events {
     /// reader.
     pub(super) fn update(&self, now: &Progress) {
         let mut peers = self.peers.lock();
-        let first = || PeerState {
+        let first = || PeerProgress {
             latest: *now,
-            pace: Pace::starting_at(now.verified),
+            rate_estimator: RateEstimator::starting_at(now.verified),
             has_printed: false,
         };
         let state = peers.entry(now.peer).or_insert_with(first);
         // What the receiver has from an earlier attempt does not count for the rate.
         if state.latest.verified < now.resumed && now.tree.is_none() {
-            state.pace = Pace::starting_at(now.verified);
+            state.rate_estimator = RateEstimator::starting_at(now.verified);
         }
         state.latest = *now;
 
@@ -79,7 +79,7 @@ impl Events {
         self.output.object(&object);
     }
 
-    fn describe(&self, state: &mut PeerState) -> Value {
+    fn describe(&self, state: &mut PeerProgress) -> Value {
         let Progress { peer, phase, verified, total, tree, .. } = state.latest;
         let phase = match phase {
             Phase::Connecting => "connecting",
@@ -95,7 +95,7 @@ impl Events {
             "bytes": verified,
             "total": tree.map(|tree| tree.found_bytes.max(verified)).or(total),
             "total_can_grow": tree.is_some_and(|tree| !tree.complete),
-            "bytes_per_second": state.pace.rate(verified) as u64,
+            "bytes_per_second": state.rate_estimator.rate(verified) as u64,
             "files": tree.map(|tree| tree.settled),
             "total_files": tree.map(|tree| tree.found),
         });
@@ -103,7 +103,7 @@ impl Events {
     }
 }
 
-impl Throttle {
+impl EventThrottle {
     fn admits(&mut self, peer: SocketAddr, now: Instant) -> bool {
         self.0.retain(|_, printed| now.duration_since(*printed) < INTERVAL);
         let is_due = !self.0.contains_key(&peer);
@@ -119,7 +119,7 @@ mod tests {
     #[test]
     fn each_peer_gets_two_events_a_second() {
         let start = Instant::now();
-        let mut throttle = Throttle(BTreeMap::new());
+        let mut throttle = EventThrottle(BTreeMap::new());
         let mut admitted = Vec::new();
         for millis in 0..1000 {
             for port in [1, 2] {

@@ -6,7 +6,7 @@
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::{Bar, Bars, describe_rate};
+use super::{Bar, ProgressBars, describe_rate};
 use crate::exit::one_line;
 use crate::output::Output;
 
@@ -25,7 +25,7 @@ pub(crate) struct BarState {
 }
 
 /// The copies of the bars on the user's machine. Dropping it removes them.
-pub(crate) struct Mirror {
+pub(crate) struct MirroredBars {
     output: Output,
     bars: Vec<(String, Bar)>,
 }
@@ -60,7 +60,7 @@ impl Bar {
     }
 }
 
-impl Mirror {
+impl MirroredBars {
     pub(crate) fn new(output: Output) -> Self {
         Self { output, bars: Vec::new() }
     }
@@ -70,7 +70,7 @@ impl Mirror {
         let labels = states.iter().map(|state| &state.label);
         if !labels.clone().eq(self.bars.iter().map(|(label, _)| label)) {
             self.clear();
-            let all = Bars::new(self.output);
+            let all = ProgressBars::new(self.output);
             self.bars = labels.map(|label| (label.clone(), all.add(label))).collect();
         }
 
@@ -90,7 +90,7 @@ impl Mirror {
     }
 }
 
-impl Drop for Mirror {
+impl Drop for MirroredBars {
     fn drop(&mut self) {
         self.clear();
     }

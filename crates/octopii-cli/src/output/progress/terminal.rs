@@ -11,9 +11,9 @@ use crate::output::screen;
 
 /// Collects the text of one frame, which the queue takes or drops as a whole.
 #[derive(Debug, Default)]
-pub(super) struct Terminal(Mutex<String>);
+pub(super) struct QueuedTerminal(Mutex<String>);
 
-impl Terminal {
+impl QueuedTerminal {
     /// Returns whether the terminal can move its cursor.
     pub(super) fn is_capable() -> bool {
         std::env::var_os("TERM").is_some_and(|name| name != "dumb")
@@ -32,7 +32,7 @@ impl Terminal {
     }
 }
 
-impl TermLike for Terminal {
+impl TermLike for QueuedTerminal {
     fn width(&self) -> u16 {
         Self::size().0
     }

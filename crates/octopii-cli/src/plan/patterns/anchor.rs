@@ -39,9 +39,9 @@ pub(super) fn rebase(pattern: &str, base: &Path, dir: &Path) -> Vec<String> {
 
 /// The names in a directory, each with whether it is a directory. Empty if it is unreadable, which
 /// the transfer reports.
-pub(crate) type Entries = Vec<(OsString, bool)>;
+pub(crate) type DirectoryEntries = Vec<(OsString, bool)>;
 
-pub(crate) fn local_entries(dir: &Path) -> Entries {
+pub(crate) fn local_entries(dir: &Path) -> DirectoryEntries {
     let entries = dir.read_dir().into_iter().flatten().flatten().take(MAX_READ);
     entries
         .map(|entry| (entry.file_name(), entry.file_type().is_ok_and(|kind| kind.is_dir())))
@@ -50,7 +50,7 @@ pub(crate) fn local_entries(dir: &Path) -> Entries {
 
 /// Returns an entry that the pattern `/{pattern}` matches, and `except` does not.
 pub(super) async fn find(
-    list: &impl AsyncFn(&Path) -> Entries,
+    list: &impl AsyncFn(&Path) -> DirectoryEntries,
     pattern: &str,
     except: Option<&str>,
 ) -> Option<PathBuf> {

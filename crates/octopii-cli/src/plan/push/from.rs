@@ -10,15 +10,16 @@ use octopii_ssh::internal::{HostPath, Hosts, Permit, Permits, Task};
 
 use super::sources::{Found, FoundKind, are_matches, locate};
 use super::{
-    Item, ItemKind, ONE_NAME, Operands, Push, check_names_differ, check_options, consent,
-    only_file, report_excluded, select_listed, send_options, tell_of_each_other, warn_of_slashes,
+    ONE_NAME, Push, SendItem, SendItemKind, SendOperands, check_names_differ, check_options,
+    consent, only_file, report_excluded, select_listed, send_options, tell_of_each_other,
+    warn_of_slashes,
 };
 use crate::args::Send;
 use crate::delivery::Route;
 use crate::exit::{Failure, forbid};
 use crate::output::Output;
 use crate::output::command_line::TYPED;
-use crate::plan::patterns::{Entries, Patterns, Shape};
+use crate::plan::patterns::{DirectoryEntries, FilterPatterns, PathKind};
 use crate::plan::surprises::looks_remote;
 use crate::plan::{Plan, list, over_ssh};
 
@@ -78,12 +79,12 @@ pub(crate) struct RemoteSources {
     pub(crate) paths: Vec<PathBuf>,
     pub(crate) destinations: Hosts,
     args: Send,
-    patterns: Patterns,
+    patterns: FilterPatterns,
     listed: Option<Vec<(PathBuf, Depth)>>,
 }
 
 /// A plan, with what the destinations may accept for it.
-pub(crate) struct RemotePlan {
+pub(crate) struct SendFromPlan {
     pub(crate) plan: Plan<Push>,
     pub(crate) permits: Permits,
     /// See [`Hosts::file`].
@@ -94,18 +95,18 @@ impl RemoteSources {
     /// Finds the usage errors, and reads the lists and the files of patterns.
     pub(crate) fn new(host: HostPath, args: Send) -> Result<Self, Failure> {
         refuse_other_options()?;
-        let operands = Operands::parse(&args)?;
+        let operands = SendOperands::parse(&args)?;
         forbid(
             operands.hosts.is_empty(),
             "with --from, name the paths on the source host, and then the ssh destinations, such \
              as web1:/srv/",
         )?;
         operands.check(&args)?;
-        let Operands { paths, hosts, .. } = operands;
+        let SendOperands { paths, hosts, .. } = operands;
         paths.iter().try_for_each(|path| check_source(path, &args))?;
 
         let flags = &args.transfer;
-        let patterns = Patterns::read(&flags.patterns.0)?;
+        let patterns = FilterPatterns::read(&flags.patterns.0)?;
         let list = flags.files_from.as_ref();
         let listed = list.map(|list| list::read_for_peer(list, flags.recursive)).transpose()?;
         let task = Task::ReceiveFrom(consent(&args));
@@ -118,9 +119,9 @@ impl RemoteSources {
     pub(crate) async fn plan(
         &self,
         found: Vec<Vec<Found>>,
-        list: &impl AsyncFn(&Path) -> Entries,
+        list: &impl AsyncFn(&Path) -> DirectoryEntries,
         output: Output,
-    ) -> Result<RemotePlan, Failure> {
+    ) -> Result<SendFromPlan, Failure> {
         let args = &self.args;
         let found = self.check_matches(found)?;
         let is_alone = found.len() == 1;
@@ -128,7 +129,7 @@ impl RemoteSources {
 
         let items = self.items(found, output)?;
         check_options(args, &items, false)?;
-        for item in items.iter().filter(|item| item.kind == ItemKind::Directory) {
+        for item in items.iter().filter(|item| item.kind == SendItemKind::Directory) {
             let below = async |below: &Path| list(&item.path.join(below)).await;
             self.patterns.warn_of_readings(&item.path, is_alone, &below, "").await;
         }
@@ -140,7 +141,7 @@ impl RemoteSources {
         let plan = Plan::of_items(args, items, self.destinations.clone());
         plan.check_quorum()?;
         plan.warn_of_surprises();
-        Ok(RemotePlan { plan, permits, file })
+        Ok(SendFromPlan { plan, permits, file })
     }
 
     /// Fails if the host names a path that the user has not asked for.
@@ -157,12 +158,16 @@ impl RemoteSources {
         Ok(found.into_iter().flatten().collect())
     }
 
-    fn items(&self, found: Vec<Found>, output: Output) -> Result<Vec<Item>, Failure> {
+    fn items(&self, found: Vec<Found>, output: Output) -> Result<Vec<SendItem>, Failure> {
         let is_alone = found.len() == 1;
         let (excluded, found): (Vec<_>, Vec<_>) = found.into_iter().partition(|found| {
             let is_file = matches!(found.kind, FoundKind::File);
             let is_dir = matches!(found.kind, FoundKind::Directory);
-            self.patterns.excludes_remote(found.path.as_ref(), Shape { is_file, is_dir }, is_alone)
+            self.patterns.excludes_remote(
+                found.path.as_ref(),
+                PathKind { is_file, is_dir },
+                is_alone,
+            )
         });
         let excluded: Vec<_> = excluded.into_iter().map(|found| found.path.into()).collect();
         report_excluded(&excluded, found.len(), output)?;
@@ -173,15 +178,15 @@ impl RemoteSources {
         for Found { path, kind } in found {
             let path = PathBuf::from(path);
             let kind = match kind {
-                FoundKind::File => ItemKind::File,
-                FoundKind::Directory => ItemKind::Directory,
-                FoundKind::Unusable(why) if has_several => ItemKind::Unusable(why),
+                FoundKind::File => SendItemKind::File,
+                FoundKind::Directory => SendItemKind::Directory,
+                FoundKind::Unusable(why) if has_several => SendItemKind::Unusable(why),
                 FoundKind::Unusable(why) | FoundKind::Missing(why) => {
                     return Err(self.explain_missing(&path, &why));
                 }
             };
-            let mut item = Item::new(path, kind, &options);
-            if item.kind == ItemKind::Directory {
+            let mut item = SendItem::new(path, kind, &options);
+            if item.kind == SendItemKind::Directory {
                 item.options.set_exclude(self.patterns.inside_at(&item.path, None, is_alone)?);
             }
             items.push(item);
@@ -211,12 +216,12 @@ impl RemoteSources {
         Failure::failed(format!("{}: {why}, so nothing was sent{advice}", self.host.login()))
     }
 
-    fn permits(&self, items: &[Item]) -> Permits {
+    fn permits(&self, items: &[SendItem]) -> Permits {
         let flags = &self.args.transfer;
-        let permit = |item: &Item| match item.kind {
-            ItemKind::File => Some(Permit::file(item.name())),
-            ItemKind::Directory => Some(Permit::directory(item.name(), item.options.exclude())),
-            ItemKind::Stream(_) | ItemKind::Unusable(_) => None,
+        let permit = |item: &SendItem| match item.kind {
+            SendItemKind::File => Some(Permit::file(item.name())),
+            SendItemKind::Directory => Some(Permit::directory(item.name(), item.options.exclude())),
+            SendItemKind::Stream(_) | SendItemKind::Unusable(_) => None,
         };
         Permits {
             items: items.iter().filter_map(permit).collect(),
@@ -233,14 +238,14 @@ impl Plan<Push> {
     /// the items of the command's plan.
     pub(crate) fn of_source_host(
         args: &Send,
-        sources: Vec<(PathBuf, ItemKind, Exclude)>,
+        sources: Vec<(PathBuf, SendItemKind, Exclude)>,
         destinations: Hosts,
     ) -> Result<Self, Failure> {
         let mut options = send_options(args);
         options.set_hash_cache(HashCache::for_readers(destinations.paths.len()));
         let mut items = Vec::new();
         for (typed, kind, exclude) in sources {
-            let mut item = Item::new(locate(&typed)?, kind, &options);
+            let mut item = SendItem::new(locate(&typed)?, kind, &options);
             list::check_selected(&item.path, &exclude, options.copy_links())?;
             item.options.set_exclude(exclude);
             items.push(item);
@@ -255,7 +260,7 @@ impl Plan<Push> {
         Ok(plan)
     }
 
-    fn of_items(args: &Send, items: Vec<Item>, destinations: Hosts) -> Self {
+    fn of_items(args: &Send, items: Vec<SendItem>, destinations: Hosts) -> Self {
         let push = Push { items, is_to_all: false, release: None };
         Self::new(push, Route::Hosts(destinations), send_options(args), &args.transfer)
     }

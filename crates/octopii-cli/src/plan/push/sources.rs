@@ -8,7 +8,7 @@ use octopii::transfer::{Exclude, display_path};
 use octopii_ssh::internal::paths::{WILDCARDS, expand_home};
 use serde::{Deserialize, Serialize};
 
-use super::{ItemKind, kind_of};
+use super::{SendItemKind, kind_of};
 use crate::exit::Failure;
 use crate::plan::patterns::names_content;
 
@@ -59,7 +59,7 @@ pub(super) fn are_matches(typed: &Path, matches: &[Found]) -> bool {
 fn is_match(typed: &Path, path: &Path) -> bool {
     typed.iter().count() == path.iter().count()
         && names_content(typed) == names_content(path)
-        && typed.iter().zip(path).all(|(part, name)| Part::new(part).matches(name))
+        && typed.iter().zip(path).all(|(part, name)| PathComponent::new(part).matches(name))
 }
 
 /// Returns the path that this machine opens.
@@ -73,7 +73,7 @@ fn exists(typed: &Path) -> bool {
 
 fn inspect(typed: &Path) -> Found {
     let kind = match locate(typed).and_then(|path| kind_of(&path, 1)) {
-        Ok(ItemKind::Directory) => FoundKind::Directory,
+        Ok(SendItemKind::Directory) => FoundKind::Directory,
         Ok(_) => FoundKind::File,
         Err(why) if exists(typed) => FoundKind::Unusable(why.to_string()),
         Err(why) => FoundKind::Missing(why.to_string()),
@@ -83,7 +83,7 @@ fn inspect(typed: &Path) -> Found {
 
 fn expand(typed: &Path) -> Result<Vec<PathBuf>, String> {
     let mut paths = vec![PathBuf::new()];
-    for part in typed.iter().map(Part::new) {
+    for part in typed.iter().map(PathComponent::new) {
         let mut longer = Vec::new();
         for dir in &paths {
             longer.extend(part.names_in(dir)?.into_iter().map(|name| dir.join(name)));
@@ -106,13 +106,13 @@ fn expand(typed: &Path) -> Result<Vec<PathBuf>, String> {
 }
 
 /// One name of a typed path.
-struct Part<'a> {
+struct PathComponent<'a> {
     text: &'a OsStr,
     /// `None` without wildcards.
     pattern: Option<Exclude>,
 }
 
-impl<'a> Part<'a> {
+impl<'a> PathComponent<'a> {
     fn new(text: &'a OsStr) -> Self {
         let pattern = text.to_str().filter(|text| text.contains(WILDCARDS)).map(|text| {
             let mut pattern = Exclude::default();

@@ -4,12 +4,12 @@
 use octopii::raft::Member;
 
 use super::addresses::has_moved;
-use super::health::Health;
+use super::health::ClusterHealth;
 use crate::output::CommandLine;
 
 /// Returns the next step for a member that does not work as a voter, or that the command does not
 /// reach. The cluster commits writes.
-pub(super) fn for_member(health: &Health, member: &Member) -> Option<String> {
+pub(super) fn for_member(health: &ClusterHealth, member: &Member) -> Option<String> {
     let Member { id, addr, voter, .. } = member;
     let verdict = &health.verdict;
     let command = |words| CommandLine::new(words).arg(id).same_peers();
@@ -93,7 +93,7 @@ mod tests {
 
     /// Node 1 does not answer the command at its address `listed`. It may answer at `found`, and
     /// then `listens` there or elsewhere.
-    struct Case {
+    struct AdviceCase {
         listed: &'static str,
         found: Option<&'static str>,
         listens: &'static str,
@@ -103,14 +103,15 @@ mod tests {
 
     const LISTED: &str = "192.0.2.1:4701";
     const OTHER: &str = "192.0.2.2:4701";
-    const UNSEEN: Case = Case { listed: LISTED, found: None, listens: LISTED, is_dialled: None };
+    const UNSEEN: AdviceCase =
+        AdviceCase { listed: LISTED, found: None, listens: LISTED, is_dialled: None };
 
-    fn advice(case: &Case) -> Option<String> {
+    fn advice(case: &AdviceCase) -> Option<String> {
         let health = health(case);
         for_member(&health, &health.cluster.members[0])
     }
 
-    fn health(case: &Case) -> Health {
+    fn health(case: &AdviceCase) -> ClusterHealth {
         let member =
             Member { id: 1, addr: case.listed.parse().unwrap(), voter: true, matched: None };
         let status = json!({
@@ -128,7 +129,7 @@ mod tests {
             survey.standing.running.clone_from(&survey.dialled);
             survey
         });
-        Health {
+        ClusterHealth {
             verdict: cluster.verdict(survey.as_ref(), &[]),
             cluster,
             reports: Vec::new(),
@@ -141,19 +142,19 @@ mod tests {
 
     #[test]
     fn an_outage_names_new_addresses_and_cut_links() {
-        let causes = |case: &Case| {
+        let causes = |case: &AdviceCase| {
             let health = health(case);
             causes_of_outage(&health.cluster, &health.verdict).concat()
         };
-        let silent = Case { is_dialled: Some(false), ..UNSEEN };
+        let silent = AdviceCase { is_dialled: Some(false), ..UNSEEN };
         assert_eq!(causes(&silent), "");
-        let moved = causes(&Case { found: Some(OTHER), listens: OTHER, ..silent });
+        let moved = causes(&AdviceCase { found: Some(OTHER), listens: OTHER, ..silent });
         assert!(
             moved.starts_with(&format!("node 1 has moved from {LISTED} to {OTHER}")),
             "{moved}"
         );
-        assert!(causes(&Case { found: Some(LISTED), ..silent }).contains("firewall"));
-        let named = Case { listed: "pod:4701", found: Some(OTHER), listens: OTHER, ..silent };
+        assert!(causes(&AdviceCase { found: Some(LISTED), ..silent }).contains("firewall"));
+        let named = AdviceCase { listed: "pod:4701", found: Some(OTHER), listens: OTHER, ..silent };
         assert!(causes(&named).ends_with("but not at pod:4701 (repair that name)"));
     }
 
@@ -175,16 +176,26 @@ mod tests {
 
     #[test]
     fn forwarded_port_is_no_move() {
-        assert_eq!(advice(&Case { found: Some("127.0.0.1:4701"), ..UNSEEN }), None);
-        assert_eq!(advice(&Case { found: Some(OTHER), ..UNSEEN }), None);
+        assert_eq!(advice(&AdviceCase { found: Some("127.0.0.1:4701"), ..UNSEEN }), None);
+        assert_eq!(advice(&AdviceCase { found: Some(OTHER), ..UNSEEN }), None);
         assert_eq!(
-            advice(&Case { found: Some(OTHER), listens: OTHER, is_dialled: Some(true), ..UNSEEN }),
+            advice(&AdviceCase {
+                found: Some(OTHER),
+                listens: OTHER,
+                is_dialled: Some(true),
+                ..UNSEEN
+            }),
             None
         );
         for moved in [
-            Case { found: Some(OTHER), listens: OTHER, ..UNSEEN },
-            Case { found: Some(OTHER), listens: "0.0.0.0:4701", is_dialled: Some(false), ..UNSEEN },
-            Case {
+            AdviceCase { found: Some(OTHER), listens: OTHER, ..UNSEEN },
+            AdviceCase {
+                found: Some(OTHER),
+                listens: "0.0.0.0:4701",
+                is_dialled: Some(false),
+                ..UNSEEN
+            },
+            AdviceCase {
                 listed: "127.0.0.1:4701",
                 found: Some("127.0.0.1:4702"),
                 listens: "127.0.0.1:4702",
@@ -193,13 +204,13 @@ mod tests {
         ] {
             assert!(advice(&moved).unwrap().contains("has moved"));
         }
-        let named = Case { listed: "pod:4701", found: Some(OTHER), listens: OTHER, ..UNSEEN };
+        let named = AdviceCase { listed: "pod:4701", found: Some(OTHER), listens: OTHER, ..UNSEEN };
         assert!(advice(&named).unwrap().contains("repair that name"));
     }
 
     #[test]
     fn only_the_members_can_call_for_a_replacement() {
-        let advice = |is_dialled| advice(&Case { is_dialled, ..UNSEEN }).unwrap();
+        let advice = |is_dialled| advice(&AdviceCase { is_dialled, ..UNSEEN }).unwrap();
         assert!(advice(Some(false)).contains("cluster replace 1"));
         assert!(advice(Some(true)).starts_with("node 1 answers the other members"));
         assert!(advice(None).starts_with("node 1 does not answer this command"));

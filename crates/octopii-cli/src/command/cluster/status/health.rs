@@ -15,10 +15,10 @@ use crate::exit::{Failure, one_line};
 use crate::members::{ClusterStatus, ask_all};
 
 /// A node, with the address at which it has answered.
-type Node<'a> = (&'a Address, &'a NodeStatus);
+type RespondingNode<'a> = (&'a Address, &'a NodeStatus);
 
 /// One examination of a cluster.
-pub(super) struct Health {
+pub(super) struct ClusterHealth {
     pub(super) cluster: ClusterStatus,
     pub(super) reports: Vec<Report>,
     pub(super) verdict: Verdict,
@@ -32,7 +32,7 @@ pub(super) struct Health {
     pub(super) outcome: Result<(), Failure>,
 }
 
-impl Health {
+impl ClusterHealth {
     /// Fails only if no node answers.
     pub(super) async fn examine(client: &Client) -> Result<Self, Failure> {
         let mut cluster = ClusterStatus::query(client).await?;
@@ -41,11 +41,12 @@ impl Health {
         }
         let mut reports = cluster.reports(client).await;
         let revoked = cluster.verdict(None, &reports).revoked;
-        let is_active = |(_, node): &Node<'_>| node.is_active() && !revoked.contains(&node.node_id);
+        let is_active =
+            |(_, node): &RespondingNode<'_>| node.is_active() && !revoked.contains(&node.node_id);
         let active: Vec<_> = cluster.answering_at().filter(is_active).collect();
         let one_cluster = check_one_cluster(client, &active).await;
         // The write comes first, so that the survey sees which members store it.
-        let Writes { committing, failed } = write_through(client, &active).await;
+        let TestWriteResults { committing, failed } = write_through(client, &active).await;
         let has_leader = active.iter().any(|(_, node)| node.role == "leader");
         if !committing.is_empty() && !has_leader {
             // The write may have waited for an election.
@@ -149,15 +150,15 @@ async fn has_found_other_member(client: &Client, cluster: &ClusterStatus) -> boo
 }
 
 /// Outcomes of a test write through each node.
-struct Writes {
+struct TestWriteResults {
     committing: BTreeSet<NodeId>,
     failed: BTreeMap<NodeId, String>,
 }
 
-async fn write_through(client: &Client, nodes: &[Node<'_>]) -> Writes {
+async fn write_through(client: &Client, nodes: &[RespondingNode<'_>]) -> TestWriteResults {
     let checks = nodes.iter().map(|(addr, _)| client.check_commit_at(*addr).boxed_local());
     let mut checks = ask_all(checks.collect(), false).await;
-    let mut writes = Writes { committing: BTreeSet::new(), failed: BTreeMap::new() };
+    let mut writes = TestWriteResults { committing: BTreeSet::new(), failed: BTreeMap::new() };
     for (at, (_, node)) in nodes.iter().enumerate() {
         match checks.remove(&at) {
             Some(Ok(())) => writes.committing.extend([node.node_id]),
@@ -168,7 +169,7 @@ async fn write_through(client: &Client, nodes: &[Node<'_>]) -> Writes {
     writes
 }
 
-async fn check_one_cluster(client: &Client, nodes: &[Node<'_>]) -> Result<(), Failure> {
+async fn check_one_cluster(client: &Client, nodes: &[RespondingNode<'_>]) -> Result<(), Failure> {
     let known = nodes.iter().map(|(addr, _)| client.incarnations_of(*addr).boxed_local());
     let known = ask_all(known.collect(), false).await;
     for (a, (first_addr, first)) in nodes.iter().enumerate() {
@@ -214,7 +215,8 @@ fn explain_outage(
     }
     if failed.is_empty() {
         // No write was tried, so the other members can be healthy.
-        let describe = |(_, node): Node<'_>| match verdict.revoked.contains(&node.node_id) {
+        let describe = |(_, node): RespondingNode<'_>| match verdict.revoked.contains(&node.node_id)
+        {
             true => format!("node {} is revoked", node.node_id),
             false => format!("node {} has the role \"{}\"", node.node_id, one_line(&node.role)),
         };

@@ -9,10 +9,10 @@ use octopii_ssh::internal::PortableExclude;
 use serde::{Deserialize, Serialize};
 
 use crate::command::send::summary::ItemResult;
-use crate::exit::{Failure, Kind};
+use crate::exit::{Failure, FailureKind};
 use crate::output::progress::mirror::BarState;
 use crate::output::relay::{Printed, UserScreen};
-use crate::plan::{Item, ItemKind};
+use crate::plan::{SendItem, SendItemKind};
 
 /// From the command.
 #[derive(Serialize, Deserialize)]
@@ -90,23 +90,23 @@ pub(super) struct Fault {
     message: String,
 }
 
-impl From<&Item> for Source {
-    fn from(item: &Item) -> Self {
+impl From<&SendItem> for Source {
+    fn from(item: &SendItem) -> Self {
         let kind = match &item.kind {
-            ItemKind::Directory => SourceKind::Directory,
-            ItemKind::Unusable(why) => SourceKind::Unusable(why.clone()),
-            ItemKind::File | ItemKind::Stream(_) => SourceKind::File,
+            SendItemKind::Directory => SourceKind::Directory,
+            SendItemKind::Unusable(why) => SourceKind::Unusable(why.clone()),
+            SendItemKind::File | SendItemKind::Stream(_) => SourceKind::File,
         };
         Self { path: item.path.clone().into(), kind, exclude: item.options.exclude().into() }
     }
 }
 
-impl From<Source> for (PathBuf, ItemKind, Exclude) {
+impl From<Source> for (PathBuf, SendItemKind, Exclude) {
     fn from(source: Source) -> Self {
         let kind = match source.kind {
-            SourceKind::File => ItemKind::File,
-            SourceKind::Directory => ItemKind::Directory,
-            SourceKind::Unusable(why) => ItemKind::Unusable(why),
+            SourceKind::File => SendItemKind::File,
+            SourceKind::Directory => SendItemKind::Directory,
+            SourceKind::Unusable(why) => SendItemKind::Unusable(why),
         };
         (source.path.into(), kind, source.exclude.into())
     }
@@ -147,8 +147,8 @@ impl From<&Failure> for Fault {
 
 impl From<Fault> for Failure {
     fn from(fault: Fault) -> Self {
-        let kinds = [Kind::Unknown, Kind::Unreachable];
+        let kinds = [FailureKind::Unknown, FailureKind::Unreachable];
         let kind = kinds.into_iter().find(|kind| *kind as u8 == fault.code);
-        Self::new(kind.unwrap_or(Kind::Failed), fault.message)
+        Self::new(kind.unwrap_or(FailureKind::Failed), fault.message)
     }
 }

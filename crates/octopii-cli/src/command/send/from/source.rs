@@ -20,13 +20,13 @@ use tokio::sync::oneshot;
 use super::message::{Fault, Instruction, Order, Report};
 use crate::args::{Args, Command, Send};
 use crate::command::send::deliver;
-use crate::command::send::ledger::{NewResult, Resumption};
+use crate::command::send::ledger::{CompletedItem, SourceHostResumption};
 use crate::command::send::summary::ItemResult;
 use crate::delivery::Delivery;
 use crate::exit::Failure;
 use crate::output::Output;
 use crate::output::progress::mirror;
-use crate::output::relay::{self, Printed, Relay, Sink};
+use crate::output::relay::{self, OutputRelay, Printed, RelaySink};
 use crate::plan::{Plan, local_entries, sources};
 use crate::process;
 
@@ -67,9 +67,9 @@ async fn answer(
     };
 
     let (mut reader, writer) = tokio::io::split(job);
-    let reports = Reports::start(writer)?;
+    let reports = ReportQueue::start(writer)?;
     let sink = Box::new(reports.clone());
-    relay::install(Relay { host: order.host.clone(), screen: order.screen, sink });
+    relay::install(OutputRelay { host: order.host.clone(), screen: order.screen, sink });
 
     // The command sends nothing more, and closes the stream after the last report.
     let closed = async move { drop(reader.read_u8().await) }.shared();
@@ -102,7 +102,7 @@ async fn send(
     delegation: &Delegation,
     order: Order,
     stop: Stop,
-    reports: &Reports,
+    reports: &ReportQueue,
 ) -> Result<(), Failure> {
     let on_host = |failure| Failure::failed(format_args!("{}: {failure}", order.host));
     let (args, output) = parse(order.options).map_err(on_host)?;
@@ -113,7 +113,7 @@ async fn send(
     let delivery = Delivery::over(session, output, stop);
 
     let reported = RefCell::new(None);
-    let on_result = |NewResult { position, result, served }: NewResult<'_>| {
+    let on_result = |CompletedItem { position, result, served }: CompletedItem<'_>| {
         if reported.borrow().as_ref() != Some(&served) {
             reports.push(Report::Begun { served: served.clone(), kept: position });
             reported.replace(Some(served));
@@ -126,7 +126,7 @@ async fn send(
         let served = reported.borrow().clone().unwrap_or_default();
         reports.push(Report::Begun { served, kept });
     };
-    let resumption = Resumption {
+    let resumption = SourceHostResumption {
         finished,
         served: order.served,
         on_result: Some(&on_result),
@@ -160,12 +160,12 @@ fn parse(options: Vec<OsString>) -> Result<(Send, Output), Failure> {
 
 /// The queue of the reports for the command. Its own thread writes them.
 #[derive(Clone)]
-struct Reports {
+struct ReportQueue {
     queue: SyncSender<Report>,
     waiting: Arc<AtomicUsize>,
 }
 
-impl Reports {
+impl ReportQueue {
     fn start(job: WriteHalf<DuplexStream>) -> io::Result<Self> {
         let (queue, queued) = mpsc::sync_channel(MAX_WAITING);
         let reports = Self { queue, waiting: Arc::default() };
@@ -190,7 +190,7 @@ impl Reports {
     }
 }
 
-impl Sink for Reports {
+impl RelaySink for ReportQueue {
     fn print(&self, printed: Printed) {
         self.push(Report::Printed(printed));
     }

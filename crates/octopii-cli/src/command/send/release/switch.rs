@@ -1,7 +1,7 @@
 //! The second half of `octopii send --release`: the switch in batches, and the rollback.
 //!
-//! Each host follows its own steps, and waits only for the [`Progress`] of the others. A silent
-//! host holds up the next batch, because it may be broken. It never holds up a rollback.
+//! Each host follows its own steps, and waits only for the [`RolloutProgress`] of the others. A
+//! silent host holds up the next batch, because it may be broken. It never holds up a rollback.
 
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
@@ -15,8 +15,8 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::{Host, print_failure};
-use crate::exit::{Failure, Kind};
+use super::{PreparedHost, print_failure};
+use crate::exit::{Failure, FailureKind};
 use crate::output::log::ADVICE;
 use crate::output::{CommandLine, Output, bytes, counted};
 use crate::plan::ReleaseOptions;
@@ -29,20 +29,20 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Time beyond `--hook-timeout` in which a host must tell that result.
 const GRACE: Duration = Duration::from_secs(60);
 
-pub(super) struct Switch<'a> {
+pub(super) struct HostRollout<'a> {
     output: Output,
     sender: &'a Sender,
-    hosts: &'a [Host],
+    hosts: &'a [PreparedHost],
     options: ReleaseOptions,
     /// Maximum number of consecutive logins to a lost host.
     retries: u32,
     batch_size: usize,
-    progress: watch::Sender<Progress>,
+    progress: watch::Sender<RolloutProgress>,
 }
 
 /// How far the hosts have come.
 #[derive(Default)]
-struct Progress {
+struct RolloutProgress {
     /// Number of hosts whose turn has come. They are the first ones.
     begun: usize,
     succeeded: usize,
@@ -60,7 +60,7 @@ struct Progress {
 
 /// Where a host ends up.
 #[derive(Clone, Copy, PartialEq)]
-enum Ending {
+enum SwitchOutcome {
     /// Its turn has not come.
     Waiting,
     /// It has got the order to switch, whether or not that has succeeded.
@@ -70,37 +70,40 @@ enum Ending {
 }
 
 /// A host, with the logins that have failed since it last answered.
-struct Target<'a> {
-    host: &'a Host,
+struct SwitchingHost<'a> {
+    host: &'a PreparedHost,
     failed_logins: Cell<u32>,
 }
 
-impl<'a> Switch<'a> {
+impl<'a> HostRollout<'a> {
     pub(super) fn new(
         output: Output,
         sender: &'a Sender,
-        hosts: &'a [Host],
+        hosts: &'a [PreparedHost],
         options: ReleaseOptions,
         retries: u32,
     ) -> Self {
         let all = hosts.len();
         let batch_size = options.batch.map_or(all, |batch| batch.places(all) as usize).max(1);
-        let progress =
-            Progress { begun: batch_size.min(all), unfinished: all, ..Progress::default() };
+        let progress = RolloutProgress {
+            begun: batch_size.min(all),
+            unfinished: all,
+            ..RolloutProgress::default()
+        };
         let progress = watch::Sender::new(progress);
         Self { output, sender, hosts, options, retries, batch_size, progress }
     }
 
     pub(super) async fn run(&self, node: &OctopiiNode, stop: &mut Stop) -> Result<(), Failure> {
-        // A host that has no ending yet may have the new version.
-        let endings = RefCell::new(vec![Ending::NotRolledBack; self.hosts.len()]);
+        // A host that has no outcome yet may have the new version.
+        let outcomes = RefCell::new(vec![SwitchOutcome::NotRolledBack; self.hosts.len()]);
         let lead = async |at| {
-            let ending = self.lead(at).await;
-            endings.borrow_mut()[at] = ending;
+            let outcome = self.lead(at).await;
+            outcomes.borrow_mut()[at] = outcome;
         };
         let mut leading = pin!(join_all((0..self.hosts.len()).map(lead)));
         if stop.guard("", leading.as_mut()).await.is_ok() {
-            return self.conclude(&endings.borrow());
+            return self.conclude(&outcomes.borrow());
         }
 
         // Half a restart is worse than a whole one. A signal does not prevent a rollback either,
@@ -113,24 +116,27 @@ impl<'a> Switch<'a> {
              signal, such as Ctrl-C, to stop waiting"
         );
         if stop.guard_transfer(node, "", leading).await.is_ok() {
-            return self.conclude(&endings.borrow());
+            return self.conclude(&outcomes.borrow());
         }
         if !self.is_rolling_back() {
-            return Err(Failure::new(Kind::Stopped, DURING_SWITCH));
+            return Err(Failure::new(FailureKind::Stopped, DURING_SWITCH));
         }
-        let state = self.explain_rollback(&endings.borrow());
-        Err(Failure::new(Kind::Stopped, format_args!("stopped during the rollback: {state}")))
+        let state = self.explain_rollback(&outcomes.borrow());
+        Err(Failure::new(
+            FailureKind::Stopped,
+            format_args!("stopped during the rollback: {state}"),
+        ))
     }
 
-    async fn lead(&self, at: usize) -> Ending {
-        let ending = Box::pin(self.switch_and_roll_back(at)).await;
+    async fn lead(&self, at: usize) -> SwitchOutcome {
+        let outcome = Box::pin(self.switch_and_roll_back(at)).await;
         self.progress.send_modify(|progress| progress.unfinished -= 1);
-        ending
+        outcome
     }
 
-    async fn switch_and_roll_back(&self, at: usize) -> Ending {
+    async fn switch_and_roll_back(&self, at: usize) -> SwitchOutcome {
         let host = &self.hosts[at];
-        let target = Target { host, failed_logins: Cell::new(0) };
+        let target = SwitchingHost { host, failed_logins: Cell::new(0) };
         self.until(|now| at < now.begun || now.failed > 0 || now.is_stopped).await;
         if at >= self.progress.borrow().begun {
             self.until_switches_end_or_fail().await;
@@ -139,13 +145,13 @@ impl<'a> Switch<'a> {
                 return self.roll_back(&target, is_broken).await;
             }
             print_waiting(self.output, host);
-            return Ending::Waiting;
+            return SwitchOutcome::Waiting;
         }
 
         let is_healthy = self.switch(&target).await;
         self.until_switches_end_or_fail().await;
         if !self.is_rolling_back() {
-            return Ending::Switched;
+            return SwitchOutcome::Switched;
         }
         self.roll_back(&target, !is_healthy).await
     }
@@ -156,7 +162,7 @@ impl<'a> Switch<'a> {
     }
 
     /// Lets a host switch, and returns whether it has succeeded.
-    async fn switch(&self, target: &Target<'_>) -> bool {
+    async fn switch(&self, target: &SwitchingHost<'_>) -> bool {
         let host = target.host;
         let call = async || {
             let switching = self.sender.switch(host.addr, host.version);
@@ -183,17 +189,17 @@ impl<'a> Switch<'a> {
 
     /// Returns a host to its last good version: at once if it `is_broken`, and otherwise in its
     /// turn.
-    async fn roll_back(&self, target: &Target<'_>, is_broken: bool) -> Ending {
+    async fn roll_back(&self, target: &SwitchingHost<'_>, is_broken: bool) -> SwitchOutcome {
         let host = target.host;
         let begun = self.progress.borrow().begun;
-        let is_switched = |(at, host): &(usize, &Host)| *at < begun || host.is_stranded();
+        let is_switched = |(at, host): &(usize, &PreparedHost)| *at < begun || host.is_stranded();
         let switched = self.hosts.iter().enumerate().filter(is_switched);
         let switched: Vec<_> = switched.map(|(_, host)| host).collect();
         let way = match host.way_back(&switched) {
             Ok(way) => way,
             Err(why) => {
                 print_failure(self.output, &host.label, &why);
-                return Ending::NotRolledBack;
+                return SwitchOutcome::NotRolledBack;
             }
         };
 
@@ -211,14 +217,14 @@ impl<'a> Switch<'a> {
         if let Err(error) = result {
             let message = format!("during the rollback, it {}", error.message);
             print_failure(self.output, &host.label, &message);
-            return Ending::NotRolledBack;
+            return SwitchOutcome::NotRolledBack;
         }
         print_rollback(self.output, host, way.version);
-        Ending::RolledBack
+        SwitchOutcome::RolledBack
     }
 
     /// Returns whether one more healthy host may restart.
-    fn has_room(&self, now: &Progress) -> bool {
+    fn has_room(&self, now: &RolloutProgress) -> bool {
         now.urgent == 0 && now.restarting < self.batch_size
     }
 
@@ -229,7 +235,7 @@ impl<'a> Switch<'a> {
     /// Counts a host as out of service during its `call`, unless it falls silent.
     async fn while_restarting(
         &self,
-        host: &Host,
+        host: &PreparedHost,
         is_urgent: bool,
         call: impl Future<Output = Result<bool, Status>>,
     ) -> Result<bool, Status> {
@@ -261,7 +267,7 @@ impl<'a> Switch<'a> {
     /// the next login's calls until then.
     async fn across_logins(
         &self,
-        target: &Target<'_>,
+        target: &SwitchingHost<'_>,
         call: impl AsyncFn() -> Result<bool, Status>,
         is_obsolete: impl Fn() -> bool,
     ) -> Result<bool, Status> {
@@ -293,8 +299,8 @@ impl<'a> Switch<'a> {
     }
 
     /// Returns whether a host is connected, or has returned within its retries.
-    async fn log_in_again(&self, target: &Target<'_>) -> bool {
-        let Target { host, failed_logins } = target;
+    async fn log_in_again(&self, target: &SwitchingHost<'_>) -> bool {
+        let SwitchingHost { host, failed_logins } = target;
         while host.remote.loss().is_some() {
             if failed_logins.get() >= self.retries {
                 return false;
@@ -307,7 +313,7 @@ impl<'a> Switch<'a> {
 
     /// Keeps logging in to a lost host that has used up its retries, as long as the command runs
     /// for other hosts. Returns whether it has come back.
-    async fn returns_in_time(&self, target: &Target<'_>) -> bool {
+    async fn returns_in_time(&self, target: &SwitchingHost<'_>) -> bool {
         let remote = &target.host.remote;
         if self.retries == 0 || remote.loss().is_none() {
             return false;
@@ -323,21 +329,24 @@ impl<'a> Switch<'a> {
         is_back
     }
 
-    async fn until(&self, is_met: impl FnMut(&Progress) -> bool) {
+    async fn until(&self, is_met: impl FnMut(&RolloutProgress) -> bool) {
         // No error is possible, because this value holds the sender.
         drop(self.progress.subscribe().wait_for(is_met).await);
     }
 
-    fn conclude(&self, endings: &[Ending]) -> Result<(), Failure> {
+    fn conclude(&self, outcomes: &[SwitchOutcome]) -> Result<(), Failure> {
         if self.is_rolling_back() {
-            return Err(self.explain_rollback(endings));
+            return Err(self.explain_rollback(outcomes));
         }
 
         let all = self.hosts.len();
-        let Progress { failed, is_stopped, .. } = *self.progress.borrow();
-        match (failed, endings.iter().filter(|ending| **ending == Ending::Waiting).count()) {
+        let RolloutProgress { failed, is_stopped, .. } = *self.progress.borrow();
+        match (
+            failed,
+            outcomes.iter().filter(|outcome| **outcome == SwitchOutcome::Waiting).count(),
+        ) {
             (0, 0) => Ok(()),
-            _ if is_stopped => Err(Failure::new(Kind::Stopped, DURING_SWITCH)),
+            _ if is_stopped => Err(Failure::new(FailureKind::Stopped, DURING_SWITCH)),
             (_, 0) => Err(Failure::failed(format!(
                 "{failed} of {all} hosts have not completed the switch: repeat the command"
             ))),
@@ -349,18 +358,19 @@ impl<'a> Switch<'a> {
     }
 
     /// Names the hosts that may still have the new version, with the command that repairs them.
-    fn explain_rollback(&self, endings: &[Ending]) -> Failure {
+    fn explain_rollback(&self, outcomes: &[SwitchOutcome]) -> Failure {
         let mut repair = CommandLine::new("send BUILD");
         let mut staying = 0;
-        for (host, ending) in self.hosts.iter().zip(endings) {
-            let has_kept_it = *ending == Ending::Waiting && host.has_switched_before();
-            if *ending == Ending::NotRolledBack || has_kept_it {
+        for (host, outcome) in self.hosts.iter().zip(outcomes) {
+            let has_kept_it = *outcome == SwitchOutcome::Waiting && host.has_switched_before();
+            if *outcome == SwitchOutcome::NotRolledBack || has_kept_it {
                 repair = repair.arg(&host.label);
                 staying += 1;
             }
         }
 
-        let failed = format!("{} of {} hosts failed", self.progress.borrow().failed, endings.len());
+        let failed =
+            format!("{} of {} hosts failed", self.progress.borrow().failed, outcomes.len());
         if staying == 0 {
             return Failure::failed(format!(
                 "{failed}, and all hosts are on their earlier version"
@@ -378,14 +388,14 @@ fn is_lost(error: &Status) -> bool {
     error.code == Code::Unavailable || error.code.is_outcome_unknown()
 }
 
-fn print_rollback(output: Output, Host { label, .. }: &Host, version: u64) {
+fn print_rollback(output: Output, PreparedHost { label, .. }: &PreparedHost, version: u64) {
     let object =
         json!({ "peer": label, "success": false, "error": "taken back", "back_at": version });
     output.quiet(false).result(format_args!("{label}  is back at version {version}"), &object);
 }
 
-fn print_success(output: Output, sender: &Sender, host: &Host, has_switched: bool) {
-    let Host { label, version, sent_bytes, .. } = host;
+fn print_success(output: Output, sender: &Sender, host: &PreparedHost, has_switched: bool) {
+    let PreparedHost { label, version, sent_bytes, .. } = host;
     let (files, size) = sender.size();
     let detail = if has_switched {
         format!("{} uploaded", bytes(*sent_bytes))
@@ -401,7 +411,7 @@ fn print_success(output: Output, sender: &Sender, host: &Host, has_switched: boo
         .result(format_args!("{label}  version {version} is current ({size}, {detail})"), &object);
 }
 
-fn print_waiting(output: Output, host: &Host) {
+fn print_waiting(output: Output, host: &PreparedHost) {
     let state = if host.has_switched_before() {
         "already switched to this version in an earlier run, and keeps it"
     } else {

@@ -6,20 +6,20 @@ use std::time::{Duration, Instant};
 /// The rate covers between one and two such periods, or more if the counter advances less often.
 const PERIOD: Duration = Duration::from_secs(2);
 
-pub(super) struct Pace {
-    older: Sample,
-    newer: Sample,
+pub(super) struct RateEstimator {
+    older: CounterSample,
+    newer: CounterSample,
 }
 
 #[derive(Clone, Copy)]
-struct Sample {
+struct CounterSample {
     at: Instant,
     count: u64,
 }
 
-impl Pace {
+impl RateEstimator {
     pub(super) fn starting_at(count: u64) -> Self {
-        let now = Sample { at: Instant::now(), count };
+        let now = CounterSample { at: Instant::now(), count };
         Self { older: now, newer: now }
     }
 
@@ -31,7 +31,7 @@ impl Pace {
         }
         if count > self.newer.count && self.newer.at.elapsed() >= PERIOD {
             self.older = self.newer;
-            self.newer = Sample { at: Instant::now(), count };
+            self.newer = CounterSample { at: Instant::now(), count };
         }
         (count - self.older.count) as f64 / self.older.at.elapsed().as_secs_f64().max(0.001)
     }

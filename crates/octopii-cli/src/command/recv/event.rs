@@ -6,14 +6,14 @@ use crate::delivery::printer;
 use crate::exit::Failure;
 use crate::output::Output;
 
-pub(super) enum Arrival {
+pub(super) enum ReceiveEvent {
     File(Box<ReceivedChunk>),
     Tree(Box<ReceivedTree>),
     /// Nothing more can arrive.
     End(Result<(), Failure>),
 }
 
-impl Arrival {
+impl ReceiveEvent {
     pub(super) fn print(&self, output: Output) {
         match self {
             Self::File(chunk) => printer::received_file(output, chunk),
