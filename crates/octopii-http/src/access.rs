@@ -29,12 +29,12 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The other end of a connection. Each of its requests has this extension.
 #[derive(Debug, Clone)]
-pub(crate) struct Remote {
+pub(crate) struct ClientConnection {
     pub(crate) addr: SocketAddr,
     slot: Arc<OnceLock<OwnedSemaphorePermit>>,
 }
 
-impl Remote {
+impl ClientConnection {
     pub(crate) fn new(addr: SocketAddr) -> Self {
         Self { addr, slot: Arc::default() }
     }
@@ -58,17 +58,17 @@ impl Remote {
 }
 
 /// The tokens that a server accepts.
-pub(crate) struct Tokens {
+pub(crate) struct TokenVerifier {
     node: OctopiiNode,
     /// The token in `http.token_file`.
     of_file: Option<Arc<HttpToken>>,
-    recent: Mutex<BTreeMap<[u8; 32], LookedUp>>,
+    recent: Mutex<BTreeMap<[u8; 32], CachedToken>>,
 }
 
 /// A token, and the time of its lookup.
-type LookedUp = (Instant, Arc<HttpToken>);
+type CachedToken = (Instant, Arc<HttpToken>);
 
-impl Tokens {
+impl TokenVerifier {
     pub(crate) fn new(node: OctopiiNode, file_hash: Option<[u8; 32]>) -> Self {
         let of_file = file_hash.map(|hash| {
             let mut token = HttpToken::default();

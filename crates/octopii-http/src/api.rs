@@ -28,11 +28,11 @@ use utoipa::openapi::{ContentBuilder, Ref, ResponseBuilder};
 use utoipa::{OpenApi, ToSchema};
 
 use self::json::Data;
-use crate::app::App;
+use crate::app::AppState;
 use crate::caller::Caller;
 use crate::error::ApiError;
 
-pub(crate) fn routes() -> Router<Arc<App>> {
+pub(crate) fn routes() -> Router<Arc<AppState>> {
     Router::new()
         .route("/v1/kv", get(keys::list).delete(keys::delete_prefix))
         .route("/v1/kv/{*key}", get(keys::get).put(keys::put).delete(keys::delete))
@@ -68,11 +68,11 @@ pub(crate) fn routes() -> Router<Arc<App>> {
     components(schemas(ApiError, json::Id, watch::Change)),
     security(("token" = []))
 )]
-struct Document;
+struct OpenApiDocument;
 
 async fn openapi(_: Caller) -> Json<&'static utoipa::openapi::OpenApi> {
     static DOCUMENT: LazyLock<utoipa::openapi::OpenApi> = LazyLock::new(|| {
-        let mut document = Document::openapi();
+        let mut document = OpenApiDocument::openapi();
         let bearer = SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer));
         document.components.get_or_insert_default().add_security_scheme("token", bearer);
         let error = ContentBuilder::new().schema(Some(Ref::from_schema_name("Error"))).build();

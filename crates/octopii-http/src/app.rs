@@ -7,18 +7,18 @@ use octopii::rpc::MethodInfo;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use crate::access::Tokens;
-use crate::memory::Memory;
+use crate::access::TokenVerifier;
+use crate::memory::MemoryBudget;
 
 /// Maximum number of lists of keys at once. Each holds a page, and keeps the store from freeing
 /// space.
 pub(crate) const LISTS: usize = 32;
 
-/// Routes take it as `State<Arc<App>>`.
-pub(crate) struct App {
+/// Routes take it as `State<Arc<AppState>>`.
+pub(crate) struct AppState {
     pub(crate) node: OctopiiNode,
-    pub(crate) tokens: Tokens,
-    pub(crate) memory: Memory,
+    pub(crate) tokens: TokenVerifier,
+    pub(crate) memory: MemoryBudget,
     /// Slots for the connections that have shown a token.
     pub(crate) connections: Arc<Semaphore>,
     pub(crate) lists: Arc<Semaphore>,

@@ -15,8 +15,8 @@ use octopii::kv::KeyRange;
 use octopii::release::Release;
 use octopii::{Code, Guest, Kv};
 
-use crate::access::Remote;
-use crate::app::App;
+use crate::access::ClientConnection;
+use crate::app::AppState;
 use crate::error::ApiError;
 
 /// Interval of the checks of the token, while a request waits.
@@ -31,7 +31,7 @@ const CONDITIONAL: [&str; 4] = ["/v1/kv/", "/v1/inbox/", "/v1/files/", "/v1/sha2
 /// Handlers reach the store, the methods, the files and the releases only through its methods,
 /// which check the limits of the token.
 pub(crate) struct Caller {
-    pub(crate) app: Arc<App>,
+    pub(crate) app: Arc<AppState>,
     pub(crate) token: Arc<HttpToken>,
     rights: Rights,
     secret: String,
@@ -39,21 +39,21 @@ pub(crate) struct Caller {
     idempotency_key: Option<Vec<u8>>,
 }
 
-impl FromRequestParts<Arc<App>> for Caller {
+impl FromRequestParts<Arc<AppState>> for Caller {
     type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, ApiError> {
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<AppState>) -> Result<Self, ApiError> {
         let secret = bearer_secret(parts)?;
         let path = parts.uri.path();
         let is_command =
             path == "/v1/txn" || (parts.method == Method::PUT && path.starts_with("/v1/kv/"));
         let token = app.tokens.find(&secret, is_command).await?;
 
-        let remote: &Remote = parts
+        let client: &ClientConnection = parts
             .extensions
             .get()
             .ok_or_else(|| ApiError::of(Code::Internal, "the request has no connection"))?;
-        remote.trust(&app.connections)?;
+        client.trust(&app.connections)?;
 
         check_conditions(parts)?;
         let idempotency_key = idempotency_key(parts)?;
@@ -67,7 +67,7 @@ impl FromRequestParts<Arc<App>> for Caller {
             rights: token.rights(),
             token,
             secret,
-            addr: remote.addr,
+            addr: client.addr,
             idempotency_key,
         })
     }

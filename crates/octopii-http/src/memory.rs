@@ -25,21 +25,21 @@ const SMALL: usize = 16 << 10;
 const STALLED: &str = "the request body has stalled: in every 10 s, 1 % of it and at least 1 KiB \
     must arrive";
 
-pub(crate) struct Memory(Arc<Semaphore>);
+pub(crate) struct MemoryBudget(Arc<Semaphore>);
 
 /// A buffer that counts until its last reference is dropped.
-struct Counted {
+struct BudgetedBuffer {
     bytes: Bytes,
     _permit: OwnedSemaphorePermit,
 }
 
-impl AsRef<[u8]> for Counted {
+impl AsRef<[u8]> for BudgetedBuffer {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
-impl Memory {
+impl MemoryBudget {
     pub(crate) fn new() -> Self {
         Self(Arc::new(Semaphore::new(TOTAL)))
     }
@@ -50,7 +50,10 @@ impl Memory {
         if bytes.len() <= SMALL {
             return Ok(bytes);
         }
-        Ok(Bytes::from_owner(Counted { _permit: self.reserve(bytes.len().min(TOTAL))?, bytes }))
+        Ok(Bytes::from_owner(BudgetedBuffer {
+            _permit: self.reserve(bytes.len().min(TOTAL))?,
+            bytes,
+        }))
     }
 
     /// Reads a whole body. It counts as it arrives, and until the result is dropped.
@@ -88,7 +91,7 @@ impl Memory {
                 before_period = len;
             }
         }
-        Ok(Bytes::from_owner(Counted { bytes: bytes.into(), _permit: permit }))
+        Ok(Bytes::from_owner(BudgetedBuffer { bytes: bytes.into(), _permit: permit }))
     }
 
     fn reserve(&self, bytes: usize) -> Result<OwnedSemaphorePermit, ApiError> {
@@ -117,7 +120,7 @@ mod tests {
             tokio::time::sleep(Duration::from_secs(1)).await;
             Ok::<_, Infallible>(vec![7; len])
         });
-        let body = Memory::new().read(Body::from_stream(pieces)).await;
+        let body = MemoryBudget::new().read(Body::from_stream(pieces)).await;
         body.ok().map(|bytes| bytes.len())
     }
 

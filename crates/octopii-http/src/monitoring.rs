@@ -14,7 +14,7 @@ use axum::response::IntoResponse;
 use axum::routing::{MethodRouter, get};
 use octopii::metrics::NotReady;
 
-use crate::app::App;
+use crate::app::AppState;
 
 /// Time for the read of `/ready`. Kubernetes waits one second for a probe by default.
 const READY_TIMEOUT: Duration = Duration::from_millis(900);
@@ -24,7 +24,7 @@ const PAGE_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'sel
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 
 /// Only `/status.json` needs a token.
-pub(crate) fn routes() -> Router<Arc<App>> {
+pub(crate) fn routes() -> Router<Arc<AppState>> {
     Router::new()
         .route("/metrics", get(metrics))
         // The default method of HAProxy's checks is OPTIONS.
@@ -42,24 +42,24 @@ pub(crate) fn routes() -> Router<Arc<App>> {
         )
 }
 
-fn file(content_type: &'static str, content: &'static str) -> MethodRouter<Arc<App>> {
+fn file(content_type: &'static str, content: &'static str) -> MethodRouter<Arc<AppState>> {
     let headers =
         [(header::CONTENT_TYPE, content_type), (header::CONTENT_SECURITY_POLICY, PAGE_POLICY)];
     get(move || std::future::ready((headers, content)))
 }
 
-async fn metrics(app: State<Arc<App>>) -> impl IntoResponse {
+async fn metrics(app: State<Arc<AppState>>) -> impl IntoResponse {
     let text = prometheus::prometheus_text(&app.node.metrics().await);
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text)
 }
 
 /// Fails only if a restart is necessary. A restart would not bring back a quorum.
-async fn live(app: State<Arc<App>>) -> (StatusCode, String) {
+async fn live(app: State<Arc<AppState>>) -> (StatusCode, String) {
     let stopped = app.node.consensus_status().and_then(|status| status.stopped);
     health(stopped.map_or(Ok(()), |cause| Err(NotReady::Stopped(cause))), "live")
 }
 
-async fn ready(app: State<Arc<App>>) -> (StatusCode, String) {
+async fn ready(app: State<Arc<AppState>>) -> (StatusCode, String) {
     let checked = app.node.check_ready(READY_TIMEOUT).await.map_err(|reason| {
         let mut parts = vec![reason.to_string()];
         if matches!(reason, NotReady::NoQuorum | NotReady::ReadFailed(_)) {

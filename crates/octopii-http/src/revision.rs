@@ -11,13 +11,13 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use octopii::Code;
 
-use crate::app::App;
+use crate::app::AppState;
 use crate::error::ApiError;
 
 const HEADER: &str = "octopii-revision";
 
 /// Refuses a request whose sender has seen a revision that this cluster has not reached.
-pub(crate) async fn check(app: &App, headers: &HeaderMap) -> Result<(), ApiError> {
+pub(crate) async fn check(app: &AppState, headers: &HeaderMap) -> Result<(), ApiError> {
     let Some(seen) = headers.get(HEADER) else { return Ok(()) };
     let seen: Option<u64> = seen.to_str().ok().and_then(|seen| seen.parse().ok());
     let seen =
@@ -36,7 +36,7 @@ pub(crate) async fn check(app: &App, headers: &HeaderMap) -> Result<(), ApiError
 
 /// Adds the revision to an answer of the store. Other errors can come from a cluster that does not
 /// know the token.
-pub(crate) async fn add(State(app): State<Arc<App>>, mut response: Response) -> Response {
+pub(crate) async fn add(State(app): State<Arc<AppState>>, mut response: Response) -> Response {
     if matches!(response.status().as_u16(), 200..400 | 404 | 412)
         && let Some(revision) = app.node.applied_revision()
     {

@@ -7,11 +7,11 @@ use axum::http::StatusCode;
 use axum::middleware::map_response_with_state;
 use octopii::Code;
 
-use crate::app::App;
+use crate::app::AppState;
 use crate::error::ApiError;
 
 /// A handler requires a token by taking a [`Caller`](crate::caller::Caller).
-pub(crate) fn router(app: Arc<App>) -> Router {
+pub(crate) fn router(app: Arc<AppState>) -> Router {
     Router::new()
         .merge(
             crate::api::routes()

@@ -22,14 +22,14 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use self::connection::{ACCEPT_PAUSE, Connections, Shared};
+use self::connection::{ACCEPT_PAUSE, ConnectionTasks, ServerState};
+use self::port::BoundListener;
 pub use self::port::HttpPort;
-use self::port::Listening;
-use self::tls::Tls;
-use crate::access::{Tokens, read_token_file};
-use crate::app::{App, LISTS};
+use self::tls::ServerTls;
+use crate::access::{TokenVerifier, read_token_file};
+use crate::app::{AppState, LISTS};
 use crate::error::HttpError;
-use crate::memory::Memory;
+use crate::memory::MemoryBudget;
 use crate::routes::router;
 
 /// Time for requests in progress to end at a shutdown.
@@ -39,7 +39,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct HttpServer {
     addr: SocketAddr,
     token_file: Option<PathBuf>,
-    shared: Arc<Shared>,
+    shared: Arc<ServerState>,
     accepting: AbortOnDropHandle<()>,
     _following_renewals: AbortOnDropHandle<()>,
     _runtime: OctopiiRuntime,
@@ -70,25 +70,25 @@ impl HttpServer {
         let reading = move || path.as_deref().map(read_token_file).transpose();
         let file_token = node.executor().blocking(reading).await?;
 
-        let Listening { addr, tls, listener, runtime } = port.hand_over().await?;
+        let BoundListener { addr, tls, listener, runtime } = port.hand_over().await?;
         let stopping = CancellationToken::new();
         let limit = connection::limit(settings.connections);
-        let app = Arc::new(App {
+        let app = Arc::new(AppState {
             node: node.clone(),
-            tokens: Tokens::new(node.clone(), file_token),
-            memory: Memory::new(),
+            tokens: TokenVerifier::new(node.clone(), file_token),
+            memory: MemoryBudget::new(),
             connections: Arc::new(Semaphore::new(limit.min(Semaphore::MAX_PERMITS))),
             lists: Arc::new(Semaphore::new(LISTS)),
             methods: OnceLock::new(),
             stopping,
         });
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(ServerState {
             router: router(Arc::clone(&app)),
             app,
             tls,
             hosts: settings.hosts.clone(),
         });
-        let connections = Connections::new(Arc::clone(&shared), limit);
+        let connections = ConnectionTasks::new(Arc::clone(&shared), limit);
         let accepting = AbortOnDropHandle::new(runtime.spawn(accept(
             listener,
             Arc::clone(&shared),
@@ -129,7 +129,7 @@ impl HttpServer {
             .app
             .node
             .executor()
-            .blocking(move || shared.tls.as_deref().map_or(Ok(()), Tls::reload))
+            .blocking(move || shared.tls.as_deref().map_or(Ok(()), ServerTls::reload))
             .await
     }
 
@@ -149,7 +149,7 @@ impl std::fmt::Debug for HttpServer {
 }
 
 /// Takes the renewals of the port's certificate, if it has one, and reports its expiry.
-async fn follow_tls(shared: Arc<Shared>) {
+async fn follow_tls(shared: Arc<ServerState>) {
     let Some(tls) = shared.tls.as_ref() else { return };
     let renew = || {
         let own = Arc::clone(&shared);
@@ -157,7 +157,7 @@ async fn follow_tls(shared: Arc<Shared>) {
             .app
             .node
             .executor()
-            .blocking(move || own.tls.as_deref().map_or(Ok(false), Tls::take_renewal))
+            .blocking(move || own.tls.as_deref().map_or(Ok(false), ServerTls::take_renewal))
     };
     let node = &shared.app.node;
     // The status and the metrics read the expiry from the monitor.
@@ -170,7 +170,7 @@ async fn follow_tls(shared: Arc<Shared>) {
         .await;
 }
 
-async fn accept(listener: TcpListener, shared: Arc<Shared>, mut connections: Connections) {
+async fn accept(listener: TcpListener, shared: Arc<ServerState>, mut connections: ConnectionTasks) {
     let mut has_warned = false;
     loop {
         tokio::select! {

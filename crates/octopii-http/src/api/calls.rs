@@ -20,7 +20,7 @@ use utoipa::ToSchema;
 use super::json::invalid_json;
 use super::response::{EVENTS, JSON, error_event, event, streamed, whole};
 use super::url::{query, text_tail};
-use crate::app::App;
+use crate::app::AppState;
 use crate::caller::Caller;
 use crate::error::ApiError;
 
@@ -66,7 +66,7 @@ pub(super) async fn methods(caller: Caller) -> Result<Json<Methods>, ApiError> {
     Ok(Json(Methods { methods: methods.collect() }))
 }
 
-fn infos<'a>(app: &'a App, guest: &Guest) -> &'a [MethodInfo] {
+fn infos<'a>(app: &'a AppState, guest: &Guest) -> &'a [MethodInfo] {
     app.methods.get_or_init(|| guest.methods())
 }
 

@@ -11,13 +11,13 @@ use axum::response::{IntoResponse, Response};
 use crate::error::ApiError;
 
 /// Value of `If-Match` or `If-None-Match`.
-pub(super) enum Tags {
+pub(super) enum EntityTags {
     Any,
     /// The tags without their quotes.
     Listed(Vec<Vec<u8>>),
 }
 
-impl Tags {
+impl EntityTags {
     /// Fails for a malformed header, because a write must not run without its condition.
     pub(super) fn of(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Self>, ApiError> {
         let lines: Vec<_> = headers.get_all(name).iter().map(|line| line.as_bytes()).collect();
@@ -74,7 +74,7 @@ pub(super) async fn read_if(
         modified.map(|time| httpdate::HttpDate::from(time.min(now).max(SystemTime::UNIX_EPOCH)));
     let is_newer = |name| Some(modified? > headers.get(name)?.to_str().ok()?.parse().ok()?);
     let is_other =
-        |name| Ok::<_, ApiError>(Tags::of(headers, &name)?.map(|tags| !tags.contains(tag)));
+        |name| Ok::<_, ApiError>(EntityTags::of(headers, &name)?.map(|tags| !tags.contains(tag)));
     if is_other(header::IF_MATCH)?.or(is_newer(header::IF_UNMODIFIED_SINCE)) == Some(true) {
         return Err(ApiError::condition_failed(
             "the content has changed, so If-Match or If-Unmodified-Since is not met: download it \

@@ -21,7 +21,7 @@ use octopii_sha256::internal::Sha256;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::conditions::{Tags, read_if};
+use super::conditions::{EntityTags, read_if};
 use super::json::{Data, parse_number};
 use super::response::{BINARY, JSON, encode, streamed};
 use super::url::{query, tail};
@@ -64,10 +64,11 @@ pub(super) async fn upload(
     let incomplete =
         |e| Refusal::new(FailureCode::SizeMismatch, format!("the body is incomplete: {e}"));
     let content = body.into_data_stream().map_err(incomplete);
-    if Tags::of(&headers, &header::IF_MATCH)?.is_some() {
+    if EntityTags::of(&headers, &header::IF_MATCH)?.is_some() {
         return Err(ApiError::condition_failed("uploads do not support If-Match: remove it"));
     }
-    let must_be_new = matches!(Tags::of(&headers, &header::IF_NONE_MATCH)?, Some(Tags::Any));
+    let must_be_new =
+        matches!(EntityTags::of(&headers, &header::IF_NONE_MATCH)?, Some(EntityTags::Any));
     let uploading = guest.upload_if(must_be_new, to_path(&name)?, size, digest, content);
     let received = uploading.await.map_err(|refusal| match refusal.code {
         FailureCode::Exists if must_be_new => ApiError::condition_failed(refusal.message),

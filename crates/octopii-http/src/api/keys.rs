@@ -14,11 +14,11 @@ use serde::Serialize;
 use tokio::sync::OwnedSemaphorePermit;
 use utoipa::ToSchema;
 
-use super::conditions::{Tags, etag, read_if};
+use super::conditions::{EntityTags, etag, read_if};
 use super::json::{Entry, Id, parse_number};
 use super::response::{BINARY, JSON, PIECE, encode, streamed, whole};
 use super::url::{query, tail};
-use crate::app::App;
+use crate::app::AppState;
 use crate::caller::Caller;
 use crate::error::ApiError;
 
@@ -89,10 +89,10 @@ pub(super) async fn put(
     let key = tail(&uri);
     let [lease, if_revision] = query(&uri, ["lease", "if_revision"])?;
     let lease = lease.number()?;
-    let required = Required::of(&headers, if_revision.number()?)?;
+    let precondition = RevisionPrecondition::of(&headers, if_revision.number()?)?;
     let kv = caller.writer(&[KeyRange::key(&key)])?;
     let value = caller.app.memory.read(body).await?;
-    let putting = required.commit(&caller, &kv, &key, |change| match lease {
+    let putting = precondition.commit(&caller, &kv, &key, |change| match lease {
         Some(lease) => change.put_leased(&key, &*value, lease),
         None => change.put(&key, &*value),
     });
@@ -136,18 +136,18 @@ pub(super) async fn delete(
     let key = tail(&uri);
     let [if_revision] = query(&uri, ["if_revision"])?;
     let kv = caller.writer(&[KeyRange::key(&key)])?;
-    let required = Required::of(&headers, if_revision.number()?)?;
-    Ok(Json(required.commit(&caller, &kv, &key, |change| change.delete(&key)).await?.into()))
+    let precondition = RevisionPrecondition::of(&headers, if_revision.number()?)?;
+    Ok(Json(precondition.commit(&caller, &kv, &key, |change| change.delete(&key)).await?.into()))
 }
 
 /// Revisions that a key must have, and must not have, for a write. An absent key has the
 /// revision 0.
-struct Required {
+struct RevisionPrecondition {
     one_of: Option<Vec<u64>>,
     none_of: Vec<u64>,
 }
 
-impl Required {
+impl RevisionPrecondition {
     fn of(headers: &HeaderMap, if_revision: Option<u64>) -> Result<Self, ApiError> {
         // No key has an ETag that begins with 0.
         let revisions = |tags: Vec<Vec<u8>>| -> Vec<u64> {
@@ -158,14 +158,14 @@ impl Required {
         };
         let mut lists = Vec::from_iter(if_revision.map(|revision| vec![revision]));
         let mut none_of = Vec::new();
-        match Tags::of(headers, &header::IF_MATCH)? {
-            Some(Tags::Any) => none_of.push(0),
-            Some(Tags::Listed(tags)) => lists.push(revisions(tags)),
+        match EntityTags::of(headers, &header::IF_MATCH)? {
+            Some(EntityTags::Any) => none_of.push(0),
+            Some(EntityTags::Listed(tags)) => lists.push(revisions(tags)),
             None => {}
         }
-        match Tags::of(headers, &header::IF_NONE_MATCH)? {
-            Some(Tags::Any) => lists.push(vec![0]),
-            Some(Tags::Listed(tags)) => none_of.extend(revisions(tags)),
+        match EntityTags::of(headers, &header::IF_NONE_MATCH)? {
+            Some(EntityTags::Any) => lists.push(vec![0]),
+            Some(EntityTags::Listed(tags)) => none_of.extend(revisions(tags)),
             None => {}
         }
         let mut one_of = lists.pop();
@@ -300,7 +300,7 @@ pub(super) async fn list(caller: Caller, uri: Uri) -> Result<Response, ApiError>
     // One further key tells whether there are more.
     let list = kv.list_first(keys, left.saturating_add(1).try_into().unwrap_or(usize::MAX)).await?;
     let head = Bytes::from(format!(r#"{{"revision":"{}","entries":["#, list.revision()));
-    let listing = Listing { app: caller.app, list, left, separator: b"", _slot };
+    let listing = KeyListStream { app: caller.app, list, left, separator: b"", _slot };
     let pieces = stream::try_unfold(Some(listing), async |listing| match listing {
         Some(listing) => listing.next_piece().await.map(Some),
         None => Ok(None),
@@ -308,15 +308,15 @@ pub(super) async fn list(caller: Caller, uri: Uri) -> Result<Response, ApiError>
     Ok(streamed(JSON, stream::iter([Ok(head)]).chain(pieces)))
 }
 
-struct Listing {
-    app: Arc<App>,
+struct KeyListStream {
+    app: Arc<AppState>,
     list: List,
     left: u64,
     separator: &'static [u8],
     _slot: OwnedSemaphorePermit,
 }
 
-impl Listing {
+impl KeyListStream {
     /// Returns a piece of the response, and the rest if there is any.
     async fn next_piece(mut self) -> Result<(Bytes, Option<Self>), ApiError> {
         let mut piece = Vec::new();

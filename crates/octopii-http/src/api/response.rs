@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::Stream;
 use serde::Serialize;
 
-use crate::app::App;
+use crate::app::AppState;
 use crate::error::ApiError;
 
 pub(super) const JSON: &str = "application/json";
@@ -18,7 +18,7 @@ pub(super) const EVENTS: &str = "text/event-stream";
 pub(super) const PIECE: usize = 8 << 10;
 
 pub(super) fn whole(
-    app: &App,
+    app: &AppState,
     kind: &'static str,
     body: impl Into<Bytes>,
 ) -> Result<Response, ApiError> {

@@ -18,7 +18,7 @@ pub(super) fn text_tail(uri: &Uri) -> Result<String, ApiError> {
 }
 
 /// A parameter of the query.
-pub(super) struct Parameter {
+pub(super) struct QueryParameter {
     name: &'static str,
     pub(super) bytes: Option<Vec<u8>>,
 }
@@ -28,12 +28,12 @@ pub(super) struct Parameter {
 pub(super) fn query<const N: usize>(
     uri: &Uri,
     names: [&'static str; N],
-) -> Result<[Parameter; N], ApiError> {
-    let mut parameters = names.map(|name| Parameter { name, bytes: None });
+) -> Result<[QueryParameter; N], ApiError> {
+    let mut parameters = names.map(|name| QueryParameter { name, bytes: None });
     for pair in uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
         match parameters.iter_mut().find(|parameter| parameter.name == name) {
-            Some(Parameter { bytes: bytes @ None, .. }) => {
+            Some(QueryParameter { bytes: bytes @ None, .. }) => {
                 *bytes = Some(percent_decode_str(&value.replace('+', " ")).collect());
             }
             Some(_) => {
@@ -52,7 +52,7 @@ pub(super) fn query<const N: usize>(
     Ok(parameters)
 }
 
-impl Parameter {
+impl QueryParameter {
     pub(super) fn number(&self) -> Result<Option<u64>, ApiError> {
         let invalid =
             || ApiError::invalid(format!("{} must be a whole number below 2^64", self.name));

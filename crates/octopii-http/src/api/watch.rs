@@ -80,7 +80,7 @@ pub(super) async fn watch(
         None => from.map_or(current, |from| from.saturating_sub(1)),
     };
     let ready = event("ready", Some(last), &encode(&json!({ "revision": Id(last) })));
-    let watcher = Watcher {
+    let watcher = WatchEventStream {
         changes: kv.watch(keys).from(last.saturating_add(1)).await?,
         caller,
         failure: None,
@@ -95,14 +95,14 @@ pub(super) async fn watch(
     Ok(streamed(EVENTS, stream::iter([ready.into()]).chain(events).map(Ok)))
 }
 
-struct Watcher {
+struct WatchEventStream {
     caller: Caller,
     changes: KeyWatch,
     /// Error that follows the piece before it.
     failure: Option<ApiError>,
 }
 
-impl Watcher {
+impl WatchEventStream {
     async fn next_piece(&mut self) -> Result<Bytes, ApiError> {
         self.failure.take().map_or(Ok(()), Err)?;
         let begun = Instant::now();

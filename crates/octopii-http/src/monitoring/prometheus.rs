@@ -11,7 +11,7 @@ use octopii::release::RolloutState;
 
 /// Formats the metrics of a node like the route `/metrics`, for a program with its own HTTP server.
 pub fn prometheus_text(metrics: &Metrics) -> String {
-    let mut text = Text::default();
+    let mut text = PrometheusWriter::default();
     text.node(metrics);
     text.traffic(metrics);
     text.transfers(metrics);
@@ -29,13 +29,13 @@ pub fn prometheus_text(metrics: &Metrics) -> String {
 }
 
 #[derive(Default)]
-struct Text {
+struct PrometheusWriter {
     out: String,
     /// Name of the metric to which the next samples belong.
     name: &'static str,
 }
 
-impl Text {
+impl PrometheusWriter {
     fn node(&mut self, metrics: &Metrics) {
         let Metrics { node_id, cluster, calls, .. } = metrics;
         let identity: [(_, &dyn Display); 3] =

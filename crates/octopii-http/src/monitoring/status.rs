@@ -18,7 +18,7 @@ use octopii::{Address, NodeId, OctopiiNode, Peer, Status};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use crate::app::App;
+use crate::app::AppState;
 use crate::caller::Caller;
 use crate::error::ApiError;
 
@@ -32,7 +32,10 @@ const SURVEY_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum number of transfers that the page lists.
 const MAX_TRANSFERS: usize = 50;
 
-pub(super) async fn status(caller: Caller, app: State<Arc<App>>) -> Result<Json<Value>, ApiError> {
+pub(super) async fn status(
+    caller: Caller,
+    app: State<Arc<AppState>>,
+) -> Result<Json<Value>, ApiError> {
     // The page shows the names of files.
     caller.reading_guest()?;
     let node = &app.node;

@@ -23,10 +23,10 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
 
 use super::guard;
-use super::stall::StallLimit;
-use super::tls::Tls;
-use crate::access::Remote;
-use crate::app::App;
+use super::stall::StallLimitedStream;
+use super::tls::ServerTls;
+use crate::access::ClientConnection;
+use crate::app::AppState;
 
 /// Time for the handshake of TLS, and for the head of each request. It also ends idle connections.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -53,10 +53,10 @@ const REQUEST: &str = "http_request";
 const BUSY: &str = "http_busy";
 
 /// State that all connections share.
-pub(super) struct Shared {
-    pub(super) app: Arc<App>,
+pub(super) struct ServerState {
+    pub(super) app: Arc<AppState>,
     pub(super) router: Router,
-    pub(super) tls: Option<Arc<Tls>>,
+    pub(super) tls: Option<Arc<ServerTls>>,
     pub(super) hosts: Vec<String>,
 }
 
@@ -74,16 +74,16 @@ pub(super) fn limit(wanted: usize) -> usize {
     room.min(wanted)
 }
 
-pub(super) struct Connections {
-    shared: Arc<Shared>,
+pub(super) struct ConnectionTasks {
+    shared: Arc<ServerState>,
     limit: usize,
     tasks: JoinSet<()>,
     /// The connections that had shown no token when they were last checked, oldest first.
-    anonymous: VecDeque<(Remote, AbortHandle)>,
+    anonymous: VecDeque<(ClientConnection, AbortHandle)>,
 }
 
-impl Connections {
-    pub(super) fn new(shared: Arc<Shared>, limit: usize) -> Self {
+impl ConnectionTasks {
+    pub(super) fn new(shared: Arc<ServerState>, limit: usize) -> Self {
         shared.app.node.monitor().declare_limits(&[CONNECTIONS, REQUEST, BUSY]);
         Self { shared, limit, tasks: JoinSet::new(), anonymous: VecDeque::new() }
     }
@@ -104,9 +104,9 @@ impl Connections {
             descriptor = descriptor.or_else(DescriptorPermit::try_acquire);
         }
         let Some(descriptor) = descriptor else { return };
-        let remote = Remote::new(addr);
-        let serving = handshake(stream, Arc::clone(&self.shared), remote.clone(), descriptor);
-        self.anonymous.push_back((remote, self.tasks.spawn_on(serving, &Handle::current())));
+        let client = ClientConnection::new(addr);
+        let serving = handshake(stream, Arc::clone(&self.shared), client.clone(), descriptor);
+        self.anonymous.push_back((client, self.tasks.spawn_on(serving, &Handle::current())));
     }
 
     /// Waits for the end of a connection. Returns `None` if there is none. Cancel-safe.
@@ -117,7 +117,7 @@ impl Connections {
 
     /// An entry would keep the slot of its connection.
     fn prune(&mut self) {
-        self.anonymous.retain(|(remote, task)| !remote.is_trusted() && !task.is_finished());
+        self.anonymous.retain(|(client, task)| !client.is_trusted() && !task.is_finished());
     }
 
     /// Waits up to `limit` for the connections to end, and closes the rest.
@@ -129,24 +129,24 @@ impl Connections {
 
 async fn handshake(
     stream: TcpStream,
-    shared: Arc<Shared>,
-    remote: Remote,
+    shared: Arc<ServerState>,
+    client: ClientConnection,
     _descriptor: DescriptorPermit,
 ) {
     // An error means that the client is gone, which the first read shows too.
     let _ = stream.set_nodelay(true);
-    let stream = StallLimit::new(stream, Arc::clone(shared.app.node.monitor()));
-    match shared.tls.as_deref().map(Tls::acceptor) {
-        None => serve(stream, shared, remote).await,
+    let stream = StallLimitedStream::new(stream, Arc::clone(shared.app.node.monitor()));
+    match shared.tls.as_deref().map(ServerTls::acceptor) {
+        None => serve(stream, shared, client).await,
         Some(acceptor) => match timeout(HEAD_TIMEOUT, acceptor.accept(stream)).await {
-            Ok(Ok(stream)) => serve(stream, shared, remote).await,
+            Ok(Ok(stream)) => serve(stream, shared, client).await,
             Ok(Err(e)) => tracing::debug!("a TLS handshake on the HTTP port failed: {e}"),
             Err(_) => {}
         },
     }
 }
 
-async fn serve<S>(stream: S, shared: Arc<Shared>, remote: Remote)
+async fn serve<S>(stream: S, shared: Arc<ServerState>, client: ClientConnection)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
@@ -154,10 +154,10 @@ where
     let router = TowerToHyperService::new(shared.router.clone());
     let service = service_fn(move |mut request: Request<Incoming>| {
         let checked = guard::check(&request, &shared.hosts, shared.tls.as_deref());
-        request.extensions_mut().insert(remote.clone());
+        request.extensions_mut().insert(client.clone());
         let responding = checked.map(|()| router.call(request));
         let monitor = Arc::clone(shared.app.node.monitor());
-        let remote = remote.clone();
+        let client = client.clone();
         async move {
             let mut response = match responding {
                 Ok(responding) => responding.await?,
@@ -169,7 +169,7 @@ where
             match response.status() {
                 StatusCode::REQUEST_TIMEOUT | StatusCode::PAYLOAD_TOO_LARGE => monitor.hit(REQUEST),
                 StatusCode::TOO_MANY_REQUESTS => monitor.hit(BUSY),
-                StatusCode::SERVICE_UNAVAILABLE if !remote.is_trusted() => {
+                StatusCode::SERVICE_UNAVAILABLE if !client.is_trusted() => {
                     response
                         .headers_mut()
                         .insert(header::CONNECTION, HeaderValue::from_static("close"));

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use axum::http::uri::Authority;
 use axum::http::{Method, Request, StatusCode, Version, header};
 
-use super::tls::Tls;
+use super::tls::ServerTls;
 use crate::error::ApiError;
 
 const WITHOUT_HOST: [&str; 3] = ["/live", "/ready", "/metrics"];
@@ -15,7 +15,7 @@ const WITHOUT_HOST: [&str; 3] = ["/live", "/ready", "/metrics"];
 pub(super) fn check<B>(
     request: &Request<B>,
     hosts: &[String],
-    tls: Option<&Tls>,
+    tls: Option<&ServerTls>,
 ) -> Result<(), ApiError> {
     let headers = request.headers();
     let path = request.uri().path();
@@ -68,7 +68,7 @@ pub(super) fn check<B>(
 
 /// A foreign page can point its own name at this server, but it cannot have an IP address of this
 /// server as its name.
-fn is_own(host: &str, hosts: &[String], tls: Option<&Tls>) -> bool {
+fn is_own(host: &str, hosts: &[String], tls: Option<&ServerTls>) -> bool {
     let is_known = match host.trim_matches(['[', ']']).parse::<IpAddr>() {
         Ok(ip) => tls.is_some() || ip.to_canonical().is_loopback(),
         Err(_) => {

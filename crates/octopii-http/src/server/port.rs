@@ -10,22 +10,22 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::starting;
-use super::tls::Tls;
+use super::tls::ServerTls;
 use crate::error::HttpError;
 
 /// An open port without a node. `/live` answers 200, and all other routes answer 503.
 pub struct HttpPort {
     addr: SocketAddr,
-    tls: Option<Arc<Tls>>,
+    tls: Option<Arc<ServerTls>>,
     has_started: CancellationToken,
     answering: AbortOnDropHandle<TcpListener>,
     runtime: OctopiiRuntime,
 }
 
 /// The parts of a port that a server takes over.
-pub(super) struct Listening {
+pub(super) struct BoundListener {
     pub(super) addr: SocketAddr,
-    pub(super) tls: Option<Arc<Tls>>,
+    pub(super) tls: Option<Arc<ServerTls>>,
     pub(super) listener: TcpListener,
     pub(super) runtime: OctopiiRuntime,
 }
@@ -51,7 +51,8 @@ impl HttpPort {
         let addr = listener.local_addr().map_err(failed)?;
 
         // The files come last, because a pipe could not be read again after another error.
-        let load = move || files.map(|(certificate, key)| Tls::load(certificate, key)).transpose();
+        let load =
+            move || files.map(|(certificate, key)| ServerTls::load(certificate, key)).transpose();
         // The new thread has nothing else to do yet, so it may block.
         let loaded = runtime.spawn(async move { load() }).await.map_err(|e| failed(e.into()))?;
         let tls = loaded?.map(Arc::new);
@@ -64,11 +65,11 @@ impl HttpPort {
     }
 
     /// Stops the answers of a starting node. New connections wait for the next owner.
-    pub(super) async fn hand_over(self) -> Result<Listening, HttpError> {
+    pub(super) async fn hand_over(self) -> Result<BoundListener, HttpError> {
         let Self { addr, tls, has_started, answering, runtime } = self;
         has_started.cancel();
         let listener = answering.await.map_err(|e| HttpError::Listen { addr, source: e.into() })?;
-        Ok(Listening { addr, tls, listener, runtime })
+        Ok(BoundListener { addr, tls, listener, runtime })
     }
 }
 

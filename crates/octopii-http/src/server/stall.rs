@@ -20,14 +20,14 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_PERIOD: Duration = Duration::from_secs(1);
 
 /// A stream whose writes fail after [`STALL_TIMEOUT`].
-pub(super) struct StallLimit {
+pub(super) struct StallLimitedStream {
     stream: TcpStream,
     monitor: Arc<Monitor>,
     /// Start of the stall, and the timer for the next attempt.
     stalled: Option<(Instant, Pin<Box<Sleep>>)>,
 }
 
-impl StallLimit {
+impl StallLimitedStream {
     pub(super) fn new(stream: TcpStream, monitor: Arc<Monitor>) -> Self {
         Self { stream, monitor, stalled: None }
     }
@@ -57,7 +57,7 @@ impl StallLimit {
     }
 }
 
-impl AsyncRead for StallLimit {
+impl AsyncRead for StallLimitedStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -70,7 +70,7 @@ impl AsyncRead for StallLimit {
     }
 }
 
-impl AsyncWrite for StallLimit {
+impl AsyncWrite for StallLimitedStream {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -126,7 +126,7 @@ mod tests {
         client.set_nonblocking(false).unwrap();
         client.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
         let (mut server, content) = (
-            StallLimit::new(listener.accept().await.unwrap().0, Arc::new(Monitor::new(1))),
+            StallLimitedStream::new(listener.accept().await.unwrap().0, Arc::new(Monitor::new(1))),
             vec![0; 64 << 20],
         );
         let mut writing = std::pin::pin!(server.write_all(&content));

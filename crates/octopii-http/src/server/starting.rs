@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::connection::{ACCEPT_PAUSE, BUFFER, linger, protect};
 use super::guard;
-use super::tls::Tls;
+use super::tls::ServerTls;
 use crate::error::ApiError;
 
 /// Maximum number of connections. Further ones wait in the backlog of the listener.
@@ -36,7 +36,7 @@ const STARTING: &str = "this node is still starting";
 /// Answers on `listener` until the node `has_started`, and returns the listener.
 pub(super) async fn answer(
     listener: TcpListener,
-    tls: Option<Arc<Tls>>,
+    tls: Option<Arc<ServerTls>>,
     hosts: Arc<[String]>,
     has_started: CancellationToken,
 ) -> TcpListener {
@@ -63,7 +63,7 @@ pub(super) async fn answer(
     listener
 }
 
-async fn handshake(stream: TcpStream, tls: Option<Arc<Tls>>, hosts: Arc<[String]>) {
+async fn handshake(stream: TcpStream, tls: Option<Arc<ServerTls>>, hosts: Arc<[String]>) {
     let Some(tls) = tls else { return serve(stream, None, &hosts).await };
     match tls.acceptor().accept(stream).await {
         Ok(stream) => serve(stream, Some(&tls), &hosts).await,
@@ -71,7 +71,7 @@ async fn handshake(stream: TcpStream, tls: Option<Arc<Tls>>, hosts: Arc<[String]
     }
 }
 
-async fn serve<S>(stream: S, tls: Option<&Tls>, hosts: &[String])
+async fn serve<S>(stream: S, tls: Option<&ServerTls>, hosts: &[String])
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {

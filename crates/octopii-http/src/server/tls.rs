@@ -15,21 +15,21 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::error::HttpError;
 
-pub(super) struct Tls {
+pub(super) struct ServerTls {
     certificate: PathBuf,
     key: PathBuf,
     /// Whether both are regular files. A pipe can be read only once.
     is_renewable: bool,
-    current: Mutex<Loaded>,
+    current: Mutex<LoadedCertificate>,
 }
 
-struct Loaded {
+struct LoadedCertificate {
     acceptor: TlsAcceptor,
     /// Begins with the server's own certificate.
     chain: Vec<CertificateDer<'static>>,
 }
 
-impl Tls {
+impl ServerTls {
     /// Reads two PEM files. Blocks.
     pub(super) fn load(certificate: PathBuf, key: PathBuf) -> Result<Self, HttpError> {
         let current = Mutex::new(read(&certificate, &key)?);
@@ -86,7 +86,7 @@ fn is_regular(path: &Path) -> bool {
     found.is_ok_and(|it| it.kind == FileKind::File)
 }
 
-fn read(certificate: &Path, key: &Path) -> Result<Loaded, HttpError> {
+fn read(certificate: &Path, key: &Path) -> Result<LoadedCertificate, HttpError> {
     let failed = |path: &Path, reason: &str| HttpError::File {
         path: path.to_owned(),
         reason: reason.to_owned(),
@@ -124,5 +124,5 @@ fn read(certificate: &Path, key: &Path) -> Result<Loaded, HttpError> {
             )
         })?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    Ok(Loaded { acceptor: Arc::new(config).into(), chain })
+    Ok(LoadedCertificate { acceptor: Arc::new(config).into(), chain })
 }
