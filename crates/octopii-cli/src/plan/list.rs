@@ -97,7 +97,7 @@ fn failure(list: &Path, why: String) -> Failure {
 }
 
 fn read_bounded(list: &Path) -> Result<Vec<u8>, Failure> {
-    let bytes = read_input(list, MAX_LIST).map_err(|why| failure(list, why))?;
+    let bytes = read_input(list, MAX_LIST).map_err(|e| failure(list, e.to_string()))?;
     if bytes.len() > MAX_LIST {
         return Err(failure(
             list,

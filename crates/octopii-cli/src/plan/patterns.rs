@@ -14,6 +14,7 @@ mod mistakes;
 
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
+use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
@@ -415,10 +416,9 @@ fn spellings(path: &Path) -> Vec<PathBuf> {
 }
 
 /// Reads a file, a pipe or standard input (`-`). Stops one byte after `limit`.
-pub(super) fn read_input(path: &Path, limit: usize) -> Result<Vec<u8>, String> {
+pub(super) fn read_input(path: &Path, limit: usize) -> io::Result<Vec<u8>> {
     warn_of_foreign_links([path]);
-    let mut bytes =
-        read_limited((path != "-").then_some(path), limit).map_err(|e| e.to_string())?;
+    let mut bytes = read_limited((path != "-").then_some(path), limit)?;
     // Some programs end lines with a carriage return alone. As one line, the patterns would leave
     // nothing out.
     if !bytes.contains(&b'\n') && !bytes.contains(&0) {
@@ -430,7 +430,7 @@ pub(super) fn read_input(path: &Path, limit: usize) -> Result<Vec<u8>, String> {
 /// Reads a file of patterns. The error says what a wrong file seems to be, and contains none of its
 /// content.
 fn read_text(path: &Path) -> Result<String, String> {
-    let bytes = read_input(path, MAX_FILE)?;
+    let bytes = read_input(path, MAX_FILE).map_err(|e| e.to_string())?;
     let what = match &bytes[..] {
         _ if is_utf16(&bytes, false) => return Err(SAVE_AS_UTF8.to_owned()),
         _ if bytes.contains(&0) => "it seems to be binary data",

@@ -32,15 +32,51 @@ const CONSUL_API: [&str; 7] =
 /// The fields with which Consul keeps equal keys apart.
 const CONSUL_SCOPE: [&str; 2] = ["namespace", "partition"];
 
-/// Receives a key and its value.
+/// Why the input is no complete export.
+#[derive(Debug)]
+pub(super) enum DumpError {
+    Read(io::Error),
+    Empty,
+    CutOff {
+        line: usize,
+    },
+    Syntax(serde_json::Error),
+    /// The parser has stopped at an unacceptable object, or at text that it cannot read.
+    Content(serde_json::Error),
+    NoValues,
+}
+
+impl fmt::Display for DumpError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Read(error) => error.fmt(f),
+            Self::Empty => f.write_str(
+                "the input is empty, which means that the export failed: export the keys again",
+            ),
+            Self::CutOff { line } => write!(f, "line {line} is cut off: export the keys again"),
+            Self::Syntax(error) => write!(
+                f,
+                "{error}: the input must be the output of `octopii kv export`, `consul kv export` \
+                 or `etcdctl get -w json`"
+            ),
+            Self::Content(error) => error.fmt(f),
+            Self::NoValues => f.write_str(
+                "no key has a value: run etcdctl without --keys-only, or add \"value\":\"\" to one \
+                 key",
+            ),
+        }
+    }
+}
+
+/// Receives a key and its value. Its error is text, to which the JSON parser adds the position.
 type KeyValueSink<'a> = &'a mut dyn FnMut(Vec<u8>, Vec<u8>) -> Result<(), String>;
 
 /// Passes each key without a lease to `sink`, and returns the number of the others. After an error,
 /// use none of the keys.
-pub(super) fn read(mut input: impl Read, sink: KeyValueSink<'_>) -> Result<u64, String> {
+pub(super) fn read(mut input: impl Read, sink: KeyValueSink<'_>) -> Result<u64, DumpError> {
     let mut start = Vec::new();
     let left = &Cell::new(MAX_TEXT);
-    input.by_ref().take(3).read_to_end(&mut start).map_err(|e| e.to_string())?;
+    input.by_ref().take(3).read_to_end(&mut start).map_err(DumpError::Read)?;
     let (mark, utf16): (_, Option<ByteOrder>) = match start[..] {
         [0xef, 0xbb, 0xbf] => (3, None),
         [0xff, 0xfe, ..] | [_, 0, ..] => {
@@ -50,11 +86,8 @@ pub(super) fn read(mut input: impl Read, sink: KeyValueSink<'_>) -> Result<u64, 
         _ => (0, None),
     };
     let mut input = BufReader::new(start[mark..].chain(input));
-    if input.fill_buf().map_err(|e| e.to_string())?.is_empty() {
-        return Err(
-            "the input is empty, which means that the export failed: export the keys again"
-                .to_owned(),
-        );
+    if input.fill_buf().map_err(DumpError::Read)?.is_empty() {
+        return Err(DumpError::Empty);
     }
     let text = Utf8Reader { input, utf16, ready: VecDeque::new(), left };
     let mut json = serde_json::Deserializer::from_reader(BufReader::new(text));
@@ -63,22 +96,13 @@ pub(super) fn read(mut input: impl Read, sink: KeyValueSink<'_>) -> Result<u64, 
     // A syntax error means that the input has not ended.
     while let Err(more) = json.end() {
         match if more.is_syntax() { keys.deserialize(&mut json) } else { Err(more) } {
-            Err(e) if e.is_eof() => {
-                return Err(format!("line {} is cut off: export the keys again", e.line()));
-            }
-            Err(e) if e.is_syntax() => {
-                return Err(format!(
-                    "{e}: the input must be the output of `octopii kv export`, `consul kv export` \
-                     or `etcdctl get -w json`"
-                ));
-            }
-            outcome => outcome.map_err(|e| e.to_string())?,
+            Err(e) if e.is_eof() => return Err(DumpError::CutOff { line: e.line() }),
+            Err(e) if e.is_syntax() => return Err(DumpError::Syntax(e)),
+            outcome => outcome.map_err(DumpError::Content)?,
         }
     }
     // etcd omits an empty value, so such a file can also be complete.
-    let advice =
-        r#"no key has a value: run etcdctl without --keys-only, or add "value":"" to one key"#;
-    if keys.has_values == Some(false) { Err(advice.to_owned()) } else { Ok(keys.leased) }
+    if keys.has_values == Some(false) { Err(DumpError::NoValues) } else { Ok(keys.leased) }
 }
 
 /// Finds the keys in objects, and in arrays of them.
@@ -277,8 +301,8 @@ mod tests {
         let leased = read(input, &mut |key, value| {
             keys.push([key, value]);
             Ok(())
-        })?;
-        Ok((keys, leased))
+        });
+        Ok((keys, leased.map_err(|error| error.to_string())?))
     }
 
     #[test]
@@ -375,7 +399,7 @@ mod tests {
         };
         let import =
             |second| read(format!("[{},{}]", key("a"), key(second)).as_bytes(), &mut |_, _| Ok(()));
-        assert_eq!(import("a"), Ok(0));
-        assert!(import("b").unwrap_err().contains("several Consul namespaces"));
+        assert_eq!(import("a").unwrap(), 0);
+        assert!(import("b").unwrap_err().to_string().contains("several Consul namespaces"));
     }
 }

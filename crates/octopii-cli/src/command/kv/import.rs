@@ -68,7 +68,7 @@ pub(super) async fn run(
         }
         Ok(())
     });
-    let leased = leased.map_err(refuse)?;
+    let leased = leased.map_err(|error| refuse(error.to_string()))?;
     copy.rewind().map_err(no_copy).map_err(refuse)?;
     let mut stop = Stop::listen()?;
     let (largest_size, largest_key) = largest;

@@ -3,6 +3,7 @@
 
 mod switch;
 
+use std::fmt;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
@@ -140,7 +141,7 @@ impl PreparedHost {
     /// A host that an earlier command has switched goes back only together with another one of
     /// `all`. It can have run the version for weeks, and a new host that fails must not take it
     /// away.
-    fn way_back(&self, all: &[&Self]) -> Result<WayBack, String> {
+    fn way_back(&self, all: &[&Self]) -> Result<WayBack, RollbackRefusal> {
         let is_shared = |way: &&WayBack| {
             all.iter().copied().filter_map(Self::own_way_back).any(|it| it.has_content_of(way))
         };
@@ -148,15 +149,29 @@ impl PreparedHost {
         let mut older = self.history.ways_back.iter().filter(|way| way.version < self.version);
         match self.own_way_back().or_else(|| older.find(is_shared).copied()) {
             Some(way) => Ok(way),
-            None if self.history.ways_back.is_empty() => {
-                Err("this host has no earlier version of the release to roll back to".to_owned())
+            None if self.history.ways_back.is_empty() => Err(RollbackRefusal::NoEarlierVersion),
+            None => Err(RollbackRefusal::AlreadyHadVersion),
+        }
+    }
+}
+
+/// Why a host is not rolled back.
+enum RollbackRefusal {
+    NoEarlierVersion,
+    AlreadyHadVersion,
+}
+
+impl fmt::Display for RollbackRefusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::NoEarlierVersion => {
+                "this host has no earlier version of the release to roll back to"
             }
-            None => Err(
+            Self::AlreadyHadVersion => {
                 "this host was not rolled back, because it already had this version before the \
                  command"
-                    .to_owned(),
-            ),
-        }
+            }
+        })
     }
 }
 

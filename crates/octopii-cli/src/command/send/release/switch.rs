@@ -197,8 +197,8 @@ impl<'a> HostRollout<'a> {
         let switched: Vec<_> = switched.map(|(_, host)| host).collect();
         let way = match host.way_back(&switched) {
             Ok(way) => way,
-            Err(why) => {
-                print_failure(self.output, &host.label, &why);
+            Err(refusal) => {
+                print_failure(self.output, &host.label, &refusal.to_string());
                 return SwitchOutcome::NotRolledBack;
             }
         };
