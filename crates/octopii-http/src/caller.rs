@@ -6,12 +6,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::body::{Body, Bytes};
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{Method, header};
 use octopii::identity::{HttpToken, Right, Rights};
 use octopii::internal::Held;
 use octopii::kv::KeyRange;
+use octopii::network::Executor;
 use octopii::release::Release;
 use octopii::{Code, Guest, Kv};
 
@@ -114,6 +116,25 @@ impl Caller {
     /// Fails if the token has expired or was revoked since the start of the request.
     pub(crate) async fn check_again(&self) -> Result<(), ApiError> {
         self.app.tokens.find(&self.secret, false).await.map(drop)
+    }
+
+    /// Reads the whole body of the request, within the server's memory budget.
+    pub(crate) async fn read_body(&self, body: Body) -> Result<Bytes, ApiError> {
+        self.app.memory.read(body).await
+    }
+
+    /// Counts a response towards the server's memory budget, until the client has read it.
+    pub(crate) fn hold_response(&self, bytes: impl Into<Bytes>) -> Result<Bytes, ApiError> {
+        self.app.memory.hold(bytes)
+    }
+
+    /// Returns when the server begins to shut down. Cancel safe.
+    pub(crate) async fn server_stopping(&self) {
+        self.app.stopping.cancelled().await;
+    }
+
+    pub(crate) fn executor(&self) -> &Executor {
+        self.app.node.executor()
     }
 
     pub(crate) fn has_idempotency_key(&self) -> bool {

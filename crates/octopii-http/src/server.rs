@@ -126,8 +126,6 @@ impl HttpServer {
     pub async fn reload_certificate(&self) -> Result<(), HttpError> {
         let shared = Arc::clone(&self.shared);
         self.shared
-            .app
-            .node
             .executor()
             .blocking(move || shared.tls.as_deref().map_or(Ok(()), ServerTls::reload))
             .await
@@ -135,7 +133,7 @@ impl HttpServer {
 
     /// Closes the port and stops all watches. Other requests in progress have 2 s to finish.
     pub async fn shutdown(mut self) {
-        self.shared.app.stopping.cancel();
+        self.shared.stopping().cancel();
         if let Err(e) = (&mut self.accepting).await {
             tracing::error!("the HTTP server has failed: {e}");
         }
@@ -154,8 +152,6 @@ async fn follow_tls(shared: Arc<ServerState>) {
     let renew = || {
         let own = Arc::clone(&shared);
         shared
-            .app
-            .node
             .executor()
             .blocking(move || own.tls.as_deref().map_or(Ok(false), ServerTls::take_renewal))
     };
@@ -175,7 +171,7 @@ async fn accept(listener: TcpListener, shared: Arc<ServerState>, mut connections
     loop {
         tokio::select! {
             biased;
-            () = shared.app.stopping.cancelled() => break,
+            () = shared.stopping().cancelled() => break,
             Some(()) = connections.next_closed() => {}
             accepted = listener.accept() => match accepted {
                 Ok((stream, addr)) => {

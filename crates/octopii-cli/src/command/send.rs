@@ -50,7 +50,7 @@ async fn deliver(
 ) -> Result<(), Failure> {
     let outcome = match plan.content.release {
         Some(options) => {
-            release::send(&mut delivery, &plan.content.items[0], options).boxed_local().await
+            release::send(&mut delivery, &plan.items()[0], options).boxed_local().await
         }
         None if plan.is_watch => watch::watch(&mut delivery, plan).boxed_local().await,
         None => destinations::send(&mut delivery, plan, resumption).boxed_local().await,

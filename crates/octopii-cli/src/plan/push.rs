@@ -131,9 +131,13 @@ impl Plan<Push> {
         Ok(plan)
     }
 
+    pub(crate) fn items(&self) -> &[SendItem] {
+        &self.content.items
+    }
+
     /// Warns of surprising symbolic links among the sources, which are on this machine.
     fn warn_of_links(&self) {
-        let items = &self.content.items;
+        let items = self.items();
         if matches!(items[0].kind, SendItemKind::Stream(_)) {
             return;
         }
@@ -145,7 +149,7 @@ impl Plan<Push> {
     }
 
     fn warn_of_surprises(&self) {
-        let items = &self.content.items;
+        let items = self.items();
         let is_stream = matches!(items[0].kind, SendItemKind::Stream(_));
         if is_stream {
             warn_of_idle(&["exclude", "include", "exclude-from", "include-from"], "on a stream");
@@ -170,7 +174,7 @@ impl Plan<Push> {
         }
         if !matches!(self.route, Route::Ticket(_)) {
             warn_of_idle(&["keep", "ttl", "listen"], "without a ticket");
-        } else if let [_, .., last] = &items[..]
+        } else if let [_, .., last] = items
             && looks_remote(&last.path)
         {
             let last = display_path(&last.path);

@@ -91,7 +91,7 @@ pub(super) async fn put(
     let lease = lease.number()?;
     let precondition = RevisionPrecondition::of(&headers, if_revision.number()?)?;
     let kv = caller.writer(&[KeyRange::key(&key)])?;
-    let value = caller.app.memory.read(body).await?;
+    let value = caller.read_body(body).await?;
     let putting = precondition.commit(&caller, &kv, &key, |change| match lease {
         Some(lease) => change.put_leased(&key, &*value, lease),
         None => change.put(&key, &*value),

@@ -47,7 +47,7 @@ pub(super) async fn grant(
 ) -> Result<Json<NewLease>, ApiError> {
     let [] = query(&uri, [])?;
     let kv = caller.writer(&[])?;
-    let LeaseRequest { ttl_ms } = parse(&caller.app.memory.read(body).await?)?;
+    let LeaseRequest { ttl_ms } = parse(&caller.read_body(body).await?)?;
     if !(100..=86_400_000).contains(&ttl_ms) {
         return Err(ApiError::invalid("ttl_ms must be from 100 to 86400000 (0.1 s to one day)"));
     }
@@ -118,7 +118,7 @@ pub(super) async fn lock(caller: Caller, uri: Uri, body: Body) -> Result<Json<Lo
     let name = text_tail(&uri)?;
     let key = format!("locks/{name}");
     let kv = caller.repeatable_writer(&[KeyRange::key(&key)])?;
-    let LockRequest { lease, wait_ms } = parse(&caller.app.memory.read(body).await?)?;
+    let LockRequest { lease, wait_ms } = parse(&caller.read_body(body).await?)?;
     if wait_ms > MAX_WAIT {
         return Err(ApiError::invalid(format!(
             "wait_ms must be at most {MAX_WAIT}: repeat the request to wait longer"
@@ -126,7 +126,7 @@ pub(super) async fn lock(caller: Caller, uri: Uri, body: Body) -> Result<Json<Lo
     }
     let token = tokio::select! {
         token = acquire(&caller, &kv, &name, lease.0, Duration::from_millis(wait_ms)) => token?,
-        () = caller.app.stopping.cancelled() => return Err(may_hold(ApiError::stopping())),
+        () = caller.server_stopping() => return Err(may_hold(ApiError::stopping())),
     };
     let held = || {
         ApiError::new(

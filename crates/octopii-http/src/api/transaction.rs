@@ -75,7 +75,7 @@ pub(super) struct Committed {
 )]
 pub(super) async fn commit(caller: Caller, uri: Uri, body: Body) -> Result<Response, ApiError> {
     let [] = query(&uri, [])?;
-    let body = caller.app.memory.read(body).await?;
+    let body = caller.read_body(body).await?;
     let Steps { when, then, otherwise } = parse(&body)?;
     let operations = || then.iter().chain(&otherwise);
     let compared = when.iter().map(|condition| KeyRange::key(&condition.key.0));

@@ -109,7 +109,7 @@ impl WatchEventStream {
         loop {
             let next = tokio::select! {
                 biased;
-                () = self.caller.app.stopping.cancelled() => return Err(ApiError::stopping()),
+                () = self.caller.server_stopping() => return Err(ApiError::stopping()),
                 next = self.changes.next() => Some(next),
                 () = sleep(CHECK_PERIOD) => None,
             };
@@ -117,7 +117,7 @@ impl WatchEventStream {
             let piece = next.map(|first| self.collect(first)).transpose()?;
             self.caller.check_again().await?;
             match piece {
-                Some(piece) => return self.caller.app.memory.hold(piece),
+                Some(piece) => return self.caller.hold_response(piece),
                 None if begun.elapsed() >= COMMENT_PERIOD => {
                     return Ok(
                         format!(":\nid: {}\n\n", self.changes.position().saturating_sub(1)).into()

@@ -16,11 +16,14 @@ use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use octopii::internal::DescriptorPermit;
+use octopii::metrics::Monitor;
+use octopii::network::Executor;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 
 use super::guard;
 use super::stall::StallLimitedStream;
@@ -60,6 +63,21 @@ pub(super) struct ServerState {
     pub(super) hosts: Vec<String>,
 }
 
+impl ServerState {
+    pub(super) fn executor(&self) -> &Executor {
+        self.app.node.executor()
+    }
+
+    /// Returns the token that shuts the server down.
+    pub(super) fn stopping(&self) -> &CancellationToken {
+        &self.app.stopping
+    }
+
+    fn monitor(&self) -> &Arc<Monitor> {
+        self.app.node.monitor()
+    }
+}
+
 /// Returns the number of connections that fit into the limit of open files, at most `wanted`.
 pub(super) fn limit(wanted: usize) -> usize {
     let room = DescriptorPermit::budget().saturating_sub(SPARE + FOR_PEERS).max(1);
@@ -84,7 +102,7 @@ pub(super) struct ConnectionTasks {
 
 impl ConnectionTasks {
     pub(super) fn new(shared: Arc<ServerState>, limit: usize) -> Self {
-        shared.app.node.monitor().declare_limits(&[CONNECTIONS, REQUEST, BUSY]);
+        shared.monitor().declare_limits(&[CONNECTIONS, REQUEST, BUSY]);
         Self { shared, limit, tasks: JoinSet::new(), anonymous: VecDeque::new() }
     }
 
@@ -95,7 +113,7 @@ impl ConnectionTasks {
         self.prune();
         let mut descriptor = DescriptorPermit::try_acquire();
         if self.tasks.len() >= self.limit || descriptor.is_none() {
-            self.shared.app.node.monitor().hit(CONNECTIONS);
+            self.shared.monitor().hit(CONNECTIONS);
         }
         if self.tasks.len() >= self.limit.saturating_add(SPARE) || descriptor.is_none() {
             let Some((_, oldest)) = self.anonymous.pop_front() else { return };
@@ -135,7 +153,7 @@ async fn handshake(
 ) {
     // An error means that the client is gone, which the first read shows too.
     let _ = stream.set_nodelay(true);
-    let stream = StallLimitedStream::new(stream, Arc::clone(shared.app.node.monitor()));
+    let stream = StallLimitedStream::new(stream, Arc::clone(shared.monitor()));
     match shared.tls.as_deref().map(ServerTls::acceptor) {
         None => serve(stream, shared, client).await,
         Some(acceptor) => match timeout(HEAD_TIMEOUT, acceptor.accept(stream)).await {
@@ -150,13 +168,13 @@ async fn serve<S>(stream: S, shared: Arc<ServerState>, client: ClientConnection)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let stopping = shared.app.stopping.clone();
+    let stopping = shared.stopping().clone();
     let router = TowerToHyperService::new(shared.router.clone());
     let service = service_fn(move |mut request: Request<Incoming>| {
         let checked = guard::check(&request, &shared.hosts, shared.tls.as_deref());
         request.extensions_mut().insert(client.clone());
         let responding = checked.map(|()| router.call(request));
-        let monitor = Arc::clone(shared.app.node.monitor());
+        let monitor = Arc::clone(shared.monitor());
         let client = client.clone();
         async move {
             let mut response = match responding {

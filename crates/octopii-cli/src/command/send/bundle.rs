@@ -49,7 +49,7 @@ impl SmallFileBundler {
         if !self.is_supported || start == 0 || start < self.next_item {
             return None;
         }
-        let items = &plan.content.items;
+        let items = plan.items();
         let rest = items.get(start..items.len() - 1)?;
         let first = rest.first().filter(|first| is_plain(&first.options))?;
 
@@ -76,7 +76,7 @@ impl SmallFileBundler {
         peer: &(String, SocketAddr),
     ) -> Vec<(usize, Receipt)> {
         self.next_item = items.end;
-        let files = &sender.plan.content.items[items.clone()];
+        let files = &sender.items()[items.clone()];
         let (bundle, whole) = match transfer(sender, files, peer).await {
             Ok(sent) => sent,
             Err(error) => {

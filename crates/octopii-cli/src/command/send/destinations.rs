@@ -145,7 +145,7 @@ impl SendScheduler<'_> {
         let mut bundler = SmallFileBundler::new(matches!(destination, SendDestination::Host(_)));
         loop {
             let next = self.ledger.borrow().next_item(at);
-            let Some(item) = plan.content.items.get(next) else { return };
+            let Some(item) = plan.items().get(next) else { return };
             if self.ledger.borrow().has_only_unreachable_left() {
                 let failure = Failure::unreachable("not tried, because no peer answers");
                 self.record(at, next, PeerOutcome::without_transfer(PeerAnswer::NotTried(failure)));
@@ -218,7 +218,7 @@ impl SendScheduler<'_> {
     }
 
     fn is_shared(&self, item: usize) -> bool {
-        let item = &self.sender.plan.content.items[item];
+        let item = &self.sender.items()[item];
         if self.destinations.len() == 1 || item.options.dry_run() {
             return false;
         }
@@ -251,7 +251,7 @@ impl SendScheduler<'_> {
                 self.record(member.at, item, outcome);
             }
         };
-        self.sender.send(&self.sender.plan.content.items[item], to, &record).boxed_local().await;
+        self.sender.send(&self.sender.items()[item], to, &record).boxed_local().await;
     }
 
     /// Counts and prints the outcome of an item, in the order of the items.
@@ -268,7 +268,7 @@ impl SendScheduler<'_> {
 
     fn count(&self, at: usize, item: usize, mut outcome: PeerOutcome) {
         let destination = &self.destinations[at];
-        let source = &self.sender.plan.content.items[item];
+        let source = &self.sender.items()[item];
         // The loss of a host says more than the failed dial.
         if let (SendDestination::Host(host), Some(TransferError::Connect(_))) =
             (destination, outcome.answer.error())
@@ -307,7 +307,7 @@ impl SendScheduler<'_> {
         let peers = self.destinations.len() - self.ledger.borrow().absent();
         let due = self.unprinted.borrow_mut().take(end);
         for (OutputPosition { item, destination }, outcome) in due {
-            let item = &self.sender.plan.content.items[item];
+            let item = &self.sender.items()[item];
             self.sender.print(item, &self.destinations[destination].label(), peers, &outcome);
         }
         self.ledger.borrow_mut().collect_results();
@@ -325,7 +325,7 @@ impl SendScheduler<'_> {
     }
 
     fn give_up_unfinished(&self) {
-        let items = &self.sender.plan.content.items;
+        let items = self.sender.items();
         for at in 0..self.destinations.len() {
             let next = self.ledger.borrow().next_item(at);
             for (position, item) in items.iter().enumerate().skip(next) {

@@ -90,7 +90,7 @@ impl SendFromJob {
             Some(plan) => plan,
             None => self.make_plan(&mut stream).await?,
         };
-        let items = &self.plan.insert(plan).content.items;
+        let items = self.plan.insert(plan).items();
         let order = Order {
             host: self.sources.host.login(),
             options: carried_options(),
@@ -162,7 +162,7 @@ impl SendFromJob {
             Some(plan) if !plan.is_watch => plan,
             _ => return Err(cause),
         };
-        let Some(current) = plan.content.items.get(self.finished.len()) else { return Err(cause) };
+        let Some(current) = plan.items().get(self.finished.len()) else { return Err(cause) };
 
         let failure = if is_stopped {
             Failure::new(FailureKind::Stopped, advice_after_stop(current))

@@ -51,7 +51,11 @@ pub(super) enum PeerAnswer {
     NotTried(Failure),
 }
 
-impl ItemSender<'_> {
+impl<'a> ItemSender<'a> {
+    pub(super) fn items(self) -> &'a [SendItem] {
+        self.plan.items()
+    }
+
     /// Sends the item, and passes each outcome on as it arrives, with the position of its peer. The
     /// future is large.
     pub(super) async fn send(
@@ -168,7 +172,7 @@ impl ItemSender<'_> {
             node: self.node,
             addr: outcome.addr,
             path: &item.path,
-            has_several: self.plan.content.items.len() > 1,
+            has_several: self.plan.items().len() > 1,
             has_one_peer: peers == 1,
             duration: outcome.duration,
         };

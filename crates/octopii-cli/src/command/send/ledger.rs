@@ -96,7 +96,7 @@ impl<'a> OutcomeLedger<'a> {
             output,
             plan,
             accounts: labels.into_iter().map(account).collect(),
-            tallies: plan.content.items.iter().map(|_| ItemTally::default()).collect(),
+            tallies: plan.items().iter().map(|_| ItemTally::default()).collect(),
             results: Vec::new(),
             with_quorum: resumption.finished.len(),
             resumption,
@@ -125,7 +125,7 @@ impl<'a> OutcomeLedger<'a> {
         let account = &mut self.accounts[destination];
         let mut own = ItemTally::default();
         own.add(&account.result.label, answer);
-        account.result.add(&own.result(&self.plan.content.items[item]));
+        account.result.add(&own.result(&self.plan.items()[item]));
         account.next_item = item + 1;
         if own.unreachable > 0 {
             account.unreachable_in_a_row += 1;
@@ -135,7 +135,7 @@ impl<'a> OutcomeLedger<'a> {
 
         let tally = &mut self.tallies[item];
         if tally.digest.zip(own.digest).is_some_and(|(other, own)| other != own) {
-            let path = display_path(&self.plan.content.items[item].path);
+            let path = display_path(&self.plan.items()[item].path);
             tracing::warn!(target: ADVICE, "{path} has changed between its transfers, so the \
                 peers have different versions: send it again");
         }
@@ -173,7 +173,7 @@ impl<'a> OutcomeLedger<'a> {
     /// Returns how many more peers must get an item, if the command has a quorum.
     fn missing_for_quorum(&self, item: usize) -> Option<usize> {
         let quorum = self.plan.options.quorum()?;
-        if matches!(self.plan.content.items[item].kind, SendItemKind::Unusable(_)) {
+        if matches!(self.plan.items()[item].kind, SendItemKind::Unusable(_)) {
             return Some(usize::from(self.tallies[item].answers == 0));
         }
         Some(quorum.saturating_sub(self.tallies[item].good()))
@@ -189,7 +189,7 @@ impl<'a> OutcomeLedger<'a> {
         let begun = self.tallies.iter().rposition(|tally| tally.answers > 0).map_or(0, |at| at + 1);
         let next = self.present().map(|account| account.next_item + 1).max().unwrap_or(0);
         for item in self.results.len()..begun.max(next).min(self.tallies.len()) {
-            let advice = advice_after_stop(&self.plan.content.items[item]);
+            let advice = advice_after_stop(&self.plan.items()[item]);
             let stopped = || ItemResult::failed(Failure::new(FailureKind::Stopped, advice));
             self.results.push(if self.is_complete(item) { self.result(item) } else { stopped() });
         }
@@ -241,7 +241,7 @@ impl<'a> OutcomeLedger<'a> {
 
     fn result(&self, item: usize) -> ItemResult {
         let tally = &self.tallies[item];
-        let now = tally.result(&self.plan.content.items[item]);
+        let now = tally.result(&self.plan.items()[item]);
         match self.resumption.finished.get(item) {
             Some(earlier) if tally.answers == 0 || now.failure.is_none() => earlier.clone(),
             _ => now,

@@ -56,7 +56,7 @@ pub(super) async fn send(
         finished.record(item, &result);
         Ok(result)
     };
-    let items = &plan.content.items;
+    let items = plan.items();
     let advice = "stopped before the other machine had everything";
     if !serves_many {
         let results =

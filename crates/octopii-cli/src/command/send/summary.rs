@@ -105,7 +105,7 @@ pub(super) fn conclude(
     peers: usize,
     destinations: &[&DestinationResult],
 ) -> Result<(), Failure> {
-    if plan.content.items.len() > 1 {
+    if plan.items().len() > 1 {
         print_summary(output, plan, results, peers, destinations);
         name_failures(output, plan, results);
     }
@@ -117,9 +117,7 @@ pub(super) fn conclude(
     }
     match (failures.last(), results.len()) {
         (None, _) => Ok(()),
-        (Some(last), 1) if results[0].is_refused => {
-            Err(Failure::at(&plan.content.items[0].path, last))
-        }
+        (Some(last), 1) if results[0].is_refused => Err(Failure::at(&plan.items()[0].path, last)),
         (Some(&last), 1) => Err(last.clone()),
         (_, all) if unreachable == all => Err(Failure::unreachable("no peer could be reached")),
         (Some(&last), _) if failures.iter().all(|failure| failure.kind == FailureKind::Unknown) => {
@@ -137,7 +135,7 @@ fn name_failures(output: Output, plan: &Plan<Push>, results: &[ItemResult]) {
     if output.is_quiet() && !output.has_separate_errors() {
         return;
     }
-    for (item, result) in plan.content.items.iter().zip(results) {
+    for (item, result) in plan.items().iter().zip(results) {
         if let Some(failure) =
             result.failure.as_ref().filter(|failure| failure.kind != FailureKind::Stopped)
         {
@@ -160,11 +158,11 @@ fn print_summary(
     let verb = if plan.options.dry_run() { "would be sent" } else { "sent" };
     let others = also(unchanged, "unchanged") + &also(skipped, "skipped");
     let sent = good - skipped - unchanged;
-    let all = plan.content.items.len();
+    let all = plan.items().len();
     let to = counted(peers as u64, "peer");
     let mut lines = vec![format!("{sent} of {all} {verb} to {to}{others}")];
     let mut items = Vec::new();
-    for (item, result) in plan.content.items.iter().zip(results) {
+    for (item, result) in plan.items().iter().zip(results) {
         let digest = result.digest.map_or_else(|| "-".repeat(64), |digest| digest.to_string());
         let reason = match &result.failure {
             Some(failure) => format!("  ({failure})"),

@@ -18,7 +18,7 @@ use crate::plan::{Plan, Push, SendItemKind};
 
 /// Returns the items from `start` on that can travel together.
 pub(super) fn select(plan: &Plan<Push>, start: usize) -> Range<usize> {
-    let items = &plan.content.items;
+    let items = plan.items();
     // The first and the last item are alone, because they can mark the beginning and the end.
     if start == 0 || items.len() <= AT_ONCE {
         return start..start;
@@ -41,7 +41,7 @@ pub(super) async fn send(
 ) {
     let to = ItemReceivers { peers: std::slice::from_ref(peer), have_bars: false };
     let send = async |at: usize, on_outcome: &dyn Fn(usize, PeerOutcome)| {
-        let item = &sender.plan.content.items[at];
+        let item = &sender.items()[at];
         sender.send(item, to, &|_, outcome| on_outcome(at, outcome)).boxed_local().await;
     };
 

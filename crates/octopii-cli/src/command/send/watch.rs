@@ -80,7 +80,7 @@ async fn watch_hosts(
 
 async fn watch_peers(sender: ItemSender<'_>, peers: &[(String, Address)]) -> Result<(), Failure> {
     let ItemSender { node, output, plan } = sender;
-    let dir = &plan.content.items[0];
+    let dir = &plan.items()[0];
     let mut options = dir.options.clone();
     report_watch(output, peers, &dir.path, &mut options);
     if plan.lists_entries {

@@ -120,7 +120,7 @@ async fn send(
         }
         reports.push(Report::Finished(result.into()));
     };
-    let finished = order.finished.into_iter().take(plan.content.items.len());
+    let finished = order.finished.into_iter().take(plan.items().len());
     let finished = finished.map(ItemResult::from).collect();
     let on_progress = |kept| {
         let served = reported.borrow().clone().unwrap_or_default();
