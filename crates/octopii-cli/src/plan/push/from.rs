@@ -8,12 +8,13 @@ use octopii::transfer::{Depth, Exclude, display_path};
 use octopii_sha256::internal::HashCache;
 use octopii_ssh::internal::{HostPath, Hosts, Permit, Permits, Task};
 
-use super::sources::{Found, FoundKind, are_matches, locate};
-use super::{
-    ONE_NAME, Push, SendItem, SendItemKind, SendOperands, check_names_differ, check_options,
-    consent, only_file, report_excluded, select_listed, send_options, tell_of_each_other,
-    warn_of_slashes,
+use super::hosts::{consent, only_file, warn_of_slashes};
+use super::items::{
+    SendItem, SendItemKind, check_names_differ, report_excluded, select_listed, tell_of_each_other,
 };
+use super::operands::{ONE_NAME, SendOperands};
+use super::sources::{Found, FoundKind, are_matches, locate};
+use super::{Push, check_options, send_options};
 use crate::args::Send;
 use crate::delivery::Route;
 use crate::exit::{Failure, forbid};

@@ -8,7 +8,7 @@ use octopii::transfer::{Exclude, display_path};
 use octopii_ssh::internal::paths::{WILDCARDS, expand_home};
 use serde::{Deserialize, Serialize};
 
-use super::{SendItemKind, kind_of};
+use super::items::{SendItemKind, kind_of};
 use crate::exit::Failure;
 use crate::plan::patterns::names_content;
 

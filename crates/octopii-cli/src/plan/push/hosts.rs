@@ -1,0 +1,79 @@
+//! The task that `octopii send` gives its ssh destinations.
+
+use std::ffi::OsString;
+
+use octopii::transfer::display_path;
+use octopii_ssh::internal::{Consent, HostPath, Hosts, LONGEST_OUTAGE, Task};
+
+use super::items::{SendItem, SendItemKind, name_of};
+use crate::args::Send;
+use crate::exit::Failure;
+use crate::plan::{ends_with_slash, over_ssh, warn_of_slash};
+use crate::process::hook::Hook;
+
+pub(super) fn release_to_hosts(args: &Send, hosts: Vec<HostPath>) -> Result<Hosts, Failure> {
+    let flags = &args.transfer;
+    let hook = Hook(args.exec_after.clone(), args.hook_timeout);
+    let job = serde_json::to_vec(&hook).map_err(Failure::failed)?;
+    Ok(Hosts { job, ..over_ssh(hosts, Task::Release, &flags.ssh, Some(flags)) })
+}
+
+pub(super) fn copy_to_hosts(
+    args: &Send,
+    hosts: Vec<HostPath>,
+    items: &mut [SendItem],
+    is_alone: bool,
+) -> Hosts {
+    let flags = &args.transfer;
+    warn_of_slashes(args, &hosts, items);
+    let file = only_file(args, &hosts, items, is_alone);
+    let task = Task::Receive(consent(args));
+    let mut hosts =
+        Hosts { file, items: items.len() as u64, ..over_ssh(hosts, task, &flags.ssh, Some(flags)) };
+
+    // A pipe can be read only once, so it cannot continue after a new login.
+    if let [SendItem { kind: SendItemKind::Stream(_), options, .. }] = items {
+        hosts.is_stream = true;
+        hosts.silence = LONGEST_OUTAGE;
+        options.set_idle_timeout(LONGEST_OUTAGE);
+    }
+    hosts
+}
+
+pub(super) fn warn_of_slashes(args: &Send, hosts: &[HostPath], items: &[SendItem]) {
+    if args.transfer.delete
+        && args.name.is_none()
+        && let Some(SendItem { path, .. }) = items.iter().find(|item| ends_with_slash(&item.path))
+    {
+        let copy = HostPath { path: hosts[0].path.join(name_of(path)), ..hosts[0].clone() };
+        warn_of_slash(&display_path(path), &copy);
+    }
+}
+
+/// Returns the name of the only file. If a host knows it, its path can be the full path of that
+/// file. `is_alone` is whether the user has typed only one source, before the patterns excluded
+/// any.
+pub(super) fn only_file(
+    args: &Send,
+    hosts: &[HostPath],
+    items: &[SendItem],
+    is_alone: bool,
+) -> Option<OsString> {
+    let name = items[0].name();
+    let is_one_file = is_alone && items[0].kind != SendItemKind::Directory;
+    // A path with another name must not override `--as`.
+    let agrees = args.name.is_none()
+        || hosts.iter().all(|host| host.path.file_name() == Some(name.as_os_str()));
+    (is_one_file && agrees).then_some(name)
+}
+
+/// Unlike `get`, only a host refuses to mirror an empty source. Other peers cause a warning.
+pub(super) fn consent(args: &Send) -> Consent {
+    let flags = &args.transfer;
+    Consent {
+        delete: flags.delete,
+        force: args.force,
+        archive: flags.archive,
+        dry_run: flags.dry_run,
+    }
+}

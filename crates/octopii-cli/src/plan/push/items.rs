@@ -1,0 +1,257 @@
+//! Turns the sources of `octopii send` into checked items, each with its own options.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use octopii::transfer::{
+    Depth, Exclude, TransferPlan, check_file_name, decode_name, display_path, encode_name,
+};
+use serde_json::json;
+
+use crate::args::Send;
+use crate::delivery::StreamProducer;
+use crate::exit::Failure;
+use crate::output::{Output, WithFileName};
+use crate::plan::list;
+use crate::plan::patterns::FilterPatterns;
+use crate::plan::surprises::looks_remote;
+
+/// Something to send.
+pub(crate) struct SendItem {
+    /// For a stream, its name at the peer.
+    pub(crate) path: PathBuf,
+    pub(crate) kind: SendItemKind,
+    /// The options of the plan, as they apply to this item.
+    pub(crate) options: TransferPlan,
+}
+
+#[derive(PartialEq)]
+pub(crate) enum SendItemKind {
+    File,
+    Stream(StreamProducer),
+    Directory,
+    /// One of several paths, which exists but cannot be sent for this reason. A wildcard of the
+    /// shell matches such paths.
+    Unusable(String),
+}
+
+impl SendItem {
+    pub(super) fn new(path: PathBuf, kind: SendItemKind, options: &TransferPlan) -> Self {
+        let mut options = options.clone();
+        if kind == SendItemKind::Directory {
+            // --no-resume and --ack are only for the files on the command line.
+            options.set_only_directory(true).set_resume(true).set_ack(None);
+        }
+        Self { path, kind, options }
+    }
+
+    /// Returns the name under which the item arrives.
+    pub(super) fn name(&self) -> OsString {
+        self.options.name().as_deref().map_or_else(|| name_of(&self.path), decode_name)
+    }
+}
+
+/// Checks the paths. Prints and omits those that the patterns exclude.
+pub(super) fn local_items(
+    args: &Send,
+    paths: Vec<PathBuf>,
+    options: &TransferPlan,
+    receivers: usize,
+    output: Output,
+) -> Result<Vec<SendItem>, Failure> {
+    if let Some(producer) = StreamProducer::of(args.exec.as_deref(), args.stdin)? {
+        return Ok(vec![stream_item(&paths, producer, options.clone(), receivers)?]);
+    }
+
+    let patterns = FilterPatterns::read(&args.transfer.patterns.0)?;
+    let is_alone = paths.len() == 1;
+    let (excluded, paths): (Vec<_>, Vec<_>) =
+        paths.into_iter().partition(|path| patterns.excludes(path, is_alone));
+    report_excluded(&excluded, paths.len(), output)?;
+
+    let mut items = Vec::new();
+    for path in &paths {
+        let kind = match kind_of(path, receivers) {
+            Err(why) if paths.len() > 1 && path.symlink_metadata().is_ok() => {
+                SendItemKind::Unusable(why.to_string())
+            }
+            Err(why) if paths.len() > 1 => {
+                return Err(Failure::new(why.kind, format_args!("{why}. Nothing was sent")));
+            }
+            kind => kind?,
+        };
+        let mut item = SendItem::new(path.clone(), kind, options);
+        if item.kind == SendItemKind::Directory {
+            item.options.set_exclude(patterns.inside(path, is_alone)?);
+        }
+        items.push(item);
+    }
+    check_names_differ(&items, &|path| path.canonicalize())?;
+
+    if !is_alone {
+        tell_of_each_other(&mut items);
+    }
+    if let Some(list) = &args.transfer.files_from {
+        let read =
+            |dir: &Path| list::read(list, dir, args.transfer.recursive, options.copy_links());
+        select_listed(&mut items, read)?;
+    }
+    Ok(items)
+}
+
+/// Prints the `excluded` paths. Fails if the number of those that are `left` is 0.
+pub(super) fn report_excluded(
+    excluded: &[PathBuf],
+    left: usize,
+    output: Output,
+) -> Result<(), Failure> {
+    if left == 0 {
+        return Err(Failure::failed(
+            "the patterns exclude every path, so nothing was sent. Patterns also match the \
+             names of the sources: to filter just the contents of a directory, make it the only \
+             source, with a trailing slash",
+        ));
+    }
+    for path in excluded {
+        let object = json!({ "event": "excluded" }).with_name("path", path);
+        output.result(format_args!("{}  excluded", display_path(path)), &object);
+    }
+    Ok(())
+}
+
+/// Gives each item the real paths of all sources, each with whether it is sent whole.
+pub(super) fn tell_of_each_other(items: &mut [SendItem]) {
+    // Only a directory needs them, and a wildcard can have many matches.
+    if items.iter().all(|item| item.kind != SendItemKind::Directory) {
+        return;
+    }
+
+    let mut all = Vec::new();
+    for item in &*items {
+        if let Ok(real) = item.path.canonicalize() {
+            let is_whole = *item.options.exclude() == Exclude::default();
+            all.push((real, is_whole));
+        }
+    }
+
+    let all: Arc<[_]> = all.into();
+    for item in items {
+        item.options.set_all_sources(Arc::clone(&all));
+    }
+}
+
+/// Restricts the only item to the paths of `--files-from`, which `read` returns for its directory.
+pub(super) fn select_listed(
+    items: &mut [SendItem],
+    read: impl FnOnce(&Path) -> Result<Vec<(PathBuf, Depth)>, Failure>,
+) -> Result<(), Failure> {
+    let [SendItem { path, kind: SendItemKind::Directory, options }] = items else {
+        let message = "with --files-from, name one source: the directory that the listed paths are \
+                       relative to, such as `.`";
+        return Err(Failure::usage(message));
+    };
+
+    let mut exclude = options.exclude().clone();
+    exclude.select(read(path)?);
+    if options.delete() {
+        exclude.protected().map_err(Failure::failed)?;
+    }
+    options.set_exclude(exclude);
+    Ok(())
+}
+
+fn stream_item(
+    names: &[PathBuf],
+    producer: StreamProducer,
+    mut options: TransferPlan,
+    receivers: usize,
+) -> Result<SendItem, Failure> {
+    let (option, what) = match producer {
+        StreamProducer::Stdin => ("--stdin", "standard input"),
+        StreamProducer::Command { .. } => ("--exec", "the output of a command"),
+    };
+    let [name] = names else {
+        return Err(Failure::failed(format!(
+            "{option} needs exactly one name for the received file"
+        )));
+    };
+    if receivers > 1 {
+        let advice = "write it to a file, and send that file";
+        return Err(Failure::failed(format!("{what} can be sent to one peer only: {advice}")));
+    }
+    // The peer would refuse the name only after the command has started.
+    check_file_name(&encode_name(name))
+        .map_err(|why| Failure::at(name, format!("{why}; choose another name")))?;
+    options.set_name(Some(encode_name(name)));
+    Ok(SendItem { path: name.clone(), kind: SendItemKind::Stream(producer), options })
+}
+
+/// Fails unless `path` is a readable file or directory.
+pub(super) fn kind_of(path: &Path, receivers: usize) -> Result<SendItemKind, Failure> {
+    let metadata = path.metadata().map_err(|e| explain_missing(path, &e, receivers))?;
+    let shown = display_path(path);
+    if !metadata.is_dir() && !metadata.is_file() {
+        return Err(Failure::failed(format!("{shown} is neither a file nor a directory")));
+    }
+    std::fs::File::open(path).map_err(|e| Failure::failed(format!("cannot read {shown}: {e}")))?;
+    Ok(if metadata.is_dir() { SendItemKind::Directory } else { SendItemKind::File })
+}
+
+/// Returns the failure for a source that cannot be found, with advice on its likely cause.
+fn explain_missing(path: &Path, error: &io::Error, receivers: usize) -> Failure {
+    let why = if path.is_symlink() {
+        format!(
+            "cannot follow this symlink: {error}; to keep it as a symlink, send its directory with -a"
+        )
+    } else if receivers == 0 {
+        format!(
+            "{error}; if you meant an ssh host, add a colon, as in `web1:`. If you meant a peer, \
+             add its port, as in `web1:4700`"
+        )
+    } else if looks_remote(path) {
+        format!(
+            "{error}; the sources of `send` are local paths. To fetch from a host, use `octopii \
+             get`; to copy between hosts, use --from"
+        )
+    } else {
+        error.to_string()
+    };
+    Failure::at(path, why)
+}
+
+/// Returns the name under which a source arrives.
+pub(super) fn name_of(path: &Path) -> OsString {
+    if let Some(name) = path.file_name() {
+        return name.to_owned();
+    }
+    path.canonicalize().unwrap_or_default().file_name().unwrap_or_default().to_owned()
+}
+
+/// Fails if two sources have one name. At a peer that replaces, the second would destroy the first.
+/// `identify` returns the same for two paths of one file.
+pub(super) fn check_names_differ(
+    items: &[SendItem],
+    identify: &dyn Fn(&Path) -> io::Result<PathBuf>,
+) -> Result<(), Failure> {
+    let mut known = BTreeMap::new();
+    for SendItem { path, .. } in
+        items.iter().filter(|item| !matches!(item.kind, SendItemKind::Unusable(_)))
+    {
+        let name = name_of(path);
+        let real = |path| identify(path).map_err(|e| Failure::at(path, e));
+        if let Some(other) = known.insert(name.clone(), path)
+            && real(other)? != real(path)?
+        {
+            return Err(Failure::failed(format!(
+                "{} and {} would both arrive as {}: rename one, or send their parent directories",
+                display_path(other),
+                display_path(path),
+                display_path(Path::new(&name)),
+            )));
+        }
+    }
+    Ok(())
+}
