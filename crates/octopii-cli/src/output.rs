@@ -28,7 +28,7 @@ use serde_json::{Value, json};
 use crate::exit::Failure;
 pub(crate) use crate::output::command_line::CommandLine;
 use crate::output::log::{STDERR, STDOUT};
-use crate::output::relay::{Printed, UserScreen};
+use crate::output::relay::{RelayedLine, UserScreen};
 
 /// Prints results on standard output. Errors and progress go to standard error.
 #[derive(Debug, Clone, Copy)]
@@ -202,7 +202,7 @@ impl Output {
             return;
         }
         match relay::get() {
-            Some(relay) => relay.sink.print(Printed::Failure(failure.to_string())),
+            Some(relay) => relay.sink.print(RelayedLine::Failure(failure.to_string())),
             None => STDERR.line(display_text(format!("octopii: failed: {failure}"))),
         }
     }
@@ -235,7 +235,7 @@ impl Output {
             Self { is_aside: true, .. } => STDERR.line(line),
             Self { is_service: true, .. } => STDOUT.line(line),
             _ => match relay::get() {
-                Some(relay) => relay.sink.print(Printed::Result(line.to_string())),
+                Some(relay) => relay.sink.print(RelayedLine::Result(line.to_string())),
                 None => write(format!("{line}\n").as_bytes()),
             },
         }

@@ -18,7 +18,7 @@ pub(crate) struct OutputRelay {
 /// The way to the user's machine.
 pub(crate) trait RelaySink: Send + Sync {
     /// Blocks while the user's machine is behind, as a write to standard output does.
-    fn print(&self, printed: Printed);
+    fn print(&self, printed: RelayedLine);
 
     /// Returns whether a line can be printed without a wait.
     fn has_room(&self) -> bool;
@@ -26,7 +26,7 @@ pub(crate) trait RelaySink: Send + Sync {
 
 /// A line for the user.
 #[derive(Serialize, Deserialize)]
-pub(crate) enum Printed {
+pub(crate) enum RelayedLine {
     /// For standard output, as text or JSON.
     Result(String),
     /// Names one of several failures on standard error.

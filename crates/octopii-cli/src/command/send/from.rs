@@ -12,7 +12,7 @@ use octopii_ssh::internal::{Broker, HostPath, STOPPED_AT_START, Stop, read_value
 use tokio::io::DuplexStream;
 use tokio::sync::Mutex;
 
-use self::message::{Finished, Instruction, Order, Report};
+use self::message::{SendRequest, SourceHostInstruction, SourceHostReport, WireItemResult};
 pub(crate) use self::source::serve;
 use super::item::advice_after_stop;
 use super::summary::{ItemResult, conclude};
@@ -20,7 +20,7 @@ use crate::args::Send;
 use crate::exit::{Failure, FailureKind};
 use crate::output::Output;
 use crate::output::progress::mirror::MirroredBars;
-use crate::output::relay::{Printed, UserScreen};
+use crate::output::relay::{RelayedLine, UserScreen};
 use crate::plan::{DirectoryEntries, Plan, Push, RemoteSources, carried_options, surprises};
 
 /// What outlives a login to the source host.
@@ -30,8 +30,8 @@ struct SendFromJob {
     broker: Broker,
     /// Set after the first answer of the source host.
     plan: Option<Plan<Push>>,
-    finished: Vec<Finished>,
-    /// See [`Order::served`].
+    finished: Vec<WireItemResult>,
+    /// See [`SendRequest::served`].
     served: Vec<String>,
     /// The most sources that any destination has got in any login.
     furthest: usize,
@@ -91,7 +91,7 @@ impl SendFromJob {
             None => self.make_plan(&mut stream).await?,
         };
         let items = self.plan.insert(plan).items();
-        let order = Order {
+        let order = SendRequest {
             host: self.sources.host.login(),
             options: carried_options(),
             sources: items.iter().map(Into::into).collect(),
@@ -99,7 +99,7 @@ impl SendFromJob {
             served: self.served.clone(),
             screen: UserScreen::get(),
         };
-        write_value(&mut stream, &Instruction::Send(order)).await?;
+        write_value(&mut stream, &SourceHostInstruction::Send(order)).await?;
 
         let peers = self.sources.destinations.paths.len();
         let mut bars = MirroredBars::new(self.output);
@@ -107,32 +107,36 @@ impl SendFromJob {
         let mut reached = None;
         loop {
             match read_value(&mut stream).await? {
-                Report::Printed(Printed::Result(line)) => self.output.repeat(&line),
-                Report::Printed(Printed::Failure(text)) => self.output.name_failure(text),
-                Report::Begun { served, kept } => {
+                SourceHostReport::Printed(RelayedLine::Result(line)) => self.output.repeat(&line),
+                SourceHostReport::Printed(RelayedLine::Failure(text)) => {
+                    self.output.name_failure(text);
+                }
+                SourceHostReport::Begun { served, kept } => {
                     reached = Some(served);
                     self.finished.truncate(kept);
                     let kept = kept.min(items.len());
                     self.has_advanced |= kept > self.furthest;
                     self.furthest = self.furthest.max(kept);
                 }
-                Report::Bars(states) if states.len() <= peers => bars.show(&states),
-                Report::Finished(result) if self.finished.len() < items.len() => {
+                SourceHostReport::Bars(states) if states.len() <= peers => bars.show(&states),
+                SourceHostReport::Finished(result) if self.finished.len() < items.len() => {
                     if let Some(served) = reached.take() {
                         self.served = served;
                     }
                     self.finished.push(result);
                     self.has_advanced = true;
                 }
-                Report::Bars(_) | Report::Finished(_) => {
+                SourceHostReport::Bars(_) | SourceHostReport::Finished(_) => {
                     return Err(io::Error::other(
                         "the source host reported more transfers or destinations than were \
                          requested",
                     )
                     .into());
                 }
-                Report::Done(None) => return Ok(()),
-                Report::Done(Some(fault)) => return Err(AttemptError::Failed(fault.into())),
+                SourceHostReport::Done(None) => return Ok(()),
+                SourceHostReport::Done(Some(fault)) => {
+                    return Err(AttemptError::Failed(fault.into()));
+                }
             }
         }
     }
@@ -140,7 +144,7 @@ impl SendFromJob {
     /// Makes the plan, and tells the destinations what they may accept.
     async fn make_plan(&self, stream: &mut DuplexStream) -> Result<Plan<Push>, AttemptError> {
         let paths = self.sources.paths.iter().map(Into::into).collect();
-        write_value(stream, &Instruction::Find(paths)).await?;
+        write_value(stream, &SourceHostInstruction::Find(paths)).await?;
         let found = read_value(stream).await?;
 
         let stream = Mutex::new(stream);
@@ -176,7 +180,7 @@ impl SendFromJob {
 }
 
 async fn list(stream: &mut DuplexStream, dir: &Path) -> io::Result<DirectoryEntries> {
-    write_value(stream, &Instruction::List(dir.into())).await?;
+    write_value(stream, &SourceHostInstruction::List(dir.into())).await?;
     read_value(stream).await
 }
 

@@ -13,7 +13,7 @@ use super::items::{
     SendItem, SendItemKind, check_names_differ, report_excluded, select_listed, tell_of_each_other,
 };
 use super::operands::{ONE_NAME, SendOperands};
-use super::sources::{Found, FoundKind, are_matches, locate};
+use super::sources::{FoundSource, FoundSourceKind, are_matches, locate};
 use super::{Push, check_options, send_options};
 use crate::args::Send;
 use crate::delivery::Route;
@@ -119,7 +119,7 @@ impl RemoteSources {
     /// patterns exclude. `list` reads a directory of the host.
     pub(crate) async fn plan(
         &self,
-        found: Vec<Vec<Found>>,
+        found: Vec<Vec<FoundSource>>,
         list: &impl AsyncFn(&Path) -> DirectoryEntries,
         output: Output,
     ) -> Result<SendFromPlan, Failure> {
@@ -146,7 +146,7 @@ impl RemoteSources {
     }
 
     /// Fails if the host names a path that the user has not asked for.
-    fn check_matches(&self, found: Vec<Vec<Found>>) -> Result<Vec<Found>, Failure> {
+    fn check_matches(&self, found: Vec<Vec<FoundSource>>) -> Result<Vec<FoundSource>, Failure> {
         let mut answers = self.paths.iter().zip(&found);
         let is_as_typed = answers.all(|(typed, matches)| are_matches(typed, matches));
         if found.len() != self.paths.len() || !is_as_typed {
@@ -159,11 +159,11 @@ impl RemoteSources {
         Ok(found.into_iter().flatten().collect())
     }
 
-    fn items(&self, found: Vec<Found>, output: Output) -> Result<Vec<SendItem>, Failure> {
+    fn items(&self, found: Vec<FoundSource>, output: Output) -> Result<Vec<SendItem>, Failure> {
         let is_alone = found.len() == 1;
         let (excluded, found): (Vec<_>, Vec<_>) = found.into_iter().partition(|found| {
-            let is_file = matches!(found.kind, FoundKind::File);
-            let is_dir = matches!(found.kind, FoundKind::Directory);
+            let is_file = matches!(found.kind, FoundSourceKind::File);
+            let is_dir = matches!(found.kind, FoundSourceKind::Directory);
             self.patterns.excludes_remote(
                 found.path.as_ref(),
                 PathKind { is_file, is_dir },
@@ -176,13 +176,13 @@ impl RemoteSources {
         let options = send_options(&self.args);
         let has_several = found.len() > 1;
         let mut items = Vec::new();
-        for Found { path, kind } in found {
+        for FoundSource { path, kind } in found {
             let path = PathBuf::from(path);
             let kind = match kind {
-                FoundKind::File => SendItemKind::File,
-                FoundKind::Directory => SendItemKind::Directory,
-                FoundKind::Unusable(why) if has_several => SendItemKind::Unusable(why),
-                FoundKind::Unusable(why) | FoundKind::Missing(why) => {
+                FoundSourceKind::File => SendItemKind::File,
+                FoundSourceKind::Directory => SendItemKind::Directory,
+                FoundSourceKind::Unusable(why) if has_several => SendItemKind::Unusable(why),
+                FoundSourceKind::Unusable(why) | FoundSourceKind::Missing(why) => {
                     return Err(self.explain_missing(&path, &why));
                 }
             };

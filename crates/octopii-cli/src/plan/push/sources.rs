@@ -17,14 +17,14 @@ const MAX_MATCHES: usize = 100_000;
 
 /// A typed path, or one of its matches.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Found {
+pub(crate) struct FoundSource {
     /// It begins as the typed path does, such as with `~/`.
     pub(super) path: OsString,
-    pub(super) kind: FoundKind,
+    pub(super) kind: FoundSourceKind,
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) enum FoundKind {
+pub(super) enum FoundSourceKind {
     File,
     Directory,
     /// The path exists, but cannot be sent for this reason.
@@ -34,21 +34,21 @@ pub(super) enum FoundKind {
 
 /// Returns what a typed path stands for on this machine: itself if it exists, and otherwise its
 /// matches in order. There is at least one. Blocks.
-pub(crate) fn find(typed: &Path) -> Vec<Found> {
+pub(crate) fn find(typed: &Path) -> Vec<FoundSource> {
     let is_pattern = typed.to_string_lossy().contains(WILDCARDS) && !exists(typed);
     let matches = if is_pattern { expand(typed) } else { Ok(Vec::new()) };
     match matches {
         Ok(matches) if matches.is_empty() => vec![inspect(typed)],
         Ok(matches) => matches.iter().map(|path| inspect(path)).collect(),
         Err(why) => {
-            let kind = FoundKind::Missing(Failure::at(typed, why).to_string());
-            vec![Found { path: typed.into(), kind }]
+            let kind = FoundSourceKind::Missing(Failure::at(typed, why).to_string());
+            vec![FoundSource { path: typed.into(), kind }]
         }
     }
 }
 
 /// Returns whether [`find`] can have returned these `matches` for `typed`.
-pub(super) fn are_matches(typed: &Path, matches: &[Found]) -> bool {
+pub(super) fn are_matches(typed: &Path, matches: &[FoundSource]) -> bool {
     let paths = || matches.iter().map(|found| Path::new(&found.path));
     (1..=MAX_MATCHES).contains(&matches.len())
         && paths().is_sorted_by(|path, next| path < next)
@@ -71,14 +71,14 @@ fn exists(typed: &Path) -> bool {
     locate(typed).is_ok_and(|path| path.symlink_metadata().is_ok())
 }
 
-fn inspect(typed: &Path) -> Found {
+fn inspect(typed: &Path) -> FoundSource {
     let kind = match locate(typed).and_then(|path| kind_of(&path, 1)) {
-        Ok(SendItemKind::Directory) => FoundKind::Directory,
-        Ok(_) => FoundKind::File,
-        Err(why) if exists(typed) => FoundKind::Unusable(why.to_string()),
-        Err(why) => FoundKind::Missing(why.to_string()),
+        Ok(SendItemKind::Directory) => FoundSourceKind::Directory,
+        Ok(_) => FoundSourceKind::File,
+        Err(why) if exists(typed) => FoundSourceKind::Unusable(why.to_string()),
+        Err(why) => FoundSourceKind::Missing(why.to_string()),
     };
-    Found { path: typed.into(), kind }
+    FoundSource { path: typed.into(), kind }
 }
 
 fn expand(typed: &Path) -> Result<Vec<PathBuf>, String> {
@@ -187,7 +187,8 @@ mod tests {
 
     #[test]
     fn a_host_cannot_repeat_a_match() {
-        let found = |path: &str| Found { path: path.into(), kind: FoundKind::Directory };
+        let found =
+            |path: &str| FoundSource { path: path.into(), kind: FoundSourceKind::Directory };
         assert!(are_matches(Path::new("*/*"), &[found("a/z"), found("a.b/c")]));
         assert!(!are_matches(Path::new("*"), &[found("a"), found("a")]));
         assert!(!are_matches(Path::new("*"), &[]));

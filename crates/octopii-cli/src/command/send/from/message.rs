@@ -11,42 +11,42 @@ use serde::{Deserialize, Serialize};
 use crate::command::send::summary::ItemResult;
 use crate::exit::{Failure, FailureKind};
 use crate::output::progress::mirror::BarState;
-use crate::output::relay::{Printed, UserScreen};
+use crate::output::relay::{RelayedLine, UserScreen};
 use crate::plan::{SendItem, SendItemKind};
 
 /// From the command.
 #[derive(Serialize, Deserialize)]
-pub(super) enum Instruction {
+pub(super) enum SourceHostInstruction {
     /// Asks what these typed paths stand for.
     Find(Vec<OsString>),
     /// Asks for the entries of a directory.
     List(OsString),
-    /// Starts the transfers. Only [`Report`]s follow.
-    Send(Order),
+    /// Starts the transfers. Only [`SourceHostReport`]s follow.
+    Send(SendRequest),
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct Order {
+pub(super) struct SendRequest {
     /// The source host, as the user has typed it.
     pub(super) host: String,
     pub(super) options: Vec<OsString>,
-    pub(super) sources: Vec<Source>,
+    pub(super) sources: Vec<WireItem>,
     /// The results of the first sources, from earlier logins.
-    pub(super) finished: Vec<Finished>,
+    pub(super) finished: Vec<WireItemResult>,
     /// The destinations that have been offered all of those.
     pub(super) served: Vec<String>,
     pub(super) screen: UserScreen,
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct Source {
+pub(super) struct WireItem {
     path: OsString,
-    kind: SourceKind,
+    kind: WireItemKind,
     exclude: PortableExclude,
 }
 
 #[derive(Serialize, Deserialize)]
-enum SourceKind {
+enum WireItemKind {
     File,
     Directory,
     Unusable(String),
@@ -54,8 +54,8 @@ enum SourceKind {
 
 /// From the source host.
 #[derive(Serialize, Deserialize)]
-pub(super) enum Report {
-    Printed(Printed),
+pub(super) enum SourceHostReport {
+    Printed(RelayedLine),
     /// The destinations that the next result covers, and the number of earlier results that stay.
     /// It precedes the first result of a remote side, and each change of those destinations.
     ///
@@ -68,64 +68,64 @@ pub(super) enum Report {
     /// What the progress bars show from now on.
     Bars(Vec<BarState>),
     /// The result of the next source.
-    Finished(Finished),
+    Finished(WireItemResult),
     /// The last report, with the failure of the command.
-    Done(Option<Fault>),
+    Done(Option<WireFailure>),
 }
 
 /// An [`ItemResult`].
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Finished {
+pub(super) struct WireItemResult {
     digest: Option<[u8; 32]>,
     is_skipped: bool,
     is_unchanged: bool,
     is_refused: bool,
-    fault: Option<Fault>,
+    fault: Option<WireFailure>,
 }
 
 /// A [`Failure`].
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Fault {
+pub(super) struct WireFailure {
     code: u8,
     message: String,
 }
 
-impl From<&SendItem> for Source {
+impl From<&SendItem> for WireItem {
     fn from(item: &SendItem) -> Self {
         let kind = match &item.kind {
-            SendItemKind::Directory => SourceKind::Directory,
-            SendItemKind::Unusable(why) => SourceKind::Unusable(why.clone()),
-            SendItemKind::File | SendItemKind::Stream(_) => SourceKind::File,
+            SendItemKind::Directory => WireItemKind::Directory,
+            SendItemKind::Unusable(why) => WireItemKind::Unusable(why.clone()),
+            SendItemKind::File | SendItemKind::Stream(_) => WireItemKind::File,
         };
         Self { path: item.path.clone().into(), kind, exclude: item.options.exclude().into() }
     }
 }
 
-impl From<Source> for (PathBuf, SendItemKind, Exclude) {
-    fn from(source: Source) -> Self {
+impl From<WireItem> for (PathBuf, SendItemKind, Exclude) {
+    fn from(source: WireItem) -> Self {
         let kind = match source.kind {
-            SourceKind::File => SendItemKind::File,
-            SourceKind::Directory => SendItemKind::Directory,
-            SourceKind::Unusable(why) => SendItemKind::Unusable(why),
+            WireItemKind::File => SendItemKind::File,
+            WireItemKind::Directory => SendItemKind::Directory,
+            WireItemKind::Unusable(why) => SendItemKind::Unusable(why),
         };
         (source.path.into(), kind, source.exclude.into())
     }
 }
 
-impl From<&ItemResult> for Finished {
+impl From<&ItemResult> for WireItemResult {
     fn from(result: &ItemResult) -> Self {
         Self {
             digest: result.digest.map(|digest| digest.0),
             is_skipped: result.is_skipped,
             is_unchanged: result.is_unchanged,
             is_refused: result.is_refused,
-            fault: result.failure.as_ref().map(Fault::from),
+            fault: result.failure.as_ref().map(WireFailure::from),
         }
     }
 }
 
-impl From<Finished> for ItemResult {
-    fn from(finished: Finished) -> Self {
+impl From<WireItemResult> for ItemResult {
+    fn from(finished: WireItemResult) -> Self {
         // The summary counts each source once.
         let is_good = finished.fault.is_none();
         Self {
@@ -139,14 +139,14 @@ impl From<Finished> for ItemResult {
     }
 }
 
-impl From<&Failure> for Fault {
+impl From<&Failure> for WireFailure {
     fn from(failure: &Failure) -> Self {
         Self { code: failure.code, message: failure.to_string() }
     }
 }
 
-impl From<Fault> for Failure {
-    fn from(fault: Fault) -> Self {
+impl From<WireFailure> for Failure {
+    fn from(fault: WireFailure) -> Self {
         let kinds = [FailureKind::Unknown, FailureKind::Unreachable];
         let kind = kinds.into_iter().find(|kind| *kind as u8 == fault.code);
         Self::new(kind.unwrap_or(FailureKind::Failed), fault.message)

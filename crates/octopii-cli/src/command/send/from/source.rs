@@ -17,7 +17,7 @@ use tokio::io::{AsyncReadExt, DuplexStream, WriteHalf};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-use super::message::{Fault, Instruction, Order, Report};
+use super::message::{SendRequest, SourceHostInstruction, SourceHostReport, WireFailure};
 use crate::args::{Args, Command, Send};
 use crate::command::send::deliver;
 use crate::command::send::ledger::{CompletedItem, SourceHostResumption};
@@ -26,7 +26,7 @@ use crate::delivery::Delivery;
 use crate::exit::Failure;
 use crate::output::Output;
 use crate::output::progress::mirror;
-use crate::output::relay::{self, OutputRelay, Printed, RelaySink};
+use crate::output::relay::{self, OutputRelay, RelaySink, RelayedLine};
 use crate::plan::{Plan, local_entries, sources};
 use crate::process;
 
@@ -75,24 +75,24 @@ async fn answer(
     let closed = async move { drop(reader.read_u8().await) }.shared();
     let stop = Stop(Box::pin(closed.clone()));
     let outcome = send(runtime, delegation, order, stop, &reports).await;
-    reports.push(Report::Done(outcome.as_ref().err().map(Fault::from)));
+    reports.push(SourceHostReport::Done(outcome.as_ref().err().map(WireFailure::from)));
     closed.await;
     Ok(())
 }
 
 /// Tells the command what it needs for its plan, and returns that.
-async fn answer_questions(job: &mut DuplexStream) -> io::Result<Order> {
+async fn answer_questions(job: &mut DuplexStream) -> io::Result<SendRequest> {
     loop {
         match read_value(job).await? {
-            Instruction::Find(paths) => {
+            SourceHostInstruction::Find(paths) => {
                 let found: Vec<_> = paths.iter().map(|path| sources::find(path.as_ref())).collect();
                 write_value(job, &found).await?;
             }
-            Instruction::List(dir) => {
+            SourceHostInstruction::List(dir) => {
                 let entries = expand_home(&dir).map(|dir| local_entries(&dir)).unwrap_or_default();
                 write_value(job, &entries).await?;
             }
-            Instruction::Send(order) => return Ok(order),
+            SourceHostInstruction::Send(order) => return Ok(order),
         }
     }
 }
@@ -100,7 +100,7 @@ async fn answer_questions(job: &mut DuplexStream) -> io::Result<Order> {
 async fn send(
     runtime: &OctopiiRuntime,
     delegation: &Delegation,
-    order: Order,
+    order: SendRequest,
     stop: Stop,
     reports: &ReportQueue,
 ) -> Result<(), Failure> {
@@ -115,16 +115,16 @@ async fn send(
     let reported = RefCell::new(None);
     let on_result = |CompletedItem { position, result, served }: CompletedItem<'_>| {
         if reported.borrow().as_ref() != Some(&served) {
-            reports.push(Report::Begun { served: served.clone(), kept: position });
+            reports.push(SourceHostReport::Begun { served: served.clone(), kept: position });
             reported.replace(Some(served));
         }
-        reports.push(Report::Finished(result.into()));
+        reports.push(SourceHostReport::Finished(result.into()));
     };
     let finished = order.finished.into_iter().take(plan.items().len());
     let finished = finished.map(ItemResult::from).collect();
     let on_progress = |kept| {
         let served = reported.borrow().clone().unwrap_or_default();
-        reports.push(Report::Begun { served, kept });
+        reports.push(SourceHostReport::Begun { served, kept });
     };
     let resumption = SourceHostResumption {
         finished,
@@ -161,7 +161,7 @@ fn parse(options: Vec<OsString>) -> Result<(Send, Output), Failure> {
 /// The queue of the reports for the command. Its own thread writes them.
 #[derive(Clone)]
 struct ReportQueue {
-    queue: SyncSender<Report>,
+    queue: SyncSender<SourceHostReport>,
     waiting: Arc<AtomicUsize>,
 }
 
@@ -180,7 +180,7 @@ impl ReportQueue {
     }
 
     /// Blocks while the queue is full.
-    fn push(&self, report: Report) {
+    fn push(&self, report: SourceHostReport) {
         self.waiting.fetch_add(1, Relaxed);
         if self.queue.send(report).is_err() {
             tracing::debug!(
@@ -191,8 +191,8 @@ impl ReportQueue {
 }
 
 impl RelaySink for ReportQueue {
-    fn print(&self, printed: Printed) {
-        self.push(Report::Printed(printed));
+    fn print(&self, printed: RelayedLine) {
+        self.push(SourceHostReport::Printed(printed));
     }
 
     fn has_room(&self) -> bool {
@@ -203,7 +203,7 @@ impl RelaySink for ReportQueue {
 /// Writes the queued reports, and between them those about the bars. Blocks.
 async fn write_reports(
     mut job: WriteHalf<DuplexStream>,
-    queued: Receiver<Report>,
+    queued: Receiver<SourceHostReport>,
     waiting: &AtomicUsize,
 ) -> io::Result<()> {
     let mut bars = Vec::new();
@@ -223,7 +223,7 @@ async fn write_reports(
             let now = mirror::snapshot();
             if now != bars {
                 bars.clone_from(&now);
-                write_value(&mut job, &Report::Bars(now)).await?;
+                write_value(&mut job, &SourceHostReport::Bars(now)).await?;
             }
         }
     }
