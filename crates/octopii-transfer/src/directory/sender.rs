@@ -1,6 +1,7 @@
 //! Sending a directory to one peer, with retries.
 
 pub(crate) mod bundle;
+mod entry_errors;
 pub(crate) mod followed_links;
 pub(crate) mod group;
 pub(crate) mod large_progress;

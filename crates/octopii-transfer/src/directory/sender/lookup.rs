@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 
 use octopii_vfs::{Attributes, DirHandle, EntryKind};
 
+use super::entry_errors::unreadable;
 use super::followed_links::BrokenLink;
 use super::view_error::ViewError;
 use super::visited::Visited;
-use super::walk::unreadable;
 use crate::directory::path::is_own_name;
 use crate::{EntryError, Exclude, FailureReason, TransferPlan};
 

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use octopii_sha256::internal::HashCache;
 use octopii_vfs::DirHandle;
 
+use super::entry_errors::{changed, unreadable, vanished};
 pub(crate) use super::versions::FileRequest;
-use super::walk::{changed, unreadable, vanished};
 use crate::directory::protocol;
 use crate::protocol::blocks::buffer_pool::Buffers;
 use crate::protocol::blocks::compression::Compressor;

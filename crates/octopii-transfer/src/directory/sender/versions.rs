@@ -18,7 +18,8 @@ use octopii_sha256::internal::HashCache;
 use octopii_transport::Executor;
 use octopii_vfs::{DirHandle, FileHandle, OpenMode, Timestamp};
 
-use super::walk::{changed, nanoseconds, unreadable, vanished};
+use super::entry_errors::{changed, unreadable, vanished};
+use super::walk::nanoseconds;
 use crate::TransferPlan;
 use crate::directory::hash::hash_file;
 use crate::directory::protocol::Saved;

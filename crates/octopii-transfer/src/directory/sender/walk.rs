@@ -4,6 +4,9 @@
 //! The walk keeps only the names that it has not visited, in the current directory and those above.
 //! Each takes 9 bytes and its length.
 
+mod describe;
+mod directories;
+mod filter;
 mod hard_links;
 mod links;
 
@@ -14,27 +17,17 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii_vfs::{Attributes, ChangedDirs, DirHandle, EntryKind, Names, Status, Timestamp, Vfs};
+use octopii_vfs::{Attributes, ChangedDirs, DirHandle, Names, Timestamp, Vfs};
 
 use self::hard_links::FirstNames;
-use super::followed_links::BrokenLink;
-use super::view_error::ViewError;
+use super::entry_errors::{unreadable, vanished};
 use super::visited::Visited;
-use crate::directory::hash::hash_file_cached;
-use crate::directory::overlap::OwnCopy;
-use crate::directory::overlap::{UNKNOWN, leads_into_destination, mark};
-use crate::directory::path::{
-    EARLIER_MAX_DEPTH, MAX_DEPTH, MAX_DIRECTORY_PATH, MAX_NAME, check_entry_name, is_own_name,
-    is_users_reserved_name,
-};
+use crate::directory::overlap::{OwnCopy, UNKNOWN, leads_into_destination, mark};
+use crate::directory::path::{EARLIER_MAX_DEPTH, MAX_DEPTH, MAX_NAME};
 use crate::directory::protocol::Entry;
 use crate::protocol::inode::Inode;
-use crate::released_text::{OWN_COPY, RESERVED};
 use crate::warnings::Warnings;
-use crate::{EntryError, FailureReason, SourceError, TransferError, TransferPlan};
-
-/// Maximum number of listings of a directory that changes during each of them.
-const LISTINGS: usize = 4;
+use crate::{EntryError, SourceError, TransferError, TransferPlan};
 
 /// An entry of the manifest with its path.
 #[derive(Debug)]
@@ -241,267 +234,6 @@ impl Walk {
             }
         }
     }
-
-    /// Lists a directory, and makes it the current one.
-    fn enter(&mut self, path: &Path, status: &Status) -> io::Result<()> {
-        let inode = self.inode(path, status)?;
-        let mut names = self.root.list(path)?;
-        // On btrfs, a listing misses a file that a rename replaces meanwhile.
-        let mut modified = status.attributes.modified;
-        for _ in 1..LISTINGS {
-            let now = self.root.attributes(path)?.modified;
-            if std::mem::replace(&mut modified, now) == now {
-                break;
-            }
-            names = names.chain(self.root.list(path)?).collect();
-        }
-        self.levels.push(Level {
-            names,
-            later: BTreeSet::new(),
-            attributes: status.attributes,
-            inode,
-            is_incomplete: false,
-        });
-        self.path = path.to_owned();
-        Ok(())
-    }
-
-    /// Returns the end of the current directory.
-    fn leave(&mut self) -> Result<Option<ListedEntry>, TransferError> {
-        self.check_current();
-        let Some(Level { attributes, inode, is_incomplete, .. }) = self.levels.pop() else {
-            return Ok(None);
-        };
-        if self.levels.is_empty() {
-            self.check_root(attributes.id)?;
-        }
-        // A removed directory is no failure, but a replaced one has content that was not sent.
-        // Without extended pages, only a failure prevents removals.
-        if is_incomplete && (!self.is_extended || self.root.attributes(&self.path).is_ok()) {
-            let why = "was removed or replaced while it was read, so nothing in it is removed at the receiver";
-            self.unlisted.push((self.path.clone(), EntryError::new(FailureReason::Changed, why)));
-        }
-        let mode = permissions(attributes.mode);
-        let modified = attributes.modified;
-        let entry = Entry::End { mode, modified, is_incomplete, inode };
-        let end = ListedEntry { entry, path: self.path.clone(), left_out: None, mark: UNKNOWN };
-        self.path.pop();
-        Ok(Some(end))
-    }
-
-    /// Checks that the path of the current directory still refers to the listed one. If not, the
-    /// source can have names that appear to have vanished.
-    fn check_current(&mut self) {
-        if self.plan.delete
-            && let [_, .., level] = &mut self.levels[..]
-        {
-            level.is_incomplete |= self.root.attributes(&self.path).ok().map(|now| now.id)
-                != Some(level.attributes.id);
-        }
-    }
-
-    /// Returns the metadata of an entry, if this is an archive transfer.
-    fn inode(&self, path: &Path, status: &Status) -> io::Result<Option<Inode>> {
-        let describe =
-            |attributes| Inode::new(status, attributes, |cause| self.warnings.add(path, cause));
-        self.plan.archive.then(|| self.root.extended_attributes(path).map(describe)).transpose()
-    }
-
-    /// Checks that the path of the root still refers to the same directory. A removed or replaced
-    /// one can appear empty.
-    fn check_root(&self, id: (u64, u64)) -> Result<(), SourceError> {
-        let dir =
-            if self.is_view { Ok(Arc::clone(&self.root)) } else { self.vfs.open_dir(&self.at) };
-        let now = dir.and_then(|dir| dir.attributes(Path::new("")));
-        match now {
-            Ok(now) if now.id == id => Ok(()),
-            Err(error)
-                if !matches!(
-                    error.kind(),
-                    io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
-                ) =>
-            {
-                Err(SourceError::Unreadable { path: self.at.clone(), error: Arc::new(error) })
-            }
-            Ok(_) | Err(_) => Err(SourceError::Replaced(self.at.clone())),
-        }
-    }
-
-    fn entry(
-        &mut self,
-        path: &Path,
-        name: OsString,
-        may_wait: bool,
-        advance: &dyn Fn() -> bool,
-    ) -> Result<Entry, WalkError> {
-        let name = name.into_vec();
-        let is_users = is_users_reserved_name(&name);
-        if is_own_name(&name) && !is_users {
-            return Err(WalkError::Excluded);
-        }
-        let status = self.root.status(path);
-        // An excluded entry is no failure, and the receiver does not get its name.
-        let matches = |is_directory| self.plan.exclude.matches(path, is_directory);
-        let is_excluded = match &status {
-            Ok(found) => matches(found.attributes.kind == EntryKind::Directory),
-            Err(e) if BrokenLink::is_directory(e) => matches(true),
-            // The receiver would remove an included directory that the listing lacks.
-            Err(e) => ViewError::Hidden.is_cause_of(e) || matches(false) && matches(true),
-        };
-        if is_excluded {
-            return Err(WalkError::Excluded);
-        }
-        if is_users {
-            self.warnings.add_by_name(path, RESERVED);
-            return Err(WalkError::Excluded);
-        }
-        let is_directory =
-            status.as_ref().is_ok_and(|found| found.attributes.kind == EntryKind::Directory);
-        if self.plan.delete {
-            self.check_link_target(path)?;
-        } else if is_directory && let Ok(found) = &status {
-            match &self.own_copy {
-                OwnCopy::Named(copy) if *copy == name => return Err(WalkError::Paused(name)),
-                OwnCopy::Marked(copy) if *copy != UNKNOWN && *copy == mark(&found.attributes) => {
-                    self.warnings.add(path, OWN_COPY);
-                    return Err(WalkError::Excluded);
-                }
-                _ => {}
-            }
-        }
-        if may_wait
-            && is_directory
-            && let Some(level) = self.levels.last_mut()
-        {
-            level.later.insert([&name[..], b"/"].concat());
-            return Err(WalkError::Excluded);
-        }
-        // The order has no place for a directory that has become something else.
-        if self.has_directories_last && !may_wait && !is_directory && status.is_ok() {
-            return Err(WalkError::Vanished(name));
-        }
-        if self.plan.delete
-            && let Ok(found) = &status
-        {
-            self.visited.add(&found.attributes);
-        }
-        if let Err(why) = check_entry_name(&name) {
-            return Err(WalkError::LeftOut(name, EntryError::new(FailureReason::BadName, why)));
-        }
-        let status = status.map_err(|e| failed(&name, e))?;
-        let has_links =
-            self.plan.archive && status.links > 1 && !is_directory && !self.has_directories_last;
-        if has_links && let Some(link) = self.hard_link(&name, &status) {
-            return Ok(link);
-        }
-        let entry = self.describe(path, name, &status, advance).map_err(|error| match error {
-            // Some file systems report an entry as missing that they only cannot read.
-            WalkError::Vanished(name)
-                if self.root.attributes(path).ok() == Some(status.attributes) =>
-            {
-                WalkError::Unreadable(name, io::ErrorKind::NotFound.into())
-            }
-            other => other,
-        })?;
-        if has_links {
-            self.record_first_name(path, &status);
-        }
-        Ok(entry)
-    }
-
-    /// Returns whether a directory is only searched, and the receiver need not know it.
-    fn skips_searched(&mut self, dir: &Path, advance: &dyn Fn() -> bool) -> bool {
-        let exclude = &self.plan.exclude;
-        let changed = self.plan.changed.as_ref();
-        self.found.retain(|found| **found >= *dir);
-        if !exclude.is_searched(dir) || self.found.iter().any(|found| found.starts_with(dir)) {
-            return false;
-        }
-        // An unchanged directory needs no search. Only a receiver that removes entries must hear
-        // that it stays.
-        if changed.is_some_and(|dirs| !dirs.affects(dir)) {
-            return !self.plan.delete;
-        }
-        if self.is_optional(dir) {
-            return false;
-        }
-        let changed = changed.filter(|dirs| !dirs.is_all());
-        let search = |within| exclude.find_content(&self.root, dir, within, advance);
-        let mut found = search(changed);
-        if found.is_none() && changed.is_some() && !self.has_optional {
-            found = search(None);
-        }
-        match found {
-            Some(found) => self.found.push(found),
-            // The receiver has the directory if the unchanged ones below it have anything to send.
-            None if changed.is_some() && self.has_optional => self.optional = Some(dir.to_owned()),
-            None => return true,
-        }
-        false
-    }
-
-    fn is_optional(&self, dir: &Path) -> bool {
-        self.optional.as_ref().is_some_and(|optional| dir.starts_with(optional))
-    }
-
-    fn describe(
-        &mut self,
-        path: &Path,
-        name: Vec<u8>,
-        status: &Status,
-        advance: &dyn Fn() -> bool,
-    ) -> Result<Entry, WalkError> {
-        if status.attributes.kind == EntryKind::Directory && self.skips_searched(path, advance) {
-            return Err(WalkError::Excluded);
-        }
-        let attributes = status.attributes;
-        let changed = self.plan.changed.as_ref();
-        match attributes.kind {
-            EntryKind::File => {
-                let inode = self.inode(path, status).map_err(|e| failed(&name, e))?;
-                let cache = &self.plan.hash_cache;
-                let digest =
-                    match self.checksum || changed.is_some_and(|dirs| dirs.is_replaced(path)) {
-                        true => Some(
-                            hash_file_cached(cache, &self.root, path, attributes.len, advance)
-                                .map_err(|e| failed(&name, e))?,
-                        ),
-                        false => None,
-                    };
-                Ok(Entry::File {
-                    name,
-                    size: attributes.len,
-                    mode: permissions(attributes.mode),
-                    modified: attributes.modified,
-                    digest,
-                    inode,
-                })
-            }
-            EntryKind::Directory if self.levels.len() > self.max_depth => {
-                let why = format!("more than {} directories deep", self.max_depth);
-                Err(WalkError::LeftOut(name, EntryError::new(FailureReason::Limit, why)))
-            }
-            EntryKind::Directory if path.as_os_str().len() > MAX_DIRECTORY_PATH => {
-                let why = format!("its path has more than {MAX_DIRECTORY_PATH} bytes");
-                Err(WalkError::LeftOut(name, EntryError::new(FailureReason::Limit, why)))
-            }
-            EntryKind::Directory if changed.is_some_and(|dirs| !dirs.affects(path)) => {
-                Ok(Entry::Kept { name })
-            }
-            EntryKind::Directory => {
-                self.enter(path, status).map_err(|e| failed(&name, e))?;
-                if self.has_directories_last
-                    && let Some(level) = self.levels.last()
-                    && let Some(inode) = level.inode.clone()
-                {
-                    return Ok(Entry::Begin { name, inode });
-                }
-                Ok(Entry::Directory { name, is_optional: self.is_optional(path) })
-            }
-            EntryKind::Link => self.link(path, name, status),
-            EntryKind::Special => self.special(path, name, status),
-        }
-    }
 }
 
 enum WalkError {
@@ -545,32 +277,6 @@ pub(crate) fn nanoseconds(time: Timestamp) -> i128 {
     i128::from(time.seconds) * 1_000_000_000 + i128::from(time.nanoseconds)
 }
 
-/// Outcome of a listed file that no longer exists.
-pub(crate) fn vanished() -> EntryError {
-    EntryError::new(FailureReason::Vanished, "was removed before it was sent")
-}
-
-/// Failure of an entry that the sender cannot read. After an error of its disk, the receiver
-/// removes nothing.
-pub(crate) fn unreadable(error: &io::Error) -> EntryError {
-    const EIO: i32 = 5;
-    let reason = if error.raw_os_error() == Some(EIO) {
-        FailureReason::Io
-    } else {
-        FailureReason::Unreadable
-    };
-    EntryError::new(reason, format!("cannot be read: {error}"))
-}
-
-/// Failure of a file that differs from the manifest.
-pub(crate) fn changed() -> EntryError {
-    EntryError::new(
-        FailureReason::Changed,
-        "changed while the directory was being sent: `--allow-changing` sends a file even if it \
-         changes",
-    )
-}
-
 #[cfg(test)]
 #[expect(clippy::disallowed_methods, reason = "changes the real thing from beside")]
 mod tests {
@@ -579,6 +285,7 @@ mod tests {
     use octopii_vfs::RealVfs;
 
     use super::*;
+    use crate::FailureReason;
 
     fn walk(at: &Path, delete: bool) -> Walk {
         let plan = Arc::new(TransferPlan { links: true, delete, ..TransferPlan::push() });

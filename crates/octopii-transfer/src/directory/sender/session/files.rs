@@ -14,6 +14,7 @@ use crate::directory::messages::enqueue;
 use crate::directory::protocol::chunk::{LARGE, LARGE_AT_ONCE, chunk_meta, is_small};
 use crate::directory::protocol::{self, NewVersion, RECORDS, SMALL};
 use crate::directory::sender::TreeSender;
+use crate::directory::sender::entry_errors::changed;
 use crate::directory::sender::group::{
     Delivery, GroupAttempt, GroupEvent, GroupLink, UnpackMessages,
 };
@@ -21,7 +22,6 @@ use crate::directory::sender::pack::{
     FileRequest, PackDigests, RECORD_COST, SentFile, chunk_plan, pack, send_large,
 };
 use crate::directory::sender::versions::Current;
-use crate::directory::sender::walk::changed;
 use crate::protocol::blocks::buffer_pool::Buffers;
 use crate::protocol::blocks::compression::Compressor;
 use crate::protocol::transfer_activity::StallGuard;

@@ -1,0 +1,31 @@
+//! Why the sender cannot send an entry of its directory.
+
+use std::io;
+
+use crate::{EntryError, FailureReason};
+
+/// Outcome of a listed file that no longer exists.
+pub(crate) fn vanished() -> EntryError {
+    EntryError::new(FailureReason::Vanished, "was removed before it was sent")
+}
+
+/// Failure of an entry that the sender cannot read. After an error of its disk, the receiver
+/// removes nothing.
+pub(crate) fn unreadable(error: &io::Error) -> EntryError {
+    const EIO: i32 = 5;
+    let reason = if error.raw_os_error() == Some(EIO) {
+        FailureReason::Io
+    } else {
+        FailureReason::Unreadable
+    };
+    EntryError::new(reason, format!("cannot be read: {error}"))
+}
+
+/// Failure of a file that differs from the manifest.
+pub(crate) fn changed() -> EntryError {
+    EntryError::new(
+        FailureReason::Changed,
+        "changed while the directory was being sent: `--allow-changing` sends a file even if it \
+         changes",
+    )
+}

@@ -1,0 +1,82 @@
+//! Builds the manifest entry for a name that has passed the filter.
+
+use std::io;
+use std::path::Path;
+
+use octopii_vfs::{EntryKind, Status};
+
+use super::{Walk, WalkError, failed, permissions};
+use crate::directory::hash::hash_file_cached;
+use crate::directory::path::MAX_DIRECTORY_PATH;
+use crate::directory::protocol::Entry;
+use crate::protocol::inode::Inode;
+use crate::{EntryError, FailureReason};
+
+impl Walk {
+    /// Returns the entry for `path`. Enters a directory whose content must follow.
+    pub(super) fn describe(
+        &mut self,
+        path: &Path,
+        name: Vec<u8>,
+        status: &Status,
+        advance: &dyn Fn() -> bool,
+    ) -> Result<Entry, WalkError> {
+        if status.attributes.kind == EntryKind::Directory && self.skips_searched(path, advance) {
+            return Err(WalkError::Excluded);
+        }
+        let attributes = status.attributes;
+        let changed = self.plan.changed.as_ref();
+        match attributes.kind {
+            EntryKind::File => {
+                let inode = self.inode(path, status).map_err(|e| failed(&name, e))?;
+                let cache = &self.plan.hash_cache;
+                let digest =
+                    match self.checksum || changed.is_some_and(|dirs| dirs.is_replaced(path)) {
+                        true => Some(
+                            hash_file_cached(cache, &self.root, path, attributes.len, advance)
+                                .map_err(|e| failed(&name, e))?,
+                        ),
+                        false => None,
+                    };
+                Ok(Entry::File {
+                    name,
+                    size: attributes.len,
+                    mode: permissions(attributes.mode),
+                    modified: attributes.modified,
+                    digest,
+                    inode,
+                })
+            }
+            EntryKind::Directory if self.levels.len() > self.max_depth => {
+                let why = format!("more than {} directories deep", self.max_depth);
+                Err(WalkError::LeftOut(name, EntryError::new(FailureReason::Limit, why)))
+            }
+            EntryKind::Directory if path.as_os_str().len() > MAX_DIRECTORY_PATH => {
+                let why = format!("its path has more than {MAX_DIRECTORY_PATH} bytes");
+                Err(WalkError::LeftOut(name, EntryError::new(FailureReason::Limit, why)))
+            }
+            EntryKind::Directory if changed.is_some_and(|dirs| !dirs.affects(path)) => {
+                Ok(Entry::Kept { name })
+            }
+            EntryKind::Directory => {
+                self.enter(path, status).map_err(|e| failed(&name, e))?;
+                if self.has_directories_last
+                    && let Some(level) = self.levels.last()
+                    && let Some(inode) = level.inode.clone()
+                {
+                    return Ok(Entry::Begin { name, inode });
+                }
+                Ok(Entry::Directory { name, is_optional: self.is_optional(path) })
+            }
+            EntryKind::Link => self.link(path, name, status),
+            EntryKind::Special => self.special(path, name, status),
+        }
+    }
+
+    /// Returns the metadata of an entry, if this is an archive transfer.
+    pub(super) fn inode(&self, path: &Path, status: &Status) -> io::Result<Option<Inode>> {
+        let describe =
+            |attributes| Inode::new(status, attributes, |cause| self.warnings.add(path, cause));
+        self.plan.archive.then(|| self.root.extended_attributes(path).map(describe)).transpose()
+    }
+}
