@@ -4,6 +4,8 @@
 //! requested files. The writer writes both to the stream. The reader receives verdicts and results.
 //! The sender keeps no state of entries that have an outcome, and `WINDOW` limits the others.
 
+mod capabilities;
+mod compat;
 mod files;
 pub(super) mod pending;
 
@@ -21,6 +23,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
+use self::capabilities::TreeCapabilities;
 use self::files::FileSender;
 use super::TreeSender;
 use super::lookup::look_up;
@@ -36,16 +39,10 @@ use crate::directory::protocol::{
 use crate::plan::progress::{Phase, Progress, TreeProgress};
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::warnings::MAX_ADVICE;
-use crate::{Digest, EntryError, EntryOutcome, FailureCode, FailureReason, Refusal, TransferError};
+use crate::{Digest, EntryError, EntryOutcome, FailureCode, Refusal, TransferError};
 
 /// Capacity of the queues between the walk, the packer and the network.
 const QUEUE: usize = 2;
-
-/// Maximum wait for the answer to the greeting, where it saves a search.
-const VERSION_WAIT: Duration = Duration::from_millis(500);
-
-/// The same, where the transfer fails without the answer.
-const OVERLAP_WAIT: Duration = Duration::from_secs(3);
 
 /// Maximum wait for the receipts of large files, after the receiver has confirmed the whole
 /// directory.
@@ -104,28 +101,25 @@ impl TreeSender {
     ) -> Result<(PathBuf, Digest), TransferError> {
         let mut open = self.opening(&walk)?;
         let mut answer = self.offer(&mut send, &mut recv, &open).await?;
-        // A receiver of version 0.1.0 refuses the flags that it does not know.
-        if answer.tag == Tag::Refuse
-            && protocol::decode_refusal(&answer.body)?.code == FailureCode::Protocol
-            && !self.plan.archive
-        {
-            walk.use_earlier_format();
-            open = Open { origin: None, ..self.opening(&walk)? };
+        if let Some(fallback) = self.fall_back(&answer, &mut walk)? {
+            open = fallback;
             drop((send, recv));
             (send, recv) = connection.open(StreamKind::Tree).await?;
             answer = self.offer(&mut send, &mut recv, &open).await?;
         }
+        let ready = self.read_ready(answer)?;
+        let capabilities = TreeCapabilities::new(&open, &ready);
+        self.state.lock().capabilities = capabilities;
+
         let format = open.format();
-        self.state.lock().is_extended = open.is_extended;
-        self.state.lock().accepts_growth = open.origin.is_some();
-        let Ready { decompresses, has_directories_last, name } = self.read_ready(answer)?;
+        let Ready { decompresses, has_directories_last, name } = ready;
         walk.has_directories_last = has_directories_last;
-        self.state.lock().has_directories_last = has_directories_last;
-        if !self.plan.delete && !has_directories_last && open.origin.is_some() {
+        if !self.plan.delete && !has_directories_last && capabilities.accepts_greeting() {
             walk.own_copy = OwnCopy::Named(name.clone());
         }
         let name = PathBuf::from(OsString::from_vec(name));
         let compress = if decompresses { self.plan.compress } else { None };
+
         send.limit_backlog();
         send.expect_rate(self.plan.rate_limit);
         let (out, queued) = mpsc::channel(QUEUE);
@@ -139,13 +133,14 @@ impl TreeSender {
         tokio::pin!(listening);
         let pages = out.clone();
         let packs = out.clone();
-        let copy = open.origin.map(|_| name.clone());
+        let copy = name.clone();
         let working = async move {
             self.send_preamble(&pages, copy).await?;
             let serving = FileSender::start(self, connection, packs, compress).await;
             tokio::try_join!(self.send_manifest(walk, format, pages), serving.run())?;
             Ok::<_, TransferError>(())
         };
+
         let reading = read_messages(&mut recv, messages, &self.pulse);
         tokio::pin!(reading, working);
         let mut lost = None;
@@ -167,28 +162,20 @@ impl TreeSender {
                 },
             }
         };
+
         drop(out);
         if !worked {
             await_receipts(working, connection).await;
         }
-        if !open.is_extended {
-            self.explain_missing_removal();
-        }
+        self.explain_missing_removal();
         // The receiver has everything, so the end of the stream needs neither a wait nor a check.
         self.shared.executor.spawn(timeout(Duration::from_secs(1), writing));
         Ok((name, digest))
     }
 
-    /// A receiver of version 0.1.0 silently removes nothing after an entry has failed.
-    fn explain_missing_removal(&self) {
-        if self.plan.delete && self.state.lock().ledger.tally.failed > 0 {
-            let why = "nothing was removed, because some files were skipped or failed. To delete \
-                 in spite of that, update Octopii at the receiver";
-            self.settle_unlisted(vec![(
-                PathBuf::new(),
-                EntryError::new(FailureReason::Limit, why),
-            )]);
-        }
+    /// Returns what the receiver is known to support. Locks the state.
+    fn capabilities(&self) -> TreeCapabilities {
+        self.state.lock().capabilities
     }
 
     /// Reads the answer to the offer.
@@ -221,35 +208,15 @@ impl TreeSender {
         Ok(ready)
     }
 
-    /// Names the option that an earlier version has refused as a violation of the protocol.
-    fn explain_refusal(&self, refusal: Refusal) -> Refusal {
-        if refusal.code != FailureCode::Protocol {
-            return refusal;
-        }
-        let message = if !self.plan.link_dest.is_empty() {
-            "its version of Octopii cannot hard-link to older copies: update Octopii there, or \
-             send without the option `--link-dest`"
-        } else if self.plan.archive {
-            "its version of Octopii cannot preserve owners and other attributes: update Octopii \
-             there, or send without the option `--archive`"
-        } else if self.max_delete.is_some() {
-            "its version of Octopii cannot limit removals: update Octopii there, or send without \
-             the limit"
-        } else {
-            return refusal;
-        };
-        Refusal::new(refusal.code, message)
-    }
-
     /// Sends what precedes the manifest: the greeting and the patterns. `copy` is the name of the
-    /// directory at the receiver, or `None` for version 0.1.0, which gets no greeting.
+    /// directory at the receiver.
     async fn send_preamble(
         &self,
         pages: &mpsc::Sender<Bytes>,
-        copy: Option<PathBuf>,
+        copy: PathBuf,
     ) -> Result<(), TransferError> {
-        let is_greeted = copy.is_some();
-        if let Some(copy) = copy {
+        let is_greeted = self.capabilities().accepts_greeting();
+        if is_greeted {
             let vfs = Arc::clone(&self.shared.vfs);
             let source = Arc::clone(&self.source);
             let plan = Arc::clone(&self.plan);
@@ -258,7 +225,7 @@ impl TreeSender {
             let (greeting, if_earlier) = greeting.await;
             enqueue(pages, protocol::greeting(&greeting)).await?;
             if let Some(overlap) = if_earlier
-                && !self.is_receiver_current(OVERLAP_WAIT).await
+                && !self.receiver_checks_overlap().await
             {
                 return Err(overlap);
             }
@@ -298,16 +265,7 @@ impl TreeSender {
         })
     }
 
-    /// Returns whether the receiver has version 0.1.2 or a later one. Earlier ones say nothing, so
-    /// the wait is limited.
-    async fn is_receiver_current(&self, wait: Duration) -> bool {
-        let changed = self.changed.notified();
-        let is_current = || self.state.lock().destination.is_some();
-        is_current() || (timeout(wait, changed).await.is_ok() && is_current())
-    }
-
-    /// Tells the walk which directory is the destination. A receiver before version 0.1.2 never
-    /// says that.
+    /// Tells the walk which directory is the destination, if the receiver says so.
     async fn update_own_copy(&self, walk: &mut Walk) {
         if self.plan.delete && !self.plan.copy_links.is_on() {
             return;
@@ -315,10 +273,10 @@ impl TreeSender {
         // The receiver cannot find itself in a view of several directories, or behind a link.
         let has_no_place =
             walk.is_view && self.source.path.as_os_str().is_empty() || self.plan.copy_links.is_on();
-        if (walk.is_paused() || has_no_place) && !self.is_receiver_current(OVERLAP_WAIT).await {
+        if (walk.is_paused() || has_no_place) && !self.receiver_checks_overlap().await {
             walk.own_copy = OwnCopy::Marked(UNKNOWN);
         }
-        if let Some(mark) = self.state.lock().destination {
+        if let Some(mark) = self.capabilities().destination_mark() {
             walk.own_copy = OwnCopy::Marked(mark);
         }
     }
@@ -333,7 +291,7 @@ impl TreeSender {
         let is_partial = self.plan.changed.as_ref().is_some_and(|dirs| !dirs.is_all());
         walk.has_optional = is_partial
             && self.plan.exclude.has_search()
-            && self.is_receiver_current(VERSION_WAIT).await;
+            && self.receiver_knows_optional_dirs().await;
         let mut manifest = Sha256::new();
         loop {
             self.update_own_copy(&mut walk).await;
@@ -372,7 +330,10 @@ impl TreeSender {
                     state.manifest = Some(manifest);
                     state.progress.complete = true;
                     // Extended pages mark each incomplete directory.
-                    (state.next, state.is_extended || state.ledger.is_complete())
+                    (
+                        state.next,
+                        state.capabilities.has_extended_pages() || state.ledger.is_complete(),
+                    )
                 };
                 self.changed.notify_waiters();
                 return enqueue(&out, protocol::end(entries, manifest, is_complete)).await;
@@ -443,8 +404,7 @@ impl TreeSender {
                 }
                 Tag::Welcome => {
                     let welcome = protocol::decode_welcome(&body)?;
-                    self.state.lock().accepts_omitted_digests = welcome.accepts_omitted_digests;
-                    self.state.lock().destination = Some(welcome.destination);
+                    self.state.lock().capabilities.add_welcome(welcome);
                     self.changed.notify_waiters();
                     continue;
                 }

@@ -9,7 +9,7 @@ use octopii_vfs::FileHandle;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::pending::{Jobs, SenderState};
+use super::pending::Jobs;
 use crate::directory::messages::enqueue;
 use crate::directory::protocol::chunk::{LARGE, LARGE_AT_ONCE, chunk_meta, is_small};
 use crate::directory::protocol::{self, NewVersion, RECORDS, SMALL};
@@ -183,7 +183,7 @@ impl<'a> FileSender<'a> {
             group.working.get_or_insert_with(|| self.sending.pulse.working());
         }
         group.requested_below = below;
-        let accepts_omitted_digests = self.sending.state.lock().accepts_omitted_digests;
+        let accepts_omitted_digests = self.sending.capabilities().accepts_omitted_digests();
         let event = GroupEvent::Requested { files, below, accepts_omitted_digests };
         // An error means that the group has ended, and this transfer with it.
         let _ = group.link.events.send((group.link.peer, event)).await;
@@ -243,10 +243,10 @@ impl<'a> FileSender<'a> {
     async fn announce(&mut self, listed: FileRequest) -> Result<(), TransferError> {
         let sending = self.sending;
         let entry = listed.entry;
-        let SenderState { accepts_growth, destination, .. } = *sending.state.lock();
-        let accepts_versions = destination.is_some();
+        let capabilities = sending.capabilities();
+        let accepts_versions = capabilities.accepts_new_versions();
         let _working = sending.pulse.working();
-        if !accepts_growth || listed.is_announced {
+        if !capabilities.accepts_growth() || listed.is_announced {
             return self.give_up(entry, &changed()).await;
         }
         let current =

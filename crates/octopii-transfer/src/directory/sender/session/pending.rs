@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use super::capabilities::TreeCapabilities;
 use crate::directory::overlap::{UNKNOWN, lies_inside};
 use crate::directory::protocol::chunk::is_small;
 use crate::directory::protocol::{self, Entry, RECORDS, Verdict};
@@ -81,22 +82,13 @@ pub(crate) struct SenderState {
     /// Whether this is a dry run. The verdict is then the outcome of an entry.
     pub(super) dry_run: bool,
     plan: Option<Arc<TransferPlan>>,
-    /// Whether the receiver has accepted extended pages.
-    pub(super) is_extended: bool,
-    /// Whether the manifest has the order of rsync. The receiver can then leave entries out.
-    pub(super) has_directories_last: bool,
+    pub(super) capabilities: TreeCapabilities,
     /// Cost of the extended attributes in `unsettled`.
     pub(super) cost: usize,
     pub(super) unsettled: BTreeMap<u64, PendingEntry>,
     pub(super) next: u64,
     /// All entries below this number have a verdict.
     pub(super) answered: u64,
-    /// Whether the receiver accepts a new length for a file.
-    pub(super) accepts_growth: bool,
-    /// Mark from the welcome of the receiver. Only such a receiver accepts any new version of a
-    /// file.
-    pub(super) destination: Option<u64>,
-    pub(super) accepts_omitted_digests: bool,
     /// Wanted files that are not sent yet.
     small: VecDeque<FileRequest>,
     large: VecDeque<FileRequest>,
@@ -216,7 +208,7 @@ impl SenderState {
                 (Verdict::Wanted, PendingKind::Link | PendingKind::Directory) => {}
                 // A bind mount hides this overlap from the receiver.
                 (_, PendingKind::Beginning(mark))
-                    if *mark != UNKNOWN && Some(*mark) == self.destination =>
+                    if *mark != UNKNOWN && Some(*mark) == self.capabilities.destination_mark() =>
                 {
                     return Err(lies_inside(path));
                 }
@@ -224,7 +216,7 @@ impl SenderState {
                     self.remove(entry);
                 }
                 (Verdict::Noted, PendingKind::File(_) | PendingKind::Link)
-                    if self.has_directories_last =>
+                    if self.capabilities.has_directories_last() =>
                 {
                     self.progress.count(&std::mem::replace(what, PendingKind::Link));
                     self.remove(entry);
@@ -309,7 +301,7 @@ impl SenderState {
             self.unsettled.values().filter(replaces).map(|entry| &*entry.path).collect();
         let mut removed = outcomes.iter().filter(|(_, outcome)| *outcome == EntryOutcome::Removed);
         // In a dry run, wanted entries are settled at once.
-        self.is_extended
+        self.capabilities.has_extended_pages()
             && (self.dry_run
                 || removed.all(|(path, _)| path.ancestors().any(|path| wanted.contains(path))))
     }
