@@ -4,6 +4,7 @@
 //! [`Content`] supplies the blocks: `block_source` for a single receiver, `fanout` for receivers
 //! that relay them to each other.
 
+mod compat;
 mod conversation;
 pub(crate) mod in_transit;
 pub(crate) mod rate_limit;
@@ -23,18 +24,15 @@ use tokio::time::{Instant, sleep};
 
 use crate::plan::progress::{Meter, Phase, Progress};
 use crate::protocol::transfer_activity::TransferActivity;
-use crate::protocol::{self, Acknowledgement, TransferStatus};
-use crate::released_text::is_limit_of_names;
+use crate::protocol::{Acknowledgement, TransferStatus};
 use crate::sender::SendOutcome;
 use crate::sender::content::{Content, Whole};
+use crate::sender::session::compat::{ChunkCapabilities, OfferFeatures, explain_bad_name};
 use crate::sender::session::retry::{Retry, is_busy, within};
 use crate::sender::session::status_query::{final_status, is_outcome_uncertain};
 use crate::shared::Shared;
 use crate::tracker::{Subject, Tracked};
-use crate::{
-    FailureCode, Receipt, Refusal, TransferError, TransferId, TransferPlan, check_file_name,
-    decode_name,
-};
+use crate::{FailureCode, Receipt, TransferError, TransferId, TransferPlan, decode_name};
 
 /// Maximum number of partial files with other content that a session rejects.
 const MAX_REJECTED: u32 = 3;
@@ -73,14 +71,9 @@ pub(crate) struct SendSession {
     connected: AtomicBool,
     /// Whether an earlier attempt can have stored the chunk, although it is offered again.
     may_be_stored: AtomicBool,
-    /// Whether the receiver supports only the first version of the format.
-    is_older: AtomicBool,
-    /// Whether the latest offer had an inode.
-    has_inode: AtomicBool,
-    /// Whether the latest offer had a field that version 0.1.0 lacks, and whether the receiver has
-    /// refused one.
-    has_new_field: AtomicBool,
-    is_released: AtomicBool,
+    capabilities: Mutex<ChunkCapabilities>,
+    /// The features of the latest offer.
+    offered: Mutex<OfferFeatures>,
     /// Number of times that the receiver had other content than this. After that, it is not asked
     /// to compare existing files.
     other_content: AtomicU32,
@@ -124,10 +117,8 @@ impl SendSession {
             sent_bytes: AtomicU64::new(0),
             connected: AtomicBool::new(false),
             may_be_stored: AtomicBool::new(false),
-            is_older: AtomicBool::new(false),
-            has_inode: AtomicBool::new(false),
-            has_new_field: AtomicBool::new(false),
-            is_released: AtomicBool::new(false),
+            capabilities: Mutex::new(ChunkCapabilities::CURRENT),
+            offered: Mutex::default(),
             other_content: AtomicU32::new(0),
             attempt: Mutex::default(),
             meter: Meter::default(),
@@ -309,9 +300,7 @@ impl SendSession {
         let mut served = Instant::now();
         loop {
             let (send, recv) = connection.open(StreamKind::Transfer).await?;
-            let is_older = self.is_older.load(Ordering::Relaxed);
-            let opening =
-                vec![if is_older { protocol::VERSION } else { protocol::EXTENDED_VERSION }];
+            let opening = vec![self.capabilities.lock().format_version()];
             let totals =
                 || (connection.stats().bytes_sent, self.sent_bytes.load(Ordering::Relaxed));
             let before = totals();
@@ -324,33 +313,20 @@ impl SendSession {
                     self.attempt.lock().whole = None;
                 }
             }
+            if let Err(TransferError::Refused { peer, refusal }) = &outcome {
+                let offered = *self.offered.lock();
+                let can_offer_less =
+                    self.capabilities.lock().fall_back(*peer, refusal.code, offered);
+                if can_offer_less {
+                    continue;
+                }
+            }
             let refused = match outcome {
-                Err(TransferError::Refused { peer, refusal })
-                    if matches!(
-                        refusal.code,
-                        FailureCode::Protocol | FailureCode::UnsupportedVersion
-                    ) && self.has_new_field.load(Ordering::Relaxed) =>
-                {
-                    if self.has_inode.load(Ordering::Relaxed) {
-                        tracing::warn!(%peer, "the receiver cannot keep owners and extended \
-                            attributes: update Octopii there");
-                    }
-                    self.is_released.store(true, Ordering::Relaxed);
-                    continue;
-                }
-                Err(TransferError::Refused { refusal, .. })
-                    if refusal.code == FailureCode::UnsupportedVersion && !is_older =>
-                {
-                    self.is_older.store(true, Ordering::Relaxed);
-                    continue;
-                }
                 Err(TransferError::Refused { peer, refusal })
                     if refusal.code == FailureCode::BadName =>
                 {
-                    return Err(TransferError::Refused {
-                        peer,
-                        refusal: self.explain_bad_name(refusal),
-                    });
+                    let refusal = explain_bad_name(self.plan.name.as_deref(), refusal);
+                    return Err(TransferError::Refused { peer, refusal });
                 }
                 Err(error) if is_busy(&error) => error,
                 outcome => {
@@ -371,18 +347,6 @@ impl SendSession {
                 return Err(refused);
             }
         }
-    }
-
-    /// Replaces the messages with which version 0.1.0 refuses a valid name.
-    fn explain_bad_name(&self, refusal: Refusal) -> Refusal {
-        let is_valid = self.plan.name.as_deref().is_some_and(|name| check_file_name(name).is_ok());
-        if !is_valid || !is_limit_of_names(&refusal.message) {
-            return refusal;
-        }
-        let message = "the receiver's older version of Octopii refuses a single file if its name \
-                       is longer than 240 bytes or is not valid UTF-8: update Octopii there, or \
-                       send the directory that contains the file";
-        Refusal::new(refusal.code, message)
     }
 
     /// Returns the number of bytes that the receiver has verified.

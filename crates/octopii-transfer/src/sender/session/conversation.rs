@@ -133,28 +133,14 @@ impl SendSession {
     /// Removes from an offer what the peer has refused before. Returns whether differences are
     /// still on offer.
     fn adapt_to_peer(&self, offer: &mut OfferBody) -> bool {
-        if self.is_released.load(Ordering::Relaxed) {
-            offer.inode = None;
-            offer.compressed &= offer.relay.is_none();
-            offer.extension.iter_mut().for_each(|extension| extension.differences = false);
-        }
-        let has_differences = offer.extension.is_some_and(|extension| extension.differences);
-        let relays_compressed = offer.relay.is_some() && offer.compressed;
-        self.has_new_field.store(
-            offer.inode.is_some() || has_differences || relays_compressed,
-            Ordering::Relaxed,
-        );
-        self.has_inode.store(offer.inode.is_some(), Ordering::Relaxed);
-        offer.extension = match self.is_older.load(Ordering::Relaxed) {
-            true => None,
-            false => Some(offer.extension.unwrap_or_default()),
-        };
+        let offered = self.capabilities.lock().restrict(offer);
+        *self.offered.lock() = offered;
         if let Some(extension) = &mut offer.extension
             && self.other_content.load(Ordering::Relaxed) > 0
         {
             extension.sample = None;
         }
-        has_differences
+        offered.has_differences
     }
 
     fn check_acceptance(
@@ -252,9 +238,7 @@ impl SendSession {
                         .send(repair(span.offset, content.reread(span).await?, &pages))
                         .await;
                 }
-                Tag::Warning
-                    if self.has_inode.load(Ordering::Relaxed) && warnings < MAX_WARNINGS =>
-                {
+                Tag::Warning if self.offered.lock().has_inode && warnings < MAX_WARNINGS => {
                     warnings += 1;
                     tracing::warn!(peer = %self.addr, "{}", protocol::decode_warning(&body)?);
                 }
