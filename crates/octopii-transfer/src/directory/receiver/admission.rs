@@ -176,7 +176,7 @@ async fn admit(
     let (arrived, arrivals) = mpsc::unbounded_channel();
     // In a dry run, the verdicts are the result. No file is requested.
     let session = if dry_run { None } else { Some(register(trees, &work, arrived)?) };
-    if !dry_run && work.checker.open.compressed && shared.options.decompress {
+    if !dry_run && work.open_message().compressed && shared.options.decompress {
         work.decompressor = Decompressor::new();
     }
     Ok(Accepted { work, arrivals, session, slot: (slot, turn) })
@@ -225,13 +225,13 @@ fn register(
     let observer =
         |policy| Observer { policy, offer: work.offer.clone(), root: work.root.path.clone() };
     let state = Session {
-        awaited: Arc::clone(&work.checker.applier.requests.awaited),
+        awaited: Arc::clone(work.awaited_files()),
         base: Arc::clone(&work.root.base),
         staging: Arc::clone(&work.root.staging),
         syncs_each: Arc::clone(&work.root.syncs_each),
         arrived,
         superseded: Notify::new(),
-        hash_cache: work.checker.terms.hash_cache.clone(),
+        hash_cache: work.terms().hash_cache.clone(),
         packs_places: Arc::new(Semaphore::new(PACKS_AT_ONCE)),
         packs: Arc::clone(&work.packs),
         observer: work.policy.clone().map(observer),

@@ -90,6 +90,11 @@ impl Applier {
         }
     }
 
+    /// Returns the policy's limit for the number of entries.
+    pub(super) fn max_entries(&self) -> u64 {
+        self.to.limits.entries
+    }
+
     /// Carries out the best action of `decision` that works. Adds the work that must wait to
     /// `page`.
     pub(super) fn carry_out(

@@ -14,15 +14,19 @@ use super::apply::Applier;
 use super::apply::directories::Surroundings;
 use super::apply::open_dir::DirState;
 use super::apply::page::{PageResult, Settled};
+use super::apply::requests::Requests;
 use super::destination::TreeDestination;
 use super::failure::EntryFailure;
 use super::manifest::{Content, Item, Listed, Manifest, Order};
 use super::policy::TreeTerms;
+use super::requested::RequestedFiles;
 use super::rules::bundle::BundleRules;
 use super::rules::mirror::{AllowedLinks, Mirror};
 use super::rules::snapshots::Snapshots;
-use super::rules::{EntryPlace, RuleSet, Rules, edits, release};
+use super::rules::{Conventions, EntryPlace, RuleSet, Rules, edits, release};
 use super::target_dir::Root;
+use super::unlisted::UnlistedPaths;
+use crate::directory::overlap::Overlap;
 use crate::directory::path::check_entry_name;
 use crate::directory::protocol::{Entry, Open, Verdict};
 use crate::protocol::framing::Malformed;
@@ -50,7 +54,7 @@ pub(super) struct Grant {
 pub(crate) struct Checker {
     pub(super) manifest: Manifest,
     pub(super) rules: Arc<dyn Rules>,
-    pub(super) applier: Applier,
+    applier: Applier,
     /// The options of the sender. In a dry run, wanted entries count as stored, because nothing
     /// follows.
     pub(super) open: Arc<Open>,
@@ -110,6 +114,45 @@ impl Checker {
         })
     }
 
+    pub(super) fn conventions(&self) -> &Conventions {
+        &self.applier.conventions
+    }
+
+    pub(super) fn requests(&self) -> &Requests {
+        &self.applier.requests
+    }
+
+    pub(super) fn requests_mut(&mut self) -> &mut Requests {
+        &mut self.applier.requests
+    }
+
+    /// Returns the requested files that have no outcome yet.
+    pub(super) fn awaited_files(&self) -> &Arc<RequestedFiles> {
+        &self.requests().awaited
+    }
+
+    /// Returns the entries to remove, as far as the manifest has shown them.
+    pub(super) fn extras(&self) -> &UnlistedPaths {
+        &self.applier.extras
+    }
+
+    pub(super) fn take_extras(&mut self) -> UnlistedPaths {
+        std::mem::take(&mut self.applier.extras)
+    }
+
+    pub(super) fn overlap(&self) -> &Arc<Overlap> {
+        &self.applier.overlap
+    }
+
+    pub(super) fn set_overlap(&mut self, overlap: Overlap) {
+        self.applier.overlap = Arc::new(overlap);
+    }
+
+    /// Makes the hard links that refer to this entry fail.
+    pub(super) fn forbid_links_to(&self, entry: u64) {
+        self.applier.originals.set_failed(entry);
+    }
+
     /// Checks a page. If checksums are compared, it reads all existing files. Fails with
     /// [`TransferError::Cancelled`] if the result is no longer needed.
     pub(super) fn page(
@@ -133,7 +176,7 @@ impl Checker {
                 Item::End(end) => self.applier.leave(root, &self.archive, end, &mut page)?,
             };
             // Beyond the limit, an entry must not take memory.
-            if number < self.applier.to.limits.entries {
+            if number < self.applier.max_entries() {
                 match verdict {
                     Verdict::Wanted | Verdict::Similar | Verdict::Linked => {
                         self.applier.originals.set_wanted(number);
@@ -255,7 +298,7 @@ impl Checker {
             return Ok(is_in_refused || !has_directory(root, &listed.path)?);
         }
         if is_in_refused {
-            return Ok(!self.applier.conventions.fails_content_of_failed);
+            return Ok(!self.conventions().fails_content_of_failed);
         }
         if matches!(listed.content, Content::Kept) && !has_directory(root, &listed.path)? {
             let message = "a directory that the sender skipped as unchanged is missing at the \
@@ -286,15 +329,14 @@ impl Checker {
         // With directories last, an omitted entry has no place in the order, and only the reason of
         // the sender counts.
         if listed.is_root()
-            || (omission.is_err() && self.applier.conventions.order == Order::DirectoriesLast)
+            || (omission.is_err() && self.conventions().order == Order::DirectoriesLast)
         {
             return omission;
         }
         check_entry_name(&listed.name)
             .map_err(|why| EntryFailure::new(FailureReason::BadName, why))?;
-        let is_alias = self.applier.conventions.refuses_aliases
-            && around.is_absent
-            && is_alias(root, &listed.path);
+        let is_alias =
+            self.conventions().refuses_aliases && around.is_absent && is_alias(root, &listed.path);
         if is_alias {
             self.applier.note_alias(listed);
         }
@@ -304,7 +346,7 @@ impl Checker {
                 "its parent directory was refused",
             ));
         }
-        let limit = self.applier.to.limits.entries;
+        let limit = self.applier.max_entries();
         if listed.number >= limit {
             return Err(EntryFailure::new(
                 FailureReason::Limit,

@@ -28,7 +28,7 @@ impl Clones {
     /// Changes the verdict on each wanted file of a page that can be cloned. Blocks.
     pub(crate) fn suggest(&mut self, root: &Root, checker: &Checker, page: &mut PageResult) {
         let Some(source) = &checker.terms.local_source else { return };
-        let awaited = &checker.applier.requests.awaited;
+        let awaited = checker.awaited_files();
         for (entry, verdict) in (page.first..).zip(&mut page.verdicts) {
             if *verdict != Verdict::Wanted {
                 continue;

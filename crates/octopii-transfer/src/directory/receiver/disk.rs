@@ -9,7 +9,7 @@ use octopii_vfs::{Attributes, OpenMode, Vfs};
 
 use crate::directory::overlap::Overlap;
 use crate::directory::protocol::{
-    self, ATTRIBUTE_WINDOW, Entry, Greeting, Header, NewVersion, Packed, Saved, Tag, Unpack,
+    self, ATTRIBUTE_WINDOW, Entry, Greeting, Header, NewVersion, Open, Packed, Saved, Tag, Unpack,
 };
 use crate::directory::receiver::apply::commit::{self, Staged};
 use crate::directory::receiver::apply::page::{Deferred, PageResult, Settled};
@@ -19,11 +19,14 @@ use crate::directory::receiver::checker::Checker;
 use crate::directory::receiver::clones::Clones;
 use crate::directory::receiver::failure::{EntryFailure, Outcome};
 use crate::directory::receiver::incoming_files::{Arrival, ReceivedPacks};
+use crate::directory::receiver::manifest::Order;
 use crate::directory::receiver::metadata::Stated;
 use crate::directory::receiver::moved::{self, Search};
-use crate::directory::receiver::policy::{TreeOffer, TreePolicy};
-use crate::directory::receiver::requested::RequestedFile;
+use crate::directory::receiver::policy::{TreeOffer, TreePolicy, TreeTerms};
+use crate::directory::receiver::requested::{RequestedFile, RequestedFiles};
+use crate::directory::receiver::rules::Rules;
 use crate::directory::receiver::target_dir::Root;
+use crate::directory::receiver::unlisted::UnlistedPaths;
 use crate::directory::report::OutcomeLog;
 use crate::protocol::blocks::compression::Decompressor;
 use crate::protocol::framing::{HEADER_LEN, Malformed};
@@ -93,6 +96,47 @@ impl ReceiverDisk {
         }
     }
 
+    /// Returns the options of the sender.
+    pub(super) fn open_message(&self) -> &Arc<Open> {
+        &self.checker.open
+    }
+
+    pub(super) fn terms(&self) -> &TreeTerms {
+        &self.checker.terms
+    }
+
+    pub(super) fn rules(&self) -> &Arc<dyn Rules> {
+        &self.checker.rules
+    }
+
+    /// Returns whether the rules want the manifest in the order of rsync.
+    pub(super) fn has_directories_last(&self) -> bool {
+        self.checker.conventions().order == Order::DirectoriesLast
+    }
+
+    /// Returns the number of manifest entries so far.
+    pub(super) fn listed_entries(&self) -> u64 {
+        self.checker.manifest.count()
+    }
+
+    pub(super) fn is_manifest_complete(&self) -> bool {
+        self.checker.manifest.is_complete()
+    }
+
+    /// Returns the requested files that have no outcome yet.
+    pub(super) fn awaited_files(&self) -> &Arc<RequestedFiles> {
+        self.checker.awaited_files()
+    }
+
+    /// Returns the entries to remove, as far as the manifest has shown them.
+    pub(super) fn extras(&self) -> &UnlistedPaths {
+        self.checker.extras()
+    }
+
+    pub(super) fn take_extras(&mut self) -> UnlistedPaths {
+        self.checker.take_extras()
+    }
+
     /// Fails if source and destination overlap. Otherwise, returns the mark of the destination.
     pub(super) fn check_overlap(
         &mut self,
@@ -100,11 +144,11 @@ impl ReceiverDisk {
         place: &Greeting,
     ) -> Result<u64, TransferError> {
         let root = &self.root;
-        let missing = self.checker.terms.stands_for.as_ref().map(|dir| dir.join(&root.path));
+        let missing = self.terms().stands_for.as_ref().map(|dir| dir.join(&root.path));
         let path = missing.unwrap_or_else(|| root.staging.absolute(&root.path));
         if root.is_shared() {
-            self.checker.applier.overlap = Arc::new(Overlap::allowed(vfs, &path, place));
-            return Ok(self.checker.applier.overlap.destination);
+            self.checker.set_overlap(Overlap::allowed(vfs, &path, place));
+            return Ok(self.checker.overlap().destination);
         }
         let overlap = Overlap::check(vfs, &path, place).inspect_err(|_| {
             // The new directory would be a part of the source.
@@ -112,8 +156,8 @@ impl ReceiverDisk {
                 tracing::debug!("cannot remove the directory of a refused transfer: {e}");
             }
         })?;
-        self.checker.applier.overlap = Arc::new(overlap);
-        Ok(self.checker.applier.overlap.destination)
+        self.checker.set_overlap(overlap);
+        Ok(self.checker.overlap().destination)
     }
 
     /// Checks a page. Also returns wanted entries that have already failed.
@@ -152,7 +196,7 @@ impl ReceiverDisk {
         &mut self,
         NewVersion { entry, size, saved }: NewVersion,
     ) -> Result<Option<Result<Vec<Packed>, Settled>>, Malformed> {
-        let Some(mut listed) = self.checker.applier.requests.awaited.take(entry) else {
+        let Some(mut listed) = self.checker.awaited_files().take(entry) else {
             return Ok(None);
         };
         if listed.has_grown || (size <= listed.size && saved.is_none()) {
@@ -183,13 +227,13 @@ impl ReceiverDisk {
                 ))));
             }
             if is_only_name {
-                self.checker.applier.originals.set_failed(entry);
+                self.checker.forbid_links_to(entry);
             }
             let stated = Stated { mode: mode.into(), modified, inode };
             listed.metadata = listed.metadata.renewed(rules, &path, stated);
             pack.extend(content.map(|content| Packed { entry, content: Ok(content) }));
         }
-        let requested = self.checker.applier.requests.grow(&self.root, entry, listed, size);
+        let requested = self.checker.requests_mut().grow(&self.root, entry, listed, size);
         Ok(Some(requested.map(|()| pack).map_err(|why| Settled::failed(entry, path, why))))
     }
 
@@ -198,12 +242,12 @@ impl ReceiverDisk {
         pack: Vec<impl Into<Unpacked>>,
     ) -> Result<Vec<Settled>, TransferError> {
         let mut pack = pack.into_iter().map(Into::into).collect();
-        self.postponed = self.checker.applier.requests.postpone(&self.root, &mut pack);
+        self.postponed = self.checker.requests_mut().postpone(&self.root, &mut pack);
         let before = self.staged.len();
-        let told = self.checker.manifest.count();
+        let told = self.listed_entries();
         let settled = commit::stage(
             &self.root,
-            &self.checker.applier.requests.awaited,
+            self.checker.awaited_files(),
             told,
             pack,
             &self.checker.terms.hash_cache,
@@ -348,10 +392,7 @@ impl ReceiverDisk {
         let terms =
             self.policy.as_ref().map(|policy| policy.terms(&self.offer)).unwrap_or_default();
         // The only entry is the end of the root.
-        if terms.refuses_empty_source
-            && self.checker.manifest.is_complete()
-            && self.checker.manifest.count() == 1
-        {
+        if terms.refuses_empty_source && self.is_manifest_complete() && self.listed_entries() == 1 {
             return removal.limited(0, 0).map_err(|error| match error {
                 TransferError::Unacceptable(refusal) if refusal.code == FailureCode::TooLarge => {
                     let message =
@@ -363,7 +404,7 @@ impl ReceiverDisk {
             });
         }
         let removed = self.ledger.tally.removed;
-        let max_delete = self.checker.open.max_delete;
+        let max_delete = self.open_message().max_delete;
         match max_delete
             .into_iter()
             .chain(terms.max_delete.map(|more| more.saturating_add(removed)))
@@ -377,7 +418,7 @@ impl ReceiverDisk {
     /// Fails if a file has not fitted on the disk, and the rules let the new versions take effect
     /// only together.
     pub(super) fn check_all_have_fitted(&self) -> Result<(), TransferError> {
-        if self.checker.applier.conventions.updates_together
+        if self.checker.conventions().updates_together
             && let Some(cause) = &self.first_without_space
         {
             let message =
@@ -423,10 +464,10 @@ impl ReceiverDisk {
     /// Records outcomes of entries, and returns them.
     pub(super) fn settle(&mut self, settled: Vec<Settled>) -> Vec<Settled> {
         for Settled { entry, path, outcome } in &settled {
-            self.checker.applier.requests.awaited.settle(*entry);
+            self.checker.awaited_files().settle(*entry);
             self.checker.rules.settle(*entry, outcome.is_err());
             if outcome.is_err() {
-                self.checker.applier.originals.set_failed(*entry);
+                self.checker.forbid_links_to(*entry);
             }
             self.record(path, outcome.clone());
         }

@@ -174,7 +174,7 @@ impl Search {
     /// Changes the verdict on each wanted file of a page for which the receiver may have the
     /// content. Blocks.
     pub(crate) fn suggest(&mut self, root: &Root, checker: &Checker, page: &mut PageResult) {
-        let requests = &checker.applier.requests;
+        let requests = checker.requests();
         let searched = SearchedDir { root, snapshot: checker.rules.first_snapshot() };
         let is_empty = root.fresh && searched.snapshot.is_none();
         if is_empty && !requests.has_bases {
@@ -355,7 +355,7 @@ impl Search {
             return Some(());
         }
         self.insert(Key::new(found.len, found.modified, &path));
-        if checker.applier.conventions.finds_moved_by_size {
+        if checker.conventions().finds_moved_by_size {
             self.insert(Key::new(found.len, ANY_TIME, &path));
         }
         // The largest files save the most.
@@ -399,7 +399,7 @@ fn is_searched(root: &Root, checker: &Checker, path: &Path, is_directory: bool) 
 /// Copies the basis of a wanted file under a hidden name, if it has this `digest`. Returns `None`
 /// if the sender must send the content after all. Blocks.
 pub(crate) fn copy(root: &Root, checker: &Checker, entry: u64, digest: Digest) -> Option<Staged> {
-    let requests = &checker.applier.requests;
+    let requests = checker.requests();
     let wanted = requests.awaited.get(entry)?;
     let basis = wanted.basis.as_ref().filter(|basis| basis.may_be_equal)?;
 
@@ -526,13 +526,12 @@ fn link_through(
 /// Returns whether the transfer may remove or replace the `old` name. The names of a file that was
 /// only duplicated should stay apart.
 fn may_go(checker: &Checker, old: &Basis) -> bool {
-    let removes = checker.open.delete && checker.applier.conventions.links_moved;
+    let removes = checker.open.delete && checker.conventions().links_moved;
     if !removes {
         return false;
     }
 
     // Before the end of the manifest, any name can still turn out to be unlisted.
-    let may_be_unlisted =
-        !checker.manifest.is_complete() || checker.applier.extras.may_cover(&old.path);
+    let may_be_unlisted = !checker.manifest.is_complete() || checker.extras().may_cover(&old.path);
     may_be_unlisted || old.is_replaced
 }

@@ -23,8 +23,6 @@ use super::apply::commit::Commit;
 use super::apply::page::{PageResult, Replaced, Settled};
 use super::disk::ReceiverDisk;
 use super::incoming_files::{Arrival, Registered};
-use super::manifest::Order;
-use super::unlisted::UnlistedPaths;
 use crate::directory::messages::{Message, enqueue, read_messages, send_last, write_messages};
 use crate::directory::protocol::{
     self, ATTRIBUTE_WINDOW, Open, RECORDS, Ready, Tag, Verdict, WINDOW,
@@ -75,7 +73,7 @@ pub(super) async fn receive(
     let Accepted { work, arrivals, session, slot } = accepted;
     let (out, queued) = mpsc::channel(QUEUE);
     let pulse = Arc::clone(&work.checker.pulse);
-    let idle = work.checker.terms.idle_timeout.unwrap_or(shared.options.idle_timeout);
+    let idle = work.terms().idle_timeout.unwrap_or(shared.options.idle_timeout);
     let writing = AbortOnDropHandle::new(shared.executor.spawn(write_messages(
         send,
         queued,
@@ -85,10 +83,10 @@ pub(super) async fn receive(
     let name = work.root.path.as_os_str().as_bytes().to_vec();
     let ready = protocol::ready(&Ready {
         decompresses: work.decompressor.is_some(),
-        has_directories_last: work.checker.applier.conventions.order == Order::DirectoriesLast,
+        has_directories_last: work.has_directories_last(),
         name,
     });
-    let request = Arc::clone(&work.checker.open);
+    let request = Arc::clone(work.open_message());
     let dry_run = work.offer.dry_run;
     let peer = work.offer.remote_addr;
     let purpose = &work.offer.purpose;
@@ -198,7 +196,7 @@ impl TreeReceiver<'_> {
                 self.work.lock().check_all_have_fitted()?;
                 let pulse = Arc::clone(&self.pulse);
                 let finish =
-                    move |work: &mut ReceiverDisk| work.checker.rules.finish(&|| pulse.has_ended());
+                    move |work: &mut ReceiverDisk| work.rules().finish(&|| pulse.has_ended());
                 self.with_disk(finish)
                     .await
                     .map_err(|e| TransferError::store("renaming a file in", ".", e))?;
@@ -222,8 +220,7 @@ impl TreeReceiver<'_> {
                     full,
                     closable || !work.staged.is_empty(),
                     (has_part(EARLY_COMMIT) && !work.has_copies)
-                        || (self.ended.is_some()
-                            && work.checker.applier.requests.awaited.is_empty()),
+                        || (self.ended.is_some() && work.awaited_files().is_empty()),
                 )
             };
             if self.committing.is_none() && has_work && (full || is_due) {
@@ -265,7 +262,7 @@ impl TreeReceiver<'_> {
         Message { tag, body }: Message,
     ) -> Result<(), TransferError> {
         match tag {
-            Tag::Exclude if self.work.lock().checker.manifest.count() == 0 => {
+            Tag::Exclude if self.work.lock().listed_entries() == 0 => {
                 let Some(greeting) = protocol::decode_greeting(&body) else {
                     self.exclude = protocol::decode_exclude(&body)?;
                     self.work.lock().checker.protected = self.exclude.clone();
@@ -320,8 +317,7 @@ impl TreeReceiver<'_> {
             Tag::End if self.ended.is_none() => {
                 let (entries, manifest, is_complete) = protocol::decode_end(&body)?;
                 let mut work = self.work.lock();
-                if !work.checker.manifest.is_complete() || entries != work.checker.manifest.count()
-                {
+                if !work.is_manifest_complete() || entries != work.listed_entries() {
                     return Err(TransferError::Protocol("the file list ended early"));
                 }
                 let own = Digest(self.manifest.digest());
@@ -333,7 +329,7 @@ impl TreeReceiver<'_> {
                 }
                 if !is_complete {
                     // The manifest is incomplete, so unlisted files can exist at the source.
-                    work.checker.applier.extras = UnlistedPaths::default();
+                    drop(work.take_extras());
                 }
                 self.ended = Some(manifest);
                 Ok(())

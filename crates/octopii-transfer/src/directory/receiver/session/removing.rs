@@ -76,7 +76,7 @@ impl TreeReceiver<'_> {
         // The limit covers the whole transfer, so the unlisted entries that are known by now count
         // too.
         if self.request.max_delete.is_some() && self.over_limit.is_none() {
-            let mut known = self.work.lock().checker.applier.extras.clone();
+            let mut known = self.work.lock().extras().clone();
             for dir in &dirs {
                 known.add(&dir.path)?;
             }
@@ -95,7 +95,7 @@ impl TreeReceiver<'_> {
         &mut self,
         incoming: &mut Receiver<Message>,
     ) -> Result<(), TransferError> {
-        let extras = std::mem::take(&mut self.work.lock().checker.applier.extras);
+        let extras = self.work.lock().take_extras();
         let has_failures = self.work.lock().ledger.tally.failed > 0;
         // Senders of version 0.1.0 promise their users that a failed entry prevents all removals.
         let is_prevented = has_failures && !self.request.is_extended;
@@ -164,9 +164,9 @@ impl TreeReceiver<'_> {
     fn removal(&self, paths: UnlistedPaths) -> Result<Removal, TransferError> {
         let work = self.work.lock();
         // The patterns of the receiver's policy take the place of the sender's.
-        let own = work.checker.terms.exclude.protected()?;
+        let own = work.terms().exclude.protected()?;
         let exclude = if own.as_text().is_empty() { self.exclude.clone() } else { own };
-        let overlap = Arc::clone(&work.checker.applier.overlap);
+        let overlap = Arc::clone(work.checker.overlap());
         Ok(Removal::new(
             Arc::clone(&work.root.base),
             Arc::clone(&work.root.staging),
@@ -174,7 +174,7 @@ impl TreeReceiver<'_> {
             paths,
             exclude,
             overlap,
-            Arc::clone(&work.checker.rules),
+            Arc::clone(work.rules()),
         ))
     }
 
