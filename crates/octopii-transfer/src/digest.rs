@@ -62,16 +62,16 @@ impl Serialize for Digest {
 impl<'de> Deserialize<'de> for Digest {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         if deserializer.is_human_readable() {
-            deserializer.deserialize_str(Hexadecimal)
+            deserializer.deserialize_str(HexDigestVisitor)
         } else {
             Deserialize::deserialize(deserializer).map(Self)
         }
     }
 }
 
-struct Hexadecimal;
+struct HexDigestVisitor;
 
-impl Visitor<'_> for Hexadecimal {
+impl Visitor<'_> for HexDigestVisitor {
     type Value = Digest;
 
     /// The reflection of `octopii-rpc` recognizes a digest by these words.

@@ -32,7 +32,7 @@ use parking_lot::RwLock;
 use tokio::sync::Semaphore;
 
 use self::protocol::chunk::{LARGE, PACKS};
-use self::receiver::incoming_files::{LargeFiles, Sessions, SharedPacks};
+use self::receiver::incoming_files::{LargeFilePolicy, PackChunkPolicy, TreeSessions};
 use crate::ReceivePolicy;
 use crate::receiver::state::ReceiverState;
 
@@ -45,22 +45,22 @@ pub use receiver::policy::{ReceivedTree, TreeInbox, TreeOffer, TreePolicy, TreeT
 pub use shared_dir::SharedDir;
 
 /// State that all incoming directories of a service share.
-pub(crate) struct Trees {
+pub(crate) struct IncomingTrees {
     /// Receives their large files and packs as chunks.
     pub(crate) receiver: Arc<ReceiverState>,
     policies: RwLock<BTreeMap<String, Arc<dyn TreePolicy>>>,
-    sessions: Arc<Sessions>,
+    sessions: Arc<TreeSessions>,
     /// One permit for all transfers into a shared root. It has no lock, and its rules follow one
     /// manifest at a time.
     shared_root: Arc<Semaphore>,
 }
 
-impl Trees {
+impl IncomingTrees {
     pub(crate) fn new(receiver: &Arc<ReceiverState>) -> Self {
-        let sessions = Arc::<Sessions>::default();
+        let sessions = Arc::<TreeSessions>::default();
         let policies: [(_, Arc<dyn ReceivePolicy>); 2] = [
-            (LARGE, Arc::new(LargeFiles(Arc::clone(&sessions)))),
-            (PACKS, Arc::new(SharedPacks(Arc::clone(&sessions)))),
+            (LARGE, Arc::new(LargeFilePolicy(Arc::clone(&sessions)))),
+            (PACKS, Arc::new(PackChunkPolicy(Arc::clone(&sessions)))),
         ];
         for (purpose, policy) in policies {
             // The directory transfer holds a slot of the service until these chunks end.

@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use crate::brief_work::blocking_unless;
 use crate::sender::block_source::SendSource;
 use crate::sender::{SendOutcome, send};
-use crate::shared::Shared;
+use crate::shared::SharedServiceState;
 use crate::{Topology, TransferPlan};
 
 pub(crate) use distribute::distribute as chain;
@@ -49,7 +49,7 @@ pub(crate) async fn collect(
 }
 
 pub(crate) async fn dispatch(
-    shared: Arc<Shared>,
+    shared: Arc<SharedServiceState>,
     source: SendSource,
     peers: Vec<SocketAddr>,
     mut plan: TransferPlan,

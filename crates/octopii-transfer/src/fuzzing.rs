@@ -7,13 +7,13 @@ use bytes::Bytes;
 use crate::digest::checksum;
 use crate::directory::protocol as tree;
 use crate::protocol::blocks::compression::{Compressor, Decompressor};
-use crate::protocol::blocks::difference::{Difference, Part, Source};
+use crate::protocol::blocks::difference::{BlockDifference, BlockPart, PartSource};
 use crate::protocol::blocks::references;
 use crate::protocol::blocks::signatures::{self, Piece, PieceSize, SignRequest};
 use crate::protocol::blocks::zero_pages::ZeroPageMap;
 use crate::protocol::framing::HEADER_LEN;
 use crate::protocol::relay;
-use crate::protocol::{self, Header, ResumeKey, Tag};
+use crate::protocol::{self, ChunkHeader, ResumeKey, Tag};
 use crate::receiver::partial::journal::{self, JournalHeader};
 use crate::receiver::status::finished;
 use crate::{Digest, TransferId};
@@ -25,7 +25,7 @@ const OLDER_LEN: u64 = 1 << 32;
 /// survive encoding and decoding unchanged.
 pub fn message(data: &[u8]) {
     let Some((header, body)) = data.split_first_chunk::<HEADER_LEN>() else { return };
-    let Ok(header) = Header::decode(*header) else { return };
+    let Ok(header) = ChunkHeader::decode(*header) else { return };
     let Some(body) = body.get(..header.len) else { return };
     let same = |again: Vec<u8>| assert_eq!(again[HEADER_LEN..], *body, "{:?}", header.tag);
     match header.tag {
@@ -175,22 +175,23 @@ fn parts(body: &[u8]) {
 fn difference(body: &[u8]) {
     let Some((offset, body)) = body.split_first_chunk() else { return };
     let offset = u64::from_le_bytes(*offset);
-    let Ok(difference) = Difference::decode(offset, Bytes::copy_from_slice(body), OLDER_LEN) else {
+    let Ok(difference) = BlockDifference::decode(offset, Bytes::copy_from_slice(body), OLDER_LEN)
+    else {
         return;
     };
     assert_within_limits(&difference.parts);
     let composed = difference.compose(&mut vec![0; difference.len()], |_, _| Some(()));
     assert_eq!(composed.is_none(), difference.is_compressed());
     let again = [&difference.table(offset)[..], &difference.literals].concat();
-    assert_eq!(Difference::decode(offset, again.into(), OLDER_LEN), Ok(difference));
+    assert_eq!(BlockDifference::decode(offset, again.into(), OLDER_LEN), Ok(difference));
 }
 
-fn assert_within_limits(parts: &[Part]) {
+fn assert_within_limits(parts: &[BlockPart]) {
     assert!(
         parts.iter().map(|part| u64::from(part.len)).sum::<u64>() <= protocol::MAX_BLOCK.into()
     );
     for part in parts {
-        if let Source::Older(older) = part.source {
+        if let PartSource::Older(older) = part.source {
             assert!(older.saturating_add(part.len.into()) <= OLDER_LEN);
         }
     }
@@ -204,9 +205,9 @@ pub fn tree_message(data: &[u8]) {
         1 => drop(tree::decode_ready(body)),
         2 => drop(tree::decode_refusal(body)),
         3 => {
-            let plain = |checksum| tree::Format::Plain { checksum };
+            let plain = |checksum| tree::PageFormat::Plain { checksum };
             drop(
-                [plain(true), plain(false), tree::Format::Extended]
+                [plain(true), plain(false), tree::PageFormat::Extended]
                     .map(|format| tree::decode_page(body, format)),
             );
         }
@@ -293,7 +294,7 @@ pub fn seeds() -> Vec<(u8, Vec<u8>)> {
         ack: Some(protocol::AckLevel::Received),
         compressed: false,
         stored: Some(3),
-        extension: Some(protocol::Extension {
+        extension: Some(protocol::OfferExtension {
             attributes: Some((0o644, octopii_vfs::Timestamp { seconds: 1, nanoseconds: 2 })),
             sample: Some(digest),
             references: true,
@@ -320,19 +321,22 @@ pub fn seeds() -> Vec<(u8, Vec<u8>)> {
         have,
     };
     let pieces = [7, 70_000].map(|at| Piece { at, len: 4000, hash: Some(1) });
-    let parts = [(Source::Older(9), 4000), (Source::Zeroes, 128), (Source::Literal, 96)];
-    let difference =
-        Difference::new(parts.map(|(source, len)| Part { source, len }).to_vec(), &[1; 4224]);
-    let packed = Difference { literals: vec![1; 20].into(), ..difference.clone() };
+    let parts =
+        [(PartSource::Older(9), 4000), (PartSource::Zeroes, 128), (PartSource::Literal, 96)];
+    let difference = BlockDifference::new(
+        parts.map(|(source, len)| BlockPart { source, len }).to_vec(),
+        &[1; 4224],
+    );
+    let packed = BlockDifference { literals: vec![1; 20].into(), ..difference.clone() };
     let reference =
         [&[9; 8][..], &[99, 0, 0, 0, 1, 0], &[0; 8], &[99, 0, 0, 0], &digest.0].concat();
-    let encodings = relay::Encodings { compressed: true, references: true };
+    let encodings = relay::RelayEncodings { compressed: true, references: true };
     let messages = [
         protocol::framing::message(Tag::References, |out| out.extend(reference)),
         SignRequest::new(1, PieceSize::MEDIUM, vec![5..9000, 70_000..80_000], OLDER_LEN).encode(),
         signatures::signatures(&pieces),
         [protocol::difference_start(9, &difference), vec![1; 96], digest.0.to_vec()].concat(),
-        protocol::pages(protocol::Span { offset: 4096, len: 5000 }, &[1, 2]),
+        protocol::pages(protocol::RepairSpan { offset: 4096, len: 5000 }, &[1, 2]),
         [protocol::patch_start(9, &difference), vec![1; 96]].concat(),
         protocol::offer(&offer),
         protocol::accept(&acceptance),
@@ -340,21 +344,25 @@ pub fn seeds() -> Vec<(u8, Vec<u8>)> {
             .concat(),
         [protocol::sparse_content_start(9, &pages), vec![1; pages.content_len()]].concat(),
         [protocol::difference_start(9, &packed), vec![1; 20], digest.0.to_vec()].concat(),
-        relay::vouch(&relay::Vouched { offset: 4096, len: 4096, prefix: digest }),
-        relay::need(&relay::Need { offset: 4096, why: crate::FailureCode::DigestMismatch }),
+        relay::vouch(&relay::BlockChecksum { offset: 4096, len: 4096, prefix: digest }),
+        relay::need(&relay::SupplierRequest {
+            offset: 4096,
+            why: crate::FailureCode::DigestMismatch,
+        }),
         protocol::done(5, digest),
         protocol::progress(5),
-        protocol::again(protocol::Span { offset: 4096, len: 4096 }),
+        protocol::again(protocol::RepairSpan { offset: 4096, len: 4096 }),
         protocol::query(TransferId(1)),
         protocol::status(&protocol::TransferStatus::Receiving { verified: 1 }),
-        relay::fetch(relay::Fetch { key: relay::RelayKey(2), offset: 4096, encodings }),
+        relay::fetch(relay::FetchMessage { key: relay::RelayKey(2), offset: 4096, encodings }),
         relay::supplier(&relay::Supplier::Receiver {
             node: 3,
             addr: ([127, 0, 0, 1], 9).into(),
             encodings,
         }),
     ];
-    let entry = journal::Entry { chain: octopii_sha256::internal::HashState([5; 32]), crc: 6 };
+    let entry =
+        journal::JournalEntry { chain: octopii_sha256::internal::HashState([5; 32]), crc: 6 };
     let record = journal::encode_record(&about(), 0, &[entry; 3]);
     let record = &record[..record.len() - 8];
     let journal = [&(record.len() as u16).to_le_bytes()[..], record].concat();

@@ -1,7 +1,7 @@
 //! The description of a transfer: what is sent, what is kept, what is removed, and how.
 //!
 //! Every layer gets the whole [`TransferPlan`] and reads its part, so an option is declared only
-//! here. An option that the other side acts on also needs a place in a message: `Open` in
+//! here. An option that the other side acts on also needs a place in a message: `OpenMessage` in
 //! `directory/protocol.rs`, and the request of a fetch.
 
 pub(crate) mod copy_links;

@@ -23,12 +23,12 @@ mod tags;
 pub(crate) mod transfer_activity;
 
 pub(crate) use self::blocks::{
-    Span, again, compressed_start, content_start, data_start, decode_again, decode_pages,
+    RepairSpan, again, compressed_start, content_start, data_start, decode_again, decode_pages,
     difference_start, pages, patch_start, repair_start, sparse_content_start, sparse_start,
 };
 pub(crate) use self::offer::{
-    Acceptance, CORRECTED, Extension, OfferBody, ResumeKey, ResumePoint, accept, decode_accept,
-    decode_offer, offer,
+    Acceptance, CORRECTED, OfferBody, OfferExtension, ResumeKey, ResumePoint, accept,
+    decode_accept, decode_offer, offer,
 };
 pub use self::outcome::{AckLevel, Acknowledgement, TransferStatus};
 pub(crate) use self::outcome::{
@@ -45,7 +45,7 @@ pub(crate) use self::tags::{
 pub(crate) const MAX_REPAIRS: usize = 256;
 
 /// Header of a message.
-pub(crate) type Header = framing::Header<Tag>;
+pub(crate) type ChunkHeader = framing::MessageHeader<Tag>;
 
 #[cfg(test)]
 mod tests;

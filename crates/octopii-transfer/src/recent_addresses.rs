@@ -14,11 +14,11 @@ const MAX_ADDRESSES: usize = 1024;
 /// A map whose entries expire. A full map ignores new ones.
 #[derive(Debug)]
 pub(crate) struct RecentAddresses<T> {
-    entries: Mutex<BTreeMap<SocketAddr, Entry<T>>>,
+    entries: Mutex<BTreeMap<SocketAddr, ExpiringValue<T>>>,
 }
 
 #[derive(Debug)]
-struct Entry<T> {
+struct ExpiringValue<T> {
     value: T,
     expiry: Instant,
 }
@@ -35,7 +35,7 @@ impl<T: Copy> RecentAddresses<T> {
         let mut entries = self.entries.lock();
         entries.retain(|_, entry| now < entry.expiry);
         if entries.len() < MAX_ADDRESSES {
-            entries.insert(addr, Entry { value, expiry: now + KEPT_FOR });
+            entries.insert(addr, ExpiringValue { value, expiry: now + KEPT_FOR });
         }
     }
 

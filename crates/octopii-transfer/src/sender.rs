@@ -20,9 +20,9 @@ use tokio::time::Instant;
 use crate::sender::block_source::{
     ByteStream, SendSource, StoredContent, StoredSource, StreamContent,
 };
-use crate::sender::content::Content;
+use crate::sender::content::OutgoingContent;
 use crate::sender::session::{OpenStream, SendSession};
-use crate::shared::Shared;
+use crate::shared::SharedServiceState;
 use crate::{Receipt, TransferError, TransferPlan};
 
 /// Result of a transfer, with the statistics that a failed one has too.
@@ -46,7 +46,7 @@ impl SendOutcome {
 /// Sends a chunk to `addr` and waits for the acknowledgement. Must run on the executor of the
 /// service.
 pub(crate) async fn send(
-    shared: Arc<Shared>,
+    shared: Arc<SharedServiceState>,
     addr: SocketAddr,
     source: SendSource,
     mut plan: TransferPlan,
@@ -64,7 +64,7 @@ pub(crate) async fn send(
 
 /// Sends a stream to `addr`, like [`send`].
 pub(crate) async fn send_stream(
-    shared: Arc<Shared>,
+    shared: Arc<SharedServiceState>,
     addr: SocketAddr,
     bytes: ByteStream,
     plan: TransferPlan,
@@ -74,7 +74,7 @@ pub(crate) async fn send_stream(
     run(SendSession::new(shared, addr, plan, None, Instant::now()), &mut content).await.result
 }
 
-async fn run(session: SendSession, content: &mut dyn Content) -> SendOutcome {
+async fn run(session: SendSession, content: &mut dyn OutgoingContent) -> SendOutcome {
     let (outcome, stream) = session.run(content).await;
     stream.into_iter().for_each(OpenStream::finish);
     outcome

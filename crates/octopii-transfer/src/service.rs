@@ -21,9 +21,9 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-use self::source::{Opened, Source};
+use self::source::{ResolvedSource, Source};
 use crate::directory::sender::source_dir::SourceDir;
-use crate::directory::{self, TreePolicy, Trees};
+use crate::directory::{self, IncomingTrees, TreePolicy};
 use crate::receiver::policy::panicked;
 use crate::receiver::state::ReceiverState;
 use crate::receiver::{local, session};
@@ -34,7 +34,7 @@ use crate::sender::dry_run::would_send;
 use crate::sender::session::retry::Retry;
 use crate::sender::session::status_query;
 use crate::sender::{self, SendOutcome};
-use crate::shared::{OptionalDirSync, Shared, TransferOptions};
+use crate::shared::{OptionalDirSync, SharedServiceState, TransferOptions};
 use crate::tracker::{self, TransferStats, count_refusal};
 use crate::{
     Digest, FailureCode, Offer, Receipt, ReceivePolicy, ReceivedChunk, Refusal, StartError,
@@ -51,9 +51,9 @@ pub struct Transfer {
 }
 
 struct Service {
-    shared: Arc<Shared>,
+    shared: Arc<SharedServiceState>,
     receiver: Arc<ReceiverState>,
-    trees: Arc<Trees>,
+    trees: Arc<IncomingTrees>,
     phase: watch::Sender<ServicePhase>,
     accepting: AbortOnDropHandle<()>,
     _sweeping: AbortOnDropHandle<()>,
@@ -76,7 +76,7 @@ enum ServicePhase {
 }
 
 /// One result per peer.
-pub(crate) type Results<T> = Vec<Result<T, TransferError>>;
+pub(crate) type PeerResults<T> = Vec<Result<T, TransferError>>;
 
 /// Maximum number of open streams per transfer slot. Streams without an offer and queries count
 /// too.
@@ -96,7 +96,7 @@ impl Transfer {
         let tree_streams = endpoint.acceptor(StreamKind::Tree)?;
         let executor = endpoint.executor().clone();
         endpoint.monitor().declare_limits(&tracker::LIMITS);
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(SharedServiceState {
             endpoint: endpoint.clone(),
             executor: executor.clone(),
             vfs: Arc::new(OptionalDirSync(vfs)),
@@ -120,7 +120,7 @@ impl Transfer {
             });
         }
         let receiver = Arc::new(ReceiverState::new(&shared));
-        let trees = Arc::new(Trees::new(&receiver));
+        let trees = Arc::new(IncomingTrees::new(&receiver));
         let phase = watch::Sender::new(ServicePhase::Serving);
         let streams =
             accept_streams(Arc::clone(&trees), phase.clone(), chunk_streams, tree_streams);
@@ -214,35 +214,37 @@ impl Transfer {
         source: Source,
         peers: Vec<SocketAddr>,
         plan: TransferPlan,
-    ) -> BoxFuture<'_, Results<Receipt>> {
+    ) -> BoxFuture<'_, PeerResults<Receipt>> {
         Box::pin(async move {
             let shared = self.shared();
             let invalid = TransferError::InvalidOptions;
             let opened =
                 source.open(&shared, plan.only_directory || plan.dry_run, plan.copy_links).await;
             let error = match (opened, &peers[..]) {
-                (Ok(Opened::Chunk(chunk)), &[addr]) if plan.quorum.is_none() && !plan.archive => {
+                (Ok(ResolvedSource::Chunk(chunk)), &[addr])
+                    if plan.quorum.is_none() && !plan.archive =>
+                {
                     let sending = async move {
                         Box::pin(sender::send(shared, addr, chunk, plan)).await.result
                     };
                     return vec![self.run(Box::pin(sending)).await];
                 }
-                (Ok(Opened::Chunk(chunk)), _) => {
+                (Ok(ResolvedSource::Chunk(chunk)), _) => {
                     let outcomes = self.distribute(chunk, peers, plan).await;
                     return outcomes.into_iter().map(|outcome| outcome.result).collect();
                 }
-                (Ok(Opened::Stream(bytes)), &[addr]) => {
+                (Ok(ResolvedSource::Stream(bytes)), &[addr]) => {
                     return vec![self.run(sender::send_stream(shared, addr, bytes, plan)).await];
                 }
-                (Ok(Opened::Directory(dir)), _) if plan.quorum.is_none() => {
+                (Ok(ResolvedSource::Directory(dir)), _) if plan.quorum.is_none() => {
                     let peers = peers.into_iter().map(|addr| (addr, plan.clone())).collect();
                     let reports = self.send_directory(dir, peers).await;
                     return reports.into_iter().map(|report| report.map(Receipt::from)).collect();
                 }
-                (Ok(Opened::Directory(_)), _) => {
+                (Ok(ResolvedSource::Directory(_)), _) => {
                     invalid("a directory cannot be sent with a quorum: wait for all peers instead")
                 }
-                (Ok(Opened::Stream(_)), _) => invalid(
+                (Ok(ResolvedSource::Stream(_)), _) => invalid(
                     "a stream can be read only once: send it to one peer, or save it to a file \
                      first",
                 ),
@@ -261,11 +263,11 @@ impl Transfer {
         source: Source,
         peers: Vec<SocketAddr>,
         plan: TransferPlan,
-    ) -> BoxFuture<'_, Results<bool>> {
+    ) -> BoxFuture<'_, PeerResults<bool>> {
         Box::pin(async move {
             let error =
                 match source.open(&self.shared(), plan.only_directory, plan.copy_links).await {
-                    Ok(Opened::Chunk(chunk)) => {
+                    Ok(ResolvedSource::Chunk(chunk)) => {
                         let ask = |addr| {
                             self.run(would_send(self.shared(), addr, chunk.clone(), plan.clone()))
                         };
@@ -311,7 +313,7 @@ impl Transfer {
         &self,
         dir: SourceDir,
         peers: Vec<(SocketAddr, TransferPlan)>,
-    ) -> Results<TreeReport> {
+    ) -> PeerResults<TreeReport> {
         let count = peers.len();
         let sending = Box::pin(directory::send_to_all(self.shared(), dir, peers));
         self.executor()
@@ -436,7 +438,7 @@ impl Transfer {
         self.executor().clone().run(draining).await.unwrap_or(());
     }
 
-    pub(crate) fn shared(&self) -> Arc<Shared> {
+    pub(crate) fn shared(&self) -> Arc<SharedServiceState> {
         Arc::clone(&self.service.shared)
     }
 
@@ -474,7 +476,7 @@ fn stop_accepting(phases: &watch::Sender<ServicePhase>) {
 
 /// Serves each incoming stream in its own task. Dropping the future ends these tasks.
 async fn accept_streams(
-    trees: Arc<Trees>,
+    trees: Arc<IncomingTrees>,
     phases: watch::Sender<ServicePhase>,
     mut chunk_streams: Acceptor,
     mut tree_streams: Acceptor,

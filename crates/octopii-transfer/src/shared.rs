@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use crate::protocol::abort::AbortFlag;
 use crate::recent_addresses::RecentAddresses;
 use crate::reconnect::Reconnect;
-use crate::tracker::Tracker;
+use crate::tracker::TransferTracker;
 
 /// Options of [`Transfer::start`](crate::Transfer::start).
 #[derive(Debug, Clone)]
@@ -99,12 +99,12 @@ impl Default for TransferOptions {
 pub(crate) const SEARCH_MEMORY: usize = 512;
 
 /// State that all transfers of a service share, in both directions.
-pub(crate) struct Shared {
+pub(crate) struct SharedServiceState {
     pub(crate) endpoint: Endpoint,
     pub(crate) executor: Executor,
     pub(crate) vfs: Arc<dyn Vfs>,
     pub(crate) options: TransferOptions,
-    pub(crate) tracker: Tracker,
+    pub(crate) tracker: TransferTracker,
     /// Relays that have not answered a dial.
     pub(crate) silent_relays: RecentAddresses<()>,
     /// Peers that could not relay a chunk to each other, or only slowly, with its size.
@@ -118,7 +118,7 @@ pub(crate) struct Shared {
     pub(crate) reconnect: OnceLock<Arc<dyn Reconnect>>,
 }
 
-impl Shared {
+impl SharedServiceState {
     /// Connects to `addr`, and first restores a broken carrier. With a node id, the peer must have
     /// this id.
     pub(crate) async fn connect(
@@ -159,9 +159,9 @@ impl Shared {
     }
 }
 
-impl fmt::Debug for Shared {
+impl fmt::Debug for SharedServiceState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Shared").field("options", &self.options).finish_non_exhaustive()
+        f.debug_struct("SharedServiceState").field("options", &self.options).finish_non_exhaustive()
     }
 }
 

@@ -82,18 +82,18 @@ pub(crate) fn count_refusal(monitor: &Monitor, refusal: &Refusal) {
 
 /// The transfers of a service.
 #[derive(Debug, Default)]
-pub(crate) struct Tracker(Arc<Mutex<State>>);
+pub(crate) struct TransferTracker(Arc<Mutex<TrackerState>>);
 
 #[derive(Debug, Default)]
-struct State {
-    running: BTreeMap<u64, Entry>,
+struct TrackerState {
+    running: BTreeMap<u64, TrackerEntry>,
     last_number: u64,
     /// Indexed by `is_incoming`.
     totals: [TransferTotals; 2],
 }
 
 #[derive(Debug)]
-struct Entry {
+struct TrackerEntry {
     transfer: RunningTransfer,
     begun: Instant,
     directory_id: Option<TransferId>,
@@ -102,7 +102,7 @@ struct Entry {
 }
 
 /// A transfer that begins.
-pub(crate) struct Subject<'a> {
+pub(crate) struct TransferDescription<'a> {
     pub(crate) is_incoming: bool,
     pub(crate) peer: SocketAddr,
     pub(crate) purpose: &'a str,
@@ -111,45 +111,49 @@ pub(crate) struct Subject<'a> {
 
 /// A running transfer. If it is dropped before [`end`](Self::end), it counts as failed.
 #[derive(Debug)]
-pub(crate) struct Tracked {
-    state: Arc<Mutex<State>>,
+pub(crate) struct TrackedTransfer {
+    state: Arc<Mutex<TrackerState>>,
     number: u64,
 }
 
-impl Tracker {
+impl TransferTracker {
     /// Begins a chunk. The meta of a chunk that belongs to a directory starts with the id of that
     /// directory. Such a chunk adds its bytes to the directory, and is no transfer of its own.
     pub(crate) fn begin_chunk(
         &self,
-        subject: &Subject<'_>,
+        description: &TransferDescription<'_>,
         size: Option<u64>,
         meta: &[u8],
-    ) -> Tracked {
+    ) -> TrackedTransfer {
         let parent = meta.first_chunk().and_then(|id| {
             let id = Some(TransferId(u128::from_le_bytes(*id)));
             let state = self.0.lock();
             let mut directories = state.running.values().filter(|entry| entry.directory_id == id);
             // The caller can choose one id for several peers.
-            let parent = directories.find(|Entry { transfer, .. }| {
-                transfer.is_incoming == subject.is_incoming
-                    && (subject.is_incoming || transfer.peer == subject.peer)
+            let parent = directories.find(|TrackerEntry { transfer, .. }| {
+                transfer.is_incoming == description.is_incoming
+                    && (description.is_incoming || transfer.peer == description.peer)
             });
             parent.map(|parent| parent.transfer.number)
         });
-        self.begin(subject, size, None, parent)
+        self.begin(description, size, None, parent)
     }
 
-    pub(crate) fn begin_directory(&self, subject: &Subject<'_>, id: TransferId) -> Tracked {
-        self.begin(subject, None, Some(id), None)
+    pub(crate) fn begin_directory(
+        &self,
+        description: &TransferDescription<'_>,
+        id: TransferId,
+    ) -> TrackedTransfer {
+        self.begin(description, None, Some(id), None)
     }
 
     fn begin(
         &self,
-        &Subject { is_incoming, peer, purpose, name }: &Subject<'_>,
+        &TransferDescription { is_incoming, peer, purpose, name }: &TransferDescription<'_>,
         total: Option<u64>,
         directory_id: Option<TransferId>,
         parent: Option<u64>,
-    ) -> Tracked {
+    ) -> TrackedTransfer {
         let purpose = purpose.to_owned();
         let name = name.map(crate::display_path);
         let mut state = self.0.lock();
@@ -171,8 +175,8 @@ impl Tracker {
         };
         state
             .running
-            .insert(number, Entry { transfer, begun: Instant::now(), directory_id, parent });
-        Tracked { state: Arc::clone(&self.0), number }
+            .insert(number, TrackerEntry { transfer, begun: Instant::now(), directory_id, parent });
+        TrackedTransfer { state: Arc::clone(&self.0), number }
     }
 
     pub(crate) fn is_receiving(&self) -> bool {
@@ -182,7 +186,7 @@ impl Tracker {
     pub(crate) fn stats(&self, now: Instant) -> TransferStats {
         let state = self.0.lock();
         let running = state.running.values().filter(|entry| entry.parent.is_none()).map(
-            |Entry { transfer, begun, .. }| {
+            |TrackerEntry { transfer, begun, .. }| {
                 let bytes = transfer.bytes.min(transfer.total.unwrap_or(u64::MAX));
                 RunningTransfer { bytes, elapsed: now.duration_since(*begun), ..transfer.clone() }
             },
@@ -192,12 +196,13 @@ impl Tracker {
     }
 }
 
-impl Tracked {
+impl TrackedTransfer {
     /// Records the position, unless an earlier one was higher. The receiver had the first `resumed`
     /// bytes before.
     pub(crate) fn advance(&self, position: u64, resumed: u64) {
         let state = &mut *self.state.lock();
-        let Some(Entry { transfer, parent, .. }) = state.running.get_mut(&self.number) else {
+        let Some(TrackerEntry { transfer, parent, .. }) = state.running.get_mut(&self.number)
+        else {
             return;
         };
         let step = position.saturating_sub(transfer.bytes);
@@ -205,7 +210,7 @@ impl Tracked {
         let totals = &mut state.totals[usize::from(transfer.is_incoming)];
         totals.bytes = totals.bytes.saturating_add(step.min(position.saturating_sub(resumed)));
         transfer.bytes += step;
-        if let Some(Entry { transfer, .. }) =
+        if let Some(TrackerEntry { transfer, .. }) =
             parent.and_then(|parent| state.running.get_mut(&parent))
         {
             transfer.bytes = transfer.bytes.saturating_add(step);
@@ -221,7 +226,9 @@ impl Tracked {
     /// Counts the result. Later calls have no effect.
     pub(crate) fn end(&self, is_completed: bool) {
         let mut state = self.state.lock();
-        if let Some(Entry { transfer, parent: None, .. }) = state.running.remove(&self.number) {
+        if let Some(TrackerEntry { transfer, parent: None, .. }) =
+            state.running.remove(&self.number)
+        {
             let totals = &mut state.totals[usize::from(transfer.is_incoming)];
             *if is_completed { &mut totals.completed } else { &mut totals.failed } += 1;
         }
@@ -233,7 +240,7 @@ impl Tracked {
     }
 }
 
-impl Drop for Tracked {
+impl Drop for TrackedTransfer {
     fn drop(&mut self) {
         self.end(false);
     }
@@ -243,8 +250,8 @@ impl Drop for Tracked {
 mod tests {
     use super::*;
 
-    fn outgoing() -> Subject<'static> {
-        Subject {
+    fn outgoing() -> TransferDescription<'static> {
+        TransferDescription {
             is_incoming: false,
             peer: ([127, 0, 0, 1], 1).into(),
             purpose: "inbox",
@@ -254,7 +261,7 @@ mod tests {
 
     #[test]
     fn resumed_and_repeated_bytes_do_not_count() {
-        let tracker = Tracker::default();
+        let tracker = TransferTracker::default();
         let chunk = tracker.begin_chunk(&outgoing(), Some(100), b"");
         [40, 70, 50, 80].into_iter().for_each(|position| chunk.advance(position, 40));
         let stats = tracker.stats(Instant::now());
@@ -266,7 +273,7 @@ mod tests {
 
     #[test]
     fn a_directory_advances_with_its_large_files() {
-        let tracker = Tracker::default();
+        let tracker = TransferTracker::default();
         let directory = tracker.begin_directory(&outgoing(), TransferId(7));
         directory.advance(10, 0);
         let large = tracker.begin_chunk(&outgoing(), Some(100), &7u128.to_le_bytes());

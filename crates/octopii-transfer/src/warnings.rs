@@ -24,9 +24,9 @@ pub(crate) const MAX_ADVICE: usize = 3;
 /// Warnings of one transfer. Entries with the same cause share one warning.
 #[derive(Debug, Default)]
 pub(crate) struct Warnings {
-    causes: Mutex<BTreeMap<String, Affected>>,
+    causes: Mutex<BTreeMap<String, AffectedEntries>>,
     /// The entries that have a warning of their own, with its cause.
-    named: Mutex<Vec<(String, Affected)>>,
+    named: Mutex<Vec<(String, AffectedEntries)>>,
     /// Whether the log has a line about a wider mode, and one about a lost ACL.
     has_widened: AtomicBool,
     has_lost_acl: AtomicBool,
@@ -35,7 +35,7 @@ pub(crate) struct Warnings {
 }
 
 #[derive(Debug)]
-struct Affected {
+struct AffectedEntries {
     /// Path of the first entry, below the base.
     first: PathBuf,
     others: u64,
@@ -55,9 +55,12 @@ impl Warnings {
         };
         match causes.get_mut(cause) {
             Some(affected) => affected.others += u64::from(affected.first != path),
-            None => drop(
-                causes.insert(cause.to_owned(), Affected { first: path.to_owned(), others: 0 }),
-            ),
+            None => {
+                drop(causes.insert(
+                    cause.to_owned(),
+                    AffectedEntries { first: path.to_owned(), others: 0 },
+                ));
+            }
         }
     }
 
@@ -67,7 +70,7 @@ impl Warnings {
         if named.len() == MAX_NAMED {
             self.add(path, cause);
         } else if !named.iter().any(|(_, affected)| affected.first == path) {
-            named.push((cause.to_owned(), Affected { first: path.to_owned(), others: 0 }));
+            named.push((cause.to_owned(), AffectedEntries { first: path.to_owned(), others: 0 }));
         }
     }
 
@@ -156,7 +159,7 @@ impl Warnings {
 
     /// Returns the warnings for the report, with paths inside the directory `root`.
     pub(crate) fn take(&self, root: &Path) -> Vec<FailedEntry> {
-        let warning = |(cause, Affected { first, others }): (String, Affected)| {
+        let warning = |(cause, AffectedEntries { first, others }): (String, AffectedEntries)| {
             let message = if others == 0 {
                 cause
             } else {

@@ -8,7 +8,7 @@ use tokio::io::AsyncRead;
 
 use crate::directory::sender::source_dir::SourceDir;
 use crate::sender::block_source::SendSource;
-use crate::service::Results;
+use crate::service::PeerResults;
 use crate::service::source::is_directory;
 use crate::{
     ChunkSource, Distribution, Receipt, SendOptions, SharedDir, Source, Transfer, TransferError,
@@ -180,7 +180,7 @@ impl Transfer {
         &self,
         path: PathBuf,
         peers: Vec<(SocketAddr, TreeRequest)>,
-    ) -> BoxFuture<'_, Results<TreeReport>> {
+    ) -> BoxFuture<'_, PeerResults<TreeReport>> {
         Box::pin(async move {
             let shared = self.shared();
             let opening = self.run(async move {
@@ -209,6 +209,6 @@ impl Transfer {
     }
 }
 
-fn only<T>(mut results: Results<T>) -> Result<T, TransferError> {
+fn only<T>(mut results: PeerResults<T>) -> Result<T, TransferError> {
     results.pop().unwrap_or(Err(TransferError::ShuttingDown))
 }

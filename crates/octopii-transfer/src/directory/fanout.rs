@@ -12,10 +12,10 @@ use std::sync::Arc;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use self::group::Group;
+use self::group::PeerGroup;
 use super::sender::send;
 use super::sender::source_dir::SourceDir;
-use crate::shared::Shared;
+use crate::shared::SharedServiceState;
 use crate::{Receipt, TransferError, TransferId, TransferPlan, TreeReport};
 
 pub use self::plan::MIN_CHUNK as WORTH_A_CHUNK;
@@ -27,14 +27,14 @@ const AT_ONCE: usize = 32;
 /// Sends a directory to all peers, with a separate plan for each. Returns one result per peer,
 /// in the same order.
 pub(crate) async fn send_to_all(
-    shared: Arc<Shared>,
+    shared: Arc<SharedServiceState>,
     dir: SourceDir,
     peers: Vec<(SocketAddr, TransferPlan)>,
 ) -> Vec<Result<TreeReport, TransferError>> {
     let dir = Arc::new(dir);
     // A chain sends the same offer to all receivers, and the offer contains the id of the transfer.
     let id = TransferId::random();
-    let mut group = Group::new(Arc::clone(&shared), id);
+    let mut group = PeerGroup::new(Arc::clone(&shared), id);
     let places = Arc::new(Semaphore::new(AT_ONCE));
     let mut tasks = JoinSet::new();
     let mut results: Vec<_> = peers.iter().map(|_| Err(TransferError::ShuttingDown)).collect();

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::protocol::{self, Entry, Format, Header, Packed, Tag};
+use super::protocol::{self, ManifestEntry, PackedFile, PageFormat, Tag, TreeHeader};
 use crate::protocol::framing::HEADER_LEN;
 
 /// Decodes one message including its header.
@@ -10,12 +10,12 @@ use crate::protocol::framing::HEADER_LEN;
 /// Panics if a decoded value exceeds a limit, or if encoding it again gives another result.
 pub fn decode_tree_message(bytes: &[u8], checksum: bool) {
     // The record of an owner has no header.
-    if let Ok(owner) = super::receiver::place::owner::Owner::decode(bytes) {
-        let again = super::receiver::place::owner::Owner::decode(&owner.encode());
+    if let Ok(owner) = super::receiver::place::owner::OwnerRecord::decode(bytes) {
+        let again = super::receiver::place::owner::OwnerRecord::decode(&owner.encode());
         assert_eq!(again.map(|again| again.encode()), Ok(owner.encode()));
     }
     let Some((header, body)) = bytes.split_first_chunk::<HEADER_LEN>() else { return };
-    let Ok(Header { tag, len }) = Header::decode(*header) else { return };
+    let Ok(TreeHeader { tag, len }) = TreeHeader::decode(*header) else { return };
     let Some(body) = body.get(..len) else { return };
     let message = &bytes[..HEADER_LEN + len];
     match tag {
@@ -30,8 +30,11 @@ pub fn decode_tree_message(bytes: &[u8], checksum: bool) {
             }
         }
         Tag::Page | Tag::ExtendedPage => {
-            let format =
-                if tag == Tag::Page { Format::Plain { checksum } } else { Format::Extended };
+            let format = if tag == Tag::Page {
+                PageFormat::Plain { checksum }
+            } else {
+                PageFormat::Extended
+            };
             if let Ok(entries) = protocol::decode_page(body, format) {
                 let mut encoded = Vec::new();
                 entries.iter().for_each(|entry| protocol::put_entry(&mut encoded, entry, format));
@@ -53,7 +56,7 @@ pub fn decode_tree_message(bytes: &[u8], checksum: bool) {
             let body = Bytes::copy_from_slice(body);
             if let Ok(packed) = protocol::decode_pack(&body) {
                 let mut again = protocol::begin_pack();
-                for Packed { entry, content } in &packed {
+                for PackedFile { entry, content } in &packed {
                     let content = content.as_ref().map(|(digest, bytes)| (*digest, &bytes[..]));
                     protocol::put_packed(&mut again, *entry, content);
                 }
@@ -78,8 +81,8 @@ pub fn decode_tree_message(bytes: &[u8], checksum: bool) {
             }
         }
         Tag::Done => {
-            if let Ok((tally, manifest)) = protocol::decode_done(body) {
-                assert_eq!(&protocol::done(&tally, manifest)[..], message);
+            if let Ok((counts, manifest)) = protocol::decode_done(body) {
+                assert_eq!(&protocol::done(&counts, manifest)[..], message);
             }
         }
         Tag::Refuse | Tag::Fail => {
@@ -174,16 +177,16 @@ pub fn decode_tree_message(bytes: &[u8], checksum: bool) {
 
 /// Checks that a valid name is a single path component, and that names are displayed without
 /// control characters.
-fn check_names(entry: &Entry) {
+fn check_names(entry: &ManifestEntry) {
     use std::os::unix::ffi::OsStrExt;
-    let (Entry::File { name, .. }
-    | Entry::Directory { name, .. }
-    | Entry::Begin { name, .. }
-    | Entry::Kept { name }
-    | Entry::Link { name, .. }
-    | Entry::HardLink { name, .. }
-    | Entry::Special { name, .. }
-    | Entry::LeftOut { name, .. }) = entry
+    let (ManifestEntry::File { name, .. }
+    | ManifestEntry::Directory { name, .. }
+    | ManifestEntry::Begin { name, .. }
+    | ManifestEntry::Kept { name }
+    | ManifestEntry::Link { name, .. }
+    | ManifestEntry::HardLink { name, .. }
+    | ManifestEntry::Special { name, .. }
+    | ManifestEntry::LeftOut { name, .. }) = entry
     else {
         return;
     };
@@ -196,7 +199,7 @@ fn check_names(entry: &Entry) {
         );
         assert!(components.next().is_none());
     }
-    let Entry::Link { target, .. } = entry else { return };
+    let ManifestEntry::Link { target, .. } = entry else { return };
     let targets = [target.clone(), super::path::direct_target(target)];
     for target in targets.iter().filter(|target| super::path::stays_inside(target, 3)) {
         assert!(!target.starts_with(b"/"));

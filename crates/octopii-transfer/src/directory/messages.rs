@@ -9,8 +9,8 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::protocol::{self, Header, Open, Tag};
-use crate::protocol::blocks::buffer_pool::Buffers;
+use super::protocol::{self, OpenMessage, Tag, TreeHeader};
+use crate::protocol::blocks::buffer_pool::BufferPool;
 use crate::protocol::framing::HEADER_LEN;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::{FailureCode, TransferError};
@@ -23,13 +23,13 @@ const BODY_STEP: usize = 256 << 10;
 
 /// A received message.
 #[derive(Debug)]
-pub(crate) struct Message {
+pub(crate) struct TreeMessage {
     pub(crate) tag: Tag,
     pub(crate) body: Bytes,
 }
 
 /// Reads the version and the open message. Not cancel-safe.
-pub(crate) async fn read_opening(recv: &mut RecvStream) -> Result<Open, TransferError> {
+pub(crate) async fn read_opening(recv: &mut RecvStream) -> Result<OpenMessage, TransferError> {
     let mut version = [0];
     recv.read_exact(&mut version).await?;
     if version[0] != protocol::VERSION {
@@ -39,7 +39,7 @@ pub(crate) async fn read_opening(recv: &mut RecvStream) -> Result<Open, Transfer
         );
         return Err(TransferError::unacceptable(FailureCode::UnsupportedVersion, message));
     }
-    let Message { tag, body } = read_message(recv).await?;
+    let TreeMessage { tag, body } = read_message(recv).await?;
     match tag {
         Tag::Open => Ok(protocol::decode_open(&body)?),
         _ => Err(TransferError::Protocol(
@@ -49,49 +49,49 @@ pub(crate) async fn read_opening(recv: &mut RecvStream) -> Result<Open, Transfer
 }
 
 /// Reads one message. Checks its length against the limit of its tag. Not cancel-safe.
-pub(crate) async fn read_message(recv: &mut RecvStream) -> Result<Message, TransferError> {
+pub(crate) async fn read_message(recv: &mut RecvStream) -> Result<TreeMessage, TransferError> {
     read_recording_activity(recv, &Arc::default(), &TransferActivity::default()).await
 }
 
 async fn read_recording_activity(
     recv: &mut RecvStream,
-    buffers: &Arc<Buffers>,
-    pulse: &TransferActivity,
-) -> Result<Message, TransferError> {
+    buffers: &Arc<BufferPool>,
+    activity: &TransferActivity,
+) -> Result<TreeMessage, TransferError> {
     let mut header = [0; HEADER_LEN];
     recv.read_exact(&mut header).await?;
-    let Header { tag, len } = Header::decode(header)?;
+    let TreeHeader { tag, len } = TreeHeader::decode(header)?;
     let mut buffer = buffers.take(0);
     let body = buffer.as_mut_vec();
     while let missing @ 1.. = len - body.len() {
         body.reserve(missing.min(BODY_STEP));
         recv.read_into(&mut body.limit(missing)).await?;
         if tag != Tag::Alive {
-            pulse.advance();
+            activity.advance();
         }
     }
     match tag {
-        Tag::Alive => pulse.alive(protocol::decode_alive(body)?),
-        _ => pulse.advance(),
+        Tag::Alive => activity.alive(protocol::decode_alive(body)?),
+        _ => activity.advance(),
     }
-    Ok(Message { tag, body: buffer.freeze() })
+    Ok(TreeMessage { tag, body: buffer.freeze() })
 }
 
 /// Reads messages until an error occurs, and returns it. Also ends if the receiver of `messages` is
 /// dropped.
 pub(crate) async fn read_messages(
     recv: &mut RecvStream,
-    messages: mpsc::Sender<Message>,
-    pulse: &TransferActivity,
+    messages: mpsc::Sender<TreeMessage>,
+    activity: &TransferActivity,
 ) -> TransferError {
     let buffers = Arc::default();
     loop {
-        match read_recording_activity(recv, &buffers, pulse).await {
+        match read_recording_activity(recv, &buffers, activity).await {
             Ok(message) if message.tag == Tag::Alive => {}
             Ok(message) => {
                 // The message waits for this side's disk. The other side must not count as stalled
                 // meanwhile.
-                let waiting = pulse.pause_reading();
+                let waiting = activity.pause_reading();
                 let sent = messages.send(message).await;
                 drop(waiting);
                 if sent.is_err() {
@@ -112,14 +112,14 @@ pub(crate) async fn read_messages(
 pub(crate) async fn write_messages(
     mut send: SendStream,
     mut queue: mpsc::Receiver<Bytes>,
-    pulse: Arc<TransferActivity>,
+    activity: Arc<TransferActivity>,
 ) -> Result<(), StreamError> {
     let mut since = 0;
     loop {
         match timeout(ALIVE, queue.recv()).await {
             Ok(Some(message)) => send.write_chunk(message).await?,
             Ok(None) => return finish(&mut send).await,
-            Err(_) => send.write_chunk(protocol::alive(pulse.has_worked(&mut since))).await?,
+            Err(_) => send.write_chunk(protocol::alive(activity.has_worked(&mut since))).await?,
         }
     }
 }

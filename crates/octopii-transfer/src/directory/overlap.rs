@@ -16,7 +16,7 @@ use std::sync::LazyLock;
 
 use octopii_vfs::{Attributes, RealVfs, Vfs, VfsDir, read_file};
 
-use super::protocol::{Greeting, MAX_MARKS, Mark, Origin, directory_mark};
+use super::protocol::{GreetingMessage, MAX_MARKS, OriginHash, TreeOrigin, directory_mark};
 use crate::{Digest, Exclude, FailureCode, TransferError, TransferPlan, display_path};
 
 /// Mark of a directory that cannot be opened. It matches no other one.
@@ -27,7 +27,7 @@ const IN_DESTINATION: &str =
 
 /// What the sender knows about the destination, to leave it out of its own copy.
 #[derive(Debug)]
-pub(crate) enum OwnCopy {
+pub(crate) enum NestedDestination {
     /// Its mark takes a round trip. Only a directory with this name is worth the wait.
     Named(Vec<u8>),
     Marked(u64),
@@ -35,19 +35,19 @@ pub(crate) enum OwnCopy {
 
 /// What the receiver knows about the place of the source.
 #[derive(Debug, Default)]
-pub(crate) struct Overlap {
+pub(crate) struct SourceOverlap {
     source: Option<u64>,
     /// The source in the origin of a sender that states no marks. It repeats on cloned machines.
-    origin: Option<Mark>,
+    origin: Option<OriginHash>,
     /// Path of the destination below the source, if it is there.
     inside: Option<PathBuf>,
     /// Mark of a directory that the sender must not list.
     pub(crate) destination: u64,
 }
 
-impl Overlap {
+impl SourceOverlap {
     /// Returns what is known without a greeting.
-    pub(crate) fn of_origin(origin: Option<Origin>) -> Self {
+    pub(crate) fn of_origin(origin: Option<TreeOrigin>) -> Self {
         Self { origin: origin.map(|origin| origin.directory), ..Self::default() }
     }
 
@@ -55,7 +55,7 @@ impl Overlap {
     pub(crate) fn check(
         vfs: &dyn Vfs,
         path: &Path,
-        place: &Greeting,
+        place: &GreetingMessage,
     ) -> Result<Self, TransferError> {
         let own = marks(vfs, path);
         let source = place.marks.first().copied().filter(|it| *it != UNKNOWN);
@@ -85,7 +85,7 @@ impl Overlap {
 
     /// Like [`check`](Self::check), for a receiver that allows every overlap. It still never
     /// removes the source.
-    pub(crate) fn allowed(vfs: &dyn Vfs, path: &Path, place: &Greeting) -> Self {
+    pub(crate) fn allowed(vfs: &dyn Vfs, path: &Path, place: &GreetingMessage) -> Self {
         let own = marks(vfs, path);
         let source = place.marks.first().copied().filter(|it| *it != UNKNOWN);
         let above = path.ancestors().zip(&own).find(|(_, it)| Some(**it) == source);
@@ -121,7 +121,7 @@ pub(crate) fn greet(
     source: &Path,
     name: &Path,
     plan: &TransferPlan,
-) -> (Greeting, Option<TransferError>) {
+) -> (GreetingMessage, Option<TransferError>) {
     let others = plan.all_sources.iter();
     let above = others.clone().flat_map(|(path, _)| path.ancestors()).chain(source.ancestors());
     let namesakes: BTreeSet<_> =
@@ -145,8 +145,13 @@ pub(crate) fn greet(
         if plan.delete { whole.take(MAX_MARKS - marks.len()).collect() } else { Vec::new() };
     let sends_digests = plan.exclude.protected().is_ok();
     let reports_corrections = plan.on_corrected.is_some();
-    let greeting =
-        Greeting { reports_corrections, sends_digests, can_omit_digests: true, marks, whole };
+    let greeting = GreetingMessage {
+        reports_corrections,
+        sends_digests,
+        can_omit_digests: true,
+        marks,
+        whole,
+    };
     (greeting, if_earlier)
 }
 

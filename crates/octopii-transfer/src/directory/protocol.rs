@@ -19,30 +19,30 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 
-pub(crate) use self::entry::{Entry, Format, MAX_TARGET, encode_special, put_entry};
 use self::entry::{MAX_ENTRY, MAX_EXTENDED_ENTRY, MAX_FIRST_PATH};
-pub(crate) use self::origin::{Mark, Origin, directory_mark, origin_mark};
+pub(crate) use self::entry::{MAX_TARGET, ManifestEntry, PageFormat, encode_special, put_entry};
+pub(crate) use self::origin::{OriginHash, TreeOrigin, directory_mark, origin_mark};
 use self::pack::WHOLE_LEN;
 pub(crate) use self::pack::{
-    MAX_PACK, OMITTED_DIGEST, Packed, begin_pack, compressed_pack, decode_compressed, decode_pack,
-    finish_pack, put_packed,
+    MAX_PACK, OMITTED_DIGEST, PackedFile, begin_pack, compressed_pack, decode_compressed,
+    decode_pack, finish_pack, put_packed,
 };
 pub(crate) use self::proof::{
-    Greeting, MAX_MARKS, Welcome, absent, decode_absent, decode_greeting, decode_unlisted,
-    decode_welcome, greeting, unlisted, welcome,
+    GreetingMessage, MAX_MARKS, WelcomeMessage, absent, decode_absent, decode_greeting,
+    decode_unlisted, decode_welcome, greeting, unlisted, welcome,
 };
 use self::removed::MAX_REMOVED;
 pub(crate) use self::removed::{decode_removed, decode_warning, removed, warning};
 use self::unpack::UNPACK_FIXED;
-pub(crate) use self::unpack::{Unpack, decode_unpack, unpack};
+pub(crate) use self::unpack::{UnpackMessage, decode_unpack, unpack};
 use self::version::MAX_SAVED;
-pub(crate) use self::version::{NewVersion, Saved, decode_new_version, new_version};
+pub(crate) use self::version::{NewFileVersion, SavedVersion, decode_new_version, new_version};
 use super::path::MAX_NAME;
-use super::report::Tally;
+use super::report::OutcomeCounts;
 use crate::plan::{MAX_LINK_DEST, MAX_LINK_DESTS};
 pub(crate) use crate::protocol::decode_refusal;
 use crate::protocol::framing::{
-    self, Field, MAX_MESSAGE, Malformed, Reader, cut, decode, fields, flags, messages, put,
+    self, BodyReader, MAX_MESSAGE, Malformed, WireField, cut, decode, fields, flags, messages, put,
 };
 pub(crate) use crate::warnings::MAX_WARNINGS;
 use crate::{Digest, EntryError, Exclude, FailureReason, Refusal, TransferId};
@@ -92,7 +92,7 @@ const FLAG_DIRECTORIES_LAST: u8 = 2;
 messages! {
     /// Types of messages.
     Tag {
-        Open = 1: OPEN_FIXED..=OPEN_FIXED + MAX_PURPOSE + MAX_NAME + MAX_META + 8 + Origin::LEN + MAX_OPTIONS,
+        Open = 1: OPEN_FIXED..=OPEN_FIXED + MAX_PURPOSE + MAX_NAME + MAX_META + 8 + TreeOrigin::LEN + MAX_OPTIONS,
         Ready = 2: 2..=2 + MAX_NAME,
         Refuse = 3: 4..=4 + MAX_MESSAGE,
         Page = 4: 3..=2 + PAGE_BYTES + MAX_ENTRY,
@@ -121,18 +121,18 @@ messages! {
 }
 
 /// Header of a message.
-pub(crate) type Header = framing::Header<Tag>;
+pub(crate) type TreeHeader = framing::MessageHeader<Tag>;
 
 /// First message of the sender.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Open {
+pub(crate) struct OpenMessage {
     pub(crate) id: TransferId,
     /// Identifies the source. By default, a sender can update only directories from the same
     /// source.
     pub(crate) source: [u8; 32],
     /// Receivers of version 0.1.0 refuse its flag. With it, both sides know warnings, growth and
     /// deep directories.
-    pub(crate) origin: Option<Origin>,
+    pub(crate) origin: Option<TreeOrigin>,
     /// Whether file entries contain digests.
     pub(crate) checksum: bool,
     /// Whether the receiver removes everything that the manifest does not contain.
@@ -154,16 +154,20 @@ pub(crate) struct Open {
     pub(crate) link_dest: Vec<PathBuf>,
 }
 
-impl Open {
+impl OpenMessage {
     /// Returns the encoding of the entries.
-    pub(crate) fn format(&self) -> Format {
-        if self.is_extended { Format::Extended } else { Format::Plain { checksum: self.checksum } }
+    pub(crate) fn format(&self) -> PageFormat {
+        if self.is_extended {
+            PageFormat::Extended
+        } else {
+            PageFormat::Plain { checksum: self.checksum }
+        }
     }
 }
 
 /// First message of the receiver, if it accepts the directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Ready {
+pub(crate) struct ReadyMessage {
     /// Whether the sender can compress packs.
     pub(crate) decompresses: bool,
     /// Whether the receiver wants the manifest in the order of rsync.
@@ -174,7 +178,7 @@ pub(crate) struct Ready {
 
 /// Decision of the receiver about an entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum EntryVerdict {
     /// Nothing more follows. Used for the start of a directory, and for an entry that the rules of
     /// rsync leave out.
     Noted,
@@ -202,13 +206,13 @@ fn message(tag: Tag, body: impl FnOnce(&mut Vec<u8>)) -> Bytes {
     framing::message(tag, body).into()
 }
 
-fn encode(tag: Tag, fields: &[&dyn Field]) -> Bytes {
+fn encode(tag: Tag, fields: &[&dyn WireField]) -> Bytes {
     framing::encode(tag, fields).into()
 }
 
 /// Encodes the version and the open message. The caller checks the lengths of purpose, name and
 /// meta.
-pub(crate) fn opening(open: &Open) -> Bytes {
+pub(crate) fn opening(open: &OpenMessage) -> Bytes {
     let flags = flags(&[
         (open.checksum, FLAG_CHECKSUM),
         (open.delete, FLAG_DELETE),
@@ -220,7 +224,7 @@ pub(crate) fn opening(open: &Open) -> Bytes {
         (!open.link_dest.is_empty(), FLAG_OPTIONS),
     ]);
     let opening = message(Tag::Open, |out| {
-        let Open { id, source, purpose, name, meta, .. } = open;
+        let OpenMessage { id, source, purpose, name, meta, .. } = open;
         put(
             out,
             &[
@@ -242,7 +246,9 @@ pub(crate) fn opening(open: &Open) -> Bytes {
     [&[VERSION][..], &opening].concat().into()
 }
 
-pub(crate) fn ready(Ready { decompresses, has_directories_last, name }: &Ready) -> Bytes {
+pub(crate) fn ready(
+    ReadyMessage { decompresses, has_directories_last, name }: &ReadyMessage,
+) -> Bytes {
     encode(
         Tag::Ready,
         &[
@@ -250,7 +256,7 @@ pub(crate) fn ready(Ready { decompresses, has_directories_last, name }: &Ready) 
                 (*decompresses, FLAG_DECOMPRESSES),
                 (*has_directories_last, FLAG_DIRECTORIES_LAST),
             ]),
-            &Name(name),
+            &LengthPrefixedName(name),
         ],
     )
 }
@@ -264,25 +270,25 @@ pub(crate) fn fail(refusal: &Refusal) -> Bytes {
 }
 
 /// Encodes a page. `entries` contains `count` entries, encoded with [`put_entry`].
-pub(crate) fn page(count: usize, entries: &[u8], format: Format) -> Bytes {
+pub(crate) fn page(count: usize, entries: &[u8], format: PageFormat) -> Bytes {
     encode(page_tag(format), &[&(count as u16), &entries])
 }
 
-pub(crate) fn page_tag(format: Format) -> Tag {
-    if format == Format::Extended { Tag::ExtendedPage } else { Tag::Page }
+pub(crate) fn page_tag(format: PageFormat) -> Tag {
+    if format == PageFormat::Extended { Tag::ExtendedPage } else { Tag::Page }
 }
 
 /// Encodes the verdicts for one page. `first` is the number of its first entry.
-pub(crate) fn verdicts(first: u64, verdicts: &[Verdict]) -> Bytes {
+pub(crate) fn verdicts(first: u64, verdicts: &[EntryVerdict]) -> Bytes {
     message(Tag::Verdicts, |out| {
         put(out, &[&first, &(verdicts.len() as u16)]);
         verdicts.iter().for_each(|verdict| match verdict {
-            Verdict::Noted => out.push(0),
-            Verdict::Unchanged => out.push(1),
-            Verdict::Wanted => out.push(2),
-            Verdict::Linked => out.push(5),
-            Verdict::Refused(why) => put(out, &[&3_u8, why]),
-            Verdict::Similar => out.push(4),
+            EntryVerdict::Noted => out.push(0),
+            EntryVerdict::Unchanged => out.push(1),
+            EntryVerdict::Wanted => out.push(2),
+            EntryVerdict::Linked => out.push(5),
+            EntryVerdict::Refused(why) => put(out, &[&3_u8, why]),
+            EntryVerdict::Similar => out.push(4),
         });
     })
 }
@@ -320,8 +326,8 @@ pub(crate) fn end(entries: u64, manifest: Digest, is_complete: bool) -> Bytes {
     encode(Tag::End, &[&entries, &manifest, &u8::from(!is_complete)])
 }
 
-pub(crate) fn done(tally: &Tally, manifest: Digest) -> Bytes {
-    let Tally { stored, stored_bytes, unchanged, directories, failed, removed } = tally;
+pub(crate) fn done(counts: &OutcomeCounts, manifest: Digest) -> Bytes {
+    let OutcomeCounts { stored, stored_bytes, unchanged, directories, failed, removed } = counts;
     encode(Tag::Done, &[stored, stored_bytes, unchanged, directories, failed, removed, &manifest])
 }
 
@@ -336,14 +342,17 @@ pub(crate) fn alive(works: bool) -> Bytes {
 }
 
 /// Up to 255 bytes, behind their length.
-struct Name<'a>(&'a [u8]);
+struct LengthPrefixedName<'a>(&'a [u8]);
 
 fields! {
-    Name<'_> => |name, out| put(out, &[&(name.0.len() as u8), &name.0]);
-    EntryError => |why, out| put(out, &[&why.reason.to_u16(), &Name(cut(&why.message, MAX_REASON).as_bytes())]);
+    LengthPrefixedName<'_> => |name, out| put(out, &[&(name.0.len() as u8), &name.0]);
+    EntryError => |why, out| {
+        let message = LengthPrefixedName(cut(&why.message, MAX_REASON).as_bytes());
+        put(out, &[&why.reason.to_u16(), &message]);
+    };
 }
 
-pub(crate) fn decode_open(body: &[u8]) -> Result<Open, Malformed> {
+pub(crate) fn decode_open(body: &[u8]) -> Result<OpenMessage, Malformed> {
     decode(body, |r| {
         let flags = r.u8()?;
         let has = |flag: u8| flags & flag != 0;
@@ -357,7 +366,7 @@ pub(crate) fn decode_open(body: &[u8]) -> Result<Open, Malformed> {
                 "a field is too long in the request that opens a directory transfer",
             ));
         }
-        let option = |r: &mut Reader<'_>| match (r.u8()?, r.u16()? as usize) {
+        let option = |r: &mut BodyReader<'_>| match (r.u8()?, r.u16()? as usize) {
             (OPTION_LINK_DEST, len @ 1..=MAX_LINK_DEST) => {
                 Ok(OsStr::from_bytes(r.take(len)?).into())
             }
@@ -365,14 +374,14 @@ pub(crate) fn decode_open(body: &[u8]) -> Result<Open, Malformed> {
                 Err(Malformed("the request that opens a directory transfer has an unknown option"))
             }
         };
-        Ok(Open {
+        Ok(OpenMessage {
             id,
             source,
             purpose: r.text(purpose)?,
             name: r.take(name)?.to_vec(),
             meta: Bytes::copy_from_slice(r.take(meta)?),
             max_delete: has(FLAG_MAX_DELETE).then(|| r.u64()).transpose()?,
-            origin: has(FLAG_ORIGIN).then(|| Origin::read(r)).transpose()?,
+            origin: has(FLAG_ORIGIN).then(|| TreeOrigin::read(r)).transpose()?,
             link_dest: match has(FLAG_OPTIONS) {
                 true => r.list(
                     1..=MAX_LINK_DESTS,
@@ -390,13 +399,13 @@ pub(crate) fn decode_open(body: &[u8]) -> Result<Open, Malformed> {
     })
 }
 
-pub(crate) fn decode_ready(body: &[u8]) -> Result<Ready, Malformed> {
+pub(crate) fn decode_ready(body: &[u8]) -> Result<ReadyMessage, Malformed> {
     decode(body, |r| {
         let flags = r.flags(
             FLAG_DECOMPRESSES | FLAG_DIRECTORIES_LAST,
             "reserved flags are set in the receiver's first answer of a directory transfer",
         )?;
-        Ok(Ready {
+        Ok(ReadyMessage {
             decompresses: flags & FLAG_DECOMPRESSES != 0,
             has_directories_last: flags & FLAG_DIRECTORIES_LAST != 0,
             name: r.name()?,
@@ -404,7 +413,10 @@ pub(crate) fn decode_ready(body: &[u8]) -> Result<Ready, Malformed> {
     })
 }
 
-pub(crate) fn decode_page(body: &[u8], format: Format) -> Result<Vec<Entry>, Malformed> {
+pub(crate) fn decode_page(
+    body: &[u8],
+    format: PageFormat,
+) -> Result<Vec<ManifestEntry>, Malformed> {
     decode(body, |r| {
         r.list(1..=PAGE_ENTRIES, "each part of the file list must have 1 to 1,024 paths", |r| {
             r.entry(format)
@@ -412,14 +424,14 @@ pub(crate) fn decode_page(body: &[u8], format: Format) -> Result<Vec<Entry>, Mal
     })
 }
 
-pub(crate) fn decode_verdicts(body: &[u8]) -> Result<(u64, Vec<Verdict>), Malformed> {
-    let verdict = |r: &mut Reader<'_>| match r.u8()? {
-        0 => Ok(Verdict::Noted),
-        1 => Ok(Verdict::Unchanged),
-        2 => Ok(Verdict::Wanted),
-        3 => r.entry_error().map(Verdict::Refused),
-        4 => Ok(Verdict::Similar),
-        5 => Ok(Verdict::Linked),
+pub(crate) fn decode_verdicts(body: &[u8]) -> Result<(u64, Vec<EntryVerdict>), Malformed> {
+    let verdict = |r: &mut BodyReader<'_>| match r.u8()? {
+        0 => Ok(EntryVerdict::Noted),
+        1 => Ok(EntryVerdict::Unchanged),
+        2 => Ok(EntryVerdict::Wanted),
+        3 => r.entry_error().map(EntryVerdict::Refused),
+        4 => Ok(EntryVerdict::Similar),
+        5 => Ok(EntryVerdict::Linked),
         _ => Err(Malformed("unknown verdict")),
     };
     decode(body, |r| {
@@ -460,7 +472,7 @@ pub(crate) fn decode_end(body: &[u8]) -> Result<(u64, Digest, bool), Malformed> 
     })
 }
 
-pub(crate) fn decode_done(body: &[u8]) -> Result<(Tally, Digest), Malformed> {
+pub(crate) fn decode_done(body: &[u8]) -> Result<(OutcomeCounts, Digest), Malformed> {
     decode(body, |r| {
         let stored = r.u64()?;
         let stored_bytes = r.u64()?;
@@ -469,7 +481,7 @@ pub(crate) fn decode_done(body: &[u8]) -> Result<(Tally, Digest), Malformed> {
         let failed = r.u64()?;
         let removed = r.u64()?;
         Ok((
-            Tally { stored, stored_bytes, unchanged, directories, failed, removed },
+            OutcomeCounts { stored, stored_bytes, unchanged, directories, failed, removed },
             Digest(r.array()?),
         ))
     })
@@ -489,12 +501,12 @@ pub(crate) fn decode_alive(body: &[u8]) -> Result<bool, Malformed> {
 /// Decodes a body that consists of a count and this number of records.
 fn decode_records<'a, T>(
     body: &'a [u8],
-    record: impl Fn(&mut Reader<'a>) -> Result<T, Malformed>,
+    record: impl Fn(&mut BodyReader<'a>) -> Result<T, Malformed>,
 ) -> Result<Vec<T>, Malformed> {
     decode(body, |r| r.list(0..=RECORDS, "more than 4,096 records in a message", record))
 }
 
-impl Reader<'_> {
+impl BodyReader<'_> {
     /// Reads a count and this number of items. Fails with `defect` if the count is out of its
     /// `limits`. The list grows only as items are read.
     fn list<T>(

@@ -11,7 +11,7 @@ use crate::{Digest, EntryError, EntryOutcome, FailedEntry, FailureReason, Transf
 
 /// Numbers of entries by outcome.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Tally {
+pub(crate) struct OutcomeCounts {
     pub(crate) stored: u64,
     pub(crate) stored_bytes: u64,
     pub(crate) unchanged: u64,
@@ -32,20 +32,20 @@ pub(crate) struct PreviousAttempts {
 
 impl PreviousAttempts {
     /// Adds an interrupted attempt.
-    pub(crate) fn add(&mut self, ledger: &OutcomeLog) {
+    pub(crate) fn add(&mut self, outcome_log: &OutcomeLog) {
         self.attempts += 1;
-        self.stored += ledger.tally.stored;
-        self.bytes += ledger.tally.stored_bytes;
-        self.sent_bytes += ledger.sent_bytes;
-        self.removed += ledger.tally.removed;
+        self.stored += outcome_log.counts.stored;
+        self.bytes += outcome_log.counts.stored_bytes;
+        self.sent_bytes += outcome_log.sent_bytes;
+        self.removed += outcome_log.counts.removed;
     }
 }
 
 /// The files that were sent although they changed meanwhile, in all attempts.
 #[derive(Debug, Default)]
-pub(crate) struct MixedFiles(Mutex<BTreeSet<PathBuf>>);
+pub(crate) struct ChangedWhileSent(Mutex<BTreeSet<PathBuf>>);
 
-impl MixedFiles {
+impl ChangedWhileSent {
     pub(crate) fn add(&self, path: &std::path::Path) {
         let mut paths = self.0.lock();
         if paths.len() < TreeReport::MAX_LISTED {
@@ -65,7 +65,7 @@ impl MixedFiles {
 /// Counts outcomes and lists failed entries.
 #[derive(Debug, Default)]
 pub(crate) struct OutcomeLog {
-    pub(crate) tally: Tally,
+    pub(crate) counts: OutcomeCounts,
     pub(crate) failures: Vec<FailedEntry>,
     pub(crate) warnings: Vec<FailedEntry>,
     listed_bytes: usize,
@@ -82,15 +82,15 @@ pub(crate) struct OutcomeLog {
 impl OutcomeLog {
     pub(crate) fn settle(&mut self, path: &std::path::Path, outcome: &EntryOutcome) {
         match outcome {
-            EntryOutcome::Directory => self.tally.directories += 1,
+            EntryOutcome::Directory => self.counts.directories += 1,
             EntryOutcome::Stored { bytes } => {
-                self.tally.stored += 1;
-                self.tally.stored_bytes += bytes;
+                self.counts.stored += 1;
+                self.counts.stored_bytes += bytes;
             }
-            EntryOutcome::Unchanged => self.tally.unchanged += 1,
-            EntryOutcome::Removed => self.tally.removed += 1,
+            EntryOutcome::Unchanged => self.counts.unchanged += 1,
+            EntryOutcome::Removed => self.counts.removed += 1,
             EntryOutcome::Failed(why) => {
-                self.tally.failed += 1;
+                self.counts.failed += 1;
                 self.list(path, why);
             }
         }
@@ -125,7 +125,8 @@ impl OutcomeLog {
         duration: Duration,
         earlier: PreviousAttempts,
     ) -> TreeReport {
-        let Tally { stored, stored_bytes, unchanged, directories, failed, removed } = self.tally;
+        let OutcomeCounts { stored, stored_bytes, unchanged, directories, failed, removed } =
+            self.counts;
         let mut failures = self.failures;
         failures.sort_by(|a, b| a.path.cmp(&b.path));
         failures.extend(self.warnings);
@@ -161,13 +162,13 @@ mod tests {
         for (len, listed) in
             [(1, TreeReport::MAX_LISTED), (4000, TreeReport::MAX_LISTED_BYTES / 4003)]
         {
-            let mut ledger = OutcomeLog::default();
+            let mut outcome_log = OutcomeLog::default();
             let outcome = EntryOutcome::Failed(EntryError::new(FailureReason::Io, "why"));
             for _ in 0..TreeReport::MAX_LISTED + 10 {
-                ledger.settle("x".repeat(len).as_ref(), &outcome);
+                outcome_log.settle("x".repeat(len).as_ref(), &outcome);
             }
-            assert_eq!(ledger.tally.failed, TreeReport::MAX_LISTED as u64 + 10);
-            assert_eq!(ledger.failures.len(), listed);
+            assert_eq!(outcome_log.counts.failed, TreeReport::MAX_LISTED as u64 + 10);
+            assert_eq!(outcome_log.failures.len(), listed);
         }
     }
 }

@@ -25,23 +25,23 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use self::group::GroupLink;
-use self::large_progress::LargeProgress;
-use self::session::pending::SenderState;
+use self::large_progress::LargeFileProgress;
+use self::session::pending::TreeSenderState;
 use self::source_dir::SourceDir;
 use self::source_id::SourceId;
 use super::path::MAX_NAME;
 use super::report::PreviousAttempts;
-use crate::directory::report::MixedFiles;
-use crate::plan::progress::Meter;
+use crate::directory::report::ChangedWhileSent;
+use crate::plan::progress::ProgressMeter;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::sender::session::retry::{Retry, is_busy, within};
-use crate::shared::Shared;
-use crate::tracker::{Subject, Tracked};
+use crate::shared::SharedServiceState;
+use crate::tracker::{TrackedTransfer, TransferDescription};
 use crate::{TransferError, TransferId, TransferPlan, TreeReport};
 
 /// The transfer of a directory to one peer. `session` makes one attempt.
 struct TreeSender {
-    shared: Arc<Shared>,
+    shared: Arc<SharedServiceState>,
     addr: SocketAddr,
     /// Set if other peers receive the same directory.
     group: Option<GroupLink>,
@@ -57,21 +57,21 @@ struct TreeSender {
     connected: AtomicBool,
     /// Bytes of all files with an outcome, as of the latest report.
     settled: AtomicU64,
-    tracked: Tracked,
-    mixed: Arc<MixedFiles>,
+    tracked: TrackedTransfer,
+    mixed: Arc<ChangedWhileSent>,
     /// Signals changes of `state`.
     changed: Notify,
     // Each attempt begins with new values in the remaining fields.
-    state: Mutex<SenderState>,
-    pulse: Arc<TransferActivity>,
-    large: Arc<LargeProgress>,
-    meter: Meter,
+    state: Mutex<TreeSenderState>,
+    activity: Arc<TransferActivity>,
+    large: Arc<LargeFileProgress>,
+    meter: ProgressMeter,
 }
 
 /// Sends a directory to `addr`, and waits until all entries have an outcome. Runs on the executor
 /// of the service.
 pub(crate) async fn send(
-    shared: Arc<Shared>,
+    shared: Arc<SharedServiceState>,
     addr: SocketAddr,
     source: Arc<SourceDir>,
     plan: TransferPlan,
@@ -92,9 +92,10 @@ pub(crate) async fn send(
     let source_id = shared.executor.blocking(identify).await;
     let id = plan.id.unwrap_or_else(TransferId::random);
     let name = plan.name.as_deref().map(Path::new).or(source.name.as_deref().map(Path::new));
-    let subject = Subject { is_incoming: false, peer: addr, purpose: &plan.purpose, name };
+    let description =
+        TransferDescription { is_incoming: false, peer: addr, purpose: &plan.purpose, name };
     let mut sender = TreeSender {
-        tracked: shared.tracker.begin_directory(&subject, id),
+        tracked: shared.tracker.begin_directory(&description, id),
         shared,
         addr,
         group,
@@ -107,10 +108,10 @@ pub(crate) async fn send(
         settled: AtomicU64::new(0),
         changed: Notify::new(),
         mixed: Arc::default(),
-        state: Mutex::new(SenderState::new(&plan)),
-        pulse: Arc::default(),
+        state: Mutex::new(TreeSenderState::new(&plan)),
+        activity: Arc::default(),
         large: Arc::default(),
-        meter: Meter::default(),
+        meter: ProgressMeter::default(),
     };
     if plan.dry_run {
         sender.tracked.discard();
@@ -131,32 +132,39 @@ impl TreeSender {
             let plan = Arc::clone(&self.plan);
             let walk = self.shared.executor.blocking(move || source.walk(&plan)).await?;
             let outcome = self.run(walk).await.inspect(|_| self.report_progress());
-            let mut ledger =
-                std::mem::replace(self.state.get_mut(), SenderState::new(&self.plan)).ledger;
+            let mut outcome_log =
+                std::mem::replace(self.state.get_mut(), TreeSenderState::new(&self.plan))
+                    .outcome_log;
             let error = match outcome {
                 Ok((name, manifest)) => {
                     self.tracked.end(true);
-                    ledger.warnings.extend(self.mixed.take_warnings());
-                    return Ok(ledger.report(self.id, name, manifest, started.elapsed(), earlier));
+                    outcome_log.warnings.extend(self.mixed.take_warnings());
+                    return Ok(outcome_log.report(
+                        self.id,
+                        name,
+                        manifest,
+                        started.elapsed(),
+                        earlier,
+                    ));
                 }
                 Err(error) => error,
             };
-            let has_changed =
-                ledger.tally.stored + ledger.tally.removed > 0 || self.large.has_advanced();
+            let has_changed = outcome_log.counts.stored + outcome_log.counts.removed > 0
+                || self.large.has_advanced();
             retry.record(*self.connected.get_mut(), has_changed && !dry_run);
             let Some(pause) = retry.pause_after(&error) else { return Err(error) };
             tracing::info!(peer = %self.addr, "sending the directory again: {error}");
             // A busy receiver has not started the attempt, so it was not interrupted.
             if !is_busy(&error) {
-                earlier.add(&ledger);
+                earlier.add(&outcome_log);
                 if !dry_run {
                     self.max_delete =
-                        self.max_delete.map(|most| most.saturating_sub(ledger.tally.removed));
+                        self.max_delete.map(|most| most.saturating_sub(outcome_log.counts.removed));
                 }
             }
-            self.pulse = Arc::default();
+            self.activity = Arc::default();
             self.large = Arc::default();
-            self.meter = Meter::default();
+            self.meter = ProgressMeter::default();
             sleep(pause).await;
         }
     }

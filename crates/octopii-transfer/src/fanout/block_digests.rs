@@ -6,7 +6,7 @@ use octopii_transport::Executor;
 use parking_lot::RwLock;
 use tokio::sync::watch;
 
-use crate::protocol::relay::Vouched;
+use crate::protocol::relay::BlockChecksum;
 use crate::sender::block_reader::BlockReader;
 use crate::{Digest, TransferError};
 
@@ -25,14 +25,14 @@ const STEP: usize = 8;
 pub(crate) struct BlockDigests {
     size: u64,
     block_size: u32,
-    blocks: RwLock<Blocks>,
-    hashed: watch::Sender<Hashed>,
+    blocks: RwLock<PrefixDigests>,
+    hashed: watch::Sender<HashProgress>,
     /// Maximum offset up to which a receiver has got digests or content.
     sent_to: watch::Sender<u64>,
 }
 
 #[derive(Debug, Default)]
-struct Blocks {
+struct PrefixDigests {
     prefixes: Vec<Option<Digest>>,
     /// Offsets at which hashing started. Each part ends where the next one begins.
     part_starts: BTreeSet<u64>,
@@ -40,7 +40,7 @@ struct Blocks {
 
 /// Progress of hashing.
 #[derive(Debug, Default)]
-pub(crate) struct Hashed {
+pub(crate) struct HashProgress {
     /// Number of hashed blocks.
     blocks: usize,
     /// Digest of the whole content, or the error that prevents it.
@@ -128,7 +128,7 @@ impl BlockDigests {
     }
 
     /// Returns a channel that changes with every step of hashing.
-    pub(crate) fn watch(&self) -> watch::Receiver<Hashed> {
+    pub(crate) fn watch(&self) -> watch::Receiver<HashProgress> {
         self.hashed.subscribe()
     }
 
@@ -138,11 +138,11 @@ impl BlockDigests {
     }
 
     /// Returns the block at `offset`, if it is hashed.
-    pub(crate) fn block(&self, offset: u64) -> Option<Vouched> {
+    pub(crate) fn block(&self, offset: u64) -> Option<BlockChecksum> {
         let blocks = self.blocks.read();
         let prefix = blocks.get(offset / u64::from(self.block_size))?;
         let len = (self.size - offset).min(u64::from(self.block_size)) as u32;
-        Some(Vouched { offset, len, prefix })
+        Some(BlockChecksum { offset, len, prefix })
     }
 
     /// Records that a receiver has got the digests or the content up to `to`.
@@ -155,7 +155,7 @@ impl BlockDigests {
     }
 }
 
-impl Blocks {
+impl PrefixDigests {
     fn get(&self, at: u64) -> Option<Digest> {
         *self.prefixes.get(usize::try_from(at).ok()?)?
     }
@@ -201,27 +201,30 @@ mod tests {
         .unwrap();
         let (source, checkpoints) = (Arc::new(source), Arc::new(Checkpoints::in_memory()));
         let executor = Executor::new(tokio::runtime::Handle::current());
-        let ledger = BlockDigests::new(source.size(), BLOCK);
+        let outcome_log = BlockDigests::new(source.size(), BLOCK);
         let blocks = content.len().div_ceil(BLOCK as usize);
-        let known =
-            || (0..blocks).filter(|&i| ledger.block(i as u64 * u64::from(BLOCK)).is_some()).count();
+        let known = || {
+            (0..blocks)
+                .filter(|&i| outcome_log.block(i as u64 * u64::from(BLOCK)).is_some())
+                .count()
+        };
         for (from, expected) in
             [(8 << 20, blocks - 32), (4 << 20, blocks - 16), (8 << 20, blocks - 16), (0, blocks)]
         {
             let reader =
                 BlockReader::at(Arc::clone(&source), Some(Arc::clone(&checkpoints)), from).unwrap();
-            ledger.hash_from(&executor, reader).await;
+            outcome_log.hash_from(&executor, reader).await;
             assert_eq!(
-                (known(), ledger.hashed.borrow().blocks),
+                (known(), outcome_log.hashed.borrow().blocks),
                 (expected, expected),
                 "from {from}"
             );
-            assert_eq!(ledger.digest().unwrap(), Some(whole));
+            assert_eq!(outcome_log.digest().unwrap(), Some(whole));
         }
         let mut hasher = octopii_sha256::internal::Sha256::default();
         for (i, bytes) in content.chunks(BLOCK as usize).enumerate() {
             hasher.update(bytes);
-            let block = ledger.block(i as u64 * u64::from(BLOCK)).unwrap();
+            let block = outcome_log.block(i as u64 * u64::from(BLOCK)).unwrap();
             assert_eq!(block.prefix, Digest(hasher.digest()), "block {i}");
         }
     }

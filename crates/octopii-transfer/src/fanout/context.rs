@@ -12,13 +12,13 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::TransferError;
 use crate::fanout::block_digests::BlockDigests;
-use crate::fanout::supplier_plan::{SupplierPlan, Upstream};
-use crate::protocol::relay::{RelayKey, Vouched};
-use crate::protocol::{MAX_BLOCK, ResumePoint, Span};
+use crate::fanout::supplier_plan::{PlannedSupplier, SupplierPlan};
+use crate::protocol::relay::{BlockChecksum, RelayKey};
+use crate::protocol::{MAX_BLOCK, RepairSpan, ResumePoint};
 use crate::sender::block_source::StoredSource;
-use crate::sender::difference::Turn;
+use crate::sender::difference::SearchMemoryClaim;
 use crate::sender::encoding::Block;
-use crate::shared::Shared;
+use crate::shared::SharedServiceState;
 
 /// Block size of relayed chunks. Each receiver in a chain adds a delay of one block, so blocks are
 /// smaller than usual. Chunks with more than [`MANY_BLOCKS`] of them use the largest size instead.
@@ -33,7 +33,7 @@ pub(super) struct DistributionContext {
     pub(super) key: RelayKey,
     pub(super) block_size: u32,
     pub(super) stored: StoredSource,
-    pub(super) turn: Turn,
+    pub(super) memory_claim: SearchMemoryClaim,
     pub(super) digests: Arc<BlockDigests>,
     hashing: Mutex<Vec<AbortOnDropHandle<()>>>,
     pub(super) peers: Vec<RelayPeer>,
@@ -44,7 +44,7 @@ pub(super) struct DistributionContext {
 /// A change of a receiver's supplier.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct SupplierChange {
-    pub(super) supplier: Upstream,
+    pub(super) supplier: PlannedSupplier,
     /// Offset from which the receiver needs content, if it is known.
     pub(super) from: Option<u64>,
     /// The receiver got a damaged block at `from`. The sender itself sends this block.
@@ -71,7 +71,7 @@ impl RelayPeer {
 
 impl DistributionContext {
     pub(super) fn new(
-        shared: &Shared,
+        shared: &SharedServiceState,
         stored: StoredSource,
         peers: Vec<SocketAddr>,
         started: Instant,
@@ -81,7 +81,7 @@ impl DistributionContext {
         Self {
             executor: shared.executor.clone(),
             endpoint: shared.endpoint.clone(),
-            turn: Turn::relayed(shared, size),
+            memory_claim: SearchMemoryClaim::relayed(shared, size),
             key: RelayKey::random(),
             block_size,
             stored,
@@ -138,15 +138,15 @@ impl DistributionContext {
     /// Reads a block that the sender supplies.
     pub(super) async fn read(
         &self,
-        block: Vouched,
+        block: BlockChecksum,
         is_repair: bool,
     ) -> Result<Block, TransferError> {
         let source = Arc::clone(&self.stored.source);
-        let Vouched { offset, len, prefix } = block;
+        let BlockChecksum { offset, len, prefix } = block;
         let reading = move || {
             let content = match is_repair {
                 // The source can have changed since it was hashed. This call checks that.
-                true => source.reread(Span { offset, len }),
+                true => source.reread(RepairSpan { offset, len }),
                 false => source.content_at(offset, len as usize),
             }?;
             Ok::<_, TransferError>(Block::new(offset, content, prefix))
@@ -157,14 +157,14 @@ impl DistributionContext {
     }
 
     /// Returns the name of a supplier for log messages.
-    pub(super) fn name(&self, supplier: Upstream) -> String {
+    pub(super) fn name(&self, supplier: PlannedSupplier) -> String {
         match supplier {
-            Upstream::Sender => "the sender".to_owned(),
-            Upstream::Receiver(from) => self.peers[from].addr.to_string(),
+            PlannedSupplier::Sender => "the sender".to_owned(),
+            PlannedSupplier::Receiver(from) => self.peers[from].addr.to_string(),
         }
     }
 
-    pub(super) fn apply_moves(&self, moves: Vec<(usize, Upstream)>) {
+    pub(super) fn apply_moves(&self, moves: Vec<(usize, PlannedSupplier)>) {
         for (i, supplier) in moves {
             tracing::info!(
                 peer = %self.peers[i].addr,

@@ -8,8 +8,8 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::TransferError;
 use crate::fanout::context::DistributionContext;
-use crate::sender::content::Next;
-use crate::sender::difference::Differ;
+use crate::sender::content::FeedItem;
+use crate::sender::difference::DifferenceEncoder;
 use crate::sender::encoding::Block;
 
 /// Blocks in the queues before and behind the search.
@@ -23,16 +23,16 @@ const BYTES_PER_SEARCH: u64 = 32 << 20;
 
 /// The differences in one attempt.
 #[derive(Debug)]
-pub(super) struct Differences {
-    differ: Arc<Differ>,
+pub(super) struct RelayedDifferences {
+    encoder: Arc<DifferenceEncoder>,
     requests: mpsc::Receiver<Vec<u8>>,
-    search: Option<Search>,
+    search: Option<DifferenceTasks>,
     searches: u64,
 }
 
 /// Tasks that read and encode the blocks up to the end.
 #[derive(Debug)]
-struct Search {
+struct DifferenceTasks {
     /// Offset of the next block in the queue.
     next: u64,
     blocks: mpsc::Receiver<Block>,
@@ -40,11 +40,11 @@ struct Search {
     _encoding: AbortOnDropHandle<()>,
 }
 
-impl Differences {
-    /// Also returns the [`Differ`], which needs the answers of the receiver.
-    pub(super) fn new(older_len: u64) -> (Self, Arc<Differ>) {
-        let (differ, requests) = Differ::new(older_len);
-        (Self { differ: Arc::clone(&differ), requests, search: None, searches: 0 }, differ)
+impl RelayedDifferences {
+    /// Also returns the [`DifferenceEncoder`], which needs the answers of the receiver.
+    pub(super) fn new(older_len: u64) -> (Self, Arc<DifferenceEncoder>) {
+        let (encoder, requests) = DifferenceEncoder::new(older_len);
+        (Self { encoder: Arc::clone(&encoder), requests, search: None, searches: 0 }, encoder)
     }
 
     /// Ends the current search, and frees its blocks.
@@ -58,45 +58,50 @@ impl Differences {
         context: &Arc<DistributionContext>,
         offset: u64,
         mut verified: watch::Receiver<u64>,
-    ) -> Result<Next, TransferError> {
+    ) -> Result<FeedItem, TransferError> {
         let search = self.search.take().filter(|search| search.next == offset);
         let search = search.unwrap_or_else(|| self.start(context, offset));
         let search = self.search.insert(search);
-        let differ = &self.differ;
+        let encoder = &self.encoder;
         let block = async {
             // An error means that the session has ended.
             let _ = verified
-                .wait_for(|verified| offset < verified.saturating_add(differ.max_ahead()))
+                .wait_for(|verified| offset < verified.saturating_add(encoder.max_ahead()))
                 .await;
             let Some(block) = search.blocks.recv().await else {
                 let read = (&mut search.reading).await.ok().and_then(Result::err);
                 return Err(read.unwrap_or(TransferError::ShuttingDown));
             };
             search.next = block.end();
-            Ok(Next::Block(block))
+            Ok(FeedItem::Block(block))
         };
         tokio::select! {
             biased;
-            Some(request) = self.requests.recv() => Ok(Next::Message(request)),
+            Some(request) = self.requests.recv() => Ok(FeedItem::Message(request)),
             block = block => block,
         }
     }
 
-    fn start(&mut self, context: &Arc<DistributionContext>, from: u64) -> Search {
+    fn start(&mut self, context: &Arc<DistributionContext>, from: u64) -> DifferenceTasks {
         self.searches += 1;
         if self.searches > FREE_SEARCHES + context.digests.size() / BYTES_PER_SEARCH {
-            self.differ.stop();
+            self.encoder.stop();
         }
         let executor = &context.executor;
         let (read, plain) = mpsc::channel(QUEUE);
         let (encoded, blocks) = mpsc::channel(QUEUE);
         let reading =
             AbortOnDropHandle::new(executor.spawn(read_from(Arc::clone(context), from, read)));
-        let differ = Arc::clone(&self.differ);
-        let turn = context.turn.clone();
-        let encoding =
-            executor.spawn(differ.encode_all(executor.clone(), turn, from, plain, encoded));
-        Search { next: from, blocks, reading, _encoding: AbortOnDropHandle::new(encoding) }
+        let encoder = Arc::clone(&self.encoder);
+        let memory_claim = context.memory_claim.clone();
+        let encoding = executor.spawn(encoder.encode_all(
+            executor.clone(),
+            memory_claim,
+            from,
+            plain,
+            encoded,
+        ));
+        DifferenceTasks { next: from, blocks, reading, _encoding: AbortOnDropHandle::new(encoding) }
     }
 }
 

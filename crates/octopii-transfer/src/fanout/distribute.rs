@@ -15,7 +15,7 @@ use crate::fanout::relayed_content::RelayedContent;
 use crate::sender::SendOutcome;
 use crate::sender::block_source::{SendSource, StoredSource};
 use crate::sender::session::SendSession;
-use crate::shared::Shared;
+use crate::shared::SharedServiceState;
 use crate::{TransferError, TransferPlan};
 
 /// Interval between reviews of the suppliers.
@@ -30,7 +30,7 @@ const JOIN_STEP: Duration = Duration::from_millis(20);
 /// Sends each outcome, with the index of its peer, as soon as it is known. Returns after the last
 /// one.
 pub(crate) async fn distribute(
-    shared: Arc<Shared>,
+    shared: Arc<SharedServiceState>,
     source: SendSource,
     peers: Vec<SocketAddr>,
     mut plan: TransferPlan,

@@ -11,15 +11,15 @@ use futures_util::future::BoxFuture;
 use octopii_transport::{Connection, NodeId};
 use tokio::sync::watch;
 
-use crate::fanout::block_digests::Hashed;
+use crate::fanout::block_digests::HashProgress;
 use crate::fanout::context::{DistributionContext, SupplierChange};
-use crate::fanout::differences::Differences;
-use crate::fanout::supplier_plan::Upstream;
-use crate::protocol::relay::{self, Need, Supplier};
-use crate::protocol::{Acceptance, OfferBody, Span, Tag, WORTHWHILE};
+use crate::fanout::differences::RelayedDifferences;
+use crate::fanout::supplier_plan::PlannedSupplier;
+use crate::protocol::relay::{self, Supplier, SupplierRequest};
+use crate::protocol::{Acceptance, OfferBody, RepairSpan, Tag, WORTHWHILE};
 use crate::receiver::relay::assembler::MAX_NEEDS;
-use crate::sender::content::{Content, Feed, Next, Step};
-use crate::sender::difference::Differ;
+use crate::sender::content::{ContentFuture, FeedItem, MessageFeed, OutgoingContent};
+use crate::sender::difference::DifferenceEncoder;
 use crate::sender::encoding::Block;
 use crate::{FailureCode, TransferError};
 
@@ -45,16 +45,19 @@ pub(super) struct RelayedContent {
     /// Offset of the latest damaged block, and how often it was damaged.
     damaged: (u64, u32),
     /// Present if the receiver has an older version.
-    differ: Option<Arc<Differ>>,
+    encoder: Option<Arc<DifferenceEncoder>>,
 }
 
 impl RelayedContent {
     pub(super) fn new(context: Arc<DistributionContext>, i: usize) -> Self {
-        Self { context, i, mismatches: 0, needs: 0, damaged: (0, 0), differ: None }
+        Self { context, i, mismatches: 0, needs: 0, damaged: (0, 0), encoder: None }
     }
 
     /// Selects another supplier for the content from `offset` on.
-    fn change_supplier(&mut self, Need { offset, why }: Need) -> Result<(), TransferError> {
+    fn change_supplier(
+        &mut self,
+        SupplierRequest { offset, why }: SupplierRequest,
+    ) -> Result<(), TransferError> {
         let context = &self.context;
         let i = self.i;
         let size = context.digests.size();
@@ -91,7 +94,7 @@ impl RelayedContent {
     }
 }
 
-impl Content for RelayedContent {
+impl OutgoingContent for RelayedContent {
     fn is_relayed(&self) -> bool {
         true
     }
@@ -124,7 +127,7 @@ impl Content for RelayedContent {
         &mut self,
         Acceptance { have, shares, decompresses, older_len, older_sample, .. }: Acceptance,
         verified: watch::Receiver<u64>,
-    ) -> Step<'_, Option<Box<dyn Feed>>> {
+    ) -> ContentFuture<'_, Option<Box<dyn MessageFeed>>> {
         Box::pin(async move {
             let context = &self.context;
             let i = self.i;
@@ -137,7 +140,7 @@ impl Content for RelayedContent {
             let changes = context.peers[i].changes.subscribe();
             context.plan().decodes(i, decompresses, older_sample);
             let differences;
-            (differences, self.differ) = older_len.map(Differences::new).unzip();
+            (differences, self.encoder) = older_len.map(RelayedDifferences::new).unzip();
             let shares = shares && context.peers[i].relay_addr.lock().is_some();
             let supplier = context.plan().accepted(i, shares, have.bytes, context.now());
             tracing::debug!(
@@ -164,7 +167,7 @@ impl Content for RelayedContent {
         })
     }
 
-    fn reread(&mut self, span: Span) -> Step<'_, Bytes> {
+    fn reread(&mut self, span: RepairSpan) -> ContentFuture<'_, Bytes> {
         Box::pin(self.context.stored.reread(&self.context.executor, span))
     }
 
@@ -176,8 +179,8 @@ impl Content for RelayedContent {
     }
 
     fn handle(&mut self, tag: Tag, body: &[u8]) -> Result<(), TransferError> {
-        match (tag, &self.differ) {
-            (Tag::Signatures, Some(differ)) => differ.answer(body),
+        match (tag, &self.encoder) {
+            (Tag::Signatures, Some(encoder)) => encoder.answer(body),
             (Tag::Need, _) => self.change_supplier(relay::decode_need(body)?),
             _ => Err(TransferError::Protocol("unexpected message from the receiver")),
         }
@@ -202,20 +205,20 @@ pub(super) struct RelayFeed {
     i: usize,
     changes: watch::Receiver<SupplierChange>,
     verified: watch::Receiver<u64>,
-    hashed: watch::Receiver<Hashed>,
+    hashed: watch::Receiver<HashProgress>,
     /// End of the content for which the receiver has digests.
     vouched: u64,
     /// Content to send, if the sender supplies the receiver.
     direct: Option<Range<u64>>,
     /// Present if the receiver has an older version.
-    differences: Option<Differences>,
+    differences: Option<RelayedDifferences>,
     /// The receiver reported a damaged block at the start of `direct`.
     is_repair: bool,
     is_done: bool,
 }
 
-impl Feed for RelayFeed {
-    fn next(&mut self) -> Step<'_, Next> {
+impl MessageFeed for RelayFeed {
+    fn next(&mut self) -> ContentFuture<'_, FeedItem> {
         Box::pin(self.next_message())
     }
 
@@ -229,7 +232,7 @@ impl Feed for RelayFeed {
 }
 
 impl RelayFeed {
-    async fn next_message(&mut self) -> Result<Next, TransferError> {
+    async fn next_message(&mut self) -> Result<FeedItem, TransferError> {
         let context = Arc::clone(&self.context);
         let size = context.digests.size();
         loop {
@@ -239,7 +242,7 @@ impl RelayFeed {
             if self.changes.has_changed().unwrap_or(false) {
                 let change = *self.changes.borrow_and_update();
                 match self.change_supplier(change) {
-                    Some(message) => return Ok(Next::Message(message)),
+                    Some(message) => return Ok(FeedItem::Message(message)),
                     None => continue,
                 }
             }
@@ -257,7 +260,7 @@ impl RelayFeed {
                             }
                             next = differences.next(&context, rest.start, self.verified.clone()) => next?,
                         };
-                        if let Next::Block(block) = &next {
+                        if let FeedItem::Block(block) = &next {
                             self.supplying(block, rest.end);
                         }
                         return Ok(next);
@@ -265,7 +268,7 @@ impl RelayFeed {
                     if let Some(block) = context.digests.block(rest.start) {
                         let block = context.read(block, self.is_repair).await?;
                         self.supplying(&block, rest.end);
-                        return Ok(Next::Block(block));
+                        return Ok(FeedItem::Block(block));
                     }
                 }
                 // The sender has replaced the damaged block. Another supplier continues.
@@ -280,7 +283,7 @@ impl RelayFeed {
                 None => {
                     let digests = self.vouch();
                     if !digests.is_empty() {
-                        return Ok(Next::Message(digests));
+                        return Ok(FeedItem::Message(digests));
                     }
                 }
             }
@@ -289,7 +292,7 @@ impl RelayFeed {
                 && self.vouched == size
             {
                 self.is_done = true;
-                return Ok(Next::Done((size, digest)));
+                return Ok(FeedItem::Done((size, digest)));
             }
             // An error means that the distribution has ended.
             tokio::select! {
@@ -311,19 +314,19 @@ impl RelayFeed {
     fn change_supplier(&mut self, change: SupplierChange) -> Option<Vec<u8>> {
         let size = self.context.digests.size();
         self.is_repair = change.is_repair;
-        self.differences.iter_mut().for_each(Differences::pause);
+        self.differences.iter_mut().for_each(RelayedDifferences::pause);
         self.direct = match (change.supplier, change.from) {
             (_, Some(from)) if change.is_repair => {
                 Some(from..(from + u64::from(self.context.block_size)).min(size))
             }
-            (Upstream::Sender, Some(from)) => Some(from..size),
+            (PlannedSupplier::Sender, Some(from)) => Some(from..size),
             _ => None,
         };
         let supplier = match change.supplier {
             _ if self.direct.is_some() => return None,
             // The receiver answers with the offset from which it needs content.
-            Upstream::Sender => Supplier::Sender,
-            Upstream::Receiver(at) => {
+            PlannedSupplier::Sender => Supplier::Sender,
+            PlannedSupplier::Receiver(at) => {
                 // A supplier has accepted the offer, so its node is known.
                 let plan = self.context.plan();
                 let node = plan.node(at)?;

@@ -19,9 +19,9 @@ use std::time::Duration;
 
 use octopii_transport::NodeId;
 
-use self::rate_meter::{RateMeter, Sample, WINDOW_BLOCKS};
-use self::takeover::{MIN_LEASE, Trial, TrialHistory};
-use self::versions::{Supplied, Version};
+use self::rate_meter::{RateMeter, RateSample, WINDOW_BLOCKS};
+use self::takeover::{MIN_LEASE, TakeoverTrial, TrialHistory};
+use self::versions::{OlderVersionId, SuppliedBytes};
 use crate::FailureCode;
 
 /// Maximum time without new content from a relay that has more, and without a report from a relay.
@@ -41,7 +41,7 @@ const UNREPORTED: u64 = 4 << 20;
 
 /// Supplier of a receiver.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum Upstream {
+pub(crate) enum PlannedSupplier {
     #[default]
     Sender,
     /// The receiver with this index.
@@ -59,7 +59,7 @@ enum ReceiverPhase {
 }
 
 #[derive(Debug, Default)]
-struct Receiver {
+struct PlannedReceiver {
     phase: ReceiverPhase,
     /// Known after the first connection.
     node: Option<NodeId>,
@@ -69,8 +69,8 @@ struct Receiver {
     shares: bool,
     decompresses: bool,
     /// Present if it gets a difference from this version.
-    older: Option<Version>,
-    supplied: Supplied,
+    older: Option<OlderVersionId>,
+    supplied: SuppliedBytes,
     /// The result of [`SupplierPlan::expansion`] at the last review.
     expansion: u64,
     /// Whether the sender keeps supplying it, even if the chain of another version could.
@@ -84,7 +84,7 @@ struct Receiver {
     /// Last time at which it had all content of its relay.
     last_caught_up: Duration,
     /// Its state when it accepted the offer.
-    start: Sample,
+    start: RateSample,
     /// Time that a new connection to it needs to reach its rate.
     slow_start: Duration,
     /// The result of [`SupplierPlan::patience_with`] at the last review.
@@ -92,7 +92,7 @@ struct Receiver {
     meter: RateMeter,
     /// Time of the last report.
     last_report: Duration,
-    supply: Upstream,
+    supply: PlannedSupplier,
     /// Time of the last change of the supplier.
     supplier_since: Duration,
     /// Verified bytes at that time.
@@ -116,7 +116,7 @@ struct Receiver {
     owes_offset: bool,
     /// Whether relaying has failed in a recent distribution to it.
     starts_direct: bool,
-    trial: Option<Trial>,
+    trial: Option<TakeoverTrial>,
     /// Minimum time for which the sender supplies it.
     lease: Duration,
     /// Time at which its last lease ended. Only a takeover soon after that gets a longer lease.
@@ -125,7 +125,7 @@ struct Receiver {
     direct_rate: Option<f64>,
 }
 
-impl Receiver {
+impl PlannedReceiver {
     fn got_since_move(&self) -> u64 {
         self.verified.saturating_sub(self.verified_then)
     }
@@ -147,7 +147,7 @@ impl Receiver {
 /// All receivers of a distribution, by index. Times count from the start of the distribution.
 #[derive(Debug)]
 pub(crate) struct SupplierPlan {
-    receivers: Vec<Receiver>,
+    receivers: Vec<PlannedReceiver>,
     size: u64,
     block_size: u64,
     /// End of the chain: the receiver that supplies the next one.
@@ -157,8 +157,12 @@ pub(crate) struct SupplierPlan {
 
 impl SupplierPlan {
     pub(crate) fn new(receivers: usize, size: u64, block_size: u32) -> Self {
-        let receiver =
-            || Receiver { lease: MIN_LEASE, expansion: 1, patience: STALL, ..Receiver::default() };
+        let receiver = || PlannedReceiver {
+            lease: MIN_LEASE,
+            expansion: 1,
+            patience: STALL,
+            ..PlannedReceiver::default()
+        };
         Self {
             receivers: std::iter::repeat_with(receiver).take(receivers).collect(),
             size,
@@ -206,7 +210,7 @@ impl SupplierPlan {
     }
 
     /// Returns the current supplier of a receiver.
-    pub(crate) fn supplier(&self, i: usize) -> Upstream {
+    pub(crate) fn supplier(&self, i: usize) -> PlannedSupplier {
         self.receivers[i].supply
     }
 
@@ -217,16 +221,16 @@ impl SupplierPlan {
         shares: bool,
         have: u64,
         now: Duration,
-    ) -> Upstream {
+    ) -> PlannedSupplier {
         let receiver = &mut self.receivers[i];
         receiver.phase = ReceiverPhase::Receiving;
         receiver.shares = shares;
         receiver.verified = have;
         receiver.supplied.end = have;
         receiver.direct_rate = None;
-        receiver.start = Sample { at: now, verified: have };
+        receiver.start = RateSample { at: now, verified: have };
         receiver.last_report = now;
-        receiver.supply = Upstream::Sender;
+        receiver.supply = PlannedSupplier::Sender;
         let supply = self.first_supplier(i, have, now);
         self.supply(i, supply, now);
         if shares {
@@ -235,13 +239,13 @@ impl SupplierPlan {
         supply
     }
 
-    fn first_supplier(&mut self, i: usize, have: u64, now: Duration) -> Upstream {
+    fn first_supplier(&mut self, i: usize, have: u64, now: Duration) -> PlannedSupplier {
         if self.receivers[i].starts_direct && self.can_compute_difference(i) {
-            return Upstream::Sender;
+            return PlannedSupplier::Sender;
         }
         self.supplier_of_difference(i, have, now).unwrap_or_else(|| {
             let behind = self.tail.filter(|&tail| self.may_supply(tail, i, have, now));
-            behind.map_or(Upstream::Sender, Upstream::Receiver)
+            behind.map_or(PlannedSupplier::Sender, PlannedSupplier::Receiver)
         })
     }
 
@@ -272,7 +276,11 @@ impl SupplierPlan {
 
     /// Records the loss of a receiver. Returns the receivers that it supplied, with their new
     /// suppliers.
-    pub(crate) fn receiver_lost(&mut self, i: usize, now: Duration) -> Vec<(usize, Upstream)> {
+    pub(crate) fn receiver_lost(
+        &mut self,
+        i: usize,
+        now: Duration,
+    ) -> Vec<(usize, PlannedSupplier)> {
         self.stop_supplying(i, ReceiverPhase::Gone);
         if self.tail == Some(i) {
             self.tail = None;
@@ -287,7 +295,12 @@ impl SupplierPlan {
     }
 
     /// Records that a receiver needs another supplier. Returns the new one.
-    pub(crate) fn next_supplier(&mut self, i: usize, why: FailureCode, now: Duration) -> Upstream {
+    pub(crate) fn next_supplier(
+        &mut self,
+        i: usize,
+        why: FailureCode,
+        now: Duration,
+    ) -> PlannedSupplier {
         // A report names no supplier. If this one is about the new supplier after all, a second one
         // follows.
         let may_report_loss = std::mem::take(&mut self.receivers[i].may_report_loss);
@@ -296,7 +309,7 @@ impl SupplierPlan {
         if may_be_stale && !is_wrong {
             return self.receivers[i].supply;
         }
-        let Some(relay) = self.relay_of(i) else { return Upstream::Sender };
+        let Some(relay) = self.relay_of(i) else { return PlannedSupplier::Sender };
         self.receivers[i].stays_with_sender = true;
         if why == FailureCode::DigestMismatch && self.split(i) {
             return self.change_supplier(i, now);
@@ -313,7 +326,7 @@ impl SupplierPlan {
 
     /// Reviews all receivers. Returns those that move, with their new suppliers. The caller
     /// does this twice a second.
-    pub(crate) fn review(&mut self, now: Duration) -> Vec<(usize, Upstream)> {
+    pub(crate) fn review(&mut self, now: Duration) -> Vec<(usize, PlannedSupplier)> {
         for i in 0..self.receivers.len() {
             self.measure(i, now);
         }
@@ -338,7 +351,7 @@ impl SupplierPlan {
         moves
     }
 
-    fn leave_dead_relay(&mut self, i: usize, now: Duration) -> Upstream {
+    fn leave_dead_relay(&mut self, i: usize, now: Duration) -> PlannedSupplier {
         self.try_other_relay(i, 0.0, now).unwrap_or_else(|| self.take_over(i, now))
     }
 
@@ -347,7 +360,7 @@ impl SupplierPlan {
         self.receivers[i].expansion = self.expansion(i);
         self.receivers[i].patience = self.patience_with(i);
         let own = &mut self.receivers[i];
-        own.meter.record(Sample { at: own.last_progress, verified: own.verified });
+        own.meter.record(RateSample { at: own.last_progress, verified: own.verified });
 
         let Some(relay) = self.relay_of(i) else { return };
         let available = self.receivers[relay].verified;
@@ -397,7 +410,7 @@ impl SupplierPlan {
     }
 
     fn restart_meter(&mut self, i: usize, now: Duration) {
-        let start = Sample { at: now, verified: self.receivers[i].verified };
+        let start = RateSample { at: now, verified: self.receivers[i].verified };
         self.receivers[i].meter = RateMeter::new(start, self.block_size);
     }
 
@@ -414,22 +427,22 @@ impl SupplierPlan {
 
     /// Moves a receiver to another supplier that has the content it needs, or will probably have it
     /// soon.
-    fn change_supplier(&mut self, i: usize, now: Duration) -> Upstream {
+    fn change_supplier(&mut self, i: usize, now: Duration) -> PlannedSupplier {
         let has = self.receivers[i].verified;
         let needed =
             if self.best(i, has, now).is_some() { has } else { has.saturating_sub(UNREPORTED) };
         let supply = self.supplier_of_difference(i, needed, now);
         let supply = supply.unwrap_or_else(|| {
-            self.best(i, needed, now).map_or(Upstream::Sender, Upstream::Receiver)
+            self.best(i, needed, now).map_or(PlannedSupplier::Sender, PlannedSupplier::Receiver)
         });
         self.supply(i, supply, now);
         supply
     }
 
-    fn supply(&mut self, i: usize, supply: Upstream, now: Duration) {
+    fn supply(&mut self, i: usize, supply: PlannedSupplier, now: Duration) {
         let receiver = &mut self.receivers[i];
         receiver.supply = supply;
-        receiver.owes_offset = supply == Upstream::Sender;
+        receiver.owes_offset = supply == PlannedSupplier::Sender;
         receiver.trial = None;
         receiver.supplier_since = now;
         receiver.last_progress = now;
@@ -457,7 +470,7 @@ impl SupplierPlan {
 
     fn is_possible_relay(&self, relay: usize, i: usize, needed: u64, now: Duration) -> bool {
         let own = &self.receivers[i];
-        own.supply != Upstream::Receiver(relay)
+        own.supply != PlannedSupplier::Receiver(relay)
             && (own.older.is_none() || own.older == self.receivers[relay].older)
             && self.may_supply(relay, i, needed, now)
     }
@@ -499,7 +512,7 @@ impl SupplierPlan {
     /// Returns the receiver from which `i` is getting content.
     fn relay_of(&self, i: usize) -> Option<usize> {
         match (self.receivers[i].phase, self.receivers[i].supply) {
-            (ReceiverPhase::Receiving, Upstream::Receiver(relay)) => Some(relay),
+            (ReceiverPhase::Receiving, PlannedSupplier::Receiver(relay)) => Some(relay),
             _ => None,
         }
     }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use gix_glob::Pattern;
 use octopii_vfs::{ChangedDirs, DirHandle, EntryKind};
 
-use self::rules::{Effect, Rules};
+use self::rules::{RuleEffect, Rules};
 pub use self::selection::Depth;
 use self::selection::Selection;
 use crate::TransferError;
@@ -65,9 +65,9 @@ impl Exclude {
             }
             let line = portable(line);
             match parse(&line) {
-                Ok(rule) if !prefix.is_empty() => self.rules.push(rule, Effect::Search),
-                Ok(rule) if rule.is_negative() => self.rules.push(rule, Effect::Include),
-                Ok(rule) => self.rules.push(rule, Effect::Exclude),
+                Ok(rule) if !prefix.is_empty() => self.rules.push(rule, RuleEffect::Search),
+                Ok(rule) if rule.is_negative() => self.rules.push(rule, RuleEffect::Include),
+                Ok(rule) => self.rules.push(rule, RuleEffect::Exclude),
                 Err(defect) => self.defect = self.defect.or(Some(defect)),
             }
             self.text.push_str(prefix);
@@ -146,7 +146,7 @@ impl Exclude {
     /// Returns whether a file or directory is excluded. `path` is relative to the directory to
     /// send. The call assumes that none of its parent directories is excluded.
     pub fn matches(&self, path: &Path, is_directory: bool) -> bool {
-        self.effect(path, is_directory) == Effect::Exclude
+        self.effect(path, is_directory) == RuleEffect::Exclude
     }
 
     /// Returns whether a file, or a directory above it, is left out.
@@ -157,7 +157,7 @@ impl Exclude {
 
     /// Returns whether a directory is part of the transfer only because of its content.
     pub(crate) fn is_searched(&self, dir: &Path) -> bool {
-        self.effect(dir, true) == Effect::Search
+        self.effect(dir, true) == RuleEffect::Search
     }
 
     pub(crate) fn has_search(&self) -> bool {
@@ -181,10 +181,10 @@ impl Exclude {
                 let is_directory =
                     root.attributes(&path).map(|found| found.kind == EntryKind::Directory);
                 match is_directory.map(|is_directory| self.effect(&path, is_directory)) {
-                    Ok(Effect::Exclude) if advance() => {}
-                    Ok(Effect::Search)
+                    Ok(RuleEffect::Exclude) if advance() => {}
+                    Ok(RuleEffect::Search)
                         if changed.is_some_and(|dirs| !dirs.affects(&path)) && advance() => {}
-                    Ok(Effect::Search) if advance() => todo.push(path),
+                    Ok(RuleEffect::Search) if advance() => todo.push(path),
                     _ => return Some(path),
                 }
             }
@@ -192,9 +192,9 @@ impl Exclude {
         None
     }
 
-    fn effect(&self, path: &Path, is_directory: bool) -> Effect {
+    fn effect(&self, path: &Path, is_directory: bool) -> RuleEffect {
         if self.rules.is_empty() && self.selection.is_none() {
-            return Effect::Include;
+            return RuleEffect::Include;
         }
         let names = path.iter().map(OsStrExt::as_bytes).filter(|name| *name != b"/");
         let path = names.collect::<Vec<_>>().join(&b'/');
@@ -203,7 +203,7 @@ impl Exclude {
             .as_ref()
             .is_some_and(|all| !all.contains(Path::new(OsStr::from_bytes(&path))))
         {
-            return Effect::Exclude;
+            return RuleEffect::Exclude;
         }
         self.rules.effect(&path, is_directory)
     }

@@ -107,10 +107,10 @@ impl ProgressStream {
 
 /// Measures the rate of a transfer.
 #[derive(Debug, Default)]
-pub(crate) struct Meter(Mutex<Option<Sample>>);
+pub(crate) struct ProgressMeter(Mutex<Option<ProgressSample>>);
 
 #[derive(Debug, Clone, Copy)]
-struct Sample {
+struct ProgressSample {
     at: Instant,
     bytes: u64,
     rate: f64,
@@ -119,7 +119,7 @@ struct Sample {
 /// Minimum duration of a sample.
 const SAMPLE: Duration = Duration::from_millis(500);
 
-impl Meter {
+impl ProgressMeter {
     /// Returns the rate in bytes per second, given that `bytes` have been sent by now.
     pub(crate) fn rate(&self, bytes: u64) -> f64 {
         let now = Instant::now();
@@ -132,13 +132,13 @@ impl Meter {
                 if elapsed >= SAMPLE {
                     let rate =
                         if last.rate == 0.0 { measured } else { (last.rate + measured) / 2.0 };
-                    *place = Some(Sample { at: now, bytes, rate });
+                    *place = Some(ProgressSample { at: now, bytes, rate });
                     return rate;
                 }
                 if last.rate == 0.0 { measured } else { last.rate }
             }
             _ => {
-                *place = Some(Sample { at: now, bytes, rate: 0.0 });
+                *place = Some(ProgressSample { at: now, bytes, rate: 0.0 });
                 0.0
             }
         }
@@ -151,7 +151,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn meter_follows_rate() {
-        let meter = Meter::default();
+        let meter = ProgressMeter::default();
         let mut bytes = 1_000_000;
         assert_eq!(meter.rate(bytes), 0.0);
         for rate in [1_000, 5_000] {

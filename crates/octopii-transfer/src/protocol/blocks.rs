@@ -8,24 +8,24 @@ pub(crate) mod signatures;
 pub(crate) mod tuner;
 pub(crate) mod zero_pages;
 
-use super::blocks::difference::Difference;
+use super::blocks::difference::BlockDifference;
 use super::blocks::zero_pages::ZeroPageMap;
 use super::framing::{HEADER_LEN, Malformed, decode, encode, message};
 use super::tags::{DATA_SUFFIX, MAX_BLOCK, PAGE, Tag};
 
 /// A part of the content that the receiver requests again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Span {
+pub(crate) struct RepairSpan {
     pub(crate) offset: u64,
     pub(crate) len: u32,
 }
 
-pub(crate) fn again(span: Span) -> Vec<u8> {
+pub(crate) fn again(span: RepairSpan) -> Vec<u8> {
     encode(Tag::Again, &[&span.offset, &span.len])
 }
 
 /// Encodes a request for the wrong pages of a damaged block, with the hashes of all its pages.
-pub(crate) fn pages(span: Span, hashes: &[u64]) -> Vec<u8> {
+pub(crate) fn pages(span: RepairSpan, hashes: &[u64]) -> Vec<u8> {
     message(Tag::Pages, |out| {
         out.extend_from_slice(&again(span)[HEADER_LEN..]);
         out.extend(hashes.iter().flat_map(|hash| hash.to_le_bytes()));
@@ -52,13 +52,13 @@ pub(crate) fn sparse_start(offset: u64, pages: &ZeroPageMap) -> Vec<u8> {
 }
 
 /// Encodes the start of a difference. Its literals and the prefix digest must follow.
-pub(crate) fn difference_start(offset: u64, difference: &Difference) -> Vec<u8> {
+pub(crate) fn difference_start(offset: u64, difference: &BlockDifference) -> Vec<u8> {
     let fields = [&offset.to_le_bytes()[..], &difference.table(offset)];
     start(Tag::Difference, difference.literals.len() + DATA_SUFFIX, &fields)
 }
 
 /// Encodes the start of a repair that refers to the damaged block. Its literals must follow.
-pub(crate) fn patch_start(offset: u64, patch: &Difference) -> Vec<u8> {
+pub(crate) fn patch_start(offset: u64, patch: &BlockDifference) -> Vec<u8> {
     start(Tag::Patch, patch.literals.len(), &[&offset.to_le_bytes(), &patch.table(0)])
 }
 
@@ -86,15 +86,15 @@ fn start(tag: Tag, more: usize, fields: &[&[u8]]) -> Vec<u8> {
     out
 }
 
-pub(crate) fn decode_pages(body: &[u8]) -> Result<(Span, Vec<u64>), Malformed> {
+pub(crate) fn decode_pages(body: &[u8]) -> Result<(RepairSpan, Vec<u64>), Malformed> {
     decode(body, |r| {
         let span = decode_again(r.take(12)?)?;
         Ok((span, (0..span.len.div_ceil(PAGE as u32)).map(|_| r.u64()).collect::<Result<_, _>>()?))
     })
 }
 
-pub(crate) fn decode_again(body: &[u8]) -> Result<Span, Malformed> {
-    let out = decode(body, |r| Ok(Span { offset: r.u64()?, len: r.u32()? }))?;
+pub(crate) fn decode_again(body: &[u8]) -> Result<RepairSpan, Malformed> {
+    let out = decode(body, |r| Ok(RepairSpan { offset: r.u64()?, len: r.u32()? }))?;
     if out.len == 0 || out.len > MAX_BLOCK || out.offset.checked_add(out.len.into()).is_none() {
         return Err(Malformed("a request to resend a damaged block is out of range"));
     }

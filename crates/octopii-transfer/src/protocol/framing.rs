@@ -49,13 +49,13 @@ pub(crate) use messages;
 
 /// Header of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Header<T> {
+pub(crate) struct MessageHeader<T> {
     pub(crate) tag: T,
     /// Length of the body in bytes, within the limits of the tag.
     pub(crate) len: usize,
 }
 
-impl<T: MessageTag> Header<T> {
+impl<T: MessageTag> MessageHeader<T> {
     pub(crate) fn encode(self) -> [u8; HEADER_LEN] {
         let [a, b, c, d] = (self.len as u32).to_le_bytes();
         [self.tag.number(), a, b, c, d]
@@ -87,20 +87,20 @@ pub(crate) fn message(tag: impl MessageTag, body: impl FnOnce(&mut Vec<u8>)) -> 
 }
 
 /// Encodes a message whose body consists of these fields.
-pub(crate) fn encode(tag: impl MessageTag, fields: &[&dyn Field]) -> Vec<u8> {
+pub(crate) fn encode(tag: impl MessageTag, fields: &[&dyn WireField]) -> Vec<u8> {
     message(tag, |out| put(out, fields))
 }
 
 /// Decodes the body of a message. Fails if `read` leaves bytes over.
 pub(crate) fn decode<'a, T>(
     body: &'a [u8],
-    read: impl FnOnce(&mut Reader<'a>) -> Result<T, Malformed>,
+    read: impl FnOnce(&mut BodyReader<'a>) -> Result<T, Malformed>,
 ) -> Result<T, Malformed> {
-    let mut r = Reader(body);
+    let mut r = BodyReader(body);
     read(&mut r).and_then(|value| r.end().map(|()| value))
 }
 
-pub(crate) fn put(out: &mut Vec<u8>, fields: &[&dyn Field]) {
+pub(crate) fn put(out: &mut Vec<u8>, fields: &[&dyn WireField]) {
     fields.iter().for_each(|field| field.put(out));
 }
 
@@ -111,14 +111,14 @@ pub(crate) fn flags(flags: &[(bool, u8)]) -> u8 {
 
 /// A value in a message. Numbers are little-endian with the width of their type, and bytes have no
 /// length before them.
-pub(crate) trait Field {
+pub(crate) trait WireField {
     fn put(&self, out: &mut Vec<u8>);
 }
 
-/// Implements [`Field`] for types, with a statement that appends the value to `out`.
+/// Implements [`WireField`] for types, with a statement that appends the value to `out`.
 macro_rules! fields {
     ($($($type:ty),+ => |$value:ident, $out:ident| $put:expr;)*) => {
-        $($(impl $crate::protocol::framing::Field for $type {
+        $($(impl $crate::protocol::framing::WireField for $type {
             fn put(&self, $out: &mut Vec<u8>) {
                 let $value = self;
                 $put;
@@ -140,7 +140,7 @@ fields! {
 }
 
 /// `None` has no bytes, so a flag must announce the value.
-impl<T: Field> Field for Option<T> {
+impl<T: WireField> WireField for Option<T> {
     fn put(&self, out: &mut Vec<u8>) {
         self.iter().for_each(|value| value.put(out));
     }
@@ -166,9 +166,9 @@ pub(crate) fn cut(text: &str, limit: usize) -> &str {
 }
 
 /// Reader for the body of a message. Never reads beyond its end.
-pub(crate) struct Reader<'a>(pub(crate) &'a [u8]);
+pub(crate) struct BodyReader<'a>(pub(crate) &'a [u8]);
 
-impl<'a> Reader<'a> {
+impl<'a> BodyReader<'a> {
     pub(crate) fn take(&mut self, n: usize) -> Result<&'a [u8], Malformed> {
         let (head, tail) = self.0.split_at_checked(n).ok_or(Malformed("message too short"))?;
         self.0 = tail;

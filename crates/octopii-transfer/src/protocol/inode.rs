@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 
 use octopii_vfs::{ExtendedAttributes, Status, Timestamp};
 
-use super::framing::{Malformed, Reader, fields, put};
+use super::framing::{BodyReader, Malformed, fields, put};
 
 /// Maximum [cost](Inode::cost) of the extended attributes of one inode, in bytes.
 const MAX_COST: usize = 128 << 10;
@@ -83,7 +83,7 @@ fields! {
     };
 }
 
-impl Reader<'_> {
+impl BodyReader<'_> {
     pub(crate) fn inode(&mut self) -> Result<Inode, Malformed> {
         let mode = u32::from(self.u16()?);
         let modified = self.time()?;

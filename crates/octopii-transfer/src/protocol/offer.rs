@@ -5,7 +5,7 @@ use std::fmt;
 use bytes::Bytes;
 use octopii_vfs::Timestamp;
 
-use super::framing::{Malformed, Reader, encode, flags, message, put};
+use super::framing::{BodyReader, Malformed, encode, flags, message, put};
 use super::inode::Inode;
 use super::outcome::AckLevel;
 use super::relay::RelayKey;
@@ -68,14 +68,14 @@ pub(crate) struct OfferBody {
     /// Approximate number of bytes outside holes, if the source has holes.
     pub(crate) stored: Option<u64>,
     /// `None` if the sender or the receiver supports only the first version of the format.
-    pub(crate) extension: Option<Extension>,
+    pub(crate) extension: Option<OfferExtension>,
     /// Metadata of a file in an archive transfer. It is a part of the extension.
     pub(crate) inode: Option<Inode>,
 }
 
 /// Fields of an offer since version 2.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Extension {
+pub(crate) struct OfferExtension {
     /// Permission bits and modification time for the received file.
     pub(crate) attributes: Option<(u16, Timestamp)>,
     /// [`sample`](super::sample::sample) of the content. The receiver can then look for an existing
@@ -167,7 +167,9 @@ pub(crate) fn offer(offer: &OfferBody) -> Vec<u8> {
             ],
         );
         put(out, &[&relay.map(|key| key.0), &resume.map(|key| key.0), stored]);
-        if let Some(Extension { attributes, sample, references, differences }) = offer.extension {
+        if let Some(OfferExtension { attributes, sample, references, differences }) =
+            offer.extension
+        {
             let flags = flags(&[
                 (attributes.is_some(), FLAG_ATTRIBUTES),
                 (sample.is_some(), FLAG_SAMPLE),
@@ -198,7 +200,7 @@ pub(crate) fn accept(acceptance: &Acceptance) -> Vec<u8> {
 
 /// Decodes an offer on a stream of this version.
 pub(crate) fn decode_offer(version: u8, body: &[u8]) -> Result<OfferBody, Malformed> {
-    let mut r = Reader(body);
+    let mut r = BodyReader(body);
     let flags = r.u8()?;
     if version < EXTENDED_VERSION
         && flags & (FLAG_RELAY | FLAG_COMPRESSED) == FLAG_RELAY | FLAG_COMPRESSED
@@ -248,12 +250,12 @@ pub(crate) fn decode_offer(version: u8, body: &[u8]) -> Result<OfferBody, Malfor
     })
 }
 
-fn decode_extension(r: &mut Reader<'_>) -> Result<(Extension, Option<Inode>), Malformed> {
+fn decode_extension(r: &mut BodyReader<'_>) -> Result<(OfferExtension, Option<Inode>), Malformed> {
     let known = FLAG_ATTRIBUTES | FLAG_SAMPLE | FLAG_REFERENCES | FLAG_INODE | FLAG_DIFFERENCES;
     let flags = r.flags(known, "the request that opens a transfer has unknown extension flags")?;
     let references = flags & FLAG_REFERENCES != 0;
     let differences = flags & FLAG_DIFFERENCES != 0;
-    let mut extension = Extension { references, differences, ..Extension::default() };
+    let mut extension = OfferExtension { references, differences, ..OfferExtension::default() };
     if flags & FLAG_ATTRIBUTES != 0 {
         extension.attributes = Some((r.mode()?, r.time()?));
     }
@@ -264,7 +266,7 @@ fn decode_extension(r: &mut Reader<'_>) -> Result<(Extension, Option<Inode>), Ma
 }
 
 pub(crate) fn decode_accept(body: &[u8]) -> Result<Acceptance, Malformed> {
-    let mut r = Reader(body);
+    let mut r = BodyReader(body);
     let known =
         FLAG_SHARES | FLAG_DECOMPRESSES | FLAG_EXISTS | FLAG_OLDER | FLAG_SIGNS | FLAG_OLDER_SAMPLE;
     let flags = r.flags(known, "reserved flags are set in the message that accepts a transfer")?;

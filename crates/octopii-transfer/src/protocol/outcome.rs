@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::fmt;
 use std::os::unix::ffi::OsStrExt;
 
-use super::framing::{Malformed, Reader, decode, encode, fields, put};
+use super::framing::{BodyReader, Malformed, decode, encode, fields, put};
 use super::name::{decode_name, encode_name};
 use super::tags::Tag;
 use crate::{Digest, Refusal, TransferId};
@@ -140,7 +140,7 @@ pub(crate) fn decode_done(body: &[u8]) -> Result<(u64, Digest), Malformed> {
 }
 
 pub(crate) fn decode_progress(body: &[u8]) -> Result<u64, Malformed> {
-    decode(body, Reader::u64)
+    decode(body, BodyReader::u64)
 }
 
 /// Encodes the cause for which a file lacks a part of its inode.
@@ -150,19 +150,19 @@ pub(crate) fn warning(cause: &str) -> Vec<u8> {
 
 pub(crate) fn decode_warning(body: &[u8]) -> Result<String, Malformed> {
     // The text can appear on a terminal.
-    Ok(Reader(body).text(body.len())?.replace(char::is_control, " "))
+    Ok(BodyReader(body).text(body.len())?.replace(char::is_control, " "))
 }
 
 pub(crate) fn decode_ack(body: &[u8]) -> Result<Acknowledgement, Malformed> {
-    decode(body, Reader::ack)
+    decode(body, BodyReader::ack)
 }
 
 pub(crate) fn decode_refusal(body: &[u8]) -> Result<Refusal, Malformed> {
-    decode(body, Reader::refusal)
+    decode(body, BodyReader::refusal)
 }
 
 pub(crate) fn decode_query(body: &[u8]) -> Result<TransferId, Malformed> {
-    decode(body, Reader::u128).map(TransferId)
+    decode(body, BodyReader::u128).map(TransferId)
 }
 
 pub(crate) fn decode_status(body: &[u8]) -> Result<TransferStatus, Malformed> {
@@ -175,7 +175,7 @@ pub(crate) fn decode_status(body: &[u8]) -> Result<TransferStatus, Malformed> {
     })
 }
 
-impl Reader<'_> {
+impl BodyReader<'_> {
     fn ack(&mut self) -> Result<Acknowledgement, Malformed> {
         let level =
             AckLevel::from_u8(self.u8()?).ok_or(Malformed("unknown acknowledgement level"))?;

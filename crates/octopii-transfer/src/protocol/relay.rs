@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use octopii_transport::NodeId;
 
-use super::framing::{Malformed, Reader, decode, encode};
+use super::framing::{BodyReader, Malformed, decode, encode};
 use super::tags::Tag;
 use crate::{Digest, FailureCode};
 
@@ -22,18 +22,18 @@ pub(crate) enum Supplier {
     /// The sender. The receiver first sends the offset from which it needs content.
     Sender,
     /// Another receiver of the same chunk.
-    Receiver { node: NodeId, addr: SocketAddr, encodings: Encodings },
+    Receiver { node: NodeId, addr: SocketAddr, encodings: RelayEncodings },
 }
 
 /// Encodings of blocks, beside plain and sparse ones. Version 0.1.0 relays none.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Encodings {
+pub(crate) struct RelayEncodings {
     pub(crate) compressed: bool,
     /// Whether blocks can refer to an older version that both sides have.
     pub(crate) references: bool,
 }
 
-impl Encodings {
+impl RelayEncodings {
     /// Returns whether these encodings include all of `other`.
     pub(crate) fn include(self, other: Self) -> bool {
         other.bits() & !self.bits() == 0
@@ -57,7 +57,7 @@ impl Encodings {
         Some(self.bits()).filter(|bits| *bits != 0)
     }
 
-    fn read(r: &mut Reader<'_>) -> Result<Self, Malformed> {
+    fn read(r: &mut BodyReader<'_>) -> Result<Self, Malformed> {
         if r.0.is_empty() {
             return Ok(Self::default());
         }
@@ -70,15 +70,15 @@ impl Encodings {
 
 /// Request for the content of a relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Fetch {
+pub(crate) struct FetchMessage {
     pub(crate) key: RelayKey,
     pub(crate) offset: u64,
-    pub(crate) encodings: Encodings,
+    pub(crate) encodings: RelayEncodings,
 }
 
 /// Length and digest of a block, for which the sender vouches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Vouched {
+pub(crate) struct BlockChecksum {
     pub(crate) offset: u64,
     pub(crate) len: u32,
     /// Digest of the whole content up to the end of the block.
@@ -87,7 +87,7 @@ pub(crate) struct Vouched {
 
 /// Request for another supplier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Need {
+pub(crate) struct SupplierRequest {
     /// Offset from which the receiver needs content.
     pub(crate) offset: u64,
     pub(crate) why: FailureCode,
@@ -105,7 +105,7 @@ impl fmt::Debug for RelayKey {
     }
 }
 
-pub(crate) fn vouch(block: &Vouched) -> Vec<u8> {
+pub(crate) fn vouch(block: &BlockChecksum) -> Vec<u8> {
     encode(Tag::Vouch, &[&block.offset, &block.len, &block.prefix])
 }
 
@@ -120,16 +120,18 @@ pub(crate) fn supplier(supplier: &Supplier) -> Vec<u8> {
     encode(Tag::Supplier, &[&1_u8, node, &ip.octets(), &addr.port(), &encodings.field()])
 }
 
-pub(crate) fn need(need: &Need) -> Vec<u8> {
+pub(crate) fn need(need: &SupplierRequest) -> Vec<u8> {
     encode(Tag::Need, &[&need.offset, &need.why.to_u16()])
 }
 
-pub(crate) fn fetch(Fetch { key, offset, encodings }: Fetch) -> Vec<u8> {
+pub(crate) fn fetch(FetchMessage { key, offset, encodings }: FetchMessage) -> Vec<u8> {
     encode(Tag::Fetch, &[&key.0, &offset, &encodings.field()])
 }
 
-pub(crate) fn decode_vouch(body: &[u8]) -> Result<Vouched, Malformed> {
-    decode(body, |r| Ok(Vouched { offset: r.u64()?, len: r.u32()?, prefix: Digest(r.array()?) }))
+pub(crate) fn decode_vouch(body: &[u8]) -> Result<BlockChecksum, Malformed> {
+    decode(body, |r| {
+        Ok(BlockChecksum { offset: r.u64()?, len: r.u32()?, prefix: Digest(r.array()?) })
+    })
 }
 
 pub(crate) fn decode_supplier(body: &[u8]) -> Result<Supplier, Malformed> {
@@ -141,49 +143,53 @@ pub(crate) fn decode_supplier(body: &[u8]) -> Result<Supplier, Malformed> {
             Ok(Supplier::Receiver {
                 node,
                 addr: SocketAddr::new(ip, r.u16()?),
-                encodings: Encodings::read(r)?,
+                encodings: RelayEncodings::read(r)?,
             })
         }
         _ => Err(Malformed("unknown kind of supplier")),
     })
 }
 
-pub(crate) fn decode_need(body: &[u8]) -> Result<Need, Malformed> {
-    decode(body, |r| Ok(Need { offset: r.u64()?, why: FailureCode::from_u16(r.u16()?) }))
+pub(crate) fn decode_need(body: &[u8]) -> Result<SupplierRequest, Malformed> {
+    decode(body, |r| Ok(SupplierRequest { offset: r.u64()?, why: FailureCode::from_u16(r.u16()?) }))
 }
 
-pub(crate) fn decode_fetch(body: &[u8]) -> Result<Fetch, Malformed> {
+pub(crate) fn decode_fetch(body: &[u8]) -> Result<FetchMessage, Malformed> {
     decode(body, |r| {
-        Ok(Fetch { key: RelayKey(r.u128()?), offset: r.u64()?, encodings: Encodings::read(r)? })
+        Ok(FetchMessage {
+            key: RelayKey(r.u128()?),
+            offset: r.u64()?,
+            encodings: RelayEncodings::read(r)?,
+        })
     })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::Header;
+    use crate::protocol::ChunkHeader;
 
     fn body(message: &[u8], tag: Tag) -> &[u8] {
         let (head, body) = message.split_first_chunk().unwrap();
-        assert_eq!(Header::decode(*head), Ok(Header { tag, len: body.len() }));
+        assert_eq!(ChunkHeader::decode(*head), Ok(ChunkHeader { tag, len: body.len() }));
         body
     }
 
     #[test]
     fn what_is_written_is_read_and_nothing_else_is() {
-        let block = Vouched { offset: 1 << 40, len: 262_144, prefix: Digest::of(b"x") };
+        let block = BlockChecksum { offset: 1 << 40, len: 262_144, prefix: Digest::of(b"x") };
         let bytes = vouch(&block);
         assert_eq!(decode_vouch(body(&bytes, Tag::Vouch)), Ok(block));
         assert!(decode_vouch(&bytes[5..48]).is_err());
 
-        let need_of = Need { offset: 7, why: FailureCode::DigestMismatch };
+        let need_of = SupplierRequest { offset: 7, why: FailureCode::DigestMismatch };
         assert_eq!(decode_need(body(&need(&need_of), Tag::Need)), Ok(need_of));
 
         for (compressed, references, len) in
             [(false, false, 24), (true, false, 25), (false, true, 25)]
         {
-            let encodings = Encodings { compressed, references };
-            let wanted = Fetch { key: RelayKey(5), offset: 9, encodings };
+            let encodings = RelayEncodings { compressed, references };
+            let wanted = FetchMessage { key: RelayKey(5), offset: 9, encodings };
             let bytes = fetch(wanted);
             assert_eq!(
                 (decode_fetch(body(&bytes, Tag::Fetch)), bytes.len() - 5),
@@ -199,7 +205,7 @@ mod tests {
             let from = Supplier::Receiver {
                 node: 77,
                 addr: addr.parse().unwrap(),
-                encodings: Encodings::default(),
+                encodings: RelayEncodings::default(),
             };
             let bytes = supplier(&from);
             assert_eq!(decode_supplier(body(&bytes, Tag::Supplier)), Ok(from));

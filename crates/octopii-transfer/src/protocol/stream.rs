@@ -6,10 +6,10 @@ use bytes::Bytes;
 use octopii_transport::{RecvStream, StreamError};
 
 use crate::TransferError;
-use crate::protocol::blocks::buffer_pool::Buffers;
+use crate::protocol::blocks::buffer_pool::BufferPool;
 use crate::protocol::framing::{HEADER_LEN, Malformed};
 use crate::protocol::transfer_activity::TransferActivity;
-use crate::protocol::{Header, MAX_BLOCK};
+use crate::protocol::{ChunkHeader, MAX_BLOCK};
 
 /// Content of this length is read into a buffer of the pool. The first such content of a stream
 /// arrives in parts of this length instead, so that its announcement alone takes little memory.
@@ -19,7 +19,7 @@ const LARGE_CONTENT: usize = MAX_BLOCK as usize / 4;
 #[derive(Debug)]
 pub(crate) struct MessageReader {
     recv: RecvStream,
-    buffers: Arc<Buffers>,
+    buffers: Arc<BufferPool>,
     has_read_large: bool,
     /// Copy of the current message, as far as it was read.
     copy: Option<Vec<u8>>,
@@ -31,7 +31,7 @@ impl MessageReader {
     }
 
     /// Starts to copy the message with this header, while the caller reads its body.
-    pub(crate) fn start_copy(&mut self, header: Header) {
+    pub(crate) fn start_copy(&mut self, header: ChunkHeader) {
         self.copy = Some(header.encode().to_vec());
     }
 
@@ -41,17 +41,17 @@ impl MessageReader {
     }
 
     /// Reads the header of the next message. Not cancel-safe.
-    pub(crate) async fn header(&mut self) -> Result<Header, TransferError> {
+    pub(crate) async fn header(&mut self) -> Result<ChunkHeader, TransferError> {
         let mut bytes = [0; HEADER_LEN];
         self.read_exact(&mut bytes).await?;
-        Ok(Header::decode(bytes)?)
+        Ok(ChunkHeader::decode(bytes)?)
     }
 
     /// Reads the body of a message. Not cancel-safe.
     ///
-    /// [`Header::decode`] has checked the length. The largest body that is read in this way has
-    /// 3 MiB.
-    pub(crate) async fn body(&mut self, header: Header) -> Result<Vec<u8>, TransferError> {
+    /// [`ChunkHeader::decode`] has checked the length. The largest body that is read in this way
+    /// has 3 MiB.
+    pub(crate) async fn body(&mut self, header: ChunkHeader) -> Result<Vec<u8>, TransferError> {
         let mut body = vec![0; header.len];
         self.read_exact(&mut body).await?;
         Ok(body)

@@ -26,8 +26,8 @@ fn sample_offer() -> OfferBody {
     }
 }
 
-fn split(message: &[u8]) -> (Header, &[u8]) {
-    let header = Header::decode(message[..HEADER_LEN].try_into().unwrap()).unwrap();
+fn split(message: &[u8]) -> (ChunkHeader, &[u8]) {
+    let header = ChunkHeader::decode(message[..HEADER_LEN].try_into().unwrap()).unwrap();
     assert_eq!(header.len, message.len() - HEADER_LEN);
     (header, &message[HEADER_LEN..])
 }
@@ -120,12 +120,12 @@ fn messages_survive_their_encoding() {
         have: between,
     };
     assert!(decode_accept(split(&accept(&between)).1).is_err());
-    let span = Span { offset: 9, len: MAX_BLOCK };
+    let span = RepairSpan { offset: 9, len: MAX_BLOCK };
     assert_eq!(decode_again(split(&again(span)).1), Ok(span));
     for bad in [
-        Span { len: 0, ..span },
-        Span { len: MAX_BLOCK + 1, ..span },
-        Span { offset: u64::MAX, ..span },
+        RepairSpan { len: 0, ..span },
+        RepairSpan { len: MAX_BLOCK + 1, ..span },
+        RepairSpan { offset: u64::MAX, ..span },
     ] {
         assert!(decode_again(split(&again(bad)).1).is_err());
     }
@@ -152,7 +152,7 @@ fn messages_survive_their_encoding() {
 #[test]
 fn extension_has_the_documented_bytes() {
     let time = Timestamp { seconds: -2, nanoseconds: 3 };
-    let extension = Extension {
+    let extension = OfferExtension {
         attributes: Some((0o640, time)),
         sample: Some(Digest([7; 32])),
         references: true,
@@ -169,7 +169,8 @@ fn extension_has_the_documented_bytes() {
     // Set-id bits, and a second with too many nanoseconds.
     let wrong_time = Timestamp { nanoseconds: 1_000_000_000, ..time };
     for attributes in [(0o4640, time), (0o640, wrong_time)] {
-        let extension = Extension { attributes: Some(attributes), ..Extension::default() };
+        let extension =
+            OfferExtension { attributes: Some(attributes), ..OfferExtension::default() };
         let wrong = OfferBody { extension: Some(extension), ..sample_offer() };
         assert!(decode_offer(EXTENDED_VERSION, split(&offer(&wrong)).1).is_err(), "{attributes:?}");
     }
@@ -179,11 +180,11 @@ fn extension_has_the_documented_bytes() {
 fn lengths_are_checked_before_anything_is_read() {
     for tag in 0..=255u8 {
         let [a, b, c, d] = u32::MAX.to_le_bytes();
-        assert!(Header::decode([tag, a, b, c, d]).is_err(), "tag {tag}");
+        assert!(ChunkHeader::decode([tag, a, b, c, d]).is_err(), "tag {tag}");
     }
     let too_much = (DATA_PREFIX + MAX_BLOCK as usize + DATA_SUFFIX + 1) as u32;
     let [a, b, c, d] = too_much.to_le_bytes();
-    assert!(Header::decode([Tag::Data as u8, a, b, c, d]).is_err());
+    assert!(ChunkHeader::decode([Tag::Data as u8, a, b, c, d]).is_err());
 }
 
 #[test]

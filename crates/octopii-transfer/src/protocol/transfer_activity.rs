@@ -305,7 +305,7 @@ mod tests {
     /// Calls `sign` every second, with `under_way` bytes in transfer. Returns the time until the
     /// receiver counts as stalled.
     async fn stall(
-        pulse: &TransferActivity,
+        activity: &TransferActivity,
         under_way: u64,
         sign: impl Fn(&TransferActivity),
     ) -> Option<Duration> {
@@ -313,59 +313,60 @@ mod tests {
         let living = async {
             loop {
                 sleep(Duration::from_secs(1)).await;
-                sign(pulse);
+                sign(activity);
             }
         };
         tokio::select! {
-            error = timeout(100 * IDLE, pulse.receiver_stalled(IDLE, || under_way)) => error.ok().map(|_| begun.elapsed()),
+            error = timeout(100 * IDLE, activity.receiver_stalled(IDLE, || under_way)) => error.ok().map(|_| begun.elapsed()),
             () = living => None,
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn life_without_work_is_not_enough() {
-        let pulse = TransferActivity::default();
+        let activity = TransferActivity::default();
         let begun = Instant::now();
-        pulse.stalled(IDLE).await;
+        activity.stalled(IDLE).await;
         assert_eq!(begun.elapsed(), IDLE);
         let patience = IDLE * PATIENCE;
-        let waited = stall(&pulse, 0, |pulse| pulse.alive(false)).await.unwrap();
+        let waited = stall(&activity, 0, |activity| activity.alive(false)).await.unwrap();
         assert!((patience..=patience * 2).contains(&waited), "{waited:?}");
-        let works = |pulse: &TransferActivity| {
-            pulse.alive(false);
-            pulse.work();
+        let works = |activity: &TransferActivity| {
+            activity.alive(false);
+            activity.work();
         };
-        assert_eq!(stall(&pulse, 0, works).await, None);
-        let busy = pulse.working();
-        assert_eq!(stall(&pulse, 0, |pulse| pulse.alive(false)).await, None);
+        assert_eq!(stall(&activity, 0, works).await, None);
+        let busy = activity.working();
+        assert_eq!(stall(&activity, 0, |activity| activity.alive(false)).await, None);
         drop(busy);
-        assert!(stall(&pulse, 0, |pulse| pulse.alive(false)).await.is_some());
+        assert!(stall(&activity, 0, |activity| activity.alive(false)).await.is_some());
     }
 
     #[tokio::test(start_paused = true)]
     async fn work_without_a_result_has_the_time_of_a_slow_disk() {
-        let pulse = TransferActivity::default();
-        assert_eq!(stall(&pulse, 0, TransferActivity::advance).await, None);
+        let activity = TransferActivity::default();
+        assert_eq!(stall(&activity, 0, TransferActivity::advance).await, None);
         for seconds in [0, 200] {
             let patience = IDLE * WORK_PATIENCE + Duration::from_secs(seconds);
-            let waited =
-                stall(&pulse, seconds * SLOW_DISK, |pulse| pulse.alive(true)).await.unwrap();
+            let waited = stall(&activity, seconds * SLOW_DISK, |activity| activity.alive(true))
+                .await
+                .unwrap();
             assert!((patience..=patience + 2 * IDLE).contains(&waited), "{seconds}: {waited:?}");
         }
     }
 
     #[test]
     fn it_says_that_it_works_when_it_does() {
-        let (pulse, mut since) = (TransferActivity::default(), 0);
-        assert!(!pulse.has_worked(&mut since));
-        pulse.work();
-        assert!(pulse.has_worked(&mut since) && !pulse.has_worked(&mut since));
-        pulse.advance();
-        assert!(!pulse.has_worked(&mut since), "the other side's work is not its own");
-        let busy = pulse.working();
-        assert!(pulse.has_worked(&mut since) && pulse.has_worked(&mut since));
+        let (activity, mut since) = (TransferActivity::default(), 0);
+        assert!(!activity.has_worked(&mut since));
+        activity.work();
+        assert!(activity.has_worked(&mut since) && !activity.has_worked(&mut since));
+        activity.advance();
+        assert!(!activity.has_worked(&mut since), "the other side's work is not its own");
+        let busy = activity.working();
+        assert!(activity.has_worked(&mut since) && activity.has_worked(&mut since));
         drop(busy);
-        assert!(!pulse.has_worked(&mut since));
+        assert!(!activity.has_worked(&mut since));
     }
 
     #[tokio::test(start_paused = true)]

@@ -13,11 +13,11 @@ use crate::receiver::partial::journal::{JournalHeader, SMALLEST_BLOCK};
 use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::resume_claims::ResumeClaim;
 use crate::receiver::policy::notify;
-use crate::receiver::preparation::{AdmittedOffer, Content, Prepared};
+use crate::receiver::preparation::{AdmittedOffer, PreparedContent, PreparedDestination};
 use crate::receiver::relay::store::RelayOffer;
 use crate::receiver::state::ReceiverState;
-use crate::receiver::status::status_registry::Registration;
-use crate::tracker::{Subject, Tracked};
+use crate::receiver::status::status_registry::StatusRegistration;
+use crate::tracker::{TrackedTransfer, TransferDescription};
 use crate::warnings::Warnings;
 use crate::{FailureCode, Offer, ReceivePolicy, Refusal, decode_name};
 
@@ -28,26 +28,26 @@ const HANDOVER: Duration = Duration::from_secs(5);
 const SPACE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(250));
 
 /// An accepted offer, with the resources of its transfer.
-pub(crate) struct Accepted {
-    pub(crate) session: Session,
-    pub(crate) content: Content,
+pub(crate) struct AcceptedChunk {
+    pub(crate) session: ReceiveSession,
+    pub(crate) content: PreparedContent,
     pub(crate) acceptance: Acceptance,
     pub(crate) slot: OwnedSemaphorePermit,
 }
 
 /// The parts of a transfer that last until its answer.
-pub(crate) struct Session {
+pub(crate) struct ReceiveSession {
     pub(crate) offer: Arc<Offer>,
     pub(crate) policy: Arc<dyn ReceivePolicy>,
     /// Present if other receivers can fetch the content from this node.
     pub(crate) relay_offer: Option<Arc<RelayOffer>>,
     pub(crate) claim: Option<ResumeClaim>,
-    pub(crate) registration: Registration,
+    pub(crate) registration: StatusRegistration,
     /// Whether the acknowledgement can contain a name. Older senders expect none.
     pub(crate) expects_name: bool,
     /// Parts of the offered inode that the file lacks.
     pub(crate) warnings: Arc<Warnings>,
-    pub(crate) tracked: Arc<Tracked>,
+    pub(crate) tracked: Arc<TrackedTransfer>,
 }
 
 /// Decides about an offer and opens its destination. On a full disk, a file of a directory waits
@@ -57,7 +57,7 @@ pub(crate) async fn accept(
     shared: &Arc<ReceiverState>,
     body: &OfferBody,
     connection: &Connection,
-) -> Result<Accepted, Refusal> {
+) -> Result<AcceptedChunk, Refusal> {
     let offer = Arc::new(Offer {
         id: body.id,
         purpose: body.purpose.clone(),
@@ -80,7 +80,7 @@ async fn admit(
     body: &OfferBody,
     offer: &Arc<Offer>,
     connection: &Connection,
-) -> Result<Accepted, Refusal> {
+) -> Result<AcceptedChunk, Refusal> {
     // This check precedes the claim, which ends another transfer of the same content.
     check_right_to_send(shared, offer, connection).await?;
 
@@ -153,7 +153,7 @@ async fn try_accept(
     body: &OfferBody,
     offer: Arc<Offer>,
     could_free_space: &mut bool,
-) -> Result<Accepted, Refusal> {
+) -> Result<AcceptedChunk, Refusal> {
     let policy = shared.policy(&offer.purpose)?;
     let can_resume =
         body.size.is_some() && body.block_size >= SMALLEST_BLOCK && !policy.is_dry_run();
@@ -190,7 +190,7 @@ async fn try_accept(
         warnings: Arc::clone(&warnings),
         resources,
     });
-    let Prepared { content, acceptance, relay_offer } = match admitted.prepare().await {
+    let PreparedDestination { content, acceptance, relay_offer } = match admitted.prepare().await {
         Ok(prepared) => prepared,
         Err(refusal) => {
             registration.forget();
@@ -201,7 +201,7 @@ async fn try_accept(
     let expects_name = body.extension.is_some();
     let tracked = Arc::new(track(shared, &offer));
     tracked.advance(acceptance.have.bytes, acceptance.have.bytes);
-    let session = Session {
+    let session = ReceiveSession {
         offer,
         policy,
         relay_offer,
@@ -211,13 +211,17 @@ async fn try_accept(
         warnings,
         tracked,
     };
-    Ok(Accepted { session, content, acceptance, slot })
+    Ok(AcceptedChunk { session, content, acceptance, slot })
 }
 
-pub(crate) fn track(shared: &ReceiverState, offer: &Offer) -> Tracked {
+pub(crate) fn track(shared: &ReceiverState, offer: &Offer) -> TrackedTransfer {
     let name = offer.name.as_deref().map(decode_name);
     let name = name.as_deref().map(Path::new);
-    let subject =
-        Subject { is_incoming: true, peer: offer.remote_addr, purpose: &offer.purpose, name };
-    shared.tracker.begin_chunk(&subject, offer.size, &offer.meta)
+    let description = TransferDescription {
+        is_incoming: true,
+        peer: offer.remote_addr,
+        purpose: &offer.purpose,
+        name,
+    };
+    shared.tracker.begin_chunk(&description, offer.size, &offer.meta)
 }

@@ -10,14 +10,14 @@ use octopii_vfs::FileKind;
 use tokio::time::timeout;
 
 use crate::protocol::sample::sample;
-use crate::protocol::{Extension, Span};
+use crate::protocol::{OfferExtension, RepairSpan};
 use crate::receiver::admission::track;
 use crate::receiver::partial::partial_file::{check_destination_name, check_name_is_free};
 use crate::receiver::policy::notify;
 use crate::receiver::state::ReceiverState;
-use crate::receiver::write::destination::{Finished, OpenDestination, Opened};
+use crate::receiver::write::destination::{FinishedChunk, OpenDestination, OpenOutcome};
 use crate::receiver::write::existing_file::{ExistingFile, OfferedFile};
-use crate::receiver::write::storage::Announced;
+use crate::receiver::write::storage::AnnouncedContent;
 use crate::receiver::write::verifier::BlockVerifier;
 use crate::{
     AckLevel, Destination, Digest, Existing, FailureCode, Offer, ReceivePolicy, ReceivedChunk,
@@ -29,14 +29,14 @@ use crate::{
 const BLOCK: usize = 1 << 20;
 
 /// Content of a chunk. An error ends the transfer.
-pub(crate) type Content = BoxStream<'static, Result<Bytes, Refusal>>;
+pub(crate) type LocalContent = BoxStream<'static, Result<Bytes, Refusal>>;
 
 pub(crate) async fn receive(
     shared: Arc<ReceiverState>,
     offer: Offer,
     expected: Option<Digest>,
     must_be_new: bool,
-    content: Content,
+    content: LocalContent,
 ) -> Result<ReceivedChunk, Refusal> {
     let policy = shared.policy(&offer.purpose)?;
     let offer = Arc::new(offer);
@@ -83,7 +83,7 @@ pub(crate) async fn receive(
                 },
             }
         });
-        let Finished { location, digest, level, size } =
+        let FinishedChunk { location, digest, level, size } =
             finished.inspect_err(|error| notify(|| policy.failed(&offer, error)))?;
         let received = ReceivedChunk { offer: Offer::clone(&offer), location, digest, level, size };
         notify(|| policy.received(received.clone()));
@@ -126,15 +126,15 @@ fn open(
             Destination::Memory { .. } => {}
         }
         let resources = shared.resources_of(policy, offer);
-        let announced = Announced {
+        let announced = AnnouncedContent {
             size: offer.size,
             stored: None,
             block_size: BLOCK as u32,
             attributes: None,
         };
         match OpenDestination::open(&resources, &destination, announced, None, AckLevel::Durable)? {
-            Opened::Sink(sink) => Ok(sink),
-            Opened::InUse => Err(TransferError::unacceptable(
+            OpenOutcome::Sink(sink) => Ok(sink),
+            OpenOutcome::InUse => Err(TransferError::unacceptable(
                 FailureCode::Busy,
                 "the file is in use; try again later",
             )),
@@ -156,12 +156,12 @@ async fn find_same(
     let searching = shared.executor.blocking(move || {
         let size = sink.checker.offset();
         let sample =
-            sample(size, |offset, len| sink.store.read_at(Span { offset, len: len as u32 }))
+            sample(size, |offset, len| sink.store.read_at(RepairSpan { offset, len: len as u32 }))
                 .inspect_err(|e| {
                     tracing::warn!("cannot compare an upload with existing files: {e}");
                 })
                 .ok();
-        let extension = Extension { sample, ..Extension::default() };
+        let extension = OfferExtension { sample, ..OfferExtension::default() };
         let name = decode_name(&name);
         let offered =
             OfferedFile { dir: &dir, name: &name, existing, size, extension, archived: None };
@@ -179,9 +179,9 @@ async fn store(
     report: impl Fn(u64),
     offer: &Offer,
     mut sink: Box<OpenDestination>,
-    content: Content,
+    content: LocalContent,
 ) -> (Box<OpenDestination>, Result<(), TransferError>) {
-    let mut blocks = Blocks { content: content.fuse(), rest: Bytes::new(), shared };
+    let mut blocks = LocalBlockReader { content: content.fuse(), rest: Bytes::new(), shared };
     let mut hasher = Sha256::new();
     let mut size = 0;
     let mut next = blocks.next().await;
@@ -220,13 +220,13 @@ async fn store(
     (sink, Ok(()))
 }
 
-struct Blocks<'a> {
-    content: futures_util::stream::Fuse<Content>,
+struct LocalBlockReader<'a> {
+    content: futures_util::stream::Fuse<LocalContent>,
     rest: Bytes,
     shared: &'a ReceiverState,
 }
 
-impl Blocks<'_> {
+impl LocalBlockReader<'_> {
     /// Returns the next block, which is empty at the end. It copies, because a short piece can hold
     /// a large buffer.
     async fn next(&mut self) -> Result<Bytes, TransferError> {

@@ -15,7 +15,7 @@ use octopii_sha256::internal::{HashState, Sha256};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
-use crate::protocol::{CHECKPOINT, ResumeKey, ResumePoint, Span};
+use crate::protocol::{CHECKPOINT, RepairSpan, ResumeKey, ResumePoint};
 use crate::{Digest, FailureCode, TransferError};
 
 /// Maximum size of the blocks that wait behind a damaged one, in bytes.
@@ -34,15 +34,15 @@ const MAX_HELD: usize = 64 << 20;
 #[derive(Clone)]
 pub struct Pipe {
     /// A transfer holds the lock from its offer to its end.
-    output: Arc<Mutex<Output>>,
+    output: Arc<Mutex<PipeOutput>>,
     written: Arc<AtomicU64>,
     is_writing: Arc<AtomicBool>,
 }
 
 /// Resume key, size and block size of an offer.
-type Resumable = (ResumeKey, Option<u64>, u32);
+type PipeResumeId = (ResumeKey, Option<u64>, u32);
 
-struct Output {
+struct PipeOutput {
     /// Never locked. The mutex lets the writer be `Send` only.
     writer: parking_lot::Mutex<Pin<Box<dyn AsyncWrite + Send>>>,
     /// Length and digest of the verified content that is written or in `unwritten`.
@@ -50,7 +50,7 @@ struct Output {
     unwritten: VecDeque<Bytes>,
     /// Latest position at which a sender can resume without hashing, with the state of the hash
     /// there.
-    checkpoint: Option<(Resumable, u64, HashState)>,
+    checkpoint: Option<(PipeResumeId, u64, HashState)>,
     /// Whether `taken` is the whole content.
     is_complete: bool,
     is_shut_down: bool,
@@ -61,7 +61,7 @@ struct Output {
 impl Pipe {
     /// Creates a pipe to `writer`.
     pub fn new(writer: impl AsyncWrite + Send + 'static) -> Self {
-        let output = Output {
+        let output = PipeOutput {
             writer: parking_lot::Mutex::new(Box::pin(writer)),
             taken: ResumePoint::nothing(),
             unwritten: VecDeque::new(),
@@ -103,9 +103,9 @@ impl fmt::Debug for Pipe {
 /// A [`Pipe`] that one transfer uses.
 pub(crate) struct OpenPipe {
     pipe: Pipe,
-    output: OwnedMutexGuard<Output>,
+    output: OwnedMutexGuard<PipeOutput>,
     /// Describes the content, if the sender can resume it.
-    about: Option<Resumable>,
+    about: Option<PipeResumeId>,
     /// Stored blocks by their offsets. They may be unverified.
     held: BTreeMap<u64, Bytes>,
     held_bytes: usize,
@@ -120,7 +120,7 @@ impl OpenPipe {
     /// content before it.
     pub(crate) fn open(
         pipe: Pipe,
-        about: Option<Resumable>,
+        about: Option<PipeResumeId>,
     ) -> Result<(Self, u64, Sha256), TransferError> {
         let Ok(output) = Arc::clone(&pipe.output).try_lock_owned() else {
             let message =
@@ -157,7 +157,7 @@ impl OpenPipe {
     }
 
     /// Returns a block that is stored in memory.
-    pub(crate) fn held(&self, span: Span) -> Vec<u8> {
+    pub(crate) fn held(&self, span: RepairSpan) -> Vec<u8> {
         self.held.get(&span.offset).map(|block| block.to_vec()).unwrap_or_default()
     }
 
@@ -240,7 +240,7 @@ impl OpenPipe {
     }
 }
 
-impl Output {
+impl PipeOutput {
     /// Cancel-safe.
     async fn write(&mut self, written: &AtomicU64) -> io::Result<()> {
         if self.is_shut_down {

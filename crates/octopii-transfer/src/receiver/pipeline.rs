@@ -16,7 +16,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::brief_work::{BRIEF_LEN, blocking_unless};
 use crate::protocol::transfer_activity::TransferActivity;
-use crate::protocol::{MAX_REPAIRS, Span};
+use crate::protocol::{MAX_REPAIRS, RepairSpan};
 use crate::receiver::partial::journal::Journal;
 use crate::receiver::relay::store::RelayOffer;
 use crate::receiver::write::destination::OpenDestination;
@@ -59,7 +59,7 @@ pub(crate) enum WriteOutcome {
 enum PipelineEnd {
     Whole(Digest),
     Cut,
-    Mismatch(Span),
+    Mismatch(RepairSpan),
 }
 
 /// Reaction to a damaged block.
@@ -67,10 +67,10 @@ enum PipelineEnd {
 pub(crate) enum DamagePolicy {
     /// Request the block from the sender, and continue in the meantime. The channel has a capacity
     /// of [`MAX_REPAIRS`] requests.
-    Ask(mpsc::Sender<Span>),
+    Ask(mpsc::Sender<RepairSpan>),
     /// Stop, so that the caller can get the block from another supplier. Only damaged blocks of an
     /// earlier transfer are requested from the sender.
-    Stop(mpsc::Sender<Span>),
+    Stop(mpsc::Sender<RepairSpan>),
 }
 
 /// Stores the content of one chunk.
@@ -83,7 +83,7 @@ pub(crate) struct WritePipeline {
     verified: Arc<watch::Sender<u64>>,
     damage: DamagePolicy,
     asked: usize,
-    mismatch: Option<Span>,
+    mismatch: Option<RepairSpan>,
     /// Present if other receivers can fetch the content from this node.
     relay_offer: Option<Arc<RelayOffer>>,
     /// Verified blocks that are not written yet.
@@ -95,9 +95,9 @@ pub(crate) struct WritePipeline {
     /// Number of written bytes at that time.
     written: u64,
     syncing: Option<AbortOnDropHandle<Result<Option<Journal>, TransferError>>>,
-    checking_earlier: Option<AbortOnDropHandle<Result<Vec<Span>, TransferError>>>,
+    checking_earlier: Option<AbortOnDropHandle<Result<Vec<RepairSpan>, TransferError>>>,
     /// Damaged blocks of an earlier transfer, with the number of requests for each.
-    damaged_earlier: BTreeMap<u64, (Span, u32)>,
+    damaged_earlier: BTreeMap<u64, (RepairSpan, u32)>,
     done: Option<Digest>,
 }
 
@@ -394,7 +394,7 @@ impl WritePipeline {
         again.map_or(Ok(()), |span| self.ask(span))
     }
 
-    fn ask(&mut self, span: Span) -> Result<(), TransferError> {
+    fn ask(&mut self, span: RepairSpan) -> Result<(), TransferError> {
         self.asked += 1;
         let (DamagePolicy::Ask(again) | DamagePolicy::Stop(again)) = &self.damage;
         if self.asked > MAX_REPAIRS || again.try_send(span).is_err() {
@@ -464,7 +464,7 @@ impl WritePipeline {
     }
 }
 
-fn damaged(span: Span) -> TransferError {
+fn damaged(span: RepairSpan) -> TransferError {
     let end = span.offset + u64::from(span.len);
     TransferError::DigestMismatch(format!("bytes {} to {end} were damaged in transit", span.offset))
 }

@@ -18,13 +18,13 @@ use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::partial_file::{check_destination_name, check_name_is_free};
 use crate::receiver::relay::store::RelayOffer;
 use crate::receiver::state::ReceiverState;
-use crate::receiver::write::archived::{ArchiveRules, Archived};
-use crate::receiver::write::destination::{OpenDestination, Opened};
+use crate::receiver::write::archived::{ArchiveRules, ArchivedMetadata};
+use crate::receiver::write::destination::{OpenDestination, OpenOutcome};
 use crate::receiver::write::existing_file::{ExistingFile, OfferedFile, SimilarFile};
 use crate::receiver::write::layout::Layout;
 use crate::receiver::write::metadata::FileMetadata;
 use crate::receiver::write::older_version::OlderVersion;
-use crate::receiver::write::storage::{Announced, Resources};
+use crate::receiver::write::storage::{AnnouncedContent, StorageResources};
 use crate::warnings::Warnings;
 use crate::{
     Destination, Existing, FailureCode, Offer, ReceivePolicy, Refusal, TransferError, decode_name,
@@ -43,18 +43,18 @@ pub(super) struct AdmittedOffer {
     /// Present if the transfer can be resumed.
     pub(super) resume: Option<JournalHeader>,
     pub(super) warnings: Arc<Warnings>,
-    pub(super) resources: Resources,
+    pub(super) resources: StorageResources,
 }
 
 /// An opened destination, with the answer for the sender.
-pub(super) struct Prepared {
-    pub(super) content: Content,
+pub(super) struct PreparedDestination {
+    pub(super) content: PreparedContent,
     pub(super) acceptance: Acceptance,
     pub(super) relay_offer: Option<Arc<RelayOffer>>,
 }
 
 /// Content of an accepted offer.
-pub(crate) enum Content {
+pub(crate) enum PreparedContent {
     /// The sender sends it.
     New(Box<OpenDestination>),
     /// An existing file has it, if the sender confirms the digest.
@@ -66,7 +66,7 @@ pub(crate) enum Content {
 struct PolicyDecision {
     destination: Destination,
     level: AckLevel,
-    archived: Option<Arc<Archived>>,
+    archived: Option<Arc<ArchivedMetadata>>,
 }
 
 /// What a look at the destination has found.
@@ -78,9 +78,9 @@ enum DestinationState {
 }
 
 /// Tells a blocking thread whether the task of its offer still waits for it.
-struct Caller(oneshot::Sender<Infallible>);
+struct CallerLiveness(oneshot::Sender<Infallible>);
 
-impl Caller {
+impl CallerLiveness {
     /// The policy and the disk can take long. An abandoned offer has lost its claim to the partial
     /// file.
     fn check_waits(&self) -> Result<(), TransferError> {
@@ -89,10 +89,10 @@ impl Caller {
 }
 
 impl AdmittedOffer {
-    pub(super) async fn prepare(mut self: Box<Self>) -> Result<Prepared, Refusal> {
+    pub(super) async fn prepare(mut self: Box<Self>) -> Result<PreparedDestination, Refusal> {
         let executor = self.shared.executor.clone();
         let (caller, _waiting) = oneshot::channel();
-        let caller = Caller(caller);
+        let caller = CallerLiveness(caller);
         let deciding = move || {
             let destination = self.ask_policy()?;
             caller.check_waits().map_err(|e| self.refusal(&e))?;
@@ -131,7 +131,7 @@ impl AdmittedOffer {
 
             let decision = decision.clone();
             let (caller, _waiting) = oneshot::channel();
-            let opening = move || match admitted.open(&decision, &Caller(caller)) {
+            let opening = move || match admitted.open(&decision, &CallerLiveness(caller)) {
                 Ok(state) => Ok((admitted, state)),
                 Err(e) => Err(admitted.refusal(&e)),
             };
@@ -140,7 +140,7 @@ impl AdmittedOffer {
 
         let (acceptance, relay_offer) =
             negotiate(&admitted.shared, &admitted.body, &mut sink).await;
-        Ok(Prepared { content: Content::New(sink), acceptance, relay_offer })
+        Ok(PreparedDestination { content: PreparedContent::New(sink), acceptance, relay_offer })
     }
 
     fn decide(&mut self, destination: Destination) -> Result<PolicyDecision, Refusal> {
@@ -213,7 +213,7 @@ impl AdmittedOffer {
     fn open(
         &self,
         decision: &PolicyDecision,
-        caller: &Caller,
+        caller: &CallerLiveness,
     ) -> Result<DestinationState, TransferError> {
         let mut older = None;
         if let Destination::File { dir, name, existing } = &decision.destination {
@@ -223,7 +223,7 @@ impl AdmittedOffer {
         }
 
         caller.check_waits()?;
-        let Opened::Sink(mut sink) = self.open_sink(decision)? else {
+        let OpenOutcome::Sink(mut sink) = self.open_sink(decision)? else {
             return Ok(DestinationState::InUse);
         };
         if let (Some(file), Some(_)) = (sink.store.file(), &sink.journal) {
@@ -257,16 +257,16 @@ impl AdmittedOffer {
         if existing == Existing::Replace { found } else { None }
     }
 
-    fn open_sink(&self, decision: &PolicyDecision) -> Result<Opened, TransferError> {
+    fn open_sink(&self, decision: &PolicyDecision) -> Result<OpenOutcome, TransferError> {
         let OfferBody { size, block_size, stored, extension, .. } = self.body;
         if let Destination::Memory { limit } = decision.destination
             && let Some(pipe) = self.policy.pipe(&self.offer)
         {
             return OpenDestination::of_pipe(pipe, limit, size, block_size, self.resume)
-                .map(Opened::Sink);
+                .map(OpenOutcome::Sink);
         }
 
-        let announced = Announced {
+        let announced = AnnouncedContent {
             size,
             // With any other layout, only the content shows how much space it needs.
             stored: if matches!(self.resources.layout, Layout::OfSource) {
@@ -288,7 +288,7 @@ impl AdmittedOffer {
 }
 
 /// Answers that `file` can have the content already. The sender then compares the digest.
-fn offer_existing(file: Box<ExistingFile>, level: AckLevel) -> Prepared {
+fn offer_existing(file: Box<ExistingFile>, level: AckLevel) -> PreparedDestination {
     let acceptance = Acceptance {
         shares: false,
         decompresses: false,
@@ -298,7 +298,11 @@ fn offer_existing(file: Box<ExistingFile>, level: AckLevel) -> Prepared {
         older_sample: None,
         have: ResumePoint { bytes: file.size, prefix: file.digest },
     };
-    Prepared { content: Content::Existing(file, level), acceptance, relay_offer: None }
+    PreparedDestination {
+        content: PreparedContent::Existing(file, level),
+        acceptance,
+        relay_offer: None,
+    }
 }
 
 /// Returns whether `path` is a file of this `size` whose metadata differs from the `stated` one.

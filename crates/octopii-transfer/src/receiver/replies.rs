@@ -8,9 +8,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::protocol::relay::Need;
-use crate::protocol::{self, MAX_REPAIRS, Span};
-use crate::receiver::admission::Session;
+use crate::protocol::relay::SupplierRequest;
+use crate::protocol::{self, MAX_REPAIRS, RepairSpan};
+use crate::receiver::admission::ReceiveSession;
 use crate::receiver::pipe::Pipe;
 use crate::receiver::policy::notify;
 use crate::receiver::write::older_version::OlderVersion;
@@ -31,12 +31,12 @@ const OMITTED_STEP: u64 = 62 << 20;
 pub(crate) const QUEUE: usize = 8;
 
 /// The task that writes to the sender.
-pub(crate) type Responding = AbortOnDropHandle<Result<(), StreamError>>;
+pub(crate) type ReplyTask = AbortOnDropHandle<Result<(), StreamError>>;
 
 /// Queues of the requests to the sender.
-pub(crate) struct Requests {
-    pub(crate) needs: mpsc::Sender<Need>,
-    pub(crate) again: mpsc::Sender<Span>,
+pub(crate) struct ReplyQueues {
+    pub(crate) needs: mpsc::Sender<SupplierRequest>,
+    pub(crate) again: mpsc::Sender<RepairSpan>,
     /// Messages with the pieces of an older version.
     pub(crate) pieces: mpsc::Sender<Vec<u8>>,
 }
@@ -47,9 +47,9 @@ pub(crate) fn respond(
     executor: &Executor,
     mut send: SendStream,
     acceptance: Vec<u8>,
-    session: &Session,
+    session: &ReceiveSession,
     older: Option<OlderVersion>,
-) -> (Responding, Requests, oneshot::Sender<Vec<u8>>) {
+) -> (ReplyTask, ReplyQueues, oneshot::Sender<Vec<u8>>) {
     let (result, mut last) = oneshot::channel::<Vec<u8>>();
     let (needs, mut needed) = mpsc::channel(1);
     let (again, mut wanted) = mpsc::channel(MAX_REPAIRS);
@@ -59,7 +59,7 @@ pub(crate) fn respond(
     let verified = Arc::clone(session.registration.verified());
     let pipe = policy.pipe(&offer);
     let tracked = Arc::clone(&session.tracked);
-    let responding = executor.spawn(async move {
+    let reply_task = executor.spawn(async move {
         send.write_all(&acceptance).await?;
         let mut next_progress = Instant::now() + PROGRESS_PERIOD;
         let mut progress = verified.subscribe();
@@ -105,7 +105,7 @@ pub(crate) fn respond(
             }
         }
     });
-    (AbortOnDropHandle::new(responding), Requests { needs, again, pieces }, result)
+    (AbortOnDropHandle::new(reply_task), ReplyQueues { needs, again, pieces }, result)
 }
 
 pub(crate) async fn answer_and_finish(

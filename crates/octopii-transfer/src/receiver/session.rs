@@ -1,7 +1,8 @@
 //! Receiver of a transfer stream.
 //!
-//! A transfer passes four states, and each step consumes the state before it: [`Accepted`],
-//! [`Stored`], [`Published`] and [`Answered`]. A failed transfer passes them too, with its error.
+//! A transfer passes four states, and each step consumes the state before it: [`AcceptedChunk`],
+//! [`StoredStage`], [`PublishedStage`] and [`AnsweredStage`]. A failed transfer passes them too,
+//! with its error.
 
 mod receiving;
 
@@ -14,18 +15,18 @@ use octopii_transport::{Connection, Incoming, SendStream};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{sleep, timeout};
 
-use self::receiving::{Receiving, end_dry_run, wait_for_confirmation};
-use crate::protocol::relay::Fetch;
+use self::receiving::{BlockReceiver, end_dry_run, wait_for_confirmation};
+use crate::protocol::relay::FetchMessage;
 use crate::protocol::stream::MessageReader;
 use crate::protocol::{self, AckLevel, Acknowledgement, OfferBody, Tag};
-use crate::receiver::admission::{Accepted, Session, accept};
+use crate::receiver::admission::{AcceptedChunk, ReceiveSession, accept};
 use crate::receiver::policy::{notify, panicked};
-use crate::receiver::preparation::Content;
+use crate::receiver::preparation::PreparedContent;
 use crate::receiver::relay::{self, store::RelayOffer};
-use crate::receiver::replies::{Responding, answer_and_finish, respond};
+use crate::receiver::replies::{ReplyTask, answer_and_finish, respond};
 use crate::receiver::state::ReceiverState;
 use crate::receiver::status::finished::FinishedTransfer;
-use crate::receiver::write::destination::{Finished, OpenDestination};
+use crate::receiver::write::destination::{FinishedChunk, OpenDestination};
 use crate::receiver::write::existing_file::ExistingFile;
 use crate::tracker::count_refusal;
 use crate::{
@@ -39,10 +40,10 @@ const DECISION_PERIOD: Duration = Duration::from_secs(1);
 /// Maximum time for which other receivers can fetch a finished chunk.
 const RETAIN: Duration = Duration::from_secs(600);
 
-enum Opening {
+enum FirstMessage {
     Offer(Box<OfferBody>),
     Query(TransferId),
-    Fetch(Fetch),
+    Fetch(FetchMessage),
 }
 
 /// Serves a stream that a peer has opened: an offer, a query or a fetch.
@@ -52,10 +53,10 @@ pub(crate) async fn serve(shared: Arc<ReceiverState>, incoming: Incoming) {
     let limit = shared.options.offer_timeout;
     let opening = timeout(limit, read_opening(&mut recv)).await;
     let answer = match opening.unwrap_or(Err(TransferError::Stalled { idle: limit })) {
-        Ok(Opening::Query(id)) => {
+        Ok(FirstMessage::Query(id)) => {
             protocol::status(&shared.registry.status(connection.peer().node_id, id))
         }
-        Ok(Opening::Fetch(fetch)) => {
+        Ok(FirstMessage::Fetch(fetch)) => {
             if let Err(e) = relay::serve::serve(
                 &shared.service,
                 &shared.relay_store,
@@ -69,7 +70,8 @@ pub(crate) async fn serve(shared: Arc<ReceiverState>, incoming: Incoming) {
             }
             return;
         }
-        Ok(Opening::Offer(body)) => match decide(&shared, &body, &connection, &mut send).await {
+        Ok(FirstMessage::Offer(body)) => match decide(&shared, &body, &connection, &mut send).await
+        {
             Ok(accepted) => {
                 let stored = accepted.store(&shared, &body, send, &mut recv).await;
                 let published = stored.publish(&shared).await;
@@ -96,7 +98,7 @@ async fn decide(
     body: &OfferBody,
     connection: &Connection,
     send: &mut SendStream,
-) -> Result<Accepted, Refusal> {
+) -> Result<AcceptedChunk, Refusal> {
     let deciding = AssertUnwindSafe(accept(shared, body, connection)).catch_unwind();
     tokio::pin!(deciding);
     loop {
@@ -113,7 +115,7 @@ async fn decide(
     }
 }
 
-async fn read_opening(recv: &mut MessageReader) -> Result<Opening, TransferError> {
+async fn read_opening(recv: &mut MessageReader) -> Result<FirstMessage, TransferError> {
     let mut version = [0];
     recv.read_exact(&mut version).await?;
     let [version] = version;
@@ -126,18 +128,20 @@ async fn read_opening(recv: &mut MessageReader) -> Result<Opening, TransferError
     match header.tag {
         Tag::Offer => {
             let offer = protocol::decode_offer(version, &recv.body(header).await?)?;
-            Ok(Opening::Offer(Box::new(offer)))
+            Ok(FirstMessage::Offer(Box::new(offer)))
         }
-        Tag::Fetch => Ok(Opening::Fetch(protocol::relay::decode_fetch(&recv.body(header).await?)?)),
-        Tag::Query => Ok(Opening::Query(protocol::decode_query(&recv.body(header).await?)?)),
+        Tag::Fetch => {
+            Ok(FirstMessage::Fetch(protocol::relay::decode_fetch(&recv.body(header).await?)?))
+        }
+        Tag::Query => Ok(FirstMessage::Query(protocol::decode_query(&recv.body(header).await?)?)),
         _ => Err(TransferError::Protocol("a transfer did not begin with its opening request")),
     }
 }
 
 /// The content is complete, or the transfer has failed.
-struct Stored {
-    session: Session,
-    responding: Responding,
+struct StoredStage {
+    session: ReceiveSession,
+    reply_task: ReplyTask,
     /// `None` if the sender already has its acknowledgement, at the level `received`.
     unanswered: Option<(OwnedSemaphorePermit, oneshot::Sender<Vec<u8>>)>,
     result: Result<CompleteContent, TransferError>,
@@ -151,7 +155,7 @@ enum CompleteContent {
 
 impl CompleteContent {
     /// Compares the digest, and gives a file its final name. Blocks.
-    fn finish(self, shared: &ReceiverState) -> Result<Finished, TransferError> {
+    fn finish(self, shared: &ReceiverState) -> Result<FinishedChunk, TransferError> {
         match self {
             Self::New { sink, digest } => sink.finish(digest),
             Self::Existing { file, digest, level } => {
@@ -162,22 +166,22 @@ impl CompleteContent {
 }
 
 /// The policy has received the chunk, unless the transfer has failed. The slot is free.
-struct Published {
-    session: Session,
-    responding: Responding,
+struct PublishedStage {
+    session: ReceiveSession,
+    reply_task: ReplyTask,
     last: Option<oneshot::Sender<Vec<u8>>>,
     result: Result<Acknowledgement, TransferError>,
 }
 
 /// The result is recorded, and on its way to the sender.
-struct Answered<'a> {
-    responding: Responding,
+struct AnsweredStage<'a> {
+    reply_task: ReplyTask,
     relay_offer: Option<Arc<RelayOffer>>,
     /// Present if other receivers can fetch the finished chunk.
     lent: Option<tokio::sync::SemaphorePermit<'a>>,
 }
 
-impl Accepted {
+impl AcceptedChunk {
     /// Sends the acceptance, and receives the content.
     async fn store(
         self,
@@ -185,33 +189,36 @@ impl Accepted {
         body: &OfferBody,
         send: SendStream,
         recv: &mut MessageReader,
-    ) -> Stored {
+    ) -> StoredStage {
         let Self { session, content, acceptance, slot } = self;
-        let older =
-            if let Content::New(sink) = &content { sink.checker.older.clone() } else { None };
+        let older = if let PreparedContent::New(sink) = &content {
+            sink.checker.older.clone()
+        } else {
+            None
+        };
         let mut answer = protocol::accept(&acceptance);
-        if matches!(&content, Content::Existing(file, _) if file.is_corrected) {
+        if matches!(&content, PreparedContent::Existing(file, _) if file.is_corrected) {
             answer.splice(..0, protocol::progress(protocol::CORRECTED));
         }
-        let (responding, requests, last) = respond(&shared.executor, send, answer, &session, older);
+        let (reply_task, requests, last) = respond(&shared.executor, send, answer, &session, older);
         let unanswered = (slot, last);
         if session.policy.is_dry_run() {
             let result = Err(end_dry_run(shared, recv, content).await);
-            return Stored { session, responding, unanswered: Some(unanswered), result };
+            return StoredStage { session, reply_task, unanswered: Some(unanswered), result };
         }
 
         let received = match content {
-            Content::New(sink) => {
+            PreparedContent::New(sink) => {
                 let receiving =
-                    Receiving { shared, body, session: &session, activity: Arc::default() };
+                    BlockReceiver { shared, body, session: &session, activity: Arc::default() };
                 receiving.run(sink, acceptance.decompresses, recv, requests).await
             }
-            Content::Existing(file, level) => {
+            PreparedContent::Existing(file, level) => {
                 session.registration.verified().send_replace(file.size);
                 let confirmed = wait_for_confirmation(shared, recv, file.size).await;
                 let result =
                     confirmed.map(|digest| CompleteContent::Existing { file, digest, level });
-                return Stored { session, responding, unanswered: Some(unanswered), result };
+                return StoredStage { session, reply_task, unanswered: Some(unanswered), result };
             }
         };
         let unanswered = match &received {
@@ -233,20 +240,20 @@ impl Accepted {
             _ => Some(unanswered),
         };
         let result = received.map(|(sink, digest)| CompleteContent::New { sink, digest });
-        Stored { session, responding, unanswered, result }
+        StoredStage { session, reply_task, unanswered, result }
     }
 }
 
-impl Stored {
+impl StoredStage {
     /// Finishes the chunk, passes it to the policy and records it.
-    async fn publish(self, shared: &Arc<ReceiverState>) -> Published {
-        let Self { session, responding, unanswered, result } = self;
+    async fn publish(self, shared: &Arc<ReceiverState>) -> PublishedStage {
+        let Self { session, reply_task, unanswered, result } = self;
         let service = Arc::clone(shared);
         let offer = Arc::clone(&session.offer);
         let policy = Arc::clone(&session.policy);
         let expects_name = session.expects_name;
         let publish = move |content: CompleteContent| {
-            let Finished { location, digest, level, size } = content.finish(&service)?;
+            let FinishedChunk { location, digest, level, size } = content.finish(&service)?;
             let name = match &location {
                 Location::File(path) if expects_name => {
                     // An older sender offers and accepts only UTF-8.
@@ -279,15 +286,27 @@ impl Stored {
         };
         // The slot is free before the sender gets the result, so that it can send the next chunk at
         // once.
-        Published { session, responding, last: unanswered.map(|(_slot, last)| last), result }
+        PublishedStage { session, reply_task, last: unanswered.map(|(_slot, last)| last), result }
     }
 }
 
-impl Published {
+impl PublishedStage {
     /// Records the result and sends it. The policy gets an error before the sender does.
-    async fn answer<'a>(self, shared: &'a ReceiverState, recv: &mut MessageReader) -> Answered<'a> {
-        let Session { offer, policy, registration, claim, relay_offer, warnings, tracked, .. } =
-            self.session;
+    async fn answer<'a>(
+        self,
+        shared: &'a ReceiverState,
+        recv: &mut MessageReader,
+    ) -> AnsweredStage<'a> {
+        let ReceiveSession {
+            offer,
+            policy,
+            registration,
+            claim,
+            relay_offer,
+            warnings,
+            tracked,
+            ..
+        } = self.session;
         tracked.advance(self.result.as_ref().map_or(0, |ack| ack.size), 0);
         tracked.end(self.result.is_ok());
         let result = self.result.map_err(|error| (error.to_peer(), error));
@@ -320,15 +339,15 @@ impl Published {
             relay_offer.as_ref().and_then(|_| shared.relay_store.fetch_slots.try_acquire().ok());
         // An error means that the stream is gone. The sender will query the status.
         let _ = self.last.map(|last| last.send(message));
-        Answered { responding: self.responding, relay_offer, lent }
+        AnsweredStage { reply_task: self.reply_task, relay_offer, lent }
     }
 }
 
-impl Answered<'_> {
+impl AnsweredStage<'_> {
     /// Waits until the sender has the result. Other receivers can fetch the chunk until it ends its
     /// stream.
     async fn close(mut self, shared: &ReceiverState, mut recv: MessageReader) {
-        let _ = timeout(shared.options.idle_timeout, &mut self.responding).await;
+        let _ = timeout(shared.options.idle_timeout, &mut self.reply_task).await;
         if self.lent.is_some() {
             let _ = timeout(RETAIN, recv.end()).await;
         }

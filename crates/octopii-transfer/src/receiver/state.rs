@@ -12,15 +12,15 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::protocol::ResumeKey;
 use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::resume_claims::ResumeClaims;
-use crate::receiver::partial::sweep::Sweeper;
+use crate::receiver::partial::sweep::PartialFileSweeper;
 use crate::receiver::relay::store::RelayStore;
 use crate::receiver::status::finished::FinishedFile;
-use crate::receiver::status::status_registry::Registry;
+use crate::receiver::status::status_registry::StatusRegistry;
 use crate::receiver::write::existing_file::FailedSyncs;
 use crate::receiver::write::layout::Layout;
 use crate::receiver::write::memory_budget::MemoryBudget;
-use crate::receiver::write::storage::Resources;
-use crate::shared::Shared;
+use crate::receiver::write::storage::StorageResources;
+use crate::shared::SharedServiceState;
 use crate::{Digest, FailureCode, Offer, ReceivePolicy, Refusal};
 
 /// Number of fetches by other receivers that this node serves, per transfer slot. Finished chunks
@@ -31,9 +31,9 @@ type UploadLock = Arc<tokio::sync::Mutex<()>>;
 
 /// State that all incoming chunks of a service share. Dereferences to the state of the service.
 pub(crate) struct ReceiverState {
-    pub(crate) service: Arc<Shared>,
-    pub(crate) resources: Resources,
-    pub(crate) registry: Arc<Registry>,
+    pub(crate) service: Arc<SharedServiceState>,
+    pub(crate) resources: StorageResources,
+    pub(crate) registry: Arc<StatusRegistry>,
     pub(crate) claims: Arc<ResumeClaims>,
     pub(crate) failed_syncs: FailedSyncs,
     /// Locks of the uploads that are being finished, by their name and content.
@@ -43,14 +43,14 @@ pub(crate) struct ReceiverState {
     pub(crate) slots: Arc<Semaphore>,
     /// Chunks that other receivers can fetch from this node.
     pub(crate) relay_store: Arc<RelayStore>,
-    policies: RwLock<BTreeMap<String, Installed>>,
-    pub(crate) sweeper: Arc<Sweeper>,
-    /// See [`Resources::has_one_user`].
+    policies: RwLock<BTreeMap<String, InstalledPolicy>>,
+    pub(crate) sweeper: Arc<PartialFileSweeper>,
+    /// See [`StorageResources::has_one_user`].
     pub(crate) has_one_user: AtomicBool,
 }
 
 /// Larger transfers that chunks are a part of.
-pub(crate) trait Parents: Send + Sync {
+pub(crate) trait ParentTransfers: Send + Sync {
     /// Returns whether a running transfer of the same sender has requested a chunk.
     fn expects(&self, offer: &Offer) -> bool;
 
@@ -73,31 +73,31 @@ pub(crate) trait Parents: Send + Sync {
 
     /// Lets the next sweep find the partial files beside the chunk, and returns those that its
     /// transfer can still continue. Blocks.
-    fn schedule_sweep(&self, offer: &Offer, sweeper: &Sweeper) -> Vec<PartialName>;
+    fn schedule_sweep(&self, offer: &Offer, sweeper: &PartialFileSweeper) -> Vec<PartialName>;
 
     /// Returns whether other files of the same transfer take disk space that can become free soon.
     fn may_free_space(&self, offer: &Offer) -> bool;
 }
 
-struct Installed {
+struct InstalledPolicy {
     policy: Arc<dyn ReceivePolicy>,
     /// `None` if the chunks take the slots of the service.
-    parents: Option<Arc<dyn Parents>>,
+    parents: Option<Arc<dyn ParentTransfers>>,
 }
 
 impl Deref for ReceiverState {
-    type Target = Shared;
+    type Target = SharedServiceState;
 
-    fn deref(&self) -> &Shared {
+    fn deref(&self) -> &SharedServiceState {
         &self.service
     }
 }
 
 impl ReceiverState {
-    pub(crate) fn new(service: &Arc<Shared>) -> Self {
+    pub(crate) fn new(service: &Arc<SharedServiceState>) -> Self {
         let vfs = &service.vfs;
         let options = &service.options;
-        let registry = Registry::new(options.max_finished);
+        let registry = StatusRegistry::new(options.max_finished);
         let outcomes =
             options.state_dir.as_ref().and_then(|dir| match FinishedFile::open(&**vfs, dir) {
                 Ok((outcomes, found)) => {
@@ -115,7 +115,7 @@ impl ReceiverState {
             });
         Self {
             service: Arc::clone(service),
-            resources: Resources {
+            resources: StorageResources {
                 vfs: Arc::clone(vfs),
                 memory: MemoryBudget::new(options.max_memory),
                 latest_numbers: Arc::default(),
@@ -137,7 +137,7 @@ impl ReceiverState {
             slots: Arc::new(Semaphore::new(options.max_incoming)),
             relay_store: RelayStore::new(options.max_incoming.saturating_mul(LENT_PER_SLOT)),
             policies: RwLock::default(),
-            sweeper: Sweeper::new(service),
+            sweeper: PartialFileSweeper::new(service),
             has_one_user: AtomicBool::default(),
         }
     }
@@ -148,9 +148,9 @@ impl ReceiverState {
         &self,
         purpose: &str,
         policy: Arc<dyn ReceivePolicy>,
-        parents: Option<Arc<dyn Parents>>,
+        parents: Option<Arc<dyn ParentTransfers>>,
     ) {
-        let installed = Installed { policy, parents };
+        let installed = InstalledPolicy { policy, parents };
         self.policies.write().insert(purpose.to_owned(), installed);
     }
 
@@ -175,7 +175,7 @@ impl ReceiverState {
         policies.values().map(|installed| Arc::clone(&installed.policy)).collect()
     }
 
-    pub(crate) fn parents(&self, offer: &Offer) -> Option<Arc<dyn Parents>> {
+    pub(crate) fn parents(&self, offer: &Offer) -> Option<Arc<dyn ParentTransfers>> {
         self.policies.read().get(&offer.purpose)?.parents.clone()
     }
 
@@ -194,10 +194,14 @@ impl ReceiverState {
     }
 
     /// Returns the resources and limits for a chunk that has its slot.
-    pub(crate) fn resources_of(&self, policy: &dyn ReceivePolicy, offer: &Offer) -> Resources {
+    pub(crate) fn resources_of(
+        &self,
+        policy: &dyn ReceivePolicy,
+        offer: &Offer,
+    ) -> StorageResources {
         let min_free_space = policy.min_free_space().unwrap_or(self.resources.min_free_space);
         let promised_space = self.parents(offer).map_or(0, |parents| parents.promised_space(offer));
-        Resources {
+        StorageResources {
             min_free_space,
             promised_space,
             has_one_user: self.has_one_user.load(Ordering::Relaxed),

@@ -10,6 +10,6 @@ pub(crate) mod layout;
 pub(crate) mod memory_budget;
 pub(crate) mod metadata;
 pub(crate) mod older_version;
-pub(crate) mod signer;
+pub(crate) mod piece_signatures;
 pub(crate) mod storage;
 pub(crate) mod verifier;

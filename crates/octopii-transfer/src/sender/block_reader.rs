@@ -10,7 +10,7 @@ use octopii_transport::Executor;
 
 use crate::brief_work::blocking_unless;
 use crate::protocol::{CHECKPOINT, MAX_BLOCK};
-use crate::sender::changing::Tolerance;
+use crate::sender::changing::ChangeTolerance;
 use crate::sender::checkpoints::Checkpoints;
 use crate::sender::encoding::Block;
 use crate::sender::source::OpenSource;
@@ -163,7 +163,7 @@ impl BlockReader {
     }
 
     fn check_source(&mut self, block_size: u32) -> Result<(), TransferError> {
-        if self.source.tolerance.as_ref().is_some_and(Tolerance::is_mixed) {
+        if self.source.tolerance.as_ref().is_some_and(ChangeTolerance::is_mixed) {
             return Ok(());
         }
         match self.check_one_version(block_size) {

@@ -20,20 +20,22 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::changing::{LOOKS, QUIET, Tolerance};
+use super::changing::{ChangeTolerance, LOOKS, QUIET};
 use super::source::age;
 use crate::brief_work::{BRIEF_LEN, blocking_unless};
-use crate::protocol::blocks::buffer_pool::Buffers;
+use crate::protocol::blocks::buffer_pool::BufferPool;
 use crate::protocol::{
-    self, Acceptance, CHECKPOINT, OfferBody, ResumePoint, Span, Tag, WORTHWHILE,
+    self, Acceptance, CHECKPOINT, OfferBody, RepairSpan, ResumePoint, Tag, WORTHWHILE,
 };
 use crate::sender::block_reader::BlockReader;
 use crate::sender::checkpoints::{Checkpoints, content_key};
-use crate::sender::content::{Content, Feed, Next, Step, Whole};
-use crate::sender::difference::{Differ, Turn};
+use crate::sender::content::{
+    ContentFuture, FeedItem, MessageFeed, OutgoingContent, SizeAndDigest,
+};
+use crate::sender::difference::{DifferenceEncoder, SearchMemoryClaim};
 use crate::sender::encoding::Block;
 use crate::sender::source::{DirFile, OpenSource};
-use crate::shared::Shared;
+use crate::shared::SharedServiceState;
 use crate::{ChunkSource, Digest, TransferError, TransferPlan, encode_name};
 
 /// Blocks in the queue between the source and the network. The reader holds a similar number. It
@@ -107,7 +109,7 @@ impl StoredSource {
     /// Checks the plan and opens the source. Without another name, the chunk gets the name of the
     /// file.
     pub(crate) async fn open(
-        shared: &Arc<Shared>,
+        shared: &Arc<SharedServiceState>,
         source: SendSource,
         plan: &mut TransferPlan,
     ) -> Result<Self, TransferError> {
@@ -129,7 +131,7 @@ impl StoredSource {
     }
 
     async fn open_now(
-        shared: &Arc<Shared>,
+        shared: &Arc<SharedServiceState>,
         source: SendSource,
         plan: &TransferPlan,
     ) -> Result<Self, TransferError> {
@@ -138,7 +140,7 @@ impl StoredSource {
         let TransferPlan { resume, retries, digest, archive, .. } = *plan;
         let purpose = plan.purpose.clone();
         let name = plan.name.clone().unwrap_or_default();
-        let tolerance = plan.takes_changing().then(|| Tolerance::new(plan.on_mixed.clone()));
+        let tolerance = plan.takes_changing().then(|| ChangeTolerance::new(plan.on_mixed.clone()));
         let hash_cache = plan.hash_cache.clone();
         let is_brief = source.is_brief();
         let opening = move || {
@@ -196,7 +198,7 @@ impl StoredSource {
     pub(crate) async fn reread(
         &self,
         executor: &Executor,
-        span: Span,
+        span: RepairSpan,
     ) -> Result<Bytes, TransferError> {
         let source = Arc::clone(&self.source);
         executor.blocking(move || source.reread(span)).await
@@ -207,19 +209,19 @@ impl StoredSource {
 pub(crate) struct StoredContent {
     executor: Executor,
     stored: StoredSource,
-    turn: Turn,
+    memory_claim: SearchMemoryClaim,
     /// Present if the receiver has an older version.
-    differ: Option<Arc<Differ>>,
+    encoder: Option<Arc<DifferenceEncoder>>,
 }
 
 impl StoredContent {
-    pub(crate) fn new(shared: &Shared, stored: StoredSource) -> Self {
-        let turn = Turn::direct(shared, stored.source.size());
-        Self { executor: shared.executor.clone(), stored, turn, differ: None }
+    pub(crate) fn new(shared: &SharedServiceState, stored: StoredSource) -> Self {
+        let memory_claim = SearchMemoryClaim::direct(shared, stored.source.size());
+        Self { executor: shared.executor.clone(), stored, memory_claim, encoder: None }
     }
 }
 
-impl Content for StoredContent {
+impl OutgoingContent for StoredContent {
     fn describe(&mut self, receiver: NodeId, offer: &mut OfferBody) {
         self.stored.describe(receiver, offer);
         if let Some(extension) = &mut offer.extension {
@@ -231,13 +233,13 @@ impl Content for StoredContent {
         &mut self,
         accepted: Acceptance,
         verified: watch::Receiver<u64>,
-    ) -> Step<'_, Option<Box<dyn Feed>>> {
+    ) -> ContentFuture<'_, Option<Box<dyn MessageFeed>>> {
         Box::pin(async move {
             let reader = self.stored.read_behind(&self.executor, accepted.have).await?;
-            let differ = accepted.older_len.map(Differ::new);
-            self.differ = differ.as_ref().map(|(differ, _)| Arc::clone(differ));
-            let older = differ.map(|(differ, requests)| {
-                (differ, requests, self.turn.clone(), accepted.have.bytes)
+            let encoder = accepted.older_len.map(DifferenceEncoder::new);
+            self.encoder = encoder.as_ref().map(|(encoder, _)| Arc::clone(encoder));
+            let older = encoder.map(|(encoder, requests)| {
+                (encoder, requests, self.memory_claim.clone(), accepted.have.bytes)
             });
             Ok(reader.map(|reader| {
                 let read = |blocks| read_stored(self.executor.clone(), Box::new(reader), blocks);
@@ -246,8 +248,8 @@ impl Content for StoredContent {
         })
     }
 
-    fn reread(&mut self, span: Span) -> Step<'_, Bytes> {
-        self.differ.iter().for_each(|differ| differ.damaged());
+    fn reread(&mut self, span: RepairSpan) -> ContentFuture<'_, Bytes> {
+        self.encoder.iter().for_each(|encoder| encoder.damaged());
         Box::pin(self.stored.reread(&self.executor, span))
     }
 
@@ -261,8 +263,8 @@ impl Content for StoredContent {
     }
 
     fn handle(&mut self, tag: Tag, body: &[u8]) -> Result<(), TransferError> {
-        match &self.differ {
-            Some(differ) if tag == Tag::Signatures => differ.answer(body),
+        match &self.encoder {
+            Some(encoder) if tag == Tag::Signatures => encoder.answer(body),
             _ => Err(TransferError::Protocol("unexpected message from the receiver")),
         }
     }
@@ -272,12 +274,12 @@ impl Content for StoredContent {
 pub(crate) struct StreamContent {
     executor: Executor,
     bytes: Option<ByteStream>,
-    recent: Arc<Recent>,
+    recent: Arc<RecentBlocks>,
 }
 
 /// The latest blocks of a stream.
 #[derive(Debug, Default)]
-struct Recent(Mutex<VecDeque<Block>>);
+struct RecentBlocks(Mutex<VecDeque<Block>>);
 
 impl StreamContent {
     pub(crate) fn new(executor: Executor, bytes: ByteStream) -> Self {
@@ -285,14 +287,14 @@ impl StreamContent {
     }
 }
 
-impl Content for StreamContent {
+impl OutgoingContent for StreamContent {
     fn describe(&mut self, _receiver: NodeId, _offer: &mut OfferBody) {}
 
     fn start(
         &mut self,
         _accepted: Acceptance,
         verified: watch::Receiver<u64>,
-    ) -> Step<'_, Option<Box<dyn Feed>>> {
+    ) -> ContentFuture<'_, Option<Box<dyn MessageFeed>>> {
         Box::pin(async move {
             let Some(bytes) = self.bytes.take() else {
                 return Err(TransferError::Protocol("a stream can be sent only once"));
@@ -304,7 +306,7 @@ impl Content for StreamContent {
         })
     }
 
-    fn reread(&mut self, span: Span) -> Step<'_, Bytes> {
+    fn reread(&mut self, span: RepairSpan) -> ContentFuture<'_, Bytes> {
         Box::pin(async move { self.recent.find(span) })
     }
 
@@ -316,10 +318,10 @@ impl Content for StreamContent {
 /// Queue of the blocks that are read ahead of the network.
 pub(crate) struct BlockQueue {
     blocks: mpsc::Receiver<Block>,
-    reading: AbortOnDropHandle<Result<Whole, TransferError>>,
+    reading: AbortOnDropHandle<Result<SizeAndDigest, TransferError>>,
     _encoding: Option<AbortOnDropHandle<()>>,
     /// Present if the receiver has an older version, with the requests for its signatures.
-    differ: Option<(Arc<Differ>, mpsc::Receiver<Vec<u8>>)>,
+    encoder: Option<(Arc<DifferenceEncoder>, mpsc::Receiver<Vec<u8>>)>,
     verified: watch::Receiver<u64>,
     /// End of the blocks that have left the queue.
     taken: u64,
@@ -328,38 +330,43 @@ pub(crate) struct BlockQueue {
 
 /// The conversation about an older version, its requests, its claim to memory, and the offset of
 /// the first block.
-type Older = (Arc<Differ>, mpsc::Receiver<Vec<u8>>, Turn, u64);
+type DifferenceSetup = (Arc<DifferenceEncoder>, mpsc::Receiver<Vec<u8>>, SearchMemoryClaim, u64);
 
 impl BlockQueue {
     /// Starts reading. Then refers to the older version from this offset on, if it is given.
-    fn start<F: Future<Output = Result<Whole, TransferError>> + Send + 'static>(
+    fn start<F: Future<Output = Result<SizeAndDigest, TransferError>> + Send + 'static>(
         executor: &Executor,
         read: impl FnOnce(mpsc::Sender<Block>) -> F,
-        older: Option<Older>,
+        older: Option<DifferenceSetup>,
         verified: watch::Receiver<u64>,
-    ) -> Box<dyn Feed> {
+    ) -> Box<dyn MessageFeed> {
         let (tx, mut blocks) = mpsc::channel(QUEUE);
         let reading = AbortOnDropHandle::new(executor.spawn(read(tx)));
         let mut _encoding = None;
-        let differ = older.map(|(differ, requests, turn, from)| {
+        let encoder = older.map(|(encoder, requests, memory_claim, from)| {
             let (shorter, referring) = mpsc::channel(QUEUE);
             let whole = std::mem::replace(&mut blocks, referring);
-            let refer =
-                Arc::clone(&differ).encode_all(executor.clone(), turn, from, whole, shorter);
+            let refer = Arc::clone(&encoder).encode_all(
+                executor.clone(),
+                memory_claim,
+                from,
+                whole,
+                shorter,
+            );
             _encoding = Some(AbortOnDropHandle::new(executor.spawn(refer)));
-            (differ, requests)
+            (encoder, requests)
         });
-        Box::new(Self { blocks, reading, _encoding, differ, verified, taken: 0, is_done: false })
+        Box::new(Self { blocks, reading, _encoding, encoder, verified, taken: 0, is_done: false })
     }
 }
 
-impl Feed for BlockQueue {
-    fn next(&mut self) -> Step<'_, Next> {
+impl MessageFeed for BlockQueue {
+    fn next(&mut self) -> ContentFuture<'_, FeedItem> {
         Box::pin(async move {
-            let (differ, requests) =
-                self.differ.as_mut().map(|(differ, requests)| (&*differ, requests)).unzip();
+            let (encoder, requests) =
+                self.encoder.as_mut().map(|(encoder, requests)| (&*encoder, requests)).unzip();
             let taken = self.taken;
-            let max_ahead = || differ.map_or(MAX_AHEAD, |differ| differ.max_ahead());
+            let max_ahead = || encoder.map_or(MAX_AHEAD, |encoder| encoder.max_ahead());
             let block = async {
                 // An error means that the session has ended.
                 let _ = self
@@ -370,20 +377,22 @@ impl Feed for BlockQueue {
             };
             let block = tokio::select! {
                 biased;
-                Some(request) = async { requests?.recv().await } => return Ok(Next::Message(request)),
+                Some(request) = async { requests?.recv().await } => {
+                    return Ok(FeedItem::Message(request));
+                }
                 block = block => block,
             };
             match block {
                 Some(block) => {
                     self.taken = block.end();
-                    Ok(Next::Block(block))
+                    Ok(FeedItem::Block(block))
                 }
                 None if self.is_done => pending().await,
                 None => {
                     let whole =
                         (&mut self.reading).await.map_err(|_| TransferError::ShuttingDown)??;
                     self.is_done = true;
-                    Ok(Next::Done(whole))
+                    Ok(FeedItem::Done(whole))
                 }
             }
         })
@@ -396,7 +405,7 @@ async fn read_stored(
     executor: Executor,
     mut reader: Box<BlockReader>,
     blocks: mpsc::Sender<Block>,
-) -> Result<Whole, TransferError> {
+) -> Result<SizeAndDigest, TransferError> {
     loop {
         // Reserve all free places in the queue, at least one. An error means that the transfer has
         // ended.
@@ -418,10 +427,10 @@ async fn read_stored(
 async fn read_stream(
     executor: Executor,
     mut bytes: ByteStream,
-    recent: Arc<Recent>,
+    recent: Arc<RecentBlocks>,
     blocks: mpsc::Sender<Block>,
-) -> Result<Whole, TransferError> {
-    let buffers = Arc::new(Buffers::default());
+) -> Result<SizeAndDigest, TransferError> {
+    let buffers = Arc::new(BufferPool::default());
     let mut offset = 0;
     let mut hasher = Sha256::new();
     loop {
@@ -462,7 +471,7 @@ async fn read_stream(
     }
 }
 
-impl Recent {
+impl RecentBlocks {
     fn push(&self, block: Block) {
         let mut recent = self.0.lock();
         if recent.len() == RECENT {
@@ -471,7 +480,7 @@ impl Recent {
         recent.push_back(block);
     }
 
-    fn find(&self, span: Span) -> Result<Bytes, TransferError> {
+    fn find(&self, span: RepairSpan) -> Result<Bytes, TransferError> {
         let recent = self.0.lock();
         let found =
             recent.iter().find(|b| b.offset == span.offset && b.content.len() == span.len as usize);

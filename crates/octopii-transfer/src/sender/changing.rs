@@ -35,12 +35,12 @@ pub(crate) enum OnChange {
 }
 
 /// Lets the readers of a source go on after a change, and reports the first one.
-pub(crate) struct Tolerance {
+pub(crate) struct ChangeTolerance {
     on_mixed: Option<OnMixed>,
     reported: Once,
 }
 
-impl Tolerance {
+impl ChangeTolerance {
     pub(crate) fn new(on_mixed: Option<OnMixed>) -> Self {
         Self { on_mixed, reported: Once::new() }
     }
@@ -57,9 +57,9 @@ impl Tolerance {
     }
 }
 
-impl fmt::Debug for Tolerance {
+impl fmt::Debug for ChangeTolerance {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Tolerance").finish_non_exhaustive()
+        f.debug_struct("ChangeTolerance").finish_non_exhaustive()
     }
 }
 

@@ -5,19 +5,19 @@ use futures_util::future::BoxFuture;
 use octopii_transport::NodeId;
 use tokio::sync::watch;
 
-use crate::protocol::{Acceptance, OfferBody, Span, Tag};
+use crate::protocol::{Acceptance, OfferBody, RepairSpan, Tag};
 use crate::sender::encoding::Block;
 use crate::{Digest, TransferError};
 
 /// Size and digest of the whole content.
-pub(crate) type Whole = (u64, Digest);
+pub(crate) type SizeAndDigest = (u64, Digest);
 
 /// Boxed, so that the session is compiled once for all kinds of content. A block is long enough to
 /// hide the allocation.
-pub(crate) type Step<'a, T> = BoxFuture<'a, Result<T, TransferError>>;
+pub(crate) type ContentFuture<'a, T> = BoxFuture<'a, Result<T, TransferError>>;
 
 /// Content of a transfer, as one receiver gets it.
-pub(crate) trait Content: Send {
+pub(crate) trait OutgoingContent: Send {
     /// Returns whether the receivers relay the content to each other.
     ///
     /// Their sender does not wait for a busy receiver, because the others would wait too. It
@@ -40,10 +40,10 @@ pub(crate) trait Content: Send {
         &mut self,
         accepted: Acceptance,
         verified: watch::Receiver<u64>,
-    ) -> Step<'_, Option<Box<dyn Feed>>>;
+    ) -> ContentFuture<'_, Option<Box<dyn MessageFeed>>>;
 
     /// Reads a part again that has arrived damaged.
-    fn reread(&mut self, span: Span) -> Step<'_, Bytes>;
+    fn reread(&mut self, span: RepairSpan) -> ContentFuture<'_, Bytes>;
 
     /// Prepares an attempt from the beginning, after the receiver had other content.
     fn renew(&mut self) -> BoxFuture<'_, ()> {
@@ -68,9 +68,9 @@ pub(crate) trait Content: Send {
 }
 
 /// Messages with the content of one attempt.
-pub(crate) trait Feed: Send {
+pub(crate) trait MessageFeed: Send {
     /// Waits for the next message. Cancel-safe.
-    fn next(&mut self) -> Step<'_, Next>;
+    fn next(&mut self) -> ContentFuture<'_, FeedItem>;
 
     /// Waits until the receiver needs something else than the blocks after the last one.
     /// Cancel-safe.
@@ -81,10 +81,10 @@ pub(crate) trait Feed: Send {
 
 /// The next message to send.
 #[derive(Debug)]
-pub(crate) enum Next {
+pub(crate) enum FeedItem {
     Block(Block),
     /// A message without content.
     Message(Vec<u8>),
     /// The end. The receiver can have all content now.
-    Done(Whole),
+    Done(SizeAndDigest),
 }

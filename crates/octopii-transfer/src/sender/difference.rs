@@ -9,11 +9,11 @@
 
 mod batch;
 mod index;
+mod memory_claim;
 mod requests;
 mod search;
 #[cfg(test)]
 mod tests;
-mod turn;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
@@ -21,10 +21,10 @@ use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
 use octopii_transport::Executor;
 use tokio::sync::{mpsc, oneshot};
 
-use self::batch::{Batch, Gap};
-use self::requests::{Answer, Requests};
-use self::search::Search;
-pub(crate) use self::turn::Turn;
+use self::batch::{BlockBatch, UnmatchedGap};
+pub(crate) use self::memory_claim::SearchMemoryClaim;
+use self::requests::{SignatureAnswer, SignatureRequests};
+use self::search::PieceSearch;
 use crate::TransferError;
 use crate::protocol::blocks::signatures::PieceSize;
 use crate::sender::encoding::Block;
@@ -56,29 +56,29 @@ const RETRY: u64 = 32;
 
 /// The conversation with one receiver about its older version.
 #[derive(Debug)]
-pub(crate) struct Differ {
-    requests: Requests,
+pub(crate) struct DifferenceEncoder {
+    requests: SignatureRequests,
     damaged: AtomicUsize,
     allowance: AtomicI64,
 }
 
 /// A batch whose gaps wait for signatures.
-struct Waiting {
-    batch: Batch,
-    gaps: Vec<Gap>,
+struct WaitingBatch {
+    batch: BlockBatch,
+    gaps: Vec<UnmatchedGap>,
     size: PieceSize,
-    answer: Answer,
+    answer: SignatureAnswer,
     /// Gets the number of bytes found, if the search waits for it.
     verdict: Option<oneshot::Sender<u64>>,
 }
 
-impl Differ {
+impl DifferenceEncoder {
     /// Starts a conversation about an older version of this length.
     ///
     /// The caller must send the messages of the returned queue to the receiver, also while it waits
     /// for blocks.
     pub(crate) fn new(older_len: u64) -> (Arc<Self>, mpsc::Receiver<Vec<u8>>) {
-        let (requests, messages) = Requests::new(older_len);
+        let (requests, messages) = SignatureRequests::new(older_len);
         (
             Arc::new(Self { requests, damaged: AtomicUsize::new(0), allowance: ALLOWANCE.into() }),
             messages,
@@ -114,12 +114,13 @@ impl Differ {
     pub(crate) async fn encode_all(
         self: Arc<Self>,
         executor: Executor,
-        turn: Turn,
+        memory_claim: SearchMemoryClaim,
         mut from: u64,
         mut blocks: mpsc::Receiver<Block>,
         encoded: mpsc::Sender<Block>,
     ) {
-        let Some(_memory) = turn.wait(&self.requests, &mut from, &mut blocks, &encoded).await
+        let Some(_memory) =
+            memory_claim.wait(&self.requests, &mut from, &mut blocks, &encoded).await
         else {
             return;
         };
@@ -137,9 +138,9 @@ impl Differ {
         executor: &Executor,
         from: u64,
         mut blocks: mpsc::Receiver<Block>,
-        next: mpsc::Sender<Waiting>,
+        next: mpsc::Sender<WaitingBatch>,
     ) {
-        let mut search = Search::start(executor, &self.requests, from).await;
+        let mut search = PieceSearch::start(executor, &self.requests, from).await;
         loop {
             let mut read = Vec::new();
             let mut len = 0;
@@ -154,7 +155,7 @@ impl Differ {
             let gaps = batch.gaps(2 * PieceSize::MEDIUM.average());
             let was_compared = batch.shifts.is_some();
             let (verdict, found) = oneshot::channel();
-            let waiting = Waiting {
+            let waiting = WaitingBatch {
                 verdict: Some(verdict),
                 ..self.request(batch, gaps, PieceSize::MEDIUM).await
             };
@@ -175,8 +176,8 @@ impl Differ {
     async fn refine_all(
         &self,
         executor: &Executor,
-        mut batches: mpsc::Receiver<Waiting>,
-        next: mpsc::Sender<Waiting>,
+        mut batches: mpsc::Receiver<WaitingBatch>,
+        next: mpsc::Sender<WaitingBatch>,
     ) {
         while let Some(waiting) = batches.recv().await {
             let (batch, _) = self.refine(executor, waiting).await;
@@ -190,11 +191,11 @@ impl Differ {
     async fn finish_all(
         &self,
         executor: &Executor,
-        mut batches: mpsc::Receiver<Waiting>,
+        mut batches: mpsc::Receiver<WaitingBatch>,
         encoded: mpsc::Sender<Block>,
     ) {
         while let Some(waiting) = batches.recv().await {
-            let examined = waiting.gaps.iter().map(Gap::len).sum::<u64>().cast_signed();
+            let examined = waiting.gaps.iter().map(UnmatchedGap::len).sum::<u64>().cast_signed();
             let (batch, saved) = self.refine(executor, waiting).await;
             let earned = examined.min(saved.cast_signed() * REWARD) + saved.cast_signed();
             let room = MAX_ALLOWANCE - self.allowance.load(Ordering::Relaxed);
@@ -214,9 +215,9 @@ impl Differ {
 
     /// Selects the gaps for the finest pieces. A long gap is mostly new content, so only its ends
     /// are likely to match.
-    fn afford(&self, gaps: Vec<Gap>) -> Vec<Gap> {
+    fn afford(&self, gaps: Vec<UnmatchedGap>) -> Vec<UnmatchedGap> {
         let before = self.allowance.load(Ordering::Relaxed);
-        let retry = (gaps.iter().map(Gap::len).sum::<u64>() / RETRY).cast_signed();
+        let retry = (gaps.iter().map(UnmatchedGap::len).sum::<u64>() / RETRY).cast_signed();
         let mut left = before + if before > 0 { 0 } else { retry };
         let mut selected = Vec::new();
         for gap in gaps {
@@ -229,16 +230,21 @@ impl Differ {
             } else {
                 gap.ends()
             };
-            left -= parts.iter().map(Gap::len).sum::<u64>().cast_signed();
+            left -= parts.iter().map(UnmatchedGap::len).sum::<u64>().cast_signed();
             selected.extend(parts);
         }
         self.allowance.fetch_add(left - before, Ordering::Relaxed);
         selected
     }
 
-    async fn request(&self, batch: Batch, gaps: Vec<Gap>, size: PieceSize) -> Waiting {
+    async fn request(
+        &self,
+        batch: BlockBatch,
+        gaps: Vec<UnmatchedGap>,
+        size: PieceSize,
+    ) -> WaitingBatch {
         let ranges = gaps.iter().flat_map(|gap| gap.older_ranges(size)).collect();
-        Waiting {
+        WaitingBatch {
             batch,
             gaps,
             size,
@@ -249,8 +255,8 @@ impl Differ {
 
     /// Waits for the signatures, and searches them in the gaps. Also returns the number of bytes
     /// found.
-    async fn refine(&self, executor: &Executor, waiting: Waiting) -> (Batch, u64) {
-        let Waiting { mut batch, gaps, size, answer, verdict } = waiting;
+    async fn refine(&self, executor: &Executor, waiting: WaitingBatch) -> (BlockBatch, u64) {
+        let WaitingBatch { mut batch, gaps, size, answer, verdict } = waiting;
         // An error means that no answer will come.
         let Ok(pieces) = answer.await else { return (batch, 0) };
         let seed = self.requests.seed;

@@ -9,17 +9,17 @@ use octopii_transport::{Executor, NodeId};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::protocol::{Acceptance, OfferBody, Span};
+use crate::protocol::{Acceptance, OfferBody, RepairSpan};
 use crate::sender::block_source::{SendSource, StoredSource};
-use crate::sender::content::{Content, Feed, Step};
+use crate::sender::content::{ContentFuture, MessageFeed, OutgoingContent};
 use crate::sender::session::SendSession;
-use crate::shared::Shared;
+use crate::shared::SharedServiceState;
 use crate::{TransferError, TransferPlan};
 
 /// Returns whether the receiver at `addr` lacks the content. Must run on the executor of the
 /// service.
 pub(crate) async fn would_send(
-    shared: Arc<Shared>,
+    shared: Arc<SharedServiceState>,
     addr: SocketAddr,
     source: SendSource,
     plan: TransferPlan,
@@ -28,20 +28,20 @@ pub(crate) async fn would_send(
     let mut plan = TransferPlan { resume: false, retries: 0, on_progress: None, id: None, ..plan };
     let stored = StoredSource::open(&shared, source, &mut plan).await?;
     let size = Some(stored.source.size());
-    let mut question = Question { executor: shared.executor.clone(), stored, is_needed: None };
+    let mut content = DryRunContent { executor: shared.executor.clone(), stored, is_needed: None };
     let session = SendSession::new(shared, addr, plan, size, Instant::now());
     session.tracked.discard();
-    let (outcome, _) = session.run(&mut question).await;
-    question.is_needed.ok_or_else(|| outcome.result.err().unwrap_or(TransferError::Cancelled))
+    let (outcome, _) = session.run(&mut content).await;
+    content.is_needed.ok_or_else(|| outcome.result.err().unwrap_or(TransferError::Cancelled))
 }
 
-struct Question {
+struct DryRunContent {
     executor: Executor,
     stored: StoredSource,
     is_needed: Option<bool>,
 }
 
-impl Content for Question {
+impl OutgoingContent for DryRunContent {
     fn describe(&mut self, receiver: NodeId, offer: &mut OfferBody) {
         self.stored.describe(receiver, offer);
     }
@@ -50,7 +50,7 @@ impl Content for Question {
         &mut self,
         accepted: Acceptance,
         _verified: watch::Receiver<u64>,
-    ) -> Step<'_, Option<Box<dyn Feed>>> {
+    ) -> ContentFuture<'_, Option<Box<dyn MessageFeed>>> {
         Box::pin(async move {
             if accepted.exists
                 && self.stored.read_behind(&self.executor, accepted.have).await?.is_none()
@@ -64,7 +64,7 @@ impl Content for Question {
         })
     }
 
-    fn reread(&mut self, _span: Span) -> Step<'_, Bytes> {
+    fn reread(&mut self, _span: RepairSpan) -> ContentFuture<'_, Bytes> {
         Box::pin(async move {
             Err(TransferError::Protocol("the receiver requests content that was not sent"))
         })

@@ -12,7 +12,7 @@ use octopii_transport::{Connection, Executor};
 use crate::Digest;
 use crate::protocol;
 use crate::protocol::blocks::compression::Compressor;
-use crate::protocol::blocks::difference::Difference;
+use crate::protocol::blocks::difference::BlockDifference;
 use crate::protocol::blocks::zero_pages::ZeroPageMap;
 
 /// A block of content, with the digest of the whole content up to its end.
@@ -32,7 +32,7 @@ enum BlockEncoding {
     Sparse(ZeroPageMap),
     Compressed(Bytes),
     /// Without the parts that the receiver has in an older version.
-    Difference(Difference),
+    Difference(BlockDifference),
 }
 
 impl Block {
@@ -64,7 +64,7 @@ impl Block {
     }
 
     /// Omits the parts that the receiver has in an older version.
-    pub(crate) fn refer(&mut self, difference: Difference) {
+    pub(crate) fn refer(&mut self, difference: BlockDifference) {
         self.encoding = BlockEncoding::Difference(difference);
     }
 
@@ -72,7 +72,7 @@ impl Block {
     /// send.
     fn compress(&mut self, compressor: &mut Compressor) {
         let before = self.sent_len();
-        if let BlockEncoding::Difference(Difference { literals, .. }) = &mut self.encoding {
+        if let BlockEncoding::Difference(BlockDifference { literals, .. }) = &mut self.encoding {
             *literals = compressor.compress(literals).unwrap_or_else(|| literals.clone());
         } else if before > 0
             && let Some(frame) =

@@ -1,8 +1,8 @@
 //! Transfer to one receiver, with retries.
 //!
-//! After a lost connection, the session queries the status before it offers the chunk again. A
-//! [`Content`] supplies the blocks: `block_source` for a single receiver, `fanout` for receivers
-//! that relay them to each other.
+//! After a lost connection, the session queries the status before it offers the chunk again. An
+//! [`OutgoingContent`] supplies the blocks: `block_source` for a single receiver, `fanout` for
+//! receivers that relay them to each other.
 
 mod compat;
 mod conversation;
@@ -22,16 +22,16 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use crate::plan::progress::{Meter, Phase, Progress};
+use crate::plan::progress::{Phase, Progress, ProgressMeter};
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::protocol::{Acknowledgement, TransferStatus};
 use crate::sender::SendOutcome;
-use crate::sender::content::{Content, Whole};
+use crate::sender::content::{OutgoingContent, SizeAndDigest};
 use crate::sender::session::compat::{ChunkCapabilities, OfferFeatures, explain_bad_name};
 use crate::sender::session::retry::{Retry, is_busy, within};
 use crate::sender::session::status_query::{final_status, is_outcome_uncertain};
-use crate::shared::Shared;
-use crate::tracker::{Subject, Tracked};
+use crate::shared::SharedServiceState;
+use crate::tracker::{TrackedTransfer, TransferDescription};
 use crate::{FailureCode, Receipt, TransferError, TransferId, TransferPlan, decode_name};
 
 /// Maximum number of partial files with other content that a session rejects.
@@ -54,7 +54,7 @@ impl OpenStream {
 
 /// A transfer to one receiver.
 pub(crate) struct SendSession {
-    shared: Arc<Shared>,
+    shared: Arc<SharedServiceState>,
     addr: SocketAddr,
     plan: TransferPlan,
     size: Option<u64>,
@@ -77,24 +77,24 @@ pub(crate) struct SendSession {
     /// Number of times that the receiver had other content than this. After that, it is not asked
     /// to compare existing files.
     other_content: AtomicU32,
-    attempt: Mutex<Attempt>,
-    meter: Meter,
-    pub(crate) tracked: Tracked,
+    attempt: Mutex<SendAttempt>,
+    meter: ProgressMeter,
+    pub(crate) tracked: TrackedTransfer,
 }
 
 /// State of the latest attempt.
 #[derive(Debug, Default)]
-struct Attempt {
+struct SendAttempt {
     id: Option<TransferId>,
     /// Set before `done` is sent.
-    whole: Option<Whole>,
+    whole: Option<SizeAndDigest>,
 }
 
 impl SendSession {
     /// Creates a session for content of this size, or of unknown size. The time limit counts from
     /// `started`.
     pub(crate) fn new(
-        shared: Arc<Shared>,
+        shared: Arc<SharedServiceState>,
         addr: SocketAddr,
         plan: TransferPlan,
         size: Option<u64>,
@@ -102,9 +102,10 @@ impl SendSession {
     ) -> Self {
         let name = plan.name.as_deref().map(decode_name);
         let name = name.as_deref().map(std::path::Path::new);
-        let subject = Subject { is_incoming: false, peer: addr, purpose: &plan.purpose, name };
+        let description =
+            TransferDescription { is_incoming: false, peer: addr, purpose: &plan.purpose, name };
         Self {
-            tracked: shared.tracker.begin_chunk(&subject, size, &plan.meta),
+            tracked: shared.tracker.begin_chunk(&description, size, &plan.meta),
             shared,
             addr,
             plan,
@@ -121,13 +122,16 @@ impl SendSession {
             offered: Mutex::default(),
             other_content: AtomicU32::new(0),
             attempt: Mutex::default(),
-            meter: Meter::default(),
+            meter: ProgressMeter::default(),
         }
     }
 
     /// Sends the content, and waits for the acknowledgement. Also returns the stream, if it is
     /// still open.
-    pub(crate) async fn run(&self, content: &mut dyn Content) -> (SendOutcome, Option<OpenStream>) {
+    pub(crate) async fn run(
+        &self,
+        content: &mut dyn OutgoingContent,
+    ) -> (SendOutcome, Option<OpenStream>) {
         let result = within(&self.plan, self.started, self.run_with_retries(content)).await;
         let result = result.unwrap_or_else(|after| {
             content.interrupted();
@@ -173,7 +177,7 @@ impl SendSession {
     /// allowed.
     async fn run_with_retries(
         &self,
-        content: &mut dyn Content,
+        content: &mut dyn OutgoingContent,
     ) -> Result<(Acknowledgement, Option<OpenStream>), TransferError> {
         let mut retry = Retry::for_peer(&self.shared, self.plan.retries);
         loop {
@@ -186,7 +190,7 @@ impl SendSession {
                         "the receiver's existing data differs from the source: offering the \
                          transfer again"
                     );
-                    *self.attempt.lock() = Attempt::default();
+                    *self.attempt.lock() = SendAttempt::default();
                     continue;
                 }
                 Ok(None) => TransferError::Protocol(
@@ -204,7 +208,7 @@ impl SendSession {
             {
                 return Ok((self.finish(ack), None));
             }
-            *self.attempt.lock() = Attempt::default();
+            *self.attempt.lock() = SendAttempt::default();
         }
     }
 
@@ -283,7 +287,7 @@ impl SendSession {
     /// always ends.
     async fn attempt(
         &self,
-        content: &mut dyn Content,
+        content: &mut dyn OutgoingContent,
     ) -> Result<Option<(Acknowledgement, OpenStream)>, TransferError> {
         self.report(Phase::Connecting);
         let connection = self.shared.connect(self.addr, self.plan.node_id).await?;
@@ -368,7 +372,7 @@ impl SendSession {
     }
 
     /// Returns size and digest of the content, if `done` was sent in the latest attempt.
-    fn whole(&self) -> Option<Whole> {
+    fn whole(&self) -> Option<SizeAndDigest> {
         self.attempt.lock().whole
     }
 

@@ -11,13 +11,13 @@ use octopii_vfs::{
     DirHandle, FileHandle, FileKind, FileVersion, OpenMode, Timestamp, Vfs, VfsFile,
 };
 
-use super::changing::{MARGIN, OnChange, Tolerance, backdated};
+use super::changing::{ChangeTolerance, MARGIN, OnChange, backdated};
 use crate::brief_work::BRIEF_LEN;
-use crate::protocol::blocks::buffer_pool::Buffers;
+use crate::protocol::blocks::buffer_pool::BufferPool;
 use crate::protocol::blocks::zero_pages::zeroes;
 use crate::protocol::inode::Inode;
 use crate::protocol::sample::cached_sample;
-use crate::protocol::{CHECKPOINT, Extension, Span};
+use crate::protocol::{CHECKPOINT, OfferExtension, RepairSpan};
 use crate::{Digest, SourceError, TransferError};
 
 /// Longest interval between two times that a file system can store. FAT has it.
@@ -82,7 +82,7 @@ pub(crate) struct OpenSource {
     content: SourceContent,
     size: u64,
     /// Mode, time and sample for the offer. None of them for a file of a directory.
-    pub(crate) extension: Extension,
+    pub(crate) extension: OfferExtension,
     /// Metadata for the offer, in an archive transfer.
     pub(crate) inode: Option<Inode>,
     /// Sample of the content at the start. It tells a file that has grown from a longer one that
@@ -91,9 +91,9 @@ pub(crate) struct OpenSource {
     /// Whether a change can leave the time of the file as it is.
     has_coarse_time: bool,
     pub(super) fails_early: bool,
-    pub(super) tolerance: Option<Tolerance>,
+    pub(super) tolerance: Option<ChangeTolerance>,
     pub(super) hash_cache: HashCache,
-    buffers: Arc<Buffers>,
+    buffers: Arc<BufferPool>,
 }
 
 #[derive(Debug)]
@@ -146,7 +146,7 @@ impl OpenSource {
             let modified = Timestamp::from_nanos(version.modified_ns);
             modified.nanoseconds == 0 && age(modified) <= COARSE_TIME
         });
-        let extension = Extension::default();
+        let extension = OfferExtension::default();
         Self {
             content,
             size,
@@ -192,7 +192,7 @@ impl OpenSource {
     }
 
     /// Lets the file change while it is read.
-    pub(crate) fn tolerate(&mut self, tolerance: Tolerance) {
+    pub(crate) fn tolerate(&mut self, tolerance: ChangeTolerance) {
         self.tolerance = Some(tolerance);
         let plain = self.extension.attributes.as_mut().map(|(_, modified)| modified);
         let archived = self.inode.as_mut().map(|inode| &mut inode.modified);
@@ -289,7 +289,7 @@ impl OpenSource {
 
     /// Reads a part of the content again. Returns an error if the source has changed since it was
     /// opened, unless it has grown. The receiver checks the part with the digest of the first read.
-    pub(crate) fn reread(&self, span: Span) -> Result<Bytes, TransferError> {
+    pub(crate) fn reread(&self, span: RepairSpan) -> Result<Bytes, TransferError> {
         if span.offset.checked_add(span.len.into()).is_none_or(|end| end > self.size) {
             return Err(TransferError::Protocol(
                 "the receiver requested a block beyond the end of the content",

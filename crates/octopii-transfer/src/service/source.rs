@@ -11,13 +11,13 @@ use tokio::io::AsyncRead;
 use crate::directory::sender::source_dir::SourceDir;
 use crate::plan::copy_links::CopyLinks;
 use crate::sender::block_source::{ByteStream, SendSource};
-use crate::shared::Shared;
+use crate::shared::SharedServiceState;
 use crate::{ChunkSource, SharedDir, TransferError};
 
 /// Content to send. Text and paths name a file or a directory. Bytes are sent from memory.
-pub struct Source(Content);
+pub struct Source(SourceKind);
 
-enum Content {
+enum SourceKind {
     Path(PathBuf),
     Chunk(ChunkSource),
     Stream(ByteStream),
@@ -25,7 +25,7 @@ enum Content {
 }
 
 /// Content of a known kind.
-pub(super) enum Opened {
+pub(super) enum ResolvedSource {
     Chunk(SendSource),
     Stream(ByteStream),
     Directory(SourceDir),
@@ -38,7 +38,7 @@ impl Source {
     /// The stream is read once, so its transfer is neither retried nor resumed. If the content is
     /// incomplete, the reader must return an error.
     pub fn stream(reader: impl AsyncRead + Send + 'static) -> Self {
-        Self(Content::Stream(Box::pin(reader)))
+        Self(SourceKind::Stream(Box::pin(reader)))
     }
 
     /// Sends the file or directory at `path` below `dir`. No link can lead the transfer out of
@@ -48,7 +48,7 @@ impl Source {
     /// refuses it.
     #[doc(hidden)]
     pub fn shared(dir: SharedDir, path: PathBuf) -> Self {
-        Self(Content::Shared(dir, path))
+        Self(SourceKind::Shared(dir, path))
     }
 
     /// Sends `root`, which composes its entries from other directories. Give it a
@@ -58,35 +58,37 @@ impl Source {
     /// empty if there is none.
     #[doc(hidden)]
     pub fn view(root: DirHandle, path: PathBuf) -> Self {
-        Self(Content::Shared(SharedDir(SourceDir::view(root, path)), PathBuf::new()))
+        Self(SourceKind::Shared(SharedDir(SourceDir::view(root, path)), PathBuf::new()))
     }
 
     /// Returns the path, if the source was created from one.
     pub fn path(&self) -> Option<&Path> {
         match &self.0 {
-            Content::Path(path) | Content::Chunk(ChunkSource::File(path)) => Some(path),
+            SourceKind::Path(path) | SourceKind::Chunk(ChunkSource::File(path)) => Some(path),
             _ => None,
         }
     }
 
     pub(super) async fn open(
         self,
-        shared: &Shared,
+        shared: &SharedServiceState,
         only_directory: bool,
         links: CopyLinks,
-    ) -> Result<Opened, TransferError> {
+    ) -> Result<ResolvedSource, TransferError> {
         let vfs = Arc::clone(&shared.vfs);
         let executor = shared.executor.clone();
-        let look: Box<dyn FnOnce() -> Result<Opened, TransferError> + Send> = match self.0 {
-            Content::Path(path) => {
+        let look: Box<dyn FnOnce() -> Result<ResolvedSource, TransferError> + Send> = match self.0 {
+            SourceKind::Path(path) => {
                 Box::new(move || match only_directory || is_directory(&*vfs, &path) {
-                    true => Ok(Opened::Directory(SourceDir::open(&vfs, path)?.copying(links)?)),
-                    false => Ok(Opened::Chunk(SendSource::Chunk(ChunkSource::File(path)))),
+                    true => {
+                        Ok(ResolvedSource::Directory(SourceDir::open(&vfs, path)?.copying(links)?))
+                    }
+                    false => Ok(ResolvedSource::Chunk(SendSource::Chunk(ChunkSource::File(path)))),
                 })
             }
-            Content::Shared(dir, path) => Box::new(move || match dir.file(&path)? {
-                Some(file) => Ok(Opened::Chunk(SendSource::DirFile(file))),
-                None => Ok(Opened::Directory(dir.0.open_beneath(&path)?.copying(links)?)),
+            SourceKind::Shared(dir, path) => Box::new(move || match dir.file(&path)? {
+                Some(file) => Ok(ResolvedSource::Chunk(SendSource::DirFile(file))),
+                None => Ok(ResolvedSource::Directory(dir.0.open_beneath(&path)?.copying(links)?)),
             }),
             _ if only_directory => {
                 return Err(TransferError::InvalidOptions(
@@ -94,8 +96,8 @@ impl Source {
                      directories is set, such as `delete`, `filter` or `dry_run`",
                 ));
             }
-            Content::Chunk(chunk) => return Ok(Opened::Chunk(SendSource::Chunk(chunk))),
-            Content::Stream(bytes) => return Ok(Opened::Stream(bytes)),
+            SourceKind::Chunk(chunk) => return Ok(ResolvedSource::Chunk(SendSource::Chunk(chunk))),
+            SourceKind::Stream(bytes) => return Ok(ResolvedSource::Stream(bytes)),
         };
         let looking = shared.executor.run(async move { executor.blocking(look).await });
         looking.await.unwrap_or(Err(TransferError::ShuttingDown))
@@ -112,13 +114,13 @@ pub(crate) fn is_directory(vfs: &dyn Vfs, path: &Path) -> bool {
 impl fmt::Debug for Source {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            Content::Path(path)
-            | Content::Chunk(ChunkSource::File(path))
-            | Content::Shared(_, path) => {
+            SourceKind::Path(path)
+            | SourceKind::Chunk(ChunkSource::File(path))
+            | SourceKind::Shared(_, path) => {
                 write!(f, "{path:?}")
             }
-            Content::Chunk(ChunkSource::Memory(bytes)) => write!(f, "{} bytes", bytes.len()),
-            Content::Stream(_) => f.write_str("stream"),
+            SourceKind::Chunk(ChunkSource::Memory(bytes)) => write!(f, "{} bytes", bytes.len()),
+            SourceKind::Stream(_) => f.write_str("stream"),
         }
     }
 }
@@ -134,13 +136,13 @@ macro_rules! convert {
 }
 
 convert! {
-    &str => |path| Content::Path(path.into());
-    String => |path| Content::Path(path.into());
-    &Path => |path| Content::Path(path.into());
-    PathBuf => |path| Content::Path(path);
-    &PathBuf => |path| Content::Path(path.clone());
-    Bytes => |bytes| Content::Chunk(ChunkSource::Memory(bytes));
-    Vec<u8> => |bytes| Content::Chunk(ChunkSource::Memory(bytes.into()));
-    ChunkSource => |chunk| Content::Chunk(chunk);
-    &ChunkSource => |chunk| Content::Chunk(chunk.clone());
+    &str => |path| SourceKind::Path(path.into());
+    String => |path| SourceKind::Path(path.into());
+    &Path => |path| SourceKind::Path(path.into());
+    PathBuf => |path| SourceKind::Path(path);
+    &PathBuf => |path| SourceKind::Path(path.clone());
+    Bytes => |bytes| SourceKind::Chunk(ChunkSource::Memory(bytes));
+    Vec<u8> => |bytes| SourceKind::Chunk(ChunkSource::Memory(bytes.into()));
+    ChunkSource => |chunk| SourceKind::Chunk(chunk);
+    &ChunkSource => |chunk| SourceKind::Chunk(chunk.clone());
 }

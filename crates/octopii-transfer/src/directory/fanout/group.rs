@@ -17,12 +17,12 @@ use tokio::time::{Instant, sleep};
 use super::packs;
 use super::plan::{GroupPlan, ReadyFiles, SharedFile};
 use crate::directory::protocol::chunk::{LARGE, PACKS_AT_ONCE, chunk_meta};
-use crate::directory::sender::group::{Delivery, GroupAttempt, GroupEvent, GroupLink};
+use crate::directory::sender::group::{GroupAttempt, GroupDelivery, GroupEvent, GroupLink};
 use crate::directory::sender::pack::{SentFile, chunk_plan};
 use crate::fanout::chain;
 use crate::sender::SendOutcome;
 use crate::sender::block_source::SendSource;
-use crate::shared::Shared;
+use crate::shared::SharedServiceState;
 use crate::{Progress, TransferId};
 
 /// Maximum time to wait until it is known which peers need a requested file. A shorter idle timeout
@@ -43,8 +43,8 @@ type PeerEvent = (usize, GroupEvent);
 
 /// Peers that receive the same directory. Dropping the group ends its transfers.
 #[derive(Debug)]
-pub(super) struct Group {
-    shared: Arc<Shared>,
+pub(super) struct PeerGroup {
+    shared: Arc<SharedServiceState>,
     /// Id of the transfer, the same for all peers.
     id: TransferId,
     plan: GroupPlan,
@@ -58,8 +58,8 @@ pub(super) struct Group {
     large: JoinSet<()>,
 }
 
-impl Group {
-    pub(super) fn new(shared: Arc<Shared>, id: TransferId) -> Self {
+impl PeerGroup {
+    pub(super) fn new(shared: Arc<SharedServiceState>, id: TransferId) -> Self {
         Self {
             shared,
             id,
@@ -145,7 +145,7 @@ impl Group {
         for (peer, files) in direct {
             if let Some(attempt) = self.attempts.get(&peer) {
                 // An error means that the attempt has ended.
-                let _ = attempt.deliveries.send(Delivery::Direct { files, sent_bytes: 0 });
+                let _ = attempt.deliveries.send(GroupDelivery::Direct { files, sent_bytes: 0 });
             }
         }
         let handle = self.shared.executor.handle().clone();
@@ -172,7 +172,7 @@ impl Group {
 
 /// Relays a large file, and delivers the result to each peer.
 async fn relay_large(
-    shared: Arc<Shared>,
+    shared: Arc<SharedServiceState>,
     tree: TransferId,
     file: SharedFile,
     peers: Vec<GroupAttempt>,
@@ -202,8 +202,10 @@ async fn relay_large(
     let delivering = async {
         while let Some((at, SendOutcome { result, sent_bytes, .. })) = outcomes.recv().await {
             let delivery = match result {
-                Ok(receipt) => Delivery::Large(SentFile { resumed: receipt.resumed, sent_bytes }),
-                Err(_) => Delivery::Direct { files: vec![file.clone()], sent_bytes },
+                Ok(receipt) => {
+                    GroupDelivery::Large(SentFile { resumed: receipt.resumed, sent_bytes })
+                }
+                Err(_) => GroupDelivery::Direct { files: vec![file.clone()], sent_bytes },
             };
             let _ = peers[at].deliveries.send(delivery);
         }

@@ -13,13 +13,13 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::plan::SharedFile;
 use crate::directory::protocol::chunk::{PACKS, chunk_meta};
-use crate::directory::protocol::{self, RECORDS, SMALL, Unpack};
-use crate::directory::sender::group::{Delivery, GroupAttempt, UnpackMessages};
+use crate::directory::protocol::{self, RECORDS, SMALL, UnpackMessage};
+use crate::directory::sender::group::{GroupAttempt, GroupDelivery, UnpackMessages};
 use crate::directory::sender::pack::{self, FileRequest, PackDigests, RECORD_COST, chunk_plan};
 use crate::fanout::chain;
 use crate::protocol::blocks::compression::{AUTOMATIC, Compressor};
 use crate::sender::block_source::SendSource;
-use crate::shared::Shared;
+use crate::shared::SharedServiceState;
 use crate::{ChunkSource, TransferId};
 
 /// Minimum time for the other peers after the first one has a result. They get at least as long as
@@ -31,16 +31,16 @@ const LAST_CHANCE: Duration = Duration::from_millis(500);
 
 /// Consecutive pack messages. In each of them, the entries are numbered from 0.
 #[derive(Debug)]
-struct Chunk {
+struct PackChunk {
     bytes: Bytes,
-    parts: Vec<Part>,
+    parts: Vec<PackPosition>,
     files: Vec<SharedFile>,
     /// Files that the chunk omits, because they differ from the manifest.
     changed: Vec<SharedFile>,
 }
 
 #[derive(Debug)]
-struct Part {
+struct PackPosition {
     offset: u64,
     files: Range<usize>,
 }
@@ -48,7 +48,7 @@ struct Part {
 /// Packs the files, relays the chunk, and delivers the result to each peer. Returns the peers that
 /// delayed the others.
 pub(super) async fn relay(
-    shared: Arc<Shared>,
+    shared: Arc<SharedServiceState>,
     tree: TransferId,
     files: Vec<SharedFile>,
     peers: Vec<(usize, GroupAttempt)>,
@@ -63,7 +63,7 @@ pub(super) async fn relay(
         cache: first.plan.hash_cache.clone(),
         are_omitted: peers.iter().all(|(_, attempt)| attempt.accepts_omitted_digests),
     };
-    let Chunk { bytes, parts, files, changed } =
+    let PackChunk { bytes, parts, files, changed } =
         shared.executor.blocking(move || pack_all(&source.root, files, &digests, fixed)).await;
     let number: u64 = rand::random();
     tracing::debug!(
@@ -87,7 +87,7 @@ pub(super) async fn relay(
     let (queued_guard, mut all_queued) = mpsc::channel(1);
     let direct = |files: &[SharedFile], peer, sent_bytes| {
         let own = files.iter().filter(|shared| shared.by.contains(&peer));
-        Delivery::Direct { files: own.map(|shared| shared.file.clone()).collect(), sent_bytes }
+        GroupDelivery::Direct { files: own.map(|shared| shared.file.clone()).collect(), sent_bytes }
     };
     let mut until: Option<Instant> = None;
     let mut has_arrived = false;
@@ -113,7 +113,7 @@ pub(super) async fn relay(
                 let (messages, files) = unpack_messages(peer, number, &files, &parts);
                 let sent_bytes = outcome.sent_bytes;
                 let queued_guard = queued_guard.clone();
-                Delivery::Packs(UnpackMessages { messages, files, sent_bytes, queued_guard })
+                GroupDelivery::Packs(UnpackMessages { messages, files, sent_bytes, queued_guard })
             }
             Err(error) => {
                 tracing::debug!(
@@ -155,7 +155,7 @@ fn pack_all(
     requested: Vec<SharedFile>,
     digests: &PackDigests,
     level: Option<i32>,
-) -> Chunk {
+) -> PackChunk {
     let mut compressor = level.and_then(Compressor::new);
     let buffers = Arc::default();
     // A buffer that grows would hold the chunk twice for a moment.
@@ -184,10 +184,10 @@ fn pack_all(
                 files.push(file);
             }
         }
-        parts.push(Part { offset: bytes.len() as u64, files: begin..files.len() });
+        parts.push(PackPosition { offset: bytes.len() as u64, files: begin..files.len() });
         bytes.extend_from_slice(&pack.message);
     }
-    Chunk { bytes: bytes.freeze(), parts, files, changed }
+    PackChunk { bytes: bytes.freeze(), parts, files, changed }
 }
 
 /// Returns the unpack messages for a peer, and the number of files that it has requested.
@@ -195,11 +195,11 @@ fn unpack_messages(
     peer: usize,
     chunk: u64,
     files: &[SharedFile],
-    parts: &[Part],
+    parts: &[PackPosition],
 ) -> (Vec<Bytes>, usize) {
     let mut messages = Vec::new();
     let mut count = 0;
-    for (at, Part { offset, files: range }) in parts.iter().enumerate() {
+    for (at, PackPosition { offset, files: range }) in parts.iter().enumerate() {
         let last = at + 1 == parts.len();
         let wanted = |shared: &SharedFile| shared.by.contains(&peer).then_some(shared.file.entry);
         let mut entries: Vec<_> = files[range.clone()].iter().map(wanted).collect();
@@ -209,7 +209,12 @@ fn unpack_messages(
             entries.clear();
         }
         if own > 0 || last {
-            messages.push(protocol::unpack(&Unpack { chunk, offset: *offset, last, entries }));
+            messages.push(protocol::unpack(&UnpackMessage {
+                chunk,
+                offset: *offset,
+                last,
+                entries,
+            }));
         }
     }
     (messages, count)

@@ -43,7 +43,7 @@ pub(super) struct ReadyFiles {
 #[derive(Debug, Default)]
 pub(super) struct GroupPlan {
     peers: BTreeMap<usize, GroupPeer>,
-    requests: BTreeMap<FileRequest, Request>,
+    requests: BTreeMap<FileRequest, GroupFileRequest>,
 }
 
 #[derive(Debug, Default)]
@@ -55,7 +55,7 @@ struct GroupPeer {
 }
 
 #[derive(Debug)]
-struct Request {
+struct GroupFileRequest {
     since: Instant,
     by: BTreeSet<usize>,
 }
@@ -97,7 +97,7 @@ impl GroupPlan {
             let request = self
                 .requests
                 .entry(file)
-                .or_insert_with(|| Request { since: now, by: BTreeSet::new() });
+                .or_insert_with(|| GroupFileRequest { since: now, by: BTreeSet::new() });
             request.by.insert(peer);
         }
     }
@@ -135,7 +135,7 @@ impl GroupPlan {
             sharing.clear();
         }
         let mut ready = ReadyFiles::default();
-        self.requests.retain(|file, Request { by, .. }| {
+        self.requests.retain(|file, GroupFileRequest { by, .. }| {
             by.retain(|peer| {
                 let shares = sharing.contains_key(peer);
                 if !shares {
@@ -147,10 +147,10 @@ impl GroupPlan {
         });
         let known_below =
             sharing.values().map(|peer| peer.requested_below).min().unwrap_or(u64::MAX);
-        let is_ready = |file: &FileRequest, request: &mut Request| {
+        let is_ready = |file: &FileRequest, request: &mut GroupFileRequest| {
             !is_small(file.size) && (file.entry < known_below || request.by.len() == sharing.len())
         };
-        for (file, Request { by, .. }) in self.requests.extract_if(.., is_ready) {
+        for (file, GroupFileRequest { by, .. }) in self.requests.extract_if(.., is_ready) {
             match by.len() {
                 1 => by.iter().for_each(|peer| ready.send_directly(*peer, &file)),
                 _ => ready.large.push(SharedFile { file, by }),
@@ -183,7 +183,7 @@ impl GroupPlan {
             }
             fits
         });
-        taken.map(|(file, Request { by, .. })| SharedFile { file, by }).collect()
+        taken.map(|(file, GroupFileRequest { by, .. })| SharedFile { file, by }).collect()
     }
 }
 

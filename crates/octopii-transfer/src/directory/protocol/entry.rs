@@ -2,9 +2,9 @@
 
 use octopii_vfs::{SpecialFile, Timestamp};
 
-use super::Name;
+use super::LengthPrefixedName;
 use crate::directory::path::{MAX_DIRECTORY_PATH, MAX_NAME};
-use crate::protocol::framing::{Malformed, Reader, flags, put};
+use crate::protocol::framing::{BodyReader, Malformed, flags, put};
 use crate::protocol::inode::{Inode, MAX_INODE};
 use crate::{Digest, FailureReason};
 
@@ -25,7 +25,7 @@ const FLAG_OF_KIND: u8 = 2;
 
 /// Encoding of the entries in a page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Format {
+pub(crate) enum PageFormat {
     /// The format of version 0.1.0. `checksum` is whether files have digests.
     Plain {
         checksum: bool,
@@ -33,9 +33,10 @@ pub(crate) enum Format {
     Extended,
 }
 
-/// An entry of a manifest. Inodes, flags, hard links and special files need [`Format::Extended`].
+/// An entry of a manifest. Inodes, flags, hard links and special files need
+/// [`PageFormat::Extended`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Entry {
+pub(crate) enum ManifestEntry {
     File {
         name: Vec<u8>,
         size: u64,
@@ -83,7 +84,7 @@ pub(crate) enum Entry {
     LeftOut { name: Vec<u8>, why: FailureReason },
 }
 
-impl Entry {
+impl ManifestEntry {
     /// Returns whether only an archive transfer has such an entry.
     pub(crate) fn is_archived(&self) -> bool {
         match self {
@@ -111,38 +112,45 @@ impl Entry {
 }
 
 /// Appends an entry to the body of a page. The caller checks the lengths of names and targets.
-pub(crate) fn put_entry(out: &mut Vec<u8>, entry: &Entry, format: Format) {
+pub(crate) fn put_entry(out: &mut Vec<u8>, entry: &ManifestEntry, format: PageFormat) {
     let extend = |out: &mut Vec<u8>, flag: bool, inode: &Option<Inode>| {
-        if format == Format::Extended {
+        if format == PageFormat::Extended {
             put(out, &[&flags(&[(inode.is_some(), FLAG_INODE), (flag, FLAG_OF_KIND)]), inode]);
         }
     };
     match entry {
-        Entry::File { name, size, mode, modified, digest, inode } => {
-            put(out, &[&1_u8, &Name(name), mode, modified, size]);
+        ManifestEntry::File { name, size, mode, modified, digest, inode } => {
+            put(out, &[&1_u8, &LengthPrefixedName(name), mode, modified, size]);
             extend(out, digest.is_some(), inode);
             put(out, &[digest]);
         }
-        Entry::Directory { name, is_optional } => {
-            put(out, &[&if *is_optional { 9_u8 } else { 2 }, &Name(name)]);
+        ManifestEntry::Directory { name, is_optional } => {
+            put(out, &[&if *is_optional { 9_u8 } else { 2 }, &LengthPrefixedName(name)]);
         }
-        Entry::End { mode, modified, is_incomplete, inode } => {
+        ManifestEntry::End { mode, modified, is_incomplete, inode } => {
             put(out, &[&3_u8, mode, modified]);
             extend(out, *is_incomplete, inode);
         }
-        Entry::Link { name, target, is_direct, inode } => {
-            put(out, &[&4_u8, &Name(name), &(target.len() as u16), target]);
+        ManifestEntry::Link { name, target, is_direct, inode } => {
+            put(out, &[&4_u8, &LengthPrefixedName(name), &(target.len() as u16), target]);
             extend(out, *is_direct, inode);
         }
-        Entry::LeftOut { name, why } => put(out, &[&5_u8, &Name(name), &why.to_u16()]),
-        Entry::Begin { name, inode } => put(out, &[&10_u8, &Name(name), inode]),
-        Entry::Kept { name } => put(out, &[&6_u8, &Name(name)]),
-        Entry::HardLink { name, first, first_path } => {
-            put(out, &[&7_u8, &Name(name), first, &(first_path.len() as u16), first_path]);
+        ManifestEntry::LeftOut { name, why } => {
+            put(out, &[&5_u8, &LengthPrefixedName(name), &why.to_u16()]);
         }
-        Entry::Special { name, kind, inode } => {
+        ManifestEntry::Begin { name, inode } => {
+            put(out, &[&10_u8, &LengthPrefixedName(name), inode]);
+        }
+        ManifestEntry::Kept { name } => put(out, &[&6_u8, &LengthPrefixedName(name)]),
+        ManifestEntry::HardLink { name, first, first_path } => {
+            put(
+                out,
+                &[&7_u8, &LengthPrefixedName(name), first, &(first_path.len() as u16), first_path],
+            );
+        }
+        ManifestEntry::Special { name, kind, inode } => {
             let (code, major, minor) = encode_special(*kind).unwrap_or_default();
-            put(out, &[&8_u8, &Name(name), &code, &major, &minor, inode]);
+            put(out, &[&8_u8, &LengthPrefixedName(name), &code, &major, &minor, inode]);
         }
     }
 }
@@ -158,8 +166,8 @@ pub(crate) fn encode_special(kind: SpecialFile) -> Option<(u8, u32, u32)> {
     }
 }
 
-impl Reader<'_> {
-    pub(super) fn entry(&mut self, format: Format) -> Result<Entry, Malformed> {
+impl BodyReader<'_> {
+    pub(super) fn entry(&mut self, format: PageFormat) -> Result<ManifestEntry, Malformed> {
         Ok(match self.u8()? {
             1 => {
                 let name = self.name()?;
@@ -171,16 +179,18 @@ impl Reader<'_> {
                     return Err(Malformed("the size of a file is out of range"));
                 }
                 let (has_digest, inode) = self.entry_extension(format)?;
-                let has_digest = has_digest || format == Format::Plain { checksum: true };
+                let has_digest = has_digest || format == PageFormat::Plain { checksum: true };
                 let digest = if has_digest { Some(Digest(self.array()?)) } else { None };
-                Entry::File { name, size, mode, modified, digest, inode }
+                ManifestEntry::File { name, size, mode, modified, digest, inode }
             }
-            kind @ (2 | 9) => Entry::Directory { name: self.name()?, is_optional: kind == 9 },
+            kind @ (2 | 9) => {
+                ManifestEntry::Directory { name: self.name()?, is_optional: kind == 9 }
+            }
             3 => {
                 let mode = self.mode()?;
                 let modified = self.time()?;
                 let (is_incomplete, inode) = self.entry_extension(format)?;
-                Entry::End { mode, modified, is_incomplete, inode }
+                ManifestEntry::End { mode, modified, is_incomplete, inode }
             }
             4 => {
                 let name = self.name()?;
@@ -190,20 +200,23 @@ impl Reader<'_> {
                 }
                 let target = self.take(len)?.to_vec();
                 let (is_direct, inode) = self.entry_extension(format)?;
-                Entry::Link { name, target, is_direct, inode }
+                ManifestEntry::Link { name, target, is_direct, inode }
             }
-            5 => Entry::LeftOut { name: self.name()?, why: FailureReason::from_u16(self.u16()?) },
-            6 => Entry::Kept { name: self.name()? },
-            7 if format == Format::Extended => {
+            5 => ManifestEntry::LeftOut {
+                name: self.name()?,
+                why: FailureReason::from_u16(self.u16()?),
+            },
+            6 => ManifestEntry::Kept { name: self.name()? },
+            7 if format == PageFormat::Extended => {
                 let name = self.name()?;
                 let first = self.u64()?;
                 let len = self.u16()? as usize;
                 if len > MAX_FIRST_PATH {
                     return Err(Malformed("the path in a hard link is too long"));
                 }
-                Entry::HardLink { name, first, first_path: self.take(len)?.to_vec() }
+                ManifestEntry::HardLink { name, first, first_path: self.take(len)?.to_vec() }
             }
-            8 if format == Format::Extended => {
+            8 if format == PageFormat::Extended => {
                 let name = self.name()?;
                 let kind = match (self.u8()?, self.u32()?, self.u32()?) {
                     (1, 0, 0) => SpecialFile::Pipe,
@@ -212,20 +225,20 @@ impl Reader<'_> {
                     (4, major, minor) => SpecialFile::BlockDevice(major, minor),
                     _ => return Err(Malformed("unknown kind of special file")),
                 };
-                Entry::Special { name, kind, inode: self.inode()? }
+                ManifestEntry::Special { name, kind, inode: self.inode()? }
             }
-            10 if format == Format::Extended => {
-                Entry::Begin { name: self.name()?, inode: self.inode()? }
+            10 if format == PageFormat::Extended => {
+                ManifestEntry::Begin { name: self.name()?, inode: self.inode()? }
             }
             _ => return Err(Malformed("unknown kind of entry")),
         })
     }
 
     /// Returns the flag of the entry's kind, and the inode.
-    fn entry_extension(&mut self, format: Format) -> Result<(bool, Option<Inode>), Malformed> {
+    fn entry_extension(&mut self, format: PageFormat) -> Result<(bool, Option<Inode>), Malformed> {
         let known = FLAG_INODE | FLAG_OF_KIND;
         let reserved = "reserved flags are set in an entry of the file list";
-        let flags = if format == Format::Extended { self.flags(known, reserved)? } else { 0 };
+        let flags = if format == PageFormat::Extended { self.flags(known, reserved)? } else { 0 };
         let inode = if flags & FLAG_INODE != 0 { Some(self.inode()?) } else { None };
         Ok((flags & FLAG_OF_KIND != 0, inode))
     }

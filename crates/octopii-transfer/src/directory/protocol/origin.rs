@@ -5,27 +5,27 @@ use std::path::Path;
 use octopii_vfs::VfsDir;
 
 use crate::Digest;
-use crate::protocol::framing::{Malformed, Reader};
+use crate::protocol::framing::{BodyReader, Malformed};
 
 /// Start of a SHA-256. All zeroes mean that the value is unknown.
-pub(crate) type Mark = [u8; 16];
+pub(crate) type OriginHash = [u8; 16];
 
 /// Origin of a directory. The sender states it, and the receiver records it.
 ///
 /// It is all zeroes if the application has named the source.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Origin {
+pub(crate) struct TreeOrigin {
     /// Machine id and host name.
-    pub(crate) host: Mark,
+    pub(crate) host: OriginHash,
     /// Random id in the sender's state directory.
-    pub(crate) installation: Mark,
+    pub(crate) installation: OriginHash,
     /// Inode and creation time of the directory.
-    pub(crate) directory: Mark,
+    pub(crate) directory: OriginHash,
     /// Absolute path as the user has typed it, with its symbolic links.
-    pub(crate) path: Mark,
+    pub(crate) path: OriginHash,
 }
 
-impl Origin {
+impl TreeOrigin {
     pub(crate) const LEN: usize = 4 * 16;
 
     pub(crate) fn is_known(&self) -> bool {
@@ -35,7 +35,7 @@ impl Origin {
     /// Returns whether both come from one machine. Containers and cloned machines can share id and
     /// host name, so the state directory or the directory itself must be the same too.
     pub(crate) fn is_same_machine(&self, other: &Self) -> bool {
-        let unknown = Mark::default();
+        let unknown = OriginHash::default();
         let is_same_installation = self.installation == other.installation
             || [self.installation, other.installation].contains(&unknown);
         let is_same_directory = self.directory == other.directory && self.directory != unknown;
@@ -46,7 +46,7 @@ impl Origin {
         out.extend([self.host, self.installation, self.directory, self.path].as_flattened());
     }
 
-    pub(crate) fn read(r: &mut Reader<'_>) -> Result<Self, Malformed> {
+    pub(crate) fn read(r: &mut BodyReader<'_>) -> Result<Self, Malformed> {
         Ok(Self {
             host: r.array()?,
             installation: r.array()?,
@@ -57,13 +57,13 @@ impl Origin {
 }
 
 /// Returns `None` without a creation time, because inodes repeat on other machines. Blocks.
-pub(crate) fn directory_mark(base: &dyn VfsDir, path: &Path) -> Option<Mark> {
+pub(crate) fn directory_mark(base: &dyn VfsDir, path: &Path) -> Option<OriginHash> {
     let created = base.created(path).ok()??;
     let inode = base.attributes(path).ok()?.id.1;
     Some(origin_mark(format!("{inode} {} {}", created.seconds, created.nanoseconds).as_bytes()))
 }
 
-pub(crate) fn origin_mark(bytes: &[u8]) -> Mark {
+pub(crate) fn origin_mark(bytes: &[u8]) -> OriginHash {
     let digest = Digest::of(&[b"octopii origin ", bytes].concat());
     std::array::from_fn(|at| digest.0[at])
 }

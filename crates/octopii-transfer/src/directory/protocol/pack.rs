@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::{RECORDS, SMALL, Tag, decode_records, encode};
-use crate::protocol::framing::{HEADER_LEN, Malformed, Reader, put};
+use crate::protocol::framing::{BodyReader, HEADER_LEN, Malformed, put};
 use crate::{Digest, EntryError};
 
 /// Maximum length of the body of a pack, in bytes.
@@ -16,7 +16,7 @@ pub(crate) const OMITTED_DIGEST: Digest = Digest([0; 32]);
 
 /// A file in a pack.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Packed {
+pub(crate) struct PackedFile {
     pub(crate) entry: u64,
     /// Digest and content, or the reason why they are missing.
     pub(crate) content: Result<(Digest, Bytes), EntryError>,
@@ -57,7 +57,7 @@ pub(crate) fn compressed_pack(pack: &[u8], frame: &[u8]) -> Bytes {
 }
 
 /// Decodes a pack. The contents are slices of `body`, without a copy.
-pub(crate) fn decode_pack(body: &Bytes) -> Result<Vec<Packed>, Malformed> {
+pub(crate) fn decode_pack(body: &Bytes) -> Result<Vec<PackedFile>, Malformed> {
     decode_records(body, |r| match (r.u64()?, r.u8()?) {
         (entry, 0) => {
             let digest = Digest(r.array()?);
@@ -65,16 +65,16 @@ pub(crate) fn decode_pack(body: &Bytes) -> Result<Vec<Packed>, Malformed> {
             if u64::from(len) > SMALL {
                 return Err(Malformed("a packed file is too large"));
             }
-            Ok(Packed { entry, content: Ok((digest, body.slice_ref(r.take(len as usize)?))) })
+            Ok(PackedFile { entry, content: Ok((digest, body.slice_ref(r.take(len as usize)?))) })
         }
-        (entry, 1) => Ok(Packed { entry, content: Err(r.entry_error()?) }),
+        (entry, 1) => Ok(PackedFile { entry, content: Err(r.entry_error()?) }),
         _ => Err(Malformed("a batch of small files contains an unknown kind of record")),
     })
 }
 
 /// Returns the uncompressed length, within the limits of a pack, and the compressed frame.
 pub(crate) fn decode_compressed(body: &Bytes) -> Result<(usize, Bytes), Malformed> {
-    let mut r = Reader(body);
+    let mut r = BodyReader(body);
     let len = r.u32()? as usize;
     if !(2..=MAX_PACK).contains(&len) {
         return Err(Malformed("a compressed batch of small files is too short or too long"));

@@ -21,7 +21,7 @@ const SOURCE: &str = "#octopii:source ";
 /// First message of a sender since version 0.1.2, which the receiver answers with [`welcome`]. Each
 /// side thus learns that the other one knows the messages of that version.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Greeting {
+pub(crate) struct GreetingMessage {
     /// Whether the receiver names the entries of which it changes only the metadata.
     pub(crate) reports_corrections: bool,
     /// Whether the sender knows the verdict `Similar`, and states what it excludes also without
@@ -35,9 +35,9 @@ pub(crate) struct Greeting {
     pub(crate) whole: Vec<u64>,
 }
 
-pub(crate) fn greeting(
-    Greeting { reports_corrections, sends_digests, can_omit_digests, marks, whole }: &Greeting,
-) -> Bytes {
+pub(crate) fn greeting(message: &GreetingMessage) -> Bytes {
+    let GreetingMessage { reports_corrections, sends_digests, can_omit_digests, marks, whole } =
+        message;
     let numbers = [marks.len() as u64].into_iter().chain(marks.iter().chain(whole).copied());
     let numbers: String =
         numbers.flat_map(|number| [" ".to_owned(), format!("{number:x}")]).collect();
@@ -46,7 +46,7 @@ pub(crate) fn greeting(
 }
 
 /// Returns `None` for any other exclude message.
-pub(crate) fn decode_greeting(body: &[u8]) -> Option<Greeting> {
+pub(crate) fn decode_greeting(body: &[u8]) -> Option<GreetingMessage> {
     let numbers = std::str::from_utf8(body).ok()?.strip_prefix(SOURCE)?.split(' ');
     let mut numbers = numbers.map(|number| u64::from_str_radix(number, 16).ok());
     let flags = numbers.next()??;
@@ -56,7 +56,7 @@ pub(crate) fn decode_greeting(body: &[u8]) -> Option<Greeting> {
     let can_omit_digests = flags & 4 != 0;
     let numbers: Vec<_> = numbers.take(MAX_MARKS).collect::<Option<_>>()?;
     let (marks, whole) = numbers.split_at_checked(count.try_into().ok()?)?;
-    Some(Greeting {
+    Some(GreetingMessage {
         reports_corrections,
         sends_digests,
         can_omit_digests,
@@ -65,9 +65,9 @@ pub(crate) fn decode_greeting(body: &[u8]) -> Option<Greeting> {
     })
 }
 
-/// The answer to a [`Greeting`].
+/// The answer to a [`GreetingMessage`].
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Welcome {
+pub(crate) struct WelcomeMessage {
     /// Mark of the destination.
     pub(crate) destination: u64,
     /// Only if the greeting has offered that, because senders before 0.1.5 refuse the longer
@@ -75,18 +75,20 @@ pub(crate) struct Welcome {
     pub(crate) accepts_omitted_digests: bool,
 }
 
-pub(crate) fn welcome(Welcome { destination, accepts_omitted_digests }: Welcome) -> Bytes {
+pub(crate) fn welcome(
+    WelcomeMessage { destination, accepts_omitted_digests }: WelcomeMessage,
+) -> Bytes {
     encode(Tag::Welcome, &[&destination, &accepts_omitted_digests.then_some(1_u8)])
 }
 
-pub(crate) fn decode_welcome(body: &[u8]) -> Result<Welcome, Malformed> {
+pub(crate) fn decode_welcome(body: &[u8]) -> Result<WelcomeMessage, Malformed> {
     decode(body, |r| {
         let destination = r.u64()?;
         let accepts_omitted_digests = !r.0.is_empty();
         if accepts_omitted_digests && r.u8()? != 1 {
             return Err(Malformed("the receiver's welcome has an unknown flag"));
         }
-        Ok(Welcome { destination, accepts_omitted_digests })
+        Ok(WelcomeMessage { destination, accepts_omitted_digests })
     })
 }
 

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use bytes::Bytes;
 
 use super::{PAGE_BYTES, RECORDS, Tag, decode_records, encode};
-use crate::protocol::framing::{Malformed, Reader, decode, fields, put};
+use crate::protocol::framing::{BodyReader, Malformed, decode, fields, put};
 use crate::{EntryOutcome, FailedEntry, FailureReason};
 
 /// Maximum length of a path, in bytes.
@@ -70,7 +70,7 @@ pub(crate) fn decode_warning(body: &[u8]) -> Result<FailedEntry, Malformed> {
     Ok(FailedEntry { path, error })
 }
 
-fn read_path(r: &mut Reader<'_>) -> Result<PathBuf, Malformed> {
+fn read_path(r: &mut BodyReader<'_>) -> Result<PathBuf, Malformed> {
     let len = usize::from(r.u16()?);
     if len > MAX_REMOVED {
         return Err(Malformed(

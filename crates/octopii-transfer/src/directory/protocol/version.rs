@@ -6,7 +6,7 @@ use octopii_vfs::Timestamp;
 use super::chunk::is_small;
 use super::{SMALL, Tag, encode};
 use crate::Digest;
-use crate::protocol::framing::{Malformed, Reader, decode, flags};
+use crate::protocol::framing::{BodyReader, Malformed, decode, flags};
 use crate::protocol::inode::{Inode, MAX_INODE};
 
 /// Maximum length of the body of a saved message, in bytes.
@@ -17,16 +17,16 @@ const FLAG_ONLY_NAME: u8 = 2;
 
 /// The new version of a wanted file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct NewVersion {
+pub(crate) struct NewFileVersion {
     pub(crate) entry: u64,
     pub(crate) size: u64,
     /// `None` in a grown message, which changes only the size.
-    pub(crate) saved: Option<Saved>,
+    pub(crate) saved: Option<SavedVersion>,
 }
 
 /// The fields that only a saved message has.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Saved {
+pub(crate) struct SavedVersion {
     pub(crate) mode: u16,
     pub(crate) modified: Timestamp,
     pub(crate) inode: Option<Inode>,
@@ -38,8 +38,8 @@ pub(crate) struct Saved {
     pub(crate) content: Option<(Digest, Bytes)>,
 }
 
-pub(crate) fn new_version(NewVersion { entry, size, saved }: &NewVersion) -> Bytes {
-    let Some(Saved { mode, modified, inode, is_only_name, content }) = saved else {
+pub(crate) fn new_version(NewFileVersion { entry, size, saved }: &NewFileVersion) -> Bytes {
+    let Some(SavedVersion { mode, modified, inode, is_only_name, content }) = saved else {
         return encode(Tag::Grown, &[entry, size]);
     };
     let flags = flags(&[(inode.is_some(), FLAG_INODE), (*is_only_name, FLAG_ONLY_NAME)]);
@@ -49,8 +49,8 @@ pub(crate) fn new_version(NewVersion { entry, size, saved }: &NewVersion) -> Byt
 }
 
 /// Decodes a grown or a saved message.
-pub(crate) fn decode_new_version(tag: Tag, body: &Bytes) -> Result<NewVersion, Malformed> {
-    let saved = |r: &mut Reader<'_>, size| {
+pub(crate) fn decode_new_version(tag: Tag, body: &Bytes) -> Result<NewFileVersion, Malformed> {
+    let saved = |r: &mut BodyReader<'_>, size| {
         let mode = r.mode()?;
         let modified = r.time()?;
         let flags = r.flags(
@@ -60,13 +60,19 @@ pub(crate) fn decode_new_version(tag: Tag, body: &Bytes) -> Result<NewVersion, M
         let inode = (flags & FLAG_INODE != 0).then(|| r.inode()).transpose()?;
         let content = || Ok((Digest(r.array()?), body.slice_ref(r.take(size as usize)?)));
         let content = is_small(size).then(content).transpose()?;
-        Ok(Saved { mode, modified, inode, is_only_name: flags & FLAG_ONLY_NAME != 0, content })
+        Ok(SavedVersion {
+            mode,
+            modified,
+            inode,
+            is_only_name: flags & FLAG_ONLY_NAME != 0,
+            content,
+        })
     };
     decode(body, |r| {
         let entry = r.u64()?;
         let size = r.u64()?;
         i64::try_from(size).map_err(|_| Malformed("a file is too long"))?;
-        Ok(NewVersion {
+        Ok(NewFileVersion {
             entry,
             size,
             saved: (tag == Tag::Saved).then(|| saved(r, size)).transpose()?,

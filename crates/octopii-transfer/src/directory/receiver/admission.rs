@@ -13,19 +13,19 @@ use octopii_transport::{Connection, Incoming, Right};
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::checker::{Checker, Grant};
+use super::checker::{ManifestChecker, PolicyGrant};
 use super::destination::TreeDestination;
 use super::disk::ReceiverDisk;
-use super::incoming_files::{Arrival, Observer, Registered, Session};
+use super::incoming_files::{ProgressObserver, TreeSession, TreeSessionGuard, VerifiedLargeFile};
 use super::place::kind::RootKind;
 use super::place::owner::WriteRequest;
 use super::policy::{TreeOffer, TreePolicy};
-use super::session::{Accepted, receive};
-use super::target_dir::Root;
-use crate::directory::Trees;
+use super::session::{AcceptedTree, receive};
+use super::target_dir::TargetDir;
+use crate::directory::IncomingTrees;
 use crate::directory::messages::{finish, read_opening};
 use crate::directory::protocol::chunk::PACKS_AT_ONCE;
-use crate::directory::protocol::{self, Open};
+use crate::directory::protocol::{self, OpenMessage};
 use crate::protocol::blocks::compression::Decompressor;
 use crate::receiver::policy::{notify, panicked};
 use crate::tracker::count_refusal;
@@ -43,7 +43,7 @@ const ENDING: Duration = Duration::from_secs(10);
 const LOCKED_PAUSE: Duration = Duration::from_millis(20);
 
 /// Serves an incoming stream for a directory.
-pub(crate) async fn serve(trees: Arc<Trees>, incoming: Incoming) {
+pub(crate) async fn serve(trees: Arc<IncomingTrees>, incoming: Incoming) {
     let shared = &trees.receiver;
     let Incoming { mut send, mut recv, connection } = incoming;
     let limit = shared.options.offer_timeout;
@@ -73,11 +73,11 @@ pub(crate) async fn serve(trees: Arc<Trees>, incoming: Incoming) {
 }
 
 async fn accept(
-    trees: &Arc<Trees>,
+    trees: &Arc<IncomingTrees>,
     connection: &Connection,
-    open: Open,
-) -> Result<Accepted, Refusal> {
-    let Open { id, delete, dry_run, .. } = open;
+    open: OpenMessage,
+) -> Result<AcceptedTree, Refusal> {
+    let OpenMessage { id, delete, dry_run, .. } = open;
     let Some(policy) = trees.policy(&open.purpose) else {
         return Err(Refusal::new(
             FailureCode::UnknownPurpose,
@@ -100,12 +100,12 @@ async fn accept(
 }
 
 async fn admit(
-    trees: &Arc<Trees>,
+    trees: &Arc<IncomingTrees>,
     connection: &Connection,
-    mut open: Open,
+    mut open: OpenMessage,
     policy: Arc<dyn TreePolicy>,
     offer: TreeOffer,
-) -> Result<Accepted, Refusal> {
+) -> Result<AcceptedTree, Refusal> {
     let shared = &trees.receiver;
     let TreeOffer { id, delete, dry_run, peer, .. } = offer;
     let Ok(slot) = Arc::clone(&shared.slots).try_acquire_owned() else {
@@ -165,30 +165,30 @@ async fn admit(
     let policy = (!dry_run || grant.terms.reports_dry_run).then_some(policy);
     let service = Arc::clone(shared);
     let preparing = move || {
-        let checker = Checker::new(&service, &root, Arc::new(open), grant)?;
+        let checker = ManifestChecker::new(&service, &root, Arc::new(open), grant)?;
         Ok::<_, TransferError>(ReceiverDisk::new(offer, policy, root, checker))
     };
-    let mut work = shared.executor.blocking(preparing).await.map_err(|e| e.to_peer())?;
+    let mut disk = shared.executor.blocking(preparing).await.map_err(|e| e.to_peer())?;
     if !shared.executor.is_simulated() {
-        work.threads = super::apply::parallel::THREADS;
+        disk.threads = super::apply::parallel::THREADS;
     }
 
     let (arrived, arrivals) = mpsc::unbounded_channel();
     // In a dry run, the verdicts are the result. No file is requested.
-    let session = if dry_run { None } else { Some(register(trees, &work, arrived)?) };
-    if !dry_run && work.open_message().compressed && shared.options.decompress {
-        work.decompressor = Decompressor::new();
+    let session = if dry_run { None } else { Some(register(trees, &disk, arrived)?) };
+    if !dry_run && disk.open_message().compressed && shared.options.decompress {
+        disk.decompressor = Decompressor::new();
     }
-    Ok(Accepted { work, arrivals, session, slot: (slot, turn) })
+    Ok(AcceptedTree { disk, arrivals, session, slot: (slot, turn) })
 }
 
 /// Returns what the policy grants, and whether it wants a fresh directory.
 async fn ask_policy(
-    trees: &Trees,
+    trees: &IncomingTrees,
     policy: &Arc<dyn TreePolicy>,
     offer: &TreeOffer,
     connection: &Connection,
-) -> Result<(Grant, bool), Refusal> {
+) -> Result<(PolicyGrant, bool), Refusal> {
     let asked = Arc::clone(policy);
     let question = offer.clone();
     let rights = connection.rights().clone();
@@ -211,30 +211,33 @@ async fn ask_policy(
                 or have the receiver allow deletion";
             return Err(Refusal::new(FailureCode::Rejected, message));
         }
-        Ok((Grant { to, terms, is_privileged, missing_snapshot: None }, is_fresh))
+        Ok((PolicyGrant { to, terms, is_privileged, missing_snapshot: None }, is_fresh))
     };
     trees.receiver.executor.blocking(deciding).await
 }
 
 /// Lets the large files and the shared packs of a transfer find it. They arrive as chunks.
 fn register(
-    trees: &Trees,
-    work: &ReceiverDisk,
-    arrived: mpsc::UnboundedSender<Arrival>,
-) -> Result<Registered, Refusal> {
-    let observer =
-        |policy| Observer { policy, offer: work.offer.clone(), root: work.root.path.clone() };
-    let state = Session {
-        awaited: Arc::clone(work.awaited_files()),
-        base: Arc::clone(&work.root.base),
-        staging: Arc::clone(&work.root.staging),
-        syncs_each: Arc::clone(&work.root.syncs_each),
+    trees: &IncomingTrees,
+    disk: &ReceiverDisk,
+    arrived: mpsc::UnboundedSender<VerifiedLargeFile>,
+) -> Result<TreeSessionGuard, Refusal> {
+    let observer = |policy| ProgressObserver {
+        policy,
+        offer: disk.offer.clone(),
+        root: disk.root.path.clone(),
+    };
+    let state = TreeSession {
+        awaited: Arc::clone(disk.awaited_files()),
+        base: Arc::clone(&disk.root.base),
+        staging: Arc::clone(&disk.root.staging),
+        syncs_each: Arc::clone(&disk.root.syncs_each),
         arrived,
         superseded: Notify::new(),
-        hash_cache: work.terms().hash_cache.clone(),
+        hash_cache: disk.terms().hash_cache.clone(),
         packs_places: Arc::new(Semaphore::new(PACKS_AT_ONCE)),
-        packs: Arc::clone(&work.packs),
-        observer: work.policy.clone().map(observer),
+        packs: Arc::clone(&disk.packs),
+        observer: disk.policy.clone().map(observer),
     };
     let duplicate = || {
         Refusal::new(
@@ -242,14 +245,14 @@ fn register(
             "a transfer of a directory with this id is in progress",
         )
     };
-    trees.sessions.register(work.offer.peer.node_id, work.offer.id, state).ok_or_else(duplicate)
+    trees.sessions.register(disk.offer.peer.node_id, disk.offer.id, state).ok_or_else(duplicate)
 }
 
 /// Returns the real path of the older copy `dir`, if a dry run shows that the sender could update
 /// it. A hard link shows the sender whether a file exists, and differences show its content.
 /// Returns `None` if it is missing.
 async fn admit_link_dest(
-    trees: &Arc<Trees>,
+    trees: &Arc<IncomingTrees>,
     policy: &Arc<dyn TreePolicy>,
     offer: &TreeOffer,
     claim: WriteRequest,
@@ -293,12 +296,12 @@ async fn admit_link_dest(
 
 /// Opens the root of the directory. Waits for its lock, up to `patience`.
 async fn open_root(
-    trees: &Arc<Trees>,
+    trees: &Arc<IncomingTrees>,
     to: &TreeDestination,
     claim: WriteRequest,
     kind: RootKind,
     patience: Duration,
-) -> Result<Root, TransferError> {
+) -> Result<TargetDir, TransferError> {
     let until = trees.receiver.executor.deadline(patience);
     loop {
         let service = Arc::clone(trees);
@@ -306,7 +309,7 @@ async fn open_root(
         let kind = kind.clone();
         let opening = trees.receiver.executor.blocking(move || {
             let _held = service.receiver.sweeper.opening.lock();
-            Root::open(&service.receiver, &to, &claim, kind)
+            TargetDir::open(&service.receiver, &to, &claim, kind)
         });
         match opening.await {
             Err(TransferError::Unacceptable(refusal))

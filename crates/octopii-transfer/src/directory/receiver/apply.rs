@@ -19,11 +19,11 @@ use std::sync::Arc;
 use octopii_vfs::{DirHandle, EntryKind, OpenMode, Vfs};
 
 use self::open_dir::{DirState, OpenDir};
-use self::page::{Deferred, NewNode, NodeSource, PageResult, Replaced};
-use self::requests::Requests;
+use self::page::{ContentlessEntry, ContentlessSource, DeferredWork, PageResult, ReplacedDir};
+use self::requests::FileRequester;
 use super::destination::TreeDestination;
 use super::failure::{EntryFailure, failed};
-use super::hard_link::{HardLink, Originals};
+use super::hard_link::{HardLinkTargets, PendingHardLink};
 use super::manifest::Order;
 use super::metadata::Metadata;
 use super::requested::{Basis, RequestedFile};
@@ -31,23 +31,23 @@ use super::rules::snapshots::below_top;
 use super::rules::{Action, Conventions, Decision, EntryPlace};
 use super::unlisted::UnlistedPaths;
 use crate::FailureReason;
-use crate::directory::overlap::Overlap;
-use crate::directory::protocol::{Open, Verdict};
+use crate::directory::overlap::SourceOverlap;
+use crate::directory::protocol::{EntryVerdict, OpenMessage};
 use crate::receiver::partial::retention::if_present;
 use crate::receiver::state::ReceiverState;
 use crate::receiver::write::layout::Layout;
 
 /// The changes of one transfer to its directory.
-pub(crate) struct Applier {
+pub(crate) struct DecisionApplier {
     vfs: Arc<dyn Vfs>,
-    open: Arc<Open>,
+    open: Arc<OpenMessage>,
     pub(super) to: TreeDestination,
     pub(super) conventions: Conventions,
-    pub(super) requests: Requests,
-    pub(super) originals: Arc<Originals>,
+    pub(super) requests: FileRequester,
+    pub(super) link_targets: Arc<HardLinkTargets>,
     /// The entries to remove.
     pub(super) extras: UnlistedPaths,
-    pub(super) overlap: Arc<Overlap>,
+    pub(super) overlap: Arc<SourceOverlap>,
     /// The directories whose end has not arrived, from the root on.
     dirs: Vec<OpenDir>,
     /// The directory `/`, because a hard link needs both names below one handle.
@@ -55,35 +55,35 @@ pub(crate) struct Applier {
 }
 
 /// Why an action has not worked.
-enum Obstacle {
+enum ActionError {
     /// Another action can still work.
     OfAction(EntryFailure),
     /// The entry fails.
     OfEntry(EntryFailure),
 }
 
-impl From<EntryFailure> for Obstacle {
+impl From<EntryFailure> for ActionError {
     fn from(failure: EntryFailure) -> Self {
         Self::OfEntry(failure)
     }
 }
 
-impl Applier {
+impl DecisionApplier {
     pub(super) fn new(
         service: &Arc<ReceiverState>,
-        open: Arc<Open>,
+        open: Arc<OpenMessage>,
         to: TreeDestination,
         conventions: Conventions,
-        originals: Arc<Originals>,
+        link_targets: Arc<HardLinkTargets>,
     ) -> Self {
         Self {
             vfs: Arc::clone(&service.vfs),
-            requests: Requests::new(Arc::clone(service), to.limits.bytes, &open),
-            overlap: Arc::new(Overlap::of_origin(open.origin)),
+            requests: FileRequester::new(Arc::clone(service), to.limits.bytes, &open),
+            overlap: Arc::new(SourceOverlap::of_origin(open.origin)),
             open,
             to,
             conventions,
-            originals,
+            link_targets,
             extras: UnlistedPaths::default(),
             dirs: Vec::new(),
             top: None,
@@ -102,12 +102,12 @@ impl Applier {
         place: &EntryPlace<'_>,
         decision: &mut dyn Decision,
         page: &mut PageResult,
-    ) -> Result<Verdict, EntryFailure> {
+    ) -> Result<EntryVerdict, EntryFailure> {
         loop {
             match self.attempt(place, decision.action(), page) {
                 Ok(verdict) => return Ok(verdict),
-                Err(Obstacle::OfEntry(failure)) => return Err(failure),
-                Err(Obstacle::OfAction(failure)) => {
+                Err(ActionError::OfEntry(failure)) => return Err(failure),
+                Err(ActionError::OfAction(failure)) => {
                     let has_another = decision.fall_back();
                     if !has_another {
                         return Err(failure);
@@ -122,7 +122,7 @@ impl Applier {
         place: &EntryPlace<'_>,
         action: Action,
         page: &mut PageResult,
-    ) -> Result<Verdict, Obstacle> {
+    ) -> Result<EntryVerdict, ActionError> {
         let is_new_entry = matches!(
             action,
             Action::Request { .. }
@@ -131,7 +131,7 @@ impl Applier {
                 | Action::LinkToExisting { .. }
         );
         let in_the_way = if is_new_entry {
-            self.directory_in_the_way(place).map_err(Obstacle::OfAction)?
+            self.directory_in_the_way(place).map_err(ActionError::OfAction)?
         } else {
             None
         };
@@ -139,37 +139,41 @@ impl Applier {
             place.root.predict_creation(&place.listed.path).map_err(failed("creating it"))?;
         }
         let verdict = match action {
-            Action::Skip => Verdict::Noted,
+            Action::Skip => EntryVerdict::Noted,
             Action::Look => {
                 self.pass_over(place.listed, DirState::Imagined);
-                Verdict::Noted
+                EntryVerdict::Noted
             }
             Action::Enter { setter, prunes } => {
                 self.enter(place, setter, prunes)?;
-                Verdict::Noted
+                EntryVerdict::Noted
             }
             Action::Keep { correction } => {
                 self.keep(place, correction)?;
-                Verdict::Unchanged
+                EntryVerdict::Unchanged
             }
             Action::LinkUnchanged { original } => {
                 self.link_at_once(place, &original)?;
-                Verdict::Unchanged
+                EntryVerdict::Unchanged
             }
             Action::Request { metadata, basis, layout } => {
                 self.request(place, metadata, basis, layout)?;
-                Verdict::Wanted
+                EntryVerdict::Wanted
             }
             Action::Create { .. }
             | Action::LinkToEarlier { .. }
             | Action::LinkToExisting { .. }
                 if self.open.dry_run =>
             {
-                Verdict::Wanted
+                EntryVerdict::Wanted
             }
             Action::Create { node, metadata } => {
-                page.nodes.push(NewNode::new(place.listed, NodeSource::Manifest(node), metadata));
-                Verdict::Wanted
+                page.nodes.push(ContentlessEntry::new(
+                    place.listed,
+                    ContentlessSource::Manifest(node),
+                    metadata,
+                ));
+                EntryVerdict::Wanted
             }
             Action::LinkToEarlier { first, first_path } => {
                 self.defer_link(place, first, first_path, page)
@@ -182,8 +186,12 @@ impl Applier {
                         &place.listed.path,
                     );
                 }
-                page.nodes.push(NewNode::new(place.listed, NodeSource::Staged(hidden), None));
-                Verdict::Linked
+                page.nodes.push(ContentlessEntry::new(
+                    place.listed,
+                    ContentlessSource::Staged(hidden),
+                    None,
+                ));
+                EntryVerdict::Linked
             }
         };
         page.in_the_way.extend(in_the_way.map(|dir| (place.listed.number, dir)));
@@ -195,11 +203,11 @@ impl Applier {
     fn directory_in_the_way(
         &self,
         place: &EntryPlace<'_>,
-    ) -> Result<Option<Replaced>, EntryFailure> {
+    ) -> Result<Option<ReplacedDir>, EntryFailure> {
         if place.found()?.is_none_or(|found| found.attributes.kind != EntryKind::Directory) {
             return Ok(None);
         }
-        let dir = Replaced::new(place.root, &place.listed.path);
+        let dir = ReplacedDir::new(place.root, &place.listed.path);
         let may_remove = self.open.delete && self.open.is_extended;
         if !dir.is_empty && !may_remove {
             return Err(EntryFailure::new(FailureReason::NameConflict, self.conventions.not_empty));
@@ -207,7 +215,11 @@ impl Applier {
         Ok(Some(dir))
     }
 
-    fn keep(&self, place: &EntryPlace<'_>, correction: Option<Metadata>) -> Result<(), Obstacle> {
+    fn keep(
+        &self,
+        place: &EntryPlace<'_>,
+        correction: Option<Metadata>,
+    ) -> Result<(), ActionError> {
         if self.open.dry_run {
             return Ok(());
         }
@@ -217,7 +229,7 @@ impl Applier {
             Some(metadata) if metadata.archived.is_some() => {
                 let is_set = metadata.set_inode(|| root.base.open_inode(path), path);
                 if !is_set {
-                    return Err(Obstacle::OfAction(EntryFailure::new(
+                    return Err(ActionError::OfAction(EntryFailure::new(
                         FailureReason::Io,
                         "its metadata is not accessible",
                     )));
@@ -231,7 +243,7 @@ impl Applier {
         }
         // Another program can have written the file just now.
         if place.listed.is_file() && root.syncs_each() {
-            root.base.sync_entry(path).map_err(failed("syncing")).map_err(Obstacle::OfAction)?;
+            root.base.sync_entry(path).map_err(failed("syncing")).map_err(ActionError::OfAction)?;
         }
         Ok(())
     }
@@ -272,28 +284,28 @@ impl Applier {
         first: u64,
         first_path: PathBuf,
         page: &mut PageResult,
-    ) -> Verdict {
+    ) -> EntryVerdict {
         let listed = place.listed;
-        let link = HardLink {
+        let link = PendingHardLink {
             entry: listed.number,
             path: listed.path.clone(),
             depth: listed.depth,
             first,
             first_path,
-            originals: Arc::clone(&self.originals),
+            link_targets: Arc::clone(&self.link_targets),
             rules: Arc::clone(place.archive),
             allows_links: self.to.links,
         };
-        page.deferred.push(Deferred::HardLink(link, place.root.staging.beside(&listed.path)));
+        page.deferred.push(DeferredWork::HardLink(link, place.root.staging.beside(&listed.path)));
         match self.conventions.order {
-            Order::ByName => Verdict::Wanted,
+            Order::ByName => EntryVerdict::Wanted,
             // This sender does not know that the entry is a hard link, and would send its content.
-            Order::DirectoriesLast => Verdict::Linked,
+            Order::DirectoriesLast => EntryVerdict::Linked,
         }
     }
 
     /// Gives `original` the name of the entry. The end of the directory makes that durable.
-    fn link_at_once(&mut self, place: &EntryPlace<'_>, original: &Path) -> Result<(), Obstacle> {
+    fn link_at_once(&mut self, place: &EntryPlace<'_>, original: &Path) -> Result<(), ActionError> {
         if self.open.dry_run {
             return Ok(());
         }
@@ -333,6 +345,6 @@ impl Applier {
     }
 }
 
-fn not_linked(error: io::Error) -> Obstacle {
-    Obstacle::OfAction(failed("making a hard link")(error))
+fn not_linked(error: io::Error) -> ActionError {
+    ActionError::OfAction(failed("making a hard link")(error))
 }

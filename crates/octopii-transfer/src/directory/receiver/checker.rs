@@ -10,25 +10,25 @@ use std::sync::Arc;
 
 use octopii_vfs::EntryKind;
 
-use super::apply::Applier;
-use super::apply::directories::Surroundings;
+use super::apply::DecisionApplier;
+use super::apply::directories::ParentContext;
 use super::apply::open_dir::DirState;
-use super::apply::page::{PageResult, Settled};
-use super::apply::requests::Requests;
+use super::apply::page::{PageResult, SettledEntry};
+use super::apply::requests::FileRequester;
 use super::destination::TreeDestination;
 use super::failure::EntryFailure;
-use super::manifest::{Content, Item, Listed, Manifest, Order};
+use super::manifest::{Content, Listed, ManifestItem, ManifestReader, Order};
 use super::policy::TreeTerms;
 use super::requested::RequestedFiles;
 use super::rules::bundle::BundleRules;
-use super::rules::mirror::{AllowedLinks, Mirror};
-use super::rules::snapshots::Snapshots;
+use super::rules::mirror::{AllowedLinks, MirrorRules};
+use super::rules::snapshots::LinkDestSnapshots;
 use super::rules::{Conventions, EntryPlace, RuleSet, Rules, edits, release};
-use super::target_dir::Root;
+use super::target_dir::TargetDir;
 use super::unlisted::UnlistedPaths;
-use crate::directory::overlap::Overlap;
+use crate::directory::overlap::SourceOverlap;
 use crate::directory::path::check_entry_name;
-use crate::directory::protocol::{Entry, Open, Verdict};
+use crate::directory::protocol::{EntryVerdict, ManifestEntry, OpenMessage};
 use crate::protocol::framing::Malformed;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::receiver::state::ReceiverState;
@@ -42,7 +42,7 @@ const ALIAS: &str = "the file system treats this name as equal to an existing na
     program has just created a file or directory with this name";
 
 /// What the policy has granted a transfer.
-pub(super) struct Grant {
+pub(super) struct PolicyGrant {
     pub(super) to: TreeDestination,
     pub(super) terms: TreeTerms,
     pub(super) is_privileged: bool,
@@ -51,27 +51,27 @@ pub(super) struct Grant {
 }
 
 /// Checks the pages of a manifest in order.
-pub(crate) struct Checker {
-    pub(super) manifest: Manifest,
+pub(crate) struct ManifestChecker {
+    pub(super) manifest: ManifestReader,
     pub(super) rules: Arc<dyn Rules>,
-    applier: Applier,
+    applier: DecisionApplier,
     /// The options of the sender. In a dry run, wanted entries count as stored, because nothing
     /// follows.
-    pub(super) open: Arc<Open>,
+    pub(super) open: Arc<OpenMessage>,
     pub(super) terms: TreeTerms,
     pub(super) archive: Arc<ArchiveRules>,
     /// Patterns of the sender.
     pub(super) protected: Exclude,
     /// Activity of the transfer.
-    pub(super) pulse: Arc<TransferActivity>,
+    pub(super) activity: Arc<TransferActivity>,
 }
 
-impl Checker {
+impl ManifestChecker {
     pub(super) fn new(
         service: &Arc<ReceiverState>,
-        root: &Root,
-        open: Arc<Open>,
-        grant: Grant,
+        root: &TargetDir,
+        open: Arc<OpenMessage>,
+        grant: PolicyGrant,
     ) -> Result<Self, TransferError> {
         if root.fresh {
             let predicted = root.predict_creation(&root.path);
@@ -79,10 +79,15 @@ impl Checker {
                 TransferError::store("creating", root.base_path.join(&root.path), e)
             })?;
         }
-        let originals = Arc::default();
+        let link_targets = Arc::default();
         let snapshots = grant.open_snapshots(service, root);
         let mirror = || {
-            Mirror::new(Arc::clone(&open), Arc::clone(&originals), snapshots, grant.allowed_links())
+            MirrorRules::new(
+                Arc::clone(&open),
+                Arc::clone(&link_targets),
+                snapshots,
+                grant.allowed_links(),
+            )
         };
         let rules: Arc<dyn Rules> = match &grant.terms.rules {
             RuleSet::Mirror => Arc::new(mirror()),
@@ -96,21 +101,21 @@ impl Checker {
         let archive =
             ArchiveRules::new(grant.is_privileged, grant.to.mode_mask, Arc::clone(&root.warnings));
         let mut applier =
-            Applier::new(service, Arc::clone(&open), grant.to, conventions, originals);
+            DecisionApplier::new(service, Arc::clone(&open), grant.to, conventions, link_targets);
         if conventions.order == Order::ByName {
             applier
                 .enter_unlisted_root(root)
                 .map_err(|e| TransferError::store("listing", &root.base_path, e))?;
         }
         Ok(Self {
-            manifest: Manifest::new(conventions.order, &root.path),
+            manifest: ManifestReader::new(conventions.order, &root.path),
             rules,
             applier,
             open,
             terms: grant.terms,
             archive,
             protected: Exclude::default(),
-            pulse: Arc::new(TransferActivity::until(service.abort.clone())),
+            activity: Arc::new(TransferActivity::until(service.abort.clone())),
         })
     }
 
@@ -118,11 +123,11 @@ impl Checker {
         &self.applier.conventions
     }
 
-    pub(super) fn requests(&self) -> &Requests {
+    pub(super) fn requests(&self) -> &FileRequester {
         &self.applier.requests
     }
 
-    pub(super) fn requests_mut(&mut self) -> &mut Requests {
+    pub(super) fn requests_mut(&mut self) -> &mut FileRequester {
         &mut self.applier.requests
     }
 
@@ -140,29 +145,29 @@ impl Checker {
         std::mem::take(&mut self.applier.extras)
     }
 
-    pub(super) fn overlap(&self) -> &Arc<Overlap> {
+    pub(super) fn overlap(&self) -> &Arc<SourceOverlap> {
         &self.applier.overlap
     }
 
-    pub(super) fn set_overlap(&mut self, overlap: Overlap) {
+    pub(super) fn set_overlap(&mut self, overlap: SourceOverlap) {
         self.applier.overlap = Arc::new(overlap);
     }
 
     /// Makes the hard links that refer to this entry fail.
     pub(super) fn forbid_links_to(&self, entry: u64) {
-        self.applier.originals.set_failed(entry);
+        self.applier.link_targets.set_failed(entry);
     }
 
     /// Checks a page. If checksums are compared, it reads all existing files. Fails with
     /// [`TransferError::Cancelled`] if the result is no longer needed.
     pub(super) fn page(
         &mut self,
-        root: &Root,
-        entries: Vec<Entry>,
+        root: &TargetDir,
+        entries: Vec<ManifestEntry>,
     ) -> Result<PageResult, TransferError> {
         let mut page = PageResult { first: self.manifest.count(), ..PageResult::default() };
         for (number, entry) in (page.first..).zip(entries) {
-            if !self.pulse.work() {
+            if !self.activity.work() {
                 return Err(TransferError::Cancelled);
             }
             if self.terms.refuses_archive && entry.is_archived() {
@@ -172,17 +177,19 @@ impl Checker {
                 .into());
             }
             let verdict = match self.manifest.read(entry)? {
-                Item::Entry(listed) => self.entry(root, listed, &mut page)?,
-                Item::End(end) => self.applier.leave(root, &self.archive, end, &mut page)?,
+                ManifestItem::Entry(listed) => self.entry(root, listed, &mut page)?,
+                ManifestItem::End(end) => {
+                    self.applier.leave(root, &self.archive, end, &mut page)?
+                }
             };
             // Beyond the limit, an entry must not take memory.
             if number < self.applier.max_entries() {
                 match verdict {
-                    Verdict::Wanted | Verdict::Similar | Verdict::Linked => {
-                        self.applier.originals.set_wanted(number);
+                    EntryVerdict::Wanted | EntryVerdict::Similar | EntryVerdict::Linked => {
+                        self.applier.link_targets.set_wanted(number);
                     }
-                    Verdict::Refused(_) => self.applier.originals.set_failed(number),
-                    Verdict::Noted | Verdict::Unchanged => {}
+                    EntryVerdict::Refused(_) => self.applier.link_targets.set_failed(number),
+                    EntryVerdict::Noted | EntryVerdict::Unchanged => {}
                 }
             }
             page.verdicts.push(verdict);
@@ -192,31 +199,31 @@ impl Checker {
 
     fn entry(
         &mut self,
-        root: &Root,
+        root: &TargetDir,
         listed: Listed,
         page: &mut PageResult,
-    ) -> Result<Verdict, TransferError> {
-        let around = self.applier.begin_entry(root, &listed)?;
+    ) -> Result<EntryVerdict, TransferError> {
+        let context = self.applier.begin_entry(root, &listed)?;
         self.check_terms(root, &listed)?;
-        let result = match self.is_ignored(root, &listed, around.parent)? {
-            true => Ok(Verdict::Noted),
+        let result = match self.is_ignored(root, &listed, context.parent)? {
+            true => Ok(EntryVerdict::Noted),
             false => self
-                .admit(root, &listed, around)
-                .and_then(|()| self.decide_and_apply(root, &listed, around, page)),
+                .admit(root, &listed, context)
+                .and_then(|()| self.decide_and_apply(root, &listed, context, page)),
         };
-        let verdict = result.clone().unwrap_or_else(|failure| Verdict::Refused(failure.error));
+        let verdict = result.clone().unwrap_or_else(|failure| EntryVerdict::Refused(failure.error));
         self.applier.end_entry(&listed, &verdict);
 
         let outcome = match result {
-            Ok(Verdict::Noted) => None,
-            Ok(Verdict::Unchanged) => Some(Ok(EntryOutcome::Unchanged)),
+            Ok(EntryVerdict::Noted) => None,
+            Ok(EntryVerdict::Unchanged) => Some(Ok(EntryOutcome::Unchanged)),
             Ok(_) if self.open.dry_run => Some(Ok(EntryOutcome::Stored { bytes: listed.size() })),
             // A commit settles the entry.
             Ok(_) => return Ok(verdict),
             Err(failure) => Some(Err(failure)),
         };
-        self.rules.settle(listed.number, matches!(verdict, Verdict::Refused(_)));
-        page.settled.extend(outcome.map(|outcome| Settled {
+        self.rules.settle(listed.number, matches!(verdict, EntryVerdict::Refused(_)));
+        page.settled.extend(outcome.map(|outcome| SettledEntry {
             entry: listed.number,
             path: listed.path,
             outcome,
@@ -226,22 +233,22 @@ impl Checker {
 
     fn decide_and_apply(
         &mut self,
-        root: &Root,
+        root: &TargetDir,
         listed: &Listed,
-        around: Surroundings,
+        context: ParentContext,
         page: &mut PageResult,
-    ) -> Result<Verdict, EntryFailure> {
-        let is_new = matches!(around.parent, DirState::Fresh | DirState::Imagined);
+    ) -> Result<EntryVerdict, EntryFailure> {
+        let is_new = matches!(context.parent, DirState::Fresh | DirState::Imagined);
         let place = EntryPlace {
             root,
             listed,
             is_new,
             archive: &self.archive,
-            pulse: &self.pulse,
+            activity: &self.activity,
             found: OnceCell::new(),
         };
         let decision = self.rules.decide(listed, &place);
-        if around.is_absent && matches!(place.found.get(), Some(Some(_))) {
+        if context.is_absent && matches!(place.found.get(), Some(Some(_))) {
             self.applier.note_alias(listed);
         }
         let mut decision = decision?;
@@ -257,7 +264,7 @@ impl Checker {
     }
 
     /// Ends the transfer at an entry that the sender must not list.
-    fn check_terms(&self, root: &Root, listed: &Listed) -> Result<(), TransferError> {
+    fn check_terms(&self, root: &TargetDir, listed: &Listed) -> Result<(), TransferError> {
         let path = root.within(&listed.path);
         let exclude = &self.terms.exclude;
         let is_excluded = match &listed.content {
@@ -281,7 +288,7 @@ impl Checker {
     /// Returns whether an entry has no outcome, whatever the rules would decide.
     fn is_ignored(
         &self,
-        root: &Root,
+        root: &TargetDir,
         listed: &Listed,
         parent: DirState,
     ) -> Result<bool, TransferError> {
@@ -318,9 +325,9 @@ impl Checker {
     /// Fails an entry that no rules may see.
     fn admit(
         &mut self,
-        root: &Root,
+        root: &TargetDir,
         listed: &Listed,
-        around: Surroundings,
+        context: ParentContext,
     ) -> Result<(), EntryFailure> {
         let omission = match listed.content {
             Content::LeftOut(why) => Err(EntryFailure::left_out(why)),
@@ -336,11 +343,11 @@ impl Checker {
         check_entry_name(&listed.name)
             .map_err(|why| EntryFailure::new(FailureReason::BadName, why))?;
         let is_alias =
-            self.conventions().refuses_aliases && around.is_absent && is_alias(root, &listed.path);
+            self.conventions().refuses_aliases && context.is_absent && is_alias(root, &listed.path);
         if is_alias {
             self.applier.note_alias(listed);
         }
-        if around.parent == DirState::Refused {
+        if context.parent == DirState::Refused {
             return Err(EntryFailure::new(
                 FailureReason::InRefusedDirectory,
                 "its parent directory was refused",
@@ -357,7 +364,7 @@ impl Checker {
         if self.is_shared_root_itself(root, listed) {
             return conflict("this directory in the source is the destination itself: exclude it");
         }
-        if root.probe.is_folded(&listed.path, around.similar) {
+        if root.probe.is_folded(&listed.path, context.similar) {
             return conflict(FOLDED);
         }
         if is_alias { conflict(ALIAS) } else { omission }
@@ -365,14 +372,14 @@ impl Checker {
 
     /// Returns whether a shared root lies inside the source, at this entry. Any other root ends
     /// such a transfer.
-    fn is_shared_root_itself(&self, root: &Root, listed: &Listed) -> bool {
+    fn is_shared_root_itself(&self, root: &TargetDir, listed: &Listed) -> bool {
         root.is_shared()
             && !listed.is_root()
             && self.applier.overlap.check_listed(&listed.path).is_err()
     }
 }
 
-impl Grant {
+impl PolicyGrant {
     fn allowed_links(&self) -> AllowedLinks {
         if self.is_privileged {
             AllowedLinks::Any
@@ -384,13 +391,13 @@ impl Grant {
     }
 
     /// Only warns of a missing directory, because the first snapshot has no older one.
-    fn open_snapshots(&self, service: &ReceiverState, root: &Root) -> Snapshots {
+    fn open_snapshots(&self, service: &ReceiverState, root: &TargetDir) -> LinkDestSnapshots {
         let own = match &self.terms.stands_for {
             Some(dir) => dir.join(&root.path),
             None => root.staging.absolute(&root.path),
         };
         let (mut snapshots, unreadable) =
-            Snapshots::open(&*service.vfs, &own, &self.terms.link_dest);
+            LinkDestSnapshots::open(&*service.vfs, &own, &self.terms.link_dest);
         snapshots.known_digests = Arc::clone(&self.terms.known_digests);
         if let Some(dir) = self.missing_snapshot.as_deref().or(unreadable).map(display_path) {
             let advice = "give its path relative to the new copy, as in ../yesterday";
@@ -405,7 +412,7 @@ impl Grant {
     }
 }
 
-fn has_directory(root: &Root, path: &Path) -> Result<bool, TransferError> {
+fn has_directory(root: &TargetDir, path: &Path) -> Result<bool, TransferError> {
     match root.base.attributes(path) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => {
             Err(TransferError::store("looking at", path, e))
@@ -418,7 +425,7 @@ fn has_directory(root: &Root, path: &Path) -> Result<bool, TransferError> {
 ///
 /// Some file systems treat different names as equal. The listing then contains the file under the
 /// other name. Removing that name would delete the new file.
-fn is_alias(root: &Root, path: &Path) -> bool {
+fn is_alias(root: &TargetDir, path: &Path) -> bool {
     use io::ErrorKind::{InvalidFilename, InvalidInput, NotFound};
     !root
         .base

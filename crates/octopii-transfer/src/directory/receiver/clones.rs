@@ -13,24 +13,29 @@ use octopii_vfs::{DirHandle, OpenMode};
 
 use super::apply::commit::discard;
 use super::apply::page::PageResult;
-use super::checker::Checker;
+use super::checker::ManifestChecker;
 use super::requested::Basis;
-use super::target_dir::Root;
-use crate::directory::protocol::Verdict;
+use super::target_dir::TargetDir;
+use crate::directory::protocol::EntryVerdict;
 use crate::directory::protocol::chunk::is_small;
 
 /// Remembers whether a clone works, for each device of the source and each mount of the
 /// destination.
 #[derive(Debug, Default)]
-pub(crate) struct Clones(BTreeMap<(u64, Option<PathBuf>), bool>);
+pub(crate) struct CloneSupport(BTreeMap<(u64, Option<PathBuf>), bool>);
 
-impl Clones {
+impl CloneSupport {
     /// Changes the verdict on each wanted file of a page that can be cloned. Blocks.
-    pub(crate) fn suggest(&mut self, root: &Root, checker: &Checker, page: &mut PageResult) {
+    pub(crate) fn suggest(
+        &mut self,
+        root: &TargetDir,
+        checker: &ManifestChecker,
+        page: &mut PageResult,
+    ) {
         let Some(source) = &checker.terms.local_source else { return };
         let awaited = checker.awaited_files();
         for (entry, verdict) in (page.first..).zip(&mut page.verdicts) {
-            if *verdict != Verdict::Wanted {
+            if *verdict != EntryVerdict::Wanted {
                 continue;
             }
             let Some(file) = awaited.get(entry).filter(|file| !is_small(file.size)) else {
@@ -44,14 +49,14 @@ impl Clones {
                     entry,
                     Some(Basis { fallback: file.basis.map(Box::new), is_source: true, ..basis }),
                 );
-                *verdict = Verdict::Similar;
+                *verdict = EntryVerdict::Similar;
             }
         }
     }
 
     /// Finds out by a trial, because the type of a file system does not say whether it was made
     /// with clones.
-    fn can_clone(&mut self, root: &Root, source: &DirHandle, path: &Path) -> io::Result<bool> {
+    fn can_clone(&mut self, root: &TargetDir, source: &DirHandle, path: &Path) -> io::Result<bool> {
         let (device, _inode) = source.attributes(root.within(path))?.id;
         let pair = (device, root.staging.mount_of(path));
         if let Some(known) = self.0.get(&pair) {

@@ -7,25 +7,26 @@ use std::sync::Arc;
 use bytes::Bytes;
 use octopii_vfs::{Attributes, OpenMode, Vfs};
 
-use crate::directory::overlap::Overlap;
+use crate::directory::overlap::SourceOverlap;
 use crate::directory::protocol::{
-    self, ATTRIBUTE_WINDOW, Entry, Greeting, Header, NewVersion, Open, Packed, Saved, Tag, Unpack,
+    self, ATTRIBUTE_WINDOW, GreetingMessage, ManifestEntry, NewFileVersion, OpenMessage,
+    PackedFile, SavedVersion, Tag, TreeHeader, UnpackMessage,
 };
-use crate::directory::receiver::apply::commit::{self, Staged};
-use crate::directory::receiver::apply::page::{Deferred, PageResult, Settled};
-use crate::directory::receiver::apply::removal::Removal;
-use crate::directory::receiver::apply::requests::Unpacked;
-use crate::directory::receiver::checker::Checker;
-use crate::directory::receiver::clones::Clones;
-use crate::directory::receiver::failure::{EntryFailure, Outcome};
-use crate::directory::receiver::incoming_files::{Arrival, ReceivedPacks};
+use crate::directory::receiver::apply::commit::{self, StagedEntry};
+use crate::directory::receiver::apply::page::{DeferredWork, PageResult, SettledEntry};
+use crate::directory::receiver::apply::removal::EntryRemover;
+use crate::directory::receiver::apply::requests::UnpackedFile;
+use crate::directory::receiver::checker::ManifestChecker;
+use crate::directory::receiver::clones::CloneSupport;
+use crate::directory::receiver::failure::{EntryFailure, UnreportedOutcome};
+use crate::directory::receiver::incoming_files::{ReceivedPacks, VerifiedLargeFile};
 use crate::directory::receiver::manifest::Order;
-use crate::directory::receiver::metadata::Stated;
-use crate::directory::receiver::moved::{self, Search};
+use crate::directory::receiver::metadata::ListedMetadata;
+use crate::directory::receiver::moved::{self, MovedFileSearch};
 use crate::directory::receiver::policy::{TreeOffer, TreePolicy, TreeTerms};
 use crate::directory::receiver::requested::{RequestedFile, RequestedFiles};
 use crate::directory::receiver::rules::Rules;
-use crate::directory::receiver::target_dir::Root;
+use crate::directory::receiver::target_dir::TargetDir;
 use crate::directory::receiver::unlisted::UnlistedPaths;
 use crate::directory::report::OutcomeLog;
 use crate::protocol::blocks::compression::Decompressor;
@@ -38,12 +39,12 @@ pub(super) struct ReceiverDisk {
     pub(super) offer: TreeOffer,
     /// `None` in a dry run, unless the policy wants its result.
     pub(super) policy: Option<Arc<dyn TreePolicy>>,
-    pub(super) root: Root,
-    pub(super) checker: Checker,
+    pub(super) root: TargetDir,
+    pub(super) checker: ManifestChecker,
     pub(super) packs: Arc<ReceivedPacks>,
     /// Decompresses packs. `None` if compression was not agreed.
     pub(super) decompressor: Option<Decompressor>,
-    pub(super) ledger: OutcomeLog,
+    pub(super) outcome_log: OutcomeLog,
     /// Set once an entry has failed for lack of space or an I/O error. It can be the new name of
     /// something that the receiver would remove.
     pub(super) disk_failure: Option<FailureReason>,
@@ -51,15 +52,15 @@ pub(super) struct ReceiverDisk {
     pub(super) has_gaps: bool,
     /// The first entry that has not fitted on the disk, and the message about it.
     first_without_space: Option<String>,
-    pub(super) staged: Vec<Staged>,
+    pub(super) staged: Vec<StagedEntry>,
     pub(super) staged_bytes: u64,
     /// Files of the last pack that wait for disk space. No further message is read meanwhile.
-    pub(super) postponed: Vec<Unpacked>,
+    pub(super) postponed: Vec<UnpackedFile>,
     /// Hard links, and directories without mode and time, in order of their entries.
-    pub(super) closing: VecDeque<Deferred>,
+    pub(super) closing: VecDeque<DeferredWork>,
     /// `None` if the sender cannot send digests in place of files.
-    pub(super) search: Option<Search>,
-    clones: Clones,
+    pub(super) search: Option<MovedFileSearch>,
+    clones: CloneSupport,
     /// Whether a file was copied from another name. A commit can then replace the content of
     /// further such files.
     pub(super) has_copies: bool,
@@ -71,8 +72,8 @@ impl ReceiverDisk {
     pub(super) fn new(
         offer: TreeOffer,
         policy: Option<Arc<dyn TreePolicy>>,
-        root: Root,
-        checker: Checker,
+        root: TargetDir,
+        checker: ManifestChecker,
     ) -> Self {
         Self {
             offer,
@@ -81,7 +82,7 @@ impl ReceiverDisk {
             checker,
             packs: Arc::default(),
             decompressor: None,
-            ledger: OutcomeLog::default(),
+            outcome_log: OutcomeLog::default(),
             disk_failure: None,
             has_gaps: false,
             first_without_space: None,
@@ -90,14 +91,14 @@ impl ReceiverDisk {
             postponed: Vec::new(),
             closing: VecDeque::new(),
             search: None,
-            clones: Clones::default(),
+            clones: CloneSupport::default(),
             has_copies: false,
             threads: 1,
         }
     }
 
     /// Returns the options of the sender.
-    pub(super) fn open_message(&self) -> &Arc<Open> {
+    pub(super) fn open_message(&self) -> &Arc<OpenMessage> {
         &self.checker.open
     }
 
@@ -141,16 +142,16 @@ impl ReceiverDisk {
     pub(super) fn check_overlap(
         &mut self,
         vfs: &dyn Vfs,
-        place: &Greeting,
+        place: &GreetingMessage,
     ) -> Result<u64, TransferError> {
         let root = &self.root;
         let missing = self.terms().stands_for.as_ref().map(|dir| dir.join(&root.path));
         let path = missing.unwrap_or_else(|| root.staging.absolute(&root.path));
         if root.is_shared() {
-            self.checker.set_overlap(Overlap::allowed(vfs, &path, place));
+            self.checker.set_overlap(SourceOverlap::allowed(vfs, &path, place));
             return Ok(self.checker.overlap().destination);
         }
-        let overlap = Overlap::check(vfs, &path, place).inspect_err(|_| {
+        let overlap = SourceOverlap::check(vfs, &path, place).inspect_err(|_| {
             // The new directory would be a part of the source.
             if let Some(Err(e)) = root.fresh.then(|| root.base.remove_dir(&root.path)) {
                 tracing::debug!("cannot remove the directory of a refused transfer: {e}");
@@ -163,8 +164,8 @@ impl ReceiverDisk {
     /// Checks a page. Also returns wanted entries that have already failed.
     pub(super) fn check(
         &mut self,
-        entries: Vec<Entry>,
-    ) -> Result<(PageResult, Vec<Settled>), TransferError> {
+        entries: Vec<ManifestEntry>,
+    ) -> Result<(PageResult, Vec<SettledEntry>), TransferError> {
         let mut checked = self.checker.page(&self.root, entries)?;
         if let Some(search) = &mut self.search {
             search.suggest(&self.root, &self.checker, &mut checked);
@@ -177,7 +178,7 @@ impl ReceiverDisk {
                 .iter()
                 .for_each(|(_, path)| notify(|| policy.corrected(&self.offer, path)));
         }
-        for Settled { path, outcome, .. } in checked.settled.drain(..) {
+        for SettledEntry { path, outcome, .. } in checked.settled.drain(..) {
             self.record(&path, outcome);
         }
         let mut failed = Vec::new();
@@ -194,8 +195,8 @@ impl ReceiverDisk {
     /// `None` if the listed version has arrived meanwhile.
     pub(super) fn change_version(
         &mut self,
-        NewVersion { entry, size, saved }: NewVersion,
-    ) -> Result<Option<Result<Vec<Packed>, Settled>>, Malformed> {
+        NewFileVersion { entry, size, saved }: NewFileVersion,
+    ) -> Result<Option<Result<Vec<PackedFile>, SettledEntry>>, Malformed> {
         let Some(mut listed) = self.checker.awaited_files().take(entry) else {
             return Ok(None);
         };
@@ -206,7 +207,7 @@ impl ReceiverDisk {
         }
         let path = listed.path.clone();
         let mut pack = Vec::new();
-        if let Some(Saved { mode, modified, inode, is_only_name, content }) = saved {
+        if let Some(SavedVersion { mode, modified, inode, is_only_name, content }) = saved {
             if inode.is_some() != listed.metadata.archived.is_some() {
                 return Err(Malformed(
                     "the sender sent two versions of a file, and only one of them has `--archive` \
@@ -220,7 +221,7 @@ impl ReceiverDisk {
             {
                 let why = "changed during the transfer, and the receiver had no buffer space for \
                      its new extended attributes: send it again";
-                return Ok(Some(Err(Settled::failed(
+                return Ok(Some(Err(SettledEntry::failed(
                     entry,
                     path,
                     EntryFailure::new(FailureReason::Changed, why),
@@ -229,18 +230,18 @@ impl ReceiverDisk {
             if is_only_name {
                 self.checker.forbid_links_to(entry);
             }
-            let stated = Stated { mode: mode.into(), modified, inode };
+            let stated = ListedMetadata { mode: mode.into(), modified, inode };
             listed.metadata = listed.metadata.renewed(rules, &path, stated);
-            pack.extend(content.map(|content| Packed { entry, content: Ok(content) }));
+            pack.extend(content.map(|content| PackedFile { entry, content: Ok(content) }));
         }
         let requested = self.checker.requests_mut().grow(&self.root, entry, listed, size);
-        Ok(Some(requested.map(|()| pack).map_err(|why| Settled::failed(entry, path, why))))
+        Ok(Some(requested.map(|()| pack).map_err(|why| SettledEntry::failed(entry, path, why))))
     }
 
     pub(super) fn stage(
         &mut self,
-        pack: Vec<impl Into<Unpacked>>,
-    ) -> Result<Vec<Settled>, TransferError> {
+        pack: Vec<impl Into<UnpackedFile>>,
+    ) -> Result<Vec<SettledEntry>, TransferError> {
         let mut pack = pack.into_iter().map(Into::into).collect();
         self.postponed = self.checker.requests_mut().postpone(&self.root, &mut pack);
         let before = self.staged.len();
@@ -274,7 +275,11 @@ impl ReceiverDisk {
     }
 
     /// Decodes a message that contains a pack.
-    pub(super) fn decode_pack(&mut self, tag: Tag, body: &Bytes) -> Result<Vec<Packed>, Malformed> {
+    pub(super) fn decode_pack(
+        &mut self,
+        tag: Tag,
+        body: &Bytes,
+    ) -> Result<Vec<PackedFile>, Malformed> {
         match tag {
             Tag::Pack => protocol::decode_pack(body),
             Tag::Compressed => {
@@ -296,8 +301,8 @@ impl ReceiverDisk {
     /// Processes one pack from a chunk of packs, like a pack from the stream.
     pub(super) fn unpack(
         &mut self,
-        Unpack { chunk, offset, last, entries }: Unpack,
-    ) -> Result<Vec<Settled>, TransferError> {
+        UnpackMessage { chunk, offset, last, entries }: UnpackMessage,
+    ) -> Result<Vec<SettledEntry>, TransferError> {
         let Some(len) = self.packs.get(chunk) else {
             return Err(TransferError::Protocol(
                 "the sender asked to unpack small files from relayed data that the receiver does \
@@ -316,8 +321,8 @@ impl ReceiverDisk {
             }
             let wanted = pack.into_iter().zip(entries);
             let wanted =
-                wanted.filter_map(|(packed, entry)| Some(Packed { entry: entry?, ..packed }));
-            settled = self.stage(Vec::from_iter(wanted.map(Unpacked::of_chunk)))?;
+                wanted.filter_map(|(packed, entry)| Some(PackedFile { entry: entry?, ..packed }));
+            settled = self.stage(Vec::from_iter(wanted.map(UnpackedFile::of_chunk)))?;
         }
         if last {
             // Remove the file first, because the next chunk can arrive after `forget`.
@@ -334,7 +339,7 @@ impl ReceiverDisk {
         at: &Path,
         len: u64,
         offset: u64,
-    ) -> Result<Vec<Packed>, TransferError> {
+    ) -> Result<Vec<PackedFile>, TransferError> {
         let base = &self.root.base;
         let reading = |e| TransferError::store("reading", self.root.base_path.join(at), e);
         let file = base.open(at, OpenMode::Read).map_err(reading)?;
@@ -348,7 +353,7 @@ impl ReceiverDisk {
         };
         let mut header = [0; HEADER_LEN];
         file.read_exact_at(&mut header, offset).map_err(reading)?;
-        let header = Header::decode(header)?;
+        let header = TreeHeader::decode(header)?;
         if header.len as u64 > room {
             return Err(beyond);
         }
@@ -359,8 +364,8 @@ impl ReceiverDisk {
 
     pub(super) fn arrived(
         &mut self,
-        Arrival { entry, wanted, digest }: Arrival,
-    ) -> Option<Settled> {
+        VerifiedLargeFile { entry, wanted, digest }: VerifiedLargeFile,
+    ) -> Option<SettledEntry> {
         let at = self.root.staging.large(&wanted);
         let RequestedFile { path, size, metadata, digest: told, .. } = wanted;
         if told.is_some_and(|told| told != digest) {
@@ -368,7 +373,7 @@ impl ReceiverDisk {
             let _ = self.root.base.remove_file(&at);
             let why =
                 EntryFailure::new(FailureReason::Changed, "differs from what the sender announced");
-            return Some(Settled::failed(entry, path, why));
+            return Some(SettledEntry::failed(entry, path, why));
         }
         if let Some(policy) = &self.policy
             && let Ok(file) = self.root.base.attributes(&at)
@@ -382,13 +387,16 @@ impl ReceiverDisk {
             });
         }
         self.staged_bytes += size;
-        self.staged.push(Staged { metadata: Some(metadata), ..Staged::new(entry, at, path, size) });
+        self.staged.push(StagedEntry {
+            metadata: Some(metadata),
+            ..StagedEntry::new(entry, at, path, size)
+        });
         None
     }
 
     /// Fails if a removal exceeds the limit of the sender or the terms of the policy. Changes
     /// nothing.
-    pub(super) fn limit(&self, removal: Removal) -> Result<Removal, TransferError> {
+    pub(super) fn limit(&self, removal: EntryRemover) -> Result<EntryRemover, TransferError> {
         let terms =
             self.policy.as_ref().map(|policy| policy.terms(&self.offer)).unwrap_or_default();
         // The only entry is the end of the root.
@@ -403,7 +411,7 @@ impl ReceiverDisk {
                 error => error,
             });
         }
-        let removed = self.ledger.tally.removed;
+        let removed = self.outcome_log.counts.removed;
         let max_delete = self.open_message().max_delete;
         match max_delete
             .into_iter()
@@ -440,7 +448,7 @@ impl ReceiverDisk {
     /// Removes up to `most` entries that the source does not have, and records the outcomes.
     pub(super) fn remove(
         &mut self,
-        removal: &mut Removal,
+        removal: &mut EntryRemover,
         most: usize,
     ) -> Result<Vec<(PathBuf, EntryOutcome)>, TransferError> {
         let outcomes = removal.step(most)?;
@@ -451,7 +459,7 @@ impl ReceiverDisk {
     /// Records outcomes of removals. Returns them for the sender, with paths inside the root.
     pub(super) fn settle_removed(
         &mut self,
-        outcomes: Vec<(PathBuf, Outcome)>,
+        outcomes: Vec<(PathBuf, UnreportedOutcome)>,
     ) -> Vec<(PathBuf, EntryOutcome)> {
         let mut settled = Vec::with_capacity(outcomes.len());
         for (path, outcome) in outcomes {
@@ -462,8 +470,8 @@ impl ReceiverDisk {
     }
 
     /// Records outcomes of entries, and returns them.
-    pub(super) fn settle(&mut self, settled: Vec<Settled>) -> Vec<Settled> {
-        for Settled { entry, path, outcome } in &settled {
+    pub(super) fn settle(&mut self, settled: Vec<SettledEntry>) -> Vec<SettledEntry> {
+        for SettledEntry { entry, path, outcome } in &settled {
             self.checker.awaited_files().settle(*entry);
             self.checker.rules.settle(*entry, outcome.is_err());
             if outcome.is_err() {
@@ -475,7 +483,7 @@ impl ReceiverDisk {
     }
 
     /// Counts the outcome of the entry at `path`, below the base, and reports it to the policy.
-    fn record(&mut self, path: &Path, outcome: Outcome) -> EntryOutcome {
+    fn record(&mut self, path: &Path, outcome: UnreportedOutcome) -> EntryOutcome {
         let path = self.root.within(path);
         self.has_gaps |= outcome.as_ref().is_err_and(|why| why.leaves_gap());
         if let Err(why) = &outcome
@@ -492,7 +500,7 @@ impl ReceiverDisk {
         if let Some(policy) = &self.policy {
             notify(|| policy.entry(&self.offer, path, &outcome));
         }
-        self.ledger.settle(path, &outcome);
+        self.outcome_log.settle(path, &outcome);
         outcome
     }
 }

@@ -18,7 +18,7 @@ pub struct EntryFailure {
 }
 
 /// The outcome of one entry, before the receiver reports it.
-pub(crate) type Outcome = Result<EntryOutcome, EntryFailure>;
+pub(crate) type UnreportedOutcome = Result<EntryOutcome, EntryFailure>;
 
 /// Converts an error of the receiver's disk. The message omits the path.
 pub(crate) fn failed(doing: &'static str) -> impl FnOnce(io::Error) -> EntryFailure {

@@ -16,15 +16,15 @@ use crate::directory::receiver::failure::{EntryFailure, failed};
 use crate::protocol::inode::Inode;
 use crate::receiver::write::archived::ArchiveRules;
 
-/// Maximum number of ids in [`Originals`]. They take about 30 bytes each.
+/// Maximum number of ids in [`HardLinkTargets`]. They take about 30 bytes each.
 const MAX_KEPT: usize = 1 << 20;
 
 /// State of the entries to which hard links can refer. It takes two bits for each entry.
 #[derive(Debug, Default)]
-pub(crate) struct Originals(Mutex<Known>);
+pub(crate) struct HardLinkTargets(Mutex<LinkTargetSets>);
 
 #[derive(Debug, Default)]
-struct Known {
+struct LinkTargetSets {
     wanted: EntrySet,
     failed: EntrySet,
     /// Ids of unchanged files with several names.
@@ -46,7 +46,7 @@ impl EntrySet {
     }
 }
 
-impl Originals {
+impl HardLinkTargets {
     pub(crate) fn set_wanted(&self, entry: u64) {
         self.0.lock().wanted.insert(entry);
     }
@@ -82,23 +82,23 @@ impl Originals {
 
 /// A hard link that waits for the outcomes of all earlier entries. Paths are below the base.
 #[derive(Debug)]
-pub(crate) struct HardLink {
+pub(crate) struct PendingHardLink {
     pub(crate) entry: u64,
     pub(crate) path: PathBuf,
     /// Number of directories between the root and the link.
     pub(crate) depth: usize,
     pub(crate) first: u64,
     pub(crate) first_path: PathBuf,
-    pub(crate) originals: Arc<Originals>,
+    pub(crate) link_targets: Arc<HardLinkTargets>,
     pub(crate) rules: Arc<ArchiveRules>,
     /// Whether the policy allows symbolic links that stay inside.
     pub(crate) allows_links: bool,
 }
 
-impl HardLink {
+impl PendingHardLink {
     /// Creates the link under the hidden name `at`. Blocks.
     pub(crate) fn stage(&self, base: &DirHandle, at: &Path) -> Result<(), EntryFailure> {
-        self.originals.check(self.first)?;
+        self.link_targets.check(self.first)?;
         let kind = base
             .attributes(&self.first_path)
             .map_err(failed("looking up the target of the hard link"))?

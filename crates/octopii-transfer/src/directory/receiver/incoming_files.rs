@@ -12,7 +12,7 @@ use octopii_vfs::{DirHandle, FileHandle, OpenMode};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, mpsc};
 
-use super::place::staging::{Staging, packs_name};
+use super::place::staging::{StagingArea, packs_name};
 use super::policy::{TreeOffer, TreePolicy};
 use super::requested::{RequestedFile, RequestedFiles};
 use crate::directory::protocol::chunk::{
@@ -20,8 +20,8 @@ use crate::directory::protocol::chunk::{
 };
 use crate::protocol::ResumeKey;
 use crate::receiver::partial::name::PartialName;
-use crate::receiver::partial::sweep::Sweeper;
-use crate::receiver::state::Parents;
+use crate::receiver::partial::sweep::PartialFileSweeper;
+use crate::receiver::state::ParentTransfers;
 use crate::receiver::write::layout::Layout;
 use crate::{
     AckLevel, Destination, Digest, Existing, FailureCode, Location, Offer, ReceivePolicy,
@@ -34,35 +34,35 @@ const EXPECTED: usize = 16;
 
 /// State of an incoming directory, for the receive policies of its chunks.
 #[derive(Debug)]
-pub(crate) struct Session {
+pub(crate) struct TreeSession {
     pub(crate) awaited: Arc<RequestedFiles>,
     /// Directory that contains the received one.
     pub(crate) base: DirHandle,
-    pub(crate) staging: Arc<Staging>,
+    pub(crate) staging: Arc<StagingArea>,
     /// Whether each file needs a sync of its own.
     pub(crate) syncs_each: Arc<AtomicBool>,
     /// Receives each large file that has arrived.
-    pub(crate) arrived: mpsc::UnboundedSender<Arrival>,
+    pub(crate) arrived: mpsc::UnboundedSender<VerifiedLargeFile>,
     /// Signals that the sender has started the transfer again.
     pub(crate) superseded: Notify,
     /// Permits for chunks of packs.
     pub(crate) packs_places: Arc<Semaphore>,
     pub(crate) packs: Arc<ReceivedPacks>,
     pub(crate) hash_cache: HashCache,
-    pub(crate) observer: Option<Observer>,
+    pub(crate) observer: Option<ProgressObserver>,
 }
 
 /// The policy of a directory, which hears of the progress of its large files.
-pub(crate) struct Observer {
+pub(crate) struct ProgressObserver {
     pub(crate) policy: Arc<dyn TreePolicy>,
     pub(crate) offer: TreeOffer,
     /// Path of the directory, below the base.
     pub(crate) root: PathBuf,
 }
 
-impl fmt::Debug for Observer {
+impl fmt::Debug for ProgressObserver {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Observer").finish_non_exhaustive()
+        f.debug_struct("ProgressObserver").finish_non_exhaustive()
     }
 }
 
@@ -113,41 +113,41 @@ impl ReceivedPacks {
 
 /// A large file that is verified under its hidden name.
 #[derive(Debug)]
-pub(crate) struct Arrival {
+pub(crate) struct VerifiedLargeFile {
     pub(crate) entry: u64,
     pub(crate) wanted: RequestedFile,
     pub(crate) digest: Digest,
 }
 
-type Key = (NodeId, TransferId);
+type TreeSessionKey = (NodeId, TransferId);
 
 /// All incoming directories.
 #[derive(Debug, Default)]
-pub(crate) struct Sessions(Mutex<BTreeMap<Key, Arc<Session>>>);
+pub(crate) struct TreeSessions(Mutex<BTreeMap<TreeSessionKey, Arc<TreeSession>>>);
 
 /// Removes the session when dropped.
 #[derive(Debug)]
-pub(crate) struct Registered {
-    sessions: Arc<Sessions>,
-    session: Arc<Session>,
-    key: Key,
+pub(crate) struct TreeSessionGuard {
+    sessions: Arc<TreeSessions>,
+    session: Arc<TreeSession>,
+    key: TreeSessionKey,
 }
 
-impl Registered {
+impl TreeSessionGuard {
     /// Waits until the sender starts the transfer again.
     pub(crate) async fn superseded(&self) {
         self.session.superseded.notified().await;
     }
 }
 
-impl Sessions {
+impl TreeSessions {
     /// Registers a session. Returns `None` if this sender already has a session with this id.
     pub(crate) fn register(
         self: &Arc<Self>,
         peer: NodeId,
         id: TransferId,
-        session: Session,
-    ) -> Option<Registered> {
+        session: TreeSession,
+    ) -> Option<TreeSessionGuard> {
         let key = (peer, id);
         let mut sessions = self.0.lock();
         if sessions.contains_key(&key) {
@@ -155,7 +155,7 @@ impl Sessions {
         }
         let session = Arc::new(session);
         sessions.insert(key, Arc::clone(&session));
-        Some(Registered { sessions: Arc::clone(self), session, key })
+        Some(TreeSessionGuard { sessions: Arc::clone(self), session, key })
     }
 
     /// Signals an earlier transfer with the same sender and id to end. Returns whether there is
@@ -166,14 +166,14 @@ impl Sessions {
     }
 
     /// Returns the session for an offer, and the entry or the number of the chunk.
-    fn find(&self, offer: &Offer) -> Option<(Arc<Session>, u64)> {
+    fn find(&self, offer: &Offer) -> Option<(Arc<TreeSession>, u64)> {
         let (id, entry) = parse_chunk_meta(&offer.meta)?;
         let session = self.0.lock().get(&(offer.peer.node_id, id)).cloned()?;
         Some((session, entry))
     }
 
     /// Returns the session and the requested file, if the offer is for a large file.
-    fn find_large(&self, offer: &Offer) -> Option<(Arc<Session>, RequestedFile)> {
+    fn find_large(&self, offer: &Offer) -> Option<(Arc<TreeSession>, RequestedFile)> {
         if offer.purpose == PACKS {
             return None;
         }
@@ -183,7 +183,7 @@ impl Sessions {
     }
 }
 
-impl Parents for Sessions {
+impl ParentTransfers for TreeSessions {
     fn expects(&self, offer: &Offer) -> bool {
         self.find(offer).is_some()
     }
@@ -221,7 +221,7 @@ impl Parents for Sessions {
         Some(session.staging.begin_partial(&wanted, key))
     }
 
-    fn schedule_sweep(&self, offer: &Offer, sweeper: &Sweeper) -> Vec<PartialName> {
+    fn schedule_sweep(&self, offer: &Offer, sweeper: &PartialFileSweeper) -> Vec<PartialName> {
         let Some((session, wanted)) = self.find_large(offer) else { return Vec::new() };
         let paths = session.awaited.large_paths();
         let spared: Vec<_> = paths.iter().map(|path| session.staging.partial_name(path)).collect();
@@ -238,7 +238,7 @@ impl Parents for Sessions {
     }
 }
 
-impl Drop for Registered {
+impl Drop for TreeSessionGuard {
     fn drop(&mut self) {
         self.sessions.0.lock().remove(&self.key);
     }
@@ -255,9 +255,9 @@ fn not_staged(error: io::Error) -> Refusal {
 
 /// Receives the requested large files of incoming directories.
 #[derive(Debug)]
-pub(crate) struct LargeFiles(pub(crate) Arc<Sessions>);
+pub(crate) struct LargeFilePolicy(pub(crate) Arc<TreeSessions>);
 
-impl ReceivePolicy for LargeFiles {
+impl ReceivePolicy for LargeFilePolicy {
     fn accept(&self, offer: &Offer) -> Result<Destination, Refusal> {
         let (session, entry) = self.0.find(offer).ok_or_else(not_asked_for)?;
         let wanted = session.awaited.get(entry).ok_or_else(not_asked_for)?;
@@ -311,15 +311,15 @@ impl ReceivePolicy for LargeFiles {
         // `None` if another transfer of the same file was faster.
         let Some(wanted) = session.awaited.take(entry) else { return };
         // An error means that the directory transfer has ended. The next one removes the file.
-        let _ = session.arrived.send(Arrival { entry, wanted, digest: received.digest });
+        let _ = session.arrived.send(VerifiedLargeFile { entry, wanted, digest: received.digest });
     }
 }
 
 /// Receives chunks of packs for incoming directories.
 #[derive(Debug)]
-pub(crate) struct SharedPacks(pub(crate) Arc<Sessions>);
+pub(crate) struct PackChunkPolicy(pub(crate) Arc<TreeSessions>);
 
-impl ReceivePolicy for SharedPacks {
+impl ReceivePolicy for PackChunkPolicy {
     fn accept(&self, offer: &Offer) -> Result<Destination, Refusal> {
         let (session, number) = self.0.find(offer).ok_or_else(not_asked_for)?;
         if session.awaited.is_empty() {

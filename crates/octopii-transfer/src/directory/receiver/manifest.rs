@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 
 use octopii_vfs::{SpecialFile, Timestamp};
 
-use super::metadata::Stated;
+use super::metadata::ListedMetadata;
 use crate::directory::path::{MAX_DEPTH, MAX_DIRECTORY_PATH};
-use crate::directory::protocol::Entry;
+use crate::directory::protocol::ManifestEntry;
 use crate::protocol::framing::Malformed;
 use crate::protocol::inode::Inode;
 use crate::{Digest, FailureReason};
@@ -68,28 +68,28 @@ pub enum Content {
 #[derive(Debug)]
 pub(crate) struct DirEnd {
     pub(crate) number: u64,
-    pub(crate) stated: Stated,
+    pub(crate) stated: ListedMetadata,
     /// Whether the source can have unlisted entries in or below the directory.
     pub(crate) is_incomplete: bool,
 }
 
 #[derive(Debug)]
-pub(crate) enum Item {
+pub(crate) enum ManifestItem {
     Entry(Listed),
     End(DirEnd),
 }
 
 /// The position in a manifest.
 #[derive(Debug)]
-pub(crate) struct Manifest {
+pub(crate) struct ManifestReader {
     order: Order,
     count: u64,
     /// The directories whose end has not arrived, from the root on.
-    levels: Vec<Level>,
+    levels: Vec<ManifestLevel>,
 }
 
 #[derive(Debug, Default)]
-struct Level {
+struct ManifestLevel {
     path: PathBuf,
     /// Length of the part of `path` below the root, with a final slash.
     prefix_len: usize,
@@ -130,9 +130,13 @@ impl Listed {
     }
 }
 
-impl Manifest {
+impl ManifestReader {
     pub(crate) fn new(order: Order, root: &Path) -> Self {
-        Self { order, count: 0, levels: vec![Level { path: root.to_owned(), ..Level::default() }] }
+        Self {
+            order,
+            count: 0,
+            levels: vec![ManifestLevel { path: root.to_owned(), ..ManifestLevel::default() }],
+        }
     }
 
     /// Returns the number of entries so far.
@@ -146,35 +150,37 @@ impl Manifest {
     }
 
     /// Takes the next entry. An error ends the transfer.
-    pub(crate) fn read(&mut self, entry: Entry) -> Result<Item, Malformed> {
+    pub(crate) fn read(&mut self, entry: ManifestEntry) -> Result<ManifestItem, Malformed> {
         self.check_kind(&entry)?;
         let number = self.count;
         self.count += 1;
 
         let (name, content, inode) = match entry {
-            Entry::End { mode, modified, is_incomplete, inode } => {
+            ManifestEntry::End { mode, modified, is_incomplete, inode } => {
                 self.levels.pop().ok_or(BEHIND_THE_END)?;
-                let stated = Stated { mode: mode.into(), modified, inode };
-                return Ok(Item::End(DirEnd { number, stated, is_incomplete }));
+                let stated = ListedMetadata { mode: mode.into(), modified, inode };
+                return Ok(ManifestItem::End(DirEnd { number, stated, is_incomplete }));
             }
-            Entry::File { name, size, mode, modified, digest, inode } => {
+            ManifestEntry::File { name, size, mode, modified, digest, inode } => {
                 (name, Content::File { size, mode: mode.into(), modified, digest }, inode)
             }
-            Entry::Directory { name, is_optional } => {
+            ManifestEntry::Directory { name, is_optional } => {
                 (name, Content::Directory { is_optional }, None)
             }
-            Entry::Begin { name, inode } => {
+            ManifestEntry::Begin { name, inode } => {
                 (name, Content::Directory { is_optional: false }, Some(inode))
             }
-            Entry::Link { name, target, is_direct, inode } => {
+            ManifestEntry::Link { name, target, is_direct, inode } => {
                 (name, Content::Link { target, is_direct }, inode)
             }
-            Entry::Special { name, kind, inode } => (name, Content::Special(kind), Some(inode)),
-            Entry::HardLink { name, first, first_path } => {
+            ManifestEntry::Special { name, kind, inode } => {
+                (name, Content::Special(kind), Some(inode))
+            }
+            ManifestEntry::HardLink { name, first, first_path } => {
                 (name, Content::HardLink { first, first_path }, None)
             }
-            Entry::Kept { name } => (name, Content::Kept, None),
-            Entry::LeftOut { name, why } => (name, Content::LeftOut(why), None),
+            ManifestEntry::Kept { name } => (name, Content::Kept, None),
+            ManifestEntry::LeftOut { name, why } => (name, Content::LeftOut(why), None),
         };
 
         let depth = self.levels.len().checked_sub(1).ok_or(BEHIND_THE_END)?;
@@ -193,25 +199,31 @@ impl Manifest {
             if depth >= MAX_DEPTH || len > MAX_DIRECTORY_PATH {
                 return Err(Malformed("directories are nested too deeply"));
             }
-            self.levels.push(Level {
+            self.levels.push(ManifestLevel {
                 path: listed.path.clone(),
                 prefix_len: len + 1,
-                ..Level::default()
+                ..ManifestLevel::default()
             });
         }
-        Ok(Item::Entry(listed))
+        Ok(ManifestItem::Entry(listed))
     }
 
     /// Fails for an entry that only the other order has.
-    fn check_kind(&self, entry: &Entry) -> Result<(), Malformed> {
+    fn check_kind(&self, entry: &ManifestEntry) -> Result<(), Malformed> {
         let is_described = match entry {
-            Entry::File { inode, .. } | Entry::Link { inode, .. } => inode.is_some(),
-            Entry::End { inode, .. } => inode.is_some() && self.count > 0,
-            Entry::Begin { .. } | Entry::Special { .. } | Entry::LeftOut { .. } => true,
-            Entry::Directory { .. } | Entry::HardLink { .. } | Entry::Kept { .. } => false,
+            ManifestEntry::File { inode, .. } | ManifestEntry::Link { inode, .. } => {
+                inode.is_some()
+            }
+            ManifestEntry::End { inode, .. } => inode.is_some() && self.count > 0,
+            ManifestEntry::Begin { .. }
+            | ManifestEntry::Special { .. }
+            | ManifestEntry::LeftOut { .. } => true,
+            ManifestEntry::Directory { .. }
+            | ManifestEntry::HardLink { .. }
+            | ManifestEntry::Kept { .. } => false,
         };
         match self.order {
-            Order::ByName if matches!(entry, Entry::Begin { .. }) => Err(Malformed(
+            Order::ByName if matches!(entry, ManifestEntry::Begin { .. }) => Err(Malformed(
                 "the file list is in rsync's sort order, which the receiver did not ask for",
             )),
             Order::DirectoriesLast if !is_described => Err(Malformed(
@@ -222,7 +234,7 @@ impl Manifest {
     }
 }
 
-impl Level {
+impl ManifestLevel {
     /// Keys must ascend strictly, so a comparison with the last one also detects duplicates.
     fn advance(&mut self, key: &[u8]) -> Result<(), Malformed> {
         if *key <= *self.last {
@@ -271,16 +283,26 @@ mod tests {
             let name = word.trim_end_matches(['/', '@']).into();
             let inode = Inode { mode: 0, modified, owner: None, attributes: Vec::new() };
             match word.chars().last().unwrap() {
-                '<' => Entry::End { mode: 0, modified, is_incomplete: false, inode: Some(inode) },
-                '/' if order == Order::ByName => Entry::Directory { name, is_optional: false },
-                '/' => Entry::Begin { name, inode },
-                '@' => {
-                    Entry::Link { name, target: b"x".into(), is_direct: false, inode: Some(inode) }
+                '<' => ManifestEntry::End {
+                    mode: 0,
+                    modified,
+                    is_incomplete: false,
+                    inode: Some(inode),
+                },
+                '/' if order == Order::ByName => {
+                    ManifestEntry::Directory { name, is_optional: false }
                 }
-                _ => Entry::Special { name, kind: SpecialFile::Pipe, inode },
+                '/' => ManifestEntry::Begin { name, inode },
+                '@' => ManifestEntry::Link {
+                    name,
+                    target: b"x".into(),
+                    is_direct: false,
+                    inode: Some(inode),
+                },
+                _ => ManifestEntry::Special { name, kind: SpecialFile::Pipe, inode },
             }
         };
-        let mut manifest = Manifest::new(order, Path::new(""));
+        let mut manifest = ManifestReader::new(order, Path::new(""));
         words.split(' ').all(|word| manifest.read(entry(word)).is_ok()) && manifest.is_complete()
     }
 

@@ -8,7 +8,7 @@ use std::{fmt, io};
 use octopii_vfs::{EntryKind, ExtendedAttributes, Status, Timestamp, VfsDir, VfsFile, VfsInode};
 
 use crate::protocol::inode::Inode;
-use crate::receiver::write::archived::{ArchiveRules, Archived};
+use crate::receiver::write::archived::{ArchiveRules, ArchivedMetadata};
 use crate::warnings::Warnings;
 
 /// Derives the metadata of one entry from that of its source, which can still change in transit. It
@@ -52,20 +52,20 @@ pub struct Metadata {
     pub(crate) modified: Timestamp,
     /// Present in an archive transfer. Mode and time above then serve only an entry whose inode is
     /// not accessible.
-    pub(crate) archived: Option<Arc<Archived>>,
+    pub(crate) archived: Option<Arc<ArchivedMetadata>>,
     /// Takes the place of the rules of an archive.
     setter: Option<Arc<dyn SetMetadata>>,
 }
 
 /// The metadata of a file or a directory in a manifest.
 #[derive(Debug, Clone)]
-pub(crate) struct Stated {
+pub(crate) struct ListedMetadata {
     pub(crate) mode: u32,
     pub(crate) modified: Timestamp,
     pub(crate) inode: Option<Inode>,
 }
 
-impl Stated {
+impl ListedMetadata {
     pub(crate) fn of_inode(inode: Inode) -> Self {
         Self { mode: inode.mode, modified: inode.modified, inode: Some(inode) }
     }
@@ -77,7 +77,7 @@ impl Metadata {
     pub(crate) fn new(
         rules: &Arc<ArchiveRules>,
         path: &Path,
-        stated: Stated,
+        stated: ListedMetadata,
         setter: Option<Arc<dyn SetMetadata>>,
     ) -> Self {
         let archived = stated.inode.map(|inode| {
@@ -87,7 +87,12 @@ impl Metadata {
     }
 
     /// Returns the metadata for a newer version of the same file.
-    pub(crate) fn renewed(&self, rules: &Arc<ArchiveRules>, path: &Path, stated: Stated) -> Self {
+    pub(crate) fn renewed(
+        &self,
+        rules: &Arc<ArchiveRules>,
+        path: &Path,
+        stated: ListedMetadata,
+    ) -> Self {
         Self::new(rules, path, stated, self.setter.clone())
     }
 

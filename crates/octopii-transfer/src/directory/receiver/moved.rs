@@ -14,16 +14,16 @@ use std::sync::Arc;
 use octopii_vfs::internal::{clone_content, copy_content};
 use octopii_vfs::{Attributes, DirHandle, EntryKind, Names, OpenMode, Timestamp};
 
-use super::apply::commit::{Staged, discard};
+use super::apply::commit::{StagedEntry, discard};
 use super::apply::page::PageResult;
-use super::checker::Checker;
+use super::checker::ManifestChecker;
 use super::metadata::StoredMetadata;
 use super::requested::{Basis, RequestedFile};
-use super::target_dir::Root;
+use super::target_dir::TargetDir;
 use crate::Digest;
 use crate::directory::hash::hash_file;
 use crate::directory::path::is_own_name;
-use crate::directory::protocol::Verdict;
+use crate::directory::protocol::EntryVerdict;
 use crate::directory::protocol::chunk::is_small;
 
 /// A file up to this size costs no more than its digest, in bytes.
@@ -53,13 +53,13 @@ const ANY_TIME: Timestamp = Timestamp { seconds: i64::MIN, nanoseconds: 0 };
 /// A file in the index of the search. Among files with the same size and time, those with the
 /// longest common end of their paths are neighbours.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Key {
+struct MovedFileKey {
     size: u64,
     modified: Timestamp,
     reversed_path: Vec<u8>,
 }
 
-impl Key {
+impl MovedFileKey {
     fn new(size: u64, modified: Timestamp, path: &Path) -> Self {
         let reversed_path = path.as_os_str().as_bytes().iter().rev().copied().collect();
         Self { size, modified, reversed_path }
@@ -81,14 +81,14 @@ impl Key {
 }
 
 /// A file that can have the content of a wanted one.
-struct Candidate {
+struct MoveCandidate {
     path: PathBuf,
     /// Length of the end that `path` shares with the wanted path. A longer one makes it more
     /// likely.
     common_end: usize,
 }
 
-impl Candidate {
+impl MoveCandidate {
     fn has_name_of(&self, file: &RequestedFile) -> bool {
         self.path.file_name() == file.path.file_name()
     }
@@ -96,7 +96,7 @@ impl Candidate {
 
 /// The directory to search. Its methods take the paths of the destination.
 struct SearchedDir<'a> {
-    root: &'a Root,
+    root: &'a TargetDir,
     /// A copy that begins from an older snapshot has the old names only there.
     snapshot: Option<DirHandle>,
 }
@@ -120,9 +120,9 @@ impl SearchedDir<'_> {
 }
 
 /// A requested file of a page.
-struct Wanted<'a> {
+struct WantedFile<'a> {
     entry: u64,
-    verdict: &'a mut Verdict,
+    verdict: &'a mut EntryVerdict,
     file: RequestedFile,
     /// What the searched directory has under its name.
     old: Option<Attributes>,
@@ -130,35 +130,35 @@ struct Wanted<'a> {
 
 /// What the requested files of one page say about each other.
 #[derive(Default)]
-struct PagePeers {
+struct PageMoveHints {
     /// Their older versions. After a swap or a rotation of names, one of these has the content.
-    replaced: BTreeSet<Key>,
+    replaced: BTreeSet<MovedFileKey>,
     /// Number of files with each size and time.
     alike: BTreeMap<(u64, Timestamp), u32>,
 }
 
-impl PagePeers {
-    fn of(wanted: &[Wanted<'_>]) -> Self {
-        let mut peers = Self::default();
+impl PageMoveHints {
+    fn of(wanted: &[WantedFile<'_>]) -> Self {
+        let mut hints = Self::default();
         // Tiny files count too, because a rotation leaves an empty file in the place of the
         // content.
-        for Wanted { file, old, .. } in wanted {
+        for WantedFile { file, old, .. } in wanted {
             if let Some(old) = old
                 && old.kind == EntryKind::File
             {
-                peers.replaced.insert(Key::new(old.len, old.modified, &file.path));
+                hints.replaced.insert(MovedFileKey::new(old.len, old.modified, &file.path));
             }
-            *peers.alike.entry((file.size, file.metadata.modified)).or_default() += 1;
+            *hints.alike.entry((file.size, file.metadata.modified)).or_default() += 1;
         }
-        peers
+        hints
     }
 }
 
 /// The files of a [`SearchedDir`], as far as the search has come. It begins with the first file
 /// that is worth it.
 #[derive(Debug, Default)]
-pub(crate) struct Search {
-    files: BTreeSet<Key>,
+pub(crate) struct MovedFileSearch {
+    files: BTreeSet<MovedFileKey>,
     file_bytes: usize,
     /// That file. The directories above it come first.
     start: Option<PathBuf>,
@@ -170,10 +170,15 @@ pub(crate) struct Search {
     held: Arc<()>,
 }
 
-impl Search {
+impl MovedFileSearch {
     /// Changes the verdict on each wanted file of a page for which the receiver may have the
     /// content. Blocks.
-    pub(crate) fn suggest(&mut self, root: &Root, checker: &Checker, page: &mut PageResult) {
+    pub(crate) fn suggest(
+        &mut self,
+        root: &TargetDir,
+        checker: &ManifestChecker,
+        page: &mut PageResult,
+    ) {
         let requests = checker.requests();
         let searched = SearchedDir { root, snapshot: checker.rules.first_snapshot() };
         let is_empty = root.fresh && searched.snapshot.is_none();
@@ -183,27 +188,27 @@ impl Search {
 
         let mut wanted = Vec::new();
         for (entry, verdict) in (page.first..).zip(&mut page.verdicts) {
-            if *verdict == Verdict::Wanted
+            if *verdict == EntryVerdict::Wanted
                 && let Some(file) = requests.awaited.get(entry)
             {
                 let old = if is_empty { None } else { searched.attributes(&file.path) };
-                wanted.push(Wanted { entry, verdict, file, old });
+                wanted.push(WantedFile { entry, verdict, file, old });
             }
         }
 
         if !is_empty {
             let mut looks = self.plan_looks(root, checker, &wanted);
-            while looks > 0 && checker.pulse.work() && self.step(&searched, checker).is_some() {
+            while looks > 0 && checker.activity.work() && self.step(&searched, checker).is_some() {
                 looks -= 1;
             }
         }
 
-        let peers = PagePeers::of(&wanted);
+        let hints = PageMoveHints::of(&wanted);
         for wanted in wanted.into_iter().filter(|it| it.file.size > TINY) {
             if wanted.file.basis.as_ref().is_some_and(|basis| basis.may_be_equal) {
-                *wanted.verdict = Verdict::Similar;
-            } else if let Some(guess) = self.guess(&searched, checker, &wanted, &peers) {
-                *wanted.verdict = Verdict::Similar;
+                *wanted.verdict = EntryVerdict::Similar;
+            } else if let Some(guess) = self.guess(&searched, checker, &wanted, &hints) {
+                *wanted.verdict = EntryVerdict::Similar;
                 let fallback = wanted.file.basis.map(Box::new);
                 requests.awaited.set_basis(wanted.entry, Some(Basis { fallback, ..guess }));
             }
@@ -212,10 +217,15 @@ impl Search {
 
     /// Starts the search if one of the files is worth it. Returns the number of entries that they
     /// pay for.
-    fn plan_looks(&mut self, root: &Root, checker: &Checker, wanted: &[Wanted<'_>]) -> u64 {
+    fn plan_looks(
+        &mut self,
+        root: &TargetDir,
+        checker: &ManifestChecker,
+        wanted: &[WantedFile<'_>],
+    ) -> u64 {
         let has_many_changes = wanted.iter().filter(|it| it.old.is_some()).count() >= MANY_CHANGES;
         let mut looks = 0_u64;
-        for Wanted { file, old, .. } in wanted.iter().filter(|it| it.file.size > TINY) {
+        for WantedFile { file, old, .. } in wanted.iter().filter(|it| it.file.size > TINY) {
             // Most files that exist have only changed, so they get a shorter search, which a
             // missing file replaces.
             let is_first = match old {
@@ -237,7 +247,13 @@ impl Search {
     }
 
     /// Forgets what the search has seen, and begins it in the directories above `start`.
-    fn restart(&mut self, root: &Root, checker: &Checker, start: &Path, is_for_missing: bool) {
+    fn restart(
+        &mut self,
+        root: &TargetDir,
+        checker: &ManifestChecker,
+        start: &Path,
+        is_for_missing: bool,
+    ) {
         let held = Arc::clone(&self.held);
         *self = Self { start: Some(start.to_owned()), is_for_missing, held, ..Self::default() };
 
@@ -252,11 +268,11 @@ impl Search {
     fn guess(
         &self,
         searched: &SearchedDir<'_>,
-        checker: &Checker,
-        wanted: &Wanted<'_>,
-        peers: &PagePeers,
+        checker: &ManifestChecker,
+        wanted: &WantedFile<'_>,
+        hints: &PageMoveHints,
     ) -> Option<Basis> {
-        let Wanted { file, old, .. } = wanted;
+        let WantedFile { file, old, .. } = wanted;
         let modified = file.metadata.modified;
         let fits = |it: Attributes| it.len == file.size && it.modified == modified;
         // Size and time say nothing if other content has them too, and a wrong guess delays the
@@ -265,9 +281,9 @@ impl Search {
             return None;
         }
 
-        let is_distinct = old.is_none() || peers.alike[&(file.size, modified)] == 1;
-        let is_plausible = |it: &Candidate| is_distinct || it.has_name_of(file);
-        let near = find(&peers.replaced, file, modified)
+        let is_distinct = old.is_none() || hints.alike[&(file.size, modified)] == 1;
+        let is_plausible = |it: &MoveCandidate| is_distinct || it.has_name_of(file);
+        let near = find(&hints.replaced, file, modified)
             .filter(is_plausible)
             .filter(|near| is_searched(searched.root, checker, &near.path, false));
         let far = find(&self.files, file, modified)
@@ -306,7 +322,7 @@ impl Search {
 
     /// Returns whether exactly one file of a release has this size.
     fn has_one_of(&self, size: u64) -> bool {
-        let files = self.files.range(Key::new(size, ANY_TIME, Path::new(""))..);
+        let files = self.files.range(MovedFileKey::new(size, ANY_TIME, Path::new(""))..);
         files.take_while(|it| it.has(size, ANY_TIME)).take(2).count() == 1
     }
 
@@ -319,7 +335,7 @@ impl Search {
 
     /// Looks at one entry. Returns `None` at the end. What cannot be read is sent again, so errors
     /// do not matter.
-    fn step(&mut self, searched: &SearchedDir<'_>, checker: &Checker) -> Option<()> {
+    fn step(&mut self, searched: &SearchedDir<'_>, checker: &ManifestChecker) -> Option<()> {
         let Some((dir, names)) = &mut self.current else {
             let dir = self.dirs.pop_front()?;
             self.dir_bytes -= PATH_COST + dir.as_os_str().len();
@@ -354,9 +370,9 @@ impl Search {
             self.queue(path);
             return Some(());
         }
-        self.insert(Key::new(found.len, found.modified, &path));
+        self.insert(MovedFileKey::new(found.len, found.modified, &path));
         if checker.conventions().finds_moved_by_size {
-            self.insert(Key::new(found.len, ANY_TIME, &path));
+            self.insert(MovedFileKey::new(found.len, ANY_TIME, &path));
         }
         // The largest files save the most.
         while self.file_bytes > MAX_BYTES {
@@ -366,7 +382,7 @@ impl Search {
         Some(())
     }
 
-    fn insert(&mut self, file: Key) {
+    fn insert(&mut self, file: MovedFileKey) {
         self.file_bytes += PATH_COST + file.reversed_path.len();
         self.files.insert(file);
     }
@@ -374,17 +390,26 @@ impl Search {
 
 /// Returns one of `files` with this size and time. Of several, it has the longest common end with
 /// the wanted path.
-fn find(files: &BTreeSet<Key>, file: &RequestedFile, modified: Timestamp) -> Option<Candidate> {
-    let wanted = Key::new(file.size, modified, &file.path);
+fn find(
+    files: &BTreeSet<MovedFileKey>,
+    file: &RequestedFile,
+    modified: Timestamp,
+) -> Option<MoveCandidate> {
+    let wanted = MovedFileKey::new(file.size, modified, &file.path);
     let before = files.range(..&wanted).next_back();
     let after = files.range(&wanted..).next();
 
     let similar = before.into_iter().chain(after).filter(|it| it.has(file.size, modified));
     let best = similar.max_by_key(|it| it.common_end(&wanted))?;
-    Some(Candidate { path: best.path(), common_end: best.common_end(&wanted) })
+    Some(MoveCandidate { path: best.path(), common_end: best.common_end(&wanted) })
 }
 
-fn is_searched(root: &Root, checker: &Checker, path: &Path, is_directory: bool) -> bool {
+fn is_searched(
+    root: &TargetDir,
+    checker: &ManifestChecker,
+    path: &Path,
+    is_directory: bool,
+) -> bool {
     // The transfer has entered this mount, so the directory no longer takes it for another one.
     if root.staging.mount_of(path) != root.staging.mount_of(&root.path) {
         return false;
@@ -398,7 +423,12 @@ fn is_searched(root: &Root, checker: &Checker, path: &Path, is_directory: bool) 
 
 /// Copies the basis of a wanted file under a hidden name, if it has this `digest`. Returns `None`
 /// if the sender must send the content after all. Blocks.
-pub(crate) fn copy(root: &Root, checker: &Checker, entry: u64, digest: Digest) -> Option<Staged> {
+pub(crate) fn copy(
+    root: &TargetDir,
+    checker: &ManifestChecker,
+    entry: u64,
+    digest: Digest,
+) -> Option<StagedEntry> {
     let requests = checker.requests();
     let wanted = requests.awaited.get(entry)?;
     let basis = wanted.basis.as_ref().filter(|basis| basis.may_be_equal)?;
@@ -424,14 +454,14 @@ pub(crate) fn copy(root: &Root, checker: &Checker, entry: u64, digest: Digest) -
     }
 
     // A link has the right metadata already, and shares it with the old name.
-    let metadata = if made == Some(Made::Link) { None } else { Some(wanted.metadata) };
-    Some(Staged { metadata, ..Staged::new(entry, at, wanted.path, wanted.size) })
+    let metadata = if made == Some(CopyMethod::Link) { None } else { Some(wanted.metadata) };
+    Some(StagedEntry { metadata, ..StagedEntry::new(entry, at, wanted.path, wanted.size) })
 }
 
 /// An attempt to make a wanted file from its basis.
 struct LocalCopy<'a> {
-    root: &'a Root,
-    checker: &'a Checker,
+    root: &'a TargetDir,
+    checker: &'a ManifestChecker,
     wanted: &'a RequestedFile,
     basis: &'a Basis,
     /// Hidden name of the new file.
@@ -443,7 +473,7 @@ struct LocalCopy<'a> {
 
 /// How a [`LocalCopy`] has got its content.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Made {
+enum CopyMethod {
     Clone,
     Link,
     Copy,
@@ -451,9 +481,9 @@ enum Made {
 
 impl LocalCopy<'_> {
     /// Returns `None` if the file does not fit, or does not have this `digest`.
-    fn make(&self, digest: Digest) -> io::Result<Option<Made>> {
+    fn make(&self, digest: Digest) -> io::Result<Option<CopyMethod>> {
         let Self { root, checker, wanted, basis, at, room, may_link } = *self;
-        let advance = || checker.pulse.work();
+        let advance = || checker.activity.work();
         let from = match &basis.held {
             Some((held, _)) => Arc::clone(held),
             None => basis.dir.open(&basis.path, OpenMode::Read)?,
@@ -463,17 +493,17 @@ impl LocalCopy<'_> {
         let made = if room > 0 && clone_content(&*from, &*to) {
             // The digest covers only this length, and the basis can have grown.
             to.set_len(wanted.size)?;
-            Made::Clone
+            CopyMethod::Clone
         } else if may_link && link_instead(root, wanted, &basis.path, at).unwrap_or(false) {
-            Made::Link
+            CopyMethod::Link
         } else if room > wanted.size {
             copy_content(&*from, &*to, wanted.size, &advance)?;
-            Made::Copy
+            CopyMethod::Copy
         } else {
             return Ok(None);
         };
 
-        if made == Made::Link && root.syncs_each() {
+        if made == CopyMethod::Link && root.syncs_each() {
             root.base.sync_entry(at)?;
         }
         if root.syncs_each() {
@@ -488,7 +518,12 @@ impl LocalCopy<'_> {
 
 /// Gives `old` the hidden name `at`, if it has the length and all the metadata that its copy would
 /// get.
-fn link_instead(root: &Root, wanted: &RequestedFile, old: &Path, at: &Path) -> io::Result<bool> {
+fn link_instead(
+    root: &TargetDir,
+    wanted: &RequestedFile,
+    old: &Path,
+    at: &Path,
+) -> io::Result<bool> {
     let trial = root.staging.beside(&wanted.path);
     let linked = link_through(root, wanted, old, at, &trial);
     discard(&root.base, &trial);
@@ -497,7 +532,7 @@ fn link_instead(root: &Root, wanted: &RequestedFile, old: &Path, at: &Path) -> i
 
 /// Does the work of [`link_instead`] under the hidden name `trial`, which the caller removes.
 fn link_through(
-    root: &Root,
+    root: &TargetDir,
     wanted: &RequestedFile,
     old: &Path,
     at: &Path,
@@ -525,7 +560,7 @@ fn link_through(
 
 /// Returns whether the transfer may remove or replace the `old` name. The names of a file that was
 /// only duplicated should stay apart.
-fn may_go(checker: &Checker, old: &Basis) -> bool {
+fn may_go(checker: &ManifestChecker, old: &Basis) -> bool {
     let removes = checker.open.delete && checker.conventions().links_moved;
     if !removes {
         return false;

@@ -2,9 +2,9 @@
 
 pub(crate) mod kind;
 pub(crate) mod leftovers;
-pub(crate) mod numbers;
+pub(crate) mod name_suffixes;
 pub(crate) mod owner;
+pub(crate) mod owner_store;
 mod partials;
 pub(crate) mod probe;
-pub(crate) mod record;
 pub(crate) mod staging;

@@ -22,9 +22,9 @@ use octopii_vfs::{DirHandle, SpecialFile, Status};
 pub use self::snapshots::open_snapshot;
 use super::failure::{EntryFailure, failed};
 use super::manifest::{Listed, Order};
-use super::metadata::{Metadata, SetMetadata, Stated};
+use super::metadata::{ListedMetadata, Metadata, SetMetadata};
 use super::requested::Basis;
-use super::target_dir::Root;
+use super::target_dir::TargetDir;
 use crate::directory::hash::hash_file;
 use crate::protocol::inode::Inode;
 use crate::protocol::transfer_activity::TransferActivity;
@@ -207,13 +207,13 @@ pub enum Node {
 
 /// The place of a listed entry at the receiver.
 pub struct EntryPlace<'a> {
-    pub(super) root: &'a Root,
+    pub(super) root: &'a TargetDir,
     pub(super) listed: &'a Listed,
     /// Whether the directory of the entry has not existed before this transfer, so that it contains
     /// nothing else.
     pub(super) is_new: bool,
     pub(super) archive: &'a Arc<ArchiveRules>,
-    pub(super) pulse: &'a TransferActivity,
+    pub(super) activity: &'a TransferActivity,
     pub(super) found: OnceCell<Option<Status>>,
 }
 
@@ -243,7 +243,7 @@ impl EntryPlace<'_> {
     /// the entry.
     pub fn has_digest(&self, dir: &DirHandle, path: &Path) -> bool {
         let Some(stated) = self.listed.digest() else { return false };
-        hash_file(dir, path, self.listed.size(), &|| self.pulse.work())
+        hash_file(dir, path, self.listed.size(), &|| self.activity.work())
             .is_ok_and(|own| own == stated)
     }
 
@@ -252,7 +252,7 @@ impl EntryPlace<'_> {
         Metadata::new(
             self.archive,
             &self.listed.path,
-            Stated::of_inode(source.clone()),
+            ListedMetadata::of_inode(source.clone()),
             Some(setter),
         )
     }

@@ -19,13 +19,13 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::apply::commit::Commit;
-use super::apply::page::{PageResult, Replaced, Settled};
+use super::apply::commit::CommitBatch;
+use super::apply::page::{PageResult, ReplacedDir, SettledEntry};
 use super::disk::ReceiverDisk;
-use super::incoming_files::{Arrival, Registered};
-use crate::directory::messages::{Message, enqueue, read_messages, send_last, write_messages};
+use super::incoming_files::{TreeSessionGuard, VerifiedLargeFile};
+use crate::directory::messages::{TreeMessage, enqueue, read_messages, send_last, write_messages};
 use crate::directory::protocol::{
-    self, ATTRIBUTE_WINDOW, Open, RECORDS, Ready, Tag, Verdict, WINDOW,
+    self, ATTRIBUTE_WINDOW, EntryVerdict, OpenMessage, RECORDS, ReadyMessage, Tag, WINDOW,
 };
 use crate::directory::receiver::policy::ReceivedTree;
 use crate::directory::report::PreviousAttempts;
@@ -33,7 +33,7 @@ use crate::plan::exclude::Exclude;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::receiver::policy::notify;
 use crate::receiver::state::ReceiverState;
-use crate::tracker::{Subject, Tracked, count_refusal};
+use crate::tracker::{TrackedTransfer, TransferDescription, count_refusal};
 use crate::{Digest, TransferError};
 
 /// Maximum number and total size of files that become durable together.
@@ -54,11 +54,11 @@ const SPACE_PERIOD: Duration = Duration::from_millis(10);
 const QUEUE: usize = 2;
 
 /// An accepted directory.
-pub(super) struct Accepted {
-    pub(super) work: ReceiverDisk,
-    pub(super) arrivals: mpsc::UnboundedReceiver<Arrival>,
+pub(super) struct AcceptedTree {
+    pub(super) disk: ReceiverDisk,
+    pub(super) arrivals: mpsc::UnboundedReceiver<VerifiedLargeFile>,
     /// `None` in a dry run, which requests no large files.
-    pub(super) session: Option<Registered>,
+    pub(super) session: Option<TreeSessionGuard>,
     /// The slot of the service, and the turn of a transfer into a shared root.
     pub(super) slot: (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>),
 }
@@ -66,43 +66,44 @@ pub(super) struct Accepted {
 /// Receives the directory. Reports the result to the policy, then to the sender.
 pub(super) async fn receive(
     shared: &Arc<ReceiverState>,
-    accepted: Accepted,
+    accepted: AcceptedTree,
     send: SendStream,
     mut recv: RecvStream,
 ) {
-    let Accepted { work, arrivals, session, slot } = accepted;
+    let AcceptedTree { disk, arrivals, session, slot } = accepted;
     let (out, queued) = mpsc::channel(QUEUE);
-    let pulse = Arc::clone(&work.checker.pulse);
-    let idle = work.terms().idle_timeout.unwrap_or(shared.options.idle_timeout);
+    let activity = Arc::clone(&disk.checker.activity);
+    let idle = disk.terms().idle_timeout.unwrap_or(shared.options.idle_timeout);
     let writing = AbortOnDropHandle::new(shared.executor.spawn(write_messages(
         send,
         queued,
-        Arc::clone(&pulse),
+        Arc::clone(&activity),
     )));
     let (messages, incoming) = mpsc::channel(QUEUE);
-    let name = work.root.path.as_os_str().as_bytes().to_vec();
-    let ready = protocol::ready(&Ready {
-        decompresses: work.decompressor.is_some(),
-        has_directories_last: work.has_directories_last(),
+    let name = disk.root.path.as_os_str().as_bytes().to_vec();
+    let ready = protocol::ready(&ReadyMessage {
+        decompresses: disk.decompressor.is_some(),
+        has_directories_last: disk.has_directories_last(),
         name,
     });
-    let request = Arc::clone(work.open_message());
-    let dry_run = work.offer.dry_run;
-    let peer = work.offer.remote_addr;
-    let purpose = &work.offer.purpose;
-    let name = Some(&*work.offer.name);
-    let tracked = shared
-        .tracker
-        .begin_directory(&Subject { is_incoming: true, peer, purpose, name }, work.offer.id);
+    let request = Arc::clone(disk.open_message());
+    let dry_run = disk.offer.dry_run;
+    let peer = disk.offer.remote_addr;
+    let purpose = &disk.offer.purpose;
+    let name = Some(&*disk.offer.name);
+    let tracked = shared.tracker.begin_directory(
+        &TransferDescription { is_incoming: true, peer, purpose, name },
+        disk.offer.id,
+    );
     if dry_run {
         tracked.discard();
     }
-    let work = Arc::new(Mutex::new(work));
+    let disk = Arc::new(Mutex::new(disk));
     let mut receiving = TreeReceiver {
         shared,
-        work: Arc::clone(&work),
+        disk: Arc::clone(&disk),
         out: &out,
-        pulse: Arc::clone(&pulse),
+        activity: Arc::clone(&activity),
         request,
         started: Instant::now(),
         manifest: Sha256::new(),
@@ -117,14 +118,14 @@ pub(super) async fn receive(
         reports_corrections: false,
         tracked: &tracked,
     };
-    let ending = pulse.end_on_drop();
+    let ending = activity.end_on_drop();
     let outcome = tokio::select! {
         biased;
         outcome = receiving.run(ready, incoming, arrivals) => outcome,
-        error = read_messages(&mut recv, messages, &pulse) => Err(error),
+        error = read_messages(&mut recv, messages, &activity) => Err(error),
         // While messages wait for a busy disk, only the writer notices the end of the stream.
         () = out.closed() => Err(TransferError::Cancelled),
-        error = pulse.stalled(idle) => Err(error),
+        error = activity.stalled(idle) => Err(error),
         () = superseded(session.as_ref()) => Err(TransferError::Superseded),
     };
     // Stops blocking work, which holds the lock of the directory.
@@ -147,18 +148,18 @@ pub(super) async fn receive(
     };
     // Release everything before the last message, so that the sender can start its next transfer at
     // once.
-    drop((session, receiving, work, slot));
+    drop((session, receiving, disk, slot));
     send_last(out, last, writing, idle).await;
 }
 
 /// State of the receiver between the messages and the disk.
 struct TreeReceiver<'a> {
     shared: &'a Arc<ReceiverState>,
-    work: Arc<Mutex<ReceiverDisk>>,
+    disk: Arc<Mutex<ReceiverDisk>>,
     out: &'a mpsc::Sender<Bytes>,
-    pulse: Arc<TransferActivity>,
+    activity: Arc<TransferActivity>,
     /// The options of the sender.
-    request: Arc<Open>,
+    request: Arc<OpenMessage>,
     started: Instant,
     manifest: Sha256,
     /// Wanted files and links without an outcome.
@@ -166,8 +167,8 @@ struct TreeReceiver<'a> {
     /// Numbers of hard links and ends of directories without an outcome.
     unclosed: BTreeSet<u64>,
     /// Directories that stay until the entry with this number has arrived.
-    in_the_way: BTreeMap<u64, Replaced>,
-    committing: Option<AbortOnDropHandle<Result<Vec<Settled>, TransferError>>>,
+    in_the_way: BTreeMap<u64, ReplacedDir>,
+    committing: Option<AbortOnDropHandle<Result<Vec<SettledEntry>, TransferError>>>,
     /// Digest of the manifest, after its end has arrived.
     ended: Option<Digest>,
     /// Patterns for files that are not removed.
@@ -178,7 +179,7 @@ struct TreeReceiver<'a> {
     can_ask: bool,
     /// Whether the sender wants to know the entries of which only the metadata changes.
     reports_corrections: bool,
-    tracked: &'a Tracked,
+    tracked: &'a TrackedTransfer,
 }
 
 impl TreeReceiver<'_> {
@@ -186,41 +187,41 @@ impl TreeReceiver<'_> {
     async fn run(
         &mut self,
         ready: Bytes,
-        mut incoming: mpsc::Receiver<Message>,
-        mut arrivals: mpsc::UnboundedReceiver<Arrival>,
+        mut incoming: mpsc::Receiver<TreeMessage>,
+        mut arrivals: mpsc::UnboundedReceiver<VerifiedLargeFile>,
     ) -> Result<Digest, TransferError> {
         enqueue(self.out, ready).await?;
         loop {
-            self.pulse.check_running()?;
+            self.activity.check_running()?;
             if let Some(manifest) = self.settled() {
-                self.work.lock().check_all_have_fitted()?;
-                let pulse = Arc::clone(&self.pulse);
+                self.disk.lock().check_all_have_fitted()?;
+                let activity = Arc::clone(&self.activity);
                 let finish =
-                    move |work: &mut ReceiverDisk| work.rules().finish(&|| pulse.has_ended());
+                    move |disk: &mut ReceiverDisk| disk.rules().finish(&|| activity.has_ended());
                 self.with_disk(finish)
                     .await
                     .map_err(|e| TransferError::store("renaming a file in", ".", e))?;
-                self.pulse.check_running()?;
+                self.activity.check_running()?;
                 // Still inside this future, so that the transfer fails if the sender stops reading.
                 self.remove_unlisted(&mut incoming).await?;
                 self.tell_warnings().await?;
                 return Ok(manifest);
             }
-            let lacks_space = !self.work.lock().postponed.is_empty();
+            let lacks_space = !self.disk.lock().postponed.is_empty();
             let (full, has_work, is_due) = {
-                let work = self.work.lock();
+                let disk = self.disk.lock();
                 let has_part = |n: usize| {
-                    work.staged.len() >= COMMIT_FILES / n
-                        || work.staged_bytes >= COMMIT_BYTES / n as u64
+                    disk.staged.len() >= COMMIT_FILES / n
+                        || disk.staged_bytes >= COMMIT_BYTES / n as u64
                 };
                 let full = lacks_space || has_part(1);
                 let earliest = self.open.first().copied().unwrap_or(u64::MAX);
-                let closable = work.closing.front().is_some_and(|first| first.entry() < earliest);
+                let closable = disk.closing.front().is_some_and(|first| first.entry() < earliest);
                 (
                     full,
-                    closable || !work.staged.is_empty(),
-                    (has_part(EARLY_COMMIT) && !work.has_copies)
-                        || (self.ended.is_some() && work.awaited_files().is_empty()),
+                    closable || !disk.staged.is_empty(),
+                    (has_part(EARLY_COMMIT) && !disk.has_copies)
+                        || (self.ended.is_some() && disk.awaited_files().is_empty()),
                 )
             };
             if self.committing.is_none() && has_work && (full || is_due) {
@@ -234,7 +235,7 @@ impl TreeReceiver<'_> {
                     self.report_outcomes(settled?).await?;
                 }
                 Some(arrival) = arrivals.recv() => {
-                    let failed = self.with_disk(move |work| work.arrived(arrival)).await;
+                    let failed = self.with_disk(move |disk| disk.arrived(arrival)).await;
                     self.report_outcomes(Vec::from_iter(failed)).await?;
                 }
                 message = incoming.recv(), if !full => match message {
@@ -243,8 +244,8 @@ impl TreeReceiver<'_> {
                     None => std::future::pending().await,
                 },
                 () = sleep(SPACE_PERIOD), if lacks_space && self.committing.is_none() => {
-                    let pack = std::mem::take(&mut self.work.lock().postponed);
-                    let settled = self.with_disk(move |work| work.stage(pack)).await?;
+                    let pack = std::mem::take(&mut self.disk.lock().postponed);
+                    let settled = self.with_disk(move |disk| disk.stage(pack)).await?;
                     self.report_outcomes(settled).await?;
                 }
                 () = sleep(COMMIT_IDLE), if idle => self.start_commit().await?,
@@ -259,55 +260,57 @@ impl TreeReceiver<'_> {
 
     async fn handle_message(
         &mut self,
-        Message { tag, body }: Message,
+        TreeMessage { tag, body }: TreeMessage,
     ) -> Result<(), TransferError> {
         match tag {
-            Tag::Exclude if self.work.lock().listed_entries() == 0 => {
+            Tag::Exclude if self.disk.lock().listed_entries() == 0 => {
                 let Some(greeting) = protocol::decode_greeting(&body) else {
                     self.exclude = protocol::decode_exclude(&body)?;
-                    self.work.lock().checker.protected = self.exclude.clone();
+                    self.disk.lock().checker.protected = self.exclude.clone();
                     return Ok(());
                 };
                 self.can_ask = true;
                 self.reports_corrections = greeting.reports_corrections;
-                self.work.lock().search =
+                self.disk.lock().search =
                     (greeting.sends_digests && !self.request.dry_run).then(<_>::default);
                 let vfs = Arc::clone(&self.shared.vfs);
                 let accepts_omitted_digests = greeting.can_omit_digests;
-                let mark = self.with_disk(move |work| work.check_overlap(&*vfs, &greeting)).await?;
-                let welcome = protocol::Welcome { destination: mark, accepts_omitted_digests };
+                let mark = self.with_disk(move |disk| disk.check_overlap(&*vfs, &greeting)).await?;
+                let welcome =
+                    protocol::WelcomeMessage { destination: mark, accepts_omitted_digests };
                 enqueue(self.out, protocol::welcome(welcome)).await
             }
             _ if tag == protocol::page_tag(self.request.format()) && self.ended.is_none() => {
                 self.page(&body).await
             }
             Tag::Pack | Tag::Compressed => {
-                let stage = move |work: &mut ReceiverDisk| {
-                    work.decode_pack(tag, &body).map(|pack| work.stage(pack))
+                let stage = move |disk: &mut ReceiverDisk| {
+                    disk.decode_pack(tag, &body).map(|pack| disk.stage(pack))
                 };
                 let settled = self.with_disk(stage).await??;
                 self.report_outcomes(settled).await
             }
             Tag::Digests => {
                 let digests = protocol::decode_digests(&body)?;
-                for (entry, _) in self.with_disk(move |work| work.stage_copies(digests)).await {
-                    enqueue(self.out, protocol::verdicts(entry, &[Verdict::Wanted])).await?;
+                for (entry, _) in self.with_disk(move |disk| disk.stage_copies(digests)).await {
+                    enqueue(self.out, protocol::verdicts(entry, &[EntryVerdict::Wanted])).await?;
                 }
                 Ok(())
             }
             Tag::Unpack => {
                 let unpack = protocol::decode_unpack(&body)?;
-                let settled = self.with_disk(move |work| work.unpack(unpack)).await?;
+                let settled = self.with_disk(move |disk| disk.unpack(unpack)).await?;
                 self.report_outcomes(settled).await
             }
             Tag::Grown | Tag::Saved => {
                 let version = protocol::decode_new_version(tag, &body)?;
                 let entry = version.entry;
-                let settled = match self.with_disk(move |work| work.change_version(version)).await?
+                let settled = match self.with_disk(move |disk| disk.change_version(version)).await?
                 {
                     Some(Ok(pack)) => {
-                        enqueue(self.out, protocol::verdicts(entry, &[Verdict::Wanted])).await?;
-                        self.with_disk(move |work| work.stage(pack)).await?
+                        enqueue(self.out, protocol::verdicts(entry, &[EntryVerdict::Wanted]))
+                            .await?;
+                        self.with_disk(move |disk| disk.stage(pack)).await?
                     }
                     Some(Err(refused)) => vec![refused],
                     None => Vec::new(),
@@ -316,8 +319,8 @@ impl TreeReceiver<'_> {
             }
             Tag::End if self.ended.is_none() => {
                 let (entries, manifest, is_complete) = protocol::decode_end(&body)?;
-                let mut work = self.work.lock();
-                if !work.is_manifest_complete() || entries != work.listed_entries() {
+                let mut disk = self.disk.lock();
+                if !disk.is_manifest_complete() || entries != disk.listed_entries() {
                     return Err(TransferError::Protocol("the file list ended early"));
                 }
                 let own = Digest(self.manifest.digest());
@@ -329,7 +332,7 @@ impl TreeReceiver<'_> {
                 }
                 if !is_complete {
                     // The manifest is incomplete, so unlisted files can exist at the source.
-                    drop(work.take_extras());
+                    drop(disk.take_extras());
                 }
                 self.ended = Some(manifest);
                 Ok(())
@@ -343,7 +346,7 @@ impl TreeReceiver<'_> {
         // The digest covers the encoded entries, but not their division into pages.
         self.manifest.update(&body[2..]);
         let (next, cost) = {
-            let checker = &self.work.lock().checker;
+            let checker = &self.disk.lock().checker;
             (checker.manifest.count(), checker.archive.cost())
         };
         let oldest = self
@@ -357,7 +360,7 @@ impl TreeReceiver<'_> {
         if next + entries.len() as u64 - oldest > WINDOW || cost > 2 * ATTRIBUTE_WINDOW {
             return Err(TransferError::Protocol("too many entries are in progress"));
         }
-        let (checked, settled) = self.with_disk(move |work| work.check(entries)).await?;
+        let (checked, settled) = self.with_disk(move |disk| disk.check(entries)).await?;
         let PageResult { first, verdicts, deferred, in_the_way, corrected, .. } = checked;
         if self.reports_corrections {
             for (entry, _) in &corrected {
@@ -365,17 +368,17 @@ impl TreeReceiver<'_> {
             }
         }
         // In a dry run, no result follows a verdict.
-        let is_open = |verdict: &Verdict| {
-            matches!(verdict, Verdict::Wanted | Verdict::Similar | Verdict::Linked)
+        let is_open = |verdict: &EntryVerdict| {
+            matches!(verdict, EntryVerdict::Wanted | EntryVerdict::Similar | EntryVerdict::Linked)
                 && !self.request.dry_run
         };
         let wanted = verdicts.iter().enumerate().filter(|(_, verdict)| is_open(verdict));
         self.open.extend(wanted.map(|(at, _)| first + at as u64));
-        for work in &deferred {
-            self.open.remove(&work.entry());
-            self.unclosed.insert(work.entry());
+        for step in &deferred {
+            self.open.remove(&step.entry());
+            self.unclosed.insert(step.entry());
         }
-        self.work.lock().closing.extend(deferred);
+        self.disk.lock().closing.extend(deferred);
         enqueue(self.out, protocol::verdicts(first, &verdicts)).await?;
         match self.request.dry_run {
             true => {
@@ -390,27 +393,27 @@ impl TreeReceiver<'_> {
     async fn start_commit(&mut self) -> Result<(), TransferError> {
         // A directory gets its attributes after all files before its end have an outcome. This
         // commit renames its own files first, so they do not count here.
-        let own: BTreeSet<u64> = self.work.lock().staged.iter().map(|file| file.entry).collect();
+        let own: BTreeSet<u64> = self.disk.lock().staged.iter().map(|file| file.entry).collect();
         let earliest =
             self.open.iter().find(|entry| !own.contains(entry)).copied().unwrap_or(u64::MAX);
         self.make_room(&own, earliest).await?;
-        let mut work = self.work.lock();
-        let staged = std::mem::take(&mut work.staged);
-        work.staged_bytes = 0;
+        let mut disk = self.disk.lock();
+        let staged = std::mem::take(&mut disk.staged);
+        disk.staged_bytes = 0;
         let mut closing = Vec::new();
-        while let Some(first) = work.closing.pop_front_if(|first| first.entry() < earliest) {
+        while let Some(first) = disk.closing.pop_front_if(|first| first.entry() < earliest) {
             closing.push(first);
         }
-        let commit = Commit::new(&work.root, Arc::clone(&self.pulse));
+        let commit = CommitBatch::new(&disk.root, Arc::clone(&self.activity));
         // A slow disk can continue after the transfer has failed. The lock protects the files that
         // it then renames.
-        let locked = work.root.lock();
+        let locked = disk.root.lock();
         let committing = move || {
             let _locked = locked;
             commit.run(staged, closing)
         };
         let executor = self.shared.executor.clone();
-        let working = self.pulse.working();
+        let working = self.activity.working();
         self.committing = Some(AbortOnDropHandle::new(self.shared.executor.spawn(async move {
             let _working = working;
             executor.blocking(committing).await
@@ -419,29 +422,29 @@ impl TreeReceiver<'_> {
     }
 
     /// Reports outcomes to the policy and the sender.
-    async fn report_outcomes(&mut self, settled: Vec<Settled>) -> Result<(), TransferError> {
+    async fn report_outcomes(&mut self, settled: Vec<SettledEntry>) -> Result<(), TransferError> {
         if settled.is_empty() {
             return Ok(());
         }
-        let settled = self.with_disk(move |work| work.settle(settled)).await;
-        self.tracked.advance(self.work.lock().ledger.tally.stored_bytes, 0);
+        let settled = self.with_disk(move |disk| disk.settle(settled)).await;
+        self.tracked.advance(self.disk.lock().outcome_log.counts.stored_bytes, 0);
         for entry in &settled {
             self.open.remove(&entry.entry);
             self.unclosed.remove(&entry.entry);
             self.in_the_way.remove(&entry.entry);
         }
-        let results: Vec<_> = settled.iter().map(Settled::to_wire).collect();
+        let results: Vec<_> = settled.iter().map(SettledEntry::to_wire).collect();
         self.tell(results.chunks(RECORDS).map(protocol::results).collect()).await
     }
 
     /// Adds the warnings to the report of the policy, and sends them to the sender.
     async fn tell_warnings(&self) -> Result<(), TransferError> {
         let messages: Vec<_> = {
-            let mut work = self.work.lock();
-            work.ledger.warnings = work.root.warnings.take(&work.root.path);
+            let mut disk = self.disk.lock();
+            disk.outcome_log.warnings = disk.root.warnings.take(&disk.root.path);
             // Only a sender that states its origin can read warnings.
             if self.request.origin.is_some() {
-                work.ledger.warnings.iter().map(protocol::warning).collect()
+                disk.outcome_log.warnings.iter().map(protocol::warning).collect()
             } else {
                 Vec::new()
             }
@@ -452,7 +455,7 @@ impl TreeReceiver<'_> {
     async fn tell(&self, messages: Vec<Bytes>) -> Result<(), TransferError> {
         // Only a sender that answers questions knows advice.
         let advice =
-            if self.can_ask { self.work.lock().root.warnings.take_advice() } else { Vec::new() };
+            if self.can_ask { self.disk.lock().root.warnings.take_advice() } else { Vec::new() };
         for message in advice.iter().map(|text| protocol::advice(text)).chain(messages) {
             enqueue(self.out, message).await?;
         }
@@ -462,20 +465,21 @@ impl TreeReceiver<'_> {
     /// Completes the transfer: records it, informs the policy, and returns the last message.
     async fn complete(&self, manifest: Digest) -> Result<Bytes, TransferError> {
         let duration = self.started.elapsed();
-        self.with_disk(move |work| {
-            let ReceiverDisk { root, offer, policy, ledger, has_gaps, .. } = work;
-            let tally = ledger.tally;
-            let Some(policy) = policy else { return Ok(protocol::done(&tally, manifest)) };
+        self.with_disk(move |disk| {
+            let ReceiverDisk { root, offer, policy, outcome_log, has_gaps, .. } = disk;
+            let counts = outcome_log.counts;
+            let Some(policy) = policy else { return Ok(protocol::done(&counts, manifest)) };
             if !offer.dry_run {
                 root.complete(*has_gaps)
                     .map_err(|e| TransferError::store("remembering", &root.base_path, e))?;
             }
             let name = root.path.clone();
             let earlier = PreviousAttempts::default();
-            let report = std::mem::take(ledger).report(offer.id, name, manifest, duration, earlier);
+            let report =
+                std::mem::take(outcome_log).report(offer.id, name, manifest, duration, earlier);
             let path = root.base_path.join(&root.path);
             notify(|| policy.received(ReceivedTree { offer: offer.clone(), path, report }));
-            Ok(protocol::done(&tally, manifest))
+            Ok(protocol::done(&counts, manifest))
         })
         .await
     }
@@ -485,20 +489,20 @@ impl TreeReceiver<'_> {
         // Wait for files that are being renamed, before another transfer can open the directory.
         let committed =
             timeout(self.shared.options.idle_timeout, finished(&mut self.committing)).await;
-        let failed = Arc::clone(&self.work);
+        let failed = Arc::clone(&self.disk);
         let is_settled = self.settled().is_some();
         let ending = self.shared.executor.blocking(move || {
-            let mut work = failed.lock();
-            tracing::debug!(id = %work.offer.id, "receiving a directory failed: {error}");
+            let mut disk = failed.lock();
+            tracing::debug!(id = %disk.offer.id, "receiving a directory failed: {error}");
             // The next transfer finds these entries unchanged, so only this one can report them.
             if let Ok(Ok(settled)) = committed {
-                work.settle(settled);
+                disk.settle(settled);
             }
-            let Some(policy) = work.policy.clone() else { return };
-            if !work.offer.dry_run {
-                work.abandon(is_settled);
+            let Some(policy) = disk.policy.clone() else { return };
+            if !disk.offer.dry_run {
+                disk.abandon(is_settled);
             }
-            notify(|| policy.failed(&work.offer, &error));
+            notify(|| policy.failed(&disk.offer, &error));
         });
         ending.await;
     }
@@ -507,14 +511,14 @@ impl TreeReceiver<'_> {
         &self,
         f: impl FnOnce(&mut ReceiverDisk) -> T + Send + 'static,
     ) -> T {
-        let work = Arc::clone(&self.work);
-        let _working = self.pulse.working();
-        self.shared.executor.blocking(move || f(&mut work.lock())).await
+        let disk = Arc::clone(&self.disk);
+        let _working = self.activity.working();
+        self.shared.executor.blocking(move || f(&mut disk.lock())).await
     }
 }
 
 /// Waits until the sender starts the transfer again.
-async fn superseded(session: Option<&Registered>) {
+async fn superseded(session: Option<&TreeSessionGuard>) {
     match session {
         Some(session) => session.superseded().await,
         None => std::future::pending().await,
@@ -522,8 +526,8 @@ async fn superseded(session: Option<&Registered>) {
 }
 
 async fn finished(
-    committing: &mut Option<AbortOnDropHandle<Result<Vec<Settled>, TransferError>>>,
-) -> Result<Vec<Settled>, TransferError> {
+    committing: &mut Option<AbortOnDropHandle<Result<Vec<SettledEntry>, TransferError>>>,
+) -> Result<Vec<SettledEntry>, TransferError> {
     match committing {
         Some(task) => task.await.unwrap_or(Err(TransferError::ShuttingDown)),
         None => Ok(Vec::new()),

@@ -16,10 +16,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use octopii_vfs::{Attributes, DirHandle, LockGuard};
 
-use super::place::owner::Owner;
-use super::place::probe::Probe;
-use super::place::record::Record;
-use super::place::staging::Staging;
+use super::place::owner::OwnerRecord;
+use super::place::owner_store::OwnerRecordStore;
+use super::place::probe::FileSystemProbe;
+use super::place::staging::StagingArea;
 use super::read_only_dir::ReadOnlyDir;
 use crate::TransferError;
 use crate::warnings::{Warnings, is_refusal};
@@ -27,7 +27,7 @@ use crate::warnings::{Warnings, is_refusal};
 /// An open root. Its lock excludes other transfers to the same directory, also those of other
 /// users.
 #[derive(Debug)]
-pub(crate) struct Root {
+pub(crate) struct TargetDir {
     pub(crate) base: DirHandle,
     /// Path of `base`, for functions that require a path. It comes from the policy and is trusted.
     pub(crate) base_path: PathBuf,
@@ -35,23 +35,23 @@ pub(crate) struct Root {
     pub(crate) path: PathBuf,
     /// Whether this transfer has created the root.
     pub(crate) fresh: bool,
-    pub(crate) staging: Arc<Staging>,
-    pub(crate) probe: Probe,
+    pub(crate) staging: Arc<StagingArea>,
+    pub(crate) probe: FileSystemProbe,
     pub(crate) warnings: Arc<Warnings>,
     /// Shared with the policy for large files.
     pub(crate) syncs_each: Arc<AtomicBool>,
-    record: Record,
+    record: OwnerRecordStore,
     /// Whether the policy gives the next transfer a new directory.
     is_never_updated: bool,
     /// `None` if another program has created the root, and in a dry run.
-    owner: Option<Owner>,
+    owner: Option<OwnerRecord>,
     /// Empty in a dry run.
     locks: Arc<Vec<Box<dyn LockGuard>>>,
     /// The same directory as `base` in a dry run.
     read_only: Option<Arc<ReadOnlyDir>>,
 }
 
-impl Root {
+impl TargetDir {
     /// Returns whether other transfers and programs can write to the root at the same time.
     pub(crate) fn is_shared(&self) -> bool {
         self.staging.kind.is_shared()

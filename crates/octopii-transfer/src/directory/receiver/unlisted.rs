@@ -20,13 +20,13 @@ const GROUP_COST: usize = 96;
 /// subdirectory, this has only its own path. Iterating takes them out, in their order.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct UnlistedPaths {
-    groups: VecDeque<Group>,
+    groups: VecDeque<SiblingNames>,
     bytes: usize,
 }
 
 /// Consecutive names in one directory.
 #[derive(Debug, Clone)]
-struct Group {
+struct SiblingNames {
     dir: PathBuf,
     /// Each name has a slash at its end.
     names: Vec<u8>,
@@ -96,13 +96,13 @@ impl UnlistedPaths {
         let name = [name.as_bytes(), b"/"].concat();
         match last {
             Some(group) => group.names.extend(name),
-            None => self.groups.push_back(Group { dir: dir.to_owned(), names: name, at: 0 }),
+            None => self.groups.push_back(SiblingNames { dir: dir.to_owned(), names: name, at: 0 }),
         }
         Ok(())
     }
 }
 
-impl Group {
+impl SiblingNames {
     fn may_cover(&self, path: &Path) -> bool {
         let Ok(below) = path.strip_prefix(&self.dir) else { return false };
         let Some(name) = below.iter().next() else { return false };

@@ -18,13 +18,13 @@ use crate::{AckLevel, Receipt, SourceError, TransferPlan};
 /// Some regular files of one directory.
 #[derive(Debug)]
 pub struct Bundle {
-    view: Arc<View>,
+    view: Arc<BundleView>,
     arrived: Arc<Mutex<BTreeMap<PathBuf, ArrivedFile>>>,
 }
 
 /// A directory that lists only the files of the bundle.
 #[derive(Debug)]
-struct View {
+struct BundleView {
     dir: DirHandle,
     names: Names,
 }
@@ -35,7 +35,10 @@ impl Bundle {
         let opened = RealVfs.canonicalize(dir).and_then(|real| RealVfs.open_dir(&real));
         let dir =
             opened.map_err(|e| SourceError::Unreadable { path: dir.into(), error: e.into() })?;
-        Ok(Self { view: Arc::new(View { dir, names: names.collect() }), arrived: Arc::default() })
+        Ok(Self {
+            view: Arc::new(BundleView { dir, names: names.collect() }),
+            arrived: Arc::default(),
+        })
     }
 
     /// Returns the directory to send.
@@ -91,7 +94,7 @@ impl Bundle {
     }
 }
 
-impl DirLayer for View {
+impl DirLayer for BundleView {
     fn inner(&self) -> &dyn VfsDir {
         &*self.dir
     }

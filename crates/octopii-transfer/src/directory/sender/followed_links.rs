@@ -51,7 +51,7 @@ pub struct BrokenLink {
 }
 
 /// The real entry behind a path of the view.
-struct Resolved {
+struct ResolvedEntry {
     /// Path below `/`, without symbolic links. `None` if no followed link leads to the entry.
     below_top: Option<PathBuf>,
     status: Status,
@@ -88,11 +88,11 @@ impl FollowedLinks {
         }
     }
 
-    fn resolve(&self, path: &Path) -> io::Result<Resolved> {
+    fn resolve(&self, path: &Path) -> io::Result<ResolvedEntry> {
         // Most paths have no link. The lookup fails with `NotADirectory` for one on the way.
         match self.dir.status(path) {
             Ok(status) if status.attributes.kind != EntryKind::Link => {
-                Ok(Resolved { below_top: None, status })
+                Ok(ResolvedEntry { below_top: None, status })
             }
             Err(error) if error.kind() != ErrorKind::NotADirectory => Err(error),
             _ => self.resolve_by_name(path),
@@ -100,7 +100,7 @@ impl FollowedLinks {
     }
 
     /// Resolves one name of `path` after the other.
-    fn resolve_by_name(&self, path: &Path) -> io::Result<Resolved> {
+    fn resolve_by_name(&self, path: &Path) -> io::Result<ResolvedEntry> {
         let mut real = self.real.clone();
         let mut in_view = PathBuf::new();
         let mut below_followed = PathBuf::new();
@@ -127,7 +127,7 @@ impl FollowedLinks {
         if below_followed.as_os_str().is_empty() {
             status.links = 1;
         }
-        Ok(Resolved { below_top: Some(below_top(&real).to_owned()), status })
+        Ok(ResolvedEntry { below_top: Some(below_top(&real).to_owned()), status })
     }
 
     /// Returns the real path of the target of `link`. `followed` has this link, and those on the
@@ -154,7 +154,7 @@ impl DirLayer for FollowedLinks {
 
     fn locate<'a>(&'a self, path: &'a Path) -> (&'a dyn VfsDir, Cow<'a, Path>) {
         match self.resolve(path) {
-            Ok(Resolved { below_top: Some(real), .. }) => (&*self.top, real.into()),
+            Ok(ResolvedEntry { below_top: Some(real), .. }) => (&*self.top, real.into()),
             // After an error, the call fails in the directory itself, where it follows no link.
             _ => (&*self.dir, path.into()),
         }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
-use super::large_progress::LargeProgress;
+use super::large_progress::LargeFileProgress;
 use super::pack::{FileRequest, SentFile};
 use super::source_dir::SourceDir;
 use crate::TransferPlan;
@@ -40,14 +40,14 @@ pub(crate) struct GroupAttempt {
     pub(crate) compress: Option<i32>,
     /// Known from the first request on, which follows the welcome of the peer.
     pub(crate) accepts_omitted_digests: bool,
-    pub(crate) large: Arc<LargeProgress>,
+    pub(crate) large: Arc<LargeFileProgress>,
     /// The window of the transfer limits this channel, because each file is delivered once.
-    pub(crate) deliveries: mpsc::UnboundedSender<Delivery>,
+    pub(crate) deliveries: mpsc::UnboundedSender<GroupDelivery>,
 }
 
 /// Result for requested files.
 #[derive(Debug)]
-pub(crate) enum Delivery {
+pub(crate) enum GroupDelivery {
     /// The peer has received small files in a chunk, and needs unpack messages.
     Packs(UnpackMessages),
     /// The peer has received a large file.

@@ -11,14 +11,14 @@ use crate::Progress;
 
 /// What one receiver has verified during one attempt.
 #[derive(Debug, Default)]
-pub(crate) struct LargeProgress {
+pub(crate) struct LargeFileProgress {
     /// Bytes of each entry.
     verified: Mutex<BTreeMap<u64, u64>>,
     has_advanced: AtomicBool,
     changed: Notify,
 }
 
-impl LargeProgress {
+impl LargeFileProgress {
     /// Records the progress of the chunk for `entry`.
     pub(crate) fn note(&self, entry: u64, now: &Progress) {
         self.has_advanced.fetch_or(now.verified > now.resumed, Ordering::Relaxed);

@@ -15,7 +15,7 @@ use octopii_vfs::{Attributes, DirHandle, EntryKind};
 use super::entry_errors::unreadable;
 use super::followed_links::BrokenLink;
 use super::view_error::ViewError;
-use super::visited::Visited;
+use super::visited::VisitedEntries;
 use crate::directory::path::is_own_name;
 use crate::{EntryError, Exclude, FailureReason, TransferPlan};
 
@@ -29,7 +29,7 @@ pub(super) fn look_up(
     root: &DirHandle,
     plan: &TransferPlan,
     paths: &[PathBuf],
-    visited: &Visited,
+    visited: &VisitedEntries,
     advance: &dyn Fn() -> bool,
 ) -> Vec<Option<EntryError>> {
     let exclude = &plan.exclude;

@@ -10,12 +10,12 @@ use octopii_vfs::DirHandle;
 use super::entry_errors::{changed, unreadable, vanished};
 pub(crate) use super::versions::FileRequest;
 use crate::directory::protocol;
-use crate::protocol::blocks::buffer_pool::Buffers;
+use crate::protocol::blocks::buffer_pool::BufferPool;
 use crate::protocol::blocks::compression::Compressor;
 use crate::protocol::framing::HEADER_LEN;
 use crate::sender::block_source::SendSource;
 use crate::sender::source::DirFile;
-use crate::shared::Shared;
+use crate::shared::SharedServiceState;
 use crate::{
     AckLevel, Digest, EntryError, FailureReason, SourceError, TransferError, TransferPlan,
 };
@@ -67,7 +67,7 @@ pub(crate) fn pack(
     root: &DirHandle,
     jobs: &[FileRequest],
     digests: &PackDigests,
-    buffers: &Arc<Buffers>,
+    buffers: &Arc<BufferPool>,
     compressor: Option<&mut Compressor>,
 ) -> Pack {
     let mut message = buffers.take(0);
@@ -118,7 +118,7 @@ pub(crate) fn chunk_plan(purpose: &str, meta: Bytes, plans: &[&TransferPlan]) ->
 
 /// Sends a large file as a chunk. Resumes an interrupted transfer of the file.
 pub(crate) async fn send_large(
-    shared: Arc<Shared>,
+    shared: Arc<SharedServiceState>,
     addr: SocketAddr,
     file: DirFile,
     plan: TransferPlan,

@@ -27,14 +27,16 @@ use self::capabilities::TreeCapabilities;
 use self::files::FileSender;
 use super::TreeSender;
 use super::lookup::look_up;
-use super::visited::Visited;
-use super::walk::{ListedEntry, Walk};
-use crate::directory::messages::{Message, enqueue, read_message, read_messages, write_messages};
+use super::visited::VisitedEntries;
+use super::walk::{ListedEntry, SourceWalk};
+use crate::directory::messages::{
+    TreeMessage, enqueue, read_message, read_messages, write_messages,
+};
 use crate::directory::overlap::greet;
-use crate::directory::overlap::{OwnCopy, UNKNOWN};
+use crate::directory::overlap::{NestedDestination, UNKNOWN};
 use crate::directory::protocol::{
-    self, ATTRIBUTE_WINDOW, Format, MAX_WARNINGS, Open, PAGE_BYTES, PAGE_ENTRIES, Ready, Tag,
-    WINDOW,
+    self, ATTRIBUTE_WINDOW, MAX_WARNINGS, OpenMessage, PAGE_BYTES, PAGE_ENTRIES, PageFormat,
+    ReadyMessage, Tag, WINDOW,
 };
 use crate::plan::progress::{Phase, Progress, TreeProgress};
 use crate::protocol::transfer_activity::TransferActivity;
@@ -51,7 +53,7 @@ const RECEIPT_WAIT: Duration = Duration::from_secs(3);
 impl TreeSender {
     /// Sends the directory and waits until all entries have an outcome. Returns the name of the
     /// directory at the receiver, and the digest of the manifest.
-    pub(super) async fn run(&self, walk: Walk) -> Result<(PathBuf, Digest), TransferError> {
+    pub(super) async fn run(&self, walk: SourceWalk) -> Result<(PathBuf, Digest), TransferError> {
         let connection = self.shared.connect(self.addr, self.plan.node_id).await?;
         self.connected.store(true, Ordering::Relaxed);
         let (send, recv) = connection.open(StreamKind::Tree).await?;
@@ -60,12 +62,12 @@ impl TreeSender {
             let TreeProgress { found_bytes, settled_bytes, .. } = self.state.lock().progress;
             found_bytes.saturating_sub(settled_bytes)
         };
-        let _ending = self.pulse.end_on_drop();
+        let _ending = self.activity.end_on_drop();
         tokio::select! {
             biased;
             result = self.run_stream(&connection, send, recv, walk) => result,
-            error = self.pulse.receiver_stalled(idle, under_way) => Err(error),
-            never = self.pulse.follow_link(&connection, idle) => match never {},
+            error = self.activity.receiver_stalled(idle, under_way) => Err(error),
+            never = self.activity.follow_link(&connection, idle) => match never {},
             never = self.large.on_each_change(|| self.report_progress()) => match never {},
         }
     }
@@ -75,8 +77,8 @@ impl TreeSender {
         &self,
         send: &mut SendStream,
         recv: &mut RecvStream,
-        open: &Open,
-    ) -> Result<Message, TransferError> {
+        open: &OpenMessage,
+    ) -> Result<TreeMessage, TransferError> {
         let sent = send.write_chunk(protocol::opening(open)).await;
         match read_message(recv).await {
             Ok(message) => Ok(message),
@@ -97,7 +99,7 @@ impl TreeSender {
         connection: &Connection,
         mut send: SendStream,
         mut recv: RecvStream,
-        mut walk: Walk,
+        mut walk: SourceWalk,
     ) -> Result<(PathBuf, Digest), TransferError> {
         let mut open = self.opening(&walk)?;
         let mut answer = self.offer(&mut send, &mut recv, &open).await?;
@@ -112,10 +114,10 @@ impl TreeSender {
         self.state.lock().capabilities = capabilities;
 
         let format = open.format();
-        let Ready { decompresses, has_directories_last, name } = ready;
+        let ReadyMessage { decompresses, has_directories_last, name } = ready;
         walk.has_directories_last = has_directories_last;
         if !self.plan.delete && !has_directories_last && capabilities.accepts_greeting() {
-            walk.own_copy = OwnCopy::Named(name.clone());
+            walk.nested_destination = NestedDestination::Named(name.clone());
         }
         let name = PathBuf::from(OsString::from_vec(name));
         let compress = if decompresses { self.plan.compress } else { None };
@@ -126,7 +128,7 @@ impl TreeSender {
         let writing = AbortOnDropHandle::new(self.shared.executor.spawn(write_messages(
             send,
             queued,
-            Arc::clone(&self.pulse),
+            Arc::clone(&self.activity),
         )));
         let (messages, incoming) = mpsc::channel(QUEUE);
         let listening = self.read_answers(incoming, out.clone(), Arc::clone(&walk.visited));
@@ -141,7 +143,7 @@ impl TreeSender {
             Ok::<_, TransferError>(())
         };
 
-        let reading = read_messages(&mut recv, messages, &self.pulse);
+        let reading = read_messages(&mut recv, messages, &self.activity);
         tokio::pin!(reading, working);
         let mut lost = None;
         let mut worked = false;
@@ -179,7 +181,10 @@ impl TreeSender {
     }
 
     /// Reads the answer to the offer.
-    fn read_ready(&self, Message { tag, body }: Message) -> Result<Ready, TransferError> {
+    fn read_ready(
+        &self,
+        TreeMessage { tag, body }: TreeMessage,
+    ) -> Result<ReadyMessage, TransferError> {
         let ready = match tag {
             Tag::Ready => protocol::decode_ready(&body)?,
             Tag::Refuse => {
@@ -242,13 +247,13 @@ impl TreeSender {
         Ok(())
     }
 
-    fn opening(&self, walk: &Walk) -> Result<Open, TransferError> {
+    fn opening(&self, walk: &SourceWalk) -> Result<OpenMessage, TransferError> {
         let name =
             self.plan.name.as_deref().map(crate::decode_name).or_else(|| self.source.name.clone());
         let name = name.ok_or(TransferError::InvalidOptions(
             "this path has no name to use for the copy: choose a name with `--as NAME`",
         ))?;
-        Ok(Open {
+        Ok(OpenMessage {
             id: self.id,
             source: self.source_id.digest,
             origin: Some(self.source_id.origin),
@@ -266,7 +271,7 @@ impl TreeSender {
     }
 
     /// Tells the walk which directory is the destination, if the receiver says so.
-    async fn update_own_copy(&self, walk: &mut Walk) {
+    async fn update_nested_destination(&self, walk: &mut SourceWalk) {
         if self.plan.delete && !self.plan.copy_links.is_on() {
             return;
         }
@@ -274,18 +279,18 @@ impl TreeSender {
         let has_no_place =
             walk.is_view && self.source.path.as_os_str().is_empty() || self.plan.copy_links.is_on();
         if (walk.is_paused() || has_no_place) && !self.receiver_checks_overlap().await {
-            walk.own_copy = OwnCopy::Marked(UNKNOWN);
+            walk.nested_destination = NestedDestination::Marked(UNKNOWN);
         }
         if let Some(mark) = self.capabilities().destination_mark() {
-            walk.own_copy = OwnCopy::Marked(mark);
+            walk.nested_destination = NestedDestination::Marked(mark);
         }
     }
 
     /// Sends the manifest.
     async fn send_manifest(
         &self,
-        mut walk: Walk,
-        format: Format,
+        mut walk: SourceWalk,
+        format: PageFormat,
         out: mpsc::Sender<Bytes>,
     ) -> Result<(), TransferError> {
         let is_partial = self.plan.changed.as_ref().is_some_and(|dirs| !dirs.is_all());
@@ -294,7 +299,7 @@ impl TreeSender {
             && self.receiver_knows_optional_dirs().await;
         let mut manifest = Sha256::new();
         loop {
-            self.update_own_copy(&mut walk).await;
+            self.update_nested_destination(&mut walk).await;
             loop {
                 let changed = self.changed.notified();
                 {
@@ -309,12 +314,12 @@ impl TreeSender {
                 }
                 changed.await;
             }
-            let pulse = Arc::clone(&self.pulse);
+            let activity = Arc::clone(&self.activity);
             let (rest, steps, body) = self
                 .shared
                 .executor
                 .blocking(move || {
-                    next_page(&mut walk, format, &pulse).map(|(steps, body)| (walk, steps, body))
+                    next_page(&mut walk, format, &activity).map(|(steps, body)| (walk, steps, body))
                 })
                 .await?;
             walk = rest;
@@ -326,13 +331,13 @@ impl TreeSender {
                 let manifest = Digest(manifest.digest());
                 let (entries, is_complete) = {
                     let mut state = self.state.lock();
-                    state.ledger.warnings.extend(walk.warnings.take("".as_ref()));
+                    state.outcome_log.warnings.extend(walk.warnings.take("".as_ref()));
                     state.manifest = Some(manifest);
                     state.progress.complete = true;
                     // Extended pages mark each incomplete directory.
                     (
                         state.next,
-                        state.capabilities.has_extended_pages() || state.ledger.is_complete(),
+                        state.capabilities.has_extended_pages() || state.outcome_log.is_complete(),
                     )
                 };
                 self.changed.notify_waiters();
@@ -348,19 +353,19 @@ impl TreeSender {
     /// Reports failures that have no entry in the manifest.
     fn settle_unlisted(&self, unlisted: Vec<(PathBuf, EntryError)>) {
         for (path, why) in unlisted {
-            self.state.lock().ledger.settle_unlisted(&path, &why);
+            self.state.lock().outcome_log.settle_unlisted(&path, &why);
             self.plan.report_entry(self.addr, &path, &EntryOutcome::Failed(why));
         }
     }
 
     /// Answers which of the paths that the receiver would remove are absent from the source.
     /// Reports the others.
-    async fn confirm_absence(&self, paths: Vec<PathBuf>, visited: Arc<Visited>) -> Bytes {
+    async fn confirm_absence(&self, paths: Vec<PathBuf>, visited: Arc<VisitedEntries>) -> Bytes {
         let root = Arc::clone(&self.source.root);
         let plan = Arc::clone(&self.plan);
-        let _working = self.pulse.working();
-        let pulse = Arc::clone(&self.pulse);
-        let looking = move || (look_up(&root, &plan, &paths, &visited, &|| pulse.work()), paths);
+        let _working = self.activity.working();
+        let activity = Arc::clone(&self.activity);
+        let looking = move || (look_up(&root, &plan, &paths, &visited, &|| activity.work()), paths);
         let (reasons, paths) = self.shared.executor.blocking(looking).await;
         let answers: Vec<_> = reasons.iter().map(Option::is_none).collect();
         let kept = paths.into_iter().zip(reasons).filter_map(|(path, why)| Some((path, why?)));
@@ -372,14 +377,14 @@ impl TreeSender {
     /// `None` if the stream ended earlier.
     async fn read_answers(
         &self,
-        mut incoming: mpsc::Receiver<Message>,
+        mut incoming: mpsc::Receiver<TreeMessage>,
         out: mpsc::Sender<Bytes>,
-        visited: Arc<Visited>,
+        visited: Arc<VisitedEntries>,
     ) -> Result<Option<Digest>, TransferError> {
         let mut warnings = 0;
         let mut advice = 0;
         loop {
-            let Some(Message { tag, body }) = incoming.recv().await else { return Ok(None) };
+            let Some(TreeMessage { tag, body }) = incoming.recv().await else { return Ok(None) };
             let settled = match tag {
                 Tag::Verdicts => {
                     let (first, verdicts) = protocol::decode_verdicts(&body)?;
@@ -421,7 +426,7 @@ impl TreeSender {
                 }
                 Tag::Warning if warnings < MAX_WARNINGS => {
                     warnings += 1;
-                    self.state.lock().ledger.warnings.push(protocol::decode_warning(&body)?);
+                    self.state.lock().outcome_log.warnings.push(protocol::decode_warning(&body)?);
                     continue;
                 }
                 Tag::Advice if advice < MAX_ADVICE => {
@@ -430,7 +435,7 @@ impl TreeSender {
                     continue;
                 }
                 Tag::Done => {
-                    let (tally, manifest) = protocol::decode_done(&body)?;
+                    let (counts, manifest) = protocol::decode_done(&body)?;
                     let state = self.state.lock();
                     if state.manifest != Some(manifest) || !state.unsettled.is_empty() {
                         return Err(TransferError::Protocol(
@@ -438,7 +443,7 @@ impl TreeSender {
                              file",
                         ));
                     }
-                    if state.ledger.tally != tally {
+                    if state.outcome_log.counts != counts {
                         return Err(TransferError::Protocol(
                             "the receiver counted a different number of files and directories than \
                              the sender",
@@ -471,7 +476,7 @@ impl TreeSender {
         let (now, stored, partial) = {
             let state = self.state.lock();
             let partial = self.large.sum(|entry| state.unsettled.contains_key(entry));
-            (state.progress, state.ledger.tally.stored_bytes, partial)
+            (state.progress, state.outcome_log.counts.stored_bytes, partial)
         };
         // A file can have grown since its entry.
         let verified =
@@ -510,14 +515,14 @@ async fn await_receipts(working: impl Future, connection: &Connection) {
 
 /// Returns the entries of the next page and their encoding. Both are empty at the end. Blocks.
 fn next_page(
-    walk: &mut Walk,
-    format: Format,
-    pulse: &TransferActivity,
+    walk: &mut SourceWalk,
+    format: PageFormat,
+    activity: &TransferActivity,
 ) -> Result<(Vec<ListedEntry>, Vec<u8>), TransferError> {
     let mut steps = Vec::new();
     let mut body = Vec::new();
     while steps.len() < PAGE_ENTRIES && body.len() < PAGE_BYTES {
-        let Some(step) = walk.next(&|| pulse.work())? else { break };
+        let Some(step) = walk.next(&|| activity.work())? else { break };
         protocol::put_entry(&mut body, &step.entry, format);
         steps.push(step);
     }

@@ -9,7 +9,7 @@ use octopii_vfs::{Attributes, DirHandle, RealVfs, Vfs};
 
 use super::followed_links::FollowedLinks;
 use super::source_id::typed_path;
-use super::walk::{Walk, nanoseconds};
+use super::walk::{SourceWalk, nanoseconds};
 use crate::plan::copy_links::CopyLinks;
 use crate::sender::changing::OnChange;
 use crate::sender::source::DirFile;
@@ -93,10 +93,10 @@ impl SourceDir {
     }
 
     /// Starts to read the directory from the beginning. Blocks.
-    pub(crate) fn walk(&self, plan: &Arc<TransferPlan>) -> Result<Walk, SourceError> {
+    pub(crate) fn walk(&self, plan: &Arc<TransferPlan>) -> Result<SourceWalk, SourceError> {
         let vfs = Arc::clone(&self.vfs);
         let root = Arc::clone(&self.root);
-        let walk = Walk::new(vfs, self.path.clone(), root, Arc::clone(plan));
+        let walk = SourceWalk::new(vfs, self.path.clone(), root, Arc::clone(plan));
         let mut walk = walk.map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => SourceError::Replaced(self.path.clone()),
             _ => unreadable(self.path.clone(), error),

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use octopii_vfs::{Vfs, VfsDir, create_dir_all_durable, create_file_durable, read_file};
 
-use crate::directory::protocol::{Mark, Origin, directory_mark, origin_mark};
-use crate::shared::Shared;
+use crate::directory::protocol::{OriginHash, TreeOrigin, directory_mark, origin_mark};
+use crate::shared::SharedServiceState;
 use crate::{Digest, TransferPlan};
 
 /// File with a random id, in the state directory.
@@ -22,14 +22,14 @@ const HOST: [&str; 2] = ["/etc/machine-id", "/proc/sys/kernel/hostname"];
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SourceId {
     pub(crate) digest: [u8; 32],
-    pub(crate) origin: Origin,
+    pub(crate) origin: TreeOrigin,
 }
 
 impl SourceId {
     /// Identifies the directory `dir`. `real` is its path without links, and `typed` the result of
     /// [`typed_path`]. Blocks.
     pub(crate) fn new(
-        shared: &Shared,
+        shared: &SharedServiceState,
         dir: &dyn VfsDir,
         real: &Path,
         typed: &Path,
@@ -47,7 +47,7 @@ impl SourceId {
         };
         let digest = Digest::of(&text).0;
         if plan.source_id.is_some() {
-            return Self { digest, origin: Origin::default() };
+            return Self { digest, origin: TreeOrigin::default() };
         }
         let host = HOST.map(|path| read_file(vfs, Path::new(path), 1024).unwrap_or_default());
         let installation = shared.options.state_dir.as_ref().and_then(|dir| {
@@ -59,7 +59,7 @@ impl SourceId {
         });
         let typed =
             plan.typed_path.as_ref().map_or_else(|| typed.to_owned(), |path| typed_path(vfs, path));
-        let origin = Origin {
+        let origin = TreeOrigin {
             host: origin_mark(&host.join(&0)),
             installation: installation.unwrap_or_default(),
             directory: directory_mark(dir, Path::new("")).unwrap_or_default(),
@@ -84,7 +84,7 @@ pub(crate) fn typed_path(vfs: &dyn Vfs, path: &Path) -> PathBuf {
 }
 
 /// Reads the random id in the state directory, or creates it.
-fn installation(vfs: &dyn Vfs, dir: &Path) -> io::Result<Mark> {
+fn installation(vfs: &dyn Vfs, dir: &Path) -> io::Result<OriginHash> {
     let path = dir.join(INSTALLATION);
     let read = || read_file(vfs, &path, 1024).map(|id| origin_mark(&id));
     match read() {
@@ -95,7 +95,7 @@ fn installation(vfs: &dyn Vfs, dir: &Path) -> io::Result<Mark> {
     static CREATING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
     let _held = CREATING.lock();
     create_dir_all_durable(vfs, dir)?;
-    match create_file_durable(vfs, &path, &rand::random::<Mark>()) {
+    match create_file_durable(vfs, &path, &rand::random::<OriginHash>()) {
         Err(e) if e.kind() != io::ErrorKind::AlreadyExists => Err(e),
         _ => read(),
     }

@@ -22,7 +22,7 @@ use super::entry_errors::{changed, unreadable, vanished};
 use super::walk::nanoseconds;
 use crate::TransferPlan;
 use crate::directory::hash::hash_file;
-use crate::directory::protocol::Saved;
+use crate::directory::protocol::SavedVersion;
 use crate::directory::protocol::chunk::is_small;
 use crate::protocol::MAX_BLOCK;
 use crate::protocol::inode::Inode;
@@ -52,14 +52,14 @@ pub(crate) struct FileRequest {
 }
 
 /// A version of a file that differs from the manifest.
-pub(super) struct Current {
+pub(super) struct ChangedFile {
     pub(super) request: FileRequest,
     /// Keeps this version readable if the next one takes its name.
     pub(super) file: FileHandle,
-    pub(super) saved: Saved,
+    pub(super) saved: SavedVersion,
 }
 
-impl Current {
+impl ChangedFile {
     /// Returns whether the new length describes this version. A receiver that gets only that sets
     /// the listed mode and owner. They must not disclose a private file that has taken the name.
     pub(super) fn has_only_grown(&self, listed: &FileRequest) -> bool {
@@ -124,7 +124,7 @@ impl FileRequest {
         executor: &Executor,
         root: &DirHandle,
         plan: &TransferPlan,
-    ) -> Result<Current, EntryError> {
+    ) -> Result<ChangedFile, EntryError> {
         let archive = plan.archive;
         let saved = self.saved_version(executor, root, archive).await;
         let is_read = saved.as_ref().is_some_and(|saved| is_small(saved.request.size));
@@ -146,7 +146,7 @@ impl FileRequest {
         executor: &Executor,
         root: &DirHandle,
         archive: bool,
-    ) -> Option<Current> {
+    ) -> Option<ChangedFile> {
         for _ in 0..LOOKS {
             let listed = self.clone();
             let dir = Arc::clone(root);
@@ -163,7 +163,7 @@ impl FileRequest {
     }
 
     /// Opens the file as it is now. Blocks.
-    fn reopen(self, root: &DirHandle, archive: bool) -> io::Result<Current> {
+    fn reopen(self, root: &DirHandle, archive: bool) -> io::Result<ChangedFile> {
         let file = root.open(&self.path, OpenMode::Read)?;
         let now = file.version()?;
         let mode = file.mode()?.map_or(self.mode, |mode| (mode & 0o777) as u16);
@@ -179,8 +179,13 @@ impl FileRequest {
         // listed time, the next transfer sends it again. Any other file needs its own time, or it
         // could pass for the listed version.
         let stated = if sample.is_some() { self.modified } else { modified };
-        let mut saved =
-            Saved { mode, modified: stated, inode: None, is_only_name: false, content: None };
+        let mut saved = SavedVersion {
+            mode,
+            modified: stated,
+            inode: None,
+            is_only_name: false,
+            content: None,
+        };
         if archive {
             let inode = file.inode()?;
             let status = inode.status()?;
@@ -192,7 +197,7 @@ impl FileRequest {
         let owner = saved.inode.as_ref().and_then(|inode| inode.owner);
         let request =
             Self { size, mode, modified, digest: None, owner, sample, is_announced: true, ..self };
-        Ok(Current { request, file, saved })
+        Ok(ChangedFile { request, file, saved })
     }
 
     /// Returns the digest of the listed version, or `None` if the file has changed or is

@@ -23,14 +23,14 @@ const COARSEST_TIME: Duration = Duration::from_secs(2);
 
 /// The entries that a walk has seen, at 8 bytes each.
 #[derive(Debug)]
-pub(super) struct Visited {
+pub(super) struct VisitedEntries {
     /// Time before the first listing.
     started: Instant,
     inodes: Mutex<Vec<u64>>,
     has_missed: OnceLock<bool>,
 }
 
-impl Visited {
+impl VisitedEntries {
     pub(super) fn new() -> Self {
         Self { started: Instant::now(), inodes: Mutex::default(), has_missed: OnceLock::new() }
     }

@@ -19,12 +19,12 @@ use std::sync::Arc;
 
 use octopii_vfs::{Attributes, ChangedDirs, DirHandle, Names, Timestamp, Vfs};
 
-use self::hard_links::FirstNames;
+use self::hard_links::HardLinkTable;
 use super::entry_errors::{unreadable, vanished};
-use super::visited::Visited;
-use crate::directory::overlap::{OwnCopy, UNKNOWN, leads_into_destination, mark};
+use super::visited::VisitedEntries;
+use crate::directory::overlap::{NestedDestination, UNKNOWN, leads_into_destination, mark};
 use crate::directory::path::{EARLIER_MAX_DEPTH, MAX_DEPTH, MAX_NAME};
-use crate::directory::protocol::Entry;
+use crate::directory::protocol::ManifestEntry;
 use crate::protocol::inode::Inode;
 use crate::warnings::Warnings;
 use crate::{EntryError, SourceError, TransferError, TransferPlan};
@@ -32,7 +32,7 @@ use crate::{EntryError, SourceError, TransferError, TransferPlan};
 /// An entry of the manifest with its path.
 #[derive(Debug)]
 pub(crate) struct ListedEntry {
-    pub(crate) entry: Entry,
+    pub(crate) entry: ManifestEntry,
     /// Path from the root.
     pub(crate) path: PathBuf,
     /// Reason if the entry is omitted.
@@ -43,13 +43,13 @@ pub(crate) struct ListedEntry {
 
 /// A walk in progress. All methods block.
 #[derive(Debug)]
-pub(crate) struct Walk {
+pub(crate) struct SourceWalk {
     vfs: Arc<dyn Vfs>,
     /// Path of the root.
     at: PathBuf,
     root: DirHandle,
     pub(super) is_view: bool,
-    levels: Vec<Level>,
+    levels: Vec<WalkLevel>,
     /// Path of the current directory, from the root.
     path: PathBuf,
     plan: Arc<TransferPlan>,
@@ -65,7 +65,7 @@ pub(crate) struct Walk {
     unlisted: Vec<(PathBuf, EntryError)>,
     /// Number of the next entry.
     next: u64,
-    first_names: FirstNames,
+    hard_links: HardLinkTable,
     /// Entries that searches have found ahead of the walk. The directories above them need no
     /// further search.
     found: Vec<PathBuf>,
@@ -75,14 +75,14 @@ pub(crate) struct Walk {
     optional: Option<PathBuf>,
     pub(crate) warnings: Warnings,
     /// Empty unless the receiver removes entries.
-    pub(super) visited: Arc<Visited>,
-    pub(super) own_copy: OwnCopy,
+    pub(super) visited: Arc<VisitedEntries>,
+    pub(super) nested_destination: NestedDestination,
     /// The name at which the walk has paused, until it knows the mark of its copy.
     paused_at: Option<OsString>,
 }
 
 #[derive(Debug)]
-struct Level {
+struct WalkLevel {
     names: Names,
     /// Subdirectories that wait for the end of `names`, each with a slash at its end.
     later: BTreeSet<Vec<u8>>,
@@ -92,7 +92,7 @@ struct Level {
     is_incomplete: bool,
 }
 
-impl Walk {
+impl SourceWalk {
     /// Starts a walk. `root` is the directory at the path `at`.
     pub(crate) fn new(
         vfs: Arc<dyn Vfs>,
@@ -114,13 +114,13 @@ impl Walk {
             max_depth: MAX_DEPTH,
             unlisted: Vec::new(),
             next: 0,
-            first_names: FirstNames::default(),
+            hard_links: HardLinkTable::default(),
             found: Vec::new(),
             has_optional: false,
             optional: None,
             warnings: Warnings::default(),
-            visited: Arc::new(Visited::new()),
-            own_copy: OwnCopy::Marked(UNKNOWN),
+            visited: Arc::new(VisitedEntries::new()),
+            nested_destination: NestedDestination::Marked(UNKNOWN),
             paused_at: None,
         };
         walk.enter(Path::new(""), &walk.root.status(Path::new(""))?)?;
@@ -141,7 +141,7 @@ impl Walk {
         self.levels.last().map(|level| level.attributes.id.0)
     }
 
-    /// Returns whether the walk needs [`OwnCopy::Marked`] to go on.
+    /// Returns whether the walk needs [`NestedDestination::Marked`] to go on.
     pub(super) fn is_paused(&self) -> bool {
         self.paused_at.is_some()
     }
@@ -173,7 +173,7 @@ impl Walk {
                 && self.has_directories_last
                 && self.next == 0
             {
-                let entry = Entry::Begin { name: Vec::new(), inode: inode.clone() };
+                let entry = ManifestEntry::Begin { name: Vec::new(), inode: inode.clone() };
                 return Ok(Some(ListedEntry {
                     entry,
                     path: PathBuf::new(),
@@ -196,7 +196,10 @@ impl Walk {
             }
             match self.entry(&path, name, may_wait, advance) {
                 Ok(entry) => {
-                    let is_begun = matches!(entry, Entry::Directory { .. } | Entry::Begin { .. });
+                    let is_begun = matches!(
+                        entry,
+                        ManifestEntry::Directory { .. } | ManifestEntry::Begin { .. }
+                    );
                     let mark = match self.levels.last() {
                         Some(level) if is_begun => mark(&level.attributes),
                         _ => UNKNOWN,
@@ -260,7 +263,7 @@ fn failed(name: &[u8], error: io::Error) -> WalkError {
 
 fn left_out(name: Vec<u8>, path: PathBuf, why: EntryError) -> ListedEntry {
     ListedEntry {
-        entry: Entry::LeftOut { name, why: why.reason },
+        entry: ManifestEntry::LeftOut { name, why: why.reason },
         path,
         left_out: Some(why),
         mark: UNKNOWN,
@@ -287,20 +290,21 @@ mod tests {
     use super::*;
     use crate::FailureReason;
 
-    fn walk(at: &Path, delete: bool) -> Walk {
+    fn walk(at: &Path, delete: bool) -> SourceWalk {
         let plan = Arc::new(TransferPlan { links: true, delete, ..TransferPlan::push() });
-        Walk::new(RealVfs::shared(), at.to_owned(), RealVfs.open_dir(at).unwrap(), plan).unwrap()
+        SourceWalk::new(RealVfs::shared(), at.to_owned(), RealVfs.open_dir(at).unwrap(), plan)
+            .unwrap()
     }
 
     /// Describes the next entry.
-    fn next(walk: &mut Walk) -> String {
+    fn next(walk: &mut SourceWalk) -> String {
         let step = walk.next(&|| true).unwrap().unwrap();
         let path = step.path.display();
         match step.entry {
-            Entry::Directory { .. } => format!("into {path}"),
-            Entry::End { is_incomplete: true, .. } => format!("out of incomplete {path}"),
-            Entry::End { .. } => format!("out of {path}"),
-            Entry::LeftOut { why, .. } => format!("{path} left out: {why}"),
+            ManifestEntry::Directory { .. } => format!("into {path}"),
+            ManifestEntry::End { is_incomplete: true, .. } => format!("out of incomplete {path}"),
+            ManifestEntry::End { .. } => format!("out of {path}"),
+            ManifestEntry::LeftOut { why, .. } => format!("{path} left out: {why}"),
             _ => format!("{path}"),
         }
     }

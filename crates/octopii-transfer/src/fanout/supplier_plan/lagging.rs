@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{ReceiverPhase, SupplierPlan, UNREPORTED, Upstream};
+use super::{PlannedSupplier, ReceiverPhase, SupplierPlan, UNREPORTED};
 
 /// A receiver lags if one with more content gets it this many times as fast.
 const LAGGING: f64 = 3.0;
@@ -43,14 +43,19 @@ impl SupplierPlan {
     }
 
     /// Returns a much faster relay for `i`, if the own link of its `relay` is slow.
-    pub(super) fn way_past(&self, i: usize, relay: usize, now: Duration) -> Option<Upstream> {
+    pub(super) fn way_past(
+        &self,
+        i: usize,
+        relay: usize,
+        now: Duration,
+    ) -> Option<PlannedSupplier> {
         if !self.is_limited_by_own_link(relay, now) {
             return None;
         }
         let faster = (0..self.receivers.len())
             .filter(|&other| !self.receivers[other].is_slow_relay && self.lags(relay, other, now))
             .filter(|&other| self.is_possible_relay(other, i, 0, now));
-        faster.min_by_key(|&other| self.rank_as_relay(other, now)).map(Upstream::Receiver)
+        faster.min_by_key(|&other| self.rank_as_relay(other, now)).map(PlannedSupplier::Receiver)
     }
 
     /// Returns whether `i` has less content than `other`, and falls further behind.

@@ -16,7 +16,7 @@ const MIN_TIME: Duration = Duration::from_millis(900);
 
 /// The verified bytes of a receiver at one time.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Sample {
+pub(super) struct RateSample {
     pub(super) at: Duration,
     pub(super) verified: u64,
 }
@@ -24,16 +24,16 @@ pub(super) struct Sample {
 /// The recent samples, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct RateMeter {
-    samples: VecDeque<Sample>,
+    samples: VecDeque<RateSample>,
     block_size: u64,
 }
 
 impl RateMeter {
-    pub(super) fn new(start: Sample, block_size: u64) -> Self {
+    pub(super) fn new(start: RateSample, block_size: u64) -> Self {
         Self { samples: VecDeque::from([start]), block_size }
     }
 
-    pub(super) fn record(&mut self, new: Sample) {
+    pub(super) fn record(&mut self, new: RateSample) {
         if self.samples.back().is_some_and(|last| new.verified >= last.verified + self.block_size) {
             self.samples.push_back(new);
         }

@@ -14,7 +14,7 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use super::rate_meter::{WINDOW, WINDOW_BLOCKS};
-use super::{ReceiverPhase, SupplierPlan, Upstream};
+use super::{PlannedSupplier, ReceiverPhase, SupplierPlan};
 
 /// Rates and times that differ by less than this factor count as equal.
 const NOISE: f64 = 1.25;
@@ -44,7 +44,7 @@ const MAX_CATCH_UP: Duration = Duration::from_secs(8);
 
 /// A takeover whose effect is not known yet.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Trial {
+pub(super) struct TakeoverTrial {
     /// The relay that the receiver has left.
     relay: usize,
     /// Whether a success shows that this relay is slow.
@@ -92,7 +92,7 @@ impl SupplierPlan {
     }
 
     /// Ends and begins trials, and returns receivers to relays. Returns the moves.
-    pub(super) fn balance(&mut self, now: Duration) -> Vec<(usize, Upstream)> {
+    pub(super) fn balance(&mut self, now: Duration) -> Vec<(usize, PlannedSupplier)> {
         for i in 0..self.receivers.len() {
             // A trial of a dead receiver shows nothing.
             if self.is_silent(i, now) {
@@ -132,15 +132,15 @@ impl SupplierPlan {
     }
 
     /// Lets the sender supply a receiver for the time of a lease.
-    pub(super) fn take_over(&mut self, i: usize, now: Duration) -> Upstream {
+    pub(super) fn take_over(&mut self, i: usize, now: Duration) -> PlannedSupplier {
         let own = &mut self.receivers[i];
         if now > own.lease_ended + MIN_LEASE.mul_f64(GUESS) {
             own.lease = MIN_LEASE;
         }
         own.was_taken_over = true;
         own.stays_with_sender = true;
-        self.supply(i, Upstream::Sender, now);
-        Upstream::Sender
+        self.supply(i, PlannedSupplier::Sender, now);
+        PlannedSupplier::Sender
     }
 
     /// Forgets the rates of failed trials, because the sender has more capacity now.
@@ -181,7 +181,7 @@ impl SupplierPlan {
         &mut self,
         load: SenderLoad,
         now: Duration,
-    ) -> Vec<(usize, Upstream)> {
+    ) -> Vec<(usize, PlannedSupplier)> {
         let mut relayed: Vec<_> =
             (0..self.receivers.len()).filter(|&i| self.can_judge_relay(i, now)).collect();
         // After a move, the receivers behind it have no estimate, and stay where they are.
@@ -199,7 +199,7 @@ impl SupplierPlan {
         moves
     }
 
-    fn begin_trials(&mut self, load: SenderLoad, now: Duration) -> Vec<(usize, Upstream)> {
+    fn begin_trials(&mut self, load: SenderLoad, now: Duration) -> Vec<(usize, PlannedSupplier)> {
         let mut candidates: Vec<_> = (0..self.receivers.len())
             .filter(|&i| self.can_judge_relay(i, now))
             .filter_map(|i| Some((i, self.plan_trial(i, load, now)?)))
@@ -241,7 +241,7 @@ impl SupplierPlan {
         i: usize,
         rate: f64,
         now: Duration,
-    ) -> Option<Upstream> {
+    ) -> Option<PlannedSupplier> {
         let own = &self.receivers[i];
         let works_elsewhere = self.receivers.iter().any(|it| it.relay_rate > NOISE * NOISE * rate);
         if !works_elsewhere || now.saturating_sub(own.supplier_since) < own.relay_pause {
@@ -258,12 +258,12 @@ impl SupplierPlan {
         }
 
         self.receivers[i].relay_pause = own.relay_pause.max(WINDOW).saturating_mul(BACKOFF);
-        self.supply(i, Upstream::Receiver(relay), now);
-        Some(Upstream::Receiver(relay))
+        self.supply(i, PlannedSupplier::Receiver(relay), now);
+        Some(PlannedSupplier::Receiver(relay))
     }
 
     /// Returns a trial for a relayed receiver, if it can save more time than it takes.
-    fn plan_trial(&self, i: usize, load: SenderLoad, now: Duration) -> Option<Trial> {
+    fn plan_trial(&self, i: usize, load: SenderLoad, now: Duration) -> Option<TakeoverTrial> {
         let relay = self.relay_of(i)?;
         let own = &self.receivers[i];
         let seconds_left = self.seconds_left(i, now)?;
@@ -283,7 +283,7 @@ impl SupplierPlan {
         let bytes = (rate_before * self.seconds_to_measure(i, rate_before)).round() as u64;
         // If it was slow with several relays, it has probably had a hiccup of its own.
         let suspects_relay = own.relay_pause.is_zero() && !self.keeps_up(i, rate_before, now);
-        is_worthwhile.then_some(Trial {
+        is_worthwhile.then_some(TakeoverTrial {
             relay,
             suspects_relay,
             rate_before,
@@ -324,7 +324,7 @@ impl SupplierPlan {
     }
 
     /// Ends the trial of `i` as a failure. Returns its move, unless its relay is no longer usable.
-    fn undo_takeover(&mut self, i: usize, now: Duration) -> Option<(usize, Upstream)> {
+    fn undo_takeover(&mut self, i: usize, now: Duration) -> Option<(usize, PlannedSupplier)> {
         let trial = self.receivers[i].trial.take()?;
         self.history.successes_in_a_row = 0;
         if trial.is_guess {
@@ -340,12 +340,12 @@ impl SupplierPlan {
         let relay = self.relays_for_return(i, rate, now).find(|&relay| relay == trial.relay)?;
         // The trial of a guess can be too short for a rate.
         self.receivers[i].direct_rate = (!trial.is_guess).then_some(rate.min(trial.rate_before));
-        self.supply(i, Upstream::Receiver(relay), now);
-        Some((i, Upstream::Receiver(relay)))
+        self.supply(i, PlannedSupplier::Receiver(relay), now);
+        Some((i, PlannedSupplier::Receiver(relay)))
     }
 
     /// Returns one of the sender's receivers to a relay.
-    fn end_one_lease(&mut self, now: Duration) -> Option<(usize, Upstream)> {
+    fn end_one_lease(&mut self, now: Duration) -> Option<(usize, PlannedSupplier)> {
         if !self.has_settled(now) || self.heads().count() < 2 {
             return None;
         }
@@ -357,8 +357,8 @@ impl SupplierPlan {
         self.receivers[i].direct_rate = self.rate(i, now);
         self.receivers[i].lease_ended = now;
         self.receivers[i].lease = self.receivers[i].lease.saturating_mul(BACKOFF);
-        self.supply(i, Upstream::Receiver(relay), now);
-        Some((i, Upstream::Receiver(relay)))
+        self.supply(i, PlannedSupplier::Receiver(relay), now);
+        Some((i, PlannedSupplier::Receiver(relay)))
     }
 
     /// Returns a relay that would not delay `i`, if its lease has expired and a return is worth the

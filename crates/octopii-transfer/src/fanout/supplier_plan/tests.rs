@@ -11,7 +11,13 @@ fn at(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
-fn accept(plan: &mut SupplierPlan, i: usize, node: NodeId, shares: bool, have: u64) -> Upstream {
+fn accept(
+    plan: &mut SupplierPlan,
+    i: usize,
+    node: NodeId,
+    shares: bool,
+    have: u64,
+) -> PlannedSupplier {
     plan.connected(i, node);
     plan.accepted(i, shares, have, at(0))
 }
@@ -21,7 +27,10 @@ fn chain(n: usize) -> SupplierPlan {
     let mut plan = SupplierPlan::new(n, SIZE, BLOCK);
     for i in 0..n {
         let supply = accept(&mut plan, i, 10 + i as u64, true, 0);
-        assert_eq!(supply, i.checked_sub(1).map_or(Upstream::Sender, Upstream::Receiver));
+        assert_eq!(
+            supply,
+            i.checked_sub(1).map_or(PlannedSupplier::Sender, PlannedSupplier::Receiver)
+        );
     }
     plan
 }
@@ -33,7 +42,7 @@ fn flow(
     seconds: std::ops::Range<u64>,
     mib: u64,
     except: &[usize],
-) -> Vec<(usize, Upstream)> {
+) -> Vec<(usize, PlannedSupplier)> {
     let mut moves = Vec::new();
     for second in seconds {
         for i in 0..plan.receivers.len() {
@@ -59,23 +68,23 @@ fn working_chain_does_not_change() {
 #[test]
 fn receiver_that_does_not_relay_is_last() {
     let mut plan = SupplierPlan::new(3, SIZE, BLOCK);
-    assert_eq!(accept(&mut plan, 2, 1, true, 0), Upstream::Sender);
-    assert_eq!(accept(&mut plan, 0, 2, false, 0), Upstream::Receiver(2));
-    assert_eq!(accept(&mut plan, 1, 3, true, 0), Upstream::Receiver(2));
+    assert_eq!(accept(&mut plan, 2, 1, true, 0), PlannedSupplier::Sender);
+    assert_eq!(accept(&mut plan, 0, 2, false, 0), PlannedSupplier::Receiver(2));
+    assert_eq!(accept(&mut plan, 1, 3, true, 0), PlannedSupplier::Receiver(2));
 }
 
 #[test]
 fn supplier_has_the_resumed_content() {
     let mut plan = SupplierPlan::new(2, SIZE, BLOCK);
     accept(&mut plan, 0, 1, true, 0);
-    assert_eq!(accept(&mut plan, 1, 2, true, 64 * MIB), Upstream::Sender);
+    assert_eq!(accept(&mut plan, 1, 2, true, 64 * MIB), PlannedSupplier::Sender);
 }
 
 #[test]
 fn node_does_not_supply_itself() {
     let mut plan = SupplierPlan::new(2, SIZE, BLOCK);
     accept(&mut plan, 0, 1, true, 0);
-    assert_eq!(accept(&mut plan, 1, 1, true, 0), Upstream::Sender);
+    assert_eq!(accept(&mut plan, 1, 1, true, 0), PlannedSupplier::Sender);
 }
 
 /// Otherwise, the sender would upload the rest again.
@@ -86,15 +95,15 @@ fn supplier_can_have_slightly_older_report() {
     plan.progress(0, 5 * MIB, at(1));
     plan.progress(1, 6 * MIB, at(1));
     plan.progress(2, 6 * MIB, at(1));
-    assert_eq!(plan.receiver_lost(1, at(1)), [(2, Upstream::Receiver(0))]);
+    assert_eq!(plan.receiver_lost(1, at(1)), [(2, PlannedSupplier::Receiver(0))]);
     // A receiver with much less content does not supply others, nor does one that depends on them.
     let mut plan = chain(3);
     plan.progress(0, MIB, at(1));
     plan.progress(2, 6 * MIB, at(1));
-    assert_eq!(plan.receiver_lost(1, at(1)), [(2, Upstream::Sender)]);
+    assert_eq!(plan.receiver_lost(1, at(1)), [(2, PlannedSupplier::Sender)]);
     let mut plan = chain(3);
     plan.progress(2, MIB, at(1));
-    assert_eq!(plan.receiver_lost(0, at(1)), [(1, Upstream::Sender)]);
+    assert_eq!(plan.receiver_lost(0, at(1)), [(1, PlannedSupplier::Sender)]);
 }
 
 /// A killed relay does not close its connection. Its last report can be equal to the
@@ -110,9 +119,12 @@ fn silent_relay_is_bypassed() {
         plan.progress(3, behind_it[1], at(second));
         moves.extend(plan.review(at(second)).into_iter().map(|moved| (second, moved)));
     }
-    let bypass = moves.iter().find(|(_, moved)| *moved == (2, Upstream::Receiver(0)));
+    let bypass = moves.iter().find(|(_, moved)| *moved == (2, PlannedSupplier::Receiver(0)));
     assert!(bypass.is_some_and(|(second, _)| *second <= 7), "{moves:?}");
-    assert!(!moves.iter().any(|(_, (_, supply))| *supply == Upstream::Receiver(1)), "{moves:?}");
+    assert!(
+        !moves.iter().any(|(_, (_, supply))| *supply == PlannedSupplier::Receiver(1)),
+        "{moves:?}"
+    );
     // A finished receiver need not report again.
     let mut plan = chain(2);
     plan.finished(0);
@@ -121,7 +133,7 @@ fn silent_relay_is_bypassed() {
 
 #[test]
 fn short_chain_tries_the_sender_only_if_its_head_is_slow_elsewhere() {
-    for (is_suspect, first_move) in [(false, None), (true, Some(&(1, Upstream::Sender)))] {
+    for (is_suspect, first_move) in [(false, None), (true, Some(&(1, PlannedSupplier::Sender)))] {
         let mut plan = SupplierPlan::new(3, 12 * MIB, BLOCK);
         for i in 0..3 {
             accept(&mut plan, i, 10 + i as u64, true, 0);
@@ -136,9 +148,9 @@ fn lost_relay_is_bypassed() {
     let mut plan = chain(5);
     flow(&mut plan, 1..5, 12, &[]);
     // Receiver 1 supplied only receiver 2, so it is free now.
-    assert_eq!(plan.receiver_lost(2, at(5)), [(3, Upstream::Receiver(1))]);
-    assert_eq!(plan.receiver_lost(0, at(5)), [(1, Upstream::Sender)]);
-    assert_eq!(plan.receiver_lost(1, at(5)), [(3, Upstream::Sender)]);
+    assert_eq!(plan.receiver_lost(2, at(5)), [(3, PlannedSupplier::Receiver(1))]);
+    assert_eq!(plan.receiver_lost(0, at(5)), [(1, PlannedSupplier::Sender)]);
+    assert_eq!(plan.receiver_lost(1, at(5)), [(3, PlannedSupplier::Sender)]);
     assert_eq!(plan.receiver_lost(4, at(5)), []);
 }
 
@@ -147,18 +159,21 @@ fn relay_without_content_is_bypassed() {
     let mut plan = chain(4);
     flow(&mut plan, 1..5, 12, &[]);
     let moves = flow(&mut plan, 5..12, 12, &[2]);
-    assert_eq!(moves[0], (2, Upstream::Receiver(0)), "{moves:?}");
+    assert_eq!(moves[0], (2, PlannedSupplier::Receiver(0)), "{moves:?}");
 }
 
 #[test]
 fn relay_with_wrong_content_is_not_used_again() {
     let mut plan = chain(4);
     flow(&mut plan, 1..5, 12, &[]);
-    assert_eq!(plan.next_supplier(2, FailureCode::DigestMismatch, at(5)), Upstream::Receiver(0));
+    assert_eq!(
+        plan.next_supplier(2, FailureCode::DigestMismatch, at(5)),
+        PlannedSupplier::Receiver(0)
+    );
     // Receiver 3 is a little behind receiver 1, but will catch up.
-    let moves = [(1, Upstream::Receiver(3)), (2, Upstream::Sender)];
+    let moves = [(1, PlannedSupplier::Receiver(3)), (2, PlannedSupplier::Sender)];
     assert_eq!(plan.receiver_lost(0, at(6)), moves, "1 lied to 2");
-    assert_eq!(plan.next_supplier(3, FailureCode::Cancelled, at(6)), Upstream::Sender);
+    assert_eq!(plan.next_supplier(3, FailureCode::Cancelled, at(6)), PlannedSupplier::Sender);
 }
 
 #[test]
@@ -185,7 +200,7 @@ fn no_receiver_depends_on_itself() {
             }
             plan.review(at(second));
             for i in (0..8).filter(|&i| plan.receivers[i].phase == ReceiverPhase::Receiving) {
-                if let Upstream::Receiver(from) = plan.receivers[i].supply {
+                if let PlannedSupplier::Receiver(from) = plan.receivers[i].supply {
                     assert!(!plan.depends_on(from, i), "{plan:?}");
                     assert_ne!(plan.receivers[from].phase, ReceiverPhase::Gone, "{plan:?}");
                 }
@@ -202,7 +217,7 @@ fn after_a_lost_relay() -> SupplierPlan {
         plan.connected(i, i as u64);
         plan.accepted(i, true, 0, now);
     }
-    assert_eq!(plan.receiver_lost(1, now), [(2, Upstream::Receiver(0))]);
+    assert_eq!(plan.receiver_lost(1, now), [(2, PlannedSupplier::Receiver(0))]);
     plan
 }
 
@@ -210,8 +225,8 @@ fn after_a_lost_relay() -> SupplierPlan {
 fn late_report_of_a_lost_supplier_keeps_the_new_one() {
     let now = Duration::ZERO;
     let mut plan = after_a_lost_relay();
-    assert_eq!(plan.next_supplier(2, FailureCode::Cancelled, now), Upstream::Receiver(0));
-    assert_eq!(plan.next_supplier(2, FailureCode::Cancelled, now), Upstream::Sender);
+    assert_eq!(plan.next_supplier(2, FailureCode::Cancelled, now), PlannedSupplier::Receiver(0));
+    assert_eq!(plan.next_supplier(2, FailureCode::Cancelled, now), PlannedSupplier::Sender);
 }
 
 #[test]
@@ -219,6 +234,10 @@ fn wrong_bytes_and_later_reports_count_against_the_new_supplier() {
     for (why, now) in
         [(FailureCode::DigestMismatch, Duration::ZERO), (FailureCode::Cancelled, SETTLE)]
     {
-        assert_eq!(after_a_lost_relay().next_supplier(2, why, now), Upstream::Sender, "{why}");
+        assert_eq!(
+            after_a_lost_relay().next_supplier(2, why, now),
+            PlannedSupplier::Sender,
+            "{why}"
+        );
     }
 }

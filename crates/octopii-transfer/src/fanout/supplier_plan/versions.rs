@@ -9,9 +9,9 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use super::{ReceiverPhase, SupplierPlan, UNREPORTED, Upstream};
+use super::{PlannedSupplier, ReceiverPhase, SupplierPlan, UNREPORTED};
 use crate::Digest;
-use crate::protocol::relay::Encodings;
+use crate::protocol::relay::RelayEncodings;
 
 /// Maximum number of differences that the sender computes at once. Each takes an upload and about
 /// 50 MiB of memory.
@@ -31,7 +31,7 @@ const MAX_EXPANSION: u64 = 64;
 /// Identifies an older version, as far as the sender knows it. Different files can be equal in
 /// this.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Version {
+pub(super) struct OlderVersionId {
     sample: Digest,
     /// Number of chains whose difference did not fit this file.
     splits: u32,
@@ -39,7 +39,7 @@ pub(super) struct Version {
 
 /// Content that the sender has supplied to one receiver, in bytes.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Supplied {
+pub(super) struct SuppliedBytes {
     pub(super) content: u64,
     /// The part that was no reference to the older version.
     new: u64,
@@ -52,15 +52,15 @@ impl SupplierPlan {
     /// does this before [`accepted`](Self::accepted).
     pub(crate) fn decodes(&mut self, i: usize, decompresses: bool, older: Option<Digest>) {
         self.receivers[i].decompresses = decompresses;
-        self.receivers[i].older = older.map(|sample| Version { sample, splits: 0 });
+        self.receivers[i].older = older.map(|sample| OlderVersionId { sample, splits: 0 });
     }
 
     /// Returns the encodings in which `from` can supply `to`.
-    pub(crate) fn encodings(&self, from: usize, to: usize) -> Encodings {
+    pub(crate) fn encodings(&self, from: usize, to: usize) -> RelayEncodings {
         let from = &self.receivers[from];
         let to = &self.receivers[to];
         let references = to.older.is_some() && to.older == from.older;
-        Encodings { compressed: from.decompresses && to.decompresses, references }
+        RelayEncodings { compressed: from.decompresses && to.decompresses, references }
     }
 
     /// Records that the sender has supplied a block, of which `new` bytes were no references.
@@ -74,11 +74,12 @@ impl SupplierPlan {
 
     /// Moves the receivers whose supplier has left their chain. Returns them with their new
     /// suppliers.
-    pub(crate) fn regroup(&mut self, now: Duration) -> Vec<(usize, Upstream)> {
+    pub(crate) fn regroup(&mut self, now: Duration) -> Vec<(usize, PlannedSupplier)> {
         let mut moves = Vec::new();
         for i in 0..self.receivers.len() {
             let own = &self.receivers[i];
-            if let (ReceiverPhase::Receiving, Upstream::Receiver(from)) = (own.phase, own.supply)
+            if let (ReceiverPhase::Receiving, PlannedSupplier::Receiver(from)) =
+                (own.phase, own.supply)
                 && own.older.is_some_and(|older| Some(older) != self.receivers[from].older)
             {
                 moves.push((i, self.change_supplier(i, now)));
@@ -93,9 +94,9 @@ impl SupplierPlan {
     /// Receivers that leave the same chain probably have the same file, so they form the next
     /// chain.
     pub(super) fn split(&mut self, i: usize) -> bool {
-        let Some(Version { sample, splits }) = self.receivers[i].older else { return false };
+        let Some(OlderVersionId { sample, splits }) = self.receivers[i].older else { return false };
         self.receivers[i].older =
-            (splits < MAX_SPLITS).then_some(Version { sample, splits: splits + 1 });
+            (splits < MAX_SPLITS).then_some(OlderVersionId { sample, splits: splits + 1 });
         true
     }
 
@@ -107,15 +108,15 @@ impl SupplierPlan {
         i: usize,
         needed: u64,
         now: Duration,
-    ) -> Option<Upstream> {
+    ) -> Option<PlannedSupplier> {
         self.receivers[i].older?;
         // A short wait for the supplier costs less than another upload.
         let near = needed.saturating_sub(UNREPORTED * self.expansion(i));
         if let Some(from) = self.best(i, needed, now).or_else(|| self.best(i, near, now)) {
-            return Some(Upstream::Receiver(from));
+            return Some(PlannedSupplier::Receiver(from));
         }
         if self.can_compute_difference(i) {
-            return Some(Upstream::Sender);
+            return Some(PlannedSupplier::Sender);
         }
         self.receivers[i].older = None;
         None
@@ -143,7 +144,7 @@ impl SupplierPlan {
 
     /// Moves chains that cost most of an upload behind a chain with another version. Returns their
     /// first receivers with their new suppliers.
-    pub(super) fn merge_costly(&mut self, now: Duration) -> Vec<(usize, Upstream)> {
+    pub(super) fn merge_costly(&mut self, now: Duration) -> Vec<(usize, PlannedSupplier)> {
         let mut heads: Vec<_> = self.heads().collect();
         // Small chains move first.
         heads.sort_by_key(|&head| {
@@ -153,7 +154,7 @@ impl SupplierPlan {
         for head in heads {
             let own = &self.receivers[head];
             let older = own.older;
-            let Supplied { content, new, .. } = own.supplied;
+            let SuppliedBytes { content, new, .. } = own.supplied;
             if own.stays_with_sender || older.is_some() && new <= COSTLY.max(content / 2) {
                 continue;
             }
@@ -166,8 +167,8 @@ impl SupplierPlan {
             };
             self.receivers.iter_mut().filter(|r| r.older == older).for_each(|r| r.older = None);
             self.receivers[head].stays_with_sender = true;
-            self.supply(head, Upstream::Receiver(from), now);
-            moves.push((head, Upstream::Receiver(from)));
+            self.supply(head, PlannedSupplier::Receiver(from), now);
+            moves.push((head, PlannedSupplier::Receiver(from)));
         }
         moves
     }
@@ -176,7 +177,7 @@ impl SupplierPlan {
     pub(super) fn heads(&self) -> impl Iterator<Item = usize> {
         let is_head = |i: &usize| {
             (self.receivers[*i].phase, self.receivers[*i].supply)
-                == (ReceiverPhase::Receiving, Upstream::Sender)
+                == (ReceiverPhase::Receiving, PlannedSupplier::Sender)
         };
         (0..self.receivers.len()).filter(is_head)
     }
@@ -186,13 +187,13 @@ impl SupplierPlan {
 mod tests {
     use super::*;
     use crate::FailureCode;
-    use Upstream::{Receiver, Sender};
+    use PlannedSupplier::{Receiver, Sender};
 
     const MIB: u64 = 1 << 20;
     const START: Duration = Duration::ZERO;
 
     /// Accepts one receiver for each letter, which names its older version. A dash stands for none.
-    fn fleet(versions: &str) -> (SupplierPlan, Vec<Upstream>) {
+    fn fleet(versions: &str) -> (SupplierPlan, Vec<PlannedSupplier>) {
         let mut plan = SupplierPlan::new(versions.len(), 1000 * MIB, 256 << 10);
         let accept = |(i, version): (usize, u8)| {
             plan.connected(i, i as u64);

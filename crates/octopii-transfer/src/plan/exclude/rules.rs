@@ -7,7 +7,7 @@ use gix_glob::pattern::{Case, Mode};
 use gix_glob::{Pattern, wildmatch};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Effect {
+pub(super) enum RuleEffect {
     Exclude,
     Include,
     Search,
@@ -16,7 +16,7 @@ pub(super) enum Effect {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Rules {
     /// The effect of each rule, by its position.
-    effects: Vec<Effect>,
+    effects: Vec<RuleEffect>,
     /// Literal rules for a name in any directory.
     names: BTreeMap<Vec<u8>, LastRule>,
     /// Literal rules for a whole path.
@@ -33,10 +33,10 @@ struct LastRule {
 }
 
 impl Rules {
-    pub(super) fn push(&mut self, mut pattern: Pattern, effect: Effect) {
+    pub(super) fn push(&mut self, mut pattern: Pattern, effect: RuleEffect) {
         let position = self.effects.len();
         self.effects.push(effect);
-        if effect == Effect::Search {
+        if effect == RuleEffect::Search {
             pattern.mode |= Mode::MUST_BE_DIR;
         }
         if pattern.first_wildcard_pos.is_some() {
@@ -58,11 +58,11 @@ impl Rules {
     }
 
     pub(super) fn has_search(&self) -> bool {
-        self.effects.contains(&Effect::Search)
+        self.effects.contains(&RuleEffect::Search)
     }
 
     /// Returns the effect of the last rule that matches a relative path.
-    pub(super) fn effect(&self, path: &[u8], is_directory: bool) -> Effect {
+    pub(super) fn effect(&self, path: &[u8], is_directory: bool) -> RuleEffect {
         let name_at = path.iter().rposition(|byte| *byte == b'/').map(|slash| slash + 1);
         let position =
             |last: &LastRule| if is_directory { last.for_directory } else { last.for_file };
@@ -81,6 +81,6 @@ impl Rules {
                 return self.effects[*position];
             }
         }
-        literal.map_or(Effect::Include, |position| self.effects[position])
+        literal.map_or(RuleEffect::Include, |position| self.effects[position])
     }
 }

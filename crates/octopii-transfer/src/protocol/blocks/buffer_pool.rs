@@ -11,7 +11,7 @@ pub(crate) const ALIGNMENT: usize = 4096;
 
 /// The free buffers.
 #[derive(Debug, Default)]
-pub(crate) struct Buffers {
+pub(crate) struct BufferPool {
     free: Mutex<Vec<Vec<u8>>>,
     in_use: AtomicUsize,
 }
@@ -22,16 +22,16 @@ const KEPT: usize = 16;
 
 /// A buffer that returns to its pool when it is dropped, also after [`freeze`](Self::freeze).
 #[derive(Debug)]
-pub(crate) struct Buffer {
+pub(crate) struct PooledBuffer {
     bytes: Vec<u8>,
     /// Number of bytes before the content, for its alignment.
     start: usize,
-    home: Arc<Buffers>,
+    home: Arc<BufferPool>,
 }
 
-impl Buffers {
+impl BufferPool {
     /// Returns a buffer of `len` bytes. Its content is arbitrary.
-    pub(crate) fn take(self: &Arc<Self>, len: usize) -> Buffer {
+    pub(crate) fn take(self: &Arc<Self>, len: usize) -> PooledBuffer {
         let mut bytes = self.free.lock().pop().unwrap_or_default();
         if bytes.capacity() < len {
             // New memory is zero already, and the old content need not be copied.
@@ -39,11 +39,11 @@ impl Buffers {
         }
         bytes.resize(len, 0);
         self.in_use.fetch_add(1, Relaxed);
-        Buffer { bytes, start: 0, home: Arc::clone(self) }
+        PooledBuffer { bytes, start: 0, home: Arc::clone(self) }
     }
 
     /// Returns such a buffer for a received block, which the disk can then take without a copy.
-    pub(crate) fn take_aligned(self: &Arc<Self>, len: usize) -> Buffer {
+    pub(crate) fn take_aligned(self: &Arc<Self>, len: usize) -> PooledBuffer {
         let mut buffer = self.take(len + ALIGNMENT);
         buffer.start = buffer.bytes.as_ptr().align_offset(ALIGNMENT).min(ALIGNMENT);
         buffer.bytes.truncate(buffer.start + len);
@@ -51,8 +51,8 @@ impl Buffers {
     }
 }
 
-impl Buffer {
-    /// Returns the bytes of a buffer from [`Buffers::take`], for a caller that appends to them.
+impl PooledBuffer {
+    /// Returns the bytes of a buffer from [`BufferPool::take`], for a caller that appends to them.
     pub(crate) fn as_mut_vec(&mut self) -> &mut Vec<u8> {
         &mut self.bytes
     }
@@ -67,19 +67,19 @@ impl Buffer {
     }
 }
 
-impl AsRef<[u8]> for Buffer {
+impl AsRef<[u8]> for PooledBuffer {
     fn as_ref(&self) -> &[u8] {
         &self.bytes[self.start..]
     }
 }
 
-impl AsMut<[u8]> for Buffer {
+impl AsMut<[u8]> for PooledBuffer {
     fn as_mut(&mut self) -> &mut [u8] {
         self.as_mut_slice()
     }
 }
 
-impl Drop for Buffer {
+impl Drop for PooledBuffer {
     fn drop(&mut self) {
         let bytes = std::mem::take(&mut self.bytes);
         let mut free = self.home.free.lock();
@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     fn a_buffer_comes_back_when_nobody_reads_it_any_more() {
-        let buffers = Arc::new(Buffers::default());
+        let buffers = Arc::new(BufferPool::default());
         let mut buffer = buffers.take(5);
         buffer.as_mut_slice().copy_from_slice(b"hello");
         let at = buffer.as_ref().as_ptr();
@@ -115,7 +115,7 @@ mod tests {
 
     #[test]
     fn aligned_buffers_keep_their_length_and_content() {
-        let buffers = Arc::new(Buffers::default());
+        let buffers = Arc::new(BufferPool::default());
         for len in [1, 5_000, 3, 1 << 20, ALIGNMENT] {
             let mut buffer = buffers.take_aligned(len);
             buffer.as_mut_slice().fill(len as u8 | 1);

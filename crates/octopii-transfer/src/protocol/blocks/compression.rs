@@ -13,14 +13,14 @@ use octopii_transport::Connection;
 use tokio::time::Instant;
 use zstd_safe::{CCtx, DCtx};
 
-use crate::protocol::blocks::buffer_pool::Buffers;
-use crate::protocol::blocks::tuner::{LinkWait, Tuner};
+use crate::protocol::blocks::buffer_pool::BufferPool;
+use crate::protocol::blocks::tuner::{CompressionTuner, LinkWait};
 
 /// Supported levels. Higher levels take tens of MiB per transfer and do not help with blocks of
 /// 1 MiB.
 pub(crate) const LEVELS: RangeInclusive<i32> = 1..=19;
 
-/// Stands for the level that a [`Tuner`] selects.
+/// Stands for the level that a [`CompressionTuner`] selects.
 pub(crate) const AUTOMATIC: i32 = i32::MIN;
 
 /// A frame must be smaller than the content by more than one part in `WORTH`. Smaller savings do
@@ -32,7 +32,7 @@ pub(crate) struct Compressor {
     context: CCtx<'static>,
     level: i32,
     /// Present if the level is automatic.
-    tuner: Option<Tuner>,
+    tuner: Option<CompressionTuner>,
     scratch: Vec<u8>,
 }
 
@@ -40,7 +40,7 @@ impl Compressor {
     /// Returns `None` if there is no memory: about 1 MiB for low levels, about 20 MiB for the
     /// highest.
     pub(crate) fn new(level: i32) -> Option<Self> {
-        let tuner = (level == AUTOMATIC).then(Tuner::new);
+        let tuner = (level == AUTOMATIC).then(CompressionTuner::new);
         Some(Self {
             context: CCtx::try_create()?,
             level: level.max(*LEVELS.start()),
@@ -91,7 +91,7 @@ impl Compressor {
 /// Decompressor for the blocks of one transfer. Takes about 100 KiB.
 pub(crate) struct Decompressor {
     context: DCtx<'static>,
-    buffers: Arc<Buffers>,
+    buffers: Arc<BufferPool>,
     scratch: Vec<u8>,
 }
 

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::protocol::framing::{Malformed, Reader, put_varint};
+use crate::protocol::framing::{BodyReader, Malformed, put_varint};
 use crate::protocol::tags::{MAX_BLOCK, PAGE};
 
 /// Maximum number of parts in a difference.
@@ -14,7 +14,7 @@ pub(crate) const MAX_DIFFERENCE_PARTS: usize = 1 << 14;
 
 /// Place of the bytes of a part.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Source {
+pub(crate) enum PartSource {
     /// The message contains them.
     Literal,
     Zeroes,
@@ -22,7 +22,7 @@ pub(crate) enum Source {
     Older(u64),
 }
 
-impl Source {
+impl PartSource {
     /// Returns the place of the bytes that are `len` bytes further.
     pub(crate) fn after(self, len: u64) -> Self {
         match self {
@@ -34,36 +34,36 @@ impl Source {
 
 /// A part of a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Part {
-    pub(crate) source: Source,
+pub(crate) struct BlockPart {
+    pub(crate) source: PartSource,
     pub(crate) len: u32,
 }
 
 /// Appends a part unless it is empty. Extends the last part, if the new one continues it.
-pub(crate) fn push_part(parts: &mut Vec<Part>, source: Source, len: u32) {
+pub(crate) fn push_part(parts: &mut Vec<BlockPart>, source: PartSource, len: u32) {
     match parts.last_mut() {
         Some(last) if last.source.after(last.len.into()) == source => last.len += len,
-        _ if len > 0 => parts.push(Part { source, len }),
+        _ if len > 0 => parts.push(BlockPart { source, len }),
         _ => {}
     }
 }
 
 /// A block without the parts that the receiver has.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Difference {
-    pub(crate) parts: Vec<Part>,
+pub(crate) struct BlockDifference {
+    pub(crate) parts: Vec<BlockPart>,
     /// The literal parts, in order. If they are shorter than these parts, they are one zstd frame.
     pub(crate) literals: Bytes,
 }
 
-impl Difference {
+impl BlockDifference {
     /// Copies the literal parts out of a block, so that the block need not stay in memory.
-    pub(crate) fn new(parts: Vec<Part>, mut content: &[u8]) -> Self {
+    pub(crate) fn new(parts: Vec<BlockPart>, mut content: &[u8]) -> Self {
         let mut literals = Vec::with_capacity(literal_len(&parts));
         for part in &parts {
             let bytes;
             (bytes, content) = content.split_at(part.len as usize);
-            if part.source == Source::Literal {
+            if part.source == PartSource::Literal {
                 literals.extend_from_slice(bytes);
             }
         }
@@ -76,7 +76,8 @@ impl Difference {
         let mut parts = Vec::new();
         for (n, page) in content.chunks(PAGE).enumerate() {
             let is_intact = damaged.get(n) == Some(&xxh3_64(page));
-            let source = if is_intact { Source::Older((n * PAGE) as u64) } else { Source::Literal };
+            let source =
+                if is_intact { PartSource::Older((n * PAGE) as u64) } else { PartSource::Literal };
             push_part(&mut parts, source, page.len() as u32);
         }
         Self::new(parts, content)
@@ -105,14 +106,14 @@ impl Difference {
         mut out: &mut [u8],
         read: impl Fn(&mut [u8], u64) -> Option<()>,
     ) -> Option<()> {
-        let mut literals = Reader(&self.literals);
+        let mut literals = BodyReader(&self.literals);
         for part in &self.parts {
             let now;
             (now, out) = out.split_at_mut_checked(part.len as usize)?;
             match part.source {
-                Source::Literal => now.copy_from_slice(literals.take(now.len()).ok()?),
-                Source::Zeroes => now.fill(0),
-                Source::Older(offset) => read(now, offset)?,
+                PartSource::Literal => now.copy_from_slice(literals.take(now.len()).ok()?),
+                PartSource::Zeroes => now.fill(0),
+                PartSource::Older(offset) => read(now, offset)?,
             }
         }
         Some(())
@@ -129,9 +130,9 @@ impl Difference {
         for part in &self.parts {
             let len = u64::from(part.len);
             match part.source {
-                Source::Literal => put_varint(&mut out, len << 2),
-                Source::Zeroes => put_varint(&mut out, len << 2 | 1),
-                Source::Older(older) => {
+                PartSource::Literal => put_varint(&mut out, len << 2),
+                PartSource::Zeroes => put_varint(&mut out, len << 2 | 1),
+                PartSource::Older(older) => {
                     let change = older.wrapping_sub(expected).cast_signed();
                     put_varint(&mut out, len << 2 | 2);
                     put_varint(&mut out, (change << 1 ^ change >> 63).cast_unsigned());
@@ -146,7 +147,7 @@ impl Difference {
     /// Decodes the table and the literals of the block at `offset`. The older version has
     /// `older_len` bytes.
     pub(crate) fn decode(offset: u64, body: Bytes, older_len: u64) -> Result<Self, Malformed> {
-        let mut r = Reader(&body);
+        let mut r = BodyReader(&body);
         let mut parts = Vec::new();
         let mut expected = offset;
         let mut whole = 0;
@@ -167,8 +168,8 @@ impl Difference {
                 ));
             }
             let source = match entry & 3 {
-                0 => Source::Literal,
-                1 => Source::Zeroes,
+                0 => PartSource::Literal,
+                1 => PartSource::Zeroes,
                 2 => {
                     let change = r.varint()?;
                     expected = expected.wrapping_add(change >> 1 ^ (change & 1).wrapping_neg());
@@ -177,7 +178,7 @@ impl Difference {
                             "a delta transfer refers to data outside the receiver's existing file",
                         ));
                     }
-                    Source::Older(expected)
+                    PartSource::Older(expected)
                 }
                 _ => {
                     return Err(Malformed(
@@ -185,7 +186,7 @@ impl Difference {
                     ));
                 }
             };
-            parts.push(Part { source, len: len as u32 });
+            parts.push(BlockPart { source, len: len as u32 });
             expected = expected.wrapping_add(len);
         }
         let sent = r.0.len();
@@ -199,8 +200,12 @@ impl Difference {
     }
 }
 
-fn literal_len(parts: &[Part]) -> usize {
-    parts.iter().filter(|part| part.source == Source::Literal).map(|part| part.len as usize).sum()
+fn literal_len(parts: &[BlockPart]) -> usize {
+    parts
+        .iter()
+        .filter(|part| part.source == PartSource::Literal)
+        .map(|part| part.len as usize)
+        .sum()
 }
 
 /// Hashes each page of a damaged block.
@@ -212,7 +217,7 @@ pub(crate) fn page_hashes(content: &[u8]) -> Vec<u64> {
 mod tests {
     use super::*;
 
-    fn compose(difference: &Difference, older: &[u8]) -> Vec<u8> {
+    fn compose(difference: &BlockDifference, older: &[u8]) -> Vec<u8> {
         let mut out = vec![9; difference.len()];
         let read = |out: &mut [u8], at| {
             older.get(at as usize..at as usize + out.len()).map(|part| out.copy_from_slice(part))
@@ -224,13 +229,18 @@ mod tests {
     #[test]
     fn difference_has_the_documented_bytes() {
         let mut parts = Vec::new();
-        let sources =
-            [Source::Older(6), Source::Older(8), Source::Literal, Source::Zeroes, Source::Older(1)];
+        let sources = [
+            PartSource::Older(6),
+            PartSource::Older(8),
+            PartSource::Literal,
+            PartSource::Zeroes,
+            PartSource::Older(1),
+        ];
         sources.into_iter().for_each(|source| push_part(&mut parts, source, 2));
-        let difference = Difference::new(parts, b"6789ab\x00\x0012");
+        let difference = BlockDifference::new(parts, b"6789ab\x00\x0012");
         let body = [&difference.table(5)[..], &difference.literals].concat();
         assert_eq!(body, [4, 18, 2, 8, 9, 10, 25, b'a', b'b']);
-        assert_eq!(Difference::decode(5, body.into(), 10), Ok(difference.clone()));
+        assert_eq!(BlockDifference::decode(5, body.into(), 10), Ok(difference.clone()));
         assert_eq!(compose(&difference, b"0123456789"), b"6789ab\x00\x0012");
     }
 
@@ -249,10 +259,13 @@ mod tests {
             ("too many literals", &[1, 4, 1, 2]),
         ];
         for (what, body) in cases {
-            assert!(Difference::decode(0, Bytes::copy_from_slice(body), 10).is_err(), "{what}");
+            assert!(
+                BlockDifference::decode(0, Bytes::copy_from_slice(body), 10).is_err(),
+                "{what}"
+            );
         }
-        assert!(Difference::decode(0, Bytes::from_static(&[1, 18, 12]), 10).is_ok());
-        assert!(Difference::decode(0, Bytes::from_static(&[1, 5]), 0).is_err());
+        assert!(BlockDifference::decode(0, Bytes::from_static(&[1, 18, 12]), 10).is_ok());
+        assert!(BlockDifference::decode(0, Bytes::from_static(&[1, 5]), 0).is_err());
     }
 
     #[test]
@@ -261,7 +274,7 @@ mod tests {
         let mut damaged = content.clone();
         damaged[PAGE + 1] ^= 1;
         damaged[5 * PAGE] ^= 1;
-        let patch = Difference::patch(&content, &page_hashes(&damaged));
+        let patch = BlockDifference::patch(&content, &page_hashes(&damaged));
         assert_eq!((patch.literals.len(), compose(&patch, &damaged)), (PAGE + 7, content));
     }
 }

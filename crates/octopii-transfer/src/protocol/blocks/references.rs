@@ -1,7 +1,7 @@
 //! The list of pieces and the references of version 0.1.0. This version only answers such senders.
 
-use crate::protocol::blocks::difference::{Part, Source};
-use crate::protocol::framing::{Malformed, Reader, message};
+use crate::protocol::blocks::difference::{BlockPart, PartSource};
+use crate::protocol::framing::{BodyReader, Malformed, message};
 use crate::protocol::tags::{MAX_BLOCK, PART, Tag};
 
 /// Maximum number of pieces in the list of a file.
@@ -35,14 +35,17 @@ pub(crate) fn decode_parts(
     len: u32,
     in_message: usize,
     older_len: u64,
-) -> Result<Vec<Part>, Malformed> {
-    let mut r = Reader(body);
+) -> Result<Vec<BlockPart>, Malformed> {
+    let mut r = BodyReader(body);
     let mut parts = Vec::with_capacity(body.len() / PART);
     let mut whole = 0;
     let mut sent = 0;
     while !r.0.is_empty() {
         let older = Some(r.u64()?).filter(|&older| older != IN_MESSAGE);
-        let part = Part { source: older.map_or(Source::Literal, Source::Older), len: r.u32()? };
+        let part = BlockPart {
+            source: older.map_or(PartSource::Literal, PartSource::Older),
+            len: r.u32()?,
+        };
         let is_within =
             |start: u64| start.checked_add(part.len.into()).is_some_and(|end| end <= older_len);
         if !older.is_none_or(is_within) {

@@ -10,7 +10,7 @@ use fastcdc::v2020::FastCDC;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::protocol::blocks::zero_pages::is_zero;
-use crate::protocol::framing::{Malformed, Reader, message, put_varint};
+use crate::protocol::framing::{BodyReader, Malformed, message, put_varint};
 use crate::protocol::tags::{MAX_RANGES, MAX_SIGNED_PIECES, Tag};
 
 /// Maximum number of bytes in the ranges of one request.
@@ -207,7 +207,7 @@ impl SignRequest {
     }
 
     pub(crate) fn decode(body: &[u8], older_len: u64) -> Result<Self, Malformed> {
-        let mut r = Reader(body);
+        let mut r = BodyReader(body);
         let seed = r.u64()?;
         let size = PieceSize(r.u8()?);
         let flags = r.u8()?;
@@ -268,7 +268,7 @@ pub(crate) fn decode_signatures(
     most: usize,
     older_len: u64,
 ) -> Result<Vec<Piece>, Malformed> {
-    let mut r = Reader(body);
+    let mut r = BodyReader(body);
     let mut pieces = Vec::new();
     let mut end = 0;
     while !r.0.is_empty() {

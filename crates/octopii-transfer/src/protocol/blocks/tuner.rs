@@ -55,7 +55,7 @@ impl LinkWait {
 
 /// Selects the level for each block of one transfer.
 #[derive(Debug)]
-pub(crate) struct Tuner {
+pub(crate) struct CompressionTuner {
     /// Recent content in bytes, its compressed size, and the seconds that the first level would
     /// have taken.
     content: f64,
@@ -66,7 +66,7 @@ pub(crate) struct Tuner {
     is_trial: bool,
 }
 
-impl Tuner {
+impl CompressionTuner {
     pub(crate) fn new() -> Self {
         // The first block outweighs the assumptions.
         let content = 64e3;
@@ -127,7 +127,7 @@ mod tests {
 
     /// Returns the levels of `blocks` blocks, and the seconds for their compression.
     fn run(
-        tuner: &mut Tuner,
+        tuner: &mut CompressionTuner,
         blocks: usize,
         wait: LinkWait,
         (rate, ratio): Content,
@@ -153,7 +153,7 @@ mod tests {
     #[test]
     fn slower_links_get_higher_levels() {
         for (rate, level) in [(125.0, 1), (25.0, 3), (10.0, 6), (1.0, 9)] {
-            let (levels, _) = run(&mut Tuner::new(), 50, link(rate), TEXT);
+            let (levels, _) = run(&mut CompressionTuner::new(), 50, link(rate), TEXT);
             assert!(
                 levels[0].is_some() && levels[5..].iter().all(|l| *l == Some(level)),
                 "{rate}: {levels:?}"
@@ -172,20 +172,24 @@ mod tests {
             (250.0, RANDOM),
         ];
         for (rate, content) in cases {
-            let (_, seconds) = run(&mut Tuner::new(), 1000, link(rate), content);
+            let (_, seconds) = run(&mut CompressionTuner::new(), 1000, link(rate), content);
             let share = seconds / (1000.0 * BLOCK as f64 / (rate * 1e6));
             assert!(share < 0.012, "{rate} MB/s, {content:?}: {share}");
         }
-        assert_eq!(run(&mut Tuner::new(), 10, link(250.0), TEXT).0, [None; 10], "a short file");
+        assert_eq!(
+            run(&mut CompressionTuner::new(), 10, link(250.0), TEXT).0,
+            [None; 10],
+            "a short file"
+        );
     }
 
     #[test]
     fn busy_machines_are_no_slow_link() {
         // The receiver's disk limits the rate, so the sender never waits for the link.
         let idle = LinkWait::new(30 << 20, Duration::ZERO, None);
-        assert_eq!(run(&mut Tuner::new(), 100, idle, TEXT).0, [None; 100]);
+        assert_eq!(run(&mut CompressionTuner::new(), 100, idle, TEXT).0, [None; 100]);
         // Other processes slow the network and the compression down alike.
-        let (levels, _) = run(&mut Tuner::new(), 100, link(50.0), (60.0, 0.3));
+        let (levels, _) = run(&mut CompressionTuner::new(), 100, link(50.0), (60.0, 0.3));
         assert!(levels.iter().flatten().count() <= 3, "{levels:?}");
     }
 
@@ -193,14 +197,14 @@ mod tests {
     fn new_connections_and_rate_limits_compress_at_once() {
         // The first blocks are slow, because caches are cold.
         let unknown = LinkWait::new(300_000, Duration::ZERO, None);
-        assert_eq!(run(&mut Tuner::new(), 8, unknown, (30.0, 0.3)).0, [Some(1); 8]);
+        assert_eq!(run(&mut CompressionTuner::new(), 8, unknown, (30.0, 0.3)).0, [Some(1); 8]);
         let limited = LinkWait::new(30 << 20, Duration::ZERO, NonZeroU64::new(1_000_000));
-        assert_eq!(Tuner::new().level(BLOCK, limited), Some(9));
+        assert_eq!(CompressionTuner::new().level(BLOCK, limited), Some(9));
     }
 
     #[test]
     fn compression_returns_after_random_bytes_and_after_a_stall() {
-        let mut tuner = Tuner::new();
+        let mut tuner = CompressionTuner::new();
         run(&mut tuner, 200, link(25.0), RANDOM);
         assert!(run(&mut tuner, 20, link(25.0), TEXT).0[3..].iter().all(Option::is_some));
         // One block takes 200 ms.

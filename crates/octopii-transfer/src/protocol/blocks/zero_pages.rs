@@ -32,7 +32,7 @@ pub(crate) struct ZeroPageMap {
 
 /// Consecutive pages of the same kind, and their position in the block.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Run {
+pub(crate) struct PageRun {
     pub(crate) range: Range<usize>,
     pub(crate) has_content: bool,
 }
@@ -97,7 +97,7 @@ impl ZeroPageMap {
     }
 
     /// Returns all pages, in order.
-    pub(crate) fn runs(&self) -> impl Iterator<Item = Run> + '_ {
+    pub(crate) fn runs(&self) -> impl Iterator<Item = PageRun> + '_ {
         let mut next = 0;
         std::iter::from_fn(move || {
             let first = next;
@@ -105,7 +105,7 @@ impl ZeroPageMap {
             while next < self.count() && self.has_content(next) == has_content {
                 next += 1;
             }
-            Some(Run { range: first * PAGE..(next * PAGE).min(self.len), has_content })
+            Some(PageRun { range: first * PAGE..(next * PAGE).min(self.len), has_content })
         })
     }
 
@@ -133,7 +133,7 @@ impl ZeroPageMap {
         let mut content = parts.into_iter();
         let mut whole = Vec::new();
         let mut rest = Bytes::new();
-        for Run { range, has_content } in self.runs() {
+        for PageRun { range, has_content } in self.runs() {
             if !has_content {
                 whole.push(zeroes(range.len()));
                 continue;

@@ -20,7 +20,7 @@ pub(crate) const ANY_SENDER: ResumeKey = ResumeKey([0; ResumeKey::LEN]);
 #[derive(Debug, Clone)]
 pub(crate) struct PartialIdentity {
     pub(super) name: PartialName,
-    pub(super) naming: Naming,
+    pub(super) naming: PartialNaming,
     /// The header of a new journal.
     pub(super) header: JournalHeader,
     /// The header with the sender's key. Version 0.1.4 writes it over ssh too.
@@ -29,7 +29,7 @@ pub(crate) struct PartialIdentity {
 
 /// Where the name of a partial file comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Naming {
+pub(super) enum PartialNaming {
     Key,
     /// Other users can guess this name, and create the file first.
     Destination,
@@ -41,12 +41,12 @@ impl PartialIdentity {
     /// Returns the identity that belongs to the resume key of an offer.
     pub(crate) fn of_key(offered: JournalHeader) -> Self {
         let name = PartialName::of_key(offered.key);
-        Self { name, naming: Naming::Key, header: offered, offered }
+        Self { name, naming: PartialNaming::Key, header: offered, offered }
     }
 
     /// Uses the name that a directory has chosen in its staging directory.
     pub(crate) fn in_staging(self, name: PartialName) -> Self {
-        Self { name, naming: Naming::Staging, ..self }
+        Self { name, naming: PartialNaming::Staging, ..self }
     }
 
     /// Lets any transfer of this user to `file_name` in `dir` continue the partial file. `key`
@@ -65,9 +65,9 @@ impl PartialIdentity {
         }
 
         // Version 0.1.4 has named the file after the key.
-        if self.naming == Naming::Key && vfs.metadata(&self.name.file_in(dir)).is_err() {
+        if self.naming == PartialNaming::Key && vfs.metadata(&self.name.file_in(dir)).is_err() {
             self.name = PartialName::of_single_file(file_name);
-            self.naming = Naming::Destination;
+            self.naming = PartialNaming::Destination;
         }
         self
     }

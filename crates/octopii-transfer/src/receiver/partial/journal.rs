@@ -45,7 +45,7 @@ pub(crate) struct JournalHeader {
 
 /// A block that is on the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Entry {
+pub(crate) struct JournalEntry {
     /// Hash state at the end of the block.
     pub(crate) chain: HashState,
     /// CRC-32C of the block.
@@ -67,7 +67,7 @@ pub(crate) struct Journal {
 /// Content that an earlier transfer has received, according to its journal.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ResumedContent {
-    pub(crate) entries: Vec<Entry>,
+    pub(crate) entries: Vec<JournalEntry>,
     /// Can be a multiple of the block size of the transfer.
     pub(crate) block_size: u32,
 }
@@ -140,7 +140,7 @@ impl Journal {
 
     /// Appends the next blocks and syncs the journal. The caller has already synced the content of
     /// the blocks. Blocks the thread.
-    pub(crate) fn append(&mut self, entries: &[Entry]) -> io::Result<()> {
+    pub(crate) fn append(&mut self, entries: &[JournalEntry]) -> io::Result<()> {
         if entries.is_empty() {
             return Ok(());
         }
@@ -156,7 +156,7 @@ impl Journal {
     }
 }
 
-impl Entry {
+impl JournalEntry {
     /// Returns the entry for this block and the `next` one, which has `next_len` bytes.
     pub(crate) fn join(self, next: Self, next_len: u32) -> Self {
         let crc = crc32c::crc32c_combine(self.crc, next.crc, next_len as usize);
@@ -199,7 +199,11 @@ pub(crate) fn encode_header(about: &JournalHeader) -> Vec<u8> {
     out
 }
 
-pub(crate) fn encode_record(about: &JournalHeader, first: u64, entries: &[Entry]) -> Vec<u8> {
+pub(crate) fn encode_record(
+    about: &JournalHeader,
+    first: u64,
+    entries: &[JournalEntry],
+) -> Vec<u8> {
     let mut out = Vec::with_capacity(RECORD + entries.len() * ENTRY + CHECKSUM);
     out.extend_from_slice(&first.to_le_bytes());
     out.extend_from_slice(&(entries.len() as u32).to_le_bytes());
@@ -217,7 +221,7 @@ pub(crate) fn encode_record(about: &JournalHeader, first: u64, entries: &[Entry]
 ///
 /// A record can begin before the end of the previous ones, because a resumed transfer drops the
 /// blocks behind the last checkpoint. It then replaces the blocks from there on.
-pub(crate) fn decode(bytes: &[u8], about: &JournalHeader) -> Option<(Vec<Entry>, usize)> {
+pub(crate) fn decode(bytes: &[u8], about: &JournalHeader) -> Option<(Vec<JournalEntry>, usize)> {
     let (header, mut rest) = bytes.split_at_checked(HEADER)?;
     // The source can have grown since.
     let size =
@@ -226,7 +230,7 @@ pub(crate) fn decode(bytes: &[u8], about: &JournalHeader) -> Option<(Vec<Entry>,
     if header != encode_header(&JournalHeader { size, ..*about }) {
         return None;
     }
-    let mut entries: Vec<Entry> = Vec::new();
+    let mut entries: Vec<JournalEntry> = Vec::new();
     while let Some((first, new, after)) = decode_record(rest, about) {
         let Some(kept) = usize::try_from(first).ok().filter(|&first| first <= entries.len()) else {
             break;
@@ -241,7 +245,7 @@ pub(crate) fn decode(bytes: &[u8], about: &JournalHeader) -> Option<(Vec<Entry>,
 fn decode_record<'a>(
     bytes: &'a [u8],
     about: &JournalHeader,
-) -> Option<(u64, Vec<Entry>, &'a [u8])> {
+) -> Option<(u64, Vec<JournalEntry>, &'a [u8])> {
     let first = u64::from_le_bytes(*bytes.first_chunk()?);
     let count = u32::from_le_bytes(*bytes.get(8..)?.first_chunk()?) as usize;
     let len = count.checked_mul(ENTRY)?.checked_add(RECORD)?;
@@ -253,7 +257,10 @@ fn decode_record<'a>(
     let (entries, _) = record[RECORD..].as_chunks::<ENTRY>();
     let entry = |entry: &[u8; ENTRY]| {
         let (chain, crc) = entry.split_first_chunk()?;
-        Some(Entry { chain: HashState(*chain), crc: u32::from_le_bytes(crc.try_into().ok()?) })
+        Some(JournalEntry {
+            chain: HashState(*chain),
+            crc: u32::from_le_bytes(crc.try_into().ok()?),
+        })
     };
     Some((first, entries.iter().map(entry).collect::<Option<_>>()?, rest))
 }
@@ -269,8 +276,8 @@ mod tests {
         JournalHeader { key: ResumeKey([7; 16]), size: Some(100 << 20), block_size: BLOCK }
     }
 
-    fn entries(range: std::ops::Range<u8>) -> Vec<Entry> {
-        range.map(|n| Entry { chain: HashState([n; 32]), crc: u32::from(n) }).collect()
+    fn entries(range: std::ops::Range<u8>) -> Vec<JournalEntry> {
+        range.map(|n| JournalEntry { chain: HashState([n; 32]), crc: u32::from(n) }).collect()
     }
 
     fn file(dir: &tempfile::TempDir) -> FileHandle {

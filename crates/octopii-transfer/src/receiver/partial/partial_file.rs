@@ -17,7 +17,7 @@ use octopii_vfs::{FileHandle, FileKind, LockGuard, Vfs, create_dir_all_durable};
 
 use crate::protocol::abort::AbortFlag;
 use crate::protocol::name::check_file_name;
-use crate::receiver::partial::identity::{Naming, PartialIdentity};
+use crate::receiver::partial::identity::{PartialIdentity, PartialNaming};
 use crate::receiver::partial::journal::{Journal, ResumedContent};
 use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::shared_syncs::SyncGroup;
@@ -40,7 +40,7 @@ pub(crate) struct PartialFile {
     file: FileHandle,
     journal: Option<PathBuf>,
     named: bool,
-    fate: Retention,
+    fate: PartialRetention,
     lock: Arc<dyn LockGuard>,
     /// The files with which it can share its syncs.
     pub(crate) group: Option<Arc<SyncGroup>>,
@@ -54,13 +54,13 @@ pub(crate) struct PartialFile {
 
 /// Whether a partial file is kept when no transfer uses it. The decision to remove it is final.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Retention(Arc<AtomicU8>);
+pub(crate) struct PartialRetention(Arc<AtomicU8>);
 
 const UNDECIDED: u8 = 0;
 const KEPT: u8 = 1;
 const REMOVED: u8 = 2;
 
-impl Retention {
+impl PartialRetention {
     /// Keeps the file, unless it was decided to remove it.
     pub(crate) fn keep(&self) {
         // An error means that the decision was made before.
@@ -179,8 +179,8 @@ impl PartialFile {
             Err(e) if is_unavailable(&e, &path) => return Ok(None),
             other => other.map_err(failed)?,
         };
-        temporary.leaves_journal = identity.naming == Naming::Staging;
-        temporary.has_guessable_name = identity.naming == Naming::Destination;
+        temporary.leaves_journal = identity.naming == PartialNaming::Staging;
+        temporary.has_guessable_name = identity.naming == PartialNaming::Destination;
         // The lock is not needed, but this call follows no symlink.
         let (journal, _) = match vfs.open_locked(&journal_path) {
             Err(e) if is_unavailable(&e, &journal_path) => return Ok(None),
@@ -256,7 +256,7 @@ impl PartialFile {
             file,
             journal,
             named: true,
-            fate: Retention::default(),
+            fate: PartialRetention::default(),
             lock: lock.into(),
             group: None,
             abort: AbortFlag::default(),
@@ -278,7 +278,7 @@ impl PartialFile {
     }
 
     /// Returns a handle with which another thread can keep the file.
-    pub(crate) fn fate(&self) -> Retention {
+    pub(crate) fn fate(&self) -> PartialRetention {
         self.fate.clone()
     }
 
@@ -328,7 +328,7 @@ impl PartialFile {
                 .map_err(|e| TransferError::store("syncing", &self.path, e))?;
         }
         if self.abort.is_set() {
-            self.fate = Retention::default();
+            self.fate = PartialRetention::default();
             // The next transfer would take a file with the owner of its source for a planted one.
             let is_reusable = !self.has_guessable_name || self.reset_metadata().is_ok();
             self.set_keep(self.is_resumable() && is_reusable);

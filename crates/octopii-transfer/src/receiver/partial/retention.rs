@@ -85,7 +85,7 @@ pub(crate) fn prune(
     let mut swept = SweepResult::default();
     let mut candidates = Vec::new();
     for name in names {
-        match Candidate::read(vfs, dir, name) {
+        match SweepCandidate::read(vfs, dir, name) {
             Err(e) if e.kind() == io::ErrorKind::PermissionDenied => swept.left += 1,
             candidate => candidates.push(candidate?),
         }
@@ -95,7 +95,7 @@ pub(crate) fn prune(
 
     let mut kept_files = 0;
     let mut kept_bytes = 0;
-    for Candidate { written, path, journal, was_there } in candidates {
+    for SweepCandidate { written, path, journal, was_there } in candidates {
         // If the file no longer exists, the lock creates an empty one, which is removed below.
         let (file, _held) = match vfs.open_locked(&path) {
             Ok(locked) => locked,
@@ -134,7 +134,7 @@ pub(crate) fn prune(
 }
 
 /// A partial file that a sweep can remove.
-struct Candidate {
+struct SweepCandidate {
     /// Time of the last change of the journal. `None` if the journal is missing, or if the file
     /// system has no times of modification.
     written: Option<SystemTime>,
@@ -144,7 +144,7 @@ struct Candidate {
     was_there: bool,
 }
 
-impl Candidate {
+impl SweepCandidate {
     fn read(vfs: &dyn Vfs, dir: &Path, name: &PartialName) -> io::Result<Self> {
         let path = name.file_in(dir);
         let journal = name.journal_in(dir);

@@ -46,13 +46,13 @@ pub(crate) struct SyncGroup {
     failure: OnceLock<io::ErrorKind>,
     /// Held during a sync.
     turn: Mutex<()>,
-    next: Mutex<Round>,
+    next: Mutex<SyncRound>,
     joined: Condvar,
 }
 
 /// The files that wait for one sync.
 #[derive(Debug, Default)]
-struct Round {
+struct SyncRound {
     files: usize,
     /// Whether they were enough to share it.
     is_shared: Arc<OnceLock<bool>>,

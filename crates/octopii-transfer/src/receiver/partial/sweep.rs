@@ -17,7 +17,7 @@ use tokio::time::sleep;
 
 use super::name::PartialName;
 use super::retention::{RetentionLimits, sweep};
-use crate::shared::Shared;
+use crate::shared::SharedServiceState;
 
 /// Limits for the interval between sweeps, which is an eighth of
 /// [`partial_file_ttl`](crate::TransferOptions::partial_file_ttl).
@@ -27,12 +27,12 @@ const LONGEST_SWEEP: Duration = Duration::from_secs(3600);
 /// Maximum number of directories that are recorded as swept.
 const MAX_SWEPT: usize = 1024;
 
-/// Finds directories with partial files, and passes them to [`Sweeper::sweep`].
-type Search = Box<dyn FnOnce(&Sweeper) + Send>;
+/// Finds directories with partial files, and passes them to [`PartialFileSweeper::sweep`].
+type SweepSearch = Box<dyn FnOnce(&PartialFileSweeper) + Send>;
 
 /// Decides when a service sweeps which directory. Sweeps block the thread.
-pub(crate) struct Sweeper {
-    pub(crate) service: Arc<Shared>,
+pub(crate) struct PartialFileSweeper {
+    pub(crate) service: Arc<SharedServiceState>,
     /// Held while a received directory is opened, and while a sweep has its lock. Without it, a new
     /// transfer could fail because of that lock.
     pub(crate) opening: Mutex<()>,
@@ -42,14 +42,14 @@ pub(crate) struct Sweeper {
     scheduled: Mutex<BTreeSet<PathBuf>>,
     is_deferring: AtomicBool,
     /// Searches for partial files that wait for the next sweep.
-    deferred: Mutex<Vec<Search>>,
+    deferred: Mutex<Vec<SweepSearch>>,
     /// The partial files that transfers have asked for since sweeps were deferred, or since the
     /// last regular sweep.
     wanted: Mutex<BTreeSet<PartialName>>,
 }
 
-impl Sweeper {
-    pub(crate) fn new(service: &Arc<Shared>) -> Arc<Self> {
+impl PartialFileSweeper {
+    pub(crate) fn new(service: &Arc<SharedServiceState>) -> Arc<Self> {
         Arc::new(Self {
             service: Arc::clone(service),
             opening: Mutex::default(),
@@ -118,7 +118,7 @@ impl Sweeper {
     }
 
     /// Runs a search now, or before the next sweep if sweeps are deferred.
-    pub(crate) fn search(&self, search: Search) {
+    pub(crate) fn search(&self, search: SweepSearch) {
         if self.is_deferring() {
             self.deferred.lock().push(search);
         } else {

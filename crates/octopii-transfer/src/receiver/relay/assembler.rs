@@ -8,16 +8,17 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, watch};
 
 use crate::protocol::relay::{
-    Encodings, Fetch, Need, RelayKey, Supplier, Vouched, decode_supplier, decode_vouch,
+    BlockChecksum, FetchMessage, RelayEncodings, RelayKey, Supplier, SupplierRequest,
+    decode_supplier, decode_vouch,
 };
 use crate::protocol::stream::MessageReader;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::protocol::{self, Tag};
 use crate::receiver::relay::fetch::{FetchRequest, RelayFetch, read_encoded};
 use crate::receiver::write::content_reader::{read_block, read_offset, size_mismatch};
-use crate::receiver::write::signer::Signer;
+use crate::receiver::write::piece_signatures::PieceSignatureTask;
 use crate::receiver::write::storage::{IncomingBlock, ReceivedItem};
-use crate::shared::Shared;
+use crate::shared::SharedServiceState;
 use crate::{Digest, FailureCode, TransferError};
 
 /// Maximum number of blocks that the sender can vouch for ahead of the verified content. Each takes
@@ -34,7 +35,7 @@ const MAX_SUPPLIERS: u32 = 1000;
 /// A message from the sender.
 #[derive(Debug)]
 pub(crate) enum SenderMessage {
-    Vouch(Vouched),
+    Vouch(BlockChecksum),
     Supplier(Supplier),
     /// A block with its content. The sender is now the supplier.
     Block(IncomingBlock),
@@ -55,8 +56,8 @@ pub(crate) enum SenderMessage {
 pub(crate) async fn read_sender_messages(
     recv: &mut MessageReader,
     orders: mpsc::Sender<Result<SenderMessage, TransferError>>,
-    terms: &Terms,
-    mut signer: Option<Signer>,
+    terms: &RelayTerms,
+    mut signer: Option<PieceSignatureTask>,
     activity: &TransferActivity,
     idle: Duration,
 ) {
@@ -71,8 +72,8 @@ pub(crate) async fn read_sender_messages(
 
 async fn read_order(
     recv: &mut MessageReader,
-    terms: &Terms,
-    signer: &mut Option<Signer>,
+    terms: &RelayTerms,
+    signer: &mut Option<PieceSignatureTask>,
     activity: &TransferActivity,
     idle: Duration,
 ) -> Result<SenderMessage, TransferError> {
@@ -120,12 +121,12 @@ async fn read_order(
 /// Assembles one relayed chunk.
 #[derive(Debug)]
 pub(crate) struct RelayAssembler {
-    shared: Arc<Shared>,
+    shared: Arc<SharedServiceState>,
     activity: Arc<TransferActivity>,
     verified: Arc<watch::Sender<u64>>,
-    terms: Terms,
+    terms: RelayTerms,
     orders: mpsc::Receiver<Result<SenderMessage, TransferError>>,
-    needs: mpsc::Sender<Need>,
+    needs: mpsc::Sender<SupplierRequest>,
     /// Length and digest of the blocks from `vouched_from` on. Verified blocks are removed from the
     /// front.
     vouched: VecDeque<(u32, Digest)>,
@@ -147,7 +148,7 @@ pub(crate) struct RelayAssembler {
 
 /// Terms of the transfer.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Terms {
+pub(crate) struct RelayTerms {
     pub(crate) key: RelayKey,
     pub(crate) block_size: u32,
     /// Size of the content in bytes, if the sender has stated it.
@@ -155,19 +156,19 @@ pub(crate) struct Terms {
     /// Content bytes from an earlier transfer.
     pub(crate) have: u64,
     /// Encodings that this node has agreed to.
-    pub(crate) encodings: Encodings,
+    pub(crate) encodings: RelayEncodings,
     /// Length of the older version that blocks can refer to, or 0.
     pub(crate) older_len: u64,
 }
 
 impl RelayAssembler {
     pub(crate) fn new(
-        shared: &Arc<Shared>,
+        shared: &Arc<SharedServiceState>,
         activity: &Arc<TransferActivity>,
         verified: &Arc<watch::Sender<u64>>,
-        terms: &Terms,
+        terms: &RelayTerms,
         orders: mpsc::Receiver<Result<SenderMessage, TransferError>>,
-        needs: mpsc::Sender<Need>,
+        needs: mpsc::Sender<SupplierRequest>,
     ) -> Self {
         Self {
             shared: Arc::clone(shared),
@@ -279,7 +280,7 @@ impl RelayAssembler {
             SenderMessage::Supplier(Supplier::Sender) => {
                 self.drop_feed();
                 // The sender waits for the offset.
-                let need = Need { offset: self.next, why: FailureCode::Cancelled };
+                let need = SupplierRequest { offset: self.next, why: FailureCode::Cancelled };
                 // If the queue is full, an earlier need message is still waiting there.
                 let _ = self.needs.try_send(need);
             }
@@ -294,8 +295,8 @@ impl RelayAssembler {
                     return Err(TransferError::Protocol("the sender named too many suppliers"));
                 }
                 self.drop_feed();
-                let Terms { key, block_size, older_len, .. } = self.terms;
-                let fetch = Fetch { key, offset: self.next, encodings };
+                let RelayTerms { key, block_size, older_len, .. } = self.terms;
+                let fetch = FetchMessage { key, offset: self.next, encodings };
                 let wanted = FetchRequest { node, addr, fetch, block_size, older_len };
                 self.feed = Some(RelayFetch::open(&self.shared, wanted, &self.activity));
             }
@@ -386,7 +387,7 @@ impl RelayAssembler {
                  announced",
             ));
         }
-        let need = Need { offset: self.next, why };
+        let need = SupplierRequest { offset: self.next, why };
         // An error means that the stream has failed. Its reader has the cause, which decides
         // whether the partial file stays.
         let _ = self.needs.send(need).await;

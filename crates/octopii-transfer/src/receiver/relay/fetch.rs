@@ -9,13 +9,13 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::protocol::relay::{self, Encodings, Fetch};
+use crate::protocol::relay::{self, FetchMessage, RelayEncodings};
 use crate::protocol::stream::MessageReader;
 use crate::protocol::transfer_activity::TransferActivity;
-use crate::protocol::{self, Header, Tag};
+use crate::protocol::{self, ChunkHeader, Tag};
 use crate::receiver::write::content_reader::read_block;
 use crate::receiver::write::storage::{IncomingBlock, ReceivedEncoding};
-use crate::shared::Shared;
+use crate::shared::SharedServiceState;
 use crate::{FailureCode, TransferError};
 
 /// Blocks in the queue between the network and the verification.
@@ -37,7 +37,7 @@ pub(crate) struct RelayFetch {
 pub(crate) struct FetchRequest {
     pub(crate) node: NodeId,
     pub(crate) addr: SocketAddr,
-    pub(crate) fetch: Fetch,
+    pub(crate) fetch: FetchMessage,
     pub(crate) block_size: u32,
     /// Length of the older version that blocks can refer to, or 0.
     pub(crate) older_len: u64,
@@ -45,7 +45,7 @@ pub(crate) struct FetchRequest {
 
 impl RelayFetch {
     pub(crate) fn open(
-        shared: &Arc<Shared>,
+        shared: &Arc<SharedServiceState>,
         wanted: FetchRequest,
         activity: &Arc<TransferActivity>,
     ) -> Self {
@@ -72,7 +72,7 @@ impl RelayFetch {
 /// Connects to a relay. Fails at once if it has recently not answered: behind a firewall, every
 /// file would wait for it.
 async fn connect(
-    shared: &Shared,
+    shared: &SharedServiceState,
     node: NodeId,
     addr: SocketAddr,
 ) -> Result<Connection, ConnectError> {
@@ -89,7 +89,7 @@ async fn connect(
 }
 
 async fn fetch(
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedServiceState>,
     wanted: FetchRequest,
     blocks: &mpsc::Sender<Result<IncomingBlock, FailureCode>>,
     activity: &TransferActivity,
@@ -139,7 +139,7 @@ async fn fetch(
 /// Reads an encoded block, and keeps its message for the next receiver. Not cancel-safe.
 pub(super) async fn read_encoded(
     recv: &mut MessageReader,
-    header: Header,
+    header: ChunkHeader,
     older_len: u64,
     activity: &TransferActivity,
 ) -> Result<IncomingBlock, TransferError> {
@@ -149,9 +149,9 @@ pub(super) async fn read_encoded(
     let block = block?;
     let needs = match &block.encoding {
         ReceivedEncoding::Difference(difference) => {
-            Encodings { compressed: difference.is_compressed(), references: true }
+            RelayEncodings { compressed: difference.is_compressed(), references: true }
         }
-        _ => Encodings { compressed: true, references: false },
+        _ => RelayEncodings { compressed: true, references: false },
     };
     Ok(IncomingBlock { message: message.map(|message| (needs, message)), ..block })
 }

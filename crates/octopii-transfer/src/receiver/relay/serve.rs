@@ -9,10 +9,10 @@ use tokio::time::timeout;
 
 use crate::protocol::blocks::compression::{AUTOMATIC, Compressor};
 use crate::protocol::blocks::zero_pages::ZeroPageMap;
-use crate::protocol::relay::{Encodings, Fetch};
-use crate::protocol::{self, DATA_SUFFIX, Span};
-use crate::receiver::relay::store::{Completion, RelayStore, RelayedChunk};
-use crate::shared::Shared;
+use crate::protocol::relay::{FetchMessage, RelayEncodings};
+use crate::protocol::{self, DATA_SUFFIX, RepairSpan};
+use crate::receiver::relay::store::{RelayCompletion, RelayStore, RelayedChunk};
+use crate::shared::SharedServiceState;
 use crate::{FailureCode, Refusal, TransferError};
 
 /// Blocks per call on a blocking thread.
@@ -24,11 +24,11 @@ const MAX_DELIVERY: Duration = Duration::from_secs(600);
 /// Sends the content from the requested offset on, as it is verified. Refuses content that this
 /// node does not have.
 pub(crate) async fn serve(
-    shared: &Shared,
+    shared: &SharedServiceState,
     relay_store: &RelayStore,
     connection: &Connection,
     send: &mut SendStream,
-    fetch: Fetch,
+    fetch: FetchMessage,
 ) -> Result<(), TransferError> {
     // A receiver without this right gets the content from the sender.
     let rights = connection.rights();
@@ -62,7 +62,7 @@ pub(crate) async fn serve(
     drop(lent);
 
     match served {
-        Ok(Completion::Whole) => deliver(send).await,
+        Ok(RelayCompletion::Whole) => deliver(send).await,
         Ok(_) => {
             send.reset(u32::from(FailureCode::Cancelled.to_u16()));
             Ok(())
@@ -100,18 +100,18 @@ async fn within(
 }
 
 async fn copy(
-    shared: &Shared,
+    shared: &SharedServiceState,
     held: &Arc<RelayedChunk>,
     connection: &Connection,
     send: &mut SendStream,
-    Fetch { mut offset, encodings, .. }: Fetch,
-) -> Result<Completion, TransferError> {
+    FetchMessage { mut offset, encodings, .. }: FetchMessage,
+) -> Result<RelayCompletion, TransferError> {
     let mut state = held.watch();
     let block = u64::from(held.block_size);
     let mut compressor =
         (encodings.compressed && held.compresses).then(|| Compressor::new(AUTOMATIC)).flatten();
     loop {
-        let more = state.wait_for(|s| s.verified > offset || s.end != Completion::Open);
+        let more = state.wait_for(|s| s.verified > offset || s.end != RelayCompletion::Open);
         let now = tokio::select! {
             biased;
             // No error is possible: `held` contains the sending half.
@@ -129,7 +129,7 @@ async fn copy(
         let connection = connection.clone();
         let reading = move || {
             let read = |at| {
-                let span = Span { offset: at, len: (until - at).min(block) as u32 };
+                let span = RepairSpan { offset: at, len: (until - at).min(block) as u32 };
                 message(&held, span, encodings, compressor.as_mut(), &connection)
             };
             (
@@ -150,8 +150,8 @@ async fn copy(
 /// its content from the file. Blocks the thread.
 fn message(
     held: &RelayedChunk,
-    Span { offset, len }: Span,
-    encodings: Encodings,
+    RepairSpan { offset, len }: RepairSpan,
+    encodings: RelayEncodings,
     compressor: Option<&mut Compressor>,
     connection: &Connection,
 ) -> Result<Vec<Bytes>, TransferError> {

@@ -9,7 +9,7 @@ use octopii_vfs::FileHandle;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
-use crate::protocol::relay::{Encodings, RelayKey};
+use crate::protocol::relay::{RelayEncodings, RelayKey};
 use crate::receiver::write::storage::IncomingBlock;
 
 /// Maximum memory for the encoded blocks of one chunk, in bytes. Each block counts with
@@ -36,19 +36,19 @@ pub(crate) struct RelayedChunk {
     /// Whether this node has agreed to compression.
     pub(crate) compresses: bool,
     encoded: Mutex<EncodedBlocks>,
-    state: watch::Sender<State>,
+    state: watch::Sender<RelayedChunkState>,
 }
 
 /// The latest blocks that arrived encoded, as they arrived. Other blocks are read from the file.
 #[derive(Debug, Default)]
 struct EncodedBlocks {
     /// Messages by offset, with the encodings that their reader needs.
-    messages: BTreeMap<u64, (Encodings, Bytes)>,
+    messages: BTreeMap<u64, (RelayEncodings, Bytes)>,
     bytes: usize,
 }
 
 impl EncodedBlocks {
-    fn insert(&mut self, offset: u64, needs: Encodings, message: Bytes) {
+    fn insert(&mut self, offset: u64, needs: RelayEncodings, message: Bytes) {
         let cost = |message: &Bytes| message.len() + PER_BLOCK;
         self.bytes += cost(&message);
         self.bytes -=
@@ -63,15 +63,15 @@ impl EncodedBlocks {
 
 /// Available content of a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct State {
+pub(crate) struct RelayedChunkState {
     /// End of the verified content.
     pub(crate) verified: u64,
-    pub(crate) end: Completion,
+    pub(crate) end: RelayCompletion,
 }
 
 /// Whether more content will follow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Completion {
+pub(crate) enum RelayCompletion {
     Open,
     Whole,
     GivenUp,
@@ -104,7 +104,7 @@ impl RelayStore {
     ) -> Option<RelayOffer> {
         let mut all = self.held.lock();
         let Entry::Vacant(place) = all.entry(key) else { return None };
-        let state = watch::Sender::new(State { verified, end: Completion::Open });
+        let state = watch::Sender::new(RelayedChunkState { verified, end: RelayCompletion::Open });
         let held = Arc::new(RelayedChunk {
             file,
             block_size,
@@ -123,13 +123,13 @@ impl RelayStore {
 }
 
 impl RelayedChunk {
-    pub(crate) fn watch(&self) -> watch::Receiver<State> {
+    pub(crate) fn watch(&self) -> watch::Receiver<RelayedChunkState> {
         self.state.subscribe()
     }
 
     /// Returns the message with which the block at `offset` has arrived, if a reader of `encodings`
     /// can decode it.
-    pub(crate) fn encoded(&self, offset: u64, encodings: Encodings) -> Option<Bytes> {
+    pub(crate) fn encoded(&self, offset: u64, encodings: RelayEncodings) -> Option<Bytes> {
         let encoded = self.encoded.lock();
         let (needs, message) = encoded.messages.get(&offset)?;
         encodings.include(*needs).then(|| message.clone())
@@ -154,7 +154,7 @@ impl RelayOffer {
 
     /// Records that the chunk is complete.
     pub(crate) fn complete(&self) {
-        self.held.state.send_modify(|state| state.end = Completion::Whole);
+        self.held.state.send_modify(|state| state.end = RelayCompletion::Whole);
     }
 }
 
@@ -162,9 +162,9 @@ impl Drop for RelayOffer {
     fn drop(&mut self) {
         self.relay_store.held.lock().remove(&self.key);
         self.held.state.send_if_modified(|state| {
-            let open = state.end == Completion::Open;
+            let open = state.end == RelayCompletion::Open;
             if open {
-                state.end = Completion::GivenUp;
+                state.end = RelayCompletion::GivenUp;
             }
             open
         });
@@ -180,7 +180,8 @@ mod tests {
     fn oldest_encoded_blocks_make_room() {
         let (mut encoded, message) =
             (EncodedBlocks::default(), Bytes::from(vec![0; (1 << 20) - PER_BLOCK]));
-        (0..40).for_each(|offset| encoded.insert(offset, Encodings::default(), message.clone()));
+        (0..40)
+            .for_each(|offset| encoded.insert(offset, RelayEncodings::default(), message.clone()));
         assert!(encoded.messages.into_keys().eq(24..40));
     }
 
@@ -198,13 +199,22 @@ mod tests {
         let whole = relay_store.put(other, file, None, 10, false, 20).unwrap();
         let held = relay_store.find(key).unwrap();
         relay_offer.advance(30);
-        assert_eq!(*held.watch().borrow(), State { verified: 30, end: Completion::Open });
+        assert_eq!(
+            *held.watch().borrow(),
+            RelayedChunkState { verified: 30, end: RelayCompletion::Open }
+        );
         drop(relay_offer);
-        assert_eq!(*held.watch().borrow(), State { verified: 30, end: Completion::GivenUp });
+        assert_eq!(
+            *held.watch().borrow(),
+            RelayedChunkState { verified: 30, end: RelayCompletion::GivenUp }
+        );
         assert!(relay_store.find(key).is_none());
         let held = relay_store.find(other).unwrap();
         whole.complete();
         drop(whole);
-        assert_eq!(*held.watch().borrow(), State { verified: 20, end: Completion::Whole });
+        assert_eq!(
+            *held.watch().borrow(),
+            RelayedChunkState { verified: 20, end: RelayCompletion::Whole }
+        );
     }
 }

@@ -10,19 +10,19 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::protocol::OfferBody;
-use crate::protocol::relay::Encodings;
+use crate::protocol::relay::RelayEncodings;
 use crate::protocol::stream::MessageReader;
 use crate::protocol::transfer_activity::TransferActivity;
-use crate::receiver::admission::Session;
+use crate::receiver::admission::ReceiveSession;
 use crate::receiver::partial::resume_claims::ResumeClaim;
 use crate::receiver::pipeline::{DamagePolicy, WriteOutcome, WritePipeline};
-use crate::receiver::preparation::Content;
-use crate::receiver::relay::assembler::{RelayAssembler, Terms, read_sender_messages};
-use crate::receiver::replies::{QUEUE, Requests};
+use crate::receiver::preparation::PreparedContent;
+use crate::receiver::relay::assembler::{RelayAssembler, RelayTerms, read_sender_messages};
+use crate::receiver::replies::{QUEUE, ReplyQueues};
 use crate::receiver::state::ReceiverState;
-use crate::receiver::write::content_reader::{Expected, read_arrivals, read_confirmation};
+use crate::receiver::write::content_reader::{ExpectedContent, read_arrivals, read_confirmation};
 use crate::receiver::write::destination::OpenDestination;
-use crate::receiver::write::signer::Signer;
+use crate::receiver::write::piece_signatures::PieceSignatureTask;
 use crate::receiver::write::storage::ReceivedItem;
 use crate::{Digest, FailureCode, TransferError};
 
@@ -30,20 +30,20 @@ use crate::{Digest, FailureCode, TransferError};
 const SLOW_DISK: u64 = 4 << 20;
 
 /// Context for receiving the blocks of one chunk.
-pub(super) struct Receiving<'a> {
+pub(super) struct BlockReceiver<'a> {
     pub(super) shared: &'a Arc<ReceiverState>,
     pub(super) body: &'a OfferBody,
-    pub(super) session: &'a Session,
+    pub(super) session: &'a ReceiveSession,
     pub(super) activity: Arc<TransferActivity>,
 }
 
 /// Result of storing, and the error that interrupted the reading, if there was one.
-type Passed = (WriteOutcome, Result<(), TransferError>);
+type PipelineResult = (WriteOutcome, Result<(), TransferError>);
 
 /// The sink with all content, and the digest that the sender states.
-type Received = Result<(Box<OpenDestination>, Digest), TransferError>;
+type ReceivedContent = Result<(Box<OpenDestination>, Digest), TransferError>;
 
-impl Receiving<'_> {
+impl BlockReceiver<'_> {
     /// Receives all blocks: from the sender, or from the suppliers that it names for a relayed
     /// chunk.
     pub(super) async fn run(
@@ -51,8 +51,8 @@ impl Receiving<'_> {
         mut sink: Box<OpenDestination>,
         compressed: bool,
         recv: &mut MessageReader,
-        Requests { needs, again, pieces }: Requests,
-    ) -> Received {
+        ReplyQueues { needs, again, pieces }: ReplyQueues,
+    ) -> ReceivedContent {
         let Self {
             shared,
             body: &OfferBody { size, block_size, relay, .. },
@@ -65,7 +65,7 @@ impl Receiving<'_> {
         let required = session.policy.required_digest(&session.offer);
         let older = sink.checker.older.clone();
         let signer = older.clone().filter(|older| older.is_signed).map(|older| {
-            Signer::start(
+            PieceSignatureTask::start(
                 &shared.executor,
                 older,
                 size.unwrap_or(0),
@@ -97,13 +97,14 @@ impl Receiving<'_> {
         );
         let older_len = sink.checker.older.as_ref().map_or(0, |older| older.len);
         let Some(key) = relay else {
-            let expected = Expected { from, size, block_size, compressed, older, signer };
+            let expected = ExpectedContent { from, size, block_size, compressed, older, signer };
             let read =
                 async |arrivals| read_arrivals(recv, arrivals, expected, activity, idle).await;
             return self.conclude(self.run_pipeline(pipeline, sink, read).await?, required).await;
         };
-        let encodings = Encodings { compressed, references: older_len > 0 };
-        let terms = Terms { key, block_size, announced: size, have: from, encodings, older_len };
+        let encodings = RelayEncodings { compressed, references: older_len > 0 };
+        let terms =
+            RelayTerms { key, block_size, announced: size, have: from, encodings, older_len };
         let (tx, orders) = mpsc::channel(QUEUE);
         let mut assembler =
             RelayAssembler::new(&shared.service, activity, verified, &terms, orders, needs);
@@ -135,7 +136,11 @@ impl Receiving<'_> {
         }
     }
 
-    async fn conclude(&self, (stored, read): Passed, required: Option<Digest>) -> Received {
+    async fn conclude(
+        &self,
+        (stored, read): PipelineResult,
+        required: Option<Digest>,
+    ) -> ReceivedContent {
         match (stored, read) {
             (WriteOutcome::Whole(sink, digest), _)
                 if required.is_some_and(|other| other != digest) =>
@@ -165,7 +170,7 @@ impl Receiving<'_> {
         pipeline: WritePipeline,
         sink: Box<OpenDestination>,
         reading: impl AsyncFnOnce(mpsc::Sender<ReceivedItem>) -> Result<(), TransferError>,
-    ) -> Result<Passed, TransferError> {
+    ) -> Result<PipelineResult, TransferError> {
         let (arrivals, rx) = mpsc::channel(QUEUE);
         let resumed = sink.have.bytes;
         let mut pipeline =
@@ -248,9 +253,9 @@ fn abandoned(error: TransferError) -> TransferError {
 pub(super) async fn end_dry_run(
     shared: &ReceiverState,
     recv: &mut MessageReader,
-    content: Content,
+    content: PreparedContent,
 ) -> TransferError {
-    let size = if let Content::Existing(file, _) = &content { file.size } else { 0 };
+    let size = if let PreparedContent::Existing(file, _) = &content { file.size } else { 0 };
     let ended = wait_for_confirmation(shared, recv, size).await;
     shared.executor.blocking(move || drop(content)).await;
 

@@ -13,39 +13,39 @@ use crate::receiver::status::finished::FinishedTransfer;
 use crate::{FailureCode, Refusal, TransferId};
 
 /// The node id restricts queries to the transfers of the node that asks.
-type Key = (NodeId, TransferId);
+type StatusKey = (NodeId, TransferId);
 
 /// Transfers in progress, and the latest that ended.
 ///
 /// Beyond its capacity, the registry removes the oldest entry of the sender with the most entries.
 /// A sender can therefore not displace the entries of others.
 #[derive(Debug)]
-pub(crate) struct Registry {
-    entries: Mutex<Entries>,
+pub(crate) struct StatusRegistry {
+    entries: Mutex<StatusEntries>,
     capacity: usize,
 }
 
 #[derive(Debug, Default)]
-struct Entries {
-    active: BTreeMap<Key, Arc<watch::Sender<u64>>>,
-    ended: BTreeMap<Key, Result<Acknowledgement, Refusal>>,
+struct StatusEntries {
+    active: BTreeMap<StatusKey, Arc<watch::Sender<u64>>>,
+    ended: BTreeMap<StatusKey, Result<Acknowledgement, Refusal>>,
     // The keys of `ended`, oldest first for each sender. The number gives the order among all
     // senders.
     order: BTreeMap<NodeId, VecDeque<(u64, TransferId)>>,
     count: u64,
 }
 
-/// A transfer in progress. If it is dropped without [`end`](Registration::end) or
-/// [`forget`](Registration::forget), the registry records a failure.
+/// A transfer in progress. If it is dropped without [`end`](StatusRegistration::end) or
+/// [`forget`](StatusRegistration::forget), the registry records a failure.
 #[derive(Debug)]
-pub(crate) struct Registration {
-    registry: Arc<Registry>,
-    key: Key,
+pub(crate) struct StatusRegistration {
+    registry: Arc<StatusRegistry>,
+    key: StatusKey,
     verified: Arc<watch::Sender<u64>>,
     ended: bool,
 }
 
-impl Registry {
+impl StatusRegistry {
     /// Creates a registry for the latest `capacity` transfers that ended.
     pub(crate) fn new(capacity: usize) -> Arc<Self> {
         Arc::new(Self { entries: Mutex::default(), capacity })
@@ -60,7 +60,11 @@ impl Registry {
 
     /// Registers a transfer. Returns `None` if the id is in progress or has succeeded. An id that
     /// failed can be used again.
-    pub(crate) fn register(self: &Arc<Self>, peer: NodeId, id: TransferId) -> Option<Registration> {
+    pub(crate) fn register(
+        self: &Arc<Self>,
+        peer: NodeId,
+        id: TransferId,
+    ) -> Option<StatusRegistration> {
         let key = (peer, id);
         let mut entries = self.entries.lock();
         if entries.active.contains_key(&key) || matches!(entries.ended.get(&key), Some(Ok(_))) {
@@ -73,7 +77,7 @@ impl Registry {
         }
         let verified = Arc::new(watch::Sender::new(0));
         entries.active.insert(key, Arc::clone(&verified));
-        Some(Registration { registry: Arc::clone(self), key, verified, ended: false })
+        Some(StatusRegistration { registry: Arc::clone(self), key, verified, ended: false })
     }
 
     pub(crate) fn status(&self, peer: NodeId, id: TransferId) -> TransferStatus {
@@ -88,7 +92,7 @@ impl Registry {
         }
     }
 
-    fn end(&self, key: Key, outcome: Result<Acknowledgement, Refusal>) {
+    fn end(&self, key: StatusKey, outcome: Result<Acknowledgement, Refusal>) {
         let mut entries = self.entries.lock();
         entries.active.remove(&key);
         if entries.ended.insert(key, outcome).is_none() {
@@ -102,7 +106,7 @@ impl Registry {
     }
 }
 
-impl Entries {
+impl StatusEntries {
     fn forget_one(&mut self) {
         // Among senders with the same number of entries, take the one with the oldest entry.
         let most =
@@ -118,7 +122,7 @@ impl Entries {
     }
 }
 
-impl Registration {
+impl StatusRegistration {
     /// Returns the number of verified bytes. The transfer updates it.
     pub(crate) fn verified(&self) -> &Arc<watch::Sender<u64>> {
         &self.verified
@@ -136,7 +140,7 @@ impl Registration {
     }
 }
 
-impl Drop for Registration {
+impl Drop for StatusRegistration {
     fn drop(&mut self) {
         if !self.ended {
             self.registry.end(
@@ -158,7 +162,7 @@ mod tests {
 
     #[test]
     fn remembers_the_latest_and_forgets_the_oldest() {
-        let registry = Registry::new(2);
+        let registry = StatusRegistry::new(2);
         for id in 0..3 {
             registry.register(1, TransferId(id)).unwrap().end(Ok(ack()));
         }
@@ -173,7 +177,7 @@ mod tests {
 
     #[test]
     fn of_many_senders_the_oldest_goes() {
-        let registry = Registry::new(2);
+        let registry = StatusRegistry::new(2);
         for peer in [1, 2, 3] {
             registry.register(peer, TransferId(0)).unwrap().end(Ok(ack()));
         }
@@ -183,7 +187,7 @@ mod tests {
 
     #[test]
     fn sender_cannot_evict_entries_of_others() {
-        let registry = Registry::new(4);
+        let registry = StatusRegistry::new(4);
         registry.register(1, TransferId(0)).unwrap().end(Ok(ack()));
         registry.register(2, TransferId(0)).unwrap().end(Ok(ack()));
         for id in 0..100 {
@@ -204,7 +208,7 @@ mod tests {
 
     #[test]
     fn an_id_is_used_once_unless_it_failed() {
-        let registry = Registry::new(2);
+        let registry = StatusRegistry::new(2);
         let id = TransferId(1);
         let first = registry.register(1, id).unwrap();
         assert!(registry.register(1, id).is_none());

@@ -13,7 +13,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use octopii_vfs::{EntryKind, ExtendedAttributes, Status, VfsInode};
 use rustix::process::{getegid, geteuid, getgroups};
 
-use super::inode::{AttributeScope, Part, SET_GROUP_ID, SET_ID, WantedAttributes, WantedInode};
+use super::inode::{
+    AttributeScope, MetadataPart, SET_GROUP_ID, SET_ID, WantedAttributes, WantedInode,
+};
 use crate::protocol::inode::{ACLS, Inode, is_portable};
 use crate::warnings::Warnings;
 
@@ -25,7 +27,7 @@ pub(crate) struct ArchiveRules {
     /// Permission bits that entries can have.
     pub(crate) mode_mask: u32,
     pub(crate) warnings: Arc<Warnings>,
-    /// Total [cost](Inode::cost) of all [`Archived`] values of the transfer.
+    /// Total [cost](Inode::cost) of all [`ArchivedMetadata`] values of the transfer.
     cost: AtomicUsize,
     /// Whether an entry has kept another owner than the sender has chosen.
     cannot_set_owners: AtomicBool,
@@ -33,7 +35,7 @@ pub(crate) struct ArchiveRules {
 
 /// Metadata that an entry gets.
 #[derive(Debug)]
-pub(crate) struct Archived {
+pub(crate) struct ArchivedMetadata {
     pub(crate) inode: Inode,
     rules: Arc<ArchiveRules>,
 }
@@ -50,7 +52,7 @@ impl ArchiveRules {
     }
 
     /// Removes the metadata that the sender cannot choose.
-    pub(crate) fn admit(self: &Arc<Self>, mut inode: Inode, path: &Path) -> Arc<Archived> {
+    pub(crate) fn admit(self: &Arc<Self>, mut inode: Inode, path: &Path) -> Arc<ArchivedMetadata> {
         if !self.is_privileged && inode.mode & SET_ID != 0 {
             self.warnings.add(
                 path,
@@ -78,9 +80,9 @@ impl ArchiveRules {
     }
 
     /// Counts the memory of an inode until the result is dropped.
-    pub(crate) fn hold(self: &Arc<Self>, inode: Inode) -> Arc<Archived> {
+    pub(crate) fn hold(self: &Arc<Self>, inode: Inode) -> Arc<ArchivedMetadata> {
         self.cost.fetch_add(inode.cost(), Ordering::Relaxed);
-        Arc::new(Archived { inode, rules: Arc::clone(self) })
+        Arc::new(ArchivedMetadata { inode, rules: Arc::clone(self) })
     }
 
     /// Returns the memory for the extended attributes of unfinished entries, in bytes.
@@ -101,7 +103,7 @@ impl AttributeScope for ArchiveRules {
     }
 }
 
-impl Archived {
+impl ArchivedMetadata {
     /// Returns whether an existing entry needs no change.
     pub(crate) fn matches(&self, found: &Status, attributes: &ExtendedAttributes) -> bool {
         self.matches_but_for_owner(found, attributes)
@@ -173,10 +175,10 @@ impl Archived {
         }
         for (part, error) in &written.errors {
             let what = match part {
-                Part::Owner => "owners",
-                Part::Attributes => "extended attributes or ACLs",
-                Part::Mode => "modes",
-                Part::Time => "times",
+                MetadataPart::Owner => "owners",
+                MetadataPart::Attributes => "extended attributes or ACLs",
+                MetadataPart::Mode => "modes",
+                MetadataPart::Time => "times",
             };
             self.warn(path, what, error);
         }
@@ -212,7 +214,7 @@ impl Archived {
     }
 }
 
-impl Drop for Archived {
+impl Drop for ArchivedMetadata {
     fn drop(&mut self) {
         self.rules.cost.fetch_sub(self.inode.cost(), Ordering::Relaxed);
     }

@@ -4,20 +4,20 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 
-use crate::protocol::blocks::difference::Difference;
+use crate::protocol::blocks::difference::BlockDifference;
 use crate::protocol::blocks::references::decode_parts;
 use crate::protocol::blocks::zero_pages::ZeroPageMap;
 use crate::protocol::stream::MessageReader;
 use crate::protocol::transfer_activity::TransferActivity;
-use crate::protocol::{self, Header, MAX_MAP, Tag};
+use crate::protocol::{self, ChunkHeader, MAX_MAP, Tag};
 use crate::receiver::write::older_version::OlderVersion;
-use crate::receiver::write::signer::Signer;
+use crate::receiver::write::piece_signatures::PieceSignatureTask;
 use crate::receiver::write::storage::{IncomingBlock, ReceivedEncoding, ReceivedItem};
 use crate::{Digest, FailureCode, TransferError};
 
 /// Terms of a transfer, agreed on before the first block.
 #[derive(Debug)]
-pub(crate) struct Expected {
+pub(crate) struct ExpectedContent {
     /// Offset of the first block.
     pub(crate) from: u64,
     /// Size of the content in bytes, if the sender knows it.
@@ -28,7 +28,7 @@ pub(crate) struct Expected {
     /// Present if blocks can refer to it.
     pub(crate) older: Option<OlderVersion>,
     /// Present if the sender can request signatures.
-    pub(crate) signer: Option<Signer>,
+    pub(crate) signer: Option<PieceSignatureTask>,
 }
 
 /// Reads messages and passes them on until the stream ends, or until the receiving half
@@ -38,7 +38,7 @@ pub(crate) struct Expected {
 pub(crate) async fn read_arrivals(
     recv: &mut MessageReader,
     arrivals: mpsc::Sender<ReceivedItem>,
-    mut expected: Expected,
+    mut expected: ExpectedContent,
     activity: &TransferActivity,
     idle: Duration,
 ) -> Result<(), TransferError> {
@@ -132,7 +132,7 @@ pub(crate) async fn read_confirmation(recv: &mut MessageReader) -> Result<Digest
 /// within the first `older_len` bytes of the older version. Not cancel-safe.
 pub(crate) async fn read_block(
     recv: &mut MessageReader,
-    header: Header,
+    header: ChunkHeader,
     older_len: u64,
     activity: &TransferActivity,
 ) -> Result<IncomingBlock, TransferError> {
@@ -163,7 +163,7 @@ pub(crate) async fn read_block(
         Tag::References | Tag::Difference => {
             let difference = match header.tag {
                 Tag::References => read_references(recv, rest, older_len, activity).await?,
-                _ => Difference::decode(
+                _ => BlockDifference::decode(
                     offset,
                     recv.parts(rest, activity).await?.concat().into(),
                     older_len,
@@ -218,7 +218,7 @@ async fn read_references(
     rest: usize,
     older_len: u64,
     activity: &TransferActivity,
-) -> Result<Difference, TransferError> {
+) -> Result<BlockDifference, TransferError> {
     let len = read_length(recv).await?;
     let mut count = [0; protocol::COUNT];
     recv.read_exact(&mut count).await?;
@@ -235,7 +235,7 @@ async fn read_references(
     let mut parts = vec![0; count * protocol::PART];
     recv.read_exact(&mut parts).await?;
     let parts = decode_parts(&parts, len, sent, older_len)?;
-    Ok(Difference { parts, literals: recv.parts(sent, activity).await?.concat().into() })
+    Ok(BlockDifference { parts, literals: recv.parts(sent, activity).await?.concat().into() })
 }
 
 async fn read_length(recv: &mut MessageReader) -> Result<u32, TransferError> {

@@ -7,15 +7,16 @@ use bytes::Bytes;
 use octopii_sha256::internal::Sha256;
 
 use crate::protocol::{AckLevel, ResumePoint};
-use crate::receiver::partial::journal::{Entry, Journal, JournalHeader, ResumedContent};
+use crate::receiver::partial::journal::{Journal, JournalEntry, JournalHeader, ResumedContent};
 use crate::receiver::partial::partial_file::PartialFile;
 use crate::receiver::partial::shared_syncs;
 use crate::receiver::pipe::{OpenPipe, Pipe};
-use crate::receiver::write::archived::Archived;
+use crate::receiver::write::archived::ArchivedMetadata;
 use crate::receiver::write::layout::Layout;
 use crate::receiver::write::metadata::FileMetadata;
 use crate::receiver::write::storage::{
-    Announced, ChunkStorage, Resources, Target, no_memory, reserve_space, too_large,
+    AnnouncedContent, ChunkStorage, StorageResources, StorageTarget, no_memory, reserve_space,
+    too_large,
 };
 use crate::receiver::write::verifier::BlockVerifier;
 use crate::warnings::Warnings;
@@ -36,7 +37,7 @@ pub(crate) struct OpenDestination {
     /// Level of the acknowledgement.
     pub(crate) level: AckLevel,
     /// Further metadata of a file, in an archive transfer.
-    pub(crate) archived: Option<Arc<Archived>>,
+    pub(crate) archived: Option<Arc<ArchivedMetadata>>,
     pub(crate) warnings: Arc<Warnings>,
     /// Whether the sender has announced no size.
     is_stream: bool,
@@ -44,7 +45,7 @@ pub(crate) struct OpenDestination {
 
 /// A verified chunk under its final name, or in memory.
 #[derive(Debug)]
-pub(crate) struct Finished {
+pub(crate) struct FinishedChunk {
     pub(crate) location: Location,
     pub(crate) digest: Digest,
     pub(crate) level: AckLevel,
@@ -52,7 +53,7 @@ pub(crate) struct Finished {
 }
 
 /// Result of opening a destination.
-pub(crate) enum Opened {
+pub(crate) enum OpenOutcome {
     Sink(Box<OpenDestination>),
     /// Another transfer uses the partial file, or a useless one has just been removed.
     InUse,
@@ -62,13 +63,13 @@ impl OpenDestination {
     /// Opens the destination. With `resume`, continues from the partial file of an earlier
     /// transfer.
     pub(crate) fn open(
-        with: &Resources,
+        with: &StorageResources,
         to: &Destination,
-        announced: Announced,
+        announced: AnnouncedContent,
         resume: Option<JournalHeader>,
         level: AckLevel,
-    ) -> Result<Opened, TransferError> {
-        let Announced { size, block_size, .. } = announced;
+    ) -> Result<OpenOutcome, TransferError> {
+        let AnnouncedContent { size, block_size, .. } = announced;
         let hasher = if resume.is_some() { Sha256::resumable() } else { Sha256::new() };
         let mut checker = BlockVerifier::new(hasher, 0, block_size);
         let mut journal = None;
@@ -84,7 +85,7 @@ impl OpenDestination {
                         let Some((temporary, its_journal, content)) =
                             PartialFile::open_resumable(&with.vfs, dir, &identity, cover)?
                         else {
-                            return Ok(Opened::InUse);
+                            return Ok(OpenOutcome::InUse);
                         };
                         journal = Some(its_journal);
                         earlier = Arc::new(content);
@@ -115,7 +116,7 @@ impl OpenDestination {
                 }
                 let reserved = reserve_space(with, &temporary, announced, have.bytes)?;
                 let min_free_space = (!reserved).then_some(with.min_free_space);
-                Target::File {
+                StorageTarget::File {
                     temporary: Box::new(temporary),
                     name: decode_name(name),
                     existing: *existing,
@@ -130,7 +131,7 @@ impl OpenDestination {
             Destination::Memory { limit } => Self::in_memory(with, size, *limit)?,
         };
         let store = ChunkStorage { target, cached: false, written: 0 };
-        Ok(Opened::Sink(Box::new(Self {
+        Ok(OpenOutcome::Sink(Box::new(Self {
             checker,
             store,
             journal,
@@ -145,14 +146,23 @@ impl OpenDestination {
     }
 
     /// Reserves memory for content of this `size`, or for the `limit` if the size is unknown.
-    fn in_memory(with: &Resources, size: Option<u64>, limit: u64) -> Result<Target, TransferError> {
+    fn in_memory(
+        with: &StorageResources,
+        size: Option<u64>,
+        limit: u64,
+    ) -> Result<StorageTarget, TransferError> {
         let bytes = size.unwrap_or(limit);
         if bytes > limit {
             return Err(too_large(limit));
         }
         let reservation =
             with.memory.reserve(bytes).ok_or_else(|| no_memory(bytes, &with.memory))?;
-        Ok(Target::Memory { buffer: Vec::new(), limit, announced: size, _reservation: reservation })
+        Ok(StorageTarget::Memory {
+            buffer: Vec::new(),
+            limit,
+            announced: size,
+            _reservation: reservation,
+        })
     }
 
     /// Opens a pipe for at most `limit` bytes. With `resume`, continues near the end of its earlier
@@ -173,7 +183,7 @@ impl OpenDestination {
         let mut checker = BlockVerifier::new(hasher, bytes, block_size);
         checker.chains = Some(BTreeMap::new());
         let store = ChunkStorage {
-            target: Target::Pipe { pipe: Box::new(pipe), limit },
+            target: StorageTarget::Pipe { pipe: Box::new(pipe), limit },
             cached: false,
             written: 0,
         };
@@ -220,13 +230,15 @@ impl OpenDestination {
     ///
     /// A file gets its metadata, then its final name. At the level `durable`, it is synced in
     /// between.
-    pub(crate) fn finish(mut self, expected: Digest) -> Result<Finished, TransferError> {
+    pub(crate) fn finish(mut self, expected: Digest) -> Result<FinishedChunk, TransferError> {
         let size = self.checker.offset();
         let verified = self.verify(expected);
         self.store.set_keep(false);
         let digest = verified?;
         match self.store.target {
-            Target::File { temporary, name, existing, latest_numbers, attributes, .. } => {
+            StorageTarget::File {
+                temporary, name, existing, latest_numbers, attributes, ..
+            } => {
                 let level = self.level.max(AckLevel::Verified);
                 let metadata =
                     FileMetadata { attributes, archived: self.archived, warnings: self.warnings };
@@ -244,18 +256,18 @@ impl OpenDestination {
                     &latest_numbers,
                     level == AckLevel::Durable,
                 )?;
-                Ok(Finished { location: Location::File(path), digest, level, size })
+                Ok(FinishedChunk { location: Location::File(path), digest, level, size })
             }
-            Target::Pipe { .. } => Ok(Finished {
+            StorageTarget::Pipe { .. } => Ok(FinishedChunk {
                 location: Location::Memory(Bytes::new()),
                 digest,
                 level: self.level,
                 size,
             }),
-            Target::Memory { buffer, .. } => {
+            StorageTarget::Memory { buffer, .. } => {
                 let location = Location::Memory(buffer.into());
                 let level = AckLevel::Verified;
-                Ok(Finished { location, digest, level, size })
+                Ok(FinishedChunk { location, digest, level, size })
             }
         }
     }
@@ -287,10 +299,14 @@ impl OpenDestination {
     }
 
     /// Returns the journal entries for the blocks up to `stored` that are not in the journal yet.
-    pub(crate) fn new_journal_entries(&mut self, journal: &Journal, stored: u64) -> Vec<Entry> {
+    pub(crate) fn new_journal_entries(
+        &mut self,
+        journal: &Journal,
+        stored: u64,
+    ) -> Vec<JournalEntry> {
         let block_size = self.block_size;
         let (chains, crcs) = match (&mut self.checker.chains, &mut self.store.target) {
-            (Some(chains), Target::File { crcs, .. }) => (chains, crcs),
+            (Some(chains), StorageTarget::File { crcs, .. }) => (chains, crcs),
             _ => return Vec::new(),
         };
         if journal.is_full() {
@@ -299,7 +315,7 @@ impl OpenDestination {
             return Vec::new();
         }
 
-        let block_at = |at| Some(Entry { chain: *chains.get(&at)?, crc: *crcs.get(&at)? });
+        let block_at = |at| Some(JournalEntry { chain: *chains.get(&at)?, crc: *crcs.get(&at)? });
         let step = u64::from(journal.block_size());
         let entry_at = |start: u64| {
             let mut rest = (start..start + step).step_by(block_size as usize).skip(1);

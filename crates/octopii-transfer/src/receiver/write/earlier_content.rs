@@ -8,7 +8,7 @@ use octopii_vfs::FileHandle;
 
 use crate::TransferError;
 use crate::protocol::transfer_activity::TransferActivity;
-use crate::protocol::{MAX_REPAIRS, Span};
+use crate::protocol::{MAX_REPAIRS, RepairSpan};
 use crate::receiver::partial::journal::ResumedContent;
 use crate::receiver::write::destination::OpenDestination;
 use crate::receiver::write::verifier::still_damaged;
@@ -22,7 +22,7 @@ pub(crate) async fn check_earlier(
     activity: Arc<TransferActivity>,
     file: FileHandle,
     earlier: Arc<ResumedContent>,
-) -> Result<Vec<Span>, TransferError> {
+) -> Result<Vec<RepairSpan>, TransferError> {
     let block_size = earlier.block_size;
     let mut damaged = Vec::new();
     let mut content = Vec::new();
@@ -38,7 +38,7 @@ pub(crate) async fn check_earlier(
                 // An unreadable block is damaged too.
                 let read = file.read_exact_at(&mut content, at);
                 if read.is_err() || crc32c::crc32c(&content) != crc {
-                    found.push(Span { offset: at, len: block_size });
+                    found.push(RepairSpan { offset: at, len: block_size });
                 }
             }
             (content, found)
@@ -58,10 +58,10 @@ pub(crate) async fn check_earlier(
 /// Repairs a block of an earlier transfer. Returns the block if it must be requested again.
 pub(crate) fn repair_earlier(
     sink: &mut OpenDestination,
-    span: Span,
+    span: RepairSpan,
     attempts: u32,
     parts: &[Bytes],
-) -> Result<Option<Span>, TransferError> {
+) -> Result<Option<RepairSpan>, TransferError> {
     let index = span.offset / u64::from(sink.earlier.block_size);
     let expected = sink.earlier.entries.get(index as usize).map(|entry| entry.chain);
     let mut hasher = sink.earlier.hasher_after(index).unwrap_or_default();

@@ -11,15 +11,15 @@ use octopii_transport::Executor;
 use octopii_vfs::{FileHandle, FileKind, FileVersion, OpenMode, Timestamp, Vfs, VfsFile};
 use parking_lot::Mutex;
 
-use crate::protocol::Extension;
+use crate::protocol::OfferExtension;
 use crate::protocol::blocks::references::COVERED;
 use crate::protocol::sample::sample;
 use crate::receiver::partial::partial_file::sync_dir_and_name;
 use crate::receiver::policy::file_name::numbered;
-use crate::receiver::write::archived::Archived;
-use crate::receiver::write::destination::Finished;
+use crate::receiver::write::archived::ArchivedMetadata;
+use crate::receiver::write::destination::FinishedChunk;
 use crate::receiver::write::metadata::FileMetadata;
-use crate::receiver::write::storage::Resources;
+use crate::receiver::write::storage::StorageResources;
 use crate::{AckLevel, Digest, Existing, FailureCode, Location, TransferError};
 
 /// Bytes that are hashed per call on a blocking thread.
@@ -73,8 +73,8 @@ pub(crate) struct OfferedFile<'a> {
     pub(crate) name: &'a OsStr,
     pub(crate) existing: Existing,
     pub(crate) size: u64,
-    pub(crate) extension: Extension,
-    pub(crate) archived: Option<Arc<Archived>>,
+    pub(crate) extension: OfferExtension,
+    pub(crate) archived: Option<Arc<ArchivedMetadata>>,
 }
 
 /// An existing file with the offered size and sample. Its digest is not known yet.
@@ -110,7 +110,7 @@ impl ExistingFile {
     /// Only a file with the same sample is hashed. A sender that knows none of the content
     /// therefore gets no digest.
     pub(crate) fn search(
-        with: &Resources,
+        with: &StorageResources,
         file: OfferedFile<'_>,
         failed_syncs: &FailedSyncs,
     ) -> Option<SimilarFile> {
@@ -173,7 +173,7 @@ impl ExistingFile {
         expected: Digest,
         level: AckLevel,
         failed_syncs: &FailedSyncs,
-    ) -> Result<Finished, TransferError> {
+    ) -> Result<FinishedChunk, TransferError> {
         if self.digest != expected {
             return Err(TransferError::Protocol("the sender has confirmed another digest"));
         }
@@ -195,7 +195,7 @@ impl ExistingFile {
         }
         let location = Location::File(self.path);
         let level = level.max(AckLevel::Verified);
-        Ok(Finished { location, digest: self.digest, level, size: self.size })
+        Ok(FinishedChunk { location, digest: self.digest, level, size: self.size })
     }
 
     fn has_other_names(&self) -> bool {

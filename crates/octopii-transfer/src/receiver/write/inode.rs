@@ -43,7 +43,7 @@ pub trait AttributeScope {
 
 /// A part of the metadata.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Part {
+pub(crate) enum MetadataPart {
     Owner,
     Attributes,
     Mode,
@@ -53,7 +53,7 @@ pub(crate) enum Part {
 /// What has happened to an entry. An error of one part does not stop the others.
 #[derive(Debug, Default)]
 pub struct Written {
-    pub(crate) errors: Vec<(Part, io::Error)>,
+    pub(crate) errors: Vec<(MetadataPart, io::Error)>,
     /// Some file systems ignore a new owner without an error.
     pub(crate) lacks_owner: bool,
     pub(crate) has_lost_acl: bool,
@@ -68,7 +68,7 @@ impl WantedInode<'_> {
         if let Some((user, group)) = self.owner
             && self.owner != found.owner
         {
-            written.note(Part::Owner, target.set_owner(user, group));
+            written.note(MetadataPart::Owner, target.set_owner(user, group));
             found = target.status()?;
             written.lacks_owner = self.owner != found.owner;
         }
@@ -80,12 +80,12 @@ impl WantedInode<'_> {
         // The program would run with the rights of the wrong user.
         let mode = if written.lacks_owner { self.mode & !SET_ID } else { self.mode };
         if found.kind != EntryKind::Link && (is_mode_disturbed || mode != found.mode) {
-            written.note(Part::Mode, target.set_mode(mode));
+            written.note(MetadataPart::Mode, target.set_mode(mode));
         }
         if let Some(modified) = self.modified
             && modified != found.modified
         {
-            written.note(Part::Time, target.set_modified(modified));
+            written.note(MetadataPart::Time, target.set_modified(modified));
         }
         Ok(written)
     }
@@ -126,7 +126,7 @@ impl WantedAttributes<'_> {
         }
         // Only root can read and write attributes of `user.` without these permissions.
         if mode & 0o600 != 0o600 {
-            written.note(Part::Mode, target.set_mode(mode | 0o600));
+            written.note(MetadataPart::Mode, target.set_mode(mode | 0o600));
         }
         match first_read.or_else(|_| target.extended_attributes()) {
             Ok(present) => {
@@ -135,10 +135,11 @@ impl WantedAttributes<'_> {
                 // An ACL can take the permissions away again.
                 changes.sort_by_key(|(name, _)| *name == ACLS[0]);
                 for (name, value) in changes {
-                    written.note(Part::Attributes, target.set_extended_attribute(name, value));
+                    written
+                        .note(MetadataPart::Attributes, target.set_extended_attribute(name, value));
                 }
             }
-            Err(e) => written.errors.push((Part::Attributes, e)),
+            Err(e) => written.errors.push((MetadataPart::Attributes, e)),
         }
         true
     }
@@ -150,7 +151,7 @@ impl Written {
         self.errors.into_iter().next().map_or(Ok(()), |(_, error)| Err(error))
     }
 
-    fn note(&mut self, part: Part, result: io::Result<()>) {
+    fn note(&mut self, part: MetadataPart, result: io::Result<()>) {
         if let Err(error) = result {
             self.errors.push((part, error));
         }

@@ -12,7 +12,7 @@ pub(crate) struct MemoryBudget {
 
 /// A share of the budget. Dropping it releases the bytes.
 #[derive(Debug)]
-pub(crate) struct Reservation {
+pub(crate) struct MemoryReservation {
     budget: Arc<MemoryBudget>,
     bytes: u64,
 }
@@ -23,10 +23,10 @@ impl MemoryBudget {
     }
 
     /// Reserves `bytes`. Returns `None` if fewer bytes are free.
-    pub(crate) fn reserve(self: &Arc<Self>, bytes: u64) -> Option<Reservation> {
+    pub(crate) fn reserve(self: &Arc<Self>, bytes: u64) -> Option<MemoryReservation> {
         let take = |used: u64| used.checked_add(bytes).filter(|&sum| sum <= self.limit);
         self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).ok()?;
-        Some(Reservation { budget: Arc::clone(self), bytes })
+        Some(MemoryReservation { budget: Arc::clone(self), bytes })
     }
 
     pub(crate) fn limit(&self) -> u64 {
@@ -34,7 +34,7 @@ impl MemoryBudget {
     }
 }
 
-impl Drop for Reservation {
+impl Drop for MemoryReservation {
     fn drop(&mut self) {
         self.budget.used.fetch_sub(self.bytes, Ordering::Relaxed);
     }

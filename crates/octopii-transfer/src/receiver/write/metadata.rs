@@ -7,7 +7,7 @@ use std::sync::Arc;
 use octopii_vfs::{EntryKind, ExtendedAttributes, Status, Timestamp, Vfs, VfsFile};
 
 use crate::receiver::partial::partial_file::PartialFile;
-use crate::receiver::write::archived::Archived;
+use crate::receiver::write::archived::ArchivedMetadata;
 use crate::warnings::Warnings;
 use crate::{TransferError, display_path};
 
@@ -17,7 +17,7 @@ pub(crate) struct FileMetadata {
     /// Permission bits and modification time.
     pub(crate) attributes: Option<(u16, Timestamp)>,
     /// Further metadata, in an archive transfer.
-    pub(crate) archived: Option<Arc<Archived>>,
+    pub(crate) archived: Option<Arc<ArchivedMetadata>>,
     pub(crate) warnings: Arc<Warnings>,
 }
 
@@ -69,7 +69,7 @@ impl FileMetadata {
 
     /// Returns whether the file needs no change.
     pub(crate) fn matches(&self, file: &dyn VfsFile) -> bool {
-        self.passes(file, Archived::matches)
+        self.passes(file, ArchivedMetadata::matches)
     }
 
     /// Returns whether the file needs a change that the receiver can make.
@@ -80,7 +80,7 @@ impl FileMetadata {
     fn passes(
         &self,
         file: &dyn VfsFile,
-        test: fn(&Archived, &Status, &ExtendedAttributes) -> bool,
+        test: fn(&ArchivedMetadata, &Status, &ExtendedAttributes) -> bool,
     ) -> bool {
         if let Some(archived) = &self.archived {
             let read =
@@ -110,7 +110,7 @@ impl FileMetadata {
         self.apply(probe, path).is_err() || self.stored_in(probe).ok() != self.stored_in(file).ok()
     }
 
-    fn stored_in(&self, file: &dyn VfsFile) -> io::Result<(Option<u32>, Option<Archive>)> {
+    fn stored_in(&self, file: &dyn VfsFile) -> io::Result<(Option<u32>, Option<OfferedInode>)> {
         let archive = |_| {
             let inode = file.inode()?;
             let status = inode.status()?;
@@ -140,4 +140,4 @@ impl FileMetadata {
 }
 
 /// Owner, modification time and extended attributes.
-type Archive = (Option<(u32, u32)>, Timestamp, ExtendedAttributes);
+type OfferedInode = (Option<(u32, u32)>, Timestamp, ExtendedAttributes);

@@ -12,12 +12,12 @@ use octopii_vfs::{FileHandle, FileKind, OpenMode, Vfs};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
-use crate::protocol::blocks::buffer_pool::Buffers;
-use crate::protocol::blocks::difference::{Difference, page_hashes};
+use crate::protocol::blocks::buffer_pool::BufferPool;
+use crate::protocol::blocks::difference::{BlockDifference, page_hashes};
 use crate::protocol::blocks::references::{self, MAX_PIECES};
 use crate::protocol::blocks::signatures::{PieceCutter, PieceSize};
 use crate::protocol::transfer_activity::TransferActivity;
-use crate::protocol::{self, MAX_BLOCK, PIECES_AT_ONCE, Span, WORTHWHILE};
+use crate::protocol::{self, MAX_BLOCK, PIECES_AT_ONCE, RepairSpan, WORTHWHILE};
 use crate::{Digest, TransferError};
 
 /// Bytes that are cut into pieces per call on a blocking thread.
@@ -41,13 +41,13 @@ pub(crate) struct OlderVersion {
     pub(crate) is_signed: bool,
     /// Bytes of composed blocks that the sender has omitted.
     omitted: Arc<AtomicU64>,
-    damaged: Arc<Mutex<Option<Damaged>>>,
-    buffers: Arc<Buffers>,
+    damaged: Arc<Mutex<Option<DamagedBlock>>>,
+    buffers: Arc<BufferPool>,
 }
 
 /// The latest damaged block. Most of it is usually right, so its repair refers to it.
 #[derive(Debug)]
-struct Damaged {
+struct DamagedBlock {
     offset: u64,
     content: Vec<u8>,
     /// Hashes of its pages, until the first request for it.
@@ -85,7 +85,7 @@ impl OlderVersion {
 
     /// Returns the content of a block, or `None` if the older version cannot be read. Blocks the
     /// thread.
-    pub(crate) fn compose(&self, difference: &Difference) -> Option<Bytes> {
+    pub(crate) fn compose(&self, difference: &BlockDifference) -> Option<Bytes> {
         let len = difference.len();
         self.omitted.fetch_add((len - difference.literal_len()) as u64, Ordering::Relaxed);
         let mut block = self.buffers.take_aligned(len);
@@ -105,13 +105,13 @@ impl OlderVersion {
         if self.is_signed {
             let content = parts.concat();
             *self.damaged.lock() =
-                Some(Damaged { offset, pages: Some(page_hashes(&content)), content });
+                Some(DamagedBlock { offset, pages: Some(page_hashes(&content)), content });
         }
     }
 
     /// Encodes the request for the wrong pages of a kept block. Returns `None` for a second
     /// request, which must be for the whole block.
-    pub(crate) fn request_pages(&self, span: Span) -> Option<Vec<u8>> {
+    pub(crate) fn request_pages(&self, span: RepairSpan) -> Option<Vec<u8>> {
         let pages = self
             .damaged
             .lock()
@@ -125,9 +125,9 @@ impl OlderVersion {
     /// Applies a patch to the kept block. The result is not verified.
     pub(crate) fn patch(&self, offset: u64, body: Bytes) -> Result<Bytes, TransferError> {
         let damaged = self.damaged.lock().take().filter(|damaged| damaged.offset == offset);
-        let Damaged { content, .. } =
+        let DamagedBlock { content, .. } =
             damaged.ok_or(TransferError::Protocol("a patch was not requested"))?;
-        let patch = Difference::decode(0, body, content.len() as u64)?;
+        let patch = BlockDifference::decode(0, body, content.len() as u64)?;
         let mut block = vec![0; patch.len()];
         let read = |out: &mut [u8], at| {
             out.copy_from_slice(content.get(at as usize..)?.get(..out.len())?);

@@ -12,12 +12,12 @@ use bytes::Bytes;
 use octopii_vfs::{Timestamp, Vfs, VfsFile};
 
 use crate::error::lack_of_space;
-use crate::protocol::Span;
+use crate::protocol::RepairSpan;
 use crate::protocol::abort::AbortFlag;
 use crate::protocol::blocks::buffer_pool::ALIGNMENT;
-use crate::protocol::blocks::difference::Difference;
-use crate::protocol::blocks::zero_pages::{Run, ZeroPageMap};
-use crate::protocol::relay::Encodings;
+use crate::protocol::blocks::difference::BlockDifference;
+use crate::protocol::blocks::zero_pages::{PageRun, ZeroPageMap};
+use crate::protocol::relay::RelayEncodings;
 use crate::receiver::partial::identity::{ANY_SENDER, PartialIdentity};
 use crate::receiver::partial::journal::JournalHeader;
 use crate::receiver::partial::name::PartialName;
@@ -26,7 +26,7 @@ use crate::receiver::partial::shared_syncs::SyncGroups;
 use crate::receiver::pipe::OpenPipe;
 use crate::receiver::policy::file_name::LatestNumbers;
 use crate::receiver::write::layout::Layout;
-use crate::receiver::write::memory_budget::{MemoryBudget, Reservation};
+use crate::receiver::write::memory_budget::{MemoryBudget, MemoryReservation};
 use crate::{Digest, Existing, FailureCode, Refusal, TransferError};
 
 /// Limits for the growth of a buffer in memory. Between them, the buffer doubles, because moving a
@@ -50,7 +50,7 @@ pub(crate) struct IncomingBlock {
     /// Digest of the whole content up to the end of this block, as stated by the sender.
     pub(crate) prefix: Digest,
     /// The message with this block, and the encodings in it. Present if this node can relay it.
-    pub(crate) message: Option<(Encodings, Bytes)>,
+    pub(crate) message: Option<(RelayEncodings, Bytes)>,
 }
 
 /// Encoding of the parts of a block. The verifier decodes them.
@@ -61,7 +61,7 @@ pub(crate) enum ReceivedEncoding {
     Compressed,
     /// Some parts of the block are in the older version of the file. The block has no other
     /// content.
-    Difference(Difference),
+    Difference(BlockDifference),
 }
 
 /// An item from the network. Blocks come first, then the end. Repairs can come in between and after
@@ -79,7 +79,7 @@ pub(crate) enum ReceivedItem {
 
 /// Properties of the content, as stated by the sender.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Announced {
+pub(crate) struct AnnouncedContent {
     pub(crate) size: Option<u64>,
     /// Approximate number of bytes outside holes, if the source has holes.
     pub(crate) stored: Option<u64>,
@@ -90,7 +90,7 @@ pub(crate) struct Announced {
 
 /// Resources and limits of a receiver.
 #[derive(Debug, Clone)]
-pub(crate) struct Resources {
+pub(crate) struct StorageResources {
     pub(crate) vfs: Arc<dyn Vfs>,
     pub(crate) memory: Arc<MemoryBudget>,
     pub(crate) latest_numbers: Arc<LatestNumbers>,
@@ -111,7 +111,7 @@ pub(crate) struct Resources {
     pub(crate) abort: AbortFlag,
 }
 
-impl Resources {
+impl StorageResources {
     /// Returns the partial file for the content that goes to `name` in `dir`. Blocks.
     pub(crate) fn partial_identity(
         &self,
@@ -135,7 +135,7 @@ impl Resources {
 /// Storage of one chunk.
 #[derive(Debug)]
 pub(crate) struct ChunkStorage {
-    pub(crate) target: Target,
+    pub(crate) target: StorageTarget,
     /// Whether the content stays in the page cache, because it will be read again soon.
     pub(crate) cached: bool,
     /// Number of written bytes, without omitted pages of zeroes.
@@ -143,7 +143,7 @@ pub(crate) struct ChunkStorage {
 }
 
 #[derive(Debug)]
-pub(crate) enum Target {
+pub(crate) enum StorageTarget {
     File {
         temporary: Box<PartialFile>,
         name: OsString,
@@ -162,7 +162,7 @@ pub(crate) enum Target {
         buffer: Vec<u8>,
         limit: u64,
         announced: Option<u64>,
-        _reservation: Reservation,
+        _reservation: MemoryReservation,
     },
     Pipe {
         pipe: Box<OpenPipe>,
@@ -174,15 +174,15 @@ impl ChunkStorage {
     /// Returns the partial file, or `None` for memory.
     pub(crate) fn file(&self) -> Option<&PartialFile> {
         match &self.target {
-            Target::File { temporary, .. } => Some(temporary),
-            Target::Memory { .. } | Target::Pipe { .. } => None,
+            StorageTarget::File { temporary, .. } => Some(temporary),
+            StorageTarget::Memory { .. } | StorageTarget::Pipe { .. } => None,
         }
     }
 
     pub(crate) fn pipe(&mut self) -> Option<&mut OpenPipe> {
         match &mut self.target {
-            Target::Pipe { pipe, .. } => Some(pipe),
-            Target::File { .. } | Target::Memory { .. } => None,
+            StorageTarget::Pipe { pipe, .. } => Some(pipe),
+            StorageTarget::File { .. } | StorageTarget::Memory { .. } => None,
         }
     }
 
@@ -193,7 +193,7 @@ impl ChunkStorage {
 
     /// Sets whether the partial file is kept when this value is dropped.
     pub(crate) fn set_keep(&mut self, keep: bool) {
-        if let Target::File { temporary, .. } = &mut self.target {
+        if let StorageTarget::File { temporary, .. } = &mut self.target {
             temporary.set_keep(keep);
         }
     }
@@ -206,7 +206,9 @@ impl ChunkStorage {
     pub(crate) fn write_at(&mut self, offset: u64, parts: &[Bytes]) -> Result<(), TransferError> {
         let len = parts.iter().map(Bytes::len).sum::<usize>();
         match &mut self.target {
-            Target::File { temporary, scratch, crcs, min_free_space, sparse_len, .. } => {
+            StorageTarget::File {
+                temporary, scratch, crcs, min_free_space, sparse_len, ..
+            } => {
                 let content = match parts {
                     // Avoids a large buffer for a small file.
                     [only] if only.len() < ALIGNMENT => &only[..],
@@ -246,11 +248,11 @@ impl ChunkStorage {
                 };
                 written.map_err(|e| TransferError::store("writing", temporary.path(), e))?;
             }
-            Target::Pipe { limit, .. } if offset.saturating_add(len as u64) > *limit => {
+            StorageTarget::Pipe { limit, .. } if offset.saturating_add(len as u64) > *limit => {
                 return Err(too_large(*limit));
             }
-            Target::Pipe { pipe, .. } => pipe.hold(offset, parts)?,
-            Target::Memory { buffer, limit, announced, .. } => {
+            StorageTarget::Pipe { pipe, .. } => pipe.hold(offset, parts)?,
+            StorageTarget::Memory { buffer, limit, announced, .. } => {
                 let start = usize::try_from(offset).map_err(|_| too_large(*limit))?;
                 let end = start.saturating_add(len) as u64;
                 if end > *limit {
@@ -281,10 +283,10 @@ impl ChunkStorage {
     }
 
     /// Reads stored content.
-    pub(crate) fn read_at(&self, span: Span) -> Result<Vec<u8>, TransferError> {
+    pub(crate) fn read_at(&self, span: RepairSpan) -> Result<Vec<u8>, TransferError> {
         let len = span.len as usize;
         match &self.target {
-            Target::File { temporary, .. } => {
+            StorageTarget::File { temporary, .. } => {
                 let mut content = vec![0; len];
                 temporary
                     .file()
@@ -292,8 +294,8 @@ impl ChunkStorage {
                     .map_err(|e| TransferError::store("reading", temporary.path(), e))?;
                 Ok(content)
             }
-            Target::Pipe { pipe, .. } => Ok(pipe.held(span)),
-            Target::Memory { buffer, limit, .. } => {
+            StorageTarget::Pipe { pipe, .. } => Ok(pipe.held(span)),
+            StorageTarget::Memory { buffer, limit, .. } => {
                 let start = usize::try_from(span.offset).map_err(|_| too_large(*limit))?;
                 Ok(buffer.get(start..start + len).map(<[u8]>::to_vec).unwrap_or_default())
             }
@@ -321,7 +323,7 @@ fn write_around_holes(
     pages: &ZeroPageMap,
     end: &mut u64,
 ) -> io::Result<()> {
-    for Run { range, has_content } in pages.runs() {
+    for PageRun { range, has_content } in pages.runs() {
         let at = offset + range.start as u64;
         if has_content {
             // A few pages do not justify a separate write to the disk.
@@ -366,12 +368,12 @@ fn gather<'a>(scratch: &'a mut Vec<u8>, parts: &[Bytes], len: usize) -> &'a [u8]
 /// Returns whether the space is reserved. Files with holes have no reservation, because the
 /// positions of the holes are unknown.
 pub(crate) fn reserve_space(
-    with: &Resources,
+    with: &StorageResources,
     temporary: &PartialFile,
-    announced: Announced,
+    announced: AnnouncedContent,
     have: u64,
 ) -> Result<bool, TransferError> {
-    let Announced { size: Some(size), stored, .. } = announced else { return Ok(false) };
+    let AnnouncedContent { size: Some(size), stored, .. } = announced else { return Ok(false) };
     if size == 0 {
         return Ok(true);
     }

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use octopii_sha256::internal::{HashCache, HashState, Sha256};
 
-use crate::protocol::Span;
+use crate::protocol::RepairSpan;
 use crate::protocol::blocks::compression::Decompressor;
-use crate::protocol::blocks::difference::Difference;
+use crate::protocol::blocks::difference::BlockDifference;
 use crate::receiver::write::older_version::OlderVersion;
 use crate::receiver::write::storage::{ChunkStorage, IncomingBlock, ReceivedEncoding};
 use crate::{Digest, TransferError};
@@ -35,9 +35,9 @@ pub(crate) struct BlockVerifier {
     offset: u64,
     block_size: u32,
     /// The damaged block at `offset`, and the number of requests for it.
-    damaged: Option<(Waiting, u32)>,
+    damaged: Option<(WaitingBlock, u32)>,
     /// Blocks behind the damaged one. They are stored, but not verified.
-    waiting: VecDeque<Waiting>,
+    waiting: VecDeque<WaitingBlock>,
     waiting_bytes: u64,
     /// Hash state at the end of each whole block, by the block's offset. The journal needs them.
     pub(crate) chains: Option<BTreeMap<u64, HashState>>,
@@ -48,8 +48,8 @@ pub(crate) struct BlockVerifier {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Waiting {
-    span: Span,
+struct WaitingBlock {
+    span: RepairSpan,
     prefix: Digest,
     /// Content bytes as sent: without pages of zeroes and references, or compressed.
     wire_len: usize,
@@ -95,7 +95,7 @@ impl BlockVerifier {
         &mut self,
         blocks: Vec<IncomingBlock>,
         stop: bool,
-    ) -> Result<(Vec<IncomingBlock>, Option<Span>), TransferError> {
+    ) -> Result<(Vec<IncomingBlock>, Option<RepairSpan>), TransferError> {
         let mut wrong = None;
         let mut store = Vec::with_capacity(blocks.len());
         for mut block in blocks {
@@ -112,8 +112,8 @@ impl BlockVerifier {
                 // zeroes.
                 block.parts = vec![content.unwrap_or_else(|| vec![0; block.len].into())];
             }
-            let span = Span { offset: block.offset, len: block.len as u32 };
-            let waiting = Waiting { span, prefix: block.prefix, wire_len: block.wire_len };
+            let span = RepairSpan { offset: block.offset, len: block.len as u32 };
+            let waiting = WaitingBlock { span, prefix: block.prefix, wire_len: block.wire_len };
             if self.damaged.is_some() {
                 self.waiting_bytes += block.wire_len as u64;
                 if self.waiting_bytes > MAX_WAITING || self.waiting.len() == MAX_WAITING_BLOCKS {
@@ -136,7 +136,7 @@ impl BlockVerifier {
         Ok((store, wrong))
     }
 
-    fn compose(&mut self, mut difference: Difference) -> Option<Bytes> {
+    fn compose(&mut self, mut difference: BlockDifference) -> Option<Bytes> {
         if difference.is_compressed() {
             let len = difference.literal_len();
             difference.literals =
@@ -154,7 +154,7 @@ impl BlockVerifier {
         store: &mut ChunkStorage,
         offset: u64,
         parts: Vec<Bytes>,
-    ) -> Result<Option<Span>, TransferError> {
+    ) -> Result<Option<RepairSpan>, TransferError> {
         let len = parts.iter().map(Bytes::len).sum::<usize>();
         let (waiting, attempts) = match self.damaged.take() {
             Some(damaged)
@@ -190,7 +190,7 @@ impl BlockVerifier {
         &mut self,
         store: &ChunkStorage,
         most: usize,
-    ) -> Result<Option<Span>, TransferError> {
+    ) -> Result<Option<RepairSpan>, TransferError> {
         for _ in 0..most {
             let Some(next) = self.waiting.pop_front() else { break };
             self.waiting_bytes -= next.wire_len as u64;
@@ -205,7 +205,7 @@ impl BlockVerifier {
     }
 
     /// Hashes a block. If the block is damaged, restores the hasher and returns `false`.
-    fn advance(&mut self, block: Waiting, parts: &[Bytes]) -> bool {
+    fn advance(&mut self, block: WaitingBlock, parts: &[Bytes]) -> bool {
         let before = self.hasher.clone();
         let parts: Vec<&[u8]> = parts.iter().map(Bytes::as_ref).collect();
         self.hash_cache.update(&mut self.hasher, &parts);
@@ -224,7 +224,7 @@ impl BlockVerifier {
     }
 }
 
-pub(crate) fn still_damaged(span: Span) -> TransferError {
+pub(crate) fn still_damaged(span: RepairSpan) -> TransferError {
     let end = span.offset + u64::from(span.len);
     TransferError::DigestMismatch(format!(
         "bytes {} to {end} were sent {} times, and their digest never matched",

@@ -7,10 +7,10 @@ use super::*;
 const MIB: u64 = 1 << 20;
 
 /// Returns the number of blocks that leave the queue before it waits.
-async fn drain(queue: &mut dyn Feed) -> u64 {
+async fn drain(queue: &mut dyn MessageFeed) -> u64 {
     let mut count = 0;
     while let Ok(next) = timeout(Duration::from_secs(1), queue.next()).await {
-        assert!(matches!(next, Ok(Next::Block(_))));
+        assert!(matches!(next, Ok(FeedItem::Block(_))));
         count += 1;
     }
     count

@@ -2,9 +2,9 @@
 
 use std::ops::Range;
 
-use super::index::{Index, Match};
+use super::index::{ContentMatch, PieceIndex};
 use crate::protocol::blocks::difference::{
-    Difference, MAX_DIFFERENCE_PARTS, Part, Source, push_part,
+    BlockDifference, BlockPart, MAX_DIFFERENCE_PARTS, PartSource, push_part,
 };
 use crate::protocol::blocks::signatures::{Piece, PieceCutter, PieceSize};
 use crate::protocol::blocks::zero_pages::is_zero;
@@ -21,59 +21,59 @@ const ZERO_RUN: usize = 128;
 
 /// Consecutive blocks, and the parts of them that need not be sent.
 #[derive(Debug)]
-pub(super) struct Batch {
+pub(super) struct BlockBatch {
     pub(super) blocks: Vec<Block>,
     /// In ascending order. The first and the last one can reach into other batches.
-    pub(super) matches: Vec<Match>,
+    pub(super) matches: Vec<ContentMatch>,
     /// Probable shifts at the start and at the end. `None` if the blocks are not compared.
     pub(super) shifts: Option<[i64; 2]>,
 }
 
 /// Content without a match.
 #[derive(Debug, Clone)]
-pub(super) struct Gap {
+pub(super) struct UnmatchedGap {
     range: Range<u64>,
-    sides: [Side; 2],
+    sides: [GapNeighbor; 2],
 }
 
 /// The nearest match on one side of a gap.
 #[derive(Debug, Clone, Copy)]
-struct Side {
+struct GapNeighbor {
     shift: i64,
     /// Whether the match touches the gap.
     is_adjacent: bool,
 }
 
-impl Batch {
+impl BlockBatch {
     /// Returns the gaps with at least `shortest` bytes.
-    pub(super) fn gaps(&self, shortest: u64) -> Vec<Gap> {
+    pub(super) fn gaps(&self, shortest: u64) -> Vec<UnmatchedGap> {
         let (Some(shifts), Some(first), Some(last)) =
             (self.shifts, self.blocks.first(), self.blocks.last())
         else {
             return Vec::new();
         };
-        let [mut before, after] = shifts.map(|shift| Side { shift, is_adjacent: false });
+        let [mut before, after] = shifts.map(|shift| GapNeighbor { shift, is_adjacent: false });
         // Both versions begin at the same place, as if a match ended there.
         before.is_adjacent = first.offset == 0;
-        let mut gaps = Vec::<Gap>::new();
+        let mut gaps = Vec::<UnmatchedGap>::new();
         let mut at = first.offset;
         let mut settled = 0;
         for found in &self.matches {
             if found.at >= at + shortest {
-                gaps.push(Gap { range: at..found.at, sides: [before, after] });
+                gaps.push(UnmatchedGap { range: at..found.at, sides: [before, after] });
             }
             at = found.end();
             before.is_adjacent = false;
             if let Some(shift) = found.shift() {
                 for gap in &mut gaps[settled..] {
-                    gap.sides[1] = Side { shift, is_adjacent: gap.range.end == found.at };
+                    gap.sides[1] = GapNeighbor { shift, is_adjacent: gap.range.end == found.at };
                 }
-                before = Side { shift, is_adjacent: true };
+                before = GapNeighbor { shift, is_adjacent: true };
                 settled = gaps.len();
             }
         }
         if last.end() >= at + shortest {
-            gaps.push(Gap { range: at..last.end(), sides: [before, after] });
+            gaps.push(UnmatchedGap { range: at..last.end(), sides: [before, after] });
         }
         gaps
     }
@@ -82,12 +82,12 @@ impl Batch {
     /// the thread.
     pub(super) fn refine(
         &mut self,
-        gaps: &[Gap],
+        gaps: &[UnmatchedGap],
         size: PieceSize,
         seed: u64,
         older: Vec<Piece>,
     ) -> u64 {
-        let mut index = Index::default();
+        let mut index = PieceIndex::default();
         let mut saved = 0;
         index.extend(older);
         for gap in gaps {
@@ -104,7 +104,7 @@ impl Batch {
     }
 
     /// Returns each block, and its difference if that is shorter. Blocks the thread.
-    pub(super) fn encode(self) -> Vec<(Block, Option<Difference>)> {
+    pub(super) fn encode(self) -> Vec<(Block, Option<BlockDifference>)> {
         let encode = |block: Block| {
             let difference = self.shifts.and_then(|_| difference(&block, &self.matches));
             (block, difference)
@@ -113,7 +113,7 @@ impl Batch {
     }
 }
 
-impl Gap {
+impl UnmatchedGap {
     pub(super) fn len(&self) -> u64 {
         self.range.end - self.range.start
     }
@@ -128,9 +128,12 @@ impl Gap {
         vec![
             Self {
                 range: start..start + END,
-                sides: [before, Side { is_adjacent: false, ..before }],
+                sides: [before, GapNeighbor { is_adjacent: false, ..before }],
             },
-            Self { range: end - END..end, sides: [Side { is_adjacent: false, ..after }, after] },
+            Self {
+                range: end - END..end,
+                sides: [GapNeighbor { is_adjacent: false, ..after }, after],
+            },
         ]
     }
 
@@ -138,7 +141,7 @@ impl Gap {
     pub(super) fn older_ranges(&self, size: PieceSize) -> [Range<u64>; 2] {
         let slack = SLACK * size.average();
         let [before, after] = self.sides;
-        let shifted = |side: Side| {
+        let shifted = |side: GapNeighbor| {
             self.range.start.saturating_add_signed(side.shift)
                 ..self.range.end.saturating_add_signed(side.shift)
         };
@@ -152,7 +155,7 @@ impl Gap {
                 start.max(second.start.saturating_sub(slack))..end,
             ];
         }
-        let outer = |side: Side| if side.is_adjacent { 0 } else { slack };
+        let outer = |side: GapNeighbor| if side.is_adjacent { 0 } else { slack };
         [
             start.saturating_sub(outer(before))..first.end + slack,
             second.start.saturating_sub(slack)..end + outer(after),
@@ -178,7 +181,7 @@ pub(super) fn cut(blocks: &[Block], range: Range<u64>, size: PieceSize, seed: u6
     pieces
 }
 
-fn difference(block: &Block, matches: &[Match]) -> Option<Difference> {
+fn difference(block: &Block, matches: &[ContentMatch]) -> Option<BlockDifference> {
     let first = matches.partition_point(|found| found.end() <= block.offset);
     let mut parts = Vec::new();
     let mut at = 0;
@@ -190,20 +193,24 @@ fn difference(block: &Block, matches: &[Match]) -> Option<Difference> {
         at = (end - block.offset) as usize;
     }
     push_literal(&mut parts, &block.content[at..]);
-    if parts.len() > MAX_DIFFERENCE_PARTS || parts.iter().all(|part| part.source == Source::Literal)
+    if parts.len() > MAX_DIFFERENCE_PARTS
+        || parts.iter().all(|part| part.source == PartSource::Literal)
     {
         return None;
     }
-    let difference = Difference::new(parts, &block.content);
+    let difference = BlockDifference::new(parts, &block.content);
     let len = difference.table(block.offset).len() + difference.literals.len();
     // Even a short block does not travel if the receiver has all of it.
     (difference.literals.is_empty() || len < block.sent_len()).then_some(difference)
 }
 
-fn push_literal(parts: &mut Vec<Part>, content: &[u8]) {
+fn push_literal(parts: &mut Vec<BlockPart>, content: &[u8]) {
     for run in content.chunks(ZERO_RUN) {
-        let source =
-            if run.len() == ZERO_RUN && is_zero(run) { Source::Zeroes } else { Source::Literal };
+        let source = if run.len() == ZERO_RUN && is_zero(run) {
+            PartSource::Zeroes
+        } else {
+            PartSource::Literal
+        };
         push_part(parts, source, run.len() as u32);
     }
 }

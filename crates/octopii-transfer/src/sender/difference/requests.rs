@@ -13,25 +13,25 @@ use crate::protocol::blocks::signatures::{Piece, PieceSize, SignRequest, decode_
 const QUEUE: usize = 16;
 
 /// The answer to a request. It fails if the request was empty, or if the conversation has ended.
-pub(super) type Answer = oneshot::Receiver<Vec<Piece>>;
+pub(super) type SignatureAnswer = oneshot::Receiver<Vec<Piece>>;
 
 /// The requests to one receiver.
 #[derive(Debug)]
-pub(super) struct Requests {
+pub(super) struct SignatureRequests {
     pub(super) older_len: u64,
     pub(super) seed: u64,
     messages: mpsc::Sender<Vec<u8>>,
-    state: Mutex<State>,
+    state: Mutex<SignatureRequestState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct SignatureRequestState {
     /// Maximum number of pieces in each expected answer, and the step that waits for it.
     unanswered: VecDeque<(usize, Option<oneshot::Sender<Vec<Piece>>>)>,
     is_stopped: bool,
 }
 
-impl Requests {
+impl SignatureRequests {
     pub(super) fn new(older_len: u64) -> (Self, mpsc::Receiver<Vec<u8>>) {
         let (messages, queue) = mpsc::channel(QUEUE);
         (Self { older_len, seed: rand::random(), messages, state: Mutex::default() }, queue)
@@ -43,7 +43,7 @@ impl Requests {
         size: PieceSize,
         ranges: Vec<Range<u64>>,
         is_open: bool,
-    ) -> Answer {
+    ) -> SignatureAnswer {
         let request =
             SignRequest { is_open, ..SignRequest::new(self.seed, size, ranges, self.older_len) };
         let (waiting, answer) = oneshot::channel();
@@ -89,7 +89,7 @@ mod tests {
     /// Otherwise, a receiver could keep a transfer open forever.
     #[tokio::test]
     async fn each_request_has_one_answer() {
-        let (requests, _messages) = Requests::new(1 << 20);
+        let (requests, _messages) = SignatureRequests::new(1 << 20);
         let answer = requests.sign(PieceSize::FINE, vec![0..9, 20..29], false).await;
         requests.answer(&[]).unwrap();
         assert_eq!(answer.await, Ok(Vec::new()));

@@ -10,9 +10,9 @@ use std::ops::{Range, RangeInclusive};
 
 use octopii_transport::Executor;
 
-use super::batch::{Batch, cut};
-use super::index::{Catalog, Match};
-use super::requests::Requests;
+use super::batch::{BlockBatch, cut};
+use super::index::{ContentMatch, LazyPieceIndex};
+use super::requests::SignatureRequests;
 use crate::protocol::blocks::signatures::{Piece, PieceCutter, PieceSize};
 use crate::sender::encoding::Block;
 
@@ -45,12 +45,12 @@ const REGION: u64 = 256 << 20;
 const HORIZON: u64 = 64;
 
 /// Finds long pieces of the older version in consecutive blocks.
-pub(super) struct Search<'a> {
+pub(super) struct PieceSearch<'a> {
     executor: &'a Executor,
-    requests: &'a Requests,
+    requests: &'a SignatureRequests,
     size: PieceSize,
-    pieces: Catalog,
-    samples: Catalog,
+    pieces: LazyPieceIndex,
+    samples: LazyPieceIndex,
     /// Region of the latest request for samples.
     sampled: Option<u64>,
     /// `None` while the search is lost.
@@ -59,12 +59,12 @@ pub(super) struct Search<'a> {
     end: u64,
     /// Blocks with a piece that ends in a later block, and their matches.
     open: Vec<Block>,
-    matches: Vec<Match>,
-    position: Position,
+    matches: Vec<ContentMatch>,
+    position: SearchPosition,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-struct Position {
+struct SearchPosition {
     shift: i64,
     /// End of the latest match in the older version.
     anchor: u64,
@@ -74,29 +74,33 @@ struct Position {
     matched: u64,
 }
 
-impl<'a> Search<'a> {
+impl<'a> PieceSearch<'a> {
     /// Requests the first pieces, for blocks that begin at `from`.
-    pub(super) async fn start(executor: &'a Executor, requests: &'a Requests, from: u64) -> Self {
+    pub(super) async fn start(
+        executor: &'a Executor,
+        requests: &'a SignatureRequests,
+        from: u64,
+    ) -> Self {
         let size = PieceSize::for_file(requests.older_len);
         let mut search = Self {
             executor,
             requests,
             size,
-            pieces: Catalog::default(),
-            samples: Catalog::default(),
+            pieces: LazyPieceIndex::default(),
+            samples: LazyPieceIndex::default(),
             sampled: None,
             cutter: Some(PieceCutter::new(size, from)),
             end: from,
             open: Vec::new(),
             matches: Vec::new(),
-            position: Position { anchor: from, ..Position::default() },
+            position: SearchPosition { anchor: from, ..SearchPosition::default() },
         };
         search.request_pieces(&(from..from), 0).await;
         search
     }
 
     /// Compares the next blocks. Returns all blocks without an open end.
-    pub(super) async fn push(&mut self, mut blocks: Vec<Block>, is_last: bool) -> Batch {
+    pub(super) async fn push(&mut self, mut blocks: Vec<Block>, is_last: bool) -> BlockBatch {
         let start = self.end;
         let range = start..blocks.last().map_or(start, Block::end);
         self.end = range.end;
@@ -106,7 +110,7 @@ impl<'a> Search<'a> {
         let cutter = if self.requests.is_stopped() { None } else { cutter };
         let Some(cutter) = cutter else {
             blocks.splice(..0, self.open.drain(..));
-            return Batch { blocks, matches: Vec::new(), shifts: None };
+            return BlockBatch { blocks, matches: Vec::new(), shifts: None };
         };
         self.pieces.limit();
         let needed = self.request_pieces(&range, hit.unwrap_or(first_shift)).await;
@@ -141,17 +145,17 @@ impl<'a> Search<'a> {
     /// latest batch.
     pub(super) fn resume(&mut self, matched: u64) {
         self.position =
-            Position { missed: 0, matched: self.position.matched + matched, ..self.position };
+            SearchPosition { missed: 0, matched: self.position.matched + matched, ..self.position };
         self.cutter = Some(PieceCutter::new(self.size, self.end));
     }
 
-    fn take_batch(&mut self, shifts: [i64; 2]) -> Batch {
+    fn take_batch(&mut self, shifts: [i64; 2]) -> BlockBatch {
         let compared = self.cutter.as_ref().map_or(u64::MAX, PieceCutter::at);
         let blocks: Vec<_> = self.open.extract_if(.., |block| block.end() <= compared).collect();
         let end = blocks.last().map_or(0, Block::end);
         let matches = self.matches.iter().take_while(|found| found.at < end).copied().collect();
         self.matches.retain(|found| found.end() > end);
-        Batch { blocks, matches, shifts: Some(shifts) }
+        BlockBatch { blocks, matches, shifts: Some(shifts) }
     }
 
     async fn cut(
@@ -174,7 +178,7 @@ impl<'a> Search<'a> {
     }
 
     /// Returns the matches of the next pieces, and the position behind them.
-    fn find(&self, pieces: &[Piece]) -> (Vec<Match>, Position) {
+    fn find(&self, pieces: &[Piece]) -> (Vec<ContentMatch>, SearchPosition) {
         let mut matches = Vec::new();
         let mut position = self.position;
         for &piece in pieces {
@@ -184,8 +188,12 @@ impl<'a> Search<'a> {
             };
             if let Some(shift) = found.shift() {
                 let anchor = found.end().saturating_add_signed(shift);
-                position =
-                    Position { shift, anchor, missed: 0, matched: position.matched + found.len };
+                position = SearchPosition {
+                    shift,
+                    anchor,
+                    missed: 0,
+                    matched: position.matched + found.len,
+                };
             }
             matches.push(found);
         }

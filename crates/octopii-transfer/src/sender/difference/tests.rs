@@ -7,7 +7,7 @@ use tokio::sync::Semaphore;
 
 use super::*;
 use crate::Digest;
-use crate::protocol::blocks::difference::Difference;
+use crate::protocol::blocks::difference::BlockDifference;
 use crate::protocol::blocks::signatures::{Piece, PieceCutter, SignRequest, signatures};
 use crate::protocol::framing::HEADER_LEN;
 use crate::protocol::{DATA_PREFIX, Tag};
@@ -39,9 +39,9 @@ async fn encode(from: u64, old: &[u8], new: &[u8]) -> Cost {
 /// The same, but the node has no memory for the search until `late` bytes are sent.
 async fn encode_late(from: u64, old: &[u8], new: &[u8], late: usize) -> Cost {
     let memory = Arc::new(Semaphore::new(usize::from(late == 0)));
-    let turn = Turn { memory: Arc::clone(&memory), mib: 1, period: None };
+    let memory_claim = SearchMemoryClaim { memory: Arc::clone(&memory), mib: 1, period: None };
     let older_len = from + old.len() as u64;
-    let (differ, mut requests) = Differ::new(older_len);
+    let (encoder, mut requests) = DifferenceEncoder::new(older_len);
     let ((source, blocks), (encoded, mut sent)) =
         (mpsc::channel(new.len() / MIB + 1), mpsc::channel(1));
     for (content, offset) in new.chunks(MIB).zip((from..).step_by(MIB)) {
@@ -51,7 +51,13 @@ async fn encode_late(from: u64, old: &[u8], new: &[u8], late: usize) -> Cost {
     }
     drop(source);
     let executor = Executor::new(tokio::runtime::Handle::current());
-    executor.spawn(Arc::clone(&differ).encode_all(executor.clone(), turn, from, blocks, encoded));
+    executor.spawn(Arc::clone(&encoder).encode_all(
+        executor.clone(),
+        memory_claim,
+        from,
+        blocks,
+        encoded,
+    ));
     let (mut cost, mut decoded, mut open) = (Cost::default(), 0, None::<PieceCutter>);
     loop {
         tokio::select! {
@@ -73,7 +79,7 @@ async fn encode_late(from: u64, old: &[u8], new: &[u8], late: usize) -> Cost {
                 }
                 let answer = signatures(&pieces);
                 cost.signatures += message.len() + answer.len();
-                differ.answer(&answer[HEADER_LEN..]).unwrap();
+                encoder.answer(&answer[HEADER_LEN..]).unwrap();
             }
             block = sent.recv() => {
                 let Some(block) = block else { break };
@@ -83,7 +89,7 @@ async fn encode_late(from: u64, old: &[u8], new: &[u8], late: usize) -> Cost {
                 cost.blocks += message.len();
                 if message[0] == Tag::Difference as u8 {
                     let body = Bytes::from(message).slice(HEADER_LEN + DATA_PREFIX..);
-                    let difference = Difference::decode(offset, body, older_len).unwrap();
+                    let difference = BlockDifference::decode(offset, body, older_len).unwrap();
                     content = vec![1; difference.len()];
                     let read = |out: &mut [u8], at| {
                         out.copy_from_slice(&old[(at - from) as usize..][..out.len()]);

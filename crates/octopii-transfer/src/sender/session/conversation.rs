@@ -11,12 +11,12 @@ use tokio::time::{Instant, sleep_until};
 
 use super::SendSession;
 use crate::plan::progress::Phase;
-use crate::protocol::blocks::difference::Difference;
+use crate::protocol::blocks::difference::BlockDifference;
 use crate::protocol::stream::MessageReader;
 use crate::protocol::{self, Acceptance, Acknowledgement, MAX_REPAIRS, OfferBody, Tag};
-use crate::sender::content::{Content, Feed, Next};
+use crate::sender::content::{FeedItem, MessageFeed, OutgoingContent};
 use crate::sender::encoding::{Block, BlockCompressor};
-use crate::sender::session::in_transit::InTransit;
+use crate::sender::session::in_transit::BlocksInTransit;
 use crate::sender::session::rate_limit::RateLimiter;
 use crate::sender::session::status_query::read_acceptance;
 use crate::warnings::{MAX_ADVICE, MAX_WARNINGS};
@@ -35,7 +35,7 @@ const GATHERING: Duration = Duration::from_millis(200);
 const ADVICE_WAIT: Duration = Duration::from_millis(50);
 
 /// The start of the message for a repair, and its content.
-type Repair = (Vec<u8>, Bytes);
+type RepairMessage = (Vec<u8>, Bytes);
 
 impl SendSession {
     /// Transfers the content over a stream, whichever side has opened it. Returns `None` if the
@@ -48,7 +48,7 @@ impl SendSession {
         mut send: SendStream,
         recv: RecvStream,
         mut opening: Vec<u8>,
-        content: &mut dyn Content,
+        content: &mut dyn OutgoingContent,
     ) -> Result<Option<(Acknowledgement, SendStream)>, TransferError> {
         let mut recv = MessageReader::new(recv);
         let talk = async {
@@ -191,8 +191,8 @@ impl SendSession {
     async fn read_replies(
         &self,
         recv: &mut MessageReader,
-        content: &mut dyn Content,
-        repairs: mpsc::Sender<Repair>,
+        content: &mut dyn OutgoingContent,
+        repairs: mpsc::Sender<RepairMessage>,
     ) -> Result<Acknowledgement, TransferError> {
         let mut repaired = 0;
         let mut warnings = 0;
@@ -276,12 +276,12 @@ impl SendSession {
         &self,
         connection: &Connection,
         send: &mut SendStream,
-        mut feed: Box<dyn Feed>,
+        mut feed: Box<dyn MessageFeed>,
         level: Option<i32>,
-        mut repairs: mpsc::Receiver<Repair>,
+        mut repairs: mpsc::Receiver<RepairMessage>,
     ) -> Result<Infallible, TransferError> {
         let mut pace = RateLimiter::new(self.plan.rate_limit);
-        let mut transit = InTransit::new(self.verified.subscribe());
+        let mut transit = BlocksInTransit::new(self.verified.subscribe());
         let mut compressor = BlockCompressor::new(level, self.plan.rate_limit);
         let mut next = None;
         let mut gathered = Vec::new();
@@ -295,7 +295,7 @@ impl SendSession {
                         never = self.await_source(), if self.size.is_none() && self.whole().is_none() => match never {},
                     }
                 }
-                if let Some(Next::Block(block)) = &next {
+                if let Some(FeedItem::Block(block)) = &next {
                     tokio::select! {
                         biased;
                         () = transit.room(block.offset, connection) => {}
@@ -320,12 +320,12 @@ impl SendSession {
                 }
             }
             let Some(next) = next.take() else { continue };
-            let is_unchanged = matches!(&next, Next::Block(block) if block.is_unchanged());
+            let is_unchanged = matches!(&next, FeedItem::Block(block) if block.is_unchanged());
             if !gathered.is_empty() && (!is_unchanged || gathered.len() >= GATHERED) {
                 send.write_all(&std::mem::take(&mut gathered)).await?;
             }
             match next {
-                Next::Block(block) if is_unchanged => {
+                FeedItem::Block(block) if is_unchanged => {
                     if gathered.is_empty() {
                         due = Instant::now() + GATHERING;
                     }
@@ -336,13 +336,13 @@ impl SendSession {
                     self.activity.advance();
                     self.report(Phase::Sending);
                 }
-                Next::Block(block) => {
+                FeedItem::Block(block) => {
                     let block = compressor.encode(&self.shared.executor, connection, block).await;
                     transit.add(block.end(), block.sent_len() as u64);
                     self.send_block(send, block, &mut pace).await?;
                 }
-                Next::Message(message) => send.write_all(&message).await?,
-                Next::Done(whole) => {
+                FeedItem::Message(message) => send.write_all(&message).await?,
+                FeedItem::Done(whole) => {
                     self.attempt.lock().whole = Some(whole);
                     send.write_all(&protocol::done(whole.0, whole.1)).await?;
                 }
@@ -433,8 +433,8 @@ impl SendSession {
 }
 
 /// Encodes the repair of a block. Omits the pages that have the given hashes at the receiver.
-fn repair(offset: u64, content: Bytes, pages: &[u64]) -> Repair {
-    let patch = (!pages.is_empty()).then(|| Difference::patch(&content, pages));
+fn repair(offset: u64, content: Bytes, pages: &[u64]) -> RepairMessage {
+    let patch = (!pages.is_empty()).then(|| BlockDifference::patch(&content, pages));
     match patch.filter(|patch| patch.table(0).len() + patch.literals.len() < content.len()) {
         Some(patch) => (protocol::patch_start(offset, &patch), patch.literals),
         None => (protocol::repair_start(offset, content.len()), content),

@@ -21,7 +21,7 @@ const USUAL_STEP: u64 = 2 << 20;
 
 /// Blocks that were sent, but that the receiver has not reported as verified.
 #[derive(Debug)]
-pub(crate) struct InTransit {
+pub(crate) struct BlocksInTransit {
     verified: watch::Receiver<u64>,
     /// End of each block in the content, and its length as sent.
     blocks: VecDeque<(u64, u64)>,
@@ -30,7 +30,7 @@ pub(crate) struct InTransit {
     step: u64,
 }
 
-impl InTransit {
+impl BlocksInTransit {
     /// `verified` is the end of the content that the receiver has verified.
     pub(crate) fn new(verified: watch::Receiver<u64>) -> Self {
         Self { verified, blocks: VecDeque::new(), bytes: 0, step: 0 }
@@ -86,7 +86,7 @@ mod tests {
     #[test]
     fn limit_covers_the_content_between_two_reports() {
         let verified = watch::Sender::new(0);
-        let mut transit = InTransit::new(verified.subscribe());
+        let mut transit = BlocksInTransit::new(verified.subscribe());
         // Compressed blocks count with their length on the wire.
         (1..=100).for_each(|n| transit.add(n * MIB, MIB / 2));
         transit.remove_verified();

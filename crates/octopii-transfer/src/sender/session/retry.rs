@@ -5,7 +5,7 @@ use std::time::Duration;
 use octopii_transport::Backoff;
 use tokio::time::{Instant, timeout};
 
-use crate::shared::Shared;
+use crate::shared::SharedServiceState;
 use crate::{FailureCode, TransferError, TransferPlan};
 
 /// Counts the attempts of one transfer. Not a part of the API.
@@ -27,7 +27,7 @@ impl Retry {
     }
 
     /// Like [`new`](Self::new). A peer with a carrier has been reached before the transfer.
-    pub(crate) fn for_peer(shared: &Shared, allowed: u32) -> Self {
+    pub(crate) fn for_peer(shared: &SharedServiceState, allowed: u32) -> Self {
         Self { was_reached: shared.has_carriers(), ..Self::new(allowed) }
     }
 

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::protocol::stream::MessageReader;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::protocol::{self, Acceptance, Tag, TransferStatus};
-use crate::shared::Shared;
+use crate::shared::SharedServiceState;
 use crate::{FailureCode, Refusal, TransferError, TransferId};
 
 /// Pause between queries after a lost connection.
@@ -62,7 +62,7 @@ pub(crate) async fn read_acceptance(
 /// Queries the status of a transfer from the node at `addr`. With a node id, the peer must have
 /// this id.
 pub(crate) async fn status(
-    shared: &Shared,
+    shared: &SharedServiceState,
     (addr, node): (SocketAddr, Option<NodeId>),
     id: TransferId,
     limit: Duration,
@@ -96,7 +96,7 @@ pub(crate) async fn status(
 /// grows, up to `size` bytes. If it already has everything, it can need the whole idle timeout to
 /// store it.
 pub(crate) async fn final_status(
-    shared: &Shared,
+    shared: &SharedServiceState,
     peer: (SocketAddr, Option<NodeId>),
     id: TransferId,
     size: u64,

@@ -23,16 +23,18 @@ use std::sync::Arc;
 use octopii_sha256::internal::HashCache;
 use octopii_vfs::{DirHandle, OpenMode};
 
-use super::page::{Closing, Deferred, NewNode, NodeSource, Settled};
+use super::page::{
+    ContentlessEntry, ContentlessSource, DeferredWork, PendingDirMetadata, SettledEntry,
+};
 use super::parallel::in_parallel;
-use super::requests::{SmallContent, Unpacked};
+use super::requests::{SmallContent, UnpackedFile};
 use crate::directory::protocol::chunk::is_small;
 use crate::directory::receiver::failure::{EntryFailure, failed};
 use crate::directory::receiver::metadata::Metadata;
-use crate::directory::receiver::place::staging::Staging;
+use crate::directory::receiver::place::staging::StagingArea;
 use crate::directory::receiver::requested::{RequestedFile, RequestedFiles};
 use crate::directory::receiver::rules::Node;
-use crate::directory::receiver::target_dir::Root;
+use crate::directory::receiver::target_dir::TargetDir;
 use crate::protocol::framing::Malformed;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::warnings::Warnings;
@@ -40,7 +42,7 @@ use crate::{Digest, EntryOutcome, FailureReason, TransferError};
 
 /// A written and verified file or link before its rename.
 #[derive(Debug)]
-pub(crate) struct Staged {
+pub(crate) struct StagedEntry {
     pub(crate) entry: u64,
     /// Hidden path, below the base.
     pub(crate) at: PathBuf,
@@ -53,14 +55,14 @@ pub(crate) struct Staged {
     pub(crate) is_link: bool,
 }
 
-impl Staged {
+impl StagedEntry {
     /// Returns a regular file that has all its metadata.
     pub(crate) fn new(entry: u64, at: PathBuf, path: PathBuf, bytes: u64) -> Self {
         Self { entry, at, path, bytes, metadata: None, is_link: false }
     }
 
     /// Gives up the entry of a transfer that has ended. A file in a staging directory stays for
-    /// [`Staging::abandon`], which can keep it for resuming.
+    /// [`StagingArea::abandon`], which can keep it for resuming.
     pub(crate) fn give_up(self, base: &DirHandle) {
         if self.at.parent() == self.path.parent() {
             discard(base, &self.at);
@@ -71,16 +73,16 @@ impl Staged {
 /// Verifies the files of a pack and writes them under hidden names, on up to `threads` threads.
 /// `entry_count` is the number of entries so far. Blocks.
 pub(crate) fn stage(
-    root: &Root,
+    root: &TargetDir,
     awaited: &RequestedFiles,
     entry_count: u64,
-    pack: Vec<Unpacked>,
+    pack: Vec<UnpackedFile>,
     hash_cache: &HashCache,
     threads: usize,
-    staged: &mut Vec<Staged>,
-) -> Result<Vec<Settled>, TransferError> {
+    staged: &mut Vec<StagedEntry>,
+) -> Result<Vec<SettledEntry>, TransferError> {
     let mut files = Vec::with_capacity(pack.len());
-    for Unpacked { entry, content } in pack {
+    for UnpackedFile { entry, content } in pack {
         match awaited.take(entry) {
             Some(wanted) => files.push((entry, wanted, content)),
             // The sender has given up a large file that had in fact arrived. This is not an error.
@@ -97,8 +99,8 @@ pub(crate) fn stage(
     let mut settled = Vec::new();
     for (done, (entry, wanted, _)) in in_parallel(&files, threads, write).into_iter().zip(files) {
         match done {
-            Ok(at) => staged.push(Staged::new(entry, at, wanted.path, wanted.size)),
-            Err(why) => settled.push(Settled::failed(entry, wanted.path, why)),
+            Ok(at) => staged.push(StagedEntry::new(entry, at, wanted.path, wanted.size)),
+            Err(why) => settled.push(SettledEntry::failed(entry, wanted.path, why)),
         }
     }
     Ok(settled)
@@ -124,7 +126,11 @@ fn verify(
     Ok(())
 }
 
-fn write(root: &Root, wanted: &RequestedFile, content: &[u8]) -> Result<PathBuf, EntryFailure> {
+fn write(
+    root: &TargetDir,
+    wanted: &RequestedFile,
+    content: &[u8],
+) -> Result<PathBuf, EntryFailure> {
     let at = root.staging.beside(&wanted.path);
     let file = root.base.open(&at, OpenMode::CreateNew).map_err(failed("creating a file"))?;
     // The mode is set last. Until then, no other user can read the file.
@@ -143,20 +149,22 @@ fn write(root: &Root, wanted: &RequestedFile, content: &[u8]) -> Result<PathBuf,
 
 /// Creates a symbolic link or a special file under a hidden name. Blocks.
 pub(crate) fn stage_node(
-    root: &Root,
-    NewNode { entry, path, source, metadata }: NewNode,
-) -> Result<Staged, Settled> {
+    root: &TargetDir,
+    ContentlessEntry { entry, path, source, metadata }: ContentlessEntry,
+) -> Result<StagedEntry, SettledEntry> {
     let hidden = match source {
-        NodeSource::Staged(at) => Ok(at),
-        NodeSource::Manifest(node) => create_node(root, &path, &node),
+        ContentlessSource::Staged(at) => Ok(at),
+        ContentlessSource::Manifest(node) => create_node(root, &path, &node),
     };
     match hidden {
-        Ok(at) => Ok(Staged { is_link: true, metadata, ..Staged::new(entry, at, path, 0) }),
-        Err(why) => Err(Settled::failed(entry, path, why)),
+        Ok(at) => {
+            Ok(StagedEntry { is_link: true, metadata, ..StagedEntry::new(entry, at, path, 0) })
+        }
+        Err(why) => Err(SettledEntry::failed(entry, path, why)),
     }
 }
 
-fn create_node(root: &Root, path: &Path, node: &Node) -> Result<PathBuf, EntryFailure> {
+fn create_node(root: &TargetDir, path: &Path, node: &Node) -> Result<PathBuf, EntryFailure> {
     let at = root.staging.beside(path);
     match node {
         Node::Link(target) => {
@@ -173,25 +181,25 @@ fn create_node(root: &Root, path: &Path, node: &Node) -> Result<PathBuf, EntryFa
 
 /// One commit. It runs while the receiver writes further files, so it has its own handles to the
 /// root.
-pub(crate) struct Commit {
+pub(crate) struct CommitBatch {
     base: DirHandle,
     base_path: PathBuf,
     syncs_each: bool,
-    staging: Arc<Staging>,
+    staging: Arc<StagingArea>,
     warnings: Arc<Warnings>,
-    pulse: Arc<TransferActivity>,
-    settled: Vec<Settled>,
+    activity: Arc<TransferActivity>,
+    settled: Vec<SettledEntry>,
 }
 
-impl Commit {
-    pub(crate) fn new(root: &Root, pulse: Arc<TransferActivity>) -> Self {
+impl CommitBatch {
+    pub(crate) fn new(root: &TargetDir, activity: Arc<TransferActivity>) -> Self {
         Self {
             base: Arc::clone(&root.base),
             base_path: root.base_path.clone(),
             syncs_each: root.syncs_each(),
             staging: Arc::clone(&root.staging),
             warnings: Arc::clone(&root.warnings),
-            pulse,
+            activity,
             settled: Vec::new(),
         }
     }
@@ -204,32 +212,32 @@ impl Commit {
     /// the others have an outcome.
     pub(crate) fn run(
         mut self,
-        staged: Vec<Staged>,
-        deferred: Vec<Deferred>,
-    ) -> Result<Vec<Settled>, TransferError> {
+        staged: Vec<StagedEntry>,
+        deferred: Vec<DeferredWork>,
+    ) -> Result<Vec<SettledEntry>, TransferError> {
         self.steps(staged, deferred)
             .map_err(|e| TransferError::store("syncing", &self.base_path, e))?;
         Ok(self.settled)
     }
 
     /// Fails only if a sync does.
-    fn steps(&mut self, staged: Vec<Staged>, deferred: Vec<Deferred>) -> io::Result<()> {
+    fn steps(&mut self, staged: Vec<StagedEntry>, deferred: Vec<DeferredWork>) -> io::Result<()> {
         let ready: Vec<_> = staged.into_iter().filter_map(|file| self.set_metadata(file)).collect();
         self.sync_content(&ready)?;
         for file in ready {
-            if self.pulse.has_ended() {
+            if self.activity.has_ended() {
                 file.give_up(&self.base);
             } else {
                 self.rename(file);
             }
         }
-        let closing = create_hard_links(&self.base, deferred, &mut self.settled, &self.pulse);
+        let closing = create_hard_links(&self.base, deferred, &mut self.settled, &self.activity);
         let synced = self.close_directories(closing)?;
         self.sync_names(&synced)
     }
 
     /// Returns `None` if the file has failed.
-    fn set_metadata(&mut self, file: Staged) -> Option<Staged> {
+    fn set_metadata(&mut self, file: StagedEntry) -> Option<StagedEntry> {
         let Some(metadata) = &file.metadata else { return Some(file) };
         if file.is_link {
             metadata.set_inode(|| self.base.open_inode(&file.at), &file.path);
@@ -242,7 +250,7 @@ impl Commit {
         Some(file)
     }
 
-    fn sync_content(&self, files: &[Staged]) -> io::Result<()> {
+    fn sync_content(&self, files: &[StagedEntry]) -> io::Result<()> {
         if files.is_empty() {
             return Ok(());
         }
@@ -256,22 +264,25 @@ impl Commit {
             .inspect_err(|_| files.iter().for_each(|file| discard(&self.base, &file.at)))
     }
 
-    fn rename(&mut self, file: Staged) {
+    fn rename(&mut self, file: StagedEntry) {
         match self.base.rename(&file.at, &file.path, true) {
             // The stop can be the cause, and the next transfer can still use the file.
-            Err(_) if self.pulse.has_ended() => return file.give_up(&self.base),
+            Err(_) if self.activity.has_ended() => return file.give_up(&self.base),
             Err(e) => return self.fail(file, failed("renaming")(e)),
             Ok(()) => {}
         }
         self.staging.finish_file(&file.at);
         let outcome = Ok(EntryOutcome::Stored { bytes: file.bytes });
-        self.settled.push(Settled { entry: file.entry, path: file.path, outcome });
+        self.settled.push(SettledEntry { entry: file.entry, path: file.path, outcome });
     }
 
     /// Gives the directories their metadata. Returns those that it has synced.
-    fn close_directories(&mut self, closing: Vec<Closing>) -> io::Result<BTreeSet<PathBuf>> {
+    fn close_directories(
+        &mut self,
+        closing: Vec<PendingDirMetadata>,
+    ) -> io::Result<BTreeSet<PathBuf>> {
         let mut synced = BTreeSet::new();
-        for Closing { entry, path, metadata, is_existing } in closing {
+        for PendingDirMetadata { entry, path, metadata, is_existing } in closing {
             self.staging.release(&path);
             let set = metadata.map_or(Ok(()), |metadata| {
                 metadata.set_in_place(&*self.base, &path, is_existing, &self.warnings)
@@ -283,7 +294,7 @@ impl Commit {
             }
             let outcome =
                 set.map(|()| EntryOutcome::Directory).map_err(failed("setting mode and time"));
-            self.settled.push(Settled { entry, path, outcome });
+            self.settled.push(SettledEntry { entry, path, outcome });
         }
         Ok(synced)
     }
@@ -311,9 +322,9 @@ impl Commit {
         }
     }
 
-    fn fail(&mut self, file: Staged, why: EntryFailure) {
+    fn fail(&mut self, file: StagedEntry, why: EntryFailure) {
         discard(&self.base, &file.at);
-        self.settled.push(Settled::failed(file.entry, file.path, why));
+        self.settled.push(SettledEntry::failed(file.entry, file.path, why));
     }
 }
 
@@ -321,26 +332,26 @@ impl Commit {
 /// directories, or none if the transfer has ended.
 fn create_hard_links(
     base: &DirHandle,
-    deferred: Vec<Deferred>,
-    settled: &mut Vec<Settled>,
-    pulse: &TransferActivity,
-) -> Vec<Closing> {
+    deferred: Vec<DeferredWork>,
+    settled: &mut Vec<SettledEntry>,
+    activity: &TransferActivity,
+) -> Vec<PendingDirMetadata> {
     let mut closing = Vec::new();
     let mut recorded = 0;
     for work in deferred {
-        if pulse.has_ended() {
+        if activity.has_ended() {
             return Vec::new();
         }
         let (link, at) = match work {
-            Deferred::Close(dir) => {
+            DeferredWork::Close(dir) => {
                 closing.push(dir);
                 continue;
             }
-            Deferred::HardLink(link, at) => (link, at),
+            DeferredWork::HardLink(link, at) => (link, at),
         };
-        for Settled { entry, outcome, .. } in &settled[recorded..] {
+        for SettledEntry { entry, outcome, .. } in &settled[recorded..] {
             if outcome.is_err() {
-                link.originals.set_failed(*entry);
+                link.link_targets.set_failed(*entry);
             }
         }
         recorded = settled.len();
@@ -349,7 +360,7 @@ fn create_hard_links(
             .and_then(|()| base.rename(&at, &link.path, true).map_err(failed("renaming")));
         let outcome = renamed.inspect_err(|_| discard(base, &at));
         let outcome = outcome.map(|()| EntryOutcome::Stored { bytes: 0 });
-        settled.push(Settled { entry: link.entry, path: link.path, outcome });
+        settled.push(SettledEntry { entry: link.entry, path: link.path, outcome });
     }
     closing
 }

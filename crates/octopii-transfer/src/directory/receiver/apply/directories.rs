@@ -6,17 +6,17 @@ use std::sync::Arc;
 
 use octopii_vfs::{Attributes, EntryKind};
 
-use super::Applier;
+use super::DecisionApplier;
 use super::open_dir::{DirState, OpenDir};
-use super::page::{Closing, Deferred, PageResult, Settled};
+use super::page::{DeferredWork, PageResult, PendingDirMetadata, SettledEntry};
 use crate::directory::path::MAX_DEPTH;
-use crate::directory::protocol::Verdict;
+use crate::directory::protocol::EntryVerdict;
 use crate::directory::receiver::failure::{EntryFailure, failed};
 use crate::directory::receiver::manifest::{DirEnd, Listed};
 use crate::directory::receiver::metadata::{Metadata, SetMetadata};
-use crate::directory::receiver::place::probe::Similar;
+use crate::directory::receiver::place::probe::NameSimilarity;
 use crate::directory::receiver::rules::EntryPlace;
-use crate::directory::receiver::target_dir::Root;
+use crate::directory::receiver::target_dir::TargetDir;
 use crate::receiver::write::archived::ArchiveRules;
 use crate::receiver::write::inode::SET_GROUP_ID;
 use crate::released_text::NOT_PRUNED;
@@ -26,17 +26,17 @@ const STICKY: u32 = 0o1000;
 
 /// What its directory knows about an entry.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Surroundings {
+pub(crate) struct ParentContext {
     pub(crate) parent: DirState,
     /// Whether the receiver has listed the directory, and has not seen this name.
     pub(crate) is_absent: bool,
     /// How the name resembles earlier ones.
-    pub(crate) similar: Similar,
+    pub(crate) similar: NameSimilarity,
 }
 
-impl Applier {
+impl DecisionApplier {
     /// Enters the root of a manifest that has no entry for it.
-    pub(crate) fn enter_unlisted_root(&mut self, root: &Root) -> io::Result<()> {
+    pub(crate) fn enter_unlisted_root(&mut self, root: &TargetDir) -> io::Result<()> {
         let mut dir = self.open_root(root);
         self.begin_pruning(root, &mut dir)?;
         self.dirs.push(dir);
@@ -46,18 +46,18 @@ impl Applier {
     /// Notes that the source has an entry, so that nothing under its name is removed.
     pub(crate) fn begin_entry(
         &mut self,
-        root: &Root,
+        root: &TargetDir,
         listed: &Listed,
-    ) -> Result<Surroundings, TransferError> {
+    ) -> Result<ParentContext, TransferError> {
         let Some(parent) = self.dirs.last_mut() else {
-            return Ok(Surroundings {
+            return Ok(ParentContext {
                 parent: state_of(root),
                 is_absent: false,
-                similar: Similar::default(),
+                similar: NameSimilarity::default(),
             });
         };
         let is_absent = parent.tick_off(&listed.name, &mut self.extras)?;
-        Ok(Surroundings {
+        Ok(ParentContext {
             parent: parent.state,
             is_absent,
             similar: parent.similar.add(&listed.name),
@@ -71,11 +71,11 @@ impl Applier {
     }
 
     /// Notes the verdict on an entry. A directory that no action has entered is passed over.
-    pub(crate) fn end_entry(&mut self, listed: &Listed, verdict: &Verdict) {
+    pub(crate) fn end_entry(&mut self, listed: &Listed, verdict: &EntryVerdict) {
         self.pass_over(listed, DirState::Refused);
         let changes_parent = match listed.is_directory() {
             true => self.dirs.last().is_some_and(|own| own.state == DirState::Fresh),
-            false => matches!(verdict, Verdict::Wanted | Verdict::Linked),
+            false => matches!(verdict, EntryVerdict::Wanted | EntryVerdict::Linked),
         };
         if changes_parent {
             self.dirs[listed.depth].found_time = None;
@@ -117,16 +117,16 @@ impl Applier {
     /// Ends the innermost directory. It gets its metadata when all its entries have an outcome.
     pub(crate) fn leave(
         &mut self,
-        root: &Root,
+        root: &TargetDir,
         archive: &Arc<ArchiveRules>,
         end: DirEnd,
         page: &mut PageResult,
-    ) -> Result<Verdict, TransferError> {
+    ) -> Result<EntryVerdict, TransferError> {
         let mut dir =
             self.dirs.pop().ok_or(TransferError::Protocol("more ends than directories"))?;
         dir.end_pruning(&root.base, end.is_incomplete, &mut self.extras)?;
         if matches!(dir.state, DirState::Refused | DirState::Imagined) {
-            return Ok(Verdict::Noted);
+            return Ok(EntryVerdict::Noted);
         }
         let mut metadata = Metadata::new(archive, &dir.path, end.stated, dir.setter.clone());
         metadata.mode |= dir.special | self.conventions.directory_mode;
@@ -137,24 +137,24 @@ impl Applier {
             page.corrected.push((end.number, root.within(&dir.path).to_owned()));
         }
         if self.open.dry_run {
-            page.settled.push(Settled {
+            page.settled.push(SettledEntry {
                 entry: end.number,
                 path: dir.path,
                 outcome: Ok(EntryOutcome::Directory),
             });
         } else {
             let is_existing = dir.state == DirState::Existing;
-            page.deferred.push(Deferred::Close(Closing {
+            page.deferred.push(DeferredWork::Close(PendingDirMetadata {
                 entry: end.number,
                 path: dir.path,
                 metadata: is_copy.then_some(metadata),
                 is_existing,
             }));
         }
-        Ok(Verdict::Wanted)
+        Ok(EntryVerdict::Wanted)
     }
 
-    fn begin_pruning(&self, root: &Root, dir: &mut OpenDir) -> io::Result<()> {
+    fn begin_pruning(&self, root: &TargetDir, dir: &mut OpenDir) -> io::Result<()> {
         if !self.open.delete || dir.state != DirState::Existing {
             return Ok(());
         }
@@ -169,7 +169,7 @@ impl Applier {
         Ok(())
     }
 
-    fn open_root(&self, root: &Root) -> OpenDir {
+    fn open_root(&self, root: &TargetDir) -> OpenDir {
         match root.base.attributes(&root.path) {
             Ok(found) => self.open_dir(&root.path, state_of(root), &found),
             // In a dry run, a new root does not exist.
@@ -243,6 +243,6 @@ impl Applier {
     }
 }
 
-fn state_of(root: &Root) -> DirState {
+fn state_of(root: &TargetDir) -> DirState {
     if root.fresh { DirState::Fresh } else { DirState::Existing }
 }

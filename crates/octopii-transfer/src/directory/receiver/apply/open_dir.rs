@@ -15,7 +15,7 @@ use crate::directory::path::{MAX_NAME, is_own_name};
 use crate::directory::receiver::manifest::Order;
 use crate::directory::receiver::metadata::{Metadata, SetMetadata};
 use crate::directory::receiver::place::probe::SimilarNames;
-use crate::directory::receiver::target_dir::Root;
+use crate::directory::receiver::target_dir::TargetDir;
 use crate::directory::receiver::unlisted::UnlistedPaths;
 
 /// An open directory. Its end has not arrived yet.
@@ -24,7 +24,7 @@ pub(super) struct OpenDir {
     pub(super) path: PathBuf,
 
     pub(super) state: DirState,
-    present: Present,
+    present: ExistingNames,
     /// Number of groups of paths to remove when the directory began.
     earlier_extras: usize,
     /// Whether a listed entry exists under a name that `present` lacks.
@@ -41,7 +41,7 @@ pub(super) struct OpenDir {
 
 /// The names of an existing directory that the sender has not listed so far.
 #[derive(Debug)]
-enum Present {
+enum ExistingNames {
     /// Nothing is removed in this directory.
     Unknown,
     /// The manifest has the same order, so a name that it passes is absent at the source.
@@ -55,7 +55,7 @@ impl OpenDir {
         Self {
             path,
             state,
-            present: Present::Unknown,
+            present: ExistingNames::Unknown,
             earlier_extras: extras.groups(),
             has_alias: false,
             special: 0,
@@ -67,7 +67,7 @@ impl OpenDir {
     }
 
     /// Returns whether the directory has existed with other metadata.
-    pub(super) fn is_corrected(&self, root: &Root, wanted: &Metadata) -> bool {
+    pub(super) fn is_corrected(&self, root: &TargetDir, wanted: &Metadata) -> bool {
         let Metadata { mode, modified, .. } = *wanted;
         let Some(mut found_mode) = self.found_mode else { return false };
         if self.found_time.is_some_and(|time| time != modified) {
@@ -91,9 +91,9 @@ impl OpenDir {
     /// Marks the existing `names` for removal, unless the sender lists them.
     pub(super) fn begin_pruning(&mut self, names: Names, order: Order) {
         self.present = match order {
-            Order::ByName => Present::InOrder(names.peekable()),
+            Order::ByName => ExistingNames::InOrder(names.peekable()),
             Order::DirectoriesLast => {
-                Present::Unordered(names.filter(|name| can_be_listed(name)).collect())
+                ExistingNames::Unordered(names.filter(|name| can_be_listed(name)).collect())
             }
         };
     }
@@ -107,9 +107,9 @@ impl OpenDir {
     ) -> Result<bool, TransferError> {
         let listed = OsStr::from_bytes(listed);
         match &mut self.present {
-            Present::Unknown => Ok(false),
-            Present::Unordered(names) => Ok(!names.remove(listed)),
-            Present::InOrder(names) => {
+            ExistingNames::Unknown => Ok(false),
+            ExistingNames::Unordered(names) => Ok(!names.remove(listed)),
+            ExistingNames::InOrder(names) => {
                 let passed =
                     iter::from_fn(|| names.next_if(|name| name.as_bytes() < listed.as_bytes()));
                 add_unlisted(&self.path, passed, extras)?;
@@ -126,16 +126,16 @@ impl OpenDir {
         is_incomplete: bool,
         extras: &mut UnlistedPaths,
     ) -> Result<(), TransferError> {
-        match std::mem::replace(&mut self.present, Present::Unknown) {
-            Present::InOrder(names) => add_unlisted(&self.path, names, extras)?,
-            Present::Unordered(names) if !is_incomplete && !self.has_alias => {
+        match std::mem::replace(&mut self.present, ExistingNames::Unknown) {
+            ExistingNames::InOrder(names) => add_unlisted(&self.path, names, extras)?,
+            ExistingNames::Unordered(names) if !is_incomplete && !self.has_alias => {
                 extras.insert(
                     self.earlier_extras,
                     &self.path,
                     in_removal_order(base, &self.path, names),
                 )?;
             }
-            Present::Unordered(_) | Present::Unknown => {}
+            ExistingNames::Unordered(_) | ExistingNames::Unknown => {}
         }
         if extras.groups() != self.earlier_extras {
             self.found_time = None;

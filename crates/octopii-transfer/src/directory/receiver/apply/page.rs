@@ -2,39 +2,39 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::directory::protocol::{EntryResult, Verdict};
-use crate::directory::receiver::failure::{EntryFailure, Outcome};
-use crate::directory::receiver::hard_link::HardLink;
+use crate::directory::protocol::{EntryResult, EntryVerdict};
+use crate::directory::receiver::failure::{EntryFailure, UnreportedOutcome};
+use crate::directory::receiver::hard_link::PendingHardLink;
 use crate::directory::receiver::manifest::Listed;
 use crate::directory::receiver::metadata::Metadata;
 use crate::directory::receiver::rules::Node;
-use crate::directory::receiver::target_dir::Root;
+use crate::directory::receiver::target_dir::TargetDir;
 
 /// Result for one page.
 #[derive(Debug, Default)]
 pub(crate) struct PageResult {
     pub(crate) first: u64,
-    pub(crate) verdicts: Vec<Verdict>,
-    pub(crate) nodes: Vec<NewNode>,
-    pub(crate) deferred: Vec<Deferred>,
+    pub(crate) verdicts: Vec<EntryVerdict>,
+    pub(crate) nodes: Vec<ContentlessEntry>,
+    pub(crate) deferred: Vec<DeferredWork>,
     /// Directories that wanted entries replace, by the number of the entry.
-    pub(crate) in_the_way: Vec<(u64, Replaced)>,
+    pub(crate) in_the_way: Vec<(u64, ReplacedDir)>,
     /// Entries that already have an outcome.
-    pub(crate) settled: Vec<Settled>,
+    pub(crate) settled: Vec<SettledEntry>,
     /// Entries of which only the metadata changes.
     pub(crate) corrected: Vec<(u64, PathBuf)>,
 }
 
 /// An entry with its outcome.
 #[derive(Debug)]
-pub(crate) struct Settled {
+pub(crate) struct SettledEntry {
     pub(crate) entry: u64,
     /// Path below the base.
     pub(crate) path: PathBuf,
-    pub(crate) outcome: Outcome,
+    pub(crate) outcome: UnreportedOutcome,
 }
 
-impl Settled {
+impl SettledEntry {
     pub(crate) fn failed(entry: u64, path: PathBuf, why: EntryFailure) -> Self {
         Self { entry, path, outcome: Err(why) }
     }
@@ -48,29 +48,33 @@ impl Settled {
 
 /// A new entry that needs no content from the sender.
 #[derive(Debug)]
-pub(crate) struct NewNode {
+pub(crate) struct ContentlessEntry {
     pub(crate) entry: u64,
     pub(crate) path: PathBuf,
-    pub(crate) source: NodeSource,
+    pub(crate) source: ContentlessSource,
     pub(crate) metadata: Option<Metadata>,
 }
 
 #[derive(Debug)]
-pub(crate) enum NodeSource {
+pub(crate) enum ContentlessSource {
     Manifest(Node),
     /// A hard link that exists under this hidden path.
     Staged(PathBuf),
 }
 
-impl NewNode {
-    pub(super) fn new(listed: &Listed, source: NodeSource, metadata: Option<Metadata>) -> Self {
+impl ContentlessEntry {
+    pub(super) fn new(
+        listed: &Listed,
+        source: ContentlessSource,
+        metadata: Option<Metadata>,
+    ) -> Self {
         Self { entry: listed.number, path: listed.path.clone(), source, metadata }
     }
 }
 
 /// A directory that gets its mode and time when all its entries have an outcome.
 #[derive(Debug)]
-pub(crate) struct Closing {
+pub(crate) struct PendingDirMetadata {
     pub(crate) entry: u64,
     pub(crate) path: PathBuf,
     /// `None` if the directory keeps its own.
@@ -81,13 +85,13 @@ pub(crate) struct Closing {
 
 /// A directory that a wanted entry replaces.
 #[derive(Debug)]
-pub(crate) struct Replaced {
+pub(crate) struct ReplacedDir {
     pub(crate) path: PathBuf,
     pub(crate) is_empty: bool,
 }
 
-impl Replaced {
-    pub(super) fn new(root: &Root, path: &Path) -> Self {
+impl ReplacedDir {
+    pub(super) fn new(root: &TargetDir, path: &Path) -> Self {
         let is_empty = root.base.list(path).is_ok_and(|mut names| names.next().is_none());
         Self { path: path.to_owned(), is_empty }
     }
@@ -95,13 +99,13 @@ impl Replaced {
 
 /// Work that waits until all earlier entries have their names.
 #[derive(Debug)]
-pub(crate) enum Deferred {
-    Close(Closing),
+pub(crate) enum DeferredWork {
+    Close(PendingDirMetadata),
     /// A hard link, and its hidden path.
-    HardLink(HardLink, PathBuf),
+    HardLink(PendingHardLink, PathBuf),
 }
 
-impl Deferred {
+impl DeferredWork {
     pub(crate) fn entry(&self) -> u64 {
         match self {
             Self::Close(closing) => closing.entry,

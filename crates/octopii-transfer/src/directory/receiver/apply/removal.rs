@@ -10,10 +10,10 @@ use std::{io, vec};
 
 use octopii_vfs::{Attributes, DirHandle, EntryKind, Names, Status};
 
-use crate::directory::overlap::Overlap;
-use crate::directory::receiver::failure::{EntryFailure, Outcome, failed};
+use crate::directory::overlap::SourceOverlap;
+use crate::directory::receiver::failure::{EntryFailure, UnreportedOutcome, failed};
 use crate::directory::receiver::manifest::Order;
-use crate::directory::receiver::place::staging::Staging;
+use crate::directory::receiver::place::staging::StagingArea;
 use crate::directory::receiver::read_only_dir::ReadOnlyDir;
 use crate::directory::receiver::rules::{RestoredTimes, Rules};
 use crate::directory::receiver::unlisted::UnlistedPaths;
@@ -28,13 +28,13 @@ use crate::{EntryOutcome, FailureCode, FailureReason, TransferError};
 /// If it is dropped early, directories can have a different mode and time. The next transfer
 /// corrects them.
 #[derive(Debug)]
-pub(crate) struct Removal {
+pub(crate) struct EntryRemover {
     base: DirHandle,
     /// Has the path of the received directory, and knows the partial files of running transfers.
-    staging: Arc<Staging>,
-    pulse: Arc<TransferActivity>,
+    staging: Arc<StagingArea>,
+    activity: Arc<TransferActivity>,
     exclude: Exclude,
-    overlap: Arc<Overlap>,
+    overlap: Arc<SourceOverlap>,
     todo: UnlistedPaths,
     emptying: Vec<EmptiedDir>,
     /// Original attributes of the directories from which something was removed.
@@ -63,23 +63,23 @@ struct EmptiedDir {
     stays: bool,
 }
 
-impl Removal {
+impl EntryRemover {
     /// Removes `todo`, except excluded entries, the source itself, and partial files that other
     /// transfers are writing.
     pub(crate) fn new(
         base: DirHandle,
-        staging: Arc<Staging>,
-        pulse: Arc<TransferActivity>,
+        staging: Arc<StagingArea>,
+        activity: Arc<TransferActivity>,
         todo: UnlistedPaths,
         exclude: Exclude,
-        overlap: Arc<Overlap>,
+        overlap: Arc<SourceOverlap>,
         rules: Arc<dyn Rules>,
     ) -> Self {
         Self {
             syncs_each: !base.is_file_system_sync_reliable(),
             base,
             staging,
-            pulse,
+            activity,
             exclude,
             overlap,
             todo,
@@ -99,7 +99,7 @@ impl Removal {
         let mut counting = Self::new(
             Arc::clone(&view) as DirHandle,
             Arc::clone(&self.staging),
-            Arc::clone(&self.pulse),
+            Arc::clone(&self.activity),
             self.todo.clone(),
             self.exclude.clone(),
             Arc::clone(&self.overlap),
@@ -124,25 +124,28 @@ impl Removal {
             }
         }
 
-        self.pulse.check_running()?;
+        self.activity.check_running()?;
         view.check()?;
         Ok(Self { allowed: most.saturating_sub(removed), ..self })
     }
 
     /// Removes up to `most` entries and returns their outcomes. Returns nothing at the end, and
     /// fails if the transfer has ended before that.
-    pub(crate) fn step(&mut self, most: usize) -> Result<Vec<(PathBuf, Outcome)>, TransferError> {
+    pub(crate) fn step(
+        &mut self,
+        most: usize,
+    ) -> Result<Vec<(PathBuf, UnreportedOutcome)>, TransferError> {
         let outcomes: Vec<_> = std::iter::from_fn(|| self.next()).take(most).collect();
         if outcomes.is_empty() {
-            self.pulse.check_running()?;
+            self.activity.check_running()?;
         }
         Ok(outcomes)
     }
 
     /// Returns `None` at the end, and as soon as the transfer has ended.
-    fn next(&mut self) -> Option<(PathBuf, Outcome)> {
+    fn next(&mut self) -> Option<(PathBuf, UnreportedOutcome)> {
         loop {
-            if !self.pulse.work() {
+            if !self.activity.work() {
                 return None;
             }
 
@@ -338,7 +341,10 @@ impl Removal {
 
     /// Restores modes and times of directories, and makes all removals durable. Returns the
     /// directories that could not be restored.
-    pub(crate) fn finish(mut self, warnings: &Warnings) -> io::Result<Vec<(PathBuf, Outcome)>> {
+    pub(crate) fn finish(
+        mut self,
+        warnings: &Warnings,
+    ) -> io::Result<Vec<(PathBuf, UnreportedOutcome)>> {
         let mut outcomes = Vec::new();
         for (path, found) in std::mem::take(&mut self.parents).into_iter().rev() {
             let restored = match self.rules.conventions().restored_times {

@@ -9,19 +9,19 @@ use bytes::Bytes;
 
 use crate::Digest;
 use crate::FailureReason;
-use crate::directory::protocol::Open;
+use crate::directory::protocol::OpenMessage;
 use crate::directory::protocol::chunk::is_small;
-use crate::directory::protocol::{OMITTED_DIGEST, Packed};
+use crate::directory::protocol::{OMITTED_DIGEST, PackedFile};
 use crate::directory::receiver::failure::{EntryFailure, failed};
 use crate::directory::receiver::requested::{RequestedFile, RequestedFiles};
-use crate::directory::receiver::target_dir::Root;
+use crate::directory::receiver::target_dir::TargetDir;
 use crate::receiver::state::ReceiverState;
 
 /// Disk space that a small file can take beyond its size, for its last block and its name.
 const OVERHEAD: u64 = 8 << 10;
 
 /// The files that a transfer has requested, and the space that they take. All methods block.
-pub(crate) struct Requests {
+pub(crate) struct FileRequester {
     service: Arc<ReceiverState>,
     /// Limit of the policy for `wanted_bytes`.
     max_bytes: u64,
@@ -39,7 +39,7 @@ pub(crate) struct Requests {
 
 /// A file of a pack that has arrived, or that has failed.
 #[derive(Debug)]
-pub(crate) struct Unpacked {
+pub(crate) struct UnpackedFile {
     pub(crate) entry: u64,
     pub(crate) content: Result<SmallContent, EntryFailure>,
 }
@@ -52,9 +52,9 @@ pub(crate) struct SmallContent {
     pub(crate) digest: Option<Digest>,
 }
 
-impl Unpacked {
+impl UnpackedFile {
     /// Takes a file out of a chunk that has been verified with the digest of the sender.
-    pub(crate) fn of_chunk(packed: Packed) -> Self {
+    pub(crate) fn of_chunk(packed: PackedFile) -> Self {
         let mut file = Self::from(packed);
         if let Ok(content) = &mut file.content {
             content.digest.take_if(|digest| *digest == OMITTED_DIGEST);
@@ -63,16 +63,16 @@ impl Unpacked {
     }
 }
 
-impl From<Packed> for Unpacked {
-    fn from(packed: Packed) -> Self {
+impl From<PackedFile> for UnpackedFile {
+    fn from(packed: PackedFile) -> Self {
         let content =
             packed.content.map(|(digest, bytes)| SmallContent { bytes, digest: Some(digest) });
         Self { entry: packed.entry, content: content.map_err(EntryFailure::of_sender) }
     }
 }
 
-impl Requests {
-    pub(super) fn new(service: Arc<ReceiverState>, max_bytes: u64, open: &Open) -> Self {
+impl FileRequester {
+    pub(super) fn new(service: Arc<ReceiverState>, max_bytes: u64, open: &OpenMessage) -> Self {
         Self {
             service,
             max_bytes,
@@ -88,7 +88,7 @@ impl Requests {
     /// Requests a file again, with the length of its new version.
     pub(crate) fn grow(
         &mut self,
-        root: &Root,
+        root: &TargetDir,
         entry: u64,
         listed: RequestedFile,
         size: u64,
@@ -107,7 +107,7 @@ impl Requests {
     /// bytes.
     pub(super) fn request(
         &mut self,
-        root: &Root,
+        root: &TargetDir,
         entry: u64,
         wanted: RequestedFile,
         freed: u64,
@@ -152,10 +152,14 @@ impl Requests {
 
     /// Takes those files out of `pack` that must wait until earlier ones have replaced their older
     /// versions. Fails a file that does not fit, if no space can become free.
-    pub(crate) fn postpone(&self, root: &Root, pack: &mut Vec<Unpacked>) -> Vec<Unpacked> {
+    pub(crate) fn postpone(
+        &self,
+        root: &TargetDir,
+        pack: &mut Vec<UnpackedFile>,
+    ) -> Vec<UnpackedFile> {
         let mut may_free = self.awaited.are_in_progress();
         let mut measured = None;
-        for (at, Unpacked { entry, content }) in pack.iter_mut().enumerate() {
+        for (at, UnpackedFile { entry, content }) in pack.iter_mut().enumerate() {
             let Some(wanted) =
                 self.awaited.get(*entry).filter(|it| content.is_ok() && is_small(it.size))
             else {
@@ -184,7 +188,7 @@ impl Requests {
     }
 
     /// Returns the free space of a mount beyond the reserve, in bytes.
-    pub(crate) fn room(&self, root: &Root, mount: Option<&Path>) -> Result<u64, EntryFailure> {
+    pub(crate) fn room(&self, root: &TargetDir, mount: Option<&Path>) -> Result<u64, EntryFailure> {
         let free =
             self.service.vfs.free_space(&root.base_path.join(mount.unwrap_or(Path::new(""))));
         Ok(free

@@ -9,7 +9,7 @@ use octopii_vfs::{EntryKind, STAGING_PREFIX, VfsDir, staging_name};
 
 use crate::directory::path::{MAX_DIRECTORY_PATH, MAX_NAME, is_own_name};
 use crate::receiver::partial::retention::if_present;
-use crate::receiver::partial::sweep::Sweeper;
+use crate::receiver::partial::sweep::PartialFileSweeper;
 use crate::warnings::is_refusal;
 
 /// End of the name of a small file or link before its rename.
@@ -18,7 +18,7 @@ pub(super) const TEMPORARY_SUFFIX: &str = ".new";
 /// Directory beside the received ones, with a subdirectory for each of their names.
 pub(crate) const BESIDE: &str = ".octopii-trees";
 
-impl Sweeper {
+impl PartialFileSweeper {
     /// Cleans up the interrupted directories in `dir`. Keeps the partial files that can be resumed.
     pub(crate) fn sweep_trees(&self, dir: &Path) {
         use io::ErrorKind::{NotFound, PermissionDenied, Unsupported};
@@ -104,7 +104,7 @@ fn report(dir: &Path, swept: io::Result<()>) {
 
 /// The hidden files in one directory.
 #[derive(Debug, Default)]
-pub(crate) struct Leftovers {
+pub(crate) struct LeftoverFiles {
     /// Small files and links.
     pub(crate) files: Vec<PathBuf>,
     /// Staging directories.
@@ -116,12 +116,12 @@ pub(crate) struct Leftovers {
 pub(crate) fn search(
     base: &dyn VfsDir,
     root: &Path,
-    mut found: impl FnMut(&Path, Leftovers) -> io::Result<()>,
+    mut found: impl FnMut(&Path, LeftoverFiles) -> io::Result<()>,
 ) -> io::Result<()> {
     let mut todo = vec![root.to_owned()];
     while let Some(dir) = todo.pop() {
         let Ok(names) = base.list(&dir) else { continue };
-        let mut hidden = Leftovers::default();
+        let mut hidden = LeftoverFiles::default();
         let mut below = Vec::new();
         for name in names {
             let path = dir.join(&name);

@@ -8,8 +8,8 @@ use octopii_transport::{NodeId, PeerIdentity, PeerRole};
 use octopii_vfs::{Timestamp, VfsDir, staging_name};
 
 use crate::directory::path::is_own_name;
-use crate::directory::protocol::Origin;
-use crate::protocol::framing::{Malformed, Reader, put_time};
+use crate::directory::protocol::TreeOrigin;
+use crate::protocol::framing::{BodyReader, Malformed, put_time};
 use crate::{Digest, TransferId};
 
 const VERSION: u8 = 3;
@@ -23,7 +23,7 @@ const SEARCHED: usize = 64;
 
 /// Record of a received directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Owner {
+pub(crate) struct OwnerRecord {
     /// Inode of the directory. Some file systems change it with each mount, and many use it again.
     pub(crate) inode: u64,
     /// Creation time of the directory. The default if the file system does not record it.
@@ -35,7 +35,7 @@ pub(crate) struct Owner {
     /// removed from it.
     pub(crate) is_doubtful: bool,
     pub(crate) source: [u8; 32],
-    pub(crate) origin: Origin,
+    pub(crate) origin: TreeOrigin,
     /// Node that created the directory. Unlike the source, its identity is verified.
     pub(crate) node: NodeId,
     pub(crate) complete: bool,
@@ -52,7 +52,7 @@ pub(crate) struct WriteRequest {
     /// Source of the directory, chosen by the sender.
     pub(crate) source: [u8; 32],
     /// Origin of the directory, also chosen by the sender.
-    pub(crate) origin: Origin,
+    pub(crate) origin: TreeOrigin,
     /// Identity of the sender, from its verified certificate.
     pub(crate) peer: PeerIdentity,
     /// Whether the receiver removes files that the source does not have.
@@ -68,7 +68,7 @@ pub(crate) struct WriteRequest {
     pub(crate) uses_empty: bool,
 }
 
-impl Owner {
+impl OwnerRecord {
     /// Creates the record for a new directory. [`observe`](Self::observe) completes it.
     pub(crate) fn new(claim: &WriteRequest) -> Self {
         Self {
@@ -169,7 +169,7 @@ impl Owner {
 
     /// Decodes a record of any version.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
-        let mut r = Reader(bytes);
+        let mut r = BodyReader(bytes);
         let version = r.u8()?;
         let flags = r.u8()?;
         if !(1..=VERSION).contains(&version) || flags & !(FLAG_COMPLETE | FLAG_DOUBTFUL) != 0 {
@@ -181,10 +181,10 @@ impl Owner {
         let node = r.u64()?;
         let transfer =
             if version >= 2 { Some(TransferId(u128::from_le_bytes(r.array()?))) } else { None };
-        let mut origin = Origin::default();
+        let mut origin = TreeOrigin::default();
         let mut samples = [0; SAMPLES];
         if version >= 3 {
-            origin = Origin::read(&mut r)?;
+            origin = TreeOrigin::read(&mut r)?;
             for sample in &mut samples {
                 *sample = r.u64()?;
             }

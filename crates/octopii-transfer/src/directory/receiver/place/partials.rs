@@ -29,7 +29,7 @@ pub(super) struct StagingDir {
 
 /// Which hidden files of earlier transfers stay.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Retention {
+pub(super) enum StagingRetention {
     /// All of them.
     Everything,
     /// The partial files for this time, because other jobs write to the directory too.
@@ -41,29 +41,29 @@ pub(super) enum Retention {
 
 /// Continues, keeps and removes partial files for one transfer.
 #[derive(Debug)]
-pub(super) struct Partials {
+pub(super) struct TreePartialFiles {
     vfs: Arc<dyn Vfs>,
     base: DirHandle,
-    retention: Retention,
+    retention: StagingRetention,
     /// Whether the partial files in the own staging directories stay for a later transfer, if this
     /// one has not offered them.
     keeps_own: AtomicBool,
     /// The large files that were offered and are not at their destination yet, by their hidden path
     /// when complete.
-    unfinished: Mutex<BTreeMap<PathBuf, Unfinished>>,
+    unfinished: Mutex<BTreeMap<PathBuf, UnfinishedFile>>,
     /// For each own staging directory, the names of the others beside it that this user owns.
     neighbours: Mutex<BTreeMap<PathBuf, Vec<OsString>>>,
 }
 
 #[derive(Debug)]
-struct Unfinished {
+struct UnfinishedFile {
     dir: StagingDir,
     name: PartialName,
 }
 
-impl Partials {
-    pub(super) fn new(vfs: Arc<dyn Vfs>, base: DirHandle, retention: Retention) -> Self {
-        let keeps_own = AtomicBool::new(!matches!(retention, Retention::Foreign(_)));
+impl TreePartialFiles {
+    pub(super) fn new(vfs: Arc<dyn Vfs>, base: DirHandle, retention: StagingRetention) -> Self {
+        let keeps_own = AtomicBool::new(!matches!(retention, StagingRetention::Foreign(_)));
         Self {
             vfs,
             base,
@@ -95,7 +95,7 @@ impl Partials {
         if !self.is_unfinished(own, name) {
             self.reopen_complete(own, name, &complete);
         }
-        let file = Unfinished { dir: own.clone(), name: name.clone() };
+        let file = UnfinishedFile { dir: own.clone(), name: name.clone() };
         self.unfinished.lock().insert(complete, file);
         if self.vfs.metadata(&name.file_in(&own.absolute)).is_ok() {
             return;
@@ -196,7 +196,7 @@ impl Partials {
     /// Removes the journal of a large file that has left its hidden path `complete`. Does nothing
     /// for another path.
     pub(super) fn finish(&self, complete: &Path) {
-        let Some(Unfinished { dir, name }) = self.unfinished.lock().remove(complete) else {
+        let Some(UnfinishedFile { dir, name }) = self.unfinished.lock().remove(complete) else {
             return;
         };
         if let Err(e) = if_present(self.base.remove_file(&name.journal_in(&dir.path))) {
@@ -207,7 +207,8 @@ impl Partials {
     /// Turns the complete files that have not reached their destination into partial files again,
     /// so that the next transfer sends only what their journals lack.
     pub(super) fn keep_unfinished(&self) {
-        for (complete, Unfinished { dir, name }) in std::mem::take(&mut *self.unfinished.lock()) {
+        for (complete, UnfinishedFile { dir, name }) in std::mem::take(&mut *self.unfinished.lock())
+        {
             if !self.has_only_journal(&dir, &name) {
                 continue;
             }
@@ -243,8 +244,10 @@ impl Partials {
         };
 
         let is_abandoned = match self.retention {
-            Retention::Everything => false,
-            Retention::Partials(_) | Retention::Foreign(_) => is_own || self.has_expired(&dir.path),
+            StagingRetention::Everything => false,
+            StagingRetention::Partials(_) | StagingRetention::Foreign(_) => {
+                is_own || self.has_expired(&dir.path)
+            }
         };
         let mut partials = BTreeSet::new();
         for name in if_present(self.base.list(&dir.path))? {
@@ -303,8 +306,8 @@ impl Partials {
     /// The limits for the number and the size of the files wait for the sweep after the transfer.
     fn limits(&self) -> RetentionLimits {
         RetentionLimits::for_time(match self.retention {
-            Retention::Everything => Duration::MAX,
-            Retention::Partials(time) | Retention::Foreign(time) => time,
+            StagingRetention::Everything => Duration::MAX,
+            StagingRetention::Partials(time) | StagingRetention::Foreign(time) => time,
         })
     }
 

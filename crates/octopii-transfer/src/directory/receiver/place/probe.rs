@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use unicode_normalization::UnicodeNormalization;
 
 use super::leftovers::TEMPORARY_SUFFIX;
-use super::staging::Staging;
+use super::staging::StagingArea;
 use crate::warnings::is_refusal;
 
 const SECOND: i128 = 1_000_000_000;
@@ -23,17 +23,17 @@ const LATEST_START: i128 = 315_705_600 * SECOND;
 
 /// Properties of the file systems of one transfer. Paths are below the base. All methods block.
 #[derive(Debug)]
-pub(crate) struct Probe {
+pub(crate) struct FileSystemProbe {
     base: DirHandle,
-    staging: Arc<Staging>,
+    staging: Arc<StagingArea>,
     is_dry_run: bool,
     /// By the directory that begins the file system. `None` if the hidden file could not be
     /// written.
-    known: Mutex<BTreeMap<Option<PathBuf>, Option<Properties>>>,
+    known: Mutex<BTreeMap<Option<PathBuf>, Option<FileSystemProperties>>>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Properties {
+struct FileSystemProperties {
     /// Resolution of times, in nanoseconds.
     step: i128,
     /// Time that is stored in place of earlier ones.
@@ -41,8 +41,8 @@ struct Properties {
     folds_case: bool,
 }
 
-impl Probe {
-    pub(crate) fn new(base: &DirHandle, staging: &Arc<Staging>, is_dry_run: bool) -> Self {
+impl FileSystemProbe {
+    pub(crate) fn new(base: &DirHandle, staging: &Arc<StagingArea>, is_dry_run: bool) -> Self {
         Self {
             base: Arc::clone(base),
             staging: Arc::clone(staging),
@@ -67,7 +67,9 @@ impl Probe {
         }
 
         match self.properties(path) {
-            Some(Properties { step, start, .. }) => is_stored_as(wanted, found, step, start),
+            Some(FileSystemProperties { step, start, .. }) => {
+                is_stored_as(wanted, found, step, start)
+            }
             // A dry run cannot write, so it has to guess.
             None => self.is_dry_run && self.may_have_coarse_times(path),
         }
@@ -83,7 +85,7 @@ impl Probe {
     }
 
     /// Returns whether the file system of `path` treats its name as equal to an earlier one.
-    pub(crate) fn is_folded(&self, path: &Path, similar: Similar) -> bool {
+    pub(crate) fn is_folded(&self, path: &Path, similar: NameSimilarity) -> bool {
         let folds_case = || self.properties(path).is_some_and(|properties| properties.folds_case);
         if similar.in_case && folds_case() {
             return true;
@@ -129,7 +131,7 @@ impl Probe {
             .unwrap_or(false)
     }
 
-    fn properties(&self, path: &Path) -> Option<Properties> {
+    fn properties(&self, path: &Path) -> Option<FileSystemProperties> {
         let mut known = self.known.lock();
         let mount = self.staging.mount_of(path);
         if let Some(found) = known.get(&mount) {
@@ -146,7 +148,7 @@ impl Probe {
         found
     }
 
-    fn measure(&self, beside: &Path) -> io::Result<Properties> {
+    fn measure(&self, beside: &Path) -> io::Result<FileSystemProperties> {
         let at = self.staging.beside(beside);
         drop(self.base.open(&at, OpenMode::CreateNew)?);
 
@@ -162,7 +164,7 @@ impl Probe {
         let is_rounded = (rounded - fine).abs() < step_of(rounded);
         let step = if is_rounded { step_of(rounded) } else { 1 };
         let start = (1..=LATEST_START).contains(&earliest).then_some(earliest);
-        Ok(Properties { step, start, folds_case })
+        Ok(FileSystemProperties { step, start, folds_case })
     }
 
     /// Gives a file this `time`, and returns what the file system has made of it.
@@ -185,7 +187,7 @@ pub(crate) struct SimilarNames(BTreeSet<u64>);
 
 /// The differences between a name and earlier ones that a file system can ignore.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Similar {
+pub(crate) struct NameSimilarity {
     in_case: bool,
     in_form: bool,
     in_both: bool,
@@ -193,11 +195,11 @@ pub(crate) struct Similar {
 
 impl SimilarNames {
     /// Adds the next name. Upper case sorts first, so a name in lower case ASCII need not be kept.
-    pub(crate) fn add(&mut self, name: &[u8]) -> Similar {
-        let Ok(name) = std::str::from_utf8(name) else { return Similar::default() };
+    pub(crate) fn add(&mut self, name: &[u8]) -> NameSimilarity {
+        let Ok(name) = std::str::from_utf8(name) else { return NameSimilarity::default() };
         let is_kept = name.bytes().any(|byte| byte.is_ascii_uppercase() || !byte.is_ascii());
         if !is_kept && self.0.is_empty() {
-            return Similar::default();
+            return NameSimilarity::default();
         }
         let mut is_known = |kind: u8, key: &str| {
             let mut hasher = DefaultHasher::new();
@@ -210,10 +212,14 @@ impl SimilarNames {
         };
         let in_case = is_known(0, &name.to_lowercase());
         if name.is_ascii() {
-            return Similar { in_case, ..Similar::default() };
+            return NameSimilarity { in_case, ..NameSimilarity::default() };
         }
         let form: String = name.nfd().collect();
-        Similar { in_case, in_form: is_known(1, &form), in_both: is_known(2, &form.to_lowercase()) }
+        NameSimilarity {
+            in_case,
+            in_form: is_known(1, &form),
+            in_both: is_known(2, &form.to_lowercase()),
+        }
     }
 }
 

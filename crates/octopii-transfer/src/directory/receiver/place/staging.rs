@@ -21,7 +21,7 @@ use super::kind::RootKind;
 use super::leftovers::{
     TEMPORARY_SUFFIX, remove_complete_files, remove_files, search, with_write_access,
 };
-use super::partials::{Partials, Retention, StagingDir};
+use super::partials::{StagingDir, StagingRetention, TreePartialFiles};
 use crate::Digest;
 use crate::directory::path::{MAX_DIRECTORY_PATH, is_own_name};
 use crate::directory::receiver::requested::RequestedFile;
@@ -29,7 +29,7 @@ use crate::protocol::ResumeKey;
 use crate::protocol::name::TEMPORARY_PREFIX;
 use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::retention::if_present;
-use crate::shared::Shared;
+use crate::shared::SharedServiceState;
 
 /// Room in a path for a staging directory and the name of a partial file, in bytes.
 const STAGED_PATH: usize = 96;
@@ -40,7 +40,7 @@ const SHARED_NAMES: usize = 64;
 
 /// The hidden files of one transfer. Paths are below the base. All methods block.
 #[derive(Debug)]
-pub(crate) struct Staging {
+pub(crate) struct StagingArea {
     base: DirHandle,
     /// Path of `base`, without symbolic links.
     base_path: PathBuf,
@@ -64,12 +64,12 @@ pub(crate) struct Staging {
     /// Directory of version 0.1.0 with partial files. The large files continue there.
     earlier: Option<PathBuf>,
     begun: Once,
-    partials: Partials,
-    state: Mutex<State>,
+    partials: TreePartialFiles,
+    state: Mutex<StagingState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct StagingState {
     /// Number of small files so far.
     count: u64,
     /// Directories that have a staging directory.
@@ -79,11 +79,11 @@ struct State {
     has_ended: bool,
 }
 
-impl Staging {
+impl StagingArea {
     /// `is_incomplete` is whether the record shows an interrupted transfer, and `None` without a
     /// record.
     pub(crate) fn new(
-        service: &Shared,
+        service: &SharedServiceState,
         base: &DirHandle,
         base_path: &Path,
         root: &Path,
@@ -100,15 +100,15 @@ impl Staging {
 
         let ttl = service.options.partial_file_ttl;
         let retention = match &kind {
-            RootKind::Shared(shared) if shared.requests_files() => Retention::Partials(ttl),
-            RootKind::Shared(_) => Retention::Everything,
-            RootKind::Recorded | RootKind::Unrecorded => Retention::Foreign(ttl),
+            RootKind::Shared(shared) if shared.requests_files() => StagingRetention::Partials(ttl),
+            RootKind::Shared(_) => StagingRetention::Everything,
+            RootKind::Recorded | RootKind::Unrecorded => StagingRetention::Foreign(ttl),
         };
         let was_interrupted =
             is_incomplete == Some(true) || exists(shared_names.first().unwrap_or(&staging_name()));
 
         Self {
-            partials: Partials::new(Arc::clone(&service.vfs), Arc::clone(base), retention),
+            partials: TreePartialFiles::new(Arc::clone(&service.vfs), Arc::clone(base), retention),
             was_interrupted,
             has_record: is_incomplete.is_some(),
             base: Arc::clone(base),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use octopii_vfs::EntryKind;
 
-use super::mirror::Mirror;
+use super::mirror::MirrorRules;
 use super::{AcceptedNames, Conventions, Decision, EntryPlace, Rules};
 use crate::FailureReason;
 use crate::directory::receiver::failure::EntryFailure;
@@ -15,7 +15,7 @@ use crate::directory::receiver::manifest::{Content, Listed};
 
 #[derive(Debug)]
 pub(crate) struct BundleRules {
-    pub(crate) mirror: Mirror,
+    pub(crate) mirror: MirrorRules,
     pub(crate) names: Arc<dyn AcceptedNames>,
 }
 

@@ -11,24 +11,24 @@ use std::sync::Arc;
 
 use octopii_vfs::{DirHandle, EntryKind, ExtendedAttributes, SpecialFile, Status};
 
-use super::snapshots::{Search, Snapshots};
+use super::snapshots::{LinkDestSnapshots, SnapshotSearch};
 use super::trials::{is_like_new, is_needed_copy};
 use super::{Action, Conventions, Decision, EntryPlace, Node, Rules};
 use crate::FailureReason;
 use crate::directory::path::{check_entry_name, direct_target, stays_inside};
-use crate::directory::protocol::Open;
+use crate::directory::protocol::OpenMessage;
 use crate::directory::receiver::failure::{EntryFailure, failed};
-use crate::directory::receiver::hard_link::Originals;
+use crate::directory::receiver::hard_link::HardLinkTargets;
 use crate::directory::receiver::manifest::{Content, Listed};
-use crate::directory::receiver::metadata::{Metadata, Stated};
+use crate::directory::receiver::metadata::{ListedMetadata, Metadata};
 use crate::receiver::write::layout::Layout;
 
 #[derive(Debug)]
-pub(crate) struct Mirror {
+pub(crate) struct MirrorRules {
     /// The options of the sender.
-    open: Arc<Open>,
-    originals: Arc<Originals>,
-    pub(super) snapshots: Snapshots,
+    open: Arc<OpenMessage>,
+    link_targets: Arc<HardLinkTargets>,
+    pub(super) snapshots: LinkDestSnapshots,
     pub(super) links: AllowedLinks,
     /// Returns the mode of a file, from that which the policy allows.
     pub(super) file_mode: fn(u32) -> u32,
@@ -43,11 +43,11 @@ pub(crate) enum AllowedLinks {
     Any,
 }
 
-type Decided<'a> = Result<Box<dyn Decision + 'a>, EntryFailure>;
+type DecisionResult<'a> = Result<Box<dyn Decision + 'a>, EntryFailure>;
 
 /// An existing entry that can stay.
 #[derive(Default)]
-struct Kept {
+struct KeptEntry {
     correction: Option<Metadata>,
     /// Its status and extended attributes before a correction, if an archive transfer could read
     /// them.
@@ -61,15 +61,15 @@ struct KeepOrReplace<F> {
     replace: F,
 }
 
-impl Rules for Mirror {
+impl Rules for MirrorRules {
     fn conventions(&self) -> Conventions {
         self.conventions
     }
 
-    fn decide<'a>(&'a self, listed: &'a Listed, place: &'a EntryPlace<'a>) -> Decided<'a> {
+    fn decide<'a>(&'a self, listed: &'a Listed, place: &'a EntryPlace<'a>) -> DecisionResult<'a> {
         match &listed.content {
             &Content::File { mode, modified, .. } => {
-                self.file(place, Stated { mode, modified, inode: listed.inode.clone() })
+                self.file(place, ListedMetadata { mode, modified, inode: listed.inode.clone() })
             }
             Content::Directory { .. } => Ok(Box::new(Action::Enter { setter: None, prunes: true })),
             Content::Link { target, is_direct } => {
@@ -93,16 +93,16 @@ impl Rules for Mirror {
     }
 }
 
-impl Mirror {
+impl MirrorRules {
     pub(crate) fn new(
-        open: Arc<Open>,
-        originals: Arc<Originals>,
-        snapshots: Snapshots,
+        open: Arc<OpenMessage>,
+        link_targets: Arc<HardLinkTargets>,
+        snapshots: LinkDestSnapshots,
         links: AllowedLinks,
     ) -> Self {
         Self {
             open,
-            originals,
+            link_targets,
             snapshots,
             links,
             file_mode: |mode| mode,
@@ -111,7 +111,7 @@ impl Mirror {
     }
 
     /// Keeps an equal file, or else links one from a snapshot, or else requests the content.
-    fn file<'a>(&'a self, place: &'a EntryPlace<'a>, stated: Stated) -> Decided<'a> {
+    fn file<'a>(&'a self, place: &'a EntryPlace<'a>, stated: ListedMetadata) -> DecisionResult<'a> {
         let path = &place.listed.path;
         let mut metadata = Metadata::new(place.archive, path, stated, None);
         metadata.mode = (self.file_mode)(metadata.mode);
@@ -129,17 +129,17 @@ impl Mirror {
             self.snapshots.note_match();
         }
 
-        let mut search = self.snapshots.search(&self.originals);
+        let mut search = self.snapshots.search(&self.link_targets);
         let replace = move || next_replacement(place, found_kind, &metadata, &mut search);
         Ok(Box::new(KeepOrReplace::new(kept, replace)))
     }
 
     /// Keeps an equal link or special file, or else creates it.
-    fn node<'a>(&self, place: &EntryPlace<'_>, node: Node) -> Decided<'a> {
+    fn node<'a>(&self, place: &EntryPlace<'_>, node: Node) -> DecisionResult<'a> {
         let Listed { path, inode, .. } = place.listed;
         let metadata = inode
             .clone()
-            .map(|inode| Metadata::new(place.archive, path, Stated::of_inode(inode), None));
+            .map(|inode| Metadata::new(place.archive, path, ListedMetadata::of_inode(inode), None));
 
         let mut kept = None;
         if let Some(found) = place.found()?
@@ -147,7 +147,7 @@ impl Mirror {
         {
             kept = match &metadata {
                 Some(metadata) => self.keep(place, &found, metadata),
-                None => Some(Kept::default()),
+                None => Some(KeptEntry::default()),
             };
         }
 
@@ -157,24 +157,24 @@ impl Mirror {
 
     /// Compares the metadata of an entry with the right content. Returns `None` if a new entry must
     /// replace it.
-    fn keep(&self, place: &EntryPlace<'_>, found: &Status, wanted: &Metadata) -> Option<Kept> {
+    fn keep(&self, place: &EntryPlace<'_>, found: &Status, wanted: &Metadata) -> Option<KeptEntry> {
         let path = &place.listed.path;
         let has_other_names = found.links > 1;
         let Some(archived) = &wanted.archived else {
             if found.attributes.mode == wanted.mode && has_time(place, found, wanted) {
-                return Some(Kept::default());
+                return Some(KeptEntry::default());
             }
             if has_other_names {
                 return None;
             }
-            return Some(Kept { correction: Some(wanted.clone()), before: None });
+            return Some(KeptEntry { correction: Some(wanted.clone()), before: None });
         };
 
         let attributes = place.base().extended_attributes(path).ok();
         let is_current = attributes.as_ref().is_some_and(|all| archived.matches(found, all));
         if !has_other_names {
             let correction = (!is_current).then(|| wanted.clone());
-            return Some(Kept { correction, before: attributes.map(|all| (*found, all)) });
+            return Some(KeptEntry { correction, before: attributes.map(|all| (*found, all)) });
         }
 
         // A new file would be no better if this user or this file system cannot set what differs.
@@ -185,8 +185,8 @@ impl Mirror {
         } else {
             is_like_new(place.root, path, found, archived).unwrap_or(false)
         };
-        let can_stay = is_good_enough && self.originals.keep(found.attributes.id);
-        can_stay.then(Kept::default)
+        let can_stay = is_good_enough && self.link_targets.keep(found.attributes.id);
+        can_stay.then(KeptEntry::default)
     }
 
     fn hard_link(
@@ -205,12 +205,12 @@ impl Mirror {
                 "the sender listed this hard link before the file that it links to",
             ));
         }
-        self.originals.check(first)?;
+        self.link_targets.check(first)?;
 
         let first_path = root.path.join(OsStr::from_bytes(first_path));
         if let Some(Status { attributes: found, .. }) = place.found()?
             && found.kind != EntryKind::Directory
-            && !self.originals.is_wanted(first)
+            && !self.link_targets.is_wanted(first)
             && let Ok(original) = root.base.attributes(&first_path)
         {
             // A file system without hard links has got a copy.
@@ -261,9 +261,9 @@ impl Mirror {
 }
 
 impl<F: FnMut() -> Action> KeepOrReplace<F> {
-    fn new(kept: Option<Kept>, mut replace: F) -> Self {
+    fn new(kept: Option<KeptEntry>, mut replace: F) -> Self {
         match kept {
-            Some(Kept { correction, before }) => {
+            Some(KeptEntry { correction, before }) => {
                 Self { action: Action::Keep { correction }, before, replace }
             }
             None => Self { action: replace(), before: None, replace },
@@ -300,7 +300,7 @@ fn next_replacement(
     place: &EntryPlace<'_>,
     found_kind: Option<EntryKind>,
     metadata: &Metadata,
-    search: &mut Search<'_>,
+    search: &mut SnapshotSearch<'_>,
 ) -> Action {
     let path = &place.listed.path;
     if found_kind == Some(EntryKind::File)

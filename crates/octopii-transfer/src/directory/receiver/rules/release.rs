@@ -1,9 +1,9 @@
 //! The rules for a version of a release.
 
-use super::mirror::{AllowedLinks, Mirror};
+use super::mirror::{AllowedLinks, MirrorRules};
 
 /// Returns the rules of a `mirror`, for a directory that shares its files with other versions.
-pub(crate) fn rules(mut mirror: Mirror) -> Mirror {
+pub(crate) fn rules(mut mirror: MirrorRules) -> MirrorRules {
     // A write would change every version that has the file.
     mirror.file_mode = |mode| (mode & 0o555) | 0o400;
     // Versions are repaired and removed.

@@ -13,7 +13,7 @@ use std::{io, slice};
 use octopii_vfs::{DirHandle, EntryKind, Status, Vfs};
 
 use super::{Action, EntryPlace};
-use crate::directory::receiver::hard_link::Originals;
+use crate::directory::receiver::hard_link::HardLinkTargets;
 use crate::directory::receiver::metadata::Metadata;
 use crate::directory::receiver::requested::Basis;
 use crate::warnings::Warnings;
@@ -21,7 +21,7 @@ use crate::{Digest, display_path};
 
 /// The older snapshots of a transfer.
 #[derive(Debug)]
-pub(crate) struct Snapshots {
+pub(crate) struct LinkDestSnapshots {
     /// Their real paths, the preferred one first.
     dirs: Vec<PathBuf>,
     /// The directory `/`, if there are snapshots.
@@ -40,10 +40,10 @@ pub(crate) struct Snapshots {
 
 /// The search for one file in the snapshots. It yields a link to each equal file, and reads no
 /// further until that has failed.
-pub(super) struct Search<'a> {
-    snapshots: &'a Snapshots,
+pub(super) struct SnapshotSearch<'a> {
+    snapshots: &'a LinkDestSnapshots,
     remaining: slice::Iter<'a, PathBuf>,
-    originals: &'a Originals,
+    link_targets: &'a HardLinkTargets,
     /// The files that were read in vain. Snapshots share most of their files.
     different: Vec<(u64, u64)>,
     /// The best older version so far.
@@ -68,7 +68,7 @@ pub(crate) fn below_top(path: &Path) -> &Path {
     path.strip_prefix("/").unwrap_or(path)
 }
 
-impl Snapshots {
+impl LinkDestSnapshots {
     /// Opens the `typed` directories for the new copy `own`. Also returns the first one that cannot
     /// be read. Blocks.
     pub(crate) fn open<'a>(
@@ -124,18 +124,18 @@ impl Snapshots {
         }
     }
 
-    pub(super) fn search<'a>(&'a self, originals: &'a Originals) -> Search<'a> {
-        Search {
+    pub(super) fn search<'a>(&'a self, link_targets: &'a HardLinkTargets) -> SnapshotSearch<'a> {
+        SnapshotSearch {
             snapshots: self,
             remaining: self.dirs.iter(),
-            originals,
+            link_targets,
             different: Vec::new(),
             basis: None,
         }
     }
 }
 
-impl Search<'_> {
+impl SnapshotSearch<'_> {
     /// Returns a link to the next file that has the listed content and the `wanted` metadata.
     pub(super) fn next_link(
         &mut self,
@@ -206,6 +206,6 @@ impl Search<'_> {
         let Some(archived) = &wanted.archived else { return found.attributes.mode == wanted.mode };
         let has_metadata =
             top.extended_attributes(path).is_ok_and(|all| !archived.corrects(found, &all));
-        has_metadata && self.originals.keep(found.attributes.id)
+        has_metadata && self.link_targets.keep(found.attributes.id)
     }
 }

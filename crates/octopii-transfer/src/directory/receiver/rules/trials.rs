@@ -8,17 +8,17 @@ use std::path::Path;
 use octopii_vfs::{EntryKind, OpenMode, Status};
 
 use crate::directory::receiver::metadata::StoredMetadata;
-use crate::directory::receiver::target_dir::Root;
-use crate::receiver::write::archived::Archived;
+use crate::directory::receiver::target_dir::TargetDir;
+use crate::receiver::write::archived::ArchivedMetadata;
 
 /// Returns whether a new entry would get the same metadata as `found`. That differs from the
 /// manifest if this user or this file system cannot set all of it, which only an attempt with a
 /// hidden entry shows.
 pub(super) fn is_like_new(
-    root: &Root,
+    root: &TargetDir,
     path: &Path,
     found: &Status,
-    archived: &Archived,
+    archived: &ArchivedMetadata,
 ) -> io::Result<bool> {
     let base = &root.base;
     let at = root.staging.beside(path);
@@ -36,7 +36,7 @@ pub(super) fn is_like_new(
 
 /// Returns whether the file at `path` has the metadata of its first name, and the file system
 /// refuses a hard link.
-pub(super) fn is_needed_copy(root: &Root, path: &Path, first_path: &Path) -> bool {
+pub(super) fn is_needed_copy(root: &TargetDir, path: &Path, first_path: &Path) -> bool {
     let at = root.staging.beside(path);
     if !has_same_metadata(root, path, first_path) {
         return false;
@@ -46,7 +46,7 @@ pub(super) fn is_needed_copy(root: &Root, path: &Path, first_path: &Path) -> boo
     linked.and_then(|()| root.base.remove_file(&at)).is_err()
 }
 
-fn has_same_metadata(root: &Root, a: &Path, b: &Path) -> bool {
+fn has_same_metadata(root: &TargetDir, a: &Path, b: &Path) -> bool {
     let Ok(of_a) = StoredMetadata::read(&*root.base, a) else { return false };
     StoredMetadata::read(&*root.base, b).is_ok_and(|of_b| of_a == of_b)
 }

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use tokio::sync::mpsc::Receiver;
 
 use super::TreeReceiver;
-use crate::directory::messages::Message;
+use crate::directory::messages::TreeMessage;
 use crate::directory::protocol::{self, Tag};
-use crate::directory::receiver::apply::page::{Deferred, Replaced};
-use crate::directory::receiver::apply::removal::Removal;
+use crate::directory::receiver::apply::page::{DeferredWork, ReplacedDir};
+use crate::directory::receiver::apply::removal::EntryRemover;
 use crate::directory::receiver::disk::ReceiverDisk;
 use crate::directory::receiver::failure::EntryFailure;
 use crate::directory::receiver::unlisted::UnlistedPaths;
@@ -41,12 +41,12 @@ impl TreeReceiver<'_> {
 
     /// Returns the waiting hard links before the entry `earliest` whose originals have not failed.
     fn ready_links(&self, earliest: u64) -> Vec<u64> {
-        let work = self.work.lock();
+        let disk = self.disk.lock();
         let mut links = Vec::new();
-        for deferred in &work.closing {
-            if let Deferred::HardLink(link, _) = deferred
+        for deferred in &disk.closing {
+            if let DeferredWork::HardLink(link, _) = deferred
                 && link.entry < earliest
-                && link.originals.check(link.first).is_ok()
+                && link.link_targets.check(link.first).is_ok()
             {
                 links.push(deferred.entry());
             }
@@ -60,23 +60,23 @@ impl TreeReceiver<'_> {
     /// these entries. Over the limit, the directories stay and the entries fail.
     pub(super) async fn remove_replaced(
         &mut self,
-        dirs: Vec<Replaced>,
+        dirs: Vec<ReplacedDir>,
     ) -> Result<(), TransferError> {
         let (empty, dirs): (Vec<_>, Vec<_>) = dirs.into_iter().partition(|dir| dir.is_empty);
-        for Replaced { path, .. } in empty {
+        for ReplacedDir { path, .. } in empty {
             // If the directory stays, the rename fails and reports the entry.
-            if let Err(e) = self.with_disk(move |work| work.root.base.remove_dir(&path)).await {
+            if let Err(e) = self.with_disk(move |disk| disk.root.base.remove_dir(&path)).await {
                 tracing::debug!("cannot remove a directory that an entry replaces: {e}");
             }
         }
-        if dirs.is_empty() || self.work.lock().disk_failure.is_some() {
+        if dirs.is_empty() || self.disk.lock().disk_failure.is_some() {
             return Ok(());
         }
 
         // The limit covers the whole transfer, so the unlisted entries that are known by now count
         // too.
         if self.request.max_delete.is_some() && self.over_limit.is_none() {
-            let mut known = self.work.lock().extras().clone();
+            let mut known = self.disk.lock().extras().clone();
             for dir in &dirs {
                 known.add(&dir.path)?;
             }
@@ -93,10 +93,10 @@ impl TreeReceiver<'_> {
     /// Removes everything that the source does not have, if the sender has requested it.
     pub(super) async fn remove_unlisted(
         &mut self,
-        incoming: &mut Receiver<Message>,
+        incoming: &mut Receiver<TreeMessage>,
     ) -> Result<(), TransferError> {
-        let extras = self.work.lock().take_extras();
-        let has_failures = self.work.lock().ledger.tally.failed > 0;
+        let extras = self.disk.lock().take_extras();
+        let has_failures = self.disk.lock().outcome_log.counts.failed > 0;
         // Senders of version 0.1.0 promise their users that a failed entry prevents all removals.
         let is_prevented = has_failures && !self.request.is_extended;
 
@@ -114,16 +114,16 @@ impl TreeReceiver<'_> {
     async fn remove_extras(
         &mut self,
         mut extras: UnlistedPaths,
-        incoming: &mut Receiver<Message>,
+        incoming: &mut Receiver<TreeMessage>,
     ) -> Result<(), TransferError> {
-        let root = self.work.lock().root.path.clone();
-        let disk_failure = self.work.lock().disk_failure;
+        let root = self.disk.lock().root.path.clone();
+        let disk_failure = self.disk.lock().disk_failure;
         if let Some(reason) = disk_failure {
             let why = "the destination's extra files were kept, because a file failed to transfer: \
                 fix that, and send again. If the file was renamed, deletion could remove the \
                 receiver's only copy";
             let outcomes = vec![(root, Err(EntryFailure::new(reason, why)))];
-            let outcomes = self.with_disk(move |work| work.settle_removed(outcomes)).await;
+            let outcomes = self.with_disk(move |disk| disk.settle_removed(outcomes)).await;
             return self.tell(protocol::removed(&outcomes)).await;
         }
 
@@ -139,7 +139,7 @@ impl TreeReceiver<'_> {
         &self,
         mut paths: UnlistedPaths,
         root: &Path,
-        incoming: &mut Receiver<Message>,
+        incoming: &mut Receiver<TreeMessage>,
     ) -> Result<UnlistedPaths, TransferError> {
         let mut absent = UnlistedPaths::default();
         while !paths.is_empty() {
@@ -161,30 +161,33 @@ impl TreeReceiver<'_> {
         Ok(absent)
     }
 
-    fn removal(&self, paths: UnlistedPaths) -> Result<Removal, TransferError> {
-        let work = self.work.lock();
+    fn removal(&self, paths: UnlistedPaths) -> Result<EntryRemover, TransferError> {
+        let disk = self.disk.lock();
         // The patterns of the receiver's policy take the place of the sender's.
-        let own = work.terms().exclude.protected()?;
+        let own = disk.terms().exclude.protected()?;
         let exclude = if own.as_text().is_empty() { self.exclude.clone() } else { own };
-        let overlap = Arc::clone(work.checker.overlap());
-        Ok(Removal::new(
-            Arc::clone(&work.root.base),
-            Arc::clone(&work.root.staging),
-            Arc::clone(&self.pulse),
+        let overlap = Arc::clone(disk.checker.overlap());
+        Ok(EntryRemover::new(
+            Arc::clone(&disk.root.base),
+            Arc::clone(&disk.root.staging),
+            Arc::clone(&self.activity),
             paths,
             exclude,
             overlap,
-            Arc::clone(work.rules()),
+            Arc::clone(disk.rules()),
         ))
     }
 
     /// Returns `None` if this removal or an earlier one exceeds the limit. Changes nothing.
-    async fn prepare(&mut self, paths: UnlistedPaths) -> Result<Option<Removal>, TransferError> {
+    async fn prepare(
+        &mut self,
+        paths: UnlistedPaths,
+    ) -> Result<Option<EntryRemover>, TransferError> {
         if self.over_limit.is_some() {
             return Ok(None);
         }
         let removal = self.removal(paths)?;
-        match self.with_disk(move |work| work.limit(removal)).await {
+        match self.with_disk(move |disk| disk.limit(removal)).await {
             Err(TransferError::Unacceptable(refusal)) if refusal.code == FailureCode::TooLarge => {
                 self.over_limit = Some(TransferError::Unacceptable(refusal));
                 Ok(None)
@@ -202,10 +205,10 @@ impl TreeReceiver<'_> {
             (None, None) => return Ok(()),
         };
 
-        let base_path = self.work.lock().root.base_path.clone();
+        let base_path = self.disk.lock().root.base_path.clone();
         loop {
-            let step = move |work: &mut ReceiverDisk| {
-                (work.remove(&mut removal, REMOVED_AT_ONCE), removal)
+            let step = move |disk: &mut ReceiverDisk| {
+                (disk.remove(&mut removal, REMOVED_AT_ONCE), removal)
             };
             let outcomes;
             (outcomes, removal) = self.with_disk(step).await;
@@ -216,11 +219,11 @@ impl TreeReceiver<'_> {
             self.tell(protocol::removed(&outcomes)).await?;
         }
 
-        let finish = move |work: &mut ReceiverDisk| {
+        let finish = move |disk: &mut ReceiverDisk| {
             let outcomes = removal
-                .finish(&work.root.warnings)
+                .finish(&disk.root.warnings)
                 .map_err(|e| TransferError::store("syncing", base_path, e))?;
-            Ok::<_, TransferError>(work.settle_removed(outcomes))
+            Ok::<_, TransferError>(disk.settle_removed(outcomes))
         };
         let outcomes = self.with_disk(finish).await?;
         self.tell(protocol::removed(&outcomes)).await
@@ -228,10 +231,10 @@ impl TreeReceiver<'_> {
 }
 
 /// Waits for the sender's answer to a question about unlisted paths.
-async fn await_absent(incoming: &mut Receiver<Message>) -> Message {
+async fn await_absent(incoming: &mut Receiver<TreeMessage>) -> TreeMessage {
     loop {
         match incoming.recv().await {
-            Some(answer @ Message { tag: Tag::Absent, .. }) => return answer,
+            Some(answer @ TreeMessage { tag: Tag::Absent, .. }) => return answer,
             // It concerns an entry that has its outcome already.
             Some(_) => {}
             // The reader has failed. Its future returns the error.

@@ -8,26 +8,26 @@ use std::sync::atomic::Ordering;
 
 use octopii_vfs::{DirHandle, EntryKind, LockGuard, create_dir_all_durable};
 
-use super::Root;
+use super::TargetDir;
 use crate::directory::path::{check_entry_name, is_own_name};
 use crate::directory::receiver::destination::TreeDestination;
 use crate::directory::receiver::place::kind::RootKind;
-use crate::directory::receiver::place::numbers::Numbers;
-use crate::directory::receiver::place::owner::{Owner, WriteRequest};
-use crate::directory::receiver::place::probe::Probe;
-use crate::directory::receiver::place::record::Record;
-use crate::directory::receiver::place::staging::Staging;
+use crate::directory::receiver::place::name_suffixes::NameSuffixIndex;
+use crate::directory::receiver::place::owner::{OwnerRecord, WriteRequest};
+use crate::directory::receiver::place::owner_store::OwnerRecordStore;
+use crate::directory::receiver::place::probe::FileSystemProbe;
+use crate::directory::receiver::place::staging::StagingArea;
 use crate::directory::receiver::read_only_dir::ReadOnlyDir;
 use crate::receiver::policy::file_name::number_at;
-use crate::shared::Shared;
+use crate::shared::SharedServiceState;
 use crate::{Existing, FailureCode, TransferError, display_path};
 
-impl Root {
+impl TargetDir {
     /// Selects the name of the root, creates the root if necessary, and locks it. Blocks.
     ///
     /// In a dry run, this changes and locks nothing.
     pub(crate) fn open(
-        shared: &Shared,
+        shared: &SharedServiceState,
         to: &TreeDestination,
         claim: &WriteRequest,
         kind: RootKind,
@@ -63,7 +63,7 @@ impl Root {
         let read_only = claim.dry_run.then(|| Arc::new(ReadOnlyDir::new(Arc::clone(&base))));
         let base = read_only.clone().map_or(base, |dir| dir as DirHandle);
 
-        let opening = Opening { shared, to, claim, base, real_path, kind };
+        let opening = TargetDirOpener { shared, to, claim, base, real_path, kind };
         let root = match &opening.kind {
             RootKind::Shared(root) => opening.share(root.is_new())?,
             RootKind::Recorded | RootKind::Unrecorded => opening.claim_name()?,
@@ -73,8 +73,8 @@ impl Root {
 }
 
 /// The search for a name that the sender may write to.
-struct Opening<'a> {
-    shared: &'a Shared,
+struct TargetDirOpener<'a> {
+    shared: &'a SharedServiceState,
     to: &'a TreeDestination,
     claim: &'a WriteRequest,
     base: DirHandle,
@@ -84,7 +84,7 @@ struct Opening<'a> {
 }
 
 /// Whether the sender may write to a name.
-enum Access<T> {
+enum WriteAccess<T> {
     Granted(T),
     /// Contains the reason why the name belongs to something else.
     Denied(&'static str),
@@ -92,17 +92,18 @@ enum Access<T> {
 
 /// What has a name in the base.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Found {
+enum ExistingTarget {
     Nothing,
     Directory,
     Other,
 }
 
-impl Opening<'_> {
+impl TargetDirOpener<'_> {
     /// Uses the base itself as the root.
-    fn share(&self, is_new: bool) -> Result<Root, TransferError> {
+    fn share(&self, is_new: bool) -> Result<TargetDir, TransferError> {
         let path = Path::new("");
-        let record = Record::new(&self.shared.vfs, None, &self.base, &self.real_path, path);
+        let record =
+            OwnerRecordStore::new(&self.shared.vfs, None, &self.base, &self.real_path, path);
         let root = self.root(path, is_new, record, None, Vec::new());
         let is_entered = match root.staging.enter(path) {
             Ok(_) => true,
@@ -116,10 +117,10 @@ impl Opening<'_> {
     }
 
     /// Locks the first name that the sender may write to: the wanted one, or one with a number.
-    fn claim_name(&self) -> Result<Root, TransferError> {
+    fn claim_name(&self) -> Result<TargetDir, TransferError> {
         let Self { shared, to, claim, .. } = self;
         let wanted = to.name.as_os_str();
-        let numbers = Numbers::new(
+        let numbers = NameSuffixIndex::new(
             &*shared.vfs,
             shared.options.state_dir.as_deref(),
             &self.real_path.join(wanted),
@@ -131,13 +132,13 @@ impl Opening<'_> {
             // content in use.
             let refusal = if claim.delete && !claim.is_fresh { mismatch } else { None };
             match self.try_name(Path::new(&number_at(wanted, wanted.len(), n)), refusal)? {
-                Access::Granted(root) => {
+                WriteAccess::Granted(root) => {
                     if let Some(owner) = &root.owner {
                         numbers.note(n, owner);
                     }
                     return Ok(root);
                 }
-                Access::Denied(why) => mismatch = mismatch.or(Some(why)),
+                WriteAccess::Denied(why) => mismatch = mismatch.or(Some(why)),
             }
         }
 
@@ -152,27 +153,33 @@ impl Opening<'_> {
         &self,
         path: &Path,
         refusal: Option<&'static str>,
-    ) -> Result<Access<Root>, TransferError> {
+    ) -> Result<WriteAccess<TargetDir>, TransferError> {
         let Self { shared, claim, base, real_path, .. } = self;
         let state_dir = shared.options.state_dir.as_deref();
-        let mut record = Record::new(&shared.vfs, state_dir, base, real_path, path);
+        let mut record = OwnerRecordStore::new(&shared.vfs, state_dir, base, real_path, path);
         record.notes_unfinished = claim.is_own_user && self.to.existing != Existing::Replace;
 
         let found = self.inspect(path)?;
         match found {
-            Found::Other => return Ok(Access::Denied("it is not a directory")),
-            Found::Directory => {
+            ExistingTarget::Other => return Ok(WriteAccess::Denied("it is not a directory")),
+            ExistingTarget::Directory => {
                 // The directory of another sender is not even locked.
-                if let Access::Denied(why) = self.check_owner(path, &mut record)? {
-                    return Ok(Access::Denied(why));
+                if let WriteAccess::Denied(why) = self.check_owner(path, &mut record)? {
+                    return Ok(WriteAccess::Denied(why));
                 }
             }
-            Found::Nothing => {
+            ExistingTarget::Nothing => {
                 if let Some(why) = refusal {
                     return Err(not_mirrored(&self.to.name, why));
                 }
                 if claim.dry_run {
-                    return Ok(Access::Granted(self.root(path, true, record, None, Vec::new())));
+                    return Ok(WriteAccess::Granted(self.root(
+                        path,
+                        true,
+                        record,
+                        None,
+                        Vec::new(),
+                    )));
                 }
                 self.create(path, &mut record)?;
             }
@@ -184,33 +191,33 @@ impl Opening<'_> {
         };
 
         // Another transfer can have come before the lock, so the owner is checked again.
-        let fresh = found == Found::Nothing && is_empty(base, path);
+        let fresh = found == ExistingTarget::Nothing && is_empty(base, path);
         let owner = if fresh {
-            self.is_recorded().then(|| Owner::new(claim))
+            self.is_recorded().then(|| OwnerRecord::new(claim))
         } else {
             match self.check_owner(path, &mut record)? {
-                Access::Granted(owner) => owner,
-                Access::Denied(why) => return Ok(Access::Denied(why)),
+                WriteAccess::Granted(owner) => owner,
+                WriteAccess::Denied(why) => return Ok(WriteAccess::Denied(why)),
             }
         };
 
         let mut root = self.root(path, fresh, record, owner, locks);
         self.begin(&mut root, path)?;
-        Ok(Access::Granted(root))
+        Ok(WriteAccess::Granted(root))
     }
 
     /// Returns what has the name. Fails if that is no directory, and the policy allows no other
     /// name.
-    fn inspect(&self, path: &Path) -> Result<Found, TransferError> {
+    fn inspect(&self, path: &Path) -> Result<ExistingTarget, TransferError> {
         let kind = match self.base.attributes(path) {
             Ok(found) => found.kind,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Found::Nothing),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(ExistingTarget::Nothing),
             Err(e) => return Err(self.failure("looking at", path, e)),
         };
 
         match (kind, self.to.existing) {
-            (EntryKind::Directory, _) => Ok(Found::Directory),
-            (_, Existing::KeepBoth) => Ok(Found::Other),
+            (EntryKind::Directory, _) => Ok(ExistingTarget::Directory),
+            (_, Existing::KeepBoth) => Ok(ExistingTarget::Other),
             (EntryKind::Link, Existing::Replace) => {
                 let message = "the name exists at the receiver as a symbolic link, which is never \
                     followed; send the directory under the name of the link's target";
@@ -220,7 +227,7 @@ impl Opening<'_> {
         }
     }
 
-    fn create(&self, path: &Path, record: &mut Record) -> Result<(), TransferError> {
+    fn create(&self, path: &Path, record: &mut OwnerRecordStore) -> Result<(), TransferError> {
         if self.is_recorded() {
             record.announce();
         }
@@ -231,7 +238,7 @@ impl Opening<'_> {
     }
 
     /// Prepares a locked root for its entries, and makes its name and its owner durable.
-    fn begin(&self, root: &mut Root, path: &Path) -> Result<(), TransferError> {
+    fn begin(&self, root: &mut TargetDir, path: &Path) -> Result<(), TransferError> {
         let base = &self.base;
         let is_mount = root.staging.enter(path).map_err(|e| self.failure("opening", path, e))?;
         root.syncs_each.store(!base.is_file_system_sync_reliable(), Ordering::Relaxed);
@@ -265,26 +272,34 @@ impl Opening<'_> {
         &self,
         path: &Path,
         fresh: bool,
-        record: Record,
-        owner: Option<Owner>,
+        record: OwnerRecordStore,
+        owner: Option<OwnerRecord>,
         locks: Vec<Box<dyn LockGuard>>,
-    ) -> Root {
+    ) -> TargetDir {
         let Self { shared, base, claim, .. } = self;
         let beside = record.beside();
         let earlier = if has_partial_files(base, &beside) { Some(beside) } else { None };
         let is_incomplete = owner.map(|owner| !fresh && !owner.complete);
         let kind = self.kind.clone();
-        let staging =
-            Staging::new(shared, base, &self.real_path, path, is_incomplete, kind, claim.delete);
+        let staging = StagingArea::new(
+            shared,
+            base,
+            &self.real_path,
+            path,
+            is_incomplete,
+            kind,
+            claim.delete,
+        );
         let staging = Arc::new(staging.continuing_in(earlier));
 
-        let started = |owner| Owner { complete: false, transfer: Some(claim.transfer), ..owner };
-        Root {
+        let started =
+            |owner| OwnerRecord { complete: false, transfer: Some(claim.transfer), ..owner };
+        TargetDir {
             base: Arc::clone(base),
             base_path: self.to.dir.clone(),
             path: path.to_owned(),
             fresh,
-            probe: Probe::new(base, &staging, claim.dry_run),
+            probe: FileSystemProbe::new(base, &staging, claim.dry_run),
             staging,
             warnings: Arc::default(),
             syncs_each: Arc::default(),
@@ -298,7 +313,7 @@ impl Opening<'_> {
 
     /// Locks the directory. Also takes the lock of version 0.1.0, if that has received the
     /// directory.
-    fn lock(&self, path: &Path, record: &Record) -> io::Result<Vec<Box<dyn LockGuard>>> {
+    fn lock(&self, path: &Path, record: &OwnerRecordStore) -> io::Result<Vec<Box<dyn LockGuard>>> {
         if self.claim.dry_run {
             return Ok(Vec::new());
         }
@@ -319,8 +334,8 @@ impl Opening<'_> {
     fn check_owner(
         &self,
         path: &Path,
-        record: &mut Record,
-    ) -> Result<Access<Option<Owner>>, TransferError> {
+        record: &mut OwnerRecordStore,
+    ) -> Result<WriteAccess<Option<OwnerRecord>>, TransferError> {
         let Self { to, claim, base, .. } = self;
         let found = record.find().map_err(|e| self.failure("looking at", path, e))?;
         let own = match found {
@@ -337,12 +352,14 @@ impl Opening<'_> {
         // also safe to use if another program created it.
         let may_use_empty = claim.uses_empty || (found.is_none() && record.is_announced());
         if may_use_empty && is_empty(base, path) {
-            return self.keep_owner(Owner::new(claim));
+            return self.keep_owner(OwnerRecord::new(claim));
         }
 
         match to.existing {
-            Existing::Replace => Ok(Access::Granted(found.map(|earlier| self.take_over(earlier)))),
-            Existing::KeepBoth => Ok(Access::Denied(
+            Existing::Replace => {
+                Ok(WriteAccess::Granted(found.map(|earlier| self.take_over(earlier))))
+            }
+            Existing::KeepBoth => Ok(WriteAccess::Denied(
                 own.err().unwrap_or("the receiver is set never to update a completed copy"),
             )),
             Existing::Skip | Existing::Refuse => Err(to.existing.refusal()),
@@ -350,7 +367,7 @@ impl Opening<'_> {
     }
 
     /// Returns whether the policy lets the sender write to a directory that it has sent itself.
-    fn may_update(&self, owner: &Owner) -> bool {
+    fn may_update(&self, owner: &OwnerRecord) -> bool {
         let allows_updates = match self.to.existing {
             Existing::Replace => true,
             Existing::KeepBoth => !self.claim.is_fresh,
@@ -362,7 +379,10 @@ impl Opening<'_> {
     }
 
     /// Returns the record of a directory that stays with the sender.
-    fn keep_owner(&self, owner: Owner) -> Result<Access<Option<Owner>>, TransferError> {
+    fn keep_owner(
+        &self,
+        owner: OwnerRecord,
+    ) -> Result<WriteAccess<Option<OwnerRecord>>, TransferError> {
         let Self { to, claim, .. } = self;
         if owner.is_doubtful && claim.delete && to.existing != Existing::Replace {
             let message = "the receiver refuses to delete files in this directory, because the \
@@ -374,11 +394,11 @@ impl Opening<'_> {
 
         let origin = if claim.origin.is_known() { claim.origin } else { owner.origin };
         let node = if claim.is_own_user { claim.peer.node_id } else { owner.node };
-        Ok(Access::Granted(Some(Owner { source: claim.source, origin, node, ..owner })))
+        Ok(WriteAccess::Granted(Some(OwnerRecord { source: claim.source, origin, node, ..owner })))
     }
 
     /// Returns the record of another sender's directory, which this transfer replaces.
-    fn take_over(&self, earlier: Owner) -> Owner {
+    fn take_over(&self, earlier: OwnerRecord) -> OwnerRecord {
         let claim = self.claim;
         let node = claim.peer.node_id;
         // Another node has sent the same named source, which stays with its first node.
@@ -387,7 +407,7 @@ impl Opening<'_> {
         }
         // The earlier source loses the directory. Otherwise, it could remove the new content under
         // another policy.
-        Owner { source: claim.source, origin: claim.origin, node, ..earlier }
+        OwnerRecord { source: claim.source, origin: claim.origin, node, ..earlier }
     }
 
     fn is_recorded(&self) -> bool {

@@ -11,7 +11,7 @@
 //! The sender does not wait for the welcome, which would cost each transfer a round trip. Until the
 //! welcome arrives, the receiver counts as version 0.1.1.
 
-use crate::directory::protocol::{Open, Ready, Welcome};
+use crate::directory::protocol::{OpenMessage, ReadyMessage, WelcomeMessage};
 
 /// What the receiver of a directory supports, as far as the sender knows in this attempt.
 #[derive(Debug, Clone, Copy, Default)]
@@ -19,12 +19,12 @@ pub(super) struct TreeCapabilities {
     has_accepted_origin: bool,
     has_extended_pages: bool,
     has_directories_last: bool,
-    welcome: Option<Welcome>,
+    welcome: Option<WelcomeMessage>,
 }
 
 impl TreeCapabilities {
     /// Returns the capabilities of a receiver that has answered `open` with `ready`.
-    pub(super) fn new(open: &Open, ready: &Ready) -> Self {
+    pub(super) fn new(open: &OpenMessage, ready: &ReadyMessage) -> Self {
         Self {
             has_accepted_origin: open.origin.is_some(),
             has_extended_pages: open.is_extended,
@@ -34,7 +34,7 @@ impl TreeCapabilities {
     }
 
     /// Adds what the answer to the greeting says.
-    pub(super) fn add_welcome(&mut self, welcome: Welcome) {
+    pub(super) fn add_welcome(&mut self, welcome: WelcomeMessage) {
         self.welcome = Some(welcome);
     }
 

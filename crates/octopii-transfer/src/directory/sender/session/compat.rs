@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use crate::directory::messages::Message;
-use crate::directory::protocol::{self, Open, Tag};
+use crate::directory::messages::TreeMessage;
+use crate::directory::protocol::{self, OpenMessage, Tag};
 use crate::directory::sender::TreeSender;
-use crate::directory::sender::walk::Walk;
+use crate::directory::sender::walk::SourceWalk;
 use crate::{EntryError, FailureCode, FailureReason, Refusal, TransferError};
 
 /// Maximum wait for the answer to the greeting, where it saves a search.
@@ -22,9 +22,9 @@ impl TreeSender {
     /// that it does not know. Then also limits `walk` to what this version can take.
     pub(super) fn fall_back(
         &self,
-        answer: &Message,
-        walk: &mut Walk,
-    ) -> Result<Option<Open>, TransferError> {
+        answer: &TreeMessage,
+        walk: &mut SourceWalk,
+    ) -> Result<Option<OpenMessage>, TransferError> {
         let has_refused_flags = answer.tag == Tag::Refuse
             && protocol::decode_refusal(&answer.body)?.code == FailureCode::Protocol;
         if !has_refused_flags || self.plan.archive {
@@ -32,7 +32,7 @@ impl TreeSender {
         }
 
         walk.use_earlier_format();
-        Ok(Some(Open { origin: None, ..self.opening(walk)? }))
+        Ok(Some(OpenMessage { origin: None, ..self.opening(walk)? }))
     }
 
     /// Names the option that an earlier version has refused as a violation of the protocol.
@@ -60,7 +60,7 @@ impl TreeSender {
         if self.capabilities().has_extended_pages() {
             return;
         }
-        if self.plan.delete && self.state.lock().ledger.tally.failed > 0 {
+        if self.plan.delete && self.state.lock().outcome_log.counts.failed > 0 {
             let why = "nothing was removed, because some files were skipped or failed. To delete \
                  in spite of that, update Octopii at the receiver";
             self.settle_unlisted(vec![(

@@ -9,20 +9,20 @@ use octopii_vfs::FileHandle;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::pending::Jobs;
+use super::pending::NextFiles;
 use crate::directory::messages::enqueue;
 use crate::directory::protocol::chunk::{LARGE, LARGE_AT_ONCE, chunk_meta, is_small};
-use crate::directory::protocol::{self, NewVersion, RECORDS, SMALL};
+use crate::directory::protocol::{self, NewFileVersion, RECORDS, SMALL};
 use crate::directory::sender::TreeSender;
 use crate::directory::sender::entry_errors::changed;
 use crate::directory::sender::group::{
-    Delivery, GroupAttempt, GroupEvent, GroupLink, UnpackMessages,
+    GroupAttempt, GroupDelivery, GroupEvent, GroupLink, UnpackMessages,
 };
 use crate::directory::sender::pack::{
     FileRequest, PackDigests, RECORD_COST, SentFile, chunk_plan, pack, send_large,
 };
-use crate::directory::sender::versions::Current;
-use crate::protocol::blocks::buffer_pool::Buffers;
+use crate::directory::sender::versions::ChangedFile;
+use crate::protocol::blocks::buffer_pool::BufferPool;
 use crate::protocol::blocks::compression::Compressor;
 use crate::protocol::transfer_activity::StallGuard;
 use crate::sender::changing::OnChange;
@@ -36,12 +36,12 @@ const MAX_OPENED: usize = 16;
 
 /// Sender of the requested files in one attempt.
 pub(super) struct FileSender<'a> {
-    sending: &'a TreeSender,
+    sender: &'a TreeSender,
     out: mpsc::Sender<Bytes>,
     connection: &'a Connection,
     /// Present if the receiver accepts compressed packs, unless a blocking thread uses it.
     compressor: Option<Compressor>,
-    buffers: Arc<Buffers>,
+    buffers: Arc<BufferPool>,
     pace: RateLimiter,
     /// Large files that are sent to this peer only.
     large: JoinSet<(FileRequest, Result<SentFile, EntryError>)>,
@@ -53,7 +53,7 @@ pub(super) struct FileSender<'a> {
 /// Files that this peer has requested from its group.
 struct GroupRequests {
     link: GroupLink,
-    deliveries: mpsc::UnboundedReceiver<Delivery>,
+    deliveries: mpsc::UnboundedReceiver<GroupDelivery>,
     /// Number of files without a delivery, and of the large ones among them.
     waiting: usize,
     large: usize,
@@ -68,21 +68,21 @@ impl<'a> FileSender<'a> {
     /// Starts an attempt. `compress` is the compression level, if the receiver accepts compressed
     /// packs.
     pub(super) async fn start(
-        sending: &'a TreeSender,
+        sender: &'a TreeSender,
         connection: &'a Connection,
         out: mpsc::Sender<Bytes>,
         compress: Option<i32>,
     ) -> Self {
         let mut group = None;
-        if let Some(link) = sending.group.clone() {
+        if let Some(link) = sender.group.clone() {
             let (tx, deliveries) = mpsc::unbounded_channel();
             let attempt = GroupAttempt {
-                addr: sending.addr,
-                source: Arc::clone(&sending.source),
+                addr: sender.addr,
+                source: Arc::clone(&sender.source),
                 compress,
                 accepts_omitted_digests: false,
-                plan: Arc::clone(&sending.plan),
-                large: Arc::clone(&sending.large),
+                plan: Arc::clone(&sender.plan),
+                large: Arc::clone(&sender.large),
                 deliveries: tx,
             };
             // An error means that the group has ended, and this transfer with it.
@@ -96,10 +96,10 @@ impl<'a> FileSender<'a> {
                 working: None,
             });
         }
-        let pace = RateLimiter::new(sending.plan.rate_limit);
+        let pace = RateLimiter::new(sender.plan.rate_limit);
         let compressor = compress.and_then(Compressor::new);
         Self {
-            sending,
+            sender,
             out,
             connection,
             compressor,
@@ -113,50 +113,50 @@ impl<'a> FileSender<'a> {
 
     /// Sends requested files until the receiver needs no more.
     pub(super) async fn run(mut self) -> Result<(), TransferError> {
-        let sending = self.sending;
+        let sender = self.sender;
         let portion = self.pace.step(SMALL as usize) as u64;
         loop {
-            let changed = sending.changed.notified();
+            let changed = sender.changed.notified();
             while let Some(ended) = self.large.try_join_next() {
                 self.large_ended(ended.map_err(|_| TransferError::ShuttingDown)?).await?;
             }
             let is_waiting = !self.large.is_empty()
                 || self.group.as_ref().is_some_and(|group| group.waiting > 0);
             let has_group = self.group.is_some();
-            let is_limited = sending.plan.rate_limit.is_some();
+            let is_limited = sender.plan.rate_limit.is_some();
             let has_room = self.large.len() + self.group.as_ref().map_or(0, |group| group.large)
                 < LARGE_AT_ONCE;
             // With a rate limit, only one transfer runs at a time. A group needs the requests in
             // order.
             let jobs = match is_limited && is_waiting {
-                true => Jobs::NotNow,
+                true => NextFiles::NotNow,
                 false => {
                     let portion = if has_group { TOGETHER } else { portion };
-                    sending.state.lock().take_jobs(portion, has_room, has_group || is_limited)
+                    sender.state.lock().take_jobs(portion, has_room, has_group || is_limited)
                 }
             };
             // Each peer has its own version of a file that changes.
             let is_shared = |file: &FileRequest| has_group && !file.is_announced;
             match jobs {
-                Jobs::Small(files) => {
+                NextFiles::Small(files) => {
                     let (shared, own) = files.into_iter().partition(is_shared);
                     self.request(shared).await;
                     self.send_directly(own, portion).await?;
                     continue;
                 }
-                Jobs::Large(file) => {
+                NextFiles::Large(file) => {
                     match is_shared(&file) {
                         true => self.request(vec![file]).await,
                         false => self.send_large(file),
                     }
                     continue;
                 }
-                Jobs::Digests(files) => {
+                NextFiles::Digests(files) => {
                     self.send_digests(files).await?;
                     continue;
                 }
-                Jobs::End if !is_waiting => return Ok(()),
-                Jobs::End | Jobs::NotNow => {}
+                NextFiles::End if !is_waiting => return Ok(()),
+                NextFiles::End | NextFiles::NotNow => {}
             }
             self.request(Vec::new()).await;
             tokio::select! {
@@ -173,17 +173,17 @@ impl<'a> FileSender<'a> {
     /// Requests files from the group, and reports below which entry all files were requested.
     async fn request(&mut self, files: Vec<FileRequest>) {
         let Some(group) = &mut self.group else { return };
-        let below = self.sending.state.lock().taken();
+        let below = self.sender.state.lock().taken();
         if files.is_empty() && below == group.requested_below {
             return;
         }
         if !files.is_empty() {
             group.waiting += files.len();
             group.large += count_large(&files);
-            group.working.get_or_insert_with(|| self.sending.pulse.working());
+            group.working.get_or_insert_with(|| self.sender.activity.working());
         }
         group.requested_below = below;
-        let accepts_omitted_digests = self.sending.capabilities().accepts_omitted_digests();
+        let accepts_omitted_digests = self.sender.capabilities().accepts_omitted_digests();
         let event = GroupEvent::Requested { files, below, accepts_omitted_digests };
         // An error means that the group has ended, and this transfer with it.
         let _ = group.link.events.send((group.link.peer, event)).await;
@@ -191,23 +191,23 @@ impl<'a> FileSender<'a> {
 
     /// Sends small files in a pack.
     async fn pack(&mut self, files: Vec<FileRequest>) -> Result<(), TransferError> {
-        let sending = self.sending;
+        let sender = self.sender;
         // Waiting for the rate limit does not count as a stall.
-        let working = sending.pulse.working();
+        let working = sender.activity.working();
         let len = files.iter().map(|file| file.size + RECORD_COST).sum::<u64>() as usize;
-        let rate_limit = sending.plan.rate_limit;
+        let rate_limit = sender.plan.rate_limit;
         let mut compressor =
             self.compressor.take_if(|compressor| compressor.tune(len, self.connection, rate_limit));
-        let root = Arc::clone(&sending.source.root);
+        let root = Arc::clone(&sender.source.root);
         let buffers = Arc::clone(&self.buffers);
-        let digests = PackDigests { cache: sending.plan.hash_cache.clone(), are_omitted: false };
+        let digests = PackDigests { cache: sender.plan.hash_cache.clone(), are_omitted: false };
         let packing = move || {
             (pack(&root, &files, &digests, &buffers, compressor.as_mut()), compressor, files)
         };
-        let (pack, compressor, files) = sending.shared.executor.blocking(packing).await;
+        let (pack, compressor, files) = sender.shared.executor.blocking(packing).await;
         self.compressor = compressor.or(self.compressor.take());
         self.pace.take(pack.bytes as usize).await;
-        sending.state.lock().ledger.sent_bytes += pack.bytes;
+        sender.state.lock().outcome_log.sent_bytes += pack.bytes;
         drop(working);
         enqueue(&self.out, pack.message).await?;
         for at in pack.changed {
@@ -218,16 +218,16 @@ impl<'a> FileSender<'a> {
 
     /// Sends the digests of files that the receiver may have under another name.
     async fn send_digests(&self, files: Vec<FileRequest>) -> Result<(), TransferError> {
-        let sending = self.sending;
-        let root = Arc::clone(&sending.source.root);
-        let pulse = Arc::clone(&sending.pulse);
-        let hash = move |file: FileRequest| (file.hash(&root, &|| pulse.work()), file);
-        let _working = sending.pulse.working();
+        let sender = self.sender;
+        let root = Arc::clone(&sender.source.root);
+        let activity = Arc::clone(&sender.activity);
+        let hash = move |file: FileRequest| (file.hash(&root, &|| activity.work()), file);
+        let _working = sender.activity.working();
         let mut records = Vec::new();
         for (digest, file) in
-            sending.shared.executor.blocking(|| Vec::from_iter(files.into_iter().map(hash))).await
+            sender.shared.executor.blocking(|| Vec::from_iter(files.into_iter().map(hash))).await
         {
-            let mut state = sending.state.lock();
+            let mut state = sender.state.lock();
             records.extend(digest.map(|digest| (file.entry, digest)));
             match digest {
                 Some(_) => state.announce(file, false),
@@ -241,17 +241,17 @@ impl<'a> FileSender<'a> {
     /// Announces the current version of a file that differs from the manifest, or gives the file
     /// up.
     async fn announce(&mut self, listed: FileRequest) -> Result<(), TransferError> {
-        let sending = self.sending;
+        let sender = self.sender;
         let entry = listed.entry;
-        let capabilities = sending.capabilities();
+        let capabilities = sender.capabilities();
         let accepts_versions = capabilities.accepts_new_versions();
-        let _working = sending.pulse.working();
+        let _working = sender.activity.working();
         if !capabilities.accepts_growth() || listed.is_announced {
             return self.give_up(entry, &changed()).await;
         }
         let current =
-            listed.current(&sending.shared.executor, &sending.source.root, &sending.plan).await;
-        let Current { mut request, file, saved } = match current {
+            listed.current(&sender.shared.executor, &sender.source.root, &sender.plan).await;
+        let ChangedFile { mut request, file, saved } = match current {
             Ok(current) if accepts_versions || current.has_only_grown(&listed) => current,
             Ok(_) => return self.give_up(entry, &changed()).await,
             Err(why) => return self.give_up(entry, &why).await,
@@ -264,32 +264,36 @@ impl<'a> FileSender<'a> {
             request.on_change = OnChange::Fail;
         }
         if is_sent && request.on_change != OnChange::Fail {
-            sending.mixed.add(&request.path);
+            sender.mixed.add(&request.path);
         }
         if is_sent {
             self.pace.take(size as usize).await;
-            sending.state.lock().ledger.sent_bytes += size;
+            sender.state.lock().outcome_log.sent_bytes += size;
         } else if !is_small(size) && self.opened.len() < MAX_OPENED {
             self.opened.insert(entry, file);
         }
-        sending.state.lock().announce(request, is_sent);
-        sending.pulse.work();
-        enqueue(&self.out, protocol::new_version(&NewVersion { entry, size, saved })).await
+        sender.state.lock().announce(request, is_sent);
+        sender.activity.work();
+        enqueue(&self.out, protocol::new_version(&NewFileVersion { entry, size, saved })).await
     }
 
     async fn give_up(&self, entry: u64, why: &EntryError) -> Result<(), TransferError> {
-        self.sending.pulse.work();
+        self.sender.activity.work();
         let mut pack = protocol::begin_pack();
         protocol::put_packed(&mut pack, entry, Err(why));
         enqueue(&self.out, protocol::finish_pack(pack, 1)).await
     }
 
     /// Processes a delivery of the group.
-    async fn deliver(&mut self, delivery: Delivery, portion: u64) -> Result<(), TransferError> {
+    async fn deliver(
+        &mut self,
+        delivery: GroupDelivery,
+        portion: u64,
+    ) -> Result<(), TransferError> {
         let (files, large) = match &delivery {
-            Delivery::Packs(packs) => (packs.files, 0),
-            Delivery::Large(_) => (1, 1),
-            Delivery::Direct { files, .. } => (files.len(), count_large(files)),
+            GroupDelivery::Packs(packs) => (packs.files, 0),
+            GroupDelivery::Large(_) => (1, 1),
+            GroupDelivery::Direct { files, .. } => (files.len(), count_large(files)),
         };
         if let Some(group) = &mut self.group {
             group.waiting = group.waiting.saturating_sub(files);
@@ -299,16 +303,16 @@ impl<'a> FileSender<'a> {
             }
         }
         match delivery {
-            Delivery::Packs(UnpackMessages { messages, sent_bytes, queued_guard, .. }) => {
-                self.sending.state.lock().ledger.sent_bytes += sent_bytes;
+            GroupDelivery::Packs(UnpackMessages { messages, sent_bytes, queued_guard, .. }) => {
+                self.sender.state.lock().outcome_log.sent_bytes += sent_bytes;
                 for message in messages {
                     enqueue(&self.out, message).await?;
                 }
                 drop(queued_guard);
             }
-            Delivery::Large(sent) => self.large_sent(sent),
-            Delivery::Direct { files, sent_bytes } => {
-                self.sending.state.lock().ledger.sent_bytes += sent_bytes;
+            GroupDelivery::Large(sent) => self.large_sent(sent),
+            GroupDelivery::Direct { files, sent_bytes } => {
+                self.sender.state.lock().outcome_log.sent_bytes += sent_bytes;
                 self.send_directly(files, portion).await?;
             }
         }
@@ -340,40 +344,40 @@ impl<'a> FileSender<'a> {
 
     /// Starts to send a large file to this peer only.
     fn send_large(&mut self, file: FileRequest) {
-        let sending = self.sending;
-        let TransferPlan { node_id, compress, resume, .. } = *sending.plan;
-        let retries = sending.plan.file_retries.unwrap_or(sending.plan.retries);
-        let plan = chunk_plan(LARGE, chunk_meta(sending.id, file.entry), &[&sending.plan]);
-        let hash_cache = sending.plan.hash_cache.clone();
+        let sender = self.sender;
+        let TransferPlan { node_id, compress, resume, .. } = *sender.plan;
+        let retries = sender.plan.file_retries.unwrap_or(sender.plan.retries);
+        let plan = chunk_plan(LARGE, chunk_meta(sender.id, file.entry), &[&sender.plan]);
+        let hash_cache = sender.plan.hash_cache.clone();
         let mut plan = TransferPlan { node_id, compress, resume, retries, hash_cache, ..plan };
-        let large = Arc::clone(&sending.large);
+        let large = Arc::clone(&sender.large);
         let entry = file.entry;
         plan.on_progress(Arc::new(move |now| large.note(entry, &now)));
-        let mut source = file.source(&sending.source.root, &sending.source.path);
+        let mut source = file.source(&sender.source.root, &sender.source.path);
         source.opened = self.opened.remove(&file.entry);
         if let OnChange::Continue { .. } = file.on_change {
-            let mixed = Arc::clone(&sending.mixed);
+            let mixed = Arc::clone(&sender.mixed);
             let path = file.path.clone();
             plan.set_allow_changing(true).on_mixed(Arc::new(move || mixed.add(&path)));
-        } else if sending.plan.takes_changing() {
+        } else if sender.plan.takes_changing() {
             source.on_change = OnChange::FailEarly;
         }
-        let sent = send_large(Arc::clone(&sending.shared), sending.addr, source, plan);
+        let sent = send_large(Arc::clone(&sender.shared), sender.addr, source, plan);
         // The chunk has an idle timeout of its own.
-        let working = sending.pulse.working();
+        let working = sender.activity.working();
         let sent = async move {
             let _working = working;
             (file, sent.await)
         };
-        self.large.spawn_on(sent, sending.shared.executor.handle());
+        self.large.spawn_on(sent, sender.shared.executor.handle());
     }
 
     /// Counts a large file. The receiver reports its outcome itself.
     fn large_sent(&self, SentFile { resumed, sent_bytes }: SentFile) {
-        self.sending.pulse.work();
-        let mut state = self.sending.state.lock();
-        state.ledger.resumed_bytes += resumed;
-        state.ledger.sent_bytes += sent_bytes;
+        self.sender.activity.work();
+        let mut state = self.sender.state.lock();
+        state.outcome_log.resumed_bytes += resumed;
+        state.outcome_log.sent_bytes += sent_bytes;
     }
 
     async fn large_ended(

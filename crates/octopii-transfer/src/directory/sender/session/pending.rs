@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::capabilities::TreeCapabilities;
 use crate::directory::overlap::{UNKNOWN, lies_inside};
 use crate::directory::protocol::chunk::is_small;
-use crate::directory::protocol::{self, Entry, RECORDS, Verdict};
+use crate::directory::protocol::{self, EntryVerdict, ManifestEntry, RECORDS};
 use crate::directory::report::OutcomeLog;
 use crate::directory::sender::pack::{FileRequest, RECORD_COST};
 use crate::directory::sender::walk::ListedEntry;
@@ -25,14 +25,14 @@ const HASHED_AT_ONCE: u64 = 16 << 20;
 pub(super) struct PendingEntry {
     pub(super) path: PathBuf,
     what: PendingKind,
-    stage: Stage,
+    stage: EntryStage,
     /// Cost of its extended attributes.
     cost: u32,
 }
 
 /// Progress of an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Stage {
+enum EntryStage {
     Told,
     /// The receiver will send a result.
     Wanted,
@@ -78,7 +78,7 @@ impl TreeProgress {
 
 /// State shared by the futures of an attempt.
 #[derive(Debug, Default)]
-pub(crate) struct SenderState {
+pub(crate) struct TreeSenderState {
     /// Whether this is a dry run. The verdict is then the outcome of an entry.
     pub(super) dry_run: bool,
     plan: Option<Arc<TransferPlan>>,
@@ -97,14 +97,14 @@ pub(crate) struct SenderState {
     /// Files that wait for the verdict on their new version, each with whether its content was
     /// sent.
     grown: BTreeMap<u64, (FileRequest, bool)>,
-    pub(crate) ledger: OutcomeLog,
+    pub(crate) outcome_log: OutcomeLog,
     pub(super) progress: TreeProgress,
     /// Digest of the manifest, after its end was read.
     pub(super) manifest: Option<Digest>,
 }
 
 /// The next files to send.
-pub(super) enum Jobs {
+pub(super) enum NextFiles {
     Small(Vec<FileRequest>),
     Large(FileRequest),
     Digests(Vec<FileRequest>),
@@ -113,7 +113,7 @@ pub(super) enum Jobs {
     End,
 }
 
-impl SenderState {
+impl TreeSenderState {
     pub(crate) fn new(plan: &Arc<TransferPlan>) -> Self {
         Self { dry_run: plan.dry_run, plan: Some(Arc::clone(plan)), ..Self::default() }
     }
@@ -123,7 +123,7 @@ impl SenderState {
             let cost = entry.cost() as u32;
             self.cost += cost as usize;
             let what = match entry {
-                Entry::File { size, mode, modified, digest, inode, .. } => {
+                ManifestEntry::File { size, mode, modified, digest, inode, .. } => {
                     self.progress.found += 1;
                     self.progress.found_bytes += size;
                     let path = PathBuf::new();
@@ -141,16 +141,17 @@ impl SenderState {
                         on_change: OnChange::Fail,
                     })
                 }
-                Entry::Link { .. } | Entry::HardLink { .. } | Entry::Special { .. } => {
-                    PendingKind::Link
-                }
-                Entry::End { .. } => PendingKind::Directory,
-                Entry::Directory { .. } | Entry::Begin { .. } | Entry::Kept { .. } => {
-                    PendingKind::Beginning(mark)
-                }
-                Entry::LeftOut { .. } => PendingKind::LeftOut(left_out),
+                ManifestEntry::Link { .. }
+                | ManifestEntry::HardLink { .. }
+                | ManifestEntry::Special { .. } => PendingKind::Link,
+                ManifestEntry::End { .. } => PendingKind::Directory,
+                ManifestEntry::Directory { .. }
+                | ManifestEntry::Begin { .. }
+                | ManifestEntry::Kept { .. } => PendingKind::Beginning(mark),
+                ManifestEntry::LeftOut { .. } => PendingKind::LeftOut(left_out),
             };
-            self.unsettled.insert(self.next, PendingEntry { path, what, stage: Stage::Told, cost });
+            self.unsettled
+                .insert(self.next, PendingEntry { path, what, stage: EntryStage::Told, cost });
             self.next += 1;
         }
     }
@@ -158,7 +159,7 @@ impl SenderState {
     pub(super) fn verdicts(
         &mut self,
         first: u64,
-        verdicts: Vec<Verdict>,
+        verdicts: Vec<EntryVerdict>,
     ) -> Result<Vec<(PathBuf, EntryOutcome)>, TransferError> {
         let mut settled = Vec::new();
         self.answered = self.answered.max(first.saturating_add(verdicts.len() as u64));
@@ -169,7 +170,7 @@ impl SenderState {
                     "the receiver requested or declined a file that the sender had not offered",
                 ));
             };
-            if let (Verdict::Wanted, PendingKind::File(FileRequest { size, .. })) =
+            if let (EntryVerdict::Wanted, PendingKind::File(FileRequest { size, .. })) =
                 (&verdict, &mut *what)
                 && let Some((file, is_sent)) = self.grown.remove(&entry)
             {
@@ -182,56 +183,61 @@ impl SenderState {
             }
             // Jobs remain in memory until they are sent. With one verdict per entry, the window
             // limits their number.
-            if *stage != Stage::Told {
+            if *stage != EntryStage::Told {
                 return Err(TransferError::Protocol(
                     "the receiver requested or declined the same file twice",
                 ));
             }
-            if matches!(verdict, Verdict::Wanted | Verdict::Similar | Verdict::Linked) {
-                *stage = Stage::Wanted;
+            if matches!(
+                verdict,
+                EntryVerdict::Wanted | EntryVerdict::Similar | EntryVerdict::Linked
+            ) {
+                *stage = EntryStage::Wanted;
             }
             match (verdict, &*what) {
                 (
-                    Verdict::Wanted,
+                    EntryVerdict::Wanted,
                     PendingKind::File(_) | PendingKind::Link | PendingKind::Directory,
                 ) if self.dry_run => {
                     let outcome = what.success();
                     settled.extend(self.settle(entry, outcome));
                 }
-                (Verdict::Wanted, PendingKind::File(listed)) => {
+                (EntryVerdict::Wanted, PendingKind::File(listed)) => {
                     let file = FileRequest { path: path.clone(), ..listed.clone() };
                     self.queue(file.size).push_back(file);
                 }
-                (Verdict::Similar, PendingKind::File(listed)) if !self.dry_run => {
+                (EntryVerdict::Similar, PendingKind::File(listed)) if !self.dry_run => {
                     self.similar.push_back(FileRequest { path: path.clone(), ..listed.clone() });
                 }
-                (Verdict::Wanted, PendingKind::Link | PendingKind::Directory) => {}
+                (EntryVerdict::Wanted, PendingKind::Link | PendingKind::Directory) => {}
                 // A bind mount hides this overlap from the receiver.
                 (_, PendingKind::Beginning(mark))
                     if *mark != UNKNOWN && Some(*mark) == self.capabilities.destination_mark() =>
                 {
                     return Err(lies_inside(path));
                 }
-                (Verdict::Noted, PendingKind::Beginning(_) | PendingKind::Directory) => {
+                (EntryVerdict::Noted, PendingKind::Beginning(_) | PendingKind::Directory) => {
                     self.remove(entry);
                 }
-                (Verdict::Noted, PendingKind::File(_) | PendingKind::Link)
+                (EntryVerdict::Noted, PendingKind::File(_) | PendingKind::Link)
                     if self.capabilities.has_directories_last() =>
                 {
                     self.progress.count(&std::mem::replace(what, PendingKind::Link));
                     self.remove(entry);
                 }
-                (Verdict::Linked, PendingKind::File(_) | PendingKind::Link) if !self.dry_run => {
+                (EntryVerdict::Linked, PendingKind::File(_) | PendingKind::Link)
+                    if !self.dry_run =>
+                {
                     self.progress.count(&std::mem::replace(what, PendingKind::Link));
                 }
-                (Verdict::Unchanged, PendingKind::File(_) | PendingKind::Link) => {
+                (EntryVerdict::Unchanged, PendingKind::File(_) | PendingKind::Link) => {
                     settled.extend(self.settle(entry, EntryOutcome::Unchanged));
                 }
-                (Verdict::Refused(mut why), kind) => {
+                (EntryVerdict::Refused(mut why), kind) => {
                     if let PendingKind::LeftOut(own) = kind {
                         why = own.clone().unwrap_or(why);
                         use FailureReason::{Link, UnsupportedType, Vanished};
-                        self.ledger.omitted +=
+                        self.outcome_log.omitted +=
                             u64::from(matches!(why.reason, Link | UnsupportedType | Vanished));
                     }
                     settled.extend(self.settle(entry, EntryOutcome::Failed(why)));
@@ -258,8 +264,8 @@ impl SenderState {
                 ));
             };
             let expected = match unsettled.what {
-                PendingKind::File(_) => unsettled.stage == Stage::Sent,
-                PendingKind::Link | PendingKind::Directory => unsettled.stage == Stage::Wanted,
+                PendingKind::File(_) => unsettled.stage == EntryStage::Sent,
+                PendingKind::Link | PendingKind::Directory => unsettled.stage == EntryStage::Wanted,
                 PendingKind::Beginning(_) | PendingKind::LeftOut(_) => false,
             };
             if !expected {
@@ -270,7 +276,7 @@ impl SenderState {
             let outcome = result.map_or_else(EntryOutcome::Failed, |()| unsettled.what.success());
             if matches!(&outcome, EntryOutcome::Failed(why) if why.reason == FailureReason::Vanished)
             {
-                self.ledger.omitted += 1;
+                self.outcome_log.omitted += 1;
             }
             settled.extend(self.settle(entry, outcome));
         }
@@ -288,14 +294,14 @@ impl SenderState {
                 "the receiver deleted files before it had reported a result for every sent file",
             ));
         }
-        outcomes.iter().for_each(|(path, outcome)| self.ledger.settle(path, outcome));
+        outcomes.iter().for_each(|(path, outcome)| self.outcome_log.settle(path, outcome));
         Ok(())
     }
 
     /// Returns whether all removed paths belong to directories that wanted entries replace.
     fn makes_room(&self, outcomes: &[(PathBuf, EntryOutcome)]) -> bool {
         let replaces = |entry: &&PendingEntry| {
-            entry.stage != Stage::Told && !matches!(entry.what, PendingKind::Directory)
+            entry.stage != EntryStage::Told && !matches!(entry.what, PendingKind::Directory)
         };
         let wanted: BTreeSet<_> =
             self.unsettled.values().filter(replaces).map(|entry| &*entry.path).collect();
@@ -314,7 +320,7 @@ impl SenderState {
     fn settle(&mut self, entry: u64, outcome: EntryOutcome) -> Option<(PathBuf, EntryOutcome)> {
         let PendingEntry { path, what, .. } = self.remove(entry)?;
         self.progress.count(&what);
-        self.ledger.settle(&path, &outcome);
+        self.outcome_log.settle(&path, &outcome);
         if let Some(on_arrived) = self.plan.as_ref().and_then(|plan| plan.on_arrived.as_ref())
             && let PendingKind::File(FileRequest { digest: Some(digest), size, .. }) = what
             && !matches!(outcome, EntryOutcome::Failed(_))
@@ -341,7 +347,12 @@ impl SenderState {
 
     /// Returns small files for one pack of about `portion` bytes, or one large file if it
     /// `has_room`. Without `keeps_order`, neither kind waits for the other.
-    pub(super) fn take_jobs(&mut self, portion: u64, has_room: bool, keeps_order: bool) -> Jobs {
+    pub(super) fn take_jobs(
+        &mut self,
+        portion: u64,
+        has_room: bool,
+        keeps_order: bool,
+    ) -> NextFiles {
         let mut similar = Vec::new();
         let mut bytes = 0;
         while let Some(job) =
@@ -352,7 +363,7 @@ impl SenderState {
             similar.push(job);
         }
         if !similar.is_empty() {
-            return Jobs::Digests(similar);
+            return NextFiles::Digests(similar);
         }
         let first = |jobs: &VecDeque<FileRequest>| match jobs.front() {
             Some(job) if keeps_order => job.entry,
@@ -362,7 +373,7 @@ impl SenderState {
         let first_large = first(&self.large);
         if let Some(job) = self.large.pop_front_if(|job| has_room && job.entry < first_small) {
             self.sent(job.entry);
-            return Jobs::Large(job);
+            return NextFiles::Large(job);
         }
         let mut small = Vec::new();
         let mut bytes = 0;
@@ -375,14 +386,14 @@ impl SenderState {
             }
         }
         if !small.is_empty() {
-            return Jobs::Small(small);
+            return NextFiles::Small(small);
         }
         // Only files need more data from the sender.
         let is_file = |unsettled: &PendingEntry| matches!(unsettled.what, PendingKind::File(_));
         if self.manifest.is_some() && !self.unsettled.values().any(is_file) {
-            Jobs::End
+            NextFiles::End
         } else {
-            Jobs::NotNow
+            NextFiles::NotNow
         }
     }
 
@@ -408,14 +419,14 @@ impl SenderState {
             .unsettled
             .range(..self.answered)
             .map(|(_, entry)| entry)
-            .find(|entry| entry.stage == Stage::Sent);
+            .find(|entry| entry.stage == EntryStage::Sent);
         let next = self.large.front().or(self.small.front()).map(|file| &file.path);
         sent.map(|entry| &entry.path).or(next).cloned()
     }
 
     fn sent(&mut self, entry: u64) {
         if let Some(unsettled) = self.unsettled.get_mut(&entry) {
-            unsettled.stage = Stage::Sent;
+            unsettled.stage = EntryStage::Sent;
         }
     }
 }

@@ -5,14 +5,14 @@ use std::path::Path;
 
 use octopii_vfs::{EntryKind, Status};
 
-use super::{Walk, WalkError, failed, permissions};
+use super::{SourceWalk, WalkError, failed, permissions};
 use crate::directory::hash::hash_file_cached;
 use crate::directory::path::MAX_DIRECTORY_PATH;
-use crate::directory::protocol::Entry;
+use crate::directory::protocol::ManifestEntry;
 use crate::protocol::inode::Inode;
 use crate::{EntryError, FailureReason};
 
-impl Walk {
+impl SourceWalk {
     /// Returns the entry for `path`. Enters a directory whose content must follow.
     pub(super) fn describe(
         &mut self,
@@ -20,7 +20,7 @@ impl Walk {
         name: Vec<u8>,
         status: &Status,
         advance: &dyn Fn() -> bool,
-    ) -> Result<Entry, WalkError> {
+    ) -> Result<ManifestEntry, WalkError> {
         if status.attributes.kind == EntryKind::Directory && self.skips_searched(path, advance) {
             return Err(WalkError::Excluded);
         }
@@ -38,7 +38,7 @@ impl Walk {
                         ),
                         false => None,
                     };
-                Ok(Entry::File {
+                Ok(ManifestEntry::File {
                     name,
                     size: attributes.len,
                     mode: permissions(attributes.mode),
@@ -56,7 +56,7 @@ impl Walk {
                 Err(WalkError::LeftOut(name, EntryError::new(FailureReason::Limit, why)))
             }
             EntryKind::Directory if changed.is_some_and(|dirs| !dirs.affects(path)) => {
-                Ok(Entry::Kept { name })
+                Ok(ManifestEntry::Kept { name })
             }
             EntryKind::Directory => {
                 self.enter(path, status).map_err(|e| failed(&name, e))?;
@@ -64,9 +64,9 @@ impl Walk {
                     && let Some(level) = self.levels.last()
                     && let Some(inode) = level.inode.clone()
                 {
-                    return Ok(Entry::Begin { name, inode });
+                    return Ok(ManifestEntry::Begin { name, inode });
                 }
-                Ok(Entry::Directory { name, is_optional: self.is_optional(path) })
+                Ok(ManifestEntry::Directory { name, is_optional: self.is_optional(path) })
             }
             EntryKind::Link => self.link(path, name, status),
             EntryKind::Special => self.special(path, name, status),

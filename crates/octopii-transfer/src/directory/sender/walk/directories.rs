@@ -7,15 +7,15 @@ use std::sync::Arc;
 
 use octopii_vfs::Status;
 
-use super::{Level, ListedEntry, Walk, permissions};
+use super::{ListedEntry, SourceWalk, WalkLevel, permissions};
 use crate::directory::overlap::UNKNOWN;
-use crate::directory::protocol::Entry;
+use crate::directory::protocol::ManifestEntry;
 use crate::{EntryError, FailureReason, SourceError, TransferError};
 
 /// Maximum number of listings of a directory that changes during each of them.
 const LISTINGS: usize = 4;
 
-impl Walk {
+impl SourceWalk {
     /// Lists a directory, and makes it the current one.
     pub(super) fn enter(&mut self, path: &Path, status: &Status) -> io::Result<()> {
         let inode = self.inode(path, status)?;
@@ -29,7 +29,7 @@ impl Walk {
             }
             names = names.chain(self.root.list(path)?).collect();
         }
-        self.levels.push(Level {
+        self.levels.push(WalkLevel {
             names,
             later: BTreeSet::new(),
             attributes: status.attributes,
@@ -43,7 +43,7 @@ impl Walk {
     /// Returns the end of the current directory.
     pub(super) fn leave(&mut self) -> Result<Option<ListedEntry>, TransferError> {
         self.check_current();
-        let Some(Level { attributes, inode, is_incomplete, .. }) = self.levels.pop() else {
+        let Some(WalkLevel { attributes, inode, is_incomplete, .. }) = self.levels.pop() else {
             return Ok(None);
         };
         if self.levels.is_empty() {
@@ -57,7 +57,7 @@ impl Walk {
         }
         let mode = permissions(attributes.mode);
         let modified = attributes.modified;
-        let entry = Entry::End { mode, modified, is_incomplete, inode };
+        let entry = ManifestEntry::End { mode, modified, is_incomplete, inode };
         let end = ListedEntry { entry, path: self.path.clone(), left_out: None, mark: UNKNOWN };
         self.path.pop();
         Ok(Some(end))

@@ -7,16 +7,16 @@ use std::path::Path;
 
 use octopii_vfs::EntryKind;
 
-use super::{Walk, WalkError, failed};
-use crate::directory::overlap::{OwnCopy, UNKNOWN, mark};
+use super::{SourceWalk, WalkError, failed};
+use crate::directory::overlap::{NestedDestination, UNKNOWN, mark};
 use crate::directory::path::{check_entry_name, is_own_name, is_users_reserved_name};
-use crate::directory::protocol::Entry;
+use crate::directory::protocol::ManifestEntry;
 use crate::directory::sender::followed_links::BrokenLink;
 use crate::directory::sender::view_error::ViewError;
 use crate::released_text::{OWN_COPY, RESERVED};
 use crate::{EntryError, FailureReason};
 
-impl Walk {
+impl SourceWalk {
     /// Returns the entry for a name in the current directory. With `may_wait`, a subdirectory is
     /// postponed until the walk has visited all other names.
     pub(super) fn entry(
@@ -25,7 +25,7 @@ impl Walk {
         name: OsString,
         may_wait: bool,
         advance: &dyn Fn() -> bool,
-    ) -> Result<Entry, WalkError> {
+    ) -> Result<ManifestEntry, WalkError> {
         let name = name.into_vec();
         let is_users = is_users_reserved_name(&name);
         if is_own_name(&name) && !is_users {
@@ -52,9 +52,13 @@ impl Walk {
         if self.plan.delete {
             self.check_link_target(path)?;
         } else if is_directory && let Ok(found) = &status {
-            match &self.own_copy {
-                OwnCopy::Named(copy) if *copy == name => return Err(WalkError::Paused(name)),
-                OwnCopy::Marked(copy) if *copy != UNKNOWN && *copy == mark(&found.attributes) => {
+            match &self.nested_destination {
+                NestedDestination::Named(copy) if *copy == name => {
+                    return Err(WalkError::Paused(name));
+                }
+                NestedDestination::Marked(copy)
+                    if *copy != UNKNOWN && *copy == mark(&found.attributes) =>
+                {
                     self.warnings.add(path, OWN_COPY);
                     return Err(WalkError::Excluded);
                 }

@@ -21,7 +21,7 @@ const MAP_COST: usize = 32;
 
 /// First names of files with several names.
 #[derive(Debug, Default)]
-pub(super) struct FirstNames {
+pub(super) struct HardLinkTable {
     /// By device and inode: the position of the record, and the number of names to come.
     files: BTreeMap<u64, BTreeMap<u64, (u32, u32)>>,
     count: usize,
@@ -31,7 +31,7 @@ pub(super) struct FirstNames {
     dir: Option<(PathBuf, u32)>,
 }
 
-impl FirstNames {
+impl HardLinkTable {
     /// Returns the entry and the path of the first name of this file.
     pub(super) fn take(&mut self, status: &Status) -> Option<(u64, PathBuf)> {
         let (device, inode) = status.attributes.id;
@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn table_is_limited_and_frees_complete_files() {
-        let mut table = FirstNames::default();
+        let mut table = HardLinkTable::default();
         let path = |n: u64| Path::new(&"d".repeat(4000)).join(n.to_string()).join("f");
         let fit = (0..).take_while(|n| table.insert(&file(*n, 3), *n, &path(*n))).count() as u64;
         assert!((16_000..17_000).contains(&fit), "{fit}");

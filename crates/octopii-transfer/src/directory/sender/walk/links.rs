@@ -6,10 +6,10 @@ use std::path::Path;
 
 use octopii_vfs::{EntryKind, FileKind, Status};
 
-use super::{Walk, WalkError, failed};
-use crate::directory::overlap::{OwnCopy, UNKNOWN, marks};
+use super::{SourceWalk, WalkError, failed};
+use crate::directory::overlap::{NestedDestination, UNKNOWN, marks};
 use crate::directory::path::{direct_target, stays_inside};
-use crate::directory::protocol::{Entry, MAX_TARGET, encode_special};
+use crate::directory::protocol::{MAX_TARGET, ManifestEntry, encode_special};
 use crate::directory::sender::followed_links::FollowedLinks;
 use crate::plan::RELEASE;
 use crate::plan::copy_links::CopyLinks;
@@ -17,19 +17,19 @@ use crate::{EntryError, FailureReason};
 
 /// The options that would transfer an omitted link.
 #[derive(Clone, Copy)]
-struct Remedy {
+struct SuggestedOptions {
     as_link: Option<&'static str>,
     as_content: &'static str,
 }
 
-impl Remedy {
+impl SuggestedOptions {
     const ALL_CONTENT: Self = Self { as_link: None, as_content: "`--copy-links`" };
 }
 
-impl Walk {
+impl SourceWalk {
     /// Fails if the entry at `path` is a followed link whose target lies in the destination.
     pub(super) fn check_link_target(&self, path: &Path) -> Result<(), WalkError> {
-        let OwnCopy::Marked(destination) = self.own_copy else { return Ok(()) };
+        let NestedDestination::Marked(destination) = self.nested_destination else { return Ok(()) };
         // In a dry run, the mark can be that of a directory above a missing destination.
         if destination == UNKNOWN || self.plan.dry_run {
             return Ok(());
@@ -52,23 +52,29 @@ impl Walk {
         path: &Path,
         name: Vec<u8>,
         status: &Status,
-    ) -> Result<Entry, WalkError> {
+    ) -> Result<ManifestEntry, WalkError> {
         let target = self.root.read_link(path).map_err(|e| failed(&name, e))?.into_vec();
-        let omit = |name, what: &str, remedy| {
-            let why = format!("{what}: {}", self.advice(path, remedy));
+        let omit = |name, what: &str, suggested| {
+            let why = format!("{what}: {}", self.advice(path, suggested));
             Err(WalkError::LeftOut(name, EntryError::new(FailureReason::Link, why)))
         };
         if target.len() > MAX_TARGET {
-            return omit(name, "a symbolic link whose target is too long", Remedy::ALL_CONTENT);
+            return omit(
+                name,
+                "a symbolic link whose target is too long",
+                SuggestedOptions::ALL_CONTENT,
+            );
         }
 
         let is_inside = stays_inside(&target, self.levels.len() - 1);
         let is_direct = !is_inside && self.is_direct(&target);
         let takes_any = self.plan.archive || self.plan.purpose == RELEASE;
         if !is_inside && !is_direct && !takes_any {
-            let remedy =
-                Remedy { as_link: Some("`--archive`"), as_content: "`--copy-unsafe-links`" };
-            return omit(name, "a symbolic link that may point outside the directory", remedy);
+            let suggested = SuggestedOptions {
+                as_link: Some("`--archive`"),
+                as_content: "`--copy-unsafe-links`",
+            };
+            return omit(name, "a symbolic link that may point outside the directory", suggested);
         }
         if !self.plan.links && !self.plan.archive {
             let option =
@@ -76,7 +82,7 @@ impl Walk {
             return omit(
                 name,
                 "a symbolic link",
-                Remedy { as_link: Some(option), ..Remedy::ALL_CONTENT },
+                SuggestedOptions { as_link: Some(option), ..SuggestedOptions::ALL_CONTENT },
             );
         }
 
@@ -86,16 +92,16 @@ impl Walk {
             return omit(
                 name,
                 "a symbolic link that the receiver's older Octopii refuses",
-                Remedy::ALL_CONTENT,
+                SuggestedOptions::ALL_CONTENT,
             );
         }
         let inode = self.inode(path, status).map_err(|e| failed(&name, e))?;
-        Ok(Entry::Link { name, target, is_direct: is_direct && self.is_extended, inode })
+        Ok(ManifestEntry::Link { name, target, is_direct: is_direct && self.is_extended, inode })
     }
 
-    /// Returns the parts of a `remedy` that work for the link at `path`.
-    fn advice(&self, path: &Path, remedy: Remedy) -> String {
-        let Remedy { as_link, as_content } = remedy;
+    /// Returns the `suggested` options that work for the link at `path`.
+    fn advice(&self, path: &Path, suggested: SuggestedOptions) -> String {
+        let SuggestedOptions { as_link, as_content } = suggested;
         // The caller of a share must not learn whether a target outside it exists.
         if self.plan.copy_links == CopyLinks::Forbidden {
             return match as_link {
@@ -160,10 +166,10 @@ impl Walk {
         path: &Path,
         name: Vec<u8>,
         status: &Status,
-    ) -> Result<Entry, WalkError> {
+    ) -> Result<ManifestEntry, WalkError> {
         let inode = self.inode(path, status).map_err(|e| failed(&name, e))?;
         match (status.special.filter(|kind| encode_special(*kind).is_some()), inode) {
-            (Some(kind), Some(inode)) => Ok(Entry::Special { name, kind, inode }),
+            (Some(kind), Some(inode)) => Ok(ManifestEntry::Special { name, kind, inode }),
             _ => {
                 let why = "a device, a pipe or a socket";
                 Err(WalkError::LeftOut(name, EntryError::new(FailureReason::UnsupportedType, why)))
@@ -172,13 +178,13 @@ impl Walk {
     }
 
     /// Returns a hard link, if an earlier entry is the same file.
-    pub(super) fn hard_link(&mut self, name: &[u8], status: &Status) -> Option<Entry> {
-        let (first, path) = self.first_names.take(status)?;
+    pub(super) fn hard_link(&mut self, name: &[u8], status: &Status) -> Option<ManifestEntry> {
+        let (first, path) = self.hard_links.take(status)?;
         // If the first name was removed meanwhile, another file can have its inode number now.
         if self.root.attributes(&path).ok()?.id != status.attributes.id {
             return None;
         }
-        Some(Entry::HardLink {
+        Some(ManifestEntry::HardLink {
             name: name.to_owned(),
             first,
             first_path: path.into_os_string().into_vec(),
@@ -187,7 +193,7 @@ impl Walk {
 
     /// Records that the next entry is the first name of a file with several.
     pub(super) fn record_first_name(&mut self, path: &Path, status: &Status) {
-        if !self.first_names.insert(status, self.next, path) {
+        if !self.hard_links.insert(status, self.next, path) {
             let message =
                 "too many files have hard links: some hard links may arrive as separate copies";
             self.warnings.add(path, message);

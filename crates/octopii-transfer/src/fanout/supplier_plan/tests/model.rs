@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::BLOCK;
 use crate::FailureCode;
-use crate::fanout::supplier_plan::{SupplierPlan, Upstream};
+use crate::fanout::supplier_plan::{PlannedSupplier, SupplierPlan};
 
 /// Seconds of a step. Receivers report in every second step, and every fifth has a review.
 const STEP: f64 = 0.1;
@@ -56,7 +56,7 @@ pub(super) struct Outcome {
     /// The upload of the sender.
     pub(super) copies: f64,
     pub(super) has_relaying_failed: bool,
-    pub(super) moves: Vec<(Duration, usize, Upstream)>,
+    pub(super) moves: Vec<(Duration, usize, PlannedSupplier)>,
 }
 
 impl Outcome {
@@ -70,7 +70,7 @@ struct Download {
     received: f64,
     /// End of the content that the sender has queued.
     queued: u64,
-    source: Upstream,
+    source: PlannedSupplier,
     source_since: f64,
 }
 
@@ -151,14 +151,14 @@ impl Fleet {
             own.source_since = second;
             own.received = own.verified() as f64;
         }
-        if let Upstream::Receiver(relay) = own.source
+        if let PlannedSupplier::Receiver(relay) = own.source
             && !self.hosts[relay].is_reachable
             && second >= own.source_since + DIAL_TIMEOUT
         {
             plan.next_supplier(i, FailureCode::Stalled, Duration::from_secs_f64(second));
             return 0;
         }
-        if plan.supplier(i) != Upstream::Sender {
+        if plan.supplier(i) != PlannedSupplier::Sender {
             return 0;
         }
 
@@ -174,22 +174,24 @@ impl Fleet {
     fn flow(&self, downloads: &mut [Download], second: f64) {
         let can_relay = |&i: &usize| self.hosts[i].is_reachable && second < self.hosts[i].dies_at;
         let relays = (0..downloads.len()).filter(can_relay);
-        for source in [Upstream::Sender].into_iter().chain(relays.map(Upstream::Receiver)) {
+        for source in
+            [PlannedSupplier::Sender].into_iter().chain(relays.map(PlannedSupplier::Receiver))
+        {
             let is_served =
                 |&i: &usize| downloads[i].source == source && downloads[i].source_since < second;
             let served: Vec<_> = (0..downloads.len()).filter(is_served).collect();
             let demand = |&i: &usize| {
                 let available = match source {
-                    Upstream::Sender => downloads[i].queued,
-                    Upstream::Receiver(relay) => downloads[relay].verified(),
+                    PlannedSupplier::Sender => downloads[i].queued,
+                    PlannedSupplier::Receiver(relay) => downloads[relay].verified(),
                 };
                 let downlink = self.hosts[i].down_at(second);
                 (available as f64 - downloads[i].received).clamp(0.0, downlink * STEP)
             };
             let demands: Vec<f64> = served.iter().map(demand).collect();
             let uplink = match source {
-                Upstream::Sender => self.sender_up,
-                Upstream::Receiver(relay) => self.hosts[relay].up,
+                PlannedSupplier::Sender => self.sender_up,
+                PlannedSupplier::Receiver(relay) => self.hosts[relay].up,
             };
             for (i, bytes) in served.into_iter().zip(share(uplink * STEP, &demands)) {
                 downloads[i].received += bytes.round();

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use octopii_vfs::{FileHandle, OpenMode, Vfs};
 
-use super::owner::{Owner, WriteRequest};
+use super::owner::{OwnerRecord, WriteRequest};
 use crate::Digest;
 use crate::digest::checksum;
 
@@ -25,13 +25,13 @@ const PAGE: u64 = 1024;
 const CONTINUED: u64 = 16;
 
 /// The index of one name. All methods block.
-pub(crate) struct Numbers<'a> {
+pub(crate) struct NameSuffixIndex<'a> {
     vfs: &'a dyn Vfs,
     /// `None` without a state directory.
     path: Option<PathBuf>,
 }
 
-impl<'a> Numbers<'a> {
+impl<'a> NameSuffixIndex<'a> {
     /// Returns the index for the directory at `unnumbered`, a path without symbolic links.
     pub(crate) fn new(vfs: &'a dyn Vfs, state_dir: Option<&Path>, unnumbered: &Path) -> Self {
         let name = Digest::of(unnumbered.as_os_str().as_bytes()).to_string();
@@ -66,7 +66,7 @@ impl<'a> Numbers<'a> {
 
     /// Records the owner of a numbered copy. The name without a number has no slot: every transfer
     /// looks at it.
-    pub(crate) fn note(&self, n: u64, owner: &Owner) {
+    pub(crate) fn note(&self, n: u64, owner: &OwnerRecord) {
         let Some(path) = &self.path else { return };
         if n == 0 {
             return;
@@ -95,12 +95,12 @@ impl<'a> Numbers<'a> {
     }
 }
 
-fn decode(slot: &[u8]) -> Option<Owner> {
+fn decode(slot: &[u8]) -> Option<OwnerRecord> {
     let (expected, rest) = slot.split_first_chunk()?;
     let (len, rest) = rest.split_first()?;
     let record = rest.get(..usize::from(*len))?;
     if checksum(&[record]) != *expected {
         return None;
     }
-    Owner::decode(record).ok()
+    OwnerRecord::decode(record).ok()
 }

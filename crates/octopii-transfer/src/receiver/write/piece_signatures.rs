@@ -21,14 +21,14 @@ const BYTES_PER_REQUEST: u64 = 256 << 10;
 
 /// A task that answers requests in order.
 #[derive(Debug)]
-pub(crate) struct Signer {
+pub(crate) struct PieceSignatureTask {
     requests: mpsc::Sender<SignRequest>,
     older_len: u64,
     allowed: u64,
     _task: AbortOnDropHandle<()>,
 }
 
-impl Signer {
+impl PieceSignatureTask {
     /// Starts the task for a transfer of `size` bytes. It sends its answers to `replies`.
     pub(crate) fn start(
         executor: &Executor,

@@ -8,10 +8,10 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::sleep;
 
-use super::requests::Requests;
+use super::requests::SignatureRequests;
 use crate::protocol::blocks::signatures::PieceSize;
 use crate::sender::encoding::Block;
-use crate::shared::Shared;
+use crate::shared::SharedServiceState;
 
 /// Memory of a search in MiB: its batches and its catalogs. Less content needs only its own length.
 const MEMORY: u64 = 64;
@@ -26,7 +26,7 @@ const FREE_REQUESTS: u64 = 16;
 
 /// The claim of a transfer to the memory for its search.
 #[derive(Debug, Clone)]
-pub(crate) struct Turn {
+pub(crate) struct SearchMemoryClaim {
     pub(super) memory: Arc<Semaphore>,
     /// Size of the content in MiB.
     pub(super) mib: u64,
@@ -34,17 +34,17 @@ pub(crate) struct Turn {
     pub(super) period: Option<Duration>,
 }
 
-impl Turn {
+impl SearchMemoryClaim {
     /// Creates the claim for `size` bytes to a single receiver. The blocks wait for the memory, for
     /// a limited time.
-    pub(crate) fn direct(shared: &Shared, size: u64) -> Self {
+    pub(crate) fn direct(shared: &SharedServiceState, size: u64) -> Self {
         let period = Some(shared.options.idle_timeout / REQUESTS_PER_TIMEOUT);
         Self { period, ..Self::relayed(shared, size) }
     }
 
     /// Creates the claim for the first receiver of a chain. The blocks do not wait, because the
     /// other receivers would time out.
-    pub(crate) fn relayed(shared: &Shared, size: u64) -> Self {
+    pub(crate) fn relayed(shared: &SharedServiceState, size: u64) -> Self {
         Self {
             memory: Arc::clone(&shared.search_memory),
             mib: size.div_ceil(1 << 20),
@@ -58,7 +58,7 @@ impl Turn {
     /// Returns `None` if the blocks or the transfer end first.
     pub(super) async fn wait(
         self,
-        requests: &Requests,
+        requests: &SignatureRequests,
         from: &mut u64,
         blocks: &mut mpsc::Receiver<Block>,
         encoded: &mpsc::Sender<Block>,

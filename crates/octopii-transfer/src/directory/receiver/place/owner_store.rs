@@ -15,7 +15,7 @@ use std::sync::Arc;
 use octopii_vfs::{DirHandle, Vfs, create_dir_all_durable, read_file, write_file_durable};
 
 use super::leftovers::{BESIDE, remove_hidden_dir, with_write_access};
-use super::owner::Owner;
+use super::owner::OwnerRecord;
 use crate::Digest;
 
 /// Directory in the state directory. It has a subdirectory for each name, and in it one for each
@@ -25,7 +25,7 @@ const FILE: &str = "owner";
 
 /// The places for the record of one directory. All methods block.
 #[derive(Debug)]
-pub(crate) struct Record {
+pub(crate) struct OwnerRecordStore {
     vfs: Arc<dyn Vfs>,
     base: DirHandle,
     /// Path of `base`, without symbolic links.
@@ -40,7 +40,7 @@ pub(crate) struct Record {
     pub(crate) notes_unfinished: bool,
 }
 
-impl Record {
+impl OwnerRecordStore {
     pub(crate) fn new(
         vfs: &Arc<dyn Vfs>,
         state_dir: Option<&Path>,
@@ -67,10 +67,14 @@ impl Record {
     }
 
     /// Returns the record that describes the existing directory.
-    pub(crate) fn find(&mut self) -> io::Result<Option<Owner>> {
+    pub(crate) fn find(&mut self) -> io::Result<Option<OwnerRecord>> {
         // A note that cannot be read is as good as none: the directory then stays untouched.
-        let note =
-            self.base.note(&self.name).ok().flatten().and_then(|note| Owner::decode(&note).ok());
+        let note = self
+            .base
+            .note(&self.name)
+            .ok()
+            .flatten()
+            .and_then(|note| OwnerRecord::decode(&note).ok());
         self.has_note = note.is_some();
         let in_state = self.in_state.as_ref().and_then(|dir| self.read(dir));
         let beside = self.read(&self.base_path.join(self.beside()));
@@ -84,7 +88,7 @@ impl Record {
     }
 
     /// The parent can have moved. Only inode and creation time together prove that.
-    fn find_under_other_parent(&self) -> io::Result<Option<Owner>> {
+    fn find_under_other_parent(&self) -> io::Result<Option<OwnerRecord>> {
         let Some(same_name) = self.in_state.as_ref().and_then(|dir| dir.parent()) else {
             return Ok(None);
         };
@@ -100,8 +104,8 @@ impl Record {
         Ok(None)
     }
 
-    fn read(&self, dir: &Path) -> Option<Owner> {
-        Owner::decode(&read_file(&*self.vfs, &dir.join(FILE), 1024).ok()?).ok()
+    fn read(&self, dir: &Path) -> Option<OwnerRecord> {
+        OwnerRecord::decode(&read_file(&*self.vfs, &dir.join(FILE), 1024).ok()?).ok()
     }
 
     fn dirs(&self) -> impl Iterator<Item = PathBuf> {
@@ -137,7 +141,7 @@ impl Record {
     }
 
     /// Stores the record in the first place that takes it. Durable when this returns.
-    pub(crate) fn write(&mut self, owner: &Owner) -> io::Result<()> {
+    pub(crate) fn write(&mut self, owner: &OwnerRecord) -> io::Result<()> {
         let bytes = owner.encode();
         self.is_beside = false;
 
