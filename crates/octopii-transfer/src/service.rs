@@ -184,7 +184,7 @@ impl Transfer {
                 must_be_new,
                 content,
             );
-            let closed = self.service.shared.endpoint.closed();
+            let closed = self.state().endpoint.closed();
             let receiving = async move {
                 tokio::select! {
                     biased;
@@ -195,7 +195,7 @@ impl Transfer {
             let received =
                 self.executor().spawn(receiving).await.unwrap_or_else(|_| Err(stopped()));
             received.inspect_err(|refusal| {
-                count_refusal(self.service.shared.endpoint.monitor(), refusal);
+                count_refusal(self.state().endpoint.monitor(), refusal);
             })
         })
     }
@@ -355,20 +355,20 @@ impl Transfer {
     /// time to live has passed once more. Call it before installing a policy.
     #[doc(hidden)]
     pub fn defer_sweeps(&self) {
-        self.service.receiver.sweeper.defer();
+        self.receiver().sweeper.defer();
     }
 
     /// Lets a transfer continue any partial file of its destination, whoever has sent it. Only for
     /// a service whose senders are all the receiving user.
     #[doc(hidden)]
     pub fn resume_by_destination(&self) {
-        self.service.receiver.has_one_user.store(true, std::sync::atomic::Ordering::Relaxed);
+        self.receiver().has_one_user.store(true, std::sync::atomic::Ordering::Relaxed);
     }
 
     /// Removes the abandoned partial files that exceed the limits of the options.
     #[doc(hidden)]
     pub async fn sweep(&self) {
-        let sweeper = Arc::clone(&self.service.receiver.sweeper);
+        let sweeper = Arc::clone(&self.receiver().sweeper);
         self.executor().blocking(move || sweeper.sweep_scheduled(&[])).await;
     }
 
@@ -376,28 +376,28 @@ impl Transfer {
     /// file. Partial files stay.
     #[doc(hidden)]
     pub fn abort(&self) {
-        self.service.shared.abort.set();
+        self.state().abort.set();
         stop_accepting(&self.service.phase);
     }
 
     /// Returns whether [`abort`](Self::abort) was called.
     #[doc(hidden)]
     pub fn is_aborted(&self) -> bool {
-        self.service.shared.abort.is_set()
+        self.state().abort.is_set()
     }
 
     /// Lets each attempt of a transfer restore the carrier to its peer. Only the first call counts.
     #[doc(hidden)]
     pub fn set_reconnect(&self, reconnect: Arc<dyn Reconnect>) {
-        self.service.shared.reconnect.get_or_init(|| reconnect);
+        self.state().reconnect.get_or_init(|| reconnect);
     }
 
     /// Connects to `addr` as an attempt of a transfer does, if peers have carriers.
     #[doc(hidden)]
     pub fn restore_carrier(&self, addr: SocketAddr) -> BoxFuture<'_, Result<(), ConnectError>> {
         Box::pin(async move {
-            if self.service.shared.has_carriers() {
-                self.service.shared.connect(addr, None).await?;
+            if self.state().has_carriers() {
+                self.state().connect(addr, None).await?;
             }
             Ok(())
         })
@@ -416,7 +416,7 @@ impl Transfer {
         id: TransferId,
     ) -> BoxFuture<'_, Result<TransferStatus, TransferError>> {
         let shared = self.shared();
-        let limit = self.service.shared.options.idle_timeout;
+        let limit = self.state().options.idle_timeout;
         Box::pin(
             self.run(async move { status_query::status(&shared, (addr, None), id, limit).await }),
         )
@@ -438,24 +438,32 @@ impl Transfer {
         self.executor().clone().run(draining).await.unwrap_or(());
     }
 
+    fn state(&self) -> &SharedServiceState {
+        &self.service.shared
+    }
+
+    fn receiver(&self) -> &ReceiverState {
+        &self.service.receiver
+    }
+
     pub(crate) fn shared(&self) -> Arc<SharedServiceState> {
         Arc::clone(&self.service.shared)
     }
 
     /// Returns the running transfers, and totals since the start.
     pub fn stats(&self) -> TransferStats {
-        self.service.shared.tracker.stats(self.executor().now())
+        self.state().tracker.stats(self.executor().now())
     }
 
     /// Returns the [directories](ReceivePolicy::directories) of the policies for chunks. A policy
     /// can block the thread.
     pub fn directories(&self) -> Vec<PathBuf> {
-        self.service.receiver.policies().iter().flat_map(|policy| policy.directories()).collect()
+        self.receiver().policies().iter().flat_map(|policy| policy.directories()).collect()
     }
 
     /// Returns the executor that runs the tasks of the service.
     pub fn executor(&self) -> &Executor {
-        &self.service.shared.executor
+        &self.state().executor
     }
 
     /// Returns whether the service has stopped accepting streams. It stops with its endpoint.

@@ -209,4 +209,9 @@ impl ReceiverState {
             ..self.resources.clone()
         }
     }
+
+    /// Keeps sweeps from locking a received directory until the guard is dropped. Blocks.
+    pub(crate) fn exclude_sweeps(&self) -> parking_lot::MutexGuard<'_, ()> {
+        self.sweeper.opening.lock()
+    }
 }

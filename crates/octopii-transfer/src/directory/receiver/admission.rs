@@ -308,7 +308,7 @@ async fn open_root(
         let to = to.clone();
         let kind = kind.clone();
         let opening = trees.receiver.executor.blocking(move || {
-            let _held = service.receiver.sweeper.opening.lock();
+            let _held = service.receiver.exclude_sweeps();
             TargetDir::open(&service.receiver, &to, &claim, kind)
         });
         match opening.await {
