@@ -29,7 +29,7 @@ pub use state::Moment;
 
 use crate::Vfs;
 use content::Content;
-use state::State;
+use state::DiskState;
 use vfs::SimVfs;
 
 /// A simulated disk. Clones refer to the same disk.
@@ -52,7 +52,7 @@ use vfs::SimVfs;
 /// result.
 #[derive(Clone)]
 pub struct SimDisk {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<DiskState>>,
     gate: Arc<Condvar>,
 }
 
@@ -63,7 +63,7 @@ impl std::panic::RefUnwindSafe for SimDisk {}
 impl SimDisk {
     /// Creates an empty disk with 1 TiB of space. Only `/` exists.
     pub fn new(seed: u64) -> Self {
-        Self::with_state(State::new(seed))
+        Self::with_state(DiskState::new(seed))
     }
 
     /// Creates a disk with one durable directory.
@@ -128,7 +128,7 @@ impl SimDisk {
         self.state.lock().used_except(None)
     }
 
-    fn with_state(state: State) -> Self {
+    fn with_state(state: DiskState) -> Self {
         Self { state: Arc::new(Mutex::new(state)), gate: Arc::default() }
     }
 }
@@ -267,14 +267,14 @@ impl Moment {
     /// Returns the disk after a power cut at this moment. `picks` selects the survivors among its
     /// `units`.
     pub fn after_crash(&self, units: &Units, picks: &[usize]) -> SimDisk {
-        let mut state = State::at(self);
+        let mut state = DiskState::at(self);
         state.lose_unsynced(units, picks);
         SimDisk::with_state(state)
     }
 
     /// Returns the disk after the end of the process at this moment.
     pub fn after_kill(&self) -> SimDisk {
-        SimDisk::with_state(State::at(self))
+        SimDisk::with_state(DiskState::at(self))
     }
 }
 

@@ -20,7 +20,7 @@ use std::{fmt, fs, io};
 pub use self::changed_dirs::ChangedDirs;
 
 /// Returns whether a path is ignored. The second argument is whether it is a directory.
-type Ignored = Box<dyn Fn(&Path, bool) -> bool + Send + Sync>;
+type IgnoreFilter = Box<dyn Fn(&Path, bool) -> bool + Send + Sync>;
 
 /// Watches a directory and everything below it.
 ///
@@ -28,11 +28,11 @@ type Ignored = Box<dyn Fn(&Path, bool) -> bool + Send + Sync>;
 /// later, and through other machines of a network file system, are not reported.
 pub struct DirWatcher {
     root: PathBuf,
-    watcher: Box<dyn Watcher>,
+    watcher: Box<dyn WatchBackend>,
 }
 
 /// A back end of [`DirWatcher`].
-trait Watcher: Send + Sync {
+trait WatchBackend: Send + Sync {
     fn has_events(&self) -> io::Result<bool>;
     fn changes(&mut self) -> io::Result<Option<ChangedDirs>>;
 }
@@ -73,17 +73,17 @@ impl fmt::Debug for DirWatcher {
 }
 
 #[cfg(target_os = "linux")]
-fn start(root: &Path, ignored: Ignored) -> io::Result<Box<dyn Watcher>> {
+fn start(root: &Path, ignored: IgnoreFilter) -> io::Result<Box<dyn WatchBackend>> {
     #[cfg(feature = "posix-watch")]
     if crate::real::system::is_switched() {
-        return Ok(Box::new(portable::Portable::new(root, ignored)?));
+        return Ok(Box::new(portable::PortableWatcher::new(root, ignored)?));
     }
-    Ok(Box::new(inotify::Inotify::new(root, ignored)?))
+    Ok(Box::new(inotify::InotifyWatcher::new(root, ignored)?))
 }
 
 #[cfg(not(target_os = "linux"))]
-fn start(root: &Path, ignored: Ignored) -> io::Result<Box<dyn Watcher>> {
-    Ok(Box::new(portable::Portable::new(root, ignored)?))
+fn start(root: &Path, ignored: IgnoreFilter) -> io::Result<Box<dyn WatchBackend>> {
+    Ok(Box::new(portable::PortableWatcher::new(root, ignored)?))
 }
 
 /// Returns whether the modification time can be that of an older version. A write sets both times.

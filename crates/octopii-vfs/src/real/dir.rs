@@ -16,12 +16,12 @@ use parking_lot::Mutex;
 use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, RawMode};
 use rustix::io::Errno;
 
-use self::mounts::Mounts;
+use self::mounts::EnteredMounts;
 use super::errno::common_code;
 use super::file::{RealFile, set_attributes_of};
 use super::inode::status_of;
 use super::no_links::CAUTIOUS;
-use super::system::{Access, MountId, Scope, system};
+use super::system::{DirAccess, LookupScope, MountId, system};
 use crate::real::system::inodes;
 use crate::{
     Attributes, EntryKind, FileHandle, LockGuard, NOTE, Names, OpenMode, SpecialFile, Status,
@@ -40,7 +40,7 @@ pub(crate) struct RealDir {
     /// Cache of the two parent directories used last. Thousands of consecutive calls typically
     /// concern names in one or two directories.
     cache: Mutex<[Option<CachedDir>; 2]>,
-    mounts: Mounts,
+    mounts: EnteredMounts,
 }
 
 /// A cached handle of a parent directory.
@@ -80,12 +80,12 @@ impl RealDir {
             path: path.to_owned(),
             lacks_openat2: AtomicBool::new(false),
             cache: Mutex::default(),
-            mounts: Mounts::default(),
+            mounts: EnteredMounts::default(),
         })
     }
 
     /// Opens the directory at `path`, which must not be empty.
-    fn descend(&self, path: &Path, access: Access, scope: Scope) -> io::Result<OwnedFd> {
+    fn descend(&self, path: &Path, access: DirAccess, scope: LookupScope) -> io::Result<OwnedFd> {
         let mut at = None::<OwnedFd>;
         let mut rest = path.as_os_str().as_bytes();
         loop {
@@ -96,7 +96,7 @@ impl RealDir {
                 return self.descend_from(from, part(rest), access, scope);
             };
             let slash = head.iter().rposition(|byte| *byte == b'/').ok_or(Errno::NAMETOOLONG)?;
-            at = Some(self.descend_from(from, part(&rest[..slash]), Access::Lookup, scope)?);
+            at = Some(self.descend_from(from, part(&rest[..slash]), DirAccess::Lookup, scope)?);
             rest = &rest[slash + 1..];
         }
     }
@@ -105,8 +105,8 @@ impl RealDir {
         &self,
         from: BorrowedFd<'_>,
         path: &Path,
-        access: Access,
-        scope: Scope,
+        access: DirAccess,
+        scope: LookupScope,
     ) -> io::Result<OwnedFd> {
         for _ in 0..MAX_ATTEMPTS {
             if self.lacks_openat2.load(Ordering::Relaxed) {
@@ -130,7 +130,7 @@ impl RealDir {
     fn descend_by_component(
         from: BorrowedFd<'_>,
         path: &Path,
-        access: Access,
+        access: DirAccess,
     ) -> io::Result<OwnedFd> {
         let mut at: Option<OwnedFd> = None;
         for name in path.iter() {
@@ -140,8 +140,8 @@ impl RealDir {
         }
         let at = at.ok_or(io::ErrorKind::InvalidInput)?;
         match access {
-            Access::Lookup => Ok(at),
-            Access::Read => {
+            DirAccess::Lookup => Ok(at),
+            DirAccess::Read => {
                 Ok(rustix::fs::openat(&at, ".", DIRECTORY | OFlags::RDONLY, Mode::empty())?)
             }
         }
@@ -162,7 +162,7 @@ impl RealDir {
                 other => return Ok(other?),
             }
         }
-        let fd = Arc::new(self.descend(parent, Access::Lookup, Scope::Beneath)?);
+        let fd = Arc::new(self.descend(parent, DirAccess::Lookup, LookupScope::Beneath)?);
         self.cache_dir(parent, &fd);
         Ok(work(fd.as_fd(), name)?)
     }
@@ -177,13 +177,14 @@ impl RealDir {
     ) -> io::Result<()> {
         let (parent, name) = split(path)?;
         let Some(parent) = parent else { return Ok(work(self.fd.as_fd(), name)?) };
-        let (fd, has_crossed) = match self.descend(parent, Access::Lookup, Scope::SameMount) {
-            Err(e) if e.kind() == io::ErrorKind::CrossesDevices => {
-                (self.descend(parent, Access::Lookup, Scope::Beneath)?, true)
-            }
-            // Only `openat2` checks for mounts by itself.
-            other => (other?, self.lacks_openat2.load(Ordering::Relaxed)),
-        };
+        let (fd, has_crossed) =
+            match self.descend(parent, DirAccess::Lookup, LookupScope::SameMount) {
+                Err(e) if e.kind() == io::ErrorKind::CrossesDevices => {
+                    (self.descend(parent, DirAccess::Lookup, LookupScope::Beneath)?, true)
+                }
+                // Only `openat2` checks for mounts by itself.
+                other => (other?, self.lacks_openat2.load(Ordering::Relaxed)),
+            };
         if has_crossed && self.is_foreign(mount_of_open(fd.as_fd())?)? {
             return Err(Errno::XDEV.into());
         }
@@ -280,7 +281,7 @@ impl RealDir {
                 Mode::empty(),
             )?);
         }
-        self.descend(path, Access::Read, Scope::Beneath)
+        self.descend(path, DirAccess::Read, LookupScope::Beneath)
     }
 }
 

@@ -22,25 +22,25 @@ use crate::{Names, SpecialFile, Timestamp, VfsInode};
 
 /// Returns the back end in use.
 #[cfg(target_os = "linux")]
-pub(super) fn system() -> &'static dyn System {
+pub(super) fn system() -> &'static dyn SystemCalls {
     #[cfg(feature = "posix-switch")]
     if is_switched() {
-        return &posix::Posix;
+        return &posix::PosixCalls;
     }
-    &linux::Linux
+    &linux::LinuxCalls
 }
 
 /// Returns the back end in use.
 #[cfg(not(target_os = "linux"))]
-pub(super) fn system() -> &'static dyn System {
-    &posix::Posix
+pub(super) fn system() -> &'static dyn SystemCalls {
+    &posix::PosixCalls
 }
 
 /// Returns the back end for the metadata of inodes.
-pub(super) fn inodes() -> &'static dyn System {
+pub(super) fn inodes() -> &'static dyn SystemCalls {
     #[cfg(target_os = "linux")]
     if !*linux::HAS_PROC {
-        return &posix::Posix;
+        return &posix::PosixCalls;
     }
     system()
 }
@@ -56,7 +56,7 @@ pub(crate) fn is_switched() -> bool {
 
 /// Purpose of an open directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Access {
+pub(super) enum DirAccess {
     /// Only reaching its entries. This needs no permission to read it.
     Lookup,
     Read,
@@ -64,7 +64,7 @@ pub(super) enum Access {
 
 /// Limit of a lookup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Scope {
+pub(super) enum LookupScope {
     /// Everything beneath the first directory.
     Beneath,
     /// The part of it on the same mount. The lookup fails with `XDEV` elsewhere.
@@ -80,20 +80,20 @@ pub(super) type MountId = (u64, u64);
 ///
 /// No method follows a symbolic link at `name`. The empty name is `dir` itself in `created` and
 /// `mount_of`.
-pub(super) trait System: Sync {
+pub(super) trait SystemCalls: Sync {
     /// Opens a directory below `from` in one call that follows no link.
     fn open_beneath(
         &self,
         from: BorrowedFd<'_>,
         path: &Path,
-        access: Access,
-        scope: Scope,
+        access: DirAccess,
+        scope: LookupScope,
     ) -> Result<OwnedFd, Errno>;
 
     /// Opens a file in one call that follows no link.
     fn open_without_links(&self, path: &Path, flags: OFlags, mode: Mode) -> Result<OwnedFd, Errno>;
 
-    /// Like `openat`, for [`Access::Lookup`].
+    /// Like `openat`, for [`DirAccess::Lookup`].
     fn open_for_lookup(
         &self,
         from: BorrowedFd<'_>,

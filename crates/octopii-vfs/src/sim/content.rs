@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::stamp::Stamp;
-use super::unit::Unit;
+use super::unit::CrashUnit;
 
 /// Sector size in bytes. The disk writes a sector completely or not at all.
 pub(super) const SECTOR: u64 = 512;
@@ -194,12 +194,12 @@ impl Content {
     }
 
     /// Returns the unit of each unsynced change.
-    pub(super) fn units(&self) -> impl Iterator<Item = Unit> {
+    pub(super) fn units(&self) -> impl Iterator<Item = CrashUnit> {
         self.unsynced.iter().enumerate().map(|(position, change)| change.unit(position))
     }
 
     /// Simulates a power cut. It also ends a reservation past the end of the file.
-    pub(super) fn crash(&mut self, mut survives: impl FnMut(Unit) -> bool) {
+    pub(super) fn crash(&mut self, mut survives: impl FnMut(CrashUnit) -> bool) {
         for (position, change) in std::mem::take(&mut self.unsynced).iter().enumerate() {
             if survives(change.unit(position)) {
                 self.durable.apply(change);
@@ -258,11 +258,11 @@ impl Image {
 }
 
 impl ContentChange {
-    fn unit(&self, position: usize) -> Unit {
+    fn unit(&self, position: usize) -> CrashUnit {
         match self {
-            Self::Sector { index, .. } => Unit::Sector(*index),
-            Self::Hole { .. } => Unit::Change(position),
-            Self::Grow(_) | Self::Cut(_) => Unit::Length,
+            Self::Sector { index, .. } => CrashUnit::Sector(*index),
+            Self::Hole { .. } => CrashUnit::Change(position),
+            Self::Grow(_) | Self::Cut(_) => CrashUnit::Length,
         }
     }
 
@@ -276,7 +276,7 @@ impl ContentChange {
         };
         let (a, b) = (sectors(self), sectors(other));
         a.start.max(b.start) < a.end.min(b.end)
-            || [self.unit(0), other.unit(0)] == [Unit::Length; 2]
+            || [self.unit(0), other.unit(0)] == [CrashUnit::Length; 2]
     }
 }
 

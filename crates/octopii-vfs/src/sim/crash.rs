@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::names::Ino;
 use super::rng::Rng;
-use super::unit::Unit;
+use super::unit::CrashUnit;
 
 /// Up to this number of unsynced units, all combinations are tried.
 const EXHAUSTIVE_UNITS: usize = 6;
@@ -27,7 +27,7 @@ pub enum Survivors {
 #[derive(Debug)]
 pub struct Units {
     /// Each unit with the number of its versions since the last sync.
-    units: Vec<((Ino, Unit), usize)>,
+    units: Vec<((Ino, CrashUnit), usize)>,
 }
 
 /// The surviving version of each unit. 0 is the synced one.
@@ -35,14 +35,14 @@ pub type Picks = Vec<usize>;
 
 impl Units {
     /// Collects the units of `changes`. A unit has one version for each of its changes.
-    pub(super) fn of_changes(changes: impl Iterator<Item = (Ino, Unit)>) -> Self {
+    pub(super) fn of_changes(changes: impl Iterator<Item = (Ino, CrashUnit)>) -> Self {
         let mut versions = BTreeMap::new();
         changes.for_each(|unit| *versions.entry(unit).or_default() += 1);
         Self { units: versions.into_iter().collect() }
     }
 
     /// Returns a function that tells for each change, in their order, whether it survives.
-    pub(super) fn filter(&self, picks: &[usize]) -> impl FnMut(Ino, Unit) -> bool {
+    pub(super) fn filter(&self, picks: &[usize]) -> impl FnMut(Ino, CrashUnit) -> bool {
         let mut left = picks.to_vec();
         move |ino, unit| {
             let at = self.units.binary_search_by_key(&(ino, unit), |(unit, _)| *unit);
@@ -55,8 +55,8 @@ impl Units {
     /// the length and the attributes of each file. A file system writes them separately, so even a
     /// large file often loses all its data.
     pub(super) fn random_per_file(&self, rng: &mut Rng) -> Picks {
-        let group = |((ino, unit), _): &((Ino, Unit), usize)| {
-            (*ino, *unit == Unit::Length, *unit == Unit::Attributes)
+        let group = |((ino, unit), _): &((Ino, CrashUnit), usize)| {
+            (*ino, *unit == CrashUnit::Length, *unit == CrashUnit::Attributes)
         };
         let groups = self.units.chunk_by(|a, b| group(a) == group(b));
         groups.flat_map(|units| Self { units: units.to_vec() }.random(rng)).collect()

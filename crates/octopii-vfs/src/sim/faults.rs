@@ -50,25 +50,25 @@ pub enum Fault {
 }
 
 /// Calls of one operation, or with `None` of all operations that change something.
-type Counted = Option<Operation>;
+type CountedOperation = Option<Operation>;
 
 #[derive(Default)]
-pub(super) struct Faults {
-    counts: BTreeMap<Counted, u64>,
+pub(super) struct FaultSchedule {
+    counts: BTreeMap<CountedOperation, u64>,
     /// Faults by the number of their call.
-    planned: BTreeMap<(Counted, u64), Fault>,
+    planned: BTreeMap<(CountedOperation, u64), Fault>,
     pub(super) failures: u64,
     pub(super) is_gate_closed: bool,
     pub(super) waiting_at_gate: usize,
     pub(super) on_next_read: Option<Box<dyn FnOnce() + Send>>,
 }
 
-impl Faults {
-    pub(super) fn count(&self, counted: Counted) -> u64 {
+impl FaultSchedule {
+    pub(super) fn count(&self, counted: CountedOperation) -> u64 {
         self.counts.get(&counted).copied().unwrap_or(0)
     }
 
-    pub(super) fn plan(&mut self, counted: Counted, call: u64, fault: Fault) {
+    pub(super) fn plan(&mut self, counted: CountedOperation, call: u64, fault: Fault) {
         self.planned.insert((counted, call), fault);
     }
 

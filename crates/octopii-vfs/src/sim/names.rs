@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 
 use super::stamp::Stamp;
-use super::unit::Unit;
+use super::unit::CrashUnit;
 
 /// Inode number: identifies a file or directory.
 pub(super) type Ino = u64;
@@ -98,13 +98,16 @@ impl Directory {
     }
 
     /// Returns the unit of each unsynced change.
-    pub(super) fn units(&self) -> impl Iterator<Item = Unit> + use<> {
-        (0..self.unsynced.len()).map(Unit::Change)
+    pub(super) fn units(&self) -> impl Iterator<Item = CrashUnit> + use<> {
+        (0..self.unsynced.len()).map(CrashUnit::Change)
     }
 
     /// First part of a power cut: drops the unsynced changes that do not survive. Returns the
     /// numbers of the renames that lost their arrival in this directory.
-    pub(super) fn choose_survivors(&mut self, mut survives: impl FnMut(Unit) -> bool) -> Vec<u64> {
+    pub(super) fn choose_survivors(
+        &mut self,
+        mut survives: impl FnMut(CrashUnit) -> bool,
+    ) -> Vec<u64> {
         let mut units = self.units();
         let mut lost = Vec::new();
         self.unsynced.retain(|change| {

@@ -1,6 +1,6 @@
 //! Mode and times of a file or directory.
 
-use super::unit::Unit;
+use super::unit::CrashUnit;
 use crate::Timestamp;
 
 /// Start of the disk's clock, in seconds since 1970. It lies in the future, so that a change counts
@@ -36,13 +36,13 @@ impl Stamp {
         self.durable = None;
     }
 
-    pub(super) fn unit(&self) -> Option<Unit> {
-        self.durable.map(|_| Unit::Attributes)
+    pub(super) fn unit(&self) -> Option<CrashUnit> {
+        self.durable.map(|_| CrashUnit::Attributes)
     }
 
-    pub(super) fn crash(&mut self, survives: impl FnOnce(Unit) -> bool) {
+    pub(super) fn crash(&mut self, survives: impl FnOnce(CrashUnit) -> bool) {
         if let Some(durable) = self.durable.take()
-            && !survives(Unit::Attributes)
+            && !survives(CrashUnit::Attributes)
         {
             (self.mode, self.modified) = durable;
         }

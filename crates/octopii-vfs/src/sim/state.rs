@@ -10,10 +10,10 @@ use std::path::{Path, PathBuf};
 
 use rustix::io::Errno;
 
-pub(super) use self::paths::At;
+pub(super) use self::paths::LookupPath;
 use super::content::Content;
 use super::crash::Units;
-use super::faults::{Fault, Faults, Operation};
+use super::faults::{Fault, FaultSchedule, Operation};
 use super::names::{Directory, Ino, ROOT};
 use super::power::Power;
 use super::rng::Rng;
@@ -23,14 +23,14 @@ use crate::Timestamp;
 const DEFAULT_CAPACITY: u64 = 1 << 40;
 
 #[derive(Debug, Clone)]
-pub(super) enum Node {
+pub(super) enum SimInode {
     File(Content),
     Directory(Directory),
     /// A symbolic link with its target, which is as durable as its name.
     Link(OsString),
 }
 
-impl Node {
+impl SimInode {
     pub(super) fn stamp(&self) -> Option<&Stamp> {
         match self {
             Self::File(Content { stamp, .. }) | Self::Directory(Directory { stamp, .. }) => {
@@ -50,10 +50,10 @@ impl Node {
     }
 }
 
-type Observer = Box<dyn Fn(fmt::Arguments<'_>, &[u8]) + Send>;
+type CallObserver = Box<dyn Fn(fmt::Arguments<'_>, &[u8]) + Send>;
 
-pub(super) struct State {
-    nodes: BTreeMap<Ino, Node>,
+pub(super) struct DiskState {
+    nodes: BTreeMap<Ino, SimInode>,
     next_ino: Ino,
     /// Number of changes. It gives them their times, and renames their numbers.
     clock: u64,
@@ -61,12 +61,12 @@ pub(super) struct State {
     handles: BTreeMap<Ino, u64>,
     locks: BTreeSet<Ino>,
     pub(super) capacity: u64,
-    pub(super) faults: Faults,
+    pub(super) faults: FaultSchedule,
     pub(super) ignores_syncs: bool,
     pub(super) has_unreliable_syncfs: bool,
     power: Power,
     rng: Rng,
-    pub(super) observer: Option<Observer>,
+    pub(super) observer: Option<CallObserver>,
     /// The recorded moments, while recording is on.
     pub(super) moments: Option<Vec<Moment>>,
     pub(super) note: (usize, usize),
@@ -76,7 +76,7 @@ pub(super) struct State {
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Moment {
-    nodes: BTreeMap<Ino, Node>,
+    nodes: BTreeMap<Ino, SimInode>,
     next_ino: Ino,
     clock: u64,
     /// Value of the last [`SimDisk::note`](super::SimDisk::note).
@@ -91,11 +91,11 @@ impl Moment {
         let mut changes = Vec::new();
         for (ino, node) in &self.nodes {
             match node {
-                Node::File(content) => changes.extend(content.units().map(|unit| (*ino, unit))),
-                Node::Directory(directory) => {
+                SimInode::File(content) => changes.extend(content.units().map(|unit| (*ino, unit))),
+                SimInode::Directory(directory) => {
                     changes.extend(directory.units().map(|unit| (*ino, unit)));
                 }
-                Node::Link(_) => {}
+                SimInode::Link(_) => {}
             }
             changes.extend(node.stamp().and_then(Stamp::unit).map(|unit| (*ino, unit)));
         }
@@ -103,13 +103,13 @@ impl Moment {
     }
 }
 
-fn only_root() -> BTreeMap<Ino, Node> {
+fn only_root() -> BTreeMap<Ino, SimInode> {
     let mut root = Directory::default();
     root.stamp = Stamp::new(0o700, stamp::time(0));
-    BTreeMap::from([(ROOT, Node::Directory(root))])
+    BTreeMap::from([(ROOT, SimInode::Directory(root))])
 }
 
-impl State {
+impl DiskState {
     pub(super) fn new(seed: u64) -> Self {
         Self {
             nodes: only_root(),
@@ -118,7 +118,7 @@ impl State {
             handles: BTreeMap::new(),
             locks: BTreeSet::new(),
             capacity: DEFAULT_CAPACITY,
-            faults: Faults::default(),
+            faults: FaultSchedule::default(),
             ignores_syncs: false,
             has_unreliable_syncfs: false,
             power: Power::on(),
@@ -177,12 +177,12 @@ impl State {
     }
 
     pub(super) fn create_file(&mut self, directory: Ino, name: &OsStr) -> io::Result<Ino> {
-        let ino = self.add_node(Node::File(Content::default()));
+        let ino = self.add_node(SimInode::File(Content::default()));
         self.add_name(directory, name, ino).map(|()| ino)
     }
 
     pub(super) fn create_directory(&mut self, directory: Ino, name: &OsStr) -> io::Result<Ino> {
-        let ino = self.add_node(Node::Directory(Directory::default()));
+        let ino = self.add_node(SimInode::Directory(Directory::default()));
         self.add_name(directory, name, ino).map(|()| ino)
     }
 
@@ -193,8 +193,8 @@ impl State {
 
     /// Returns the number of names of an inode.
     pub(super) fn links(&self, ino: Ino) -> u64 {
-        let names_in = |node: &Node| match node {
-            Node::Directory(directory) => {
+        let names_in = |node: &SimInode| match node {
+            SimInode::Directory(directory) => {
                 directory.names().values().filter(|named| **named == ino).count()
             }
             _ => 0,
@@ -202,10 +202,10 @@ impl State {
         self.nodes.values().map(names_in).sum::<usize>() as u64 + u64::from(ino == ROOT)
     }
 
-    pub(super) fn remove(&mut self, path: At<'_>) -> io::Result<()> {
+    pub(super) fn remove(&mut self, path: LookupPath<'_>) -> io::Result<()> {
         let (directory, name) = self.locate(path)?;
         let ino = self.lookup(directory, &name)?.ok_or(Errno::NOENT)?;
-        if matches!(self.node(ino)?, Node::Directory(_)) {
+        if matches!(self.node(ino)?, SimInode::Directory(_)) {
             return Err(Errno::ISDIR.into());
         }
         self.touch(ino);
@@ -214,7 +214,7 @@ impl State {
         Ok(())
     }
 
-    pub(super) fn remove_directory(&mut self, path: At<'_>) -> io::Result<()> {
+    pub(super) fn remove_directory(&mut self, path: LookupPath<'_>) -> io::Result<()> {
         let (directory, name) = self.locate(path)?;
         let ino = self.lookup(directory, &name)?.ok_or(Errno::NOENT)?;
         if !self.directory(ino)?.names().is_empty() {
@@ -225,7 +225,12 @@ impl State {
         Ok(())
     }
 
-    pub(super) fn rename(&mut self, from: At<'_>, to: At<'_>, replace: bool) -> io::Result<()> {
+    pub(super) fn rename(
+        &mut self,
+        from: LookupPath<'_>,
+        to: LookupPath<'_>,
+        replace: bool,
+    ) -> io::Result<()> {
         let (from_dir, from_name) = self.locate(from)?;
         let (to_dir, to_name) = self.locate(to)?;
         let ino = self.lookup(from_dir, &from_name)?.ok_or(Errno::NOENT)?;
@@ -236,17 +241,17 @@ impl State {
         if target == Some(ino) {
             return Ok(());
         }
-        let moves_directory = matches!(self.node(ino)?, Node::Directory(_));
+        let moves_directory = matches!(self.node(ino)?, SimInode::Directory(_));
         if moves_directory && (to_dir == ino || self.contains(ino, to_dir)) {
             return Err(Errno::INVAL.into());
         }
         if let Some(target) = target {
             match self.node(target)? {
-                Node::Directory(_) if !moves_directory => return Err(Errno::ISDIR.into()),
-                Node::File(_) | Node::Link(_) if moves_directory => {
+                SimInode::Directory(_) if !moves_directory => return Err(Errno::ISDIR.into()),
+                SimInode::File(_) | SimInode::Link(_) if moves_directory => {
                     return Err(Errno::NOTDIR.into());
                 }
-                Node::Directory(directory) if !directory.names().is_empty() => {
+                SimInode::Directory(directory) if !directory.names().is_empty() => {
                     return Err(Errno::NOTEMPTY.into());
                 }
                 _ => {}
@@ -281,7 +286,7 @@ impl State {
         }
         for rename_id in self.directory_mut(ino)?.sync() {
             for node in self.nodes.values_mut() {
-                if let Node::Directory(directory) = node {
+                if let SimInode::Directory(directory) = node {
                     directory.sync_arrival(rename_id);
                 }
             }
@@ -294,10 +299,10 @@ impl State {
         let inodes: Vec<Ino> = self.nodes.keys().copied().collect();
         for ino in inodes {
             match self.nodes.get(&ino) {
-                Some(Node::File(_)) => self.sync_file(ino, true)?,
-                Some(Node::Directory(_)) => self.sync_directory(ino)?,
+                Some(SimInode::File(_)) => self.sync_file(ino, true)?,
+                Some(SimInode::Directory(_)) => self.sync_directory(ino)?,
                 // An earlier iteration can have removed the last reference to it.
-                Some(Node::Link(_)) | None => {}
+                Some(SimInode::Link(_)) | None => {}
             }
         }
         Ok(())
@@ -307,7 +312,7 @@ impl State {
     /// unsynced.
     pub(super) fn file_system_sync_failed(&mut self) {
         for node in self.nodes.values_mut() {
-            if let Node::File(content) = node {
+            if let SimInode::File(content) = node {
                 content.sync_failed();
             }
         }
@@ -315,29 +320,29 @@ impl State {
 
     // --- Nodes ---
 
-    pub(super) fn node(&self, ino: Ino) -> io::Result<&Node> {
+    pub(super) fn node(&self, ino: Ino) -> io::Result<&SimInode> {
         self.nodes.get(&ino).ok_or_else(|| Errno::BADF.into())
     }
 
     pub(super) fn directory(&self, ino: Ino) -> io::Result<&Directory> {
         match self.node(ino)? {
-            Node::Directory(directory) => Ok(directory),
+            SimInode::Directory(directory) => Ok(directory),
             _ => Err(Errno::NOTDIR.into()),
         }
     }
 
     pub(super) fn file(&self, ino: Ino) -> io::Result<&Content> {
         match self.node(ino)? {
-            Node::File(content) => Ok(content),
-            Node::Directory(_) => Err(Errno::ISDIR.into()),
-            Node::Link(_) => Err(Errno::LOOP.into()),
+            SimInode::File(content) => Ok(content),
+            SimInode::Directory(_) => Err(Errno::ISDIR.into()),
+            SimInode::Link(_) => Err(Errno::LOOP.into()),
         }
     }
 
     pub(super) fn file_mut(&mut self, ino: Ino) -> io::Result<&mut Content> {
         match self.nodes.get_mut(&ino) {
-            Some(Node::File(content)) => Ok(content),
-            Some(Node::Directory(_)) => Err(Errno::ISDIR.into()),
+            Some(SimInode::File(content)) => Ok(content),
+            Some(SimInode::Directory(_)) => Err(Errno::ISDIR.into()),
             _ => Err(Errno::BADF.into()),
         }
     }
@@ -371,7 +376,7 @@ impl State {
     }
 
     pub(super) fn sync_failed(&mut self, ino: Ino) {
-        if let Some(Node::File(content)) = self.nodes.get_mut(&ino) {
+        if let Some(SimInode::File(content)) = self.nodes.get_mut(&ino) {
             content.sync_failed();
         }
     }
@@ -419,8 +424,8 @@ impl State {
         let in_use = |ino: &Ino| {
             Some(*ino) != except && (visible.contains(ino) || self.handles.contains_key(ino))
         };
-        let used = |(ino, node): (&Ino, &Node)| match node {
-            Node::File(content) if in_use(ino) => content.used(),
+        let used = |(ino, node): (&Ino, &SimInode)| match node {
+            SimInode::File(content) if in_use(ino) => content.used(),
             _ => 0,
         };
         self.nodes.iter().map(used).sum()
@@ -443,15 +448,15 @@ impl State {
                 stamp.crash(&mut survives);
             }
             match node {
-                Node::File(content) => content.crash(survives),
-                Node::Directory(directory) => {
+                SimInode::File(content) => content.crash(survives),
+                SimInode::Directory(directory) => {
                     lost_arrivals.extend(directory.choose_survivors(survives));
                 }
-                Node::Link(_) => {}
+                SimInode::Link(_) => {}
             }
         }
         for node in self.nodes.values_mut() {
-            if let Node::Directory(directory) = node {
+            if let SimInode::Directory(directory) = node {
                 directory.crash(&lost_arrivals);
             }
         }
@@ -494,11 +499,11 @@ impl State {
 
     /// Returns the paths and contents of all files at or below `path`.
     pub(super) fn contents(&self, path: &Path) -> Vec<(PathBuf, Vec<u8>)> {
-        let at = At { dir: Some((ROOT, Path::new("/"))), path };
+        let at = LookupPath { dir: Some((ROOT, Path::new("/"))), path };
         match self.resolve(at).and_then(|ino| self.node(ino)).expect("the path exists") {
-            Node::Link(_) => Vec::new(),
-            Node::File(content) => vec![(path.to_owned(), content.to_vec())],
-            Node::Directory(dir) => {
+            SimInode::Link(_) => Vec::new(),
+            SimInode::File(content) => vec![(path.to_owned(), content.to_vec())],
+            SimInode::Directory(dir) => {
                 dir.names().keys().flat_map(|name| self.contents(&path.join(name))).collect()
             }
         }
@@ -506,9 +511,9 @@ impl State {
 
     // --- Helpers ---
 
-    pub(super) fn add_node(&mut self, mut node: Node) -> Ino {
+    pub(super) fn add_node(&mut self, mut node: SimInode) -> Ino {
         let (ino, mode) =
-            (self.next_ino, if matches!(node, Node::File(_)) { 0o600 } else { 0o700 });
+            (self.next_ino, if matches!(node, SimInode::File(_)) { 0o600 } else { 0o700 });
         if let Some(stamp) = node.stamp_mut() {
             *stamp = Stamp::new(mode, stamp::time(self.clock));
         }
@@ -519,7 +524,7 @@ impl State {
 
     fn directory_mut(&mut self, ino: Ino) -> io::Result<&mut Directory> {
         match self.nodes.get_mut(&ino) {
-            Some(Node::Directory(directory)) => Ok(directory),
+            Some(SimInode::Directory(directory)) => Ok(directory),
             Some(_) => Err(Errno::NOTDIR.into()),
             None => Err(Errno::BADF.into()),
         }
@@ -527,7 +532,7 @@ impl State {
 
     fn contains(&self, ancestor: Ino, ino: Ino) -> bool {
         match self.nodes.get(&ancestor) {
-            Some(Node::Directory(directory)) => {
+            Some(SimInode::Directory(directory)) => {
                 directory.names().values().any(|child| *child == ino || self.contains(*child, ino))
             }
             _ => false,
@@ -546,7 +551,7 @@ impl State {
         let mut seen = BTreeSet::from([ROOT]);
         let mut todo = vec![ROOT];
         while let Some(ino) = todo.pop() {
-            if let Some(Node::Directory(directory)) = self.nodes.get(&ino) {
+            if let Some(SimInode::Directory(directory)) = self.nodes.get(&ino) {
                 todo.extend(children(directory).into_iter().filter(|child| seen.insert(*child)));
             }
         }

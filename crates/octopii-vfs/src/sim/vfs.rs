@@ -15,7 +15,7 @@ use super::SimDisk;
 use super::faults::Operation;
 use super::names::{Ino, ROOT};
 use super::power::Power;
-use super::state::{At, Node, State};
+use super::state::{DiskState, LookupPath, SimInode};
 use crate::{
     DirEntry, DirHandle, FileHandle, FileKind, FileVersion, LockGuard, Metadata, OpenMode,
     Timestamp, Vfs, VfsFile,
@@ -48,23 +48,23 @@ impl SimVfs {
     }
 
     /// Locks the state of the disk. Fails if the boot of this handle has ended.
-    pub(super) fn state(&self) -> io::Result<MutexGuard<'_, State>> {
+    pub(super) fn state(&self) -> io::Result<MutexGuard<'_, DiskState>> {
         let state = self.disk.state.lock();
         self.power.check().map(|()| state)
     }
 
     /// Like [`state`](Self::state), and counts a call that changes no data.
-    fn read(&self) -> io::Result<MutexGuard<'_, State>> {
+    fn read(&self) -> io::Result<MutexGuard<'_, DiskState>> {
         let mut state = self.state()?;
         state.call(Operation::Read)?.map(|()| state)
     }
 
-    fn handle(&self, state: &mut State, ino: Ino, writable: bool) -> FileHandle {
+    fn handle(&self, state: &mut DiskState, ino: Ino, writable: bool) -> FileHandle {
         state.open_handle(ino);
         Arc::new(SimFile { vfs: self.clone(), ino, writable })
     }
 
-    fn open_at(&self, path: At<'_>, mode: OpenMode) -> io::Result<FileHandle> {
+    fn open_at(&self, path: LookupPath<'_>, mode: OpenMode) -> io::Result<FileHandle> {
         let mut state = self.state()?;
         if mode == OpenMode::CreateNew {
             let outcome = state.call(Operation::Create)?;
@@ -85,7 +85,7 @@ impl SimVfs {
         Ok(self.handle(&mut state, ino, writable))
     }
 
-    fn remove_at(&self, path: At<'_>) -> io::Result<()> {
+    fn remove_at(&self, path: LookupPath<'_>) -> io::Result<()> {
         let mut state = self.state()?;
         let outcome = state.call(Operation::Remove)?;
         state.remove(path)?;
@@ -93,7 +93,7 @@ impl SimVfs {
         outcome
     }
 
-    fn sync_dir_at(&self, path: At<'_>) -> io::Result<()> {
+    fn sync_dir_at(&self, path: LookupPath<'_>) -> io::Result<()> {
         let mut state = self.state()?;
         let ino = state.resolve(path)?;
         state.directory(ino)?;
@@ -104,7 +104,7 @@ impl SimVfs {
         outcome
     }
 
-    fn rename_at(&self, from: At<'_>, to: At<'_>, replace: bool) -> io::Result<()> {
+    fn rename_at(&self, from: LookupPath<'_>, to: LookupPath<'_>, replace: bool) -> io::Result<()> {
         let mut state = self.state()?;
         let outcome = state.call(Operation::Rename)?;
         state.rename(from, to, replace)?;
@@ -151,7 +151,7 @@ impl Vfs for SimVfs {
             };
         }
         match state.node(here)? {
-            Node::Directory(_) => outcome,
+            SimInode::Directory(_) => outcome,
             _ => Err(Errno::EXIST.into()),
         }
     }
@@ -347,10 +347,10 @@ impl Drop for SimLock {
     }
 }
 
-fn metadata_of(node: &Node) -> Metadata {
+fn metadata_of(node: &SimInode) -> Metadata {
     match node {
-        Node::File(content) => Metadata { kind: FileKind::File, len: content.len() },
-        Node::Directory(_) => Metadata { kind: FileKind::Directory, len: 0 },
-        Node::Link(_) => Metadata { kind: FileKind::Other, len: 0 },
+        SimInode::File(content) => Metadata { kind: FileKind::File, len: content.len() },
+        SimInode::Directory(_) => Metadata { kind: FileKind::Directory, len: 0 },
+        SimInode::Link(_) => Metadata { kind: FileKind::Other, len: 0 },
     }
 }

@@ -6,11 +6,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::{ChangedDirs, Ignored, is_missing};
+use super::{ChangedDirs, IgnoreFilter, is_missing};
 use crate::{EntryKind, RealVfs, Vfs};
 
 /// Device and inode.
-type Id = (u64, u64);
+type InodeId = (u64, u64);
 
 /// Number of removed files that can stay known, beyond one for each existing file.
 const SPARE_FILES: usize = 1 << 16;
@@ -18,24 +18,24 @@ const SPARE_FILES: usize = 1 << 16;
 /// The files below a root, at about 40 bytes each. Only those with several names have their paths
 /// here.
 #[derive(Default)]
-pub(super) struct HardLinks {
+pub(super) struct HardLinkIndex {
     /// The directory in which each file was last seen. Removed files stay until there are
     /// `max_homes` files.
-    homes: BTreeMap<Id, Arc<PathBuf>>,
+    homes: BTreeMap<InodeId, Arc<PathBuf>>,
     max_homes: usize,
-    ids: BTreeMap<PathBuf, Id>,
-    names: BTreeSet<(Id, PathBuf)>,
+    ids: BTreeMap<PathBuf, InodeId>,
+    names: BTreeSet<(InodeId, PathBuf)>,
     /// Changed files, and directories that have appeared or gone, since the last update.
     pub(super) noted: BTreeSet<PathBuf>,
 }
 
-impl HardLinks {
+impl HardLinkIndex {
     /// Adds the directories with other names of the noted files to `changed`. The first call reads
     /// all directories.
     pub(super) fn update(
         &mut self,
         root: &Path,
-        ignored: &Ignored,
+        ignored: &IgnoreFilter,
         changed: &mut ChangedDirs,
     ) -> io::Result<()> {
         // For each changed file, whether it can have other content with the same size and time.
@@ -115,7 +115,7 @@ impl HardLinks {
         Ok(())
     }
 
-    fn names_of(&self, id: Id) -> impl Iterator<Item = &Path> {
+    fn names_of(&self, id: InodeId) -> impl Iterator<Item = &Path> {
         self.names
             .range((id, PathBuf::new())..)
             .take_while(move |(other, _)| *other == id)

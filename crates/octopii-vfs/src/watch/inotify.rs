@@ -16,8 +16,8 @@ use rustix::fs::inotify::{self, CreateFlags, ReadFlags, Reader, WatchFlags};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::{Errno, ioctl_fionread};
 
-use super::hard_links::HardLinks;
-use super::{ChangedDirs, Ignored, Watcher, has_own_time, is_missing};
+use super::hard_links::HardLinkIndex;
+use super::{ChangedDirs, IgnoreFilter, WatchBackend, has_own_time, is_missing};
 
 /// Maximum number of events in one call. The queue of the kernel is shorter by default.
 const MAX_EVENTS: usize = 1 << 20;
@@ -25,7 +25,7 @@ const MAX_EVENTS: usize = 1 << 20;
 /// Maximum length of a path in one system call, in bytes.
 const MAX_PATH: usize = 4095;
 
-pub(super) struct Inotify {
+pub(super) struct InotifyWatcher {
     inotify: OwnedFd,
     dirs: WatchedDirs,
 }
@@ -36,22 +36,22 @@ struct WatchedDirs {
     root: PathBuf,
     ids: BTreeMap<PathBuf, i32>,
     paths: BTreeMap<i32, PathBuf>,
-    links: HardLinks,
+    links: HardLinkIndex,
     /// Directories without a watch, because their mode or that of a directory above them forbids
     /// it.
     forbidden: BTreeSet<PathBuf>,
-    ignored: Ignored,
+    ignored: IgnoreFilter,
 }
 
-impl Inotify {
-    pub(super) fn new(root: &Path, ignored: Ignored) -> io::Result<Self> {
+impl InotifyWatcher {
+    pub(super) fn new(root: &Path, ignored: IgnoreFilter) -> io::Result<Self> {
         let inotify =
             inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC).map_err(limit_reached)?;
         let mut dirs = WatchedDirs {
             root: root.to_owned(),
             ids: BTreeMap::new(),
             paths: BTreeMap::new(),
-            links: HardLinks::default(),
+            links: HardLinkIndex::default(),
             forbidden: BTreeSet::new(),
             ignored,
         };
@@ -61,7 +61,7 @@ impl Inotify {
     }
 }
 
-impl Watcher for Inotify {
+impl WatchBackend for InotifyWatcher {
     fn has_events(&self) -> io::Result<bool> {
         Ok(ioctl_fionread(&self.inotify)? > 0)
     }
@@ -289,13 +289,16 @@ mod tests {
 
     use super::*;
 
-    fn watch(root: &Path) -> Inotify {
-        Inotify::new(root, Box::new(|path, _| path.extension().is_some_and(|it| it == "tmp")))
-            .unwrap()
+    fn watch(root: &Path) -> InotifyWatcher {
+        InotifyWatcher::new(
+            root,
+            Box::new(|path, _| path.extension().is_some_and(|it| it == "tmp")),
+        )
+        .unwrap()
     }
 
     /// Returns the directories among these that the reported changes affect.
-    fn affected<'a>(watcher: &mut Inotify, dirs: &[&'a str]) -> Vec<&'a str> {
+    fn affected<'a>(watcher: &mut InotifyWatcher, dirs: &[&'a str]) -> Vec<&'a str> {
         let changed = watcher.changes().unwrap().unwrap();
         dirs.iter().copied().filter(|dir| changed.affects(Path::new(dir))).collect()
     }

@@ -14,39 +14,42 @@ use notify::{
 };
 use parking_lot::Mutex;
 
-use super::hard_links::HardLinks;
-use super::{ChangedDirs, Ignored, Watcher, has_own_time, is_missing};
+use super::hard_links::HardLinkIndex;
+use super::{ChangedDirs, IgnoreFilter, WatchBackend, has_own_time, is_missing};
 
 /// Maximum number of waiting paths. Beyond it, changes are unknown.
 const MAX_PATHS: usize = 16_384;
 
-pub(super) struct Portable {
-    queue: Arc<Queue>,
-    links: HardLinks,
+pub(super) struct PortableWatcher {
+    queue: Arc<EventQueue>,
+    links: HardLinkIndex,
     /// Ends its thread when it is dropped. The lock only makes it `Sync`.
     _events: Mutex<RecommendedWatcher>,
 }
 
 /// The part that the thread of notify shares.
-struct Queue {
+struct EventQueue {
     /// Path without links, as events have it. On macOS, `/tmp` and `/var` are links.
     root: PathBuf,
-    ignored: Ignored,
-    waiting: Mutex<Waiting>,
+    ignored: IgnoreFilter,
+    waiting: Mutex<PendingEvents>,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct PendingEvents {
     /// Paths below the root, each with whether it was created, removed or renamed.
     paths: BTreeMap<PathBuf, bool>,
     is_lost: bool,
     error: Option<io::Error>,
 }
 
-impl Portable {
-    pub(super) fn new(root: &Path, ignored: Ignored) -> io::Result<Self> {
-        let queue =
-            Arc::new(Queue { root: fs::canonicalize(root)?, ignored, waiting: Mutex::default() });
+impl PortableWatcher {
+    pub(super) fn new(root: &Path, ignored: IgnoreFilter) -> io::Result<Self> {
+        let queue = Arc::new(EventQueue {
+            root: fs::canonicalize(root)?,
+            ignored,
+            waiting: Mutex::default(),
+        });
         // The end of a write reports changes through mapped memory.
         let kinds = EventKindMask::CORE | EventKindMask::ACCESS_CLOSE;
         let config = Config::default().with_follow_symlinks(false).with_event_kinds(kinds);
@@ -54,7 +57,7 @@ impl Portable {
         let mut events =
             RecommendedWatcher::new(move |event| shared.push(event), config).map_err(to_io)?;
         events.watch(&queue.root, RecursiveMode::Recursive).map_err(to_io)?;
-        let mut links = HardLinks::default();
+        let mut links = HardLinkIndex::default();
         links.update(&queue.root, &queue.ignored, &mut ChangedDirs::default())?;
         Ok(Self { queue, links, _events: Mutex::new(events) })
     }
@@ -110,14 +113,15 @@ impl Portable {
     }
 }
 
-impl Watcher for Portable {
+impl WatchBackend for PortableWatcher {
     fn has_events(&self) -> io::Result<bool> {
         let waiting = self.queue.waiting.lock();
         Ok(waiting.is_lost || waiting.error.is_some() || !waiting.paths.is_empty())
     }
 
     fn changes(&mut self) -> io::Result<Option<ChangedDirs>> {
-        let Waiting { paths, is_lost, error } = std::mem::take(&mut *self.queue.waiting.lock());
+        let PendingEvents { paths, is_lost, error } =
+            std::mem::take(&mut *self.queue.waiting.lock());
         if is_lost || error.is_some() {
             return error.map_or(Ok(None), Err);
         }
@@ -130,7 +134,7 @@ impl Watcher for Portable {
     }
 }
 
-impl Queue {
+impl EventQueue {
     fn push(&self, event: notify::Result<Event>) {
         let event = match event.map_err(to_io) {
             Ok(event) => event,

@@ -15,9 +15,9 @@ const MAX_MOUNTS: usize = 256;
 
 /// The mounts that the caller has entered. Subvolumes of one mount share its descriptor.
 #[derive(Debug, Default)]
-pub(super) struct Mounts(Mutex<BTreeMap<MountId, Option<Arc<OwnedFd>>>>);
+pub(super) struct EnteredMounts(Mutex<BTreeMap<MountId, Option<Arc<OwnedFd>>>>);
 
-impl Mounts {
+impl EnteredMounts {
     pub(super) fn contains(&self, id: MountId) -> bool {
         self.0.lock().contains_key(&id)
     }

@@ -16,7 +16,7 @@ use rustix::fs::{
 };
 use rustix::io::{Errno, retry_on_intr};
 
-use super::{Access, MountId, Scope, System, device_of};
+use super::{DirAccess, LookupScope, MountId, SystemCalls, device_of};
 use crate::real::inode::fchmod;
 use crate::real::inode::{extended_attributes, owner_ids, status_of, timestamps};
 use crate::real::space::free_bytes;
@@ -30,21 +30,21 @@ const LIST_BUFFER: usize = 32 << 10;
 pub(super) static HAS_PROC: LazyLock<bool> =
     LazyLock::new(|| rustix::fs::stat("/proc/self/fd").is_ok());
 
-pub(super) struct Linux;
+pub(super) struct LinuxCalls;
 
-impl System for Linux {
+impl SystemCalls for LinuxCalls {
     fn open_beneath(
         &self,
         from: BorrowedFd<'_>,
         path: &Path,
-        access: Access,
-        scope: Scope,
+        access: DirAccess,
+        scope: LookupScope,
     ) -> Result<OwnedFd, Errno> {
         let mut flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        flags.set(OFlags::PATH, access == Access::Lookup);
+        flags.set(OFlags::PATH, access == DirAccess::Lookup);
         let mut resolve =
             ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
-        resolve.set(ResolveFlags::NO_XDEV, scope == Scope::SameMount);
+        resolve.set(ResolveFlags::NO_XDEV, scope == LookupScope::SameMount);
         openat2(from, path, flags, Mode::empty(), resolve)
     }
 

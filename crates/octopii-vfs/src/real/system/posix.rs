@@ -21,7 +21,7 @@ use std::path::Path;
 use rustix::fs::{Dir, Mode, OFlags, SeekFrom, fstat, fstatfs, fsync, openat, seek};
 use rustix::io::{Errno, retry_on_intr};
 
-use super::{Access, MountId, Scope, System, device_of};
+use super::{DirAccess, LookupScope, MountId, SystemCalls, device_of};
 use crate::real::errno::common_code;
 use crate::real::space::free_bytes;
 use crate::{Names, SpecialFile, Timestamp, VfsInode};
@@ -29,15 +29,15 @@ use crate::{Names, SpecialFile, Timestamp, VfsInode};
 /// Bytes of a reported hole that one call verifies.
 const MAX_HOLE: u64 = 1 << 20;
 
-pub(super) struct Posix;
+pub(super) struct PosixCalls;
 
-impl System for Posix {
+impl SystemCalls for PosixCalls {
     fn open_beneath(
         &self,
         _: BorrowedFd<'_>,
         _: &Path,
-        _: Access,
-        _: Scope,
+        _: DirAccess,
+        _: LookupScope,
     ) -> Result<OwnedFd, Errno> {
         Err(Errno::NOSYS)
     }
@@ -90,7 +90,7 @@ impl System for Posix {
     /// The tests of removals and links assume creation times. Other tests hide them.
     #[cfg(target_os = "linux")]
     fn created(&self, dir: BorrowedFd<'_>, name: &OsStr) -> Result<Option<Timestamp>, Errno> {
-        super::linux::Linux.created(dir, name)
+        super::linux::LinuxCalls.created(dir, name)
     }
 
     fn mount_of(&self, dir: BorrowedFd<'_>, name: &OsStr) -> Result<MountId, Errno> {
@@ -218,8 +218,8 @@ mod tests {
     #[test]
     fn allocation_reports_a_full_disk() {
         let file = tempfile::tempfile().unwrap();
-        assert_eq!(Posix.allocate(&file, 4096), Ok(()));
-        assert_eq!(Posix.allocate(&file, u64::MAX), Err(Errno::NOSPC));
+        assert_eq!(PosixCalls.allocate(&file, 4096), Ok(()));
+        assert_eq!(PosixCalls.allocate(&file, u64::MAX), Err(Errno::NOSPC));
         assert_eq!(file.metadata().unwrap().len(), 0);
     }
 

@@ -7,7 +7,7 @@ use std::path::{Component, Path, PathBuf};
 
 use rustix::io::Errno;
 
-use super::{Node, State};
+use super::{DiskState, SimInode};
 use crate::sim::names::{Ino, ROOT};
 
 /// Maximum depth of symbolic links in a path.
@@ -15,25 +15,25 @@ const MAX_LINKS: u32 = 40;
 
 /// A path for a lookup. Below an open directory, the lookup follows no symbolic link.
 #[derive(Clone, Copy)]
-pub(in crate::sim) struct At<'a> {
+pub(in crate::sim) struct LookupPath<'a> {
     pub(in crate::sim) dir: Option<(Ino, &'a Path)>,
     pub(in crate::sim) path: &'a Path,
 }
 
-impl<'a> From<&'a Path> for At<'a> {
+impl<'a> From<&'a Path> for LookupPath<'a> {
     fn from(path: &'a Path) -> Self {
         Self { dir: None, path }
     }
 }
 
-impl fmt::Display for At<'_> {
+impl fmt::Display for LookupPath<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.dir.map_or(Path::new(""), |(_, dir)| dir).join(self.path).display().fmt(f)
     }
 }
 
-impl State {
-    pub(in crate::sim) fn resolve(&self, at: At<'_>) -> io::Result<Ino> {
+impl DiskState {
+    pub(in crate::sim) fn resolve(&self, at: LookupPath<'_>) -> io::Result<Ino> {
         self.walk(at).map(|way| way.last().map_or(ROOT, |(ino, _)| *ino))
     }
 
@@ -45,7 +45,10 @@ impl State {
     }
 
     /// Returns the directory of `path` and the last name of `path`. The name need not exist.
-    pub(in crate::sim) fn locate(&self, At { dir, path }: At<'_>) -> io::Result<(Ino, OsString)> {
+    pub(in crate::sim) fn locate(
+        &self,
+        LookupPath { dir, path }: LookupPath<'_>,
+    ) -> io::Result<(Ino, OsString)> {
         let Some(name) = path.file_name() else {
             return Err(if path.as_os_str().is_empty() {
                 Errno::NOENT.into()
@@ -54,13 +57,13 @@ impl State {
             });
         };
         let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-        let parent = self.resolve(At { dir, path: parent.unwrap_or(Path::new(".")) })?;
+        let parent = self.resolve(LookupPath { dir, path: parent.unwrap_or(Path::new(".")) })?;
         self.directory(parent)?;
         Ok((parent, name.to_owned()))
     }
 
     /// Returns every directory on the way to `path`, and `path` itself, with their names.
-    fn walk(&self, At { dir, path }: At<'_>) -> io::Result<Vec<(Ino, OsString)>> {
+    fn walk(&self, LookupPath { dir, path }: LookupPath<'_>) -> io::Result<Vec<(Ino, OsString)>> {
         if dir.map_or(path.as_os_str().is_empty(), |(ino, _)| ino != ROOT && self.links(ino) == 0) {
             return Err(Errno::NOENT.into());
         }
@@ -81,8 +84,8 @@ impl State {
                 Component::Normal(name) => {
                     let ino = here.get(name).ok_or(Errno::NOENT)?;
                     match (self.node(ino)?, links) {
-                        (Node::Link(_), Some(0)) => return Err(Errno::LOOP.into()),
-                        (Node::Link(target), Some(links)) => {
+                        (SimInode::Link(_), Some(0)) => return Err(Errno::LOOP.into()),
+                        (SimInode::Link(target), Some(links)) => {
                             self.descend(way, target.as_ref(), Some(links - 1))?;
                         }
                         _ => way.push((ino, name.to_owned())),

@@ -9,7 +9,7 @@ use rustix::io::Errno;
 use super::{SimFile, SimLock, SimVfs};
 use crate::sim::faults::Operation;
 use crate::sim::names::{Directory, Ino};
-use crate::sim::state::{At, Node, State};
+use crate::sim::state::{DiskState, LookupPath, SimInode};
 use crate::{Attributes, EntryKind, FileHandle, LockGuard, OpenMode, Status, Timestamp, VfsDir};
 
 #[derive(Debug)]
@@ -29,8 +29,8 @@ impl SimDir {
         Ok(Self { vfs, ino, path: path.to_owned() })
     }
 
-    fn at<'a>(&'a self, path: &'a Path) -> At<'a> {
-        At { dir: Some((self.ino, &self.path)), path }
+    fn at<'a>(&'a self, path: &'a Path) -> LookupPath<'a> {
+        LookupPath { dir: Some((self.ino, &self.path)), path }
     }
 
     /// Gives the new name `path` to the result of `node`.
@@ -38,7 +38,7 @@ impl SimDir {
         &self,
         (operation, what): (Operation, &str),
         path: &Path,
-        node: impl FnOnce(&mut State) -> io::Result<Ino>,
+        node: impl FnOnce(&mut DiskState) -> io::Result<Ino>,
     ) -> io::Result<()> {
         let mut state = self.vfs.state()?;
         let outcome = state.call(operation)?;
@@ -59,9 +59,9 @@ impl VfsDir for SimDir {
         let ino = state.resolve(self.at(path))?;
         let node = state.node(ino)?;
         let (kind, len) = match node {
-            Node::File(content) => (EntryKind::File, content.len()),
-            Node::Directory(_) => (EntryKind::Directory, 0),
-            Node::Link(_) => (EntryKind::Link, 0),
+            SimInode::File(content) => (EntryKind::File, content.len()),
+            SimInode::Directory(_) => (EntryKind::Directory, 0),
+            SimInode::Link(_) => (EntryKind::Link, 0),
         };
         let (mode, modified) = node
             .stamp()
@@ -86,21 +86,21 @@ impl VfsDir for SimDir {
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
         let directory =
-            |state: &mut State| Ok(state.add_node(Node::Directory(Directory::default())));
+            |state: &mut DiskState| Ok(state.add_node(SimInode::Directory(Directory::default())));
         self.create((Operation::CreateDir, "directory"), path, directory)
     }
 
     fn read_link(&self, path: &Path) -> io::Result<OsString> {
         let state = self.vfs.state()?;
         match state.node(state.resolve(self.at(path))?)? {
-            Node::Link(target) => Ok(target.clone()),
+            SimInode::Link(target) => Ok(target.clone()),
             _ => Err(Errno::INVAL.into()),
         }
     }
 
     fn create_link(&self, path: &Path, target: &OsStr) -> io::Result<()> {
         self.create((Operation::Create, "link"), path, |state| {
-            Ok(state.add_node(Node::Link(target.into())))
+            Ok(state.add_node(SimInode::Link(target.into())))
         })
     }
 

@@ -8,24 +8,25 @@ use super::*;
 const WRITTEN: EventKind = EventKind::Modify(ModifyKind::Data(DataChange::Content));
 const RENAMED: EventKind = EventKind::Modify(ModifyKind::Name(RenameMode::Any));
 
-fn watch(root: &Path) -> Portable {
-    Portable::new(root, Box::new(|path, _| path.extension().is_some_and(|it| it == "tmp"))).unwrap()
+fn watch(root: &Path) -> PortableWatcher {
+    PortableWatcher::new(root, Box::new(|path, _| path.extension().is_some_and(|it| it == "tmp")))
+        .unwrap()
 }
 
 /// Returns a watcher that gets only the events of [`report`].
-fn by_hand(root: &Path) -> Portable {
+fn by_hand(root: &Path) -> PortableWatcher {
     let mut watcher = watch(root);
-    let Queue { root, .. } = &*watcher.queue;
+    let EventQueue { root, .. } = &*watcher.queue;
     let ignored = Box::new(|path: &Path, _| path.extension().is_some_and(|it| it == "tmp"));
-    watcher.queue = Arc::new(Queue { root: root.clone(), ignored, waiting: Mutex::default() });
+    watcher.queue = Arc::new(EventQueue { root: root.clone(), ignored, waiting: Mutex::default() });
     watcher
 }
 
-fn report(watcher: &Portable, kind: EventKind, path: &str) {
+fn report(watcher: &PortableWatcher, kind: EventKind, path: &str) {
     watcher.queue.push(Ok(Event::new(kind).add_path(watcher.queue.root.join(path))));
 }
 
-fn affected<'a>(watcher: &mut Portable, dirs: &[&'a str]) -> Vec<&'a str> {
+fn affected<'a>(watcher: &mut PortableWatcher, dirs: &[&'a str]) -> Vec<&'a str> {
     let changed = watcher.changes().unwrap().unwrap();
     dirs.iter().copied().filter(|dir| changed.affects(Path::new(dir))).collect()
 }
@@ -102,7 +103,7 @@ fn change_through_a_hard_link_affects_its_other_names() {
 #[test]
 fn lost_events_are_reported() {
     let home = tree(&[]);
-    let losses: [fn(&Portable); 4] = [
+    let losses: [fn(&PortableWatcher); 4] = [
         |watcher| watcher.queue.push(Ok(Event::new(EventKind::Other).set_flag(Flag::Rescan))),
         |watcher| report(watcher, RENAMED, ""),
         |watcher| report(watcher, EventKind::Remove(RemoveKind::Other), "mount"),

@@ -51,8 +51,8 @@ mod calls {
     use rustix::io::Errno;
 
     use crate::SpecialFile;
-    use crate::real::system::System;
-    use crate::real::system::linux::{HAS_PROC, Linux};
+    use crate::real::system::SystemCalls;
+    use crate::real::system::linux::{HAS_PROC, LinuxCalls};
 
     pub(crate) const SEARCH: OFlags = OFlags::PATH;
 
@@ -71,7 +71,7 @@ mod calls {
                 AtFlags::empty(),
             )?);
         }
-        Linux.open_inode(dir, name)?.set_mode(mode)
+        LinuxCalls.open_inode(dir, name)?.set_mode(mode)
     }
 
     pub(crate) fn create_special(
@@ -79,6 +79,6 @@ mod calls {
         name: &OsStr,
         kind: SpecialFile,
     ) -> Result<(), Errno> {
-        Linux.create_special(dir, name, kind)
+        LinuxCalls.create_special(dir, name, kind)
     }
 }
