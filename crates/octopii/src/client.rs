@@ -1,51 +1,40 @@
 //! Client of a cluster. It is not a member and stores nothing.
 
 mod belonging;
+mod certificates;
 pub(crate) mod commands;
 pub(crate) mod failover;
 mod feed;
 mod long_reads;
+mod membership;
 mod other_members;
+mod requests;
+mod store;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_macros::compile_once;
-use octopii_raft::internal::HttpToken;
+use octopii_raft::Proposer;
 use octopii_raft::internal::watch::Feed;
-use octopii_raft::{KeyRange, KvReply, Proposer};
-use octopii_rpc::{Bincode, Client as RpcClient, Code, Codec, Status, StreamKind};
+use octopii_rpc::{Client as RpcClient, Code, Status, StreamKind};
 use octopii_transport::{
-    Address, BindError, ConnectError, Endpoint, EndpointOptions, Executor, Identity, IdentityError,
-    JoinToken, NodeId, Rights,
+    Address, BindError, Endpoint, EndpointOptions, Executor, Identity, IdentityError, Rights,
 };
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use self::failover::RetryRule;
 pub use self::failover::deny_if_revoked;
-use self::failover::{RetryRule, is_for_issuer};
-use crate::certificates::http_tokens::{self, HttpTokenRequest};
-use crate::certificates::issuing::{
-    CREATE_LIMITED_TOKEN, CREATE_TOKEN, ISSUED_RIGHTS, IssuedList, LIST_ISSUED, LIST_TOKENS,
-    REVOKE_TOKEN, TOKEN_RIGHTS, TokenRequest, TokenSummary,
-};
-use crate::certificates::revocation::{LIST_REVOKED, REVOKE, RevokeRequest, RevokedSummary};
-use crate::certificates::rotation::ROTATE;
 use crate::release::exchange::transfers::Transfers;
-use crate::service::renewals::{RENEW, Renewals};
-use crate::service::streams::WATCH;
-use crate::service::{
-    CHECK_STORE, MEMBER, MembershipChange, NodeStatus, QUERY, STATUS, connect_to_member,
-};
+use crate::service::QUERY;
+use crate::service::renewals::Renewals;
 use crate::{OctopiiRuntime, Settings};
-
-/// Longest search for a member with a quorum, before a request that goes to one node only.
-const QUORUM_SEARCH: Duration = Duration::from_secs(10);
 
 /// Longest delay of [`Client::close`] by waiters that leave the queue of a lock.
 const CLOSE_DELAY: Duration = Duration::from_secs(1);
@@ -247,219 +236,10 @@ impl Client {
         self.ask_until(end, QUERY, query, RetryRule::ReadOnly).await
     }
 
-    /// Begins a request for the key-value store, and returns its deadline. Fails if the cluster has
-    /// another state machine.
-    pub(crate) async fn check_store(&self) -> Result<Instant, Status> {
-        let end = self.executor().deadline(self.timeout);
-        if !self.has_store.load(Ordering::Relaxed) {
-            match Box::pin(self.ask_until(end, CHECK_STORE, Bytes::new(), RetryRule::ReadOnly))
-                .await
-            {
-                // A node of an earlier release cannot tell.
-                Err(status) if status.code != Code::Unimplemented => return Err(status),
-                _ => self.has_store.store(true, Ordering::Relaxed),
-            }
-        }
-        Ok(end)
-    }
-
     /// Like [`query`](Self::query), but asks only this node. The node answers linearizably from its
     /// own state.
     pub async fn query_at(&self, node: impl Into<Address>, query: Bytes) -> Result<Bytes, Status> {
         self.ask_one(&node.into(), QUERY, query).await
-    }
-
-    /// Returns the state of one member and its view of the cluster.
-    pub async fn status_of(&self, node: impl Into<Address>) -> Result<NodeStatus, Status> {
-        self.ask_status(&node.into()).await
-    }
-
-    #[compile_once]
-    async fn ask_status(&self, node: &Address) -> Result<NodeStatus, Status> {
-        let body = self.ask_one(node, STATUS, Bincode::encode(&())?.into()).await?;
-        Bincode::decode(&body).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
-    }
-
-    /// Changes the membership. Requires the role `operator` or `member`.
-    #[compile_once]
-    pub async fn change_membership(&self, change: &MembershipChange) -> Result<(), Status> {
-        let body = Bincode::encode(change)?.into();
-        let end = self.executor().deadline(self.timeout);
-        // Without a quorum anywhere, the answer to the change says what is wrong.
-        self.prefer_quorum().await;
-        let body = self.ask_until(end, MEMBER, body, RetryRule::OnlyIfNotExecuted).await?;
-        Bincode::decode(&body).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
-    }
-
-    /// Looks for a member that reaches a quorum, also behind a balancer. The next request goes
-    /// there. Returns whether there is one.
-    #[doc(hidden)]
-    #[compile_once]
-    pub async fn prefer_quorum(&self) -> bool {
-        let search = (self.timeout / 3).min(QUORUM_SEARCH);
-        self.find_quorum(self.executor().deadline(search)).await.is_ok()
-    }
-
-    /// Creates a join token on the first node that issues certificates. Requires the role
-    /// `operator`.
-    #[compile_once]
-    pub async fn create_token(&self, request: &TokenRequest) -> Result<JoinToken, Status> {
-        self.create_token_with(request, &Rights::default()).await
-    }
-
-    /// Like [`create_token`](Self::create_token), for a certificate with these permissions. Only
-    /// the role `client` can be restricted. An issuing node before 0.1.2 refuses restrictions with
-    /// [`Code::Unimplemented`].
-    #[compile_once]
-    pub async fn create_token_with(
-        &self,
-        request: &TokenRequest,
-        rights: &Rights,
-    ) -> Result<JoinToken, Status> {
-        let rule = RetryRule::OnlyIfNotExecuted;
-        let text: String = match rights.is_limited() {
-            true => {
-                self.ask_typed(CREATE_LIMITED_TOKEN, &(request, rights.to_string()), rule).await?
-            }
-            false => self.ask_typed(CREATE_TOKEN, request, rule).await?,
-        };
-        text.parse()
-            .map_err(|e: octopii_transport::TokenError| Status::new(Code::DataLoss, e.to_string()))
-    }
-
-    /// Returns the join tokens of the first node that issues certificates.
-    #[compile_once]
-    pub async fn tokens(&self) -> Result<Vec<TokenSummary>, Status> {
-        self.ask_typed(LIST_TOKENS, &(), RetryRule::ReadOnly).await
-    }
-
-    /// Revokes a join token by its short name. Returns whether the token existed. Requires the role
-    /// `operator`.
-    #[compile_once]
-    pub async fn revoke_token(&self, id: &str) -> Result<bool, Status> {
-        self.ask_typed(REVOKE_TOKEN, &id, RetryRule::Idempotent).await
-    }
-
-    /// Creates a token for the HTTP gateway, and returns it with its secret. The cluster receives
-    /// only the hash of the secret. Requires the role `operator`.
-    #[compile_once]
-    pub async fn create_http_token(
-        &self,
-        request: &HttpTokenRequest,
-    ) -> Result<(String, HttpToken), Status> {
-        let (secret, token) = request.generate()?;
-        let () = self.ask_typed(http_tokens::CREATE, &token, RetryRule::Idempotent).await?;
-        Ok((secret, token))
-    }
-
-    /// Returns the tokens of the HTTP gateway, including expired ones. Requires the role
-    /// `operator`.
-    #[compile_once]
-    pub async fn http_tokens(&self) -> Result<Vec<HttpToken>, Status> {
-        self.ask_typed(http_tokens::LIST, &(), RetryRule::ReadOnly).await
-    }
-
-    /// Revokes the HTTP token with this id. Returns whether it existed. Requires the role
-    /// `operator`.
-    #[compile_once]
-    pub async fn revoke_http_token(&self, id: u64) -> Result<bool, Status> {
-        self.ask_typed(http_tokens::REVOKE, &id, RetryRule::OnlyIfNotExecuted).await
-    }
-
-    /// Revokes a node or a certificate. On return, the revocation is durable and in force on the
-    /// node that answered. It reaches all other nodes within moments.
-    ///
-    /// Requires the role `operator`. A member can only forward a revocation that the authority has
-    /// signed.
-    ///
-    /// [`Code::Unavailable`] means that this call has revoked nothing. [`Code::Unknown`] and
-    /// [`Code::DeadlineExceeded`] mean that the revocation may have been made. It is safe to repeat
-    /// the call.
-    #[compile_once]
-    pub async fn revoke(&self, request: &RevokeRequest) -> Result<(), Status> {
-        self.ask_typed(REVOKE, request, RetryRule::Idempotent).await
-    }
-
-    /// Gives a signed revocation to a receiver or a share of any role. Refuses a node of a cluster,
-    /// where a revocation can end the quorum.
-    #[doc(hidden)]
-    #[compile_once]
-    pub async fn revoke_at(&self, peer: &Address, request: &RevokeRequest) -> Result<(), Status> {
-        let status: NodeStatus = self.rpc.call(peer.clone(), STATUS, &(), self.timeout).await?;
-        if !status.members.is_empty() {
-            let message = "the node at this address belongs to a cluster, so nothing was revoked there: \
-                 pass only receivers to --node, or leave out --at-receivers";
-            return Err(Status::new(Code::FailedPrecondition, message));
-        }
-        self.rpc.call(peer.clone(), REVOKE, request, self.timeout).await
-    }
-
-    /// Returns the revocations that are in force and durable on the first node that answers.
-    #[compile_once]
-    pub async fn revoked(&self) -> Result<Vec<RevokedSummary>, Status> {
-        self.ask_typed(LIST_REVOKED, &(), RetryRule::ReadOnly).await
-    }
-
-    /// Returns the certificates that the first issuing node has issued: those of `node`, or all of
-    /// them.
-    #[compile_once]
-    pub async fn issued(&self, node: Option<NodeId>) -> Result<IssuedList, Status> {
-        self.ask_typed(LIST_ISSUED, &node, RetryRule::ReadOnly).await
-    }
-
-    /// Returns the permissions of each restricted certificate that was [issued](Self::issued),
-    /// keyed by the hash of the certificate.
-    #[compile_once]
-    pub async fn issued_rights(&self) -> Result<BTreeMap<String, Rights>, Status> {
-        self.ask_rights(ISSUED_RIGHTS).await
-    }
-
-    /// Returns the permissions of each restricted [token](Self::tokens), keyed by the short name of
-    /// the token.
-    #[compile_once]
-    pub async fn token_rights(&self) -> Result<BTreeMap<String, Rights>, Status> {
-        self.ask_rights(TOKEN_RIGHTS).await
-    }
-
-    async fn ask_rights(&self, method: &str) -> Result<BTreeMap<String, Rights>, Status> {
-        let texts: BTreeMap<String, String> =
-            match self.ask_typed(method, &(), RetryRule::ReadOnly).await {
-                // A node of an earlier release issues no such certificates.
-                Err(status) if status.code == Code::Unimplemented => BTreeMap::new(),
-                answer => answer?,
-            };
-        let parsed: Result<_, IdentityError> =
-            texts.into_iter().map(|(hash, text)| Ok((hash, text.parse()?))).collect();
-        parsed.map_err(|e| Status::new(Code::DataLoss, e.to_string()))
-    }
-
-    /// Replaces the key and certificate of one node. The node requests the certificate from
-    /// `issuer`. `None` works only for a node that issues certificates itself.
-    ///
-    /// Returns the hash of the new certificate, as reported by the node. The node need not be a
-    /// member.
-    pub async fn rotate_identity_of(
-        &self,
-        node: impl Into<Address>,
-        issuer: Option<Address>,
-    ) -> Result<String, Status> {
-        self.ask_to_rotate(node.into(), issuer).await
-    }
-
-    #[compile_once]
-    async fn ask_to_rotate(
-        &self,
-        node: Address,
-        issuer: Option<Address>,
-    ) -> Result<String, Status> {
-        let end = self.executor().deadline(self.timeout);
-        let connected = self.executor().timeout(self.timeout, self.endpoint.connect(&node)).await;
-        let unreachable = |e: ConnectError| Status::new(Code::Unavailable, e.to_string()).nested();
-        self.wait_for_start(&connected.ok_or_else(|| no_answer(&node))?.map_err(unreachable)?, end)
-            .await?;
-        self.rpc
-            .call(node, ROTATE, &issuer, end.saturating_duration_since(self.executor().now()))
-            .await
     }
 
     /// Returns the RPC client, for the application's own methods. Its clones keep working after
@@ -506,15 +286,6 @@ impl Client {
         self.closing.subscribe()
     }
 
-    /// Returns whether the leader has renewed each lease in memory.
-    pub(crate) async fn renew_leases(&self, leases: Vec<u64>) -> Result<Vec<bool>, Status> {
-        match self.ask_typed(RENEW, &leases, RetryRule::ReadOnly).await {
-            // A node of an earlier release lacks this method.
-            Err(status) if status.code == Code::Unimplemented => Ok(vec![false; leases.len()]),
-            renewed => renewed,
-        }
-    }
-
     pub(crate) fn is_closed(&self) -> bool {
         *self.is_closed.borrow()
     }
@@ -526,44 +297,6 @@ impl Client {
 
     pub(crate) fn executor(&self) -> &Executor {
         self.endpoint.executor()
-    }
-
-    pub(crate) async fn watch_keys(&self, keys: &KeyRange, from: u64) -> Result<KvReply, Status> {
-        self.ask_typed(WATCH, &(keys, from), RetryRule::ReadOnly).await.map_err(deny_if_revoked)
-    }
-
-    pub(crate) async fn ask_typed<Req, Resp>(
-        &self,
-        method: &str,
-        request: &Req,
-        rule: RetryRule,
-    ) -> Result<Resp, Status>
-    where
-        Req: serde::Serialize,
-        Resp: serde::de::DeserializeOwned,
-    {
-        let request = Bincode::encode(request)?.into();
-        let body = match is_for_issuer(method) {
-            true => Box::pin(self.ask_issuer(method, request, rule)).await?,
-            false => self.ask(method, request, rule).await?,
-        };
-        Bincode::decode(&body).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
-    }
-
-    /// Sends a request that changes nothing to one node only.
-    #[compile_once]
-    pub(crate) async fn ask_one(
-        &self,
-        node: &Address,
-        method: &str,
-        body: Bytes,
-    ) -> Result<Bytes, Status> {
-        let executor = self.endpoint.executor();
-        let end = executor.deadline(self.timeout);
-        let connecting = executor.timeout(self.timeout, connect_to_member(&self.endpoint, node));
-        let connection = connecting.await.ok_or_else(|| no_answer(node))??;
-        self.wait_for_start(&connection, end).await?;
-        self.call(&connection, method, body, end, RetryRule::ReadOnly).await
     }
 
     /// Returns the nodes, beginning with the one that answered last.

@@ -1,0 +1,45 @@
+//! The requests of a client for the key-value store that are neither commands nor queries.
+
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use octopii_raft::{KeyRange, KvReply};
+use octopii_rpc::{Code, Status};
+use tokio::time::Instant;
+
+use super::Client;
+use super::failover::{RetryRule, deny_if_revoked};
+use crate::service::CHECK_STORE;
+use crate::service::renewals::RENEW;
+use crate::service::streams::WATCH;
+
+impl Client {
+    /// Begins a request for the key-value store, and returns its deadline. Fails if the cluster has
+    /// another state machine.
+    pub(crate) async fn check_store(&self) -> Result<Instant, Status> {
+        let end = self.executor().deadline(self.timeout);
+        if !self.has_store.load(Ordering::Relaxed) {
+            match Box::pin(self.ask_until(end, CHECK_STORE, Bytes::new(), RetryRule::ReadOnly))
+                .await
+            {
+                // A node of an earlier release cannot tell.
+                Err(status) if status.code != Code::Unimplemented => return Err(status),
+                _ => self.has_store.store(true, Ordering::Relaxed),
+            }
+        }
+        Ok(end)
+    }
+
+    /// Returns whether the leader has renewed each lease in memory.
+    pub(crate) async fn renew_leases(&self, leases: Vec<u64>) -> Result<Vec<bool>, Status> {
+        match self.ask_typed(RENEW, &leases, RetryRule::ReadOnly).await {
+            // A node of an earlier release lacks this method.
+            Err(status) if status.code == Code::Unimplemented => Ok(vec![false; leases.len()]),
+            renewed => renewed,
+        }
+    }
+
+    pub(crate) async fn watch_keys(&self, keys: &KeyRange, from: u64) -> Result<KvReply, Status> {
+        self.ask_typed(WATCH, &(keys, from), RetryRule::ReadOnly).await.map_err(deny_if_revoked)
+    }
+}
