@@ -101,6 +101,7 @@ mod compat;
 mod config;
 mod data_dir;
 mod error;
+mod expected_transfers;
 mod fetch;
 #[doc(hidden)]
 pub mod internal;

@@ -3,7 +3,6 @@
 //! The peer is not trusted to follow the options of the request. This side enforces all that
 //! protect its files.
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -24,11 +23,12 @@ use tokio::sync::watch;
 use super::message::PURPOSE;
 use super::sharing::shares::Opened;
 use super::turns::Turns;
+use crate::expected_transfers::{ExpectedTransferGuard, ExpectedTransfers};
 
 /// Requested transfers of a node, by their ids.
 #[derive(Debug, Clone)]
 pub(crate) struct Arrivals {
-    expected: Arc<Mutex<BTreeMap<TransferId, Arc<Expected>>>>,
+    expected: ExpectedTransfers<TransferId, Expected>,
     pub(super) turns: Arc<Turns>,
     vfs: Arc<dyn Vfs>,
 }
@@ -92,7 +92,7 @@ pub(crate) struct Arrived {
 #[derive(Debug)]
 pub(crate) struct Expectation {
     pub(crate) id: TransferId,
-    expected: Arc<Expected>,
+    expected: ExpectedTransferGuard<TransferId, Expected>,
     arrivals: Arrivals,
 }
 
@@ -134,17 +134,14 @@ impl Expectation {
     }
 }
 
-impl Drop for Expectation {
-    fn drop(&mut self) {
-        self.arrivals.expected.lock().remove(&self.id);
-    }
-}
-
 impl Arrivals {
     /// Installs the policies for requested transfers.
     pub(crate) fn install(transfer: &Transfer, vfs: &Arc<dyn Vfs>) -> Self {
-        let arrivals =
-            Self { expected: Arc::default(), turns: Arc::default(), vfs: Arc::clone(vfs) };
+        let arrivals = Self {
+            expected: ExpectedTransfers::default(),
+            turns: Arc::default(),
+            vfs: Arc::clone(vfs),
+        };
         transfer.receive(PURPOSE, arrivals.clone());
         transfer.receive_trees(PURPOSE, arrivals.clone());
         arrivals
@@ -160,7 +157,7 @@ impl Arrivals {
         digest: Option<Digest>,
     ) -> Expectation {
         let id = TransferId::random();
-        let expected = Arc::new(Expected {
+        let expected = Expected {
             from,
             to: to.clone(),
             plan: plan.clone(),
@@ -168,8 +165,8 @@ impl Arrivals {
             digest,
             state: watch::Sender::default(),
             is_corrected: AtomicBool::new(false),
-        });
-        self.expected.lock().insert(id, Arc::clone(&expected));
+        };
+        let expected = self.expected.register(id, expected).expect("a random id is unique");
         Expectation { id, expected, arrivals: self.clone() }
     }
 
@@ -207,7 +204,7 @@ impl Arrivals {
     }
 
     fn find(&self, id: TransferId, peer: &PeerIdentity) -> Option<Arc<Expected>> {
-        self.expected.lock().get(&id).filter(|expected| expected.from == peer.node_id).cloned()
+        self.expected.get(&id).filter(|expected| expected.from == peer.node_id)
     }
 
     /// Starts an attempt. After a successful one, the permission is used up.

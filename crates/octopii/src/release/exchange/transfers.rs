@@ -23,6 +23,7 @@ use octopii_vfs::{Attributes, Vfs};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use crate::expected_transfers::{ExpectedTransferGuard, ExpectedTransfers};
 use crate::release::local::error::{Cause, DiskError};
 use crate::release::local::manifest::Hashed;
 use crate::release::local::removal::Abandoned;
@@ -50,7 +51,7 @@ pub(crate) struct Transfers {
 type SealLock = Arc<Mutex<()>>;
 
 #[derive(Debug, Clone, Default)]
-struct Policy(Arc<Mutex<BTreeMap<Bytes, Arc<Expected>>>>);
+struct Policy(ExpectedTransfers<Bytes, Expected>);
 
 /// Where a transfer can write.
 #[derive(Debug)]
@@ -76,9 +77,7 @@ struct Expected {
 
 /// Dropping it ends the permit.
 pub(crate) struct Expectation {
-    policy: Policy,
-    label: Bytes,
-    expected: Arc<Expected>,
+    expected: ExpectedTransferGuard<Bytes, Expected>,
 }
 
 /// Returns the name of a transfer in its offer.
@@ -168,21 +167,19 @@ impl Transfers {
     }
 
     pub(crate) fn expect(&self, label: Bytes, permit: Permit) -> Result<Expectation, Status> {
-        let mut all = self.policy.0.lock();
-        if all.contains_key(&label) {
-            return Err(Status::new(
-                Code::Unavailable,
-                "this process is already receiving this version of the release: try again",
-            ));
-        }
-        let expected = Arc::new(Expected {
+        let expected = Expected {
             permit,
             accepted: Mutex::default(),
             hashed: Mutex::default(),
             outcome: watch::Sender::default(),
-        });
-        all.insert(label.clone(), Arc::clone(&expected));
-        Ok(Expectation { policy: self.policy.clone(), label, expected })
+        };
+        let Some(expected) = self.policy.0.register(label, expected) else {
+            return Err(Status::new(
+                Code::Unavailable,
+                "this process is already receiving this version of the release: try again",
+            ));
+        };
+        Ok(Expectation { expected })
     }
 
     /// Runs `work` on a blocking thread, with a clone of `subject`, such as a repository or a site.
@@ -237,22 +234,12 @@ impl Expectation {
     }
 }
 
-impl Drop for Expectation {
-    fn drop(&mut self) {
-        self.policy.0.lock().remove(&self.label);
-    }
-}
-
 impl Policy {
     fn find(&self, offer: &TreeOffer) -> Option<Arc<Expected>> {
         let is_sender = |from: Option<NodeId>| {
             from.map_or(offer.peer.role == PeerRole::Member, |node| node == offer.peer.node_id)
         };
-        self.0
-            .lock()
-            .get(&offer.meta)
-            .filter(|it| is_sender(it.permit.from) && !offer.dry_run)
-            .cloned()
+        self.0.get(&offer.meta).filter(|it| is_sender(it.permit.from) && !offer.dry_run)
     }
 
     fn end(&self, offer: &TreeOffer, outcome: Result<(), Status>) {
