@@ -14,6 +14,7 @@ use octopii_transfer::{TransferOptions, TreeProgress};
 use octopii_transport::NodeId;
 use octopii_vfs::{RealVfs, Vfs};
 
+use super::compat::ClusterCapabilities;
 use super::status::Release;
 use crate::release::exchange::call::{OnProgress, is_transient};
 use crate::release::exchange::transfers::Transfers;
@@ -57,8 +58,7 @@ pub(super) struct Known {
     pub(super) record: Record,
     pub(super) ledger: Ledger,
     pub(super) voters: BTreeSet<NodeId>,
-    /// Whether the cluster has version 6.
-    pub(super) has_course: bool,
+    pub(super) capabilities: ClusterCapabilities,
 }
 
 impl Known {
@@ -225,8 +225,8 @@ impl Releases {
         let missing = || Record { name: name.to_owned(), ..Record::default() };
         let record = view.stored.records.pop().unwrap_or_else(missing);
         let ledger = view.stored.ledgers.remove(name).unwrap_or_default();
-        let has_course = view.stored.has_courses;
-        Ok((Known { record, ledger, voters: view.voters(), has_course }, view))
+        let capabilities = ClusterCapabilities::of(&view);
+        Ok((Known { record, ledger, voters: view.voters(), capabilities }, view))
     }
 
     pub(super) async fn known(&self, name: &str) -> Result<Known, Status> {

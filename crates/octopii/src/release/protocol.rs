@@ -1,10 +1,9 @@
-//! Methods and messages for releases. `replicator` serves them.
+//! Methods and messages for releases. `replicator` serves them. Those of earlier versions are in
+//! `compat`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use octopii_raft::internal::releases::{
-    Content, Course, Detail, Follower, Ledger, Record, Report, Stored,
-};
+use octopii_raft::internal::releases::{Content, Course, Detail, Stored};
 use octopii_transport::NodeId;
 use serde::{Deserialize, Serialize};
 
@@ -13,15 +12,8 @@ use crate::service::Member;
 
 /// [`Read`] → [`FullView`], linearizably.
 pub(crate) const EXAMINE: &str = "octopii.examine_releases";
-/// [`Read`] → [`View`], for callers and members of 0.1.3.
-pub(crate) const VIEW: &str = "octopii.view_releases";
-/// [`Read`] → [`ReleasedView`], for callers and members of 0.1.2.
-pub(crate) const READ: &str = "octopii.read_releases";
 /// The name of a release and a [`Change`](octopii_raft::internal::releases::Change) → its revision.
 pub(crate) const UPDATE: &str = "octopii.update_release";
-/// The same, for callers and members of 0.1.2. Such a member could not tell a later change from a
-/// damaged one.
-pub(crate) const CHANGE: &str = "octopii.change_release";
 /// The name of a release, a version and [`Work`] → a stream of
 /// [`Step`](crate::release::exchange::call::Step)s.
 pub(crate) const WORK: &str = "octopii.release_content";
@@ -53,14 +45,6 @@ pub(crate) struct FullView {
     courses: BTreeMap<String, Course>,
     /// In the order of the followers.
     details: Vec<Option<Detail>>,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct ReleasedView {
-    formation: u64,
-    members: Vec<Member>,
-    records: Vec<Record>,
-    followers: Vec<Report>,
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -106,16 +90,6 @@ impl View {
     pub(crate) fn voters(&self) -> BTreeSet<NodeId> {
         self.members.iter().filter(|it| it.voter).map(|it| it.id).collect()
     }
-
-    /// Adapts the view for a caller of 0.1.3, which knows no course. Its followers ask for one
-    /// release without the followers, and must see a rollback to wait for their turns. Its
-    /// `status`, `list` and `--wait` ask otherwise, and must see the rollout that has failed.
-    pub(crate) fn for_earlier_caller(mut self, read: &Read) -> Self {
-        if read.name.is_some() && !read.has_followers {
-            self.stored.ledgers.values_mut().for_each(Ledger::show_rollback);
-        }
-        self
-    }
 }
 
 impl From<View> for FullView {
@@ -140,25 +114,5 @@ impl From<FullView> for View {
             follower.detail = detail;
         }
         view
-    }
-}
-
-impl From<View> for ReleasedView {
-    fn from(View { formation, members, stored }: View) -> Self {
-        let followers = stored.followers.into_iter().map(|follower| follower.report).collect();
-        Self { formation, members, records: stored.records, followers }
-    }
-}
-
-impl From<ReleasedView> for View {
-    fn from(ReleasedView { formation, members, records, followers }: ReleasedView) -> Self {
-        let followers = followers.into_iter().map(|report| Follower {
-            lease: 0,
-            report,
-            progress: None,
-            detail: None,
-        });
-        let stored = Stored { records, followers: followers.collect(), ..Stored::default() };
-        Self { formation, members, stored }
     }
 }

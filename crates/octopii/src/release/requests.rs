@@ -13,6 +13,7 @@ use octopii_vfs::Vfs;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::compat::lacks_method;
 use super::local::error::Cause;
 use crate::client::Client;
 use crate::client::failover::{MemberConnections, RetryRule};
@@ -21,8 +22,7 @@ use crate::release::exchange::transfers::{Permit, Transfers, label};
 use crate::release::local::manifest::Depth;
 use crate::release::local::repository::{Repository, installed, unfinished};
 use crate::release::protocol::{
-    CHANGE, Demand, EXAMINE, FullView, READ, ROOM, Read, ReleasedView, Sending, Shortage, UPDATE,
-    VIEW, View, WORK, Work,
+    Demand, EXAMINE, FullView, ROOM, Read, Sending, Shortage, UPDATE, View, WORK, Work,
 };
 use crate::service::Member;
 
@@ -59,17 +59,10 @@ impl Client {
     #[compile_once]
     pub(crate) async fn read_releases(&self, read: &Read) -> Result<View, Status> {
         let hold = if read.known.is_some() { READ_WAIT } else { Duration::ZERO };
-        let is_older = |view: &Result<View, Status>| {
-            view.as_ref().is_err_and(|status| status.code == Code::Unimplemented)
-        };
-        let mut view = self.ask_patiently::<FullView>(EXAMINE, read, hold).await.map(View::from);
-        if is_older(&view) {
-            view = self.ask_patiently(VIEW, read, hold).await;
+        match self.ask_patiently::<FullView>(EXAMINE, read, hold).await {
+            Err(status) if lacks_method(&status) => self.read_from_older_member(read, hold).await,
+            view => view.map(View::from),
         }
-        if is_older(&view) {
-            view = self.ask_patiently::<ReleasedView>(READ, read, hold).await.map(View::from);
-        }
-        view.map_err(|status| self.explain(status))
     }
 
     /// Returns the revision of the change.
@@ -82,27 +75,18 @@ impl Client {
         );
         let rule = if is_final { RetryRule::OnlyIfNotExecuted } else { RetryRule::Numbered };
         match self.ask_typed(UPDATE, &(name, &change), rule).await {
-            Err(status) if status.code == Code::Unimplemented => {}
-            changed => return changed,
+            Err(status) if lacks_method(&status) => {
+                self.change_at_older_member(name, &change, rule).await
+            }
+            changed => changed,
         }
-        let earlier = change.for_fourth_version().ok_or_else(needs_ledgers)?;
-        let mut revision = 0;
-        for change in earlier {
-            revision = self
-                .ask_typed(CHANGE, &(name, change), rule)
-                .await
-                .map_err(|status| self.explain(status))?;
-        }
-        Ok(revision)
     }
 
     /// Returns the voters without room for a version, if they prevent a majority. Members of 0.1.2
     /// cannot tell.
     pub(crate) async fn shortages(&self, demand: &Demand) -> Result<Vec<Shortage>, Status> {
         match self.ask_patiently(ROOM, demand, ROOM_WAIT).await {
-            Err(status) if status.code == Code::Unimplemented || is_transient(&status) => {
-                Ok(Vec::new())
-            }
+            Err(status) if lacks_method(&status) || is_transient(&status) => Ok(Vec::new()),
             shortages => shortages,
         }
     }
@@ -119,7 +103,7 @@ impl Client {
     }
 
     /// Sends a request that changes nothing, and for which a member can take the time `hold`.
-    async fn ask_patiently<T: DeserializeOwned>(
+    pub(super) async fn ask_patiently<T: DeserializeOwned>(
         &self,
         method: &str,
         request: &(impl Serialize + Sync),
@@ -190,7 +174,7 @@ impl Client {
     ) -> Result<Option<Call>, Status> {
         Call::open(self.executor(), &self.rpc, member, WORK, &work)
             .await
-            .map_err(|status| self.explain(status))
+            .map_err(|status| self.explain_missing_method(status))
     }
 
     /// Makes sure that a repository has a version, verified and durable. Returns whether that has
@@ -318,28 +302,6 @@ impl Client {
             nodes.iter().rev().filter_map(|node| members.iter().find(|member| member.id == *node));
         members.filter(|member| !self.nodes.contains(&member.addr)).cloned().collect()
     }
-
-    /// Names the cause if a node lacks the methods of releases.
-    fn explain(&self, status: Status) -> Status {
-        let cause = match status.code {
-            Code::Unimplemented if self.is_own_node => {
-                "this node was configured without consensus, so it is not a cluster member: use \
-                 `Client::releases`"
-            }
-            Code::Unimplemented => {
-                "releases need Octopii 0.1.2 on every member: upgrade the members, or check that \
-                 this node is a member of a cluster"
-            }
-            _ => return status,
-        };
-        Status::new(status.code, cause)
-    }
-}
-
-fn needs_ledgers() -> Status {
-    let message = "batches, notes and --interrupt need Octopii 0.1.3 on every member: upgrade the \
-        members, or leave these options out";
-    Status::new(Code::FailedPrecondition, message)
 }
 
 fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Status> {

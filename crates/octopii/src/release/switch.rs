@@ -202,8 +202,9 @@ impl Releases {
         Intent { options, ..Intent::default() }.check()?;
         let mut known = self.known(name).await?;
         // Before cluster version 6, only a rollout of the head goes back in batches.
-        let rolls_out_head =
-            options.batch.is_some() && !known.has_course && known.ledger.open_rollout().is_some();
+        let rolls_out_head = options.batch.is_some()
+            && !known.capabilities.rolls_back_in_batches
+            && known.ledger.open_rollout().is_some();
         if can_cancel(&known) && !rolls_out_head {
             match self.cancel(known, options.batch).await? {
                 Cancelled::At(rolled_back) => return Ok(rolled_back),
@@ -285,7 +286,7 @@ impl Releases {
             let interrupts = intent.options.interrupts;
             let order =
                 Order { version, ordered, action: intent.action(), keep: intent.keep, interrupts };
-            let needs_test = intent.options.needs_test && known.has_course;
+            let needs_test = intent.options.needs_test && known.capabilities.tests_rollouts;
             let change = if needs_test { Change::TestedOrder(order) } else { Change::Order(order) };
             let error = match self.client.change_release(name, change).await {
                 Ok(_) => return Ok(version),

@@ -3,6 +3,7 @@
 use octopii_raft::internal::releases::{Ledger, Record, Rollout, RolloutState};
 use octopii_transport::NodeId;
 
+use crate::release::compat::ClusterCapabilities;
 use crate::release::handle::Known;
 
 /// The state of the release, as it concerns this follower.
@@ -11,8 +12,7 @@ pub(super) struct Orders {
     pub(super) record: Record,
     /// During a rollback, that is its rollout.
     pub(super) ledger: Ledger,
-    /// Whether the cluster has version 6.
-    pub(super) has_course: bool,
+    pub(super) capabilities: ClusterCapabilities,
     /// Whether this follower is in the latest batch of an open rollout, and has not confirmed.
     pub(super) is_in_batch: bool,
     /// Whether it may also switch. The cluster must first know that it takes its turn, because it
@@ -23,15 +23,15 @@ pub(super) struct Orders {
 impl Orders {
     /// Returns the orders for the follower with this `key`.
     pub(super) fn new(known: Known, key: (NodeId, u64)) -> Self {
-        let Known { record, mut ledger, has_course, .. } = known;
+        let Known { record, mut ledger, capabilities, .. } = known;
         ledger.show_rollback();
         let is_in_batch = ledger.open_rollout().is_some_and(|rollout| rollout.turns.contains(&key));
         // Nobody switches in a halted rollout, and the cluster records no claims for it.
         let is_running =
             ledger.rollout.as_ref().is_some_and(|it| it.state == RolloutState::Running);
-        let needs_claim = has_course && is_running;
+        let needs_claim = capabilities.records_turns && is_running;
         let has_turn = is_in_batch && (!needs_claim || ledger.course.taken.contains(&key));
-        Self { record, ledger, has_course, is_in_batch, has_turn }
+        Self { record, ledger, capabilities, is_in_batch, has_turn }
     }
 
     /// Returns whether a halted rollout would keep a follower at `version` behind the last good

@@ -9,14 +9,12 @@ use octopii_rpc::{Code, Context, Status};
 use octopii_transport::Right;
 
 use super::Replicator;
+use crate::release::compat::{CHANGE, READ, ReleasedView, VIEW};
 use crate::release::exchange::call::{Steps, done, respond};
 use crate::release::exchange::transfers::label;
 use crate::release::local::manifest::Depth;
 use crate::release::local::repository::Repository;
-use crate::release::protocol::{
-    CHANGE, Demand, EXAMINE, FullView, READ, ROOM, Read, ReleasedView, UPDATE, VIEW, View, WORK,
-    Work,
-};
+use crate::release::protocol::{Demand, EXAMINE, FullView, ROOM, Read, UPDATE, View, WORK, Work};
 use crate::release::requests::READ_WAIT;
 use crate::service::builtins::Builtins;
 use crate::service::{change_status, explain, query_status, require_administrator, status};

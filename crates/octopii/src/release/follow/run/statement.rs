@@ -35,8 +35,8 @@ impl Run<'_> {
         let (rollout, standing) = standing.unwrap_or_default();
         let progress =
             Progress { rollout, standing, good: self.site.last_good(), leftovers: self.leftovers };
-        let detail =
-            orders.has_course.then_some(Detail { takes_turn: orders.is_in_batch, activity: None });
+        let detail = Detail { takes_turn: orders.is_in_batch, activity: None };
+        let detail = orders.capabilities.records_turns.then_some(detail);
         let refused = self.refused_versions(orders).collect();
         self.statements.send_if_modified(|statement| {
             let report = Report {
