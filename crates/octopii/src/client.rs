@@ -163,7 +163,7 @@ impl Client {
         let nodes: Vec<Address> = nodes.into_iter().map(Into::into).collect();
         let options =
             EndpointOptions { bind: client_bind_address(&nodes), ..EndpointOptions::default() };
-        let options = settings.endpoint.apply(options).map_err(BindError::InvalidOption)?;
+        let options = settings.endpoint.apply(options).map_err(|error| error.into_bind_error())?;
         let endpoint = Endpoint::bind(runtime.executor(), identity, options)?;
         settings.endpoint.select_paths(&endpoint);
         endpoint.allow_temporary_ports();

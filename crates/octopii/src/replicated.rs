@@ -8,6 +8,7 @@ mod client;
 mod conformance;
 mod definition;
 mod encoding;
+mod error;
 mod machine;
 mod migration;
 mod schema;
@@ -166,7 +167,8 @@ impl<T: Replicated> Replica<T> {
         } else {
             (consensus.propose(encode(Form::Bincode).map_err(Rejected::new)?).await?, false)
         };
-        codec.decode_reply(&reply, is_typed).map_err(ConsensusError::UnknownReply)
+        let reply = codec.decode_reply(&reply, is_typed);
+        reply.map_err(|error| ConsensusError::UnknownReply(error.to_string()))
     }
 
     /// Asks for the newest types, and returns the reason if the cluster cannot use them.

@@ -408,7 +408,7 @@ impl Draft {
         if let Some(external) = external {
             config.identity = IdentitySource::External(external.finish()?);
         }
-        settings.endpoint.apply(config.profile_options())?;
+        settings.endpoint.apply(config.profile_options()).map_err(|error| error.to_string())?;
         Ok((config, settings))
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use octopii_rpc::ClientOptions;
 use octopii_transport::internal::BulkRoute;
-use octopii_transport::{Address, Congestion, Endpoint, EndpointOptions, Transport};
+use octopii_transport::{Address, BindError, Congestion, Endpoint, EndpointOptions, Transport};
 use octopii_wal::Options as WalOptions;
 
 /// Further settings of a node, beside its [`Config`](crate::Config). Later releases add their
@@ -208,11 +208,14 @@ impl EndpointSettings {
     }
 
     /// Returns `options` with these settings. Fails if connections cannot work with the result.
-    pub(crate) fn apply(&self, mut options: EndpointOptions) -> Result<EndpointOptions, String> {
+    pub(crate) fn apply(
+        &self,
+        mut options: EndpointOptions,
+    ) -> Result<EndpointOptions, EndpointSettingsError> {
         /// Longer times would overflow the timers of a connection.
         const MOST: Duration = Duration::from_secs(365 * 24 * 3600);
         if self.mtu.is_some_and(|mtu| !(1_200..=65_000).contains(&mtu)) {
-            return Err("endpoint.mtu: must be between 1200 and 65000 bytes".to_owned());
+            return Err(EndpointSettingsError::Mtu);
         }
         for (name, time, least) in [
             ("connect_timeout", self.connect_timeout, 100),
@@ -221,7 +224,7 @@ impl EndpointSettings {
             ("close_unused", self.close_unused, 100),
         ] {
             if time.is_some_and(|time| !(Duration::from_millis(least)..=MOST).contains(&time)) {
-                return Err(format!("endpoint.{name}: must be between {least}ms and a year"));
+                return Err(EndpointSettingsError::Time { name, least });
             }
         }
         options.mtu = self.mtu.or(options.mtu);
@@ -231,13 +234,32 @@ impl EndpointSettings {
         set(&mut options.keep_alive, self.keep_alive);
         set(&mut options.idle_timeout, self.idle_timeout);
         if options.keep_alive >= options.idle_timeout {
-            return Err(format!(
-                "endpoint.keep_alive: {:?} must be less than the endpoint.idle_timeout of {:?}, \
-                 or idle connections would time out",
-                options.keep_alive, options.idle_timeout
-            ));
+            return Err(EndpointSettingsError::KeepAlive {
+                keep_alive: options.keep_alive,
+                idle_timeout: options.idle_timeout,
+            });
         }
         Ok(options)
+    }
+}
+
+/// A setting of the endpoint with which connections cannot work.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum EndpointSettingsError {
+    #[error("endpoint.mtu: must be between 1200 and 65000 bytes")]
+    Mtu,
+    #[error("endpoint.{name}: must be between {least}ms and a year")]
+    Time { name: &'static str, least: u64 },
+    #[error(
+        "endpoint.keep_alive: {keep_alive:?} must be less than the endpoint.idle_timeout of \
+         {idle_timeout:?}, or idle connections would time out"
+    )]
+    KeepAlive { keep_alive: Duration, idle_timeout: Duration },
+}
+
+impl EndpointSettingsError {
+    pub(crate) fn into_bind_error(self) -> BindError {
+        BindError::InvalidOption(self.to_string())
     }
 }
 

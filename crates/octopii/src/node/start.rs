@@ -205,8 +205,10 @@ async fn prepare(
     {
         return Err(StartError::NotAdvertisable(addr.clone()));
     }
-    let options =
-        settings.endpoint.apply(config.profile_options()).map_err(BindError::InvalidOption)?;
+    let options = settings
+        .endpoint
+        .apply(config.profile_options())
+        .map_err(|error| error.into_bind_error())?;
     let NetworkInterfaces { socket, rng_seed, resolver, admission, .. } = builder.network.clone();
     let options = EndpointOptions { socket, rng_seed, resolver, admission, ..options };
     let vfs = Arc::clone(&builder.vfs);

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use super::definition::Replicated;
 use super::encoding::decode;
+use super::error::EncodingError;
 use super::machine::Envelope;
 use super::schema::Described;
 use super::schema::{self, Schema};
@@ -43,7 +44,8 @@ impl Client {
         let reply = self.propose_named(T::VERSION, &whole, reencode).await?;
         let decoded = typed_reply(&reply).and_then(decode_reply);
         decoded.map_err(|cause| {
-            Status::new(Code::DataLoss, crate::ConsensusError::UnknownReply(cause).to_string())
+            let error = crate::ConsensusError::UnknownReply(cause.to_string());
+            Status::new(Code::DataLoss, error.to_string())
         })
     }
 
@@ -99,7 +101,7 @@ impl Client {
     }
 }
 
-fn decode_reply<R: Serialize + DeserializeOwned>(value: &[u8]) -> Result<R, String> {
+fn decode_reply<R: Serialize + DeserializeOwned>(value: &[u8]) -> Result<R, EncodingError> {
     // Describing a type takes longer than decoding a reply, so only a reply with a loss pays for
     // that.
     decode(value, true).or_else(|_| decode(value, Described::of::<R>().has_hidden_parts()))

@@ -5,6 +5,7 @@ use octopii_rpc::{Bincode, CodecError, SelfDescribing};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::error::EncodingError;
 use super::schema::Described;
 
 /// Size of an encoding above which a fingerprint checks it first. Encoding the value again is
@@ -31,9 +32,9 @@ pub(super) struct Narrowed {
 
 impl Narrowed {
     /// Returns the bytes if the older type can read them.
-    pub(super) fn readable(self) -> Result<Vec<u8>, String> {
+    pub(super) fn readable(self) -> Result<Vec<u8>, EncodingError> {
         match self.new_variant {
-            Some(name) => Err(format!("the cluster does not use the variant `{name}` yet")),
+            Some(name) => Err(EncodingError::NewVariant { name }),
             None => Ok(self.bytes),
         }
     }
@@ -43,39 +44,36 @@ impl Narrowed {
 pub(super) fn decode<V: Serialize + DeserializeOwned>(
     bytes: &[u8],
     is_checked: bool,
-) -> Result<V, String> {
-    let value = SelfDescribing::decode_verified(bytes).map_err(|e| e.to_string())?;
+) -> Result<V, EncodingError> {
+    let value = SelfDescribing::decode_verified(bytes)?;
     if is_checked && let Some(place) = find_loss(bytes, &value)? {
-        return Err(format!("decoding into this program's type loses or changes `{place}`"));
+        return Err(EncodingError::LostInDecoding { place });
     }
     Ok(value)
 }
 
 /// Returns the first part of `bytes` that `value` does not contain.
-fn find_loss<V: Serialize>(bytes: &[u8], value: &V) -> Result<Option<String>, String> {
+fn find_loss<V: Serialize>(bytes: &[u8], value: &V) -> Result<Option<String>, EncodingError> {
     if bytes.len() > LARGE
         && let Ok(encoded) = SelfDescribing::fingerprint_of_encoded(bytes, ListOrder::Ignored)
         && SelfDescribing::fingerprint(value, ListOrder::Ignored) == Ok(encoded)
     {
         return Ok(None);
     }
-    SelfDescribing::encode_deep(value)
-        .and_then(|again| SelfDescribing::find_loss(bytes, &again))
-        .map_err(|e| e.to_string())
+    let again = SelfDescribing::encode_deep(value)?;
+    Ok(SelfDescribing::find_loss(bytes, &again)?)
 }
 
 /// Encodes a value as bincode, for members and clients without agreed types. Fails unless it is
 /// read back whole.
 pub(super) fn encode_bincode<V: Serialize + DeserializeOwned>(
     value: &V,
-) -> Result<Vec<u8>, String> {
-    let round_trip = || {
-        let bytes = Bincode::encode_deep(value)?;
-        Ok((SelfDescribing::encode_deep(value)?, Bincode::decode_verified::<V>(&bytes)?, bytes))
-    };
-    let (original, decoded, bytes) = round_trip().map_err(|e: CodecError| e.to_string())?;
+) -> Result<Vec<u8>, EncodingError> {
+    let bytes = Bincode::encode_deep(value)?;
+    let original = SelfDescribing::encode_deep(value)?;
+    let decoded = Bincode::decode_verified::<V>(&bytes)?;
     match find_loss(&original, &decoded)? {
-        Some(place) => Err(format!("a round trip through bincode loses or changes `{place}`")),
+        Some(place) => Err(EncodingError::LostInBincode { place }),
         None => Ok(bytes),
     }
 }

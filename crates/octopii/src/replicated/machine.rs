@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::definition::Replicated;
+use super::error::SchemaError;
 use super::schema::{self, Schema};
 use super::state::{Form, Of, State};
 
@@ -180,19 +181,21 @@ impl<T: Replicated> TypedMachine for Machine<T> {
     }
 
     fn reads(&self, supported: &[u8], types: &[u8]) -> Result<(), String> {
-        schema::find(&schema::decode::<Vec<Schema>>(supported)?, &schema::decode(types)?).map(drop)
+        schema::find(&schema::decode::<Vec<Schema>>(supported)?, &schema::decode(types)?)?;
+        Ok(())
     }
 
     fn is_unchanged(&self, supported: &[u8]) -> Result<(), String> {
         let other: Vec<Schema> = schema::decode(supported)?;
-        self.versions[0].schema().equals(other.first().ok_or("the state machine has no types")?)
+        let oldest = other.first().ok_or(SchemaError::NoTypes)?;
+        Ok(self.versions[0].schema().equals(oldest)?)
     }
 
     fn select(&self, types: &[u8], members: &[(NodeId, Vec<u8>)]) -> Result<Vec<u8>, String> {
         let decode = |(id, supported): &(NodeId, Vec<u8>)| {
             Ok((*id, schema::decode::<Vec<Schema>>(supported)?))
         };
-        let members = members.iter().map(decode).collect::<Result<Vec<_>, String>>()?;
+        let members = members.iter().map(decode).collect::<Result<Vec<_>, SchemaError>>()?;
         let before = if types.is_empty() { None } else { Some(schema::decode::<Schema>(types)?) };
         let mut best = before.clone();
         let mut obstacle = String::new();
@@ -249,13 +252,14 @@ impl<T: Replicated> TypedMachine for Machine<T> {
 
     fn check(&self, command: &[u8], is_typed: bool) -> Result<(), String> {
         if !is_typed {
-            return self.codec(&self.agreed()).check(command, false);
+            return Ok(self.codec(&self.agreed()).check(command, false)?);
         }
         let envelope = Envelope::decode(command)?;
         let version =
             self.versions.iter().find(|version| version.schema().version == envelope.version);
         let version = version.unwrap_or(&self.versions[0]);
-        envelope.check_version(version.schema()).and_then(|()| version.check(envelope.value, true))
+        envelope.check_version(version.schema())?;
+        Ok(version.check(envelope.value, true)?)
     }
 
     fn rejects_undecodable(&self) -> bool {

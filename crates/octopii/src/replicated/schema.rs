@@ -6,6 +6,8 @@ use octopii_rpc::{Bincode, Codec, FieldInfo, TypeInfo, VariantContent};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::error::SchemaError;
+
 /// One version of a replicated type. The log contains this description, so its encoding is frozen.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Schema {
@@ -56,12 +58,12 @@ impl Described {
 impl Schema {
     /// Checks that these types read all data of `stored`. They can have more variants, and more
     /// fields with defaults.
-    pub(super) fn reads(&self, stored: &Self) -> Result<(), String> {
+    pub(super) fn reads(&self, stored: &Self) -> Result<(), SchemaError> {
         self.compare(stored, [Order::Any; 3])
     }
 
     /// Checks that both have the same parts in the same order, as bincode requires.
-    pub(super) fn equals(&self, stored: &Self) -> Result<(), String> {
+    pub(super) fn equals(&self, stored: &Self) -> Result<(), SchemaError> {
         self.compare(stored, [Order::Same; 3])
     }
 
@@ -76,12 +78,9 @@ impl Schema {
         self.version > stored.version || (self.reads(stored).is_ok() && stored.reads(self).is_err())
     }
 
-    fn compare(&self, stored: &Self, orders: [Order; 3]) -> Result<(), String> {
+    fn compare(&self, stored: &Self, orders: [Order; 3]) -> Result<(), SchemaError> {
         if self.version != stored.version {
-            return Err(format!(
-                "the type has version {} instead of {}",
-                self.version, stored.version
-            ));
+            return Err(SchemaError::OtherVersion { own: self.version, stored: stored.version });
         }
         let parts = [
             ("state", &self.state, &stored.state),
@@ -102,23 +101,18 @@ pub(super) fn encode(description: &impl Serialize) -> Vec<u8> {
     Bincode::encode(description).expect("descriptions always encode")
 }
 
-pub(super) fn decode<T: DeserializeOwned>(description: &[u8]) -> Result<T, String> {
-    Bincode::decode(description).map_err(|e| {
-        format!(
-            "cannot read the schema of the replicated state, because a newer version of Octopii \
-             wrote it ({e})"
-        )
-    })
+pub(super) fn decode<T: DeserializeOwned>(description: &[u8]) -> Result<T, SchemaError> {
+    Bincode::decode(description).map_err(SchemaError::Unreadable)
 }
 
 /// Returns the position of the version that reads `stored`. `versions` is not empty, and ends with
 /// the newest one.
-pub(super) fn find(versions: &[Schema], stored: &Schema) -> Result<usize, String> {
+pub(super) fn find(versions: &[Schema], stored: &Schema) -> Result<usize, SchemaError> {
     let at = versions
         .iter()
         .position(|own| own.version == stored.version)
         .or(versions.len().checked_sub(1));
-    let at = at.ok_or("the state machine has no types")?;
+    let at = at.ok_or(SchemaError::NoTypes)?;
     versions[at].reads(stored).map(|()| at)
 }
 
@@ -140,7 +134,7 @@ struct Comparison<'a> {
 }
 
 impl Comparison<'_> {
-    fn types(&mut self, own: u32, stored: u32, place: &str) -> Result<(), String> {
+    fn types(&mut self, own: u32, stored: u32, place: &str) -> Result<(), SchemaError> {
         use TypeInfo::{Enum, Map, Opaque, Optional, Sequence, Struct, Text, Tuple};
         if !self.seen.insert((own, stored)) {
             return Ok(());
@@ -170,7 +164,7 @@ impl Comparison<'_> {
                     let place = format!("{place}::{}", stored.name);
                     match own.iter().find(|own| own.name == stored.name) {
                         Some(own) => self.contents(&own.content, &stored.content, &place),
-                        None => Err(format!("the variant `{place}` is missing")),
+                        None => Err(SchemaError::MissingVariant { place }),
                     }
                 })
             }
@@ -178,7 +172,11 @@ impl Comparison<'_> {
             (Some(Text(own)), Some(Text(stored))) if own.is_empty() == stored.is_empty() => Ok(()),
             (Some(Opaque(_)), Some(Opaque(_))) => Ok(()),
             (own, stored) if own == stored => Ok(()),
-            (own, stored) => Err(format!("`{place}` is {} instead of {}", name(own), name(stored))),
+            (own, stored) => Err(SchemaError::OtherType {
+                place: place.to_owned(),
+                own: name(own),
+                stored: name(stored),
+            }),
         }
     }
 
@@ -187,26 +185,24 @@ impl Comparison<'_> {
         own: &VariantContent,
         stored: &VariantContent,
         place: &str,
-    ) -> Result<(), String> {
+    ) -> Result<(), SchemaError> {
         use VariantContent::{Newtype, Struct, Tuple};
         match (own, stored) {
             (Newtype(own), Newtype(stored)) => self.types(*own, *stored, place),
             (Tuple(own), Tuple(stored)) => self.elements(own, stored, place),
             (Struct(own), Struct(stored)) => self.fields(own, stored, place),
             _ if own == stored => Ok(()),
-            _ => Err(format!(
-                "the variant `{place}` has a different shape (unit, newtype, tuple or struct)"
-            )),
+            _ => Err(SchemaError::OtherShape { place: place.to_owned() }),
         }
     }
 
-    fn elements(&mut self, own: &[u32], stored: &[u32], place: &str) -> Result<(), String> {
+    fn elements(&mut self, own: &[u32], stored: &[u32], place: &str) -> Result<(), SchemaError> {
         if own.len() != stored.len() {
-            return Err(format!(
-                "`{place}` has {} elements instead of {}",
-                own.len(),
-                stored.len()
-            ));
+            return Err(SchemaError::OtherLength {
+                place: place.to_owned(),
+                own: own.len(),
+                stored: stored.len(),
+            });
         }
         own.iter()
             .zip(stored)
@@ -219,7 +215,7 @@ impl Comparison<'_> {
         own: &[FieldInfo],
         stored: &[FieldInfo],
         place: &str,
-    ) -> Result<(), String> {
+    ) -> Result<(), SchemaError> {
         self.order(
             own.iter().map(|field| &field.name),
             stored.iter().map(|field| &field.name),
@@ -228,13 +224,13 @@ impl Comparison<'_> {
         for stored in stored {
             let place = format!("{place}.{}", stored.name);
             let own = own.iter().find(|own| own.name == stored.name);
-            let own = own.ok_or_else(|| format!("the field `{place}` is missing"))?;
+            let Some(own) = own else { return Err(SchemaError::MissingField { place }) };
             self.types(own.type_index, stored.type_index, &place)?;
         }
         let is_new = |own: &FieldInfo| stored.iter().all(|stored| stored.name != own.name);
         match own.iter().find(|own| own.required == Some(true) && is_new(own)) {
             Some(own) => {
-                Err(format!("the new field `{place}.{}` needs `#[serde(default)]`", own.name))
+                Err(SchemaError::MissingDefault { place: format!("{place}.{}", own.name) })
             }
             None => Ok(()),
         }
@@ -246,11 +242,15 @@ impl Comparison<'_> {
         own: impl Iterator<Item = &'a String>,
         stored: impl Iterator<Item = &'a String>,
         place: &str,
-    ) -> Result<(), String> {
+    ) -> Result<(), SchemaError> {
         let own: Vec<_> = own.collect();
         let stored: Vec<_> = stored.collect();
         if !matches!(self.order, Order::Any) && own != stored {
-            return Err(format!("`{place}` has {own:?} instead of {stored:?}"));
+            return Err(SchemaError::OtherOrder {
+                place: place.to_owned(),
+                own: own.into_iter().cloned().collect(),
+                stored: stored.into_iter().cloned().collect(),
+            });
         }
         Ok(())
     }
@@ -354,7 +354,7 @@ mod tests {
         ];
         for (found, expected) in differences {
             assert!(
-                found.as_ref().is_err_and(|found| found.contains(expected)),
+                found.as_ref().is_err_and(|found| found.to_string().contains(expected)),
                 "{found:?} lacks {expected}"
             );
         }

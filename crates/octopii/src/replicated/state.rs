@@ -8,6 +8,7 @@ use octopii_rpc::{Bincode, Codec, SelfDescribing};
 
 use super::definition::Replicated;
 use super::encoding::{decode, encode, encode_bincode};
+use super::error::EncodingError;
 use super::migration::{Commands, Migration};
 use super::schema::{Described, Schema};
 
@@ -25,11 +26,13 @@ const VALUE: u8 = 0;
 const NO_VALUE: u8 = 1;
 
 /// Returns the encoded value in a typed reply.
-pub(super) fn typed_reply(reply: &[u8]) -> Result<&[u8], String> {
+pub(super) fn typed_reply(reply: &[u8]) -> Result<&[u8], EncodingError> {
     match reply.split_first() {
         Some((&VALUE, value)) => Ok(value),
-        Some((_, reason)) => Err(String::from_utf8_lossy(reason).into_owned()),
-        None => Err("it is empty".to_owned()),
+        Some((_, reason)) => {
+            Err(EncodingError::ReplyWithoutValue(String::from_utf8_lossy(reason).into_owned()))
+        }
+        None => Err(EncodingError::EmptyReply),
     }
 }
 
@@ -54,33 +57,33 @@ pub(super) trait State<T>: Send + Sync {
         command: &[u8],
         is_typed: bool,
         reply_form: Form<'_>,
-    ) -> Result<Bytes, String>;
+    ) -> Result<Bytes, EncodingError>;
 
     /// Checks that [`apply`](Self::apply) would accept a command.
-    fn check(&self, command: &[u8], is_typed: bool) -> Result<(), String>;
+    fn check(&self, command: &[u8], is_typed: bool) -> Result<(), EncodingError>;
 
     /// Converts a command of this version from bincode.
-    fn convert(&self, command: &[u8], form: Form<'_>) -> Result<Vec<u8>, String>;
+    fn convert(&self, command: &[u8], form: Form<'_>) -> Result<Vec<u8>, EncodingError>;
 
     /// Converts a self-describing command of this version, which can have newer parts.
-    fn admit(&self, command: &[u8], form: Form<'_>) -> Result<Vec<u8>, String>;
+    fn admit(&self, command: &[u8], form: Form<'_>) -> Result<Vec<u8>, EncodingError>;
 
     /// Encodes a command of the newest version for this one.
-    fn encode_command(&self, command: T::Command, form: Form<'_>) -> Result<Vec<u8>, String>
+    fn encode_command(&self, command: T::Command, form: Form<'_>) -> Result<Vec<u8>, EncodingError>
     where
         T: Replicated;
 
-    fn decode_reply(&self, reply: &[u8], is_typed: bool) -> Result<T::Reply, String>
+    fn decode_reply(&self, reply: &[u8], is_typed: bool) -> Result<T::Reply, EncodingError>
     where
         T: Replicated;
 
     /// Encodes the state. Fails unless it is read back whole.
-    fn snapshot(self: Box<Self>, form: Form<'_>) -> Result<Vec<u8>, String>;
+    fn snapshot(self: Box<Self>, form: Form<'_>) -> Result<Vec<u8>, EncodingError>;
 
-    fn restore(&mut self, snapshot: &[u8], is_typed: bool) -> Result<(), String>;
+    fn restore(&mut self, snapshot: &[u8], is_typed: bool) -> Result<(), EncodingError>;
 
     /// Sets the fields that `older` lacks to their defaults.
-    fn reset_additions(&mut self, older: &Schema) -> Result<(), String>;
+    fn reset_additions(&mut self, older: &Schema) -> Result<(), EncodingError>;
 }
 
 /// A state of the version `S`.
@@ -125,29 +128,25 @@ impl<S: Replicated, T: Replicated> Of<S, T> {
         Self { state: Arc::new(initial), version: Arc::new(version) }
     }
 
-    fn decode_command(&self, command: &[u8], is_typed: bool) -> Result<S::Command, String> {
+    fn decode_command(&self, command: &[u8], is_typed: bool) -> Result<S::Command, EncodingError> {
         let decoded = match is_typed {
             true => decode(command, self.version.has_hidden_commands),
-            false => Bincode::decode(command).map_err(|e| e.to_string()),
+            false => Bincode::decode(command).map_err(EncodingError::Codec),
         };
-        decoded.map_err(|reason| {
-            format!("a command does not fit this program's command type ({reason})")
-        })
+        decoded.map_err(|error| EncodingError::UnfitForProgram(Box::new(error)))
     }
 
-    fn encode_own_command(command: &S::Command, form: Form<'_>) -> Result<Vec<u8>, String> {
+    fn encode_own_command(command: &S::Command, form: Form<'_>) -> Result<Vec<u8>, EncodingError> {
         let Form::Typed(older) = form else { return encode_bincode(command) };
-        let encode = |older| encode(command, older).map_err(|e| e.to_string())?.readable();
+        let encode = |older| encode(command, older)?.readable();
         let whole = encode(None)?;
         let Some(older) = older else { return decode::<S::Command>(&whole, true).map(|_| whole) };
         // A new field can stay behind as long as it has its default.
         let narrowed = encode(Some(&older.command))?;
-        let applied = SelfDescribing::encode_deep(&decode::<S::Command>(&narrowed, false)?)
-            .map_err(|e| e.to_string())?;
-        let loss =
-            |before, after| SelfDescribing::find_loss(before, after).map_err(|e| e.to_string());
+        let applied = SelfDescribing::encode_deep(&decode::<S::Command>(&narrowed, false)?)?;
+        let loss = SelfDescribing::find_loss;
         match loss(&whole, &applied)?.or(loss(&applied, &whole)?) {
-            Some(place) => Err(format!("the cluster does not use the field `{place}` yet")),
+            Some(place) => Err(EncodingError::NewField { place }),
             None => Ok(narrowed),
         }
     }
@@ -176,7 +175,7 @@ impl<S: Replicated, T: Replicated> State<T> for Of<S, T> {
         command: &[u8],
         is_typed: bool,
         reply_form: Form<'_>,
-    ) -> Result<Bytes, String> {
+    ) -> Result<Bytes, EncodingError> {
         let command = self.decode_command(command, is_typed)?;
         let reply = Arc::make_mut(&mut self.state).apply(command);
         // The command has taken effect, so a bad reply can only fail its caller.
@@ -196,66 +195,61 @@ impl<S: Replicated, T: Replicated> State<T> for Of<S, T> {
         Ok(encoded.into())
     }
 
-    fn check(&self, command: &[u8], is_typed: bool) -> Result<(), String> {
+    fn check(&self, command: &[u8], is_typed: bool) -> Result<(), EncodingError> {
         self.decode_command(command, is_typed).map(drop)
     }
 
-    fn convert(&self, command: &[u8], form: Form<'_>) -> Result<Vec<u8>, String> {
+    fn convert(&self, command: &[u8], form: Form<'_>) -> Result<Vec<u8>, EncodingError> {
         Self::encode_own_command(&self.decode_command(command, false)?, form)
     }
 
-    fn admit(&self, command: &[u8], form: Form<'_>) -> Result<Vec<u8>, String> {
-        let misfit = |reason: String| {
-            format!(
-                "the command does not fit the command type that the cluster uses ({reason}): \
-                 upgrade every member first"
-            )
-        };
+    fn admit(&self, command: &[u8], form: Form<'_>) -> Result<Vec<u8>, EncodingError> {
+        let misfit = |error| EncodingError::UnfitForCluster(Box::new(error));
         // Unlike stored bytes, those of a client need the limits of depth and memory.
-        SelfDescribing::decode::<S::Command>(command).map_err(|error| misfit(error.to_string()))?;
+        SelfDescribing::decode::<S::Command>(command).map_err(|error| misfit(error.into()))?;
         Self::encode_own_command(&decode(command, true).map_err(misfit)?, form)
     }
 
-    fn encode_command(&self, command: T::Command, form: Form<'_>) -> Result<Vec<u8>, String> {
+    fn encode_command(
+        &self,
+        command: T::Command,
+        form: Form<'_>,
+    ) -> Result<Vec<u8>, EncodingError> {
         let command = self.version.commands.and_then(|(to_older, _)| to_older(command));
-        let command = command.ok_or_else(|| {
-            format!("the cluster still uses version {} of the replicated type", S::VERSION)
-        })?;
+        let command = command.ok_or(EncodingError::OlderClusterType(S::VERSION))?;
         Self::encode_own_command(&command, form)
     }
 
-    fn decode_reply(&self, reply: &[u8], is_typed: bool) -> Result<T::Reply, String> {
+    fn decode_reply(&self, reply: &[u8], is_typed: bool) -> Result<T::Reply, EncodingError> {
         let reply = match is_typed {
             true => decode(typed_reply(reply)?, self.version.has_hidden_replies)?,
-            false => Bincode::decode(reply).map_err(|e| e.to_string())?,
+            false => Bincode::decode(reply)?,
         };
         self.version
             .commands
             .map(|(_, to_newer)| to_newer(reply))
-            .ok_or_else(|| "it was encoded for another version of the replicated type".to_owned())
+            .ok_or(EncodingError::ReplyOfOtherVersion)
     }
 
-    fn snapshot(self: Box<Self>, form: Form<'_>) -> Result<Vec<u8>, String> {
+    fn snapshot(self: Box<Self>, form: Form<'_>) -> Result<Vec<u8>, EncodingError> {
         let Form::Typed(older) = form else { return encode_bincode(&*self.state) };
-        let bytes = encode(&*self.state, older.map(|older| &older.state))
-            .map_err(|e| e.to_string())?
-            .readable()?;
+        let bytes = encode(&*self.state, older.map(|older| &older.state))?.readable()?;
         // Commands may have copied the state meanwhile. The decoded one must not be a third.
         drop(self);
         decode::<S>(&bytes, true).map(|_| bytes)
     }
 
-    fn restore(&mut self, snapshot: &[u8], is_typed: bool) -> Result<(), String> {
+    fn restore(&mut self, snapshot: &[u8], is_typed: bool) -> Result<(), EncodingError> {
         self.state = Arc::new(match is_typed {
             true => decode(snapshot, self.schema().state.has_hidden_parts())?,
-            false => Bincode::decode_verified(snapshot).map_err(|e| e.to_string())?,
+            false => Bincode::decode_verified(snapshot)?,
         });
         Ok(())
     }
 
-    fn reset_additions(&mut self, older: &Schema) -> Result<(), String> {
+    fn reset_additions(&mut self, older: &Schema) -> Result<(), EncodingError> {
         if self.schema().state != older.state {
-            let narrowed = encode(&*self.state, Some(&older.state)).map_err(|e| e.to_string())?;
+            let narrowed = encode(&*self.state, Some(&older.state))?;
             self.state = Arc::new(decode(&narrowed.bytes, true)?);
         }
         Ok(())
