@@ -86,7 +86,7 @@ impl Peer {
         path: impl Into<PathBuf>,
         options: TreeOptions,
     ) -> Result<SentTree, TransferError> {
-        let report = self.node.parts.transfer.send_tree(self.addr(), path, options).await?;
+        let report = self.node.transfer_service().send_tree(self.addr(), path, options).await?;
         Ok(SentTree {
             undone: report.failures.clone(),
             not_done: report.failed,

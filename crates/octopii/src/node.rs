@@ -276,6 +276,30 @@ impl OctopiiNode {
             .as_ref()
             .ok_or_else(|| ConsensusError::Stopped(NO_CONSENSUS.to_owned()))
     }
+
+    pub(crate) fn endpoint(&self) -> &Endpoint {
+        &self.parts.endpoint
+    }
+
+    pub(crate) fn messenger(&self) -> &Messenger {
+        &self.parts.messenger
+    }
+
+    pub(crate) fn server(&self) -> &Server {
+        &self.parts.server
+    }
+
+    pub(crate) fn share_server(&self) -> &Arc<ShareServer> {
+        &self.parts.shares
+    }
+
+    pub(crate) fn release_transfers(&self) -> &Transfers {
+        &self.parts.transfers
+    }
+
+    fn call_timeout(&self) -> Duration {
+        self.parts.config.call_timeout
+    }
 }
 
 /// Returns the address of this node in the membership if a node that listens on `local` cannot be

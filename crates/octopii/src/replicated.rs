@@ -112,7 +112,7 @@ impl<T: Replicated> Replica<T> {
         let consensus = self.node.consensus()?;
         consensus.prepare_stale_read(min_revision).await?;
         self.read_now(|state| {
-            let of_last_command = self.shared.machine.revision.load(Ordering::Relaxed);
+            let of_last_command = self.shared.machine.revision();
             (of_last_command.max(consensus.local_revision()), read(state))
         })
     }
@@ -136,7 +136,7 @@ impl<T: Replicated> Replica<T> {
     pub async fn changed(&self) -> Result<(), ConsensusError> {
         let consensus = self.node.consensus()?;
         let seen = self.seen.0.load(Ordering::Relaxed);
-        let mut changes = self.shared.machine.changes.subscribe();
+        let mut changes = self.shared.machine.subscribe();
         tokio::select! {
                     biased;
                     error = consensus.ended() => return Err(error),
@@ -254,7 +254,7 @@ impl<T: Replicated> ReplicaBuilder<T> {
             self.builder.state_machine(Adapter { machine: Arc::clone(&machine), show: None });
         let shared = Arc::new(Shared { machine, has_asked: AtomicBool::new(false) });
         let node = builder.start(runtime).await?;
-        let seen = Seen(AtomicU64::new(*shared.machine.changes.borrow()));
+        let seen = Seen(AtomicU64::new(*shared.machine.subscribe().borrow()));
         Ok(Replica { node, shared, seen })
     }
 }

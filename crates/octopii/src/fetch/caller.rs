@@ -9,6 +9,7 @@ use octopii_transfer::{Transfer, TransferError};
 use octopii_transport::{Address, ConnectError, Connection, Endpoint, NodeId};
 
 use super::arrivals::Arrivals;
+use super::turns::Turns;
 
 /// The parts of a node that a fetch uses.
 pub(crate) struct Caller {
@@ -53,5 +54,10 @@ impl Caller {
         }
         let connection = self.endpoint.connect(address).await?;
         Ok((address.ip().unwrap_or_else(|| connection.remote_addr()), connection.peer().node_id))
+    }
+
+    /// Returns what the running fetches of this node have claimed.
+    pub(super) fn claims(&self) -> &Arc<Turns> {
+        &self.arrivals.turns
     }
 }

@@ -83,7 +83,7 @@ impl Fetch {
         let (dir, name) = self.executor().blocking(move || arrivals.place(&to, &plan)).await;
         let path = dir.join(name);
         let destination = std::path::absolute(&path).unwrap_or_else(|_| path.clone());
-        let _turn = self.node.arrivals.turns.take(Claim::Destination(destination)).await;
+        let _turn = self.node.claims().take(Claim::Destination(destination)).await;
 
         // With these options, a peer would also correct the metadata of an equal file.
         if self.plan.archive() || self.plan.existing() == Existing::Replace {
@@ -182,7 +182,7 @@ impl Fetch {
         };
         let expectation = self.node.arrivals.expect(node_id, &self.to, &self.plan, history, digest);
         let mut request = PullRequest::new(expectation.id, self.content.clone(), &self.plan);
-        let resuming = self.node.arrivals.turns.try_take(match &self.content {
+        let resuming = self.node.claims().try_take(match &self.content {
             Requested::Path(path) => Claim::Shared(node_id, path.into()),
             Requested::Digest(digest) => Claim::Digest(*digest),
         });

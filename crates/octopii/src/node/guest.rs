@@ -48,7 +48,7 @@ impl OctopiiNode {
 impl Guest {
     /// Returns the methods of the application. Can take tens of milliseconds.
     pub fn methods(&self) -> Vec<MethodInfo> {
-        let mut methods = self.node.parts.server.methods();
+        let mut methods = self.node.server().methods();
         methods.retain(|method| Self::check_method(&method.name).is_ok());
         methods
     }
@@ -69,7 +69,7 @@ impl Guest {
     /// cancels the call.
     pub fn call(&self, call: LocalCall) -> Result<ResponseStream<Bytes>, Status> {
         Self::check_method(&call.method)?;
-        Ok(self.node.parts.server.call_local(self.peer, self.addr, call))
+        Ok(self.node.server().call_local(self.peer, self.addr, call))
     }
 
     /// Offers a file to the policy of the inbox, and returns when it is durable. With a `size` or a
@@ -108,7 +108,10 @@ impl Guest {
             peer: self.peer,
             remote_addr: self.addr,
         };
-        self.node.parts.transfer.receive_local_if(must_be_new, offer, digest, content.boxed()).await
+        self.node
+            .transfer_service()
+            .receive_local_if(must_be_new, offer, digest, content.boxed())
+            .await
     }
 
     /// Lists a shared directory page by page, or all shares for the empty path. Cancel-safe.
@@ -117,13 +120,13 @@ impl Guest {
         &self,
         path: String,
     ) -> Result<BoxStream<'static, Result<Vec<SharedFile>, Status>>, Status> {
-        Ok(self.node.parts.shares.clone().list(self.peer, path).await?.boxed())
+        Ok(self.node.share_server().clone().list(self.peer, path).await?.boxed())
     }
 
     /// Opens a shared file. It counts as a fetch, so this can wait up to 20 s for a slot. Needs a
     /// tokio runtime. Cancel-safe.
     #[compile_once]
     pub async fn open_shared(&self, path: String) -> Result<Download, Status> {
-        self.node.parts.shares.download(self.peer, path).await
+        self.node.share_server().download(self.peer, path).await
     }
 }

@@ -32,14 +32,14 @@ impl Peer {
 
     /// Returns the node id in the peer's certificate. Connects if necessary. Cancel-safe.
     pub async fn node_id(&self) -> Result<NodeId, ConnectError> {
-        Ok(self.identify(&self.node.parts.endpoint.connect(self.addr).await?))
+        Ok(self.identify(&self.node.endpoint().connect(self.addr).await?))
     }
 
     /// Dials the peer now, even if it has a connection, and returns its node id. Later calls and
     /// transfers use the new connection, and calls and transfers in progress continue on the old
     /// one. Dropping the future cancels the dial.
     pub async fn reconnect(&self) -> Result<NodeId, ConnectError> {
-        Ok(self.identify(&self.node.parts.endpoint.reconnect(self.addr).await?))
+        Ok(self.identify(&self.node.endpoint().reconnect(self.addr).await?))
     }
 
     fn identify(&self, connection: &Connection) -> NodeId {
@@ -49,7 +49,7 @@ impl Peer {
     /// Closes the connections to the peer. Calls and transfers in progress fail or retry at once,
     /// instead of after a timeout. The next use connects again.
     pub fn disconnect(&self) {
-        self.node.parts.endpoint.disconnect(self.addr);
+        self.node.endpoint().disconnect(self.addr);
     }
 
     /// Sends a message of up to 1 MiB. Returns when the peer's application has taken it with
@@ -59,11 +59,7 @@ impl Peer {
     /// says whether the application may have taken the message. Dropping the future withdraws a
     /// message that the application has not taken.
     pub async fn send(&self, message: impl Into<Bytes>) -> Result<(), Status> {
-        self.node
-            .parts
-            .messenger
-            .send(self.addr, message.into(), self.node.parts.config.call_timeout)
-            .await
+        self.node.messenger().send(self.addr, message.into(), self.node.call_timeout()).await
     }
 
     /// Returns the oldest message from this peer, and waits for one if necessary. The peer's `send`
@@ -77,8 +73,8 @@ impl Peer {
         let id = self.node_id().await?;
         tokio::select! {
             biased;
-            () = self.node.parts.endpoint.closed() => Err(ConnectError::EndpointClosed),
-            message = self.node.parts.messenger.recv_from(id) => Ok(message.payload),
+            () = self.node.endpoint().closed() => Err(ConnectError::EndpointClosed),
+            message = self.node.messenger().recv_from(id) => Ok(message.payload),
         }
     }
 
@@ -97,7 +93,7 @@ impl Peer {
         Req: Serialize + Sync + ?Sized,
         Resp: DeserializeOwned,
     {
-        self.node.parts.rpc.call(self.addr, method, request, deadline).await
+        self.node.rpc().call(self.addr, method, request, deadline).await
     }
 
     /// Returns whether the peer has set [`NodeBuilder::any_order`](crate::NodeBuilder::any_order).

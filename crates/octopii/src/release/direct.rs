@@ -107,13 +107,13 @@ fn router(host: Arc<Host>) -> Router {
 /// Waits until the host with this node has completed a switch that it has begun, with its command.
 #[compile_once]
 pub async fn finish_switch(node: &OctopiiNode) {
-    drop(node.parts.transfers.switching.lock().await);
+    drop(node.release_transfers().switching.lock().await);
 }
 
 impl Host {
     async fn open(&self, context: &Context) -> Result<(&Transfers, &Site), Status> {
         let transfers = match self.node.get() {
-            Some(node) if context.peer.node_id == self.sender => &node.parts.transfers,
+            Some(node) if context.peer.node_id == self.sender => node.release_transfers(),
             _ => {
                 return Err(Status::new(
                     Code::PermissionDenied,
@@ -265,7 +265,7 @@ impl Sender {
         source: &Path,
         plan: TransferPlan,
     ) -> Result<Self, Status> {
-        let transfers = &node.parts.transfers;
+        let transfers = node.release_transfers();
         let source = source.to_owned();
         let exclude = plan.exclude().clone();
         let links = plan.copy_links();
@@ -323,7 +323,8 @@ impl Sender {
                 Err(error) => *result = Err(error),
             }
         }
-        let sent = self.upload.send(&self.node.parts.transfers, label(NAME, 0, true), calls).await;
+        let sent =
+            self.upload.send(self.node.release_transfers(), label(NAME, 0, true), calls).await;
         waiting
             .into_iter()
             .zip(sent)
@@ -337,7 +338,7 @@ impl Sender {
     }
 
     async fn restore_login(&self, host: SocketAddr) -> Result<(), Status> {
-        let restored = self.node.parts.transfer.restore_carrier(host).await;
+        let restored = self.node.transfer_service().restore_carrier(host).await;
         restored.map_err(|_| Status::new(Code::Unavailable, "has lost its ssh connection"))
     }
 

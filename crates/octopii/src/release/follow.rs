@@ -17,7 +17,7 @@ use octopii_macros::compile_once;
 use octopii_raft::internal::releases::{Progress, Report};
 use octopii_rpc::{Code, Status};
 use octopii_transfer::{Digest, display_path};
-use octopii_transport::Backoff;
+use octopii_transport::{Backoff, Executor};
 use tokio::sync::watch;
 
 use self::contact::{Contact, Statement};
@@ -26,6 +26,7 @@ use super::handle::Releases;
 use super::hook::{Hook, Installed, hook};
 use super::local::error::Cause;
 use crate::release::exchange::transfers::LOCK_PAUSE;
+use crate::release::exchange::transfers::Transfers;
 use crate::release::local::manifest::short_digest;
 use crate::release::local::site::Site;
 use crate::release::replicator::shortened;
@@ -328,5 +329,13 @@ impl Follow {
                 opened => return Ok(opened?),
             }
         }
+    }
+
+    fn executor(&self) -> &Executor {
+        self.releases.client.executor()
+    }
+
+    fn transfers(&self) -> &Transfers {
+        &self.releases.transfers
     }
 }

@@ -32,10 +32,10 @@ pub(super) struct Machine<T> {
     agreed: Mutex<Arc<Agreed>>,
     /// Revision of the latest command or snapshot. Changes only under the lock of `state`.
     /// Consensus publishes its revision later, after a whole entry.
-    pub(super) revision: AtomicU64,
+    revision: AtomicU64,
     announced_revision: AtomicU64,
     /// Number of changes of the state.
-    pub(super) changes: watch::Sender<u64>,
+    changes: watch::Sender<u64>,
     pub(super) rejects_undecodable: bool,
 }
 
@@ -111,6 +111,16 @@ impl<T: Replicated> Machine<T> {
             rejects_undecodable: false,
             versions,
         }
+    }
+
+    /// Returns the revision of the latest command or snapshot.
+    pub(super) fn revision(&self) -> u64 {
+        self.revision.load(Ordering::Relaxed)
+    }
+
+    /// Watches the number of changes of the state.
+    pub(super) fn subscribe(&self) -> watch::Receiver<u64> {
+        self.changes.subscribe()
     }
 
     pub(super) fn agreed(&self) -> Arc<Agreed> {

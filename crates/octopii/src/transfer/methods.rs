@@ -206,7 +206,7 @@ impl Peer {
     /// Returns the status of a transfer to the peer with this [id](Transfer::id), for example after
     /// [`TransferError::OutcomeUnknown`]. Cancel-safe.
     pub async fn transfer_status(&self, id: TransferId) -> Result<TransferStatus, TransferError> {
-        self.node.parts.transfer.status(self.addr(), id).await
+        self.node.transfer_service().status(self.addr(), id).await
     }
 
     /// Sends a chunk to the peer's inbox, like [`transfer`](Self::transfer). Dropping the future

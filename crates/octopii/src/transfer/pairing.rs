@@ -257,8 +257,8 @@ impl Pairing {
 
     /// Sets the policies for received files and directories. Until then, this side refuses them.
     pub fn accept(&self, files: impl ReceivePolicy, directories: impl TreePolicy) {
-        self.node.parts.transfer.receive(INBOX, files);
-        self.node.parts.transfer.receive_trees(INBOX, directories);
+        self.node.transfer_service().receive(INBOX, files);
+        self.node.transfer_service().receive_trees(INBOX, directories);
     }
 
     /// Receives files and directories until the other side has sent everything. Returns the number
@@ -275,7 +275,7 @@ impl Pairing {
             Role::Issuer { patience, .. } => loop {
                 let (addr, message) = self.hear(patience).await?;
                 if let Message::End { failed } = message {
-                    self.last_word(self.node.parts.endpoint.cached_connection(&addr.into())).await;
+                    self.last_word(self.node.endpoint().cached_connection(&addr.into())).await;
                     return Ok(failed);
                 }
             },
@@ -283,7 +283,7 @@ impl Pairing {
                 let mut connected = self.connect().await?;
                 loop {
                     let message = tokio::select! {
-                        message = self.node.parts.messenger.recv() => Message::decode(&message.payload),
+                        message = self.node.messenger().recv() => Message::decode(&message.payload),
                         () = connected.connection.closed() => {
                             connected = self.reconnect(&connected).await?;
                             continue;
@@ -329,7 +329,7 @@ impl Pairing {
                 let executor = self.node.executor();
                 let mut end = executor.deadline(RECONNECT);
                 loop {
-                    let reason = match self.node.parts.endpoint.connect(issuer).await {
+                    let reason = match self.node.endpoint().connect(issuer).await {
                         // Other holders of the ticket have certificates too, but only the issuer is
                         // a member.
                         Ok(connection) if connection.peer().role != PeerRole::Member => {
@@ -383,7 +383,7 @@ impl Pairing {
     /// after the message. A dial to the holder fails until then.
     async fn connected(&self, addr: SocketAddr) -> Option<Connected> {
         for _ in 0..POOL_ATTEMPTS {
-            if let Ok(connection) = self.node.parts.endpoint.connect(addr).await {
+            if let Ok(connection) = self.node.endpoint().connect(addr).await {
                 return Some(Connected { addr, node: connection.peer().node_id, connection });
             }
         }
@@ -409,7 +409,7 @@ impl Pairing {
     /// Sends a message. Returns whether the other side has taken it.
     #[compile_once]
     async fn say(&self, addr: SocketAddr, message: Message, limit: Duration) -> bool {
-        match self.node.parts.messenger.send(addr, message.encode(), limit).await {
+        match self.node.messenger().send(addr, message.encode(), limit).await {
             Ok(()) => true,
             Err(e) => {
                 tracing::debug!(%addr, "cannot deliver a pairing message: {e}");

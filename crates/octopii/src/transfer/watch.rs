@@ -208,7 +208,7 @@ impl Direction for Push<'_> {
     }
 
     async fn changes(&mut self) -> ChangedDirs {
-        let connection = self.node.parts.endpoint.cached_connection(self.peer);
+        let connection = self.node.endpoint().cached_connection(self.peer);
         let lost = async {
             match connection {
                 Some(connection) => connection.closed().await,

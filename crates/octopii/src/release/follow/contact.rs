@@ -159,7 +159,7 @@ impl<'a> Contact<'a> {
             own if own == formation => Ok(()),
             0 => {
                 let record = move |site: &Site| site.update(|it| it.formation = formation);
-                Ok(self.follow.releases.transfers.blocking(site, record).await?)
+                Ok(self.follow.transfers().blocking(site, record).await?)
             }
             _ => {
                 let dir = display_path(&self.follow.dir);

@@ -107,7 +107,7 @@ impl<'a> Run<'a> {
 
     /// Returns `None` if the directory is gone.
     pub(super) async fn run(mut self) -> Result<Option<Installed>, Status> {
-        let executor = self.follow.releases.client.executor();
+        let executor = self.follow.executor();
         // A command that is still due can be for a version that the cluster has withdrawn since.
         executor.timeout(FIRST_CONTACT, self.orders.changed()).await;
         loop {
@@ -176,7 +176,7 @@ impl<'a> Run<'a> {
     async fn look_at_site(&mut self) -> bool {
         let current = self.current;
         let look = move |site: &Site| (site.is_gone(current), site.current());
-        let (is_gone, linked) = self.follow.releases.transfers.blocking(&self.site, look).await;
+        let (is_gone, linked) = self.follow.transfers().blocking(&self.site, look).await;
         if is_gone {
             // A command is not cut in half for that.
             return self.command.is_some();
@@ -358,6 +358,6 @@ impl<'a> Run<'a> {
         &self,
         change: impl FnOnce(&mut State) + Send + 'static,
     ) -> Result<(), DiskError> {
-        self.follow.releases.transfers.blocking(&self.site, move |site| site.update(change)).await
+        self.follow.transfers().blocking(&self.site, move |site| site.update(change)).await
     }
 }

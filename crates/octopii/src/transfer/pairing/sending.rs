@@ -195,7 +195,7 @@ impl Pairing {
         let mut current = Some(connected.connection.clone());
         while let Some(connection) = current {
             connection.closed().await;
-            let next = self.node.parts.endpoint.cached_connection(&connected.addr.into());
+            let next = self.node.endpoint().cached_connection(&connected.addr.into());
             current = next.filter(|next| {
                 !next.is_closed()
                     && next.instance() == connection.instance()
@@ -211,7 +211,7 @@ impl Pairing {
     async fn replacement(&self, current: &Connected) -> Connected {
         let Role::Issuer { .. } = self.role else { return std::future::pending().await };
         loop {
-            let message = self.node.parts.messenger.recv_from(current.node).await;
+            let message = self.node.messenger().recv_from(current.node).await;
             let addr = message.remote_addr;
             if Message::decode(&message.payload) != Some(Message::Ready) {
                 continue;
@@ -219,7 +219,7 @@ impl Pairing {
             if let Some(next) = self.connected(addr).await {
                 if addr != current.addr {
                     // The earlier process may still run, in another terminal.
-                    let messenger = self.node.parts.messenger.clone();
+                    let messenger = self.node.messenger().clone();
                     let earlier = current.addr;
                     self.node.executor().spawn(async move {
                         let replaced = Message::Replaced.encode();

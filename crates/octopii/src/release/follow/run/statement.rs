@@ -59,7 +59,7 @@ impl Run<'_> {
         work: impl Future<Output = T>,
     ) -> T {
         let report = async {
-            self.follow.releases.client.executor().sleep(NOTABLE).await;
+            self.follow.executor().sleep(NOTABLE).await;
             let mut orders = self.orders.clone();
             loop {
                 let rollout =

@@ -34,7 +34,7 @@ impl Run<'_> {
         if step == Step::Exec {
             let known = orders.record.ordered;
             self.command = Some(Command::begin(
-                self.follow.releases.client.executor().clone(),
+                self.follow.executor().clone(),
                 &self.follow.exec,
                 self.installed(version),
                 known,
@@ -107,9 +107,9 @@ impl Run<'_> {
     pub(super) async fn prune(&mut self, orders: &Orders, arrival: Option<Arrival>) {
         let retention = self.retention(orders);
         self.passed.retain(|version| orders.record.versions.contains_key(version));
-        let transfers = self.follow.releases.transfers.clone();
+        let transfers = self.follow.transfers().clone();
         let prune = move |site: &Site| prune_site(site, &transfers, retention, arrival);
-        let error = match self.follow.releases.transfers.blocking(&self.site, prune).await {
+        let error = match self.follow.transfers().blocking(&self.site, prune).await {
             Ok(Pruned { error, leftover_bytes, present }) => {
                 // A version that comes back has lost what its check has prepared.
                 self.passed.retain(|version| present.contains(version));
@@ -152,7 +152,7 @@ impl Run<'_> {
     async fn prepare(&mut self, step: Step, version: u64, orders: &Orders) -> Result<(), Setback> {
         let content = orders.record.versions[&version].content;
         let has_version = move |site: &Site| site.repository.has(version);
-        if !self.follow.releases.transfers.blocking(&self.site, has_version).await {
+        if !self.follow.transfers().blocking(&self.site, has_version).await {
             let is_urgent = step == Step::Switch || orders.rolled_out() == Some(version);
             self.prune(orders, Some(Arrival { content, is_urgent })).await;
         }
@@ -216,8 +216,7 @@ impl Run<'_> {
         let head_revision = orders.record.moved.max(self.site.state().moved);
         // The link can have moved even after an error.
         let switching = move |site: &Site| (site.switch(version, head_revision), site.current());
-        let (switched, linked) =
-            self.follow.releases.transfers.blocking(&self.site, switching).await;
+        let (switched, linked) = self.follow.transfers().blocking(&self.site, switching).await;
         self.note_link(linked);
         switched.map_err(Setback::retried)?;
         self.is_linked_by_hand = false;
