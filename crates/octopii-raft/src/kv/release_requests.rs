@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use super::access::message::{ACCESS, AccessCommand};
 use super::machine::KvStore;
-use super::releases::{self, Change, Record, Stored};
+use super::releases::{self, Change, ReleaseRecord, StoredReleases};
 use crate::apply::preview::preview;
 use crate::consensus::Consensus;
 use crate::consensus::start::machine_record;
@@ -24,7 +24,7 @@ use crate::store::state::StateView;
 pub fn surviving_releases(
     wal: &WriteAheadLog,
     state_dir: &Path,
-) -> Result<Vec<Record>, StartError> {
+) -> Result<Vec<ReleaseRecord>, StartError> {
     // The data of 0.1.1 records no kind, and opening its store would update it.
     if machine_record::read_intact(&RealVfs, state_dir)? != Some(kind::STORE) {
         return Ok(Vec::new());
@@ -74,7 +74,7 @@ impl Consensus {
     pub async fn stored_releases(
         &self,
         name: Option<&str>,
-    ) -> Result<(u64, Vec<Record>), ConsensusError> {
+    ) -> Result<(u64, Vec<ReleaseRecord>), ConsensusError> {
         let name = name.map(str::to_owned);
         let read = move |state: &StateView| {
             Ok((state.revision(), releases::records(state, name.as_deref())?))
@@ -91,11 +91,11 @@ impl Consensus {
         &self,
         name: Option<&str>,
         has_followers: bool,
-    ) -> Result<Stored, ConsensusError> {
+    ) -> Result<StoredReleases, ConsensusError> {
         let name = name.map(str::to_owned);
         let read = move |state: &StateView| releases::stored(state, name.as_deref(), has_followers);
         let mut stored = self.read_releases(read).await?;
-        stored.has_courses = self.machine().version().number >= version::SIXTH;
+        stored.tracks_rollouts = self.machine().version().number >= version::SIXTH;
         let members = self.incarnations();
         stored.records = stored.records.into_iter().map(|record| record.among(&members)).collect();
         for ledger in stored.ledgers.values_mut() {
@@ -146,9 +146,11 @@ impl Consensus {
         change: &Change,
     ) -> Result<Option<u64>, ConsensusError> {
         let (report, progress, detail) = match change {
-            Change::Report(report) => (report, None, None),
-            Change::Follow { report, progress, replaces: None } => (report, Some(*progress), None),
-            Change::Attend { report, progress, detail, replaces: None } => {
+            Change::FollowerStatusV1(report) => (report, None, None),
+            Change::FollowerStatusV2 { report, progress, replaces: None } => {
+                (report, Some(*progress), None)
+            }
+            Change::FollowerStatusV3 { report, progress, detail, replaces: None } => {
                 (report, Some(*progress), Some(*detail))
             }
             _ => return Ok(None),

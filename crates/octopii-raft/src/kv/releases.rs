@@ -2,15 +2,16 @@
 //!
 //! | key | value |
 //! |---|---|
-//! | `hr`, name | a [`Record`] |
-//! | `hx`, name | its [`Ledger`] |
-//! | `ho`, name, `/`, version | the [`Origin`] of that version |
-//! | `hf`, name, `/`, node id, follower id | a [`Follower`] |
+//! | `hr`, name | a [`ReleaseRecord`] |
+//! | `hx`, name | its [`ReleaseLedger`] |
+//! | `ho`, name, `/`, version | the [`VersionOrigin`] of that version |
+//! | `hf`, name, `/`, node id, follower id | a [`FollowerRecord`] |
 //! | `hl`, lease | what ends with the lease |
 //! | `hb`, lease | nothing: a backup keeps all versions |
 //! | `hg`, node id | the revision at which an operator has given up the content of this member; ends with a lease |
 //!
 //! The log and the store contain these types, so their variants and fields keep their order.
+//! Reflection shows their names to callers, so `serde(rename)` keeps the released names.
 //!
 //! Records are outside the keys of users. Otherwise, every writer could choose the code that
 //! followers run.
@@ -32,8 +33,8 @@ use serde::{Deserialize, Serialize};
 
 pub(super) use self::apply::{apply, end_lease, halt_rollouts, refuse_revocation};
 pub use self::ledger::{
-    Activity, Batch, Course, Detail, Ledger, Origin, Progress, Rollout, RolloutState, Standing,
-    Terms,
+    Batch, FollowerActivity, FollowerDetail, FollowerPhase, FollowerProgress, ReleaseLedger,
+    RolloutOptions, RolloutRecord, RolloutState, RolloutTracking, VersionOrigin,
 };
 use crate::kv::message::KeyRange;
 use crate::protocol::{version, wire};
@@ -43,12 +44,13 @@ use crate::store::state::StateView;
 /// Maximum length of a label, a note or an error, in bytes.
 pub const MAX_TEXT: usize = 400;
 
-/// Maximum value of [`Record::keep`].
+/// Maximum value of [`ReleaseRecord::keep`].
 pub const MAX_KEEP: u16 = 100;
 
 /// A name with its versions.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
+#[serde(rename = "Record")]
+pub struct ReleaseRecord {
     /// The name.
     pub name: String,
     /// The version for the followers.
@@ -66,7 +68,7 @@ pub struct Record {
     /// Number of the newest versions that stay.
     pub keep: u16,
     /// The versions, by the revisions that have begun them.
-    pub versions: BTreeMap<u64, Version>,
+    pub versions: BTreeMap<u64, VersionRecord>,
 }
 
 /// What a publisher knows about a directory before its upload.
@@ -82,7 +84,8 @@ pub struct Content {
 
 /// One version of a release.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Version {
+#[serde(rename = "Version")]
+pub struct VersionRecord {
     /// Its content.
     pub content: Content,
     /// Time of the publisher, in seconds since 1970.
@@ -96,7 +99,7 @@ pub struct Version {
     pub troubles: BTreeMap<NodeId, String>,
 }
 
-impl Version {
+impl VersionRecord {
     /// Returns whether `node` is a holder.
     pub fn is_held_by(&self, node: NodeId) -> bool {
         self.holders.iter().any(|(holder, _)| *holder == node)
@@ -114,7 +117,7 @@ impl Version {
     }
 }
 
-impl Record {
+impl ReleaseRecord {
     /// Drops the holders that are no longer members, or have another log now.
     pub(super) fn among(mut self, members: &BTreeMap<NodeId, u64>) -> Self {
         for version in self.versions.values_mut() {
@@ -127,7 +130,8 @@ impl Record {
 
 /// What a follower says about itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Report {
+#[serde(rename = "Report")]
+pub struct FollowerReport {
     /// Node id in its certificate.
     pub node: NodeId,
     /// Distinguishes the followers with one certificate.
@@ -140,7 +144,7 @@ pub struct Report {
     pub is_announced: bool,
     /// The staged version, if it has passed the check.
     pub staged: Option<u64>,
-    /// The latest [`Record::ordered`] that it knows.
+    /// The latest [`ReleaseRecord::ordered`] that it knows.
     pub ordered: u64,
     /// Versions that it has given up until the next order.
     pub refused: Vec<u64>,
@@ -151,7 +155,7 @@ pub struct Report {
     pub has_stopped: bool,
 }
 
-impl Report {
+impl FollowerReport {
     /// Returns what distinguishes this follower from all others of its release.
     pub fn key(&self) -> (NodeId, u64) {
         (self.node, self.id)
@@ -160,23 +164,24 @@ impl Report {
 
 /// A running follower.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Follower {
+#[serde(rename = "Follower")]
+pub struct FollowerRecord {
     /// The entry ends with this lease.
     pub lease: u64,
     /// Its latest report.
-    pub report: Report,
+    pub report: FollowerReport,
     /// `None` for a follower of 0.1.2, which takes no turns.
-    pub progress: Option<Progress>,
+    pub progress: Option<FollowerProgress>,
     /// `None` for a follower before 0.1.4, and before cluster version 6.
     #[serde(skip)]
-    pub detail: Option<Detail>,
+    pub detail: Option<FollowerDetail>,
 }
 
-impl Follower {
+impl FollowerRecord {
     /// Returns how far it has come in a rollout. `None` if it has not reported on that rollout.
-    pub fn standing_in(&self, rollout: &Rollout) -> Option<Standing> {
+    pub fn phase_in(&self, rollout: &RolloutRecord) -> Option<FollowerPhase> {
         let progress = self.progress.filter(|progress| progress.rollout == rollout.id);
-        progress.map(|progress| progress.standing)
+        progress.map(|progress| progress.phase)
     }
 
     /// Cluster version 4 stores no progress.
@@ -196,52 +201,55 @@ impl Follower {
         }
         wire::decode(bytes).or_else(|_| {
             let (lease, report) = wire::decode(bytes)?;
-            Ok(Self { lease, report, progress: Some(Progress::default()), detail: None })
+            Ok(Self { lease, report, progress: Some(FollowerProgress::default()), detail: None })
         })
     }
 }
 
 /// A put, use or undo.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Order {
+#[serde(rename = "Order")]
+pub struct ReleaseOrder {
     /// The order commits this version if necessary.
     pub version: u64,
-    /// The [`Record::ordered`] that the caller has read, so neither a rival nor a late copy can
-    /// pass unnoticed.
+    /// The [`ReleaseRecord::ordered`] that the caller has read, so neither a rival nor a late copy
+    /// can pass unnoticed.
     pub ordered: u64,
     /// What happens to the version.
-    pub action: Action,
-    /// A new [`Record::keep`].
+    pub action: OrderAction,
+    /// A new [`ReleaseRecord::keep`].
     pub keep: Option<u16>,
     /// Whether followers end the commands that they run for other versions.
     pub interrupts: bool,
 }
 
-/// What an [`Order`] does with its version.
+/// What a [`ReleaseOrder`] does with its version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Action {
+#[serde(rename = "Action")]
+pub enum OrderAction {
     /// Makes it the staged one.
     Stage,
     /// Makes it the head, and ends any rollout.
     Switch,
     /// Begins its rollout, in the place of any other one.
-    RollOut(Terms),
+    RollOut(RolloutOptions),
 }
 
 /// All that a member stores about one release, or about all.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Stored {
+#[serde(rename = "Stored")]
+pub struct StoredReleases {
     /// The records.
-    pub records: Vec<Record>,
+    pub records: Vec<ReleaseRecord>,
     /// The ledger of each record, by its name.
-    pub ledgers: BTreeMap<String, Ledger>,
+    pub ledgers: BTreeMap<String, ReleaseLedger>,
     /// The origins of versions, by the name of their release and their number.
-    pub origins: BTreeMap<String, BTreeMap<u64, Origin>>,
+    pub origins: BTreeMap<String, BTreeMap<u64, VersionOrigin>>,
     /// The running followers of the one release, if the caller has asked for them.
-    pub followers: Vec<Follower>,
-    /// Whether the cluster has version 6, and so knows courses and details.
+    pub followers: Vec<FollowerRecord>,
+    /// Whether the cluster has version 6, and so stores rollout tracking and follower details.
     #[serde(skip)]
-    pub has_courses: bool,
+    pub tracks_rollouts: bool,
 }
 
 /// A change of the release with a given name. It replies with its revision.
@@ -254,12 +262,13 @@ pub enum Change {
     Hold { version: u64, node: NodeId },
     /// Withdraws a holder, or records why a member cannot become one.
     Lack { version: u64, node: NodeId, trouble: String },
-    /// The [`Order`] of cluster version 4.
+    /// The [`ReleaseOrder`] of cluster version 4.
     Use { version: u64, ordered: u64, is_staged: bool, keep: Option<u16> },
     /// Removes a version, or all of them.
     Remove(Option<u64>),
     /// Stores the state of a follower, and renews its lease.
-    Report(Report),
+    #[serde(rename = "Report")]
+    FollowerStatusV1(FollowerReport),
     /// Renews the lease of a `Begin` or a `Pin`.
     Renew(u64),
     /// Ends such a lease.
@@ -271,21 +280,29 @@ pub enum Change {
     Waive(NodeId),
     /// Like `Begin`, with the origin of the version. If the command `needs_ledger`, an older
     /// cluster refuses it before the upload.
-    Publish { content: Content, created: u64, origin: Origin, needs_ledger: bool },
-    /// Like `Report`, for a follower that takes turns. Also removes the follower with this id and
-    /// the same certificate.
-    Follow { report: Report, progress: Progress, replaces: Option<u64> },
+    Publish { content: Content, created: u64, origin: VersionOrigin, needs_ledger: bool },
+    /// Like `FollowerStatusV1`, for a follower that takes turns. Also removes the follower with
+    /// this id and the same certificate.
+    #[serde(rename = "Follow")]
+    FollowerStatusV2 { report: FollowerReport, progress: FollowerProgress, replaces: Option<u64> },
     /// Gives an order.
-    Order(Order),
-    /// Ends the open rollout, unless [`Record::ordered`] has changed. From cluster version 6 on, it
-    /// also completes a rollback at once, or records the first `undo` after an automatic one.
+    Order(ReleaseOrder),
+    /// Ends the open rollout, unless [`ReleaseRecord::ordered`] has changed. From cluster version 6
+    /// on, it also completes a rollback at once, or records the first `undo` after an automatic
+    /// one.
     Cancel { ordered: u64 },
     /// Records the leftovers of a member.
     Leftovers { node: NodeId, bytes: u64 },
-    /// Like `Follow`, with a detail.
-    Attend { report: Report, progress: Progress, detail: Detail, replaces: Option<u64> },
+    /// Like `FollowerStatusV2`, with a detail.
+    #[serde(rename = "Attend")]
+    FollowerStatusV3 {
+        report: FollowerReport,
+        progress: FollowerProgress,
+        detail: FollowerDetail,
+        replaces: Option<u64>,
+    },
     /// Like `Order`, but its rollout moves the head only after a follower has passed its turn.
-    TestedOrder(Order),
+    TestedOrder(ReleaseOrder),
     /// Like `Cancel`, but the followers go back in batches.
     RollBack { ordered: u64, batch: Batch },
 }
@@ -295,11 +312,13 @@ impl Change {
     pub(crate) fn since(&self) -> u32 {
         match self {
             Self::Publish { .. }
-            | Self::Follow { .. }
+            | Self::FollowerStatusV2 { .. }
             | Self::Order(_)
             | Self::Cancel { .. }
             | Self::Leftovers { .. } => version::FIFTH,
-            Self::Attend { .. } | Self::TestedOrder(_) | Self::RollBack { .. } => version::SIXTH,
+            Self::FollowerStatusV3 { .. } | Self::TestedOrder(_) | Self::RollBack { .. } => {
+                version::SIXTH
+            }
             _ => version::FOURTH,
         }
     }
@@ -311,17 +330,19 @@ impl Change {
         Some(match self.clone() {
             Self::Publish { needs_ledger: true, .. } => return None,
             Self::Publish { content, created, .. } => vec![Self::Begin { content, created }],
-            Self::Follow { report, replaces, .. } => {
-                let stopped = replaces.map(|id| Report { id, has_stopped: true, ..report.clone() });
-                [report].into_iter().chain(stopped).map(Self::Report).collect()
+            Self::FollowerStatusV2 { report, replaces, .. } => {
+                let stopped =
+                    replaces.map(|id| FollowerReport { id, has_stopped: true, ..report.clone() });
+                [report].into_iter().chain(stopped).map(Self::FollowerStatusV1).collect()
             }
             Self::Order(
-                Order { action: Action::RollOut(_), .. } | Order { interrupts: true, .. },
+                ReleaseOrder { action: OrderAction::RollOut(_), .. }
+                | ReleaseOrder { interrupts: true, .. },
             ) => {
                 return None;
             }
-            Self::Order(Order { version, ordered, action, keep, .. }) => {
-                vec![Self::Use { version, ordered, is_staged: action == Action::Stage, keep }]
+            Self::Order(ReleaseOrder { version, ordered, action, keep, .. }) => {
+                vec![Self::Use { version, ordered, is_staged: action == OrderAction::Stage, keep }]
             }
             later if later.since() > version::FOURTH => return None,
             released => vec![released],
@@ -388,23 +409,25 @@ fn numbered(prefix: &[u8], number: u64) -> Vec<u8> {
 }
 
 /// Returns the record with this name, or all records.
-pub(super) fn records(state: &StateView, name: Option<&str>) -> io::Result<Vec<Record>> {
+pub(super) fn records(state: &StateView, name: Option<&str>) -> io::Result<Vec<ReleaseRecord>> {
     name.map_or_else(
         || list(state, b"hr", wire::decode),
         |name| get(state, &record_key(name)).map(Vec::from_iter),
     )
 }
 
-pub(super) fn followers(state: &StateView, name: &str) -> io::Result<Vec<Follower>> {
-    list(state, &followers_key(name), Follower::decode)
+pub(super) fn followers(state: &StateView, name: &str) -> io::Result<Vec<FollowerRecord>> {
+    list(state, &followers_key(name), FollowerRecord::decode)
 }
 
-pub(super) fn follower(state: &StateView, key: &[u8]) -> io::Result<Option<Follower>> {
-    state.get(key)?.map(|bytes| Follower::decode(&bytes)).transpose()
+pub(super) fn follower(state: &StateView, key: &[u8]) -> io::Result<Option<FollowerRecord>> {
+    state.get(key)?.map(|bytes| FollowerRecord::decode(&bytes)).transpose()
 }
 
-fn ledger(state: &StateView, name: &str) -> io::Result<Ledger> {
-    state.get(&ledger_key(name))?.map_or_else(|| Ok(Ledger::default()), |it| Ledger::decode(&it))
+fn ledger(state: &StateView, name: &str) -> io::Result<ReleaseLedger> {
+    state
+        .get(&ledger_key(name))?
+        .map_or_else(|| Ok(ReleaseLedger::default()), |it| ReleaseLedger::decode(&it))
 }
 
 /// Returns one release or all. Only with its followers does a release have the origins of all
@@ -414,10 +437,10 @@ pub(super) fn stored(
     state: &StateView,
     name: Option<&str>,
     has_followers: bool,
-) -> io::Result<Stored> {
-    let mut stored = Stored { records: records(state, name)?, ..Stored::default() };
+) -> io::Result<StoredReleases> {
+    let mut stored = StoredReleases { records: records(state, name)?, ..StoredReleases::default() };
     let followed = if has_followers { name } else { None };
-    for Record { name, head, versions, .. } in &stored.records {
+    for ReleaseRecord { name, head, versions, .. } in &stored.records {
         let ledger = ledger(state, name)?;
         let named = [*head, ledger.rollout.as_ref().map(|rollout| rollout.version)];
         let mut origins = BTreeMap::new();
@@ -448,7 +471,7 @@ pub(super) fn check_voters(
 ) -> io::Result<Option<String>> {
     let waived =
         removed.map(|node| get::<u64>(state, &numbered(b"hg", node))).transpose()?.flatten();
-    for Record { name, versions, .. } in
+    for ReleaseRecord { name, versions, .. } in
         records(state, None)?.into_iter().map(|it| it.among(members))
     {
         let mut held =

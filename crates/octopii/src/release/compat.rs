@@ -6,7 +6,9 @@
 
 use std::time::Duration;
 
-use octopii_raft::internal::releases::{Change, Follower, Ledger, Record, Report, Stored};
+use octopii_raft::internal::releases::{
+    Change, FollowerRecord, FollowerReport, ReleaseLedger, ReleaseRecord, StoredReleases,
+};
 use octopii_rpc::{Code, Status};
 use serde::{Deserialize, Serialize};
 
@@ -30,7 +32,8 @@ pub(super) struct ClusterCapabilities {
     pub(super) rolls_back_in_batches: bool,
     /// Whether it accepts [`Change::TestedOrder`].
     pub(super) tests_rollouts: bool,
-    /// Whether it accepts [`Change::Attend`], and so records which followers take their turns.
+    /// Whether it accepts [`Change::FollowerStatusV3`], and so records which followers take their
+    /// turns.
     pub(super) records_turns: bool,
 }
 
@@ -39,13 +42,13 @@ pub(super) struct ClusterCapabilities {
 pub(crate) struct ReleasedView {
     formation: u64,
     members: Vec<Member>,
-    records: Vec<Record>,
-    followers: Vec<Report>,
+    records: Vec<ReleaseRecord>,
+    followers: Vec<FollowerReport>,
 }
 
 impl ClusterCapabilities {
     pub(super) fn of(view: &View) -> Self {
-        let has_sixth_version = view.stored.has_courses;
+        let has_sixth_version = view.stored.tracks_rollouts;
         Self {
             rolls_back_in_batches: has_sixth_version,
             tests_rollouts: has_sixth_version,
@@ -110,12 +113,12 @@ impl Client {
 }
 
 impl View {
-    /// Adapts the view for a caller of 0.1.3, which knows no course. Its followers ask for one
-    /// release without the followers, and must see a rollback to wait for their turns. Its
+    /// Adapts the view for a caller of 0.1.3, which knows no rollout tracking. Its followers ask
+    /// for one release without the followers, and must see a rollback to wait for their turns. Its
     /// `status`, `list` and `--wait` ask otherwise, and must see the rollout that has failed.
     pub(crate) fn for_earlier_caller(mut self, read: &Read) -> Self {
         if read.name.is_some() && !read.has_followers {
-            self.stored.ledgers.values_mut().for_each(Ledger::show_rollback);
+            self.stored.ledgers.values_mut().for_each(ReleaseLedger::show_rollback);
         }
         self
     }
@@ -130,13 +133,14 @@ impl From<View> for ReleasedView {
 
 impl From<ReleasedView> for View {
     fn from(ReleasedView { formation, members, records, followers }: ReleasedView) -> Self {
-        let followers = followers.into_iter().map(|report| Follower {
+        let followers = followers.into_iter().map(|report| FollowerRecord {
             lease: 0,
             report,
             progress: None,
             detail: None,
         });
-        let stored = Stored { records, followers: followers.collect(), ..Stored::default() };
+        let stored =
+            StoredReleases { records, followers: followers.collect(), ..StoredReleases::default() };
         Self { formation, members, stored }
     }
 }

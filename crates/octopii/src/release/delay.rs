@@ -2,7 +2,9 @@
 
 use std::fmt;
 
-use octopii_raft::internal::releases::{Activity, Follower, Rollout, Standing};
+use octopii_raft::internal::releases::{
+    FollowerActivity, FollowerPhase, FollowerRecord, RolloutRecord,
+};
 use serde::Serialize;
 
 /// Why a rollout or a rollback waits for a follower. It displays as a phrase, such as
@@ -25,22 +27,22 @@ pub enum Delay {
 
 impl Delay {
     /// Returns `None` if the `rollout` does not wait for this follower.
-    pub(super) fn of(follower: &Follower, rollout: &Rollout) -> Option<Self> {
+    pub(super) fn of(follower: &FollowerRecord, rollout: &RolloutRecord) -> Option<Self> {
         let report = &follower.report;
-        let standing = follower.standing_in(rollout);
+        let phase = follower.phase_in(rollout);
         let is_awaited = if rollout.turns.is_empty() {
-            follower.progress.is_some() && matches!(standing, None | Some(Standing::Busy))
+            follower.progress.is_some() && matches!(phase, None | Some(FollowerPhase::Busy))
         } else {
-            rollout.turns.contains(&report.key()) && standing != Some(Standing::Failed)
+            rollout.turns.contains(&report.key()) && phase != Some(FollowerPhase::Failed)
         };
         if !is_awaited {
             return None;
         }
         Some(match follower.detail.and_then(|detail| detail.activity) {
-            _ if standing.is_none() => Self::Silence,
-            Some(Activity::Download) => Self::Download,
-            Some(Activity::Check) => Self::Check,
-            None if standing != Some(Standing::Busy) => Self::Silence,
+            _ if phase.is_none() => Self::Silence,
+            Some(FollowerActivity::Download) => Self::Download,
+            Some(FollowerActivity::Check) => Self::Check,
+            None if phase != Some(FollowerPhase::Busy) => Self::Silence,
             None if report.current.is_some() && !report.is_announced => Self::Command,
             None => Self::Preparation,
         })

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use octopii_macros::compile_once;
-use octopii_raft::internal::releases::{Progress, Report};
+use octopii_raft::internal::releases::{FollowerProgress, FollowerReport};
 use octopii_rpc::{Code, Status};
 use octopii_transfer::{Digest, display_path};
 use octopii_transport::{Backoff, Executor};
@@ -268,8 +268,8 @@ impl Follow {
         let (current, linked) = transfers
             .blocking(&site, move |site| site.resume(is_reopened).map(|it| (it, site.current())))
             .await?;
-        let report = Report { id, label, current, ..Report::default() };
-        let progress = Progress { good: site.last_good(), ..Progress::default() };
+        let report = FollowerReport { id, label, current, ..FollowerReport::default() };
+        let progress = FollowerProgress { good: site.last_good(), ..FollowerProgress::default() };
         let statements = watch::Sender::new(Statement { report, progress, detail: None });
         *last = Some(statements.subscribe());
         let orders = watch::Sender::default();

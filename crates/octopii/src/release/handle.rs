@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use octopii_macros::compile_once;
-use octopii_raft::internal::releases::{Change, Content, Ledger, Record, check_name};
+use octopii_raft::internal::releases::{Change, Content, ReleaseLedger, ReleaseRecord, check_name};
 use octopii_rpc::Advice;
 use octopii_rpc::{Code, Status};
 use octopii_transfer::{TransferOptions, TreeProgress};
@@ -55,8 +55,8 @@ pub struct Releases {
 /// The state of a release at one revision. A missing release has no versions.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Known {
-    pub(super) record: Record,
-    pub(super) ledger: Ledger,
+    pub(super) record: ReleaseRecord,
+    pub(super) ledger: ReleaseLedger,
     pub(super) voters: BTreeSet<NodeId>,
     pub(super) capabilities: ClusterCapabilities,
 }
@@ -140,7 +140,7 @@ impl Releases {
     pub async fn list(&self) -> Result<Vec<Release>, Status> {
         let mut stored = self.client.read_releases(&Read::default()).await?.stored;
         let records = std::mem::take(&mut stored.records);
-        let describe = |record: Record| {
+        let describe = |record: ReleaseRecord| {
             let ledger = stored.ledgers.remove(&record.name).unwrap_or_default();
             Release::new(record, ledger, &stored)
         };
@@ -222,7 +222,7 @@ impl Releases {
             .client
             .read_releases(&Read { name: Some(name.to_owned()), known, has_followers })
             .await?;
-        let missing = || Record { name: name.to_owned(), ..Record::default() };
+        let missing = || ReleaseRecord { name: name.to_owned(), ..ReleaseRecord::default() };
         let record = view.stored.records.pop().unwrap_or_else(missing);
         let ledger = view.stored.ledgers.remove(name).unwrap_or_default();
         let capabilities = ClusterCapabilities::of(&view);
@@ -233,7 +233,7 @@ impl Releases {
         Ok(self.read(name, None, false).await?.0)
     }
 
-    pub(super) async fn record(&self, name: &str) -> Result<Record, Status> {
+    pub(super) async fn record(&self, name: &str) -> Result<ReleaseRecord, Status> {
         Ok(self.known(name).await?.record)
     }
 
@@ -280,9 +280,9 @@ fn no_release(name: &str) -> Status {
 
 /// Returns a committed version, by default the current one.
 pub(super) fn find(
-    record: &Record,
+    record: &ReleaseRecord,
     version: Option<u64>,
-) -> Result<(u64, &octopii_raft::internal::releases::Version), Status> {
+) -> Result<(u64, &octopii_raft::internal::releases::VersionRecord), Status> {
     let name = &record.name;
     let number = version.or(record.head);
     let found = number.and_then(|number| {

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use octopii_raft::internal::releases::{Follower, Origin, Record, Report};
+use octopii_raft::internal::releases::{
+    FollowerRecord, FollowerReport, ReleaseRecord, VersionOrigin,
+};
 use octopii_raft::{Consensus, ConsensusError};
 
 use super::status::Rollout;
@@ -47,7 +49,7 @@ pub(crate) async fn read(consensus: &Consensus) -> Result<Vec<ReleaseMetrics>, C
     let voters: BTreeSet<_> = members.iter().filter(|it| it.voter).map(|it| it.id).collect();
     let own = consensus.node_id();
     let mut all = Vec::new();
-    for Record { name, .. } in consensus.stored_releases(None).await?.1 {
+    for ReleaseRecord { name, .. } in consensus.stored_releases(None).await?.1 {
         let mut stored = consensus.stored_details(Some(&name), true).await?;
         let Some(record) = stored.records.pop() else { continue };
         let ledger = stored.ledgers.remove(&name).unwrap_or_default();
@@ -57,7 +59,7 @@ pub(crate) async fn read(consensus: &Consensus) -> Result<Vec<ReleaseMetrics>, C
             .and_then(|version| stored.origins.remove(&name)?.remove(&version));
         let mut release = ReleaseMetrics { name, current: record.head, ..Default::default() };
         release.rollout = ledger.rollout.map(Rollout::new);
-        if let Some(Origin { node, publisher, note }) = origin {
+        if let Some(VersionOrigin { node, publisher, note }) = origin {
             release.publisher = Some(publisher.unwrap_or_else(|| format!("node {node}")));
             release.note = note;
         }
@@ -68,9 +70,9 @@ pub(crate) async fn read(consensus: &Consensus) -> Result<Vec<ReleaseMetrics>, C
                 usize::from(version.holders.iter().all(|(holder, _)| *holder != own));
         }
         let wanted = rolled_out.or(record.head);
-        for Follower { report, .. } in stored.followers {
+        for FollowerRecord { report, .. } in stored.followers {
             match report {
-                Report { label, error: Some(error), .. } => {
+                FollowerReport { label, error: Some(error), .. } => {
                     release.followers_failing += 1;
                     release
                         .errors

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use octopii_raft::internal::releases::{Content, Course, Detail, Stored};
+use octopii_raft::internal::releases::{Content, FollowerDetail, RolloutTracking, StoredReleases};
 use octopii_transport::NodeId;
 use serde::{Deserialize, Serialize};
 
@@ -34,7 +34,7 @@ pub(crate) struct Read {
 pub(crate) struct View {
     pub(crate) formation: u64,
     pub(crate) members: Vec<Member>,
-    pub(crate) stored: Stored,
+    pub(crate) stored: StoredReleases,
 }
 
 /// A view with the parts that its released encoding leaves out.
@@ -42,9 +42,9 @@ pub(crate) struct View {
 pub(crate) struct FullView {
     view: View,
     has_courses: bool,
-    courses: BTreeMap<String, Course>,
+    courses: BTreeMap<String, RolloutTracking>,
     /// In the order of the followers.
-    details: Vec<Option<Detail>>,
+    details: Vec<Option<FollowerDetail>>,
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -94,10 +94,10 @@ impl View {
 
 impl From<View> for FullView {
     fn from(view: View) -> Self {
-        let Stored { ledgers, followers, has_courses, .. } = &view.stored;
+        let StoredReleases { ledgers, followers, tracks_rollouts, .. } = &view.stored;
         Self {
-            has_courses: *has_courses,
-            courses: ledgers.iter().map(|(name, it)| (name.clone(), it.course.clone())).collect(),
+            has_courses: *tracks_rollouts,
+            courses: ledgers.iter().map(|(name, it)| (name.clone(), it.tracking.clone())).collect(),
             details: followers.iter().map(|follower| follower.detail).collect(),
             view,
         }
@@ -106,9 +106,9 @@ impl From<View> for FullView {
 
 impl From<FullView> for View {
     fn from(FullView { mut view, has_courses, mut courses, details }: FullView) -> Self {
-        view.stored.has_courses = has_courses;
+        view.stored.tracks_rollouts = has_courses;
         for (name, ledger) in &mut view.stored.ledgers {
-            ledger.course = courses.remove(name).unwrap_or_default();
+            ledger.tracking = courses.remove(name).unwrap_or_default();
         }
         for (follower, detail) in view.stored.followers.iter_mut().zip(details) {
             follower.detail = detail;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use octopii_raft::internal::releases::{Change, Content, MAX_KEEP, Origin};
+use octopii_raft::internal::releases::{Change, Content, MAX_KEEP, VersionOrigin};
 use octopii_rpc::{Advice, Code, Status};
 use octopii_transfer::TransferPlan;
 use octopii_transfer::internal::CopyLinks;
@@ -43,7 +43,7 @@ pub struct Put {
     name: String,
     source: PathBuf,
     intent: Intent,
-    origin: Origin,
+    origin: VersionOrigin,
     links: CopyLinks,
     plan: TransferPlan,
 }
@@ -87,7 +87,7 @@ impl Releases {
             name: name.into(),
             source: source.into(),
             intent: Intent::default(),
-            origin: Origin::default(),
+            origin: VersionOrigin::default(),
             links: CopyLinks::Off,
             plan,
         }

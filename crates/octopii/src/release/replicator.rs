@@ -14,7 +14,9 @@ use std::time::Duration;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use octopii_raft::Consensus;
-use octopii_raft::internal::releases::{Change, Content, MAX_TEXT, Record, Version, check_name};
+use octopii_raft::internal::releases::{
+    Change, Content, MAX_TEXT, ReleaseRecord, VersionRecord, check_name,
+};
 use octopii_rpc::{Code, Status};
 use octopii_transport::{Backoff, Endpoint};
 use octopii_vfs::Vfs;
@@ -226,14 +228,14 @@ impl Replicator {
                         .map_err(Status::from)
                 };
                 let readable = readable.await.unwrap_or_default();
-                let is_lost = |(version, it): &(&u64, &Version)| {
+                let is_lost = |(version, it): &(&u64, &VersionRecord)| {
                     it.is_held_by(node) && !readable.contains(version)
                 };
                 if let Some((&version, _)) = versions.iter().rfind(is_lost) {
                     return self.withdraw(name, version, &error.message).await;
                 }
                 let is_silent =
-                    |it: &Version| !it.troubles.contains_key(&node) && !it.is_held_by(node);
+                    |it: &VersionRecord| !it.troubles.contains_key(&node) && !it.is_held_by(node);
                 if let Some((&version, _)) = versions.iter().rfind(|(_, it)| is_silent(it)) {
                     self.lack(name, version, &error.message).await?;
                 }
@@ -349,7 +351,7 @@ impl Replicator {
         repository: &Repository,
         name: &str,
         version: u64,
-        known: &Version,
+        known: &VersionRecord,
     ) -> Result<Result<(), Status>, Status> {
         Box::pin(self.copy(repository, name, version, known)).await?;
         Ok(self.change(name, Change::Hold { version, node: self.consensus.node_id() }).await)
@@ -360,7 +362,7 @@ impl Replicator {
         repository: &Repository,
         name: &str,
         version: u64,
-        known: &Version,
+        known: &VersionRecord,
     ) -> Result<(), Status> {
         let content = known.content;
         let depth = Depth::Full;
@@ -426,7 +428,7 @@ impl Replicator {
     }
 
     /// Returns a revision with the record at it, linearizably. A missing record has no versions.
-    pub(crate) async fn read(&self, name: &str) -> Result<(u64, Record), Status> {
+    pub(crate) async fn read(&self, name: &str) -> Result<(u64, ReleaseRecord), Status> {
         check_name(name).map_err(|why| Status::new(Code::InvalidArgument, why))?;
         self.consensus.current_revision().await.map_err(query_status)?;
         let (revision, mut records) =
@@ -479,7 +481,7 @@ impl Replicator {
     pub(crate) async fn catch_up(&self, end: Instant) {
         let mut changes = self.consensus.release_changes();
         let node = self.consensus.node_id();
-        let is_awaited = |it: &Version| it.is_available_to(node);
+        let is_awaited = |it: &VersionRecord| it.is_available_to(node);
         let waiting = async {
             while let Ok((_, records)) = self.consensus.stored_releases(None).await
                 && records.iter().any(|record| record.versions.values().any(is_awaited))
@@ -498,7 +500,7 @@ fn collect(
     repository: &Repository,
     incarnation: u64,
     revision: u64,
-    record: &Record,
+    record: &ReleaseRecord,
 ) -> Result<Vec<u64>, Status> {
     let recorded = &record.versions;
     let mut present = repository.versions()?;

@@ -4,7 +4,9 @@
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
 
-use octopii_raft::internal::releases::{self, Ledger, Origin, Record, RolloutState, Stored};
+use octopii_raft::internal::releases::{
+    self, ReleaseLedger, ReleaseRecord, RolloutState, StoredReleases, VersionOrigin,
+};
 use octopii_transfer::Digest;
 use octopii_transport::NodeId;
 use serde::Serialize;
@@ -151,7 +153,7 @@ pub enum RollbackState {
 
 impl RollbackState {
     /// A rollback that gives no turns stays open only for the followers that are out of contact.
-    pub(super) fn of(rollback: &releases::Rollout) -> Self {
+    pub(super) fn of(rollback: &releases::RolloutRecord) -> Self {
         if rollback.turns.is_empty() { Self::Paused } else { Self::Running }
     }
 
@@ -168,8 +170,12 @@ impl RollbackState {
 
 impl Release {
     /// Takes the origins and the followers from `stored`.
-    pub(crate) fn new(record: Record, ledger: Ledger, stored: &Stored) -> Self {
-        let Record { name, head: current, previous, staged, keep, versions, .. } = record;
+    pub(crate) fn new(
+        record: ReleaseRecord,
+        ledger: ReleaseLedger,
+        stored: &StoredReleases,
+    ) -> Self {
+        let ReleaseRecord { name, head: current, previous, staged, keep, versions, .. } = record;
         let origin = |version: u64| stored.origins.get(&name)?.get(&version);
         let versions =
             versions.into_iter().map(|(number, known)| Version::new(number, known, origin(number)));
@@ -177,7 +183,7 @@ impl Release {
         let mut followers: Vec<_> =
             stored.followers.iter().map(|it| Follower::new(it, &ledger)).collect();
         followers.sort_by(|a, b| a.label.cmp(&b.label));
-        let rollback = ledger.course.rollback.as_ref().map(RollbackState::of);
+        let rollback = ledger.tracking.rollback.as_ref().map(RollbackState::of);
         let rollout = ledger.rollout.map(Rollout::new);
         let last_good = ledger.good;
         let leftovers = ledger.leftovers;
@@ -198,7 +204,7 @@ impl Release {
 }
 
 impl Version {
-    fn new(version: u64, known: releases::Version, origin: Option<&Origin>) -> Self {
+    fn new(version: u64, known: releases::VersionRecord, origin: Option<&VersionOrigin>) -> Self {
         let mut holders: Vec<_> = known.holders.iter().map(|(node, _)| *node).collect();
         holders.sort_unstable();
         Self {
@@ -218,8 +224,8 @@ impl Version {
 }
 
 impl Follower {
-    fn new(follower: &releases::Follower, ledger: &Ledger) -> Self {
-        let releases::Follower { report, progress, .. } = follower;
+    fn new(follower: &releases::FollowerRecord, ledger: &ReleaseLedger) -> Self {
+        let releases::FollowerRecord { report, progress, .. } = follower;
         let rollout = ledger.giving_turns();
         let running = rollout.filter(|rollout| rollout.state == RolloutState::Running);
         Self {
@@ -238,7 +244,7 @@ impl Follower {
 }
 
 impl Rollout {
-    pub(super) fn new(rollout: releases::Rollout) -> Self {
+    pub(super) fn new(rollout: releases::RolloutRecord) -> Self {
         Self {
             version: rollout.version,
             state: rollout.state,

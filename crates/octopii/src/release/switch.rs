@@ -1,7 +1,9 @@
 //! The orders that change the version of the followers: a switch, a rollout, and the way back.
 
 use octopii_macros::compile_once;
-use octopii_raft::internal::releases::{Action, Batch, Change, Order, Record, RolloutState, Terms};
+use octopii_raft::internal::releases::{
+    Batch, Change, OrderAction, ReleaseOrder, ReleaseRecord, RolloutOptions, RolloutState,
+};
 use octopii_rpc::{Code, Status};
 
 use super::handle::{Known, Releases, find};
@@ -70,9 +72,9 @@ impl SwitchOptions {
         Self { needs_test: true, ..self }
     }
 
-    fn terms(&self) -> Option<Terms> {
+    fn terms(&self) -> Option<RolloutOptions> {
         let batch = self.batch.or(self.undoes_on_failure.then_some(Batch::Percent(100)))?;
-        Some(Terms { batch, undoes_on_failure: self.undoes_on_failure })
+        Some(RolloutOptions { batch, undoes_on_failure: self.undoes_on_failure })
     }
 }
 
@@ -117,11 +119,11 @@ impl Intent {
         Err(Status::new(Code::Aborted, format!("{found}, so nothing was changed")))
     }
 
-    fn action(&self) -> Action {
+    fn action(&self) -> OrderAction {
         match self.options.terms() {
-            _ if self.is_staged => Action::Stage,
-            Some(terms) => Action::RollOut(terms),
-            None => Action::Switch,
+            _ if self.is_staged => OrderAction::Stage,
+            Some(terms) => OrderAction::RollOut(terms),
+            None => OrderAction::Switch,
         }
     }
 
@@ -129,9 +131,11 @@ impl Intent {
     fn is_reached(&self, now: &Known, version: u64, ordered: u64) -> bool {
         let record = &now.record;
         match self.action() {
-            Action::Stage => record.head == Some(version) || record.staged == Some(version),
-            Action::Switch => record.head == Some(version) && now.ledger.open_rollout().is_none(),
-            Action::RollOut(_) => now
+            OrderAction::Stage => record.head == Some(version) || record.staged == Some(version),
+            OrderAction::Switch => {
+                record.head == Some(version) && now.ledger.open_rollout().is_none()
+            }
+            OrderAction::RollOut(_) => now
                 .ledger
                 .rollout
                 .as_ref()
@@ -221,7 +225,7 @@ impl Releases {
                 ),
             )
         };
-        let Record { head, previous, .. } = known.record;
+        let ReleaseRecord { head, previous, .. } = known.record;
         let version = if rolls_out_head { head } else { previous }.ok_or_else(none)?;
         let if_current = head.filter(|_| !rolls_out_head);
         self.order(known, version, Intent { if_current, options, ..Intent::default() }).await?;
@@ -284,8 +288,13 @@ impl Releases {
             let name = &known.record.name;
             let ordered = known.record.ordered;
             let interrupts = intent.options.interrupts;
-            let order =
-                Order { version, ordered, action: intent.action(), keep: intent.keep, interrupts };
+            let order = ReleaseOrder {
+                version,
+                ordered,
+                action: intent.action(),
+                keep: intent.keep,
+                interrupts,
+            };
             let needs_test = intent.options.needs_test && known.capabilities.tests_rollouts;
             let change = if needs_test { Change::TestedOrder(order) } else { Change::Order(order) };
             let error = match self.client.change_release(name, change).await {
@@ -319,7 +328,7 @@ impl Releases {
 
 /// Returns whether an `undo` concerns the latest rollout instead of the previous version.
 fn can_cancel(known: &Known) -> bool {
-    known.ledger.giving_turns().is_some() || known.ledger.course.absorbs_undo
+    known.ledger.giving_turns().is_some() || known.ledger.tracking.absorbs_undo
 }
 
 enum Cancelled {
@@ -331,7 +340,7 @@ enum Cancelled {
 impl Cancelled {
     /// Returns the result of an `undo` that has found the release in the state `known`.
     fn after(Known { record, ledger, .. }: &Known) -> Result<Self, Status> {
-        let Some(version) = ledger.course.before.or(record.head) else {
+        let Some(version) = ledger.tracking.before.or(record.head) else {
             let message = format!(
                 "the rollout is cancelled, but {} has no version to roll back to",
                 record.name
@@ -339,7 +348,7 @@ impl Cancelled {
             return Err(Status::new(Code::NotFound, message));
         };
         let is_undone = ledger.rollout.as_ref().is_some_and(|it| it.state == RolloutState::Undone);
-        let was_automatic = is_undone && ledger.course.rollback.is_none();
+        let was_automatic = is_undone && ledger.tracking.rollback.is_none();
         Ok(Self::At(RolledBack { version, was_automatic }))
     }
 }

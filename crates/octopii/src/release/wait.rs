@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use octopii_macros::compile_once;
-use octopii_raft::internal::releases::{Follower, Record, Report, Rollout, RolloutState, Standing};
+use octopii_raft::internal::releases::{
+    FollowerPhase, FollowerRecord, FollowerReport, ReleaseRecord, RolloutRecord, RolloutState,
+};
 use octopii_rpc::{Code, Status};
 
 use super::delay::Delay;
@@ -82,7 +84,7 @@ impl Releases {
 fn judge(
     known: &Known,
     version: u64,
-    followers: &[Follower],
+    followers: &[FollowerRecord],
     expected: usize,
 ) -> Result<(), Unmet> {
     let record = &known.record;
@@ -111,13 +113,14 @@ fn judge(
     }
     if is_head
         && !followers.is_empty()
-        && let Some(rollback) = &known.ledger.course.rollback
+        && let Some(rollback) = &known.ledger.tracking.rollback
     {
         let subject = format!("the rollback to version {version} of {name}");
         return Err(judge_rollback(&subject, name, rollback, followers));
     }
     let others = lagging(record, version, followers);
-    let has_given_up = |it: &&Report| it.ordered >= record.ordered && it.refused.contains(&version);
+    let has_given_up =
+        |it: &&FollowerReport| it.ordered >= record.ordered && it.refused.contains(&version);
     let (state, verb) = if is_head { ("current", "switched to") } else { ("staged", "checked") };
     let problem = match (others.len(), followers.len()) {
         (0, 0) => {
@@ -142,9 +145,9 @@ fn judge(
 }
 
 /// Describes a rollout that has not made its version the current one.
-fn judge_rollout(known: &Known, rollout: &Rollout, followers: &[Follower]) -> Unmet {
+fn judge_rollout(known: &Known, rollout: &RolloutRecord, followers: &[FollowerRecord]) -> Unmet {
     let record = &known.record;
-    let Rollout { version, reason, .. } = rollout;
+    let RolloutRecord { version, reason, .. } = rollout;
     let name = &record.name;
     let subject = format!("the rollout of version {version} of {name}");
     let reason = reason.as_ref().map_or(String::new(), |reason| format!(" ({reason})"));
@@ -165,14 +168,14 @@ fn judge_rollout(known: &Known, rollout: &Rollout, followers: &[Follower]) -> Un
                     true,
                 );
             };
-            if let Some(rollback) = &known.ledger.course.rollback {
+            if let Some(rollback) = &known.ledger.tracking.rollback {
                 let subject =
                     format!("{subject} {end}{reason}, and its rollback to version {head}");
                 return judge_rollback(&subject, name, rollback, followers);
             }
             let away = lagging(record, head, followers);
             let has_given_up =
-                |it: &&Report| it.ordered >= record.ordered && it.refused.contains(&head);
+                |it: &&FollowerReport| it.ordered >= record.ordered && it.refused.contains(&head);
             let result = match away.is_empty() {
                 true => format!("all running followers are back at version {head}"),
                 false => format!(
@@ -185,7 +188,12 @@ fn judge_rollout(known: &Known, rollout: &Rollout, followers: &[Follower]) -> Un
     }
 }
 
-fn judge_rollback(subject: &str, name: &str, rollback: &Rollout, followers: &[Follower]) -> Unmet {
+fn judge_rollback(
+    subject: &str,
+    name: &str,
+    rollback: &RolloutRecord,
+    followers: &[FollowerRecord],
+) -> Unmet {
     if RollbackState::of(rollback) == RollbackState::Paused {
         return unmet(format!("{subject} is {}", RollbackState::explain_pause(name)), true);
     }
@@ -193,20 +201,20 @@ fn judge_rollback(subject: &str, name: &str, rollback: &Rollout, followers: &[Fo
 }
 
 /// Says how far a running rollout or rollback has come, and what it waits for.
-fn progress(name: &str, rollout: &Rollout, followers: &[Follower]) -> String {
+fn progress(name: &str, rollout: &RolloutRecord, followers: &[FollowerRecord]) -> String {
     if followers.is_empty() {
         return "no follower is running, and the release's current version does not change until a \
             follower has switched successfully"
             .to_owned();
     }
-    let has_switched = |it: &&Follower| it.standing_in(rollout) == Some(Standing::Switched);
+    let has_switched = |it: &&FollowerRecord| it.phase_in(rollout) == Some(FollowerPhase::Switched);
     let switched = followers.iter().filter(has_switched).count();
 
     let mut awaited = Vec::new();
     let mut can_interrupt = false;
     for follower in followers {
         let Some(delay) = Delay::of(follower, rollout) else { continue };
-        let Report { label, error, current, .. } = &follower.report;
+        let FollowerReport { label, error, current, .. } = &follower.report;
         let is_other_command = delay == Delay::Command && *current != Some(rollout.version);
         can_interrupt |= is_other_command && rollout.turns.is_empty();
         awaited.push(match (error, current) {
@@ -235,8 +243,12 @@ fn progress(name: &str, rollout: &Rollout, followers: &[Follower]) -> String {
 
 /// Returns the followers that have not confirmed the current or staged `version` since the latest
 /// order, by their labels.
-fn lagging<'a>(record: &Record, version: u64, followers: &'a [Follower]) -> Vec<&'a Report> {
-    let has_reached = |it: &Report| match record.head == Some(version) {
+fn lagging<'a>(
+    record: &ReleaseRecord,
+    version: u64,
+    followers: &'a [FollowerRecord],
+) -> Vec<&'a FollowerReport> {
+    let has_reached = |it: &FollowerReport| match record.head == Some(version) {
         // An earlier report can come from a restored backup, or precede a switch to another
         // version.
         _ if it.ordered < record.ordered => false,
@@ -249,18 +261,23 @@ fn lagging<'a>(record: &Record, version: u64, followers: &'a [Follower]) -> Vec<
     others
 }
 
-fn describe(record: &Record, version: u64, lagging: &[&Report]) -> String {
-    let describe = |Report { label, current, error, ordered, is_announced, .. }: &Report| match (
-        error, current,
-    ) {
-        (Some(error), _) => format!("{label} ({error})"),
-        (None, _) if *ordered < record.ordered && *current == Some(version) && *is_announced => {
-            format!("{label} (has not answered)")
-        }
-        (None, Some(current)) if *current == version => format!("{label} (runs its command)"),
-        (None, Some(current)) => format!("{label} (at version {current})"),
-        (None, None) => format!("{label} (has no version)"),
-    };
+fn describe(record: &ReleaseRecord, version: u64, lagging: &[&FollowerReport]) -> String {
+    let describe =
+        |FollowerReport { label, current, error, ordered, is_announced, .. }: &FollowerReport| {
+            match (error, current) {
+                (Some(error), _) => format!("{label} ({error})"),
+                (None, _)
+                    if *ordered < record.ordered && *current == Some(version) && *is_announced =>
+                {
+                    format!("{label} (has not answered)")
+                }
+                (None, Some(current)) if *current == version => {
+                    format!("{label} (runs its command)")
+                }
+                (None, Some(current)) => format!("{label} (at version {current})"),
+                (None, None) => format!("{label} (has no version)"),
+            }
+        };
     lagging.iter().take(MAX_NAMED).map(|it| describe(it)).collect::<Vec<_>>().join(", ")
 }
 
@@ -274,12 +291,16 @@ mod tests {
 
     #[test]
     fn report_from_before_the_order_proves_no_switch() {
-        let record = Record { head: Some(9), ordered: 50, ..Record::default() };
+        let record = ReleaseRecord { head: Some(9), ordered: 50, ..ReleaseRecord::default() };
         let known = Known { record, ..Known::default() };
         let follower = |ordered| {
-            let report =
-                Report { current: Some(9), is_announced: true, ordered, ..Report::default() };
-            Follower { lease: 1, report, progress: None, detail: None }
+            let report = FollowerReport {
+                current: Some(9),
+                is_announced: true,
+                ordered,
+                ..FollowerReport::default()
+            };
+            FollowerRecord { lease: 1, report, progress: None, detail: None }
         };
         let Unmet { error, is_final } = judge(&known, 9, &[follower(12)], 1).unwrap_err();
         assert!(error.message.contains("has not answered") && !is_final, "{error}");

@@ -1,19 +1,20 @@
 //! Applies the changes of releases.
 //!
 //! Members of 0.1.2 apply the same log below cluster version 5. Until then, no ledger and no
-//! progress may reach the store. Likewise, members of 0.1.3 know neither a course nor its rules.
+//! progress may reach the store. Likewise, members of 0.1.3 know neither rollout tracking nor its
+//! rules.
 
 use std::io;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::ledger::{Detail, Origin, Progress};
-use super::orders::Release;
+use super::ledger::{FollowerDetail, FollowerProgress, VersionOrigin};
+use super::orders::ReleaseDraft;
 use super::{
-    Action, Change, Content, Follower, MAX_TEXT, Order, Record, Report, Version, check_name,
-    follower, follower_key, followers, followers_key, get, ledger, ledger_key, numbered,
-    origin_key, record_key, records, require,
+    Change, Content, FollowerRecord, FollowerReport, MAX_TEXT, OrderAction, ReleaseOrder,
+    ReleaseRecord, VersionRecord, check_name, follower, follower_key, followers, followers_key,
+    get, ledger, ledger_key, numbered, origin_key, record_key, records, require,
 };
 use crate::kv::leases::Lease;
 use crate::kv::message::KeyRange;
@@ -35,7 +36,7 @@ const MAX_FOLLOWERS: usize = 4096;
 
 /// What ends with a lease.
 #[derive(PartialEq, Serialize, Deserialize)]
-enum Leased {
+enum LeasedRecord {
     /// The unfinished version of this release that has the number of the lease. With an empty name,
     /// a pin.
     Version(String),
@@ -44,31 +45,31 @@ enum Leased {
 }
 
 /// What a follower of any release has sent.
-struct Statement {
-    report: Report,
-    progress: Option<Progress>,
-    detail: Option<Detail>,
+struct FollowerStatus {
+    report: FollowerReport,
+    progress: Option<FollowerProgress>,
+    detail: Option<FollowerDetail>,
     /// Id of the process that had its directory before.
     replaces: Option<u64>,
 }
 
-type Applied = Result<(), MachineError>;
+type ApplyResult = Result<(), MachineError>;
 
-pub(in crate::kv) fn apply(state: &mut StateWriter<'_>, name: &str, change: Change) -> Applied {
+pub(in crate::kv) fn apply(state: &mut StateWriter<'_>, name: &str, change: Change) -> ApplyResult {
     let revision = state.revision();
     let membership = state.membership.cloned().unwrap_or_default();
     match change {
         Change::Waive(node) => {
             state.put(&numbered(b"hg", node), wire::encode(&revision))?;
-            grant(state, &Leased::Key(numbered(b"hg", node)))
+            grant(state, &LeasedRecord::Key(numbered(b"hg", node)))
         }
         Change::Pin => {
             state.put(&numbered(b"hb", revision), Vec::new())?;
-            grant(state, &Leased::Version(String::new()))
+            grant(state, &LeasedRecord::Version(String::new()))
         }
         Change::Renew(lease) | Change::End(lease) => {
-            let is_own =
-                get(state, &numbered(b"hl", lease))? == Some(Leased::Version(name.to_owned()));
+            let is_own = get(state, &numbered(b"hl", lease))?
+                == Some(LeasedRecord::Version(name.to_owned()));
             require(is_own, || {
                 format!(
                     "lease {lease}, which protected this command's release files from deletion, \
@@ -80,18 +81,20 @@ pub(in crate::kv) fn apply(state: &mut StateWriter<'_>, name: &str, change: Chan
                 _ => end_lease(state, lease),
             }
         }
-        Change::Report(report) => {
-            follow(state, name, Statement { report, progress: None, detail: None, replaces: None })
-        }
-        Change::Follow { report, progress, replaces } => follow(
+        Change::FollowerStatusV1(report) => follow(
             state,
             name,
-            Statement { report, progress: Some(progress), detail: None, replaces },
+            FollowerStatus { report, progress: None, detail: None, replaces: None },
         ),
-        Change::Attend { report, progress, detail, replaces } => follow(
+        Change::FollowerStatusV2 { report, progress, replaces } => follow(
             state,
             name,
-            Statement { report, progress: Some(progress), detail: Some(detail), replaces },
+            FollowerStatus { report, progress: Some(progress), detail: None, replaces },
+        ),
+        Change::FollowerStatusV3 { report, progress, detail, replaces } => follow(
+            state,
+            name,
+            FollowerStatus { report, progress: Some(progress), detail: Some(detail), replaces },
         ),
         Change::Begin { content, created } => begin(state, name, content, created),
         Change::Publish { content, created, origin, .. } => {
@@ -108,8 +111,8 @@ pub(in crate::kv) fn apply(state: &mut StateWriter<'_>, name: &str, change: Chan
             Ok(())
         }),
         Change::Use { version, ordered, is_staged, keep } => {
-            let action = if is_staged { Action::Stage } else { Action::Switch };
-            let order = Order { version, ordered, action, keep, interrupts: false };
+            let action = if is_staged { OrderAction::Stage } else { OrderAction::Switch };
+            let order = ReleaseOrder { version, ordered, action, keep, interrupts: false };
             give(state, name, order, false, &membership)
         }
         Change::Order(order) => give(state, name, order, false, &membership),
@@ -132,8 +135,8 @@ pub(in crate::kv) fn apply(state: &mut StateWriter<'_>, name: &str, change: Chan
     }
 }
 
-fn begin(state: &mut StateWriter<'_>, name: &str, content: Content, created: u64) -> Applied {
-    edit(state, name, |state, Release { record, .. }| {
+fn begin(state: &mut StateWriter<'_>, name: &str, content: Content, created: u64) -> ApplyResult {
+    edit(state, name, |state, ReleaseDraft { record, .. }| {
         let is_new = record.versions.is_empty();
         require(!is_new || count(state, b"hr") < MAX_RELEASES, || {
             format!("a cluster can have at most {MAX_RELEASES} releases: remove one")
@@ -147,14 +150,15 @@ fn begin(state: &mut StateWriter<'_>, name: &str, content: Content, created: u64
                 )
             },
         )?;
-        record
-            .versions
-            .insert(state.revision(), Version { content, created, ..Version::default() });
-        grant(state, &Leased::Version(name.to_owned()))
+        record.versions.insert(
+            state.revision(),
+            VersionRecord { content, created, ..VersionRecord::default() },
+        );
+        grant(state, &LeasedRecord::Version(name.to_owned()))
     })
 }
 
-fn store_origin(state: &mut StateWriter<'_>, name: &str, origin: &Origin) -> Applied {
+fn store_origin(state: &mut StateWriter<'_>, name: &str, origin: &VersionOrigin) -> ApplyResult {
     let is_short = origin.publisher.iter().chain(&origin.note).all(|text| text.len() <= MAX_TEXT);
     require(is_short, || {
         format!("the note and the publisher's name can each have at most {MAX_TEXT} bytes")
@@ -165,10 +169,10 @@ fn store_origin(state: &mut StateWriter<'_>, name: &str, origin: &Origin) -> App
 fn give(
     state: &mut StateWriter<'_>,
     name: &str,
-    order: Order,
+    order: ReleaseOrder,
     needs_test: bool,
     membership: &StoredMembership,
-) -> Applied {
+) -> ApplyResult {
     edit(state, name, |state, release| {
         let followers = followers(state, name)?;
         release.order(order, needs_test, &followers, membership, state.revision())?;
@@ -180,7 +184,11 @@ fn give(
 }
 
 /// Records that `node` holds a version, and forgets the holders that have left or lost their data.
-fn add_holder(version: &mut Version, node: u64, membership: &StoredMembership) -> Applied {
+fn add_holder(
+    version: &mut VersionRecord,
+    node: u64,
+    membership: &StoredMembership,
+) -> ApplyResult {
     let member = membership.get_node(&node);
     let member =
         member.ok_or_else(|| Rejected::new(format_args!("node {node} is not a member")))?;
@@ -198,9 +206,9 @@ fn add_holder(version: &mut Version, node: u64, membership: &StoredMembership) -
 /// Removes one version of a release, or all.
 fn remove(
     state: &StateView,
-    Release { record, ledger, .. }: &mut Release,
+    ReleaseDraft { record, ledger, .. }: &mut ReleaseDraft,
     version: Option<u64>,
-) -> Applied {
+) -> ApplyResult {
     require(!is_pinned(state), || {
         "a backup is copying the releases: try again when it has finished".to_owned()
     })?;
@@ -225,13 +233,13 @@ fn remove(
     record.previous.take_if(|previous| *previous == version);
     record.staged.take_if(|staged| *staged == version);
     ledger.good.take_if(|good| *good == version);
-    ledger.course.before.take_if(|before| *before == version);
+    ledger.tracking.before.take_if(|before| *before == version);
     Ok(())
 }
 
 /// Halts every rollout of a backup. It can have been cancelled after the backup was taken.
-pub(in crate::kv) fn halt_rollouts(state: &mut StateWriter<'_>) -> Applied {
-    for Record { name, .. } in records(state, None)? {
+pub(in crate::kv) fn halt_rollouts(state: &mut StateWriter<'_>) -> ApplyResult {
+    for ReleaseRecord { name, .. } in records(state, None)? {
         if ledger(state, &name)?.giving_turns().is_some() {
             edit(state, &name, |_, release| {
                 release.halt_after_restore();
@@ -243,7 +251,7 @@ pub(in crate::kv) fn halt_rollouts(state: &mut StateWriter<'_>) -> Applied {
 }
 
 /// Fails for a lease of releases, because the right to write keys must not end a pin.
-pub(in crate::kv) fn refuse_revocation(state: &StateView, lease: u64) -> Applied {
+pub(in crate::kv) fn refuse_revocation(state: &StateView, lease: u64) -> ApplyResult {
     let is_free = state.get(&numbered(b"hl", lease))?.is_none();
     Ok(require(is_free, || {
         format!(
@@ -254,16 +262,16 @@ pub(in crate::kv) fn refuse_revocation(state: &StateView, lease: u64) -> Applied
 }
 
 /// Removes what ends with this lease.
-pub(in crate::kv) fn end_lease(state: &mut StateWriter<'_>, lease: u64) -> Applied {
+pub(in crate::kv) fn end_lease(state: &mut StateWriter<'_>, lease: u64) -> ApplyResult {
     let Some(leased) = get(state, &numbered(b"hl", lease))? else { return Ok(()) };
     state.delete(&numbered(b"hl", lease));
     match leased {
-        Leased::Key(key) => match release_of_follower(&key) {
+        LeasedRecord::Key(key) => match release_of_follower(&key) {
             Some(name) => remove_follower(state, name, &key)?,
             None => state.delete(&key),
         },
-        Leased::Version(name) if name.is_empty() => state.delete(&numbered(b"hb", lease)),
-        Leased::Version(name) => edit(state, &name, |_, release| {
+        LeasedRecord::Version(name) if name.is_empty() => state.delete(&numbered(b"hb", lease)),
+        LeasedRecord::Version(name) => edit(state, &name, |_, release| {
             release
                 .record
                 .versions
@@ -278,8 +286,8 @@ pub(in crate::kv) fn end_lease(state: &mut StateWriter<'_>, lease: u64) -> Appli
 fn edit(
     state: &mut StateWriter<'_>,
     name: &str,
-    change: impl FnOnce(&mut StateWriter<'_>, &mut Release) -> Applied,
-) -> Applied {
+    change: impl FnOnce(&mut StateWriter<'_>, &mut ReleaseDraft) -> ApplyResult,
+) -> ApplyResult {
     check_name(name).map_err(Rejected::new)?;
     let before = load(state, name)?;
     let mut release = before.clone();
@@ -287,18 +295,19 @@ fn edit(
     store(state, &before, release)
 }
 
-fn load(state: &StateWriter<'_>, name: &str) -> io::Result<Release> {
-    let new = || Record { name: name.to_owned(), keep: DEFAULT_KEEP, ..Record::default() };
+fn load(state: &StateWriter<'_>, name: &str) -> io::Result<ReleaseDraft> {
+    let new =
+        || ReleaseRecord { name: name.to_owned(), keep: DEFAULT_KEEP, ..ReleaseRecord::default() };
     let record = get(state, &record_key(name))?.unwrap_or_else(new);
-    let has_course = state.cluster_version >= version::SIXTH;
-    Ok(Release { record, ledger: ledger(state, name)?, has_course })
+    let tracks_rollouts = state.cluster_version >= version::SIXTH;
+    Ok(ReleaseDraft { record, ledger: ledger(state, name)?, tracks_rollouts })
 }
 
 fn store(
     state: &mut StateWriter<'_>,
-    before: &Release,
-    Release { mut record, ledger, .. }: Release,
-) -> Applied {
+    before: &ReleaseDraft,
+    ReleaseDraft { mut record, ledger, .. }: ReleaseDraft,
+) -> ApplyResult {
     let name = &before.record.name;
     record.changed = state.revision();
     state.signal();
@@ -321,8 +330,8 @@ fn store(
 }
 
 /// Stores the state of a follower, and removes the entry of the process that it replaces.
-fn follow(state: &mut StateWriter<'_>, name: &str, statement: Statement) -> Applied {
-    let Statement { report, progress, detail, replaces } = statement;
+fn follow(state: &mut StateWriter<'_>, name: &str, status: FollowerStatus) -> ApplyResult {
+    let FollowerStatus { report, progress, detail, replaces } = status;
     check_name(name).map_err(Rejected::new)?;
     let lengths = [
         report.label.len(),
@@ -341,7 +350,7 @@ fn follow(state: &mut StateWriter<'_>, name: &str, statement: Statement) -> Appl
         None => None,
     };
     let lease = match follower(state, &key)? {
-        Some(Follower { lease, .. }) => {
+        Some(FollowerRecord { lease, .. }) => {
             Lease::require(state, lease)?.renew(state).map(|()| lease)?
         }
         None => {
@@ -354,26 +363,26 @@ fn follow(state: &mut StateWriter<'_>, name: &str, statement: Statement) -> Appl
                     )
                 },
             )?;
-            grant(state, &Leased::Key(key.clone())).map(|()| state.revision())?
+            grant(state, &LeasedRecord::Key(key.clone())).map(|()| state.revision())?
         }
     };
-    let follower = Follower { lease, report, progress, detail };
+    let follower = FollowerRecord { lease, report, progress, detail };
     state.put(&key, follower.encode(has_ledgers(state)))?;
-    if let Some(Follower { lease, .. }) = predecessor {
+    if let Some(FollowerRecord { lease, .. }) = predecessor {
         Lease::require(state, lease)?.remove(state);
         end_lease(state, lease)?;
     }
-    observe(state, name, follower, Occasion::Report { replaces })
+    observe(state, name, follower, ObservationTrigger::Report { replaces })
 }
 
-fn remove_follower(state: &mut StateWriter<'_>, name: &str, key: &[u8]) -> Applied {
+fn remove_follower(state: &mut StateWriter<'_>, name: &str, key: &[u8]) -> ApplyResult {
     let Some(mut gone) = follower(state, key)? else { return Ok(()) };
     state.delete(key);
     gone.report.has_stopped = true;
-    observe(state, name, gone, Occasion::LeaseEnd)
+    observe(state, name, gone, ObservationTrigger::LeaseEnd)
 }
 
-enum Occasion {
+enum ObservationTrigger {
     /// The follower has reported. It can replace the process with the id `replaces`.
     Report {
         replaces: Option<u64>,
@@ -385,21 +394,21 @@ enum Occasion {
 fn observe(
     state: &mut StateWriter<'_>,
     name: &str,
-    follower: Follower,
-    occasion: Occasion,
-) -> Applied {
+    follower: FollowerRecord,
+    trigger: ObservationTrigger,
+) -> ApplyResult {
     if !has_ledgers(state) {
         return Ok(());
     }
     let before = load(state, name)?;
     let mut release = before.clone();
-    let Report { current, is_announced, .. } = follower.report;
+    let FollowerReport { current, is_announced, .. } = follower.report;
     if is_announced && current.is_some() && current == release.record.head {
         release.ledger.good = current;
     }
     if release.ledger.giving_turns().is_some() {
-        if let Occasion::Report { replaces } = occasion {
-            release.ledger.course.track_stops(&follower.report, replaces);
+        if let ObservationTrigger::Report { replaces } = trigger {
+            release.ledger.tracking.track_stops(&follower.report, replaces);
         }
         let mut followers = followers(state, name)?;
         followers.retain(|other| other.lease != follower.lease);
@@ -427,7 +436,7 @@ fn is_pinned(state: &StateView) -> bool {
     count(state, b"hb") > 0
 }
 
-fn grant(state: &mut StateWriter<'_>, leased: &Leased) -> Applied {
+fn grant(state: &mut StateWriter<'_>, leased: &LeasedRecord) -> ApplyResult {
     state.put(&numbered(b"hl", state.revision()), wire::encode(leased))?;
     Ok(Lease::grant(state, TTL)?)
 }

@@ -11,10 +11,11 @@ use crate::protocol::wire;
 
 /// The state of a release beside its record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ledger {
+#[serde(rename = "Ledger")]
+pub struct ReleaseLedger {
     /// The latest rollout. It stays after its end, until an order sets the head or begins another
     /// one.
-    pub rollout: Option<Rollout>,
+    pub rollout: Option<RolloutRecord>,
     /// The latest head for which the command of a follower has succeeded.
     pub good: Option<u64>,
     /// Revision of the latest order, if that order ends the commands that followers run for other
@@ -24,12 +25,13 @@ pub struct Ledger {
     pub leftovers: BTreeMap<NodeId, u64>,
     /// Empty before cluster version 6.
     #[serde(skip)]
-    pub course: Course,
+    pub tracking: RolloutTracking,
 }
 
 /// What cluster version 6 knows about the latest rollout.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Course {
+#[serde(rename = "Course")]
+pub struct RolloutTracking {
     /// The version that the followers served before the rollout. A rollback ends there.
     pub before: Option<u64>,
     /// Whether the head must stay until a follower has passed its turn.
@@ -38,7 +40,7 @@ pub struct Course {
     pub taken: BTreeSet<(NodeId, u64)>,
     /// The running rollback of a rollout that has ended. It is itself a rollout, of the version
     /// `before`, so followers of 0.1.3 take part in it.
-    pub rollback: Option<Rollout>,
+    pub rollback: Option<RolloutRecord>,
     /// Whether the rollout was rolled back automatically, and no `undo` has come since.
     pub absorbs_undo: bool,
     /// The number of running followers when the rollout or rollback began.
@@ -49,19 +51,21 @@ pub struct Course {
     pub has_tried_head: bool,
 }
 
-/// What a follower says beside its [`Progress`], from cluster version 6 on. Such a follower
+/// What a follower says beside its [`FollowerProgress`], from cluster version 6 on. Such a follower
 /// switches only after the cluster has recorded that it takes its turn.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Detail {
+#[serde(rename = "Detail")]
+pub struct FollowerDetail {
     /// Whether it takes its turn in the rollout of its progress.
     pub takes_turn: bool,
     /// The work that has occupied it for more than a moment.
-    pub activity: Option<Activity>,
+    pub activity: Option<FollowerActivity>,
 }
 
 /// Work of a follower that its report does not reveal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Activity {
+#[serde(rename = "Activity")]
+pub enum FollowerActivity {
     /// It fetches a version.
     Download,
     /// It runs its check.
@@ -70,7 +74,8 @@ pub enum Activity {
 
 /// Who has published a version, and why.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Origin {
+#[serde(rename = "Origin")]
+pub struct VersionOrigin {
     /// Node id in the certificate of the publisher.
     pub node: NodeId,
     /// The publisher's own name for itself.
@@ -92,7 +97,8 @@ pub enum Batch {
 
 /// The options of a rollout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Terms {
+#[serde(rename = "Terms")]
+pub struct RolloutOptions {
     /// The size of a batch.
     pub batch: Batch,
     /// Whether a failure ends the rollout instead of halting it.
@@ -101,14 +107,15 @@ pub struct Terms {
 
 /// A version on its way to the followers, batch by batch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Rollout {
+#[serde(rename = "Rollout")]
+pub struct RolloutRecord {
     /// The revision that has begun it.
     pub id: u64,
     /// It becomes the head after the last batch.
     pub version: u64,
     /// Number of followers in a batch.
     pub places: u32,
-    /// See [`Terms::undoes_on_failure`].
+    /// See [`RolloutOptions::undoes_on_failure`].
     pub undoes_on_failure: bool,
     /// Its state.
     pub state: RolloutState,
@@ -142,11 +149,13 @@ pub enum RolloutState {
 
 /// What a follower that takes turns says beside its report.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Progress {
-    /// Id of the rollout that `standing` is about, or 0.
+#[serde(rename = "Progress")]
+pub struct FollowerProgress {
+    /// Id of the rollout that `phase` is about, or 0.
     pub rollout: u64,
     /// How far the follower has come in that rollout.
-    pub standing: Standing,
+    #[serde(rename = "standing")]
+    pub phase: FollowerPhase,
     /// The latest version for which its command has succeeded.
     pub good: Option<u64>,
     /// Bytes of its abandoned copies and of the remains of old versions.
@@ -155,7 +164,8 @@ pub struct Progress {
 
 /// How far a follower has come in a rollout.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Standing {
+#[serde(rename = "Standing")]
+pub enum FollowerPhase {
     /// It fetches or checks the version, or runs a command.
     #[default]
     Busy,
@@ -167,35 +177,35 @@ pub enum Standing {
     Failed,
 }
 
-impl Ledger {
+impl ReleaseLedger {
     /// Returns the rollout if it is running or halted.
-    pub fn open_rollout(&self) -> Option<&Rollout> {
+    pub fn open_rollout(&self) -> Option<&RolloutRecord> {
         self.rollout.as_ref().filter(|rollout| rollout.is_open())
     }
 
     /// Returns the open rollout or the running rollback, in which followers need a turn to switch.
-    pub fn giving_turns(&self) -> Option<&Rollout> {
-        self.course.rollback.as_ref().or(self.open_rollout())
+    pub fn giving_turns(&self) -> Option<&RolloutRecord> {
+        self.tracking.rollback.as_ref().or(self.open_rollout())
     }
 
     /// Lets a running rollback take the place of the rollout that it undoes, as followers need it.
     pub fn show_rollback(&mut self) {
-        if let Some(rollback) = &self.course.rollback {
+        if let Some(rollback) = &self.tracking.rollback {
             self.rollout = Some(rollback.clone());
         }
     }
 
-    /// Without a course, these are the bytes of cluster version 5.
+    /// Without tracking, these are the bytes of cluster version 5.
     pub(super) fn encode(&self) -> Vec<u8> {
-        if self.course == Course::default() {
+        if self.tracking == RolloutTracking::default() {
             return wire::encode(self);
         }
-        wire::encode(&(self, &self.course))
+        wire::encode(&(self, &self.tracking))
     }
 
     pub(super) fn decode(bytes: &[u8]) -> io::Result<Self> {
         match wire::decode(bytes) {
-            Ok((ledger, course)) => Ok(Self { course, ..ledger }),
+            Ok((ledger, tracking)) => Ok(Self { tracking, ..ledger }),
             Err(_) => wire::decode(bytes),
         }
     }
@@ -227,7 +237,7 @@ impl Batch {
     }
 }
 
-impl Rollout {
+impl RolloutRecord {
     /// Returns whether it is running or halted. Followers then switch only in their turn.
     pub fn is_open(&self) -> bool {
         matches!(self.state, RolloutState::Running | RolloutState::Halted)

@@ -3,10 +3,14 @@
 
 use std::collections::BTreeSet;
 
-use super::ledger::{Batch, Course, Ledger, Rollout, RolloutState, Terms};
+use super::ledger::{
+    Batch, ReleaseLedger, RolloutOptions, RolloutRecord, RolloutState, RolloutTracking,
+};
 use super::rollback::{most_served, running, served_by};
-use super::rollout::{Verdict, participants};
-use super::{Action, Follower, MAX_KEEP, Order, Record, Version, require};
+use super::rollout::{RolloutDecision, participants};
+use super::{
+    FollowerRecord, MAX_KEEP, OrderAction, ReleaseOrder, ReleaseRecord, VersionRecord, require,
+};
 use crate::protocol::types::{StoredMembership, is_majority};
 use crate::state_machine::Rejected;
 
@@ -15,24 +19,24 @@ const MAX_SERVED: usize = 8;
 
 /// A release while a command changes it.
 #[derive(Clone, PartialEq)]
-pub(super) struct Release {
-    pub(super) record: Record,
-    pub(super) ledger: Ledger,
+pub(super) struct ReleaseDraft {
+    pub(super) record: ReleaseRecord,
+    pub(super) ledger: ReleaseLedger,
     /// Whether the rules of cluster version 6 apply.
-    pub(super) has_course: bool,
+    pub(super) tracks_rollouts: bool,
 }
 
-impl Release {
-    /// See [`Course::needs_test`].
+impl ReleaseDraft {
+    /// See [`RolloutTracking::needs_test`].
     pub(super) fn order(
         &mut self,
-        order: Order,
+        order: ReleaseOrder,
         needs_test: bool,
-        followers: &[Follower],
+        followers: &[FollowerRecord],
         membership: &StoredMembership,
         revision: u64,
     ) -> Result<(), Rejected> {
-        let Order { version, ordered, action, keep, interrupts } = order;
+        let ReleaseOrder { version, ordered, action, keep, interrupts } = order;
         self.check_unchanged(ordered)?;
         self.commit(version, membership)?;
         self.record.ordered = revision;
@@ -40,25 +44,25 @@ impl Release {
         require((1..=MAX_KEEP).contains(&self.record.keep), || {
             format!("--keep must be 1 to {MAX_KEEP}")
         })?;
-        if action != Action::Stage {
+        if action != OrderAction::Stage {
             self.ledger.interrupted = if interrupts { revision } else { 0 };
         }
         match action {
-            Action::Stage if self.record.head == Some(version) => {}
-            Action::Stage => self.record.staged = Some(version),
-            Action::Switch => {
+            OrderAction::Stage if self.record.head == Some(version) => {}
+            OrderAction::Stage => self.record.staged = Some(version),
+            OrderAction::Switch => {
                 self.ledger.rollout = None;
-                self.ledger.course = Course::default();
+                self.ledger.tracking = RolloutTracking::default();
                 self.move_head(version, followers, revision);
             }
-            Action::RollOut(terms) => {
+            OrderAction::RollOut(options) => {
                 // The command that continues a halted rollout need not ask for the test again.
                 let is_continued =
                     self.ledger.open_rollout().is_some_and(|it| it.version == version);
-                let is_untested = is_continued && self.ledger.course.needs_test;
+                let is_untested = is_continued && self.ledger.tracking.needs_test;
                 let would_replace_head = self.record.head.is_some_and(|head| head != version);
-                self.begin_rollout(version, terms, followers, revision)?;
-                self.ledger.course.needs_test = is_untested || (needs_test && would_replace_head);
+                self.begin_rollout(version, options, followers, revision)?;
+                self.ledger.tracking.needs_test = is_untested || (needs_test && would_replace_head);
                 self.advance(followers, revision);
             }
         }
@@ -71,15 +75,15 @@ impl Release {
         &mut self,
         ordered: u64,
         batch: Option<Batch>,
-        followers: &[Follower],
+        followers: &[FollowerRecord],
         revision: u64,
     ) -> Result<(), Rejected> {
         self.check_unchanged(ordered)?;
         batch.map_or(Ok(()), Batch::check).map_err(Rejected::new)?;
         let places = batch.map(|batch| batch.places(participants(followers).count()));
-        let is_absorbed = std::mem::take(&mut self.ledger.course.absorbs_undo);
+        let is_absorbed = std::mem::take(&mut self.ledger.tracking.absorbs_undo);
 
-        if let Some(rollback) = &mut self.ledger.course.rollback {
+        if let Some(rollback) = &mut self.ledger.tracking.rollback {
             match places {
                 Some(places) => rollback.places = places,
                 None => self.end_rollback(revision),
@@ -99,8 +103,9 @@ impl Release {
     pub(super) fn halt_after_restore(&mut self) {
         let ledger = &mut self.ledger;
         ledger.show_rollback();
-        let Course { before, fleet_size, has_tried_head, .. } = ledger.course;
-        ledger.course = Course { before, fleet_size, has_tried_head, ..Course::default() };
+        let RolloutTracking { before, fleet_size, has_tried_head, .. } = ledger.tracking;
+        ledger.tracking =
+            RolloutTracking { before, fleet_size, has_tried_head, ..RolloutTracking::default() };
         if let Some(rollout) = &mut ledger.rollout {
             rollout.state = RolloutState::Halted;
             rollout.turns.clear();
@@ -115,7 +120,7 @@ impl Release {
     }
 
     /// Takes the next step of an open rollout or a rollback, after a change of its `followers`.
-    pub(super) fn advance(&mut self, followers: &[Follower], revision: u64) {
+    pub(super) fn advance(&mut self, followers: &[FollowerRecord], revision: u64) {
         self.advance_rollback(followers, revision);
         self.notice_late_head(followers);
         let Some(rollout) =
@@ -123,21 +128,21 @@ impl Release {
         else {
             return;
         };
-        match rollout.advance(&mut self.ledger.course, followers, revision) {
-            Verdict::Continues => {}
-            Verdict::Failed(reason) => {
+        match rollout.advance(&mut self.ledger.tracking, followers, revision) {
+            RolloutDecision::Continues => {}
+            RolloutDecision::Failed(reason) => {
                 rollout.reason = Some(reason);
                 rollout.state = RolloutState::Halted;
                 if rollout.undoes_on_failure {
                     let places = rollout.places;
                     self.take_back(RolloutState::Undone, revision);
-                    if self.has_course {
-                        self.ledger.course.absorbs_undo = true;
+                    if self.tracks_rollouts {
+                        self.ledger.tracking.absorbs_undo = true;
                         self.begin_rollback(places, followers, revision);
                     }
                 }
             }
-            Verdict::Complete => {
+            RolloutDecision::Complete => {
                 rollout.end(RolloutState::Done, revision);
                 let version = rollout.version;
                 self.record.ordered = revision;
@@ -148,21 +153,21 @@ impl Release {
 
     /// Lets a rollback end at the head if most followers have completed their switch to it only
     /// after the rollout began.
-    fn notice_late_head(&mut self, followers: &[Follower]) {
+    fn notice_late_head(&mut self, followers: &[FollowerRecord]) {
         let head = self.record.head;
-        let course = &mut self.ledger.course;
+        let tracking = &mut self.ledger.tracking;
         let serving = followers.iter().filter(|it| !it.report.has_stopped).filter_map(served_by);
         let at_head = serving.filter(|version| Some(*version) == head).count();
-        let is_most = 2 * at_head as u64 > course.fleet_size.max(running(followers));
+        let is_most = 2 * at_head as u64 > tracking.fleet_size.max(running(followers));
         // A rollout of the head moves the followers there, and has yet to prove it.
-        if self.has_course && is_most && !course.has_tried_head {
-            course.before = head;
+        if self.tracks_rollouts && is_most && !tracking.has_tried_head {
+            tracking.before = head;
         }
     }
 
     /// Removes the versions beyond `keep`. One that followers still serve can be the last good one,
     /// because the later ones fail their checks or their commands.
-    pub(super) fn collect(&mut self, followers: &[Follower]) {
+    pub(super) fn collect(&mut self, followers: &[FollowerRecord]) {
         let Self { record, ledger, .. } = self;
         let current = followers.iter().filter_map(|it| it.report.current);
         let good = followers.iter().filter_map(|it| it.progress?.good);
@@ -172,7 +177,7 @@ impl Release {
             committed.skip(record.keep.into()).map(|(number, _)| *number).collect();
         older.extract_if(.., |number| served.contains(number)).take(MAX_SERVED).for_each(drop);
         let rolled_out = ledger.open_rollout().map(|rollout| rollout.version);
-        let way_back = rolled_out.and(ledger.course.before);
+        let way_back = rolled_out.and(ledger.tracking.before);
         let needed =
             [record.head, record.previous, record.staged, ledger.good, rolled_out, way_back];
         record
@@ -180,7 +185,7 @@ impl Release {
             .retain(|number, _| !older.contains(number) || needed.contains(&Some(*number)));
     }
 
-    pub(super) fn version(&mut self, version: u64) -> Result<&mut Version, Rejected> {
+    pub(super) fn version(&mut self, version: u64) -> Result<&mut VersionRecord, Rejected> {
         let gone = format!(
             "version {version} of {} no longer exists: repeat the command",
             self.record.name
@@ -218,46 +223,51 @@ impl Release {
     fn begin_rollout(
         &mut self,
         version: u64,
-        terms: Terms,
-        followers: &[Follower],
+        options: RolloutOptions,
+        followers: &[FollowerRecord],
         revision: u64,
     ) -> Result<(), Rejected> {
-        terms.batch.check().map_err(Rejected::new)?;
+        options.batch.check().map_err(Rejected::new)?;
         // Otherwise, a wait would take the checks of the staged version for the success of a
         // rollout that was replaced.
         self.record.staged.take_if(|staged| *staged == version);
         let is_running = self.is_rolling_out();
-        let course =
-            if self.has_course { self.new_course(version, followers) } else { Course::default() };
+        let tracking = if self.tracks_rollouts {
+            self.new_tracking(version, followers)
+        } else {
+            RolloutTracking::default()
+        };
         match &mut self.ledger.rollout {
             // A repeated command must not forget who has a turn.
-            Some(same) if is_running && same.version == version => same.set_terms(terms, followers),
+            Some(same) if is_running && same.version == version => {
+                same.set_options(options, followers);
+            }
             other => {
-                *other = Some(Rollout::new(revision, version, terms, followers));
-                self.ledger.course = course;
+                *other = Some(RolloutRecord::new(revision, version, options, followers));
+                self.ledger.tracking = tracking;
             }
         }
         Ok(())
     }
 
-    fn new_course(&self, version: u64, followers: &[Follower]) -> Course {
+    fn new_tracking(&self, version: u64, followers: &[FollowerRecord]) -> RolloutTracking {
         let replaces_trial =
-            self.ledger.open_rollout().is_some() && self.ledger.course.has_tried_head;
-        Course {
+            self.ledger.open_rollout().is_some() && self.ledger.tracking.has_tried_head;
+        RolloutTracking {
             before: self.version_before(version, followers),
             fleet_size: running(followers),
             has_tried_head: replaces_trial || self.record.head == Some(version),
-            ..Course::default()
+            ..RolloutTracking::default()
         }
     }
 
     /// Returns the version that the followers serve before a rollout of `version`. That is not the
     /// head if they have refused it, or if its command has failed.
-    fn version_before(&self, version: u64, followers: &[Follower]) -> Option<u64> {
+    fn version_before(&self, version: u64, followers: &[FollowerRecord]) -> Option<u64> {
         let Self { record, ledger, .. } = self;
         // Some followers serve the version of the rollout that this one replaces or continues.
-        if ledger.giving_turns().is_some() && ledger.course.before.is_some() {
-            return ledger.course.before;
+        if ledger.giving_turns().is_some() && ledger.tracking.before.is_some() {
+            return ledger.tracking.before;
         }
         let earlier = ledger.rollout.as_ref().map(|rollout| rollout.version);
         let is_candidate = |other: &u64| {
@@ -276,10 +286,10 @@ impl Release {
             rollout.end(state, revision);
         }
         ledger.interrupted = revision;
-        ledger.course.taken.clear();
+        ledger.tracking.taken.clear();
         record.ordered = revision;
 
-        let Some(before) = ledger.course.before.filter(|it| record.head != Some(*it)) else {
+        let Some(before) = ledger.tracking.before.filter(|it| record.head != Some(*it)) else {
             return;
         };
         // The old head does not become the previous version, because the followers have not run it.
@@ -291,19 +301,20 @@ impl Release {
     }
 
     /// Lets the followers of the rollout that has just ended return to the head in batches.
-    fn begin_rollback(&mut self, places: u32, followers: &[Follower], revision: u64) {
+    fn begin_rollback(&mut self, places: u32, followers: &[FollowerRecord], revision: u64) {
         let Some(head) = self.record.head else { return };
-        let terms = Terms { batch: Batch::Count(places), undoes_on_failure: false };
-        self.ledger.course.before = Some(head);
-        self.ledger.course.fleet_size = running(followers);
-        self.ledger.course.rollback = Some(Rollout::new(revision, head, terms, followers));
+        let options = RolloutOptions { batch: Batch::Count(places), undoes_on_failure: false };
+        self.ledger.tracking.before = Some(head);
+        self.ledger.tracking.fleet_size = running(followers);
+        self.ledger.tracking.rollback =
+            Some(RolloutRecord::new(revision, head, options, followers));
         self.advance_rollback(followers, revision);
     }
 
-    fn advance_rollback(&mut self, followers: &[Follower], revision: u64) {
-        let course = &mut self.ledger.course;
-        let expected = course.fleet_size.saturating_sub(course.stopped.len() as u64);
-        let Course { rollback: Some(rollback), taken, .. } = course else {
+    fn advance_rollback(&mut self, followers: &[FollowerRecord], revision: u64) {
+        let tracking = &mut self.ledger.tracking;
+        let expected = tracking.fleet_size.saturating_sub(tracking.stopped.len() as u64);
+        let RolloutTracking { rollback: Some(rollback), taken, .. } = tracking else {
             return;
         };
         let are_all_back = rollback.advance_back(taken, followers);
@@ -316,9 +327,9 @@ impl Release {
 
     /// Followers that are not back yet switch at once, and failed commands get further attempts.
     fn end_rollback(&mut self, revision: u64) {
-        self.ledger.course.rollback = None;
-        self.ledger.course.stopped.clear();
-        self.ledger.course.taken.clear();
+        self.ledger.tracking.rollback = None;
+        self.ledger.tracking.stopped.clear();
+        self.ledger.tracking.taken.clear();
         self.record.ordered = revision;
         if let Some(rollout) = &mut self.ledger.rollout {
             rollout.ended = revision;
@@ -327,7 +338,7 @@ impl Release {
 
     /// A head that followers have refused, and none serves, is no way back. The version before it
     /// stays the previous one.
-    fn move_head(&mut self, version: u64, followers: &[Follower], revision: u64) {
+    fn move_head(&mut self, version: u64, followers: &[FollowerRecord], revision: u64) {
         let record = &mut self.record;
         record.moved = revision;
         record.staged.take_if(|staged| *staged == version);

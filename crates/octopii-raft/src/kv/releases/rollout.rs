@@ -9,12 +9,12 @@ use std::collections::BTreeSet;
 
 use octopii_transport::NodeId;
 
-use super::ledger::{Course, Rollout, RolloutState, Standing, Terms};
-use super::{Follower, MAX_TEXT};
+use super::ledger::{FollowerPhase, RolloutOptions, RolloutRecord, RolloutState, RolloutTracking};
+use super::{FollowerRecord, MAX_TEXT};
 
 /// What a rollout needs next.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum RolloutDecision {
     /// It waits for followers.
     Continues,
     /// It must halt or end, for this reason.
@@ -23,8 +23,13 @@ pub(super) enum Verdict {
     Complete,
 }
 
-impl Rollout {
-    pub(super) fn new(id: u64, version: u64, terms: Terms, followers: &[Follower]) -> Self {
+impl RolloutRecord {
+    pub(super) fn new(
+        id: u64,
+        version: u64,
+        options: RolloutOptions,
+        followers: &[FollowerRecord],
+    ) -> Self {
         let mut rollout = Self {
             id,
             version,
@@ -35,13 +40,13 @@ impl Rollout {
             reason: None,
             ended: 0,
         };
-        rollout.set_terms(terms, followers);
+        rollout.set_options(options, followers);
         rollout
     }
 
-    pub(super) fn set_terms(&mut self, terms: Terms, followers: &[Follower]) {
-        self.places = terms.batch.places(participants(followers).count());
-        self.undoes_on_failure = terms.undoes_on_failure;
+    pub(super) fn set_options(&mut self, options: RolloutOptions, followers: &[FollowerRecord]) {
+        self.places = options.batch.places(participants(followers).count());
+        self.undoes_on_failure = options.undoes_on_failure;
     }
 
     /// Frees the places of the followers that have confirmed, and begins the next batch if that is
@@ -49,44 +54,44 @@ impl Rollout {
     /// one.
     pub(super) fn advance(
         &mut self,
-        course: &mut Course,
-        followers: &[Follower],
+        tracking: &mut RolloutTracking,
+        followers: &[FollowerRecord],
         revision: u64,
-    ) -> Verdict {
+    ) -> RolloutDecision {
         for follower in followers {
-            let has_passed = self.standing_of(follower) == Standing::Switched;
-            course.needs_test &= !has_passed;
-            if has_passed || self.has_left_before_its_turn(course, follower) {
+            let has_passed = self.standing_of(follower) == FollowerPhase::Switched;
+            tracking.needs_test &= !has_passed;
+            if has_passed || self.has_left_before_its_turn(tracking, follower) {
                 self.turns.remove(&follower.report.key());
             }
         }
-        self.record_taken_turns(&mut course.taken, followers);
+        self.record_taken_turns(&mut tracking.taken, followers);
         if let Some(reason) = followers.iter().find_map(|follower| self.failure_of(follower)) {
             return failed(&reason);
         }
-        if course.needs_test && followers.iter().all(|it| it.report.has_stopped) {
-            return Verdict::Continues;
+        if tracking.needs_test && followers.iter().all(|it| it.report.has_stopped) {
+            return RolloutDecision::Continues;
         }
         // Followers behind a broken network would all switch at once when they return.
         if revision != self.id && participants(followers).next().is_none() {
             return failed("all followers have left");
         }
         if !self.turns.is_empty() {
-            return Verdict::Continues;
+            return RolloutDecision::Continues;
         }
         let mut waiting: Vec<_> = participants(followers)
-            .filter(|it| self.standing_of(it) != Standing::Switched)
+            .filter(|it| self.standing_of(it) != FollowerPhase::Switched)
             .collect();
         if waiting.is_empty() {
-            return Verdict::Complete;
+            return RolloutDecision::Complete;
         }
-        if waiting.iter().all(|it| self.standing_of(it) == Standing::Ready) {
+        if waiting.iter().all(|it| self.standing_of(it) == FollowerPhase::Ready) {
             // A machine with a failed command is out of service already, so its turn costs nothing.
             waiting.sort_by_key(|it| (it.report.is_announced, &it.report.label));
             self.turns =
                 waiting.iter().take(self.places as usize).map(|it| it.report.key()).collect();
         }
-        Verdict::Continues
+        RolloutDecision::Continues
     }
 
     pub(super) fn end(&mut self, state: RolloutState, revision: u64) {
@@ -95,35 +100,40 @@ impl Rollout {
         self.turns.clear();
     }
 
-    fn standing_of(&self, follower: &Follower) -> Standing {
-        follower.standing_in(self).unwrap_or(Standing::Busy)
+    fn standing_of(&self, follower: &FollowerRecord) -> FollowerPhase {
+        follower.phase_in(self).unwrap_or(FollowerPhase::Busy)
     }
 
     /// Adds the followers that say that they take their turn, and drops those without one.
     pub(super) fn record_taken_turns(
         &self,
         taken: &mut BTreeSet<(NodeId, u64)>,
-        followers: &[Follower],
+        followers: &[FollowerRecord],
     ) {
         let takers = followers.iter().filter(|it| self.is_taken_by(it));
         taken.extend(takers.map(|it| it.report.key()));
         taken.retain(|key| self.turns.contains(key));
     }
 
-    fn is_taken_by(&self, follower: &Follower) -> bool {
-        follower.standing_in(self).is_some() && follower.detail.is_some_and(|it| it.takes_turn)
+    fn is_taken_by(&self, follower: &FollowerRecord) -> bool {
+        follower.phase_in(self).is_some() && follower.detail.is_some_and(|it| it.takes_turn)
     }
 
     /// Returns whether a follower has stopped without having switched, so that the version cannot
     /// be the cause. A follower without a detail does not say when it switches.
-    fn has_left_before_its_turn(&self, course: &Course, follower: &Follower) -> bool {
-        let has_taken = course.taken.contains(&follower.report.key()) || self.is_taken_by(follower);
+    fn has_left_before_its_turn(
+        &self,
+        tracking: &RolloutTracking,
+        follower: &FollowerRecord,
+    ) -> bool {
+        let has_taken =
+            tracking.taken.contains(&follower.report.key()) || self.is_taken_by(follower);
         follower.report.has_stopped && follower.detail.is_some() && !has_taken
     }
 
-    fn failure_of(&self, follower: &Follower) -> Option<String> {
+    fn failure_of(&self, follower: &FollowerRecord) -> Option<String> {
         let report = &follower.report;
-        if self.standing_of(follower) == Standing::Failed {
+        if self.standing_of(follower) == FollowerPhase::Failed {
             return Some(format!(
                 "{}: {}",
                 report.label,
@@ -136,10 +146,10 @@ impl Rollout {
 }
 
 /// Returns the running followers that can wait for a turn. Those of 0.1.2 know only the head.
-pub(super) fn participants(followers: &[Follower]) -> impl Iterator<Item = &Follower> {
+pub(super) fn participants(followers: &[FollowerRecord]) -> impl Iterator<Item = &FollowerRecord> {
     followers.iter().filter(|it| it.progress.is_some() && !it.report.has_stopped)
 }
 
-fn failed(reason: &str) -> Verdict {
-    Verdict::Failed(reason[..reason.floor_char_boundary(2 * MAX_TEXT)].to_owned())
+fn failed(reason: &str) -> RolloutDecision {
+    RolloutDecision::Failed(reason[..reason.floor_char_boundary(2 * MAX_TEXT)].to_owned())
 }

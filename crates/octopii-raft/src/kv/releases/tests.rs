@@ -49,7 +49,7 @@ impl Store {
         self.run(&AccessCommand::Release(name.to_owned(), change).encode())
     }
 
-    fn record(&self) -> Record {
+    fn record(&self) -> ReleaseRecord {
         records(&self.state, Some("site")).unwrap().pop().unwrap_or_default()
     }
 
@@ -133,9 +133,16 @@ fn collection_spares_head_predecessor_staged_unfinished_and_pinned_versions() {
 fn only_unfinished_versions_and_followers_end_with_their_leases() {
     let mut store = Store::new();
     let (head, unfinished) = (store.put(), store.begin(&[1, 2]));
-    let follower = store.change("site", Change::Report(Report::default())).unwrap();
+    let follower =
+        store.change("site", Change::FollowerStatusV1(FollowerReport::default())).unwrap();
     let renewed = store
-        .change("site", Change::Report(Report { current: Some(head), ..Report::default() }))
+        .change(
+            "site",
+            Change::FollowerStatusV1(FollowerReport {
+                current: Some(head),
+                ..FollowerReport::default()
+            }),
+        )
         .unwrap();
     assert_eq!(followers(&store.state, "site").unwrap()[0].lease, follower);
     for (lease, renewed) in [(head, head), (unfinished, unfinished), (follower, renewed)] {
@@ -191,7 +198,11 @@ fn versions_that_followers_serve_stay_up_to_a_limit() {
         store
             .change(
                 "site",
-                Change::Report(Report { id, current: all.last().copied(), ..Report::default() }),
+                Change::FollowerStatusV1(FollowerReport {
+                    id,
+                    current: all.last().copied(),
+                    ..FollowerReport::default()
+                }),
             )
             .unwrap();
     }
@@ -216,8 +227,9 @@ fn head_of_a_restored_backup_is_no_refused_version() {
         let mut store = Store::new();
         let (first, head) = (store.put(), store.put());
         let current = Some(if is_restored { 999 } else { first });
-        let report = Report { current, refused: [head].into(), ..Report::default() };
-        store.change("site", Change::Report(report)).unwrap();
+        let report =
+            FollowerReport { current, refused: [head].into(), ..FollowerReport::default() };
+        store.change("site", Change::FollowerStatusV1(report)).unwrap();
         store.put();
         assert_eq!(store.record().previous, Some(if is_restored { head } else { first }));
     }

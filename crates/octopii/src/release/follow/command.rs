@@ -92,7 +92,7 @@ async fn interruption(
         return std::future::pending().await;
     }
     let is_urgent =
-        |now: &Option<Orders>| now.as_ref().is_none_or(|it| it.ledger.course.rollback.is_none());
+        |now: &Option<Orders>| now.as_ref().is_none_or(|it| it.ledger.tracking.rollback.is_none());
     let hastened = async { orders.wait_for(is_urgent).await.is_ok() };
     executor.timeout(GRACE, hastened).await;
 }

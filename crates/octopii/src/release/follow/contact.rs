@@ -1,7 +1,9 @@
 //! The two conversations of a follower with its cluster: it watches the release, and it reports its
 //! own state.
 
-use octopii_raft::internal::releases::{Activity, Change, Detail, Progress, Report, Standing};
+use octopii_raft::internal::releases::{
+    Change, FollowerActivity, FollowerDetail, FollowerPhase, FollowerProgress, FollowerReport,
+};
 use octopii_rpc::{Code, Status};
 use octopii_transfer::display_path;
 use parking_lot::Mutex;
@@ -18,10 +20,10 @@ use crate::release::protocol::View;
 /// What a follower says about itself.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Statement {
-    pub(super) report: Report,
-    pub(super) progress: Progress,
+    pub(super) report: FollowerReport,
+    pub(super) progress: FollowerProgress,
     /// `None` until the follower has seen cluster version 6.
-    pub(super) detail: Option<Detail>,
+    pub(super) detail: Option<FollowerDetail>,
 }
 
 /// The way of one follower to its cluster.
@@ -34,13 +36,14 @@ pub(super) struct Contact<'a> {
 
 impl Statement {
     /// Adds an `activity`, which goes on during the open `rollout`. Returns whether that is news.
-    pub(super) fn add(&mut self, activity: Activity, rollout: Option<u64>) -> bool {
+    pub(super) fn add(&mut self, activity: FollowerActivity, rollout: Option<u64>) -> bool {
         let before = self.clone();
         let Some(detail) = &mut self.detail else { return false };
         detail.activity = Some(activity);
         // Without an answer to a new rollout, the follower would look dead.
         if let Some(rollout) = rollout.filter(|id| *id != self.progress.rollout) {
-            self.progress = Progress { rollout, standing: Standing::Busy, ..self.progress };
+            self.progress =
+                FollowerProgress { rollout, phase: FollowerPhase::Busy, ..self.progress };
             detail.takes_turn = false;
         }
         *self != before
@@ -49,8 +52,8 @@ impl Statement {
     pub(super) fn into_change(self, replaces: Option<u64>) -> Change {
         let Self { report, progress, detail } = self;
         match detail {
-            Some(detail) => Change::Attend { report, progress, detail, replaces },
-            None => Change::Follow { report, progress, replaces },
+            Some(detail) => Change::FollowerStatusV3 { report, progress, detail, replaces },
+            None => Change::FollowerStatusV2 { report, progress, replaces },
         }
     }
 }

@@ -1,6 +1,6 @@
 //! What the cluster wants from one follower.
 
-use octopii_raft::internal::releases::{Ledger, Record, Rollout, RolloutState};
+use octopii_raft::internal::releases::{ReleaseLedger, ReleaseRecord, RolloutRecord, RolloutState};
 use octopii_transport::NodeId;
 
 use crate::release::compat::ClusterCapabilities;
@@ -9,9 +9,9 @@ use crate::release::handle::Known;
 /// The state of the release, as it concerns this follower.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Orders {
-    pub(super) record: Record,
+    pub(super) record: ReleaseRecord,
     /// During a rollback, that is its rollout.
-    pub(super) ledger: Ledger,
+    pub(super) ledger: ReleaseLedger,
     pub(super) capabilities: ClusterCapabilities,
     /// Whether this follower is in the latest batch of an open rollout, and has not confirmed.
     pub(super) is_in_batch: bool,
@@ -30,7 +30,7 @@ impl Orders {
         let is_running =
             ledger.rollout.as_ref().is_some_and(|it| it.state == RolloutState::Running);
         let needs_claim = capabilities.records_turns && is_running;
-        let has_turn = is_in_batch && (!needs_claim || ledger.course.taken.contains(&key));
+        let has_turn = is_in_batch && (!needs_claim || ledger.tracking.taken.contains(&key));
         Self { record, ledger, capabilities, is_in_batch, has_turn }
     }
 
@@ -44,11 +44,11 @@ impl Orders {
     /// Returns the version for the followers that have had no turn in an open rollout.
     fn usual(&self) -> Option<u64> {
         // A version is good as soon as one follower has run it, even if all others refuse it.
-        self.ledger.course.before.or(self.ledger.good)
+        self.ledger.tracking.before.or(self.ledger.good)
     }
 
     /// Returns the rollout if it is running or halted.
-    pub(super) fn rollout(&self) -> Option<&Rollout> {
+    pub(super) fn rollout(&self) -> Option<&RolloutRecord> {
         self.ledger.open_rollout()
     }
 
@@ -100,11 +100,11 @@ impl Orders {
 
     /// Returns whether the latest rollout is being rolled back to `version`, or has been.
     pub(super) fn rolls_back_to(&self, version: u64) -> bool {
-        let Ledger { rollout, course, .. } = &self.ledger;
+        let ReleaseLedger { rollout, tracking, .. } = &self.ledger;
         let state = rollout.as_ref().map(|rollout| rollout.state);
         let has_ended = matches!(state, Some(RolloutState::Undone | RolloutState::Cancelled));
-        let is_target = course.before == Some(version) && self.record.head == Some(version);
-        is_target && (has_ended || course.rollback.is_some())
+        let is_target = tracking.before == Some(version) && self.record.head == Some(version);
+        is_target && (has_ended || tracking.rollback.is_some())
     }
 
     /// Returns whether the end of a rollout has set the head. Its followers have switched already.
@@ -138,7 +138,7 @@ mod tests {
     fn withdrawn_version_gets_no_command_during_the_rollout_of_its_fix() {
         let mut orders = Orders::default();
         orders.record.head = Some(1);
-        orders.ledger.rollout = Some(Rollout {
+        orders.ledger.rollout = Some(RolloutRecord {
             id: 3,
             version: 3,
             places: 1,

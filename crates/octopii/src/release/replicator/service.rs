@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 use octopii_raft::ConsensusError;
-use octopii_raft::internal::releases::{Change, Origin, check_name};
+use octopii_raft::internal::releases::{Change, VersionOrigin, check_name};
 use octopii_rpc::{Code, Context, Status};
 use octopii_transport::Right;
 
@@ -191,14 +191,20 @@ impl Replicator {
 /// Returns the change that a caller can make.
 fn admit(context: &Context, name: &str, mut change: Change) -> Result<Change, Status> {
     if let Change::Begin { content, created } = change {
-        change =
-            Change::Publish { content, created, origin: Origin::default(), needs_ledger: false };
+        change = Change::Publish {
+            content,
+            created,
+            origin: VersionOrigin::default(),
+            needs_ledger: false,
+        };
     }
     if let Change::Publish { origin, .. } = &mut change {
         origin.node = context.peer.node_id;
     }
     match &mut change {
-        Change::Report(report) | Change::Follow { report, .. } | Change::Attend { report, .. } => {
+        Change::FollowerStatusV1(report)
+        | Change::FollowerStatusV2 { report, .. }
+        | Change::FollowerStatusV3 { report, .. } => {
             context.rights.check_release(name, true)?;
             report.node = context.peer.node_id;
         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use octopii_raft::internal::releases::{Change, Content, Record};
+use octopii_raft::internal::releases::{Change, Content, ReleaseRecord};
 use octopii_rpc::Status;
 use octopii_transport::{Address, NodeId};
 
@@ -66,7 +66,7 @@ impl Replicator {
     pub(super) async fn account_leftovers(
         &self,
         repository: &Repository,
-        record: &Record,
+        record: &ReleaseRecord,
     ) -> Result<(), Status> {
         let measure = async || {
             let record = record.clone();
@@ -202,7 +202,7 @@ impl Replicator {
     }
 
     /// Returns every repository with its record, linearizably. A missing record has no versions.
-    async fn repositories_with_records(&self) -> Result<Vec<(Repository, Record)>, Status> {
+    async fn repositories_with_records(&self) -> Result<Vec<(Repository, ReleaseRecord)>, Status> {
         let mut names = self.repository_names().await;
         self.consensus.current_revision().await.map_err(query_status)?;
         let (_, records) = self.consensus.stored_releases(None).await.map_err(query_status)?;
@@ -213,8 +213,9 @@ impl Replicator {
         for name in names {
             // A release has no directory before its first upload.
             if let Ok(repository) = self.existing_repository(&name).await {
-                let record =
-                    records.remove(&name).unwrap_or_else(|| Record { name, ..Record::default() });
+                let record = records
+                    .remove(&name)
+                    .unwrap_or_else(|| ReleaseRecord { name, ..ReleaseRecord::default() });
                 all.push((repository, record));
             }
         }
@@ -249,7 +250,7 @@ impl Replicator {
 
 /// Returns the content of the versions that have a record, and that this member has yet to get.
 /// Their copies are no leftovers.
-pub(super) fn lacking(repository: &Repository, record: &Record) -> Vec<Content> {
+pub(super) fn lacking(repository: &Repository, record: &ReleaseRecord) -> Vec<Content> {
     record
         .versions
         .iter()

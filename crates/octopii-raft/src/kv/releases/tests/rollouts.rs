@@ -17,69 +17,70 @@ impl Fleet {
         let next = store.begin(&[1, 2]);
         let mut fleet = Self { store, first, next };
         for id in 0..count {
-            fleet.say(id, Standing::Busy);
+            fleet.say(id, FollowerPhase::Busy);
         }
         fleet
     }
 
     fn roll_out(&mut self, batch: Batch, undoes_on_failure: bool) {
-        let action = Action::RollOut(Terms { batch, undoes_on_failure });
+        let action = OrderAction::RollOut(RolloutOptions { batch, undoes_on_failure });
         let ordered = self.store.record().ordered;
-        let order = Order { version: self.next, ordered, action, keep: None, interrupts: false };
+        let order =
+            ReleaseOrder { version: self.next, ordered, action, keep: None, interrupts: false };
         self.store.change("site", Change::Order(order)).unwrap();
     }
 
-    fn report(&self, id: u64, standing: Standing) -> Report {
-        let has_switched = matches!(standing, Standing::Switched | Standing::Failed);
-        Report {
+    fn report(&self, id: u64, phase: FollowerPhase) -> FollowerReport {
+        let has_switched = matches!(phase, FollowerPhase::Switched | FollowerPhase::Failed);
+        FollowerReport {
             id,
             label: format!("web{id}"),
             current: Some(if has_switched { self.next } else { self.first }),
-            is_announced: standing != Standing::Failed,
-            error: (standing == Standing::Failed).then(|| "it is broken".to_owned()),
-            ..Report::default()
+            is_announced: phase != FollowerPhase::Failed,
+            error: (phase == FollowerPhase::Failed).then(|| "it is broken".to_owned()),
+            ..FollowerReport::default()
         }
     }
 
-    fn send(&mut self, report: Report, standing: Standing, replaces: Option<u64>) -> u64 {
+    fn send(&mut self, report: FollowerReport, phase: FollowerPhase, replaces: Option<u64>) -> u64 {
         let rollout = self.latest().map_or(0, |rollout| rollout.id);
-        let progress = Progress { rollout, standing, ..Progress::default() };
-        self.store.change("site", Change::Follow { report, progress, replaces }).unwrap()
+        let progress = FollowerProgress { rollout, phase, ..FollowerProgress::default() };
+        self.store.change("site", Change::FollowerStatusV2 { report, progress, replaces }).unwrap()
     }
 
-    fn say(&mut self, id: u64, standing: Standing) -> u64 {
-        self.send(self.report(id, standing), standing, None)
+    fn say(&mut self, id: u64, phase: FollowerPhase) -> u64 {
+        self.send(self.report(id, phase), phase, None)
     }
 
-    fn all_say(&mut self, ids: impl IntoIterator<Item = u64>, standing: Standing) {
+    fn all_say(&mut self, ids: impl IntoIterator<Item = u64>, phase: FollowerPhase) {
         for id in ids {
-            self.say(id, standing);
+            self.say(id, phase);
         }
     }
 
     /// Ends the lease of a follower.
     fn expire(&mut self, id: u64) {
-        let Follower { lease, report, progress, detail } =
+        let FollowerRecord { lease, report, progress, detail } =
             follower(&self.store.state, &follower_key("site", (0, id))).unwrap().unwrap();
         let progress = progress.unwrap();
         let change = match detail {
-            Some(detail) => Change::Attend { report, progress, detail, replaces: None },
-            None => Change::Follow { report, progress, replaces: None },
+            Some(detail) => Change::FollowerStatusV3 { report, progress, detail, replaces: None },
+            None => Change::FollowerStatusV2 { report, progress, replaces: None },
         };
         let renewed = self.store.change("site", change).unwrap();
         self.store.run(&KvCommand::ExpireLease { lease, renewed }.encode()).unwrap();
     }
 
-    fn ledger(&self) -> Ledger {
+    fn ledger(&self) -> ReleaseLedger {
         ledger(&self.store.state, "site").unwrap()
     }
 
-    fn rollout(&self) -> Rollout {
+    fn rollout(&self) -> RolloutRecord {
         self.ledger().rollout.unwrap()
     }
 
     /// Returns the rollout or the rollback, as followers see it.
-    fn latest(&self) -> Option<Rollout> {
+    fn latest(&self) -> Option<RolloutRecord> {
         let mut ledger = self.ledger();
         ledger.show_rollback();
         ledger.rollout
@@ -94,16 +95,19 @@ impl Fleet {
 fn head_moves_only_after_the_last_batch() {
     let mut fleet = Fleet::new(5);
     // A follower of 0.1.2 neither gets a turn nor holds the rollout.
-    fleet.store.change("site", Change::Report(fleet.report(9, Standing::Busy))).unwrap();
+    fleet
+        .store
+        .change("site", Change::FollowerStatusV1(fleet.report(9, FollowerPhase::Busy)))
+        .unwrap();
     fleet.roll_out(Batch::Percent(50), false);
-    fleet.all_say(0..4, Standing::Ready);
+    fleet.all_say(0..4, FollowerPhase::Ready);
     assert!(fleet.turns().is_empty(), "one follower has not checked the version");
-    fleet.say(4, Standing::Ready);
+    fleet.say(4, FollowerPhase::Ready);
     for batch in [&[0, 1][..], &[2, 3], &[4]] {
         for (done, id) in batch.iter().enumerate() {
             assert_eq!(fleet.turns(), batch[done..]);
             assert_eq!(fleet.store.record().head, Some(fleet.first));
-            fleet.say(*id, Standing::Switched);
+            fleet.say(*id, FollowerPhase::Switched);
         }
     }
     assert_eq!(fleet.rollout().state, RolloutState::Done);
@@ -115,18 +119,22 @@ fn head_moves_only_after_the_last_batch() {
 fn failure_halts_and_its_follower_continues_first() {
     let mut fleet = Fleet::new(4);
     fleet.roll_out(Batch::Count(2), false);
-    fleet.all_say(0..4, Standing::Ready);
-    fleet.all_say([0, 1], Standing::Switched);
-    fleet.say(3, Standing::Failed);
-    fleet.say(2, Standing::Switched);
-    let Rollout { state, reason, .. } = fleet.rollout();
+    fleet.all_say(0..4, FollowerPhase::Ready);
+    fleet.all_say([0, 1], FollowerPhase::Switched);
+    fleet.say(3, FollowerPhase::Failed);
+    fleet.say(2, FollowerPhase::Switched);
+    let RolloutRecord { state, reason, .. } = fleet.rollout();
     assert_eq!((state, reason.as_deref()), (RolloutState::Halted, Some("web3: it is broken")));
     assert_eq!(fleet.store.record().head, Some(fleet.first));
     fleet.store.change("site", Change::Remove(Some(fleet.next))).unwrap_err();
 
     fleet.roll_out(Batch::Count(1), false);
-    fleet.all_say(0..3, Standing::Ready);
-    fleet.send(Report { error: None, ..fleet.report(3, Standing::Failed) }, Standing::Ready, None);
+    fleet.all_say(0..3, FollowerPhase::Ready);
+    fleet.send(
+        FollowerReport { error: None, ..fleet.report(3, FollowerPhase::Failed) },
+        FollowerPhase::Ready,
+        None,
+    );
     assert_eq!(fleet.turns(), [3]);
 }
 
@@ -136,21 +144,21 @@ fn follower_that_dies_in_its_turn_frees_no_place() {
         |fleet| fleet.expire(0),
         |fleet| {
             _ = fleet.send(
-                Report { has_stopped: true, ..fleet.report(0, Standing::Busy) },
-                Standing::Busy,
+                FollowerReport { has_stopped: true, ..fleet.report(0, FollowerPhase::Busy) },
+                FollowerPhase::Busy,
                 None,
             );
         },
-        |fleet| _ = fleet.send(fleet.report(77, Standing::Busy), Standing::Busy, Some(0)),
+        |fleet| _ = fleet.send(fleet.report(77, FollowerPhase::Busy), FollowerPhase::Busy, Some(0)),
     ];
     for die in deaths {
         let mut fleet = Fleet::new(4);
         fleet.roll_out(Batch::Count(1), false);
-        fleet.all_say(0..4, Standing::Ready);
+        fleet.all_say(0..4, FollowerPhase::Ready);
         fleet.expire(3);
         assert_eq!(fleet.rollout().state, RolloutState::Running, "it had no turn");
         die(&mut fleet);
-        fleet.all_say(1..3, Standing::Ready);
+        fleet.all_say(1..3, FollowerPhase::Ready);
         assert_eq!((fleet.rollout().state, fleet.turns()), (RolloutState::Halted, vec![0]));
         assert_eq!(fleet.rollout().reason.unwrap(), "web0 has stopped during its turn");
     }
@@ -173,10 +181,10 @@ fn undone_and_cancelled_rollouts_leave_the_head() {
         let mut fleet = Fleet::new(2);
         let before = fleet.store.record();
         fleet.roll_out(Batch::Count(1), true);
-        fleet.all_say(0..2, Standing::Ready);
+        fleet.all_say(0..2, FollowerPhase::Ready);
         let cancel = Change::Cancel { ordered: fleet.store.record().ordered };
         let revision = match state {
-            RolloutState::Undone => fleet.say(0, Standing::Failed),
+            RolloutState::Undone => fleet.say(0, FollowerPhase::Failed),
             _ => fleet.store.change("site", cancel.clone()).unwrap(),
         };
         assert_eq!((fleet.rollout().state, fleet.ledger().interrupted), (state, revision));
@@ -195,7 +203,7 @@ fn undone_and_cancelled_rollouts_leave_the_head() {
 fn repeated_order_keeps_the_turns() {
     let mut fleet = Fleet::new(3);
     fleet.roll_out(Batch::Count(1), false);
-    fleet.all_say(0..3, Standing::Ready);
+    fleet.all_say(0..3, FollowerPhase::Ready);
     let before = fleet.rollout();
     fleet.roll_out(Batch::Count(1), false);
     assert_eq!(fleet.rollout(), before);
@@ -213,8 +221,8 @@ fn last_good_version_outlives_its_followers() {
 fn rollout_waits_for_a_follower_from_before_the_upgrade() {
     let mut fleet = Fleet::new(0);
     fleet.store.version = version::FOURTH;
-    let report = fleet.report(0, Standing::Busy);
-    let lease = fleet.store.change("site", Change::Report(report.clone())).unwrap();
+    let report = fleet.report(0, FollowerPhase::Busy);
+    let lease = fleet.store.change("site", Change::FollowerStatusV1(report.clone())).unwrap();
     // Members of 0.1.2 store the same bytes, and reject the same changes.
     let stored = fleet.store.state.get(&follower_key("site", (0, 0))).unwrap().unwrap();
     assert_eq!(stored, wire::encode(&(lease, &report)));
@@ -224,14 +232,14 @@ fn rollout_waits_for_a_follower_from_before_the_upgrade() {
     fleet.store.version = version::FIFTH;
     fleet.roll_out(Batch::Count(1), false);
     assert_eq!(fleet.store.record().head, Some(fleet.first));
-    fleet.say(0, Standing::Ready);
+    fleet.say(0, FollowerPhase::Ready);
     assert_eq!(fleet.turns(), [0]);
 }
 
 #[test]
 fn origins_and_ledger_end_with_their_versions() {
     let mut store = Store::new();
-    let origin = Origin { node: 7, publisher: None, note: Some("fix".to_owned()) };
+    let origin = VersionOrigin { node: 7, publisher: None, note: Some("fix".to_owned()) };
     let content = Content::default();
     let publish =
         Change::Publish { content, created: 0, origin: origin.clone(), needs_ledger: true };

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use octopii_raft::internal::releases::{Activity, Detail, Progress, Report, Standing};
+use octopii_raft::internal::releases::{
+    FollowerActivity, FollowerDetail, FollowerPhase, FollowerProgress, FollowerReport,
+};
 
 use super::Run;
 use crate::release::follow::contact::Statement;
@@ -30,16 +32,20 @@ impl Run<'_> {
         // Only a result needs the order. Each further report would be an entry of the log.
         let has_result =
             (is_announced && has_switched_to_head) || staged.is_some() || error.is_some();
-        let standing =
-            orders.rollout().map(|rollout| (rollout.id, self.standing(rollout.version, steps)));
-        let (rollout, standing) = standing.unwrap_or_default();
-        let progress =
-            Progress { rollout, standing, good: self.site.last_good(), leftovers: self.leftovers };
-        let detail = Detail { takes_turn: orders.is_in_batch, activity: None };
+        let phase =
+            orders.rollout().map(|rollout| (rollout.id, self.phase(rollout.version, steps)));
+        let (rollout, phase) = phase.unwrap_or_default();
+        let progress = FollowerProgress {
+            rollout,
+            phase,
+            good: self.site.last_good(),
+            leftovers: self.leftovers,
+        };
+        let detail = FollowerDetail { takes_turn: orders.is_in_batch, activity: None };
         let detail = orders.capabilities.records_turns.then_some(detail);
         let refused = self.refused_versions(orders).collect();
         self.statements.send_if_modified(|statement| {
-            let report = Report {
+            let report = FollowerReport {
                 current: self.current,
                 is_announced,
                 staged,
@@ -55,7 +61,7 @@ impl Run<'_> {
     /// Does `work`, and tells the cluster of this `activity` if it takes a while.
     pub(super) async fn reporting<T>(
         &self,
-        activity: Activity,
+        activity: FollowerActivity,
         work: impl Future<Output = T>,
     ) -> T {
         let report = async {
@@ -79,14 +85,14 @@ impl Run<'_> {
     }
 
     /// Returns how far the follower has come with the `version` of a rollout.
-    fn standing(&self, version: u64, steps: &[(Step, u64)]) -> Standing {
+    fn phase(&self, version: u64, steps: &[(Step, u64)]) -> FollowerPhase {
         let has_failed =
             |step| self.troubles.get(&(step, version)).is_some_and(Trouble::halts_rollout);
         if has_failed(Step::Stage)
             || has_failed(Step::Switch)
             || self.troubles.contains_key(&(Step::Exec, version))
         {
-            return Standing::Failed;
+            return FollowerPhase::Failed;
         }
         // Each of these steps can still lead to a command.
         let is_pending = |step: &(Step, u64)| match step.0 {
@@ -100,11 +106,11 @@ impl Run<'_> {
             || steps.iter().any(is_pending)
             || !self.done.contains(&(Step::Stage, version))
         {
-            return Standing::Busy;
+            return FollowerPhase::Busy;
         }
         let has_switched =
             self.current == Some(version) && self.site.state().announced == Some(version);
-        if has_switched { Standing::Switched } else { Standing::Ready }
+        if has_switched { FollowerPhase::Switched } else { FollowerPhase::Ready }
     }
 
     fn error(&self, orders: &Orders, steps: &[(Step, u64)]) -> Option<String> {

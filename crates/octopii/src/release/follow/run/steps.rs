@@ -1,6 +1,6 @@
 //! What a follower does in each step.
 
-use octopii_raft::internal::releases::{Activity, Content};
+use octopii_raft::internal::releases::{Content, FollowerActivity};
 use octopii_rpc::{Code, Status};
 
 use super::Run;
@@ -135,7 +135,7 @@ impl Run<'_> {
             let uploads = record.versions.iter().filter(|(_, it)| !it.is_committed);
             needed.extend(uploads.map(|(version, _)| *version));
         }
-        let way_back = orders.rolled_out().and(orders.ledger.course.before);
+        let way_back = orders.rolled_out().and(orders.ledger.tracking.before);
         let named =
             [record.head, record.staged, orders.rolled_out(), way_back, self.target(orders)];
         needed.extend(named.into_iter().flatten());
@@ -156,7 +156,7 @@ impl Run<'_> {
             let is_urgent = step == Step::Switch || orders.rolled_out() == Some(version);
             self.prune(orders, Some(Arrival { content, is_urgent })).await;
         }
-        let obtaining = self.reporting(Activity::Download, self.obtain(version, content));
+        let obtaining = self.reporting(FollowerActivity::Download, self.obtain(version, content));
         let obtained = self.unless_overtaken(version, orders, obtaining).await?;
         let has_new_files = obtained.map_err(Setback::retried)?;
         if has_new_files {
@@ -196,8 +196,8 @@ impl Run<'_> {
         let is_candidate =
             self.current != Some(version) && matches!(step, Step::Switch | Step::Stage);
         if (is_repaired || is_candidate) && !self.passed.contains(&version) {
-            let checking =
-                self.reporting(Activity::Check, (self.follow.check)(self.installed(version)));
+            let checking = self
+                .reporting(FollowerActivity::Check, (self.follow.check)(self.installed(version)));
             let checked = self.unless_overtaken(version, orders, checking).await?;
             checked.map_err(|why| Setback::Failed(Failure::of_hook("check", why, 1)))?;
             self.passed.insert(version);

@@ -8,23 +8,24 @@ impl Fleet {
         let mut fleet = Self::new(6);
         fleet.store.version = cluster_version;
         fleet.roll_out(Batch::Count(2), true);
-        fleet.all_say(0..6, Standing::Ready);
-        fleet.all_say(0..5, Standing::Switched);
-        fleet.say(5, Standing::Failed);
+        fleet.all_say(0..6, FollowerPhase::Ready);
+        fleet.all_say(0..5, FollowerPhase::Switched);
+        fleet.say(5, FollowerPhase::Failed);
         fleet
     }
 
     fn come_back(&mut self, id: u64) {
-        self.send(self.report(id, Standing::Ready), Standing::Switched, None);
+        self.send(self.report(id, FollowerPhase::Ready), FollowerPhase::Switched, None);
     }
 
     /// Reports as a follower of 0.1.4.
-    fn attend(&mut self, id: u64, standing: Standing, takes_turn: bool) {
-        let progress = Progress { rollout: self.rollout().id, standing, ..Progress::default() };
-        let detail = Detail { takes_turn, activity: None };
-        let report = self.report(id, standing);
+    fn attend(&mut self, id: u64, phase: FollowerPhase, takes_turn: bool) {
+        let progress =
+            FollowerProgress { rollout: self.rollout().id, phase, ..FollowerProgress::default() };
+        let detail = FollowerDetail { takes_turn, activity: None };
+        let report = self.report(id, phase);
         self.store
-            .change("site", Change::Attend { report, progress, detail, replaces: None })
+            .change("site", Change::FollowerStatusV3 { report, progress, detail, replaces: None })
             .unwrap();
     }
 
@@ -36,7 +37,7 @@ impl Fleet {
     }
 
     fn is_rolling_back(&self) -> bool {
-        self.ledger().course.rollback.is_some()
+        self.ledger().tracking.rollback.is_some()
     }
 }
 
@@ -45,7 +46,7 @@ fn failed_followers_go_back_at_once_and_healthy_ones_in_batches() {
     let mut fleet = Fleet::after_late_failure(version::SIXTH);
     for batch in [&[5][..], &[0, 1], &[2, 3], &[4]] {
         assert_eq!(fleet.turns(), batch);
-        let Rollout { version, state, reason, .. } = fleet.rollout();
+        let RolloutRecord { version, state, reason, .. } = fleet.rollout();
         assert_eq!((version, state), (fleet.next, RolloutState::Undone));
         assert_eq!(reason.unwrap(), "web5: it is broken");
         batch.iter().for_each(|id| fleet.come_back(*id));
@@ -57,10 +58,10 @@ fn failed_followers_go_back_at_once_and_healthy_ones_in_batches() {
 #[test]
 fn failure_on_the_way_back_holds_nobody() {
     let mut fleet = Fleet::after_late_failure(version::SIXTH);
-    fleet.say(5, Standing::Failed);
+    fleet.say(5, FollowerPhase::Failed);
     assert_eq!(fleet.turns(), [0, 1, 5]);
     fleet.expire(0);
-    fleet.say(1, Standing::Failed);
+    fleet.say(1, FollowerPhase::Failed);
     assert_eq!(fleet.turns(), [1, 2, 3, 5]);
 }
 
@@ -72,7 +73,7 @@ fn followers_behind_a_broken_network_return_in_batches() {
     (0..6).for_each(|id| fleet.expire(id));
     fleet.come_back(5);
     for id in 0..5 {
-        fleet.send(fleet.report(id, Standing::Switched), Standing::Ready, None);
+        fleet.send(fleet.report(id, FollowerPhase::Switched), FollowerPhase::Ready, None);
     }
     assert_eq!(fleet.turns(), [0]);
 }
@@ -82,9 +83,9 @@ fn a_rollout_of_the_head_does_not_become_its_own_way_back() {
     let mut fleet = Fleet::new(3);
     fleet.store.order(fleet.next, false).unwrap();
     fleet.roll_out(Batch::Count(1), true);
-    fleet.all_say(0..3, Standing::Ready);
-    fleet.all_say(0..2, Standing::Switched);
-    fleet.say(2, Standing::Failed);
+    fleet.all_say(0..3, FollowerPhase::Ready);
+    fleet.all_say(0..2, FollowerPhase::Switched);
+    fleet.say(2, FollowerPhase::Failed);
     assert_eq!(fleet.store.record().head, Some(fleet.first));
 }
 
@@ -93,9 +94,9 @@ fn a_head_stays_unproven_if_another_rollout_replaces_its_own() {
     let mut fleet = Fleet::new(3);
     fleet.store.order(fleet.next, false).unwrap();
     fleet.roll_out(Batch::Count(1), false);
-    fleet.all_say(0..3, Standing::Ready);
-    fleet.all_say(0..2, Standing::Switched);
-    fleet.say(2, Standing::Failed);
+    fleet.all_say(0..3, FollowerPhase::Ready);
+    fleet.all_say(0..2, FollowerPhase::Switched);
+    fleet.say(2, FollowerPhase::Failed);
 
     fleet.next = fleet.store.begin(&[1, 2]);
     fleet.roll_out(Batch::Count(1), false);
@@ -109,20 +110,20 @@ fn the_first_follower_to_return_is_no_majority() {
     let head = fleet.store.put();
     fleet.roll_out(Batch::Count(1), false);
     (0..3).for_each(|id| fleet.expire(id));
-    let report = Report { current: Some(head), ..fleet.report(0, Standing::Ready) };
-    fleet.send(report, Standing::Ready, None);
-    assert_eq!(fleet.ledger().course.before, Some(fleet.first));
+    let report = FollowerReport { current: Some(head), ..fleet.report(0, FollowerPhase::Ready) };
+    fleet.send(report, FollowerPhase::Ready, None);
+    assert_eq!(fleet.ledger().tracking.before, Some(fleet.first));
 }
 
 #[test]
 fn a_rollback_does_not_wait_for_followers_that_were_stopped() {
     let mut fleet = Fleet::new(3);
     fleet.roll_out(Batch::Count(1), true);
-    fleet.all_say(0..3, Standing::Ready);
-    fleet.say(0, Standing::Failed);
+    fleet.all_say(0..3, FollowerPhase::Ready);
+    fleet.say(0, FollowerPhase::Failed);
     for id in [1, 2] {
-        let report = Report { has_stopped: true, ..fleet.report(id, Standing::Ready) };
-        fleet.send(report, Standing::Switched, None);
+        let report = FollowerReport { has_stopped: true, ..fleet.report(id, FollowerPhase::Ready) };
+        fleet.send(report, FollowerPhase::Switched, None);
     }
     fleet.come_back(0);
     assert!(!fleet.is_rolling_back());
@@ -135,9 +136,9 @@ fn a_restart_does_not_end_a_rollback_that_waits_for_most_followers() {
     fleet.come_back(0);
     (1..5).for_each(|id| fleet.expire(id));
     for (old, new) in [(5, 15), (0, 10)] {
-        let last = Report { has_stopped: true, ..fleet.report(old, Standing::Ready) };
-        fleet.send(last, Standing::Switched, None);
-        fleet.send(fleet.report(new, Standing::Ready), Standing::Switched, Some(old));
+        let last = FollowerReport { has_stopped: true, ..fleet.report(old, FollowerPhase::Ready) };
+        fleet.send(last, FollowerPhase::Switched, None);
+        fleet.send(fleet.report(new, FollowerPhase::Ready), FollowerPhase::Switched, Some(old));
     }
     assert!(fleet.is_rolling_back());
 }
@@ -147,12 +148,14 @@ fn stopping_all_followers_does_not_change_the_way_back() {
     let mut fleet = Fleet::new(3);
     let head = fleet.store.put();
     fleet.roll_out(Batch::Count(1), false);
-    let at_head = Report { current: Some(head), ..fleet.report(0, Standing::Ready) };
-    fleet.send(at_head.clone(), Standing::Ready, None);
-    for report in [fleet.report(1, Standing::Ready), fleet.report(2, Standing::Ready), at_head] {
-        fleet.send(Report { has_stopped: true, ..report }, Standing::Busy, None);
+    let at_head = FollowerReport { current: Some(head), ..fleet.report(0, FollowerPhase::Ready) };
+    fleet.send(at_head.clone(), FollowerPhase::Ready, None);
+    for report in
+        [fleet.report(1, FollowerPhase::Ready), fleet.report(2, FollowerPhase::Ready), at_head]
+    {
+        fleet.send(FollowerReport { has_stopped: true, ..report }, FollowerPhase::Busy, None);
     }
-    assert_eq!(fleet.ledger().course.before, Some(fleet.first));
+    assert_eq!(fleet.ledger().tracking.before, Some(fleet.first));
 }
 
 #[test]
@@ -160,12 +163,13 @@ fn a_head_that_succeeds_during_a_halt_becomes_the_way_back() {
     let mut fleet = Fleet::new(3);
     let head = fleet.store.put();
     fleet.roll_out(Batch::Count(1), false);
-    fleet.say(0, Standing::Failed);
-    assert_eq!(fleet.ledger().course.before, Some(fleet.first));
+    fleet.say(0, FollowerPhase::Failed);
+    assert_eq!(fleet.ledger().tracking.before, Some(fleet.first));
 
     for id in [1, 2] {
-        let report = Report { current: Some(head), ..fleet.report(id, Standing::Ready) };
-        fleet.send(report, Standing::Ready, None);
+        let report =
+            FollowerReport { current: Some(head), ..fleet.report(id, FollowerPhase::Ready) };
+        fleet.send(report, FollowerPhase::Ready, None);
     }
     fleet.undo(None).unwrap();
     assert_eq!(fleet.store.record().head, Some(head));
@@ -175,9 +179,9 @@ fn a_head_that_succeeds_during_a_halt_becomes_the_way_back() {
 fn a_straggler_takes_nobody_back_to_its_version() {
     let mut fleet = Fleet::new(3);
     fleet.store.order(fleet.next, false).unwrap();
-    fleet.all_say(0..2, Standing::Switched);
+    fleet.all_say(0..2, FollowerPhase::Switched);
     fleet.roll_out(Batch::Count(1), true);
-    fleet.say(2, Standing::Failed);
+    fleet.say(2, FollowerPhase::Failed);
     assert_eq!(
         (fleet.rollout().state, fleet.store.record().head),
         (RolloutState::Undone, Some(fleet.next))
@@ -190,17 +194,21 @@ fn a_head_that_the_followers_reach_after_the_start_is_the_way_back() {
     let late = fleet.store.put();
     fleet.roll_out(Batch::Count(1), true);
     fleet.first = late;
-    fleet.all_say(0..2, Standing::Ready);
-    fleet.say(0, Standing::Failed);
+    fleet.all_say(0..2, FollowerPhase::Ready);
+    fleet.say(0, FollowerPhase::Failed);
     assert_eq!(fleet.store.record().head, Some(late));
 }
 
 #[test]
 fn restart_of_a_healthy_follower_does_not_skip_the_queue() {
     let mut fleet = Fleet::after_late_failure(version::SIXTH);
-    let report = Report { is_announced: false, ..fleet.report(77, Standing::Switched) };
-    let progress = Progress { good: Some(fleet.next), ..Progress::default() };
-    fleet.store.change("site", Change::Follow { report, progress, replaces: Some(4) }).unwrap();
+    let report =
+        FollowerReport { is_announced: false, ..fleet.report(77, FollowerPhase::Switched) };
+    let progress = FollowerProgress { good: Some(fleet.next), ..FollowerProgress::default() };
+    fleet
+        .store
+        .change("site", Change::FollowerStatusV2 { report, progress, replaces: Some(4) })
+        .unwrap();
     assert_eq!(fleet.turns(), [5]);
 }
 
@@ -209,7 +217,7 @@ fn entries_of_version_5_replay_as_before() {
     let fleet = Fleet::after_late_failure(version::FIFTH);
     assert_eq!((fleet.rollout().state, fleet.turns()), (RolloutState::Undone, vec![]));
     let stored = fleet.store.state.get(&ledger_key("site")).unwrap().unwrap();
-    assert_eq!(wire::decode::<Ledger>(&stored).unwrap(), fleet.ledger());
+    assert_eq!(wire::decode::<ReleaseLedger>(&stored).unwrap(), fleet.ledger());
 }
 
 #[test]
@@ -219,12 +227,12 @@ fn typed_undo_is_immediate_unless_it_has_a_batch() {
     fleet.come_back(5);
     assert_eq!(fleet.turns(), [0, 1, 2]);
     fleet.undo(None).unwrap();
-    assert!(!fleet.is_rolling_back() && !fleet.ledger().course.absorbs_undo);
+    assert!(!fleet.is_rolling_back() && !fleet.ledger().tracking.absorbs_undo);
 
     let mut fleet = Fleet::new(3);
     fleet.roll_out(Batch::Count(2), false);
-    fleet.all_say(0..3, Standing::Ready);
-    fleet.all_say(0..2, Standing::Switched);
+    fleet.all_say(0..3, FollowerPhase::Ready);
+    fleet.all_say(0..2, FollowerPhase::Switched);
     fleet.undo(Some(Batch::Count(1))).unwrap();
     assert_eq!((fleet.rollout().state, fleet.turns()), (RolloutState::Cancelled, vec![0]));
 }
@@ -246,8 +254,8 @@ fn rollback_ends_at_the_version_that_has_run_and_not_at_the_head() {
         let mut fleet = Fleet::new(2);
         let refused = fleet.store.put();
         fleet.roll_out(Batch::Count(1), undoes_on_failure);
-        fleet.all_say(0..2, Standing::Ready);
-        fleet.say(0, Standing::Failed);
+        fleet.all_say(0..2, FollowerPhase::Ready);
+        fleet.say(0, FollowerPhase::Failed);
         if !undoes_on_failure {
             assert_eq!(fleet.store.record().head, Some(refused));
             fleet.undo(None).unwrap();
@@ -262,15 +270,15 @@ fn rollback_ends_at_the_version_that_has_run_and_not_at_the_head() {
 fn follower_is_skipped_unless_it_has_taken_its_turn() {
     let mut fleet = Fleet::new(3);
     fleet.roll_out(Batch::Count(1), false);
-    (0..3).for_each(|id| fleet.attend(id, Standing::Ready, false));
+    (0..3).for_each(|id| fleet.attend(id, FollowerPhase::Ready, false));
     assert_eq!(fleet.turns(), [0]);
     fleet.expire(0);
     assert_eq!((fleet.rollout().state, fleet.turns()), (RolloutState::Running, vec![1]));
 
-    fleet.attend(1, Standing::Ready, true);
-    assert_eq!(fleet.ledger().course.taken, [(0, 1)].into());
+    fleet.attend(1, FollowerPhase::Ready, true);
+    assert_eq!(fleet.ledger().tracking.taken, [(0, 1)].into());
     // A late copy of an earlier report must not take that back.
-    fleet.attend(1, Standing::Ready, false);
+    fleet.attend(1, FollowerPhase::Ready, false);
     fleet.expire(1);
     assert_eq!(fleet.rollout().reason.unwrap(), "web1 has stopped during its turn");
 }
@@ -279,13 +287,15 @@ fn follower_is_skipped_unless_it_has_taken_its_turn() {
 fn untested_version_waits_for_its_first_follower() {
     let mut fleet = Fleet::new(1);
     fleet.send(
-        Report { has_stopped: true, ..fleet.report(0, Standing::Busy) },
-        Standing::Busy,
+        FollowerReport { has_stopped: true, ..fleet.report(0, FollowerPhase::Busy) },
+        FollowerPhase::Busy,
         None,
     );
-    let action = Action::RollOut(Terms { batch: Batch::Count(1), undoes_on_failure: true });
+    let action =
+        OrderAction::RollOut(RolloutOptions { batch: Batch::Count(1), undoes_on_failure: true });
     let ordered = fleet.store.record().ordered;
-    let order = Order { version: fleet.next, ordered, action, keep: None, interrupts: false };
+    let order =
+        ReleaseOrder { version: fleet.next, ordered, action, keep: None, interrupts: false };
     fleet.store.change("site", Change::TestedOrder(order)).unwrap();
     fleet.expire(0);
     assert_eq!(
@@ -293,9 +303,9 @@ fn untested_version_waits_for_its_first_follower() {
         (RolloutState::Running, Some(fleet.first))
     );
 
-    fleet.say(1, Standing::Ready);
+    fleet.say(1, FollowerPhase::Ready);
     assert_eq!(fleet.turns(), [1]);
-    fleet.say(1, Standing::Switched);
+    fleet.say(1, FollowerPhase::Switched);
     assert_eq!(fleet.store.record().head, Some(fleet.next));
 }
 
@@ -303,10 +313,10 @@ fn untested_version_waits_for_its_first_follower() {
 fn restore_halts_rollouts_and_rollbacks() {
     let mut running = Fleet::new(2);
     running.roll_out(Batch::Count(1), true);
-    running.all_say(0..2, Standing::Ready);
+    running.all_say(0..2, FollowerPhase::Ready);
     for mut fleet in [running, Fleet::after_late_failure(version::SIXTH)] {
         fleet.store.state.after_restore(&KvStore, version::SIXTH).unwrap();
-        fleet.all_say(0..2, Standing::Ready);
+        fleet.all_say(0..2, FollowerPhase::Ready);
         assert_eq!((fleet.latest().unwrap().state, fleet.turns()), (RolloutState::Halted, vec![]));
     }
 }
