@@ -1,6 +1,5 @@
 //! Client of a cluster. It is not a member and stores nothing.
 
-mod belonging;
 mod certificates;
 pub(crate) mod commands;
 pub(crate) mod failover;
@@ -8,6 +7,7 @@ mod feed;
 mod long_reads;
 mod membership;
 mod other_members;
+mod pinned_cluster;
 mod requests;
 mod store;
 
@@ -31,9 +31,9 @@ use tokio::time::Instant;
 
 use self::failover::RetryRule;
 pub use self::failover::deny_if_revoked;
-use crate::release::exchange::transfers::Transfers;
+use crate::release::exchange::transfers::ReleaseTransfers;
 use crate::service::QUERY;
-use crate::service::renewals::Renewals;
+use crate::service::renewals::LeaseRenewalBatcher;
 use crate::{OctopiiRuntime, Settings};
 
 /// Longest delay of [`Client::close`] by waiters that leave the queue of a lock.
@@ -119,16 +119,16 @@ pub struct Client {
     /// Time before which the client does not look for another node behind its only address. A
     /// search holds the lock.
     next_search: Arc<tokio::sync::Mutex<Option<Instant>>>,
-    belonging: Arc<Mutex<belonging::Belonging>>,
+    pinned_cluster: Arc<Mutex<pinned_cluster::PinnedCluster>>,
     proposer: Arc<Proposer>,
-    position: Arc<Mutex<Option<commands::Position>>>,
+    position: Arc<Mutex<Option<commands::CommittedPosition>>>,
     has_store: Arc<AtomicBool>,
-    pub(crate) renewals: Arc<Renewals>,
+    pub(crate) renewals: Arc<LeaseRenewalBatcher>,
     /// Each receiver delays [`close`](Self::close).
     closing: watch::Sender<()>,
     is_closed: watch::Sender<bool>,
     feed: Arc<Feed>,
-    pub(crate) transfers: Arc<OnceLock<Transfers>>,
+    pub(crate) transfers: Arc<OnceLock<ReleaseTransfers>>,
     /// Time for which a node holds back its answer on purpose. The next node is asked that much
     /// later.
     pub(crate) hold: Duration,
@@ -190,7 +190,7 @@ impl Client {
             answered: Arc::default(),
             avoided: Arc::default(),
             next_search: Arc::default(),
-            belonging: Arc::default(),
+            pinned_cluster: Arc::default(),
             proposer,
             position: Arc::default(),
             has_store: Arc::default(),

@@ -36,24 +36,24 @@ pub(crate) struct DataDir {
     /// Content of [`Config::authority`], until the issuer takes it.
     pub(crate) authority: Option<ClusterAuthority>,
     record: NodeRecord,
-    lock: Arc<Lock>,
+    lock: Arc<SharedDirLock>,
 }
 
 /// Lock of the directory. `None` after its release.
-type Locked = Option<Box<dyn LockGuard>>;
+type HeldDirLock = Option<Box<dyn LockGuard>>;
 
 /// Writers into the directory hold it for reading. The release takes it for writing.
-type Lock = RwLock<Locked>;
+type SharedDirLock = RwLock<HeldDirLock>;
 
 /// Protects background writes into the directory. A write that has begun ends under the directory's
 /// lock. No write begins after the release, because the directory may belong to another node by
 /// then.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct WriteLease(Option<Weak<Lock>>);
+pub(crate) struct DataDirWriteLease(Option<Weak<SharedDirLock>>);
 
-impl WriteLease {
+impl DataDirWriteLease {
     /// Permits a write. The caller must hold the guard until the write has ended.
-    pub(crate) fn begin_write(&self) -> io::Result<Option<OwnedRwLockReadGuard<Locked>>> {
+    pub(crate) fn begin_write(&self) -> io::Result<Option<OwnedRwLockReadGuard<HeldDirLock>>> {
         let Some(lock) = &self.0 else { return Ok(None) };
         // Also fails while the release waits for other writes.
         let held = lock
@@ -69,14 +69,14 @@ impl WriteLease {
 pub(crate) struct LeasedFile {
     pub(crate) vfs: Arc<dyn Vfs>,
     pub(crate) path: PathBuf,
-    lease: WriteLease,
+    lease: DataDirWriteLease,
 }
 
 impl LeasedFile {
     /// Returns a real file that belongs to no data directory.
     #[cfg(test)]
     pub(crate) fn at(path: PathBuf) -> Self {
-        Self { vfs: octopii_vfs::RealVfs::shared(), path, lease: WriteLease::default() }
+        Self { vfs: octopii_vfs::RealVfs::shared(), path, lease: DataDirWriteLease::default() }
     }
 
     /// Returns the content, or `None` if the file does not exist.
@@ -95,7 +95,7 @@ impl LeasedFile {
 }
 
 /// A locked data directory that was checked but not changed yet.
-pub(crate) struct CheckedDir {
+pub(crate) struct CheckedDataDir {
     path: PathBuf,
     identity: Identity,
     authority: Option<ClusterAuthority>,
@@ -111,7 +111,7 @@ impl DataDir {
     pub(crate) fn open(
         vfs: &Arc<dyn Vfs>,
         config: &mut Config,
-    ) -> Result<CheckedDir, DataDirError> {
+    ) -> Result<CheckedDataDir, DataDirError> {
         let vfs = &**vfs;
         let dir = config.data_dir.clone();
         create_dir_all_durable(vfs, &dir).map_err(|source| io_error(&dir, source))?;
@@ -152,7 +152,7 @@ impl DataDir {
         if let Some(expected) = config.node_id.filter(|id| *id != identity.node_id()) {
             return Err(DataDirError::OtherIdentity { found: identity.node_id(), expected });
         }
-        Ok(CheckedDir { path: dir, identity, authority, issued, record, lock })
+        Ok(CheckedDataDir { path: dir, identity, authority, issued, record, lock })
     }
 }
 
@@ -211,8 +211,8 @@ impl DataDir {
         }
     }
 
-    pub(crate) fn lease(&self) -> WriteLease {
-        WriteLease(Some(Arc::downgrade(&self.lock)))
+    pub(crate) fn lease(&self) -> DataDirWriteLease {
+        DataDirWriteLease(Some(Arc::downgrade(&self.lock)))
     }
 
     pub(crate) fn file(&self, vfs: &Arc<dyn Vfs>, name: &str) -> LeasedFile {
@@ -252,7 +252,7 @@ impl DataDir {
     }
 }
 
-impl CheckedDir {
+impl CheckedDataDir {
     pub(crate) fn node_id(&self) -> NodeId {
         self.identity.node_id()
     }

@@ -5,11 +5,11 @@
 //! fetching node accepts only the transfer with the random id of its call. The end of the call ends
 //! the transfer.
 //!
-//! `run` makes the call, `sharing` serves it, and `arrivals` accepts the transfer. A watch that
+//! `run` makes the call, `sharing` serves it, and `receiver` accepts the transfer. A watch that
 //! pushes uses `sync` and `watched_dir` too.
 
-pub(crate) mod arrivals;
 pub(crate) mod caller;
+mod claims;
 pub(crate) mod error;
 #[cfg(any(test, feature = "fuzzing"))]
 #[cfg_attr(
@@ -22,10 +22,10 @@ pub(crate) mod list;
 pub(crate) mod message;
 mod peers;
 mod pull;
+pub(crate) mod receiver;
 pub(crate) mod request;
 mod run;
 pub(crate) mod sharing;
 pub(crate) mod sync;
-mod turns;
 pub(crate) mod watch;
 pub(crate) mod watched_dir;

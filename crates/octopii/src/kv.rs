@@ -66,13 +66,13 @@ use crate::{Client, OctopiiNode};
 /// happens to the lease or lock.
 #[derive(Debug, Clone)]
 pub struct Kv {
-    store: Store,
+    store: KvBackend,
     /// Present if the changes are for an HTTP token.
-    holder: Option<std::sync::Arc<holder::Holder>>,
+    holder: Option<std::sync::Arc<holder::HttpTokenHolder>>,
 }
 
 #[derive(Debug, Clone)]
-enum Store {
+enum KvBackend {
     Node(OctopiiNode),
     Remote(std::sync::Arc<Client>),
 }
@@ -136,26 +136,26 @@ impl Kv {
 
     fn executor(&self) -> &Executor {
         match &self.store {
-            Store::Node(node) => node.executor(),
-            Store::Remote(client) => client.executor(),
+            KvBackend::Node(node) => node.executor(),
+            KvBackend::Remote(client) => client.executor(),
         }
     }
 
     /// Returns whether this handle can never reach the store again.
     fn is_closed(&self) -> bool {
         match &self.store {
-            Store::Node(node) => node
+            KvBackend::Node(node) => node
                 .consensus_status()
                 .is_none_or(|status| matches!(status.role, Role::Stopped | Role::Removed)),
-            Store::Remote(client) => client.is_closed(),
+            KvBackend::Remote(client) => client.is_closed(),
         }
     }
 
     /// Waits until the client is closed, or consensus has stopped on the node.
     async fn closed(&self) {
         match &self.store {
-            Store::Node(node) => drop(node.consensus_stopped().await),
-            Store::Remote(client) => client.closed().await,
+            KvBackend::Node(node) => drop(node.consensus_stopped().await),
+            KvBackend::Remote(client) => client.closed().await,
         }
     }
 
@@ -173,14 +173,14 @@ impl Kv {
 
     async fn propose_encoded(&self, command: Bytes) -> Result<Bytes, Status> {
         match &self.store {
-            Store::Node(node) => match &self.holder {
+            KvBackend::Node(node) => match &self.holder {
                 Some(holder) => holder.propose(node, command).await,
                 None => {
                     let consensus = store_of(node).await?;
                     consensus.propose(command).await.map_err(|e| explain(consensus, e.into()))
                 }
             },
-            Store::Remote(client) => {
+            KvBackend::Remote(client) => {
                 client.propose_until(client.check_store().await?, command).await
             }
         }
@@ -193,14 +193,16 @@ impl Kv {
 
     async fn query_encoded(&self, query: Bytes) -> Result<KvReply, Status> {
         decode(&match &self.store {
-            Store::Node(node) => {
+            KvBackend::Node(node) => {
                 let consensus = store_of(node).await?;
                 consensus
                     .unless_cut_off(consensus.query(&query))
                     .await
                     .map_err(|e| explain(consensus, nested_query_status(e)))?
             }
-            Store::Remote(client) => client.query_until(client.check_store().await?, query).await?,
+            KvBackend::Remote(client) => {
+                client.query_until(client.check_store().await?, query).await?
+            }
         })
     }
 }
@@ -214,7 +216,7 @@ impl OctopiiNode {
     /// `KvQuery::Revision` and a `KvQuery::Get` at the first use of the handle. The machine must
     /// answer one of them.
     pub fn kv(&self) -> Kv {
-        Kv { store: Store::Node(self.clone()), holder: None }
+        Kv { store: KvBackend::Node(self.clone()), holder: None }
     }
 }
 
@@ -222,7 +224,7 @@ impl Client {
     /// Returns a handle to the replicated key-value store. If the cluster replicates another state
     /// machine, its methods fail, and that machine does not get their requests.
     pub fn kv(&self) -> Kv {
-        Kv { store: Store::Remote(self.clone().into()), holder: None }
+        Kv { store: KvBackend::Remote(self.clone().into()), holder: None }
     }
 
     /// Sets a key and returns its previous value.

@@ -25,14 +25,14 @@ use tokio::sync::{OnceCell, watch};
 use tokio::task::AbortHandle;
 
 pub use self::builder::NodeBuilder;
-use crate::certificates::rotation::Rotation;
+use crate::certificates::rotation::IdentityRotator;
 use crate::data_dir::DataDir;
-use crate::fetch::arrivals::Arrivals;
+use crate::fetch::receiver::FetchReceiver;
 use crate::fetch::sharing::serve::ShareServer;
 use crate::node::inbox::Inbox;
-use crate::release::exchange::transfers::Transfers;
-use crate::release::replicator::Replicator;
-use crate::service::renewals::Renewals;
+use crate::release::exchange::transfers::ReleaseTransfers;
+use crate::release::replicator::ReleaseReplicator;
+use crate::service::renewals::LeaseRenewalBatcher;
 use crate::{Config, OctopiiRuntime};
 
 /// Handle to a running node. Clones refer to the same node.
@@ -56,15 +56,15 @@ use crate::{Config, OctopiiRuntime};
 /// dropped. After the drop of the last handle, the port is free within 100 ms.
 #[derive(Clone)]
 pub struct OctopiiNode {
-    pub(crate) parts: Arc<Parts>,
+    pub(crate) parts: Arc<NodeParts>,
 }
 
 /// Outcome of the attempt to join the cluster. `None` while it lasts.
-type Joined = watch::Receiver<Option<Result<(), BootstrapError>>>;
+type JoinOutcomeReceiver = watch::Receiver<Option<Result<(), BootstrapError>>>;
 
 // Fields are dropped in this order: each one before the fields that it uses, and the lock of the
 // directory last.
-pub(crate) struct Parts {
+pub(crate) struct NodeParts {
     pub(crate) config: Config,
     pub(crate) advertised: Option<Address>,
     pub(crate) started: std::time::SystemTime,
@@ -77,10 +77,10 @@ pub(crate) struct Parts {
     /// Has a receiver for each such release in progress.
     pub(crate) releasing: watch::Sender<()>,
     joining: AbortHandle,
-    pub(crate) joined: Joined,
+    pub(crate) joined: JoinOutcomeReceiver,
     /// The part of a member in releases, with its task.
-    pub(crate) replicator: Option<(Arc<Replicator>, AbortHandle)>,
-    pub(crate) transfers: Transfers,
+    pub(crate) replicator: Option<(Arc<ReleaseReplicator>, AbortHandle)>,
+    pub(crate) transfers: ReleaseTransfers,
     pub(crate) server: Server,
     pub(crate) shares: Arc<ShareServer>,
     /// For the watches of this node's own handles.
@@ -91,19 +91,19 @@ pub(crate) struct Parts {
     pub(crate) rpc: RpcClient,
     pub(crate) transfer: TransferService,
     pub(crate) inbox: Arc<Inbox>,
-    pub(crate) arrivals: Arrivals,
-    pub(crate) renewals: Renewals,
+    pub(crate) fetch_receiver: FetchReceiver,
+    pub(crate) renewals: LeaseRenewalBatcher,
     wal: Option<WriteAheadLog>,
     /// The same log for the application, with the topic of consensus protected.
     pub(crate) lent_wal: Option<WriteAheadLog>,
     following_renewals: Option<AbortHandle>,
-    pub(crate) rotation: Rotation,
+    pub(crate) rotation: IdentityRotator,
     pub(crate) endpoint: Endpoint,
     pub(crate) runtime: OctopiiRuntime,
     data_dir: DataDir,
 }
 
-impl Drop for Parts {
+impl Drop for NodeParts {
     fn drop(&mut self) {
         self.joining.abort();
         self.following_renewals.iter().for_each(AbortHandle::abort);
@@ -293,7 +293,7 @@ impl OctopiiNode {
         &self.parts.shares
     }
 
-    pub(crate) fn release_transfers(&self) -> &Transfers {
+    pub(crate) fn release_transfers(&self) -> &ReleaseTransfers {
         &self.parts.transfers
     }
 

@@ -25,9 +25,9 @@ use octopii_rpc::{Codec, SelfDescribing};
 
 pub use self::conformance::check_replicated;
 pub use self::definition::Replicated;
-use self::machine::{Adapter, Agreed, Machine};
+use self::machine::{AgreedTypes, ReplicatedMachine, StateMachineAdapter};
 pub use self::migration::Migration;
-use self::state::{Form, Of, State};
+use self::state::{StateOfVersion, ValueEncoding, VersionedState};
 use crate::{NodeBuilder, OctopiiNode, OctopiiRuntime, StartError};
 
 /// A node that replicates a `T`. Dereferences to its [`OctopiiNode`]. Clones refer to the same
@@ -35,21 +35,21 @@ use crate::{NodeBuilder, OctopiiNode, OctopiiRuntime, StartError};
 #[derive(Clone)]
 pub struct Replica<T> {
     node: OctopiiNode,
-    shared: Arc<Shared<T>>,
-    seen: Seen,
+    shared: Arc<SharedReplicaState<T>>,
+    seen: SeenChangeCount,
 }
 
 /// The number of changes that [`Replica::changed`] has reported to one handle.
-struct Seen(AtomicU64);
+struct SeenChangeCount(AtomicU64);
 
-impl Clone for Seen {
+impl Clone for SeenChangeCount {
     fn clone(&self) -> Self {
         Self(self.0.load(Ordering::Relaxed).into())
     }
 }
 
-struct Shared<T> {
-    machine: Arc<Machine<T>>,
+struct SharedReplicaState<T> {
+    machine: Arc<ReplicatedMachine<T>>,
     /// Set after the first proposal has asked for the types of the cluster.
     has_asked: AtomicBool,
 }
@@ -145,7 +145,11 @@ impl<T: Replicated> Replica<T> {
         Ok(())
     }
 
-    async fn propose_for(&self, agreed: &Agreed, whole: &[u8]) -> Result<T::Reply, ConsensusError> {
+    async fn propose_for(
+        &self,
+        agreed: &AgreedTypes,
+        whole: &[u8],
+    ) -> Result<T::Reply, ConsensusError> {
         let machine = &self.shared.machine;
         let consensus = self.node.consensus()?;
         let codec = machine.codec(agreed);
@@ -159,13 +163,17 @@ impl<T: Replicated> Replica<T> {
             };
             match consensus.propose_typed(command).await {
                 // The limit is for the shorter encoding. The leader converts the command.
-                Err(large @ ConsensusError::TooLarge { .. }) if agreed.takes_bincode => {
-                    (consensus.propose(encode(Form::Bincode).map_err(|_| large)?).await?, false)
-                }
+                Err(large @ ConsensusError::TooLarge { .. }) if agreed.takes_bincode => (
+                    consensus.propose(encode(ValueEncoding::Bincode).map_err(|_| large)?).await?,
+                    false,
+                ),
                 reply => (reply?, true),
             }
         } else {
-            (consensus.propose(encode(Form::Bincode).map_err(Rejected::new)?).await?, false)
+            (
+                consensus.propose(encode(ValueEncoding::Bincode).map_err(Rejected::new)?).await?,
+                false,
+            )
         };
         let reply = codec.decode_reply(&reply, is_typed);
         reply.map_err(|error| ConsensusError::UnknownReply(error.to_string()))
@@ -221,7 +229,7 @@ impl NodeBuilder {
 pub struct ReplicaBuilder<T> {
     builder: NodeBuilder,
     initial: T,
-    previous: Option<Box<dyn State<T>>>,
+    previous: Option<Box<dyn VersionedState<T>>>,
     rejects_undecodable: bool,
 }
 
@@ -230,7 +238,7 @@ impl<T: Replicated> ReplicaBuilder<T> {
     /// program can drop the migration, once [`OctopiiNode::upgrade`] has succeeded on every member.
     #[must_use]
     pub fn migration<Old: Replicated>(mut self, migration: Migration<Old, T>) -> Self {
-        self.previous = Some(Box::new(Of::previous_version(migration)));
+        self.previous = Some(Box::new(StateOfVersion::previous_version(migration)));
         self
     }
 
@@ -247,14 +255,15 @@ impl<T: Replicated> ReplicaBuilder<T> {
 
     /// Starts the node. See [`NodeBuilder::start`]. Fails if the types cannot read the stored data.
     pub async fn start(self, runtime: &OctopiiRuntime) -> Result<Replica<T>, StartError> {
-        let mut machine = Machine::new(self.initial, self.previous);
+        let mut machine = ReplicatedMachine::new(self.initial, self.previous);
         machine.rejects_undecodable = self.rejects_undecodable;
         let machine = Arc::new(machine);
-        let builder =
-            self.builder.state_machine(Adapter { machine: Arc::clone(&machine), show: None });
-        let shared = Arc::new(Shared { machine, has_asked: AtomicBool::new(false) });
+        let builder = self
+            .builder
+            .state_machine(StateMachineAdapter { machine: Arc::clone(&machine), show: None });
+        let shared = Arc::new(SharedReplicaState { machine, has_asked: AtomicBool::new(false) });
         let node = builder.start(runtime).await?;
-        let seen = Seen(AtomicU64::new(*shared.machine.subscribe().borrow()));
+        let seen = SeenChangeCount(AtomicU64::new(*shared.machine.subscribe().borrow()));
         Ok(Replica { node, shared, seen })
     }
 }

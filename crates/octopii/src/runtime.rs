@@ -30,7 +30,7 @@ use tokio::time::Instant;
 /// start.
 #[derive(Debug, Clone)]
 pub struct OctopiiRuntime {
-    threads: Arc<Threads>,
+    threads: Arc<RuntimeThreads>,
     executor: Executor,
 }
 
@@ -79,7 +79,7 @@ impl std::fmt::Debug for RuntimeOptions {
 }
 
 #[derive(Debug)]
-struct Threads {
+struct RuntimeThreads {
     // `None` for a runtime from a handle or an executor, and after `shutdown`.
     owned: Mutex<Option<Runtime>>,
 }
@@ -135,7 +135,10 @@ impl OctopiiRuntime {
         });
         let runtime = builder.build()?;
         let executor = Executor::new(runtime.handle().clone());
-        Ok(Self { threads: Arc::new(Threads { owned: Mutex::new(Some(runtime)) }), executor })
+        Ok(Self {
+            threads: Arc::new(RuntimeThreads { owned: Mutex::new(Some(runtime)) }),
+            executor,
+        })
     }
 
     /// Uses the threads of another tokio runtime. The owner of that runtime is responsible for
@@ -146,7 +149,7 @@ impl OctopiiRuntime {
 
     /// Uses an executor, for example that of a simulator.
     pub fn from_executor(executor: Executor) -> Self {
-        Self { threads: Arc::new(Threads { owned: Mutex::new(None) }), executor }
+        Self { threads: Arc::new(RuntimeThreads { owned: Mutex::new(None) }), executor }
     }
 
     /// Runs `future` to completion and blocks the calling thread. The calling thread polls the
@@ -176,7 +179,7 @@ impl OctopiiRuntime {
         let lacks_permit = matches!(permit, Some(Err(_)));
         let mut stall_check = if lacks_permit { outer.map(stall_check) } else { None };
         let _entered = self.executor.handle().enter();
-        let waker = Waker::from(Arc::new(Unpark(thread::current())));
+        let waker = Waker::from(Arc::new(ThreadWaker(thread::current())));
         let mut cx = Context::from_waker(&waker);
         // The cooperative budget of a calling task is refilled only when that task yields, which it
         // cannot do now.
@@ -231,13 +234,13 @@ impl OctopiiRuntime {
     }
 }
 
-impl Threads {
+impl RuntimeThreads {
     fn take(&self) -> Option<Runtime> {
         self.owned.lock().take()
     }
 }
 
-impl Drop for Threads {
+impl Drop for RuntimeThreads {
     fn drop(&mut self) {
         if let Some(runtime) = self.take() {
             runtime.shutdown_background();
@@ -248,7 +251,7 @@ impl Drop for Threads {
 /// Returns whether this thread runs async tasks, as opposed to blocking work. tokio has no stable
 /// function for that, but only a worker keeps the waker of `yield_now` for later.
 fn is_worker() -> bool {
-    let unpark = Arc::new(Unpark(thread::current()));
+    let unpark = Arc::new(ThreadWaker(thread::current()));
     let _ = pin!(yield_now()).poll(&mut Context::from_waker(&Waker::from(Arc::clone(&unpark))));
     Arc::strong_count(&unpark) > 1
 }
@@ -270,9 +273,9 @@ fn stall_check(runtime: Handle) -> impl FnMut() {
     }
 }
 
-struct Unpark(Thread);
+struct ThreadWaker(Thread);
 
-impl Wake for Unpark {
+impl Wake for ThreadWaker {
     fn wake(self: Arc<Self>) {
         self.0.unpark();
     }

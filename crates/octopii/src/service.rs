@@ -25,7 +25,7 @@ use octopii_transport::{Address, ConnectError, Connection, Endpoint, NodeId, Pee
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use self::builtins::Builtins;
+use self::builtins::BuiltinRouter;
 
 /// Method that returns its request. Use it to check a connection or to measure the round trip.
 pub const ECHO: &str = "octopii.echo";
@@ -150,7 +150,11 @@ pub enum MembershipChange {
 
 type RawHandler = fn(&StoreCaller, Bytes) -> BoxFuture<'_, Result<Bytes, Status>>;
 
-pub(crate) fn register(router: &mut Builtins, endpoint: &Endpoint, publisher: Option<&Publisher>) {
+pub(crate) fn register(
+    router: &mut BuiltinRouter,
+    endpoint: &Endpoint,
+    publisher: Option<&Publisher>,
+) {
     let consensus = publisher.map(Publisher::consensus);
     let node_id = endpoint.node_id();
     let addr = endpoint.local_addr();
@@ -181,7 +185,7 @@ pub(crate) fn register(router: &mut Builtins, endpoint: &Endpoint, publisher: Op
 }
 
 /// Registers the methods for proposals and queries.
-fn register_requests(router: &mut Builtins, consensus: &Consensus) {
+fn register_requests(router: &mut BuiltinRouter, consensus: &Consensus) {
     let mut register_raw = |method, right, handler: RawHandler| {
         let consensus = consensus.clone();
         router.require(method, right).register_raw(method, move |context: Context, body: Bytes| {
@@ -218,7 +222,7 @@ fn register_requests(router: &mut Builtins, consensus: &Consensus) {
 }
 
 /// Registers the methods that describe and change the cluster.
-fn register_membership(router: &mut Builtins, endpoint: &Endpoint, consensus: &Consensus) {
+fn register_membership(router: &mut BuiltinRouter, endpoint: &Endpoint, consensus: &Consensus) {
     router.add(INCARNATIONS, Right::Connect, consensus, async |consensus, _, (): ()| {
         Ok(consensus.incarnations())
     });

@@ -11,7 +11,7 @@ use octopii_transfer::Digest;
 use octopii_transport::{PeerRole, Right};
 
 use crate::certificates::now;
-use crate::service::builtins::Builtins;
+use crate::service::builtins::BuiltinRouter;
 use crate::service::{change_status, query_status};
 
 pub(crate) const CREATE: &str = "octopii.create_http_token";
@@ -102,7 +102,7 @@ pub(crate) fn is_secret(text: &str) -> bool {
     text.strip_prefix(PREFIX).is_some_and(|random| random.len() == 64)
 }
 
-pub(crate) fn register(router: &mut Builtins, consensus: Option<&Consensus>) {
+pub(crate) fn register(router: &mut BuiltinRouter, consensus: Option<&Consensus>) {
     let Some(consensus) = consensus else { return };
     router.add(
         CREATE,

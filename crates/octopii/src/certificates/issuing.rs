@@ -22,9 +22,9 @@ use octopii_transport::{
 use parking_lot::Mutex;
 
 use crate::certificates::seconds;
-use record::Issued;
 pub use record::IssuedBy;
-pub(crate) use record::IssuedRecord;
+pub(crate) use record::IssuedCertificatesFile;
+use record::RecordedCertificate;
 pub(crate) use service::{
     ADMINISTRATION, CREATE_LIMITED_TOKEN, CREATE_TOKEN, ISSUED_RIGHTS, LIST_ISSUED, LIST_TOKENS,
     RENEW, REVOKE_TOKEN, Renewal, TOKEN_RIGHTS, register, renew_status,
@@ -37,7 +37,7 @@ pub use tokens::{TokenState, TokenSummary};
 /// Issues certificates. The calls block on the disk: a certificate is returned only after its
 /// record is durable.
 #[derive(Debug)]
-pub(crate) struct Issuer {
+pub(crate) struct CertificateIssuer {
     authority: ClusterAuthority,
     /// Authority of this node's own certificate, which joining nodes see. During a change of
     /// authorities, it can differ from `authority`. A token pins one authority, so this node then
@@ -45,7 +45,7 @@ pub(crate) struct Issuer {
     own_authority: Mutex<CertificateHash>,
     store: Mutex<TokenStore>,
     /// Record of issued certificates. Never locked together with `store`.
-    issued: Mutex<IssuedRecord>,
+    issued: Mutex<IssuedCertificatesFile>,
     /// Node ids that tokens must not use, in addition to those in `store`.
     taken_ids: Vec<NodeId>,
     /// Addresses of this node for tokens without addresses of their own.
@@ -55,12 +55,12 @@ pub(crate) struct Issuer {
 /// Maximum lifetime of a token.
 const MAX_LIFETIME: Duration = Duration::from_secs(365 * 24 * 3600);
 
-impl Issuer {
+impl CertificateIssuer {
     pub(crate) fn new(
         authority: ClusterAuthority,
         own_authority: CertificateHash,
         store: TokenStore,
-        issued: IssuedRecord,
+        issued: IssuedCertificatesFile,
         taken_ids: Vec<NodeId>,
         addresses: Vec<String>,
     ) -> Arc<Self> {
@@ -160,7 +160,15 @@ impl Issuer {
         let node_id = peer.node_id;
         let role = peer.role;
         let certificate = certified.hash();
-        let issued = Issued { at, node_id, role, rights: rights.clone(), by, from, certificate };
+        let issued = RecordedCertificate {
+            at,
+            node_id,
+            role,
+            rights: rights.clone(),
+            by,
+            from,
+            certificate,
+        };
         record.add(issued).map_err(RenewError::NotRecorded)?;
         Ok(certified)
     }
@@ -173,7 +181,15 @@ impl Issuer {
         let role = peer.role;
         let rights = identity.rights().clone();
         let by = IssuedBy::Own;
-        let own = Issued { at: seconds(now), node_id, role, rights, by, from: None, certificate };
+        let own = RecordedCertificate {
+            at: seconds(now),
+            node_id,
+            role,
+            rights,
+            by,
+            from: None,
+            certificate,
+        };
         self.issued.lock().add(own)
     }
 
@@ -236,7 +252,8 @@ impl Issuer {
         let at = seconds(now);
         let by = IssuedBy::Token;
         let certificate = certified.hash();
-        let issued = Issued { at, node_id, role, rights, by, from: Some(remote), certificate };
+        let issued =
+            RecordedCertificate { at, node_id, role, rights, by, from: Some(remote), certificate };
         // After this error, the same key can repeat the request and gets the same certificate.
         self.issued.lock().add(issued).map_err(|e| {
             tracing::error!(
@@ -250,7 +267,7 @@ impl Issuer {
     }
 }
 
-impl Admission for Issuer {
+impl Admission for CertificateIssuer {
     fn admit(&self, applicant: &Applicant) -> Result<IssuedCertificate, JoinRefusal> {
         self.redeem(&applicant.token, &applicant.public_key, applicant.remote, SystemTime::now())
     }
@@ -292,8 +309,9 @@ mod tests {
         let new = old.successor().unwrap();
         let open = |authority: ClusterAuthority, own_authority: CertificateHash| {
             let store = TokenStore::open(LeasedFile::at(dir.path().join("tokens.toml"))).unwrap();
-            let issued = IssuedRecord::open(LeasedFile::at(dir.path().join("issued"))).unwrap();
-            Issuer::new(
+            let issued =
+                IssuedCertificatesFile::open(LeasedFile::at(dir.path().join("issued"))).unwrap();
+            CertificateIssuer::new(
                 authority,
                 own_authority,
                 store,
@@ -345,9 +363,10 @@ mod tests {
         let new = old.successor().unwrap();
         let open = |authority: ClusterAuthority| {
             let store = TokenStore::open(LeasedFile::at(dir.path().join("tokens.toml"))).unwrap();
-            let issued = IssuedRecord::open(LeasedFile::at(dir.path().join("issued"))).unwrap();
+            let issued =
+                IssuedCertificatesFile::open(LeasedFile::at(dir.path().join("issued"))).unwrap();
             let own_authority = authority.hash();
-            Issuer::new(
+            CertificateIssuer::new(
                 authority,
                 own_authority,
                 store,
@@ -384,9 +403,15 @@ mod tests {
         let (hash, member) = (authority.hash(), authority.issue(7).unwrap());
         let store = TokenStore::open(LeasedFile::at(dir.path().join("tokens.toml"))).unwrap();
         let gone = dir.path().join("gone");
-        let issued = IssuedRecord::open(LeasedFile::at(gone.join("issued"))).unwrap();
-        let issuer =
-            Issuer::new(authority, hash, store, issued, vec![1], vec!["127.0.0.1:1".to_owned()]);
+        let issued = IssuedCertificatesFile::open(LeasedFile::at(gone.join("issued"))).unwrap();
+        let issuer = CertificateIssuer::new(
+            authority,
+            hash,
+            store,
+            issued,
+            vec![1],
+            vec!["127.0.0.1:1".to_owned()],
+        );
         let (now, from) = (SystemTime::now(), SocketAddr::from(([127, 0, 0, 1], 9)));
         let request = TokenRequest {
             role: "client".to_owned(),

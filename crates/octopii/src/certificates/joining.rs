@@ -38,7 +38,7 @@ pub(crate) async fn join_into(
     let own_dir = dir.to_owned();
     let own_token = token.clone();
     let prepared = executor.blocking(move || prepare(&*own_vfs, &own_dir, &own_token)).await?;
-    let Some(Prepared { key, current, _lock }) = prepared else { return Ok(()) };
+    let Some(PreparedJoin { key, current, _lock }) = prepared else { return Ok(()) };
     let joined = match (
         octopii_transport::internal::join_over(transport, executor, token, key, TIMEOUT).await,
         &current,
@@ -77,7 +77,7 @@ pub(crate) async fn join_into(
 }
 
 /// State of a joining node before its request.
-struct Prepared {
+struct PreparedJoin {
     key: NodeKey,
     /// The identity that the token may replace.
     current: Option<Identity>,
@@ -90,7 +90,7 @@ fn prepare(
     vfs: &dyn Vfs,
     dir: &Path,
     token: &JoinToken,
-) -> Result<Option<Prepared>, JoinClusterError> {
+) -> Result<Option<PreparedJoin>, JoinClusterError> {
     create_dir_all_durable(vfs, dir).map_err(|source| io_error(dir, source))?;
     let lock = lock_dir(vfs, dir)?;
     protect_keys(vfs, dir);
@@ -111,7 +111,7 @@ fn prepare(
         Some(key) => key,
         None => create_join_key(vfs, dir, token)?,
     };
-    Ok(Some(Prepared { key, current, _lock: lock }))
+    Ok(Some(PreparedJoin { key, current, _lock: lock }))
 }
 
 fn finish(vfs: &Arc<dyn Vfs>, dir: &Path, identity: &Identity) -> Result<(), DataDirError> {
@@ -163,7 +163,9 @@ mod tests {
     use octopii_vfs::RealVfs;
 
     use super::*;
-    use crate::certificates::issuing::{IssuedRecord, Issuer, TokenRequest, TokenStore};
+    use crate::certificates::issuing::{
+        CertificateIssuer, IssuedCertificatesFile, TokenRequest, TokenStore,
+    };
     use crate::data_dir::LeasedFile;
 
     /// An issuing node that restarts for every request. Its only state is in the files of its
@@ -175,11 +177,19 @@ mod tests {
     }
 
     impl IssuingNode {
-        fn issuer(&self) -> Arc<Issuer> {
+        fn issuer(&self) -> Arc<CertificateIssuer> {
             let store = TokenStore::open(LeasedFile::at(self.dir.join("tokens.toml"))).unwrap();
             let authority = ClusterAuthority::from_pem(&self.authority.to_pem()).unwrap();
-            let issued = IssuedRecord::open(LeasedFile::at(self.dir.join("issued"))).unwrap();
-            Issuer::new(authority, self.authority.hash(), store, issued, vec![1], Vec::new())
+            let issued =
+                IssuedCertificatesFile::open(LeasedFile::at(self.dir.join("issued"))).unwrap();
+            CertificateIssuer::new(
+                authority,
+                self.authority.hash(),
+                store,
+                issued,
+                vec![1],
+                Vec::new(),
+            )
         }
 
         fn token(&self, endpoint: &Endpoint) -> JoinToken {
@@ -224,7 +234,7 @@ mod tests {
 
         // The node is killed after the use of the token and before the write of the identity.
         let prepared = prepare(&*vfs, &mine, &token).unwrap().unwrap();
-        let Prepared { key, _lock, .. } = prepared;
+        let PreparedJoin { key, _lock, .. } = prepared;
         let first = octopii_transport::join(&executor, &token, key, TIMEOUT).await.unwrap();
         drop(_lock);
 
@@ -295,7 +305,7 @@ mod tests {
         // The response is lost, and the node starts with its current certificate. The next start
         // still has the key.
         let next = token(7, until(end + 3));
-        let Prepared { key, _lock: lock, .. } = prepare(&*vfs, &dir, &next).unwrap().unwrap();
+        let PreparedJoin { key, _lock: lock, .. } = prepare(&*vfs, &dir, &next).unwrap().unwrap();
         octopii_transport::join(&executor, &next, key, TIMEOUT).await.unwrap();
         drop(lock);
         let opened = crate::data_dir::DataDir::open(&vfs, &mut crate::Config::new(&dir)).unwrap();

@@ -9,10 +9,10 @@ use octopii_transport::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::certificates::issuing::Issuer;
+use crate::certificates::issuing::CertificateIssuer;
 use crate::certificates::now;
 use crate::data_dir::LeasedFile;
-use crate::service::builtins::Builtins;
+use crate::service::builtins::BuiltinRouter;
 use crate::service::{require_administrator, require_operator};
 
 pub(crate) const REVOKE: &str = "octopii.revoke";
@@ -53,7 +53,11 @@ impl RevocationStore for LeasedFile {
     }
 }
 
-pub(crate) fn register(router: &mut Builtins, endpoint: &Endpoint, issuer: Option<&Arc<Issuer>>) {
+pub(crate) fn register(
+    router: &mut BuiltinRouter,
+    endpoint: &Endpoint,
+    issuer: Option<&Arc<CertificateIssuer>>,
+) {
     let state = (endpoint.clone(), issuer.cloned());
     router.add(
         REVOKE,
@@ -78,7 +82,10 @@ pub(crate) fn register(router: &mut Builtins, endpoint: &Endpoint, issuer: Optio
     router.describe_response::<()>(REVOKE).describe_response::<Vec<RevokedSummary>>(LIST_REVOKED);
 }
 
-fn signed(request: RevokeRequest, issuer: Option<&Issuer>) -> Result<Revocation, Status> {
+fn signed(
+    request: RevokeRequest,
+    issuer: Option<&CertificateIssuer>,
+) -> Result<Revocation, Status> {
     let invalid =
         |e: octopii_transport::IdentityError| Status::new(Code::InvalidArgument, e.to_string());
     let what = match request {

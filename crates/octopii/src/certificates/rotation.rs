@@ -15,16 +15,16 @@ use octopii_vfs::{FileKind, Vfs};
 use tokio::sync::Mutex;
 use tokio::task::AbortHandle;
 
-use crate::certificates::issuing::{Issuer, RENEW, RenewError, Renewal, renew_status};
+use crate::certificates::issuing::{CertificateIssuer, RENEW, RenewError, Renewal, renew_status};
 use crate::certificates::now;
 use crate::certificates::renewal::follow_renewals;
 use crate::config::ExternalIdentity;
-use crate::data_dir::WriteLease;
+use crate::data_dir::DataDirWriteLease;
 use crate::data_dir::identity_files::{
     check_identity, read_external, read_identity, write_identity,
 };
 use crate::error::{DataDirError, io_error};
-use crate::service::builtins::Builtins;
+use crate::service::builtins::BuiltinRouter;
 use crate::service::{connect_to_member, require_administrator};
 
 /// Error of an identity change. The node keeps its current identity.
@@ -121,16 +121,16 @@ impl IdentityLocation {
 
 /// Replaces the identity of a node. Only one change runs at a time.
 #[derive(Debug, Clone)]
-pub(crate) struct Rotation(Arc<Inner>);
+pub(crate) struct IdentityRotator(Arc<IdentityRotatorInner>);
 
 #[derive(Debug)]
-struct Inner {
+struct IdentityRotatorInner {
     endpoint: Endpoint,
     rpc: RpcClient,
     vfs: Arc<dyn Vfs>,
     location: IdentityLocation,
-    lease: WriteLease,
-    issuer: Option<Arc<Issuer>>,
+    lease: DataDirWriteLease,
+    issuer: Option<Arc<CertificateIssuer>>,
     changing: Arc<Mutex<()>>,
 }
 
@@ -141,16 +141,16 @@ const RENEW_TRIES: usize = 3;
 /// Time limit for an answer of the issuing node.
 const RENEW_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl Rotation {
+impl IdentityRotator {
     pub(crate) fn new(
         endpoint: Endpoint,
         rpc: RpcClient,
         vfs: Arc<dyn Vfs>,
         location: IdentityLocation,
-        lease: WriteLease,
-        issuer: Option<Arc<Issuer>>,
+        lease: DataDirWriteLease,
+        issuer: Option<Arc<CertificateIssuer>>,
     ) -> Self {
-        Self(Arc::new(Inner {
+        Self(Arc::new(IdentityRotatorInner {
             endpoint,
             rpc,
             vfs,
@@ -243,7 +243,7 @@ impl Rotation {
         self.0.endpoint.executor().spawn(following).abort_handle()
     }
 
-    pub(crate) fn register(&self, router: &mut Builtins) {
+    pub(crate) fn register(&self, router: &mut BuiltinRouter) {
         router.add(
             ROTATE,
             Right::Unlimited,
@@ -258,7 +258,7 @@ impl Rotation {
     }
 }
 
-impl Inner {
+impl IdentityRotatorInner {
     async fn is_renewable(&self) -> bool {
         let location = self.location.clone();
         if !matches!(location, IdentityLocation::UserFile(_) | IdentityLocation::External(_)) {

@@ -26,7 +26,7 @@ const POSITION_SEARCH: Duration = Duration::from_secs(2);
 
 /// An entry that was committed before the next commands.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Position {
+pub(super) struct CommittedPosition {
     /// `None` if the cluster has a member of an earlier release.
     index: Option<u64>,
     expires: Instant,
@@ -115,7 +115,7 @@ impl Client {
                 let expires = self.executor().deadline(POSITION_LIFETIME);
                 // A node that lags behind knows no later entry.
                 if index > seen {
-                    *self.position.lock() = Some(Position { index: Some(index), expires });
+                    *self.position.lock() = Some(CommittedPosition { index: Some(index), expires });
                 }
                 Ok(response.slice_ref(reply))
             }
@@ -144,7 +144,8 @@ impl Client {
         let search = POSITION_SEARCH.min(end.saturating_duration_since(now) / 4);
         match Box::pin(self.ask_position(now + search, true)).await {
             Ok(index) => {
-                *self.position.lock() = Some(Position { index, expires: now + POSITION_LIFETIME });
+                *self.position.lock() =
+                    Some(CommittedPosition { index, expires: now + POSITION_LIFETIME });
                 Ok(index)
             }
             // Without a quorum anywhere, the command waits for one, and its answer says what is

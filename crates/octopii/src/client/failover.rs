@@ -284,7 +284,7 @@ pub(crate) struct MemberConnections<'a> {
     /// The nodes so far. The addresses of a host name replace it.
     nodes: VecDeque<Address>,
     waiting: VecDeque<Address>,
-    dialing: FuturesUnordered<BoxFuture<'a, (Address, Result<Dialled, DialError>)>>,
+    dialing: FuturesUnordered<BoxFuture<'a, (Address, Result<DialOutcome, DialError>)>>,
     /// The only address of the client and its connection, until the search for another node there
     /// begins.
     behind: Option<(Address, Connection)>,
@@ -306,7 +306,7 @@ pub(crate) struct MemberConnections<'a> {
     revoking: Vec<Address>,
 }
 
-enum Dialled {
+enum DialOutcome {
     Member(Connection),
     Name(Vec<SocketAddr>),
     /// The address leads to no other node.
@@ -410,9 +410,11 @@ impl<'a> MemberConnections<'a> {
                 }
             };
             match executor.timeout(patience, Box::pin(dialled)).await.flatten() {
-                Some((node, Ok(Dialled::Member(connection)))) => return Some((node, connection)),
-                Some((_, Ok(Dialled::Nothing))) => {}
-                Some((name, Ok(Dialled::Name(addresses)))) => {
+                Some((node, Ok(DialOutcome::Member(connection)))) => {
+                    return Some((node, connection));
+                }
+                Some((_, Ok(DialOutcome::Nothing))) => {}
+                Some((name, Ok(DialOutcome::Name(addresses)))) => {
                     self.nodes.retain(|node| *node != name);
                     for node in addresses.into_iter().rev().map(Address::from) {
                         if !self.nodes.contains(&node) {
@@ -457,8 +459,10 @@ impl<'a> MemberConnections<'a> {
             |e: ConnectError| Status::new(Code::Unavailable, e.to_string()).nested().into();
         self.dialing.push(Box::pin(async move {
             let dialled = match node.host() {
-                Some(_) => client.endpoint.resolve(&node).await.map(Dialled::Name).map_err(unknown),
-                None => client.connect(&node, end, is_for_issuer).await.map(Dialled::Member),
+                Some(_) => {
+                    client.endpoint.resolve(&node).await.map(DialOutcome::Name).map_err(unknown)
+                }
+                None => client.connect(&node, end, is_for_issuer).await.map(DialOutcome::Member),
             };
             (node, dialled)
         }));
@@ -471,8 +475,8 @@ impl<'a> MemberConnections<'a> {
         let Self { client, end, .. } = *self;
         self.dialing.push(Box::pin(async move {
             let dialled = match client.find_other(&asked).await {
-                true => client.connect(&node, end, false).await.map(Dialled::Member),
-                false => Ok(Dialled::Nothing),
+                true => client.connect(&node, end, false).await.map(DialOutcome::Member),
+                false => Ok(DialOutcome::Nothing),
             };
             (node, dialled)
         }));

@@ -20,14 +20,14 @@ impl Client {
     /// Adds a watch to the feed of this client. Returns `None` if the watch has to poll.
     pub(crate) fn subscribe(&self, keys: &KeyRange, from: u64) -> Option<Subscriber> {
         // The task of the feed must not keep the feed alive.
-        let source = || Members(Self { feed: Arc::new(Feed::new(0)), ..self.clone() });
+        let source = || RemoteWatchSource(Self { feed: Arc::new(Feed::new(0)), ..self.clone() });
         self.feed.subscribe(self.executor(), source, keys, from)
     }
 }
 
-struct Members(Client);
+struct RemoteWatchSource(Client);
 
-impl Source for Members {
+impl Source for RemoteWatchSource {
     type Node = Address;
 
     async fn find(&self, needs_quorum: bool) -> Result<Address, Status> {

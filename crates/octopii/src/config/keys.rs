@@ -14,32 +14,32 @@ use super::value::{expand_home, parse_duration, parse_list, parse_size};
 use super::{Config, ExternalIdentity, IdentitySource, Settings};
 
 /// A setting. An error of `set` says what is wrong with the value.
-pub(super) struct Key {
+pub(super) struct SettingKey {
     pub(super) name: &'static str,
     /// The text for `docs/reference/settings.md`.
     #[cfg(test)]
     pub(super) meaning: &'static str,
-    pub(super) set: fn(&mut Draft, &Value) -> Result<(), String>,
+    pub(super) set: fn(&mut ConfigDraft, &SettingValue) -> Result<(), String>,
 }
 
 /// A value from the file or from a variable.
 #[derive(Debug)]
-pub(super) enum Value {
+pub(super) enum SettingValue {
     Text(String),
     List(Vec<String>),
 }
 
 /// The result of the keys so far.
 #[derive(Default)]
-pub(super) struct Draft {
+pub(super) struct ConfigDraft {
     pub(super) config: Config,
     pub(super) settings: Settings,
-    pub(super) external: Option<External>,
+    pub(super) external: Option<ExternalIdentityDraft>,
 }
 
 /// The table `[external_identity]`, which is valid only as a whole.
 #[derive(Default)]
-pub(super) struct External {
+pub(super) struct ExternalIdentityDraft {
     certificate: Option<PathBuf>,
     key: Option<PathBuf>,
     roots: Option<PathBuf>,
@@ -66,7 +66,7 @@ const LEAST_SIZE: u64 = 16 << 10;
 const MESSAGE: RangeInclusive<u64> = LEAST_SIZE..=1 << 31;
 const MEMORY: RangeInclusive<u64> = LEAST_SIZE..=1 << 40;
 
-/// Defines `KEYS` from special cases, and from assignments to fields of the [`Draft`].
+/// Defines `KEYS` from special cases, and from assignments to fields of the [`ConfigDraft`].
 /// The doc comment of a key is its text in the manual: run `just reference` after a change.
 macro_rules! keys {
     (|$draft:ident, $value:ident|
@@ -74,9 +74,9 @@ macro_rules! keys {
      $($(#[doc = $meaning:literal])+ $owner:ident.$first:ident $(.$rest:ident)* = $parsed:expr;)*) => {
         /// All keys, in the order in which they apply.
         #[allow(unused_variables, reason = "`durability` sets nothing")]
-        pub(super) const KEYS: &[Key] = &[
-            $(Key { name: $name, #[cfg(test)] meaning: concat!($($about),+), set: |$draft, $value| { $special; Ok(()) } },)*
-            $(Key {
+        pub(super) const KEYS: &[SettingKey] = &[
+            $(SettingKey { name: $name, #[cfg(test)] meaning: concat!($($about),+), set: |$draft, $value| { $special; Ok(()) } },)*
+            $(SettingKey {
                 name: concat!(stringify!($first) $(, ".", stringify!($rest))*),
                 #[cfg(test)] meaning: concat!($($meaning),+),
                 set: |$draft, $value| { $draft.$owner.$first $(.$rest)* = $parsed; Ok(()) },
@@ -387,7 +387,7 @@ keys! { |draft, value|
     config.transfer.max_partial_bytes = value.size(..)?;
 }
 
-impl Key {
+impl SettingKey {
     /// Returns the name of the variable for a key.
     pub(super) fn variable(name: &str) -> String {
         // `OCTOPII_IDENTITY` is for client commands, so that the identity of an operator never
@@ -397,8 +397,8 @@ impl Key {
     }
 }
 
-impl Draft {
-    pub(super) fn external(&mut self) -> &mut External {
+impl ConfigDraft {
+    pub(super) fn external(&mut self) -> &mut ExternalIdentityDraft {
         self.external.get_or_insert_default()
     }
 
@@ -413,7 +413,7 @@ impl Draft {
     }
 }
 
-impl External {
+impl ExternalIdentityDraft {
     fn finish(self) -> Result<ExternalIdentity, String> {
         let missing = |key| format!("external_identity.{key} is missing");
         let certificate = self.certificate.ok_or_else(|| missing("certificate"))?;
@@ -428,7 +428,7 @@ impl External {
     }
 }
 
-impl Value {
+impl SettingValue {
     pub(super) fn text(&self) -> Result<&str, String> {
         match self {
             Self::Text(text) => Ok(text),

@@ -8,7 +8,7 @@ use octopii_vfs::internal::{ContentKind, classify_content};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::keys::{ALIASES, Draft, KEYS, Key, Value};
+use super::keys::{ALIASES, ConfigDraft, KEYS, SettingKey, SettingValue};
 use super::{Config, ConfigError, Settings};
 
 /// Maximum size of a configuration file in bytes.
@@ -67,13 +67,13 @@ impl Settings {
 }
 
 /// A value for the key at this position of [`KEYS`].
-struct Entry {
+struct SettingAssignment {
     key: usize,
-    value: Value,
-    source: Source,
+    value: SettingValue,
+    source: SettingOrigin,
 }
 
-enum Source {
+enum SettingOrigin {
     File(Range<usize>),
     Variable(String),
 }
@@ -99,18 +99,22 @@ pub(super) fn combine(
             }
         }
     })?;
-    let mut draft = Draft::default();
+    let mut draft = ConfigDraft::default();
     let mut entries = Vec::new();
     collect(file.get_ref(), "", &mut entries).map_err(in_file)?;
     for name in ALIASES.iter().map(|(alias, _)| *alias).chain(KEYS.iter().map(|key| key.name)) {
         let key = position(name);
-        let name = Key::variable(name);
+        let name = SettingKey::variable(name);
         // Templates of services leave unused variables empty.
         if let Some((key, value)) = key.zip(variable(&name).filter(|value| !value.is_empty())) {
             let value = value
                 .into_string()
                 .map_err(|_| invalid(&name, "the value is not UTF-8".to_owned()))?;
-            entries.push(Entry { key, value: Value::Text(value), source: Source::Variable(name) });
+            entries.push(SettingAssignment {
+                key,
+                value: SettingValue::Text(value),
+                source: SettingOrigin::Variable(name),
+            });
         }
     }
     if file
@@ -122,14 +126,14 @@ pub(super) fn combine(
         draft.external();
     }
     // A profile only changes the defaults of other keys, wherever it comes from.
-    entries.sort_by_key(|Entry { key, source, .. }| {
-        (KEYS[*key].name != "profile", matches!(source, Source::Variable(_)), *key)
+    entries.sort_by_key(|SettingAssignment { key, source, .. }| {
+        (KEYS[*key].name != "profile", matches!(source, SettingOrigin::Variable(_)), *key)
     });
-    for Entry { key, value, source } in entries {
-        let Key { name, set, .. } = &KEYS[key];
+    for SettingAssignment { key, value, source } in entries {
+        let SettingKey { name, set, .. } = &KEYS[key];
         set(&mut draft, &value).map_err(|reason| match source {
-            Source::File(span) => in_file((span, format!("{name}: {reason}"))),
-            Source::Variable(name) => {
+            SettingOrigin::File(span) => in_file((span, format!("{name}: {reason}"))),
+            SettingOrigin::Variable(name) => {
                 invalid(&name, format!("{:?}: {reason}", value.text().unwrap_or_default()))
             }
         })?;
@@ -147,7 +151,7 @@ fn position(name: &str) -> Option<usize> {
 fn collect(
     table: &DeTable<'_>,
     prefix: &str,
-    entries: &mut Vec<Entry>,
+    entries: &mut Vec<SettingAssignment>,
 ) -> Result<(), (Range<usize>, String)> {
     for (field, value) in table {
         let name = format!("{prefix}{}", field.get_ref());
@@ -164,17 +168,17 @@ fn collect(
                 };
                 let value = match found {
                     DeValue::Array(items) => {
-                        Value::List(items.iter().map(scalar).collect::<Result<_, _>>()?)
+                        SettingValue::List(items.iter().map(scalar).collect::<Result<_, _>>()?)
                     }
                     DeValue::Table(members) if name == "members" => {
                         let member = |(id, addr): (&Spanned<_>, _)| {
                             Ok(format!("{}={}", id.get_ref(), scalar(addr)?))
                         };
-                        Value::List(members.iter().map(member).collect::<Result<_, _>>()?)
+                        SettingValue::List(members.iter().map(member).collect::<Result<_, _>>()?)
                     }
-                    _ => Value::Text(scalar(value)?),
+                    _ => SettingValue::Text(scalar(value)?),
                 };
-                entries.push(Entry { key, value, source: Source::File(span) });
+                entries.push(SettingAssignment { key, value, source: SettingOrigin::File(span) });
             }
             (None, DeValue::Table(table)) if is_table => collect(table, &inside, entries)?,
             (None, _) if is_table => {

@@ -69,13 +69,13 @@ pub fn read_authority(
 pub(super) fn read_key<T>(
     vfs: &dyn Vfs,
     path: &Path,
-    parse: Parse<T>,
+    parse: PemParser<T>,
 ) -> Result<Option<T>, DataDirError> {
     let parsed = read_secret(vfs, path)?.map(|text| parse(&text)).transpose();
     parsed.map_err(|source| DataDirError::Identity { path: path.to_owned(), source })
 }
 
-pub(super) type Parse<T> = fn(&str) -> Result<T, IdentityError>;
+pub(super) type PemParser<T> = fn(&str) -> Result<T, IdentityError>;
 
 /// Reads the configured authority. Fails if the file does not exist.
 pub(crate) fn authority_at(vfs: &dyn Vfs, path: &Path) -> Result<ClusterAuthority, DataDirError> {

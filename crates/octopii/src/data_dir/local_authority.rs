@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use octopii_transport::{ClusterAuthority, IdentityError, NodeKey};
 use octopii_vfs::{Vfs, create_dir_all_durable, write_file_durable};
 
-use crate::data_dir::identity_files::{Parse, read_key};
+use crate::data_dir::identity_files::{PemParser, read_key};
 use crate::error::{DataDirError, io_error};
 
 /// Returns the authority that the local nodes of a user share. Reads it from `dir`, or creates it
@@ -34,7 +34,7 @@ fn read_or_create<T>(
     vfs: &dyn Vfs,
     dir: &Path,
     path: &Path,
-    parse: Parse<T>,
+    parse: PemParser<T>,
     create: impl Fn() -> Result<(String, T), IdentityError>,
 ) -> Result<T, DataDirError> {
     create_dir_all_durable(vfs, dir).map_err(|source| io_error(dir, source))?;

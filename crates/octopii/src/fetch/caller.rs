@@ -8,20 +8,20 @@ use octopii_transfer::internal::Retry;
 use octopii_transfer::{Transfer, TransferError};
 use octopii_transport::{Address, ConnectError, Connection, Endpoint, NodeId};
 
-use super::arrivals::Arrivals;
-use super::turns::Turns;
+use super::claims::FetchClaims;
+use super::receiver::FetchReceiver;
 
 /// The parts of a node that a fetch uses.
-pub(crate) struct Caller {
+pub(crate) struct FetchingNode {
     pub(crate) endpoint: Endpoint,
     pub(crate) rpc: Client,
     pub(crate) transfer: Transfer,
-    pub(crate) arrivals: Arrivals,
+    pub(crate) receiver: FetchReceiver,
     /// Keeps the node running.
     pub(crate) _node: Arc<dyn Send + Sync>,
 }
 
-impl Caller {
+impl FetchingNode {
     /// Connects to a peer that may still be starting. Dials again up to `retries` times.
     pub(super) async fn dial(
         &self,
@@ -57,7 +57,7 @@ impl Caller {
     }
 
     /// Returns what the running fetches of this node have claimed.
-    pub(super) fn claims(&self) -> &Arc<Turns> {
-        &self.arrivals.turns
+    pub(super) fn claims(&self) -> &Arc<FetchClaims> {
+        &self.receiver.claims
     }
 }

@@ -7,7 +7,7 @@ use octopii_macros::compile_once;
 use octopii_rpc::Responses;
 use octopii_transport::{Address, ConnectError};
 
-use super::caller::Caller;
+use super::caller::FetchingNode;
 use super::error::FetchError;
 use super::message::{LIST, SharedFile};
 
@@ -24,7 +24,7 @@ pub struct SharedFiles {
 
 impl SharedFiles {
     pub(crate) fn request(
-        node: Caller,
+        node: FetchingNode,
         address: Result<Address, ConnectError>,
         path: String,
     ) -> BoxFuture<'static, Result<Self, FetchError>> {

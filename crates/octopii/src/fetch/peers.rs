@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, select_all};
 use octopii_transport::{Address, ConnectError};
 
-use super::caller::Caller;
+use super::caller::FetchingNode;
 
 /// Time for the next peer to answer, before the others are dialled too.
 const HEAD_START: Duration = Duration::from_millis(500);
@@ -16,18 +16,18 @@ const MAX_DIALS: usize = 64;
 const ECHO_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The name of a peer, and its address if it can be reached.
-type Reached<'a> = (String, Result<&'a Address, ConnectError>);
+type DialledPeer<'a> = (String, Result<&'a Address, ConnectError>);
 
-pub(super) struct Peers<'a> {
-    node: &'a Caller,
-    waiting: VecDeque<BoxFuture<'a, Reached<'a>>>,
+pub(super) struct CandidatePeers<'a> {
+    node: &'a FetchingNode,
+    waiting: VecDeque<BoxFuture<'a, DialledPeer<'a>>>,
     is_patient: bool,
 }
 
-impl<'a> Peers<'a> {
+impl<'a> CandidatePeers<'a> {
     /// Each peer is dialled again up to `retries` times, while the others are asked.
     pub(super) fn new(
-        node: &'a Caller,
+        node: &'a FetchingNode,
         peers: &'a [Result<Address, ConnectError>],
         retries: u32,
     ) -> Self {
@@ -38,7 +38,7 @@ impl<'a> Peers<'a> {
         }
     }
 
-    pub(super) async fn next(&mut self) -> Option<Reached<'a>> {
+    pub(super) async fn next(&mut self) -> Option<DialledPeer<'a>> {
         let first = self.waiting.front_mut()?;
         if self.is_patient
             && let Some(reached) = self.node.endpoint.executor().timeout(HEAD_START, first).await
@@ -54,10 +54,10 @@ impl<'a> Peers<'a> {
 }
 
 async fn reach<'a>(
-    node: &Caller,
+    node: &FetchingNode,
     peer: &'a Result<Address, ConnectError>,
     retries: u32,
-) -> Reached<'a> {
+) -> DialledPeer<'a> {
     let address = match peer {
         Ok(address) => address,
         Err(error) => return ("invalid address".to_owned(), Err(error.clone())),

@@ -8,9 +8,9 @@ use std::time::Duration;
 use octopii_transfer::{Digest, Pipe, TransferPlan, TreeReport, decode_name};
 use octopii_transport::{Address, ConnectError};
 
-use super::arrivals::Target;
-use super::caller::Caller;
+use super::caller::FetchingNode;
 use super::message::Requested;
+use super::receiver::FetchDestination;
 
 /// A fetch of shared content. It starts when it is awaited.
 ///
@@ -25,11 +25,11 @@ use super::message::Requested;
 /// [`delete`](Self::delete).
 #[must_use = "a fetch starts when it is awaited"]
 pub struct Fetch {
-    pub(super) node: Caller,
+    pub(super) node: FetchingNode,
     /// Peers in the order in which they are asked.
     pub(super) peers: Vec<Result<Address, ConnectError>>,
     pub(super) content: Requested,
-    pub(super) to: Target,
+    pub(super) to: FetchDestination,
     pub(crate) plan: TransferPlan,
     /// Whether the retries begin only after a peer has been reached.
     pub(super) dials_once: bool,
@@ -59,7 +59,7 @@ pub struct Fetched {
 
 impl Fetch {
     pub(crate) fn new(
-        node: Caller,
+        node: FetchingNode,
         peers: Vec<Result<Address, ConnectError>>,
         content: Requested,
         destination: PathBuf,
@@ -68,7 +68,7 @@ impl Fetch {
             Requested::Path(path) => last_name(path),
             Requested::Digest(digest) => Digest(*digest).to_string(),
         };
-        let to = Target { path: destination, name: decode_name(&name), pipe: None };
+        let to = FetchDestination { path: destination, name: decode_name(&name), pipe: None };
         Self { node, peers, content, to, plan: TransferPlan::fetch(), dials_once: false }
     }
 

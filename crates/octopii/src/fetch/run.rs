@@ -12,13 +12,13 @@ use octopii_transfer::{Digest, Existing, TransferError, TransferPlan};
 use octopii_transport::{Address, Executor};
 use serde::de::DeserializeOwned;
 
-use super::arrivals::{ArrivalState, Arrived, History};
+use super::claims::FetchClaim;
 use super::error::FetchError;
 use super::message::{FETCH, FetchPhase, FetchProgress, Requested};
-use super::peers::Peers;
+use super::peers::CandidatePeers;
 use super::pull::{PULL, PULL_CHANGING, PullEvent, PullRequest, Selected, Summary};
+use super::receiver::{FetchReceiveState, FetchedContent, SharedFetchTotals};
 use super::request::{Fetch, Fetched};
-use super::turns::Claim;
 
 /// Maximum duration of one call: the latest deadline that a call can have, 49 days.
 pub(super) const LONGEST: Duration = Duration::from_millis(u32::MAX as u64);
@@ -31,7 +31,7 @@ const ENDING: Duration = Duration::from_secs(30);
 
 /// Responses of the peer in one attempt.
 #[derive(Debug, Default)]
-struct Reports {
+struct FetchResponses {
     latest: FetchProgress,
     /// Highest number of verified bytes.
     verified: u64,
@@ -77,13 +77,13 @@ impl Fetch {
         if self.to.pipe.is_some() || self.plan.dry_run() {
             return self.ask_all().await;
         }
-        let arrivals = self.node.arrivals.clone();
+        let receiver = self.node.receiver.clone();
         let to = self.to.clone();
         let plan = self.plan.clone();
-        let (dir, name) = self.executor().blocking(move || arrivals.place(&to, &plan)).await;
+        let (dir, name) = self.executor().blocking(move || receiver.place(&to, &plan)).await;
         let path = dir.join(name);
         let destination = std::path::absolute(&path).unwrap_or_else(|_| path.clone());
-        let _turn = self.node.claims().take(Claim::Destination(destination)).await;
+        let _claim = self.node.claims().take(FetchClaim::Destination(destination)).await;
 
         // With these options, a peer would also correct the metadata of an equal file.
         if self.plan.archive() || self.plan.existing() == Existing::Replace {
@@ -103,11 +103,11 @@ impl Fetch {
         let Requested::Digest(digest) = self.content else { return None };
         let digest = Digest(digest);
         let started = self.executor().now();
-        let arrivals = self.node.arrivals.clone();
+        let receiver = self.node.receiver.clone();
         let waiting = Arc::new(());
         let waiter = Arc::downgrade(&waiting);
         let hashing =
-            move || Some((arrivals.holds(&path, digest, &|| waiter.strong_count() > 0)?, path));
+            move || Some((receiver.holds(&path, digest, &|| waiter.strong_count() > 0)?, path));
         let (bytes, path) = self.executor().blocking(hashing).await?;
         let peer = self.node.endpoint.local_addr();
         Some(Fetched {
@@ -130,7 +130,7 @@ impl Fetch {
             return self.ask(&address).await;
         }
 
-        let mut peers = Peers::new(&self.node, &self.peers, redials);
+        let mut peers = CandidatePeers::new(&self.node, &self.peers, redials);
         let mut errors = Vec::new();
         while let Some((name, reached)) = peers.next().await {
             let outcome = match reached {
@@ -154,7 +154,7 @@ impl Fetch {
         let mut retry = self.node.transfer.retry(self.plan.retries());
         let mut best = 0;
         loop {
-            let mut reports = Reports::default();
+            let mut reports = FetchResponses::default();
             let error = match Box::pin(self.attempt(address, &history, &mut reports)).await {
                 Ok(fetched) => return Ok(fetched),
                 Err(error) => error,
@@ -170,8 +170,8 @@ impl Fetch {
     async fn attempt(
         &self,
         address: &Address,
-        history: &Arc<History>,
-        reports: &mut Reports,
+        history: &Arc<SharedFetchTotals>,
+        reports: &mut FetchResponses,
     ) -> Result<Fetched, FetchError> {
         let executor = self.executor();
         let started = self.executor().now();
@@ -180,35 +180,34 @@ impl Fetch {
             Requested::Path(_) => None,
             Requested::Digest(digest) => Some(Digest(*digest)),
         };
-        let expectation = self.node.arrivals.expect(node_id, &self.to, &self.plan, history, digest);
-        let mut request = PullRequest::new(expectation.id, self.content.clone(), &self.plan);
+        let expected = self.node.receiver.expect(node_id, &self.to, &self.plan, history, digest);
+        let mut request = PullRequest::new(expected.id, self.content.clone(), &self.plan);
         let resuming = self.node.claims().try_take(match &self.content {
-            Requested::Path(path) => Claim::Shared(node_id, path.into()),
-            Requested::Digest(digest) => Claim::Digest(*digest),
+            Requested::Path(path) => FetchClaim::Shared(node_id, path.into()),
+            Requested::Digest(digest) => FetchClaim::Digest(*digest),
         });
         request.options.no_resume |= resuming.is_none();
         let ended = self.call(peer, request.clone(), reports).await;
         if let Some((bytes, digest)) = reports.would_send
             && self.plan.dry_run()
         {
-            let comparing =
-                executor.blocking(move || (expectation.compare(bytes, digest), expectation));
-            let (compared, expectation) = comparing.await;
+            let comparing = executor.blocking(move || (expected.compare(bytes, digest), expected));
+            let (compared, expected) = comparing.await;
             let (path, is_equal) = compared.map_err(FetchError::of_refusal)?;
             if is_equal && self.plan.existing() == Existing::Replace {
                 // Only an offer has the metadata. This node refuses it in a dry run, so the call
                 // fails.
                 request.options.dry_run = false;
-                match self.call(peer, request, &mut Reports::default()).await {
+                match self.call(peer, request, &mut FetchResponses::default()).await {
                     Err(error) if error.is_interruption() => return Err(error),
-                    _ => expectation.report_corrected(peer, &path),
+                    _ => expected.report_corrected(peer, &path),
                 }
             }
             let resumed = if is_equal { bytes } else { 0 };
             let duration = started.elapsed();
             return Ok(Fetched { path, peer, digest, bytes, resumed, duration, tree: None });
         }
-        let mut state = expectation.state();
+        let mut state = expected.state();
         if let Some(pipe) = &self.to.pipe {
             // The transfer ends only after its writer has taken the received blocks.
             tokio::select! {
@@ -219,15 +218,18 @@ impl Fetch {
         }
         if reports.latest.phase != FetchPhase::Preparing {
             // The content may be complete, although the end of the call was lost.
-            let has_ended = |state: &ArrivalState| !matches!(state, ArrivalState::Awaited);
+            let has_ended =
+                |state: &FetchReceiveState| !matches!(state, FetchReceiveState::Awaited);
             let _ = executor.timeout(ENDING, state.wait_for(has_ended)).await;
         }
         let state = state.borrow().clone();
-        let Arrived { path, digest, bytes, mut tree } = match state {
-            ArrivalState::Stored(arrived) => arrived,
+        let FetchedContent { path, digest, bytes, mut tree } = match state {
+            FetchReceiveState::Stored(arrived) => arrived,
             // These errors only show that the peer has stopped sending. Its status contains the
             // reason.
-            ArrivalState::Failed(error) if !is_end_of_sender(&error) => return Err(error.into()),
+            FetchReceiveState::Failed(error) if !is_end_of_sender(&error) => {
+                return Err(error.into());
+            }
             _ => {
                 ended?;
                 return Err(TransferError::Protocol(
@@ -248,7 +250,7 @@ impl Fetch {
         }
         let resumed = reports.latest.resumed;
         if resumed == bytes {
-            expectation.report_corrected(peer, &path);
+            expected.report_corrected(peer, &path);
         }
         Ok(Fetched { path, peer, digest, bytes, resumed, duration: started.elapsed(), tree })
     }
@@ -258,7 +260,7 @@ impl Fetch {
         &self,
         peer: SocketAddr,
         mut request: PullRequest,
-        reports: &mut Reports,
+        reports: &mut FetchResponses,
     ) -> Result<(), FetchError> {
         let rpc = &self.node.rpc;
         let method = if self.plan.allow_changing() { PULL_CHANGING } else { PULL };
@@ -290,7 +292,7 @@ impl Fetch {
         peer: SocketAddr,
         responses: Result<Responses<T>, Status>,
         to_event: fn(T) -> PullEvent,
-        reports: &mut Reports,
+        reports: &mut FetchResponses,
     ) -> Result<(), Status> {
         let mut responses = responses?;
         while let Some(response) = next_response(self.executor(), &mut responses).await? {

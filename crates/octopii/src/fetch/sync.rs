@@ -22,12 +22,12 @@ const ENTRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration
 
 /// The events of a watch. Dropping them ends its task.
 #[derive(Debug)]
-pub(crate) struct Events<E> {
+pub(crate) struct SyncEvents<E> {
     pub(crate) queue: mpsc::Receiver<E>,
     _task: JoinSet<()>,
 }
 
-impl<E> Events<E> {
+impl<E> SyncEvents<E> {
     pub(crate) fn spawn(
         executor: &Executor,
         task: impl FnOnce(mpsc::Sender<E>) -> BoxFuture<'static, ()>,
@@ -40,7 +40,7 @@ impl<E> Events<E> {
 }
 
 /// What follows from a failed transfer.
-pub(crate) enum Failure<E> {
+pub(crate) enum SyncFailure<E> {
     /// Only a transfer of the whole directory can succeed, for example because the copy lacks a
     /// directory. It follows at once, without an event.
     NeedsAll,
@@ -52,7 +52,7 @@ pub(crate) enum Failure<E> {
 }
 
 /// The part of a watch that depends on its direction.
-pub(crate) trait Direction {
+pub(crate) trait SyncDirection {
     type Event;
     /// Result of a successful transfer.
     type Done;
@@ -60,8 +60,10 @@ pub(crate) trait Direction {
     const BACKOFF: Backoff;
 
     /// Transfers the directories in `due`. It can add others that have changed.
-    async fn transfer(&mut self, due: &mut ChangedDirs)
-    -> Result<Self::Done, Failure<Self::Event>>;
+    async fn transfer(
+        &mut self,
+        due: &mut ChangedDirs,
+    ) -> Result<Self::Done, SyncFailure<Self::Event>>;
 
     /// Waits for changed directories. Cancel-safe.
     async fn changes(&mut self) -> ChangedDirs;
@@ -76,7 +78,10 @@ pub(crate) trait Direction {
 
 /// Transfers the whole directory and then its changes, until a failure is final or nobody reads the
 /// events.
-pub(crate) async fn keep_in_sync<D: Direction>(mut direction: D, events: mpsc::Sender<D::Event>) {
+pub(crate) async fn keep_in_sync<D: SyncDirection>(
+    mut direction: D,
+    events: mpsc::Sender<D::Event>,
+) {
     // `incomplete` has the directories with failed entries. They are due again at `retry_at`.
     let mut due = ChangedDirs::all();
     let mut incomplete = ChangedDirs::default();
@@ -96,8 +101,8 @@ pub(crate) async fn keep_in_sync<D: Direction>(mut direction: D, events: mpsc::S
             Err(failure) => {
                 due.merge(&ChangedDirs::all());
                 match failure {
-                    Failure::NeedsAll => {}
-                    Failure::Interrupted(event) => {
+                    SyncFailure::NeedsAll => {}
+                    SyncFailure::Interrupted(event) => {
                         if interruptions == 0 && events.send(event).await.is_err() {
                             return;
                         }
@@ -107,8 +112,8 @@ pub(crate) async fn keep_in_sync<D: Direction>(mut direction: D, events: mpsc::S
                         sleep(D::BACKOFF.jittered(interruptions)).await;
                     }
                     // An error means that nobody reads the event.
-                    Failure::Final(Some(event)) => return drop(events.send(event).await),
-                    Failure::Final(None) => return,
+                    SyncFailure::Final(Some(event)) => return drop(events.send(event).await),
+                    SyncFailure::Final(None) => return,
                 }
                 continue;
             }
@@ -164,7 +169,7 @@ mod tests {
 
     use super::*;
 
-    type Outcome = Result<(), Failure<&'static str>>;
+    type Outcome = Result<(), SyncFailure<&'static str>>;
 
     /// Has the same change again and again, and notes what is due.
     struct Script<'a> {
@@ -172,14 +177,14 @@ mod tests {
         due: &'a mut Vec<(bool, bool)>,
     }
 
-    impl Direction for Script<'_> {
+    impl SyncDirection for Script<'_> {
         type Event = &'static str;
         type Done = ();
         const BACKOFF: Backoff = ENTRY_BACKOFF;
 
         async fn transfer(&mut self, due: &mut ChangedDirs) -> Outcome {
             self.due.push((due.is_all(), due.is_replaced(Path::new("a/file"))));
-            self.outcomes.pop_front().unwrap_or(Err(Failure::Final(Some("end"))))
+            self.outcomes.pop_front().unwrap_or(Err(SyncFailure::Final(Some("end"))))
         }
 
         async fn changes(&mut self) -> ChangedDirs {
@@ -232,12 +237,15 @@ mod tests {
     /// Postpones a removal in its first transfer, and never sees a change.
     struct Quiet(u32);
 
-    impl Direction for Quiet {
+    impl SyncDirection for Quiet {
         type Event = bool;
         type Done = Option<TreeReport>;
         const BACKOFF: Backoff = ENTRY_BACKOFF;
 
-        async fn transfer(&mut self, due: &mut ChangedDirs) -> Result<Self::Done, Failure<bool>> {
+        async fn transfer(
+            &mut self,
+            due: &mut ChangedDirs,
+        ) -> Result<Self::Done, SyncFailure<bool>> {
             assert!(due.affects(Path::new("a")));
             self.0 += 1;
             Ok((self.0 == 1).then(with_vanished_entry))
@@ -283,10 +291,16 @@ mod tests {
     /// Without the names of replaced files, the whole directory would count them as unchanged.
     #[tokio::test(start_paused = true)]
     async fn failures_lead_to_the_whole_directory_and_keep_the_replaced_files() {
-        let lost = |event| Err(Failure::Interrupted(event));
-        let outcomes =
-            [Ok(()), Err(Failure::NeedsAll), lost("first"), lost("second"), Ok(()), lost("again")]
-                .into();
+        let lost = |event| Err(SyncFailure::Interrupted(event));
+        let outcomes = [
+            Ok(()),
+            Err(SyncFailure::NeedsAll),
+            lost("first"),
+            lost("second"),
+            Ok(()),
+            lost("again"),
+        ]
+        .into();
         let (mut due, (events, mut queue)) = (Vec::new(), mpsc::channel(EVENTS));
         keep_in_sync(Script { outcomes, due: &mut due }, events).await;
         let (part, all) = ((false, true), (true, true));

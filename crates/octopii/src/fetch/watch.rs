@@ -17,14 +17,14 @@ use super::message::Requested;
 use super::pull::{Changes, WATCH, WatchRequest};
 use super::request::{Fetch, Fetched};
 use super::run::{LONGEST, next_response};
-use super::sync::{Direction, Events, Failure, keep_in_sync};
+use super::sync::{SyncDirection, SyncEvents, SyncFailure, keep_in_sync};
 
 /// Keeps a local directory in sync with a shared one, until it is dropped. Returned by
 /// [`Fetch::watch`].
 ///
 /// Keep reading the events: fetching pauses while 64 events are unread.
 #[derive(Debug)]
-pub struct FetchWatch(Events<Result<FetchEvent, FetchError>>);
+pub struct FetchWatch(SyncEvents<Result<FetchEvent, FetchError>>);
 
 /// An event of a [`FetchWatch`].
 #[derive(Debug, Clone)]
@@ -78,7 +78,7 @@ impl Fetch {
         // The watch retries on its own, and reports each interruption.
         self.plan.set_retries(0);
         let executor = self.executor().clone();
-        let pull = Pull {
+        let pull = PullSync {
             fetch: self,
             address,
             request,
@@ -86,7 +86,7 @@ impl Fetch {
             reported: Ok(ChangedDirs::default()),
             has_copy: false,
         };
-        Ok(FetchWatch(Events::spawn(&executor, |events| Box::pin(keep_in_sync(pull, events)))))
+        Ok(FetchWatch(SyncEvents::spawn(&executor, |events| Box::pin(keep_in_sync(pull, events)))))
     }
 }
 
@@ -101,7 +101,7 @@ impl FetchWatch {
 }
 
 /// Fetches the changes that the peer reports.
-struct Pull {
+struct PullSync {
     fetch: Fetch,
     address: Address,
     request: WatchRequest,
@@ -113,12 +113,15 @@ struct Pull {
     has_copy: bool,
 }
 
-impl Direction for Pull {
+impl SyncDirection for PullSync {
     type Event = Result<FetchEvent, FetchError>;
     type Done = Fetched;
     const BACKOFF: Backoff = Retry::BACKOFF;
 
-    async fn transfer(&mut self, due: &mut ChangedDirs) -> Result<Fetched, Failure<Self::Event>> {
+    async fn transfer(
+        &mut self,
+        due: &mut ChangedDirs,
+    ) -> Result<Fetched, SyncFailure<Self::Event>> {
         let error = match self.fetch(due).await {
             Ok(fetched) => {
                 self.has_copy = true;
@@ -137,7 +140,7 @@ impl Direction for Pull {
                 return Ok(fetched);
             }
             Err(error) if !due.is_all() && self.reported.is_ok() && !error.is_interruption() => {
-                return Err(Failure::NeedsAll);
+                return Err(SyncFailure::NeedsAll);
             }
             Err(error) => error,
         };
@@ -148,9 +151,9 @@ impl Direction for Pull {
             error => error.is_interruption(),
         };
         Err(match self.has_copy || can_pass {
-            _ if self.fetch.node.transfer.is_closed() => Failure::Final(None),
-            true => Failure::Interrupted(Ok(FetchEvent::Interrupted { error })),
-            false => Failure::Final(Some(Err(error))),
+            _ if self.fetch.node.transfer.is_closed() => SyncFailure::Final(None),
+            true => SyncFailure::Interrupted(Ok(FetchEvent::Interrupted { error })),
+            false => SyncFailure::Final(Some(Err(error))),
         })
     }
 
@@ -185,7 +188,7 @@ impl Direction for Pull {
     }
 }
 
-impl Pull {
+impl PullSync {
     async fn fetch(&mut self, due: &mut ChangedDirs) -> Result<Fetched, FetchError> {
         if self.call.is_none() {
             let (peer, _) = self.fetch.node.connect(&self.address).await?;

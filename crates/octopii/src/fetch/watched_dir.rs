@@ -29,12 +29,12 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from
 
 /// Changed directories that one peer has not received.
 #[derive(Debug, Default)]
-pub(crate) struct Unsent {
+pub(crate) struct UnsentChanges {
     dirs: Mutex<ChangedDirs>,
     added: Notify,
 }
 
-impl Unsent {
+impl UnsentChanges {
     fn add(&self, changed: &ChangedDirs) {
         if !changed.is_empty() {
             self.dirs.lock().merge(changed);
@@ -115,7 +115,7 @@ impl WatchedDir {
     /// when the directory can be watched again. Everything counts as changed then.
     pub(crate) async fn watch(
         &self,
-        unsent: &[impl AsRef<Unsent>],
+        unsent: &[impl AsRef<UnsentChanges>],
         fail: impl Fn(io::Error),
     ) -> Infallible {
         let mut failures = 0;
@@ -137,7 +137,7 @@ impl WatchedDir {
     /// Starts with the changes in `missed`. Returns `Ok` when changes are unknown.
     async fn watch_until_lost(
         &self,
-        unsent: &[impl AsRef<Unsent>],
+        unsent: &[impl AsRef<UnsentChanges>],
         missed: &ChangedDirs,
         failures: &mut u32,
     ) -> io::Result<()> {
@@ -217,7 +217,8 @@ mod tests {
     #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn caught_up_watch_has_the_latest_change() {
-        let (home, unsent) = (tempfile::tempdir().unwrap(), [std::sync::Arc::<Unsent>::default()]);
+        let (home, unsent) =
+            (tempfile::tempdir().unwrap(), [std::sync::Arc::<UnsentChanges>::default()]);
         let dir = WatchedDir::new(
             home.path().to_owned(),
             Exclude::default(),
@@ -239,7 +240,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn changes_are_combined_until_they_pause() {
-        let (unsent, mut changed) = (Unsent::default(), ChangedDirs::default());
+        let (unsent, mut changed) = (UnsentChanges::default(), ChangedDirs::default());
         changed.add(Path::new("a"));
         let started = Instant::now();
         unsent.add(&changed);

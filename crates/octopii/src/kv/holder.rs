@@ -9,14 +9,14 @@ use octopii_raft::internal::{HttpToken, Idempotency};
 use octopii_rpc::Status;
 use octopii_transfer::Digest;
 
-use super::{Kv, Store};
+use super::{Kv, KvBackend};
 use crate::OctopiiNode;
 use crate::certificates::http_tokens::{HttpTokenRequest, is_secret};
 use crate::certificates::now;
 use crate::service::nested_query_status;
 
 #[derive(Debug)]
-pub(super) struct Holder {
+pub(super) struct HttpTokenHolder {
     token: u64,
     idempotency_key: Option<Vec<u8>>,
 }
@@ -74,8 +74,8 @@ impl OctopiiNode {
     /// same change with the same token and key returns the first result, at any node.
     pub fn kv_for_token(&self, token: &HttpToken, idempotency_key: Option<Vec<u8>>) -> Kv {
         Kv {
-            store: Store::Node(self.clone()),
-            holder: Some(Arc::new(Holder { token: token.id(), idempotency_key })),
+            store: KvBackend::Node(self.clone()),
+            holder: Some(Arc::new(HttpTokenHolder { token: token.id(), idempotency_key })),
         }
     }
 
@@ -86,7 +86,7 @@ impl OctopiiNode {
     }
 }
 
-impl Holder {
+impl HttpTokenHolder {
     pub(super) async fn propose(
         &self,
         node: &OctopiiNode,
@@ -101,7 +101,7 @@ impl Kv {
     /// Returns whether this handle can renew a lease without the log. Otherwise, the store must
     /// check the owner.
     pub(super) async fn may_renew_in_memory(&self, lease: u64) -> Result<bool, Status> {
-        let (Store::Node(node), Some(holder)) = (&self.store, &self.holder) else {
+        let (KvBackend::Node(node), Some(holder)) = (&self.store, &self.holder) else {
             return Ok(true);
         };
         let owner = node.consensus().map_err(nested_query_status)?.lease_owner(lease).await;

@@ -9,9 +9,9 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use super::{Kv, Store};
+use super::{Kv, KvBackend};
 use crate::service::nested_query_status;
-use crate::service::renewals::Renewals;
+use crate::service::renewals::LeaseRenewalBatcher;
 
 impl Kv {
     /// Creates a lease with a time to live from 100 ms to 24 h, and renews it in the background.
@@ -57,18 +57,18 @@ impl Kv {
 
     async fn renew_in_memory(&self, leases: Vec<u64>) -> Result<Vec<bool>, Status> {
         match &self.store {
-            Store::Node(node) => {
+            KvBackend::Node(node) => {
                 let consensus = node.consensus().map_err(nested_query_status)?;
                 consensus.renew_leases(leases).await.map_err(nested_query_status)
             }
-            Store::Remote(client) => client.renew_leases(leases).await,
+            KvBackend::Remote(client) => client.renew_leases(leases).await,
         }
     }
 
-    fn renewals(&self) -> &Renewals {
+    fn renewals(&self) -> &LeaseRenewalBatcher {
         match &self.store {
-            Store::Node(node) => &node.parts.renewals,
-            Store::Remote(client) => &client.renewals,
+            KvBackend::Node(node) => &node.parts.renewals,
+            KvBackend::Remote(client) => &client.renewals,
         }
     }
 }

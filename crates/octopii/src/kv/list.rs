@@ -10,7 +10,7 @@ use octopii_macros::compile_once;
 use octopii_raft::{KeyRange, KvEntry, KvResponse};
 use octopii_rpc::{Code, Status};
 
-use super::{Kv, Store, decode, other_machine};
+use super::{Kv, KvBackend, decode, other_machine};
 use crate::service::nested_query_status;
 use crate::service::streams::{LIST, LIST_FIRST, convert, keep_alive};
 
@@ -34,14 +34,16 @@ impl Kv {
     #[compile_once]
     async fn open_list(&self, keys: KeyRange, limit: usize) -> Result<List, Status> {
         let (revision, pages) = match &self.store {
-            Store::Node(node) => {
+            KvBackend::Node(node) => {
                 let consensus = node.consensus().map_err(nested_query_status)?;
                 let listing = consensus.list_first_keys(keys, limit);
                 let read = convert(consensus.unless_cut_off(listing).await)?;
                 keep_alive(Box::new(node.parts.runtime.clone()), read)
             }
-            Store::Remote(client) if limit == usize::MAX => client.long_read(LIST, &keys).await?,
-            Store::Remote(client) => {
+            KvBackend::Remote(client) if limit == usize::MAX => {
+                client.long_read(LIST, &keys).await?
+            }
+            KvBackend::Remote(client) => {
                 match client.long_read(LIST_FIRST, &(&keys, limit as u64)).await {
                     // A node of an earlier release lacks this method.
                     Err(status) if status.code == Code::Unimplemented => {

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::Kv;
 use super::lease::Lease;
-use super::lock_queue::{Candidate, Departure, is_outage, key_of, unavailable};
+use super::lock_queue::{LockCandidate, UnlockGuard, is_outage, key_of, unavailable};
 use super::transaction::Transaction;
 use crate::client::deny_if_revoked;
 
@@ -112,7 +112,7 @@ impl Kv {
         let end = self.executor().deadline(wait);
         let waits = !wait.is_zero();
         let leave = LockCommand::Leave { name: name.to_owned(), lease };
-        let departure = waits.then(|| Departure::new(self, leave.encode()));
+        let unlock_guard = waits.then(|| UnlockGuard::new(self, leave.encode()));
         let reply = self.acquire(name, lease, waits).await?;
         let first = reply.state.clone();
         let mut state = tokio::select! {
@@ -125,7 +125,7 @@ impl Kv {
         if matches!(state, LockState::Waiting { .. } | LockState::Taken) {
             state = self.ask_queue(&leave).await?.map_or(LockState::Taken, |reply| reply.state);
         }
-        departure.into_iter().for_each(Departure::cancel);
+        unlock_guard.into_iter().for_each(UnlockGuard::cancel);
         match state {
             LockState::Held { token } => Ok(Some(token)),
             LockState::LeaseEnded => {
@@ -205,7 +205,7 @@ impl Kv {
         &self,
         name: &str,
         ttl: Duration,
-        Candidate { mut lease, reply, revocation }: Candidate,
+        LockCandidate { mut lease, reply, revocation }: LockCandidate,
         end: Option<Instant>,
     ) -> Result<Option<Lock>, Status> {
         let state = tokio::select! {
@@ -292,7 +292,7 @@ pub struct Lock {
     lease: Lease,
     /// Closed when the key has changed.
     is_held: watch::Receiver<()>,
-    revocation: Option<Departure>,
+    revocation: Option<UnlockGuard>,
 }
 
 impl Lock {
@@ -327,7 +327,8 @@ impl Lock {
     /// [`token`](Self::token). Guard your changes of the store with [`Transaction::when_holding`].
     #[must_use = "dropping the result releases the lock"]
     pub fn release_on_drop(mut self) -> Self {
-        self.revocation.get_or_insert_with(|| Departure::revoking(&self.lease.kv, self.lease.id()));
+        self.revocation
+            .get_or_insert_with(|| UnlockGuard::revoking(&self.lease.kv, self.lease.id()));
         self
     }
 
@@ -340,7 +341,7 @@ impl Lock {
     /// After an error or a dropped future, the lock behaves as if it had been dropped.
     pub async fn release(self) -> Result<(), Status> {
         self.lease.revoke().await?;
-        self.revocation.into_iter().for_each(Departure::cancel);
+        self.revocation.into_iter().for_each(UnlockGuard::cancel);
         Ok(())
     }
 

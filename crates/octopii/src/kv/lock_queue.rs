@@ -16,17 +16,17 @@ use tokio::time::Instant;
 
 use super::lease::Lease;
 use super::watch::WatchError;
-use super::{Kv, Store, other_machine};
+use super::{Kv, KvBackend, other_machine};
 use crate::client::deny_if_revoked;
 
 /// Pause after a request that has failed.
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// A new lease that holds a lock or waits for it.
-pub(super) struct Candidate {
+pub(super) struct LockCandidate {
     pub(super) lease: Lease,
     pub(super) reply: LockReply,
-    pub(super) revocation: Departure,
+    pub(super) revocation: UnlockGuard,
 }
 
 impl Kv {
@@ -37,7 +37,7 @@ impl Kv {
         name: &str,
         ttl: Duration,
         waits: bool,
-    ) -> Result<Option<Candidate>, Status> {
+    ) -> Result<Option<LockCandidate>, Status> {
         let kv = self.clone();
         let name = name.to_owned();
         let closing = self.delay_close();
@@ -54,8 +54,8 @@ impl Kv {
         name: String,
         ttl: Duration,
         waits: bool,
-    ) -> Result<Option<Candidate>, Status> {
-        let revocation = |lease| Departure::revoking(self, lease);
+    ) -> Result<Option<LockCandidate>, Status> {
+        let revocation = |lease| UnlockGuard::revoking(self, lease);
         let asked = Instant::now();
         let command =
             LockCommand::Acquire { name: name.clone(), lease: LockLease::New(ttl), waits };
@@ -63,13 +63,13 @@ impl Kv {
             Some(LockReply { state: LockState::Taken, .. }) => Ok(None),
             Some(reply) => {
                 let lease = Lease::keep(self, reply.lease, ttl.min(LockLease::FIRST_TTL), asked);
-                Ok(Some(Candidate { revocation: revocation(reply.lease), lease, reply }))
+                Ok(Some(LockCandidate { revocation: revocation(reply.lease), lease, reply }))
             }
             None => {
                 let lease = self.lease(ttl).await?;
                 let revocation = revocation(lease.id());
                 let reply = self.compete(&name, lease.id(), waits).await?;
-                Ok((reply.state != LockState::Taken).then_some(Candidate {
+                Ok((reply.state != LockState::Taken).then_some(LockCandidate {
                     lease,
                     reply,
                     revocation,
@@ -195,8 +195,8 @@ impl Kv {
 
     fn delay_close(&self) -> watch::Receiver<()> {
         match &self.store {
-            Store::Node(node) => node.parts.releasing.subscribe(),
-            Store::Remote(client) => client.delay_close(),
+            KvBackend::Node(node) => node.parts.releasing.subscribe(),
+            KvBackend::Remote(client) => client.delay_close(),
         }
     }
 }
@@ -209,16 +209,16 @@ fn is_grant(change: &KvChange) -> bool {
 /// The command with which a lease leaves a queue or a lock. Dropping this value proposes it in the
 /// background.
 #[derive(Debug)]
-pub(super) struct Departure {
+pub(super) struct UnlockGuard {
     kv: Kv,
     command: Option<Bytes>,
     /// Tells the shutdown of a node that an interrupted handler may have something to release.
     releasable: Option<watch::Receiver<()>>,
 }
 
-impl Departure {
+impl UnlockGuard {
     pub(super) fn new(kv: &Kv, command: Bytes) -> Self {
-        let releasable = if let Store::Node(node) = &kv.store {
+        let releasable = if let KvBackend::Node(node) = &kv.store {
             Some(node.parts.releasable.subscribe())
         } else {
             None
@@ -235,7 +235,7 @@ impl Departure {
     }
 }
 
-impl Drop for Departure {
+impl Drop for UnlockGuard {
     fn drop(&mut self) {
         let Some(command) = self.command.take() else { return };
         let kv = self.kv.clone();

@@ -19,7 +19,7 @@ impl Registry for Kv {
     fn servers(&self, prefix: &[u8]) -> BoxFuture<'static, Result<Servers, Status>> {
         let origin = format!("the prefix \"{}\"", prefix.escape_ascii());
         let (published, list) = watch::channel(Vec::new());
-        let mut registered = Registered {
+        let mut registered = RegisteredServers {
             kv: self.clone(),
             prefix: prefix.to_vec(),
             addresses: BTreeMap::new(),
@@ -33,14 +33,14 @@ impl Registry for Kv {
     }
 }
 
-struct Registered {
+struct RegisteredServers {
     kv: Kv,
     prefix: Vec<u8>,
     addresses: BTreeMap<Vec<u8>, Address>,
     published: watch::Sender<Vec<Address>>,
 }
 
-impl Registered {
+impl RegisteredServers {
     /// Runs until nobody uses the list, or the store is closed.
     async fn follow(mut self, mut revision: u64) {
         let published = self.published.clone();

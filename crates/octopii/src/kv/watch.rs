@@ -15,7 +15,7 @@ use octopii_raft::internal::watch::{
 use octopii_raft::{KeyRange, KvChange, KvReply, KvResponse};
 use octopii_rpc::{Code, Status};
 
-use super::{Kv, Store, other_machine};
+use super::{Kv, KvBackend, other_machine};
 use crate::OctopiiNode;
 use crate::service::nested_query_status;
 use crate::service::streams::WATCH_WAIT;
@@ -39,11 +39,11 @@ impl Kv {
 
     async fn poll_changes(&self, keys: &KeyRange, from: u64) -> Result<KvReply, Status> {
         match &self.store {
-            Store::Node(node) => {
+            KvBackend::Node(node) => {
                 let consensus = node.consensus().map_err(nested_query_status)?;
                 consensus.watch_keys(keys, from, WATCH_WAIT).await.map_err(nested_query_status)
             }
-            Store::Remote(client) => client.watch_keys(keys, from).await,
+            KvBackend::Remote(client) => client.watch_keys(keys, from).await,
         }
     }
 }
@@ -83,7 +83,7 @@ impl IntoFuture for WatchRequest {
                 None => self.kv.revision().await? + 1,
             };
             let position = Arc::new(AtomicU64::new(from));
-            let mut cursor = Cursor {
+            let mut cursor = WatchCursor {
                 kv: self.kv,
                 keys: self.keys,
                 from,
@@ -110,7 +110,7 @@ impl IntoFuture for WatchRequest {
 }
 
 /// Position of a running watch.
-struct Cursor {
+struct WatchCursor {
     kv: Kv,
     keys: KeyRange,
     /// Next revision to poll for. A subscriber has its own position.
@@ -123,18 +123,18 @@ struct Cursor {
     has_started: bool,
 }
 
-impl Cursor {
+impl WatchCursor {
     fn subscribe(&mut self) {
         self.subscriber = match &self.kv.store {
-            Store::Node(node) => node.parts.publisher.as_ref().and_then(|publisher| {
+            KvBackend::Node(node) => node.parts.publisher.as_ref().and_then(|publisher| {
                 node.parts.feed.subscribe(
                     node.executor(),
-                    || OwnNode(publisher.clone()),
+                    || LocalWatchSource(publisher.clone()),
                     &self.keys,
                     self.from,
                 )
             }),
-            Store::Remote(client) => client.subscribe(&self.keys, self.from),
+            KvBackend::Remote(client) => client.subscribe(&self.keys, self.from),
         };
     }
 
@@ -195,9 +195,9 @@ impl Cursor {
 }
 
 /// Serves the watches of a node's own handles, without the network.
-struct OwnNode(Publisher);
+struct LocalWatchSource(Publisher);
 
-impl Source for OwnNode {
+impl Source for LocalWatchSource {
     type Node = ();
 
     async fn find(&self, needs_quorum: bool) -> Result<(), Status> {

@@ -20,7 +20,7 @@ use octopii_rpc::{Bincode, Code, Codec, Status};
 use octopii_transport::{Address, NodeId};
 use serde::de::DeserializeOwned;
 
-use self::causes::Causes;
+use self::causes::OutageCauses;
 use self::consistency::Consistency;
 use self::rise::Rise;
 use crate::certificates::renewal::describe_expiry;
@@ -63,7 +63,7 @@ pub struct Verdict {
     pub version: Option<Rise>,
     /// Members that differ, or have lost entries.
     pub consistency: Consistency,
-    causes: Causes,
+    causes: OutageCauses,
 }
 
 impl Verdict {
@@ -142,7 +142,7 @@ impl Verdict {
         standing.full.extend(short.iter().filter(|(_, room)| **room < 0).map(|(id, _)| *id));
         let consistency = Consistency::new(reports, is_member);
         standing.damaged.extend(&consistency.diverged);
-        let causes = Causes::new(reports, &revoked, &standing);
+        let causes = OutageCauses::new(reports, &revoked, &standing);
         standing.behind.extend(causes.hung_disks.keys().filter(|id| is_member(id)));
         // The leader cannot know whether reads work.
         let refusal = of_leader.and_then(|it| it.troubles.refusal.as_deref());
@@ -240,7 +240,7 @@ fn leader_report<'a>(statuses: &[&NodeStatus], reports: &'a [Report]) -> Option<
 
 /// Leaves out the faults that have a known cause. For example, a member with a hung disk is behind
 /// too, but that would not tell the operator what to repair.
-fn unexplained(standing: &Standing, causes: &Causes, consistency: &Consistency) -> Standing {
+fn unexplained(standing: &Standing, causes: &OutageCauses, consistency: &Consistency) -> Standing {
     let mut standing = standing.clone();
     standing.damaged.retain(|id| !consistency.diverged.contains(id));
     standing.cuts.retain(|cut| !causes.dial_errors.contains_key(&cut.to));

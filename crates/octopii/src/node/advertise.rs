@@ -13,7 +13,7 @@ use crate::service::{MEMBER, MembershipChange, ask_any_member, change_status};
 /// Pause between two attempts.
 const PAUSE: Duration = Duration::from_secs(2);
 
-pub(super) struct Advertiser {
+pub(super) struct AddressAdvertiser {
     pub(super) addr: Address,
     pub(super) consensus: Consensus,
     pub(super) endpoint: Endpoint,
@@ -22,7 +22,7 @@ pub(super) struct Advertiser {
     pub(super) timeout: Duration,
 }
 
-impl Advertiser {
+impl AddressAdvertiser {
     /// Repeats the move until it is done, because the cluster may lack a quorum for a long time.
     /// Calls `delayed` after each failure.
     pub(super) async fn run(self, delayed: impl Fn()) {

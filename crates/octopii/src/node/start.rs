@@ -19,26 +19,27 @@ use octopii_wal::{Committer, Options as WalOptions, WriteAheadLog};
 use tokio::sync::{OnceCell, oneshot, watch};
 use tokio::task::AbortHandle;
 
-use super::advertise::Advertiser;
+use super::advertise::AddressAdvertiser;
 use super::builder::{NetworkInterfaces, NodeBuilder};
 use super::inbox::{INBOX, Inbox};
 use super::{
-    CLOSE_TIMEOUT, Joined, OctopiiNode, Parts, close, is_reachable_at, unreachable_member_address,
+    CLOSE_TIMEOUT, JoinOutcomeReceiver, NodeParts, OctopiiNode, close, is_reachable_at,
+    unreachable_member_address,
 };
 use crate::certificates::http_tokens;
-use crate::certificates::issuing::{self, IssuedRecord, Issuer, TokenStore};
+use crate::certificates::issuing::{self, CertificateIssuer, IssuedCertificatesFile, TokenStore};
 use crate::certificates::joining::join_into;
 use crate::certificates::revocation;
-use crate::certificates::rotation::{IdentityLocation, Rotation};
+use crate::certificates::rotation::{IdentityLocation, IdentityRotator};
 use crate::config::EndpointSettings;
 use crate::data_dir::DataDir;
 use crate::error::{DataDirError, JoinClusterError, StartError, io_error};
-use crate::fetch::arrivals::Arrivals;
+use crate::fetch::receiver::FetchReceiver;
 use crate::fetch::sharing::serve;
 use crate::fetch::sharing::shares::Shares;
-use crate::release::exchange::transfers::Transfers;
-use crate::release::replicator::Replicator;
-use crate::service::builtins::Builtins;
+use crate::release::exchange::transfers::ReleaseTransfers;
+use crate::release::replicator::ReleaseReplicator;
+use crate::service::builtins::BuiltinRouter;
 use crate::{Config, IdentitySource, OctopiiRuntime, Settings, service};
 
 /// Reason why a layer can take its kind of streams.
@@ -85,11 +86,11 @@ async fn start(
         ..
     } = builder;
     warn_of_reserved_names(&router);
-    let mut router = Builtins::new(router);
+    let mut router = BuiltinRouter::new(router);
     let endpoint = bind(executor, &disk, &settings.endpoint, network.tunnels).await?;
     let (transfer, inbox) = start_transfers(&endpoint, &vfs, &disk, builder.is_temporary);
     policies.into_iter().for_each(|install| install(&transfer));
-    let arrivals = Arrivals::install(&transfer, &vfs);
+    let fetch_receiver = FetchReceiver::install(&transfer, &vfs);
     let shares = serve::register(&mut router, &endpoint, &transfer, &vfs, shares);
     let messenger = Messenger::start(&endpoint, disk.config.messages.clone()).expect(FRESH);
     let advertised = settings.advertise.as_ref();
@@ -110,9 +111,9 @@ async fn start(
     service::register(&mut router, &endpoint, publisher.as_ref());
     service::health::register(&mut router, &endpoint, consensus.as_ref(), &vfs, &data_dir.path);
     http_tokens::register(&mut router, consensus.as_ref());
-    let transfers = Transfers::install(&transfer, &vfs, config.transfer.min_free_space);
+    let transfers = ReleaseTransfers::install(&transfer, &vfs, config.transfer.min_free_space);
     let replicator = consensus.clone().map(|consensus| {
-        Replicator::start(
+        ReleaseReplicator::start(
             &mut router,
             consensus,
             &endpoint,
@@ -125,7 +126,7 @@ async fn start(
     let is_advertised = advertised.is_some();
     issuing::register(&mut router, &endpoint, consensus.as_ref(), issuer.as_ref(), is_advertised);
     let location = identity_location(&config, &data_dir);
-    let rotation = Rotation::new(
+    let rotation = IdentityRotator::new(
         endpoint.clone(),
         rpc.clone(),
         Arc::clone(&vfs),
@@ -147,7 +148,7 @@ async fn start(
     // The node of a single command has neither a file to read again nor a log that is watched.
     let is_lasting = consensus.is_some() || !matches!(config.identity, IdentitySource::Identity(_));
     let following_renewals = is_lasting.then(|| rotation.follow_renewals());
-    let parts = Parts {
+    let parts = NodeParts {
         config,
         advertised: settings.advertise,
         started: SystemTime::now(),
@@ -169,8 +170,8 @@ async fn start(
         rpc,
         transfer,
         inbox,
-        arrivals,
-        renewals: service::renewals::Renewals::default(),
+        fetch_receiver,
+        renewals: service::renewals::LeaseRenewalBatcher::default(),
         lent_wal: wal.as_ref().map(|wal| wal.protecting(octopii_raft::internal::TOPIC)),
         wal,
         following_renewals,
@@ -334,8 +335,8 @@ fn spawn_join(
     consensus: Option<Consensus>,
     members: BTreeMap<NodeId, Address>,
     given: bool,
-    advertiser: Option<Advertiser>,
-) -> (oneshot::Sender<()>, AbortHandle, Joined) {
+    advertiser: Option<AddressAdvertiser>,
+) -> (oneshot::Sender<()>, AbortHandle, JoinOutcomeReceiver) {
     let (outcome, joined) = watch::channel(None);
     let (begin, begun) = oneshot::channel();
     let joining = executor.spawn(async move {
@@ -397,8 +398,8 @@ fn advertiser(
     consensus: Option<&Consensus>,
     endpoint: &Endpoint,
     rpc: &RpcClient,
-) -> Option<Advertiser> {
-    Some(Advertiser {
+) -> Option<AddressAdvertiser> {
+    Some(AddressAdvertiser {
         addr: settings.advertise.clone()?,
         consensus: consensus?.clone(),
         endpoint: endpoint.clone(),
@@ -421,7 +422,7 @@ struct DiskState {
     config: Config,
     data_dir: DataDir,
     wal: Option<WriteAheadLog>,
-    issuer: Option<Arc<Issuer>>,
+    issuer: Option<Arc<CertificateIssuer>>,
     /// The options, completed with the stored port, secret and revocations.
     endpoint: EndpointOptions,
 }
@@ -495,14 +496,14 @@ fn issuer(
     path: &Path,
     authority: ClusterAuthority,
     data_dir: &DataDir,
-) -> Result<Arc<Issuer>, DataDirError> {
+) -> Result<Arc<CertificateIssuer>, DataDirError> {
     let identity = &data_dir.identity;
     if authority.cluster() != identity.cluster() {
         return Err(DataDirError::OtherAuthority { path: path.to_owned() });
     }
     let store = TokenStore::open(data_dir.file(vfs, "tokens.toml"))?;
     let record_path = data_dir.path.join("issued");
-    let issued = IssuedRecord::open(data_dir.file(vfs, "issued"))?;
+    let issued = IssuedCertificatesFile::open(data_dir.file(vfs, "issued"))?;
     let mut taken_ids: Vec<_> = config.members.keys().copied().collect();
     taken_ids.push(identity.node_id());
     let addresses = match settings.advertise.as_ref().or(config.members.get(&identity.node_id())) {
@@ -510,8 +511,14 @@ fn issuer(
         None if config.bind.ip().is_unspecified() || config.bind.port() == 0 => Vec::new(),
         None => vec![config.bind.to_string()],
     };
-    let issuer =
-        Issuer::new(authority, identity.authority_hash(), store, issued, taken_ids, addresses);
+    let issuer = CertificateIssuer::new(
+        authority,
+        identity.authority_hash(),
+        store,
+        issued,
+        taken_ids,
+        addresses,
+    );
     issuer
         .record_own(identity, SystemTime::now())
         .map_err(|source| io_error(&record_path, source))?;

@@ -12,14 +12,14 @@ use octopii_transport::NodeId;
 use octopii_vfs::create_dir_all_durable;
 use serde::Serialize;
 
-use super::handle::{Known, Releases, find};
+use super::handle::{ReleaseSnapshot, Releases, find};
 use super::status::readable;
 use crate::release::exchange::call::is_transient;
 use crate::release::local::error::failed;
-use crate::release::local::manifest::Depth;
-use crate::release::local::repository::{FILES, Repository, device, installed};
+use crate::release::local::manifest::VerifyDepth;
+use crate::release::local::repository::{FILES, VersionRepository, device, installed};
 use crate::release::protocol::{Read, Work};
-use crate::release::requests::Wanted;
+use crate::release::requests::WantedVersion;
 use crate::service::Member;
 
 /// Number of attempts to copy a version, a second apart.
@@ -83,8 +83,8 @@ impl Releases {
                 Ok(_) if !vfs.read_dir(&at).is_ok_and(|names| names.is_empty()) => Err(taken),
                 Ok(_) if device(&**vfs, &at) != device(&**vfs, &parent) => Err(mounted),
                 _ => Ok((
-                    Repository::create(vfs, &parent.join(below))?,
-                    Repository::open(vfs, &parent)?,
+                    VersionRepository::create(vfs, &parent.join(below))?,
+                    VersionRepository::open(vfs, &parent)?,
                 )),
             };
             let (repository, parent) = self.transfers.blocking(&self.transfers.vfs, open).await?;
@@ -99,7 +99,7 @@ impl Releases {
                 }
                 return Err(error);
             }
-            let publish = move |parent: &Repository| {
+            let publish = move |parent: &VersionRepository| {
                 parent.extract(&hidden, &installed(version).join(FILES), own.as_ref())
             };
             self.transfers.blocking(&parent, publish).await?;
@@ -132,7 +132,7 @@ impl Releases {
                 let path = dir.join(&record.name);
                 let repository = self
                     .transfers
-                    .blocking(&self.transfers.vfs, move |vfs| Repository::create(vfs, &path))
+                    .blocking(&self.transfers.vfs, move |vfs| VersionRepository::create(vfs, &path))
                     .await?;
                 for (version, known) in
                     record.versions.into_iter().filter(|(_, it)| it.is_committed)
@@ -154,7 +154,7 @@ impl Releases {
     #[compile_once]
     async fn copy(
         &self,
-        repository: &Repository,
+        repository: &VersionRepository,
         name: &str,
         version: u64,
         content: Content,
@@ -162,12 +162,12 @@ impl Releases {
         let mut attempts = 1..ATTEMPTS;
         let on_progress = self.on_progress.as_ref();
         loop {
-            let wanted = Wanted {
+            let wanted = WantedVersion {
                 repository,
                 name,
                 version,
                 content,
-                depth: Depth::Full,
+                depth: VerifyDepth::Full,
                 room: u64::MAX,
                 on_progress,
             };
@@ -188,7 +188,7 @@ impl Releases {
     /// from another member.
     #[compile_once]
     pub async fn verify(&self, name: &str, version: Option<u64>) -> Result<Vec<Finding>, Status> {
-        let (Known { record, .. }, view) = self.read(name, None, false).await?;
+        let (ReleaseSnapshot { record, .. }, view) = self.read(name, None, false).await?;
         let committed =
             record.versions.iter().filter(|(_, it)| it.is_committed).map(|(version, _)| *version);
         let versions: Vec<_> =

@@ -19,16 +19,18 @@ use octopii_transport::{Backoff, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::OnceCell;
 
-use super::hook::{Hook, Installed, hook};
+use super::hook::{Installed, ReleaseHook, hook};
 use crate::OctopiiNode;
-use crate::release::exchange::call::{Call, Steps, done, is_transient, respond};
-use crate::release::exchange::transfers::{Transfers, label};
-use crate::release::exchange::upload::Upload;
-use crate::release::local::manifest::{Depth, summarize};
+use crate::release::exchange::call::{
+    TransferCall, TransferCallResponses, done, is_transient, respond,
+};
+use crate::release::exchange::transfers::{ReleaseTransfers, label};
+use crate::release::exchange::upload::VersionUpload;
+use crate::release::local::manifest::{VerifyDepth, summarize};
 use crate::release::local::removal::whole_size;
 use crate::release::local::repository::installed;
-use crate::release::local::site::{Retention, Site};
-use crate::release::local::source::Selection;
+use crate::release::local::site::{DeploySite, VersionRetention};
+use crate::release::local::source::ReleaseSource;
 
 /// [`Content`] → [`Found`].
 const LOOK: &str = "release.look";
@@ -67,13 +69,13 @@ pub struct WayBack {
     content: Content,
 }
 
-struct Host {
+struct DirectReleaseHost {
     node: Arc<OnceLock<OctopiiNode>>,
     sender: NodeId,
     dir: PathBuf,
     /// Opened by the first call, because the side of an earlier login can still hold the lock.
-    site: OnceCell<Site>,
-    exec: Hook,
+    site: OnceCell<DeploySite>,
+    exec: ReleaseHook,
 }
 
 /// Returns the methods of a host for the node `sender`. The cell must get the node before the first
@@ -87,10 +89,16 @@ pub fn serve<F>(
 where
     F: Future<Output = Result<(), String>> + Send + 'static,
 {
-    router(Arc::new(Host { node, sender, dir, site: OnceCell::new(), exec: hook(exec) }))
+    router(Arc::new(DirectReleaseHost {
+        node,
+        sender,
+        dir,
+        site: OnceCell::new(),
+        exec: hook(exec),
+    }))
 }
 
-fn router(host: Arc<Host>) -> Router {
+fn router(host: Arc<DirectReleaseHost>) -> Router {
     let mut router = Router::new();
     let other = Arc::clone(&host);
     router
@@ -110,8 +118,8 @@ pub async fn finish_switch(node: &OctopiiNode) {
     drop(node.release_transfers().switching.lock().await);
 }
 
-impl Host {
-    async fn open(&self, context: &Context) -> Result<(&Transfers, &Site), Status> {
+impl DirectReleaseHost {
+    async fn open(&self, context: &Context) -> Result<(&ReleaseTransfers, &DeploySite), Status> {
         let transfers = match self.node.get() {
             Some(node) if context.peer.node_id == self.sender => node.release_transfers(),
             _ => {
@@ -126,8 +134,9 @@ impl Host {
             transfers,
             self.site
                 .get_or_try_init(|| {
-                    transfers
-                        .blocking(&transfers.vfs, move |vfs| Site::open(vfs, &dir, NAME, false))
+                    transfers.blocking(&transfers.vfs, move |vfs| {
+                        DeploySite::open(vfs, &dir, NAME, false)
+                    })
                 })
                 .await?,
         ))
@@ -135,7 +144,7 @@ impl Host {
 
     async fn look(self: Arc<Self>, context: Context, content: Content) -> Result<Found, Status> {
         let (transfers, site) = self.open(&context).await?;
-        let look = move |site: &Site| {
+        let look = move |site: &DeploySite| {
             let repository = &site.repository;
             let versions = site.repository.versions()?;
             let is_equal = |version: &u64| {
@@ -143,7 +152,7 @@ impl Host {
                     .manifest(&installed(*version))
                     .and_then(|manifest| summarize(&manifest));
                 listed.is_ok_and(|it| it == content)
-                    && repository.verify(&installed(*version), &content, Depth::Quick).is_ok()
+                    && repository.verify(&installed(*version), &content, VerifyDepth::Quick).is_ok()
             };
             let equal =
                 site.current().into_iter().chain(versions.iter().rev().copied()).find(is_equal);
@@ -156,12 +165,12 @@ impl Host {
         self: Arc<Self>,
         context: Context,
         work: (u64, Content, bool),
-    ) -> Result<Steps, Status> {
+    ) -> Result<TransferCallResponses, Status> {
         let (version, content, switches) = work;
         let (transfers, site) = self.open(&context).await?;
         if !switches {
             let own = transfers.clone();
-            let make_room = move |site: &Site| {
+            let make_room = move |site: &DeploySite| {
                 own.make_room(&site.repository, &[content], whole_size(&content))
             };
             if let Err(error) = transfers.blocking(site, make_room).await {
@@ -180,7 +189,7 @@ impl Host {
             return Ok(respond(received, Arc::default()));
         }
         if site.state().announced == Some(version)
-            && transfers.blocking(site, Site::current).await == Some(version)
+            && transfers.blocking(site, DeploySite::current).await == Some(version)
         {
             return Ok(done());
         }
@@ -198,14 +207,14 @@ impl Host {
 
     async fn switch(
         self: Arc<Self>,
-        transfers: Transfers,
-        site: Site,
+        transfers: ReleaseTransfers,
+        site: DeploySite,
         version: u64,
         content: Content,
     ) -> Result<(), Status> {
-        let switch = move |site: &Site| {
+        let switch = move |site: &DeploySite| {
             site.repository
-                .adopt(version, &content, Depth::Quick)
+                .adopt(version, &content, VerifyDepth::Quick)
                 .and_then(|()| site.switch(version, 0))
         };
         transfers.blocking(&site, switch).await?;
@@ -219,7 +228,7 @@ impl Host {
             .blocking(&site, move |site| site.update(|state| state.announced = Some(version)))
             .await?;
         if let Err(error) =
-            transfers.blocking(&site, |site| site.prune(&Retention::default())).await
+            transfers.blocking(&site, |site| site.prune(&VersionRetention::default())).await
         {
             tracing::warn!("cannot remove an old version: {}", error.message);
         }
@@ -228,7 +237,7 @@ impl Host {
 
     async fn ways_back(self: Arc<Self>, context: Context) -> Result<History, Status> {
         let (transfers, site) = self.open(&context).await?;
-        let find = |site: &Site| {
+        let find = |site: &DeploySite| {
             let describe = |version| {
                 let manifest = site.repository.manifest(&installed(version)).ok()?;
                 Some(WayBack { version, content: summarize(&manifest).ok()? })
@@ -252,7 +261,7 @@ impl WayBack {
 /// A source on its way to hosts.
 pub struct Sender {
     node: OctopiiNode,
-    upload: Upload,
+    upload: VersionUpload,
     warnings: Vec<String>,
 }
 
@@ -269,13 +278,13 @@ impl Sender {
         let source = source.to_owned();
         let exclude = plan.exclude().clone();
         let links = plan.copy_links();
-        let (selection, content, survey) = transfers
-            .blocking(&transfers.vfs, move |vfs| Selection::read(vfs, &source, exclude, links))
+        let (selection, content, source_scan) = transfers
+            .blocking(&transfers.vfs, move |vfs| ReleaseSource::read(vfs, &source, exclude, links))
             .await?;
         Ok(Self {
             node: node.clone(),
-            upload: Upload { selection, content, plan },
-            warnings: survey.warnings(),
+            upload: VersionUpload { selection, content, plan },
+            warnings: source_scan.warnings(),
         })
     }
 
@@ -394,8 +403,8 @@ impl Sender {
         &self,
         host: SocketAddr,
         work: (u64, Content, bool),
-    ) -> Result<Option<Call>, Status> {
-        Call::open(self.node.executor(), self.node.rpc(), host, WORK, &work).await
+    ) -> Result<Option<TransferCall>, Status> {
+        TransferCall::open(self.node.executor(), self.node.rpc(), host, WORK, &work).await
     }
 }
 

@@ -1,10 +1,10 @@
 //! A follower: keeps a directory at the current version of a release, and reports its state.
 
 mod command;
-mod contact;
+mod follower_client;
 mod orders;
+mod retries;
 mod run;
-mod troubles;
 
 use std::fmt;
 use std::future::ready;
@@ -20,15 +20,15 @@ use octopii_transfer::{Digest, display_path};
 use octopii_transport::{Backoff, Executor};
 use tokio::sync::watch;
 
-use self::contact::{Contact, Statement};
-use self::run::Run;
+use self::follower_client::{FollowerClient, FollowerStatus};
+use self::run::FollowerLoop;
 use super::handle::Releases;
-use super::hook::{Hook, Installed, hook};
-use super::local::error::Cause;
+use super::hook::{Installed, ReleaseHook, hook};
+use super::local::error::DiskErrorCause;
 use crate::release::exchange::transfers::LOCK_PAUSE;
-use crate::release::exchange::transfers::Transfers;
+use crate::release::exchange::transfers::ReleaseTransfers;
 use crate::release::local::manifest::short_digest;
-use crate::release::local::site::Site;
+use crate::release::local::site::DeploySite;
 use crate::release::replicator::shortened;
 
 const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
@@ -46,8 +46,8 @@ pub struct Follow {
     name: String,
     dir: PathBuf,
     label: Option<String>,
-    check: Hook,
-    exec: Hook,
+    check: ReleaseHook,
+    exec: ReleaseHook,
     on_event: Arc<dyn Fn(FollowEvent) + Send + Sync>,
     keep: Option<usize>,
     runs_once: bool,
@@ -118,7 +118,7 @@ impl IntoFuture for Follow {
     type IntoFuture = BoxFuture<'static, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(async move { self.run(&Contact::new(&self), &mut None).await })
+        Box::pin(async move { self.run(&FollowerClient::new(&self), &mut None).await })
     }
 }
 
@@ -198,20 +198,20 @@ impl Follow {
     /// [`Releases::wait`] does not wait for it. A follower that is only dropped, or that gets no
     /// answer within 5 s, stays there for up to 30 s.
     pub async fn until(self, stop: impl Future<Output = ()>) -> Result<(), Status> {
-        let contact = Contact::new(&self);
+        let follower_client = FollowerClient::new(&self);
         let mut last = None;
         tokio::select! {
             biased;
             () = stop => {}
-            ended = self.run(&contact, &mut last) => return ended.map(drop),
+            ended = self.run(&follower_client, &mut last) => return ended.map(drop),
         }
         if let Some(last) = last
             && !self.runs_once
         {
-            let mut statement = last.borrow().clone();
-            statement.report.has_stopped = true;
-            let client = contact.releases().client;
-            let leaving = client.change_release(&self.name, statement.into_change(None));
+            let mut status = last.borrow().clone();
+            status.report.has_stopped = true;
+            let client = follower_client.releases().client;
+            let leaving = client.change_release(&self.name, status.into_change(None));
             if !matches!(client.executor().timeout(LEAVING, leaving).await, Some(Ok(_))) {
                 let warning = "the cluster did not confirm that this release follower has stopped, \
                     so a rollout with `--wait` may wait up to 30 s for it";
@@ -224,8 +224,8 @@ impl Follow {
     #[compile_once]
     async fn run(
         &self,
-        contact: &Contact<'_>,
-        last: &mut Option<watch::Receiver<Statement>>,
+        follower_client: &FollowerClient<'_>,
+        last: &mut Option<watch::Receiver<FollowerStatus>>,
     ) -> Result<Installed, Status> {
         octopii_raft::internal::releases::check_name(&self.name)
             .map_err(|why| Status::new(Code::InvalidArgument, why))?;
@@ -238,7 +238,7 @@ impl Follow {
         }
         let mut losses = 0_u32;
         loop {
-            if let Some(installed) = self.run_on_site(contact, last).await? {
+            if let Some(installed) = self.run_on_site(follower_client, last).await? {
                 return Ok(installed);
             }
             let dir = display_path(&self.dir);
@@ -254,8 +254,8 @@ impl Follow {
     /// Returns `None` if the directory is gone. The follower keeps the id of its `last` report.
     async fn run_on_site(
         &self,
-        contact: &Contact<'_>,
-        last: &mut Option<watch::Receiver<Statement>>,
+        follower_client: &FollowerClient<'_>,
+        last: &mut Option<watch::Receiver<FollowerStatus>>,
     ) -> Result<Option<Installed>, Status> {
         let transfers = &self.releases.transfers;
         let is_reopened = last.is_some();
@@ -270,12 +270,19 @@ impl Follow {
             .await?;
         let report = FollowerReport { id, label, current, ..FollowerReport::default() };
         let progress = FollowerProgress { good: site.last_good(), ..FollowerProgress::default() };
-        let statements = watch::Sender::new(Statement { report, progress, detail: None });
-        *last = Some(statements.subscribe());
+        let statuses = watch::Sender::new(FollowerStatus { report, progress, detail: None });
+        *last = Some(statuses.subscribe());
         let orders = watch::Sender::default();
-        let reporting = contact.report(statements.subscribe(), replaces);
-        let watching = contact.watch(&site, id, &orders);
-        let run = Run::new(self, contact, site.clone(), linked, orders.subscribe(), statements);
+        let reporting = follower_client.report(statuses.subscribe(), replaces);
+        let watching = follower_client.watch(&site, id, &orders);
+        let run = FollowerLoop::new(
+            self,
+            follower_client,
+            site.clone(),
+            linked,
+            orders.subscribe(),
+            statuses,
+        );
         tokio::select! {
             biased;
             ended = Box::pin(run.run()) => ended,
@@ -291,13 +298,13 @@ impl Follow {
     /// Nothing on a disk tells the machines from one image apart. The site keeps the id only so
     /// that the next process can take this one out of the status. It is mixed with the instance of
     /// the directory, so a clone gets an id that nobody has, and leaves its original alone.
-    async fn take_id(&self, site: &Site, own: Option<u64>) -> (u64, Option<u64>) {
-        let instance = self.releases.transfers.blocking(site, Site::instance).await;
+    async fn take_id(&self, site: &DeploySite, own: Option<u64>) -> (u64, Option<u64>) {
+        let instance = self.releases.transfers.blocking(site, DeploySite::instance).await;
         let mark = short_digest(&Digest::of(&instance).0);
         let id = own.unwrap_or_else(rand::random);
         let earlier =
             Some(site.state().id).filter(|stored| *stored != 0).map(|stored| mark ^ stored);
-        let store = move |site: &Site| site.update(|state| state.id = mark ^ id);
+        let store = move |site: &DeploySite| site.update(|state| state.id = mark ^ id);
         if !self.runs_once
             && let Err(error) = self.releases.transfers.blocking(site, store).await
         {
@@ -308,7 +315,7 @@ impl Follow {
 
     /// Waits a moment for the lock, because a follower that has just been dropped keeps it until
     /// its last write ends.
-    async fn open_site(&self, is_reopened: bool) -> Result<Site, Status> {
+    async fn open_site(&self, is_reopened: bool) -> Result<DeploySite, Status> {
         let transfers = &self.releases.transfers;
         let executor = self.releases.client.executor();
         let end = executor.deadline(LOCK_WAIT);
@@ -316,14 +323,16 @@ impl Follow {
             let name = self.name.clone();
             let dir = self.dir.clone();
             match transfers
-                .blocking(&transfers.vfs, move |vfs| Site::open(vfs, &dir, &name, is_reopened))
+                .blocking(&transfers.vfs, move |vfs| {
+                    DeploySite::open(vfs, &dir, &name, is_reopened)
+                })
                 .await
             {
-                Err(busy) if busy.cause == Cause::Busy && executor.now() < end => {
+                Err(busy) if busy.cause == DiskErrorCause::Busy && executor.now() < end => {
                     executor.sleep(LOCK_PAUSE).await;
                 }
                 // `Unavailable` would point to the cluster, but a rival has the directory.
-                Err(busy) if busy.cause == Cause::Busy => {
+                Err(busy) if busy.cause == DiskErrorCause::Busy => {
                     return Err(Status::new(Code::FailedPrecondition, busy.message));
                 }
                 opened => return Ok(opened?),
@@ -335,7 +344,7 @@ impl Follow {
         self.releases.client.executor()
     }
 
-    fn transfers(&self) -> &Transfers {
+    fn transfers(&self) -> &ReleaseTransfers {
         &self.releases.transfers
     }
 }

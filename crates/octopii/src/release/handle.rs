@@ -17,7 +17,7 @@ use octopii_vfs::{RealVfs, Vfs};
 use super::compat::ClusterCapabilities;
 use super::status::Release;
 use crate::release::exchange::call::{OnProgress, is_transient};
-use crate::release::exchange::transfers::Transfers;
+use crate::release::exchange::transfers::ReleaseTransfers;
 use crate::release::protocol::{Read, View};
 use crate::{Client, OctopiiNode, Settings};
 
@@ -46,7 +46,7 @@ pub(super) const RENEWAL: Duration = Duration::from_secs(8);
 #[derive(Clone)]
 pub struct Releases {
     pub(super) client: Client,
-    pub(super) transfers: Transfers,
+    pub(super) transfers: ReleaseTransfers,
     pub(super) on_progress: Option<OnProgress>,
     /// Keeps the node running.
     node: Option<OctopiiNode>,
@@ -54,14 +54,14 @@ pub struct Releases {
 
 /// The state of a release at one revision. A missing release has no versions.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Known {
+pub(super) struct ReleaseSnapshot {
     pub(super) record: ReleaseRecord,
     pub(super) ledger: ReleaseLedger,
     pub(super) voters: BTreeSet<NodeId>,
     pub(super) capabilities: ClusterCapabilities,
 }
 
-impl Known {
+impl ReleaseSnapshot {
     /// Returns a committed version with this content that a majority holds, the current one first.
     pub(super) fn equal_version(&self, content: &Content) -> Option<u64> {
         let equal =
@@ -151,7 +151,7 @@ impl Releases {
     /// version.
     #[compile_once]
     pub async fn status(&self, name: &str) -> Result<Release, Status> {
-        let (Known { record, ledger, .. }, view) = self.read(name, None, true).await?;
+        let (ReleaseSnapshot { record, ledger, .. }, view) = self.read(name, None, true).await?;
         if record.versions.is_empty() && view.stored.followers.is_empty() {
             return Err(no_release(name));
         }
@@ -216,7 +216,7 @@ impl Releases {
         name: &str,
         known: Option<u64>,
         has_followers: bool,
-    ) -> Result<(Known, View), Status> {
+    ) -> Result<(ReleaseSnapshot, View), Status> {
         check_name(name).map_err(|why| Status::new(Code::InvalidArgument, why))?;
         let mut view = self
             .client
@@ -226,15 +226,15 @@ impl Releases {
         let record = view.stored.records.pop().unwrap_or_else(missing);
         let ledger = view.stored.ledgers.remove(name).unwrap_or_default();
         let capabilities = ClusterCapabilities::of(&view);
-        Ok((Known { record, ledger, voters: view.voters(), capabilities }, view))
+        Ok((ReleaseSnapshot { record, ledger, voters: view.voters(), capabilities }, view))
     }
 
-    pub(super) async fn known(&self, name: &str) -> Result<Known, Status> {
+    pub(super) async fn snapshot(&self, name: &str) -> Result<ReleaseSnapshot, Status> {
         Ok(self.read(name, None, false).await?.0)
     }
 
     pub(super) async fn record(&self, name: &str) -> Result<ReleaseRecord, Status> {
-        Ok(self.known(name).await?.record)
+        Ok(self.snapshot(name).await?.record)
     }
 
     /// Renews the `lease` of a new version or of a pin during `work`.

@@ -18,9 +18,9 @@ use octopii_vfs::{DirHandle, EntryKind, FileHandle, OpenMode};
 use super::handle::find;
 use crate::Guest;
 use crate::fetch::sharing::download::Download;
-use crate::release::local::manifest::{self, Entry, Kind, OWN_NAMES};
+use crate::release::local::manifest::{self, ManifestEntry, ManifestEntryKind, OWN_NAMES};
 use crate::release::local::repository::{FILES, MANIFEST, installed};
-use crate::service::slots::Slot;
+use crate::service::slots::RequestSlot;
 
 /// Maximum number of entries in one page of a list.
 const PAGE: usize = 64;
@@ -33,7 +33,7 @@ pub struct Held {
     manifest: FileHandle,
     files: DirHandle,
     executor: Executor,
-    slot: Slot,
+    slot: RequestSlot,
 }
 
 /// An entry of a version, with its path.
@@ -136,11 +136,11 @@ impl Held {
                 return Ok(Download { file, version, path: shown, executor, _slot });
             }
             // Only the manifest can tell a wrong path from a damaged copy.
-            let is_named = |entry: &Entry| entry.path().as_os_str() == at.as_os_str();
+            let is_named = |entry: &ManifestEntry| entry.path().as_os_str() == at.as_os_str();
             let found =
                 manifest::entries(&manifest).find(|entry| entry.as_ref().map_or(true, is_named));
             Err(match found.transpose().map_err(unreadable)?.map(|entry| entry.kind) {
-                Some(Kind::File { .. }) => unreadable(io::ErrorKind::NotFound.into()),
+                Some(ManifestEntryKind::File { .. }) => unreadable(io::ErrorKind::NotFound.into()),
                 Some(_) => Status::new(
                     Code::FailedPrecondition,
                     format!(
@@ -163,14 +163,14 @@ impl Held {
 }
 
 impl Listed {
-    fn new(entry: Entry) -> Self {
+    fn new(entry: ManifestEntry) -> Self {
         let path = entry.path().as_os_str().as_bytes().to_vec();
         match entry.kind {
-            Kind::Directory { mode } => Self::Directory { path, mode },
-            Kind::File { mode, size, digest } => {
+            ManifestEntryKind::Directory { mode } => Self::Directory { path, mode },
+            ManifestEntryKind::File { mode, size, digest } => {
                 Self::File { path, mode, size, digest: Digest(digest) }
             }
-            Kind::Link(target) => Self::Link { path, target },
+            ManifestEntryKind::Link(target) => Self::Link { path, target },
         }
     }
 }

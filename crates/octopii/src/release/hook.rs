@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
-use crate::release::local::repository::Repository;
+use crate::release::local::repository::VersionRepository;
 
 /// A complete and verified version on this machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -16,7 +16,7 @@ pub struct Installed {
 }
 
 impl Installed {
-    pub(super) fn new(repository: &Repository, version: u64) -> Self {
+    pub(super) fn new(repository: &VersionRepository, version: u64) -> Self {
         Self { version, path: repository.files(version) }
     }
 
@@ -31,10 +31,10 @@ impl Installed {
     }
 }
 
-pub(super) type Hook =
+pub(super) type ReleaseHook =
     Arc<dyn Fn(Installed) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
-pub(super) fn hook<F>(run: impl Fn(Installed) -> F + Send + Sync + 'static) -> Hook
+pub(super) fn hook<F>(run: impl Fn(Installed) -> F + Send + Sync + 'static) -> ReleaseHook
 where
     F: Future<Output = Result<(), String>> + Send + 'static,
 {

@@ -15,14 +15,14 @@ use octopii_transfer::internal::CopyLinks;
 use octopii_transport::Backoff;
 use serde::Serialize;
 
-use super::handle::{Known, Releases};
+use super::handle::{ReleaseSnapshot, Releases};
 use super::status::readable;
-use super::switch::{Intent, SwitchOptions};
+use super::switch::{SwitchIntent, SwitchOptions};
 use crate::certificates::now;
 use crate::release::exchange::call::is_transient;
 use crate::release::exchange::transfers::label;
-use crate::release::exchange::upload::Upload;
-use crate::release::local::source::{Selection, Survey};
+use crate::release::exchange::upload::VersionUpload;
+use crate::release::local::source::{ReleaseSource, SourceScan};
 use crate::release::protocol::{Demand, Shortage, Work};
 use crate::release::replicator::shortened;
 
@@ -42,7 +42,7 @@ pub struct Put {
     releases: Releases,
     name: String,
     source: PathBuf,
-    intent: Intent,
+    intent: SwitchIntent,
     origin: VersionOrigin,
     links: CopyLinks,
     plan: TransferPlan,
@@ -86,7 +86,7 @@ impl Releases {
             releases: self.clone(),
             name: name.into(),
             source: source.into(),
-            intent: Intent::default(),
+            intent: SwitchIntent::default(),
             origin: VersionOrigin::default(),
             links: CopyLinks::Off,
             plan,
@@ -162,17 +162,17 @@ impl Put {
         self.releases.client.add_members(&view);
         let Self { releases, name, source, intent, origin, links, mut plan } = self;
         let exclude = plan.exclude().clone();
-        let (selection, content, survey) = releases
+        let (selection, content, source_scan) = releases
             .transfers
             .blocking(&releases.transfers.vfs, move |vfs| {
-                Selection::read(vfs, &source, exclude, links)
+                ReleaseSource::read(vfs, &source, exclude, links)
             })
             .await?;
         let Content { files, bytes, .. } = content;
-        let mut warnings = survey.warnings();
-        let (known, view) = releases.read(&name, None, false).await?;
-        if let Some(version) = known.equal_version(&content) {
-            let staged = intent.is_staged && known.record.head != Some(version);
+        let mut warnings = source_scan.warnings();
+        let (snapshot, view) = releases.read(&name, None, false).await?;
+        if let Some(version) = snapshot.equal_version(&content) {
+            let staged = intent.is_staged && snapshot.record.head != Some(version);
             let stored = view.stored.origins.get(&name).and_then(|origins| origins.get(&version));
             if origin.note.is_some() && stored.is_none_or(|stored| stored.note != origin.note) {
                 warnings.push(format!(
@@ -180,7 +180,7 @@ impl Put {
                      ignored"
                 ));
             }
-            releases.order(known, version, intent).await?;
+            releases.order(snapshot, version, intent).await?;
             return Ok(Published {
                 version,
                 is_new: false,
@@ -191,14 +191,14 @@ impl Put {
                 warnings,
             });
         }
-        intent.check_current(&known, None)?;
+        intent.check_current(&snapshot, None)?;
         if let Some(report) = releases.on_progress.clone() {
             plan.on_progress(Arc::new(move |progress| {
                 progress.shown_tree().into_iter().for_each(&*report);
             }));
         }
-        let upload = Upload { selection, content, plan };
-        check_room(&releases, &name, &upload, survey).await?;
+        let upload = VersionUpload { selection, content, plan };
+        check_room(&releases, &name, &upload, source_scan).await?;
         let needs_ledger = intent.needs_ledger() || origin.note.is_some();
         let publish =
             || Change::Publish { content, created: now(), origin: origin.clone(), needs_ledger };
@@ -213,9 +213,9 @@ impl Put {
         }?;
         let publishing = async {
             let sent_bytes = send(&releases, &name, version, &upload).await?;
-            let known = spread(&releases, &name, version, content).await?;
-            let head = known.record.head;
-            let ordered = releases.order(known, version, intent).await?;
+            let snapshot = spread(&releases, &name, version, content).await?;
+            let head = snapshot.record.head;
+            let ordered = releases.order(snapshot, version, intent).await?;
             Ok(Published {
                 version: ordered,
                 is_new: ordered == version,
@@ -251,8 +251,8 @@ impl IntoFuture for Put {
 async fn check_room(
     releases: &Releases,
     name: &str,
-    upload: &Upload,
-    survey: Survey,
+    upload: &VersionUpload,
+    source_scan: SourceScan,
 ) -> Result<(), Status> {
     let mut demand = Demand {
         name: name.to_owned(),
@@ -264,8 +264,9 @@ async fn check_room(
     if releases.client.shortages(&demand).await?.is_empty() {
         return Ok(());
     }
-    let largest =
-        releases.transfers.blocking(&upload.selection, move |source| source.largest_files(survey));
+    let largest = releases
+        .transfers
+        .blocking(&upload.selection, move |source| source.largest_files(source_scan));
     demand.largest = Some(largest.await);
     let shortages = releases.client.shortages(&demand).await?;
     if shortages.is_empty() {
@@ -298,7 +299,7 @@ async fn send(
     releases: &Releases,
     name: &str,
     version: u64,
-    upload: &Upload,
+    upload: &VersionUpload,
 ) -> Result<u64, Status> {
     let Releases { client, transfers, .. } = releases;
     let is_passing = |error: &Status| is_transient(error) || error.code == Code::DataLoss;
@@ -364,7 +365,7 @@ async fn spread(
     name: &str,
     version: u64,
     content: Content,
-) -> Result<Known, Status> {
+) -> Result<ReleaseSnapshot, Status> {
     let limit = SPREAD + Duration::from_secs(content.bytes / SLOWEST.0 + content.files / SLOWEST.1);
     let executor = releases.client.executor();
     let mut changed = None;
@@ -380,21 +381,22 @@ async fn spread(
             read => read?,
         };
         let voters = now.voters.clone();
-        let known = now.record.versions.get(&version);
-        let known = known.ok_or_else(|| {
+        let recorded = now.record.versions.get(&version);
+        let recorded = recorded.ok_or_else(|| {
             not_published(
                 Code::FailedPrecondition,
                 "the cluster discarded the unfinished version of the release during the upload",
             )
         })?;
-        if known.has_majority(&voters) {
+        if recorded.has_majority(&voters) {
             return Ok(now);
         }
-        let hopeful = voters.iter().filter(|node| !known.troubles.contains_key(node)).count();
+        let hopeful = voters.iter().filter(|node| !recorded.troubles.contains_key(node)).count();
         if 2 * hopeful <= voters.len() || executor.now() >= end {
-            let lacking = voters.iter().filter(|node| !known.is_held_by(**node));
-            let reason =
-                |node| known.troubles.get(node).map_or("it did not answer in time", String::as_str);
+            let lacking = voters.iter().filter(|node| !recorded.is_held_by(**node));
+            let reason = |node| {
+                recorded.troubles.get(node).map_or("it did not answer in time", String::as_str)
+            };
             let reasons: Vec<_> =
                 lacking.map(|node| format!("node {node}: {}", reason(node))).collect();
             let why = format!(

@@ -27,14 +27,14 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use self::space::lacking;
-use self::spread::Callers;
+use self::spread::WaitingDownloaders;
 use crate::config::ReleaseSettings;
 use crate::release::exchange::call::is_transient;
-use crate::release::exchange::transfers::Transfers;
-use crate::release::local::manifest::Depth;
-use crate::release::local::repository::{Repository, installed};
-use crate::release::requests::Wanted;
-use crate::service::builtins::Builtins;
+use crate::release::exchange::transfers::ReleaseTransfers;
+use crate::release::local::manifest::VerifyDepth;
+use crate::release::local::repository::{VersionRepository, installed};
+use crate::release::requests::WantedVersion;
+use crate::service::builtins::BuiltinRouter;
 use crate::service::{change_status, query_status};
 use crate::{Client, Settings};
 
@@ -52,18 +52,18 @@ const AT_ONCE: usize = 8;
 /// Time limit for a connection to a holder.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// File of a repository with its [`Inheritance`].
+/// File of a repository with its [`InheritedVersions`].
 const INHERITED: &str = "inherited";
 
-pub(crate) struct Replicator {
+pub(crate) struct ReleaseReplicator {
     pub(crate) consensus: Consensus,
     endpoint: Endpoint,
-    pub(crate) transfers: Transfers,
+    pub(crate) transfers: ReleaseTransfers,
     /// Has one repository for each release.
     pub(crate) root: PathBuf,
     data_dir: PathBuf,
     places: Semaphore,
-    callers: Callers,
+    callers: WaitingDownloaders,
     /// The room that each running transfer can take.
     claims: Mutex<Vec<Weak<u64>>>,
     /// Says that the leftovers of any release can have changed.
@@ -72,13 +72,13 @@ pub(crate) struct Replicator {
     /// removed.
     repositories: RwLock<()>,
     is_closed: watch::Sender<bool>,
-    uploads: uploads::Uploads,
+    uploads: uploads::RunningUploads,
 }
 
 /// The versions that a repository had before the current log. After a restore, they can be newer
 /// than the backup.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
-struct Inheritance {
+struct InheritedVersions {
     incarnation: u64,
     versions: BTreeSet<u64>,
 }
@@ -88,13 +88,13 @@ pub(crate) fn shortened(text: &str) -> String {
     text[..text.floor_char_boundary(MAX_TEXT)].to_owned()
 }
 
-impl Replicator {
+impl ReleaseReplicator {
     /// Registers the methods for releases, and spawns the task that follows the records.
     pub(crate) fn start(
-        router: &mut Builtins,
+        router: &mut BuiltinRouter,
         consensus: Consensus,
         endpoint: &Endpoint,
-        transfers: &Transfers,
+        transfers: &ReleaseTransfers,
         data_dir: &Path,
         settings: &ReleaseSettings,
     ) -> (Arc<Self>, AbortHandle) {
@@ -105,12 +105,12 @@ impl Replicator {
             root: settings.dir.clone().unwrap_or_else(|| data_dir.join("releases")),
             data_dir: data_dir.to_owned(),
             places: Semaphore::new(AT_ONCE),
-            callers: Callers::default(),
+            callers: WaitingDownloaders::default(),
             claims: Mutex::default(),
             has_tidied: Notify::new(),
             repositories: RwLock::default(),
             is_closed: watch::Sender::default(),
-            uploads: uploads::Uploads::default(),
+            uploads: uploads::RunningUploads::default(),
         });
         replicator.register(router);
         let task = endpoint.executor().spawn(Arc::clone(&replicator).run());
@@ -209,7 +209,7 @@ impl Replicator {
         let incarnation = *self.consensus.incarnations().get(&node).ok_or_else(no_member)?;
         let recorded = record.clone();
         let opened = async {
-            let open = move |repository: &Repository| {
+            let open = move |repository: &VersionRepository| {
                 Ok::<_, Status>((
                     repository.clone(),
                     collect(repository, incarnation, revision, &recorded)?,
@@ -223,7 +223,10 @@ impl Replicator {
                 // A disk that only refuses writes can still send its copies.
                 let readable = async {
                     self.transfers
-                        .blocking(&self.existing_repository(name).await?, Repository::versions)
+                        .blocking(
+                            &self.existing_repository(name).await?,
+                            VersionRepository::versions,
+                        )
                         .await
                         .map_err(Status::from)
                 };
@@ -297,7 +300,7 @@ impl Replicator {
     /// and lock its place. The next job records the errors.
     async fn hold_unfinished(
         &self,
-        repository: &Repository,
+        repository: &VersionRepository,
         name: &str,
         beside: Content,
         mut has_ended: watch::Receiver<()>,
@@ -348,7 +351,7 @@ impl Replicator {
     /// Gets a copy, and records it. The inner error is that of the record.
     async fn hold(
         &self,
-        repository: &Repository,
+        repository: &VersionRepository,
         name: &str,
         version: u64,
         known: &VersionRecord,
@@ -359,17 +362,19 @@ impl Replicator {
 
     async fn copy(
         &self,
-        repository: &Repository,
+        repository: &VersionRepository,
         name: &str,
         version: u64,
         known: &VersionRecord,
     ) -> Result<(), Status> {
         let content = known.content;
-        let depth = Depth::Full;
-        let restore = move |repository: &Repository| repository.restore_modes(version, &content);
+        let depth = VerifyDepth::Full;
+        let restore =
+            move |repository: &VersionRepository| repository.restore_modes(version, &content);
         self.transfers.blocking(repository, restore).await;
         if known.holders.is_empty() {
-            let adopt = move |repository: &Repository| repository.adopt(version, &content, depth);
+            let adopt =
+                move |repository: &VersionRepository| repository.adopt(version, &content, depth);
             return Ok(self.transfers.blocking(repository, adopt).await?);
         }
         let members = self.consensus.status().members;
@@ -383,7 +388,15 @@ impl Replicator {
         client
             .obtain(
                 &self.transfers,
-                Wanted { repository, name, version, content, depth, room, on_progress: None },
+                WantedVersion {
+                    repository,
+                    name,
+                    version,
+                    content,
+                    depth,
+                    room,
+                    on_progress: None,
+                },
             )
             .await
             .map(drop)
@@ -391,9 +404,9 @@ impl Replicator {
 
     /// Checks the copy of this holder. A damaged one is withdrawn, and the next job repairs it.
     async fn inspect(&self, name: &str, version: u64, content: Content) -> Result<(), Status> {
-        let verify = move |repository: &Repository| {
+        let verify = move |repository: &VersionRepository| {
             repository.restore_modes(version, &content);
-            repository.verify(&installed(version), &content, Depth::Full)
+            repository.verify(&installed(version), &content, VerifyDepth::Full)
         };
         let verifying = async {
             Ok::<_, Status>(
@@ -437,16 +450,19 @@ impl Replicator {
     }
 
     /// Opens the repository for a valid name, without a write.
-    pub(crate) async fn existing_repository(&self, name: &str) -> Result<Repository, Status> {
+    pub(crate) async fn existing_repository(
+        &self,
+        name: &str,
+    ) -> Result<VersionRepository, Status> {
         let path = self.root.join(name);
         Ok(self
             .transfers
-            .blocking(&self.transfers.vfs, move |vfs| Repository::open(vfs, &path))
+            .blocking(&self.transfers.vfs, move |vfs| VersionRepository::open(vfs, &path))
             .await?)
     }
 
     /// Opens or creates the repository for a valid name.
-    pub(crate) async fn repository(&self, name: &str) -> Result<Repository, Status> {
+    pub(crate) async fn repository(&self, name: &str) -> Result<VersionRepository, Status> {
         let vfs = Arc::clone(&self.transfers.vfs);
         let root = self.root.clone();
         let path = self.root.join(name);
@@ -454,7 +470,7 @@ impl Replicator {
             // Only the user of the node can read the releases.
             octopii_vfs::create_dir_all_durable(&*vfs, &root)
                 .map_err(crate::release::local::error::failed(&root))?;
-            Repository::create(&vfs, &path)
+            VersionRepository::create(&vfs, &path)
         };
         Ok(self.endpoint.executor().blocking(open).await?)
     }
@@ -497,14 +513,14 @@ impl Replicator {
 
 /// Removes the versions that had no record at `revision`, and returns the others. Blocks.
 fn collect(
-    repository: &Repository,
+    repository: &VersionRepository,
     incarnation: u64,
     revision: u64,
     record: &ReleaseRecord,
 ) -> Result<Vec<u64>, Status> {
     let recorded = &record.versions;
     let mut present = repository.versions()?;
-    let stored = repository.load::<Inheritance>(INHERITED)?;
+    let stored = repository.load::<InheritedVersions>(INHERITED)?;
 
     // Without a list for the current log, every present version is older than that log.
     let own = stored.as_ref().filter(|stored| stored.incarnation == incarnation);
@@ -515,7 +531,7 @@ fn collect(
             versions.insert(*version);
         }
     }
-    let inherited = Inheritance { incarnation, versions };
+    let inherited = InheritedVersions { incarnation, versions };
     if stored.as_ref() != Some(&inherited) {
         repository.store(INHERITED, &inherited)?;
         for version in &inherited.versions {

@@ -14,13 +14,13 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::compat::lacks_method;
-use super::local::error::Cause;
+use super::local::error::DiskErrorCause;
 use crate::client::Client;
 use crate::client::failover::{MemberConnections, RetryRule};
-use crate::release::exchange::call::{Call, OnProgress, is_transient};
-use crate::release::exchange::transfers::{Permit, Transfers, label};
-use crate::release::local::manifest::Depth;
-use crate::release::local::repository::{Repository, installed, unfinished};
+use crate::release::exchange::call::{OnProgress, TransferCall, is_transient};
+use crate::release::exchange::transfers::{ReleaseTransfers, VersionReceivePermit, label};
+use crate::release::local::manifest::VerifyDepth;
+use crate::release::local::repository::{VersionRepository, installed, unfinished};
 use crate::release::protocol::{
     Demand, EXAMINE, FullView, ROOM, Read, Sending, Shortage, UPDATE, View, WORK, Work,
 };
@@ -33,13 +33,13 @@ pub(crate) const READ_WAIT: Duration = Duration::from_secs(5);
 const ROOM_WAIT: Duration = Duration::from_secs(4);
 
 /// A version to copy to a repository.
-pub(crate) struct Wanted<'a> {
-    pub(crate) repository: &'a Repository,
+pub(crate) struct WantedVersion<'a> {
+    pub(crate) repository: &'a VersionRepository,
     pub(crate) name: &'a str,
     pub(crate) version: u64,
     pub(crate) content: Content,
     /// The check of a copy that the repository has already.
-    pub(crate) depth: Depth,
+    pub(crate) depth: VerifyDepth,
     /// Maximum size of the new files.
     pub(crate) room: u64,
     pub(crate) on_progress: Option<&'a OnProgress>,
@@ -47,13 +47,19 @@ pub(crate) struct Wanted<'a> {
 
 impl Client {
     /// Returns the transfer service of this client. The first call starts it.
-    pub(crate) fn transfers(&self, vfs: Arc<dyn Vfs>, options: TransferOptions) -> Transfers {
+    pub(crate) fn transfers(
+        &self,
+        vfs: Arc<dyn Vfs>,
+        options: TransferOptions,
+    ) -> ReleaseTransfers {
         let min_free_space = options.min_free_space;
         let start = || {
             Transfer::start(&self.endpoint, Arc::clone(&vfs), options)
                 .expect("a client has no other one")
         };
-        self.transfers.get_or_init(|| Transfers::install(&start(), &vfs, min_free_space)).clone()
+        self.transfers
+            .get_or_init(|| ReleaseTransfers::install(&start(), &vfs, min_free_space))
+            .clone()
     }
 
     #[compile_once]
@@ -171,8 +177,8 @@ impl Client {
         &self,
         member: SocketAddr,
         work: (&str, u64, Work),
-    ) -> Result<Option<Call>, Status> {
-        Call::open(self.executor(), &self.rpc, member, WORK, &work)
+    ) -> Result<Option<TransferCall>, Status> {
+        TransferCall::open(self.executor(), &self.rpc, member, WORK, &work)
             .await
             .map_err(|status| self.explain_missing_method(status))
     }
@@ -184,54 +190,54 @@ impl Client {
     /// added to a follower's copy stays.
     pub(crate) async fn obtain(
         &self,
-        transfers: &Transfers,
-        wanted: Wanted<'_>,
+        transfers: &ReleaseTransfers,
+        wanted: WantedVersion<'_>,
     ) -> Result<bool, Status> {
-        let Wanted { repository, name, version, content, depth, room, on_progress } = wanted;
-        let check = move |repository: &Repository| {
+        let WantedVersion { repository, name, version, content, depth, room, on_progress } = wanted;
+        let check = move |repository: &VersionRepository| {
             repository.has(version).then(|| repository.adopt(version, &content, depth))
         };
         let (place, mut how) = match transfers.blocking(repository, check).await {
-            Some(Err(damage)) if damage.cause == Cause::Damaged => {
+            Some(Err(damage)) if damage.cause == DiskErrorCause::Damaged => {
                 tracing::warn!("fetching version {version} of {name} again: {}", damage.message);
                 (
                     installed(version),
-                    Sending { is_suspect: true, keeps_added: depth != Depth::Full },
+                    Sending { is_suspect: true, keeps_added: depth != VerifyDepth::Full },
                 )
             }
             Some(adopted) => return Ok(adopted.map(|()| false)?),
             None => (unfinished(&content, false), Sending::default()),
         };
-        let mut others = transfers.blocking(repository, Repository::versions).await?;
+        let mut others = transfers.blocking(repository, VersionRepository::versions).await?;
         others.retain(|other| *other != version);
         others.sort_by_key(|other| other.abs_diff(version));
         let link_dest: Vec<_> =
             others.iter().map(|other| repository.path.join(installed(*other))).collect();
         loop {
             let receive = async |member| {
-                let permit = Permit {
+                let permit = VersionReceivePermit {
                     from: None,
                     root: repository.path.join(&place),
                     link_dest: link_dest.clone(),
                     known_digests: Arc::default(),
                     room,
                 };
-                let expectation = transfers.expect(label(name, version, false), permit)?;
+                let expected = transfers.expect(label(name, version, false), permit)?;
                 if let Some(call) =
                     self.begin_work(member, (name, version, Work::Send(how))).await?
                 {
                     // The call ends only with the slowest receiver of its chain.
                     tokio::select! {
                         biased;
-                        ended = expectation.ended() => ended?,
+                        ended = expected.ended() => ended?,
                         ended = call.finish(on_progress) => ended?,
                     }
                 }
-                Ok(repository.knowing(expectation.close()))
+                Ok(repository.knowing(expected.close()))
             };
             let at = place.clone();
-            let depth = if how.keeps_added { Depth::Listed } else { Depth::Full };
-            let install = move |repository: &Repository| {
+            let depth = if how.keeps_added { VerifyDepth::Listed } else { VerifyDepth::Full };
+            let install = move |repository: &VersionRepository| {
                 repository
                     .verify(&at, &content, depth)
                     .and_then(|()| repository.install(&at, version))

@@ -6,7 +6,7 @@ use octopii_raft::internal::releases::{
 };
 use octopii_rpc::{Code, Status};
 
-use super::handle::{Known, Releases, find};
+use super::handle::{ReleaseSnapshot, Releases, find};
 
 /// Number of attempts to order a version while rivals do the same.
 const ORDER_ATTEMPTS: usize = 10;
@@ -33,7 +33,7 @@ pub struct RolledBack {
 
 /// What to do with a version.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Intent {
+pub(super) struct SwitchIntent {
     pub(super) is_staged: bool,
     pub(super) keep: Option<u16>,
     pub(super) if_current: Option<u64>,
@@ -78,7 +78,7 @@ impl SwitchOptions {
     }
 }
 
-impl Intent {
+impl SwitchIntent {
     /// Fails for options that no cluster accepts.
     pub(super) fn check(&self) -> Result<(), Status> {
         let invalid = |why: String| Status::new(Code::InvalidArgument, why);
@@ -99,11 +99,16 @@ impl Intent {
 
     /// Fails unless the expected version is the current one. A running rollout of another `version`
     /// is about to replace that.
-    pub(super) fn check_current(&self, known: &Known, version: Option<u64>) -> Result<(), Status> {
+    pub(super) fn check_current(
+        &self,
+        snapshot: &ReleaseSnapshot,
+        version: Option<u64>,
+    ) -> Result<(), Status> {
         let Some(expected) = self.if_current else { return Ok(()) };
-        let name = &known.record.name;
-        let head = known.record.head;
-        let running = known.ledger.rollout.as_ref().filter(|it| it.state == RolloutState::Running);
+        let name = &snapshot.record.name;
+        let head = snapshot.record.head;
+        let running =
+            snapshot.ledger.rollout.as_ref().filter(|it| it.state == RolloutState::Running);
         let found =
             match running.map(|rollout| rollout.version).filter(|other| Some(*other) != version) {
                 Some(other) => format!("version {other} of {name} is being rolled out"),
@@ -128,7 +133,7 @@ impl Intent {
     }
 
     /// Returns whether an order since the revision `ordered` has done this with `version`.
-    fn is_reached(&self, now: &Known, version: u64, ordered: u64) -> bool {
+    fn is_reached(&self, now: &ReleaseSnapshot, version: u64, ordered: u64) -> bool {
         let record = &now.record;
         match self.action() {
             OrderAction::Stage => record.head == Some(version) || record.staged == Some(version),
@@ -170,11 +175,11 @@ impl Releases {
         if_current: Option<u64>,
         options: SwitchOptions,
     ) -> Result<(), Status> {
-        let intent = Intent { if_current, options, ..Intent::default() };
+        let intent = SwitchIntent { if_current, options, ..SwitchIntent::default() };
         intent.check()?;
-        let known = self.known(name).await?;
-        find(&known.record, Some(version))?;
-        self.order(known, version, intent).await.map(drop)
+        let snapshot = self.snapshot(name).await?;
+        find(&snapshot.record, Some(version))?;
+        self.order(snapshot, version, intent).await.map(drop)
     }
 
     /// Rolls back: makes the previous version the current one, and returns it. A second call
@@ -203,20 +208,20 @@ impl Releases {
         name: &str,
         options: SwitchOptions,
     ) -> Result<RolledBack, Status> {
-        Intent { options, ..Intent::default() }.check()?;
-        let mut known = self.known(name).await?;
+        SwitchIntent { options, ..SwitchIntent::default() }.check()?;
+        let mut snapshot = self.snapshot(name).await?;
         // Before cluster version 6, only a rollout of the head goes back in batches.
         let rolls_out_head = options.batch.is_some()
-            && !known.capabilities.rolls_back_in_batches
-            && known.ledger.open_rollout().is_some();
-        if can_cancel(&known) && !rolls_out_head {
-            match self.cancel(known, options.batch).await? {
-                Cancelled::At(rolled_back) => return Ok(rolled_back),
-                Cancelled::TooLate(now) => known = *now,
+            && !snapshot.capabilities.rolls_back_in_batches
+            && snapshot.ledger.open_rollout().is_some();
+        if can_cancel(&snapshot) && !rolls_out_head {
+            match self.cancel(snapshot, options.batch).await? {
+                CancelOutcome::At(rolled_back) => return Ok(rolled_back),
+                CancelOutcome::TooLate(now) => snapshot = *now,
             }
         }
 
-        find(&known.record, None)?;
+        find(&snapshot.record, None)?;
         let none = || {
             Status::new(
                 Code::NotFound,
@@ -225,24 +230,33 @@ impl Releases {
                 ),
             )
         };
-        let ReleaseRecord { head, previous, .. } = known.record;
+        let ReleaseRecord { head, previous, .. } = snapshot.record;
         let version = if rolls_out_head { head } else { previous }.ok_or_else(none)?;
         let if_current = head.filter(|_| !rolls_out_head);
-        self.order(known, version, Intent { if_current, options, ..Intent::default() }).await?;
+        self.order(
+            snapshot,
+            version,
+            SwitchIntent { if_current, options, ..SwitchIntent::default() },
+        )
+        .await?;
         Ok(RolledBack { version, was_automatic: false })
     }
 
-    /// Ends the rollout of `known`, or its rollback. Either can end by itself in the meantime.
-    async fn cancel(&self, mut known: Known, batch: Option<Batch>) -> Result<Cancelled, Status> {
-        let name = known.record.name.clone();
-        let id = known.ledger.rollout.as_ref().map(|rollout| rollout.id);
+    /// Ends the rollout of `snapshot`, or its rollback. Either can end by itself in the meantime.
+    async fn cancel(
+        &self,
+        mut snapshot: ReleaseSnapshot,
+        batch: Option<Batch>,
+    ) -> Result<CancelOutcome, Status> {
+        let name = snapshot.record.name.clone();
+        let id = snapshot.ledger.rollout.as_ref().map(|rollout| rollout.id);
         let mut attempts = 1..ORDER_ATTEMPTS;
         loop {
-            let ordered = known.record.ordered;
+            let ordered = snapshot.record.ordered;
             let change = batch
                 .map_or(Change::Cancel { ordered }, |batch| Change::RollBack { ordered, batch });
             let error = match self.client.change_release(&name, change).await {
-                Ok(_) => return Cancelled::after(&known),
+                Ok(_) => return CancelOutcome::after(&snapshot),
                 Err(error)
                     if error.code.is_outcome_unknown()
                         || error.code == Code::FailedPrecondition =>
@@ -251,11 +265,11 @@ impl Releases {
                 }
                 Err(error) => return Err(error),
             };
-            let Ok(now) = self.known(&name).await else { return Err(error) };
+            let Ok(now) = self.snapshot(&name).await else { return Err(error) };
             match now.ledger.rollout.as_ref().filter(|it| Some(it.id) == id).map(|it| it.state) {
-                Some(RolloutState::Done) => return Ok(Cancelled::TooLate(Box::new(now))),
-                Some(_) if !can_cancel(&now) => return Cancelled::after(&now),
-                Some(_) if attempts.next().is_some() => known = now,
+                Some(RolloutState::Done) => return Ok(CancelOutcome::TooLate(Box::new(now))),
+                Some(_) if !can_cancel(&now) => return CancelOutcome::after(&now),
+                Some(_) if attempts.next().is_some() => snapshot = now,
                 _ => return Err(error),
             }
         }
@@ -265,28 +279,28 @@ impl Releases {
     /// rival has just committed the same content, takes that version instead. Returns the version.
     pub(super) async fn order(
         &self,
-        mut known: Known,
+        mut snapshot: ReleaseSnapshot,
         mut version: u64,
-        intent: Intent,
+        intent: SwitchIntent,
     ) -> Result<u64, Status> {
-        let is_committed = |known: &Known, version| {
-            known.record.versions.get(&version).is_some_and(|it| it.is_committed)
+        let is_committed = |snapshot: &ReleaseSnapshot, version| {
+            snapshot.record.versions.get(&version).is_some_and(|it| it.is_committed)
         };
-        let mut is_new = !is_committed(&known, version);
+        let mut is_new = !is_committed(&snapshot, version);
         let mut unknown = None;
         let mut attempts = 1..ORDER_ATTEMPTS;
         loop {
             if is_new
-                && let Some(own) = known.record.versions.get(&version)
-                && let Some(equal) = known.equal_version(&own.content)
+                && let Some(own) = snapshot.record.versions.get(&version)
+                && let Some(equal) = snapshot.equal_version(&own.content)
             {
                 version = equal;
                 is_new = false;
                 unknown = None;
             }
-            intent.check_current(&known, Some(version))?;
-            let name = &known.record.name;
-            let ordered = known.record.ordered;
+            intent.check_current(&snapshot, Some(version))?;
+            let name = &snapshot.record.name;
+            let ordered = snapshot.record.ordered;
             let interrupts = intent.options.interrupts;
             let order = ReleaseOrder {
                 version,
@@ -295,7 +309,7 @@ impl Releases {
                 keep: intent.keep,
                 interrupts,
             };
-            let needs_test = intent.options.needs_test && known.capabilities.tests_rollouts;
+            let needs_test = intent.options.needs_test && snapshot.capabilities.tests_rollouts;
             let change = if needs_test { Change::TestedOrder(order) } else { Change::Order(order) };
             let error = match self.client.change_release(name, change).await {
                 Ok(_) => return Ok(version),
@@ -303,7 +317,7 @@ impl Releases {
                 Err(error) if error.code == Code::FailedPrecondition => error,
                 Err(error) => return Err(unknown.unwrap_or(error)),
             };
-            let Ok(now) = self.known(name).await else { return Err(unknown.unwrap_or(error)) };
+            let Ok(now) = self.snapshot(name).await else { return Err(unknown.unwrap_or(error)) };
             let has_moved = now.record.ordered != ordered;
             if has_moved
                 && (intent.is_reached(&now, version, ordered)
@@ -321,25 +335,25 @@ impl Releases {
             if !is_repeatable || attempts.next().is_none() {
                 return Err(unknown.unwrap_or(error));
             }
-            known = now;
+            snapshot = now;
         }
     }
 }
 
 /// Returns whether an `undo` concerns the latest rollout instead of the previous version.
-fn can_cancel(known: &Known) -> bool {
-    known.ledger.giving_turns().is_some() || known.ledger.tracking.absorbs_undo
+fn can_cancel(snapshot: &ReleaseSnapshot) -> bool {
+    snapshot.ledger.giving_turns().is_some() || snapshot.ledger.tracking.absorbs_undo
 }
 
-enum Cancelled {
+enum CancelOutcome {
     At(RolledBack),
     /// The version of the rollout has become the head.
-    TooLate(Box<Known>),
+    TooLate(Box<ReleaseSnapshot>),
 }
 
-impl Cancelled {
-    /// Returns the result of an `undo` that has found the release in the state `known`.
-    fn after(Known { record, ledger, .. }: &Known) -> Result<Self, Status> {
+impl CancelOutcome {
+    /// Returns the result of an `undo` that has found the release in the state `snapshot`.
+    fn after(ReleaseSnapshot { record, ledger, .. }: &ReleaseSnapshot) -> Result<Self, Status> {
         let Some(version) = ledger.tracking.before.or(record.head) else {
             let message = format!(
                 "the rollout is cancelled, but {} has no version to roll back to",

@@ -9,7 +9,7 @@ use octopii_raft::internal::releases::{
 use octopii_rpc::{Code, Status};
 
 use super::delay::Delay;
-use super::handle::{Known, Releases};
+use super::handle::{ReleaseSnapshot, Releases};
 use super::status::{self, RollbackState};
 use crate::release::exchange::call::is_transient;
 
@@ -20,7 +20,7 @@ const MAX_NAMED: usize = 100;
 
 /// Why a wait has not succeeded.
 #[derive(Debug)]
-struct Unmet {
+struct UnmetWaitReason {
     error: Status,
     /// Whether waiting longer is useless.
     is_final: bool,
@@ -54,10 +54,12 @@ impl Releases {
         loop {
             let is_late = executor.now() >= end;
             match self.read(name, None, true).await {
-                Ok((known, view)) => {
-                    match judge(&known, version, &view.stored.followers, followers) {
+                Ok((snapshot, view)) => {
+                    match judge(&snapshot, version, &view.stored.followers, followers) {
                         Ok(()) => return Ok(view.stored.followers.len()),
-                        Err(Unmet { error, is_final }) if is_final || is_late => return Err(error),
+                        Err(UnmetWaitReason { error, is_final }) if is_final || is_late => {
+                            return Err(error);
+                        }
                         Err(_) => {}
                     }
                 }
@@ -82,25 +84,25 @@ impl Releases {
 
 /// Fails unless all followers, and at least the `expected` number, have reached a version.
 fn judge(
-    known: &Known,
+    snapshot: &ReleaseSnapshot,
     version: u64,
     followers: &[FollowerRecord],
     expected: usize,
-) -> Result<(), Unmet> {
-    let record = &known.record;
+) -> Result<(), UnmetWaitReason> {
+    let record = &snapshot.record;
     let name = &record.name;
     let is_head = record.head == Some(version);
     // A later order for the same version has another result than its rollout.
-    let is_unfinished = known.ledger.giving_turns().is_some();
+    let is_unfinished = snapshot.ledger.giving_turns().is_some();
     let latest =
-        known.ledger.rollout.as_ref().filter(|it| is_unfinished || it.ended == record.ordered);
+        snapshot.ledger.rollout.as_ref().filter(|it| is_unfinished || it.ended == record.ordered);
     match latest.filter(|rollout| rollout.version == version) {
         Some(rollout) if rollout.state == RolloutState::Done => {}
         Some(rollout) if rollout.state == RolloutState::Cancelled && is_head => {}
-        Some(rollout) => return Err(judge_rollout(known, rollout, followers)),
+        Some(rollout) => return Err(judge_rollout(snapshot, rollout, followers)),
         None => {}
     }
-    let replaced = match known.ledger.open_rollout() {
+    let replaced = match snapshot.ledger.open_rollout() {
         Some(other) if is_head => {
             Some(format!("is being replaced by the rollout of version {}", other.version))
         }
@@ -109,11 +111,11 @@ fn judge(
     };
     if let Some(replaced) = replaced {
         let error = Status::new(Code::Aborted, format!("version {version} of {name} {replaced}"));
-        return Err(Unmet { error, is_final: true });
+        return Err(UnmetWaitReason { error, is_final: true });
     }
     if is_head
         && !followers.is_empty()
-        && let Some(rollback) = &known.ledger.tracking.rollback
+        && let Some(rollback) = &snapshot.ledger.tracking.rollback
     {
         let subject = format!("the rollback to version {version} of {name}");
         return Err(judge_rollback(&subject, name, rollback, followers));
@@ -145,8 +147,12 @@ fn judge(
 }
 
 /// Describes a rollout that has not made its version the current one.
-fn judge_rollout(known: &Known, rollout: &RolloutRecord, followers: &[FollowerRecord]) -> Unmet {
-    let record = &known.record;
+fn judge_rollout(
+    snapshot: &ReleaseSnapshot,
+    rollout: &RolloutRecord,
+    followers: &[FollowerRecord],
+) -> UnmetWaitReason {
+    let record = &snapshot.record;
     let RolloutRecord { version, reason, .. } = rollout;
     let name = &record.name;
     let subject = format!("the rollout of version {version} of {name}");
@@ -168,7 +174,7 @@ fn judge_rollout(known: &Known, rollout: &RolloutRecord, followers: &[FollowerRe
                     true,
                 );
             };
-            if let Some(rollback) = &known.ledger.tracking.rollback {
+            if let Some(rollback) = &snapshot.ledger.tracking.rollback {
                 let subject =
                     format!("{subject} {end}{reason}, and its rollback to version {head}");
                 return judge_rollback(&subject, name, rollback, followers);
@@ -193,7 +199,7 @@ fn judge_rollback(
     name: &str,
     rollback: &RolloutRecord,
     followers: &[FollowerRecord],
-) -> Unmet {
+) -> UnmetWaitReason {
     if RollbackState::of(rollback) == RollbackState::Paused {
         return unmet(format!("{subject} is {}", RollbackState::explain_pause(name)), true);
     }
@@ -281,8 +287,8 @@ fn describe(record: &ReleaseRecord, version: u64, lagging: &[&FollowerReport]) -
     lagging.iter().take(MAX_NAMED).map(|it| describe(it)).collect::<Vec<_>>().join(", ")
 }
 
-fn unmet(message: String, is_final: bool) -> Unmet {
-    Unmet { error: Status::new(Code::FailedPrecondition, message), is_final }
+fn unmet(message: String, is_final: bool) -> UnmetWaitReason {
+    UnmetWaitReason { error: Status::new(Code::FailedPrecondition, message), is_final }
 }
 
 #[cfg(test)]
@@ -292,7 +298,7 @@ mod tests {
     #[test]
     fn report_from_before_the_order_proves_no_switch() {
         let record = ReleaseRecord { head: Some(9), ordered: 50, ..ReleaseRecord::default() };
-        let known = Known { record, ..Known::default() };
+        let snapshot = ReleaseSnapshot { record, ..ReleaseSnapshot::default() };
         let follower = |ordered| {
             let report = FollowerReport {
                 current: Some(9),
@@ -302,8 +308,9 @@ mod tests {
             };
             FollowerRecord { lease: 1, report, progress: None, detail: None }
         };
-        let Unmet { error, is_final } = judge(&known, 9, &[follower(12)], 1).unwrap_err();
+        let UnmetWaitReason { error, is_final } =
+            judge(&snapshot, 9, &[follower(12)], 1).unwrap_err();
         assert!(error.message.contains("has not answered") && !is_final, "{error}");
-        judge(&known, 9, &[follower(50)], 1).unwrap();
+        judge(&snapshot, 9, &[follower(50)], 1).unwrap();
     }
 }

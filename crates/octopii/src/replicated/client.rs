@@ -11,8 +11,8 @@ use tokio::time::Instant;
 use super::definition::Replicated;
 use super::encoding::decode;
 use super::error::EncodingError;
-use super::machine::Envelope;
-use super::schema::Described;
+use super::machine::CommandEnvelope;
+use super::schema::TypeDescription;
 use super::schema::{self, Schema};
 use super::state::typed_reply;
 use crate::client::Client;
@@ -61,7 +61,7 @@ impl Client {
             self.propose_as(
                 CommandKind::Typed,
                 end,
-                Envelope { version, has_typed_reply: true, value }.encode(),
+                CommandEnvelope { version, has_typed_reply: true, value }.encode(),
             )
         };
         let refusal = match propose(whole).await {
@@ -104,5 +104,5 @@ impl Client {
 fn decode_reply<R: Serialize + DeserializeOwned>(value: &[u8]) -> Result<R, EncodingError> {
     // Describing a type takes longer than decoding a reply, so only a reply with a loss pays for
     // that.
-    decode(value, true).or_else(|_| decode(value, Described::of::<R>().has_hidden_parts()))
+    decode(value, true).or_else(|_| decode(value, TypeDescription::of::<R>().has_hidden_parts()))
 }

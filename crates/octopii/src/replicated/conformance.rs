@@ -8,7 +8,7 @@ use octopii_rpc::internal::ListOrder;
 use octopii_rpc::{Codec, SelfDescribing};
 
 use super::definition::Replicated;
-use super::machine::{Adapter, Machine};
+use super::machine::{ReplicatedMachine, StateMachineAdapter};
 use super::state::typed_reply;
 
 /// Number of decodings after which a reply that has kept its order contains no hash set.
@@ -31,9 +31,9 @@ pub fn check_replicated<T: Replicated>(
     show: fn(&T) -> String,
 ) -> Result<(), Violation> {
     let new = || {
-        let machine = Machine::new(initial.clone(), None);
+        let machine = ReplicatedMachine::new(initial.clone(), None);
         machine.switch(machine.newest(), true).expect("a program reads its own types");
-        Adapter { machine: Arc::new(machine), show: Some(show) }
+        StateMachineAdapter { machine: Arc::new(machine), show: Some(show) }
     };
     let machine = new().machine;
     let encode = |command| {

@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::error::EncodingError;
-use super::schema::Described;
+use super::schema::TypeDescription;
 
 /// Size of an encoding above which a fingerprint checks it first. Encoding the value again is
 /// faster, but the search for a difference then takes several times its memory.
@@ -15,22 +15,22 @@ const LARGE: usize = 1 << 20;
 /// Encodes a value with the names of its parts, and without the fields that `older` lacks.
 pub(super) fn encode<V: Serialize>(
     value: &V,
-    older: Option<&Described>,
-) -> Result<Narrowed, CodecError> {
+    older: Option<&TypeDescription>,
+) -> Result<NarrowedValue, CodecError> {
     let bytes = SelfDescribing::encode_deep(value)?;
-    let Some(older) = older else { return Ok(Narrowed { bytes, new_variant: None }) };
+    let Some(older) = older else { return Ok(NarrowedValue { bytes, new_variant: None }) };
     let (bytes, new_variant) = SelfDescribing::narrow(&bytes, &older.types, older.root)?;
-    Ok(Narrowed { bytes, new_variant })
+    Ok(NarrowedValue { bytes, new_variant })
 }
 
 /// A value in the terms of an older type.
-pub(super) struct Narrowed {
+pub(super) struct NarrowedValue {
     pub(super) bytes: Vec<u8>,
     /// A variant in the value that the older type lacks.
     new_variant: Option<String>,
 }
 
-impl Narrowed {
+impl NarrowedValue {
     /// Returns the bytes if the older type can read them.
     pub(super) fn readable(self) -> Result<Vec<u8>, EncodingError> {
         match self.new_variant {

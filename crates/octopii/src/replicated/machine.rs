@@ -15,21 +15,21 @@ use tokio::sync::watch;
 use super::definition::Replicated;
 use super::error::SchemaError;
 use super::schema::{self, Schema};
-use super::state::{Form, Of, State};
+use super::state::{StateOfVersion, ValueEncoding, VersionedState};
 
-pub(super) struct Machine<T> {
+pub(super) struct ReplicatedMachine<T> {
     /// Codec of each version, oldest first.
-    versions: Vec<Box<dyn State<T>>>,
+    versions: Vec<Box<dyn VersionedState<T>>>,
     /// Initial state of each version, as the data directory has recorded it.
-    initial: Mutex<Vec<Box<dyn State<T>>>>,
+    initial: Mutex<Vec<Box<dyn VersionedState<T>>>>,
     supported: Vec<u8>,
     newest_types: Vec<u8>,
     has_hidden_commands: bool,
     /// The lock of the standard library, because its poison tells readers that a command has
     /// panicked.
-    pub(super) state: RwLock<Box<dyn State<T>>>,
+    pub(super) state: RwLock<Box<dyn VersionedState<T>>>,
     /// Changes only under the lock of `state`. Proposals read it without that lock.
-    agreed: Mutex<Arc<Agreed>>,
+    agreed: Mutex<Arc<AgreedTypes>>,
     /// Revision of the latest command or snapshot. Changes only under the lock of `state`.
     /// Consensus publishes its revision later, after a whole entry.
     revision: AtomicU64,
@@ -41,7 +41,7 @@ pub(super) struct Machine<T> {
 
 /// The types of the cluster. The default stands for a cluster without an agreement.
 #[derive(Default)]
-pub(super) struct Agreed {
+pub(super) struct AgreedTypes {
     types: Vec<u8>,
     /// Position of their version in this program.
     at: usize,
@@ -51,25 +51,29 @@ pub(super) struct Agreed {
     pub(super) takes_bincode: bool,
 }
 
-impl Agreed {
+impl AgreedTypes {
     pub(super) fn is_typed(&self) -> bool {
         !self.types.is_empty()
     }
 
-    pub(super) fn form(&self) -> Form<'_> {
-        if self.is_typed() { Form::Typed(self.older.as_ref()) } else { Form::Bincode }
+    pub(super) fn form(&self) -> ValueEncoding<'_> {
+        if self.is_typed() {
+            ValueEncoding::Typed(self.older.as_ref())
+        } else {
+            ValueEncoding::Bincode
+        }
     }
 }
 
 /// A typed command: the version of its type (4 bytes), whether its reply is typed (1), and its
 /// value.
-pub(super) struct Envelope<'a> {
+pub(super) struct CommandEnvelope<'a> {
     pub(super) version: u32,
     pub(super) has_typed_reply: bool,
     pub(super) value: &'a [u8],
 }
 
-impl<'a> Envelope<'a> {
+impl<'a> CommandEnvelope<'a> {
     pub(super) fn encode(&self) -> Bytes {
         [&self.version.to_le_bytes()[..], &[self.has_typed_reply.into()], self.value]
             .concat()
@@ -93,9 +97,9 @@ impl<'a> Envelope<'a> {
     }
 }
 
-impl<T: Replicated> Machine<T> {
-    pub(super) fn new(initial: T, previous: Option<Box<dyn State<T>>>) -> Self {
-        let newest = Of::newest_version(initial);
+impl<T: Replicated> ReplicatedMachine<T> {
+    pub(super) fn new(initial: T, previous: Option<Box<dyn VersionedState<T>>>) -> Self {
+        let newest = StateOfVersion::newest_version(initial);
         let versions: Vec<_> = previous.into_iter().chain([newest.share()]).collect();
         let schemas: Vec<_> = versions.iter().map(|version| version.schema()).collect();
         Self {
@@ -123,25 +127,26 @@ impl<T: Replicated> Machine<T> {
         self.changes.subscribe()
     }
 
-    pub(super) fn agreed(&self) -> Arc<Agreed> {
+    pub(super) fn agreed(&self) -> Arc<AgreedTypes> {
         Arc::clone(&self.agreed.lock())
     }
 
     /// Returns whether the cluster uses all of this program's newest types.
-    pub(super) fn is_newest(&self, agreed: &Agreed) -> bool {
+    pub(super) fn is_newest(&self, agreed: &AgreedTypes) -> bool {
         agreed.is_typed() && agreed.older.is_none() && agreed.at + 1 == self.versions.len()
     }
 
-    pub(super) fn codec(&self, agreed: &Agreed) -> &dyn State<T> {
+    pub(super) fn codec(&self, agreed: &AgreedTypes) -> &dyn VersionedState<T> {
         &*self.versions[agreed.at]
     }
 
     /// Returns the typed command with this encoded value.
-    pub(super) fn wrap(&self, agreed: &Agreed, value: &[u8], has_typed_reply: bool) -> Bytes {
-        Envelope { version: self.codec(agreed).schema().version, has_typed_reply, value }.encode()
+    pub(super) fn wrap(&self, agreed: &AgreedTypes, value: &[u8], has_typed_reply: bool) -> Bytes {
+        CommandEnvelope { version: self.codec(agreed).schema().version, has_typed_reply, value }
+            .encode()
     }
 
-    fn resolve(&self, types: &[u8]) -> Result<Arc<Agreed>, String> {
+    fn resolve(&self, types: &[u8]) -> Result<Arc<AgreedTypes>, String> {
         let agreed = self.agreed();
         if agreed.types == types {
             return Ok(agreed);
@@ -153,12 +158,12 @@ impl<T: Replicated> Machine<T> {
         let at = schema::find(&own, &stored)?;
         let takes_bincode = own[at].keeps_bincode_of(&stored);
         let older = own[at].is_newer_than(&stored).then_some(stored);
-        Ok(Arc::new(Agreed { types: types.to_vec(), at, older, takes_bincode }))
+        Ok(Arc::new(AgreedTypes { types: types.to_vec(), at, older, takes_bincode }))
     }
 
     /// Takes the state for a change. The consumers that this wakes wait for the lock, and so see
     /// the change.
-    fn write(&self) -> RwLockWriteGuard<'_, Box<dyn State<T>>> {
+    fn write(&self) -> RwLockWriteGuard<'_, Box<dyn VersionedState<T>>> {
         let state = self.state.write().unwrap_or_else(PoisonError::into_inner);
         self.changes.send_modify(|changes| *changes += 1);
         state
@@ -166,7 +171,7 @@ impl<T: Replicated> Machine<T> {
 
     fn apply_bincode(&self, command: &[u8]) -> Result<Bytes, String> {
         let mut state = self.write();
-        let reply = state.apply(command, false, Form::Bincode)?;
+        let reply = state.apply(command, false, ValueEncoding::Bincode)?;
         self.take_revision();
         Ok(reply)
     }
@@ -176,12 +181,12 @@ impl<T: Replicated> Machine<T> {
         self.revision.store(self.announced_revision.load(Ordering::Relaxed), Ordering::Relaxed);
     }
 
-    fn agree(&self, agreed: Arc<Agreed>) {
+    fn agree(&self, agreed: Arc<AgreedTypes>) {
         *self.agreed.lock() = agreed;
     }
 }
 
-impl<T: Replicated> TypedMachine for Machine<T> {
+impl<T: Replicated> TypedMachine for ReplicatedMachine<T> {
     fn supported(&self) -> &[u8] {
         &self.supported
     }
@@ -233,7 +238,7 @@ impl<T: Replicated> TypedMachine for Machine<T> {
         let agreed = self.resolve(types)?;
         let codec = self.codec(&agreed);
         if is_typed {
-            Envelope::decode(command)?.check_version(codec.schema())?;
+            CommandEnvelope::decode(command)?.check_version(codec.schema())?;
             return self.check(command, true).map(|()| command.clone());
         } else if !agreed.takes_bincode {
             return Err(
@@ -254,7 +259,7 @@ impl<T: Replicated> TypedMachine for Machine<T> {
                 .to_owned(),
             );
         }
-        let envelope = Envelope::decode(command)?;
+        let envelope = CommandEnvelope::decode(command)?;
         let codec = self.codec(&agreed);
         envelope.check_version(codec.schema())?;
         Ok(self.wrap(&agreed, &codec.admit(envelope.value, agreed.form())?, true))
@@ -264,7 +269,7 @@ impl<T: Replicated> TypedMachine for Machine<T> {
         if !is_typed {
             return Ok(self.codec(&self.agreed()).check(command, false)?);
         }
-        let envelope = Envelope::decode(command)?;
+        let envelope = CommandEnvelope::decode(command)?;
         let version =
             self.versions.iter().find(|version| version.schema().version == envelope.version);
         let version = version.unwrap_or(&self.versions[0]);
@@ -281,12 +286,13 @@ impl<T: Replicated> TypedMachine for Machine<T> {
     }
 
     fn apply(&self, command: &[u8]) -> Result<Bytes, String> {
-        let envelope = Envelope::decode(command)?;
+        let envelope = CommandEnvelope::decode(command)?;
         let mut state = self.write();
         let agreed = self.agreed();
         envelope.check_version(state.schema())?;
         self.take_revision();
-        let reply_form = if envelope.has_typed_reply { agreed.form() } else { Form::Bincode };
+        let reply_form =
+            if envelope.has_typed_reply { agreed.form() } else { ValueEncoding::Bincode };
         let applied = state.apply(envelope.value, true, reply_form);
         applied.map_err(|reason| {
             format!(
@@ -334,15 +340,16 @@ impl<T: Replicated> TypedMachine for Machine<T> {
         for given in initial.iter_mut() {
             let version = given.schema().version;
             let mut kept = given.share();
-            let own = given.share().snapshot(Form::Typed(None)).unwrap_or_default();
+            let own = given.share().snapshot(ValueEncoding::Typed(None)).unwrap_or_default();
             let Some(record) = recorded(version) else {
                 missing.push((version, own));
                 continue;
             };
             // The record can be empty, or from a program with more fields. The given state then
             // applies.
-            let Ok(first) =
-                kept.restore(&record, true).and_then(|()| kept.share().snapshot(Form::Typed(None)))
+            let Ok(first) = kept
+                .restore(&record, true)
+                .and_then(|()| kept.share().snapshot(ValueEncoding::Typed(None)))
             else {
                 continue;
             };
@@ -383,14 +390,14 @@ impl<T: Replicated> TypedMachine for Machine<T> {
     }
 }
 
-/// Adapts a [`Machine`] to the [`StateMachine`] trait, which works with bytes.
-pub(super) struct Adapter<T: Replicated> {
-    pub(super) machine: Arc<Machine<T>>,
+/// Adapts a [`ReplicatedMachine`] to the [`StateMachine`] trait, which works with bytes.
+pub(super) struct StateMachineAdapter<T: Replicated> {
+    pub(super) machine: Arc<ReplicatedMachine<T>>,
     /// Answers every query. Only the conformance test needs an answer.
     pub(super) show: Option<fn(&T) -> String>,
 }
 
-impl<T: Replicated> StateMachine for Adapter<T> {
+impl<T: Replicated> StateMachine for StateMachineAdapter<T> {
     fn apply(&mut self, command: &[u8]) -> Result<Bytes, Rejected> {
         let applied = match self.machine.agreed().is_typed() {
             true => self.machine.apply(command),
@@ -412,7 +419,7 @@ impl<T: Replicated> StateMachine for Adapter<T> {
 
     fn capture(&self) -> Box<dyn SnapshotSource> {
         let state = self.machine.state.read().unwrap_or_else(PoisonError::into_inner);
-        Box::new(Captured { state: state.share(), agreed: self.machine.agreed() })
+        Box::new(CapturedState { state: state.share(), agreed: self.machine.agreed() })
     }
 
     fn restore(&mut self, snapshot: &mut dyn Read) -> io::Result<()> {
@@ -425,12 +432,12 @@ impl<T: Replicated> StateMachine for Adapter<T> {
     }
 }
 
-struct Captured<T: Replicated> {
-    state: Box<dyn State<T>>,
-    agreed: Arc<Agreed>,
+struct CapturedState<T: Replicated> {
+    state: Box<dyn VersionedState<T>>,
+    agreed: Arc<AgreedTypes>,
 }
 
-impl<T: Replicated> SnapshotSource for Captured<T> {
+impl<T: Replicated> SnapshotSource for CapturedState<T> {
     fn write_to(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
         let bytes = self.state.snapshot(self.agreed.form());
         out.write_all(&bytes.map_err(|reason| {

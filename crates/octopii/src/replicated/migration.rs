@@ -49,11 +49,11 @@ use super::definition::Replicated;
 pub struct Migration<Old: Replicated, New: Replicated> {
     pub(super) initial: Old,
     pub(super) migrate: fn(Old) -> New,
-    pub(super) commands: Option<Commands<Old, New>>,
+    pub(super) commands: Option<CommandConversions<Old, New>>,
 }
 
 /// Conversions of a command to the older version, and of its reply to the newer one.
-pub(super) type Commands<Old, New> = (
+pub(super) type CommandConversions<Old, New> = (
     fn(<New as Replicated>::Command) -> Option<<Old as Replicated>::Command>,
     fn(<Old as Replicated>::Reply) -> <New as Replicated>::Reply,
 );

@@ -14,19 +14,19 @@ pub(super) struct Schema {
     pub(super) version: u32,
     /// Whether the bincode of a client still has its meaning. It has no names and no version.
     pub(super) takes_bincode: bool,
-    pub(super) state: Described,
-    pub(super) command: Described,
-    pub(super) reply: Described,
+    pub(super) state: TypeDescription,
+    pub(super) command: TypeDescription,
+    pub(super) reply: TypeDescription,
 }
 
 /// A type as reflection sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Described {
+pub(super) struct TypeDescription {
     pub(super) types: Vec<TypeInfo>,
     pub(super) root: u32,
 }
 
-impl Described {
+impl TypeDescription {
     pub(super) fn of<T: DeserializeOwned>() -> Self {
         let (types, root) = octopii_rpc::internal::describe::<T>();
         Self { types, root }
@@ -59,18 +59,23 @@ impl Schema {
     /// Checks that these types read all data of `stored`. They can have more variants, and more
     /// fields with defaults.
     pub(super) fn reads(&self, stored: &Self) -> Result<(), SchemaError> {
-        self.compare(stored, [Order::Any; 3])
+        self.compare(stored, [RequiredOrder::Any; 3])
     }
 
     /// Checks that both have the same parts in the same order, as bincode requires.
     pub(super) fn equals(&self, stored: &Self) -> Result<(), SchemaError> {
-        self.compare(stored, [Order::Same; 3])
+        self.compare(stored, [RequiredOrder::Same; 3])
     }
 
     /// Returns whether the bincode of clients keeps its meaning when these types follow `stored`.
     pub(super) fn keeps_bincode_of(&self, stored: &Self) -> bool {
         stored.takes_bincode
-            && self.compare(stored, [Order::Any, Order::Appended, Order::Appended]).is_ok()
+            && self
+                .compare(
+                    stored,
+                    [RequiredOrder::Any, RequiredOrder::Appended, RequiredOrder::Appended],
+                )
+                .is_ok()
     }
 
     /// Returns whether a cluster with `stored` gains something from these types.
@@ -78,7 +83,7 @@ impl Schema {
         self.version > stored.version || (self.reads(stored).is_ok() && stored.reads(self).is_err())
     }
 
-    fn compare(&self, stored: &Self, orders: [Order; 3]) -> Result<(), SchemaError> {
+    fn compare(&self, stored: &Self, orders: [RequiredOrder; 3]) -> Result<(), SchemaError> {
         if self.version != stored.version {
             return Err(SchemaError::OtherVersion { own: self.version, stored: stored.version });
         }
@@ -88,7 +93,7 @@ impl Schema {
             ("reply", &self.reply, &stored.reply),
         ];
         parts.into_iter().zip(orders).try_for_each(|((place, own, stored), order)| {
-            Comparison { own, stored, order, seen: BTreeSet::new() }.types(
+            SchemaComparison { own, stored, order, seen: BTreeSet::new() }.types(
                 own.root,
                 stored.root,
                 place,
@@ -118,22 +123,22 @@ pub(super) fn find(versions: &[Schema], stored: &Schema) -> Result<usize, Schema
 
 /// Required order of fields and variants.
 #[derive(Clone, Copy)]
-enum Order {
+enum RequiredOrder {
     Any,
     /// The same, except for more variants at the end.
     Appended,
     Same,
 }
 
-struct Comparison<'a> {
-    own: &'a Described,
-    stored: &'a Described,
-    order: Order,
+struct SchemaComparison<'a> {
+    own: &'a TypeDescription,
+    stored: &'a TypeDescription,
+    order: RequiredOrder,
     /// Each pair is compared once, so the comparison of recursive types ends.
     seen: BTreeSet<(u32, u32)>,
 }
 
-impl Comparison<'_> {
+impl SchemaComparison<'_> {
     fn types(&mut self, own: u32, stored: u32, place: &str) -> Result<(), SchemaError> {
         use TypeInfo::{Enum, Map, Opaque, Optional, Sequence, Struct, Text, Tuple};
         if !self.seen.insert((own, stored)) {
@@ -153,8 +158,11 @@ impl Comparison<'_> {
                 self.fields(own, stored, place)
             }
             (Some(Enum { variants: own, .. }), Some(Enum { variants: stored, .. })) => {
-                let compared =
-                    if matches!(self.order, Order::Appended) { stored.len() } else { own.len() };
+                let compared = if matches!(self.order, RequiredOrder::Appended) {
+                    stored.len()
+                } else {
+                    own.len()
+                };
                 self.order(
                     own.iter().take(compared).map(|v| &v.name),
                     stored.iter().map(|v| &v.name),
@@ -245,7 +253,7 @@ impl Comparison<'_> {
     ) -> Result<(), SchemaError> {
         let own: Vec<_> = own.collect();
         let stored: Vec<_> = stored.collect();
-        if !matches!(self.order, Order::Any) && own != stored {
+        if !matches!(self.order, RequiredOrder::Any) && own != stored {
             return Err(SchemaError::OtherOrder {
                 place: place.to_owned(),
                 own: own.into_iter().cloned().collect(),
@@ -282,9 +290,9 @@ mod tests {
         Schema {
             version: 0,
             takes_bincode: true,
-            state: Described::of::<T>(),
-            command: Described::of::<()>(),
-            reply: Described::of::<()>(),
+            state: TypeDescription::of::<T>(),
+            command: TypeDescription::of::<()>(),
+            reply: TypeDescription::of::<()>(),
         }
     }
 

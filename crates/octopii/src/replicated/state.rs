@@ -9,12 +9,12 @@ use octopii_rpc::{Bincode, Codec, SelfDescribing};
 use super::definition::Replicated;
 use super::encoding::{decode, encode, encode_bincode};
 use super::error::EncodingError;
-use super::migration::{Commands, Migration};
-use super::schema::{Described, Schema};
+use super::migration::{CommandConversions, Migration};
+use super::schema::{Schema, TypeDescription};
 
 /// Encoding of commands and snapshots.
 #[derive(Clone, Copy)]
-pub(super) enum Form<'a> {
+pub(super) enum ValueEncoding<'a> {
     /// The members have not agreed on types yet.
     Bincode,
     /// Self-describing. Contains the types of the cluster, if they lack a part of this program's.
@@ -38,17 +38,17 @@ pub(super) fn typed_reply(reply: &[u8]) -> Result<&[u8], EncodingError> {
 
 /// A state of one version, in a program with the newest version `T`. Methods without a use for the
 /// state are the codec of that version.
-pub(super) trait State<T>: Send + Sync {
+pub(super) trait VersionedState<T>: Send + Sync {
     fn schema(&self) -> &Schema;
 
     /// Returns a copy that shares its memory until the next command.
-    fn share(&self) -> Box<dyn State<T>>;
+    fn share(&self) -> Box<dyn VersionedState<T>>;
 
     /// Returns the state in the newest version.
     fn newest(&self) -> Arc<T>;
 
     /// Returns a state of this version. Only the newest version accepts one.
-    fn with(&self, state: Arc<T>) -> Option<Box<dyn State<T>>>;
+    fn with(&self, state: Arc<T>) -> Option<Box<dyn VersionedState<T>>>;
 
     /// Applies a command, and returns its reply in `reply_form`. After an error, nothing has
     /// changed.
@@ -56,20 +56,24 @@ pub(super) trait State<T>: Send + Sync {
         &mut self,
         command: &[u8],
         is_typed: bool,
-        reply_form: Form<'_>,
+        reply_form: ValueEncoding<'_>,
     ) -> Result<Bytes, EncodingError>;
 
     /// Checks that [`apply`](Self::apply) would accept a command.
     fn check(&self, command: &[u8], is_typed: bool) -> Result<(), EncodingError>;
 
     /// Converts a command of this version from bincode.
-    fn convert(&self, command: &[u8], form: Form<'_>) -> Result<Vec<u8>, EncodingError>;
+    fn convert(&self, command: &[u8], form: ValueEncoding<'_>) -> Result<Vec<u8>, EncodingError>;
 
     /// Converts a self-describing command of this version, which can have newer parts.
-    fn admit(&self, command: &[u8], form: Form<'_>) -> Result<Vec<u8>, EncodingError>;
+    fn admit(&self, command: &[u8], form: ValueEncoding<'_>) -> Result<Vec<u8>, EncodingError>;
 
     /// Encodes a command of the newest version for this one.
-    fn encode_command(&self, command: T::Command, form: Form<'_>) -> Result<Vec<u8>, EncodingError>
+    fn encode_command(
+        &self,
+        command: T::Command,
+        form: ValueEncoding<'_>,
+    ) -> Result<Vec<u8>, EncodingError>
     where
         T: Replicated;
 
@@ -78,7 +82,7 @@ pub(super) trait State<T>: Send + Sync {
         T: Replicated;
 
     /// Encodes the state. Fails unless it is read back whole.
-    fn snapshot(self: Box<Self>, form: Form<'_>) -> Result<Vec<u8>, EncodingError>;
+    fn snapshot(self: Box<Self>, form: ValueEncoding<'_>) -> Result<Vec<u8>, EncodingError>;
 
     fn restore(&mut self, snapshot: &[u8], is_typed: bool) -> Result<(), EncodingError>;
 
@@ -87,44 +91,48 @@ pub(super) trait State<T>: Send + Sync {
 }
 
 /// A state of the version `S`.
-pub(super) struct Of<S: Replicated, T: Replicated> {
+pub(super) struct StateOfVersion<S: Replicated, T: Replicated> {
     state: Arc<S>,
-    version: Arc<Version<S, T>>,
+    version: Arc<TypeVersion<S, T>>,
 }
 
-struct Version<S: Replicated, T: Replicated> {
+struct TypeVersion<S: Replicated, T: Replicated> {
     schema: Schema,
     has_hidden_commands: bool,
     has_hidden_replies: bool,
     to_newest: ToNewest<S, T>,
-    commands: Option<Commands<S, T>>,
+    commands: Option<CommandConversions<S, T>>,
 }
 
 type ToNewest<S, T> = Box<dyn Fn(&Arc<S>) -> Arc<T> + Send + Sync>;
 
-impl<T: Replicated> Of<T, T> {
+impl<T: Replicated> StateOfVersion<T, T> {
     pub(super) fn newest_version(initial: T) -> Self {
         Self::new(initial, Box::new(Arc::clone), Some((Some, std::convert::identity)))
     }
 }
 
-impl<S: Replicated, T: Replicated> Of<S, T> {
+impl<S: Replicated, T: Replicated> StateOfVersion<S, T> {
     pub(super) fn previous_version(
         Migration { initial, migrate, commands }: Migration<S, T>,
     ) -> Self {
         Self::new(initial, Box::new(move |state| Arc::new(migrate(S::clone(state)))), commands)
     }
 
-    fn new(initial: S, to_newest: ToNewest<S, T>, commands: Option<Commands<S, T>>) -> Self {
-        let state = Described::of::<S>();
-        let command = Described::of::<S::Command>();
-        let reply = Described::of::<S::Reply>();
+    fn new(
+        initial: S,
+        to_newest: ToNewest<S, T>,
+        commands: Option<CommandConversions<S, T>>,
+    ) -> Self {
+        let state = TypeDescription::of::<S>();
+        let command = TypeDescription::of::<S::Command>();
+        let reply = TypeDescription::of::<S::Reply>();
         let has_hidden_commands = command.has_hidden_parts();
         let has_hidden_replies = reply.has_hidden_parts();
         let schema =
             Schema { version: S::VERSION, takes_bincode: S::VERSION == 0, state, command, reply };
         let version =
-            Version { schema, has_hidden_commands, has_hidden_replies, to_newest, commands };
+            TypeVersion { schema, has_hidden_commands, has_hidden_replies, to_newest, commands };
         Self { state: Arc::new(initial), version: Arc::new(version) }
     }
 
@@ -136,8 +144,11 @@ impl<S: Replicated, T: Replicated> Of<S, T> {
         decoded.map_err(|error| EncodingError::UnfitForProgram(Box::new(error)))
     }
 
-    fn encode_own_command(command: &S::Command, form: Form<'_>) -> Result<Vec<u8>, EncodingError> {
-        let Form::Typed(older) = form else { return encode_bincode(command) };
+    fn encode_own_command(
+        command: &S::Command,
+        form: ValueEncoding<'_>,
+    ) -> Result<Vec<u8>, EncodingError> {
+        let ValueEncoding::Typed(older) = form else { return encode_bincode(command) };
         let encode = |older| encode(command, older)?.readable();
         let whole = encode(None)?;
         let Some(older) = older else { return decode::<S::Command>(&whole, true).map(|_| whole) };
@@ -152,12 +163,12 @@ impl<S: Replicated, T: Replicated> Of<S, T> {
     }
 }
 
-impl<S: Replicated, T: Replicated> State<T> for Of<S, T> {
+impl<S: Replicated, T: Replicated> VersionedState<T> for StateOfVersion<S, T> {
     fn schema(&self) -> &Schema {
         &self.version.schema
     }
 
-    fn share(&self) -> Box<dyn State<T>> {
+    fn share(&self) -> Box<dyn VersionedState<T>> {
         Box::new(Self { state: Arc::clone(&self.state), version: Arc::clone(&self.version) })
     }
 
@@ -165,7 +176,7 @@ impl<S: Replicated, T: Replicated> State<T> for Of<S, T> {
         (self.version.to_newest)(&self.state)
     }
 
-    fn with(&self, state: Arc<T>) -> Option<Box<dyn State<T>>> {
+    fn with(&self, state: Arc<T>) -> Option<Box<dyn VersionedState<T>>> {
         let state = (state as Arc<dyn Any + Send + Sync>).downcast().ok()?;
         Some(Box::new(Self { state, version: Arc::clone(&self.version) }))
     }
@@ -174,17 +185,17 @@ impl<S: Replicated, T: Replicated> State<T> for Of<S, T> {
         &mut self,
         command: &[u8],
         is_typed: bool,
-        reply_form: Form<'_>,
+        reply_form: ValueEncoding<'_>,
     ) -> Result<Bytes, EncodingError> {
         let command = self.decode_command(command, is_typed)?;
         let reply = Arc::make_mut(&mut self.state).apply(command);
         // The command has taken effect, so a bad reply can only fail its caller.
         let encoded = match reply_form {
-            Form::Typed(older) => match encode(&reply, older.map(|older| &older.reply)) {
+            ValueEncoding::Typed(older) => match encode(&reply, older.map(|older| &older.reply)) {
                 Ok(narrowed) => [&[VALUE], &narrowed.bytes[..]].concat(),
                 Err(error) => [&[NO_VALUE], error.to_string().as_bytes()].concat(),
             },
-            Form::Bincode => Bincode::encode(&reply).unwrap_or_else(|error| {
+            ValueEncoding::Bincode => Bincode::encode(&reply).unwrap_or_else(|error| {
                 tracing::warn!(
                     "cannot encode the reply to a command, so the caller receives an empty reply: \
                      {error}"
@@ -199,11 +210,11 @@ impl<S: Replicated, T: Replicated> State<T> for Of<S, T> {
         self.decode_command(command, is_typed).map(drop)
     }
 
-    fn convert(&self, command: &[u8], form: Form<'_>) -> Result<Vec<u8>, EncodingError> {
+    fn convert(&self, command: &[u8], form: ValueEncoding<'_>) -> Result<Vec<u8>, EncodingError> {
         Self::encode_own_command(&self.decode_command(command, false)?, form)
     }
 
-    fn admit(&self, command: &[u8], form: Form<'_>) -> Result<Vec<u8>, EncodingError> {
+    fn admit(&self, command: &[u8], form: ValueEncoding<'_>) -> Result<Vec<u8>, EncodingError> {
         let misfit = |error| EncodingError::UnfitForCluster(Box::new(error));
         // Unlike stored bytes, those of a client need the limits of depth and memory.
         SelfDescribing::decode::<S::Command>(command).map_err(|error| misfit(error.into()))?;
@@ -213,7 +224,7 @@ impl<S: Replicated, T: Replicated> State<T> for Of<S, T> {
     fn encode_command(
         &self,
         command: T::Command,
-        form: Form<'_>,
+        form: ValueEncoding<'_>,
     ) -> Result<Vec<u8>, EncodingError> {
         let command = self.version.commands.and_then(|(to_older, _)| to_older(command));
         let command = command.ok_or(EncodingError::OlderClusterType(S::VERSION))?;
@@ -231,8 +242,8 @@ impl<S: Replicated, T: Replicated> State<T> for Of<S, T> {
             .ok_or(EncodingError::ReplyOfOtherVersion)
     }
 
-    fn snapshot(self: Box<Self>, form: Form<'_>) -> Result<Vec<u8>, EncodingError> {
-        let Form::Typed(older) = form else { return encode_bincode(&*self.state) };
+    fn snapshot(self: Box<Self>, form: ValueEncoding<'_>) -> Result<Vec<u8>, EncodingError> {
+        let ValueEncoding::Typed(older) = form else { return encode_bincode(&*self.state) };
         let bytes = encode(&*self.state, older.map(|older| &older.state))?.readable()?;
         // Commands may have copied the state meanwhile. The decoded one must not be a third.
         drop(self);

@@ -12,9 +12,9 @@ use serde::de::DeserializeOwned;
 /// A router that takes a method only with the right that a limited certificate needs for it. If its
 /// request names keys, the handler must also pass them to a
 /// [`StoreCaller`](octopii_raft::internal::StoreCaller).
-pub(crate) struct Builtins(Router);
+pub(crate) struct BuiltinRouter(Router);
 
-impl Builtins {
+impl BuiltinRouter {
     /// Begins with the methods of the application.
     pub(crate) fn new(router: Router) -> Self {
         Self(router)

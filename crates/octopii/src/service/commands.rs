@@ -7,7 +7,7 @@ use octopii_raft::internal::StoreCaller;
 use octopii_rpc::{Code, Context, Status};
 use octopii_transport::Right;
 
-use super::builtins::Builtins;
+use super::builtins::BuiltinRouter;
 use super::{change_status, explain, query_status};
 
 /// Returns the index of a committed entry, if the cluster can use one. The request says whether a
@@ -26,7 +26,7 @@ pub(crate) const AGREED_TYPES: &str = "octopii.agreed_types";
 pub(crate) const APPLIED: u8 = 0;
 pub(crate) const REJECTED: u8 = 1;
 
-pub(super) fn register(router: &mut Builtins, consensus: &Consensus) {
+pub(super) fn register(router: &mut BuiltinRouter, consensus: &Consensus) {
     router.add(POSITION, Right::Connect, consensus, async |consensus, _, is_confirmed: bool| {
         consensus.position(is_confirmed).await.map_err(|e| explain(&consensus, query_status(e)))
     });

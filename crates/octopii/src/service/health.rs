@@ -12,7 +12,7 @@ use octopii_transport::{Endpoint, NodeId, PeerRole, Revocation, RevocationSubjec
 use octopii_vfs::Vfs;
 use serde::{Deserialize, Serialize};
 
-use super::builtins::Builtins;
+use super::builtins::BuiltinRouter;
 
 pub(crate) const HEALTH: &str = "octopii.health";
 pub(crate) const FAULTS: &str = "octopii.faults";
@@ -182,7 +182,7 @@ pub(crate) fn earliest(left: impl Iterator<Item = (NodeId, u64)>) -> Vec<(NodeId
 }
 
 pub(crate) fn register(
-    router: &mut Builtins,
+    router: &mut BuiltinRouter,
     endpoint: &Endpoint,
     consensus: Option<&Consensus>,
     vfs: &Arc<dyn Vfs>,

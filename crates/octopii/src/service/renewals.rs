@@ -12,7 +12,7 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use super::builtins::Builtins;
+use super::builtins::BuiltinRouter;
 use super::query_status;
 
 /// Renews leases without a log entry: their ids → whether each one is renewed.
@@ -21,24 +21,24 @@ pub(crate) const RENEW: &str = "octopii.renew_leases";
 /// Time for which a renewal waits for others.
 const GATHER: Duration = Duration::from_millis(2);
 
-pub(super) fn register(router: &mut Builtins, consensus: &Consensus) {
+pub(super) fn register(router: &mut BuiltinRouter, consensus: &Consensus) {
     router.add(RENEW, Right::Write, consensus, async |consensus, context, leases: Vec<u64>| {
         StoreCaller::new(consensus, &context).renew_leases(leases).await.map_err(query_status)
     });
 }
 
-type Renewal = (u64, oneshot::Sender<Result<bool, Status>>);
+type PendingLeaseRenewal = (u64, oneshot::Sender<Result<bool, Status>>);
 
 /// Collects the renewals of one client or node into batches. A batch does not wait for the previous
 /// one.
 #[derive(Debug, Default)]
-pub(crate) struct Renewals {
+pub(crate) struct LeaseRenewalBatcher {
     /// Closed when the batch is sent.
-    batch: Mutex<Option<mpsc::Sender<Renewal>>>,
+    batch: Mutex<Option<mpsc::Sender<PendingLeaseRenewal>>>,
     first_due: OnceLock<Instant>,
 }
 
-impl Renewals {
+impl LeaseRenewalBatcher {
     /// Rounds `due` down to a multiple of `step`, so that leases with the same time to live share
     /// their batches.
     pub(crate) fn align(&self, due: Instant, step: Duration) -> Instant {
@@ -77,8 +77,8 @@ impl Renewals {
 }
 
 async fn gather<F>(
-    first: Renewal,
-    mut others: mpsc::Receiver<Renewal>,
+    first: PendingLeaseRenewal,
+    mut others: mpsc::Receiver<PendingLeaseRenewal>,
     send: impl FnOnce(Vec<u64>) -> F,
 ) where
     F: Future<Output = Result<Vec<bool>, Status>>,
@@ -106,7 +106,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn renewals_share_batches_and_get_their_own_results() {
         let (executor, renewals) =
-            (Executor::new(tokio::runtime::Handle::current()), Renewals::default());
+            (Executor::new(tokio::runtime::Handle::current()), LeaseRenewalBatcher::default());
         let sizes = Arc::new(Mutex::new(Vec::new()));
         let renew = |lease| {
             let sizes = Arc::clone(&sizes);

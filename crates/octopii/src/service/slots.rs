@@ -24,16 +24,16 @@ const LIMIT: &str = "long_reads";
 
 /// Slots for one kind of request.
 #[derive(Debug)]
-pub(crate) struct Slots {
+pub(crate) struct RequestSlots {
     monitor: Arc<Monitor>,
     all: Arc<Semaphore>,
     callers: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
 }
 
 /// Permission to serve a request. Dropping it frees the slot.
-pub(crate) type Slot = [OwnedSemaphorePermit; 2];
+pub(crate) type RequestSlot = [OwnedSemaphorePermit; 2];
 
-impl Slots {
+impl RequestSlots {
     pub(crate) fn new(monitor: &Arc<Monitor>) -> Self {
         monitor.declare_limits(&[LIMIT]);
         Self {
@@ -44,7 +44,7 @@ impl Slots {
     }
 
     /// Waits for a slot. Cancel-safe.
-    pub(crate) async fn acquire(&self, caller: NodeId) -> Result<Slot, Status> {
+    pub(crate) async fn acquire(&self, caller: NodeId) -> Result<RequestSlot, Status> {
         let own = {
             let mut callers = self.callers.lock();
             callers.retain(|_, slots| Arc::strong_count(slots) > 1);
@@ -76,8 +76,8 @@ mod tests {
 
     #[tokio::test]
     async fn one_caller_cannot_take_all_slots() {
-        let slots = Slots::new(&Arc::new(Monitor::new(1)));
-        let take_all = |caller| -> Vec<Slot> {
+        let slots = RequestSlots::new(&Arc::new(Monitor::new(1)));
+        let take_all = |caller| -> Vec<RequestSlot> {
             std::iter::from_fn(|| {
                 tokio::task::unconstrained(slots.acquire(caller)).now_or_never()?.ok()
             })

@@ -14,9 +14,9 @@ use octopii_rpc::{Code, Context, Requests, Status};
 use octopii_transport::{Monitor, Right};
 use serde::{Deserialize, Serialize};
 
-use super::builtins::Builtins;
+use super::builtins::BuiltinRouter;
 use super::{nested_query_status, query_status, require_administrator};
-use crate::service::slots::{Slot, Slots};
+use crate::service::slots::{RequestSlot, RequestSlots};
 
 pub(crate) const LIST: &str = "octopii.list_keys";
 /// Like [`LIST`], for a range and a maximum number of keys.
@@ -43,9 +43,9 @@ pub(crate) enum Part {
 /// A revision, and the parts of a read at this revision.
 pub(crate) type LongRead<E = Status> = (u64, BoxStream<'static, Result<Bytes, E>>);
 
-pub(super) fn register(router: &mut Builtins, publisher: &Publisher, monitor: &Arc<Monitor>) {
+pub(super) fn register(router: &mut BuiltinRouter, publisher: &Publisher, monitor: &Arc<Monitor>) {
     let consensus = publisher.consensus();
-    let shared = Arc::new((consensus.clone(), Slots::new(monitor)));
+    let shared = Arc::new((consensus.clone(), RequestSlots::new(monitor)));
     let listing = Arc::clone(&shared);
     let list = move |context: Context, (keys, limit): (KeyRange, u64)| {
         let shared = Arc::clone(&listing);
@@ -145,7 +145,7 @@ pub(crate) fn keep_alive(needed: Box<dyn Send>, (revision, parts): LongRead) -> 
 /// Returns the responses of a read. Its errors keep their codes, so that the client asks the next
 /// node.
 fn respond(
-    slot: Slot,
+    slot: RequestSlot,
     read: Result<LongRead, Status>,
 ) -> Result<impl Stream<Item = Result<Part, Status>>, Status> {
     let (revision, parts) = read.map_err(Status::into_own)?;

@@ -13,12 +13,12 @@ use tokio::io::AsyncWrite;
 
 use super::options::{All, One, Transfer};
 use super::send::distinct;
-use crate::fetch::caller::Caller;
+use crate::fetch::caller::FetchingNode;
 use crate::fetch::error::FetchError;
 use crate::fetch::list::SharedFiles;
 use crate::fetch::message::Requested;
 use crate::fetch::request::Fetch;
-use crate::node::Parts;
+use crate::node::NodeParts;
 use crate::node::inbox::INBOX;
 use crate::transfer::source::Source;
 use crate::{OctopiiNode, Peer};
@@ -187,13 +187,13 @@ impl OctopiiNode {
         SharedFiles::request(self.caller(), peer.try_into().map_err(Into::into), path.into()).await
     }
 
-    fn caller(&self) -> Caller {
-        let Parts { endpoint, rpc, transfer, arrivals, .. } = &*self.parts;
+    fn caller(&self) -> FetchingNode {
+        let NodeParts { endpoint, rpc, transfer, fetch_receiver, .. } = &*self.parts;
         let endpoint = endpoint.clone();
         let rpc = rpc.clone();
         let transfer = transfer.clone();
-        let arrivals = arrivals.clone();
-        Caller { endpoint, rpc, transfer, arrivals, _node: self.parts.clone() }
+        let receiver = fetch_receiver.clone();
+        FetchingNode { endpoint, rpc, transfer, receiver, _node: self.parts.clone() }
     }
 }
 

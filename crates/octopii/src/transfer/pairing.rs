@@ -21,7 +21,7 @@ use tempfile::TempDir;
 
 use self::admission::TicketAuthority;
 pub use self::error::PairingError;
-use self::message::Message;
+use self::message::PairingMessage;
 use self::node::{own_key, start};
 use crate::client::has_ipv6;
 use crate::data_dir::local_authority::state_dir;
@@ -63,7 +63,7 @@ use crate::{OctopiiNode, OctopiiRuntime, Settings, StartError};
 pub struct Pairing {
     node: OctopiiNode,
     ticket: Ticket,
-    role: Role,
+    role: PairingRole,
     _dir: TempDir,
 }
 
@@ -96,13 +96,13 @@ impl Default for PairingOptions {
 }
 
 #[derive(Debug)]
-enum Role {
+enum PairingRole {
     Issuer { patience: Duration, reusable: bool },
     Holder { issuer: SocketAddr },
 }
 
 /// A connection to the other side that is ready for transfers.
-struct Connected {
+struct PairedConnection {
     addr: SocketAddr,
     node: NodeId,
     connection: Connection,
@@ -213,7 +213,7 @@ impl Pairing {
         // After the ticket has expired, refuses it for the same time again. A late machine then
         // gets the reason instead of no answer.
         let patience = lifetime.map_or(Duration::MAX, |lifetime| lifetime.saturating_mul(2));
-        let role = Role::Issuer { patience, reusable: options.reusable };
+        let role = PairingRole::Issuer { patience, reusable: options.reusable };
         Ok(Self { node, ticket, role, _dir: dir })
     }
 
@@ -242,7 +242,7 @@ impl Pairing {
         let (identity, issuer) = joined.map_err(|e| PairingError::of_join(e, ticket))?;
         let bind = crate::client::client_bind_address(&[issuer]);
         let (node, dir) = start(runtime, &identity, bind, &options, settings, None).await?;
-        Ok(Self { node, ticket: ticket.clone(), role: Role::Holder { issuer }, _dir: dir })
+        Ok(Self { node, ticket: ticket.clone(), role: PairingRole::Holder { issuer }, _dir: dir })
     }
 
     /// Returns the ticket.
@@ -272,30 +272,30 @@ impl Pairing {
     #[compile_once]
     pub async fn receive(&self) -> Result<u32, PairingError> {
         match self.role {
-            Role::Issuer { patience, .. } => loop {
+            PairingRole::Issuer { patience, .. } => loop {
                 let (addr, message) = self.hear(patience).await?;
-                if let Message::End { failed } = message {
+                if let PairingMessage::End { failed } = message {
                     self.last_word(self.node.endpoint().cached_connection(&addr.into())).await;
                     return Ok(failed);
                 }
             },
-            Role::Holder { .. } => {
+            PairingRole::Holder { .. } => {
                 let mut connected = self.connect().await?;
                 loop {
                     let message = tokio::select! {
-                        message = self.node.messenger().recv() => Message::decode(&message.payload),
+                        message = self.node.messenger().recv() => PairingMessage::decode(&message.payload),
                         () = connected.connection.closed() => {
                             connected = self.reconnect(&connected).await?;
                             continue;
                         }
                     };
                     match message {
-                        Some(Message::End { failed }) => {
+                        Some(PairingMessage::End { failed }) => {
                             self.last_word(Some(connected.connection)).await;
                             return Ok(failed);
                         }
-                        Some(Message::Replaced) => return Err(PairingError::Replaced),
-                        Some(Message::Ready) | None => {}
+                        Some(PairingMessage::Replaced) => return Err(PairingError::Replaced),
+                        Some(PairingMessage::Ready) | None => {}
                     }
                 }
             }
@@ -308,24 +308,24 @@ impl Pairing {
     }
 
     #[compile_once]
-    async fn reconnect(&self, lost: &Connected) -> Result<Connected, PairingError> {
+    async fn reconnect(&self, lost: &PairedConnection) -> Result<PairedConnection, PairingError> {
         warn_of_loss(lost.addr);
         self.connect().await
     }
 
     /// Waits for the next connection of the holder, or connects to the issuer.
     #[compile_once]
-    async fn connect(&self) -> Result<Connected, PairingError> {
+    async fn connect(&self) -> Result<PairedConnection, PairingError> {
         match self.role {
-            Role::Issuer { patience, .. } => loop {
+            PairingRole::Issuer { patience, .. } => loop {
                 let (addr, message) = self.hear(patience).await?;
-                if message == Message::Ready
+                if message == PairingMessage::Ready
                     && let Some(connected) = self.connected(addr).await
                 {
                     return Ok(connected);
                 }
             },
-            Role::Holder { issuer } => {
+            PairingRole::Holder { issuer } => {
                 let executor = self.node.executor();
                 let mut end = executor.deadline(RECONNECT);
                 loop {
@@ -339,7 +339,7 @@ impl Pairing {
                             let asked = executor.now();
                             if self.until_served(&connection, issuer).await {
                                 let node = connection.peer().node_id;
-                                return Ok(Connected { addr: issuer, node, connection });
+                                return Ok(PairedConnection { addr: issuer, node, connection });
                             }
                             if asked.elapsed() > RECONNECT {
                                 // The connection was lost while the issuer served other machines.
@@ -365,7 +365,7 @@ impl Pairing {
 
     /// Tells the issuer that this side is ready. Returns whether it has begun to serve this side.
     async fn until_served(&self, connection: &Connection, issuer: SocketAddr) -> bool {
-        let mut asking = pin!(self.say(issuer, Message::Ready, BUSY_TIMEOUT));
+        let mut asking = pin!(self.say(issuer, PairingMessage::Ready, BUSY_TIMEOUT));
         let patience = BUSY_NOTICE + 4 * connection.stats().rtt;
         if let Some(is_served) = self.node.executor().timeout(patience, &mut asking).await {
             return is_served;
@@ -381,22 +381,26 @@ impl Pairing {
     ///
     /// The connection enters the pool with the first bytes of another stream, which can arrive
     /// after the message. A dial to the holder fails until then.
-    async fn connected(&self, addr: SocketAddr) -> Option<Connected> {
+    async fn connected(&self, addr: SocketAddr) -> Option<PairedConnection> {
         for _ in 0..POOL_ATTEMPTS {
             if let Ok(connection) = self.node.endpoint().connect(addr).await {
-                return Some(Connected { addr, node: connection.peer().node_id, connection });
+                return Some(PairedConnection {
+                    addr,
+                    node: connection.peer().node_id,
+                    connection,
+                });
             }
         }
         None
     }
 
     /// Receives the next message of a holder. Fails if none is connected for `patience`.
-    async fn hear(&self, patience: Duration) -> Result<(SocketAddr, Message), PairingError> {
+    async fn hear(&self, patience: Duration) -> Result<(SocketAddr, PairingMessage), PairingError> {
         loop {
             match self.node.executor().timeout(patience, self.node.next_message()).await {
                 Some(received) => {
                     let (from, payload) = received.ok_or(PairingError::ShutDown)?;
-                    if let Some(message) = Message::decode(&payload) {
+                    if let Some(message) = PairingMessage::decode(&payload) {
                         return Ok((from.addr(), message));
                     }
                 }
@@ -408,7 +412,7 @@ impl Pairing {
 
     /// Sends a message. Returns whether the other side has taken it.
     #[compile_once]
-    async fn say(&self, addr: SocketAddr, message: Message, limit: Duration) -> bool {
+    async fn say(&self, addr: SocketAddr, message: PairingMessage, limit: Duration) -> bool {
         match self.node.messenger().send(addr, message.encode(), limit).await {
             Ok(()) => true,
             Err(e) => {

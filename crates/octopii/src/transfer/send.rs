@@ -11,17 +11,17 @@ use octopii_transport::{Address, ConnectError};
 
 use crate::OctopiiNode;
 
-type Addresses = Vec<Result<Address, ConnectError>>;
+type PeerAddresses = Vec<Result<Address, ConnectError>>;
 
 /// One result per address, in the same order.
-type Results<T> = Vec<Result<T, TransferError>>;
+type PeerResults<T> = Vec<Result<T, TransferError>>;
 
 pub(super) fn send(
     node: OctopiiNode,
     source: Source,
-    to: Addresses,
+    to: PeerAddresses,
     plan: TransferPlan,
-) -> BoxFuture<'static, Results<Receipt>> {
+) -> BoxFuture<'static, PeerResults<Receipt>> {
     Box::pin(async move {
         with_peers(&node, to, |peers| node.parts.transfer.execute(source, peers, plan)).await
     })
@@ -31,9 +31,9 @@ pub(super) fn send(
 pub(super) fn would_send(
     node: OctopiiNode,
     source: Source,
-    to: Addresses,
+    to: PeerAddresses,
     plan: TransferPlan,
-) -> BoxFuture<'static, Results<bool>> {
+) -> BoxFuture<'static, PeerResults<bool>> {
     Box::pin(async move {
         with_peers(&node, to, |peers| node.parts.transfer.would_execute(source, peers, plan)).await
     })
@@ -42,9 +42,9 @@ pub(super) fn would_send(
 /// Looks the host names up, and runs a transfer with the addresses that have answered.
 async fn with_peers<'a, T: Clone>(
     node: &OctopiiNode,
-    addresses: Addresses,
-    run: impl FnOnce(Vec<SocketAddr>) -> BoxFuture<'a, Results<T>>,
-) -> Results<T> {
+    addresses: PeerAddresses,
+    run: impl FnOnce(Vec<SocketAddr>) -> BoxFuture<'a, PeerResults<T>>,
+) -> PeerResults<T> {
     let resolved = join_all(addresses.into_iter().map(|address| resolve(node, address))).await;
     let peers = distinct(resolved.iter().flatten());
     let results: BTreeMap<_, _> = peers.clone().into_iter().zip(run(peers).await).collect();

@@ -20,15 +20,15 @@ use tokio::sync::mpsc;
 
 use super::send::{distinct, send};
 use crate::OctopiiNode;
-use crate::fetch::sync::{Direction, Events, Failure, keep_in_sync};
-use crate::fetch::watched_dir::{Unsent, WatchedDir};
+use crate::fetch::sync::{SyncDirection, SyncEvents, SyncFailure, keep_in_sync};
+use crate::fetch::watched_dir::{UnsentChanges, WatchedDir};
 
 /// Keeps a directory in sync at several peers, until it is dropped. Returned by
 /// [`Transfer::watch`](super::Transfer::watch).
 ///
 /// Keep reading the events: transfers pause while 64 events are unread.
 #[derive(Debug)]
-pub struct Watch(Events<WatchEvent>);
+pub struct Watch(SyncEvents<WatchEvent>);
 
 /// An event of a watched directory.
 #[derive(Debug, Clone)]
@@ -78,7 +78,7 @@ impl Watch {
         };
         let executor = node.executor().clone();
         let peers = distinct(&peers);
-        Ok(Self(Events::spawn(&executor, |events| {
+        Ok(Self(SyncEvents::spawn(&executor, |events| {
             Box::pin(run(node, path.to_owned(), plan, peers, events))
         })))
     }
@@ -120,7 +120,7 @@ async fn run(
         .set_typed_path(Some(path.clone()))
         .set_device(Some(device));
     let dir = WatchedDir::new(real_path, plan.exclude().clone(), plan.copy_links(), executor);
-    let unsent: Vec<Arc<Unsent>> = peers.iter().map(|_| Arc::default()).collect();
+    let unsent: Vec<Arc<UnsentChanges>> = peers.iter().map(|_| Arc::default()).collect();
     let sending = async {
         // Changes during the first transfer are sent after it.
         join_all(unsent.iter().map(|unsent| unsent.changed())).await;
@@ -128,7 +128,7 @@ async fn run(
         let addresses = peers.iter().cloned().map(Ok).collect();
         let outcomes = send(node.clone(), Source::from(&dir.path), addresses, plan.clone()).await;
         let pushes = peers.iter().zip(&unsent).zip(outcomes).map(|((peer, unsent), first)| {
-            let push = Push {
+            let push = PushSync {
                 node: &node,
                 plan: &plan,
                 peer,
@@ -150,24 +150,27 @@ async fn run(
 }
 
 /// Sends changes to one peer.
-struct Push<'a> {
+struct PushSync<'a> {
     node: &'a OctopiiNode,
     plan: &'a TransferPlan,
     peer: &'a Address,
     dir: &'a WatchedDir,
-    unsent: &'a Unsent,
+    unsent: &'a UnsentChanges,
     /// Result of the first transfer, which all peers have received together.
     first: Option<Result<Receipt, TransferError>>,
     /// Whether the peer supports transfers of changed directories only.
     takes_parts: bool,
 }
 
-impl Direction for Push<'_> {
+impl SyncDirection for PushSync<'_> {
     type Event = WatchEvent;
     type Done = Box<TreeReport>;
     const BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
 
-    async fn transfer(&mut self, due: &mut ChangedDirs) -> Result<Self::Done, Failure<WatchEvent>> {
+    async fn transfer(
+        &mut self,
+        due: &mut ChangedDirs,
+    ) -> Result<Self::Done, SyncFailure<WatchEvent>> {
         let mut outcome = self.first.take();
         if outcome.is_none() {
             if due.is_all() {
@@ -190,9 +193,9 @@ impl Direction for Push<'_> {
                 self.dir.caught_up().await;
                 Ok(report)
             }
-            Some(Ok(_) | Err(TransferError::ShuttingDown)) | None => Err(Failure::Final(None)),
+            Some(Ok(_) | Err(TransferError::ShuttingDown)) | None => Err(SyncFailure::Final(None)),
             Some(Err(error)) if due.is_all() => {
-                Err(Failure::Interrupted(WatchEvent::Interrupted {
+                Err(SyncFailure::Interrupted(WatchEvent::Interrupted {
                     peer: self.peer.clone(),
                     error,
                 }))
@@ -202,7 +205,7 @@ impl Direction for Push<'_> {
                 if let TransferError::PeerFailed { refusal, .. } = &error {
                     self.takes_parts &= refusal.code != FailureCode::Protocol;
                 }
-                Err(Failure::NeedsAll)
+                Err(SyncFailure::NeedsAll)
             }
         }
     }

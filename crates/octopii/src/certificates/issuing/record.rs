@@ -28,7 +28,7 @@ const WINDOW: u64 = 60;
 
 /// A certificate on the record.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Issued {
+pub(crate) struct RecordedCertificate {
     /// Time of issue, in seconds since 1970.
     pub(crate) at: u64,
     pub(crate) node_id: NodeId,
@@ -71,24 +71,24 @@ impl IssuedBy {
 
 /// The file `issued` in the data directory. Every change replaces the file atomically.
 #[derive(Debug)]
-pub(crate) struct IssuedRecord {
+pub(crate) struct IssuedCertificatesFile {
     file: LeasedFile,
-    content: RecordContent,
+    content: IssuedFileContent,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct RecordContent {
+struct IssuedFileContent {
     /// Certificates in the order of their issue.
-    issued: Vec<Issued>,
+    issued: Vec<RecordedCertificate>,
     /// Number of certificates that were dropped to make room.
     dropped: u64,
 }
 
-impl IssuedRecord {
+impl IssuedCertificatesFile {
     pub(crate) fn open(file: LeasedFile) -> Result<Self, DataDirError> {
         let content = match file.read(MAX_FILE)? {
             Some(bytes) => {
-                RecordContent::from_bytes(&bytes).map_err(|what| DataDirError::Damaged {
+                IssuedFileContent::from_bytes(&bytes).map_err(|what| DataDirError::Damaged {
                     path: file.path.clone(),
                     reason: format!(
                         "{what}; if you have no backup, move the file away to start a new record \
@@ -96,14 +96,14 @@ impl IssuedRecord {
                     ),
                 })?
             }
-            None => RecordContent::default(),
+            None => IssuedFileContent::default(),
         };
         Ok(Self { file, content })
     }
 
     /// Records a certificate. The record is durable on return. A certificate that is on the record
     /// already stays unchanged.
-    pub(super) fn add(&mut self, issued: Issued) -> io::Result<()> {
+    pub(super) fn add(&mut self, issued: RecordedCertificate) -> io::Result<()> {
         if self.content.issued.iter().any(|known| known.certificate == issued.certificate) {
             return Ok(());
         }
@@ -121,7 +121,7 @@ impl IssuedRecord {
     /// Returns whether a node has reached the limit of certificates per minute. Each certificate
     /// costs a write to the disk.
     pub(super) fn is_rate_limited(&self, node_id: NodeId, now: u64) -> bool {
-        let recent = |issued: &&Issued| {
+        let recent = |issued: &&RecordedCertificate| {
             issued.node_id == node_id && issued.at <= now && now - issued.at < WINDOW
         };
         self.content.issued.iter().rev().filter(recent).count() >= PER_WINDOW
@@ -134,7 +134,7 @@ impl IssuedRecord {
             && own.any(|issued| issued.rights.expires().is_some())
     }
 
-    pub(super) fn all(&self) -> &[Issued] {
+    pub(super) fn all(&self) -> &[RecordedCertificate] {
         &self.content.issued
     }
 
@@ -146,7 +146,7 @@ impl IssuedRecord {
 const HEAD: &str = "octopii issued 1, forgotten ";
 const SUM: &str = "crc32c ";
 
-impl RecordContent {
+impl IssuedFileContent {
     fn drop_oldest(&mut self) {
         let mut counts: BTreeMap<NodeId, usize> = BTreeMap::new();
         for issued in &self.issued {
@@ -163,7 +163,8 @@ impl RecordContent {
 
     fn to_text(&self) -> String {
         let mut text = format!("{HEAD}{}\n", self.dropped);
-        for Issued { at, node_id, role, rights, by, from, certificate } in &self.issued {
+        for RecordedCertificate { at, node_id, role, rights, by, from, certificate } in &self.issued
+        {
             let from = from.map_or_else(|| "-".to_owned(), |from| from.to_string());
             let space = if rights.is_limited() { " " } else { "" };
             writeln!(
@@ -204,10 +205,10 @@ impl RecordContent {
     }
 }
 
-fn parse_line(line: &str) -> Option<Issued> {
+fn parse_line(line: &str) -> Option<RecordedCertificate> {
     let mut words = line.split(' ');
     let mut word = || words.next();
-    let issued = Issued {
+    let issued = RecordedCertificate {
         at: word()?.parse().ok()?,
         node_id: word()?.parse().ok()?,
         role: word()?.parse().ok()?,
@@ -228,8 +229,8 @@ mod tests {
 
     use super::*;
 
-    fn issued(n: u64, node_id: NodeId) -> Issued {
-        Issued {
+    fn issued(n: u64, node_id: NodeId) -> RecordedCertificate {
+        RecordedCertificate {
             at: 1_700_000_000 + n,
             node_id,
             role: PeerRole::Member,
@@ -240,8 +241,8 @@ mod tests {
         }
     }
 
-    fn open(dir: &tempfile::TempDir) -> Result<IssuedRecord, DataDirError> {
-        IssuedRecord::open(LeasedFile::at(dir.path().join("issued")))
+    fn open(dir: &tempfile::TempDir) -> Result<IssuedCertificatesFile, DataDirError> {
+        IssuedCertificatesFile::open(LeasedFile::at(dir.path().join("issued")))
     }
 
     #[test]
@@ -283,16 +284,16 @@ mod tests {
     /// The checksum detects incomplete, damaged and foreign files.
     #[test]
     fn damaged_records_are_rejected() {
-        let mut content = RecordContent::default();
+        let mut content = IssuedFileContent::default();
         content.issued.extend((0..4).map(|n| issued(n, n)));
         let whole = content.to_text().into_bytes();
-        assert_eq!(RecordContent::from_bytes(&whole), Ok(content.clone()));
+        assert_eq!(IssuedFileContent::from_bytes(&whole), Ok(content.clone()));
         for at in 0..whole.len() {
-            assert!(RecordContent::from_bytes(&whole[..at]).is_err(), "cut at {at}");
+            assert!(IssuedFileContent::from_bytes(&whole[..at]).is_err(), "cut at {at}");
             for bit in 0..8 {
                 let mut wrong = whole.clone();
                 wrong[at] ^= 1 << bit;
-                assert!(RecordContent::from_bytes(&wrong).is_err(), "bit {bit} of byte {at}");
+                assert!(IssuedFileContent::from_bytes(&wrong).is_err(), "bit {bit} of byte {at}");
             }
         }
         let mut longer = whole.clone();
@@ -303,7 +304,7 @@ mod tests {
             vec![b'\n'; 1 << 20],
             b"octopii issued 2, forgotten 0\n".to_vec(),
         ] {
-            assert!(RecordContent::from_bytes(&wrong).is_err());
+            assert!(IssuedFileContent::from_bytes(&wrong).is_err());
         }
         let dir = tempfile::tempdir().unwrap();
         let torn = &whole[..whole.len() - 1];
@@ -314,7 +315,7 @@ mod tests {
 
     #[test]
     fn full_record_drops_entries_of_the_largest_node() {
-        let mut content = RecordContent::default();
+        let mut content = IssuedFileContent::default();
         content.issued.extend((0..5).map(|n| issued(n, n)));
         content.issued.extend((5..20).map(|n| issued(n, 3)));
         for _ in 0..14 {
@@ -334,10 +335,9 @@ mod tests {
     fn certificates_per_node_are_rate_limited() {
         let dir = tempfile::tempdir().unwrap();
         let mut record = open(&dir).unwrap();
-        record
-            .content
-            .issued
-            .extend((0..PER_WINDOW as u64).map(|n| Issued { at: 1000, ..issued(n, 7) }));
+        record.content.issued.extend(
+            (0..PER_WINDOW as u64).map(|n| RecordedCertificate { at: 1000, ..issued(n, 7) }),
+        );
         assert!(record.is_rate_limited(7, 1000) && record.is_rate_limited(7, 1059));
         assert!(!record.is_rate_limited(7, 1060) && !record.is_rate_limited(8, 1000));
         // After the clock was set back, a node does not have to wait.

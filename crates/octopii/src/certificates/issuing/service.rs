@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 
 use super::record::IssuedBy;
 use super::tokens::{TokenStoreError, TokenSummary};
-use super::{Issuer, RenewError};
-use crate::service::builtins::Builtins;
+use super::{CertificateIssuer, RenewError};
+use crate::service::builtins::BuiltinRouter;
 use crate::service::{require_administrator, require_operator};
 
 pub(crate) const CREATE_TOKEN: &str = "octopii.token.create";
@@ -98,10 +98,10 @@ impl Renewal {
 }
 
 pub(crate) fn register(
-    router: &mut Builtins,
+    router: &mut BuiltinRouter,
     endpoint: &Endpoint,
     consensus: Option<&Consensus>,
-    issuer: Option<&Arc<Issuer>>,
+    issuer: Option<&Arc<CertificateIssuer>>,
     is_advertised: bool,
 ) {
     let Some(issuer) = issuer else {
@@ -207,7 +207,7 @@ pub(crate) fn register(
 /// The parts of the issuing node that a new join token needs.
 #[derive(Clone)]
 struct TokenCreator {
-    issuer: Arc<Issuer>,
+    issuer: Arc<CertificateIssuer>,
     endpoint: Endpoint,
     consensus: Option<Consensus>,
     /// Whether the node was started with the address at which others reach it.

@@ -13,7 +13,7 @@ use std::path::Path;
 use octopii_vfs::{RealVfs, Vfs, read_file};
 
 use super::{read, read_with};
-use crate::config::keys::{KEYS, Key};
+use crate::config::keys::{KEYS, SettingKey};
 use crate::config::{Config, Settings};
 
 #[test]
@@ -52,13 +52,15 @@ fn documented_defaults_load_and_are_the_defaults() {
     let special = ["profile", "rpc.request_timeout", "messages.receive_timeout"];
     for profile in ["", WAN] {
         let expected = fields(read(profile).unwrap());
-        for Key { name, .. } in KEYS.iter().filter(|key| !special.contains(&key.name)) {
+        for SettingKey { name, .. } in KEYS.iter().filter(|key| !special.contains(&key.name)) {
             let Some(default) = default(name, profile).map(|text| text.replace([',', '`'], ""))
             else {
                 continue;
             };
             let from_file = read(&format!("{profile}{name} = '{default}'"));
-            for loaded in [from_file, read_with(profile, &[(&Key::variable(name), &default)])] {
+            for loaded in
+                [from_file, read_with(profile, &[(&SettingKey::variable(name), &default)])]
+            {
                 let loaded = fields(loaded.unwrap_or_else(|e| panic!("{e}")));
                 assert_eq!(loaded, expected, "the manual says {name} = {default}");
             }
@@ -73,7 +75,7 @@ fn every_field_has_a_key() {
     assert!(fields.remove("endpoint.listens_for_bulk"), "only the command sets this hidden field");
     assert!(fields.contains("client.retry.budget"), "{fields:?}");
     assert_eq!(fields.difference(&keys).next(), None, "a field has no key");
-    let variables: BTreeSet<_> = keys.iter().map(|key| Key::variable(key)).collect();
+    let variables: BTreeSet<_> = keys.iter().map(|key| SettingKey::variable(key)).collect();
     assert_eq!(variables.len(), KEYS.len(), "two keys have one variable");
 }
 
@@ -92,7 +94,7 @@ fn examples_load() {
 
 const WAN: &str = "profile = 'wan'\n";
 
-fn row(key: &Key) -> [String; 4] {
+fn row(key: &SettingKey) -> [String; 4] {
     let usual = default(key.name, "");
     let wan =
         default(key.name, WAN).filter(|wan| key.name != "profile" && Some(wan) != usual.as_ref());

@@ -14,10 +14,10 @@ use octopii_vfs::{ChangedDirs, EntryKind, Vfs};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::shares::{Opened, Share, io_status, source_status};
+use super::shares::{OpenedShare, Share, io_status, source_status};
 use crate::fetch::pull::{Changes, WatchRequest, parse_patterns};
-use crate::fetch::watched_dir::{Unsent, WatchedDir};
-use crate::service::slots::Slot;
+use crate::fetch::watched_dir::{UnsentChanges, WatchedDir};
+use crate::service::slots::RequestSlot;
 
 /// Time between two responses without changes. The caller waits for one before it counts as in
 /// sync.
@@ -26,7 +26,7 @@ const HEARTBEAT: Duration = Duration::from_millis(250);
 const PATIENCE: Duration = Duration::from_secs(1);
 
 /// A directory below a share.
-struct Watched {
+struct WatchedShareDir {
     vfs: Arc<dyn Vfs>,
     share: Share,
     below: PathBuf,
@@ -42,14 +42,14 @@ pub(super) async fn watch(
     share: Share,
     below: PathBuf,
     request: WatchRequest,
-    slot: Slot,
+    slot: RequestSlot,
 ) -> Result<impl Stream<Item = Result<Changes, Status>> + Send + 'static, Status> {
     let exclude = parse_patterns(&request.exclude)?;
-    let watched = Arc::new(Watched { vfs, share, below, requested: request.path });
+    let watched = Arc::new(WatchedShareDir { vfs, share, below, requested: request.path });
     let opening = Arc::clone(&watched);
     let (path, id) = executor.blocking(move || opening.locate()).await?;
     let dir = Arc::new(WatchedDir::new(path, exclude, watched.share.copy_links, executor.clone()));
-    let unsent = Arc::<Unsent>::default();
+    let unsent = Arc::<UnsentChanges>::default();
     let source = Arc::clone(&dir);
     let collected = [Arc::clone(&unsent)];
     let requested = watched.requested.clone();
@@ -93,11 +93,11 @@ pub(super) async fn watch(
     }))
 }
 
-impl Watched {
+impl WatchedShareDir {
     /// Returns the open share, and the device and inode of the directory. Blocks.
     fn open(&self) -> Result<(SharedDir, (u64, u64)), Status> {
         let opened = self.share.open(&self.vfs, self.below.clone());
-        if let Opened::Directory(dir, below) =
+        if let OpenedShare::Directory(dir, below) =
             opened.map_err(|e| source_status(&e, &self.requested))?
         {
             let found = dir.attributes(&below).map_err(|e| io_status(&e, &self.requested))?;

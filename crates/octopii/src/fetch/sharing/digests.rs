@@ -11,7 +11,7 @@ use octopii_transfer::{Digest, SharedDir};
 use octopii_vfs::{Attributes, EntryKind, Timestamp, Vfs};
 use parking_lot::Mutex;
 
-use super::shares::{Opened, Share};
+use super::shares::{OpenedShare, Share};
 
 /// Maximum number of entries that a search considers. Beyond them, it finds a file only by its
 /// name, in a directory that it has met.
@@ -22,40 +22,40 @@ const MAX_KNOWN: usize = 2 * MAX_SEARCHED;
 /// Digests of shared files. Each file is hashed when a search first meets it, and again after a
 /// change. The lock is never held during an access to the disk.
 #[derive(Debug, Default)]
-pub(super) struct Digests(Mutex<Known>);
+pub(super) struct ShareDigestCache(Mutex<DigestIndex>);
 
 #[derive(Debug, Default)]
-struct Known {
-    files: BTreeMap<Arc<Path>, KnownFile>,
+struct DigestIndex {
+    files: BTreeMap<Arc<Path>, IndexedFile>,
     by_digest: BTreeSet<(Digest, Arc<Path>)>,
     /// Number of times that any file was met.
     clock: u64,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct KnownFile {
-    version: Version,
+struct IndexedFile {
+    version: FileStamp,
     digest: Digest,
-    /// The [`clock`](Known::clock) when a search has last met the file.
+    /// The [`clock`](DigestIndex::clock) when a search has last met the file.
     met_at: u64,
 }
 
 /// Size, modification time and inode. A file with other values is hashed again.
-type Version = (u64, Timestamp, (u64, u64));
+type FileStamp = (u64, Timestamp, (u64, u64));
 
-fn version(attributes: &Attributes) -> Version {
+fn version(attributes: &Attributes) -> FileStamp {
     (attributes.len, attributes.modified, attributes.id)
 }
 
 /// An open directory, and its path on this machine.
-struct Root {
+struct SearchRoot {
     dir: SharedDir,
     path: PathBuf,
 }
 
 /// The search for one digest.
-struct Search<'a> {
-    known: &'a Mutex<Known>,
+struct DigestSearch<'a> {
+    known: &'a Mutex<DigestIndex>,
     wanted: Digest,
     /// The paths of a chunk in its directory: `abcd…`, `ab/abcd…` and `ab/cd/abcd…`.
     names: [PathBuf; 3],
@@ -66,13 +66,13 @@ struct Search<'a> {
 
 /// How much a search may read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Effort {
+pub(super) enum SearchEffort {
     /// Only files that are named like the digest, or have had it before.
     Glance,
     Everything,
 }
 
-impl Digests {
+impl ShareDigestCache {
     /// Returns the directory and the path of a file with this digest. Hashes unknown files until it
     /// finds one. Stops if `is_needed` returns false. Blocks.
     pub(super) fn find(
@@ -80,21 +80,23 @@ impl Digests {
         vfs: &Arc<dyn Vfs>,
         shares: &[Share],
         wanted: Digest,
-        effort: Effort,
+        effort: SearchEffort,
         is_needed: &dyn Fn() -> bool,
     ) -> Option<(SharedDir, PathBuf)> {
         let hex = wanted.to_string();
         let first = Path::new(&hex[..2]);
         let names = [hex.clone().into(), first.join(&hex), first.join(&hex[2..4]).join(&hex)];
-        let mut search = Search { known: &self.0, wanted, names, left: MAX_SEARCHED, is_needed };
+        let mut search =
+            DigestSearch { known: &self.0, wanted, names, left: MAX_SEARCHED, is_needed };
 
-        let roots = Vec::from_iter(shares.iter().filter_map(|share| Root::open(vfs, &share.path)));
+        let roots =
+            Vec::from_iter(shares.iter().filter_map(|share| SearchRoot::open(vfs, &share.path)));
         for root in &roots {
             if let Some(path) = search.named(root, Path::new("")).or_else(|| search.known(root)) {
                 return Some((root.dir.clone(), path));
             }
         }
-        if effort == Effort::Glance {
+        if effort == SearchEffort::Glance {
             return None;
         }
 
@@ -105,20 +107,20 @@ impl Digests {
     }
 }
 
-impl Root {
+impl SearchRoot {
     fn open(vfs: &Arc<dyn Vfs>, path: &Path) -> Option<Self> {
         Some(Self { dir: SharedDir::open(vfs, path).ok()?, path: path.to_owned() })
     }
 }
 
-impl Search<'_> {
+impl DigestSearch<'_> {
     /// Returns the wanted file if it is in the directory `at`, and named like its digest.
-    fn named(&self, root: &Root, at: &Path) -> Option<PathBuf> {
+    fn named(&self, root: &SearchRoot, at: &Path) -> Option<PathBuf> {
         self.names.iter().map(|name| at.join(name)).find(|path| self.is_wanted(root, path))
     }
 
     /// Returns a file that has had the wanted digest in an earlier search, and still has it.
-    fn known(&self, root: &Root) -> Option<PathBuf> {
+    fn known(&self, root: &SearchRoot) -> Option<PathBuf> {
         let paths = self.known.lock().paths_of(self.wanted);
         let mut inside = paths.iter().filter_map(|path| path.strip_prefix(&root.path).ok());
         inside.find(|path| self.is_wanted(root, path)).map(Path::to_owned)
@@ -126,15 +128,15 @@ impl Search<'_> {
 
     /// Looks at a file that is shared by its own name, and at nothing else in its directory.
     fn single(&self, vfs: &Arc<dyn Vfs>, share: &Share) -> Option<(SharedDir, PathBuf)> {
-        let Ok(Opened::File(file)) = share.open(vfs, PathBuf::new()) else { return None };
-        let parent = Root::open(vfs, file.parent()?)?;
+        let Ok(OpenedShare::File(file)) = share.open(vfs, PathBuf::new()) else { return None };
+        let parent = SearchRoot::open(vfs, file.parent()?)?;
         let name = PathBuf::from(file.file_name()?);
         self.is_wanted(&parent, &name).then_some((parent.dir, name))
     }
 
     /// Looks at all files, level by level. It tries the names in each directory as soon as it meets
     /// that, so a directory of chunks is not listed for a chunk that it has.
-    fn walk(&mut self, root: &Root) -> Option<PathBuf> {
+    fn walk(&mut self, root: &SearchRoot) -> Option<PathBuf> {
         let mut directories = VecDeque::from([PathBuf::new()]);
         while let Some(at) = directories.pop_front() {
             // Unreadable entries cannot be sent either.
@@ -160,13 +162,13 @@ impl Search<'_> {
         None
     }
 
-    fn is_wanted(&self, root: &Root, path: &Path) -> bool {
+    fn is_wanted(&self, root: &SearchRoot, path: &Path) -> bool {
         let found = root.dir.attributes(path);
         found.is_ok_and(|found| self.digest(root, path, &found) == Some(self.wanted))
     }
 
     /// Returns the known digest of a regular file, or hashes it.
-    fn digest(&self, root: &Root, path: &Path, found: &Attributes) -> Option<Digest> {
+    fn digest(&self, root: &SearchRoot, path: &Path, found: &Attributes) -> Option<Digest> {
         if found.kind != EntryKind::File {
             return None;
         }
@@ -181,7 +183,7 @@ impl Search<'_> {
     }
 }
 
-impl Known {
+impl DigestIndex {
     fn paths_of(&self, digest: Digest) -> Vec<Arc<Path>> {
         let from_first = self.by_digest.range((digest, Path::new("").into())..);
         let equal = from_first.take_while(|(other, _)| *other == digest);
@@ -189,14 +191,14 @@ impl Known {
     }
 
     /// Returns the digest of a file, unless it has changed.
-    fn recall(&mut self, path: &Path, version: Version) -> Option<Digest> {
+    fn recall(&mut self, path: &Path, version: FileStamp) -> Option<Digest> {
         let file = self.files.get_mut(path).filter(|file| file.version == version)?;
         self.clock += 1;
         file.met_at = self.clock;
         Some(file.digest)
     }
 
-    fn insert(&mut self, path: Arc<Path>, version: Version, digest: Digest) {
+    fn insert(&mut self, path: Arc<Path>, version: FileStamp, digest: Digest) {
         if self.files.len() >= MAX_KNOWN {
             // This keeps all files of the latest search, and at most half of the limit.
             let oldest = self.clock - MAX_SEARCHED as u64;
@@ -206,7 +208,7 @@ impl Known {
         }
 
         self.clock += 1;
-        let file = KnownFile { version, digest, met_at: self.clock };
+        let file = IndexedFile { version, digest, met_at: self.clock };
         if let Some(outdated) = self.files.insert(Arc::clone(&path), file) {
             self.by_digest.remove(&(outdated.digest, Arc::clone(&path)));
         }

@@ -13,7 +13,7 @@ use octopii_transport::Executor;
 use octopii_vfs::{FileHandle, FileVersion};
 
 use super::shares::io_status;
-use crate::service::slots::Slot;
+use crate::service::slots::RequestSlot;
 
 /// Size of a piece in bytes.
 const PIECE: u64 = 256 << 10;
@@ -25,7 +25,7 @@ pub struct Download {
     pub(crate) version: FileVersion,
     pub(crate) path: String,
     pub(crate) executor: Executor,
-    pub(crate) _slot: Slot,
+    pub(crate) _slot: RequestSlot,
 }
 
 impl Download {

@@ -22,17 +22,17 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::changes;
-use super::digests::{Digests, Effort};
+use super::digests::{SearchEffort, ShareDigestCache};
 use super::download::Download;
-use super::shares::{Opened, Share, Shares, io_status, nothing_shared, source_status};
+use super::shares::{OpenedShare, Share, Shares, io_status, nothing_shared, source_status};
 use crate::fetch::message::{
     FETCH, FetchProgress, FetchRequest, LIST, Requested, SharedFile, SharedKind, refusal_status,
 };
 use crate::fetch::pull::{
     Changes, PULL, PULL_CHANGING, PullEvent, PullOptions, PullRequest, Summary, WATCH, WatchRequest,
 };
-use crate::service::builtins::Builtins;
-use crate::service::slots::Slots;
+use crate::service::builtins::BuiltinRouter;
+use crate::service::slots::RequestSlots;
 
 /// Maximum level of compression. The caller requests a level, but this node needs its processor for
 /// others too. An automatic level is exempt: it rises only while the compression is idle for half
@@ -61,20 +61,20 @@ pub(crate) struct ShareServer {
     transfer: Transfer,
     vfs: Arc<dyn Vfs>,
     shares: Shares,
-    digests: Digests,
-    pub(crate) fetches: Slots,
+    digests: ShareDigestCache,
+    pub(crate) fetches: RequestSlots,
     /// Each search of all files takes a thread, and the memory for the names in a directory.
-    searches: Slots,
+    searches: RequestSlots,
     /// A glance hashes a chunk. It must not wait for the searches.
-    glances: Slots,
+    glances: RequestSlots,
     /// A list holds all names of its directory in memory.
-    lists: Slots,
-    watches: Slots,
+    lists: RequestSlots,
+    watches: RequestSlots,
 }
 
 /// Registers the methods. Without shared directories, they say so.
 pub(crate) fn register(
-    router: &mut Builtins,
+    router: &mut BuiltinRouter,
     endpoint: &Endpoint,
     transfer: &Transfer,
     vfs: &Arc<dyn Vfs>,
@@ -85,12 +85,12 @@ pub(crate) fn register(
         transfer: transfer.clone(),
         vfs: Arc::clone(vfs),
         shares,
-        digests: Digests::default(),
-        fetches: Slots::new(endpoint.monitor()),
-        searches: Slots::new(endpoint.monitor()),
-        glances: Slots::new(endpoint.monitor()),
-        lists: Slots::new(endpoint.monitor()),
-        watches: Slots::new(endpoint.monitor()),
+        digests: ShareDigestCache::default(),
+        fetches: RequestSlots::new(endpoint.monitor()),
+        searches: RequestSlots::new(endpoint.monitor()),
+        glances: RequestSlots::new(endpoint.monitor()),
+        lists: RequestSlots::new(endpoint.monitor()),
+        watches: RequestSlots::new(endpoint.monitor()),
     });
     let [fetching, watching, listing] = [(); 3].map(|()| Arc::clone(&server));
     router.require(FETCH, Right::FetchFiles).register_server_stream(
@@ -237,7 +237,7 @@ impl ShareServer {
             Requested::Digest(digest) => {
                 let digest = Digest(*digest);
                 let (dir, path) = self.find(&context, digest).await?;
-                (Opened::Directory(dir, path), Some(digest))
+                (OpenedShare::Directory(dir, path), Some(digest))
             }
         };
         let _slot = self.fetches.acquire(context.peer.node_id).await?;
@@ -256,7 +256,7 @@ impl ShareServer {
             }
         }
         let is_whole_share =
-            !matches!(&opened, Opened::Directory(_, below) if below != Path::new(""));
+            !matches!(&opened, OpenedShare::Directory(_, below) if below != Path::new(""));
         let listed = opened.clone();
         let requested = request.content.to_string();
         let checking = self.transfer.executor().blocking(move || {
@@ -281,14 +281,14 @@ impl ShareServer {
 
     async fn execute(
         &self,
-        opened: Opened,
+        opened: OpenedShare,
         caller: SocketAddr,
         mut plan: TransferPlan,
     ) -> Result<Summary, TransferError> {
         self.await_connection(caller).await;
         let source = match opened {
-            Opened::Directory(dir, path) => Source::shared(dir, path),
-            Opened::File(path) => ChunkSource::File(path).into(),
+            OpenedShare::Directory(dir, path) => Source::shared(dir, path),
+            OpenedShare::File(path) => ChunkSource::File(path).into(),
         };
         let is_mixed = Arc::new(AtomicBool::new(false));
         let noted = Arc::clone(&is_mixed);
@@ -333,13 +333,13 @@ impl ShareServer {
             })
         };
         let slot = self.glances.acquire(context.peer.node_id).await?;
-        if let Some(found) = search(Effort::Glance).await {
+        if let Some(found) = search(SearchEffort::Glance).await {
             return Ok(found);
         }
         drop(slot);
 
         let _slot = self.searches.acquire(context.peer.node_id).await?;
-        search(Effort::Everything).await.ok_or_else(|| {
+        search(SearchEffort::Everything).await.ok_or_else(|| {
             Status::new(
                 Code::NotFound,
                 format!("there is no shared file with the SHA-256 {digest}"),
@@ -360,13 +360,13 @@ impl ShareServer {
         let opening = self.transfer.executor().blocking(move || {
             let unreadable = |e: std::io::Error| io_status(&e, &path);
             let file = match share.open(&vfs, below).map_err(|e| source_status(&e, &path))? {
-                Opened::File(file) => vfs.open(&file, OpenMode::Read),
-                Opened::Directory(dir, below)
+                OpenedShare::File(file) => vfs.open(&file, OpenMode::Read),
+                OpenedShare::Directory(dir, below)
                     if dir.attributes(&below).map_err(unreadable)?.kind == EntryKind::File =>
                 {
                     dir.open_file(&below)
                 }
-                Opened::Directory(..) => {
+                OpenedShare::Directory(..) => {
                     let message = format!(
                         "{path:?} is not a regular file, so it cannot be downloaded: if it is a \
                          directory, download the files in it"
@@ -393,10 +393,10 @@ impl ShareServer {
             .open(&self.vfs, PathBuf::new())
             .map_err(|e| source_status(&e, &name))?
         {
-            Opened::Directory(dir, below) => {
+            OpenedShare::Directory(dir, below) => {
                 dir.attributes(&below).map(|found| shared_file(name, &found))
             }
-            Opened::File(path) => {
+            OpenedShare::File(path) => {
                 self.vfs.open(&path, OpenMode::Read).and_then(|file| file.version()).map(|found| {
                     let modified = Timestamp::from_nanos(found.modified_ns).seconds;
                     SharedFile { name, kind: SharedKind::File, size: found.len, modified }
@@ -421,24 +421,27 @@ impl ShareServer {
                     return Err(nothing_shared(&peer));
                 }
                 let shares = shares.iter().filter_map(|share| server.describe(share).ok());
-                return Ok(Listing::Complete(shares.collect()));
+                return Ok(ShareListing::Complete(shares.collect()));
             }
             let (share, below) = server.shares.find(&peer, &path)?;
-            let (dir, below) = match share
-                .open(&server.vfs, below)
-                .map_err(|e| source_status(&e, &path))?
-            {
-                Opened::Directory(dir, below) => (dir, below),
-                Opened::File(_) => return Ok(Listing::Complete(vec![server.describe(&share)?])),
-            };
+            let (dir, below) =
+                match share.open(&server.vfs, below).map_err(|e| source_status(&e, &path))? {
+                    OpenedShare::Directory(dir, below) => (dir, below),
+                    OpenedShare::File(_) => {
+                        return Ok(ShareListing::Complete(vec![server.describe(&share)?]));
+                    }
+                };
             let unreadable = |e: std::io::Error| io_status(&e, &path);
             let found = dir.attributes(&below).map_err(unreadable)?;
             if found.kind != EntryKind::Directory {
                 let name = below.file_name().map(encode_name);
-                return Ok(Listing::Complete(vec![shared_file(name.unwrap_or_default(), &found)]));
+                return Ok(ShareListing::Complete(vec![shared_file(
+                    name.unwrap_or_default(),
+                    &found,
+                )]));
             }
             let names = dir.names(&below).map_err(unreadable)?.into_iter();
-            Ok(Listing::Directory { dir, below, names, path })
+            Ok(ShareListing::Directory { dir, below, names, path })
         };
         let executor = self.transfer.executor().clone();
         let listing = executor.blocking(listing).await?;
@@ -458,7 +461,7 @@ impl ShareServer {
 }
 
 /// Rest of a list.
-enum Listing {
+enum ShareListing {
     Complete(Vec<SharedFile>),
     Directory {
         dir: SharedDir,
@@ -468,7 +471,7 @@ enum Listing {
     },
 }
 
-impl Listing {
+impl ShareListing {
     /// Returns the next entries, or none at the end. Omits those that have vanished. Blocks.
     fn next_page(&mut self) -> Result<Vec<SharedFile>, Status> {
         match self {
@@ -531,7 +534,8 @@ mod tests {
         let page = |below: &str| {
             let dir = SharedDir::open(&octopii_vfs::RealVfs::shared(), home.path()).unwrap();
             let names = vec!["missing".into()].into_iter();
-            Listing::Directory { dir, below: below.into(), names, path: "logs".into() }.next_page()
+            ShareListing::Directory { dir, below: below.into(), names, path: "logs".into() }
+                .next_page()
         };
         assert!(page("").unwrap().is_empty());
         // Root can search every directory, but no file.

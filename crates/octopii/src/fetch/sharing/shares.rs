@@ -103,14 +103,14 @@ pub(super) struct Share {
 
 /// Content of a [`Share`] at the time of a request.
 #[derive(Debug, Clone)]
-pub(crate) enum Opened {
+pub(crate) enum OpenedShare {
     /// A directory, and the requested path below it.
     Directory(SharedDir, PathBuf),
     /// A single file, without links in its path. Its directory stays closed.
     File(PathBuf),
 }
 
-impl Opened {
+impl OpenedShare {
     /// Fails if a selected path does not exist in the `requested` directory. Blocks.
     pub(super) fn check_selected(
         &self,
@@ -170,15 +170,19 @@ impl Opened {
 
 impl Share {
     /// Opens the share for a request of the path `below`. Blocks.
-    pub(super) fn open(&self, vfs: &Arc<dyn Vfs>, below: PathBuf) -> Result<Opened, SourceError> {
+    pub(super) fn open(
+        &self,
+        vfs: &Arc<dyn Vfs>,
+        below: PathBuf,
+    ) -> Result<OpenedShare, SourceError> {
         if let Ok(real) = vfs.canonicalize(&self.path)
             && vfs.metadata(&real).is_ok_and(|found| found.kind == FileKind::File)
             && below.as_os_str().is_empty()
         {
-            return Ok(Opened::File(real));
+            return Ok(OpenedShare::File(real));
         }
         let dir = SharedDir::open(vfs, &self.path)?;
-        Ok(Opened::Directory(dir, below))
+        Ok(OpenedShare::Directory(dir, below))
     }
 }
 

@@ -10,7 +10,7 @@ use crate::service::health::Report;
 
 /// Hung disks, certificates that are refused or have expired, and other errors of dials.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Causes {
+pub(super) struct OutageCauses {
     /// Seconds for which the disk of each of these members has completed no sync.
     pub(super) hung_disks: BTreeMap<NodeId, u64>,
     /// For each member that cannot be dialled, a member that has tried, and the reason.
@@ -21,7 +21,7 @@ pub(super) struct Causes {
     expired: BTreeSet<NodeId>,
 }
 
-impl Causes {
+impl OutageCauses {
     /// Leaves out the members that are `revoked`, because they have a warning of their own.
     pub(super) fn new(reports: &[Report], revoked: &BTreeSet<NodeId>, standing: &Standing) -> Self {
         let mut causes = Self::default();

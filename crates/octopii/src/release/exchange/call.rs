@@ -28,10 +28,10 @@ pub(crate) enum Step {
     Done,
 }
 
-pub(crate) type Steps = BoxStream<'static, Result<Step, Status>>;
+pub(crate) type TransferCallResponses = BoxStream<'static, Result<Step, Status>>;
 
 /// Returns the responses for work that is not needed.
-pub(crate) fn done() -> Steps {
+pub(crate) fn done() -> TransferCallResponses {
     stream::iter([Ok(Step::Done)]).boxed()
 }
 
@@ -40,7 +40,7 @@ pub(crate) fn done() -> Steps {
 pub(crate) fn respond(
     work: BoxFuture<'static, Result<(), Status>>,
     progress: Arc<Mutex<TreeProgress>>,
-) -> Steps {
+) -> TransferCallResponses {
     let working = move || {
         let TreeProgress { found, found_bytes, settled, settled_bytes, complete } =
             *progress.lock();
@@ -59,9 +59,9 @@ pub(crate) fn respond(
 }
 
 /// Work that a peer has begun. Dropping it cancels the work.
-pub(crate) struct Call(Executor, Responses<Step>);
+pub(crate) struct TransferCall(Executor, Responses<Step>);
 
-impl Call {
+impl TransferCall {
     /// Returns `None` if the peer has nothing to do.
     pub(crate) async fn open(
         executor: &Executor,

@@ -24,10 +24,10 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::expected_transfers::{ExpectedTransferGuard, ExpectedTransfers};
-use crate::release::local::error::{Cause, DiskError};
-use crate::release::local::manifest::Hashed;
-use crate::release::local::removal::Abandoned;
-use crate::release::local::repository::Repository;
+use crate::release::local::error::{DiskErrorCause, ReleaseDiskError};
+use crate::release::local::manifest::VerifiedDigests;
+use crate::release::local::removal::AbandonedCopies;
+use crate::release::local::repository::VersionRepository;
 
 /// Pause and number of the attempts to lock a directory. An interrupted transfer first makes its
 /// files durable.
@@ -36,7 +36,7 @@ const LOCK_ATTEMPTS: u32 = 1500;
 
 /// The transfer service of an endpoint, with the versions that it expects.
 #[derive(Debug, Clone)]
-pub(crate) struct Transfers {
+pub(crate) struct ReleaseTransfers {
     pub(crate) service: Transfer,
     pub(crate) vfs: Arc<dyn Vfs>,
     /// The bytes that the service leaves free on a disk.
@@ -45,39 +45,39 @@ pub(crate) struct Transfers {
     pub(crate) switching: Arc<tokio::sync::Mutex<()>>,
     /// The locks of [`sealing`](Self::sealing) that are in use.
     sealing: Arc<Mutex<BTreeMap<PathBuf, SealLock>>>,
-    policy: Policy,
+    policy: VersionReceivePolicy,
 }
 
 type SealLock = Arc<Mutex<()>>;
 
 #[derive(Debug, Clone, Default)]
-struct Policy(ExpectedTransfers<Bytes, Expected>);
+struct VersionReceivePolicy(ExpectedTransfers<Bytes, ExpectedVersion>);
 
 /// Where a transfer can write.
 #[derive(Debug)]
-pub(crate) struct Permit {
+pub(crate) struct VersionReceivePermit {
     /// The sender. `None` stands for any member.
     pub(crate) from: Option<NodeId>,
     pub(crate) root: PathBuf,
     pub(crate) link_dest: Vec<PathBuf>,
-    /// See [`Repository::known_digests`].
+    /// See [`VersionRepository::known_digests`].
     pub(crate) known_digests: Arc<BTreeMap<(u64, u64), Digest>>,
     /// Maximum size of the new files.
     pub(crate) room: u64,
 }
 
 #[derive(Debug)]
-struct Expected {
-    permit: Permit,
+struct ExpectedVersion {
+    permit: VersionReceivePermit,
     /// The latest accepted transfer. An earlier one can still be ending.
     accepted: Mutex<Option<TransferId>>,
-    hashed: Mutex<Hashed>,
+    hashed: Mutex<VerifiedDigests>,
     outcome: watch::Sender<Option<Result<(), Status>>>,
 }
 
 /// Dropping it ends the permit.
-pub(crate) struct Expectation {
-    expected: ExpectedTransferGuard<Bytes, Expected>,
+pub(crate) struct ExpectedVersionGuard {
+    expected: ExpectedTransferGuard<Bytes, ExpectedVersion>,
 }
 
 /// Returns the name of a transfer in its offer.
@@ -124,9 +124,9 @@ pub(crate) fn outcome(ended: Result<Option<&TreeReport>, &TransferError>) -> Res
     }
 }
 
-impl Transfers {
+impl ReleaseTransfers {
     pub(crate) fn install(transfer: &Transfer, vfs: &Arc<dyn Vfs>, min_free_space: u64) -> Self {
-        let policy = Policy::default();
+        let policy = VersionReceivePolicy::default();
         transfer.receive_trees(RELEASE, policy.clone());
         Self {
             service: transfer.clone(),
@@ -147,12 +147,12 @@ impl Transfers {
     /// Gives up the leftovers of a repository, unless its disk has room for `needed` bytes. Blocks.
     pub(crate) fn make_room(
         &self,
-        repository: &Repository,
+        repository: &VersionRepository,
         wanted: &[Content],
         needed: u64,
-    ) -> Result<(), DiskError> {
+    ) -> Result<(), ReleaseDiskError> {
         if self.room(&repository.path) < needed {
-            repository.tidy(wanted, Abandoned::All)
+            repository.tidy(wanted, AbandonedCopies::All)
         } else {
             Ok(())
         }
@@ -160,14 +160,18 @@ impl Transfers {
 
     /// Returns the lock under which an upload to `repository` gets its times, so that a rival
     /// upload sees them.
-    pub(super) fn sealing(&self, repository: &Repository) -> SealLock {
+    pub(super) fn sealing(&self, repository: &VersionRepository) -> SealLock {
         let mut locks = self.sealing.lock();
         locks.retain(|_, lock| Arc::strong_count(lock) > 1);
         Arc::clone(locks.entry(repository.path.clone()).or_default())
     }
 
-    pub(crate) fn expect(&self, label: Bytes, permit: Permit) -> Result<Expectation, Status> {
-        let expected = Expected {
+    pub(crate) fn expect(
+        &self,
+        label: Bytes,
+        permit: VersionReceivePermit,
+    ) -> Result<ExpectedVersionGuard, Status> {
+        let expected = ExpectedVersion {
             permit,
             accepted: Mutex::default(),
             hashed: Mutex::default(),
@@ -179,7 +183,7 @@ impl Transfers {
                 "this process is already receiving this version of the release: try again",
             ));
         };
-        Ok(Expectation { expected })
+        Ok(ExpectedVersionGuard { expected })
     }
 
     /// Runs `work` on a blocking thread, with a clone of `subject`, such as a repository or a site.
@@ -196,22 +200,23 @@ impl Transfers {
     /// expectation first.
     pub(crate) async fn blocking_locked(
         &self,
-        repository: &Repository,
+        repository: &VersionRepository,
         root: &Path,
-        work: impl FnOnce(&Repository) -> Result<(), DiskError> + Send + 'static,
+        work: impl FnOnce(&VersionRepository) -> Result<(), ReleaseDiskError> + Send + 'static,
     ) -> Result<(), Status> {
         let mut attempts = 0..LOCK_ATTEMPTS;
         loop {
             let root = root.to_owned();
             // A directory that a rival has taken away does not come back.
-            let try_lock = move |repository: &Repository| {
+            let try_lock = move |repository: &VersionRepository| {
                 (repository.lock(&root), repository.dir.attributes(&root).is_ok())
             };
             let (lock, exists) = self.blocking(repository, try_lock).await;
-            let is_busy = exists && lock.as_ref().is_err_and(|error| error.cause == Cause::Busy);
+            let is_busy =
+                exists && lock.as_ref().is_err_and(|error| error.cause == DiskErrorCause::Busy);
             if !is_busy || attempts.next().is_none() {
                 let locked_work =
-                    move |repository: &Repository| lock.and_then(|_held| work(repository));
+                    move |repository: &VersionRepository| lock.and_then(|_held| work(repository));
                 return Ok(self.blocking(repository, locked_work).await?);
             }
             self.service.executor().sleep(LOCK_PAUSE).await;
@@ -219,7 +224,7 @@ impl Transfers {
     }
 }
 
-impl Expectation {
+impl ExpectedVersionGuard {
     /// Waits for the end of the transfer. Cancel-safe.
     pub(crate) async fn ended(&self) -> Result<(), Status> {
         let mut outcome = self.expected.outcome.subscribe();
@@ -229,13 +234,13 @@ impl Expectation {
     }
 
     /// Ends the permit, and returns what the transfer has hashed.
-    pub(crate) fn close(self) -> Hashed {
+    pub(crate) fn close(self) -> VerifiedDigests {
         std::mem::take(&mut self.expected.hashed.lock())
     }
 }
 
-impl Policy {
-    fn find(&self, offer: &TreeOffer) -> Option<Arc<Expected>> {
+impl VersionReceivePolicy {
+    fn find(&self, offer: &TreeOffer) -> Option<Arc<ExpectedVersion>> {
         let is_sender = |from: Option<NodeId>| {
             from.map_or(offer.peer.role == PeerRole::Member, |node| node == offer.peer.node_id)
         };
@@ -250,7 +255,7 @@ impl Policy {
     }
 }
 
-impl TreePolicy for Policy {
+impl TreePolicy for VersionReceivePolicy {
     fn admits_limited(&self, offer: &TreeOffer, _: &Rights) -> bool {
         self.find(offer).is_some()
     }
@@ -259,7 +264,7 @@ impl TreePolicy for Policy {
         let expected =
             self.find(offer).ok_or_else(|| Refusal::rejected("this version was not requested"))?;
         *expected.accepted.lock() = Some(offer.id);
-        let Permit { root, room, .. } = &expected.permit;
+        let VersionReceivePermit { root, room, .. } = &expected.permit;
         let to =
             TreeDestination::new(root.with_file_name(""), root.file_name().unwrap_or_default());
         let limits = TreeLimits { bytes: *room, ..TreeLimits::default() };

@@ -13,30 +13,30 @@ use octopii_rpc::{Code, Status};
 use octopii_transfer::TransferPlan;
 use octopii_transport::NodeId;
 
-use super::call::Call;
-use super::transfers::{Permit, Transfers, outcome, plan_for};
-use crate::release::local::error::DiskError;
-use crate::release::local::repository::{FILES, Repository, unfinished};
-use crate::release::local::source::Selection;
+use super::call::TransferCall;
+use super::transfers::{ReleaseTransfers, VersionReceivePermit, outcome, plan_for};
+use crate::release::local::error::ReleaseDiskError;
+use crate::release::local::repository::{FILES, VersionRepository, unfinished};
+use crate::release::local::source::ReleaseSource;
 
 /// Longest wait for an earlier upload. The publisher gives up after 30 s without an answer.
 const EARLIER_UPLOAD: Duration = Duration::from_secs(20);
 
 /// A source with the content that it has had.
-pub(crate) struct Upload {
-    pub(crate) selection: Selection,
+pub(crate) struct VersionUpload {
+    pub(crate) selection: ReleaseSource,
     pub(crate) content: Content,
     pub(crate) plan: TransferPlan,
 }
 
-impl Upload {
-    /// Sends the source to peers that have begun to [receive](Transfers::receive_upload) it, and
-    /// waits until each has installed it. Returns the bytes that were sent to each.
+impl VersionUpload {
+    /// Sends the source to peers that have begun to [receive](ReleaseTransfers::receive_upload) it,
+    /// and waits until each has installed it. Returns the bytes that were sent to each.
     pub(crate) async fn send(
         &self,
-        transfers: &Transfers,
+        transfers: &ReleaseTransfers,
         label: Bytes,
-        calls: Vec<(SocketAddr, Call)>,
+        calls: Vec<(SocketAddr, TransferCall)>,
     ) -> Vec<Result<u64, Status>> {
         let mut plan = plan_for(label, self.plan.clone());
         // A fresh checkout has new times. The call ends with its connection, so the caller repeats
@@ -68,11 +68,15 @@ impl Upload {
     }
 }
 
-impl Transfers {
+impl ReleaseTransfers {
     /// Waits for the end of an earlier upload of `content`. A killed publisher holds its copy until
     /// its connection times out. If this member refused the repeated command, that would begin anew
     /// at another member.
-    pub(crate) async fn wait_for_earlier_upload(&self, repository: &Repository, content: &Content) {
+    pub(crate) async fn wait_for_earlier_upload(
+        &self,
+        repository: &VersionRepository,
+        content: &Content,
+    ) {
         let root = unfinished(content, true).join(FILES);
         let locking = self.blocking_locked(repository, &root, |_| Ok(()));
         // There may be no earlier copy. The transfer reports every other error.
@@ -83,7 +87,7 @@ impl Transfers {
     /// it.
     pub(crate) async fn receive_upload(
         &self,
-        repository: Repository,
+        repository: VersionRepository,
         label: Bytes,
         from: NodeId,
         version: u64,
@@ -92,27 +96,30 @@ impl Transfers {
     ) -> Result<BoxFuture<'static, Result<(), Status>>, Status> {
         let place = unfinished(&content, true);
         let root = unfinished(&content, true).join(FILES);
-        let prepare = move |repository: &Repository| {
+        let prepare = move |repository: &VersionRepository| {
             repository.prepare(&place)?;
-            Ok::<_, DiskError>((repository.versions()?, Arc::new(repository.known_digests()?)))
+            Ok::<_, ReleaseDiskError>((
+                repository.versions()?,
+                Arc::new(repository.known_digests()?),
+            ))
         };
         let (versions, known_digests) = self.blocking(&repository, prepare).await?;
         // After an `undo`, a new version is most like an older one.
         let link_dest = versions.iter().rev().map(|kept| repository.files(*kept)).collect();
-        let permit = Permit {
+        let permit = VersionReceivePermit {
             from: Some(from),
             root: repository.path.join(&root),
             link_dest,
             known_digests,
             room,
         };
-        let expectation = self.expect(label, permit)?;
+        let expected = self.expect(label, permit)?;
         let transfers = self.clone();
         Ok(Box::pin(async move {
-            expectation.ended().await?;
-            let repository = repository.knowing(expectation.close());
+            expected.ended().await?;
+            let repository = repository.knowing(expected.close());
             let sealing = transfers.sealing(&repository);
-            let seal = move |repository: &Repository| {
+            let seal = move |repository: &VersionRepository| {
                 let _alone = sealing.lock();
                 repository.seal(version, &content)
             };

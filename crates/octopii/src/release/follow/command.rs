@@ -8,8 +8,8 @@ use futures_util::future::{BoxFuture, Shared};
 use octopii_transport::Executor;
 use tokio::sync::watch;
 
-use super::orders::Orders;
-use crate::release::hook::{Hook, Installed};
+use super::orders::FollowerOrders;
+use crate::release::hook::{Installed, ReleaseHook};
 
 /// Time in which a command can still finish after a rollback in batches has withdrawn its version.
 /// Its service may be back in the balancer already, and would die with the command.
@@ -17,38 +17,38 @@ const GRACE: Duration = Duration::from_secs(10);
 
 /// A command that has begun. Dropping its last clone ends it.
 #[derive(Clone)]
-pub(super) struct Command {
+pub(super) struct RunningCommand {
     pub(super) version: u64,
     /// Whether the link has moved since the command began. Its success then says nothing about the
     /// service.
     pub(super) is_outdated: bool,
-    running: Shared<BoxFuture<'static, Ending>>,
+    running: Shared<BoxFuture<'static, CommandOutcome>>,
 }
 
 #[derive(Debug, Clone)]
-pub(super) enum Ending {
+pub(super) enum CommandOutcome {
     Succeeded,
     Failed(String),
     /// An order has ended it.
     Interrupted,
 }
 
-impl Command {
+impl RunningCommand {
     /// Begins the `hook`, under the orders up to the revision `known`.
     pub(super) fn begin(
         executor: Executor,
-        hook: &Hook,
+        hook: &ReleaseHook,
         installed: Installed,
         known: u64,
-        orders: watch::Receiver<Option<Orders>>,
+        orders: watch::Receiver<Option<FollowerOrders>>,
     ) -> Self {
         let version = installed.version();
         let hook = hook(installed);
         let running = async move {
             tokio::select! {
                 biased;
-                () = interruption(executor, orders, version, known) => Ending::Interrupted,
-                ended = hook => ended.map_or_else(Ending::Failed, |()| Ending::Succeeded),
+                () = interruption(executor, orders, version, known) => CommandOutcome::Interrupted,
+                ended = hook => ended.map_or_else(CommandOutcome::Failed, |()| CommandOutcome::Succeeded),
             }
         };
         let running = running.boxed().shared();
@@ -57,7 +57,7 @@ impl Command {
         Self { version, is_outdated: false, running }
     }
 
-    pub(super) fn ending(&self) -> Option<Ending> {
+    pub(super) fn ending(&self) -> Option<CommandOutcome> {
         self.running.peek().cloned()
     }
 
@@ -82,17 +82,18 @@ impl Command {
 /// Waits until an order after the revision `known` stops the command for `version`.
 async fn interruption(
     executor: Executor,
-    mut orders: watch::Receiver<Option<Orders>>,
+    mut orders: watch::Receiver<Option<FollowerOrders>>,
     version: u64,
     known: u64,
 ) {
     let is_interrupted =
-        |now: &Option<Orders>| now.as_ref().is_some_and(|it| it.interrupts(version, known));
+        |now: &Option<FollowerOrders>| now.as_ref().is_some_and(|it| it.interrupts(version, known));
     if orders.wait_for(is_interrupted).await.is_err() {
         return std::future::pending().await;
     }
-    let is_urgent =
-        |now: &Option<Orders>| now.as_ref().is_none_or(|it| it.ledger.tracking.rollback.is_none());
+    let is_urgent = |now: &Option<FollowerOrders>| {
+        now.as_ref().is_none_or(|it| it.ledger.tracking.rollback.is_none())
+    };
     let hastened = async { orders.wait_for(is_urgent).await.is_ok() };
     executor.timeout(GRACE, hastened).await;
 }

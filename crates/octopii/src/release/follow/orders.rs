@@ -4,11 +4,11 @@ use octopii_raft::internal::releases::{ReleaseLedger, ReleaseRecord, RolloutReco
 use octopii_transport::NodeId;
 
 use crate::release::compat::ClusterCapabilities;
-use crate::release::handle::Known;
+use crate::release::handle::ReleaseSnapshot;
 
 /// The state of the release, as it concerns this follower.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) struct Orders {
+pub(super) struct FollowerOrders {
     pub(super) record: ReleaseRecord,
     /// During a rollback, that is its rollout.
     pub(super) ledger: ReleaseLedger,
@@ -20,10 +20,10 @@ pub(super) struct Orders {
     pub(super) has_turn: bool,
 }
 
-impl Orders {
+impl FollowerOrders {
     /// Returns the orders for the follower with this `key`.
-    pub(super) fn new(known: Known, key: (NodeId, u64)) -> Self {
-        let Known { record, mut ledger, capabilities, .. } = known;
+    pub(super) fn new(snapshot: ReleaseSnapshot, key: (NodeId, u64)) -> Self {
+        let ReleaseSnapshot { record, mut ledger, capabilities, .. } = snapshot;
         ledger.show_rollback();
         let is_in_batch = ledger.open_rollout().is_some_and(|rollout| rollout.turns.contains(&key));
         // Nobody switches in a halted rollout, and the cluster records no claims for it.
@@ -136,7 +136,7 @@ mod tests {
 
     #[test]
     fn withdrawn_version_gets_no_command_during_the_rollout_of_its_fix() {
-        let mut orders = Orders::default();
+        let mut orders = FollowerOrders::default();
         orders.record.head = Some(1);
         orders.ledger.rollout = Some(RolloutRecord {
             id: 3,

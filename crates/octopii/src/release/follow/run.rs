@@ -1,11 +1,11 @@
 //! The loop that brings a follower's directory to the state that the cluster has ordered.
 //!
-//! After each change and each step, the follower lists the [`Step`]s that are left, and takes the
-//! most urgent one that is due. A new version needs two of them. `Switch` fetches the version, runs
-//! the check and moves the link. `Exec` then runs the command after the switch. The site records
-//! its success, so the command is due again after a crash.
+//! After each change and each step, the follower lists the [`FollowerStep`]s that are left, and
+//! takes the most urgent one that is due. A new version needs two of them. `Switch` fetches the
+//! version, runs the check and moves the link. `Exec` then runs the command after the switch. The
+//! site records its success, so the command is due again after a crash.
 
-mod statement;
+mod status;
 mod steps;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,15 +16,15 @@ use octopii_rpc::{Code, Status};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::command::Command;
-use super::contact::{Contact, Statement};
-use super::orders::Orders;
-use super::troubles::{Failure, LONG_PAUSE, Setback, Step, Trouble};
+use super::command::RunningCommand;
+use super::follower_client::{FollowerClient, FollowerStatus};
+use super::orders::FollowerOrders;
+use super::retries::{FailedAttempt, FollowerStep, LONG_PAUSE, StepError, StepRetryState};
 use super::{Follow, FollowEvent};
 use crate::release::handle::find;
 use crate::release::hook::Installed;
-use crate::release::local::error::DiskError;
-use crate::release::local::site::{Site, State};
+use crate::release::local::error::ReleaseDiskError;
+use crate::release::local::site::{DeploySite, DeploySiteState};
 
 /// Interval in which an idle follower looks at its link.
 const LINK_CHECK: Duration = Duration::from_secs(5);
@@ -34,15 +34,15 @@ const LINK_CHECK: Duration = Duration::from_secs(5);
 const FIRST_CONTACT: Duration = Duration::from_secs(2);
 
 /// The state of a running follower.
-pub(super) struct Run<'a> {
+pub(super) struct FollowerLoop<'a> {
     follow: &'a Follow,
-    contact: &'a Contact<'a>,
-    site: Site,
+    follower_client: &'a FollowerClient<'a>,
+    site: DeploySite,
     /// The latest orders. `None` before the first contact.
-    orders: watch::Receiver<Option<Orders>>,
-    statements: watch::Sender<Statement>,
+    orders: watch::Receiver<Option<FollowerOrders>>,
+    statuses: watch::Sender<FollowerStatus>,
     /// The orders that the follower has last begun to obey. `None` before the first contact.
-    obeyed: Option<Revisions>,
+    obeyed: Option<OrderRevisions>,
     /// The version that programs can use. `None` without a link, or if the files behind it are
     /// missing.
     current: Option<u64>,
@@ -51,45 +51,45 @@ pub(super) struct Run<'a> {
     /// Whether somebody else has pointed the link elsewhere. That is often an emergency, so it
     /// stays until the next order.
     is_linked_by_hand: bool,
-    command: Option<Command>,
+    command: Option<RunningCommand>,
     /// Whether a switch or its command has succeeded in this process.
     has_spoken: bool,
     /// Versions that have passed the check in this process.
     passed: BTreeSet<u64>,
     // A new order takes those out of these that it makes due again.
-    done: BTreeSet<(Step, u64)>,
-    troubles: BTreeMap<(Step, u64), Trouble>,
+    done: BTreeSet<(FollowerStep, u64)>,
+    retries: BTreeMap<(FollowerStep, u64), StepRetryState>,
     /// When old versions are removed next. `None` after a change.
     next_pruning: Option<Instant>,
     /// The latest error of such a removal, and the size of what it has left.
-    pruning_error: Option<DiskError>,
+    pruning_error: Option<ReleaseDiskError>,
     leftovers: u64,
 }
 
 /// The revisions by which a record shows a new order.
 #[derive(Clone, Copy, PartialEq)]
-struct Revisions {
+struct OrderRevisions {
     ordered: u64,
     moved: u64,
 }
 
-impl<'a> Run<'a> {
-    /// `statements` begins with the current version.
+impl<'a> FollowerLoop<'a> {
+    /// `statuses` begins with the current version.
     pub(super) fn new(
         follow: &'a Follow,
-        contact: &'a Contact<'a>,
-        site: Site,
+        follower_client: &'a FollowerClient<'a>,
+        site: DeploySite,
         linked: Option<u64>,
-        orders: watch::Receiver<Option<Orders>>,
-        statements: watch::Sender<Statement>,
+        orders: watch::Receiver<Option<FollowerOrders>>,
+        statuses: watch::Sender<FollowerStatus>,
     ) -> Self {
-        let current = statements.borrow().report.current;
+        let current = statuses.borrow().report.current;
         Self {
             follow,
-            contact,
+            follower_client,
             site,
             orders,
-            statements,
+            statuses,
             obeyed: None,
             current,
             linked,
@@ -98,7 +98,7 @@ impl<'a> Run<'a> {
             has_spoken: false,
             passed: BTreeSet::new(),
             done: BTreeSet::new(),
-            troubles: BTreeMap::new(),
+            retries: BTreeMap::new(),
             next_pruning: None,
             pruning_error: None,
             leftovers: 0,
@@ -117,29 +117,31 @@ impl<'a> Run<'a> {
             }
             let orders = self.read_orders()?;
             let steps = self.steps(&orders);
-            self.troubles.retain(|step, _| steps.contains(step));
+            self.retries.retain(|step, _| steps.contains(step));
             self.update_statement(&orders, &steps);
 
-            let due_at = |step: &(Step, u64)| match self.troubles.get(step) {
+            let due_at = |step: &(FollowerStep, u64)| match self.retries.get(step) {
                 _ if !self.can_begin(*step) => None,
                 // Each attempt of a command that hangs would delay the rollout of its fix.
                 Some(_)
-                    if step.0 == Step::Exec
+                    if step.0 == FollowerStep::Exec
                         && orders.is_rolling_out()
                         && !self.follow.runs_once =>
                 {
                     None
                 }
-                Some(trouble) => trouble.retry,
+                Some(retry_state) => retry_state.retry,
                 None => Some(executor.now()),
             };
             let due = steps.iter().find(|step| due_at(step).is_some_and(|at| at <= executor.now()));
             if let Some(&(step, version)) = due {
                 self.next_pruning = None;
                 let command = self.command.clone();
-                match Command::beside(command, Box::pin(self.take(step, version, &orders))).await {
-                    Ok(()) | Err(Setback::Overtaken) => {}
-                    Err(Setback::Failed(failure)) => self.fail(step, version, failure)?,
+                match RunningCommand::beside(command, Box::pin(self.take(step, version, &orders)))
+                    .await
+                {
+                    Ok(()) | Err(StepError::Overtaken) => {}
+                    Err(StepError::Failed(failure)) => self.fail(step, version, failure)?,
                 }
                 continue;
             }
@@ -162,7 +164,7 @@ impl<'a> Run<'a> {
             }
             tokio::select! {
                 biased;
-                () = Command::ended(self.command.clone()) => {}
+                () = RunningCommand::ended(self.command.clone()) => {}
                 changed = executor.timeout(pause.min(LINK_CHECK), self.orders.changed()) => {
                     if changed.is_some() {
                         self.next_pruning = None;
@@ -175,7 +177,7 @@ impl<'a> Run<'a> {
     /// Notices what others have done to the directory. Returns whether it is still there.
     async fn look_at_site(&mut self) -> bool {
         let current = self.current;
-        let look = move |site: &Site| (site.is_gone(current), site.current());
+        let look = move |site: &DeploySite| (site.is_gone(current), site.current());
         let (is_gone, linked) = self.follow.transfers().blocking(&self.site, look).await;
         if is_gone {
             // A command is not cut in half for that.
@@ -196,7 +198,8 @@ impl<'a> Run<'a> {
     /// Forgets what was true of the version that the link has left.
     fn note_link(&mut self, linked: Option<u64>) {
         if linked != self.linked {
-            self.done.retain(|(step, _)| !matches!(step, Step::Switch | Step::Repair));
+            self.done
+                .retain(|(step, _)| !matches!(step, FollowerStep::Switch | FollowerStep::Repair));
             self.command.iter_mut().for_each(|command| command.is_outdated = true);
         }
         self.linked = linked;
@@ -204,28 +207,28 @@ impl<'a> Run<'a> {
     }
 
     /// Returns the latest orders. A new one makes steps due again.
-    fn read_orders(&mut self) -> Result<Orders, Status> {
+    fn read_orders(&mut self) -> Result<FollowerOrders, Status> {
         let latest = self.orders.borrow_and_update().clone();
-        let Some(orders) = latest else { return Ok(Orders::default()) };
-        let now = Revisions { ordered: orders.record.ordered, moved: orders.record.moved };
+        let Some(orders) = latest else { return Ok(FollowerOrders::default()) };
+        let now = OrderRevisions { ordered: orders.record.ordered, moved: orders.record.moved };
         match self.obeyed.replace(now) {
             Some(before) if before == now => return Ok(orders),
             // The hook can have run before the first contact, and those attempts count.
             None => {}
             Some(before) if before.moved != now.moved && !orders.is_head_of_rollout() => {
                 self.done.clear();
-                self.troubles.clear();
+                self.retries.clear();
                 self.is_linked_by_hand = false;
             }
             // Staging and rollouts leave the running version alone. All followers would repair and
             // restart it at the same moment.
             Some(before) => {
-                self.done.retain(|(step, _)| *step == Step::Repair);
+                self.done.retain(|(step, _)| *step == FollowerStep::Repair);
                 // A command that the rollout has interrupted or delayed is due again when that is
                 // taken back.
                 let end = orders.end_since(before.ordered).filter(|end| *end != RolloutState::Done);
-                self.troubles.retain(|(step, _), _| {
-                    *step == Step::Repair || (*step == Step::Exec && end.is_none())
+                self.retries.retain(|(step, _), _| {
+                    *step == FollowerStep::Repair || (*step == FollowerStep::Exec && end.is_none())
                 });
                 self.is_linked_by_hand &= end != Some(RolloutState::Cancelled);
             }
@@ -234,11 +237,11 @@ impl<'a> Run<'a> {
         Ok(orders)
     }
 
-    fn begin_order(&mut self, orders: &Orders) -> Result<(), Status> {
+    fn begin_order(&mut self, orders: &FollowerOrders) -> Result<(), Status> {
         let record = &orders.record;
         let (step, version, revision) = match (orders.rollout(), record.head) {
             (_, None) if self.follow.runs_once => return find(record, None).map(drop),
-            (Some(rollout), _) => (Step::Stage, rollout.version, rollout.id),
+            (Some(rollout), _) => (FollowerStep::Stage, rollout.version, rollout.id),
             (None, None) => {
                 (self.follow.on_event)(FollowEvent::Waiting);
                 return Ok(());
@@ -247,7 +250,7 @@ impl<'a> Run<'a> {
                 // A follower that has switched in a rollout also goes back with it.
                 let own =
                     orders.ledger.rollout.as_ref().filter(|it| Some(it.version) == self.current);
-                (Step::Switch, head, record.moved.max(own.map_or(0, |rollout| rollout.id)))
+                (FollowerStep::Switch, head, record.moved.max(own.map_or(0, |rollout| rollout.id)))
             }
         };
         if revision >= self.site.state().moved || self.current == Some(version) {
@@ -262,35 +265,39 @@ impl<'a> Run<'a> {
         self.fail(
             step,
             version,
-            Failure { error: Status::new(Code::FailedPrecondition, message), attempts: 1 },
+            FailedAttempt { error: Status::new(Code::FailedPrecondition, message), attempts: 1 },
         )
     }
 
     /// Returns the steps that are still to take, the most urgent first.
-    fn steps(&self, orders: &Orders) -> Vec<(Step, u64)> {
+    fn steps(&self, orders: &FollowerOrders) -> Vec<(FollowerStep, u64)> {
         let record = &orders.record;
         let target = self.target(orders);
-        let mut steps = Vec::from_iter(target.map(|target| (Step::Switch, target)));
+        let mut steps = Vec::from_iter(target.map(|target| (FollowerStep::Switch, target)));
         if let Some(linked) = self.linked
             && !self.is_linked_by_hand
             && target != Some(linked)
             && record.versions.contains_key(&linked)
         {
-            steps.push((Step::Repair, linked));
+            steps.push((FollowerStep::Repair, linked));
         }
-        let State { announced, unchecked, .. } = self.site.state();
+        let DeploySiteState { announced, unchecked, .. } = self.site.state();
         if let Some(current) = self.current
             && !self.is_linked_by_hand
             && announced != Some(current)
             && unchecked != Some(current)
             && (orders.permits_command(current) || self.follow.runs_once)
         {
-            steps.push((Step::Exec, current));
+            steps.push((FollowerStep::Exec, current));
         }
         if !self.follow.runs_once {
             let staged = record.staged.filter(|staged| orders.rolled_out() != Some(*staged));
             steps.extend(
-                orders.rolled_out().into_iter().chain(staged).map(|version| (Step::Stage, version)),
+                orders
+                    .rolled_out()
+                    .into_iter()
+                    .chain(staged)
+                    .map(|version| (FollowerStep::Stage, version)),
             );
             // Under a limit, an upload that then fails would have taken the place of the previous
             // version.
@@ -299,7 +306,7 @@ impl<'a> Run<'a> {
             if self.follow.keep.is_none()
                 && let Some((newest, _)) = uploads.next_back()
             {
-                steps.push((Step::Prefetch, *newest));
+                steps.push((FollowerStep::Prefetch, *newest));
             }
         }
         steps.retain(|step| !self.done.contains(step));
@@ -307,7 +314,7 @@ impl<'a> Run<'a> {
     }
 
     /// Returns the version to which the link should lead now.
-    fn target(&self, orders: &Orders) -> Option<u64> {
+    fn target(&self, orders: &FollowerOrders) -> Option<u64> {
         let target = orders.target(self.keeps_link(orders))?;
         let is_ordered = !self.is_linked_by_hand || orders.has_turn || self.linked == Some(target);
         is_ordered.then_some(target)
@@ -315,7 +322,7 @@ impl<'a> Run<'a> {
 
     /// Returns whether the link stays during a rollout. A follower that runs once gets no turn, so
     /// it must not stay behind.
-    fn keeps_link(&self, orders: &Orders) -> bool {
+    fn keeps_link(&self, orders: &FollowerOrders) -> bool {
         let Some(linked) = self.linked else { return false };
         if self.follow.runs_once {
             return orders.rolled_out() == Some(linked);
@@ -327,26 +334,31 @@ impl<'a> Run<'a> {
 
     /// Returns whether a step need not wait for the running command. That can be a migration, so
     /// only the way back is open.
-    fn can_begin(&self, step: (Step, u64)) -> bool {
+    fn can_begin(&self, step: (FollowerStep, u64)) -> bool {
         let Some(command) = &self.command else { return true };
-        let (Step::Switch, version) = step else { return false };
+        let (FollowerStep::Switch, version) = step else { return false };
         self.linked != Some(version)
             && (version <= command.version || self.site.has_served(version))
     }
 
     /// Schedules the next attempt of a step. Returns the error if a follower that runs once gives
     /// up.
-    fn fail(&mut self, step: Step, version: u64, failure: Failure) -> Result<(), Status> {
+    fn fail(
+        &mut self,
+        step: FollowerStep,
+        version: u64,
+        failure: FailedAttempt,
+    ) -> Result<(), Status> {
         let Follow { releases, on_event, runs_once, .. } = self.follow;
-        let earlier = self.troubles.remove(&(step, version));
-        let trouble = Trouble::after(earlier, failure, releases.client.executor().now());
-        if *runs_once && trouble.ends_single_run() {
-            return Err(trouble.error);
+        let earlier = self.retries.remove(&(step, version));
+        let retry_state = StepRetryState::after(earlier, failure, releases.client.executor().now());
+        if *runs_once && retry_state.ends_single_run() {
+            return Err(retry_state.error);
         }
-        if trouble.is_news && step != Step::Prefetch {
-            on_event(FollowEvent::Failed(version, trouble.error.message.clone()));
+        if retry_state.is_news && step != FollowerStep::Prefetch {
+            on_event(FollowEvent::Failed(version, retry_state.error.message.clone()));
         }
-        self.troubles.insert((step, version), trouble);
+        self.retries.insert((step, version), retry_state);
         Ok(())
     }
 
@@ -356,8 +368,8 @@ impl<'a> Run<'a> {
 
     async fn update(
         &self,
-        change: impl FnOnce(&mut State) + Send + 'static,
-    ) -> Result<(), DiskError> {
+        change: impl FnOnce(&mut DeploySiteState) + Send + 'static,
+    ) -> Result<(), ReleaseDiskError> {
         self.follow.transfers().blocking(&self.site, move |site| site.update(change)).await
     }
 }

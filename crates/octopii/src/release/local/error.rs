@@ -10,14 +10,14 @@ use octopii_transfer::internal::BrokenLink;
 /// A failed operation on a repository, a site or a source.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
-pub(crate) struct DiskError {
-    pub(crate) cause: Cause,
+pub(crate) struct ReleaseDiskError {
+    pub(crate) cause: DiskErrorCause,
     pub(crate) message: String,
 }
 
-/// What can help after a [`DiskError`].
+/// What can help after a [`ReleaseDiskError`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Cause {
+pub(crate) enum DiskErrorCause {
     /// A version differs from its manifest. A new transfer repairs it.
     Damaged,
     /// Another process or transfer has the lock. A later attempt can succeed.
@@ -30,37 +30,38 @@ pub(crate) enum Cause {
     InvalidSource,
 }
 
-impl DiskError {
-    pub(super) fn new(cause: Cause, message: impl Into<String>) -> Self {
+impl ReleaseDiskError {
+    pub(super) fn new(cause: DiskErrorCause, message: impl Into<String>) -> Self {
         Self { cause, message: message.into() }
     }
 }
 
 /// Converts an error of the system at `path`.
-pub(crate) fn failed(path: &Path) -> impl Fn(io::Error) -> DiskError {
+pub(crate) fn failed(path: &Path) -> impl Fn(io::Error) -> ReleaseDiskError {
     move |error| {
         let path = display_path(path);
         match error.kind() {
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-                DiskError::new(Cause::Full, format!("{path}: {error}; free some space there"))
-            }
-            _ if BrokenLink::of(&error).is_some() => DiskError::new(
-                Cause::InvalidSource,
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => ReleaseDiskError::new(
+                DiskErrorCause::Full,
+                format!("{path}: {error}; free some space there"),
+            ),
+            _ if BrokenLink::of(&error).is_some() => ReleaseDiskError::new(
+                DiskErrorCause::InvalidSource,
                 format!("cannot copy the symlink {path}: {error}"),
             ),
-            _ => DiskError::new(Cause::Unusable, format!("{path}: {error}")),
+            _ => ReleaseDiskError::new(DiskErrorCause::Unusable, format!("{path}: {error}")),
         }
     }
 }
 
-impl From<DiskError> for Status {
-    fn from(error: DiskError) -> Self {
+impl From<ReleaseDiskError> for Status {
+    fn from(error: ReleaseDiskError) -> Self {
         let code = match error.cause {
-            Cause::Damaged => Code::DataLoss,
-            Cause::Busy => Code::Unavailable,
-            Cause::Full => Code::ResourceExhausted,
-            Cause::Unusable => Code::FailedPrecondition,
-            Cause::InvalidSource => Code::InvalidArgument,
+            DiskErrorCause::Damaged => Code::DataLoss,
+            DiskErrorCause::Busy => Code::Unavailable,
+            DiskErrorCause::Full => Code::ResourceExhausted,
+            DiskErrorCause::Unusable => Code::FailedPrecondition,
+            DiskErrorCause::InvalidSource => Code::InvalidArgument,
         };
         Self::new(code, error.message)
     }

@@ -22,23 +22,23 @@ pub(super) fn leaves(path: &Path, target: &Path) -> bool {
 
 /// Collects the reasons for a warning while a source is read.
 #[derive(Debug, Default)]
-pub(super) struct LeavingLinks {
+pub(super) struct EscapingSymlinks {
     /// Links that depend on the place of the source: relative ones, and absolute ones that lead
     /// back into it.
-    local: Examples,
+    local: SymlinkTally,
     /// Other absolute links, such as that of a venv to the system's Python.
-    absolute: Examples,
+    absolute: SymlinkTally,
     has_files: bool,
 }
 
 #[derive(Debug, Default)]
-struct Examples {
+struct SymlinkTally {
     count: u64,
     /// The path and the target of the first link.
     first: Option<(PathBuf, PathBuf)>,
 }
 
-impl LeavingLinks {
+impl EscapingSymlinks {
     pub(super) fn add_file(&mut self) {
         self.has_files = true;
     }
@@ -85,7 +85,7 @@ mod tests {
             ("x", "missing", false, false),
         ];
         for (path, target, has_files, warns) in cases {
-            let mut links = LeavingLinks { has_files, ..LeavingLinks::default() };
+            let mut links = EscapingSymlinks { has_files, ..EscapingSymlinks::default() };
             links.add_link("/home/ci/build".as_ref(), path.as_ref(), target.as_ref());
             assert_eq!(links.warning().is_some(), warns, "{path} -> {target}");
         }

@@ -15,14 +15,14 @@ use octopii_transfer::internal::hash_file;
 use octopii_vfs::{Attributes, DirHandle, EntryKind, FileHandle, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use super::error::{Cause, DiskError, failed};
+use super::error::{DiskErrorCause, ReleaseDiskError, failed};
 
 const MAGIC: &[u8; 8] = b"OCTOREL1";
 
 /// A path and the target of a link have about 4 KiB each.
 const MAX_ENTRY: u32 = 16 << 10;
 
-/// Number of files in [`Hashed`]. Further ones are read again.
+/// Number of files in [`VerifiedDigests`]. Further ones are read again.
 const MAX_HASHED: usize = 1 << 16;
 
 /// Set-id, and writable by everyone. A hook can add the other write bits without causing a repair.
@@ -32,17 +32,17 @@ const UNSAFE_BITS: u32 = 0o6002;
 pub(crate) const OWN_NAMES: &[u8] = b".octopii-";
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Entry {
+pub(crate) struct ManifestEntry {
     #[serde(with = "serde_bytes")]
     path: Vec<u8>,
-    pub(crate) kind: Kind,
+    pub(crate) kind: ManifestEntryKind,
     /// Seconds and nanoseconds. The time is no part of the content. It only spares the hashing of
     /// an untouched file.
     pub(crate) modified: (i64, u32),
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) enum Kind {
+pub(crate) enum ManifestEntryKind {
     Directory { mode: u32 },
     File { mode: u32, size: u64, digest: [u8; 32] },
     Link(#[serde(with = "serde_bytes")] Vec<u8>),
@@ -57,7 +57,7 @@ pub(crate) struct FileSize {
 
 /// How much of a version a check reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Depth {
+pub(crate) enum VerifyDepth {
     /// Trusts a file with its listed size and time, and ignores entries that a program has added,
     /// and rewritten bytecode.
     Quick,
@@ -69,9 +69,9 @@ pub(crate) enum Depth {
 /// The digests of large files that a transfer of this process has just verified. A file that has
 /// replaced one of them has another inode.
 #[derive(Debug, Default)]
-pub(crate) struct Hashed(BTreeMap<(u64, u64), (Attributes, [u8; 32])>);
+pub(crate) struct VerifiedDigests(BTreeMap<(u64, u64), (Attributes, [u8; 32])>);
 
-impl Hashed {
+impl VerifiedDigests {
     pub(crate) fn add(&mut self, file: Attributes, digest: [u8; 32]) {
         if self.0.len() < MAX_HASHED {
             self.0.insert(file.id, (file, digest));
@@ -83,7 +83,7 @@ impl Hashed {
     }
 }
 
-impl Entry {
+impl ManifestEntry {
     pub(crate) fn path(&self) -> &Path {
         OsStr::from_bytes(&self.path).as_ref()
     }
@@ -100,12 +100,13 @@ pub(crate) fn scan(
     root: &DirHandle,
     at: &Path,
     known: &dyn Fn(&Attributes) -> Option<[u8; 32]>,
-    each: &mut dyn FnMut(Entry) -> Result<(), DiskError>,
-) -> Result<Content, DiskError> {
-    let list =
-        |dir: PathBuf| Ok::<_, DiskError>((root.list(&dir).map_err(failed(&at.join(&dir)))?, dir));
+    each: &mut dyn FnMut(ManifestEntry) -> Result<(), ReleaseDiskError>,
+) -> Result<Content, ReleaseDiskError> {
+    let list = |dir: PathBuf| {
+        Ok::<_, ReleaseDiskError>((root.list(&dir).map_err(failed(&at.join(&dir)))?, dir))
+    };
     let mut open = vec![list(PathBuf::new())?];
-    let mut summary = Summary::default();
+    let mut summary = ManifestHasher::default();
     while let Some((names, dir)) = open.last_mut() {
         let Some(path) =
             names.find(|name| !name.as_bytes().starts_with(OWN_NAMES)).map(|name| dir.join(name))
@@ -117,12 +118,12 @@ pub(crate) fn scan(
             .attributes(&path)
             .and_then(|found| Ok((describe(root, &path, found, known(&found))?, found)));
         let (kind, Attributes { modified, .. }) = described.map_err(failed(&at.join(&path)))?;
-        if matches!(kind, Kind::Directory { .. }) {
+        if matches!(kind, ManifestEntryKind::Directory { .. }) {
             open.push(list(path.clone())?);
         }
         let path = path.into_os_string().into_vec();
         let modified = (modified.seconds, modified.nanoseconds);
-        let entry = Entry { path, kind, modified };
+        let entry = ManifestEntry { path, kind, modified };
         summary.add(&entry);
         each(entry)?;
     }
@@ -136,14 +137,14 @@ fn describe(
     path: &Path,
     found: Attributes,
     known: Option<[u8; 32]>,
-) -> io::Result<Kind> {
+) -> io::Result<ManifestEntryKind> {
     Ok(match found.kind {
-        EntryKind::Directory => Kind::Directory { mode: (found.mode & 0o777) | 0o700 },
-        EntryKind::Link => Kind::Link(root.read_link(path)?.into_vec()),
+        EntryKind::Directory => ManifestEntryKind::Directory { mode: (found.mode & 0o777) | 0o700 },
+        EntryKind::Link => ManifestEntryKind::Link(root.read_link(path)?.into_vec()),
         EntryKind::File => {
             let digest = known
                 .map_or_else(|| hash_file(root, path, found.len, &|| true).map(|it| it.0), Ok)?;
-            Kind::File { mode: (found.mode & 0o555) | 0o400, size: found.len, digest }
+            ManifestEntryKind::File { mode: (found.mode & 0o555) | 0o400, size: found.len, digest }
         }
         EntryKind::Special => {
             return Err(io::Error::other(
@@ -160,12 +161,12 @@ pub(crate) fn check(
     files: &DirHandle,
     at: &Path,
     content: &Content,
-    depth: Depth,
-    hashed: &Hashed,
-) -> Result<(), DiskError> {
+    depth: VerifyDepth,
+    hashed: &VerifiedDigests,
+) -> Result<(), ReleaseDiskError> {
     let damaged = |path: &Path, why: &dyn std::fmt::Display| {
-        DiskError::new(
-            Cause::Damaged,
+        ReleaseDiskError::new(
+            DiskErrorCause::Damaged,
             format!("{} is damaged: {why}", display_path(at.join(path).components().as_path())),
         )
     };
@@ -177,10 +178,10 @@ pub(crate) fn check(
         ));
     }
     let count = |dir: &Path| match depth {
-        Depth::Full => {
+        VerifyDepth::Full => {
             Ok(files.list(dir)?.filter(|name| !name.as_bytes().starts_with(OWN_NAMES)).count())
         }
-        Depth::Quick | Depth::Listed => Ok::<_, io::Error>(0),
+        VerifyDepth::Quick | VerifyDepth::Listed => Ok::<_, io::Error>(0),
     };
     let mut present = count(top).map_err(|e| damaged(top, &e))?;
     let mut listed = 0;
@@ -190,7 +191,7 @@ pub(crate) fn check(
         let unreadable = |e| damaged(entry.path(), &e);
         let found = files.attributes(path).map_err(unreadable)?;
         let is_untouched = (found.modified.seconds, found.modified.nanoseconds) == entry.modified;
-        if depth == Depth::Quick
+        if depth == VerifyDepth::Quick
             && !is_untouched
             && found.kind == EntryKind::File
             && is_bytecode(path)
@@ -198,7 +199,11 @@ pub(crate) fn check(
             continue;
         }
         let known = match entry.kind {
-            Kind::File { digest, .. } if depth == Depth::Quick && is_untouched => Some(digest),
+            ManifestEntryKind::File { digest, .. }
+                if depth == VerifyDepth::Quick && is_untouched =>
+            {
+                Some(digest)
+            }
             _ => hashed.of(&found),
         };
         if describe(files, path, found, known).map_err(unreadable)? != entry.kind {
@@ -213,7 +218,10 @@ pub(crate) fn check(
         }
         // Only where programs run. A backup that has gained write bits on its way must still count
         // as a copy.
-        if depth == Depth::Quick && found.kind == EntryKind::File && found.mode & UNSAFE_BITS != 0 {
+        if depth == VerifyDepth::Quick
+            && found.kind == EntryKind::File
+            && found.mode & UNSAFE_BITS != 0
+        {
             return Err(damaged(path, &"its mode has changed"));
         }
         present +=
@@ -241,17 +249,19 @@ fn is_bytecode(path: &Path) -> bool {
 
 /// Returns the content that a manifest describes.
 pub(crate) fn summarize(manifest: &FileHandle) -> io::Result<Content> {
-    let mut summary = Summary::default();
+    let mut summary = ManifestHasher::default();
     entries(manifest).try_for_each(|entry| entry.map(|entry| summary.add(&entry)))?;
     Ok(summary.finish())
 }
 
-pub(crate) fn entries(manifest: &FileHandle) -> impl Iterator<Item = io::Result<Entry>> + use<> {
-    parse(BufReader::new(Cursor(manifest.clone(), 0)))
+pub(crate) fn entries(
+    manifest: &FileHandle,
+) -> impl Iterator<Item = io::Result<ManifestEntry>> + use<> {
+    parse(BufReader::new(FileCursor(manifest.clone(), 0)))
 }
 
 /// Stop at the first error.
-pub(crate) fn parse(mut input: impl BufRead) -> impl Iterator<Item = io::Result<Entry>> {
+pub(crate) fn parse(mut input: impl BufRead) -> impl Iterator<Item = io::Result<ManifestEntry>> {
     let mut has_begun = false;
     let mut next = move || {
         let mut magic = *MAGIC;
@@ -276,21 +286,21 @@ pub(crate) fn parse(mut input: impl BufRead) -> impl Iterator<Item = io::Result<
 /// Entry point for fuzzing. Returns the number of the entries, or `None` for a damaged manifest.
 #[cfg(feature = "fuzzing")]
 pub fn parse_manifest(bytes: &[u8]) -> Option<usize> {
-    let mut summary = Summary::default();
+    let mut summary = ManifestHasher::default();
     parse(bytes)
         .try_fold(0, |count, entry| entry.map(|entry| summary.add(&entry)).map(|()| count + 1))
         .ok()
 }
 
-pub(crate) struct Writer(BufWriter<Cursor>);
+pub(crate) struct ManifestWriter(BufWriter<FileCursor>);
 
-impl Writer {
+impl ManifestWriter {
     pub(crate) fn new(file: FileHandle) -> io::Result<Self> {
-        let mut out = BufWriter::new(Cursor(file, 0));
+        let mut out = BufWriter::new(FileCursor(file, 0));
         out.write_all(MAGIC).map(|()| Self(out))
     }
 
-    pub(crate) fn add(&mut self, entry: &Entry) -> io::Result<()> {
+    pub(crate) fn add(&mut self, entry: &ManifestEntry) -> io::Result<()> {
         let bytes = Bincode::encode(entry).map_err(io::Error::other)?;
         self.0
             .write_all(&(bytes.len() as u32).to_le_bytes())
@@ -304,18 +314,18 @@ impl Writer {
 }
 
 #[derive(Default)]
-struct Summary(Sha256, Content);
+struct ManifestHasher(Sha256, Content);
 
-impl Summary {
-    fn add(&mut self, entry: &Entry) {
+impl ManifestHasher {
+    fn add(&mut self, entry: &ManifestEntry) {
         let path = serde_bytes::Bytes::new(&entry.path);
         self.0.update(
             &Bincode::encode(&(path, &entry.kind)).expect("numbers and bytes always encode"),
         );
-        if let Kind::File { size, .. } = entry.kind {
+        if let ManifestEntryKind::File { size, .. } = entry.kind {
             self.1.bytes = self.1.bytes.saturating_add(size);
         }
-        self.1.files += u64::from(!matches!(entry.kind, Kind::Directory { .. }));
+        self.1.files += u64::from(!matches!(entry.kind, ManifestEntryKind::Directory { .. }));
     }
 
     fn finish(self) -> Content {
@@ -324,15 +334,15 @@ impl Summary {
 }
 
 /// A file with a position.
-struct Cursor(FileHandle, u64);
+struct FileCursor(FileHandle, u64);
 
-impl Read for Cursor {
+impl Read for FileCursor {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.0.read_at(buffer, self.1).inspect(|len| self.1 += *len as u64)
     }
 }
 
-impl Write for Cursor {
+impl Write for FileCursor {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.write_all_at(bytes, self.1)?;
         self.1 += bytes.len() as u64;
@@ -350,7 +360,7 @@ mod tests {
 
     #[test]
     fn digest_from_a_transfer_ends_with_any_change_of_its_file() {
-        let (dir, mut hashed) = (tempfile::tempdir().unwrap(), Hashed::default());
+        let (dir, mut hashed) = (tempfile::tempdir().unwrap(), VerifiedDigests::default());
         let dir = octopii_vfs::Vfs::open_dir(&octopii_vfs::RealVfs, dir.path()).unwrap();
         let file = dir.attributes(Path::new("")).unwrap();
         hashed.add(file, [7; 32]);

@@ -9,10 +9,10 @@ use std::path::Path;
 use octopii_raft::internal::releases::Content;
 use octopii_vfs::EntryKind;
 
-use super::manifest::{self, Kind};
-use super::repository::{FILES, MANIFEST, Repository, installed};
+use super::manifest::{self, ManifestEntryKind};
+use super::repository::{FILES, MANIFEST, VersionRepository, installed};
 
-impl Repository {
+impl VersionRepository {
     /// Restores the modes that the manifest of a version lists, if it describes `content`. Any
     /// other damage is left to the check of that version.
     pub(crate) fn restore_modes(&self, version: u64, content: &Content) {
@@ -36,9 +36,9 @@ impl Repository {
         for entry in manifest::entries(&manifest) {
             let entry = entry?;
             let (kind, mode) = match entry.kind {
-                Kind::Directory { mode } => (EntryKind::Directory, mode),
-                Kind::File { mode, .. } => (EntryKind::File, mode),
-                Kind::Link(_) => continue,
+                ManifestEntryKind::Directory { mode } => (EntryKind::Directory, mode),
+                ManifestEntryKind::File { mode, .. } => (EntryKind::File, mode),
+                ManifestEntryKind::Link(_) => continue,
             };
             self.restore_mode(&files.join(entry.path()), kind, mode)?;
         }

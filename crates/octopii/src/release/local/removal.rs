@@ -7,8 +7,10 @@ use std::path::{Path, PathBuf};
 use octopii_raft::internal::releases::Content;
 use octopii_vfs::{Attributes, EntryKind, Names};
 
-use super::error::{DiskError, failed};
-use super::repository::{FILES, INCOMING, Repository, VERSIONS, installed, unfinished, unless};
+use super::error::{ReleaseDiskError, failed};
+use super::repository::{
+    FILES, INCOMING, VERSIONS, VersionRepository, installed, unfinished, unless,
+};
 use super::times::LATEST_TIME;
 use crate::certificates::now;
 
@@ -25,7 +27,7 @@ const MAX_PARTIAL: usize = 4;
 /// Which abandoned copies a repository gives up. A later transfer of the same content would
 /// continue them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Abandoned {
+pub(crate) enum AbandonedCopies {
     /// Those that are older than a day, or beyond the four newest.
     Old,
     /// All, because the disk is short of space.
@@ -33,7 +35,7 @@ pub(crate) enum Abandoned {
 }
 
 /// A directory in `incoming` that nobody wants.
-struct Leftover {
+struct LeftoverDir {
     place: PathBuf,
     /// Seconds since 1970.
     modified: i64,
@@ -46,26 +48,26 @@ pub(crate) fn whole_size(content: &Content) -> u64 {
     content.bytes.saturating_add(content.files.saturating_mul(BLOCK))
 }
 
-impl Repository {
+impl VersionRepository {
     /// Removes `versions`, and the old leftovers without `wanted` content. An error does not stop
     /// the rest.
     pub(crate) fn clear(
         &self,
         versions: impl Iterator<Item = u64>,
         wanted: &[Content],
-    ) -> Result<(), DiskError> {
+    ) -> Result<(), ReleaseDiskError> {
         let mut outcome = Ok(());
         for version in versions {
             let removed = self.remove(version);
             outcome = outcome.and(removed);
         }
 
-        let tidied = self.tidy(wanted, Abandoned::Old);
+        let tidied = self.tidy(wanted, AbandonedCopies::Old);
         outcome.and(tidied)
     }
 
     /// Removes a version. A crash leaves it whole, or without its name.
-    pub(crate) fn remove(&self, version: u64) -> Result<(), DiskError> {
+    pub(crate) fn remove(&self, version: u64) -> Result<(), ReleaseDiskError> {
         let place = self.free_name_for_removal(version);
         self.forget(version);
         let latest = self.latest_time_of(version);
@@ -95,16 +97,20 @@ impl Repository {
     }
 
     /// Removes leftovers. Copies with `wanted` content or a running transfer stay under any clock.
-    pub(crate) fn tidy(&self, wanted: &[Content], abandoned: Abandoned) -> Result<(), DiskError> {
+    pub(crate) fn tidy(
+        &self,
+        wanted: &[Content],
+        abandoned: AbandonedCopies,
+    ) -> Result<(), ReleaseDiskError> {
         let mut outcome = Ok(());
         let mut newer_copies = 0;
-        for Leftover { place, modified, is_rest } in self.leftovers(wanted)? {
+        for LeftoverDir { place, modified, is_rest } in self.leftovers(wanted)? {
             let is_old = newer_copies >= MAX_PARTIAL || modified < now() as i64 - PARTIAL_TTL;
             if !is_rest {
                 newer_copies += 1;
             }
 
-            if is_rest || is_old || abandoned == Abandoned::All {
+            if is_rest || is_old || abandoned == AbandonedCopies::All {
                 let removed = self.remove_leftover(&place);
                 outcome = outcome.and(removed);
             }
@@ -113,9 +119,9 @@ impl Repository {
     }
 
     /// Returns the space that the removal of all leftovers would free.
-    pub(crate) fn leftover_bytes(&self, wanted: &[Content]) -> Result<u64, DiskError> {
+    pub(crate) fn leftover_bytes(&self, wanted: &[Content]) -> Result<u64, ReleaseDiskError> {
         let mut bytes = 0_u64;
-        for Leftover { place, .. } in self.leftovers(wanted)? {
+        for LeftoverDir { place, .. } in self.leftovers(wanted)? {
             let measure = |path: &Path, found: &Attributes| {
                 bytes = bytes.saturating_add(self.freed_by_removing(path, found));
                 Ok(())
@@ -136,7 +142,7 @@ impl Repository {
     }
 
     /// Returns the leftovers, the newest first.
-    fn leftovers(&self, wanted: &[Content]) -> Result<Vec<Leftover>, DiskError> {
+    fn leftovers(&self, wanted: &[Content]) -> Result<Vec<LeftoverDir>, ReleaseDiskError> {
         let mut wanted_places = Vec::new();
         for content in wanted {
             wanted_places.extend([unfinished(content, true), unfinished(content, false)]);
@@ -153,7 +159,7 @@ impl Repository {
                 && let Ok(found) = self.dir.attributes(&place)
             {
                 let is_rest = name.starts_with(REMOVED);
-                leftovers.push(Leftover { place, modified: found.modified.seconds, is_rest });
+                leftovers.push(LeftoverDir { place, modified: found.modified.seconds, is_rest });
             }
         }
         leftovers.sort_by(|a, b| (b.modified, &b.place).cmp(&(a.modified, &a.place)));
@@ -162,7 +168,7 @@ impl Repository {
 
     /// Removes a leftover, unless a transfer has it. The locks keep a new transfer from counting on
     /// files that are about to go.
-    fn remove_leftover(&self, place: &Path) -> Result<(), DiskError> {
+    fn remove_leftover(&self, place: &Path) -> Result<(), ReleaseDiskError> {
         let locks = [place, &place.join(FILES)].map(|dir| self.dir.lock_dir(dir));
         let is_receiving =
             locks.iter().any(|it| matches!(it, Err(e) if e.kind() == io::ErrorKind::WouldBlock));
@@ -171,7 +177,7 @@ impl Repository {
 
     /// Removes the repository with its file `state` if it has no versions, not even unfinished
     /// ones. Returns whether it has.
-    pub(crate) fn remove_if_empty(&self, state: Option<&str>) -> Result<bool, DiskError> {
+    pub(crate) fn remove_if_empty(&self, state: Option<&str>) -> Result<bool, ReleaseDiskError> {
         let (Some(parent), Some(name)) = (self.path.parent(), self.path.file_name()) else {
             return Ok(false);
         };
@@ -201,7 +207,12 @@ impl Repository {
 
     /// Gives the directory `files` of the repository `hidden` the name `to` beside that repository,
     /// and removes the repository.
-    pub(crate) fn extract(&self, hidden: &Path, files: &Path, to: &Path) -> Result<(), DiskError> {
+    pub(crate) fn extract(
+        &self,
+        hidden: &Path,
+        files: &Path,
+        to: &Path,
+    ) -> Result<(), ReleaseDiskError> {
         self.dir
             .rename(&hidden.join(files), to, true)
             .and_then(|()| self.dir.sync_dir(Path::new("")))
@@ -211,7 +222,7 @@ impl Repository {
 
     /// Removes all of a directory that this user can remove. A service of another user can have
     /// made its cache there.
-    pub(super) fn remove_tree(&self, top: &Path) -> Result<(), DiskError> {
+    pub(super) fn remove_tree(&self, top: &Path) -> Result<(), ReleaseDiskError> {
         let open_up = |path: &Path, found: &Attributes| match found.mode & 0o700 {
             0o700 => Ok(()),
             _ => self.dir.set_attributes(path, 0o700, None),
@@ -231,7 +242,7 @@ impl Repository {
         top: &Path,
         enter: impl Fn(&Path, &Attributes) -> io::Result<()>,
         mut leave: impl FnMut(&Path, &Attributes) -> io::Result<()>,
-    ) -> Result<(), DiskError> {
+    ) -> Result<(), ReleaseDiskError> {
         let mut outcome = Ok(());
         let mut note = |path: &Path, result: io::Result<()>| {
             if outcome.is_ok() {

@@ -20,8 +20,10 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::error::{Cause, DiskError, failed};
-use super::manifest::{self, Depth, Entry, Hashed, Kind, OWN_NAMES, Writer};
+use super::error::{DiskErrorCause, ReleaseDiskError, failed};
+use super::manifest::{
+    self, ManifestEntry, ManifestEntryKind, ManifestWriter, OWN_NAMES, VerifiedDigests, VerifyDepth,
+};
 use crate::certificates::now;
 
 pub(super) const VERSIONS: &str = "versions";
@@ -33,7 +35,7 @@ pub(crate) const MANIFEST: &str = "manifest";
 const LARGE: u64 = 1 << 20;
 
 #[derive(Debug, Clone)]
-pub(crate) struct Repository {
+pub(crate) struct VersionRepository {
     pub(super) vfs: Arc<dyn Vfs>,
     /// Absolute, and without links.
     pub(crate) path: PathBuf,
@@ -41,7 +43,7 @@ pub(crate) struct Repository {
     /// The versions that this process has synced. A killed one, or an operator, can have left
     /// others without a sync.
     durable: Arc<Mutex<BTreeSet<u64>>>,
-    hashed: Arc<Hashed>,
+    hashed: Arc<VerifiedDigests>,
 }
 
 /// Returns the place of a version, below its repository.
@@ -65,14 +67,14 @@ pub(super) fn unless(kind: io::ErrorKind, result: io::Result<()>) -> io::Result<
     result.or_else(|e| if e.kind() == kind { Ok(()) } else { Err(e) })
 }
 
-impl Repository {
+impl VersionRepository {
     /// Opens a repository, and creates what is missing. Every user can read new directories.
-    pub(crate) fn create(vfs: &Arc<dyn Vfs>, path: &Path) -> Result<Self, DiskError> {
+    pub(crate) fn create(vfs: &Arc<dyn Vfs>, path: &Path) -> Result<Self, ReleaseDiskError> {
         let repository = Self::create_empty(vfs, path)?;
         repository.create_layout().map(|()| repository)
     }
 
-    pub(super) fn create_empty(vfs: &Arc<dyn Vfs>, path: &Path) -> Result<Self, DiskError> {
+    pub(super) fn create_empty(vfs: &Arc<dyn Vfs>, path: &Path) -> Result<Self, ReleaseDiskError> {
         let missing: Vec<_> =
             path.ancestors().take_while(|dir| *dir != "" && vfs.metadata(dir).is_err()).collect();
         let open_up = |dir: &&Path| vfs.open_dir(dir)?.set_attributes(Path::new(""), 0o755, None);
@@ -82,7 +84,7 @@ impl Repository {
         Self::open(vfs, path)
     }
 
-    pub(super) fn create_layout(&self) -> Result<(), DiskError> {
+    pub(super) fn create_layout(&self) -> Result<(), ReleaseDiskError> {
         let create =
             |name| unless(io::ErrorKind::AlreadyExists, self.dir.create_dir(Path::new(name)));
         let created = create(VERSIONS).and_then(|()| create(INCOMING));
@@ -92,7 +94,7 @@ impl Repository {
     }
 
     /// Opens an existing repository.
-    pub(crate) fn open(vfs: &Arc<dyn Vfs>, path: &Path) -> Result<Self, DiskError> {
+    pub(crate) fn open(vfs: &Arc<dyn Vfs>, path: &Path) -> Result<Self, ReleaseDiskError> {
         let path = vfs.canonicalize(path).map_err(failed(path))?;
         let dir = vfs.open_dir(&path).map_err(failed(&path))?;
         Ok(Self {
@@ -106,12 +108,12 @@ impl Repository {
 
     /// Returns a handle for the check of one transfer, which need not read the `hashed` files
     /// again.
-    pub(crate) fn knowing(&self, hashed: Hashed) -> Self {
+    pub(crate) fn knowing(&self, hashed: VerifiedDigests) -> Self {
         Self { hashed: Arc::new(hashed), ..self.clone() }
     }
 
     /// Returns the numbers of the versions, in their order.
-    pub(crate) fn versions(&self) -> Result<Vec<u64>, DiskError> {
+    pub(crate) fn versions(&self) -> Result<Vec<u64>, ReleaseDiskError> {
         let names =
             self.dir.list(Path::new(VERSIONS)).map_err(failed(&self.path.join(VERSIONS)))?;
         let number =
@@ -139,13 +141,13 @@ impl Repository {
         &self,
         place: &Path,
         content: &Content,
-        depth: Depth,
-    ) -> Result<(), DiskError> {
+        depth: VerifyDepth,
+    ) -> Result<(), ReleaseDiskError> {
         let at = self.path.join(place).join(FILES);
         let (manifest, files) =
             self.manifest(place).and_then(|it| Ok((it, self.vfs.open_dir(&at)?))).map_err(|e| {
-                DiskError::new(
-                    Cause::Damaged,
+                ReleaseDiskError::new(
+                    DiskErrorCause::Damaged,
                     format!("{} is damaged: {e}", display_path(&self.path.join(place))),
                 )
             })?;
@@ -158,8 +160,8 @@ impl Repository {
         &self,
         version: u64,
         content: &Content,
-        depth: Depth,
-    ) -> Result<(), DiskError> {
+        depth: VerifyDepth,
+    ) -> Result<(), ReleaseDiskError> {
         let place = installed(version);
         let Err(damage) = self.verify(&place, content, depth) else {
             if self.durable.lock().contains(&version) {
@@ -173,25 +175,27 @@ impl Repository {
         self.forget(version);
         // A repair would overwrite an intact version, perhaps under a running program.
         let own = self.manifest(&place).and_then(|manifest| manifest::summarize(&manifest));
-        if own.is_ok_and(|own| own != *content && self.verify(&place, &own, Depth::Full).is_ok()) {
+        if own.is_ok_and(|own| {
+            own != *content && self.verify(&place, &own, VerifyDepth::Full).is_ok()
+        }) {
             let path = display_path(&self.path.join(place));
             let message = format!(
                 "{path} contains a release version from another cluster: remove it, or choose a \
                  new directory"
             );
-            return Err(DiskError::new(Cause::Unusable, message));
+            return Err(ReleaseDiskError::new(DiskErrorCause::Unusable, message));
         }
         Err(damage)
     }
 
     /// Removes the hidden files of a repair that a crash has interrupted after its last file. No
     /// transfer would follow.
-    fn sweep(&self, place: &Path) -> Result<(), DiskError> {
+    fn sweep(&self, place: &Path) -> Result<(), ReleaseDiskError> {
         let path = self.path.join(place);
         let hidden = |dir: &Path| {
             let names = self.dir.list(dir).map_err(failed(&path))?;
             let names = names.filter(|name| name.as_encoded_bytes().starts_with(OWN_NAMES));
-            Ok::<_, DiskError>(names.map(|name| dir.join(name)).collect::<Vec<_>>())
+            Ok::<_, ReleaseDiskError>(names.map(|name| dir.join(name)).collect::<Vec<_>>())
         };
         let clear = |dir: &Path| hidden(dir)?.iter().try_for_each(|it| self.remove_tree(it));
         // A transfer marks its top directory, so that mark goes last.
@@ -201,7 +205,7 @@ impl Repository {
         let _lock = self.dir.lock_dir(place).map_err(failed(&path))?;
         for entry in manifest::entries(&self.manifest(place).map_err(failed(&path))?) {
             let entry = entry.map_err(failed(&path))?;
-            if matches!(entry.kind, Kind::Directory { .. }) {
+            if matches!(entry.kind, ManifestEntryKind::Directory { .. }) {
                 clear(&place.join(FILES).join(entry.path()))?;
             }
         }
@@ -211,7 +215,7 @@ impl Repository {
     }
 
     /// Creates the place for an upload, and postpones its expiry.
-    pub(crate) fn prepare(&self, place: &Path) -> Result<(), DiskError> {
+    pub(crate) fn prepare(&self, place: &Path) -> Result<(), ReleaseDiskError> {
         let time = Timestamp { seconds: now() as i64, nanoseconds: 0 };
         let created = unless(io::ErrorKind::AlreadyExists, self.dir.create_dir(place));
         created
@@ -221,10 +225,13 @@ impl Repository {
 
     /// Locks a directory against transfers. `Busy` means that one is running, or that a rival has
     /// taken the directory.
-    pub(crate) fn lock(&self, place: &Path) -> Result<Option<Box<dyn LockGuard>>, DiskError> {
+    pub(crate) fn lock(
+        &self,
+        place: &Path,
+    ) -> Result<Option<Box<dyn LockGuard>>, ReleaseDiskError> {
         self.dir.lock_dir(place).map_err(|e| match e.kind() {
-            io::ErrorKind::WouldBlock | io::ErrorKind::NotFound => DiskError::new(
-                Cause::Busy,
+            io::ErrorKind::WouldBlock | io::ErrorKind::NotFound => ReleaseDiskError::new(
+                DiskErrorCause::Busy,
                 "another transfer of the same content is in progress: try again",
             ),
             _ => failed(&self.path.join(place))(e),
@@ -233,14 +240,14 @@ impl Repository {
 
     /// Writes the manifest of an upload, and installs it if it has the announced content. A changed
     /// file gets a time that is later than all that its path has had.
-    pub(crate) fn seal(&self, version: u64, content: &Content) -> Result<(), DiskError> {
+    pub(crate) fn seal(&self, version: u64, content: &Content) -> Result<(), ReleaseDiskError> {
         let place = unfinished(content, true);
         let at = self.path.join(&place).join(FILES);
         let path = place.join(MANIFEST);
         let used = self.used_times()?;
         let begin = || {
             unless(io::ErrorKind::NotFound, self.dir.remove_file(&path))?;
-            let writer = Writer::new(self.dir.open(&path, OpenMode::CreateNew)?)?;
+            let writer = ManifestWriter::new(self.dir.open(&path, OpenMode::CreateNew)?)?;
             self.dir.set_attributes(&path, 0o444, None)?;
             // The mode of the repository decides who can read. A source from `mktemp -d` would be
             // closed to every service.
@@ -250,7 +257,7 @@ impl Repository {
         let (mut writer, files) = begin().map_err(failed(&at))?;
         let found =
             manifest::scan(&files, &at, &|found| self.hashed.of(found), &mut |mut entry| {
-                if let Kind::File { mode, .. } = &entry.kind
+                if let ManifestEntryKind::File { mode, .. } = &entry.kind
                     && files.status(entry.path()).map_err(failed(&at))?.links == 1
                     && let Some(latest) =
                         used.latest(entry.path()).filter(|latest| *latest >= entry.modified.0)
@@ -262,8 +269,8 @@ impl Repository {
                 writer.add(&entry).map_err(failed(&at))
             })?;
         if found != *content {
-            return Err(DiskError::new(
-                Cause::Damaged,
+            return Err(ReleaseDiskError::new(
+                DiskErrorCause::Damaged,
                 "the uploaded files differ from the files that the publisher announced for this \
                  release version",
             ));
@@ -274,7 +281,7 @@ impl Repository {
 
     /// Makes the verified version at `place` durable under its number. It can have that name
     /// already.
-    pub(crate) fn install(&self, place: &Path, version: u64) -> Result<(), DiskError> {
+    pub(crate) fn install(&self, place: &Path, version: u64) -> Result<(), ReleaseDiskError> {
         let install = || {
             self.sync(place)?;
             if place != installed(version) {
@@ -295,7 +302,7 @@ impl Repository {
         }
         for entry in manifest::entries(&self.manifest(place)?) {
             let entry = entry?;
-            if !matches!(entry.kind, Kind::Link(_)) {
+            if !matches!(entry.kind, ManifestEntryKind::Link(_)) {
                 self.dir.sync_entry(&place.join(FILES).join(entry.path()))?;
             }
         }
@@ -310,10 +317,14 @@ impl Repository {
     }
 
     /// Calls `each` with the files of a version, as far as its manifest can be read.
-    pub(crate) fn for_each_file(&self, version: u64, mut each: impl FnMut(&Entry, &[u8; 32])) {
+    pub(crate) fn for_each_file(
+        &self,
+        version: u64,
+        mut each: impl FnMut(&ManifestEntry, &[u8; 32]),
+    ) {
         let Ok(manifest) = self.manifest(&installed(version)) else { return };
         for entry in manifest::entries(&manifest).map_while(Result::ok) {
-            if let Kind::File { digest, .. } = &entry.kind {
+            if let ManifestEntryKind::File { digest, .. } = &entry.kind {
                 each(&entry, digest);
             }
         }
@@ -322,11 +333,11 @@ impl Repository {
     /// Returns the digests that the large files of all versions should have, by device and inode.
     /// An upload would otherwise read the weights of every kept model, because they all have the
     /// same size.
-    pub(crate) fn known_digests(&self) -> Result<BTreeMap<(u64, u64), Digest>, DiskError> {
+    pub(crate) fn known_digests(&self) -> Result<BTreeMap<(u64, u64), Digest>, ReleaseDiskError> {
         let mut known = BTreeMap::new();
         for version in self.versions()? {
             self.for_each_file(version, |entry, digest| {
-                if matches!(entry.kind, Kind::File { size: LARGE.., .. })
+                if matches!(entry.kind, ManifestEntryKind::File { size: LARGE.., .. })
                     && let Ok(found) =
                         self.dir.attributes(&installed(version).join(FILES).join(entry.path()))
                 {
@@ -338,7 +349,10 @@ impl Repository {
     }
 
     /// Reads a small file of the repository's owner.
-    pub(crate) fn load<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, DiskError> {
+    pub(crate) fn load<T: DeserializeOwned>(
+        &self,
+        name: &str,
+    ) -> Result<Option<T>, ReleaseDiskError> {
         let path = self.path.join(name);
         let bytes = match read_file(&*self.vfs, &path, 1 << 20) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -348,8 +362,8 @@ impl Repository {
             .split_last_chunk()
             .filter(|(rest, sum)| crc32c::crc32c(rest).to_le_bytes() == **sum);
         let damaged = || {
-            DiskError::new(
-                Cause::Unusable,
+            ReleaseDiskError::new(
+                DiskErrorCause::Unusable,
                 format!("{} is damaged: remove it", display_path(&path)),
             )
         };
@@ -357,7 +371,7 @@ impl Repository {
     }
 
     /// Replaces such a file durably.
-    pub(crate) fn store(&self, name: &str, value: &impl Serialize) -> Result<(), DiskError> {
+    pub(crate) fn store(&self, name: &str, value: &impl Serialize) -> Result<(), ReleaseDiskError> {
         let path = self.path.join(name);
         let mut bytes = Bincode::encode(value).map_err(io::Error::other).map_err(failed(&path))?;
         bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());

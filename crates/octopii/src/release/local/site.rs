@@ -11,10 +11,10 @@ use octopii_vfs::{DirHandle, EntryKind, LockGuard, OpenMode, Vfs, read_file, wri
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::error::{Cause, DiskError, failed};
-use super::manifest::{Depth, summarize};
-use super::removal::Abandoned;
-use super::repository::{FILES, INCOMING, Repository, VERSIONS, installed, unless};
+use super::error::{DiskErrorCause, ReleaseDiskError, failed};
+use super::manifest::{VerifyDepth, summarize};
+use super::removal::AbandonedCopies;
+use super::repository::{FILES, INCOMING, VERSIONS, VersionRepository, installed, unless};
 use super::times::LATEST_TIME;
 use crate::certificates::now;
 
@@ -44,17 +44,17 @@ const KEPT: usize = 3;
 const GRACE: u64 = 600;
 
 #[derive(Debug, Clone)]
-pub(crate) struct Site {
-    pub(crate) repository: Repository,
-    state: Arc<Mutex<State>>,
+pub(crate) struct DeploySite {
+    pub(crate) repository: VersionRepository,
+    state: Arc<Mutex<DeploySiteState>>,
     good: Arc<Mutex<Option<u64>>>,
     /// Orders the updates. Readers of `state` do not wait for their syncs.
-    updating: Arc<Mutex<Stored>>,
+    updating: Arc<Mutex<StateDurability>>,
     _lock: Arc<Option<Box<dyn LockGuard>>>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct State {
+pub(crate) struct DeploySiteState {
     /// Random. Each follower process chooses a new one, because machines from one image have the
     /// same state.
     pub(crate) id: u64,
@@ -73,7 +73,7 @@ pub(crate) struct State {
 
 /// How far the disk has the state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Stored {
+enum StateDurability {
     Whole,
     /// A full disk has kept a change out that does not concern the hooks.
     Behind,
@@ -83,7 +83,7 @@ enum Stored {
 
 /// What a site keeps beside its current version and its last good one.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Retention {
+pub(crate) struct VersionRetention {
     /// These versions stay, or will arrive.
     pub(crate) needed: Vec<u64>,
     /// Stays if the limit allows it.
@@ -105,7 +105,7 @@ fn has_lost(site: &DirHandle, version: u64) -> bool {
     names.map_or_else(|e| e.kind() == io::ErrorKind::NotFound, |mut names| names.next().is_none())
 }
 
-impl Site {
+impl DeploySite {
     /// Opens and locks the site of the release `name`. Refuses a directory with anything else. If
     /// it `is_reopened`, it can have the remains of a site without their marker, because a step can
     /// write while somebody removes the directory.
@@ -114,15 +114,15 @@ impl Site {
         path: &Path,
         name: &str,
         is_reopened: bool,
-    ) -> Result<Self, DiskError> {
-        let repository = Repository::create_empty(vfs, path)?;
+    ) -> Result<Self, ReleaseDiskError> {
+        let repository = VersionRepository::create_empty(vfs, path)?;
         let refuse = |cause, why: String| {
-            Err(DiskError::new(cause, format!("{} {why}", display_path(path))))
+            Err(ReleaseDiskError::new(cause, format!("{} {why}", display_path(path))))
         };
         let lock = match repository.dir.lock_dir(Path::new("")) {
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
                 return refuse(
-                    Cause::Busy,
+                    DiskErrorCause::Busy,
                     "is in use by another follower of a release, or by `octopii send --release`: \
                      wait for that process to finish"
                         .into(),
@@ -143,7 +143,7 @@ impl Site {
             Ok(_) if repository.versions().is_ok_and(|versions| versions.is_empty()) => mark()?,
             Ok(own) => {
                 return refuse(
-                    Cause::Unusable,
+                    DiskErrorCause::Unusable,
                     format!("belongs to {own:?}: choose another directory"),
                 );
             }
@@ -160,14 +160,14 @@ impl Site {
                         "already contains other files, such as {other}: choose a new or empty \
                          directory"
                     );
-                    return refuse(Cause::Unusable, why);
+                    return refuse(DiskErrorCause::Unusable, why);
                 }
                 mark()?;
             }
             Err(e) => return Err(failed(&marker)(e)),
         }
         repository.create_layout()?;
-        let mut state: State = repository.load(STATE)?.unwrap_or_default();
+        let mut state: DeploySiteState = repository.load(STATE)?.unwrap_or_default();
         let mut good = repository.load(GOOD)?;
         let is_unsaved = repository.dir.attributes(Path::new(UNSAVED)).is_ok();
         if is_unsaved {
@@ -184,9 +184,9 @@ impl Site {
             state: Arc::new(Mutex::new(state)),
             good: Arc::new(Mutex::new(good)),
             updating: Arc::new(Mutex::new(if is_unsaved {
-                Stored::Unsaved
+                StateDurability::Unsaved
             } else {
-                Stored::Whole
+                StateDurability::Whole
             })),
             repository,
             _lock: Arc::new(lock),
@@ -196,19 +196,22 @@ impl Site {
     }
 
     /// Does not block.
-    pub(crate) fn state(&self) -> State {
+    pub(crate) fn state(&self) -> DeploySiteState {
         self.state.lock().clone()
     }
 
     /// Changes the state durably. On a full disk, only this process knows the change until a later
     /// call can store it. After a crash, the command after the switch is then due again, and so is
     /// a check that was due.
-    pub(crate) fn update(&self, change: impl FnOnce(&mut State)) -> Result<(), DiskError> {
+    pub(crate) fn update(
+        &self,
+        change: impl FnOnce(&mut DeploySiteState),
+    ) -> Result<(), ReleaseDiskError> {
         let mut stored = self.updating.lock();
         let before = self.state();
         let mut state = before.clone();
         change(&mut state);
-        if state == before && *stored == Stored::Whole {
+        if state == before && *stored == StateDurability::Whole {
             return Ok(());
         }
         let earlier_good = *self.good.lock();
@@ -218,7 +221,7 @@ impl Site {
             earlier_good
         };
         let store = || {
-            let is_stored = *stored == Stored::Whole && good == earlier_good;
+            let is_stored = *stored == StateDurability::Whole && good == earlier_good;
             if !is_stored && let Some(good) = good {
                 self.repository.store(GOOD, &good)?;
             }
@@ -227,13 +230,15 @@ impl Site {
         let concerns_hooks =
             state.announced != before.announced || state.unchecked != before.unchecked;
         let now = match self.with_reserve(store) {
-            Ok(()) => Stored::Whole,
-            Err(error) if error.cause != Cause::Full => return Err(error),
-            Err(_) if concerns_hooks || *stored == Stored::Unsaved => Stored::Unsaved,
-            Err(_) => Stored::Behind,
+            Ok(()) => StateDurability::Whole,
+            Err(error) if error.cause != DiskErrorCause::Full => return Err(error),
+            Err(_) if concerns_hooks || *stored == StateDurability::Unsaved => {
+                StateDurability::Unsaved
+            }
+            Err(_) => StateDurability::Behind,
         };
-        let is_unsaved = now == Stored::Unsaved;
-        if is_unsaved != (*stored == Stored::Unsaved)
+        let is_unsaved = now == StateDurability::Unsaved;
+        if is_unsaved != (*stored == StateDurability::Unsaved)
             || is_unsaved && state.unchecked != before.unchecked
         {
             self.mark(UNCHECKED, is_unsaved && state.unchecked.is_some())?;
@@ -246,7 +251,7 @@ impl Site {
     }
 
     /// An empty file needs no more space than the link.
-    fn mark(&self, name: &str, is_set: bool) -> Result<(), DiskError> {
+    fn mark(&self, name: &str, is_set: bool) -> Result<(), ReleaseDiskError> {
         let dir = &self.repository.dir;
         let mark = Path::new(name);
         let changed = match is_set {
@@ -290,14 +295,14 @@ impl Site {
     /// Returns where the link really leads, if that is below the site. An operator can have written
     /// it in any form.
     fn resolve_link(&self) -> Option<PathBuf> {
-        let Repository { vfs, path, .. } = &self.repository;
+        let VersionRepository { vfs, path, .. } = &self.repository;
         Some(vfs.canonicalize(&path.join(CURRENT)).ok()?.strip_prefix(path).ok()?.to_owned())
     }
 
     /// Returns what distinguishes this directory from its copies, also on other machines. It
     /// changes at each start of a Linux machine, because the clones of a disk have the same inodes.
     pub(crate) fn instance(&self) -> Vec<u8> {
-        let Repository { vfs, dir, .. } = &self.repository;
+        let VersionRepository { vfs, dir, .. } = &self.repository;
         let (device, inode) =
             dir.attributes(Path::new("")).map(|found| found.id).unwrap_or_default();
         let boot = read_file(&**vfs, Path::new(BOOT_ID), 64).unwrap_or_default();
@@ -307,13 +312,15 @@ impl Site {
     /// Returns the version of the link, unless its files are missing. The command after the switch
     /// is then due again. If the site `is_reopened` and has lost its link, that comes back, because
     /// the head can be a version that fails its check.
-    pub(crate) fn resume(&self, is_reopened: bool) -> Result<Option<u64>, DiskError> {
+    pub(crate) fn resume(&self, is_reopened: bool) -> Result<Option<u64>, ReleaseDiskError> {
         let repository = &self.repository;
-        let State { history, moved, .. } = self.state();
+        let DeploySiteState { history, moved, .. } = self.state();
         let is_intact = |version: &u64| {
             let content =
                 repository.manifest(&installed(*version)).and_then(|manifest| summarize(&manifest));
-            content.is_ok_and(|content| repository.adopt(*version, &content, Depth::Quick).is_ok())
+            content.is_ok_and(|content| {
+                repository.adopt(*version, &content, VerifyDepth::Quick).is_ok()
+            })
         };
         let is_missing = |path: &Path| {
             repository.dir.attributes(path).is_err_and(|e| e.kind() == io::ErrorKind::NotFound)
@@ -336,7 +343,7 @@ impl Site {
     /// Returns whether somebody has removed or moved the directory, or a part that the version
     /// `current` or the next one needs.
     pub(crate) fn is_gone(&self, current: Option<u64>) -> bool {
-        let Repository { vfs, path, dir, .. } = &self.repository;
+        let VersionRepository { vfs, path, dir, .. } = &self.repository;
         let mut parts = [VERSIONS, INCOMING].into_iter().chain(current.map(|_| CURRENT));
         let is_replaced = vfs.open_dir(path).and_then(|now| {
             parts.try_for_each(|part| now.attributes(Path::new(part)).map(drop))?;
@@ -347,13 +354,13 @@ impl Site {
     }
 
     /// Points the link at a verified version, in one step. Durable when this returns.
-    pub(crate) fn switch(&self, version: u64, moved: u64) -> Result<(), DiskError> {
+    pub(crate) fn switch(&self, version: u64, moved: u64) -> Result<(), ReleaseDiskError> {
         let dir = &self.repository.dir;
         let current = self.current();
         if dir.attributes(Path::new(CURRENT)).is_ok_and(|it| it.kind == EntryKind::Directory) {
             let path = display_path(&self.repository.path.join(CURRENT));
-            return Err(DiskError::new(
-                Cause::Unusable,
+            return Err(ReleaseDiskError::new(
+                DiskErrorCause::Unusable,
                 format!("{path} is a directory, not a symlink: move it away"),
             ));
         }
@@ -382,7 +389,7 @@ impl Site {
     }
 
     /// Removes the versions that nobody needs, and the old leftovers.
-    pub(crate) fn prune(&self, retention: &Retention) -> Result<(), DiskError> {
+    pub(crate) fn prune(&self, retention: &VersionRetention) -> Result<(), ReleaseDiskError> {
         // A switch can have failed before its sync. A power cut would then bring back a link to a
         // removed version.
         self.repository.dir.sync_dir(Path::new("")).map_err(failed(&self.repository.path))?;
@@ -407,7 +414,7 @@ impl Site {
     /// limit allows.
     fn versions_to_keep(
         &self,
-        retention: &Retention,
+        retention: &VersionRetention,
         present: &[u64],
         recent: impl Iterator<Item = u64>,
     ) -> BTreeSet<u64> {
@@ -427,17 +434,20 @@ impl Site {
 
     /// Repeats a small `write` that has found the disk full, with the space of the reserve, and
     /// then of all unfinished copies.
-    fn with_reserve(&self, write: impl Fn() -> Result<(), DiskError>) -> Result<(), DiskError> {
+    fn with_reserve(
+        &self,
+        write: impl Fn() -> Result<(), ReleaseDiskError>,
+    ) -> Result<(), ReleaseDiskError> {
         let repository = &self.repository;
-        let is_full = |written: &Result<(), DiskError>| {
-            written.as_ref().is_err_and(|it| it.cause == Cause::Full)
+        let is_full = |written: &Result<(), ReleaseDiskError>| {
+            written.as_ref().is_err_and(|it| it.cause == DiskErrorCause::Full)
         };
         let mut written = write();
         if is_full(&written) && repository.dir.remove_file(Path::new(RESERVE)).is_ok() {
             written = write();
         }
         if is_full(&written) {
-            if let Err(error) = repository.tidy(&[], Abandoned::All) {
+            if let Err(error) = repository.tidy(&[], AbandonedCopies::All) {
                 tracing::warn!("cannot remove leftover files: {}", error.message);
             }
             written = write();
@@ -447,7 +457,7 @@ impl Site {
 
     /// Creates the reserve, unless that would take the last space of the disk.
     fn fill_reserve(&self) {
-        let Repository { vfs, dir, path, .. } = &self.repository;
+        let VersionRepository { vfs, dir, path, .. } = &self.repository;
         let reserve = Path::new(RESERVE);
         let fill = || {
             if dir.attributes(reserve).is_ok_and(|it| it.len > 0)
@@ -493,8 +503,10 @@ mod tests {
 
         let dir = tempfile::tempdir().unwrap();
         let disk = Arc::new(Filled::default());
-        let open =
-            || Site::open(&(Arc::clone(&disk) as Arc<dyn Vfs>), dir.path(), "site", false).unwrap();
+        let open = || {
+            DeploySite::open(&(Arc::clone(&disk) as Arc<dyn Vfs>), dir.path(), "site", false)
+                .unwrap()
+        };
         let site = open();
         site.switch(1, 0).and_then(|()| site.update(|state| state.announced = Some(1))).unwrap();
         disk.0.store(true, std::sync::atomic::Ordering::Relaxed);
@@ -531,9 +543,9 @@ mod tests {
     fn updates_at_the_same_time_are_all_kept() {
         let (dir, vfs) =
             (tempfile::tempdir().unwrap(), Arc::new(octopii_vfs::RealVfs) as Arc<dyn Vfs>);
-        let site = Site::open(&vfs, dir.path(), "site", false).unwrap();
+        let site = DeploySite::open(&vfs, dir.path(), "site", false).unwrap();
         // Without the pause, the threads of a busy machine run one after the other.
-        let count = |state: &mut State| {
+        let count = |state: &mut DeploySiteState| {
             std::thread::sleep(std::time::Duration::from_millis(1));
             state.moved += 1;
         };
@@ -543,6 +555,6 @@ mod tests {
             }
         });
         drop(site);
-        assert_eq!(Site::open(&vfs, dir.path(), "site", false).unwrap().state().moved, 40);
+        assert_eq!(DeploySite::open(&vfs, dir.path(), "site", false).unwrap().state().moved, 40);
     }
 }

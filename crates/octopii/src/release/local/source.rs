@@ -18,9 +18,9 @@ use octopii_transfer::{Exclude, Source, display_path};
 use octopii_vfs::{DirHandle, DirLayer, EntryKind, FileKind, Names, OpenMode, Vfs, VfsDir};
 use parking_lot::Mutex;
 
-use super::error::{Cause, DiskError, failed};
-use super::links::{LeavingLinks, leaves};
-use super::manifest::{Entry, FileSize, Kind, scan, short_digest};
+use super::error::{DiskErrorCause, ReleaseDiskError, failed};
+use super::links::{EscapingSymlinks, leaves};
+use super::manifest::{FileSize, ManifestEntry, ManifestEntryKind, scan, short_digest};
 use super::repository::VERSIONS;
 use super::site::MARKER;
 
@@ -33,7 +33,7 @@ const MAX_RESERVED: usize = 24;
 /// A directory without its excluded entries, or a file as the only entry of one. The digest and the
 /// upload both read this view, so they agree on the entries.
 #[derive(Debug, Clone)]
-pub(crate) struct Selection {
+pub(crate) struct ReleaseSource {
     dir: DirHandle,
     /// Real path of the directory. Empty for a file.
     real: PathBuf,
@@ -50,20 +50,20 @@ pub(crate) struct Selection {
 
 /// What the first reading of a source has found beside its content.
 #[derive(Debug, Default)]
-pub(crate) struct Survey {
-    links: LeavingLinks,
+pub(crate) struct SourceScan {
+    links: EscapingSymlinks,
     reserved: BTreeSet<PathBuf>,
     largest: BinaryHeap<Reverse<(FileSize, PathBuf)>>,
 }
 
-impl Selection {
+impl ReleaseSource {
     /// Opens a source, and returns it with its content. Follows a link to the source itself.
     pub(crate) fn read(
         vfs: &Arc<dyn Vfs>,
         path: &Path,
         exclude: Exclude,
         links: CopyLinks,
-    ) -> Result<(Self, Content, Survey), DiskError> {
+    ) -> Result<(Self, Content, SourceScan), ReleaseDiskError> {
         exclude.check().map_err(|error| invalid(error.to_string()))?;
         if vfs.metadata(&path.join(MARKER)).is_ok() && vfs.metadata(&path.join(VERSIONS)).is_ok() {
             let current = path.join("current");
@@ -78,8 +78,8 @@ impl Selection {
         if links.is_on() && selection.file.is_none() {
             selection.copy_links(vfs, links).map_err(failed(path))?;
         }
-        let mut survey = Survey::default();
-        match selection.scan(true, &mut |entry| survey.add(&selection.real, entry))? {
+        let mut source_scan = SourceScan::default();
+        match selection.scan(true, &mut |entry| source_scan.add(&selection.real, entry))? {
             // That is often a failed build or a missing mount, and every follower would lose its
             // files.
             (Content { files: 0, .. }, _) => Err(invalid(format!(
@@ -87,8 +87,8 @@ impl Selection {
                 display_path(path)
             ))),
             (content, stamp) => {
-                survey.reserved = selection.reserved.lock().clone();
-                Ok((Self { stamp, ..selection }, content, survey))
+                source_scan.reserved = selection.reserved.lock().clone();
+                Ok((Self { stamp, ..selection }, content, source_scan))
             }
         }
     }
@@ -101,13 +101,13 @@ impl Selection {
     }
 
     /// Returns the largest files with the space that they take. Holes take none on a member either.
-    pub(crate) fn largest_files(&self, survey: Survey) -> Vec<FileSize> {
+    pub(crate) fn largest_files(&self, source_scan: SourceScan) -> Vec<FileSize> {
         let allocated = |path: &Path| VfsDir::open(self, path, OpenMode::Read)?.allocated_bytes();
         let measure = |Reverse((file, path)): Reverse<(FileSize, PathBuf)>| FileSize {
             bytes: allocated(&path).map_or(file.bytes, |allocated| allocated.min(file.bytes)),
             ..file
         };
-        survey.largest.into_iter().map(measure).collect()
+        source_scan.largest.into_iter().map(measure).collect()
     }
 
     pub(crate) fn source(&self) -> Source {
@@ -186,19 +186,19 @@ impl Selection {
     fn scan(
         &self,
         reads_files: bool,
-        each: &mut dyn FnMut(&Entry),
-    ) -> Result<(Content, u64), DiskError> {
+        each: &mut dyn FnMut(&ManifestEntry),
+    ) -> Result<(Content, u64), ReleaseDiskError> {
         let dir = Arc::new(self.clone()) as DirHandle;
         let mut stamp = DefaultHasher::new();
         let content =
             scan(&dir, &self.typed, &|_| (!reads_files).then_some([0; 32]), &mut |entry| {
                 match &entry.kind {
-                    Kind::File { mode, size, .. } => {
+                    ManifestEntryKind::File { mode, size, .. } => {
                         (entry.path(), mode, size, entry.modified).hash(&mut stamp);
                     }
-                    Kind::Link(target) => (entry.path(), target).hash(&mut stamp),
+                    ManifestEntryKind::Link(target) => (entry.path(), target).hash(&mut stamp),
                     // An excluded entry changes the time of its directory.
-                    Kind::Directory { mode } => (entry.path(), mode).hash(&mut stamp),
+                    ManifestEntryKind::Directory { mode } => (entry.path(), mode).hash(&mut stamp),
                 }
                 each(&entry);
                 Ok(())
@@ -207,7 +207,7 @@ impl Selection {
     }
 }
 
-impl Survey {
+impl SourceScan {
     /// Returns what the publisher should know about the source.
     pub(crate) fn warnings(&self) -> Vec<String> {
         let left_out =
@@ -215,13 +215,13 @@ impl Survey {
         self.links.warning().into_iter().chain(left_out).collect()
     }
 
-    fn add(&mut self, source: &Path, entry: &Entry) {
+    fn add(&mut self, source: &Path, entry: &ManifestEntry) {
         match &entry.kind {
-            Kind::Directory { .. } => {}
-            Kind::Link(target) => {
+            ManifestEntryKind::Directory { .. } => {}
+            ManifestEntryKind::Link(target) => {
                 self.links.add_link(source, entry.path(), OsStr::from_bytes(target).as_ref());
             }
-            Kind::File { size, digest, .. } => {
+            ManifestEntryKind::File { size, digest, .. } => {
                 self.links.add_file();
                 let file = FileSize { bytes: *size, digest: short_digest(digest) };
                 self.largest.push(Reverse((file, entry.path().to_owned())));
@@ -233,7 +233,7 @@ impl Survey {
     }
 }
 
-impl DirLayer for Selection {
+impl DirLayer for ReleaseSource {
     fn inner(&self) -> &dyn VfsDir {
         &*self.dir
     }
@@ -264,6 +264,6 @@ impl DirLayer for Selection {
     }
 }
 
-fn invalid(why: String) -> DiskError {
-    DiskError::new(Cause::InvalidSource, why)
+fn invalid(why: String) -> ReleaseDiskError {
+    ReleaseDiskError::new(DiskErrorCause::InvalidSource, why)
 }

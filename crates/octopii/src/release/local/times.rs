@@ -6,8 +6,8 @@
 
 use std::path::Path;
 
-use super::error::DiskError;
-use super::repository::{FILES, Repository, installed};
+use super::error::ReleaseDiskError;
+use super::repository::{FILES, VersionRepository, installed};
 use crate::certificates::now;
 
 /// File with the latest time that a file of a removed version has had, in seconds since 1970.
@@ -18,13 +18,13 @@ pub(super) const LATEST_TIME: &str = "latest-time";
 const MAX_AHEAD: i64 = 24 * 3600;
 
 /// The times that a release has used.
-pub(super) struct UsedTimes<'a> {
-    repository: &'a Repository,
+pub(super) struct UsedModificationTimes<'a> {
+    repository: &'a VersionRepository,
     kept: Vec<u64>,
     removed: Option<i64>,
 }
 
-impl UsedTimes<'_> {
+impl UsedModificationTimes<'_> {
     /// Returns the latest time that the file at `path` can have had.
     pub(super) fn latest(&self, path: &Path) -> Option<i64> {
         let paths = self.kept.iter().map(|version| installed(*version).join(FILES).join(path));
@@ -33,9 +33,13 @@ impl UsedTimes<'_> {
     }
 }
 
-impl Repository {
-    pub(super) fn used_times(&self) -> Result<UsedTimes<'_>, DiskError> {
-        Ok(UsedTimes { repository: self, kept: self.versions()?, removed: self.remembered_time() })
+impl VersionRepository {
+    pub(super) fn used_times(&self) -> Result<UsedModificationTimes<'_>, ReleaseDiskError> {
+        Ok(UsedModificationTimes {
+            repository: self,
+            kept: self.versions()?,
+            removed: self.remembered_time(),
+        })
     }
 
     /// Returns the latest time of the files of a version, as far as its manifest can be read.
@@ -48,7 +52,7 @@ impl Repository {
         latest
     }
 
-    pub(super) fn remember_time(&self, time: Option<i64>) -> Result<(), DiskError> {
+    pub(super) fn remember_time(&self, time: Option<i64>) -> Result<(), ReleaseDiskError> {
         match time {
             Some(time) if Some(time) > self.remembered_time() => self.store(LATEST_TIME, &time),
             _ => Ok(()),

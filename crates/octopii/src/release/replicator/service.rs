@@ -8,19 +8,19 @@ use octopii_raft::internal::releases::{Change, VersionOrigin, check_name};
 use octopii_rpc::{Code, Context, Status};
 use octopii_transport::Right;
 
-use super::Replicator;
+use super::ReleaseReplicator;
 use crate::release::compat::{CHANGE, READ, ReleasedView, VIEW};
-use crate::release::exchange::call::{Steps, done, respond};
+use crate::release::exchange::call::{TransferCallResponses, done, respond};
 use crate::release::exchange::transfers::label;
-use crate::release::local::manifest::Depth;
-use crate::release::local::repository::Repository;
+use crate::release::local::manifest::VerifyDepth;
+use crate::release::local::repository::VersionRepository;
 use crate::release::protocol::{Demand, EXAMINE, FullView, ROOM, Read, UPDATE, View, WORK, Work};
 use crate::release::requests::READ_WAIT;
-use crate::service::builtins::Builtins;
+use crate::service::builtins::BuiltinRouter;
 use crate::service::{change_status, explain, query_status, require_administrator, status};
 
-impl Replicator {
-    pub(crate) fn register(self: &Arc<Self>, router: &mut Builtins) {
+impl ReleaseReplicator {
+    pub(crate) fn register(self: &Arc<Self>, router: &mut BuiltinRouter) {
         router.add(EXAMINE, Right::Connect, self, async |replicator, context, read: Read| {
             replicator.view_for(&context, read).await.map(FullView::from)
         });
@@ -114,7 +114,7 @@ impl Replicator {
         name: String,
         version: u64,
         work: Work,
-    ) -> Result<Steps, Status> {
+    ) -> Result<TransferCallResponses, Status> {
         match work {
             Work::Send(_) => context.rights.check_release(&name, false)?,
             Work::Upload | Work::Verify => require_publisher(&context, &name)?,
@@ -141,8 +141,12 @@ impl Replicator {
                 let opening = self.repositories.read().await;
                 let repository = self.repository(&name).await?;
                 // The publisher can have left between the end of an upload and its record.
-                let is_adopted = move |repository: &Repository| match repository.has(version) {
-                    true if repository.adopt(version, &known.content, Depth::Full).is_ok() => {
+                let is_adopted = move |repository: &VersionRepository| match repository.has(version)
+                {
+                    true if repository
+                        .adopt(version, &known.content, VerifyDepth::Full)
+                        .is_ok() =>
+                    {
                         Ok(true)
                     }
                     true => repository.remove(version).map(|()| false),

@@ -11,10 +11,10 @@ use octopii_raft::internal::releases::{Change, Content, ReleaseRecord};
 use octopii_rpc::Status;
 use octopii_transport::{Address, NodeId};
 
-use super::Replicator;
+use super::ReleaseReplicator;
 use crate::release::local::manifest::{FileSize, short_digest};
-use crate::release::local::removal::{Abandoned, BLOCK, whole_size};
-use crate::release::local::repository::{Repository, device};
+use crate::release::local::removal::{AbandonedCopies, BLOCK, whole_size};
+use crate::release::local::repository::{VersionRepository, device};
 use crate::release::protocol::{Demand, Shortage};
 use crate::service::query_status;
 use crate::{Client, Settings};
@@ -28,20 +28,20 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The bytes that new files can take. `u64::MAX`, or nearly that, stands for no known limit.
 #[derive(Clone, Copy)]
-struct Room {
+struct AvailableSpace {
     /// Beyond the space that all transfers leave free.
     on_disk: u64,
     /// Beyond the reserve of the store, if that has the same disk.
     beside_store: u64,
 }
 
-impl Room {
+impl AvailableSpace {
     fn bytes(self) -> u64 {
         self.on_disk.min(self.beside_store)
     }
 }
 
-impl Replicator {
+impl ReleaseReplicator {
     /// Makes room for a version, and returns the bytes that its new files can take from the disk of
     /// the store. Another disk has no such limit. Versions that arrive at the same time share the
     /// room, so keep the claim until the end of the transfer.
@@ -65,12 +65,12 @@ impl Replicator {
     /// for `status`.
     pub(super) async fn account_leftovers(
         &self,
-        repository: &Repository,
+        repository: &VersionRepository,
         record: &ReleaseRecord,
     ) -> Result<(), Status> {
         let measure = async || {
             let record = record.clone();
-            let measure = move |repository: &Repository| {
+            let measure = move |repository: &VersionRepository| {
                 repository.leftover_bytes(&lacking(repository, &record))
             };
             self.transfers.blocking(repository, measure).await
@@ -128,7 +128,7 @@ impl Replicator {
                 let is_own = record.name == *name;
                 let content = *content;
                 let largest = if is_own { largest.clone() } else { Vec::new() };
-                let measure = move |repository: &Repository| {
+                let measure = move |repository: &VersionRepository| {
                     // What has arrived of this version need not fit again.
                     let mut wanted = lacking(repository, &record);
                     wanted.retain(|other| !is_own || *other != content);
@@ -172,7 +172,7 @@ impl Replicator {
 
     /// Gives up the leftovers of all releases unless there is room for `needed` bytes. Returns the
     /// room afterwards.
-    async fn make_room(&self, needed: u64) -> Room {
+    async fn make_room(&self, needed: u64) -> AvailableSpace {
         let room = self.room().await;
         if room.bytes() >= needed {
             return room;
@@ -186,10 +186,10 @@ impl Replicator {
     async fn give_up_leftovers(&self) -> Result<(), Status> {
         let mut outcome = Ok(());
         for (repository, record) in self.repositories_with_records().await? {
-            let tidy = move |repository: &Repository| {
+            let tidy = move |repository: &VersionRepository| {
                 let wanted = lacking(repository, &record);
                 let before = repository.leftover_bytes(&wanted);
-                let tidied = repository.tidy(&wanted, Abandoned::All);
+                let tidied = repository.tidy(&wanted, AbandonedCopies::All);
                 (tidied, repository.leftover_bytes(&wanted) != before)
             };
             let (tidied, has_changed) = self.transfers.blocking(&repository, tidy).await;
@@ -202,7 +202,9 @@ impl Replicator {
     }
 
     /// Returns every repository with its record, linearizably. A missing record has no versions.
-    async fn repositories_with_records(&self) -> Result<Vec<(Repository, ReleaseRecord)>, Status> {
+    async fn repositories_with_records(
+        &self,
+    ) -> Result<Vec<(VersionRepository, ReleaseRecord)>, Status> {
         let mut names = self.repository_names().await;
         self.consensus.current_revision().await.map_err(query_status)?;
         let (_, records) = self.consensus.stored_releases(None).await.map_err(query_status)?;
@@ -222,7 +224,7 @@ impl Replicator {
         Ok(all)
     }
 
-    async fn room(&self) -> Room {
+    async fn room(&self) -> AvailableSpace {
         let transfers = self.transfers.clone();
         let consensus = self.consensus.clone();
         let root = self.root.clone();
@@ -239,7 +241,7 @@ impl Replicator {
                 );
                 consensus.stats().store_room.unwrap_or(u64::MAX)
             });
-            Room {
+            AvailableSpace {
                 on_disk: transfers.room(dir),
                 beside_store: store_room.saturating_sub(STORE_MARGIN),
             }
@@ -250,7 +252,7 @@ impl Replicator {
 
 /// Returns the content of the versions that have a record, and that this member has yet to get.
 /// Their copies are no leftovers.
-pub(super) fn lacking(repository: &Repository, record: &ReleaseRecord) -> Vec<Content> {
+pub(super) fn lacking(repository: &VersionRepository, record: &ReleaseRecord) -> Vec<Content> {
     record
         .versions
         .iter()
@@ -260,7 +262,7 @@ pub(super) fn lacking(repository: &Repository, record: &ReleaseRecord) -> Vec<Co
 }
 
 /// Returns the size of those `files` that a kept version has too. Blocks.
-fn held_bytes(repository: &Repository, files: &[FileSize]) -> Result<u64, Status> {
+fn held_bytes(repository: &VersionRepository, files: &[FileSize]) -> Result<u64, Status> {
     let mut missing: BTreeSet<_> = files.iter().map(|file| file.digest).collect();
     if !missing.is_empty() {
         for version in repository.versions()? {

@@ -19,10 +19,10 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
-use super::Replicator;
-use crate::release::exchange::call::{Steps, respond};
+use super::ReleaseReplicator;
+use crate::release::exchange::call::{TransferCallResponses, respond};
 use crate::release::exchange::transfers::{label, outcome, plan_for};
-use crate::release::local::repository::{Repository, installed};
+use crate::release::local::repository::{VersionRepository, installed};
 use crate::release::protocol::Sending;
 
 /// A batch begins after this time without a new caller.
@@ -36,14 +36,14 @@ const PATIENCE: Duration = Duration::from_secs(3);
 const BATCH: usize = 32;
 const MAX_BATCHES: usize = 2;
 
-type Request = (String, u64, Sending);
+type DownloadRequest = (String, u64, Sending);
 
 /// The callers that wait. A request has an entry as long as its task runs. The limits of the server
 /// bound their number.
 #[derive(Default)]
-pub(super) struct Callers(Mutex<BTreeMap<Request, Vec<Caller>>>);
+pub(super) struct WaitingDownloaders(Mutex<BTreeMap<DownloadRequest, Vec<WaitingDownloader>>>);
 
-struct Caller {
+struct WaitingDownloader {
     addr: SocketAddr,
     is_member: bool,
     since: Instant,
@@ -51,14 +51,14 @@ struct Caller {
     sent: oneshot::Sender<Result<(), Status>>,
 }
 
-impl Replicator {
+impl ReleaseReplicator {
     /// Adds the caller to the next batch.
     pub(super) fn send(
         self: Arc<Self>,
-        request: Request,
+        request: DownloadRequest,
         content: Content,
         context: &Context,
-    ) -> Steps {
+    ) -> TransferCallResponses {
         let (sent, result) = oneshot::channel();
         let progress = Arc::<Mutex<_>>::default();
         let addr = context.remote_addr;
@@ -68,7 +68,7 @@ impl Replicator {
             self.endpoint.executor().spawn(Arc::clone(&self).gather(request, content));
             Vec::new()
         });
-        waiting.push(Caller {
+        waiting.push(WaitingDownloader {
             addr,
             is_member,
             since: Instant::now(),
@@ -84,7 +84,7 @@ impl Replicator {
         respond(result.map(move |result| result.unwrap_or_else(|_| stopped())).boxed(), progress)
     }
 
-    async fn gather(self: Arc<Self>, request: Request, content: Content) {
+    async fn gather(self: Arc<Self>, request: DownloadRequest, content: Content) {
         let mut batches = futures_util::stream::FuturesUnordered::new();
         loop {
             tokio::select! {
@@ -99,7 +99,8 @@ impl Replicator {
                 callers.remove(&request);
                 return;
             }
-            let has_waited = |time| move |caller: &Caller| caller.since.elapsed() >= time;
+            let has_waited =
+                |time| move |caller: &WaitingDownloader| caller.since.elapsed() >= time;
             let is_quiet = batches.is_empty() && waiting.iter().all(has_waited(QUIET));
             let is_due =
                 is_quiet || waiting.len() >= BATCH || waiting.iter().any(has_waited(PATIENCE));
@@ -116,9 +117,9 @@ impl Replicator {
 
     async fn send_batch(
         &self,
-        (name, version, how): &Request,
+        (name, version, how): &DownloadRequest,
         content: Content,
-        batch: Vec<Caller>,
+        batch: Vec<WaitingDownloader>,
     ) {
         let sending = async {
             if how.is_suspect {
@@ -126,7 +127,8 @@ impl Replicator {
             }
             let repository = self.existing_repository(name).await?;
             let number = *version;
-            let restore = move |repository: &Repository| repository.restore_modes(number, &content);
+            let restore =
+                move |repository: &VersionRepository| repository.restore_modes(number, &content);
             self.transfers.blocking(&repository, restore).await;
 
             let source = repository.path.join(installed(*version));

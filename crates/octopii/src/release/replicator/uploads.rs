@@ -14,20 +14,20 @@ const WAIT: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(250);
 
 /// The name of a release, and the digest of a content.
-type Key = (String, [u8; 32]);
+type UploadKey = (String, [u8; 32]);
 
 #[derive(Debug, Default)]
-pub(super) struct Uploads(watch::Sender<BTreeSet<Key>>);
+pub(super) struct RunningUploads(watch::Sender<BTreeSet<UploadKey>>);
 
 /// An upload runs until this is dropped.
-pub(super) struct Running {
-    uploads: watch::Sender<BTreeSet<Key>>,
-    key: Key,
+pub(super) struct UploadGuard {
+    uploads: watch::Sender<BTreeSet<UploadKey>>,
+    key: UploadKey,
 }
 
-impl Uploads {
+impl RunningUploads {
     /// Waits until no other upload of this content runs. Cancel-safe.
-    pub(super) async fn begin(&self, name: &str, content: &Content) -> Result<Running, Status> {
+    pub(super) async fn begin(&self, name: &str, content: &Content) -> Result<UploadGuard, Status> {
         let key = (name.to_owned(), content.digest);
         let mut changes = self.0.subscribe();
         let waiting = async {
@@ -41,11 +41,11 @@ impl Uploads {
                 .with_advice(Advice::After(PAUSE))
         };
         timeout(WAIT, waiting).await.map_err(busy)?;
-        Ok(Running { uploads: self.0.clone(), key })
+        Ok(UploadGuard { uploads: self.0.clone(), key })
     }
 }
 
-impl Drop for Running {
+impl Drop for UploadGuard {
     fn drop(&mut self) {
         self.uploads.send_if_modified(|running| running.remove(&self.key));
     }

@@ -25,14 +25,14 @@ pub(super) struct TicketAuthority {
 
 /// Side of a pairing. One machine can be both sides, with the same key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Side {
+pub(super) enum PairingSide {
     Issuer = 0,
     Holder = 1,
 }
 
 /// Derives a node id from a public key. It stays the same for each ticket, so that interrupted
 /// transfers resume with a new ticket.
-pub(super) fn node_id(public_key: &[u8; 32], side: Side) -> NodeId {
+pub(super) fn node_id(public_key: &[u8; 32], side: PairingSide) -> NodeId {
     let id = NodeId::from_le_bytes(*public_key.first_chunk().expect("8 of 32 bytes"));
     (id >> 1) & !1 | side as NodeId
 }
@@ -50,7 +50,7 @@ impl TicketAuthority {
         key: NodeKey,
     ) -> Result<octopii_transport::Identity, IdentityError> {
         let public_key = key.public();
-        let id = node_id(&public_key, Side::Issuer);
+        let id = node_id(&public_key, PairingSide::Issuer);
         let certified = self.authority.certify(id, PeerRole::Member, &public_key)?;
         key.into_identity(certified, &self.authority.hash())
     }
@@ -74,7 +74,7 @@ impl Admission for TicketAuthority {
                 return Err(JoinRefusal::Expired);
             }
         }
-        let id = node_id(&applicant.public_key, Side::Holder);
+        let id = node_id(&applicant.public_key, PairingSide::Holder);
         let certified = self.authority.certify(id, PeerRole::Client, &applicant.public_key);
         let certified = certified.map_err(|_| JoinRefusal::Failed)?;
         *holder = Some(applicant.public_key);

@@ -3,7 +3,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Message {
+pub(super) enum PairingMessage {
     /// From the holder, for each new connection: it is ready for transfers.
     Ready,
     /// From the sender of the files: all transfers have ended.
@@ -15,7 +15,7 @@ pub(super) enum Message {
     Replaced,
 }
 
-impl Message {
+impl PairingMessage {
     pub(super) fn encode(self) -> Bytes {
         let mut bytes = BytesMut::new();
         match self {
@@ -46,11 +46,15 @@ mod tests {
 
     #[test]
     fn messages_round_trip_and_others_are_ignored() {
-        for message in [Message::Ready, Message::End { failed: 0x0102_0304 }, Message::Replaced] {
-            assert_eq!(Message::decode(&message.encode()), Some(message));
+        for message in [
+            PairingMessage::Ready,
+            PairingMessage::End { failed: 0x0102_0304 },
+            PairingMessage::Replaced,
+        ] {
+            assert_eq!(PairingMessage::decode(&message.encode()), Some(message));
         }
         for wrong in [&[][..], &[0], &[4], &[1, 1], &[2], &[2, 0, 0, 0], &[2, 0, 0, 0, 0, 0]] {
-            assert_eq!(Message::decode(wrong), None, "{wrong:?}");
+            assert_eq!(PairingMessage::decode(wrong), None, "{wrong:?}");
         }
     }
 }

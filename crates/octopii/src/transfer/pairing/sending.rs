@@ -11,8 +11,8 @@ use futures_util::{FutureExt, StreamExt};
 use octopii_macros::compile_once;
 use parking_lot::Mutex;
 
-use super::message::Message;
-use super::{Connected, MESSAGE_TIMEOUT, Pairing, PairingError, Role, warn_of_loss};
+use super::message::PairingMessage;
+use super::{MESSAGE_TIMEOUT, PairedConnection, Pairing, PairingError, PairingRole, warn_of_loss};
 use crate::Peer;
 
 /// Time for which a sender that has sent everything waits for a receiver whose connection was lost.
@@ -27,18 +27,18 @@ const MAX_HOLDERS: usize = 32;
 const MAX_REMEMBERED: usize = 4 * MAX_HOLDERS;
 
 /// The results of the first items for one receiver.
-type Results<T, E> = Mutex<Vec<Result<T, E>>>;
+type ItemResults<T, E> = Mutex<Vec<Result<T, E>>>;
 
 /// A process that holds a reusable ticket, and lacks items.
-struct Holder<T, E> {
-    process: ProcessId,
-    results: Arc<Results<T, E>>,
+struct TicketHolder<T, E> {
+    process: HolderProcessId,
+    results: Arc<ItemResults<T, E>>,
     sending: AbortHandle,
 }
 
 /// Identifies a holder. Cloned machines and shared home directories have the same node id.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum ProcessId {
+enum HolderProcessId {
     Instance(u64),
     /// For a version that states no instance.
     Address(SocketAddr),
@@ -83,7 +83,7 @@ impl Pairing {
 
             // Cloned machines and shared home directories have the same node id.
             let is_new_process = next.connection.instance() != connected.connection.instance();
-            if is_new_process && matches!(self.role, Role::Issuer { reusable: true, .. }) {
+            if is_new_process && matches!(self.role, PairingRole::Issuer { reusable: true, .. }) {
                 results.lock().clear();
             } else if is_new_process && !results.lock().is_empty() {
                 tracing::warn!(
@@ -105,7 +105,7 @@ impl Pairing {
         send: impl AsyncFn(Peer, &I) -> Result<T, E>,
         mut on_served: impl FnMut(Vec<Result<T, E>>),
     ) -> PairingError {
-        let mut holders = VecDeque::<Holder<T, E>>::new();
+        let mut holders = VecDeque::<TicketHolder<T, E>>::new();
         let mut running = FuturesUnordered::new();
         // It takes the message of a holder, so it must not be cancelled.
         let mut connecting = self.connect().boxed();
@@ -126,11 +126,11 @@ impl Pairing {
 
                     let instance = connected.connection.instance();
                     let process =
-                        instance.map_or(ProcessId::Address(connected.addr), ProcessId::Instance);
+                        instance.map_or(HolderProcessId::Address(connected.addr), HolderProcessId::Instance);
                     let results = take_over(&mut holders, process);
                     let (serving, sending) =
                         abortable(self.serve_one(connected, items, &send, Arc::clone(&results)));
-                    holders.push_back(Holder { process, results, sending });
+                    holders.push_back(TicketHolder { process, results, sending });
                     running.push(serving);
                 }
             }
@@ -140,11 +140,11 @@ impl Pairing {
     /// Returns the `results` if the holder has got all items.
     async fn serve_one<I, T, E>(
         &self,
-        connected: Connected,
+        connected: PairedConnection,
         items: &[I],
         mut send: impl AsyncFnMut(Peer, &I) -> Result<T, E>,
-        results: Arc<Results<T, E>>,
-    ) -> Option<Arc<Results<T, E>>> {
+        results: Arc<ItemResults<T, E>>,
+    ) -> Option<Arc<ItemResults<T, E>>> {
         if self.send_rest(&connected, items, &mut send, &results).await {
             return Some(results);
         }
@@ -161,10 +161,10 @@ impl Pairing {
     /// is lost first.
     async fn send_rest<I, T, E>(
         &self,
-        connected: &Connected,
+        connected: &PairedConnection,
         items: &[I],
         send: &mut impl AsyncFnMut(Peer, &I) -> Result<T, E>,
-        results: &Results<T, E>,
+        results: &ItemResults<T, E>,
     ) -> bool {
         let sending = async {
             let sent = results.lock().len();
@@ -177,7 +177,7 @@ impl Pairing {
             }
             let failed = results.lock().iter().filter(|result| result.is_err()).count();
             let failed = u32::try_from(failed).unwrap_or(u32::MAX);
-            self.say(connected.addr, Message::End { failed }, MESSAGE_TIMEOUT).await
+            self.say(connected.addr, PairingMessage::End { failed }, MESSAGE_TIMEOUT).await
         };
         let has_ended = tokio::select! {
             has_ended = sending => has_ended,
@@ -191,7 +191,7 @@ impl Pairing {
 
     /// Waits until the connection is closed, and none over another path has taken its place.
     #[compile_once]
-    async fn lost(&self, connected: &Connected) {
+    async fn lost(&self, connected: &PairedConnection) {
         let mut current = Some(connected.connection.clone());
         while let Some(connection) = current {
             connection.closed().await;
@@ -208,12 +208,12 @@ impl Pairing {
     /// Waits until the holder connects again although its connection is not lost yet, for example
     /// because its process was killed and started again.
     #[compile_once]
-    async fn replacement(&self, current: &Connected) -> Connected {
-        let Role::Issuer { .. } = self.role else { return std::future::pending().await };
+    async fn replacement(&self, current: &PairedConnection) -> PairedConnection {
+        let PairingRole::Issuer { .. } = self.role else { return std::future::pending().await };
         loop {
             let message = self.node.messenger().recv_from(current.node).await;
             let addr = message.remote_addr;
-            if Message::decode(&message.payload) != Some(Message::Ready) {
+            if PairingMessage::decode(&message.payload) != Some(PairingMessage::Ready) {
                 continue;
             }
             if let Some(next) = self.connected(addr).await {
@@ -222,7 +222,7 @@ impl Pairing {
                     let messenger = self.node.messenger().clone();
                     let earlier = current.addr;
                     self.node.executor().spawn(async move {
-                        let replaced = Message::Replaced.encode();
+                        let replaced = PairingMessage::Replaced.encode();
                         if let Err(e) = messenger.send(earlier, replaced, MESSAGE_TIMEOUT).await {
                             tracing::debug!(
                                 "cannot tell the ticket's previous user that another process has \
@@ -238,7 +238,10 @@ impl Pairing {
 }
 
 /// Stops sending over the earlier connection of a process, and returns its results so far.
-fn take_over<T, E>(holders: &mut VecDeque<Holder<T, E>>, process: ProcessId) -> Arc<Results<T, E>> {
+fn take_over<T, E>(
+    holders: &mut VecDeque<TicketHolder<T, E>>,
+    process: HolderProcessId,
+) -> Arc<ItemResults<T, E>> {
     let known = holders.iter().position(|holder| holder.process == process);
     if let Some(earlier) = known.and_then(|at| holders.remove(at)) {
         earlier.sending.abort();
@@ -250,6 +253,6 @@ fn take_over<T, E>(holders: &mut VecDeque<Holder<T, E>>, process: ProcessId) -> 
     Arc::default()
 }
 
-fn take<T, E>(results: &Results<T, E>) -> Vec<Result<T, E>> {
+fn take<T, E>(results: &ItemResults<T, E>) -> Vec<Result<T, E>> {
     std::mem::take(&mut results.lock())
 }

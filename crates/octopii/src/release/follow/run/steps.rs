@@ -3,37 +3,37 @@
 use octopii_raft::internal::releases::{Content, FollowerActivity};
 use octopii_rpc::{Code, Status};
 
-use super::Run;
-use crate::release::exchange::transfers::Transfers;
+use super::FollowerLoop;
+use crate::release::exchange::transfers::ReleaseTransfers;
 use crate::release::follow::FollowEvent;
-use crate::release::follow::command::{Command, Ending};
-use crate::release::follow::orders::Orders;
-use crate::release::follow::troubles::{ATTEMPTS, Failure, Setback, Step};
+use crate::release::follow::command::{CommandOutcome, RunningCommand};
+use crate::release::follow::orders::FollowerOrders;
+use crate::release::follow::retries::{ATTEMPTS, FailedAttempt, FollowerStep, StepError};
 use crate::release::handle::Releases;
-use crate::release::local::error::DiskError;
-use crate::release::local::manifest::Depth;
+use crate::release::local::error::ReleaseDiskError;
+use crate::release::local::manifest::VerifyDepth;
 use crate::release::local::removal::whole_size;
-use crate::release::local::site::{Retention, Site, State};
-use crate::release::requests::Wanted;
+use crate::release::local::site::{DeploySite, DeploySiteState, VersionRetention};
+use crate::release::requests::WantedVersion;
 
 /// A version that is about to arrive.
 #[derive(Clone, Copy)]
-pub(super) struct Arrival {
+pub(super) struct IncomingVersion {
     content: Content,
     /// Whether even the unfinished copies of other wanted versions give way to it.
     is_urgent: bool,
 }
 
-impl Run<'_> {
+impl FollowerLoop<'_> {
     pub(super) async fn take(
         &mut self,
-        step: Step,
+        step: FollowerStep,
         version: u64,
-        orders: &Orders,
-    ) -> Result<(), Setback> {
-        if step == Step::Exec {
+        orders: &FollowerOrders,
+    ) -> Result<(), StepError> {
+        if step == FollowerStep::Exec {
             let known = orders.record.ordered;
-            self.command = Some(Command::begin(
+            self.command = Some(RunningCommand::begin(
                 self.follow.executor().clone(),
                 &self.follow.exec,
                 self.installed(version),
@@ -45,16 +45,19 @@ impl Run<'_> {
         // Only an order for the head verifies the running version again, because a repair restarts
         // its service.
         let is_running = self.current == Some(version);
-        if !is_running || (step != Step::Stage && !self.done.contains(&(Step::Repair, version))) {
+        if !is_running
+            || (step != FollowerStep::Stage
+                && !self.done.contains(&(FollowerStep::Repair, version)))
+        {
             self.prepare(step, version, orders).await?;
         }
         match step {
-            Step::Switch => self.switch(version, orders).await?,
-            Step::Repair => self.current = Some(version),
-            Step::Stage if !is_running => {
+            FollowerStep::Switch => self.switch(version, orders).await?,
+            FollowerStep::Repair => self.current = Some(version),
+            FollowerStep::Stage if !is_running => {
                 (self.follow.on_event)(FollowEvent::Staged(self.installed(version)));
             }
-            Step::Stage | Step::Exec | Step::Prefetch => {}
+            FollowerStep::Stage | FollowerStep::Exec | FollowerStep::Prefetch => {}
         }
         self.done.insert((step, version));
         Ok(())
@@ -63,22 +66,26 @@ impl Run<'_> {
     /// Records the result of the command, if that has ended. Only a success is recorded on the
     /// disk.
     pub(super) async fn end_command(&mut self) -> Result<(), Status> {
-        let Some(ending) = self.command.as_ref().and_then(Command::ending) else { return Ok(()) };
-        let Some(Command { version, is_outdated, .. }) = self.command.take() else { return Ok(()) };
-        let rolled_out = self.orders.borrow().as_ref().and_then(Orders::rolled_out);
+        let Some(ending) = self.command.as_ref().and_then(RunningCommand::ending) else {
+            return Ok(());
+        };
+        let Some(RunningCommand { version, is_outdated, .. }) = self.command.take() else {
+            return Ok(());
+        };
+        let rolled_out = self.orders.borrow().as_ref().and_then(FollowerOrders::rolled_out);
         // The first failure halts a rollout. Further attempts would add to the batch that continues
         // it.
         let attempts = if rolled_out == Some(version) { 1 } else { ATTEMPTS };
         let failure = match ending {
             // The link stays until the turn of this follower, and the command must not begin again.
-            Ending::Interrupted if rolled_out.is_some() && !self.follow.runs_once => {
-                Failure::of_hook(
+            CommandOutcome::Interrupted if rolled_out.is_some() && !self.follow.runs_once => {
+                FailedAttempt::of_hook(
                     "command after the switch",
                     "a later `release put`, `use` or `undo` stopped it",
                     1,
                 )
             }
-            Ending::Interrupted => {
+            CommandOutcome::Interrupted => {
                 let warning = format!(
                     "a later `release put`, `use` or `undo` stopped the command for version \
                      {version}"
@@ -86,31 +93,37 @@ impl Run<'_> {
                 (self.follow.on_event)(FollowEvent::Warning(warning));
                 return Ok(());
             }
-            Ending::Succeeded if is_outdated => return Ok(()),
-            Ending::Succeeded => {
+            CommandOutcome::Succeeded if is_outdated => return Ok(()),
+            CommandOutcome::Succeeded => {
                 match self.update(move |state| state.announced = Some(version)).await {
                     Ok(()) => {
                         (self.follow.on_event)(FollowEvent::Current(self.installed(version)));
                         self.has_spoken = true;
                         return Ok(());
                     }
-                    Err(error) => Failure { error: error.into(), attempts },
+                    Err(error) => FailedAttempt { error: error.into(), attempts },
                 }
             }
-            Ending::Failed(why) => Failure::of_hook("command after the switch", why, attempts),
+            CommandOutcome::Failed(why) => {
+                FailedAttempt::of_hook("command after the switch", why, attempts)
+            }
         };
-        self.fail(Step::Exec, version, failure)
+        self.fail(FollowerStep::Exec, version, failure)
     }
 
     /// Removes the versions that neither the orders nor a running program can need. Leftovers go if
-    /// the disk lacks room for an `arrival`, or if they take more than they leave.
-    pub(super) async fn prune(&mut self, orders: &Orders, arrival: Option<Arrival>) {
+    /// the disk lacks room for `incoming`, or if they take more than they leave.
+    pub(super) async fn prune(
+        &mut self,
+        orders: &FollowerOrders,
+        incoming: Option<IncomingVersion>,
+    ) {
         let retention = self.retention(orders);
         self.passed.retain(|version| orders.record.versions.contains_key(version));
         let transfers = self.follow.transfers().clone();
-        let prune = move |site: &Site| prune_site(site, &transfers, retention, arrival);
+        let prune = move |site: &DeploySite| prune_site(site, &transfers, retention, incoming);
         let error = match self.follow.transfers().blocking(&self.site, prune).await {
-            Ok(Pruned { error, leftover_bytes, present }) => {
+            Ok(PruneOutcome { error, leftover_bytes, present }) => {
                 // A version that comes back has lost what its check has prepared.
                 self.passed.retain(|version| present.contains(version));
                 self.leftovers = leftover_bytes;
@@ -128,7 +141,7 @@ impl Run<'_> {
         self.pruning_error = error;
     }
 
-    fn retention(&self, orders: &Orders) -> Retention {
+    fn retention(&self, orders: &FollowerOrders) -> VersionRetention {
         let record = &orders.record;
         let mut needed = Vec::new();
         if self.follow.keep.is_none() {
@@ -145,22 +158,27 @@ impl Run<'_> {
             .filter_map(|version| Some(record.versions.get(version)?.content))
             .collect();
         needed.extend(self.command.as_ref().map(|command| command.version));
-        Retention { needed, previous: record.previous, unfinished, limit: self.follow.keep }
+        VersionRetention { needed, previous: record.previous, unfinished, limit: self.follow.keep }
     }
 
     /// Makes sure that a version is here, verified and checked.
-    async fn prepare(&mut self, step: Step, version: u64, orders: &Orders) -> Result<(), Setback> {
+    async fn prepare(
+        &mut self,
+        step: FollowerStep,
+        version: u64,
+        orders: &FollowerOrders,
+    ) -> Result<(), StepError> {
         let content = orders.record.versions[&version].content;
-        let has_version = move |site: &Site| site.repository.has(version);
+        let has_version = move |site: &DeploySite| site.repository.has(version);
         if !self.follow.transfers().blocking(&self.site, has_version).await {
-            let is_urgent = step == Step::Switch || orders.rolled_out() == Some(version);
-            self.prune(orders, Some(Arrival { content, is_urgent })).await;
+            let is_urgent = step == FollowerStep::Switch || orders.rolled_out() == Some(version);
+            self.prune(orders, Some(IncomingVersion { content, is_urgent })).await;
         }
         let obtaining = self.reporting(FollowerActivity::Download, self.obtain(version, content));
         let obtained = self.unless_overtaken(version, orders, obtaining).await?;
-        let has_new_files = obtained.map_err(Setback::retried)?;
+        let has_new_files = obtained.map_err(StepError::retried)?;
         if has_new_files {
-            self.forget_hooks(version).await.map_err(Setback::retried)?;
+            self.forget_hooks(version).await.map_err(StepError::retried)?;
         } else if self.is_way_back(version, orders) {
             self.passed.insert(version);
         }
@@ -169,7 +187,7 @@ impl Run<'_> {
 
     /// Returns whether a rollback ends at `version`, and this follower has run it. Its check can
     /// need a service that the failed version has broken, so it must not block the rollback.
-    fn is_way_back(&self, version: u64, orders: &Orders) -> bool {
+    fn is_way_back(&self, version: u64, orders: &FollowerOrders) -> bool {
         let was_good = [self.site.last_good(), self.site.good_before()].contains(&Some(version));
         let is_repaired = self.site.state().unchecked == Some(version);
         orders.rolls_back_to(version) && (was_good || self.site.has_served(version)) && !is_repaired
@@ -177,10 +195,10 @@ impl Run<'_> {
 
     /// Makes both hooks due again. A repair has undone what they have changed, and a service can
     /// have read the damaged files.
-    async fn forget_hooks(&mut self, version: u64) -> Result<(), DiskError> {
+    async fn forget_hooks(&mut self, version: u64) -> Result<(), ReleaseDiskError> {
         self.passed.remove(&version);
         let is_served = self.linked == Some(version);
-        let forget = move |state: &mut State| {
+        let forget = move |state: &mut DeploySiteState| {
             state.announced.take_if(|announced| *announced == version);
             if is_served {
                 state.unchecked = Some(version);
@@ -191,36 +209,42 @@ impl Run<'_> {
 
     /// Runs the check of a version that is to become current, or that was repaired while it was. A
     /// refusal is final until the next order.
-    async fn check(&mut self, step: Step, version: u64, orders: &Orders) -> Result<(), Setback> {
+    async fn check(
+        &mut self,
+        step: FollowerStep,
+        version: u64,
+        orders: &FollowerOrders,
+    ) -> Result<(), StepError> {
         let is_repaired = self.site.state().unchecked == Some(version);
-        let is_candidate =
-            self.current != Some(version) && matches!(step, Step::Switch | Step::Stage);
+        let is_candidate = self.current != Some(version)
+            && matches!(step, FollowerStep::Switch | FollowerStep::Stage);
         if (is_repaired || is_candidate) && !self.passed.contains(&version) {
             let checking = self
                 .reporting(FollowerActivity::Check, (self.follow.check)(self.installed(version)));
             let checked = self.unless_overtaken(version, orders, checking).await?;
-            checked.map_err(|why| Setback::Failed(Failure::of_hook("check", why, 1)))?;
+            checked.map_err(|why| StepError::Failed(FailedAttempt::of_hook("check", why, 1)))?;
             self.passed.insert(version);
         }
         if is_repaired {
-            self.update(|state| state.unchecked = None).await.map_err(Setback::retried)?;
+            self.update(|state| state.unchecked = None).await.map_err(StepError::retried)?;
         }
         Ok(())
     }
 
     /// Moves the link to a checked version, if that is still wanted.
-    async fn switch(&mut self, version: u64, orders: &Orders) -> Result<(), Setback> {
+    async fn switch(&mut self, version: u64, orders: &FollowerOrders) -> Result<(), StepError> {
         if self.orders.borrow().as_ref().is_some_and(|now| self.target(now) != Some(version)) {
-            return Err(Setback::Overtaken);
+            return Err(StepError::Overtaken);
         }
         let head_revision = orders.record.moved.max(self.site.state().moved);
         // The link can have moved even after an error.
-        let switching = move |site: &Site| (site.switch(version, head_revision), site.current());
+        let switching =
+            move |site: &DeploySite| (site.switch(version, head_revision), site.current());
         let (switched, linked) = self.follow.transfers().blocking(&self.site, switching).await;
         self.note_link(linked);
-        switched.map_err(Setback::retried)?;
+        switched.map_err(StepError::retried)?;
         self.is_linked_by_hand = false;
-        self.done.insert((Step::Repair, version));
+        self.done.insert((FollowerStep::Repair, version));
         // A follower that starts at the right version runs no command, but names its version too.
         if !self.has_spoken && self.site.state().announced == linked {
             (self.follow.on_event)(FollowEvent::Current(self.installed(version)));
@@ -231,16 +255,16 @@ impl Run<'_> {
 
     /// Returns whether the version has needed a transfer.
     async fn obtain(&self, version: u64, content: Content) -> Result<bool, Status> {
-        let Releases { client, transfers, on_progress, .. } = self.contact.releases();
+        let Releases { client, transfers, on_progress, .. } = self.follower_client.releases();
         let repository = &self.site.repository;
         let name = &self.follow.name;
         let on_progress = on_progress.as_ref();
-        let wanted = Wanted {
+        let wanted = WantedVersion {
             repository,
             name,
             version,
             content,
-            depth: Depth::Quick,
+            depth: VerifyDepth::Quick,
             room: u64::MAX,
             on_progress,
         };
@@ -257,23 +281,24 @@ impl Run<'_> {
     async fn unless_overtaken<T>(
         &self,
         version: u64,
-        orders: &Orders,
+        orders: &FollowerOrders,
         work: impl Future<Output = T>,
-    ) -> Result<T, Setback> {
-        let is_overtaken = |now: &Orders| now.overtakes(orders, version, self.keeps_link(orders));
+    ) -> Result<T, StepError> {
+        let is_overtaken =
+            |now: &FollowerOrders| now.overtakes(orders, version, self.keeps_link(orders));
         let mut latest = self.orders.clone();
         tokio::select! {
             biased;
-            _ = latest.wait_for(|now| now.as_ref().is_some_and(is_overtaken)) => Err(Setback::Overtaken),
+            _ = latest.wait_for(|now| now.as_ref().is_some_and(is_overtaken)) => Err(StepError::Overtaken),
             outcome = work => Ok(outcome),
         }
     }
 }
 
 /// The state of a site after [`prune_site`].
-struct Pruned {
+struct PruneOutcome {
     /// The first error of a removal.
-    error: Option<DiskError>,
+    error: Option<ReleaseDiskError>,
     leftover_bytes: u64,
     present: Vec<u64>,
 }
@@ -281,25 +306,25 @@ struct Pruned {
 /// Removes the versions outside the `retention`, and the leftovers if the disk needs their space.
 /// Blocks.
 fn prune_site(
-    site: &Site,
-    transfers: &Transfers,
-    retention: Retention,
-    arrival: Option<Arrival>,
-) -> Result<Pruned, DiskError> {
+    site: &DeploySite,
+    transfers: &ReleaseTransfers,
+    retention: VersionRetention,
+    incoming: Option<IncomingVersion>,
+) -> Result<PruneOutcome, ReleaseDiskError> {
     let repository = &site.repository;
     let pruned = site.prune(&retention);
 
-    let needed = match &arrival {
-        Some(arrival) => whole_size(&arrival.content),
+    let needed = match &incoming {
+        Some(incoming) => whole_size(&incoming.content),
         None => repository.leftover_bytes(&retention.unfinished)?,
     };
-    let wanted = match arrival {
-        Some(Arrival { content, is_urgent: true }) => vec![content],
+    let wanted = match incoming {
+        Some(IncomingVersion { content, is_urgent: true }) => vec![content],
         _ => retention.unfinished,
     };
     let tidied = transfers.make_room(repository, &wanted, needed);
 
     let present = repository.versions()?;
     let leftover_bytes = repository.leftover_bytes(&wanted)?;
-    Ok(Pruned { error: pruned.and(tidied).err(), leftover_bytes, present })
+    Ok(PruneOutcome { error: pruned.and(tidied).err(), leftover_bytes, present })
 }

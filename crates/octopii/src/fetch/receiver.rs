@@ -20,38 +20,38 @@ use octopii_vfs::{FileKind, Vfs};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::claims::FetchClaims;
 use super::message::PURPOSE;
-use super::sharing::shares::Opened;
-use super::turns::Turns;
+use super::sharing::shares::OpenedShare;
 use crate::expected_transfers::{ExpectedTransferGuard, ExpectedTransfers};
 
 /// Requested transfers of a node, by their ids.
 #[derive(Debug, Clone)]
-pub(crate) struct Arrivals {
-    expected: ExpectedTransfers<TransferId, Expected>,
-    pub(super) turns: Arc<Turns>,
+pub(crate) struct FetchReceiver {
+    expected: ExpectedTransfers<TransferId, ExpectedFetch>,
+    pub(super) claims: Arc<FetchClaims>,
     vfs: Arc<dyn Vfs>,
 }
 
 /// A requested transfer.
 #[derive(Debug)]
-struct Expected {
+struct ExpectedFetch {
     /// Node that sends it.
     from: NodeId,
-    to: Target,
+    to: FetchDestination,
     /// The changes that the caller allows at the destination.
     plan: TransferPlan,
-    history: Arc<History>,
+    history: Arc<SharedFetchTotals>,
     /// SHA-256 that the content must have.
     digest: Option<Digest>,
-    state: watch::Sender<ArrivalState>,
+    state: watch::Sender<FetchReceiveState>,
     /// Whether the offered file has other metadata than the one that it replaces.
     is_corrected: AtomicBool,
 }
 
 /// Destination of a fetch.
 #[derive(Debug, Clone)]
-pub(super) struct Target {
+pub(super) struct FetchDestination {
     /// Path as given. A trailing slash means a directory.
     pub(super) path: PathBuf,
     /// Name of the content in a directory, unless the plan has one.
@@ -61,10 +61,10 @@ pub(super) struct Target {
 }
 
 /// Changes by all attempts to fetch a directory.
-pub(super) type History = Mutex<Totals>;
+pub(super) type SharedFetchTotals = Mutex<FetchTotals>;
 
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Totals {
+pub(super) struct FetchTotals {
     interruptions: u32,
     stored: u64,
     stored_bytes: u64,
@@ -72,16 +72,16 @@ pub(super) struct Totals {
 }
 
 #[derive(Debug, Clone, Default)]
-pub(crate) enum ArrivalState {
+pub(crate) enum FetchReceiveState {
     #[default]
     Awaited,
-    Stored(Arrived),
+    Stored(FetchedContent),
     Failed(TransferError),
 }
 
 /// Content that is verified and stored.
 #[derive(Debug, Clone)]
-pub(crate) struct Arrived {
+pub(crate) struct FetchedContent {
     pub(crate) path: PathBuf,
     pub(crate) digest: Digest,
     pub(crate) bytes: u64,
@@ -90,14 +90,14 @@ pub(crate) struct Arrived {
 
 /// Permission for one transfer. Dropping it ends the permission.
 #[derive(Debug)]
-pub(crate) struct Expectation {
+pub(crate) struct ExpectedFetchGuard {
     pub(crate) id: TransferId,
-    expected: ExpectedTransferGuard<TransferId, Expected>,
-    arrivals: Arrivals,
+    expected: ExpectedTransferGuard<TransferId, ExpectedFetch>,
+    receiver: FetchReceiver,
 }
 
-impl Expectation {
-    pub(super) fn state(&self) -> watch::Receiver<ArrivalState> {
+impl ExpectedFetchGuard {
+    pub(super) fn state(&self) -> watch::Receiver<FetchReceiveState> {
         self.expected.state.subscribe()
     }
 
@@ -112,16 +112,16 @@ impl Expectation {
 
     /// Returns the path of a file in a dry run, and whether it already has this content. Blocks.
     pub(super) fn compare(&self, size: u64, digest: Digest) -> Result<(PathBuf, bool), Refusal> {
-        let Expected { to, plan, .. } = &*self.expected;
+        let ExpectedFetch { to, plan, .. } = &*self.expected;
 
-        let (dir, name) = to.split(plan, |path| self.arrivals.is_directory(path));
+        let (dir, name) = to.split(plan, |path| self.receiver.is_directory(path));
         let path = dir.join(name);
-        let Ok(found) = self.arrivals.vfs.metadata(&path) else { return Ok((path, false)) };
+        let Ok(found) = self.receiver.vfs.metadata(&path) else { return Ok((path, false)) };
 
         // An unreadable file would not be kept either.
         let file = Path::new(".").join(&path);
         let is_equal =
-            found.len == size && self.arrivals.hash(&file, &|| true) == Some((size, digest));
+            found.len == size && self.receiver.hash(&file, &|| true) == Some((size, digest));
         match plan.existing() {
             Existing::Skip if !is_equal => {
                 Err(Refusal::new(FailureCode::Skipped, "the name exists"))
@@ -134,30 +134,30 @@ impl Expectation {
     }
 }
 
-impl Arrivals {
+impl FetchReceiver {
     /// Installs the policies for requested transfers.
     pub(crate) fn install(transfer: &Transfer, vfs: &Arc<dyn Vfs>) -> Self {
-        let arrivals = Self {
+        let receiver = Self {
             expected: ExpectedTransfers::default(),
-            turns: Arc::default(),
+            claims: Arc::default(),
             vfs: Arc::clone(vfs),
         };
-        transfer.receive(PURPOSE, arrivals.clone());
-        transfer.receive_trees(PURPOSE, arrivals.clone());
-        arrivals
+        transfer.receive(PURPOSE, receiver.clone());
+        transfer.receive_trees(PURPOSE, receiver.clone());
+        receiver
     }
 
     /// Permits one transfer from the node `from`.
     pub(super) fn expect(
         &self,
         from: NodeId,
-        to: &Target,
+        to: &FetchDestination,
         plan: &TransferPlan,
-        history: &Arc<History>,
+        history: &Arc<SharedFetchTotals>,
         digest: Option<Digest>,
-    ) -> Expectation {
+    ) -> ExpectedFetchGuard {
         let id = TransferId::random();
-        let expected = Expected {
+        let expected = ExpectedFetch {
             from,
             to: to.clone(),
             plan: plan.clone(),
@@ -167,11 +167,11 @@ impl Arrivals {
             is_corrected: AtomicBool::new(false),
         };
         let expected = self.expected.register(id, expected).expect("a random id is unique");
-        Expectation { id, expected, arrivals: self.clone() }
+        ExpectedFetchGuard { id, expected, receiver: self.clone() }
     }
 
     /// Returns the directory and the name that a file would get. Blocks.
-    pub(super) fn place(&self, to: &Target, plan: &TransferPlan) -> (PathBuf, OsString) {
+    pub(super) fn place(&self, to: &FetchDestination, plan: &TransferPlan) -> (PathBuf, OsString) {
         to.split(plan, |path| self.is_directory(path))
     }
 
@@ -200,21 +200,21 @@ impl Arrivals {
 
     /// Returns the size and the SHA-256 of a regular file, if it is readable. Blocks.
     fn hash(&self, path: &Path, is_wanted: &dyn Fn() -> bool) -> Option<(u64, Digest)> {
-        Opened::File(path.to_owned()).hash(&self.vfs, is_wanted).ok().flatten()
+        OpenedShare::File(path.to_owned()).hash(&self.vfs, is_wanted).ok().flatten()
     }
 
-    fn find(&self, id: TransferId, peer: &PeerIdentity) -> Option<Arc<Expected>> {
+    fn find(&self, id: TransferId, peer: &PeerIdentity) -> Option<Arc<ExpectedFetch>> {
         self.expected.get(&id).filter(|expected| expected.from == peer.node_id)
     }
 
     /// Starts an attempt. After a successful one, the permission is used up.
-    fn begin(&self, id: TransferId, peer: &PeerIdentity) -> Result<Arc<Expected>, Refusal> {
+    fn begin(&self, id: TransferId, peer: &PeerIdentity) -> Result<Arc<ExpectedFetch>, Refusal> {
         let expected = self.find(id, peer).ok_or_else(not_requested)?;
-        let is_open = expected.advance(ArrivalState::Awaited);
+        let is_open = expected.advance(FetchReceiveState::Awaited);
         if is_open { Ok(expected) } else { Err(not_requested()) }
     }
 
-    fn set(&self, id: TransferId, peer: &PeerIdentity, state: ArrivalState) {
+    fn set(&self, id: TransferId, peer: &PeerIdentity, state: FetchReceiveState) {
         if let Some(expected) = self.find(id, peer) {
             expected.advance(state);
         }
@@ -226,11 +226,11 @@ impl Arrivals {
     }
 }
 
-impl Expected {
+impl ExpectedFetch {
     /// Sets the state, unless the content is stored. Returns whether it has set it.
-    fn advance(&self, next: ArrivalState) -> bool {
+    fn advance(&self, next: FetchReceiveState) -> bool {
         self.state.send_if_modified(|state| {
-            let is_open = !matches!(state, ArrivalState::Stored(_));
+            let is_open = !matches!(state, FetchReceiveState::Stored(_));
             if is_open {
                 *state = next;
             }
@@ -239,7 +239,7 @@ impl Expected {
     }
 }
 
-impl Totals {
+impl FetchTotals {
     fn count(&mut self, outcome: &EntryOutcome) {
         match outcome {
             EntryOutcome::Stored { bytes } => {
@@ -252,7 +252,7 @@ impl Totals {
     }
 }
 
-impl Target {
+impl FetchDestination {
     /// Returns the directory and the name for the content. `is_directory` tells whether the whole
     /// path is a directory for it.
     fn split(
@@ -280,13 +280,13 @@ fn not_requested() -> Refusal {
     Refusal::rejected("the receiver has not requested this transfer")
 }
 
-impl ReceivePolicy for Arrivals {
+impl ReceivePolicy for FetchReceiver {
     fn admits_limited(&self, offer: &Offer, _: &Rights) -> bool {
         self.find(offer.id, &offer.peer).is_some()
     }
 
     fn accept(&self, offer: &Offer) -> Result<Destination, Refusal> {
-        let Expected { to, plan, .. } = &*self.begin(offer.id, &offer.peer)?;
+        let ExpectedFetch { to, plan, .. } = &*self.begin(offer.id, &offer.peer)?;
         if plan.dry_run() {
             return Err(not_requested());
         }
@@ -300,7 +300,7 @@ impl ReceivePolicy for Arrivals {
 
     fn compare(&self, offer: &Offer, would_correct: &dyn Fn(&Path) -> bool) {
         let Some(expected) = self.find(offer.id, &offer.peer) else { return };
-        let Expected { to, plan, is_corrected, .. } = &*expected;
+        let ExpectedFetch { to, plan, is_corrected, .. } = &*expected;
         if to.pipe.is_some() || plan.existing() != Existing::Replace {
             return;
         }
@@ -327,22 +327,22 @@ impl ReceivePolicy for Arrivals {
             Location::File(path) => path,
             Location::Memory(_) => PathBuf::new(),
         };
-        let arrived = Arrived { path, digest, bytes, tree: None };
-        self.set(offer.id, &offer.peer, ArrivalState::Stored(arrived));
+        let arrived = FetchedContent { path, digest, bytes, tree: None };
+        self.set(offer.id, &offer.peer, FetchReceiveState::Stored(arrived));
     }
 
     fn failed(&self, offer: &Offer, error: &TransferError) {
-        self.set(offer.id, &offer.peer, ArrivalState::Failed(error.clone()));
+        self.set(offer.id, &offer.peer, FetchReceiveState::Failed(error.clone()));
     }
 }
 
-impl TreePolicy for Arrivals {
+impl TreePolicy for FetchReceiver {
     fn admits_limited(&self, offer: &TreeOffer, _: &Rights) -> bool {
         self.find(offer.id, &offer.peer).is_some()
     }
 
     fn accept(&self, offer: &TreeOffer) -> Result<TreeDestination, Refusal> {
-        let Expected { to, plan, digest, .. } = &*self.begin(offer.id, &offer.peer)?;
+        let ExpectedFetch { to, plan, digest, .. } = &*self.begin(offer.id, &offer.peer)?;
         if digest.is_some() || offer.dry_run != plan.dry_run() {
             return Err(not_requested());
         }
@@ -382,7 +382,7 @@ impl TreePolicy for Arrivals {
     fn terms(&self, offer: &TreeOffer) -> TreeTerms {
         let mut terms = TreeTerms::default();
         match self.find(offer.id, &offer.peer).as_deref() {
-            Some(Expected { plan, history, .. }) => {
+            Some(ExpectedFetch { plan, history, .. }) => {
                 terms.exclude = plan.exclude().clone();
                 terms.refuses_empty_source = !plan.force();
                 terms.link_dest.clone_from(plan.link_dest());
@@ -442,14 +442,14 @@ impl TreePolicy for Arrivals {
 
         let digest = report.manifest;
         let bytes = report.stored_bytes;
-        let arrived = Arrived { path, digest, bytes, tree: Some(Box::new(report)) };
-        expected.advance(ArrivalState::Stored(arrived));
+        let arrived = FetchedContent { path, digest, bytes, tree: Some(Box::new(report)) };
+        expected.advance(FetchReceiveState::Stored(arrived));
     }
 
     fn failed(&self, offer: &TreeOffer, error: &TransferError) {
         if let Some(expected) = self.find(offer.id, &offer.peer) {
             expected.history.lock().interruptions += 1;
-            expected.advance(ArrivalState::Failed(error.clone()));
+            expected.advance(FetchReceiveState::Failed(error.clone()));
         }
     }
 }
@@ -461,7 +461,7 @@ mod tests {
     #[test]
     fn content_goes_into_a_directory_or_gets_the_last_name() {
         let split = |path: &str, is_directory: bool| {
-            let to = Target { path: path.into(), name: "own".into(), pipe: None };
+            let to = FetchDestination { path: path.into(), name: "own".into(), pipe: None };
             let (dir, name) = to.split(&TransferPlan::fetch(), |_| is_directory);
             format!("{} {}", dir.display(), name.display())
         };

@@ -9,17 +9,17 @@ use octopii_transfer::display_path;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::orders::Orders;
+use super::orders::FollowerOrders;
 use super::{Follow, FollowEvent, RETRY};
 use crate::client::deny_if_revoked;
 use crate::release::exchange::call::is_transient;
 use crate::release::handle::{RENEWAL, Releases};
-use crate::release::local::site::Site;
+use crate::release::local::site::DeploySite;
 use crate::release::protocol::View;
 
 /// What a follower says about itself.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) struct Statement {
+pub(super) struct FollowerStatus {
     pub(super) report: FollowerReport,
     pub(super) progress: FollowerProgress,
     /// `None` until the follower has seen cluster version 6.
@@ -27,14 +27,14 @@ pub(super) struct Statement {
 }
 
 /// The way of one follower to its cluster.
-pub(super) struct Contact<'a> {
+pub(super) struct FollowerClient<'a> {
     follow: &'a Follow,
     /// The handle of the follower, with today's members behind its own nodes. Those can all be
     /// replaced while it runs.
     widened: Mutex<Releases>,
 }
 
-impl Statement {
+impl FollowerStatus {
     /// Adds an `activity`, which goes on during the open `rollout`. Returns whether that is news.
     pub(super) fn add(&mut self, activity: FollowerActivity, rollout: Option<u64>) -> bool {
         let before = self.clone();
@@ -58,7 +58,7 @@ impl Statement {
     }
 }
 
-impl<'a> Contact<'a> {
+impl<'a> FollowerClient<'a> {
     pub(super) fn new(follow: &'a Follow) -> Self {
         Self { follow, widened: Mutex::new(follow.releases.clone()) }
     }
@@ -72,9 +72,9 @@ impl<'a> Contact<'a> {
     /// that needs an operator.
     pub(super) async fn watch(
         &self,
-        site: &Site,
+        site: &DeploySite,
         id: u64,
-        orders: &watch::Sender<Option<Orders>>,
+        orders: &watch::Sender<Option<FollowerOrders>>,
     ) -> Status {
         let Follow { releases: own, name, runs_once, on_event, .. } = self.follow;
         let key = (own.client.endpoint.node_id(), id);
@@ -84,7 +84,7 @@ impl<'a> Contact<'a> {
             // A majority of the nodes must call a client revoked. Members that it cannot reach, as
             // behind a forwarded port, would prevent that.
             let releases = if failures % 2 == 1 { own.clone() } else { self.releases() };
-            let (known, view) =
+            let (snapshot, view) =
                 match releases.read(name, changed, false).await.map_err(deny_if_revoked) {
                     Ok(read) => read,
                     Err(error) if is_fatal(&error) || (*runs_once && changed.is_none()) => {
@@ -103,13 +103,13 @@ impl<'a> Contact<'a> {
                     }
                 };
             failures = 0;
-            if !known.record.versions.is_empty()
+            if !snapshot.record.versions.is_empty()
                 && let Err(error) = self.check_formation(site, view.formation).await
             {
                 return error;
             }
             self.learn_members(&view);
-            let now = Orders::new(known, key);
+            let now = FollowerOrders::new(snapshot, key);
             orders.send_if_modified(|latest| latest.replace(now.clone()) != Some(now));
         }
     }
@@ -118,13 +118,13 @@ impl<'a> Contact<'a> {
     /// The first one `replaces` the entry of the process that had the directory before.
     pub(super) async fn report(
         &self,
-        mut statements: watch::Receiver<Statement>,
+        mut statuses: watch::Receiver<FollowerStatus>,
         mut replaces: Option<u64>,
     ) -> Status {
         let Follow { releases, name, on_event, .. } = self.follow;
         let mut failures = 0;
         loop {
-            let change = statements.borrow_and_update().clone().into_change(replaces);
+            let change = statuses.borrow_and_update().clone().into_change(replaces);
             match self.releases().client.change_release(name, change).await {
                 Ok(_) => {
                     failures = 0;
@@ -143,7 +143,7 @@ impl<'a> Contact<'a> {
                 }
             }
             let pause = if failures == 0 { RENEWAL } else { RETRY.jittered(failures) };
-            releases.client.executor().timeout(pause, statements.changed()).await;
+            releases.client.executor().timeout(pause, statuses.changed()).await;
         }
     }
 
@@ -157,11 +157,11 @@ impl<'a> Contact<'a> {
     }
 
     /// Another cluster has the same numbers for other versions.
-    async fn check_formation(&self, site: &Site, formation: u64) -> Result<(), Status> {
+    async fn check_formation(&self, site: &DeploySite, formation: u64) -> Result<(), Status> {
         match site.state().formation {
             own if own == formation => Ok(()),
             0 => {
-                let record = move |site: &Site| site.update(|it| it.formation = formation);
+                let record = move |site: &DeploySite| site.update(|it| it.formation = formation);
                 Ok(self.follow.transfers().blocking(site, record).await?)
             }
             _ => {

@@ -28,7 +28,7 @@ const MAX_REPAIR_PAUSES: u32 = 60;
 
 /// The steps for a version, in the order of their urgency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Step {
+pub(super) enum FollowerStep {
     /// Makes a version the current one.
     Switch,
     /// Verifies and repairs the version of the link, while the follower does not switch.
@@ -42,21 +42,21 @@ pub(super) enum Step {
 }
 
 /// Why a step is not done.
-pub(super) enum Setback {
+pub(super) enum StepError {
     /// A newer order wants something else first.
     Overtaken,
-    Failed(Failure),
+    Failed(FailedAttempt),
 }
 
 /// One failed attempt of a step.
-pub(super) struct Failure {
+pub(super) struct FailedAttempt {
     pub(super) error: Status,
     /// The follower gives the step up after this number of attempts.
     pub(super) attempts: u32,
 }
 
 /// The failures of one step.
-pub(super) struct Trouble {
+pub(super) struct StepRetryState {
     failures: u32,
     /// `None` if the follower has given the step up.
     pub(super) retry: Option<Instant>,
@@ -67,13 +67,13 @@ pub(super) struct Trouble {
     pub(super) is_news: bool,
 }
 
-impl Setback {
+impl StepError {
     pub(super) fn retried(error: impl Into<Status>) -> Self {
-        Self::Failed(Failure { error: error.into(), attempts: ENDLESS })
+        Self::Failed(FailedAttempt { error: error.into(), attempts: ENDLESS })
     }
 }
 
-impl Failure {
+impl FailedAttempt {
     pub(super) fn of_hook(what: &str, why: impl Display, attempts: u32) -> Self {
         Self {
             error: Status::new(Code::FailedPrecondition, format!("the {what} has failed: {why}")),
@@ -82,10 +82,10 @@ impl Failure {
     }
 }
 
-impl Trouble {
+impl StepRetryState {
     /// Adds a failure at the time `now` to the `earlier` ones of the same step.
-    pub(super) fn after(earlier: Option<Self>, failure: Failure, now: Instant) -> Self {
-        let Failure { error, attempts } = failure;
+    pub(super) fn after(earlier: Option<Self>, failure: FailedAttempt, now: Instant) -> Self {
+        let FailedAttempt { error, attempts } = failure;
         let failures = earlier.as_ref().map_or(1, |earlier| earlier.failures.saturating_add(1));
         let is_lasting = attempts == ENDLESS && !is_transient(&error);
         let is_news = match is_transient(&error) {

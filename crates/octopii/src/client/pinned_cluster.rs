@@ -35,7 +35,7 @@ const JUMP: u64 = 100_000;
 
 /// The cluster of a client.
 #[derive(Debug, Default)]
-pub(super) struct Belonging {
+pub(super) struct PinnedCluster {
     /// `None` until the client has accepted a node with an id.
     id: Option<u64>,
     /// A higher revision in another cluster shows that it was restored after the client had adopted
@@ -64,7 +64,7 @@ impl Client {
         is_for_issuer: bool,
     ) -> Result<Connection, DialError> {
         let connection = connect_to_member(&self.endpoint, node).await?;
-        let accepted = self.belonging.lock().accepted.get(&connection.peer().node_id).copied();
+        let accepted = self.pinned_cluster.lock().accepted.get(&connection.peer().node_id).copied();
         let is_accepted = accepted.is_some_and(|(instance, expires)| {
             connection.instance() == Some(instance)
                 && expires.is_none_or(|at| self.executor().now() < at)
@@ -79,7 +79,7 @@ impl Client {
     /// Asks `node` until the client knows an id. An idle watch sends no other request that would
     /// learn it after an upgrade.
     pub(super) async fn adopt_id(&self, node: &Address) {
-        while self.belonging.lock().id.is_none() {
+        while self.pinned_cluster.lock().id.is_none() {
             self.executor().sleep(ASK_AGAIN).await;
             if let Err(DialError { status, .. }) =
                 self.connect(node, self.executor().deadline(self.timeout), false).await
@@ -101,9 +101,9 @@ impl Client {
     ) -> Result<(), Status> {
         let id = node.peer().node_id;
         let instance = node.instance();
-        if instance.is_none() || self.belonging.lock().started.get(&id) != instance.as_ref() {
+        if instance.is_none() || self.pinned_cluster.lock().started.get(&id) != instance.as_ref() {
             Box::pin(self.formation_of(node, end)).await?;
-            self.belonging.lock().started.extend(instance.map(|instance| (id, instance)));
+            self.pinned_cluster.lock().started.extend(instance.map(|instance| (id, instance)));
         }
         Ok(())
     }
@@ -149,7 +149,7 @@ impl Client {
         let refuse =
             |code, why| Err(Status::new(code, format!("node {node} at {addr} {why}")).nested());
         let is_doubtful = |found: &Formation| {
-            let own = self.belonging.lock();
+            let own = self.pinned_cluster.lock();
             if own.id.is_none() { found.is_alone } else { own.may_follow(found) }
         };
         let mut found = self.formation_of(connection, end).await?;
@@ -167,7 +167,7 @@ impl Client {
                 );
             }
         }
-        if self.belonging.lock().is_far_ahead_of(&found) {
+        if self.pinned_cluster.lock().is_far_ahead_of(&found) {
             // A member that only lags behind catches up for this read.
             let left = end.saturating_duration_since(self.executor().now());
             if let Err(status) = self.rpc.call_on(connection, QUORUM, Bytes::new(), left).await {
@@ -176,14 +176,14 @@ impl Client {
             }
             found = self.formation_of(connection, end).await?;
         }
-        let mut own = self.belonging.lock();
+        let mut own = self.pinned_cluster.lock();
         if (own.id.is_none() && found.id.is_some()) || own.may_follow(&found) {
             let now = UNIX_EPOCH.elapsed().map_or(0, |since| since.as_micros() as u64);
             // The clock of this machine can be behind that of an earlier restore.
-            *own = Belonging {
+            *own = PinnedCluster {
                 id: found.id,
                 adopted: now.max(found.revision),
-                ..Belonging::default()
+                ..PinnedCluster::default()
             };
         }
         if found.id.is_some() && found.id != own.id {
@@ -218,7 +218,7 @@ impl Client {
     /// one, any cluster counts that is more than a new, single node.
     async fn other_member_answers(&self, doubtful: SocketAddr) -> bool {
         let patience = SEARCH.min(self.timeout / 3);
-        let own = self.belonging.lock().id;
+        let own = self.pinned_cluster.lock().id;
         let end = self.executor().deadline(patience);
         let is_member = move |addr: SocketAddr| async move {
             let node = connect_to_member(&self.endpoint, addr).await.ok()?;
@@ -247,7 +247,7 @@ impl Client {
     }
 }
 
-impl Belonging {
+impl PinnedCluster {
     fn is_far_ahead_of(&self, found: &Formation) -> bool {
         found.id == self.id && self.highest.saturating_sub(found.revision) > JUMP
     }

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Claim {
+pub(super) enum FetchClaim {
     /// To store at this path.
     Destination(PathBuf),
     /// To resume the file with this digest. A second resumable transfer of some content would end
@@ -20,31 +20,31 @@ pub(super) enum Claim {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Turns {
-    held: Mutex<BTreeSet<Claim>>,
+pub(super) struct FetchClaims {
+    held: Mutex<BTreeSet<FetchClaim>>,
     released: Notify,
 }
 
-pub(super) struct Turn(Arc<Turns>, Claim);
+pub(super) struct FetchClaimGuard(Arc<FetchClaims>, FetchClaim);
 
-impl Turns {
-    pub(super) fn try_take(self: &Arc<Self>, claim: Claim) -> Option<Turn> {
+impl FetchClaims {
+    pub(super) fn try_take(self: &Arc<Self>, claim: FetchClaim) -> Option<FetchClaimGuard> {
         let is_free = self.held.lock().insert(claim.clone());
-        is_free.then(|| Turn(Arc::clone(self), claim))
+        is_free.then(|| FetchClaimGuard(Arc::clone(self), claim))
     }
 
-    pub(super) async fn take(self: &Arc<Self>, claim: Claim) -> Turn {
+    pub(super) async fn take(self: &Arc<Self>, claim: FetchClaim) -> FetchClaimGuard {
         loop {
             let released = self.released.notified();
-            if let Some(turn) = self.try_take(claim.clone()) {
-                return turn;
+            if let Some(guard) = self.try_take(claim.clone()) {
+                return guard;
             }
             released.await;
         }
     }
 }
 
-impl Drop for Turn {
+impl Drop for FetchClaimGuard {
     fn drop(&mut self) {
         self.0.held.lock().remove(&self.1);
         self.0.released.notify_waiters();
