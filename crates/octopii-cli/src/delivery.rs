@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 use octopii::network::ConnectError;
 use octopii::transfer::{Pairing, TransferPlan, TreeReport};
 use octopii::{Address, NodeId, OctopiiNode};
-use octopii_ssh::internal::{Hosts, RemoteHost, STOPPED_AT_START, Session, Stop};
+use octopii_ssh::internal::{RemoteHost, STOPPED_AT_START, Session, SessionPlan, StopSignal};
 
 pub(crate) use self::stream::StreamProducer;
 use crate::context::CommandContext;
@@ -31,7 +31,7 @@ pub(crate) enum Route {
         identity: Option<PathBuf>,
         id: Option<NodeId>,
     },
-    Hosts(Hosts),
+    Hosts(SessionPlan),
     Ticket(PairingPlan),
 }
 
@@ -42,7 +42,7 @@ pub(crate) struct Delivery {
     /// The peers, after their names in the output. The peer of a ticket is not known yet.
     pub(crate) peers: Vec<(String, Address)>,
     pub(crate) output: Output,
-    pub(crate) stop: Stop,
+    pub(crate) stop: StopSignal,
     pub(crate) session: Option<Session>,
     pub(crate) pairing: Option<Pairing>,
 }
@@ -72,7 +72,7 @@ impl Route {
     pub(crate) async fn start(
         &self,
         cx: &mut CommandContext,
-        stop: Stop,
+        stop: StopSignal,
     ) -> Result<Delivery, Failure> {
         let Self::Hosts(hosts) = self else { return self.open(cx, stop).await };
         let session = Session::start(&cx.runtime, hosts, cx.output.ssh_events(), &|it| it).await?;
@@ -83,7 +83,7 @@ impl Route {
     pub(crate) async fn open(
         &self,
         cx: &mut CommandContext,
-        mut stop: Stop,
+        mut stop: StopSignal,
     ) -> Result<Delivery, Failure> {
         let output = cx.output;
         Ok(match self {
@@ -114,13 +114,13 @@ impl Delivery {
         node: OctopiiNode,
         peers: Vec<(String, Address)>,
         output: Output,
-        stop: Stop,
+        stop: StopSignal,
     ) -> Self {
         Self { node, peers, output, stop, session: None, pairing: None }
     }
 
     /// Returns the delivery to the hosts of a session.
-    pub(crate) fn over(session: Session, output: Output, stop: Stop) -> Self {
+    pub(crate) fn over(session: Session, output: Output, stop: StopSignal) -> Self {
         let delivery = Self::new(session.node().clone(), session.peers(), output, stop);
         Self { session: Some(session), ..delivery }
     }

@@ -21,7 +21,7 @@ use std::path::Path;
 
 use octopii::transfer::{Exclude, PairingOptions, Ticket, TicketUse, TransferPlan};
 use octopii::{Address, NodeId};
-use octopii_ssh::internal::{HostPath, Hosts, Launch, SILENCE, Task, Transport};
+use octopii_ssh::internal::{HostPath, LaunchMethod, SILENCE, SessionPlan, Task, Transport};
 
 pub(crate) use self::patterns::{DirectoryEntries, MAX_READ, local_entries};
 pub(crate) use self::pull::{Pull, listing};
@@ -98,19 +98,19 @@ fn over_ssh(
     task: Task,
     args: &SshArgs,
     transfer: Option<&TransferArgs>,
-) -> Hosts {
+) -> SessionPlan {
     let retries = transfer.map_or(0, |args| if args.watch { u32::MAX } else { args.retries });
     let connect_timeout = transfer.and_then(|args| args.timeout).filter(|limit| !limit.is_zero());
     let program = args.rsh.clone();
     let transport = args.transport;
     let may_upload = !args.no_upload;
-    Hosts {
+    SessionPlan {
         paths,
         task,
         file: None,
         more: Vec::new(),
         job: Vec::new(),
-        launch: Launch::Script,
+        launch: LaunchMethod::Script,
         time_limit: None,
         connect_timeout,
         silence: SILENCE,

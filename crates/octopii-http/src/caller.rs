@@ -11,7 +11,7 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{Method, header};
 use octopii::identity::{HttpToken, Right, Rights};
-use octopii::internal::Held;
+use octopii::internal::HeldVersion;
 use octopii::kv::KeyRange;
 use octopii::network::Executor;
 use octopii::release::Release;
@@ -202,7 +202,7 @@ impl Caller {
         &self,
         name: &str,
         version: Option<u64>,
-    ) -> Result<Held, ApiError> {
+    ) -> Result<HeldVersion, ApiError> {
         self.check_release(name)?;
         let guest = self.app.node.guest(self.token.id(), self.token.is_operator, self.addr);
         Ok(Box::pin(guest.open_version(name, version)).await?)

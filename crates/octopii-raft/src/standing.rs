@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 
 /// A member that does not reach another one, although both run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Cut {
+#[serde(rename = "Cut")]
+pub struct BrokenLink {
     /// The member that has called in vain.
     pub from: NodeId,
     /// The member that it has called.
@@ -19,7 +20,8 @@ pub struct Cut {
 
 /// The condition of the members. Nodes exchange it in bincode, so further fields need a new method.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Standing {
+#[serde(rename = "Standing")]
+pub struct MemberHealth {
     /// The voters. During a change there are two sets, and each needs a majority.
     pub voters: Vec<BTreeSet<NodeId>>,
     /// Members that take part in consensus, with their data.
@@ -33,12 +35,12 @@ pub struct Standing {
     /// Members that answer others, but have not said what they see.
     pub unchecked: BTreeSet<NodeId>,
     /// Broken links between running members.
-    pub cuts: BTreeSet<Cut>,
+    pub cuts: BTreeSet<BrokenLink>,
     /// Whether no leader has said which members are behind, as during an election.
     pub is_lag_unknown: bool,
 }
 
-impl Standing {
+impl MemberHealth {
     /// Returns the number of further voters that may fail, whichever they are. `None` if no voter
     /// reaches a majority.
     pub fn may_fail(&self) -> Option<usize> {
@@ -95,7 +97,7 @@ impl Standing {
         ] {
             ailments.extend(ids.iter().map(|id| format!("node {id} {ailment}")));
         }
-        for Cut { from, to } in &self.cuts {
+        for BrokenLink { from, to } in &self.cuts {
             ailments.push(format!("node {from} does not reach node {to}"));
         }
         for id in &self.unchecked {
@@ -127,7 +129,8 @@ impl Standing {
     /// longer log.
     fn connected(&self, mut voters: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         loop {
-            let is_among = |cut: &&Cut| voters.contains(&cut.from) && voters.contains(&cut.to);
+            let is_among =
+                |cut: &&BrokenLink| voters.contains(&cut.from) && voters.contains(&cut.to);
             let ends: Vec<_> =
                 self.cuts.iter().filter(is_among).flat_map(|cut| [cut.from, cut.to]).collect();
             let Some(worst) =
@@ -140,7 +143,11 @@ impl Standing {
     }
 
     fn reached_by(&self, from: NodeId) -> BTreeSet<NodeId> {
-        self.running.iter().copied().filter(|&to| !self.cuts.contains(&Cut { from, to })).collect()
+        self.running
+            .iter()
+            .copied()
+            .filter(|&to| !self.cuts.contains(&BrokenLink { from, to }))
+            .collect()
     }
 
     /// Returns by how many voters `members` exceed a majority. `None` if they are none.
@@ -156,17 +163,17 @@ impl Standing {
 mod tests {
     use super::*;
 
-    fn healthy(voters: NodeId) -> Standing {
-        Standing {
+    fn healthy(voters: NodeId) -> MemberHealth {
+        MemberHealth {
             voters: vec![(1..=voters).collect()],
             running: (1..=voters).collect(),
-            ..Standing::default()
+            ..MemberHealth::default()
         }
     }
 
-    fn with_cuts(voters: NodeId, cuts: &[[NodeId; 2]]) -> Standing {
-        Standing {
-            cuts: cuts.iter().map(|&[from, to]| Cut { from, to }).collect(),
+    fn with_cuts(voters: NodeId, cuts: &[[NodeId; 2]]) -> MemberHealth {
+        MemberHealth {
+            cuts: cuts.iter().map(|&[from, to]| BrokenLink { from, to }).collect(),
             ..healthy(voters)
         }
     }
@@ -175,11 +182,11 @@ mod tests {
     fn only_a_voter_that_stores_the_next_entry_is_spare() {
         assert_eq!([1, 2, 3, 5].map(|voters| healthy(voters).may_fail()), [0, 0, 1, 2].map(Some));
         for standing in [
-            Standing { running: [1, 2].into(), ..healthy(3) },
-            Standing { behind: [3].into(), ..healthy(3) },
-            Standing { full: [3].into(), ..healthy(3) },
-            Standing { damaged: [3].into(), ..healthy(3) },
-            Standing { unchecked: [3].into(), ..healthy(3) },
+            MemberHealth { running: [1, 2].into(), ..healthy(3) },
+            MemberHealth { behind: [3].into(), ..healthy(3) },
+            MemberHealth { full: [3].into(), ..healthy(3) },
+            MemberHealth { damaged: [3].into(), ..healthy(3) },
+            MemberHealth { unchecked: [3].into(), ..healthy(3) },
         ] {
             assert_eq!(standing.may_fail(), Some(0), "{standing:?}");
             assert_eq!(
@@ -203,24 +210,27 @@ mod tests {
     fn quorum_needs_one_voter_that_reaches_a_majority() {
         assert_eq!(with_cuts(2, &[[1, 2]]).may_fail(), Some(0));
         assert_eq!(with_cuts(2, &[[1, 2], [2, 1]]).may_fail(), None);
-        assert_eq!(Standing { running: [1, 4].into(), ..healthy(3) }.may_fail(), None);
-        assert_eq!(Standing::default().may_fail(), None);
+        assert_eq!(MemberHealth { running: [1, 4].into(), ..healthy(3) }.may_fail(), None);
+        assert_eq!(MemberHealth::default().may_fail(), None);
     }
 
     #[test]
     fn a_removal_keeps_the_quorum_and_the_writes_that_work() {
-        let may_go = |standing: &Standing| {
+        let may_go = |standing: &MemberHealth| {
             [[2, 3], [1, 3], [1, 2]].map(|rest| standing.allows_change(&rest.into()))
         };
         assert_eq!(may_go(&healthy(3)), [true; 3]);
         assert_eq!(may_go(&with_cuts(3, &[[2, 3]])), [false, true, true]);
-        assert_eq!(may_go(&Standing { behind: [3].into(), ..healthy(3) }), [false, false, true]);
-        assert_eq!(may_go(&Standing { full: [3].into(), ..healthy(3) }), [false, false, true]);
-        assert_eq!(may_go(&Standing { full: [2, 3].into(), ..healthy(3) }), [true; 3]);
+        assert_eq!(
+            may_go(&MemberHealth { behind: [3].into(), ..healthy(3) }),
+            [false, false, true]
+        );
+        assert_eq!(may_go(&MemberHealth { full: [3].into(), ..healthy(3) }), [false, false, true]);
+        assert_eq!(may_go(&MemberHealth { full: [2, 3].into(), ..healthy(3) }), [true; 3]);
 
-        let full_and_hung = Standing { full: [2].into(), behind: [3].into(), ..healthy(3) };
+        let full_and_hung = MemberHealth { full: [2].into(), behind: [3].into(), ..healthy(3) };
         assert_eq!(may_go(&full_and_hung), [false, false, true]);
-        let full_and_cut = Standing { full: [4, 5].into(), ..with_cuts(5, &[[2, 3]]) };
+        let full_and_cut = MemberHealth { full: [4, 5].into(), ..with_cuts(5, &[[2, 3]]) };
         assert!(!full_and_cut.allows_change(&(2..=5).collect()));
         assert!(healthy(2).allows_change(&[2].into()));
     }
@@ -228,7 +238,8 @@ mod tests {
     #[test]
     fn change_of_voters_needs_both_majorities() {
         let voters = vec![[1, 2, 3].into(), [1, 2, 4].into()];
-        let standing = Standing { voters, running: [1, 2, 4, 5].into(), ..Standing::default() };
+        let standing =
+            MemberHealth { voters, running: [1, 2, 4, 5].into(), ..MemberHealth::default() };
         assert_eq!(standing.may_fail(), Some(0));
         assert_eq!([1, 4, 5].map(|id| standing.may_stop(id)), [false, true, true]);
     }

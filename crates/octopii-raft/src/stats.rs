@@ -40,7 +40,8 @@ pub struct Stats {
 
 /// Obstacles to writes that one node knows of.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Troubles {
+#[serde(rename = "Troubles")]
+pub struct WriteObstacles {
     /// On the leader: members that do not answer it.
     pub silent: BTreeSet<NodeId>,
     /// On the leader: the reason why it refuses commands that make the store larger.
@@ -54,7 +55,7 @@ pub struct Troubles {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct MemberFaults {
     /// Members whose revision differs from that of this node.
-    pub differences: BTreeMap<NodeId, Difference>,
+    pub differences: BTreeMap<NodeId, RevisionDifference>,
     /// Members that a majority has outvoted, and that no longer answer from their state.
     pub diverged: BTreeSet<NodeId>,
     /// Members that have lost acknowledged entries while this node was the leader.
@@ -68,7 +69,8 @@ pub struct MemberFaults {
 
 /// The revisions of this node and of another member after the same log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Difference {
+#[serde(rename = "Difference")]
+pub struct RevisionDifference {
     /// Index of the entry.
     pub index: u64,
     /// Revision of this node.

@@ -36,7 +36,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use self::attempt::CallAttempt;
-pub use self::balance::{Registry, Servers, changing_servers};
+pub use self::balance::{ServerRegistry, Servers, changing_servers};
 use self::lane::Lanes;
 use self::layers::CallService;
 pub use self::options::{CallOptions, ClientOptions, RetryPolicy};

@@ -4,7 +4,7 @@
 pub use octopii_macros::service;
 
 pub use crate::call::context::deadline_of_handler;
-pub use crate::client::{Registry, changing_servers};
+pub use crate::client::{ServerRegistry, changing_servers};
 pub use crate::codec::fingerprint::ListOrder;
 pub use crate::diagnostic::check_error;
 pub use crate::evolution::{MethodTypes, find_lost_field};

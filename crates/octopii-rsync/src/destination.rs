@@ -33,8 +33,8 @@ use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
 
 use octopii::internal::rules::{
-    Conventions, Decision, EntryFailure, EntryPlace, Listed, Order, RestoredTimes, Rules,
-    SharedRoot, open_snapshot,
+    Decision, EntryFailure, EntryPlace, IncomingEntry, ManifestOrder, ReceiveRules, RestoredTimes,
+    RuleSettings, SharedRoot, open_snapshot,
 };
 use octopii::transfer::{Digest, FailureCode, Refusal, TreeDestination, TreeOffer, display_path};
 use octopii_vfs::{DirHandle, EntryKind, RealVfs, Status, Vfs};
@@ -357,11 +357,11 @@ impl SharedRoot for Destination {
     }
 }
 
-impl Rules for Destination {
-    fn conventions(&self) -> Conventions {
+impl ReceiveRules for Destination {
+    fn conventions(&self) -> RuleSettings {
         let keeps_times = self.rules.sets_time(EntryClass::Directory);
-        Conventions {
-            order: Order::DirectoriesLast,
+        RuleSettings {
+            order: ManifestOrder::DirectoriesLast,
             directory_mode: 0,
             fails_content_of_failed: false,
             needs_listing: false,
@@ -378,7 +378,7 @@ impl Rules for Destination {
 
     fn decide<'a>(
         &'a self,
-        listed: &'a Listed,
+        listed: &'a IncomingEntry,
         place: &'a EntryPlace<'a>,
     ) -> Result<Box<dyn Decision + 'a>, EntryFailure> {
         let mut entry = ListedEntry::new(listed)?;

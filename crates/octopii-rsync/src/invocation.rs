@@ -12,11 +12,11 @@ use std::sync::Arc;
 use futures_util::future::LocalBoxFuture;
 use octopii::OctopiiRuntime;
 use octopii::transfer::display_path;
-use octopii_ssh::internal::{self as ssh, Stop};
+use octopii_ssh::internal::{self as ssh, StopSignal};
 use parking_lot::Mutex;
 
 use self::output::Printer;
-use self::output::messages::{MessageWriter, Streams};
+use self::output::messages::{MessageWriter, StandardStreams};
 use self::paths::RunPaths;
 use self::run::Run;
 use super::error::{Error, ExitCode};
@@ -36,7 +36,7 @@ An option that is not listed here is refused with exit code 4.
 
 /// How a call has ended.
 #[derive(Debug, Clone, Copy)]
-pub enum Ending {
+pub enum InvocationOutcome {
     /// Everything is printed, and this is rsync's exit code.
     Code(u8),
     /// The words ask for the [`usage`].
@@ -74,9 +74,9 @@ pub fn words() -> Option<Vec<OsString>> {
 pub fn run<'a>(
     runtime: &'a OctopiiRuntime,
     words: &'a [OsString],
-    streams: &'static dyn Streams,
-    ssh_events: ssh::Events,
-) -> LocalBoxFuture<'a, Ending> {
+    streams: &'static dyn StandardStreams,
+    ssh_events: ssh::EventCallback,
+) -> LocalBoxFuture<'a, InvocationOutcome> {
     Box::pin(async move {
         let mut run = Run::new(runtime, ssh_events);
         let ending = try_run(&mut run, words, streams).await.unwrap_or_else(|error| {
@@ -84,7 +84,7 @@ pub fn run<'a>(
             let mut messages = MessageWriter::open(&Options::of_log(words), streams)
                 .unwrap_or_else(|_| MessageWriter::without_log(streams));
             messages.fail(error.code, &error.message);
-            Ending::Code(messages.finish())
+            InvocationOutcome::Code(messages.finish())
         });
         run.close().await;
         ending
@@ -94,14 +94,14 @@ pub fn run<'a>(
 async fn try_run(
     run: &mut Run<'_>,
     words: &[OsString],
-    streams: &'static dyn Streams,
-) -> Result<Ending, Error> {
+    streams: &'static dyn StandardStreams,
+) -> Result<InvocationOutcome, Error> {
     let options = Arc::new(Options::parse(words)?);
     if options.help {
-        return Ok(Ending::Help);
+        return Ok(InvocationOutcome::Help);
     }
     if options.version {
-        return Ok(Ending::Version);
+        return Ok(InvocationOutcome::Version);
     }
 
     let paths = RunPaths::new(&options)?;
@@ -123,7 +123,7 @@ async fn try_run(
         );
     }
     outcome.unwrap_or_else(|Error { code, message: why }| printer.fail(code, &why));
-    Ok(Ending::Code(printer.finish()))
+    Ok(InvocationOutcome::Code(printer.finish()))
 }
 
 /// Lets the running writes of `--inplace` finish. If a further signal ends the wait, names their
@@ -134,7 +134,7 @@ async fn finish_own_writes(printer: &Mutex<Printer>) {
         return;
     }
     // Without a listener, the wait is still right.
-    let mut stop = Stop::listen().unwrap_or_else(|_| Stop::never());
+    let mut stop = StopSignal::listen().unwrap_or_else(|_| StopSignal::never());
     for path in running.iter().map(|path| display_path(path)) {
         printer.lock().warn(&format!(
             "finishing the write into {path}; if you interrupt again, the file is left as a mix \

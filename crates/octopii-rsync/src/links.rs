@@ -9,7 +9,7 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use octopii_ssh::internal::paths::{self, Obstacle, status_without_links};
+use octopii_ssh::internal::paths::{self, ResolveError, status_without_links};
 pub(super) use octopii_ssh::internal::paths::{MAX_LINKS, replaced};
 use octopii_vfs::{DirHandle, RealVfs, Vfs, VfsDir};
 use parking_lot::Mutex;
@@ -34,10 +34,10 @@ pub(super) fn resolve(options: &Options, typed: &Path) -> io::Result<Option<Path
         return Ok(None);
     }
     paths::resolve(typed).map_err(|obstacle| match obstacle {
-        Obstacle::Foreign(link) => io::Error::other(format!(
+        ResolveError::Foreign(link) => io::Error::other(format!(
             "{link}: use the target's path instead, or add --insecure-links"
         )),
-        Obstacle::Io(error) => error,
+        ResolveError::Io(error) => error,
     })
 }
 

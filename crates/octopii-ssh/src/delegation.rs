@@ -1,8 +1,8 @@
 //! `send --from`: the command delegates its transfers to the source host, and keeps the logins.
 //!
 //! The source host runs an ordinary session with the destinations, except that it cannot log in. It
-//! asks the command. There, a [`Broker`] runs ssh, gives the destination its certificate and its
-//! permits, and then joins the two connections. From there on, the source host tests UDP as any
+//! asks the command. There, a [`LoginBroker`] runs ssh, gives the destination its certificate and
+//! its permits, and then joins the two connections. From there on, the source host tests UDP as any
 //! command does. Without UDP, its tunnel leads through the user's machine.
 
 mod broker;
@@ -16,16 +16,16 @@ use std::sync::Arc;
 use octopii::identity::Identity;
 use tokio::io::DuplexStream;
 
-pub use self::broker::Broker;
+pub use self::broker::LoginBroker;
 use self::message::{GrantedLogin, LoginRequest, SourceHostConfig};
 use super::error::Error;
-use super::login::bootstrap::Launch;
+use super::login::bootstrap::LaunchMethod;
 use super::login::process::SshHostConfig;
-use super::login::{Hosts, Login};
+use super::login::{Login, SessionPlan};
 use super::node::login_address;
 use super::paths::address::HostPath;
 use super::protocol::channel::SshChannel;
-use super::protocol::message::{Consent, SILENCE, Task};
+use super::protocol::message::{ReceivePermissions, SILENCE, Task};
 use super::protocol::probe::ProbeTokens;
 use super::protocol::streams::{StreamMultiplexer, read_value, write_value};
 
@@ -46,15 +46,15 @@ impl Delegation {
     }
 
     /// Returns the destinations, without anything that only their logins need.
-    pub fn hosts(&self) -> Hosts {
+    pub fn hosts(&self) -> SessionPlan {
         let config = &self.config;
-        Hosts {
+        SessionPlan {
             paths: config.destinations.iter().cloned().map(HostPath::from).collect(),
-            task: Task::ReceiveFrom(Consent::default()),
+            task: Task::ReceiveFrom(ReceivePermissions::default()),
             file: None,
             more: Vec::new(),
             job: Vec::new(),
-            launch: Launch::Script,
+            launch: LaunchMethod::Script,
             program: Default::default(),
             may_upload: false,
             time_limit: None,

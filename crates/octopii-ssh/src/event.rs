@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use super::error::Error;
 use super::paths::address::HostPath;
-use super::upload::binary::Measured;
+use super::upload::binary::FileDigest;
 
 /// Gets the events of a session, in the task where they happen.
-pub type Events = Arc<dyn Fn(Event<'_>) + Send + Sync>;
+pub type EventCallback = Arc<dyn Fn(Event<'_>) + Send + Sync>;
 
 /// News of one host. A `login` is `[user@]host`. Lines of text are safe for a terminal.
 #[derive(Debug, Clone, Copy)]
@@ -24,7 +24,7 @@ pub enum Event<'a> {
     Prompt(&'a str),
     /// The host has no suitable Octopii, so the upload of `binary` begins. It takes `size` bytes,
     /// which are fewer if it is compressed.
-    Uploading { login: &'a str, binary: Measured, size: u64 },
+    Uploading { login: &'a str, binary: FileDigest, size: u64 },
     /// ssh has taken this number of bytes of the upload.
     UploadProgress { login: &'a str, sent: u64, size: u64 },
     /// The upload has succeeded or failed.
@@ -65,10 +65,10 @@ pub enum Route {
 }
 
 /// Reports [`Event::Asking`], and [`Event::Asked`] when it is dropped.
-pub(crate) struct PromptGuard<'a>(&'a Events);
+pub(crate) struct PromptGuard<'a>(&'a EventCallback);
 
 impl<'a> PromptGuard<'a> {
-    pub(crate) fn begin(events: &'a Events) -> Self {
+    pub(crate) fn begin(events: &'a EventCallback) -> Self {
         events(Event::Asking);
         Self(events)
     }

@@ -1,24 +1,24 @@
 //! Items for `octopii-rsync` and `octopii-cli`. They can change with every version.
 
-pub use crate::delegation::{Broker, Delegation};
+pub use crate::delegation::{Delegation, LoginBroker};
 pub use crate::error::{Error, ErrorKind};
-pub use crate::event::{Event, Events, Route};
-pub use crate::login::Hosts;
-pub use crate::login::bootstrap::{LOGIN_HOME, Launch};
+pub use crate::event::{Event, EventCallback, Route};
+pub use crate::login::SessionPlan;
+pub use crate::login::bootstrap::{LOGIN_HOME, LaunchMethod};
 pub use crate::login::completion::complete_path;
 pub use crate::login::process::TICKET_VARIABLE;
 pub use crate::node::{TemporaryNode, private_dir};
 pub use crate::paths::address::HostPath;
 pub use crate::protocol::message::{
-    Consent, CopiedLinks, LONGEST_OUTAGE, REMOTE_OUTPUT, SILENCE, Task, WARNING,
+    CopiedLinks, LONGEST_OUTAGE, REMOTE_OUTPUT, ReceivePermissions, SILENCE, Task, WARNING,
 };
 pub use crate::protocol::permits::{Permit, Permits, PortableExclude};
 pub use crate::protocol::streams::{read_value, write_value};
 pub use crate::protocol::transport::{Transport, parse_data_port};
 pub use crate::session::remote_host::RemoteHost;
 pub use crate::session::{STOPPED_AT_START, Session, start_alone};
-pub use crate::signals::{ListenError, Stop, Stopped, listen};
-pub use crate::upload::binary::{Measured, measure};
+pub use crate::signals::{ListenError, StopSignal, Stopped, listen};
+pub use crate::upload::binary::{FileDigest, measure};
 
 pub mod paths {
     //! Checks of the paths that a user has typed.
@@ -27,7 +27,7 @@ pub mod paths {
         ADVICE, and_more, warn_of_followed_links, warn_of_foreign_links,
     };
     pub use crate::paths::foreign_links::{
-        ForeignLink, MAX_LINKS, Obstacle, replaced, resolve, status_without_links,
+        ForeignLink, MAX_LINKS, ResolveError, replaced, resolve, status_without_links,
     };
     pub use crate::paths::shell::{WILDCARDS, expand_home, quoted};
 }
@@ -35,5 +35,5 @@ pub mod paths {
 pub mod remote {
     //! The side on the host.
 
-    pub use crate::remote::{AfterSwitch, Jobs, probe, remove_upload, serve};
+    pub use crate::remote::{AfterSwitch, JobHandler, probe, remove_upload, serve};
 }

@@ -18,12 +18,12 @@ use tokio::io::BufReader;
 use tokio::sync::{Mutex, OnceCell};
 use tokio::time::{Instant, timeout};
 
-use self::bootstrap::{Launch, ScriptStep, ScriptStreams};
+use self::bootstrap::{LaunchMethod, ScriptStep, ScriptStreams};
 use self::installer::{InstallError, Installer};
 use self::process::{SshCommand, SshExit, SshHostConfig, SshProcess};
 use self::queue::LoginQueues;
 use super::error::{Error, ErrorKind};
-use super::event::{Events, PromptGuard};
+use super::event::{EventCallback, PromptGuard};
 use super::node::tunnel::Tunnel;
 use super::paths::address::{HostPath, names_file};
 use super::protocol::channel::{SshChannel, unexpected};
@@ -44,7 +44,7 @@ const SHOW_MESSAGES: Duration = Duration::from_secs(2);
 
 /// The hosts of a command, and what it needs from them.
 #[derive(Clone)]
-pub struct Hosts {
+pub struct SessionPlan {
     /// The hosts, each with its path.
     pub paths: Vec<HostPath>,
     /// What the command may do on each host.
@@ -56,7 +56,7 @@ pub struct Hosts {
     /// The details of the task, if it has any.
     pub job: Vec<u8>,
     /// How each host starts the remote side.
-    pub launch: Launch,
+    pub launch: LaunchMethod,
     /// The command that logs in, as a line of the shell.
     pub program: OsString,
     /// Whether a host without a suitable Octopii gets this one.
@@ -87,12 +87,12 @@ pub struct Hosts {
 pub(super) struct LoginManager {
     program: SshCommand,
     transport: Transport,
-    launch: Launch,
+    launch: LaunchMethod,
     task: Task,
     /// The command for the login shell.
     command: OnceCell<String>,
     time_limit: Option<Duration>,
-    events: Events,
+    events: EventCallback,
     executor: Executor,
     queues: LoginQueues,
     /// Held by the login that may ask questions. `None` if logins cannot disturb each other.
@@ -126,7 +126,7 @@ struct FailedLogin {
 }
 
 impl LoginManager {
-    pub(super) fn new(hosts: &Hosts, events: Events, executor: Executor) -> Self {
+    pub(super) fn new(hosts: &SessionPlan, events: EventCallback, executor: Executor) -> Self {
         // With the user's agent, a source host could log in to the destinations itself.
         let may_forward = !matches!(hosts.task, Task::ReceiveFrom(_));
         let program = SshCommand {
@@ -144,7 +144,7 @@ impl LoginManager {
             task: hosts.task,
             command: OnceCell::new(),
             time_limit: hosts.time_limit,
-            events: Events::clone(&events),
+            events: EventCallback::clone(&events),
             executor: executor.clone(),
             queues: LoginQueues::default(),
             terminal: takes_turns.then(Mutex::default),
@@ -358,7 +358,7 @@ impl LoginManager {
     fn explain_login(&self, login: &str, exit: &SshExit, error: &io::Error) -> Error {
         let reason = exit.reason(error);
         // As with `--rsync-path='sudo rsync'`.
-        let has_own_launch = !matches!(self.launch, Launch::Script);
+        let has_own_launch = !matches!(self.launch, LaunchMethod::Script);
         match exit.code() {
             // The codes of a shell that cannot run a program.
             Some(126 | 127) => Error::failed(format!(

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use octopii::identity::Identity;
-use octopii::internal::{Refuse, temporary_config};
+use octopii::internal::{RefusingPolicy, temporary_config};
 use octopii::network::{Limits, Transport, Tunnels};
 use octopii::transfer::INBOX;
 use octopii::{NodeBuilder, OctopiiNode, OctopiiRuntime, Settings};
@@ -100,8 +100,9 @@ pub(super) async fn start(
 
     let builder = OctopiiNode::builder(config).settings(settings).tunnels(tunnels.clone());
     let builder = builder.defer_sweeps().resume_by_destination();
-    let builder =
-        builder.receive(INBOX, Refuse(NOT_REQUESTED)).receive_trees(INBOX, Refuse(NOT_REQUESTED));
+    let builder = builder
+        .receive(INBOX, RefusingPolicy(NOT_REQUESTED))
+        .receive_trees(INBOX, RefusingPolicy(NOT_REQUESTED));
     let node = configure(builder)?.start(runtime).await.map_err(Error::failed)?;
     Ok(TemporaryNode { node, data_dir: needs_dir.then_some(dir) })
 }

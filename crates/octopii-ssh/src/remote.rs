@@ -27,7 +27,7 @@ use octopii::{NodeId, OctopiiNode, OctopiiRuntime};
 use tokio::net::unix::pipe::{Receiver, Sender};
 use tokio::task::JoinSet;
 
-pub use self::jobs::{AfterSwitch, Jobs};
+pub use self::jobs::{AfterSwitch, JobHandler};
 use self::probes::HolePuncher;
 use super::compat::pad;
 use super::error::Error;
@@ -35,7 +35,7 @@ use super::protocol::channel::{SshChannel, enlarge, queue, unexpected};
 use super::protocol::message::{
     DELEGATION_PROTOCOL, MARKER, Message, PROTOCOL, Pong, Request, SILENCE, Sending, Started, Task,
 };
-use super::signals::Stop;
+use super::signals::StopSignal;
 use super::upload::binary::{measure, open_own_binary};
 
 /// Port in the address that stands for the command in its tunnel. No UDP client has this port.
@@ -73,11 +73,11 @@ pub fn probe(protocol: u32, sha256: Option<Digest>, file: Option<&Path>) -> Resu
 pub fn serve<'a>(
     runtime: &'a OctopiiRuntime,
     protocol: u32,
-    jobs: &'a dyn Jobs,
+    jobs: &'a dyn JobHandler,
 ) -> LocalBoxFuture<'a, Result<(), Error>> {
     Box::pin(async move {
         check_protocol(protocol)?;
-        let stop = Stop::listen()?.or_hangup()?;
+        let stop = StopSignal::listen()?.or_hangup()?;
         let mut channel = open_channel().map_err(Error::failed)?;
         let request = match channel.receive(SILENCE).await.map_err(Error::failed)? {
             Message::Start(request) => request,
@@ -119,7 +119,7 @@ async fn attend(
     started: Started,
     channel: SshChannel,
     tunnels: Tunnels,
-    stop: Stop,
+    stop: StopSignal,
 ) -> io::Result<()> {
     let pipe = Arc::new(Pipe::default());
     let loopback: IpAddr = if started.addr.is_ipv4() {

@@ -24,13 +24,13 @@ use self::host::{HostSupervisor, LoginMethod, SessionContext, SessionPhase};
 use self::remote_host::{LoginsOnDemand, RemoteHost};
 use super::delegation::Delegation;
 use super::error::{Error, ErrorKind};
-use super::event::{Event, Events};
+use super::event::{Event, EventCallback};
 use super::login::authority::{SessionAuthority, node_id};
-use super::login::{Hosts, LoginManager};
+use super::login::{LoginManager, SessionPlan};
 use super::node::{self, NodeNetworkConfig, TemporaryNode};
 use super::protocol::message::Request;
 use super::protocol::transport::Transport;
-use super::signals::Stop;
+use super::signals::StopSignal;
 
 /// What the user learns after a signal during the first logins.
 pub const STOPPED_AT_START: &str = "stopped before the transfer began";
@@ -61,9 +61,9 @@ impl Session {
     /// The local node refuses all files, unless `prepare` gives it a policy.
     pub fn open<'a>(
         runtime: &'a OctopiiRuntime,
-        hosts: &'a Hosts,
-        events: Events,
-        stop: &'a mut Stop,
+        hosts: &'a SessionPlan,
+        events: EventCallback,
+        stop: &'a mut StopSignal,
         prepare: &'a dyn Fn(NodeBuilder) -> NodeBuilder,
     ) -> LocalBoxFuture<'a, Result<Self, Error>> {
         Box::pin(async move {
@@ -80,8 +80,8 @@ impl Session {
     /// Like [`open`](Self::open), but waits for no login.
     pub fn start<'a>(
         runtime: &'a OctopiiRuntime,
-        hosts: &'a Hosts,
-        events: Events,
+        hosts: &'a SessionPlan,
+        events: EventCallback,
         prepare: &'a dyn Fn(NodeBuilder) -> NodeBuilder,
     ) -> LocalBoxFuture<'a, Result<Self, Error>> {
         Box::pin(async move {
@@ -106,7 +106,7 @@ impl Session {
     pub fn start_delegated<'a>(
         runtime: &'a OctopiiRuntime,
         delegation: &'a Delegation,
-        events: Events,
+        events: EventCallback,
     ) -> LocalBoxFuture<'a, Result<Self, Error>> {
         Box::pin(async move {
             let hosts = delegation.hosts();
@@ -124,9 +124,9 @@ impl Session {
 
     async fn connect(
         runtime: &OctopiiRuntime,
-        hosts: &Hosts,
+        hosts: &SessionPlan,
         setup: SessionSetup,
-        events: Events,
+        events: EventCallback,
         prepare: &dyn Fn(NodeBuilder) -> NodeBuilder,
     ) -> Result<Self, Error> {
         let SessionSetup { identity, port, requests, login_method } = setup;

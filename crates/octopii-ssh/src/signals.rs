@@ -9,7 +9,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
 
 /// The request to end the command. Do not wait for it again after it has arrived.
-pub struct Stop(pub BoxFuture<'static, ()>);
+pub struct StopSignal(pub BoxFuture<'static, ()>);
 
 /// The request to stop has arrived before the end of some work. The text tells the user what
 /// remains.
@@ -22,7 +22,7 @@ pub struct Stopped(String);
 #[error("cannot listen for signals: {0}")]
 pub struct ListenError(io::Error);
 
-impl Stop {
+impl StopSignal {
     /// Listens for Ctrl-C and SIGTERM.
     pub fn listen() -> Result<Self, ListenError> {
         let mut interrupt = listen(SignalKind::interrupt())?;

@@ -15,7 +15,7 @@ use flate2::write::GzEncoder;
 use octopii::network::Executor;
 use tokio::sync::{Mutex, OnceCell};
 
-use self::binary::{Measured, measure, open_own_binary, own_digest, own_system, remember};
+use self::binary::{FileDigest, measure, open_own_binary, own_digest, own_system, remember};
 use self::c_library::{CLibrary, GlibcVersion, OF_PACKAGES, needed_glibc};
 use self::cross_arch::{CrossArchProgram, Processor, ProgramLookupError};
 use self::libraries::loaded_libraries;
@@ -45,7 +45,7 @@ pub(super) struct ProgramUpload {
 
 /// A program or a library.
 pub(super) struct UploadFile {
-    pub(super) measured: Measured,
+    pub(super) measured: FileDigest,
     /// Name in the cache of the host, under which the script of the next login looks for it.
     pub(super) name: String,
     plain: Arc<Vec<u8>>,

@@ -18,17 +18,17 @@ pub mod rules {
     //! Lets `octopii rsync` and releases choose what the receiver of a directory does.
 
     pub use crate::directory::receiver::failure::EntryFailure;
-    pub use crate::directory::receiver::manifest::{Content, Listed, Order};
+    pub use crate::directory::receiver::manifest::{IncomingEntry, ListedKind, ManifestOrder};
     pub use crate::directory::receiver::metadata::{Metadata, SetMetadata};
     pub use crate::directory::receiver::place::kind::{RootKind, SharedRoot};
-    pub use crate::directory::receiver::requested::Basis;
+    pub use crate::directory::receiver::requested::BasisFile;
     pub use crate::directory::receiver::rules::{
-        AcceptedNames, Action, Conventions, Decision, EntryPlace, Node, RestoredTimes, RuleSet,
-        Rules, open_snapshot,
+        AcceptedNames, Action, Decision, EntryPlace, LinkOrSpecial, ReceiveRules, RestoredTimes,
+        RuleSet, RuleSettings, open_snapshot,
     };
     pub use crate::protocol::inode::Inode;
     pub use crate::receiver::write::inode::{
-        AttributeScope, WantedAttributes, WantedInode, Written,
+        AttributeScope, MetadataOutcome, WantedAttributes, WantedInode,
     };
-    pub use crate::receiver::write::layout::{Layout, Overlay};
+    pub use crate::receiver::write::layout::{Overlay, StagedFileLayout};
 }

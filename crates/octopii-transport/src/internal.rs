@@ -14,4 +14,4 @@ pub use crate::released_text::claims_revocation;
 pub use crate::socket::descriptors::DescriptorPermit;
 pub use crate::socket::pipe;
 pub use crate::socket::tcp::HEAD_START;
-pub use crate::socket::tunnels::{DatagramPath, Probe, ProbeSize, ProbeToken, SentTotals};
+pub use crate::socket::tunnels::{DatagramPath, ProbeSize, ProbeToken, SentTotals, UdpProbe};

@@ -12,7 +12,7 @@ pub use octopii_transfer::internal::{
 pub use octopii_transport::RevocationStore;
 pub use octopii_transport::internal::{
     ARRIVAL_PERIOD, BulkRoute, BulkTotals, DatagramPath, DescriptorPermit, Expiry, MemoryLink,
-    Probe, ProbeSize, ProbeToken, SentTotals, check_server_renewal, expiry_of, expiry_of_chain,
+    ProbeSize, ProbeToken, SentTotals, UdpProbe, check_server_renewal, expiry_of, expiry_of_chain,
     keeps_arriving, pipe, renewal_of, time_on_slow_link,
 };
 pub use octopii_vfs::internal::{
@@ -29,16 +29,18 @@ pub use crate::data_dir::identity_files::read_external;
 #[cfg(feature = "fuzzing")]
 pub use crate::fetch::fuzzing;
 pub use crate::metrics::verdict::Verdict;
-pub use crate::release::held::{Held, Listed};
+pub use crate::release::held::{HeldVersion, Listed};
 #[cfg(feature = "fuzzing")]
 pub use crate::release::local::manifest::parse_manifest;
 pub use crate::release::local::site::MARKER as RELEASE_MARKER;
 pub use crate::release::switch::RolledBack;
 pub use crate::service::health::Report;
-pub use crate::temporary::{Refuse, sweep_after_success, temporary_config, transfer_options};
+pub use crate::temporary::{
+    RefusingPolicy, sweep_after_success, temporary_config, transfer_options,
+};
 
 pub mod direct {
     //! Releases without a cluster, for `octopii send --release`.
 
-    pub use crate::release::direct::{History, Sender, WayBack, finish_switch, serve};
+    pub use crate::release::direct::{History, RollbackTarget, Sender, finish_switch, serve};
 }

@@ -176,7 +176,7 @@ pub mod rpc {
         MAX_METADATA_ENTRIES, NotATraceparent, Reply, Request, Shape,
     };
 
-    pub use octopii_rpc::internal::Registry;
+    pub use octopii_rpc::internal::ServerRegistry;
     pub use octopii_rpc::{Extensions, Servers, middleware};
 
     pub use crate::service::ECHO;

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use octopii_macros::compile_once;
-use octopii_raft::internal::watch::{Feed, Publisher};
+use octopii_raft::internal::watch::{Feed, WatchPublisher};
 use octopii_raft::{BootstrapError, Consensus, ConsensusError};
 use octopii_rpc::{Client as RpcClient, Messenger, Server};
 use octopii_transfer::Transfer as TransferService;
@@ -85,7 +85,7 @@ pub(crate) struct NodeParts {
     pub(crate) shares: Arc<ShareServer>,
     /// For the watches of this node's own handles.
     pub(crate) feed: Feed,
-    pub(crate) publisher: Option<Publisher>,
+    pub(crate) publisher: Option<WatchPublisher>,
     pub(crate) consensus: Option<Consensus>,
     pub(crate) messenger: Messenger,
     pub(crate) rpc: RpcClient,
@@ -247,7 +247,7 @@ impl OctopiiNode {
         self.parts.following_renewals.iter().for_each(AbortHandle::abort);
         self.parts.replicator.iter().for_each(|(replicator, task)| replicator.close(task));
         // The streams of watches never end by themselves.
-        self.parts.publisher.iter().for_each(Publisher::close);
+        self.parts.publisher.iter().for_each(WatchPublisher::close);
         let cut_off = self.parts.server.drain(self.parts.config.rpc.drain_timeout).await;
         if cut_off > 0 {
             tracing::info!("interrupting {cut_off} calls still running after rpc.drain_timeout");

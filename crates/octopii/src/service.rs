@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, TryFutureExt};
-use octopii_raft::internal::watch::Publisher;
+use octopii_raft::internal::watch::WatchPublisher;
 use octopii_raft::internal::{Formation, StoreCaller, Survey};
 use octopii_raft::{Consensus, ConsensusError, Role};
 use octopii_rpc::Advice;
@@ -153,9 +153,9 @@ type RawHandler = fn(&StoreCaller, Bytes) -> BoxFuture<'_, Result<Bytes, Status>
 pub(crate) fn register(
     router: &mut BuiltinRouter,
     endpoint: &Endpoint,
-    publisher: Option<&Publisher>,
+    publisher: Option<&WatchPublisher>,
 ) {
-    let consensus = publisher.map(Publisher::consensus);
+    let consensus = publisher.map(WatchPublisher::consensus);
     let node_id = endpoint.node_id();
     let addr = endpoint.local_addr();
     let for_status = consensus.cloned();

@@ -46,9 +46,9 @@ pub fn transfer_options() -> TransferOptions {
 }
 
 /// A policy that refuses every file or directory with this reason.
-pub struct Refuse(pub &'static str);
+pub struct RefusingPolicy(pub &'static str);
 
-impl ReceivePolicy for Refuse {
+impl ReceivePolicy for RefusingPolicy {
     fn accept(&self, _: &Offer) -> Result<Destination, Refusal> {
         Err(Refusal::rejected(self.0))
     }
@@ -56,7 +56,7 @@ impl ReceivePolicy for Refuse {
     fn received(&self, _: ReceivedChunk) {}
 }
 
-impl TreePolicy for Refuse {
+impl TreePolicy for RefusingPolicy {
     fn accept(&self, _: &TreeOffer) -> Result<TreeDestination, Refusal> {
         Err(Refusal::rejected(self.0))
     }

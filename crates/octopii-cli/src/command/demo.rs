@@ -10,7 +10,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use octopii::{Config, IdentitySource, NodeId, OctopiiNode, OctopiiRuntime};
-use octopii_ssh::internal::Stop;
+use octopii_ssh::internal::StopSignal;
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -41,7 +41,7 @@ pub(crate) async fn run(cx: &mut CommandContext, args: Demo) -> Result<(), Failu
     {
         return Err(Failure::failed(format!("{} is not a file", path.display())));
     }
-    let mut stop = Stop::listen()?;
+    let mut stop = StopSignal::listen()?;
     let dir = demo_directory(cx, args.dir.as_deref())?;
     let mut demo = stop.guard(STOPPED, pin!(DemoCluster::start(cx, dir))).await??;
     let outcome = stop.guard(STOPPED, pin!(run_steps(&mut demo, &args))).await;

@@ -15,7 +15,7 @@ use octopii::transfer::{
     FailureCode, Fetch, FetchError, FetchEvent, Fetched, SharedKind, TransferPlan, decode_name,
     encode_name,
 };
-use octopii_ssh::internal::{Session, Stop};
+use octopii_ssh::internal::{Session, StopSignal};
 use serde_json::json;
 use tokio::io::stdout;
 use tokio::time::timeout;
@@ -39,22 +39,22 @@ const AT_ONCE: usize = 8;
 pub(crate) async fn run(cx: &mut CommandContext, plans: Vec<Plan<Pull>>) -> Result<(), Failure> {
     surprises::warn_of_idle_events(cx.output);
     let mut sources = FetchQueue { todo: plans.into(), ..FetchQueue::default() };
-    let mut next = Stop::listen()?;
+    let mut next = StopSignal::listen()?;
     while let Some((plan, later)) = sources.todo.make_contiguous().split_first_mut() {
         sources.has_several |= !later.is_empty();
         plan.share_login(later);
         // Each login has its own listener, which also has the signals during the login before it.
-        let outcome = match plan.route.open(cx, std::mem::replace(&mut next, Stop::listen()?)).await
-        {
-            Ok(mut delivery) => {
-                let outcome = sources.fetch_shared(&mut delivery).await;
-                if outcome.is_ok() && sources.todo.is_empty() && sources.failed.is_empty() {
-                    sweep_after_success(&delivery.node, 1).await;
+        let outcome =
+            match plan.route.open(cx, std::mem::replace(&mut next, StopSignal::listen()?)).await {
+                Ok(mut delivery) => {
+                    let outcome = sources.fetch_shared(&mut delivery).await;
+                    if outcome.is_ok() && sources.todo.is_empty() && sources.failed.is_empty() {
+                        sweep_after_success(&delivery.node, 1).await;
+                    }
+                    delivery.finish(outcome).await
                 }
-                delivery.finish(outcome).await
-            }
-            Err(failure) => sources.todo.pop_front().map_or(Ok(()), |_| Err(failure)),
-        };
+                Err(failure) => sources.todo.pop_front().map_or(Ok(()), |_| Err(failure)),
+            };
         outcome.or_else(|failure| sources.report(cx.output, failure))?;
         cx.close().await;
     }
@@ -392,7 +392,7 @@ async fn wait_for(
         Ok(outcome) => Ok(outcome),
         // The fetch can have ended just before the signal. Only further ones are then stopped.
         Err(stopped) => {
-            delivery.stop = Stop(Box::pin(async {}));
+            delivery.stop = StopSignal(Box::pin(async {}));
             timeout(LAST_RESULT, fetching).await.ok().filter(Result::is_ok).ok_or(stopped)
         }
     }

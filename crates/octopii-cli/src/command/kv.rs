@@ -25,7 +25,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use octopii::kv::KeyRange;
-use octopii_ssh::internal::Stop;
+use octopii_ssh::internal::StopSignal;
 
 use self::dump::MAX_VALUE;
 use crate::args::{KvCommand, Targeted};
@@ -170,7 +170,7 @@ async fn print_changes(
     from: Option<u64>,
     count: u64,
 ) -> Result<(), Failure> {
-    let mut stop = Stop::listen()?;
+    let mut stop = StopSignal::listen()?;
     // This also reports an unreachable cluster, for which a watch would wait.
     let now = kv.revision().await?;
     let from = from.unwrap_or(now + 1);

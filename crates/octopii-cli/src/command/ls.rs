@@ -3,7 +3,7 @@
 use std::pin::pin;
 
 use octopii::transfer::{Exclude, SharedFile, SharedKind, decode_name, display_path};
-use octopii_ssh::internal::Stop;
+use octopii_ssh::internal::StopSignal;
 use octopii_ssh::internal::paths::WILDCARDS;
 use serde_json::json;
 
@@ -19,7 +19,8 @@ pub(crate) async fn run(cx: &mut CommandContext, args: Ls) -> Result<(), Failure
     let (route, path) = plan::listing(args).map_err(with_suggestion)?;
     let output = cx.output;
     // Only a login needs an orderly end. Its messages are no part of the list.
-    let stop = if matches!(route, Route::Hosts(_)) { Stop::listen()? } else { Stop::never() };
+    let stop =
+        if matches!(route, Route::Hosts(_)) { StopSignal::listen()? } else { StopSignal::never() };
     cx.output = output.aside(true);
     let mut delivery = route.open(cx, stop).await?;
     let path = path

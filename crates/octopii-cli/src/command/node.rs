@@ -9,7 +9,7 @@ use std::pin::pin;
 use octopii::raft::BootstrapError;
 use octopii::transfer::{InboxPolicy, display_path};
 use octopii::{Address, Config, IdentitySource, NodeId, OctopiiNode, Settings};
-use octopii_ssh::internal::{Stop, listen};
+use octopii_ssh::internal::{StopSignal, listen};
 use serde_json::json;
 use tokio::signal::unix::SignalKind;
 use tokio::sync::mpsc;
@@ -47,7 +47,8 @@ pub(crate) async fn run(cx: &mut CommandContext, args: Node) -> Result<(), Failu
             let _ = arrived.blocking_send(chunk);
         });
     // Listen for signals before writing to disk, so that a signal during recovery stops the node.
-    let mut stop = if until_eof { Stop::listen()?.or_end_of_input() } else { Stop::listen()? };
+    let mut stop =
+        if until_eof { StopSignal::listen()?.or_end_of_input() } else { StopSignal::listen()? };
     let mut hangup = listen(SignalKind::hangup())?;
     let http = settings.http.clone();
     let builder = OctopiiNode::builder(config.clone())

@@ -10,12 +10,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use octopii::HttpSettings;
-use octopii::internal::{Refuse, create_dir_durable, sweep_after_success};
+use octopii::internal::{RefusingPolicy, create_dir_durable, sweep_after_success};
 use octopii::transfer::{
     INBOX, InboxPolicy, Pairing, PairingError, ReceivePolicy, TicketUse, TreeInbox, TreePolicy,
     display_path,
 };
-use octopii_ssh::internal::Stop;
+use octopii_ssh::internal::StopSignal;
 use serde_json::json;
 use tokio::sync::mpsc;
 
@@ -49,7 +49,7 @@ pub(crate) async fn run(cx: &mut CommandContext, mut args: Recv) -> Result<(), F
     let output = cx.output;
     let holds_ticket =
         pairing_plan.as_ref().is_some_and(|pairing_plan| pairing_plan.ticket.is_some());
-    let mut stop = Stop::listen()?;
+    let mut stop = StopSignal::listen()?;
     let (arrived, mut arrivals) = mpsc::channel(1024);
     let stdout = args.stdout.then(|| StdoutPolicy::new(arrived.clone()));
     let inbox = RecvInbox { bars: ReceiveBars::new(output, args.count), args, arrived, stdout };
@@ -157,7 +157,7 @@ impl RecvInbox {
         if let Some(stdout) = stdout {
             return (
                 bars.watch(Box::new(stdout.ending(is_node))),
-                bars.watch(Box::new(Refuse(NO_DIRECTORY))),
+                bars.watch(Box::new(RefusingPolicy(NO_DIRECTORY))),
             );
         }
         // The callbacks run before the sender gets its acknowledgement. The channel blocks if

@@ -13,7 +13,7 @@ use octopii::release::{Follow, FollowEvent, Put, Releases, SwitchOptions};
 use octopii::transfer::{TransferPlan, display_path};
 use octopii::{Client, Code, Status};
 use octopii_ssh::internal::paths::warn_of_foreign_links;
-use octopii_ssh::internal::{Stop, listen};
+use octopii_ssh::internal::{StopSignal, listen};
 use serde_json::json;
 use tokio::signal::unix::SignalKind;
 
@@ -32,13 +32,17 @@ pub(crate) async fn run(
     args: Targeted<ReleaseCommand>,
 ) -> Result<(), Failure> {
     let client = args.target.client(cx)?;
-    let mut stop = Stop::listen()?;
+    let mut stop = StopSignal::listen()?;
     let output = cx.output;
     let releases = context::releases(&client);
     let is_service =
         matches!(args.command, ReleaseCommand::Follow(ReleaseFollow { once: false, .. }));
     // A signal is the regular end of a follower.
-    let end = if is_service { std::mem::replace(&mut stop, Stop::never()) } else { Stop::never() };
+    let end = if is_service {
+        std::mem::replace(&mut stop, StopSignal::never())
+    } else {
+        StopSignal::never()
+    };
     let is_waiting = Cell::new(false);
     let mut running = pin!(async {
         tokio::select! {
@@ -113,7 +117,7 @@ async fn execute(
     releases: Releases,
     output: Output,
     command: ReleaseCommand,
-    end: Stop,
+    end: StopSignal,
     is_waiting: &Cell<bool>,
 ) -> Result<(), Failure> {
     match command {
@@ -333,7 +337,7 @@ async fn follow(
     releases: &Releases,
     output: Output,
     args: ReleaseFollow,
-    end: Stop,
+    end: StopSignal,
 ) -> Result<(), Failure> {
     let ReleaseFollow { name, dir, check, exec, hook_timeout, keep, label, once } = args;
     warn_of_foreign_links([&dir]);

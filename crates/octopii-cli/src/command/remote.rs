@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use futures_util::future::BoxFuture;
 use octopii::{NodeBuilder, OctopiiNode};
 use octopii_rsync::internal as rsync;
-use octopii_ssh::internal::remote::{self, AfterSwitch, Jobs};
+use octopii_ssh::internal::remote::{self, AfterSwitch, JobHandler};
 use octopii_ssh::internal::{Delegation, REMOTE_OUTPUT};
 use tokio::io::DuplexStream;
 
@@ -39,7 +39,7 @@ struct HostJobs {
     send: SourceHostJob,
 }
 
-impl Jobs for HostJobs {
+impl JobHandler for HostJobs {
     fn serve_rsync(
         &self,
         job: &[u8],

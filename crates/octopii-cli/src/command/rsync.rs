@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 
-use octopii_rsync::internal::{self as rsync, Ending, Streams};
+use octopii_rsync::internal::{self as rsync, InvocationOutcome, StandardStreams};
 
 use crate::args::help;
 use crate::context::CommandContext;
@@ -17,9 +17,9 @@ pub(crate) async fn run(cx: &CommandContext, words: Vec<OsString>) -> Result<(),
     // The output is that of rsync. A bar leaves nothing behind, and explains a slow first run.
     let ssh_events = cx.output.ssh_events_with_bars(ProgressBars::new(cx.output.quiet(false)));
     let text = match rsync::run(&cx.runtime, &words, &StandardStreams, ssh_events).await {
-        Ending::Code(code) => return Failure::reported(code),
-        Ending::Help => help::of_own_parser("rsync", &rsync::usage()),
-        Ending::Version => rsync::version(env!("OCTOPII_VERSION")),
+        InvocationOutcome::Code(code) => return Failure::reported(code),
+        InvocationOutcome::Help => help::of_own_parser("rsync", &rsync::usage()),
+        InvocationOutcome::Version => rsync::version(env!("OCTOPII_VERSION")),
     };
     write(text.as_bytes());
     Ok(())
@@ -27,7 +27,7 @@ pub(crate) async fn run(cx: &CommandContext, words: Vec<OsString>) -> Result<(),
 
 struct StandardStreams;
 
-impl Streams for StandardStreams {
+impl StandardStreams for StandardStreams {
     fn write_stdout(&self, bytes: &[u8]) {
         write(bytes);
     }

@@ -15,7 +15,7 @@ mod together;
 mod watch;
 
 use futures_util::FutureExt;
-use octopii_ssh::internal::Stop;
+use octopii_ssh::internal::StopSignal;
 
 use self::ledger::SourceHostResumption;
 use crate::context::CommandContext;
@@ -27,7 +27,7 @@ pub(crate) async fn run(cx: &mut CommandContext, mut plan: Plan<Push>) -> Result
     surprises::warn_of_idle_events(cx.output);
     let mut delivery = match plan.content.is_to_all {
         true => to_all::open(cx, &mut plan).boxed_local().await?,
-        false => plan.route.start(cx, Stop::listen()?).await?,
+        false => plan.route.start(cx, StopSignal::listen()?).await?,
     };
     if let (Route::Ticket(pairing_plan), Some(pairing)) = (&plan.route, &delivery.pairing) {
         return paired::send(

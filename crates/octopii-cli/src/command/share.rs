@@ -1,9 +1,9 @@
 //! `octopii share`.
 
-use octopii::internal::Refuse;
+use octopii::internal::RefusingPolicy;
 use octopii::transfer::{INBOX, SharedPath};
 use octopii::{HttpSettings, NodeBuilder};
-use octopii_ssh::internal::Stop;
+use octopii_ssh::internal::StopSignal;
 use octopii_ssh::internal::paths::warn_of_foreign_links;
 use serde_json::json;
 
@@ -19,11 +19,12 @@ pub(crate) async fn run(cx: &mut CommandContext, args: Share) -> Result<(), Fail
     let identity = args.identity.identity.as_deref();
     check_bind("share", &args.dirs, args.bind, identity)?;
     warn_of_foreign_links(&args.dirs);
-    let stop = Stop::listen()?;
+    let stop = StopSignal::listen()?;
     let builder = cx.listening_node(args.bind, identity, 0)?;
     // The default inbox is in a temporary directory, so an upload would be lost.
-    let builder =
-        builder.receive(INBOX, Refuse(NO_UPLOADS)).receive_trees(INBOX, Refuse(NO_UPLOADS));
+    let builder = builder
+        .receive(INBOX, RefusingPolicy(NO_UPLOADS))
+        .receive_trees(INBOX, RefusingPolicy(NO_UPLOADS));
     let shared = args
         .dirs
         .iter()

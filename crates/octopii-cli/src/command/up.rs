@@ -11,7 +11,7 @@ use octopii::raft::KvCommand;
 use octopii::transfer::display_path;
 use octopii::vfs::{RealVfs, create_file_durable};
 use octopii_sha256::internal::sha256;
-use octopii_ssh::internal::Stop;
+use octopii_ssh::internal::StopSignal;
 use octopii_ssh::internal::paths::quoted;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -23,7 +23,7 @@ use crate::local_cluster::{LocalCluster, START_TIMEOUT};
 use crate::output::{CommandLine, Output, WithFileName, unix_seconds};
 
 pub(crate) async fn run(cx: &mut CommandContext, args: Up) -> Result<(), Failure> {
-    let mut stop = Stop::listen()?;
+    let mut stop = StopSignal::listen()?;
     if args.base_port > u16::MAX - 2 {
         return Err(Failure::failed(
             "--base-port is the first of three ports, so it must be below 65534",

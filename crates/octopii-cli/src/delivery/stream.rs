@@ -12,7 +12,7 @@ use std::process::{Child, Command, Stdio};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use octopii_ssh::internal::{Stop, TICKET_VARIABLE};
+use octopii_ssh::internal::{StopSignal, TICKET_VARIABLE};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::net::unix::pipe;
@@ -80,7 +80,7 @@ impl StreamProducer {
 
     /// Starts the command, if there is one. Dropping the stream ends it.
     pub(crate) fn start(self) -> Result<ProducerStream, Failure> {
-        let stop = Stop::listen()?;
+        let stop = StopSignal::listen()?;
         let (bytes, ended): (Pin<Box<dyn AsyncRead + Send>>, ProducerExit) = match self {
             Self::Stdin => (Box::pin(tokio::io::stdin()), Box::pin(ready(Ok(())))),
             Self::Command { shell, has_pipefail, script } => {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use octopii_ssh::internal::{Event, Events, Measured};
+use octopii_ssh::internal::{Event, EventCallback, FileDigest};
 use parking_lot::Mutex;
 use serde_json::json;
 
@@ -21,12 +21,12 @@ struct ProgramUploadBars {
 
 impl Output {
     /// Returns the callback that prints the events of a session.
-    pub(crate) fn ssh_events(self) -> Events {
+    pub(crate) fn ssh_events(self) -> EventCallback {
         self.ssh_events_with_bars(ProgressBars::new(self))
     }
 
     /// Like [`ssh_events`](Self::ssh_events), but shows uploads on these bars.
-    pub(crate) fn ssh_events_with_bars(self, bars: ProgressBars) -> Events {
+    pub(crate) fn ssh_events_with_bars(self, bars: ProgressBars) -> EventCallback {
         let uploads = ProgramUploadBars { bars, by_login: Mutex::default() };
         Arc::new(move |event| print(self, &uploads, event))
     }
@@ -60,7 +60,7 @@ fn print(output: Output, uploads: &ProgramUploadBars, event: Event<'_>) {
     }
 }
 
-fn print_upload(output: Output, login: &str, binary: Measured, size: u64) {
+fn print_upload(output: Output, login: &str, binary: FileDigest, size: u64) {
     let mut amount = bytes(binary.size);
     if size != binary.size {
         amount = format!("{amount}, compressed to {}", bytes(size));

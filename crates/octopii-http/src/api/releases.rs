@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use axum::http::{HeaderMap, Method, Uri};
 use axum::response::Response;
-use octopii::internal::{Held, Listed};
+use octopii::internal::{HeldVersion, Listed};
 use percent_encoding::percent_decode_str;
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -149,7 +149,7 @@ fn parts(uri: &Uri) -> Result<(String, Vec<u8>, Vec<u8>), ApiError> {
     Ok((String::from_utf8_lossy(&next()).into_owned(), next(), next()))
 }
 
-async fn open(caller: &Caller, uri: &Uri) -> Result<(Held, Vec<u8>), ApiError> {
+async fn open(caller: &Caller, uri: &Uri) -> Result<(HeldVersion, Vec<u8>), ApiError> {
     let (name, version, path) = parts(uri)?;
     let invalid =
         || ApiError::invalid("the release version in the URL must be a number or `current`");
@@ -241,6 +241,6 @@ pub(super) async fn download_from_version(
 
 /// Returns the `ETag` of a version and of all its files, which is the same on every member. There
 /// is no `Last-Modified`, because `current` can go back to older files.
-fn tag(held: &Held) -> String {
+fn tag(held: &HeldVersion) -> String {
     format!("{}-{}", held.version(), held.digest())
 }

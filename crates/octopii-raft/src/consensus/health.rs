@@ -8,7 +8,7 @@ use octopii_transport::NodeId;
 
 use super::{Consensus, ConsensusInner, background};
 use crate::apply::headroom::SHORT;
-use crate::stats::{MemberFaults, Stats, Troubles};
+use crate::stats::{MemberFaults, Stats, WriteObstacles};
 
 impl Consensus {
     /// Returns counters, latencies and the size of the store. Sends no requests.
@@ -31,7 +31,7 @@ impl Consensus {
 
     /// Returns the obstacles to writes that this node knows of. Sends no requests.
     #[doc(hidden)]
-    pub fn troubles(&self) -> Troubles {
+    pub fn troubles(&self) -> WriteObstacles {
         let ConsensusInner { leader, machine, config, node_id, .. } = &*self.inner;
         let rooms =
             machine.headroom.reports().into_iter().chain([(*node_id, machine.headroom.own())]);
@@ -40,7 +40,7 @@ impl Consensus {
             Err(refusal) if self.inner.raft.is_leader() => Some(refusal.to_string()),
             _ => None,
         };
-        Troubles { silent, refusal, short: rooms.filter(|(_, room)| *room < SHORT).collect() }
+        WriteObstacles { silent, refusal, short: rooms.filter(|(_, room)| *room < SHORT).collect() }
     }
 
     /// Returns the faults of the members that this node knows of. Sends no requests.

@@ -26,7 +26,7 @@ use crate::protocol::member::Member;
 use crate::protocol::version;
 use crate::protocol::wire::WireVote;
 use crate::released_text::cause;
-use crate::standing::{Cut, Standing};
+use crate::standing::{BrokenLink, MemberHealth};
 
 /// Lag in entries up to which a member counts as working where nobody has timed it: under a leader
 /// of an earlier release, and between storing and applying.
@@ -44,7 +44,7 @@ const QUIET: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Survey {
     /// The condition of the members.
-    pub standing: Standing,
+    pub standing: MemberHealth,
     /// Members that another member has reached at their address.
     pub dialled: BTreeSet<NodeId>,
     /// Entries that each member lacks, as far as the leader knows.
@@ -159,7 +159,7 @@ fn summarize(
     leader: Option<NodeId>,
 ) -> Survey {
     let mut survey = Survey::default();
-    let mut standing = Standing { voters, ..Standing::default() };
+    let mut standing = MemberHealth { voters, ..MemberHealth::default() };
     let mut leaders = Vec::new();
     for (&from, answer) in answers {
         let SurveyAnswer::View(view) = answer else { continue };
@@ -169,7 +169,7 @@ fn summarize(
         leaders.extend(&view.replication);
         for (&to, contact) in view.contacts.iter().filter(|(id, _)| answers.contains_key(id)) {
             let Some(contact) = contact else {
-                standing.cuts.insert(Cut { from, to });
+                standing.cuts.insert(BrokenLink { from, to });
                 continue;
             };
             standing.running.insert(to);
@@ -342,7 +342,7 @@ mod tests {
         })
     }
 
-    fn standing(answers: [SurveyAnswer; 3]) -> Standing {
+    fn standing(answers: [SurveyAnswer; 3]) -> MemberHealth {
         summarize(vec![[1, 2, 3].into()], &(1..).zip(answers).collect(), 500, Some(2)).standing
     }
 
@@ -371,7 +371,7 @@ mod tests {
         let cut_off = standing([without_third(), seeing([Some(500); 3]), SurveyAnswer::Missing]);
         assert_eq!(
             (cut_off.unchecked, cut_off.cuts),
-            ([3].into(), [Cut { from: 1, to: 3 }].into())
+            ([3].into(), [BrokenLink { from: 1, to: 3 }].into())
         );
     }
 }

@@ -19,8 +19,8 @@ mod registry;
 mod session;
 mod subscriptions;
 
-pub use self::feed::{Feed, Source, Subscriber};
+pub use self::feed::{Feed, FeedSource, Subscriber};
 pub use self::message::{Request, Update};
 pub use self::registry::WatchStats;
-pub use self::session::Publisher;
-pub use self::subscriptions::{Delivery, End};
+pub use self::session::WatchPublisher;
+pub use self::subscriptions::{WatchDelivery, WatchEndReason};

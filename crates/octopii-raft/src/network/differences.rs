@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::network::message::RevisionSample;
-use crate::stats::Difference;
+use crate::stats::RevisionDifference;
 
 #[derive(Default)]
 pub(crate) struct RevisionDifferences {
@@ -78,12 +78,13 @@ impl RevisionDifferences {
         self.members.lock().retain(|id, _| is_member(*id));
     }
 
-    pub(crate) fn all(&self) -> BTreeMap<NodeId, Difference> {
-        let difference = |RevisionMismatch { own, other, .. }: &RevisionMismatch| Difference {
-            index: own.index,
-            own_revision: own.revision,
-            other_revision: other.revision,
-        };
+    pub(crate) fn all(&self) -> BTreeMap<NodeId, RevisionDifference> {
+        let difference =
+            |RevisionMismatch { own, other, .. }: &RevisionMismatch| RevisionDifference {
+                index: own.index,
+                own_revision: own.revision,
+                other_revision: other.revision,
+            };
         self.members.lock().iter().map(|(id, mismatch)| (*id, difference(mismatch))).collect()
     }
 

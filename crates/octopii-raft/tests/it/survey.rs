@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
-use octopii_raft::internal::{DISK_HANGS, Standing};
+use octopii_raft::internal::{DISK_HANGS, MemberHealth};
 use octopii_raft::{KvQuery, RaftConfig};
 use octopii_testkit::{DEADLINE, eventually, simulated};
 use octopii_transport::EventKind;
@@ -19,7 +19,7 @@ use crate::cluster::{Cluster, Node, form, leader, without_elections};
 use crate::snapshots::{compacting, fill, stop_until_snapshot_needed};
 
 /// Surveys until the result is `expected`.
-async fn standing(node: &Node, expected: impl Fn(&Standing) -> bool) -> Standing {
+async fn standing(node: &Node, expected: impl Fn(&MemberHealth) -> bool) -> MemberHealth {
     eventually("the expected standing", async || {
         let standing = node.consensus.survey().await.unwrap().standing;
         if expected(&standing) { Ok(standing) } else { Err(standing) }

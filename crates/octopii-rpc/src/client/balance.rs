@@ -17,4 +17,4 @@ mod servers;
 pub(super) use self::call::ChosenServer;
 pub(super) use self::pooled_server::LoadGuard;
 pub(super) use self::servers::CallTarget;
-pub use self::servers::{Registry, Servers, changing_servers};
+pub use self::servers::{ServerRegistry, Servers, changing_servers};

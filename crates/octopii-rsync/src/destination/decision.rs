@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use octopii::internal::RELEASE_MARKER;
-use octopii::internal::rules::Layout;
-use octopii::internal::rules::{Action, Basis, Decision, EntryFailure, Metadata};
+use octopii::internal::rules::StagedFileLayout;
+use octopii::internal::rules::{Action, BasisFile, Decision, EntryFailure, Metadata};
 use octopii::transfer::FailureReason;
 
 use super::choice::{ContentChoice, ExistingCopies};
@@ -361,23 +361,26 @@ impl ContentDecision<'_> {
     fn request(&self) -> Action {
         let EntryContext { destination, entry, lookup, .. } = &self.context;
         let basis = self.basis();
-        let mut layout =
-            if destination.options().sparse { Layout::Sparse } else { Layout::OfSource };
+        let mut layout = if destination.options().sparse {
+            StagedFileLayout::Sparse
+        } else {
+            StagedFileLayout::OfSource
+        };
         let Some(in_place) = &self.in_place else {
             return Action::Request { metadata: self.context.metadata(), basis, layout };
         };
         let rewrite = in_place.expect(entry.number, entry.path, self.context.setter());
         // The update of another name would change the pieces that this one relies on.
         if entry.occupant.is_some_and(|found| found.links <= 1) {
-            layout = Layout::Behind(Arc::clone(&rewrite) as _);
+            layout = StagedFileLayout::Behind(Arc::clone(&rewrite) as _);
         }
         Action::Request { metadata: lookup.metadata(entry.inode, rewrite), basis, layout }
     }
 
     /// Returns an older version under another path, so that only the differences from it travel.
-    fn basis(&self) -> Option<Basis> {
+    fn basis(&self) -> Option<BasisFile> {
         if let Some(found) = &self.context.in_snapshot {
-            return Some(Basis::new(
+            return Some(BasisFile::new(
                 found.snapshot.dir.clone(),
                 found.name.clone(),
                 found.compared.has_content,
@@ -385,7 +388,7 @@ impl ContentDecision<'_> {
         }
         let later = self.context.later.as_ref()?;
         let may_be_equal = false;
-        Some(Basis::new(later.top.clone(), later.below_top().to_owned(), may_be_equal))
+        Some(BasisFile::new(later.top.clone(), later.below_top().to_owned(), may_be_equal))
     }
 
     fn reused_name(&self) -> Option<Box<ReusedName>> {

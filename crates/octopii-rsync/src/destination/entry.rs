@@ -4,7 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use octopii::internal::rules::{
-    Content, EntryFailure, EntryPlace, Inode, Listed, Metadata, Node, SetMetadata,
+    EntryFailure, EntryPlace, IncomingEntry, Inode, LinkOrSpecial, ListedKind, Metadata,
+    SetMetadata,
 };
 use octopii::transfer::FailureReason;
 use octopii_vfs::{DirHandle, SpecialFile, Status};
@@ -37,7 +38,7 @@ pub(super) trait EntryLookup {
 
 impl<'a> ListedEntry<'a> {
     /// Returns the entry without its occupant.
-    pub(super) fn new(listed: &'a Listed) -> Result<Self, EntryFailure> {
+    pub(super) fn new(listed: &'a IncomingEntry) -> Result<Self, EntryFailure> {
         let undescribed = || {
             EntryFailure::new(
                 FailureReason::UnsupportedType,
@@ -56,13 +57,13 @@ impl<'a> ListedEntry<'a> {
             occupant: None,
         };
         match &listed.content {
-            Content::File { size, .. } => Ok(Self { len: *size, ..plain(EntryClass::File) }),
-            Content::Directory { .. } => Ok(plain(EntryClass::Directory)),
-            Content::Link { target, .. } => Ok(Self { target, ..plain(EntryClass::Link) }),
-            Content::Special(kind @ (SpecialFile::Pipe | SpecialFile::Socket)) => {
+            ListedKind::File { size, .. } => Ok(Self { len: *size, ..plain(EntryClass::File) }),
+            ListedKind::Directory { .. } => Ok(plain(EntryClass::Directory)),
+            ListedKind::Link { target, .. } => Ok(Self { target, ..plain(EntryClass::Link) }),
+            ListedKind::Special(kind @ (SpecialFile::Pipe | SpecialFile::Socket)) => {
                 Ok(Self { special: Some(*kind), ..plain(EntryClass::Special) })
             }
-            Content::Special(kind) => {
+            ListedKind::Special(kind) => {
                 Ok(Self { special: Some(*kind), ..plain(EntryClass::Device) })
             }
             _ => Err(undescribed()),
@@ -93,10 +94,10 @@ impl<'a> ListedEntry<'a> {
     }
 
     /// Returns the link or the special file, which needs no content from the sender.
-    pub(super) fn node(&self) -> Option<Node> {
+    pub(super) fn node(&self) -> Option<LinkOrSpecial> {
         match self.class {
-            EntryClass::Link => Some(Node::Link(self.target.to_owned())),
-            _ => self.special.map(Node::Special),
+            EntryClass::Link => Some(LinkOrSpecial::Link(self.target.to_owned())),
+            _ => self.special.map(LinkOrSpecial::Special),
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 
-use octopii_ssh::internal::{HostPath, Launch};
+use octopii_ssh::internal::{HostPath, LaunchMethod};
 
 use crate::error::{Error, ExitCode};
 use crate::options::Options;
@@ -123,8 +123,8 @@ pub(super) fn login_program(options: &Options) -> OsString {
 }
 
 /// Puts Octopii in the place of the last word of `--rsync-path`.
-pub(super) fn launch(options: &Options) -> Result<Launch, Error> {
-    let Some(line) = &options.rsync_path else { return Ok(Launch::Script) };
+pub(super) fn launch(options: &Options) -> Result<LaunchMethod, Error> {
+    let Some(line) = &options.rsync_path else { return Ok(LaunchMethod::Script) };
     let line = line.to_str().unwrap_or_default().trim_end();
     let start = line.rfind([' ', '\t', '\n', ';', '&', '|']).map_or(0, |at| at + 1);
     let (before, last) = line.split_at(start);
@@ -136,8 +136,8 @@ pub(super) fn launch(options: &Options) -> Result<Launch, Error> {
             "--rsync-path cannot have `sudo -i` or `sudo -s` before `rsync`: use `sudo -H`, or \
              replace the word `rsync` with `octopii`",
         )),
-        Some("rsync") => Ok(Launch::Behind(before.to_owned())),
-        Some("octopii") => Ok(Launch::Program(line.to_owned())),
+        Some("rsync") => Ok(LaunchMethod::Behind(before.to_owned())),
+        Some("octopii") => Ok(LaunchMethod::Program(line.to_owned())),
         _ => Err(Error::new(
             ExitCode::UNSUPPORTED,
             "Octopii supports --rsync-path only if its last word is rsync or octopii",

@@ -13,7 +13,8 @@ use futures_util::FutureExt;
 use octopii::rpc::{Bincode, Codec};
 use octopii::{Code, NodeBuilder, OctopiiRuntime};
 use octopii_ssh::internal::{
-    self as ssh, ErrorKind, Hosts, Session, Stop, Stopped, Task, TemporaryNode, Transport,
+    self as ssh, ErrorKind, Session, SessionPlan, StopSignal, Stopped, Task, TemporaryNode,
+    Transport,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -54,7 +55,7 @@ const END_INTERVAL: Duration = Duration::from_secs(2);
 /// Owns the local node and the temporary files of a run. End it with [`close`](Self::close).
 pub(super) struct Run<'a> {
     runtime: &'a OctopiiRuntime,
-    ssh_events: ssh::Events,
+    ssh_events: ssh::EventCallback,
     /// The node of a local copy.
     local: Option<TemporaryNode>,
     /// Holds the destination of `--list-only`.
@@ -62,7 +63,7 @@ pub(super) struct Run<'a> {
 }
 
 impl<'a> Run<'a> {
-    pub(super) fn new(runtime: &'a OctopiiRuntime, ssh_events: ssh::Events) -> Self {
+    pub(super) fn new(runtime: &'a OctopiiRuntime, ssh_events: ssh::EventCallback) -> Self {
         Self { runtime, ssh_events, local: None, scratch: None }
     }
 
@@ -97,9 +98,10 @@ impl<'a> Run<'a> {
             None => builder,
         };
 
-        let signal = Stop::listen().and_then(Stop::or_hangup).map_err(ssh::Error::from)?;
+        let signal =
+            StopSignal::listen().and_then(StopSignal::or_hangup).map_err(ssh::Error::from)?;
         // A file can be past the last check of its transfer, and still wait for its backup.
-        let mut stop = Stop(Box::pin(signal.0.map(|()| drop(WRITES.close()))));
+        let mut stop = StopSignal(Box::pin(signal.0.map(|()| drop(WRITES.close()))));
 
         let sender = SendingEnd {
             options: Arc::clone(&options),
@@ -142,7 +144,7 @@ impl<'a> Run<'a> {
     }
 }
 
-fn without_progress(events: &ssh::Events) -> ssh::Events {
+fn without_progress(events: &ssh::EventCallback) -> ssh::EventCallback {
     let events = Arc::clone(events);
     Arc::new(move |event| {
         if !matches!(event, ssh::Event::UploadProgress { .. }) {
@@ -157,7 +159,7 @@ fn plan_login(
     sender: &SendingEnd,
     destination: OsString,
     is_pull: bool,
-) -> Result<Hosts, Error> {
+) -> Result<SessionPlan, Error> {
     let options = &sender.options;
     let mut words = options.words.clone();
     // `--list-only` and the checks of the options depend on the number of paths.
@@ -171,7 +173,7 @@ fn plan_login(
         file_name: sender.file_name.clone(),
     };
 
-    Ok(Hosts {
+    Ok(SessionPlan {
         paths: vec![host],
         task: Task::Rsync,
         file: None,
@@ -195,10 +197,10 @@ fn plan_login(
 /// Runs a push, or a pull into the `receiver`, unless the host has refused its job.
 async fn copy_with_host(
     session: &Session,
-    hosts: &Hosts,
+    hosts: &SessionPlan,
     sender: SendingEnd,
     receiver: Option<&ReceivingEnd>,
-    stop: &mut Stop,
+    stop: &mut StopSignal,
 ) -> Result<(), Error> {
     let events = Arc::clone(&sender.events);
     let answer: JobAnswer = serde_json::from_str(&session.shared()[0]).map_err(|e| {

@@ -1,5 +1,5 @@
 //! `--sparse`, for the files that the receiver creates in the destination. Large files that travel
-//! have a `Layout` instead.
+//! have a `StagedFileLayout` instead.
 
 use std::io;
 use std::path::Path;

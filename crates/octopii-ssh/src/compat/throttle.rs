@@ -4,7 +4,7 @@
 use std::io;
 use std::time::Duration;
 
-use octopii::internal::pipe::{Kind, Pipe};
+use octopii::internal::pipe::{FrameKind, Pipe};
 use octopii::{NodeId, OctopiiNode};
 use octopii_sha256::internal::sha256;
 
@@ -54,7 +54,7 @@ impl LegacyThrottleDetector {
 pub(crate) fn pad(pipe: &Pipe, len: u32) -> io::Result<()> {
     // ssh can compress, but finds no repetition at a distance above 32 KiB.
     let noise: Vec<_> = (0..1100u16).flat_map(|n| sha256(&n.to_le_bytes())).collect();
-    (0..len).step_by(noise.len()).try_for_each(|_| pipe.push(Kind::Padding, &noise))
+    (0..len).step_by(noise.len()).try_for_each(|_| pipe.push(FrameKind::Padding, &noise))
 }
 
 #[cfg(test)]

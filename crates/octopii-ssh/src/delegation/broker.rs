@@ -15,11 +15,11 @@ use tokio::time::{Instant, sleep, timeout};
 use super::destination::{DestinationLogins, DestinationTerms, PendingLogin};
 use super::message::{LoginRequest, SourceHostConfig};
 use crate::error::Error;
-use crate::event::{Event, Events};
+use crate::event::{Event, EventCallback};
 use crate::login::authority::{SessionAuthority, node_id};
 use crate::login::backoff::{LONGEST_PAUSE, LOST_DELAY, LoginBackoff};
 use crate::login::process::SshProcess;
-use crate::login::{Hosts, IdleLogin, LoginManager};
+use crate::login::{IdleLogin, LoginManager, SessionPlan};
 use crate::paths::address::HostPath;
 use crate::protocol::channel::unexpected;
 use crate::protocol::message::{Message, SILENCE};
@@ -27,9 +27,9 @@ use crate::protocol::permits::Permits;
 use crate::protocol::streams::{StreamAcceptor, StreamMultiplexer, read_value, write_value};
 
 /// Holds the logins to the source host and the destinations. End it with [`close`](Self::close).
-pub struct Broker {
+pub struct LoginBroker {
     logins: Arc<LoginManager>,
-    events: Events,
+    events: EventCallback,
     source: HostPath,
     config: SourceHostConfig,
     login: Option<SourceLogin>,
@@ -49,10 +49,14 @@ struct SourceLogin {
     begun: Instant,
 }
 
-impl Broker {
+impl LoginBroker {
     /// Begins to log in to the `hosts`. They change nothing before the source host asks for them.
     /// Needs a runtime.
-    pub fn start(source: HostPath, hosts: &Hosts, events: Events) -> Result<Self, Error> {
+    pub fn start(
+        source: HostPath,
+        hosts: &SessionPlan,
+        events: EventCallback,
+    ) -> Result<Self, Error> {
         let authority = SessionAuthority::generate()?;
         let client = node_id("source", source.login().as_bytes());
         // Only one process on a host can have the port, and a destination needs it more.
@@ -104,7 +108,7 @@ impl Broker {
     }
 
     /// Sets what the destinations accept. Until then, they accept nothing. `file` is the name of
-    /// the only file to send, as in [`Hosts::file`].
+    /// the only file to send, as in [`SessionPlan::file`].
     pub fn permit(&self, permits: Permits, file: Option<OsString>) {
         self.terms.send_modify(|terms| {
             terms.permits = permits;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
-use octopii::internal::pipe::{self, Frames};
+use octopii::internal::pipe::{self, FrameReader};
 use octopii::rpc::{Bincode, Codec};
 use tokio::io::{AsyncWrite, AsyncWriteExt, BufReader, DuplexStream};
 use tokio::sync::{mpsc, watch};
@@ -15,10 +15,10 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::message::{GrantedLogin, LoginRequest};
 use crate::error::Error;
-use crate::event::{Event, Events};
+use crate::event::{Event, EventCallback};
 use crate::login::backoff::{LOST_DELAY, LoginBackoff};
 use crate::login::process::SshProcess;
-use crate::login::{Hosts, IdleLogin, Login, LoginManager};
+use crate::login::{IdleLogin, Login, LoginManager, SessionPlan};
 use crate::paths::address::HostPath;
 use crate::protocol::channel::{BoxedReader, KEEP_ALIVE, SshChannel};
 use crate::protocol::message::{Message, Request, SILENCE, SourceHost};
@@ -37,7 +37,7 @@ pub(super) struct DestinationTerms {
 
 pub(super) struct DestinationLogins {
     logins: Arc<LoginManager>,
-    events: Events,
+    events: EventCallback,
     target: HostPath,
     request: Request,
     retries: u32,
@@ -59,9 +59,9 @@ pub(super) type PendingLogin = (LoginRequest, DuplexStream);
 impl DestinationLogins {
     pub(super) fn new(
         logins: Arc<LoginManager>,
-        events: Events,
+        events: EventCallback,
         (target, request): (HostPath, Request),
-        hosts: &Hosts,
+        hosts: &SessionPlan,
         terms: watch::Receiver<DestinationTerms>,
     ) -> Self {
         Self {
@@ -247,7 +247,7 @@ async fn join(channel: SshChannel, stream: &mut DuplexStream) -> io::Result<()> 
 
 /// Passes only whole frames, so that the reason for a loss can follow them.
 async fn pass_frames(
-    mut frames: Frames<BoxedReader>,
+    mut frames: FrameReader<BoxedReader>,
     mut source: impl AsyncWrite + Unpin,
 ) -> io::Result<()> {
     let mut encoded = Vec::new();

@@ -7,7 +7,7 @@ use octopii::NodeId;
 use octopii::identity::{ClusterAuthority, Identity, PeerRole};
 use octopii_sha256::internal::sha256;
 
-use super::Hosts;
+use super::SessionPlan;
 use crate::error::Error;
 use crate::protocol::message::Request;
 use crate::protocol::transport::Transport;
@@ -27,7 +27,7 @@ impl SessionAuthority {
     }
 }
 
-impl Hosts {
+impl SessionPlan {
     /// Returns the id of the remote side for the path at `index`.
     pub(crate) fn node_id(&self, index: usize) -> NodeId {
         // A command can name a host several times, with different directories.

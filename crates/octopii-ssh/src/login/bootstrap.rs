@@ -130,7 +130,7 @@ pub(crate) const JOINED: i32 = 113;
 
 /// How the login shell starts the remote side.
 #[derive(Clone)]
-pub enum Launch {
+pub enum LaunchMethod {
     /// The script finds or installs Octopii.
     Script,
     /// The script follows these words of the shell, such as `sudo`.
@@ -142,7 +142,7 @@ pub enum Launch {
 /// Returns the command for the login shell. With the `digest` of this program, the script finds an
 /// earlier upload without a question.
 pub(crate) fn command(
-    launch: &Launch,
+    launch: &LaunchMethod,
     task: Task,
     transport: Transport,
     digest: Option<Digest>,
@@ -150,11 +150,11 @@ pub(crate) fn command(
     let protocol = task.protocol();
     let script = script(transport, protocol, digest);
     match launch {
-        Launch::Script => format!("exec {script}"),
-        Launch::Behind(words) => {
+        LaunchMethod::Script => format!("exec {script}"),
+        LaunchMethod::Behind(words) => {
             format!("{words} env {LOGIN_HOME}=\"$HOME\" {script}")
         }
-        Launch::Program(line) => format!("{line} remote {protocol}"),
+        LaunchMethod::Program(line) => format!("{line} remote {protocol}"),
     }
 }
 

@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
 use super::process::{SshCommand, SshHostConfig};
-use crate::event::Events;
+use crate::event::EventCallback;
 use crate::paths::address::HostPath;
 use crate::protocol::message::MARKER;
 
@@ -37,7 +37,7 @@ const SCRIPT: &str = r#"
 /// Logs in with `program`, and lets ssh ask no question.
 pub async fn complete_path(program: OsString, typed: &HostPath) -> io::Result<Vec<String>> {
     let program = SshCommand { line: program, may_forward: false, connect_timeout: None };
-    let silent: Events = Arc::new(|_| {});
+    let silent: EventCallback = Arc::new(|_| {});
     let words = ["/bin/sh".to_owned()];
     let (_process, stdout, mut stdin) =
         program.spawn(&typed.login(), &words, false, &SshHostConfig::default(), &silent)?;

@@ -10,7 +10,7 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
 use super::bootstrap::{ScriptStep, ScriptStreams};
-use crate::event::{Event, Events};
+use crate::event::{Event, EventCallback};
 use crate::protocol::channel::unexpected;
 use crate::upload::c_library::CLibrary;
 use crate::upload::{NoUploadReason, ProgramUpload, UploadCache, UploadFile};
@@ -24,7 +24,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(300);
 /// Uploads the program to the hosts of one command.
 pub(super) struct Installer {
     may_upload: bool,
-    events: Events,
+    events: EventCallback,
     uploads: UploadCache,
     /// For each `[user@]host`, whether an upload has begun. A running upload holds the lock, so a
     /// host with several roles gets only one.
@@ -68,7 +68,7 @@ struct HostScript<'a> {
 }
 
 impl Installer {
-    pub(super) fn new(may_upload: bool, events: Events, executor: Executor) -> Self {
+    pub(super) fn new(may_upload: bool, events: EventCallback, executor: Executor) -> Self {
         Self {
             may_upload,
             events,
@@ -182,7 +182,7 @@ impl HostScript<'_> {
 
 /// Reports the end of an upload, also if a signal has stopped it.
 struct UploadGuard<'a> {
-    events: &'a Events,
+    events: &'a EventCallback,
     login: &'a str,
 }
 

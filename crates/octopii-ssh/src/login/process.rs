@@ -18,7 +18,7 @@ use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::event::{Event, Events};
+use crate::event::{Event, EventCallback};
 use crate::paths::advice::ADVICE;
 use crate::protocol::channel;
 use crate::protocol::message::{REMOTE_OUTPUT, REMOVED, WARNING};
@@ -85,7 +85,7 @@ pub(crate) struct SshProcess {
     output: Option<OwnedFd>,
     messages: Arc<Mutex<SshStderr>>,
     reading: JoinSet<()>,
-    events: Events,
+    events: EventCallback,
 }
 
 #[derive(Default)]
@@ -121,7 +121,7 @@ impl SshCommand {
         words: &[String],
         may_ask: bool,
         settings: &SshHostConfig,
-        events: &Events,
+        events: &EventCallback,
     ) -> io::Result<(SshProcess, ChildStdout, ChildStdin)> {
         let mut command = Command::from(self.command());
         if self.is_openssh() {
@@ -313,7 +313,7 @@ async fn read_messages(
     stderr: ChildStderr,
     login: String,
     messages: Arc<Mutex<SshStderr>>,
-    events: Events,
+    events: EventCallback,
 ) {
     events(Event::LoggingIn);
     let mut stderr = BufReader::new(stderr);
@@ -372,7 +372,7 @@ mod tests {
         installing.args(["-c", install]).arg(program).arg(script).status().await.unwrap();
 
         let program = SshCommand { line: program.into(), may_forward, connect_timeout: None };
-        let events: Events = Arc::new(|_| {});
+        let events: EventCallback = Arc::new(|_| {});
         let (process, ..) =
             program.spawn("web1", &[], true, &SshHostConfig::default(), &events).unwrap();
         process.end().await

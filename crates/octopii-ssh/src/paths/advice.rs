@@ -6,7 +6,7 @@ use std::path::Path;
 
 use octopii::transfer::display_path;
 
-use super::foreign_links::{self, Obstacle};
+use super::foreign_links::{self, ResolveError};
 use super::shell::quoted;
 
 /// Target of the log messages that warn the user of a surprising result. Every layer can use it.
@@ -34,7 +34,7 @@ pub fn warn_of_foreign_links(typed: impl IntoIterator<Item = impl AsRef<Path>>) 
     let mut named = BTreeSet::new();
     for path in typed {
         // The command meets any other error again.
-        if let Err(Obstacle::Foreign(link)) = foreign_links::resolve(path.as_ref())
+        if let Err(ResolveError::Foreign(link)) = foreign_links::resolve(path.as_ref())
             && named.insert(link.path.clone())
         {
             let path = display_path(path.as_ref());

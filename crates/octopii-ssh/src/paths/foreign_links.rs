@@ -22,7 +22,7 @@ pub struct ForeignLink {
 }
 
 /// Why a path was not resolved.
-pub enum Obstacle {
+pub enum ResolveError {
     /// The path leads through this link.
     Foreign(ForeignLink),
     /// A lookup has failed.
@@ -31,12 +31,16 @@ pub enum Obstacle {
 
 /// Returns the absolute path without links, or `None` if only the kernel can follow them. The path
 /// need not exist.
-pub fn resolve(typed: &Path) -> Result<Option<PathBuf>, Obstacle> {
+pub fn resolve(typed: &Path) -> Result<Option<PathBuf>, ResolveError> {
     walk(PathBuf::new(), &std::path::absolute(typed)?, &mut 0)
 }
 
 /// Returns `None` in `/proc`, whose links only the kernel can follow. `/dev/stdout` leads there.
-fn walk(mut real: PathBuf, rest: &Path, links: &mut usize) -> Result<Option<PathBuf>, Obstacle> {
+fn walk(
+    mut real: PathBuf,
+    rest: &Path,
+    links: &mut usize,
+) -> Result<Option<PathBuf>, ResolveError> {
     for part in rest.components() {
         match part {
             Component::ParentDir => drop(real.pop()),
@@ -61,7 +65,7 @@ fn walk(mut real: PathBuf, rest: &Path, links: &mut usize) -> Result<Option<Path
         // In a user namespace, `/dev/stdin` belongs to nobody.
         let is_of_system = link.uid() == 0 || real.parent() == Some(Path::new("/dev"));
         if !is_of_system && owner != Some(link.uid()) {
-            return Err(Obstacle::Foreign(ForeignLink { path: real, user: link.uid() }));
+            return Err(ResolveError::Foreign(ForeignLink { path: real, user: link.uid() }));
         }
 
         // The owner must be that of the link whose target was read.
@@ -89,7 +93,7 @@ pub fn replaced() -> io::Error {
     io::Error::other("the path changed while it was being checked: repeat the command")
 }
 
-impl From<io::Error> for Obstacle {
+impl From<io::Error> for ResolveError {
     fn from(error: io::Error) -> Self {
         Self::Io(error)
     }

@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use octopii::internal::pipe::{self, Frames, Kind, Pipe};
+use octopii::internal::pipe::{self, FrameKind, FrameReader, Pipe};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use super::message::{Message, Request};
@@ -19,13 +19,13 @@ pub(crate) type BoxedWriter = Box<dyn AsyncWrite + Send + Unpin>;
 
 /// Both directions of an ssh connection.
 pub(crate) struct SshChannel {
-    pub(crate) frames: Frames<BoxedReader>,
+    pub(crate) frames: FrameReader<BoxedReader>,
     pub(crate) writer: BoxedWriter,
 }
 
 /// Queues a message behind the datagrams.
 pub(crate) fn queue(pipe: &Pipe, message: &Message) -> io::Result<()> {
-    pipe.push(Kind::Message, &serde_json::to_vec(message)?)
+    pipe.push(FrameKind::Message, &serde_json::to_vec(message)?)
 }
 
 impl SshChannel {
@@ -33,7 +33,7 @@ impl SshChannel {
         reader: impl AsyncRead + Send + Unpin + 'static,
         writer: impl AsyncWrite + Send + Unpin + 'static,
     ) -> Self {
-        Self { frames: Frames::new(Box::new(reader)), writer: Box::new(writer) }
+        Self { frames: FrameReader::new(Box::new(reader)), writer: Box::new(writer) }
     }
 
     /// Returns a future that moves the frames of `pipe`, until the other side closes the channel or
@@ -45,9 +45,9 @@ impl SshChannel {
         mut on_message: impl FnMut(Message) -> io::Result<()>,
     ) -> impl Future<Output = io::Result<()>> {
         pipe.connect(self.frames, self.writer, silence, move |kind, body| match kind {
-            Kind::Message => on_message(serde_json::from_slice(body)?),
-            Kind::Datagram | Kind::Padding => Ok(()),
-            Kind::Job => Err(unexpected()),
+            FrameKind::Message => on_message(serde_json::from_slice(body)?),
+            FrameKind::Datagram | FrameKind::Padding => Ok(()),
+            FrameKind::Job => Err(unexpected()),
         })
     }
 
@@ -58,9 +58,9 @@ impl SshChannel {
             request
                 .job
                 .chunks(u16::MAX.into())
-                .try_for_each(|it| pipe::encode(Kind::Job, it, &mut encoded))?;
+                .try_for_each(|it| pipe::encode(FrameKind::Job, it, &mut encoded))?;
         }
-        pipe::encode(Kind::Message, &serde_json::to_vec(message)?, &mut encoded)?;
+        pipe::encode(FrameKind::Message, &serde_json::to_vec(message)?, &mut encoded)?;
         encoded.extend_from_slice(frames);
         self.writer.write_all(&encoded).await
     }
@@ -68,7 +68,7 @@ impl SshChannel {
     /// Sends a frame without meaning, so that the other side keeps waiting.
     pub(crate) async fn keep_alive(&mut self) -> io::Result<()> {
         let mut encoded = Vec::new();
-        pipe::encode(Kind::Padding, &[], &mut encoded)?;
+        pipe::encode(FrameKind::Padding, &[], &mut encoded)?;
         self.writer.write_all(&encoded).await
     }
 
@@ -77,11 +77,11 @@ impl SshChannel {
         let mut job = Vec::new();
         let body = loop {
             match self.frames.next(limit).await? {
-                Some((Kind::Job, body)) if !body.is_empty() && job.len() < MAX_JOB => {
+                Some((FrameKind::Job, body)) if !body.is_empty() && job.len() < MAX_JOB => {
                     job.extend(body);
                 }
-                Some((Kind::Message, body)) => break body,
-                Some((Kind::Padding, _)) => {}
+                Some((FrameKind::Message, body)) => break body,
+                Some((FrameKind::Padding, _)) => {}
                 Some(_) => return Err(unexpected()),
                 None => return Err(io::ErrorKind::UnexpectedEof.into()),
             }

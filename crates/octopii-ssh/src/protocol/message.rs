@@ -137,9 +137,9 @@ impl Request {
 #[serde(rename_all = "snake_case")]
 pub enum Task {
     /// Stores files and directories in the path.
-    Receive(Consent),
+    Receive(ReceivePermissions),
     /// The same for the files of another host. The job holds the `Permits`.
-    ReceiveFrom(Consent),
+    ReceiveFrom(ReceivePermissions),
     /// Lets the command read the path, and what the `copied` links in it lead to.
     Share {
         /// Whether the host also sends owners and other privileged metadata.
@@ -157,7 +157,7 @@ pub enum Task {
 
 /// What a host may do with the files that it receives.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
-pub struct Consent {
+pub struct ReceivePermissions {
     /// Whether the host removes what a source lacks.
     pub delete: bool,
     /// Whether it does so even for an empty source.

@@ -11,7 +11,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use octopii::internal::pipe::{self, Frames, Kind};
+use octopii::internal::pipe::{self, FrameKind, FrameReader};
 use octopii::rpc::{Bincode, Codec};
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -130,14 +130,16 @@ impl StreamMultiplexer {
     /// Never waits for a stream, because the windows limit what can arrive.
     async fn read_frames(
         &self,
-        mut frames: Frames<BoxedReader>,
+        mut frames: FrameReader<BoxedReader>,
         silence: Duration,
         acceptor: Option<StreamAcceptor>,
     ) -> io::Result<()> {
         while let Some((kind, body)) = frames.next(silence).await? {
             match (kind, frame::decode(&body)) {
-                (Kind::Padding, _) => {}
-                (Kind::Job, Some((id, action))) => self.handle(id, action, acceptor.as_ref())?,
+                (FrameKind::Padding, _) => {}
+                (FrameKind::Job, Some((id, action))) => {
+                    self.handle(id, action, acceptor.as_ref())?
+                }
                 _ => return Err(unexpected()),
             }
         }
@@ -295,10 +297,10 @@ async fn write_frames(
         match timeout(KEEP_ALIVE, outgoing.recv_many(&mut bodies, MAX_OUTGOING)).await {
             Ok(0) => return Ok(()),
             Ok(_) => {}
-            Err(_) => pipe::encode(Kind::Padding, &[], &mut encoded)?,
+            Err(_) => pipe::encode(FrameKind::Padding, &[], &mut encoded)?,
         }
         for body in bodies.drain(..) {
-            pipe::encode(Kind::Job, &body, &mut encoded)?;
+            pipe::encode(FrameKind::Job, &body, &mut encoded)?;
         }
         writer.write_all(&encoded).await?;
         encoded.clear();

@@ -16,7 +16,7 @@ use super::bundles::BundlePolicy;
 use super::destination::InboxDir;
 use super::limits::PermitEnforcer;
 use crate::node::NOT_REQUESTED;
-use crate::protocol::message::Consent;
+use crate::protocol::message::ReceivePermissions;
 
 /// Lets `client` store files and directories in `dir`. That is the command, or a source host within
 /// its `limits`.
@@ -24,10 +24,10 @@ pub(super) fn install(
     mut builder: NodeBuilder,
     dir: &InboxDir,
     client: NodeId,
-    consent: Consent,
+    consent: ReceivePermissions,
     limits: Option<PermitEnforcer>,
 ) -> NodeBuilder {
-    let Consent { delete, force, archive, dry_run } = consent;
+    let ReceivePermissions { delete, force, archive, dry_run } = consent;
     let limits = limits.map(Arc::new);
 
     // Anyone who can log in can already change these files, so they are replaced without an option.

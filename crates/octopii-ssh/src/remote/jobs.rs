@@ -12,7 +12,7 @@ use crate::delegation::Delegation;
 
 /// Does the jobs of `Task::Rsync`, `Task::Release` and a source host. This crate carries them as
 /// bytes.
-pub trait Jobs {
+pub trait JobHandler {
     /// Prepares a node for the job of `Task::Rsync`, and returns the answer to it. `node` is set
     /// before the first call arrives.
     fn serve_rsync(

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-use octopii::internal::Probe;
+use octopii::internal::UdpProbe;
 use octopii::network::Tunnels;
 use tokio::sync::mpsc;
 
@@ -23,10 +23,10 @@ pub(super) async fn answer(
     tunnels: Tunnels,
     command: SocketAddr,
     tokens: ProbeTokens,
-    mut probes: mpsc::Receiver<Probe>,
+    mut probes: mpsc::Receiver<UdpProbe>,
     seen: Arc<AtomicUsize>,
 ) {
-    while let Some(Probe { kind, from }) = probes.recv().await {
+    while let Some(UdpProbe { kind, from }) = probes.recv().await {
         if kind == ProbeKind::Hello as u8 && seen.fetch_add(1, Relaxed) < MAX_ANSWERS {
             tunnels.add_udp_source(command, from);
             tokens.send(&tunnels, ProbeKind::Answer, from);

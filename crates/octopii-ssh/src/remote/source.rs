@@ -5,19 +5,23 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::jobs::Jobs;
+use super::jobs::JobHandler;
 use crate::delegation::Delegation;
 use crate::error::Error;
 use crate::protocol::channel::SshChannel;
 use crate::protocol::message::SILENCE;
 use crate::protocol::streams::StreamMultiplexer;
-use crate::signals::Stop;
+use crate::signals::StopSignal;
 
 /// Time for the transfers to stop. They can hang on a dead file system.
 const STOP_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Runs the job of the command, until the connection ends or a signal arrives.
-pub(super) async fn serve(channel: SshChannel, jobs: &dyn Jobs, stop: Stop) -> Result<(), Error> {
+pub(super) async fn serve(
+    channel: SshChannel,
+    jobs: &dyn JobHandler,
+    stop: StopSignal,
+) -> Result<(), Error> {
     let (streams, mut job) = StreamMultiplexer::new();
     let carrying = streams.clone().carry(channel, SILENCE, None);
     let mut working = pin!(async {

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::destination::InboxDir;
 use super::inbox;
-use super::jobs::Jobs;
+use super::jobs::JobHandler;
 use super::limits::PermitEnforcer;
 use super::shares::SharedPaths;
 use crate::error::Error;
@@ -33,7 +33,7 @@ struct PreparedTask<'a> {
     task: Task,
     shares: SharedPaths,
     destination: InboxDir,
-    jobs: &'a dyn Jobs,
+    jobs: &'a dyn JobHandler,
     /// Set when the node runs.
     node: Arc<OnceLock<OctopiiNode>>,
     /// The answer to the job of [`Task::Rsync`].
@@ -45,7 +45,7 @@ pub(super) async fn start(
     runtime: &OctopiiRuntime,
     request: &Request,
     tunnels: &Tunnels,
-    jobs: &dyn Jobs,
+    jobs: &dyn JobHandler,
 ) -> Result<(TemporaryNode, Started), Error> {
     let (file, task) = match &request.file {
         Some((name, task)) => (Some(name.as_os_str()), *task),

@@ -14,13 +14,13 @@ use tokio::io::DuplexStream;
 use super::*;
 use crate::delegation::Delegation;
 use crate::node::{self, NodeNetworkConfig};
-use crate::protocol::message::Consent;
+use crate::protocol::message::ReceivePermissions;
 use crate::protocol::permits::{Permit, Permits};
 
 /// The tests give no task with a job.
 struct NoJobs;
 
-impl Jobs for NoJobs {
+impl JobHandler for NoJobs {
     fn serve_rsync(
         &self,
         _: &[u8],
@@ -80,7 +80,11 @@ impl Scene {
 
     /// Starts a destination of `send --from` with the file `there/site/old`. Returns the node of
     /// the source host, and the address of the destination.
-    async fn destination(&self, consent: Consent, permits: &Permits) -> (OctopiiNode, SocketAddr) {
+    async fn destination(
+        &self,
+        consent: ReceivePermissions,
+        permits: &Permits,
+    ) -> (OctopiiNode, SocketAddr) {
         std::fs::create_dir(self.path("there/site")).unwrap();
         std::fs::write(self.path("there/site/old"), "old").unwrap();
         let job = Bincode::encode(permits).unwrap();
@@ -144,7 +148,7 @@ impl Scene {
 fn only_the_command_can_write_and_only_as_it_has_asked() {
     let scene = Scene::new();
     scene.runtime.block_on(Box::pin(async {
-        let remote = scene.remote(Task::Receive(Consent::default())).await;
+        let remote = scene.remote(Task::Receive(ReceivePermissions::default())).await;
         let addr = remote.local_addr();
         let stranger = scene.node(&ClusterAuthority::generate().unwrap(), CLIENT).await;
         stranger.connect(addr).await.unwrap_err();
@@ -195,7 +199,7 @@ fn plan(change: impl FnOnce(&mut TransferPlan) -> &mut TransferPlan) -> Transfer
 fn a_source_host_can_use_only_the_typed_names() {
     let scene = Scene::new();
     scene.runtime.block_on(Box::pin(async {
-        let (source, addr) = scene.destination(Consent::default(), &permits()).await;
+        let (source, addr) = scene.destination(ReceivePermissions::default(), &permits()).await;
         for (path, name) in
             [("site", ".ssh"), ("site/page", ".bashrc"), ("site", "page"), ("site/page", "site")]
         {
@@ -216,7 +220,7 @@ fn a_source_host_can_use_only_the_typed_names() {
 fn a_source_host_cannot_add_options() {
     let scene = Scene::new();
     scene.runtime.block_on(Box::pin(async {
-        let (source, addr) = scene.destination(Consent::default(), &permits()).await;
+        let (source, addr) = scene.destination(ReceivePermissions::default(), &permits()).await;
         let send = |plan| source.transfer(scene.path("site"), addr).plan(plan);
         send(plan(|plan| plan.set_delete(true))).await.unwrap_err();
         assert!(scene.path("there/site/old").exists());
@@ -234,7 +238,7 @@ fn a_source_host_cannot_add_options() {
 fn a_source_host_cannot_drop_the_patterns() {
     let scene = Scene::new();
     scene.runtime.block_on(Box::pin(async {
-        let consent = Consent { delete: true, ..Consent::default() };
+        let consent = ReceivePermissions { delete: true, ..ReceivePermissions::default() };
         let (source, addr) = scene.destination(consent, &permits()).await;
         std::fs::write(scene.path("there/site/tls.key"), "own").unwrap();
         source.transfer(scene.path("site"), addr).delete().await.unwrap();
@@ -250,7 +254,7 @@ fn a_source_host_cannot_drop_the_patterns() {
 fn a_source_host_cannot_remove_more_with_further_transfers() {
     let scene = Scene::new();
     scene.runtime.block_on(Box::pin(async {
-        let consent = Consent { delete: true, ..Consent::default() };
+        let consent = ReceivePermissions { delete: true, ..ReceivePermissions::default() };
         let permits = Permits { max_delete: Some(1), ..permits() };
         let (source, addr) = scene.destination(consent, &permits).await;
         source.transfer(scene.path("site"), addr).delete().await.unwrap();
@@ -265,7 +269,7 @@ fn a_source_host_cannot_remove_more_with_further_transfers() {
 fn a_source_host_changes_nothing_in_a_dry_run() {
     let scene = Scene::new();
     scene.runtime.block_on(Box::pin(async {
-        let consent = Consent { dry_run: true, ..Consent::default() };
+        let consent = ReceivePermissions { dry_run: true, ..ReceivePermissions::default() };
         let (source, addr) = scene.destination(consent, &permits()).await;
         source.transfer(scene.path("site"), addr).await.unwrap_err();
         source.transfer(scene.path("site/page"), addr).await.unwrap_err();

@@ -23,7 +23,7 @@ use self::pinger::SshPinger;
 use super::remote_host::HostState;
 use crate::delegation::Delegation;
 use crate::error::Error;
-use crate::event::{Event, Events};
+use crate::event::{Event, EventCallback};
 use crate::login::backoff::{LOST_DELAY, LoginBackoff};
 use crate::login::process::SshProcess;
 use crate::login::{Login, LoginManager};
@@ -45,7 +45,7 @@ pub(super) struct SessionContext {
     pub(super) transport: Transport,
     pub(super) node: OctopiiNode,
     pub(super) tunnels: Tunnels,
-    pub(super) events: Events,
+    pub(super) events: EventCallback,
     pub(super) may_log_in_again: bool,
     pub(super) is_watch: bool,
     pub(super) has_one_host: bool,

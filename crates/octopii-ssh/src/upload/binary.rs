@@ -14,7 +14,7 @@ const DIGEST_FILE: &str = "program-sha256";
 
 /// The SHA-256 and the size of a file.
 #[derive(Debug, Clone, Copy)]
-pub struct Measured {
+pub struct FileDigest {
     /// The SHA-256 of the content.
     pub digest: Digest,
     /// In bytes.
@@ -22,7 +22,7 @@ pub struct Measured {
 }
 
 /// Reads a file to its end.
-pub fn measure(mut file: impl Read) -> io::Result<Measured> {
+pub fn measure(mut file: impl Read) -> io::Result<FileDigest> {
     let mut hasher = Sha256::new();
     let mut size = 0;
     let mut piece = vec![0; 256 << 10];
@@ -30,7 +30,7 @@ pub fn measure(mut file: impl Read) -> io::Result<Measured> {
         hasher.update(&piece[..len]);
         size += len as u64;
     }
-    Ok(Measured { digest: Digest(hasher.digest()), size })
+    Ok(FileDigest { digest: Digest(hasher.digest()), size })
 }
 
 /// Returns the SHA-256 of this program. Each login needs it, and hashing would delay the login by

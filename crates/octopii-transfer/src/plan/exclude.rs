@@ -15,7 +15,7 @@ use std::sync::Arc;
 use gix_glob::Pattern;
 use octopii_vfs::{ChangedDirs, DirHandle, EntryKind};
 
-use self::rules::{RuleEffect, Rules};
+use self::rules::{ReceiveRules, RuleEffect};
 pub use self::selection::Depth;
 use self::selection::Selection;
 use crate::TransferError;
@@ -41,7 +41,7 @@ const CLASSES: [&str; 10] =
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Exclude {
     text: String,
-    rules: Rules,
+    rules: ReceiveRules,
     /// If it is set, all other paths are left out too.
     selection: Option<Arc<Selection>>,
     /// Defect of the first invalid pattern.

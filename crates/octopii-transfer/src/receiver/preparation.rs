@@ -21,7 +21,7 @@ use crate::receiver::state::ReceiverState;
 use crate::receiver::write::archived::{ArchiveRules, ArchivedMetadata};
 use crate::receiver::write::destination::{OpenDestination, OpenOutcome};
 use crate::receiver::write::existing_file::{ExistingFile, OfferedFile, SimilarFile};
-use crate::receiver::write::layout::Layout;
+use crate::receiver::write::layout::StagedFileLayout;
 use crate::receiver::write::metadata::FileMetadata;
 use crate::receiver::write::older_version::OlderVersion;
 use crate::receiver::write::storage::{AnnouncedContent, StorageResources};
@@ -269,7 +269,7 @@ impl AdmittedOffer {
         let announced = AnnouncedContent {
             size,
             // With any other layout, only the content shows how much space it needs.
-            stored: if matches!(self.resources.layout, Layout::OfSource) {
+            stored: if matches!(self.resources.layout, StagedFileLayout::OfSource) {
                 stored
             } else {
                 Some(0)

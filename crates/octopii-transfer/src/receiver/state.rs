@@ -17,7 +17,7 @@ use crate::receiver::relay::store::RelayStore;
 use crate::receiver::status::finished::FinishedFile;
 use crate::receiver::status::status_registry::StatusRegistry;
 use crate::receiver::write::existing_file::FailedSyncs;
-use crate::receiver::write::layout::Layout;
+use crate::receiver::write::layout::StagedFileLayout;
 use crate::receiver::write::memory_budget::MemoryBudget;
 use crate::receiver::write::storage::StorageResources;
 use crate::shared::SharedServiceState;
@@ -62,7 +62,7 @@ pub(crate) trait ParentTransfers: Send + Sync {
     fn promised_space(&self, offer: &Offer) -> u64;
 
     /// Returns the layout of the file that the policy has given this hidden name.
-    fn layout(&self, offer: &Offer, name: &str) -> Layout;
+    fn layout(&self, offer: &Offer, name: &str) -> StagedFileLayout;
 
     /// Returns the cache of the sender, if that runs in this process.
     fn hash_cache(&self, offer: &Offer) -> HashCache;
@@ -124,7 +124,7 @@ impl ReceiverState {
                 min_free_space: options.min_free_space,
                 promised_space: 0,
                 max_sparse_size: options.max_sparse_size,
-                layout: Layout::OfSource,
+                layout: StagedFileLayout::OfSource,
                 partial_name: None,
                 has_one_user: false,
                 abort: service.abort.clone(),

@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{sleep, timeout};
 
-pub use self::frame::{Kind, decode, encode};
+pub use self::frame::{FrameKind, decode, encode};
 use super::DatagramSocket;
 use super::read_buffers::ReadBuffers;
 use super::tunnels::Tunnels;
@@ -58,7 +58,7 @@ pub struct Pipe {
 
 /// Reads the frames of a stream.
 #[derive(Debug)]
-pub struct Frames<R> {
+pub struct FrameReader<R> {
     reader: R,
     buffer: BytesMut,
     buffers: ReadBuffers,
@@ -99,16 +99,16 @@ impl Pipe {
     /// on, if not since [`restart`](Self::restart).
     pub fn connect(
         &self,
-        mut frames: Frames<impl AsyncRead + Unpin>,
+        mut frames: FrameReader<impl AsyncRead + Unpin>,
         mut writer: impl AsyncWrite + Unpin,
         silence: Duration,
-        mut inspect: impl FnMut(Kind, &[u8]) -> io::Result<()>,
+        mut inspect: impl FnMut(FrameKind, &[u8]) -> io::Result<()>,
     ) -> impl Future<Output = io::Result<()>> {
         self.outgoing.lock().get_or_insert_default();
         let reading = async move {
             while let Some((kind, body)) = frames.next(silence).await? {
                 inspect(kind, &body)?;
-                if kind == Kind::Datagram {
+                if kind == FrameKind::Datagram {
                     self.arrived.send(body).await.map_err(io::Error::other)?;
                 }
             }
@@ -179,8 +179,8 @@ impl Pipe {
 
     /// Queues a frame. Drops it without a stream, or if the queue is full. Other frames leave room
     /// for messages.
-    pub fn push(&self, kind: Kind, body: &[u8]) -> io::Result<()> {
-        let limit = MAX_OUTGOING + if kind == Kind::Message { BUFFER } else { 0 };
+    pub fn push(&self, kind: FrameKind, body: &[u8]) -> io::Result<()> {
+        let limit = MAX_OUTGOING + if kind == FrameKind::Message { BUFFER } else { 0 };
         if let Some(outgoing) =
             self.outgoing.lock().as_mut().filter(|outgoing| outgoing.len() < limit)
         {
@@ -198,7 +198,7 @@ impl DatagramSocket for Pipe {
 
     fn try_send(&self, payload: &[u8], _: SocketAddr) -> io::Result<()> {
         if !self.is_loop {
-            return self.push(Kind::Datagram, payload);
+            return self.push(FrameKind::Datagram, payload);
         }
         if let Err(e) = self.arrived.try_send(Bytes::copy_from_slice(payload)) {
             tracing::debug!("a datagram was dropped, so QUIC will retransmit its data: {e}");
@@ -222,14 +222,14 @@ impl DatagramSocket for Pipe {
     }
 }
 
-impl<R: AsyncRead + Unpin> Frames<R> {
+impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// Begins before the first frame.
     pub fn new(reader: R) -> Self {
         Self { reader, buffer: BytesMut::new(), buffers: ReadBuffers::default(), latest: 0 }
     }
 
     /// Returns `None` at the end of the stream. Fails if nothing arrives for `silence`.
-    pub async fn next(&mut self, silence: Duration) -> io::Result<Option<(Kind, Bytes)>> {
+    pub async fn next(&mut self, silence: Duration) -> io::Result<Option<(FrameKind, Bytes)>> {
         loop {
             if let Some(frame) = decode(&mut self.buffer)? {
                 return Ok(Some(frame));

@@ -12,7 +12,7 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::pipe::{Frames, Kind, Pipe};
+use super::pipe::{FrameKind, FrameReader, Pipe};
 use super::{canonical, with_port};
 
 /// What carries the connections that an endpoint dials.
@@ -43,7 +43,7 @@ const HELLO: &[u8] = b"octopii/tcp/1";
 /// An open TCP connection, or a stream that takes its place.
 #[derive(Debug)]
 pub(crate) struct TunnelStream<R = OwnedReadHalf, W = OwnedWriteHalf> {
-    frames: Frames<R>,
+    frames: FrameReader<R>,
     writer: W,
     /// The frame that the dialling side has yet to send.
     hello: Option<Vec<u8>>,
@@ -150,8 +150,11 @@ impl TunnelStream {
     /// states as its own.
     pub(crate) async fn accept(stream: TcpStream) -> io::Result<(Self, u16)> {
         let mut stream = Self::new(stream, None)?;
-        let hello =
-            stream.frames.next(Duration::MAX).await?.filter(|(kind, _)| *kind == Kind::Message);
+        let hello = stream
+            .frames
+            .next(Duration::MAX)
+            .await?
+            .filter(|(kind, _)| *kind == FrameKind::Message);
         let port = hello.and_then(|(_, body)| body.strip_prefix(HELLO)?.first_chunk().copied());
         Ok((stream, port.map(u16::from_le_bytes).ok_or_else(foreign)?))
     }
@@ -159,7 +162,7 @@ impl TunnelStream {
     fn new(stream: TcpStream, hello: Option<Vec<u8>>) -> io::Result<Self> {
         stream.set_nodelay(true)?;
         let (reader, writer) = stream.into_split();
-        Ok(Self { frames: Frames::new(reader), writer, hello })
+        Ok(Self { frames: FrameReader::new(reader), writer, hello })
     }
 }
 
@@ -167,7 +170,7 @@ impl TunnelStream<ReadHalf<DuplexStream>, WriteHalf<DuplexStream>> {
     /// Uses a stream that needs no first frame.
     pub(crate) fn within(io: DuplexStream) -> Self {
         let (reader, writer) = tokio::io::split(io);
-        Self { frames: Frames::new(reader), writer, hello: None }
+        Self { frames: FrameReader::new(reader), writer, hello: None }
     }
 }
 
@@ -181,9 +184,9 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> TunnelStream<R, W> {
     ) -> impl Future<Output = io::Result<()>> {
         // QUIC notices a silent peer.
         let moving = pipe.connect(self.frames, self.writer, Duration::MAX, move |kind, body| {
-            if kind == Kind::Datagram && admits(body.len()) { Ok(()) } else { Err(foreign()) }
+            if kind == FrameKind::Datagram && admits(body.len()) { Ok(()) } else { Err(foreign()) }
         });
-        let greeted = self.hello.map_or(Ok(()), |hello| pipe.push(Kind::Message, &hello));
+        let greeted = self.hello.map_or(Ok(()), |hello| pipe.push(FrameKind::Message, &hello));
         async { greeted.and(moving.await) }
     }
 }

@@ -26,7 +26,7 @@ use tokio::sync::mpsc;
 
 use self::combined::CombinedSocket;
 use self::probes::ProbeReaders;
-pub use self::probes::{Probe, ProbeSize, ProbeToken};
+pub use self::probes::{ProbeSize, ProbeToken, UdpProbe};
 pub use self::switch::{DatagramPath, SentTotals};
 pub(crate) use self::switch::{MOVABLE_MTU, PathSwitch, SelectedPath};
 use super::{DatagramSocket, canonical};
@@ -192,7 +192,7 @@ impl Tunnels {
 
     /// Returns the probes that arrive with `token` from now on.
     #[doc(hidden)]
-    pub fn expect_probes(&self, token: ProbeToken) -> mpsc::Receiver<Probe> {
+    pub fn expect_probes(&self, token: ProbeToken) -> mpsc::Receiver<UdpProbe> {
         self.0.lock().probe_readers.add(token)
     }
 

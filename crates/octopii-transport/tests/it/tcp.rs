@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use octopii_testkit::{DEADLINE, eventually};
-use octopii_transport::internal::pipe::{Kind, encode};
+use octopii_transport::internal::pipe::{FrameKind, encode};
 use octopii_transport::{
     Acceptor, BindError, ClusterAuthority, ConnectError, Connection, Endpoint, EndpointOptions,
     Limits, StreamKind, Transport,
@@ -259,9 +259,9 @@ async fn unverified_connections_have_limits_and_displace_nobody() {
     // It claims the port of the verified peer.
     let mut hello = Vec::new();
     let claimed = server.connections()[0].remote.port().to_le_bytes();
-    encode(Kind::Message, &[&b"octopii/tcp/1"[..], &claimed].concat(), &mut hello).unwrap();
+    encode(FrameKind::Message, &[&b"octopii/tcp/1"[..], &claimed].concat(), &mut hello).unwrap();
     let mut flood = hello.clone();
-    (0..300).for_each(|_| encode(Kind::Datagram, &[], &mut flood).unwrap());
+    (0..300).for_each(|_| encode(FrameKind::Datagram, &[], &mut flood).unwrap());
     for wrong in [&b"GET / HTTP/1.1\r\n\r\n"[..], &flood, &[&hello[..], &hello].concat()] {
         let mut stream = TcpStream::connect(addr).await.unwrap();
         stream.write_all(wrong).await.unwrap();

@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use octopii_testkit::{eventually, loopback, simulated, world};
-use octopii_transport::internal::{DatagramPath, Probe, ProbeSize};
+use octopii_transport::internal::{DatagramPath, ProbeSize, UdpProbe};
 use octopii_transport::{
     ClusterAuthority, DatagramSocket, Endpoint, EndpointOptions, Executor, StreamKind, Tunnels,
 };
@@ -242,7 +242,7 @@ async fn only_probes_with_the_token_arrive() {
     for size in [ProbeSize::Short, ProbeSize::Full] {
         tunnels.send_probe(5, &[2; 16], size, server.local_addr());
         tunnels.send_probe(6, &[1; 16], size, server.local_addr());
-        assert_eq!(probes.recv().await, Some(Probe { kind: 6, from: client.local_addr() }));
+        assert_eq!(probes.recv().await, Some(UdpProbe { kind: 6, from: client.local_addr() }));
     }
 }
 

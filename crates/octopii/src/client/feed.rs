@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 use octopii_raft::KeyRange;
-use octopii_raft::internal::watch::{Feed, Request, Source, Subscriber, Update};
+use octopii_raft::internal::watch::{Feed, FeedSource, Request, Subscriber, Update};
 use octopii_rpc::Status;
 use octopii_transport::Address;
 
@@ -27,7 +27,7 @@ impl Client {
 
 struct RemoteWatchSource(Client);
 
-impl Source for RemoteWatchSource {
+impl FeedSource for RemoteWatchSource {
     type Node = Address;
 
     async fn find(&self, needs_quorum: bool) -> Result<Address, Status> {

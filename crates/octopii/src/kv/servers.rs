@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use octopii_rpc::internal::{Registry, changing_servers};
+use octopii_rpc::internal::{ServerRegistry, changing_servers};
 use octopii_rpc::{Servers, Status};
 use octopii_transport::{Address, Backoff};
 use tokio::sync::watch;
@@ -15,7 +15,7 @@ use super::{Kv, WatchError};
 /// Pause after the end of a watch.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
 
-impl Registry for Kv {
+impl ServerRegistry for Kv {
     fn servers(&self, prefix: &[u8]) -> BoxFuture<'static, Result<Servers, Status>> {
         let origin = format!("the prefix \"{}\"", prefix.escape_ascii());
         let (published, list) = watch::channel(Vec::new());

@@ -10,7 +10,8 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt, TryStreamExt};
 use octopii_raft::internal::watch::{
-    Delivery, End, Publisher, Request, Source, Subscriber, Update, WatchStats,
+    FeedSource, Request, Subscriber, Update, WatchDelivery, WatchEndReason, WatchPublisher,
+    WatchStats,
 };
 use octopii_raft::{KeyRange, KvChange, KvReply, KvResponse};
 use octopii_rpc::{Code, Status};
@@ -52,7 +53,7 @@ impl OctopiiNode {
     /// Returns the number of watches that this node serves, and the number of watches that it has
     /// refused. Sends no requests.
     pub fn watch_stats(&self) -> WatchStats {
-        self.parts.publisher.as_ref().map(Publisher::stats).unwrap_or_default()
+        self.parts.publisher.as_ref().map(WatchPublisher::stats).unwrap_or_default()
     }
 }
 
@@ -147,16 +148,16 @@ impl WatchCursor {
             return Box::pin(self.poll()).await;
         };
         match subscriber.next(&self.position).await {
-            Delivery::Changes(changes) => return Ok(changes),
-            Delivery::Interrupted(status) => return Err(WatchError::Interrupted(status)),
-            Delivery::Ended(End::Compacted { first }) => {
+            WatchDelivery::Changes(changes) => return Ok(changes),
+            WatchDelivery::Interrupted(status) => return Err(WatchError::Interrupted(status)),
+            WatchDelivery::Ended(WatchEndReason::Compacted { first }) => {
                 return Err(WatchError::Compacted { first });
             }
-            Delivery::Ended(End::Poll { from }) => {
+            WatchDelivery::Ended(WatchEndReason::Poll { from }) => {
                 self.from = from;
                 self.subscriber = None;
             }
-            Delivery::Ended(End::Refused { from, was_accepted, status }) => {
+            WatchDelivery::Ended(WatchEndReason::Refused { from, was_accepted, status }) => {
                 if !was_accepted && !self.has_started {
                     return Err(WatchError::Refused(status));
                 }
@@ -195,9 +196,9 @@ impl WatchCursor {
 }
 
 /// Serves the watches of a node's own handles, without the network.
-struct LocalWatchSource(Publisher);
+struct LocalWatchSource(WatchPublisher);
 
-impl Source for LocalWatchSource {
+impl FeedSource for LocalWatchSource {
     type Node = ();
 
     async fn find(&self, needs_quorum: bool) -> Result<(), Status> {

@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join3;
 use octopii_macros::compile_once;
-use octopii_raft::internal::{Cut, MAX_LAG, STILL_WORKING, Standing, Survey};
+use octopii_raft::internal::{BrokenLink, MAX_LAG, MemberHealth, STILL_WORKING, Survey};
 use octopii_rpc::{Bincode, Code, Codec, Status};
 use octopii_transport::{Address, NodeId};
 use serde::de::DeserializeOwned;
@@ -54,7 +54,7 @@ pub struct Verdict {
     /// All findings as sentences with their next step, the most urgent first.
     pub warnings: Vec<String>,
     /// The condition of the members.
-    pub standing: Standing,
+    pub standing: MemberHealth,
     /// Members that a member has found silent. The caller may miss others that work.
     pub silent: BTreeSet<NodeId>,
     /// Members that another member has reached at their address.
@@ -89,13 +89,13 @@ impl Verdict {
                 Some(behind) => behind.contains(id),
                 None => leader.is_some() && lag.get(id).is_none_or(|lag| *lag > MAX_LAG),
             };
-        let standing = Standing {
+        let standing = MemberHealth {
             voters: vec![
                 members.iter().filter(|member| member.voter).map(|member| member.id).collect(),
             ],
             behind: running.iter().copied().filter(is_behind).collect(),
             running,
-            ..Standing::default()
+            ..MemberHealth::default()
         };
         Self { silent, ..Self::judge(standing, lag, members, reports, of_leader) }
     }
@@ -124,7 +124,7 @@ impl Verdict {
 
     /// Adds what the `reports` know to the `standing`, and draws the conclusions.
     fn judge(
-        mut standing: Standing,
+        mut standing: MemberHealth,
         lag: BTreeMap<NodeId, u64>,
         members: &[Member],
         reports: &[Report],
@@ -240,7 +240,11 @@ fn leader_report<'a>(statuses: &[&NodeStatus], reports: &'a [Report]) -> Option<
 
 /// Leaves out the faults that have a known cause. For example, a member with a hung disk is behind
 /// too, but that would not tell the operator what to repair.
-fn unexplained(standing: &Standing, causes: &OutageCauses, consistency: &Consistency) -> Standing {
+fn unexplained(
+    standing: &MemberHealth,
+    causes: &OutageCauses,
+    consistency: &Consistency,
+) -> MemberHealth {
     let mut standing = standing.clone();
     standing.damaged.retain(|id| !consistency.diverged.contains(id));
     standing.cuts.retain(|cut| !causes.dial_errors.contains_key(&cut.to));
@@ -249,7 +253,7 @@ fn unexplained(standing: &Standing, causes: &OutageCauses, consistency: &Consist
 }
 
 /// Explains why members that run do not count.
-fn member_warnings(standing: &Standing, lag: &BTreeMap<NodeId, u64>) -> Vec<String> {
+fn member_warnings(standing: &MemberHealth, lag: &BTreeMap<NodeId, u64>) -> Vec<String> {
     let mut warnings = Vec::new();
     for id in &standing.damaged {
         warnings.push(format!(
@@ -268,8 +272,8 @@ fn member_warnings(standing: &Standing, lag: &BTreeMap<NodeId, u64>) -> Vec<Stri
              caught up: if it stays behind, check its log messages"
         ));
     }
-    for &Cut { from, to } in &standing.cuts {
-        let is_mutual = standing.cuts.contains(&Cut { from: to, to: from });
+    for &BrokenLink { from, to } in &standing.cuts {
+        let is_mutual = standing.cuts.contains(&BrokenLink { from: to, to: from });
         let finding = match is_mutual {
             true if from > to => continue,
             true => format!("node {from} and node {to} cannot reach each other"),

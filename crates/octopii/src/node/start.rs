@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use octopii_raft::internal::watch::{Feed, Publisher};
+use octopii_raft::internal::watch::{Feed, WatchPublisher};
 use octopii_raft::{AnyStateMachine, BootstrapError, Consensus, ConsensusOptions, adopt_backup};
 use octopii_rpc::{Client as RpcClient, Messenger, Router, Server, StreamKind};
 use octopii_transfer::{Transfer, TreeInbox};
@@ -107,7 +107,7 @@ async fn start(
     }
     let rpc = RpcClient::with_options(&endpoint, StreamKind::Rpc, settings.client.clone());
     let publisher =
-        consensus.as_ref().map(|consensus| Publisher::new(consensus, settings.watches.max));
+        consensus.as_ref().map(|consensus| WatchPublisher::new(consensus, settings.watches.max));
     service::register(&mut router, &endpoint, publisher.as_ref());
     service::health::register(&mut router, &endpoint, consensus.as_ref(), &vfs, &data_dir.path);
     http_tokens::register(&mut router, consensus.as_ref());

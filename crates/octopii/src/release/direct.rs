@@ -58,12 +58,13 @@ pub struct History {
     /// The version of its link, whether or not its command has succeeded.
     pub linked: Option<u64>,
     /// Its last good version and the one before it, as far as it has them.
-    pub ways_back: Vec<WayBack>,
+    pub ways_back: Vec<RollbackTarget>,
 }
 
 /// A version of a host for which its command has succeeded.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub struct WayBack {
+#[serde(rename = "WayBack")]
+pub struct RollbackTarget {
     /// Its number on that host.
     pub version: u64,
     content: Content,
@@ -240,7 +241,7 @@ impl DirectReleaseHost {
         let find = |site: &DeploySite| {
             let describe = |version| {
                 let manifest = site.repository.manifest(&installed(version)).ok()?;
-                Some(WayBack { version, content: summarize(&manifest).ok()? })
+                Some(RollbackTarget { version, content: summarize(&manifest).ok()? })
             };
             let latest = site.last_good().or_else(|| site.current());
             let ways_back =
@@ -251,7 +252,7 @@ impl DirectReleaseHost {
     }
 }
 
-impl WayBack {
+impl RollbackTarget {
     /// Returns whether both have the same files. Their hosts can have different numbers for them.
     pub fn has_content_of(&self, other: &Self) -> bool {
         self.content == other.content
@@ -385,7 +386,7 @@ impl Sender {
     /// Lets a host return to an earlier version, and run its command. Returns false if it has done
     /// both before.
     #[compile_once]
-    pub async fn go_back(&self, host: SocketAddr, way: WayBack) -> Result<bool, Status> {
+    pub async fn go_back(&self, host: SocketAddr, way: RollbackTarget) -> Result<bool, Status> {
         self.switch_to(host, way.version, way.content).await
     }
 

@@ -27,7 +27,7 @@ const PAGE: usize = 64;
 
 /// An open, committed version. It counts as a fetch of its reader.
 #[derive(Debug)]
-pub struct Held {
+pub struct HeldVersion {
     version: u64,
     content: Content,
     manifest: FileHandle,
@@ -51,7 +51,11 @@ impl Guest {
     /// Cancel-safe.
     #[doc(hidden)]
     #[compile_once]
-    pub async fn open_version(&self, name: &str, version: Option<u64>) -> Result<Held, Status> {
+    pub async fn open_version(
+        &self,
+        name: &str,
+        version: Option<u64>,
+    ) -> Result<HeldVersion, Status> {
         let parts = &self.node.parts;
         let own = self.node.node_id();
         let alone = || {
@@ -81,11 +85,11 @@ impl Guest {
             Ok((manifest, vfs.open_dir(&place.join(FILES))?))
         };
         let (manifest, files) = executor.blocking(open).await.map_err(unreadable)?;
-        Ok(Held { version, content: known.content, manifest, files, executor, slot })
+        Ok(HeldVersion { version, content: known.content, manifest, files, executor, slot })
     }
 }
 
-impl Held {
+impl HeldVersion {
     /// Returns the number of the version.
     pub fn version(&self) -> u64 {
         self.version

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use octopii_raft::Consensus;
-use octopii_raft::internal::{MemberFaults, Troubles};
+use octopii_raft::internal::{MemberFaults, WriteObstacles};
 use octopii_transport::internal::{Expiry, Traffic, expiry_of};
 use octopii_transport::{Endpoint, NodeId, PeerRole, Revocation, RevocationSubject, Right};
 use octopii_vfs::Vfs;
@@ -39,7 +39,7 @@ pub struct Report {
     pub traffic: Traffic,
     /// For each member that the node has a connection to, whether TCP carries its calls there.
     pub over_tcp: BTreeMap<NodeId, bool>,
-    pub(crate) troubles: Troubles,
+    pub(crate) troubles: WriteObstacles,
     pub(crate) revoked: BTreeSet<NodeId>,
     /// Seconds left, id and name of the HTTP tokens that expire soon, the earliest first.
     pub(crate) expiring: Vec<(u64, Option<(u64, String)>)>,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt, TryStreamExt};
-use octopii_raft::internal::watch::{Publisher, Request};
+use octopii_raft::internal::watch::{Request, WatchPublisher};
 use octopii_raft::internal::{DIVERGED, StoreCaller};
 use octopii_raft::{ConsensusError, KeyRange};
 use octopii_rpc::{Code, Context, Requests, Status};
@@ -43,7 +43,11 @@ pub(crate) enum Part {
 /// A revision, and the parts of a read at this revision.
 pub(crate) type LongRead<E = Status> = (u64, BoxStream<'static, Result<Bytes, E>>);
 
-pub(super) fn register(router: &mut BuiltinRouter, publisher: &Publisher, monitor: &Arc<Monitor>) {
+pub(super) fn register(
+    router: &mut BuiltinRouter,
+    publisher: &WatchPublisher,
+    monitor: &Arc<Monitor>,
+) {
     let consensus = publisher.consensus();
     let shared = Arc::new((consensus.clone(), RequestSlots::new(monitor)));
     let listing = Arc::clone(&shared);

@@ -11,7 +11,7 @@ use octopii::transfer::{Digest, display_path};
 use octopii::vfs::{RealVfs, Vfs};
 use octopii::{Client, Code};
 use octopii_sha256::internal::Sha256;
-use octopii_ssh::internal::Stop;
+use octopii_ssh::internal::StopSignal;
 use serde_json::{Value, json};
 
 use crate::context;
@@ -28,7 +28,7 @@ pub(super) async fn save(
     path: &Path,
     releases: Option<&Path>,
 ) -> Result<(), Failure> {
-    let stop = Stop::listen()?.or_hangup()?;
+    let stop = StopSignal::listen()?.or_hangup()?;
     let saving = async {
         if path != "-" {
             save_file(client, path, releases)

@@ -11,7 +11,7 @@ use std::process::{Child, ExitStatus};
 use std::time::Duration;
 
 use octopii::Client;
-use octopii_ssh::internal::Stop;
+use octopii_ssh::internal::StopSignal;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
@@ -33,7 +33,7 @@ pub(super) async fn run(
 ) -> Result<(), Failure> {
     let kv = &client.kv();
     let cannot_run = |e| Failure::failed(format!("cannot run {}: {e}", command[0].display()));
-    let mut stop = Stop::listen()?.or_hangup()?;
+    let mut stop = StopSignal::listen()?.or_hangup()?;
     let descendants = DescendantProcesses::adopt().map_err(cannot_run)?;
     let claim =
         stop.guard(&format!("interrupted while waiting for the {noun}"), claiming).await??;
@@ -93,7 +93,7 @@ async fn run_guarded(
     claim: &KeyClaim,
     ttl: Duration,
     command: &[OsString],
-    mut stop: Stop,
+    mut stop: StopSignal,
 ) -> io::Result<GuardReport> {
     let name = format!("lock-{:016x}", RandomState::new().hash_one(()));
     let listener =

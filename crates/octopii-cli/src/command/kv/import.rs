@@ -10,7 +10,7 @@ use std::pin::pin;
 
 use octopii::kv::KeyRange;
 use octopii::{Client, Code, Kv};
-use octopii_ssh::internal::Stop;
+use octopii_ssh::internal::StopSignal;
 use serde_json::json;
 
 use super::dump;
@@ -70,7 +70,7 @@ pub(super) async fn run(
     });
     let leased = leased.map_err(|error| refuse(error.to_string()))?;
     copy.rewind().map_err(no_copy).map_err(refuse)?;
-    let mut stop = Stop::listen()?;
+    let mut stop = StopSignal::listen()?;
     let (largest_size, largest_key) = largest;
     let finding = pin!(find_room(kv, total_bytes.min(BATCH_BYTES), largest_size, largest_key));
     let room = stop.guard("stopped: nothing was imported", finding).await??;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use octopii::internal::deny_if_revoked;
 use octopii::kv::{KeyRange, KeyWatch, KvChange, WatchError};
 use octopii::{Code, Kv, Status};
-use octopii_ssh::internal::{Stop, listen};
+use octopii_ssh::internal::{StopSignal, listen};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::signal::unix::SignalKind;
 use tokio::time::{sleep, timeout};
@@ -49,7 +49,7 @@ pub(super) async fn run(
     command: &[OsString],
     count: u64,
 ) -> Result<(), Failure> {
-    let mut stop = Stop::listen()?.or_hangup()?;
+    let mut stop = StopSignal::listen()?.or_hangup()?;
     let mut seen = kv.revision().await?;
     let mut pause = None;
     for left in (0..count).rev() {
@@ -116,7 +116,10 @@ async fn next(changes: &mut KeyWatch) -> Option<Result<KvChange, WatchError>> {
 ///
 /// No guard ends the processes that the command leaves behind, because its job can be to restart a
 /// daemon.
-async fn run_once(command: &[OsString], stop: &mut Stop) -> Result<Option<ExitStatus>, Failure> {
+async fn run_once(
+    command: &[OsString],
+    stop: &mut StopSignal,
+) -> Result<Option<ExitStatus>, Failure> {
     let cannot_run = |e| Failure::failed(format!("cannot run {}: {e}", command[0].display()));
     let mut ended = listen(SignalKind::child())?;
     let mut is_stopping = false;

@@ -8,7 +8,9 @@ use std::io;
 use std::path::Path;
 use std::pin::pin;
 
-use octopii_ssh::internal::{Broker, HostPath, STOPPED_AT_START, Stop, read_value, write_value};
+use octopii_ssh::internal::{
+    HostPath, LoginBroker, STOPPED_AT_START, StopSignal, read_value, write_value,
+};
 use tokio::io::DuplexStream;
 use tokio::sync::Mutex;
 
@@ -27,7 +29,7 @@ use crate::plan::{DirectoryEntries, Plan, Push, RemoteSources, carried_options, 
 struct SendFromJob {
     sources: RemoteSources,
     output: Output,
-    broker: Broker,
+    broker: LoginBroker,
     /// Set after the first answer of the source host.
     plan: Option<Plan<Push>>,
     finished: Vec<WireItemResult>,
@@ -48,8 +50,9 @@ enum AttemptError {
 pub(crate) async fn run(output: Output, host: HostPath, args: Send) -> Result<(), Failure> {
     let sources = RemoteSources::new(host, args)?;
     surprises::warn_of_idle_events(output);
-    let mut stop = Stop::listen()?;
-    let broker = Broker::start(sources.host.clone(), &sources.destinations, output.ssh_events())?;
+    let mut stop = StopSignal::listen()?;
+    let broker =
+        LoginBroker::start(sources.host.clone(), &sources.destinations, output.ssh_events())?;
     let mut job = SendFromJob {
         sources,
         output,

@@ -9,7 +9,7 @@ use std::pin::pin;
 use futures_util::FutureExt;
 use octopii::transfer::{Exclude, FailureCode, Pairing, PairingError, TransferId};
 use octopii::{Peer, TransferError};
-use octopii_ssh::internal::Stop;
+use octopii_ssh::internal::StopSignal;
 
 use super::item::{ItemReceivers, ItemSender, PeerOutcome};
 use super::ledger::ItemTally;
@@ -24,7 +24,7 @@ use crate::ticket;
 /// user stops it or the ticket expires.
 pub(super) async fn send(
     pairing: &Pairing,
-    stop: &mut Stop,
+    stop: &mut StopSignal,
     output: Output,
     plan: &Plan<Push>,
     serves_many: bool,

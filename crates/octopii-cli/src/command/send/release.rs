@@ -9,7 +9,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use octopii::internal::direct::{History, Sender, WayBack};
+use octopii::internal::direct::{History, RollbackTarget, Sender};
 use octopii::{Status, TransferError};
 use octopii_ssh::internal::{RemoteHost, STOPPED_AT_START};
 use serde_json::json;
@@ -134,15 +134,15 @@ impl PreparedHost {
 
     /// Returns the last good version before this command, if that is another one than the new
     /// version.
-    fn own_way_back(&self) -> Option<WayBack> {
+    fn own_way_back(&self) -> Option<RollbackTarget> {
         self.history.ways_back.first().copied().filter(|way| way.version != self.version)
     }
 
     /// A host that an earlier command has switched goes back only together with another one of
     /// `all`. It can have run the version for weeks, and a new host that fails must not take it
     /// away.
-    fn way_back(&self, all: &[&Self]) -> Result<WayBack, RollbackRefusal> {
-        let is_shared = |way: &&WayBack| {
+    fn way_back(&self, all: &[&Self]) -> Result<RollbackTarget, RollbackRefusal> {
+        let is_shared = |way: &&RollbackTarget| {
             all.iter().copied().filter_map(Self::own_way_back).any(|it| it.has_content_of(way))
         };
         // After a take-back, the version before the last good one is the withdrawn one.

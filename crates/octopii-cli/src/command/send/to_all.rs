@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use octopii::raft::Member;
 use octopii::{Address, Client};
-use octopii_ssh::internal::Stop;
+use octopii_ssh::internal::StopSignal;
 
 use crate::context::CommandContext;
 use crate::delivery::{Delivery, Route};
@@ -25,7 +25,7 @@ pub(super) async fn open(
     plan: &mut Plan<Push>,
 ) -> Result<Delivery, Failure> {
     let Route::Peers { peers, identity, .. } = &mut plan.route else {
-        return plan.route.open(cx, Stop::listen()?).await;
+        return plan.route.open(cx, StopSignal::listen()?).await;
     };
     let client = cx.client(peers, identity.as_deref(), MEMBERS_TIMEOUT)?;
     let cluster = ClusterStatus::query(&client).await?;
@@ -39,7 +39,7 @@ pub(super) async fn open(
     let members: BTreeSet<_> = cluster.members.iter().map(|member| member.addr.clone()).collect();
     *peers = members.into_iter().collect();
     plan.check_quorum()?;
-    let mut delivery = plan.route.open(cx, Stop::listen()?).await?;
+    let mut delivery = plan.route.open(cx, StopSignal::listen()?).await?;
     if !hidden.is_empty()
         && let Some((via, _)) = cluster.answering_at().find(|(_, node)| node.is_active())
     {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use octopii::transfer::{Depth, Exclude, display_path};
 use octopii_sha256::internal::HashCache;
-use octopii_ssh::internal::{HostPath, Hosts, Permit, Permits, Task};
+use octopii_ssh::internal::{HostPath, Permit, Permits, SessionPlan, Task};
 
 use super::hosts::{consent, only_file, warn_of_slashes};
 use super::items::{
@@ -78,7 +78,7 @@ pub(crate) struct RemoteSources {
     pub(crate) host: HostPath,
     /// The sources, as typed.
     pub(crate) paths: Vec<PathBuf>,
-    pub(crate) destinations: Hosts,
+    pub(crate) destinations: SessionPlan,
     args: Send,
     patterns: FilterPatterns,
     listed: Option<Vec<(PathBuf, Depth)>>,
@@ -88,7 +88,7 @@ pub(crate) struct RemoteSources {
 pub(crate) struct SendFromPlan {
     pub(crate) plan: Plan<Push>,
     pub(crate) permits: Permits,
-    /// See [`Hosts::file`].
+    /// See [`SessionPlan::file`].
     pub(crate) file: Option<OsString>,
 }
 
@@ -240,7 +240,7 @@ impl Plan<Push> {
     pub(crate) fn of_source_host(
         args: &Send,
         sources: Vec<(PathBuf, SendItemKind, Exclude)>,
-        destinations: Hosts,
+        destinations: SessionPlan,
     ) -> Result<Self, Failure> {
         let mut options = send_options(args);
         options.set_hash_cache(HashCache::for_readers(destinations.paths.len()));
@@ -261,7 +261,7 @@ impl Plan<Push> {
         Ok(plan)
     }
 
-    fn of_items(args: &Send, items: Vec<SendItem>, destinations: Hosts) -> Self {
+    fn of_items(args: &Send, items: Vec<SendItem>, destinations: SessionPlan) -> Self {
         let push = Push { items, is_to_all: false, release: None };
         Self::new(push, Route::Hosts(destinations), send_options(args), &args.transfer)
     }

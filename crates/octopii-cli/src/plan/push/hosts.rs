@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 use octopii::transfer::display_path;
-use octopii_ssh::internal::{Consent, HostPath, Hosts, LONGEST_OUTAGE, Task};
+use octopii_ssh::internal::{HostPath, LONGEST_OUTAGE, ReceivePermissions, SessionPlan, Task};
 
 use super::items::{SendItem, SendItemKind, name_of};
 use crate::args::Send;
@@ -11,11 +11,11 @@ use crate::exit::Failure;
 use crate::plan::{ends_with_slash, over_ssh, warn_of_slash};
 use crate::process::hook::Hook;
 
-pub(super) fn release_to_hosts(args: &Send, hosts: Vec<HostPath>) -> Result<Hosts, Failure> {
+pub(super) fn release_to_hosts(args: &Send, hosts: Vec<HostPath>) -> Result<SessionPlan, Failure> {
     let flags = &args.transfer;
     let hook = Hook(args.exec_after.clone(), args.hook_timeout);
     let job = serde_json::to_vec(&hook).map_err(Failure::failed)?;
-    Ok(Hosts { job, ..over_ssh(hosts, Task::Release, &flags.ssh, Some(flags)) })
+    Ok(SessionPlan { job, ..over_ssh(hosts, Task::Release, &flags.ssh, Some(flags)) })
 }
 
 pub(super) fn copy_to_hosts(
@@ -23,13 +23,16 @@ pub(super) fn copy_to_hosts(
     hosts: Vec<HostPath>,
     items: &mut [SendItem],
     is_alone: bool,
-) -> Hosts {
+) -> SessionPlan {
     let flags = &args.transfer;
     warn_of_slashes(args, &hosts, items);
     let file = only_file(args, &hosts, items, is_alone);
     let task = Task::Receive(consent(args));
-    let mut hosts =
-        Hosts { file, items: items.len() as u64, ..over_ssh(hosts, task, &flags.ssh, Some(flags)) };
+    let mut hosts = SessionPlan {
+        file,
+        items: items.len() as u64,
+        ..over_ssh(hosts, task, &flags.ssh, Some(flags))
+    };
 
     // A pipe can be read only once, so it cannot continue after a new login.
     if let [SendItem { kind: SendItemKind::Stream(_), options, .. }] = items {
@@ -68,9 +71,9 @@ pub(super) fn only_file(
 }
 
 /// Unlike `get`, only a host refuses to mirror an empty source. Other peers cause a warning.
-pub(super) fn consent(args: &Send) -> Consent {
+pub(super) fn consent(args: &Send) -> ReceivePermissions {
     let flags = &args.transfer;
-    Consent {
+    ReceivePermissions {
         delete: flags.delete,
         force: args.force,
         archive: flags.archive,

@@ -15,7 +15,7 @@ use crate::network::member_client::MemberNetwork;
 use crate::network::message;
 use crate::protocol::types::is_majority;
 use crate::protocol::wire::WireVote;
-use crate::standing::Standing;
+use crate::standing::MemberHealth;
 
 /// Pause between two requests to a member.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -90,7 +90,7 @@ pub(super) async fn check_change(
     let mut faults: Vec<_> = silent.map(|id| format!("node {id} does not work")).collect();
     let late = standing.behind.difference(&standing.full);
     faults.extend(late.map(|id| format!("node {id} is behind, or its disk hangs")));
-    faults.extend(Standing { behind: BTreeSet::new(), ..standing.clone() }.ailments());
+    faults.extend(MemberHealth { behind: BTreeSet::new(), ..standing.clone() }.ailments());
     if !has_quorum {
         return Err(VoterChangeError::NoQuorum(faults.join(", ")));
     }
@@ -106,7 +106,7 @@ async fn survey_for(
     network: &MemberNetwork,
     voters: &BTreeSet<NodeId>,
     end: Instant,
-) -> Result<Standing, VoterChangeError> {
+) -> Result<MemberHealth, VoterChangeError> {
     let surveying = survey::collect(local, network);
     if !voters.contains(&local.node_id) {
         let survey =
@@ -117,13 +117,13 @@ async fn survey_for(
     // survey adds only disks that have filled since their last reports, so the change can do
     // without.
     let survey = timeout_at(end, surveying).await.ok().and_then(Result::ok).unwrap_or_default();
-    Ok(Standing { full: survey.standing.full, ..Standing::default() })
+    Ok(MemberHealth { full: survey.standing.full, ..MemberHealth::default() })
 }
 
 /// Enters what the leader knows of the members that have `stored` the test entry, and of the `late`
 /// ones.
 fn observe(
-    standing: &mut Standing,
+    standing: &mut MemberHealth,
     network: &MemberNetwork,
     stored: &BTreeSet<NodeId>,
     late: &BTreeSet<NodeId>,

@@ -17,7 +17,7 @@ use tokio::time::sleep;
 
 use crate::kv::message::KeyRange;
 use crate::kv::watch::message::{Request, Update};
-use crate::kv::watch::subscriptions::{ClientSubscriptions, Delivery};
+use crate::kv::watch::subscriptions::{ClientSubscriptions, WatchDelivery};
 
 /// Time without a change or a confirmation after which the feed looks for a node with a quorum.
 const SILENCE: Duration = Duration::from_millis(500);
@@ -37,14 +37,15 @@ const MAX_FAILURES: u32 = 3;
 const POLLING: Duration = Duration::from_secs(10);
 
 /// The nodes that can serve a feed.
-pub trait Source: Send + Sync + 'static {
+pub trait FeedSource: Send + Sync + 'static {
     /// Identifies a node.
     type Node: PartialEq + Send + Sync;
 
     /// Returns a node that answers, or one that also reaches a quorum. Fails within a time limit.
     fn find(&self, needs_quorum: bool) -> impl Future<Output = Result<Self::Node, Status>> + Send;
 
-    /// Sends `requests` to the [`Publisher`](super::Publisher) of a node, and returns its updates.
+    /// Sends `requests` to the [`WatchPublisher`](super::WatchPublisher) of a node, and returns its
+    /// updates.
     fn open(
         &self,
         node: &Self::Node,
@@ -76,7 +77,7 @@ impl Feed {
     /// Adds a watch that begins at the revision `from`. Returns `None` if it has to poll for now.
     ///
     /// The first call starts the task of the feed, with the result of `source`.
-    pub fn subscribe<S: Source>(
+    pub fn subscribe<S: FeedSource>(
         &self,
         executor: &Executor,
         source: impl FnOnce() -> S,
@@ -122,7 +123,7 @@ impl Subscriber {
     ///
     /// Each poll that finds no item raises `position` to the first revision that the watch may not
     /// have received.
-    pub async fn next(&mut self, position: &AtomicU64) -> Delivery {
+    pub async fn next(&mut self, position: &AtomicU64) -> WatchDelivery {
         let polling = std::future::poll_fn(|cx| {
             let mut all = self.shared.subscriptions.lock();
             let next = all.poll_watch(self.id, cx.waker());
@@ -170,7 +171,7 @@ struct FeedTask<S> {
     silence: Duration,
 }
 
-impl<S: Source> FeedTask<S> {
+impl<S: FeedSource> FeedTask<S> {
     async fn run(mut self) {
         let mut next = None;
         loop {
@@ -255,7 +256,7 @@ impl<S: Source> FeedTask<S> {
 }
 
 /// Waits while `current` is silent, until another node reaches a quorum or no watch is left.
-async fn search<S: Source>(
+async fn search<S: FeedSource>(
     source: &S,
     shared: &SharedFeed,
     current: &S::Node,

@@ -44,13 +44,13 @@ const STEP: usize = 256;
 
 /// Serves the feeds of a node. Clones refer to the same instance.
 #[derive(Clone)]
-pub struct Publisher {
+pub struct WatchPublisher {
     consensus: Consensus,
     registry: Arc<WatchRegistry>,
     started: Instant,
 }
 
-impl Publisher {
+impl WatchPublisher {
     /// Begins to follow the commands that `consensus` applies. All feeds together can have `limit`
     /// subscriptions.
     pub fn new(consensus: &Consensus, limit: usize) -> Self {
@@ -129,7 +129,7 @@ impl Publisher {
 
 struct FeedSession {
     id: u64,
-    publisher: Publisher,
+    publisher: WatchPublisher,
     wake: Arc<Notify>,
     requests: BoxStream<'static, Result<Request, Status>>,
     confirmation: BoxFuture<'static, ()>,

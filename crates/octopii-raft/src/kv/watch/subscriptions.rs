@@ -23,18 +23,18 @@ const MAX_SHARED_BUFFERS: usize = 256;
 
 /// The next item for a watch.
 #[derive(Debug)]
-pub enum Delivery {
+pub enum WatchDelivery {
     /// The next changes, oldest first.
     Changes(Vec<Arc<KvChange>>),
     /// No node with a quorum has answered. The subscription continues.
     Interrupted(Status),
     /// The feed no longer serves this watch.
-    Ended(End),
+    Ended(WatchEndReason),
 }
 
 /// The reason why a feed no longer serves a watch.
 #[derive(Debug, Clone)]
-pub enum End {
+pub enum WatchEndReason {
     /// The watch is too slow, or the nodes do not push. It continues by polling.
     Poll {
         /// Revision to continue with.
@@ -95,7 +95,7 @@ struct WatchQueue {
     queue: Vec<Arc<KvChange>>,
     bytes: usize,
     interruption: Option<Status>,
-    end: Option<End>,
+    end: Option<WatchEndReason>,
     waker: Option<Waker>,
 }
 
@@ -128,15 +128,15 @@ impl ClientSubscriptions {
         }
     }
 
-    pub(super) fn poll_watch(&mut self, id: u64, waker: &Waker) -> Poll<Delivery> {
+    pub(super) fn poll_watch(&mut self, id: u64, waker: &Waker) -> Poll<WatchDelivery> {
         let watch = self.watches.get_mut(&id).expect("only its owner removes a watch");
         Poll::Ready(if !watch.queue.is_empty() {
             watch.bytes = 0;
-            Delivery::Changes(std::mem::take(&mut watch.queue))
+            WatchDelivery::Changes(std::mem::take(&mut watch.queue))
         } else if let Some(end) = &watch.end {
-            Delivery::Ended(end.clone())
+            WatchDelivery::Ended(end.clone())
         } else if let Some(status) = watch.interruption.take() {
-            Delivery::Interrupted(status)
+            WatchDelivery::Interrupted(status)
         } else {
             watch.waker = Some(waker.clone());
             return Poll::Pending;
@@ -186,7 +186,7 @@ impl ClientSubscriptions {
                 .for_each(|(id, events)| self.deliver(id, KvChange { revision, events }));
         }
         for (id, first) in update.compacted {
-            self.end(id, |from| (from < first).then_some(End::Compacted { first }));
+            self.end(id, |from| (from < first).then_some(WatchEndReason::Compacted { first }));
         }
         for id in update.refused {
             let message = format!(
@@ -195,7 +195,9 @@ impl ClientSubscriptions {
             );
             let status = Status::new(Code::ResourceExhausted, message).nested();
             let was_accepted = id <= self.last_accepted;
-            self.end(id, |from| Some(End::Refused { from, was_accepted, status: status.clone() }));
+            self.end(id, |from| {
+                Some(WatchEndReason::Refused { from, was_accepted, status: status.clone() })
+            });
         }
         // A new subscription in the past lowers the progress, but not that of the older ones.
         if update.progress.next >= self.progress.next {
@@ -218,7 +220,7 @@ impl ClientSubscriptions {
     pub(super) fn set_polling(&mut self, is_polling: bool) {
         self.is_polling = is_polling;
         while is_polling && let Some(id) = self.by_id.keys().next() {
-            self.end(*id, |from| Some(End::Poll { from }));
+            self.end(*id, |from| Some(WatchEndReason::Poll { from }));
         }
     }
 
@@ -318,7 +320,7 @@ impl ClientSubscriptions {
             watch.bytes += bytes;
             match watch.queue.first() {
                 Some(oldest) if watch.bytes > limit || watch.queue.len() >= MAX_CHANGES => {
-                    watch.end = Some(End::Poll { from: oldest.revision });
+                    watch.end = Some(WatchEndReason::Poll { from: oldest.revision });
                     watch.queue = Vec::new();
                     too_slow.push(*watch_id);
                 }
@@ -332,7 +334,7 @@ impl ClientSubscriptions {
 
     /// Removes a subscription. `reason` gets the next revision of each watch. After `None`, the
     /// watch subscribes again.
-    fn end(&mut self, id: u64, reason: impl Fn(u64) -> Option<End>) {
+    fn end(&mut self, id: u64, reason: impl Fn(u64) -> Option<WatchEndReason>) {
         let position = self.by_id.contains_key(&id).then(|| self.position(id));
         let Some((position, ClientSubscription { keys, watches, .. })) =
             position.zip(self.remove(id))

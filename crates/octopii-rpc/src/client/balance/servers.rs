@@ -56,12 +56,12 @@ pub(in crate::client) enum CallTarget {
 }
 
 /// A store in which servers register themselves. `Kv` of the crate `octopii` is the only one.
-pub trait Registry {
+pub trait ServerRegistry {
     /// Returns the servers whose addresses are the values under `prefix`.
     fn servers(&self, prefix: &[u8]) -> BoxFuture<'static, Result<Servers, Status>>;
 }
 
-impl<R: Registry> Registry for &R {
+impl<R: ServerRegistry> ServerRegistry for &R {
     fn servers(&self, prefix: &[u8]) -> BoxFuture<'static, Result<Servers, Status>> {
         R::servers(self, prefix)
     }
@@ -92,7 +92,7 @@ impl Servers {
     ///
     /// Fails if the first list cannot be read. While the store is down later, the last list stays.
     /// Like a watch, the result keeps its node or client running. Cancel-safe.
-    pub fn from_prefix<R: Registry, P: AsRef<[u8]>>(
+    pub fn from_prefix<R: ServerRegistry, P: AsRef<[u8]>>(
         store: R,
         prefix: P,
     ) -> impl Future<Output = Result<Self, Status>> + Send + use<R, P> {

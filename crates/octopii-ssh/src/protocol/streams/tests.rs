@@ -26,7 +26,7 @@ fn command_end() -> (CommandEnd, DuplexStream) {
 
 fn frame(id: u32, action: StreamAction<'_>) -> Vec<u8> {
     let mut encoded = Vec::new();
-    pipe::encode(Kind::Job, &frame::encode(id, action), &mut encoded).unwrap();
+    pipe::encode(FrameKind::Job, &frame::encode(id, action), &mut encoded).unwrap();
     encoded
 }
 

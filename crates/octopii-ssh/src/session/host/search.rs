@@ -5,7 +5,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use octopii::internal::Probe;
+use octopii::internal::UdpProbe;
 use octopii::internal::pipe::Pipe;
 use octopii::network::Tunnels;
 use parking_lot::Mutex;
@@ -64,9 +64,9 @@ impl UdpProber<'_> {
     }
 
     /// Waits for an answer.
-    async fn listen(&self, mut probes: mpsc::Receiver<Probe>) -> Option<SocketAddr> {
+    async fn listen(&self, mut probes: mpsc::Receiver<UdpProbe>) -> Option<SocketAddr> {
         loop {
-            let Probe { kind, from } = probes.recv().await?;
+            let UdpProbe { kind, from } = probes.recv().await?;
             if kind == ProbeKind::Answer as u8 {
                 return Some(from);
             }

@@ -24,25 +24,25 @@ use self::requests::FileRequester;
 use super::destination::TreeDestination;
 use super::failure::{EntryFailure, failed};
 use super::hard_link::{HardLinkTargets, PendingHardLink};
-use super::manifest::Order;
+use super::manifest::ManifestOrder;
 use super::metadata::Metadata;
-use super::requested::{Basis, RequestedFile};
+use super::requested::{BasisFile, RequestedFile};
 use super::rules::snapshots::below_top;
-use super::rules::{Action, Conventions, Decision, EntryPlace};
+use super::rules::{Action, Decision, EntryPlace, RuleSettings};
 use super::unlisted::UnlistedPaths;
 use crate::FailureReason;
 use crate::directory::overlap::SourceOverlap;
 use crate::directory::protocol::{EntryVerdict, OpenMessage};
 use crate::receiver::partial::retention::if_present;
 use crate::receiver::state::ReceiverState;
-use crate::receiver::write::layout::Layout;
+use crate::receiver::write::layout::StagedFileLayout;
 
 /// The changes of one transfer to its directory.
 pub(crate) struct DecisionApplier {
     vfs: Arc<dyn Vfs>,
     open: Arc<OpenMessage>,
     pub(super) to: TreeDestination,
-    pub(super) conventions: Conventions,
+    pub(super) conventions: RuleSettings,
     pub(super) requests: FileRequester,
     pub(super) link_targets: Arc<HardLinkTargets>,
     /// The entries to remove.
@@ -73,7 +73,7 @@ impl DecisionApplier {
         service: &Arc<ReceiverState>,
         open: Arc<OpenMessage>,
         to: TreeDestination,
-        conventions: Conventions,
+        conventions: RuleSettings,
         link_targets: Arc<HardLinkTargets>,
     ) -> Self {
         Self {
@@ -252,8 +252,8 @@ impl DecisionApplier {
         &mut self,
         place: &EntryPlace<'_>,
         metadata: Metadata,
-        basis: Option<Basis>,
-        layout: Layout,
+        basis: Option<BasisFile>,
+        layout: StagedFileLayout,
     ) -> Result<(), EntryFailure> {
         if self.open.dry_run && !self.conventions.predicts_space {
             return Ok(());
@@ -298,9 +298,9 @@ impl DecisionApplier {
         };
         page.deferred.push(DeferredWork::HardLink(link, place.root.staging.beside(&listed.path)));
         match self.conventions.order {
-            Order::ByName => EntryVerdict::Wanted,
+            ManifestOrder::ByName => EntryVerdict::Wanted,
             // This sender does not know that the entry is a hard link, and would send its content.
-            Order::DirectoriesLast => EntryVerdict::Linked,
+            ManifestOrder::DirectoriesLast => EntryVerdict::Linked,
         }
     }
 

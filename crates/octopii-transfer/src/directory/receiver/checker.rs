@@ -17,13 +17,13 @@ use super::apply::page::{PageResult, SettledEntry};
 use super::apply::requests::FileRequester;
 use super::destination::TreeDestination;
 use super::failure::EntryFailure;
-use super::manifest::{Content, Listed, ManifestItem, ManifestReader, Order};
+use super::manifest::{IncomingEntry, ListedKind, ManifestItem, ManifestOrder, ManifestReader};
 use super::policy::TreeTerms;
 use super::requested::RequestedFiles;
 use super::rules::bundle::BundleRules;
 use super::rules::mirror::{AllowedLinks, MirrorRules};
 use super::rules::snapshots::LinkDestSnapshots;
-use super::rules::{Conventions, EntryPlace, RuleSet, Rules, edits, release};
+use super::rules::{EntryPlace, ReceiveRules, RuleSet, RuleSettings, edits, release};
 use super::target_dir::TargetDir;
 use super::unlisted::UnlistedPaths;
 use crate::directory::overlap::SourceOverlap;
@@ -53,7 +53,7 @@ pub(super) struct PolicyGrant {
 /// Checks the pages of a manifest in order.
 pub(crate) struct ManifestChecker {
     pub(super) manifest: ManifestReader,
-    pub(super) rules: Arc<dyn Rules>,
+    pub(super) rules: Arc<dyn ReceiveRules>,
     applier: DecisionApplier,
     /// The options of the sender. In a dry run, wanted entries count as stored, because nothing
     /// follows.
@@ -89,7 +89,7 @@ impl ManifestChecker {
                 grant.allowed_links(),
             )
         };
-        let rules: Arc<dyn Rules> = match &grant.terms.rules {
+        let rules: Arc<dyn ReceiveRules> = match &grant.terms.rules {
             RuleSet::Mirror => Arc::new(mirror()),
             RuleSet::Release => Arc::new(release::rules(mirror())),
             RuleSet::Bundle(names) => {
@@ -102,7 +102,7 @@ impl ManifestChecker {
             ArchiveRules::new(grant.is_privileged, grant.to.mode_mask, Arc::clone(&root.warnings));
         let mut applier =
             DecisionApplier::new(service, Arc::clone(&open), grant.to, conventions, link_targets);
-        if conventions.order == Order::ByName {
+        if conventions.order == ManifestOrder::ByName {
             applier
                 .enter_unlisted_root(root)
                 .map_err(|e| TransferError::store("listing", &root.base_path, e))?;
@@ -119,7 +119,7 @@ impl ManifestChecker {
         })
     }
 
-    pub(super) fn conventions(&self) -> &Conventions {
+    pub(super) fn conventions(&self) -> &RuleSettings {
         &self.applier.conventions
     }
 
@@ -200,7 +200,7 @@ impl ManifestChecker {
     fn entry(
         &mut self,
         root: &TargetDir,
-        listed: Listed,
+        listed: IncomingEntry,
         page: &mut PageResult,
     ) -> Result<EntryVerdict, TransferError> {
         let context = self.applier.begin_entry(root, &listed)?;
@@ -234,7 +234,7 @@ impl ManifestChecker {
     fn decide_and_apply(
         &mut self,
         root: &TargetDir,
-        listed: &Listed,
+        listed: &IncomingEntry,
         context: ParentContext,
         page: &mut PageResult,
     ) -> Result<EntryVerdict, EntryFailure> {
@@ -264,13 +264,13 @@ impl ManifestChecker {
     }
 
     /// Ends the transfer at an entry that the sender must not list.
-    fn check_terms(&self, root: &TargetDir, listed: &Listed) -> Result<(), TransferError> {
+    fn check_terms(&self, root: &TargetDir, listed: &IncomingEntry) -> Result<(), TransferError> {
         let path = root.within(&listed.path);
         let exclude = &self.terms.exclude;
         let is_excluded = match &listed.content {
-            Content::Kept | Content::LeftOut(_) => false,
+            ListedKind::Kept | ListedKind::LeftOut(_) => false,
             // A further name would let the sender read an excluded file.
-            Content::HardLink { first_path, .. } => {
+            ListedKind::HardLink { first_path, .. } => {
                 exclude.matches(path, false)
                     || exclude.hides_file(OsStr::from_bytes(first_path).as_ref())
             }
@@ -289,16 +289,16 @@ impl ManifestChecker {
     fn is_ignored(
         &self,
         root: &TargetDir,
-        listed: &Listed,
+        listed: &IncomingEntry,
         parent: DirState,
     ) -> Result<bool, TransferError> {
         let is_in_refused = parent == DirState::Refused;
         let is_optional = match listed.content {
-            Content::LeftOut(_) => return Ok(false),
-            Content::Directory { is_optional } => is_optional,
+            ListedKind::LeftOut(_) => return Ok(false),
+            ListedKind::Directory { is_optional } => is_optional,
             // Without a search, the sender cannot know whether a searched directory had anything to
             // send.
-            Content::Kept => self.protected.is_searched(root.within(&listed.path)),
+            ListedKind::Kept => self.protected.is_searched(root.within(&listed.path)),
             _ => false,
         };
         if is_optional && check_entry_name(&listed.name).is_ok() {
@@ -307,7 +307,7 @@ impl ManifestChecker {
         if is_in_refused {
             return Ok(!self.conventions().fails_content_of_failed);
         }
-        if matches!(listed.content, Content::Kept) && !has_directory(root, &listed.path)? {
+        if matches!(listed.content, ListedKind::Kept) && !has_directory(root, &listed.path)? {
             let message = "a directory that the sender skipped as unchanged is missing at the \
                  receiver: send the whole source again";
             return Err(TransferError::unacceptable(FailureCode::Rejected, message));
@@ -326,17 +326,17 @@ impl ManifestChecker {
     fn admit(
         &mut self,
         root: &TargetDir,
-        listed: &Listed,
+        listed: &IncomingEntry,
         context: ParentContext,
     ) -> Result<(), EntryFailure> {
         let omission = match listed.content {
-            Content::LeftOut(why) => Err(EntryFailure::left_out(why)),
+            ListedKind::LeftOut(why) => Err(EntryFailure::left_out(why)),
             _ => Ok(()),
         };
         // With directories last, an omitted entry has no place in the order, and only the reason of
         // the sender counts.
         if listed.is_root()
-            || (omission.is_err() && self.conventions().order == Order::DirectoriesLast)
+            || (omission.is_err() && self.conventions().order == ManifestOrder::DirectoriesLast)
         {
             return omission;
         }
@@ -372,7 +372,7 @@ impl ManifestChecker {
 
     /// Returns whether a shared root lies inside the source, at this entry. Any other root ends
     /// such a transfer.
-    fn is_shared_root_itself(&self, root: &TargetDir, listed: &Listed) -> bool {
+    fn is_shared_root_itself(&self, root: &TargetDir, listed: &IncomingEntry) -> bool {
         root.is_shared()
             && !listed.is_root()
             && self.applier.overlap.check_listed(&listed.path).is_err()

@@ -14,7 +14,7 @@ use octopii_vfs::{DirHandle, OpenMode};
 use super::apply::commit::discard;
 use super::apply::page::PageResult;
 use super::checker::ManifestChecker;
-use super::requested::Basis;
+use super::requested::BasisFile;
 use super::target_dir::TargetDir;
 use crate::directory::protocol::EntryVerdict;
 use crate::directory::protocol::chunk::is_small;
@@ -44,10 +44,14 @@ impl CloneSupport {
             // After an error, the file takes the ordinary way, which reports the cause.
             if self.can_clone(root, source, &file.path).unwrap_or(false) {
                 let basis =
-                    Basis::new(Arc::clone(source), root.within(&file.path).to_owned(), true);
+                    BasisFile::new(Arc::clone(source), root.within(&file.path).to_owned(), true);
                 awaited.set_basis(
                     entry,
-                    Some(Basis { fallback: file.basis.map(Box::new), is_source: true, ..basis }),
+                    Some(BasisFile {
+                        fallback: file.basis.map(Box::new),
+                        is_source: true,
+                        ..basis
+                    }),
                 );
                 *verdict = EntryVerdict::Similar;
             }

@@ -20,12 +20,12 @@ use crate::directory::receiver::checker::ManifestChecker;
 use crate::directory::receiver::clones::CloneSupport;
 use crate::directory::receiver::failure::{EntryFailure, UnreportedOutcome};
 use crate::directory::receiver::incoming_files::{ReceivedPacks, VerifiedLargeFile};
-use crate::directory::receiver::manifest::Order;
+use crate::directory::receiver::manifest::ManifestOrder;
 use crate::directory::receiver::metadata::ListedMetadata;
 use crate::directory::receiver::moved::{self, MovedFileSearch};
 use crate::directory::receiver::policy::{TreeOffer, TreePolicy, TreeTerms};
 use crate::directory::receiver::requested::{RequestedFile, RequestedFiles};
-use crate::directory::receiver::rules::Rules;
+use crate::directory::receiver::rules::ReceiveRules;
 use crate::directory::receiver::target_dir::TargetDir;
 use crate::directory::receiver::unlisted::UnlistedPaths;
 use crate::directory::report::OutcomeLog;
@@ -106,13 +106,13 @@ impl ReceiverDisk {
         &self.checker.terms
     }
 
-    pub(super) fn rules(&self) -> &Arc<dyn Rules> {
+    pub(super) fn rules(&self) -> &Arc<dyn ReceiveRules> {
         &self.checker.rules
     }
 
     /// Returns whether the rules want the manifest in the order of rsync.
     pub(super) fn has_directories_last(&self) -> bool {
-        self.checker.conventions().order == Order::DirectoriesLast
+        self.checker.conventions().order == ManifestOrder::DirectoriesLast
     }
 
     /// Returns the number of manifest entries so far.

@@ -22,7 +22,7 @@ use crate::protocol::ResumeKey;
 use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::sweep::PartialFileSweeper;
 use crate::receiver::state::ParentTransfers;
-use crate::receiver::write::layout::Layout;
+use crate::receiver::write::layout::StagedFileLayout;
 use crate::{
     AckLevel, Destination, Digest, Existing, FailureCode, Location, Offer, ReceivePolicy,
     ReceivedChunk, Refusal, TransferError, TransferId,
@@ -204,7 +204,7 @@ impl ParentTransfers for TreeSessions {
         self.find(offer).map_or(0, |(session, entry)| session.awaited.offered_beside(entry))
     }
 
-    fn layout(&self, offer: &Offer, name: &str) -> Layout {
+    fn layout(&self, offer: &Offer, name: &str) -> StagedFileLayout {
         let wanted = self.find(offer).and_then(|(session, entry)| session.awaited.get(entry));
         wanted
             .filter(|wanted| wanted.hidden_name() == name)

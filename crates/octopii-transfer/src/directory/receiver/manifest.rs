@@ -25,7 +25,7 @@ const SORTS_LAST: u8 = 1;
 /// The two forms of a manifest. `docs/formats/tree.md` describes both.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Order {
+pub enum ManifestOrder {
     /// The names of a directory ascend. The root has only an end.
     ByName,
     /// The order of rsync: subdirectories follow all other entries. The root is the first entry,
@@ -35,13 +35,13 @@ pub enum Order {
 
 /// An entry of a manifest.
 #[derive(Debug)]
-pub struct Listed {
+pub struct IncomingEntry {
     /// Position in the manifest, from 0.
     pub number: u64,
     /// Path below the base. Rules see only paths of plain names.
     pub path: PathBuf,
     /// Kind of the entry.
-    pub content: Content,
+    pub content: ListedKind,
     /// Metadata at the source, in an archive transfer.
     pub inode: Option<Inode>,
     /// As the sender has chosen it, so it can be invalid. That of the root is empty.
@@ -54,7 +54,7 @@ pub struct Listed {
 #[derive(Debug)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "`Entry` describes them")]
-pub enum Content {
+pub enum ListedKind {
     File { size: u64, mode: u32, modified: Timestamp, digest: Option<Digest> },
     Directory { is_optional: bool },
     Link { target: Vec<u8>, is_direct: bool },
@@ -75,14 +75,14 @@ pub(crate) struct DirEnd {
 
 #[derive(Debug)]
 pub(crate) enum ManifestItem {
-    Entry(Listed),
+    Entry(IncomingEntry),
     End(DirEnd),
 }
 
 /// The position in a manifest.
 #[derive(Debug)]
 pub(crate) struct ManifestReader {
-    order: Order,
+    order: ManifestOrder,
     count: u64,
     /// The directories whose end has not arrived, from the root on.
     levels: Vec<ManifestLevel>,
@@ -100,23 +100,23 @@ struct ManifestLevel {
     links: BTreeSet<Vec<u8>>,
 }
 
-impl Listed {
+impl IncomingEntry {
     pub(crate) fn is_root(&self) -> bool {
         self.number == 0 && self.name.is_empty()
     }
 
     pub(crate) fn is_directory(&self) -> bool {
-        matches!(self.content, Content::Directory { .. })
+        matches!(self.content, ListedKind::Directory { .. })
     }
 
     pub(crate) fn is_file(&self) -> bool {
-        matches!(self.content, Content::File { .. })
+        matches!(self.content, ListedKind::File { .. })
     }
 
     /// Returns the length of a file, and 0 for any other entry.
     pub(crate) fn size(&self) -> u64 {
         match self.content {
-            Content::File { size, .. } => size,
+            ListedKind::File { size, .. } => size,
             _ => 0,
         }
     }
@@ -124,14 +124,14 @@ impl Listed {
     /// Returns the SHA-256 of a file, if the sender compares checksums.
     pub(crate) fn digest(&self) -> Option<Digest> {
         match self.content {
-            Content::File { digest, .. } => digest,
+            ListedKind::File { digest, .. } => digest,
             _ => None,
         }
     }
 }
 
 impl ManifestReader {
-    pub(crate) fn new(order: Order, root: &Path) -> Self {
+    pub(crate) fn new(order: ManifestOrder, root: &Path) -> Self {
         Self {
             order,
             count: 0,
@@ -162,34 +162,34 @@ impl ManifestReader {
                 return Ok(ManifestItem::End(DirEnd { number, stated, is_incomplete }));
             }
             ManifestEntry::File { name, size, mode, modified, digest, inode } => {
-                (name, Content::File { size, mode: mode.into(), modified, digest }, inode)
+                (name, ListedKind::File { size, mode: mode.into(), modified, digest }, inode)
             }
             ManifestEntry::Directory { name, is_optional } => {
-                (name, Content::Directory { is_optional }, None)
+                (name, ListedKind::Directory { is_optional }, None)
             }
             ManifestEntry::Begin { name, inode } => {
-                (name, Content::Directory { is_optional: false }, Some(inode))
+                (name, ListedKind::Directory { is_optional: false }, Some(inode))
             }
             ManifestEntry::Link { name, target, is_direct, inode } => {
-                (name, Content::Link { target, is_direct }, inode)
+                (name, ListedKind::Link { target, is_direct }, inode)
             }
             ManifestEntry::Special { name, kind, inode } => {
-                (name, Content::Special(kind), Some(inode))
+                (name, ListedKind::Special(kind), Some(inode))
             }
             ManifestEntry::HardLink { name, first, first_path } => {
-                (name, Content::HardLink { first, first_path }, None)
+                (name, ListedKind::HardLink { first, first_path }, None)
             }
-            ManifestEntry::Kept { name } => (name, Content::Kept, None),
-            ManifestEntry::LeftOut { name, why } => (name, Content::LeftOut(why), None),
+            ManifestEntry::Kept { name } => (name, ListedKind::Kept, None),
+            ManifestEntry::LeftOut { name, why } => (name, ListedKind::LeftOut(why), None),
         };
 
         let depth = self.levels.len().checked_sub(1).ok_or(BEHIND_THE_END)?;
         let parent = &mut self.levels[depth];
         let path = parent.path.join(OsStr::from_bytes(&name));
-        let listed = Listed { number, path, content, inode, name, depth };
+        let listed = IncomingEntry { number, path, content, inode, name, depth };
         match self.order {
-            Order::ByName => parent.advance(&listed.name)?,
-            Order::DirectoriesLast => parent.advance_with_directories_last(&listed)?,
+            ManifestOrder::ByName => parent.advance(&listed.name)?,
+            ManifestOrder::DirectoriesLast => parent.advance_with_directories_last(&listed)?,
         }
 
         if listed.is_directory() && !listed.is_root() {
@@ -223,10 +223,12 @@ impl ManifestReader {
             | ManifestEntry::Kept { .. } => false,
         };
         match self.order {
-            Order::ByName if matches!(entry, ManifestEntry::Begin { .. }) => Err(Malformed(
-                "the file list is in rsync's sort order, which the receiver did not ask for",
-            )),
-            Order::DirectoriesLast if !is_described => Err(Malformed(
+            ManifestOrder::ByName if matches!(entry, ManifestEntry::Begin { .. }) => {
+                Err(Malformed(
+                    "the file list is in rsync's sort order, which the receiver did not ask for",
+                ))
+            }
+            ManifestOrder::DirectoriesLast if !is_described => Err(Malformed(
                 "the sender's file list lacks the file metadata that the receiver needs",
             )),
             _ => Ok(()),
@@ -244,7 +246,7 @@ impl ManifestLevel {
         Ok(())
     }
 
-    fn advance_with_directories_last(&mut self, listed: &Listed) -> Result<(), Malformed> {
+    fn advance_with_directories_last(&mut self, listed: &IncomingEntry) -> Result<(), Malformed> {
         let name = &listed.name[..];
         // The root is the first entry, and no other entry can take its form.
         let is_first = listed.number == 0;
@@ -255,15 +257,15 @@ impl ManifestLevel {
 
         match listed.content {
             // The sender can give a directory up after it has listed the other entries.
-            Content::LeftOut(_) => Ok(()),
-            Content::Directory { .. } if listed.is_root() => Ok(()),
+            ListedKind::LeftOut(_) => Ok(()),
+            ListedKind::Directory { .. } if listed.is_root() => Ok(()),
             // The link would replace the directory while its files arrive.
-            Content::Directory { .. } if self.links.contains(name) => {
+            ListedKind::Directory { .. } if self.links.contains(name) => {
                 Err(Malformed("a name is listed twice"))
             }
             // Directories sort as if they ended with a slash.
-            Content::Directory { .. } => self.advance(&[&[SORTS_LAST], name, b"/"].concat()),
-            Content::Link { .. } => {
+            ListedKind::Directory { .. } => self.advance(&[&[SORTS_LAST], name, b"/"].concat()),
+            ListedKind::Link { .. } => {
                 self.links.insert(name.to_owned());
                 self.advance(&[&[SORTS_FIRST], name].concat())
             }
@@ -277,7 +279,7 @@ mod tests {
     use super::*;
 
     /// `a/` begins a directory, `<` ends one, `a@` is a link, and any other word is a pipe.
-    fn is_valid(order: Order, words: &str) -> bool {
+    fn is_valid(order: ManifestOrder, words: &str) -> bool {
         let modified = Timestamp::default();
         let entry = |word: &str| {
             let name = word.trim_end_matches(['/', '@']).into();
@@ -289,7 +291,7 @@ mod tests {
                     is_incomplete: false,
                     inode: Some(inode),
                 },
-                '/' if order == Order::ByName => {
+                '/' if order == ManifestOrder::ByName => {
                     ManifestEntry::Directory { name, is_optional: false }
                 }
                 '/' => ManifestEntry::Begin { name, inode },
@@ -308,7 +310,7 @@ mod tests {
 
     #[test]
     fn each_order_accepts_only_its_own_manifests() {
-        use Order::{ByName, DirectoriesLast};
+        use ManifestOrder::{ByName, DirectoriesLast};
         for (words, valid_in) in [
             ("<", Some(ByName)),
             ("a/ z < b <", Some(ByName)),

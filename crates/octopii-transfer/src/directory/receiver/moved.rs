@@ -18,7 +18,7 @@ use super::apply::commit::{StagedEntry, discard};
 use super::apply::page::PageResult;
 use super::checker::ManifestChecker;
 use super::metadata::StoredMetadata;
-use super::requested::{Basis, RequestedFile};
+use super::requested::{BasisFile, RequestedFile};
 use super::target_dir::TargetDir;
 use crate::Digest;
 use crate::directory::hash::hash_file;
@@ -210,7 +210,7 @@ impl MovedFileSearch {
             } else if let Some(guess) = self.guess(&searched, checker, &wanted, &hints) {
                 *wanted.verdict = EntryVerdict::Similar;
                 let fallback = wanted.file.basis.map(Box::new);
-                requests.awaited.set_basis(wanted.entry, Some(Basis { fallback, ..guess }));
+                requests.awaited.set_basis(wanted.entry, Some(BasisFile { fallback, ..guess }));
             }
         }
     }
@@ -271,7 +271,7 @@ impl MovedFileSearch {
         checker: &ManifestChecker,
         wanted: &WantedFile<'_>,
         hints: &PageMoveHints,
-    ) -> Option<Basis> {
+    ) -> Option<BasisFile> {
         let WantedFile { file, old, .. } = wanted;
         let modified = file.metadata.modified;
         let fits = |it: Attributes| it.len == file.size && it.modified == modified;
@@ -303,7 +303,7 @@ impl MovedFileSearch {
         };
 
         let mut basis =
-            Basis::new(Arc::clone(searched.dir()), searched.locate(&path).to_owned(), true);
+            BasisFile::new(Arc::clone(searched.dir()), searched.locate(&path).to_owned(), true);
         basis.is_replaced = replaced == Some(path);
         if is_held && let Ok(open) = basis.dir.open(&basis.path, OpenMode::Read) {
             basis.held = Some((open, Arc::clone(&self.held)));
@@ -435,7 +435,9 @@ pub(crate) fn copy(
 
     // A sender gets one copy for each file.
     let older = basis.fallback.as_deref().or(basis.older_version()).cloned();
-    requests.awaited.set_basis(entry, older.map(|older| Basis::new(older.dir, older.path, false)));
+    requests
+        .awaited
+        .set_basis(entry, older.map(|older| BasisFile::new(older.dir, older.path, false)));
 
     // The ordinary way can wait for space, and names the cause if there is none.
     let room = requests.room(root, root.staging.mount_of(&wanted.path).as_deref()).ok()?;
@@ -463,7 +465,7 @@ struct LocalCopy<'a> {
     root: &'a TargetDir,
     checker: &'a ManifestChecker,
     wanted: &'a RequestedFile,
-    basis: &'a Basis,
+    basis: &'a BasisFile,
     /// Hidden name of the new file.
     at: &'a Path,
     /// Free space in bytes.
@@ -560,7 +562,7 @@ fn link_through(
 
 /// Returns whether the transfer may remove or replace the `old` name. The names of a file that was
 /// only duplicated should stay apart.
-fn may_go(checker: &ManifestChecker, old: &Basis) -> bool {
+fn may_go(checker: &ManifestChecker, old: &BasisFile) -> bool {
     let removes = checker.open.delete && checker.conventions().links_moved;
     if !removes {
         return false;

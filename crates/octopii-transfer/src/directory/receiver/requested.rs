@@ -13,7 +13,7 @@ use tokio::sync::Semaphore;
 use super::metadata::Metadata;
 use crate::Digest;
 use crate::directory::protocol::chunk::{LARGE_AT_ONCE, is_small};
-use crate::receiver::write::layout::Layout;
+use crate::receiver::write::layout::StagedFileLayout;
 
 /// Length of the part of a [hidden name](RequestedFile::hidden_name) that all versions of a file
 /// share.
@@ -29,13 +29,13 @@ pub(crate) struct RequestedFile {
     pub(crate) digest: Option<Digest>,
     /// Whether `size` is a new length. A file gets only one, because each can leave a hidden file.
     pub(crate) has_grown: bool,
-    pub(crate) layout: Layout,
-    pub(crate) basis: Option<Basis>,
+    pub(crate) layout: StagedFileLayout,
+    pub(crate) basis: Option<BasisFile>,
 }
 
 /// A file at another place of the receiver, which can supply the content or parts of it.
 #[derive(Debug, Clone)]
-pub struct Basis {
+pub struct BasisFile {
     pub(crate) dir: DirHandle,
     pub(crate) path: PathBuf,
     /// Whether it is worth a comparison of the digests.
@@ -52,7 +52,7 @@ pub struct Basis {
     pub(crate) is_replaced: bool,
 }
 
-impl Basis {
+impl BasisFile {
     /// Names a file by its directory and path. If it `may_be_equal`, the receiver first compares
     /// the digests.
     pub fn new(dir: DirHandle, path: PathBuf, may_be_equal: bool) -> Self {
@@ -137,7 +137,7 @@ impl RequestedFiles {
             .collect()
     }
 
-    pub(crate) fn set_basis(&self, entry: u64, basis: Option<Basis>) {
+    pub(crate) fn set_basis(&self, entry: u64, basis: Option<BasisFile>) {
         self.files.lock().entry(entry).and_modify(|file| file.basis = basis);
     }
 

@@ -21,15 +21,15 @@ use octopii_vfs::{DirHandle, SpecialFile, Status};
 
 pub use self::snapshots::open_snapshot;
 use super::failure::{EntryFailure, failed};
-use super::manifest::{Listed, Order};
+use super::manifest::{IncomingEntry, ManifestOrder};
 use super::metadata::{ListedMetadata, Metadata, SetMetadata};
-use super::requested::Basis;
+use super::requested::BasisFile;
 use super::target_dir::TargetDir;
 use crate::directory::hash::hash_file;
 use crate::protocol::inode::Inode;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::receiver::write::archived::ArchiveRules;
-use crate::receiver::write::layout::Layout;
+use crate::receiver::write::layout::StagedFileLayout;
 
 /// The rules that a policy chooses for a transfer.
 #[derive(Debug, Clone, Default)]
@@ -43,7 +43,7 @@ pub enum RuleSet {
     /// The entries are single files for a shared root.
     Bundle(Arc<dyn AcceptedNames>),
     /// The application decides.
-    Custom(Arc<dyn Rules>),
+    Custom(Arc<dyn ReceiveRules>),
 }
 
 /// Decides which files a bundle can contain.
@@ -53,14 +53,14 @@ pub trait AcceptedNames: Send + Sync + fmt::Debug {
 }
 
 /// Decides about the entries of a transfer. Paths are below the base. All methods can block.
-pub trait Rules: Send + Sync + fmt::Debug {
+pub trait ReceiveRules: Send + Sync + fmt::Debug {
     /// Returns what holds for all entries.
-    fn conventions(&self) -> Conventions;
+    fn conventions(&self) -> RuleSettings;
 
     /// Decides about an entry, in the order of the manifest. The receiver has checked its name.
     fn decide<'a>(
         &'a self,
-        listed: &'a Listed,
+        listed: &'a IncomingEntry,
         place: &'a EntryPlace<'a>,
     ) -> Result<Box<dyn Decision + 'a>, EntryFailure>;
 
@@ -105,9 +105,9 @@ pub trait Rules: Send + Sync + fmt::Debug {
 
 /// What a set of rules says about a whole transfer. The default is that of a mirror.
 #[derive(Debug, Clone, Copy)]
-pub struct Conventions {
+pub struct RuleSettings {
     /// Order of the manifest, and of the removals.
-    pub order: Order,
+    pub order: ManifestOrder,
     /// Permission bits that every directory gets.
     pub directory_mode: u32,
     /// Whether the entries of a failed directory fail one by one. Otherwise, they have no outcome.
@@ -123,8 +123,8 @@ pub struct Conventions {
     pub finds_moved_by_size: bool,
     /// Whether a transfer that removes entries can link a moved file, if its copy does not fit.
     pub links_moved: bool,
-    /// Whether the new versions get their names only in [`Rules::finish`]. A full disk then fails
-    /// the whole transfer.
+    /// Whether the new versions get their names only in [`ReceiveRules::finish`]. A full disk then
+    /// fails the whole transfer.
     pub updates_together: bool,
     /// The directories that get their time back after a removal from them.
     pub restored_times: RestoredTimes,
@@ -132,7 +132,7 @@ pub struct Conventions {
     pub not_empty: &'static str,
 }
 
-/// See [`Conventions::restored_times`].
+/// See [`RuleSettings::restored_times`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RestoredTimes {
@@ -182,9 +182,9 @@ pub enum Action {
     /// Keeps the existing entry, with a `correction` of its metadata.
     Keep { correction: Option<Metadata> },
     /// Requests the content of a file. A `basis` can supply it, or parts of it.
-    Request { metadata: Metadata, basis: Option<Basis>, layout: Layout },
+    Request { metadata: Metadata, basis: Option<BasisFile>, layout: StagedFileLayout },
     /// Creates an entry without content.
-    Create { node: Node, metadata: Option<Metadata> },
+    Create { node: LinkOrSpecial, metadata: Option<Metadata> },
     /// Makes the entry a further name of the earlier entry `first`, as soon as that has arrived at
     /// `first_path`.
     LinkToEarlier { first: u64, first_path: PathBuf },
@@ -198,7 +198,7 @@ pub enum Action {
 /// An entry that the receiver creates from the manifest alone.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
-pub enum Node {
+pub enum LinkOrSpecial {
     /// A symbolic link with its target.
     Link(Vec<u8>),
     /// A pipe, a socket or a device.
@@ -208,7 +208,7 @@ pub enum Node {
 /// The place of a listed entry at the receiver.
 pub struct EntryPlace<'a> {
     pub(super) root: &'a TargetDir,
-    pub(super) listed: &'a Listed,
+    pub(super) listed: &'a IncomingEntry,
     /// Whether the directory of the entry has not existed before this transfer, so that it contains
     /// nothing else.
     pub(super) is_new: bool,
@@ -264,10 +264,10 @@ impl Decision for Action {
     }
 }
 
-impl Default for Conventions {
+impl Default for RuleSettings {
     fn default() -> Self {
         Self {
-            order: Order::ByName,
+            order: ManifestOrder::ByName,
             directory_mode: 0,
             fails_content_of_failed: true,
             needs_listing: true,

@@ -14,7 +14,7 @@ pub(super) enum RuleEffect {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Rules {
+pub(super) struct ReceiveRules {
     /// The effect of each rule, by its position.
     effects: Vec<RuleEffect>,
     /// Literal rules for a name in any directory.
@@ -32,7 +32,7 @@ struct LastRule {
     for_directory: Option<usize>,
 }
 
-impl Rules {
+impl ReceiveRules {
     pub(super) fn push(&mut self, mut pattern: Pattern, effect: RuleEffect) {
         let position = self.effects.len();
         self.effects.push(effect);

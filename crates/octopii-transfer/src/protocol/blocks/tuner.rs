@@ -116,9 +116,9 @@ mod tests {
     const BLOCK: usize = 1 << 20;
 
     /// Rate of the first level in MB/s, and the size of its result.
-    type Content = (f64, f64);
-    const TEXT: Content = (300.0, 0.3);
-    const RANDOM: Content = (1500.0, 1.0);
+    type ListedKind = (f64, f64);
+    const TEXT: ListedKind = (300.0, 0.3);
+    const RANDOM: ListedKind = (1500.0, 1.0);
 
     /// Returns the wait of a busy link with this rate in MB/s.
     fn link(rate: f64) -> LinkWait {
@@ -130,7 +130,7 @@ mod tests {
         tuner: &mut CompressionTuner,
         blocks: usize,
         wait: LinkWait,
-        (rate, ratio): Content,
+        (rate, ratio): ListedKind,
     ) -> (Vec<Option<i32>>, f64) {
         let mut seconds = 0.0;
         let mut next = || {

@@ -12,7 +12,7 @@ use crate::receiver::partial::partial_file::PartialFile;
 use crate::receiver::partial::shared_syncs;
 use crate::receiver::pipe::{OpenPipe, Pipe};
 use crate::receiver::write::archived::ArchivedMetadata;
-use crate::receiver::write::layout::Layout;
+use crate::receiver::write::layout::StagedFileLayout;
 use crate::receiver::write::metadata::FileMetadata;
 use crate::receiver::write::storage::{
     AnnouncedContent, ChunkStorage, StorageResources, StorageTarget, no_memory, reserve_space,
@@ -107,8 +107,8 @@ impl OpenDestination {
                 let sender = if can_share_sync { with.sender.as_deref().copied() } else { None };
                 temporary.group =
                     sender.and_then(|sender| with.sync_groups.join(&*with.vfs, sender, dir));
-                let is_sparse =
-                    announced.stored.is_some() && !matches!(with.layout, Layout::Behind(_));
+                let is_sparse = announced.stored.is_some()
+                    && !matches!(with.layout, StagedFileLayout::Behind(_));
                 let sparse_len = is_sparse.then_some(have.bytes);
                 if let Some(end) = sparse_len {
                     // Holes are not written, so the file must not contain older content there.

@@ -52,7 +52,7 @@ pub(crate) enum MetadataPart {
 
 /// What has happened to an entry. An error of one part does not stop the others.
 #[derive(Debug, Default)]
-pub struct Written {
+pub struct MetadataOutcome {
     pub(crate) errors: Vec<(MetadataPart, io::Error)>,
     /// Some file systems ignore a new owner without an error.
     pub(crate) lacks_owner: bool,
@@ -62,8 +62,8 @@ pub struct Written {
 impl WantedInode<'_> {
     /// Writes the parts that differ from `found`, the current status of `target`. Fails only if the
     /// status cannot be read again.
-    pub fn write(&self, target: &dyn VfsInode, mut found: Status) -> io::Result<Written> {
-        let mut written = Written::default();
+    pub fn write(&self, target: &dyn VfsInode, mut found: Status) -> io::Result<MetadataOutcome> {
+        let mut written = MetadataOutcome::default();
         // First, because a new owner clears set-id bits and capabilities.
         if let Some((user, group)) = self.owner
             && self.owner != found.owner
@@ -119,7 +119,7 @@ impl WantedAttributes<'_> {
     }
 
     /// Returns whether the entry can have another `mode` afterwards.
-    fn write(&self, target: &dyn VfsInode, mode: u32, written: &mut Written) -> bool {
+    fn write(&self, target: &dyn VfsInode, mode: u32, written: &mut MetadataOutcome) -> bool {
         let first_read = target.extended_attributes();
         if first_read.as_ref().is_ok_and(|present| self.changes(present).next().is_none()) {
             return false;
@@ -145,7 +145,7 @@ impl WantedAttributes<'_> {
     }
 }
 
-impl Written {
+impl MetadataOutcome {
     /// Returns the first error.
     pub fn into_result(self) -> io::Result<()> {
         self.errors.into_iter().next().map_or(Ok(()), |(_, error)| Err(error))

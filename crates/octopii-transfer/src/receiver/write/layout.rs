@@ -11,7 +11,7 @@ use crate::protocol::ResumeKey;
 /// What the hidden file of a large entry stores.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
-pub enum Layout {
+pub enum StagedFileLayout {
     /// The content, with holes if the source has some.
     #[default]
     OfSource,
@@ -35,7 +35,7 @@ pub trait Overlay: Send + Sync + fmt::Debug {
     fn cover(&self, hidden: FileHandle) -> io::Result<FileHandle>;
 }
 
-impl Layout {
+impl StagedFileLayout {
     pub(crate) fn key(&self) -> &[u8] {
         match self {
             Self::Behind(overlay) => overlay.key(),

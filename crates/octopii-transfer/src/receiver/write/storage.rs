@@ -25,7 +25,7 @@ use crate::receiver::partial::partial_file::PartialFile;
 use crate::receiver::partial::shared_syncs::SyncGroups;
 use crate::receiver::pipe::OpenPipe;
 use crate::receiver::policy::file_name::LatestNumbers;
-use crate::receiver::write::layout::Layout;
+use crate::receiver::write::layout::StagedFileLayout;
 use crate::receiver::write::memory_budget::{MemoryBudget, MemoryReservation};
 use crate::{Digest, Existing, FailureCode, Refusal, TransferError};
 
@@ -103,7 +103,7 @@ pub(crate) struct StorageResources {
     pub(crate) promised_space: u64,
     /// Maximum size of a file with holes that would not fit on the disk without them, in bytes.
     pub(crate) max_sparse_size: u64,
-    pub(crate) layout: Layout,
+    pub(crate) layout: StagedFileLayout,
     /// Name of the partial file, if the chunk is a file of a directory.
     pub(crate) partial_name: Option<PartialName>,
     /// Whether every sender is the receiving user, as over ssh.

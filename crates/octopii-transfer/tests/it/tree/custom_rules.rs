@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use octopii_testkit::simulated;
 use octopii_transfer::internal::rules::{
-    Action, Content, Conventions, Decision, EntryFailure, EntryPlace, Listed, Node as NewNode,
-    Order, RootKind, RuleSet, Rules, SharedRoot,
+    Action, Decision, EntryFailure, EntryPlace, IncomingEntry, LinkOrSpecial as NewNode,
+    ListedKind, ManifestOrder, ReceiveRules, RootKind, RuleSet, RuleSettings, SharedRoot,
 };
 use octopii_transfer::{ReceivedTree, Refusal, TreeDestination, TreeOffer, TreePolicy, TreeTerms};
 use octopii_vfs::DirHandle;
@@ -56,19 +56,19 @@ impl SharedRoot for Lenient {
     }
 }
 
-impl Rules for Lenient {
-    fn conventions(&self) -> Conventions {
-        Conventions { order: Order::DirectoriesLast, ..Conventions::default() }
+impl ReceiveRules for Lenient {
+    fn conventions(&self) -> RuleSettings {
+        RuleSettings { order: ManifestOrder::DirectoriesLast, ..RuleSettings::default() }
     }
 
     fn decide(
         &self,
-        listed: &Listed,
+        listed: &IncomingEntry,
         _: &EntryPlace<'_>,
     ) -> Result<Box<dyn Decision>, EntryFailure> {
         Ok(Box::new(match &listed.content {
-            Content::Directory { .. } => Action::Enter { setter: None, prunes: false },
-            Content::Link { target, .. } => {
+            ListedKind::Directory { .. } => Action::Enter { setter: None, prunes: false },
+            ListedKind::Link { target, .. } => {
                 Action::Create { node: NewNode::Link(target.clone()), metadata: None }
             }
             _ => Action::Skip,

@@ -8,7 +8,7 @@ const HEADER: usize = 3;
 
 /// What a frame contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum FrameKind {
     /// A datagram of QUIC.
     Datagram = 1,
     /// A message about the connection itself.
@@ -20,7 +20,7 @@ pub enum Kind {
 }
 
 /// Appends a frame. Fails if the body has more than 65,535 bytes.
-pub fn encode(kind: Kind, body: &[u8], to: &mut Vec<u8>) -> io::Result<()> {
+pub fn encode(kind: FrameKind, body: &[u8], to: &mut Vec<u8>) -> io::Result<()> {
     let len = u16::try_from(body.len()).map_err(|_| io::Error::other("the message is too long"))?;
     to.push(kind as u8);
     to.extend_from_slice(&len.to_le_bytes());
@@ -29,9 +29,9 @@ pub fn encode(kind: Kind, body: &[u8], to: &mut Vec<u8>) -> io::Result<()> {
 }
 
 /// Takes the first frame out of `buffer`, without a copy. Returns `None` if it is incomplete.
-pub fn decode(buffer: &mut BytesMut) -> io::Result<Option<(Kind, Bytes)>> {
+pub fn decode(buffer: &mut BytesMut) -> io::Result<Option<(FrameKind, Bytes)>> {
     let Some(&[kind, low, high]) = buffer.first_chunk::<HEADER>() else { return Ok(None) };
-    let Some(kind) = [Kind::Datagram, Kind::Message, Kind::Padding, Kind::Job]
+    let Some(kind) = [FrameKind::Datagram, FrameKind::Message, FrameKind::Padding, FrameKind::Job]
         .into_iter()
         .find(|known| *known as u8 == kind)
     else {
@@ -54,11 +54,14 @@ mod tests {
 
     #[test]
     fn frames_arrive_in_pieces_of_any_size() {
-        let frames =
-            [(Kind::Message, vec![]), (Kind::Datagram, vec![7; 65_535]), (Kind::Padding, vec![1])];
+        let frames = [
+            (FrameKind::Message, vec![]),
+            (FrameKind::Datagram, vec![7; 65_535]),
+            (FrameKind::Padding, vec![1]),
+        ];
         let mut encoded = Vec::new();
         frames.iter().for_each(|(kind, body)| encode(*kind, body, &mut encoded).unwrap());
-        encode(Kind::Message, &[0; 65_536], &mut encoded).unwrap_err();
+        encode(FrameKind::Message, &[0; 65_536], &mut encoded).unwrap_err();
         for size in [1, 2, 3, 4, 1000, encoded.len()] {
             let (mut buffer, mut decoded) = (BytesMut::new(), Vec::new());
             for piece in encoded.chunks(size) {

@@ -30,7 +30,7 @@ const QUEUE: usize = 16;
 
 /// A probe that has arrived with an expected token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Probe {
+pub struct UdpProbe {
     /// The first byte. The owner of the tunnel defines its meaning.
     pub kind: u8,
     /// The source of the datagram.
@@ -39,10 +39,10 @@ pub struct Probe {
 
 /// The readers of probes, by their tokens.
 #[derive(Debug, Default)]
-pub(super) struct ProbeReaders(BTreeMap<ProbeToken, mpsc::Sender<Probe>>);
+pub(super) struct ProbeReaders(BTreeMap<ProbeToken, mpsc::Sender<UdpProbe>>);
 
 impl ProbeReaders {
-    pub(super) fn add(&mut self, token: ProbeToken) -> mpsc::Receiver<Probe> {
+    pub(super) fn add(&mut self, token: ProbeToken) -> mpsc::Receiver<UdpProbe> {
         self.0.retain(|_, reader| !reader.is_closed());
         let (reader, probes) = mpsc::channel(QUEUE);
         self.0.insert(token, reader);
@@ -55,7 +55,7 @@ impl ProbeReaders {
             return false;
         }
         let Some(reader) = self.0.get(&datagram[TOKEN]) else { return false };
-        if let Err(e) = reader.try_send(Probe { kind: datagram[0], from }) {
+        if let Err(e) = reader.try_send(UdpProbe { kind: datagram[0], from }) {
             tracing::debug!("dropped a probe: {e}");
         }
         true

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use octopii_raft::internal::{Cut, DISK_HANGS, Standing};
+use octopii_raft::internal::{BrokenLink, DISK_HANGS, MemberHealth};
 use octopii_transport::NodeId;
 
 use crate::service::health::Report;
@@ -23,7 +23,11 @@ pub(super) struct OutageCauses {
 
 impl OutageCauses {
     /// Leaves out the members that are `revoked`, because they have a warning of their own.
-    pub(super) fn new(reports: &[Report], revoked: &BTreeSet<NodeId>, standing: &Standing) -> Self {
+    pub(super) fn new(
+        reports: &[Report],
+        revoked: &BTreeSet<NodeId>,
+        standing: &MemberHealth,
+    ) -> Self {
         let mut causes = Self::default();
         for report in reports.iter().filter(|report| !revoked.contains(&report.node_id)) {
             let id = report.node_id;
@@ -43,7 +47,7 @@ impl OutageCauses {
             for (&to, error) in &report.member_faults.dial_errors {
                 // While a name does not resolve, its earlier address can still work.
                 let is_reached = standing.running.contains(&to)
-                    && !standing.cuts.contains(&Cut { from: id, to });
+                    && !standing.cuts.contains(&BrokenLink { from: id, to });
                 if !is_reached && !revoked.contains(&to) {
                     causes.dial_errors.insert(to, (id, error.clone()));
                 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use octopii_raft::internal::{Difference, describe_reversion};
+use octopii_raft::internal::{RevisionDifference, describe_reversion};
 use octopii_transport::NodeId;
 
 use crate::service::health::Report;
@@ -15,7 +15,7 @@ pub struct Consistency {
     /// Members that have lost entries which they had acknowledged.
     pub reverted: BTreeSet<NodeId>,
     /// The differences by the pair of members, of which the first has reported it.
-    differences: BTreeMap<(NodeId, NodeId), Difference>,
+    differences: BTreeMap<(NodeId, NodeId), RevisionDifference>,
 }
 
 impl Consistency {
@@ -81,14 +81,14 @@ impl Consistency {
         warnings
     }
 
-    fn undecided(&self) -> impl Iterator<Item = (&(NodeId, NodeId), &Difference)> {
+    fn undecided(&self) -> impl Iterator<Item = (&(NodeId, NodeId), &RevisionDifference)> {
         let is_diverged = |id| self.diverged.contains(id);
         self.differences.iter().filter(move |((a, b), _)| !is_diverged(a) && !is_diverged(b))
     }
 }
 
-fn describe(((reporter, other), difference): (&(NodeId, NodeId), &Difference)) -> String {
-    let Difference { index, own_revision, other_revision } = difference;
+fn describe(((reporter, other), difference): (&(NodeId, NodeId), &RevisionDifference)) -> String {
+    let RevisionDifference { index, own_revision, other_revision } = difference;
     format!(
         "at log entry {index}, node {reporter} has revision {own_revision}, and node {other} has \
          {other_revision}"

@@ -1,4 +1,4 @@
-use octopii_raft::internal::Difference;
+use octopii_raft::internal::RevisionDifference;
 
 use super::*;
 
@@ -60,15 +60,15 @@ fn lagging_voter_is_not_spare_without_a_survey_either() {
 #[test]
 fn survey_decides_although_the_caller_reaches_no_leader() {
     let members = leader(1, 2).members;
-    let standing = Standing {
+    let standing = MemberHealth {
         voters: vec![(1..=5).collect()],
         running: (1..=5).collect(),
-        ..Standing::default()
+        ..MemberHealth::default()
     };
     let mut survey = Survey { standing, ..Survey::default() };
     let verdict = Verdict::surveyed(&survey, &members, &[], &[]);
     assert_eq!((verdict.may_fail, verdict.silent), (Some(2), [6].into()));
-    survey.standing.cuts = [Cut { from: 2, to: 3 }, Cut { from: 3, to: 2 }].into();
+    survey.standing.cuts = [BrokenLink { from: 2, to: 3 }, BrokenLink { from: 3, to: 2 }].into();
     survey.standing.damaged = [4].into();
     let verdict = Verdict::surveyed(&survey, &members, &[], &[]);
     assert_eq!((verdict.may_fail, verdict.warnings.len()), (Some(0), 2));
@@ -134,7 +134,7 @@ fn hung_disks_and_refused_certificates_are_named() {
 
 #[test]
 fn only_a_diverged_member_counts_as_failed() {
-    let difference = Difference { index: 7, own_revision: 5, other_revision: 4 };
+    let difference = RevisionDifference { index: 7, own_revision: 5, other_revision: 4 };
     let undecided = judge(&[6], |it| it.member_faults.differences.extend([(3, difference)]));
     assert_eq!(undecided.may_fail, Some(2));
     assert_eq!(undecided.ailments(), ["node 1 and node 3 differ"]);

@@ -12,7 +12,7 @@ use clap::Parser;
 use futures_util::FutureExt;
 use octopii::OctopiiRuntime;
 use octopii_ssh::internal::paths::expand_home;
-use octopii_ssh::internal::{Delegation, Session, Stop, read_value, write_value};
+use octopii_ssh::internal::{Delegation, Session, StopSignal, read_value, write_value};
 use tokio::io::{AsyncReadExt, DuplexStream, WriteHalf};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
@@ -73,7 +73,7 @@ async fn answer(
 
     // The command sends nothing more, and closes the stream after the last report.
     let closed = async move { drop(reader.read_u8().await) }.shared();
-    let stop = Stop(Box::pin(closed.clone()));
+    let stop = StopSignal(Box::pin(closed.clone()));
     let outcome = send(runtime, delegation, order, stop, &reports).await;
     reports.push(SourceHostReport::Done(outcome.as_ref().err().map(WireFailure::from)));
     closed.await;
@@ -101,7 +101,7 @@ async fn send(
     runtime: &OctopiiRuntime,
     delegation: &Delegation,
     order: SendRequest,
-    stop: Stop,
+    stop: StopSignal,
     reports: &ReportQueue,
 ) -> Result<(), Failure> {
     let on_host = |failure| Failure::failed(format_args!("{}: {failure}", order.host));

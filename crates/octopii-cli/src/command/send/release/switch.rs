@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use octopii::internal::direct::Sender;
 use octopii::{Code, OctopiiNode, Status};
-use octopii_ssh::internal::Stop;
+use octopii_ssh::internal::StopSignal;
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -94,7 +94,11 @@ impl<'a> HostRollout<'a> {
         Self { output, sender, hosts, options, retries, batch_size, progress }
     }
 
-    pub(super) async fn run(&self, node: &OctopiiNode, stop: &mut Stop) -> Result<(), Failure> {
+    pub(super) async fn run(
+        &self,
+        node: &OctopiiNode,
+        stop: &mut StopSignal,
+    ) -> Result<(), Failure> {
         // A host that has no outcome yet may have the new version.
         let outcomes = RefCell::new(vec![SwitchOutcome::NotRolledBack; self.hosts.len()]);
         let lead = async |at| {
@@ -109,7 +113,7 @@ impl<'a> HostRollout<'a> {
         // Half a restart is worse than a whole one. A signal does not prevent a rollback either,
         // because that would leave a broken version in service.
         self.progress.send_modify(|progress| progress.is_stopped = true);
-        *stop = Stop::listen()?;
+        *stop = StopSignal::listen()?;
         tracing::warn!(
             target: ADVICE,
             "waiting for the commands that are already running on the hosts; send a second \

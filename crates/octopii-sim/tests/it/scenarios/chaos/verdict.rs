@@ -6,7 +6,7 @@
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
-use octopii_raft::internal::Standing;
+use octopii_raft::internal::MemberHealth;
 use octopii_raft::{Consensus, KvCommand};
 use octopii_testkit::{Rng, Scenario};
 
@@ -40,7 +40,7 @@ enum Errand {
 
 struct Report {
     has_committed: bool,
-    standing: Option<Standing>,
+    standing: Option<MemberHealth>,
 }
 
 impl Errands {

@@ -33,7 +33,7 @@ use crate::directory::receiver::failure::{EntryFailure, failed};
 use crate::directory::receiver::metadata::Metadata;
 use crate::directory::receiver::place::staging::StagingArea;
 use crate::directory::receiver::requested::{RequestedFile, RequestedFiles};
-use crate::directory::receiver::rules::Node;
+use crate::directory::receiver::rules::LinkOrSpecial;
 use crate::directory::receiver::target_dir::TargetDir;
 use crate::protocol::framing::Malformed;
 use crate::protocol::transfer_activity::TransferActivity;
@@ -164,15 +164,19 @@ pub(crate) fn stage_node(
     }
 }
 
-fn create_node(root: &TargetDir, path: &Path, node: &Node) -> Result<PathBuf, EntryFailure> {
+fn create_node(
+    root: &TargetDir,
+    path: &Path,
+    node: &LinkOrSpecial,
+) -> Result<PathBuf, EntryFailure> {
     let at = root.staging.beside(path);
     match node {
-        Node::Link(target) => {
+        LinkOrSpecial::Link(target) => {
             root.base
                 .create_link(&at, OsStr::from_bytes(target))
                 .map_err(failed("making a link"))?;
         }
-        Node::Special(kind) => {
+        LinkOrSpecial::Special(kind) => {
             root.base.create_special(&at, *kind).map_err(failed("making a special file"))?;
         }
     }

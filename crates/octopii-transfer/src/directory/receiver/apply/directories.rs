@@ -12,7 +12,7 @@ use super::page::{DeferredWork, PageResult, PendingDirMetadata, SettledEntry};
 use crate::directory::path::MAX_DEPTH;
 use crate::directory::protocol::EntryVerdict;
 use crate::directory::receiver::failure::{EntryFailure, failed};
-use crate::directory::receiver::manifest::{DirEnd, Listed};
+use crate::directory::receiver::manifest::{DirEnd, IncomingEntry};
 use crate::directory::receiver::metadata::{Metadata, SetMetadata};
 use crate::directory::receiver::place::probe::NameSimilarity;
 use crate::directory::receiver::rules::EntryPlace;
@@ -47,7 +47,7 @@ impl DecisionApplier {
     pub(crate) fn begin_entry(
         &mut self,
         root: &TargetDir,
-        listed: &Listed,
+        listed: &IncomingEntry,
     ) -> Result<ParentContext, TransferError> {
         let Some(parent) = self.dirs.last_mut() else {
             return Ok(ParentContext {
@@ -66,12 +66,12 @@ impl DecisionApplier {
 
     /// Notes that the entry exists under a name that the listing lacks. Nothing beside it is then
     /// removed.
-    pub(crate) fn note_alias(&mut self, listed: &Listed) {
+    pub(crate) fn note_alias(&mut self, listed: &IncomingEntry) {
         self.dirs[listed.depth].has_alias = true;
     }
 
     /// Notes the verdict on an entry. A directory that no action has entered is passed over.
-    pub(crate) fn end_entry(&mut self, listed: &Listed, verdict: &EntryVerdict) {
+    pub(crate) fn end_entry(&mut self, listed: &IncomingEntry, verdict: &EntryVerdict) {
         self.pass_over(listed, DirState::Refused);
         let changes_parent = match listed.is_directory() {
             true => self.dirs.last().is_some_and(|own| own.state == DirState::Fresh),
@@ -84,7 +84,7 @@ impl DecisionApplier {
 
     /// Follows the manifest into a directory without entering it. Does nothing for another entry,
     /// or an entered directory.
-    pub(super) fn pass_over(&mut self, listed: &Listed, state: DirState) {
+    pub(super) fn pass_over(&mut self, listed: &IncomingEntry, state: DirState) {
         let above = if listed.is_root() { 0 } else { listed.depth + 1 };
         if listed.is_directory() && self.dirs.len() == above {
             self.dirs.push(OpenDir::new(listed.path.clone(), state, &self.extras));
@@ -189,7 +189,7 @@ impl DecisionApplier {
 
     fn create_or_open(&self, place: &EntryPlace<'_>) -> Result<OpenDir, EntryFailure> {
         let root = place.root;
-        let Listed { path, depth, .. } = place.listed;
+        let IncomingEntry { path, depth, .. } = place.listed;
         let limit = self.to.limits.depth.min(MAX_DEPTH);
         if *depth >= limit {
             let why = format!("the receiver accepts at most {limit} nested directories");

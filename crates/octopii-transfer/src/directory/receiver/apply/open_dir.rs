@@ -12,7 +12,7 @@ use octopii_vfs::{DirHandle, Names, Timestamp};
 use super::removal::in_removal_order;
 use crate::TransferError;
 use crate::directory::path::{MAX_NAME, is_own_name};
-use crate::directory::receiver::manifest::Order;
+use crate::directory::receiver::manifest::ManifestOrder;
 use crate::directory::receiver::metadata::{Metadata, SetMetadata};
 use crate::directory::receiver::place::probe::SimilarNames;
 use crate::directory::receiver::target_dir::TargetDir;
@@ -89,10 +89,10 @@ impl OpenDir {
     }
 
     /// Marks the existing `names` for removal, unless the sender lists them.
-    pub(super) fn begin_pruning(&mut self, names: Names, order: Order) {
+    pub(super) fn begin_pruning(&mut self, names: Names, order: ManifestOrder) {
         self.present = match order {
-            Order::ByName => ExistingNames::InOrder(names.peekable()),
-            Order::DirectoriesLast => {
+            ManifestOrder::ByName => ExistingNames::InOrder(names.peekable()),
+            ManifestOrder::DirectoriesLast => {
                 ExistingNames::Unordered(names.filter(|name| can_be_listed(name)).collect())
             }
         };
@@ -191,7 +191,7 @@ mod tests {
         let present: Names = names.iter().map(Into::into).collect();
         let mut extras = UnlistedPaths::default();
         let mut level = OpenDir::new(PathBuf::from("t"), DirState::Existing, &extras);
-        level.begin_pruning(present, Order::ByName);
+        level.begin_pruning(present, ManifestOrder::ByName);
         level.tick_off(b"z", &mut extras).unwrap();
         assert_eq!(extras.collect::<Vec<_>>(), [PathBuf::from("t").join(&names[1]), "t/b".into()]);
     }

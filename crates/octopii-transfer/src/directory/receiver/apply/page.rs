@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use crate::directory::protocol::{EntryResult, EntryVerdict};
 use crate::directory::receiver::failure::{EntryFailure, UnreportedOutcome};
 use crate::directory::receiver::hard_link::PendingHardLink;
-use crate::directory::receiver::manifest::Listed;
+use crate::directory::receiver::manifest::IncomingEntry;
 use crate::directory::receiver::metadata::Metadata;
-use crate::directory::receiver::rules::Node;
+use crate::directory::receiver::rules::LinkOrSpecial;
 use crate::directory::receiver::target_dir::TargetDir;
 
 /// Result for one page.
@@ -57,14 +57,14 @@ pub(crate) struct ContentlessEntry {
 
 #[derive(Debug)]
 pub(crate) enum ContentlessSource {
-    Manifest(Node),
+    Manifest(LinkOrSpecial),
     /// A hard link that exists under this hidden path.
     Staged(PathBuf),
 }
 
 impl ContentlessEntry {
     pub(super) fn new(
-        listed: &Listed,
+        listed: &IncomingEntry,
         source: ContentlessSource,
         metadata: Option<Metadata>,
     ) -> Self {

@@ -12,10 +12,10 @@ use octopii_vfs::{Attributes, DirHandle, EntryKind, Names, Status};
 
 use crate::directory::overlap::SourceOverlap;
 use crate::directory::receiver::failure::{EntryFailure, UnreportedOutcome, failed};
-use crate::directory::receiver::manifest::Order;
+use crate::directory::receiver::manifest::ManifestOrder;
 use crate::directory::receiver::place::staging::StagingArea;
 use crate::directory::receiver::read_only_dir::ReadOnlyDir;
-use crate::directory::receiver::rules::{RestoredTimes, Rules};
+use crate::directory::receiver::rules::{ReceiveRules, RestoredTimes};
 use crate::directory::receiver::unlisted::UnlistedPaths;
 use crate::plan::exclude::Exclude;
 use crate::protocol::transfer_activity::TransferActivity;
@@ -45,7 +45,7 @@ pub(crate) struct EntryRemover {
     syncs_each: bool,
     /// First error of such a sync.
     failed_sync: Option<io::Error>,
-    rules: Arc<dyn Rules>,
+    rules: Arc<dyn ReceiveRules>,
     /// Whether this removal only counts. The rules would take each entry as removed, so they are
     /// not asked.
     is_counting: bool,
@@ -73,7 +73,7 @@ impl EntryRemover {
         todo: UnlistedPaths,
         exclude: Exclude,
         overlap: Arc<SourceOverlap>,
-        rules: Arc<dyn Rules>,
+        rules: Arc<dyn ReceiveRules>,
     ) -> Self {
         Self {
             syncs_each: !base.is_file_system_sync_reliable(),
@@ -239,10 +239,10 @@ impl EntryRemover {
             }
         };
         let names = match self.rules.conventions().order {
-            Order::DirectoriesLast => {
+            ManifestOrder::DirectoriesLast => {
                 Names::default().chain(in_removal_order(&self.base, path, names))
             }
-            Order::ByName => names.chain(Vec::new()),
+            ManifestOrder::ByName => names.chain(Vec::new()),
         };
 
         let stays = self.exclude.is_searched(self.below_root(path));

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use octopii_vfs::EntryKind;
 
 use super::mirror::MirrorRules;
-use super::{AcceptedNames, Conventions, Decision, EntryPlace, Rules};
+use super::{AcceptedNames, Decision, EntryPlace, ReceiveRules, RuleSettings};
 use crate::FailureReason;
 use crate::directory::receiver::failure::EntryFailure;
-use crate::directory::receiver::manifest::{Content, Listed};
+use crate::directory::receiver::manifest::{IncomingEntry, ListedKind};
 
 #[derive(Debug)]
 pub(crate) struct BundleRules {
@@ -19,17 +19,17 @@ pub(crate) struct BundleRules {
     pub(crate) names: Arc<dyn AcceptedNames>,
 }
 
-impl Rules for BundleRules {
-    fn conventions(&self) -> Conventions {
+impl ReceiveRules for BundleRules {
+    fn conventions(&self) -> RuleSettings {
         self.mirror.conventions()
     }
 
     fn decide<'a>(
         &'a self,
-        listed: &'a Listed,
+        listed: &'a IncomingEntry,
         place: &'a EntryPlace<'a>,
     ) -> Result<Box<dyn Decision + 'a>, EntryFailure> {
-        let is_file = matches!(listed.content, Content::File { .. });
+        let is_file = matches!(listed.content, ListedKind::File { .. });
         if !is_file || !self.names.accepts(OsStr::from_bytes(&listed.name)) {
             let why = "the receiver has not asked for this entry";
             return Err(EntryFailure::new(FailureReason::UnsupportedType, why));

@@ -5,7 +5,7 @@ use octopii_vfs::{EntryKind, Status};
 
 use super::{Action, EntryPlace};
 use crate::directory::receiver::failure::EntryFailure;
-use crate::directory::receiver::manifest::Content;
+use crate::directory::receiver::manifest::ListedKind;
 use crate::released_text::KEPT;
 use crate::{Existing, FailureReason, display_path};
 
@@ -61,11 +61,11 @@ fn is_newer(place: &EntryPlace<'_>, found: &Status) -> bool {
     }
     let own = found.attributes.modified;
     match listed.content {
-        Content::File { modified, .. } => {
+        ListedKind::File { modified, .. } => {
             own > modified && !root.probe.is_same_time(&listed.path, own, modified)
         }
         // An edit of a file that still has its other names is reported for the first one.
-        Content::HardLink { .. } => found.links == 1,
+        ListedKind::HardLink { .. } => found.links == 1,
         // The manifest has no time to compare.
         _ => true,
     }

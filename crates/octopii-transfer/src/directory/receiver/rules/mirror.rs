@@ -13,15 +13,15 @@ use octopii_vfs::{DirHandle, EntryKind, ExtendedAttributes, SpecialFile, Status}
 
 use super::snapshots::{LinkDestSnapshots, SnapshotSearch};
 use super::trials::{is_like_new, is_needed_copy};
-use super::{Action, Conventions, Decision, EntryPlace, Node, Rules};
+use super::{Action, Decision, EntryPlace, LinkOrSpecial, ReceiveRules, RuleSettings};
 use crate::FailureReason;
 use crate::directory::path::{check_entry_name, direct_target, stays_inside};
 use crate::directory::protocol::OpenMessage;
 use crate::directory::receiver::failure::{EntryFailure, failed};
 use crate::directory::receiver::hard_link::HardLinkTargets;
-use crate::directory::receiver::manifest::{Content, Listed};
+use crate::directory::receiver::manifest::{IncomingEntry, ListedKind};
 use crate::directory::receiver::metadata::{ListedMetadata, Metadata};
-use crate::receiver::write::layout::Layout;
+use crate::receiver::write::layout::StagedFileLayout;
 
 #[derive(Debug)]
 pub(crate) struct MirrorRules {
@@ -32,7 +32,7 @@ pub(crate) struct MirrorRules {
     pub(super) links: AllowedLinks,
     /// Returns the mode of a file, from that which the policy allows.
     pub(super) file_mode: fn(u32) -> u32,
-    pub(super) conventions: Conventions,
+    pub(super) conventions: RuleSettings,
 }
 
 /// The symbolic links that a sender can create.
@@ -61,25 +61,31 @@ struct KeepOrReplace<F> {
     replace: F,
 }
 
-impl Rules for MirrorRules {
-    fn conventions(&self) -> Conventions {
+impl ReceiveRules for MirrorRules {
+    fn conventions(&self) -> RuleSettings {
         self.conventions
     }
 
-    fn decide<'a>(&'a self, listed: &'a Listed, place: &'a EntryPlace<'a>) -> DecisionResult<'a> {
+    fn decide<'a>(
+        &'a self,
+        listed: &'a IncomingEntry,
+        place: &'a EntryPlace<'a>,
+    ) -> DecisionResult<'a> {
         match &listed.content {
-            &Content::File { mode, modified, .. } => {
+            &ListedKind::File { mode, modified, .. } => {
                 self.file(place, ListedMetadata { mode, modified, inode: listed.inode.clone() })
             }
-            Content::Directory { .. } => Ok(Box::new(Action::Enter { setter: None, prunes: true })),
-            Content::Link { target, is_direct } => {
+            ListedKind::Directory { .. } => {
+                Ok(Box::new(Action::Enter { setter: None, prunes: true }))
+            }
+            ListedKind::Link { target, is_direct } => {
                 self.node(place, self.admit_link(place, target, *is_direct)?)
             }
-            Content::Special(kind) => self.node(place, admit_special(place, *kind)?),
-            Content::HardLink { first, first_path } => {
+            ListedKind::Special(kind) => self.node(place, admit_special(place, *kind)?),
+            ListedKind::HardLink { first, first_path } => {
                 Ok(Box::new(self.hard_link(place, *first, first_path)?))
             }
-            Content::Kept | Content::LeftOut(_) => Ok(Box::new(Action::Skip)),
+            ListedKind::Kept | ListedKind::LeftOut(_) => Ok(Box::new(Action::Skip)),
         }
     }
 
@@ -106,7 +112,7 @@ impl MirrorRules {
             snapshots,
             links,
             file_mode: |mode| mode,
-            conventions: Conventions::default(),
+            conventions: RuleSettings::default(),
         }
     }
 
@@ -135,8 +141,8 @@ impl MirrorRules {
     }
 
     /// Keeps an equal link or special file, or else creates it.
-    fn node<'a>(&self, place: &EntryPlace<'_>, node: Node) -> DecisionResult<'a> {
-        let Listed { path, inode, .. } = place.listed;
+    fn node<'a>(&self, place: &EntryPlace<'_>, node: LinkOrSpecial) -> DecisionResult<'a> {
+        let IncomingEntry { path, inode, .. } = place.listed;
         let metadata = inode
             .clone()
             .map(|inode| Metadata::new(place.archive, path, ListedMetadata::of_inode(inode), None));
@@ -232,8 +238,8 @@ impl MirrorRules {
         place: &EntryPlace<'_>,
         target: &[u8],
         is_direct: bool,
-    ) -> Result<Node, EntryFailure> {
-        let Listed { path, depth, .. } = place.listed;
+    ) -> Result<LinkOrSpecial, EntryFailure> {
+        let IncomingEntry { path, depth, .. } = place.listed;
         let refuse = |why| Err(EntryFailure::new(FailureReason::Link, why));
         let is_inside = stays_inside(target, *depth);
         // `a/../b` could lead outside later, when `a` has become a link.
@@ -241,7 +247,7 @@ impl MirrorRules {
         let can_shorten = is_direct && stays_inside(&direct, *depth);
 
         match self.links {
-            AllowedLinks::Any => Ok(Node::Link(target.to_owned())),
+            AllowedLinks::Any => Ok(LinkOrSpecial::Link(target.to_owned())),
             _ if !is_inside && !can_shorten => refuse(
                 "the symlink may point outside the copied directory, and the receiver runs \
                  without the option `--privileged`",
@@ -250,11 +256,11 @@ impl MirrorRules {
                 "the receiver does not accept symbolic links unless it runs with the option \
                      `--links`",
             ),
-            AllowedLinks::Inside if is_inside => Ok(Node::Link(target.to_owned())),
+            AllowedLinks::Inside if is_inside => Ok(LinkOrSpecial::Link(target.to_owned())),
             AllowedLinks::Inside => {
                 let warning = "the receiver normalized symlink targets, such as a/../b to b";
                 place.root.warnings.add(path, warning);
-                Ok(Node::Link(direct))
+                Ok(LinkOrSpecial::Link(direct))
             }
         }
     }
@@ -319,17 +325,17 @@ fn next_replacement(
     Action::Request {
         metadata: metadata.clone(),
         basis: search.basis.take(),
-        layout: Layout::OfSource,
+        layout: StagedFileLayout::OfSource,
     }
 }
 
-fn admit_special(place: &EntryPlace<'_>, kind: SpecialFile) -> Result<Node, EntryFailure> {
+fn admit_special(place: &EntryPlace<'_>, kind: SpecialFile) -> Result<LinkOrSpecial, EntryFailure> {
     if !place.archive.is_privileged && !matches!(kind, SpecialFile::Pipe | SpecialFile::Socket) {
         let why =
             "the receiver does not accept devices unless it runs with the option `--privileged`";
         return Err(EntryFailure::new(FailureReason::UnsupportedType, why));
     }
-    Ok(Node::Special(kind))
+    Ok(LinkOrSpecial::Special(kind))
 }
 
 /// Returns whether `found` is the listed file: by its digest if the sender has stated one, and
@@ -348,14 +354,18 @@ fn has_time(place: &EntryPlace<'_>, found: &Status, wanted: &Metadata) -> bool {
     place.root.probe.is_same_time(&place.listed.path, found.attributes.modified, wanted.modified)
 }
 
-fn is_node(place: &EntryPlace<'_>, found: &Status, node: &Node) -> Result<bool, EntryFailure> {
+fn is_node(
+    place: &EntryPlace<'_>,
+    found: &Status,
+    node: &LinkOrSpecial,
+) -> Result<bool, EntryFailure> {
     match node {
-        Node::Link(target) if found.attributes.kind == EntryKind::Link => {
+        LinkOrSpecial::Link(target) if found.attributes.kind == EntryKind::Link => {
             let own =
                 place.base().read_link(&place.listed.path).map_err(failed("reading the link"))?;
             Ok(own.as_bytes() == target)
         }
-        Node::Link(_) => Ok(false),
-        Node::Special(kind) => Ok(found.special == Some(*kind)),
+        LinkOrSpecial::Link(_) => Ok(false),
+        LinkOrSpecial::Special(kind) => Ok(found.special == Some(*kind)),
     }
 }

@@ -15,7 +15,7 @@ use octopii_vfs::{DirHandle, EntryKind, Status, Vfs};
 use super::{Action, EntryPlace};
 use crate::directory::receiver::hard_link::HardLinkTargets;
 use crate::directory::receiver::metadata::Metadata;
-use crate::directory::receiver::requested::Basis;
+use crate::directory::receiver::requested::BasisFile;
 use crate::warnings::Warnings;
 use crate::{Digest, display_path};
 
@@ -47,7 +47,7 @@ pub(super) struct SnapshotSearch<'a> {
     /// The files that were read in vain. Snapshots share most of their files.
     different: Vec<(u64, u64)>,
     /// The best older version so far.
-    pub(super) basis: Option<Basis>,
+    pub(super) basis: Option<BasisFile>,
 }
 
 /// Opens the older snapshot `typed`, and also returns its real path. A relative path begins at the
@@ -167,7 +167,7 @@ impl SnapshotSearch<'_> {
             let is_best_basis =
                 self.basis.as_ref().is_none_or(|earlier| has_content && !earlier.may_be_equal);
             if is_best_basis {
-                self.basis = Some(Basis::new(Arc::clone(top), path.to_owned(), has_content));
+                self.basis = Some(BasisFile::new(Arc::clone(top), path.to_owned(), has_content));
             }
 
             let is_equal = has_content && (has_time || !self.snapshots.needs_same_time);
