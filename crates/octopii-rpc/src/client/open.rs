@@ -85,7 +85,7 @@ impl Client {
             let waited = tokio::select! {
                 biased;
                 waited = reader.wait_for(StreamStage::Accepted) => waited,
-                status = &mut interruption => Err(status),
+                status = &mut interruption => Err(reader.interrupted(status)),
             };
             if let Err(status) = waited.and_then(|()| reader.check(|_| true)) {
                 span::record_failure(&prepared.span, &status);

@@ -78,6 +78,14 @@ impl ResponseReader {
         }
     }
 
+    /// Passes on the reason for an interruption. A missed deadline counts against the server.
+    pub(super) fn interrupted(&mut self, status: Status) -> Status {
+        if status.code == Code::DeadlineExceeded {
+            self.judge(Some(&status));
+        }
+        status
+    }
+
     fn judge(&mut self, failure: Option<&Status>) {
         if let Some(guard) = self.unjudged.take() {
             guard.judge_stream(failure);
@@ -95,12 +103,7 @@ impl ResponseReader {
                         reader.judge(next.as_ref().err());
                         next
                     }
-                    status = &mut interruption => {
-                        if status.code == Code::DeadlineExceeded {
-                            reader.judge(Some(&status));
-                        }
-                        Err(status)
-                    }
+                    status = &mut interruption => Err(reader.interrupted(status)),
                 };
                 match next.transpose()? {
                     Ok(body) if reader.is_single => Some((Ok(body), None)),

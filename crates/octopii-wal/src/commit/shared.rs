@@ -421,9 +421,8 @@ impl SharedLog {
         if has_begun_segment || !obsolete.is_empty() {
             state.plan_reclaim(self.options.segment_size);
         }
-        // A removed topic will not fill its files again.
-        let frees_space =
-            state.full || taken.iter().any(|q| q.operation.kind == RecordKind::Remove);
+        let is_full = state.full;
+        let has_removal = taken.iter().any(|q| q.operation.kind == RecordKind::Remove);
         if has_begun_segment {
             // A past burst must not keep its memory.
             state.queue.shrink_to_fit();
@@ -433,7 +432,11 @@ impl SharedLog {
         drop(state);
         taken.clear();
         if !obsolete.is_empty() {
-            writer.retire_segments(obsolete, frees_space);
+            writer.retire_segments(obsolete, is_full);
+        }
+        if has_removal {
+            // The topic will not fill its files again, also those from an earlier purge.
+            writer.release_spares();
         }
         Ok(bytes - moved)
     }

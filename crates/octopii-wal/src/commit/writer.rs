@@ -271,8 +271,8 @@ impl SegmentWriter {
     }
 
     /// Keeps the files of obsolete segments for reuse, or removes them.
-    pub(crate) fn retire_segments(&mut self, retired: Vec<(u64, FileHandle)>, frees_space: bool) {
-        self.spares.retire(&*self.vfs, &self.dir, self.segment_size, retired, frees_space);
+    pub(crate) fn retire_segments(&mut self, retired: Vec<(u64, FileHandle)>, is_full: bool) {
+        self.spares.retire(&*self.vfs, &self.dir, self.segment_size, retired, is_full);
     }
 
     pub(crate) fn release_spares(&mut self) {

@@ -206,7 +206,9 @@ impl TopicState {
     /// positions. Their next acknowledgement would otherwise skip unread entries.
     pub(super) fn revert_resets(&mut self, written: Lsn) {
         for reader in self.readers.values_mut().filter(|reader| reader.reset_by > written) {
-            reader.move_to(self.cursors.get(&reader.name).copied().unwrap_or(self.first));
+            let stored = self.cursors.get(&reader.name).copied().unwrap_or(self.first);
+            reader.is_displaced |= reader.next != stored || reader.unacknowledged < reader.next;
+            reader.move_to(stored);
         }
     }
 

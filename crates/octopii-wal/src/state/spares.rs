@@ -56,7 +56,7 @@ impl SpareFiles {
         self.files.len()
     }
 
-    /// Keeps or removes the files of obsolete segments. With `frees_space`, it removes them all.
+    /// Keeps or removes the files of obsolete segments. On a full disk it removes them all.
     ///
     /// Ignores errors: the next opening of the log finds the files again.
     pub(crate) fn retire(
@@ -65,9 +65,9 @@ impl SpareFiles {
         dir: &Path,
         segment_size: u64,
         retired: Vec<(u64, FileHandle)>,
-        frees_space: bool,
+        is_full: bool,
     ) {
-        let wanted = if frees_space { 0 } else { self.begun.clamp(1, MAX_SPARES) };
+        let wanted = if is_full { 0 } else { self.begun.clamp(1, MAX_SPARES) };
         self.begun = 0;
         for (sequence, file) in retired {
             let path = dir.join(file_name(sequence));

@@ -246,7 +246,9 @@ fn failed_reset_skips_nothing() {
     disk.set_capacity(disk.used());
     let reset = consumer.reset(4).unwrap();
     let _too_large = topic.append(vec![0; 100_000]).unwrap();
+    assert_eq!(consumer.next_batch(1).unwrap()[0].0, 4);
     assert!(matches!(reset.wait(), Err(Error::StorageFull { .. })));
+    assert!(matches!(consumer.ack(5), Err(Error::CursorReset { .. })));
     assert_eq!(consumer.next_batch(1).unwrap()[0].0, 1);
 }
 

@@ -108,6 +108,11 @@ impl MethodHistory {
     }
 
     fn record_failure(&mut self, status: &Status, begun: Instant) {
+        let is_fault_of_server = status.code.is_outcome_unknown()
+            || status.code.is_retryable()
+            || status.code == Code::DataLoss;
+        self.failures_in_a_row =
+            if is_fault_of_server { self.failures_in_a_row.saturating_add(1) } else { 0 };
         if matches!(status.code, Code::DeadlineExceeded | Code::Unknown | Code::Unavailable) {
             self.record_no_answer(begun);
         } else {
@@ -121,7 +126,6 @@ impl MethodHistory {
             || matches!(status.code, Code::NotFound | Code::AlreadyExists | Code::InvalidArgument);
         if !is_harmless {
             self.latency.record_failure();
-            self.failures_in_a_row = self.failures_in_a_row.saturating_add(1);
         }
     }
 }
