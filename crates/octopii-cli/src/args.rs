@@ -28,16 +28,16 @@ use clap::{Args as ClapArgs, Parser, Subcommand};
 use octopii::{Address, Client, network};
 use octopii_ssh::internal::Transport;
 
-pub(crate) use self::client::{Call, KvCommand};
+pub(crate) use self::client::{CallArgs, KvCommand};
 pub(crate) use self::cluster::{ClusterCommand, MemberName, TokenCommand};
-pub(crate) use self::fetch::{Get, Ls, Share};
+pub(crate) use self::fetch::{GetArgs, LsArgs, ShareArgs};
 pub(crate) use self::habits::with_suggestion;
 pub(crate) use self::http::HttpTokenCommand;
-pub(crate) use self::node::{DEFAULT_PORT, Demo, Node, Sabotage, Up};
+pub(crate) use self::node::{DEFAULT_PORT, DemoArgs, NodeArgs, Sabotage, UpArgs};
 pub(crate) use self::patterns::PatternArg;
 pub(crate) use self::release::{ReleaseCommand, ReleaseFollow, ReleasePut, SwitchArgs, WaitArgs};
-pub(crate) use self::ssh::{Remote, SshArgs};
-pub(crate) use self::transfer::{Ack, Recv, Send, TicketArgs, TransferArgs};
+pub(crate) use self::ssh::{RemoteArgs, SshArgs};
+pub(crate) use self::transfer::{Ack, RecvArgs, SendArgs, TicketArgs, TransferArgs};
 pub(crate) use self::usage::{exit_with_usage_error, parse_or_exit};
 pub(crate) use self::wal::{WalCommand, WalDump};
 use crate::context::CommandContext;
@@ -58,11 +58,11 @@ pub(crate) struct Args {
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Copy files and directories to other machines
-    Send(Send),
+    Send(SendArgs),
     /// Copy files and directories from another machine
-    Get(Get),
+    Get(GetArgs),
     /// List files on another machine
-    Ls(Ls),
+    Ls(LsArgs),
     /// Copy files with the options, paths and exit codes of rsync
     #[command(disable_help_flag = true)]
     Rsync {
@@ -71,19 +71,19 @@ pub(crate) enum Command {
         words: Vec<OsString>,
     },
     /// Receive files from `octopii send`, without ssh
-    Recv(Recv),
+    Recv(RecvArgs),
     /// Serve directories to `octopii get` without ssh, until Ctrl-C
-    Share(Share),
+    Share(ShareArgs),
     /// Publish versions of a directory, deploy them to machines, and roll back
     Release(Targeted<ReleaseCommand>),
     /// Read and write the replicated key-value store
     Kv(Targeted<KvCommand>),
     /// Call an RPC method of a peer with JSON, or list its methods
-    Call(Call),
+    Call(CallArgs),
     /// Run a local three-node cluster until Ctrl-C
-    Up(Up),
+    Up(UpArgs),
     /// Run one node until Ctrl-C
-    Node(Node),
+    Node(NodeArgs),
     /// Manage the members, backups and certificates of a cluster
     Cluster(Targeted<ClusterCommand>),
     /// Create, list and revoke join tokens
@@ -94,7 +94,7 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Wal(WalCommand),
     /// Run a demo: three local nodes transfer a file, and recover from a node crash
-    Demo(Demo),
+    Demo(DemoArgs),
     /// Print a shell completion script
     Completions {
         /// Shell that will load the script
@@ -114,7 +114,7 @@ pub(crate) enum Command {
     },
     /// The side of `send`, `get` and `ls` that ssh starts on a host
     #[command(hide = true)]
-    Remote(Remote),
+    Remote(RemoteArgs),
 }
 
 impl Command {
@@ -122,8 +122,8 @@ impl Command {
     pub(crate) fn network(&self) -> (bool, network::Transport) {
         let (listens, transport) = match self {
             Self::Send(send) => (send.issued.tcp, Some(send.transfer.ssh.transport)),
-            Self::Get(Get { transfer: TransferArgs { ssh, .. }, .. })
-            | Self::Ls(Ls { ssh, .. }) => (false, Some(ssh.transport)),
+            Self::Get(GetArgs { transfer: TransferArgs { ssh, .. }, .. })
+            | Self::Ls(LsArgs { ssh, .. }) => (false, Some(ssh.transport)),
             Self::Recv(recv) => (recv.issued.tcp, recv.dial.transport),
             Self::Share(share) => (share.tcp, None),
             Self::Call(call) => (false, call.dial.transport),
@@ -162,7 +162,7 @@ impl Command {
 }
 
 #[derive(Debug, Clone, ClapArgs)]
-pub(crate) struct DialArgs {
+pub(crate) struct TransportArgs {
     /// Protocol for outgoing connections. With `auto`, Octopii prefers UDP, and falls back to TCP
     /// when UDP does not work [default: auto]
     #[arg(long, value_name = "KIND", env = "OCTOPII_TRANSPORT", global = true, value_parser = ssh::transport_among(&["auto", "udp", "tcp"]))]
@@ -182,13 +182,13 @@ pub(crate) struct IdentityArgs {
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Targeted<C: Subcommand> {
     #[command(flatten)]
-    pub(crate) target: Target,
+    pub(crate) target: ClusterTargetArgs,
     #[command(subcommand)]
     pub(crate) command: C,
 }
 
 #[derive(Debug, Clone, ClapArgs)]
-pub(crate) struct Target {
+pub(crate) struct ClusterTargetArgs {
     /// Addresses of the nodes to contact. If a node does not answer, the next address is tried. The
     /// default is the local cluster that `octopii up` starts
     #[arg(long = "node", value_name = "ADDR", value_parser = parse::peers, env = "OCTOPII_NODES", global = true, default_value = LOCAL_NODES)]
@@ -202,7 +202,7 @@ pub(crate) struct Target {
     #[arg(long, value_name = "FILE", env = "OCTOPII_IDENTITY", global = true)]
     pub(crate) identity: Option<PathBuf>,
     #[command(flatten)]
-    dial: DialArgs,
+    dial: TransportArgs,
 }
 
 /// The value of one option with a list of addresses.
@@ -211,7 +211,7 @@ type Addresses = Vec<Address>;
 /// The nodes that `octopii up` starts.
 const LOCAL_NODES: &str = "127.0.0.1:4701,127.0.0.1:4702,127.0.0.1:4703";
 
-impl Target {
+impl ClusterTargetArgs {
     pub(crate) fn client(&self, cx: &mut CommandContext) -> Result<Client, Failure> {
         cx.client(&self.nodes.concat(), self.identity.as_deref(), self.timeout)
     }

@@ -28,7 +28,7 @@ use std::process::ExitCode;
 use futures_util::future::LocalBoxFuture;
 use octopii::OctopiiRuntime;
 
-use crate::args::{Args, Command, Get, Send, with_suggestion};
+use crate::args::{Args, Command, GetArgs, SendArgs, with_suggestion};
 use crate::command::{
     call, cluster, completion, demo, get, http_token, kv, ls, manual, node, recv, release, remote,
     rsync, send, share, token, up, wal,
@@ -92,7 +92,7 @@ fn main() -> ExitCode {
         purge_delay_ms(&args.command).into(),
     );
     let (is_quiet, is_strict, is_verbose) = match &args.command {
-        Command::Send(Send { transfer, .. }) | Command::Get(Get { transfer, .. }) => {
+        Command::Send(SendArgs { transfer, .. }) | Command::Get(GetArgs { transfer, .. }) => {
             (transfer.quiet, transfer.strict, transfer.verbose > 0)
         }
         Command::Recv(recv) => (recv.quiet, false, false),

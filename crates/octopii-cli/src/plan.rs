@@ -7,6 +7,7 @@
 //! `TransferPlan` carries it on every route. Only an option that needs the consent of an ssh host
 //! is also part of the host's task.
 
+pub(crate) mod item_batch;
 mod list;
 mod patterns;
 mod pull;
@@ -14,7 +15,6 @@ mod push;
 pub(crate) mod surprises;
 #[cfg(test)]
 mod tests;
-pub(crate) mod together;
 
 use std::fmt::Display;
 use std::path::Path;
@@ -24,10 +24,10 @@ use octopii::{Address, NodeId};
 use octopii_ssh::internal::{HostPath, LaunchMethod, SILENCE, SessionPlan, Task, Transport};
 
 pub(crate) use self::patterns::{DirectoryEntries, MAX_READ, local_entries};
-pub(crate) use self::pull::{Pull, listing};
+pub(crate) use self::pull::{PullContent, listing};
 pub(crate) use self::push::from::{RemoteSources, carried_options};
 pub(crate) use self::push::sources;
-pub(crate) use self::push::{Push, ReleaseOptions, SendItem, SendItemKind};
+pub(crate) use self::push::{PushContent, ReleaseOptions, SendItem, SendItemKind};
 use crate::args::{IdentityArgs, PatternArg, SshArgs, TicketArgs, TransferArgs};
 use crate::delivery::Route;
 use crate::exit::{Failure, forbid};
@@ -38,7 +38,7 @@ use crate::ticket::PairingPlan;
 const LISTENS_ON_TCP: &str = "--tcp is for the side that listens: leave it out, because this side \
     falls back to TCP automatically. To force TCP, use --transport tcp";
 
-/// A [`Push`] or a [`Pull`], with the way to its peers and its options.
+/// A [`PushContent`] or a [`PullContent`], with the way to its peers and its options.
 pub(crate) struct Plan<C> {
     pub(crate) content: C,
     pub(crate) route: Route,

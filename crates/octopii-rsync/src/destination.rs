@@ -42,7 +42,7 @@ use parking_lot::Mutex;
 
 use self::compare::LinkDestDir;
 use self::decision::EntryDecision;
-use self::entry::ListedEntry;
+use self::entry::EntryAtDestination;
 use self::hard_links::HardLinks;
 use self::metadata::MetadataRules;
 use self::multi_link_files::MultiLinkFiles;
@@ -381,7 +381,7 @@ impl ReceiveRules for Destination {
         listed: &'a IncomingEntry,
         place: &'a EntryPlace<'a>,
     ) -> Result<Box<dyn Decision + 'a>, EntryFailure> {
-        let mut entry = ListedEntry::new(listed)?;
+        let mut entry = EntryAtDestination::new(listed)?;
         let follows_link = self.options().keep_dirlinks || self.is_only_implied(entry.path);
         self.keep.lock().prepare(entry.path, entry.is_directory(), follows_link);
         // Only now, because the view can have begun to follow a link under this name.

@@ -16,7 +16,7 @@ use octopii_ssh::internal::{self as ssh, StopSignal};
 use parking_lot::Mutex;
 
 use self::output::Printer;
-use self::output::messages::{MessageWriter, StandardStreams};
+use self::output::messages::{MessageWriter, OutputStreams};
 use self::paths::RunPaths;
 use self::run::Run;
 use super::error::{Error, ExitCode};
@@ -74,7 +74,7 @@ pub fn words() -> Option<Vec<OsString>> {
 pub fn run<'a>(
     runtime: &'a OctopiiRuntime,
     words: &'a [OsString],
-    streams: &'static dyn StandardStreams,
+    streams: &'static dyn OutputStreams,
     ssh_events: ssh::EventCallback,
 ) -> LocalBoxFuture<'a, InvocationOutcome> {
     Box::pin(async move {
@@ -94,7 +94,7 @@ pub fn run<'a>(
 async fn try_run(
     run: &mut Run<'_>,
     words: &[OsString],
-    streams: &'static dyn StandardStreams,
+    streams: &'static dyn OutputStreams,
 ) -> Result<InvocationOutcome, Error> {
     let options = Arc::new(Options::parse(words)?);
     if options.help {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use octopii::Address;
 
-use super::{DialArgs, IdentityArgs, parse};
+use super::{IdentityArgs, TransportArgs, parse};
 use crate::exit::{Failure, forbid};
 
 const TRANSACTION_HELP: &str = "\
@@ -176,7 +176,7 @@ impl Prefix {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Call {
+pub(crate) struct CallArgs {
     /// Peer to call, such as 127.0.0.1:4701 or node1.example.com:4701
     #[arg(value_name = "PEER", value_parser = parse::peer)]
     pub(crate) peer: Address,
@@ -202,5 +202,5 @@ pub(crate) struct Call {
     #[command(flatten)]
     pub(crate) identity: IdentityArgs,
     #[command(flatten)]
-    pub(crate) dial: DialArgs,
+    pub(crate) dial: TransportArgs,
 }

@@ -12,7 +12,7 @@ use super::transfer::{DIRECTORIES, METADATA, TransferArgs};
 use super::{IdentityArgs, SshArgs, parse};
 
 #[derive(Debug, Args)]
-pub(crate) struct Share {
+pub(crate) struct ShareArgs {
     /// Directories or files to share. Peers see each under the last part of its path, such as
     /// `logs` for /var/logs. Peers can read everything that you share, but cannot change it
     #[arg(required = true, value_name = "DIR")]
@@ -34,7 +34,7 @@ pub(crate) struct Share {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Ls {
+pub(crate) struct LsArgs {
     /// What to list: either a path on an ssh host (`web1:/srv`) or a directory that a peer shares
     /// (`web1:4700:logs`). To list everything that a peer shares, leave out the directory, as in
     /// `web1:4700:`
@@ -50,7 +50,7 @@ pub(crate) struct Ls {
 #[command(
     override_usage = "octopii get [OPTIONS] <[USER@]HOST:PATH>... [DEST]\n       octopii get [OPTIONS] <PEER:PATH>... [DEST]\n       octopii get [OPTIONS] --sha256 <HEX> <PEER>... [DEST]"
 )]
-pub(crate) struct Get {
+pub(crate) struct GetArgs {
     /// The sources, and then the destination [default: the current directory]. A source is one of:
     ///   web1:logs/app.log   a path on an ssh host
     ///   'web1:logs/*.log'   all matching paths on that host
@@ -85,7 +85,7 @@ pub(crate) struct Get {
     pub(crate) transfer: TransferArgs,
 }
 
-impl Get {
+impl GetArgs {
     /// Returns whether the destination is standard output.
     pub(crate) fn is_piped(&self) -> bool {
         matches!(&self.from[..], [_, .., last] if last == "-")

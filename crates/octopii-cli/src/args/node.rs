@@ -7,7 +7,7 @@ use clap::{Args, ValueEnum};
 use octopii::{Address, NodeId};
 
 use super::http::HttpArgs;
-use super::{DialArgs, parse};
+use super::{TransportArgs, parse};
 
 const VARIABLES: &str = "\
 Environment variables (an option on the command line takes precedence):
@@ -18,7 +18,7 @@ Environment variables (an option on the command line takes precedence):
   OCTOPII_PROFILE, OCTOPII_RAFT_VOTERS    and so on, one for each setting";
 
 #[derive(Debug, Args)]
-pub(crate) struct Demo {
+pub(crate) struct DemoArgs {
     /// Send this file instead of a generated one
     #[arg(long, value_name = "PATH")]
     pub(crate) file: Option<PathBuf>,
@@ -43,7 +43,7 @@ pub(crate) enum Sabotage {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Up {
+pub(crate) struct UpArgs {
     /// Directory for the data of the three nodes
     #[arg(long, value_name = "DIR", default_value = "octopii-cluster")]
     pub(crate) dir: PathBuf,
@@ -57,7 +57,7 @@ pub(crate) const DEFAULT_PORT: u16 = 4701;
 
 #[derive(Debug, Args)]
 #[command(after_help = VARIABLES)]
-pub(crate) struct Node {
+pub(crate) struct NodeArgs {
     /// Configuration file (TOML); command-line options take precedence
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
@@ -73,7 +73,7 @@ pub(crate) struct Node {
     #[arg(long)]
     pub(crate) tcp: bool,
     #[command(flatten)]
-    pub(crate) dial: DialArgs,
+    pub(crate) dial: TransportArgs,
     /// Address at which the other members reach this node, such as node-2.example.com:4701. If the
     /// cluster has recorded a different address for this node, the node updates that record
     #[arg(long, value_name = "HOST:PORT", value_parser = parse::peer)]

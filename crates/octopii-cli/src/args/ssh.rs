@@ -46,7 +46,7 @@ pub(super) fn transport_among(words: &'static [&str]) -> impl TypedValueParser<V
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Remote {
+pub(crate) struct RemoteArgs {
     /// Protocol of the command that has logged in
     pub(crate) protocol: u32,
     /// Only confirm the protocol

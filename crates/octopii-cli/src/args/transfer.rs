@@ -12,7 +12,7 @@ use octopii_ssh::internal::{CopiedLinks, HostPath};
 
 use super::http::HttpArgs;
 use super::patterns::{PatternArgs, SELECTION};
-use super::{Addresses, DialArgs, IdentityArgs, LOCAL_NODES, SshArgs, parse};
+use super::{Addresses, IdentityArgs, LOCAL_NODES, SshArgs, TransportArgs, parse};
 use crate::compat::ExistingNames;
 
 // Headings in the help.
@@ -31,7 +31,7 @@ const TICKET: &str = "Printed tickets";
     after_help = "Both `site` and `site/` are copied to DIR/site. For another name, use --as.\nTo \
         write as root on the host, use: octopii rsync --rsync-path='sudo rsync'"
 )]
-pub(crate) struct Send {
+pub(crate) struct SendArgs {
     /// The files and directories to send, followed by the destination, which is one of:
     ///   web1:dir    a directory on an ssh host
     ///   TICKET      a ticket printed by `octopii recv`, or "-" to read one from standard input
@@ -281,7 +281,7 @@ pub(crate) enum Ack {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Recv {
+pub(crate) struct RecvArgs {
     /// Directory for received files
     #[arg(default_value = ".")]
     pub(crate) dir: PathBuf,
@@ -331,7 +331,7 @@ pub(crate) struct Recv {
     #[command(flatten)]
     pub(crate) identity: IdentityArgs,
     #[command(flatten)]
-    pub(crate) dial: DialArgs,
+    pub(crate) dial: TransportArgs,
     #[command(flatten)]
     pub(crate) http: HttpArgs,
 }

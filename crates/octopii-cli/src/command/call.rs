@@ -12,12 +12,12 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
-use crate::args::Call;
+use crate::args::CallArgs;
 use crate::context::CommandContext;
 use crate::exit::Failure;
 use crate::output::{CommandLine, Output};
 
-pub(crate) async fn run(cx: &mut CommandContext, args: Call) -> Result<(), Failure> {
+pub(crate) async fn run(cx: &mut CommandContext, args: CallArgs) -> Result<(), Failure> {
     let client = cx.client(
         std::slice::from_ref(&args.peer),
         args.identity.identity.as_deref(),
@@ -26,7 +26,7 @@ pub(crate) async fn run(cx: &mut CommandContext, args: Call) -> Result<(), Failu
     call(&client, cx.output, &args).await
 }
 
-async fn call(client: &Client, output: Output, args: &Call) -> Result<(), Failure> {
+async fn call(client: &Client, output: Output, args: &CallArgs) -> Result<(), Failure> {
     let rpc = client.rpc();
     let started = Instant::now();
     let list =
@@ -115,7 +115,7 @@ impl From<Status> for CallError {
 async fn call_method(
     rpc: &RpcClient,
     output: Output,
-    args: &Call,
+    args: &CallArgs,
     method: &MethodInfo,
     options: CallOptions,
 ) -> Result<(), CallError> {
@@ -148,7 +148,7 @@ async fn call_method(
 /// are more requests.
 async fn stream_requests(
     output: Output,
-    args: &Call,
+    args: &CallArgs,
     method: &MethodInfo,
     mut sender: Sender<Value>,
     responses: Responses<Value>,
@@ -187,7 +187,7 @@ async fn print(output: Output, mut responses: Responses<Value>) -> Result<(), Ca
     Ok(())
 }
 
-fn parse(args: &Call, method: &MethodInfo, text: &str) -> Result<Value, Failure> {
+fn parse(args: &CallArgs, method: &MethodInfo, text: &str) -> Result<Value, Failure> {
     let request = serde_json::from_str(text).map_err(|e| {
         let description = request_check::describe_request(method);
         Failure::failed(format!(

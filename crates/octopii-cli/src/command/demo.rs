@@ -14,7 +14,7 @@ use octopii_ssh::internal::StopSignal;
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::args::Demo;
+use crate::args::DemoArgs;
 use crate::context::CommandContext;
 use crate::exit::Failure;
 use crate::local_cluster::{LocalCluster, free_addresses};
@@ -35,7 +35,7 @@ const OWN: NodeId = 1;
 
 const STOPPED: &str = "stopped before the demo was complete";
 
-pub(crate) async fn run(cx: &mut CommandContext, args: Demo) -> Result<(), Failure> {
+pub(crate) async fn run(cx: &mut CommandContext, args: DemoArgs) -> Result<(), Failure> {
     if let Some(path) = &args.file
         && !path.metadata().map_err(|e| Failure::at(path, e))?.is_file()
     {
@@ -49,7 +49,7 @@ pub(crate) async fn run(cx: &mut CommandContext, args: Demo) -> Result<(), Failu
     outcome?
 }
 
-async fn run_steps(demo: &mut DemoCluster, args: &Demo) -> Result<(), Failure> {
+async fn run_steps(demo: &mut DemoCluster, args: &DemoArgs) -> Result<(), Failure> {
     transfer::show(demo, args.file.as_deref(), args.sabotage).await?;
     let acknowledged = keys::show(demo, args.sabotage).await?;
     failover::show(demo, acknowledged, args.sabotage).await?;

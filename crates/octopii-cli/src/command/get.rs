@@ -27,7 +27,7 @@ use crate::delivery::{Delivery, check_entries, has_arrived, printer, report_watc
 use crate::exit::{Failure, FailureKind};
 use crate::output::progress::TransferBars;
 use crate::output::{Output, WithFileName};
-use crate::plan::{Plan, Pull, surprises, together};
+use crate::plan::{Plan, PullContent, item_batch, surprises};
 
 /// Time for a fetch to report its result after its node has shut down.
 const LAST_RESULT: Duration = Duration::from_millis(250);
@@ -36,7 +36,10 @@ const LAST_RESULT: Duration = Duration::from_millis(250);
 const AT_ONCE: usize = 8;
 
 /// Fetches the sources one after the other. A failure does not stop the others.
-pub(crate) async fn run(cx: &mut CommandContext, plans: Vec<Plan<Pull>>) -> Result<(), Failure> {
+pub(crate) async fn run(
+    cx: &mut CommandContext,
+    plans: Vec<Plan<PullContent>>,
+) -> Result<(), Failure> {
     surprises::warn_of_idle_events(cx.output);
     let mut sources = FetchQueue { todo: plans.into(), ..FetchQueue::default() };
     let mut next = StopSignal::listen()?;
@@ -72,7 +75,7 @@ pub(crate) async fn run(cx: &mut CommandContext, plans: Vec<Plan<Pull>>) -> Resu
 /// The remaining sources of the command, and the results of the others.
 #[derive(Default)]
 struct FetchQueue {
-    todo: VecDeque<Plan<Pull>>,
+    todo: VecDeque<Plan<PullContent>>,
     has_several: bool,
     names: BTreeSet<PathBuf>,
     fetched: usize,
@@ -104,7 +107,7 @@ impl FetchQueue {
     async fn fetch_matches(
         &mut self,
         delivery: &mut Delivery,
-        plan: &Plan<Pull>,
+        plan: &Plan<PullContent>,
         found: Vec<RemoteMatch>,
     ) -> Result<(), Failure> {
         self.has_several |= found.len() > 1;
@@ -162,7 +165,7 @@ impl FetchQueue {
     async fn fetch_together(
         &self,
         delivery: &mut Delivery,
-        plan: &Plan<Pull>,
+        plan: &Plan<PullContent>,
         matches: &VecDeque<RemoteMatch>,
     ) -> Result<VecDeque<Option<Fetched>>, Failure> {
         // The last match is alone, because it can mark the end.
@@ -174,7 +177,7 @@ impl FetchQueue {
                 _ => None,
             });
         let mut all = Vec::new();
-        for (path, _) in matches.iter().take(together::count(&plan.options, files)) {
+        for (path, _) in matches.iter().take(item_batch::count(&plan.options, files)) {
             let fetch =
                 delivery.node.fetch(&delivery.peers[0].1, path.clone(), &plan.content.destination);
             all.push(fetch.plan(options_for(delivery, plan, path)?).dial_once().into_future());
@@ -231,7 +234,7 @@ fn print_arrived(delivery: &Delivery, results: &VecDeque<Option<Fetched>>) {
 
 fn options_for(
     delivery: &Delivery,
-    plan: &Plan<Pull>,
+    plan: &Plan<PullContent>,
     path: &str,
 ) -> Result<TransferPlan, Failure> {
     let mut options = plan.options.clone();
@@ -247,7 +250,7 @@ fn options_for(
 /// users.
 async fn fetch_creating(
     delivery: &mut Delivery,
-    plan: &Plan<Pull>,
+    plan: &Plan<PullContent>,
     path: String,
 ) -> Result<(), Failure> {
     let new = missing_directories(plan);
@@ -268,7 +271,7 @@ async fn fetch_creating(
 }
 
 /// Returns the directories that must be created for the destination, the innermost one first.
-fn missing_directories(plan: &Plan<Pull>) -> Vec<&Path> {
+fn missing_directories(plan: &Plan<PullContent>) -> Vec<&Path> {
     if plan.options.dry_run() {
         return Vec::new();
     }
@@ -282,8 +285,12 @@ fn missing_directories(plan: &Plan<Pull>) -> Vec<&Path> {
 }
 
 /// Fetches a file or directory, and prints the result.
-async fn fetch(delivery: &mut Delivery, plan: &Plan<Pull>, path: String) -> Result<(), Failure> {
-    let Pull { digest, is_piped, restores, .. } = &plan.content;
+async fn fetch(
+    delivery: &mut Delivery,
+    plan: &Plan<PullContent>,
+    path: String,
+) -> Result<(), Failure> {
+    let PullContent { digest, is_piped, restores, .. } = &plan.content;
     let mut destination = plan.content.destination.as_path();
     let node = delivery.node.clone();
     let output = delivery.output;
@@ -399,7 +406,7 @@ async fn wait_for(
 }
 
 /// Makes the checks for a source that has turned out to be a file.
-fn check_file(plan: &Plan<Pull>, fetched: &Fetched) -> Result<(), Failure> {
+fn check_file(plan: &Plan<PullContent>, fetched: &Fetched) -> Result<(), Failure> {
     surprises::warn_of_single_file(&plan.options);
     surprises::warn_of_idle(&["delete"], "on files: fetch the directory that contains them");
     if plan.options.dry_run() && !printer::is_unchanged(fetched) {

@@ -7,7 +7,7 @@ use octopii_ssh::internal::StopSignal;
 use octopii_ssh::internal::paths::WILDCARDS;
 use serde_json::json;
 
-use crate::args::{Ls, with_suggestion};
+use crate::args::{LsArgs, with_suggestion};
 use crate::context::CommandContext;
 use crate::delivery::Route;
 use crate::delivery::search::WildcardSearch;
@@ -15,7 +15,7 @@ use crate::exit::Failure;
 use crate::output::{Output, WithFileName, bytes};
 use crate::plan;
 
-pub(crate) async fn run(cx: &mut CommandContext, args: Ls) -> Result<(), Failure> {
+pub(crate) async fn run(cx: &mut CommandContext, args: LsArgs) -> Result<(), Failure> {
     let (route, path) = plan::listing(args).map_err(with_suggestion)?;
     let output = cx.output;
     // Only a login needs an orderly end. Its messages are no part of the list.

@@ -14,7 +14,7 @@ use serde_json::json;
 use tokio::signal::unix::SignalKind;
 use tokio::sync::mpsc;
 
-use crate::args::Node;
+use crate::args::NodeArgs;
 use crate::command::node::join_token::read_join_token;
 use crate::context::CommandContext;
 use crate::delivery::printer;
@@ -23,8 +23,8 @@ use crate::output::{CommandLine, Output};
 use crate::process::systemd;
 use crate::{identity, setting_names};
 
-pub(crate) async fn run(cx: &mut CommandContext, args: Node) -> Result<(), Failure> {
-    let Node { until_eof, replace, no_add, .. } = args;
+pub(crate) async fn run(cx: &mut CommandContext, args: NodeArgs) -> Result<(), Failure> {
+    let NodeArgs { until_eof, replace, no_add, .. } = args;
     let has_join = args.join.is_some();
     let output = cx.output;
     let (config, settings) = config(args)?;
@@ -195,7 +195,7 @@ fn unreachable(output: Output, node: &OctopiiNode, listed: &Address) {
     );
 }
 
-fn config(args: Node) -> Result<(Config, Settings), Failure> {
+fn config(args: NodeArgs) -> Result<(Config, Settings), Failure> {
     let (mut config, mut settings) =
         Config::load_with_settings(args.config.as_deref()).map_err(Failure::failed)?;
     settings.advertise = args.advertise.or(settings.advertise);

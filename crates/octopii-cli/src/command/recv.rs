@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 use self::event::ReceiveEvent;
 use self::progress::{PolicyWithBars, ReceiveBars};
 use self::stdout::StdoutPolicy;
-use crate::args::Recv;
+use crate::args::RecvArgs;
 use crate::context::CommandContext;
 use crate::exit::{Failure, FailureKind, forbid};
 use crate::identity::check_bind;
@@ -38,13 +38,13 @@ const NO_DIRECTORY: &str = "`recv --stdout` cannot receive a directory: send an 
 
 /// Where the files of all senders go.
 struct RecvInbox {
-    args: Recv,
+    args: RecvArgs,
     bars: ReceiveBars,
     arrived: mpsc::Sender<ReceiveEvent>,
     stdout: Option<StdoutPolicy>,
 }
 
-pub(crate) async fn run(cx: &mut CommandContext, mut args: Recv) -> Result<(), Failure> {
+pub(crate) async fn run(cx: &mut CommandContext, mut args: RecvArgs) -> Result<(), Failure> {
     let pairing_plan = prepare(&mut args)?;
     let output = cx.output;
     let holds_ticket =
@@ -95,7 +95,7 @@ pub(crate) async fn run(cx: &mut CommandContext, mut args: Recv) -> Result<(), F
 
 /// Checks the arguments, and creates the directory. Returns `None` if the command is only for
 /// peers.
-fn prepare(args: &mut Recv) -> Result<Option<PairingPlan>, Failure> {
+fn prepare(args: &mut RecvArgs) -> Result<Option<PairingPlan>, Failure> {
     // In `octopii recv -`, the directory is missing.
     if args.ticket.is_none() && args.dir.as_os_str() == "-" {
         args.ticket = Some(std::mem::replace(&mut args.dir, ".".into()).into());

@@ -10,7 +10,7 @@ use octopii_ssh::internal::remote::{self, AfterSwitch, JobHandler};
 use octopii_ssh::internal::{Delegation, REMOTE_OUTPUT};
 use tokio::io::DuplexStream;
 
-use crate::args::Remote;
+use crate::args::RemoteArgs;
 use crate::context::CommandContext;
 use crate::exit::Failure;
 use crate::process::hook::Hook;
@@ -20,7 +20,7 @@ type SourceHostJob = fn(Delegation, DuplexStream) -> BoxFuture<'static, io::Resu
 
 pub(crate) async fn run(
     cx: &CommandContext,
-    args: Remote,
+    args: RemoteArgs,
     send: SourceHostJob,
 ) -> Result<(), Failure> {
     if let Some(file) = &args.unlink {

@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 
-use octopii_rsync::internal::{self as rsync, InvocationOutcome, StandardStreams};
+use octopii_rsync::internal::{self as rsync, InvocationOutcome, OutputStreams};
 
 use crate::args::help;
 use crate::context::CommandContext;
@@ -27,7 +27,7 @@ pub(crate) async fn run(cx: &CommandContext, words: Vec<OsString>) -> Result<(),
 
 struct StandardStreams;
 
-impl StandardStreams for StandardStreams {
+impl OutputStreams for StandardStreams {
     fn write_stdout(&self, bytes: &[u8]) {
         write(bytes);
     }

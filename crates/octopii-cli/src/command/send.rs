@@ -1,17 +1,17 @@
 //! `octopii send`.
 
 mod bundle;
+mod destination_groups;
 mod destinations;
 pub(crate) mod from;
-mod gathering;
 mod item;
+mod item_batch;
 mod ledger;
 mod paired;
 mod print_queue;
 mod release;
 mod summary;
 mod to_all;
-mod together;
 mod watch;
 
 use futures_util::FutureExt;
@@ -21,9 +21,12 @@ use self::ledger::SourceHostResumption;
 use crate::context::CommandContext;
 use crate::delivery::{Delivery, Route};
 use crate::exit::Failure;
-use crate::plan::{Plan, Push, surprises};
+use crate::plan::{Plan, PushContent, surprises};
 
-pub(crate) async fn run(cx: &mut CommandContext, mut plan: Plan<Push>) -> Result<(), Failure> {
+pub(crate) async fn run(
+    cx: &mut CommandContext,
+    mut plan: Plan<PushContent>,
+) -> Result<(), Failure> {
     surprises::warn_of_idle_events(cx.output);
     let mut delivery = match plan.content.is_to_all {
         true => to_all::open(cx, &mut plan).boxed_local().await?,
@@ -45,7 +48,7 @@ pub(crate) async fn run(cx: &mut CommandContext, mut plan: Plan<Push>) -> Result
 /// Runs a plan on a route whose logins may still be in progress, and closes the route.
 async fn deliver(
     mut delivery: Delivery,
-    plan: &Plan<Push>,
+    plan: &Plan<PushContent>,
     resumption: SourceHostResumption<'_>,
 ) -> Result<(), Failure> {
     let outcome = match plan.content.release {

@@ -7,7 +7,7 @@ use octopii_ssh::internal::StopSignal;
 use octopii_ssh::internal::paths::warn_of_foreign_links;
 use serde_json::json;
 
-use crate::args::Share;
+use crate::args::ShareArgs;
 use crate::context::CommandContext;
 use crate::exit::Failure;
 use crate::identity::check_bind;
@@ -15,7 +15,7 @@ use crate::output::CommandLine;
 
 const NO_UPLOADS: &str = "`octopii share` accepts no files: use `octopii recv`";
 
-pub(crate) async fn run(cx: &mut CommandContext, args: Share) -> Result<(), Failure> {
+pub(crate) async fn run(cx: &mut CommandContext, args: ShareArgs) -> Result<(), Failure> {
     let identity = args.identity.identity.as_deref();
     check_bind("share", &args.dirs, args.bind, identity)?;
     warn_of_foreign_links(&args.dirs);

@@ -16,13 +16,13 @@ use octopii_ssh::internal::paths::quoted;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::args::Up;
+use crate::args::UpArgs;
 use crate::context::CommandContext;
 use crate::exit::Failure;
 use crate::local_cluster::{LocalCluster, START_TIMEOUT};
 use crate::output::{CommandLine, Output, WithFileName, unix_seconds};
 
-pub(crate) async fn run(cx: &mut CommandContext, args: Up) -> Result<(), Failure> {
+pub(crate) async fn run(cx: &mut CommandContext, args: UpArgs) -> Result<(), Failure> {
     let mut stop = StopSignal::listen()?;
     if args.base_port > u16::MAX - 2 {
         return Err(Failure::failed(

@@ -18,7 +18,7 @@ use super::{
     Plan, check_standard_input, check_transport, ends_with_slash, list, options, over_ssh,
     to_peers, warn_of_slash,
 };
-use crate::args::{Get, Ls};
+use crate::args::{GetArgs, LsArgs};
 use crate::delivery::Route;
 use crate::exit::{Failure, forbid};
 use crate::identity::fetcher_id;
@@ -35,7 +35,7 @@ const SHARES_FOLLOW_NO_LINKS: &str = "a peer that shares a directory never follo
 
 /// The source and the destination of a plan. Its route names the peers that have the source.
 #[derive(Clone)]
-pub(crate) struct Pull {
+pub(crate) struct PullContent {
     /// Path of the source at the peer. `None` for a digest, and if only the host knows the name.
     pub(crate) path: Option<String>,
     /// Whether the user has typed a wildcard. A host cannot turn another path into a pattern.
@@ -59,9 +59,9 @@ enum FetchSource {
     Host(HostPath),
 }
 
-impl Plan<Pull> {
+impl Plan<PullContent> {
     /// Returns a plan for each source.
-    pub(crate) fn get(args: Get) -> Result<Vec<Self>, Failure> {
+    pub(crate) fn get(args: GetArgs) -> Result<Vec<Self>, Failure> {
         let (sources, destination) = split(&args)?;
         let is_piped = args.is_piped();
         let flags = &args.transfer;
@@ -84,7 +84,7 @@ impl Plan<Pull> {
             Some(list) => Some(list::read_for_peer(list, flags.recursive)?),
             None => None,
         };
-        let common = Pull {
+        let common = PullContent {
             path: None,
             is_pattern: false,
             digest: args.sha256,
@@ -112,10 +112,10 @@ impl Plan<Pull> {
     }
 
     fn from_peers(
-        args: &Get,
+        args: &GetArgs,
         peers: Vec<Address>,
         path: Option<String>,
-        mut pull: Pull,
+        mut pull: PullContent,
     ) -> Result<Self, Failure> {
         let flags = &args.transfer;
         forbid(flags.copied.links().selected().is_on(), SHARES_FOLLOW_NO_LINKS)?;
@@ -133,7 +133,7 @@ impl Plan<Pull> {
         Ok(Self::new(pull, route, options, flags))
     }
 
-    fn from_host(args: &Get, host: HostPath, mut pull: Pull) -> Result<Self, Failure> {
+    fn from_host(args: &GetArgs, host: HostPath, mut pull: PullContent) -> Result<Self, Failure> {
         let flags = &args.transfer;
         // Only the host knows the name of its home directory.
         let requested = if host.path == Path::new("~") { None } else { host.path.file_name() };
@@ -193,12 +193,12 @@ impl Plan<Pull> {
         hosts.paths[0].path = dir.join(decode_name(below));
 
         let name = below.rsplit('/').next().map(str::to_owned);
-        let content = Pull { path: name, is_pattern: false, ..self.content.clone() };
+        let content = PullContent { path: name, is_pattern: false, ..self.content.clone() };
         Some(Self { content, route: Route::Hosts(hosts), options: self.options.clone(), ..*self })
     }
 }
 
-impl Pull {
+impl PullContent {
     /// Returns the patterns for the names that a wildcard matches.
     pub(crate) fn exclude_matches(&self) -> Result<Exclude, Failure> {
         self.patterns.inside_remote(Path::new(""))
@@ -226,7 +226,7 @@ impl Pull {
 }
 
 /// Returns the route of `ls`, and the path to list unless the host names it.
-pub(crate) fn listing(args: Ls) -> Result<(Route, Option<String>), Failure> {
+pub(crate) fn listing(args: LsArgs) -> Result<(Route, Option<String>), Failure> {
     let (route, path) = match locate(&args.from)?.ok_or_else(|| no_source(&args.from))? {
         FetchSource::Peers(peers, path) => (to_peers(peers, &args.identity, None), path),
         FetchSource::Host(host) => {
@@ -237,7 +237,7 @@ pub(crate) fn listing(args: Ls) -> Result<(Route, Option<String>), Failure> {
 }
 
 /// Fails if the destination cannot take a copy with these options.
-fn check_destination(args: &Get, destination: &Path) -> Result<(), Failure> {
+fn check_destination(args: &GetArgs, destination: &Path) -> Result<(), Failure> {
     let flags = &args.transfer;
     if args.is_piped() {
         let needs_disk = flags.watch || args.name.is_some() || flags.dry_run || flags.delete;
@@ -261,7 +261,7 @@ fn check_destination(args: &Get, destination: &Path) -> Result<(), Failure> {
 
 /// Unlike `send`, `get` creates symbolic links by default, decides about existing names itself, and
 /// needs --force to mirror an empty source on every route. `existing` is the default of the route.
-fn fetch_options(args: &Get, name: Option<&OsStr>, existing: Existing) -> TransferPlan {
+fn fetch_options(args: &GetArgs, name: Option<&OsStr>, existing: Existing) -> TransferPlan {
     let mut options = options(&args.transfer, TransferPlan::fetch());
     options.set_links(!args.no_links);
     options.set_existing(args.existing.unwrap_or(existing));
@@ -272,7 +272,7 @@ fn fetch_options(args: &Get, name: Option<&OsStr>, existing: Existing) -> Transf
 
 /// Splits the positional arguments into the sources and the destination. The last of several is
 /// always local.
-fn split(args: &Get) -> Result<(Vec<FetchSource>, PathBuf), Failure> {
+fn split(args: &GetArgs) -> Result<(Vec<FetchSource>, PathBuf), Failure> {
     let mut sources = Vec::new();
     let mut rest = &args.from[..];
     if args.sha256.is_some() {

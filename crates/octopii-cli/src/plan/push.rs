@@ -20,7 +20,7 @@ pub(crate) use self::items::{SendItem, SendItemKind};
 use self::operands::SendOperands;
 use super::surprises::{looks_remote, warn_of_idle, warn_of_single_file};
 use super::{LISTENS_ON_TCP, Plan, check_transport, options, pairing_plan, to_peers};
-use crate::args::{Ack, Send};
+use crate::args::{Ack, SendArgs};
 use crate::delivery::Route;
 use crate::exit::{Failure, forbid};
 use crate::output::log::ADVICE;
@@ -28,7 +28,7 @@ use crate::output::{CommandLine, Output};
 use crate::ticket;
 
 /// The sources of a plan. Its route names the destinations.
-pub(crate) struct Push {
+pub(crate) struct PushContent {
     pub(crate) items: Vec<SendItem>,
     /// Whether the peers of the route only name the destinations, which are the members of their
     /// cluster.
@@ -45,9 +45,9 @@ pub(crate) struct ReleaseOptions {
     pub(crate) hook_timeout: std::time::Duration,
 }
 
-impl Plan<Push> {
+impl Plan<PushContent> {
     /// Resolves the arguments, and prints the paths that the patterns exclude.
-    pub(crate) fn send(args: Send, output: Output) -> Result<Self, Failure> {
+    pub(crate) fn send(args: SendArgs, output: Output) -> Result<Self, Failure> {
         let operands = SendOperands::parse(&args)?;
         operands.check(&args)?;
         let uses_ticket = operands.uses_ticket(&args);
@@ -83,8 +83,12 @@ impl Plan<Push> {
             undoes_on_failure: args.undo_on_failure,
             hook_timeout: args.hook_timeout,
         });
-        let plan =
-            Self::new(Push { items, is_to_all: args.to_all, release }, route, options, flags);
+        let plan = Self::new(
+            PushContent { items, is_to_all: args.to_all, release },
+            route,
+            options,
+            flags,
+        );
         if !args.to_all {
             plan.check_quorum()?;
         }
@@ -156,7 +160,7 @@ impl Plan<Push> {
 }
 
 /// Fails if an option does not work with these items, or on this kind of route.
-fn check_options(args: &Send, items: &[SendItem], uses_ticket: bool) -> Result<(), Failure> {
+fn check_options(args: &SendArgs, items: &[SendItem], uses_ticket: bool) -> Result<(), Failure> {
     let has_directory = items.iter().any(|item| item.kind == SendItemKind::Directory);
     if args.quorum.is_some() && has_directory {
         return Err(Failure::failed(
@@ -181,7 +185,7 @@ fn check_options(args: &Send, items: &[SendItem], uses_ticket: bool) -> Result<(
 
 /// Unlike `get`, `send` omits symbolic links by default, and the receiver decides about existing
 /// names.
-fn send_options(args: &Send) -> TransferPlan {
+fn send_options(args: &SendArgs) -> TransferPlan {
     let mut options = options(&args.transfer, TransferPlan::push());
     options.set_name(args.name.clone()).set_force(args.force);
     options.set_copy_links(args.transfer.copied.links().selected());

@@ -31,12 +31,12 @@ impl SourceFixture {
             .command
     }
 
-    fn send(&self, line: &str) -> Result<Plan<Push>, Failure> {
+    fn send(&self, line: &str) -> Result<Plan<PushContent>, Failure> {
         let Command::Send(args) = self.parse("send", line) else { panic!("{line}") };
         Plan::send(args, Output::new(false).quiet(true))
     }
 
-    fn get(&self, line: &str) -> Result<Plan<Pull>, Failure> {
+    fn get(&self, line: &str) -> Result<Plan<PullContent>, Failure> {
         let Command::Get(args) = self.parse("get", &line.replace("HEX", &"00".repeat(32))) else {
             panic!("{line}")
         };

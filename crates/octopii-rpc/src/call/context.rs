@@ -263,6 +263,11 @@ impl Cancellation {
         *self.0.may_have_effect.get_or_init(|| may_have_effect)
     }
 
+    /// Decides that the call has no effect. Returns false if it may have had one already.
+    pub(crate) fn try_decline(&self) -> bool {
+        !self.decide_effect(false)
+    }
+
     /// Encodes the metadata entries that were not sent yet. Returns `None` if there are none.
     pub(crate) fn take_metadata(&self) -> Option<BytesMut> {
         if !self.0.responds.load(Ordering::Acquire) {

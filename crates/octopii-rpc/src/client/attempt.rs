@@ -32,7 +32,7 @@ impl<'a> CallAttempt<'a> {
     /// Sends the request to `addr` and waits for the response. Connects first if necessary.
     pub(super) async fn run(&self, addr: &Address, first: bool) -> Result<Bytes, Status> {
         let mut waited = false;
-        if first && let Some(outcome) = self.at_once(addr, &mut waited).await {
+        if first && let Some(outcome) = self.try_existing_lane(addr, &mut waited).await {
             return outcome;
         }
         // Most small calls never come here, so their futures need no room for it.
@@ -70,8 +70,12 @@ impl<'a> CallAttempt<'a> {
 
     /// Sends a small request on an existing lane. Returns `None` if there is no lane, if the
     /// request needs another body or its error an explanation, or if the peer has not executed the
-    /// call.
-    async fn at_once(&self, addr: &Address, waited: &mut bool) -> Option<Result<Bytes, Status>> {
+    /// call. If the peer was full, first waits for a turn in its queue, and sets `waited`.
+    async fn try_existing_lane(
+        &self,
+        addr: &Address,
+        waited: &mut bool,
+    ) -> Option<Result<Bytes, Status>> {
         let Self { client, method, prepared, types, .. } = *self;
         let progress = &prepared.progress;
         // A lane ends with its connection, so the connection needs no check.

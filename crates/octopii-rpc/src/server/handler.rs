@@ -102,21 +102,19 @@ pub(super) fn handle(
 ) -> impl Future<Output = Result<Reply, Status>> {
     let span = request.context.span.clone();
     let call = request.context.cancellation.clone();
-    let judge = move |status: Status| {
+    let decline_if_without_effect = move |status: Status| {
         let is_refusal = status.is_declined() || status.code.is_retryable();
-        if is_refusal && !call.decide_effect(false) {
-            status.declined()
-        } else {
-            status.not_declined()
-        }
+        if is_refusal && call.try_decline() { status.declined() } else { status.not_declined() }
     };
     // The handler function can panic as well as its future.
     let caught = catch_panic(async move { handler(request).await }).instrument(span.clone());
-    caught.map(move |reply| match reply.flatten().map_err(Status::of_handler).map_err(judge) {
-        Ok(Reply::Stream(responses)) if !span.is_none() => {
-            Ok(Reply::Stream(span::around_stream(span, responses)))
+    caught.map(move |reply| {
+        match reply.flatten().map_err(Status::of_handler).map_err(decline_if_without_effect) {
+            Ok(Reply::Stream(responses)) if !span.is_none() => {
+                Ok(Reply::Stream(span::around_stream(span, responses)))
+            }
+            reply => reply.inspect_err(|status| span::record_failure(&span, status)),
         }
-        reply => reply.inspect_err(|status| span::record_failure(&span, status)),
     })
 }
 

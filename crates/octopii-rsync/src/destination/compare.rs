@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use octopii_vfs::{DirHandle, Status};
 
-use super::entry::{EntryLookup, ListedEntry};
+use super::entry::{EntryAtDestination, EntryLookup};
 use super::metadata::{MetadataRules, WantedMetadata};
 use crate::change::flags::{ChangedAttributes, EntryClass};
 use crate::names::is_acl;
@@ -41,7 +41,7 @@ pub(super) struct LinkDestMatch<'a> {
 /// One listed entry, with the metadata that it gets.
 pub(super) struct EntryComparer<'a> {
     pub(super) rules: &'a MetadataRules,
-    pub(super) entry: &'a ListedEntry<'a>,
+    pub(super) entry: &'a EntryAtDestination<'a>,
     pub(super) wanted: &'a WantedMetadata,
     pub(super) lookup: &'a dyn EntryLookup,
 }

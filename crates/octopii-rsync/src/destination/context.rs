@@ -8,7 +8,7 @@ use octopii::internal::rules::Metadata;
 use octopii_vfs::{DirHandle, Status};
 
 use super::compare::{ComparedEntry, EntryComparer, LinkDestMatch};
-use super::entry::{EntryLookup, ListedEntry};
+use super::entry::{EntryAtDestination, EntryLookup};
 use super::hard_links::{HardLinkKey, LaterName};
 use super::itemize::ItemizedLine;
 use super::metadata::{MetadataContext, MetadataSetter, WantedMetadata, default_mode};
@@ -22,7 +22,7 @@ use crate::source::NO_SOURCE;
 pub(super) struct EntryContext<'a> {
     pub(super) destination: &'a Destination,
     pub(super) lookup: &'a dyn EntryLookup,
-    pub(super) entry: ListedEntry<'a>,
+    pub(super) entry: EntryAtDestination<'a>,
     /// The entry at the destination: under its own name, or else under `later`.
     pub(super) existing: Option<ComparedEntry>,
     /// With `-H`, the name under which the destination has a file whose first name is new.
@@ -39,7 +39,7 @@ impl<'a> EntryContext<'a> {
         destination: &'a Destination,
         state: &mut DestinationState,
         lookup: &'a dyn EntryLookup,
-        entry: ListedEntry<'a>,
+        entry: EntryAtDestination<'a>,
         first_of: Option<&HardLinkKey>,
     ) -> Self {
         let later = match first_of {
@@ -164,7 +164,7 @@ impl Destination {
         &self,
         state: &mut DestinationState,
         base: &DirHandle,
-        entry: &ListedEntry<'_>,
+        entry: &EntryAtDestination<'_>,
         found: Option<Status>,
     ) -> MetadataContext {
         let ignores_source = if state.pass != TransferPass::Copy {

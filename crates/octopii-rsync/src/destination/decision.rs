@@ -9,7 +9,7 @@ use octopii::transfer::FailureReason;
 
 use super::choice::{ContentChoice, ExistingCopies};
 use super::context::EntryContext;
-use super::entry::{EntryLookup, ListedEntry};
+use super::entry::{EntryAtDestination, EntryLookup};
 use super::hard_links::{FirstName, HardLinkKey, HardLinkRole, ReusedName, ScannedName};
 use super::itemize::ItemizedLine;
 use super::skip::should_skip;
@@ -40,7 +40,7 @@ pub(super) enum EntryDecision<'a> {
 impl Destination {
     pub(super) fn decide_entry<'a>(
         &'a self,
-        entry: ListedEntry<'a>,
+        entry: EntryAtDestination<'a>,
         lookup: &'a dyn EntryLookup,
     ) -> Result<EntryDecision<'a>, EntryFailure> {
         let options = self.options();
@@ -110,7 +110,7 @@ impl Destination {
     fn in_place(
         &self,
         state: &DestinationState,
-        entry: &ListedEntry<'_>,
+        entry: &EntryAtDestination<'_>,
     ) -> Option<Arc<InPlaceLayer>> {
         if entry.class != EntryClass::File {
             return None;
@@ -140,7 +140,7 @@ impl Destination {
     }
 
     /// In a pull, the host chooses the entries.
-    fn check_requested(&self, entry: &ListedEntry<'_>) -> Result<(), EntryFailure> {
+    fn check_requested(&self, entry: &EntryAtDestination<'_>) -> Result<(), EntryFailure> {
         if entry.is_root()
             || self.options().is_remote
             || self.scope.admits(entry.path, entry.is_directory())
@@ -154,7 +154,7 @@ impl Destination {
     /// `--remove-source-files` would remove the only copy.
     fn check_is_no_source(
         &self,
-        entry: &ListedEntry<'_>,
+        entry: &EntryAtDestination<'_>,
         lookup: &dyn EntryLookup,
     ) -> Result<(), EntryFailure> {
         if self.options().remove_source_files
@@ -173,7 +173,7 @@ impl Destination {
     fn scan(
         &self,
         state: &mut DestinationState,
-        entry: &ListedEntry<'_>,
+        entry: &EntryAtDestination<'_>,
         key: Option<HardLinkKey>,
     ) -> Result<Action, EntryFailure> {
         let path = entry.path;
@@ -249,7 +249,7 @@ impl Destination {
     fn conclude(
         &self,
         state: &mut DestinationState,
-        entry: &ListedEntry<'_>,
+        entry: &EntryAtDestination<'_>,
         action: Action,
         change: Option<Change>,
     ) -> EntryDecision<'static> {
@@ -267,7 +267,12 @@ impl Destination {
 impl DestinationState {
     /// Counts an entry, and queues its `change`. If the entry `is_in_place`, an earlier attempt
     /// that has seen it has reported it too.
-    fn record(&mut self, entry: &ListedEntry<'_>, change: Option<Change>, is_in_place: bool) {
+    fn record(
+        &mut self,
+        entry: &EntryAtDestination<'_>,
+        change: Option<Change>,
+        is_in_place: bool,
+    ) {
         self.totals.listed[entry.class] += 1;
         self.totals.listed_bytes = self.totals.listed_bytes.saturating_add(entry.size());
         self.seen = entry.number + 1;

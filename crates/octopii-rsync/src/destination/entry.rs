@@ -14,7 +14,7 @@ use crate::change::flags::EntryClass;
 
 /// A listed entry, and what has its name at the destination. The sender chooses all but that.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct ListedEntry<'a> {
+pub(super) struct EntryAtDestination<'a> {
     /// Position in the manifest. The destination itself has 0.
     pub(super) number: u64,
     pub(super) path: &'a Path,
@@ -36,7 +36,7 @@ pub(super) trait EntryLookup {
     fn metadata(&self, source: &Inode, setter: Arc<dyn SetMetadata>) -> Metadata;
 }
 
-impl<'a> ListedEntry<'a> {
+impl<'a> EntryAtDestination<'a> {
     /// Returns the entry without its occupant.
     pub(super) fn new(listed: &'a IncomingEntry) -> Result<Self, EntryFailure> {
         let undescribed = || {

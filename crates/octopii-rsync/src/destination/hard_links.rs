@@ -19,7 +19,7 @@ use octopii::transfer::FailureReason;
 use octopii_vfs::{DirHandle, RealVfs, Status, Vfs};
 
 use super::compare::{ComparedEntry, FileId};
-use super::entry::ListedEntry;
+use super::entry::EntryAtDestination;
 use crate::names::{INODE, value};
 
 /// Maximum memory for the names of the scan, and for those of an attempt, in bytes, and the cost of
@@ -95,7 +95,7 @@ pub(super) struct LaterName {
 impl HardLinkKey {
     /// Returns `None` for an entry with one name. With the class and the target in the key, a host
     /// cannot smuggle a symbolic link past the options as a further name.
-    pub(super) fn of(entry: &ListedEntry<'_>) -> Option<Self> {
+    pub(super) fn of(entry: &EntryAtDestination<'_>) -> Option<Self> {
         let inode = value(&entry.inode.attributes, INODE).filter(|inode| inode.len() == 16)?;
         Some(Self([inode, &[entry.class as u8], entry.target].concat()))
     }

@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use super::compare::ComparedEntry;
-use super::entry::ListedEntry;
+use super::entry::EntryAtDestination;
 use super::metadata::{MetadataRules, WantedMetadata};
 use crate::change::Item;
 use crate::change::flags::{ChangedAttributes, EntryClass, Flags, UpdateKind};
@@ -26,7 +26,7 @@ impl ItemizedLine<'_> {
     pub(super) fn item(
         &self,
         rules: &MetadataRules,
-        entry: &ListedEntry<'_>,
+        entry: &EntryAtDestination<'_>,
         wanted: &WantedMetadata,
         has_existed: bool,
     ) -> Option<Item> {
@@ -60,7 +60,7 @@ impl ItemizedLine<'_> {
     fn changes(
         &self,
         rules: &MetadataRules,
-        entry: &ListedEntry<'_>,
+        entry: &EntryAtDestination<'_>,
         baseline: &ComparedEntry,
     ) -> ChangedAttributes {
         let options = &rules.options;

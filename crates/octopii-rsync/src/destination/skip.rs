@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use octopii::internal::is_unsafe_link;
 use octopii::transfer::display_path;
 
-use super::entry::ListedEntry;
+use super::entry::EntryAtDestination;
 use super::metadata::MetadataRules;
 use crate::change::Change;
 use crate::change::flags::EntryClass;
@@ -33,7 +33,10 @@ pub(super) enum SkipReason {
 }
 
 /// Returns the first reason, in the order in which rsync checks them.
-pub(super) fn should_skip(rules: &MetadataRules, entry: &ListedEntry<'_>) -> Option<SkipReason> {
+pub(super) fn should_skip(
+    rules: &MetadataRules,
+    entry: &EntryAtDestination<'_>,
+) -> Option<SkipReason> {
     let options = &rules.options;
     if entry.is_root() {
         return None;
@@ -75,7 +78,7 @@ fn is_copied(rules: &MetadataRules, class: EntryClass) -> bool {
     }
 }
 
-fn is_newer_at_destination(rules: &MetadataRules, entry: &ListedEntry<'_>) -> bool {
+fn is_newer_at_destination(rules: &MetadataRules, entry: &EntryAtDestination<'_>) -> bool {
     let Some(found) = entry.occupant_of_its_class() else { return false };
     let time = found.attributes.modified;
     time > entry.inode.modified && !rules.is_same_time(time, entry.inode.modified)
@@ -83,7 +86,11 @@ fn is_newer_at_destination(rules: &MetadataRules, entry: &ListedEntry<'_>) -> bo
 
 impl SkipReason {
     /// Returns rsync's line about the entry, if the options ask for one.
-    pub(super) fn notice(self, options: &Options, entry: &ListedEntry<'_>) -> Option<Change> {
+    pub(super) fn notice(
+        self,
+        options: &Options,
+        entry: &EntryAtDestination<'_>,
+    ) -> Option<Change> {
         // The word of `--info`, and the number of `-v` that turn it on.
         let (topic, verbosity) = match self {
             Self::NotCopied => ("nonreg", 0),

@@ -47,8 +47,8 @@ fn rules(words: &str) -> MetadataRules {
     rules
 }
 
-fn entry(path: &str, class: EntryClass) -> ListedEntry<'_> {
-    ListedEntry {
+fn entry(path: &str, class: EntryClass) -> EntryAtDestination<'_> {
+    EntryAtDestination {
         number: path.len() as u64,
         path: path.as_ref(),
         class,
@@ -85,7 +85,7 @@ fn rule(words: &str, path: &str, class: EntryClass) -> &'static str {
     decide(&to, entry(path, class))
 }
 
-fn decide(to: &Destination, entry: ListedEntry<'_>) -> &'static str {
+fn decide(to: &Destination, entry: EntryAtDestination<'_>) -> &'static str {
     match to.decide_entry(entry, &Plain(RealVfs.open_dir(&to.dir).unwrap())) {
         Err(_) => "refused",
         Ok(EntryDecision::Final(Action::Skip)) => "skipped",
@@ -123,7 +123,7 @@ fn options_skip_entries() {
         ("-u", File, directory, None),
     ] {
         assert_eq!(
-            should_skip(&rules(words), &ListedEntry { occupant, ..entry("x", class) }),
+            should_skip(&rules(words), &EntryAtDestination { occupant, ..entry("x", class) }),
             expected,
             "{words}"
         );
@@ -246,7 +246,8 @@ fn host_cannot_move_a_symbolic_link_up_as_a_hard_link() {
     let (_dir, to) = destination("-aH --safe-links src/ dst");
     let attributes = vec![("octopii.inode".into(), vec![7; 16])];
     let inode = &Inode { mode: 0o777, modified: Default::default(), owner: None, attributes };
-    let rule = |path, kind, target| decide(&to, ListedEntry { target, inode, ..entry(path, kind) });
+    let rule =
+        |path, kind, target| decide(&to, EntryAtDestination { target, inode, ..entry(path, kind) });
     assert_eq!(rule("a/inside", EntryClass::Link, b"../x"), "stored");
     assert_eq!(rule("b/inside", EntryClass::Link, b"../x"), "linked");
     assert_eq!(rule("outside", EntryClass::Link, b"x"), "stored");

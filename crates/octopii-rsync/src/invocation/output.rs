@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use self::format::{OutFormat, escape};
-use self::messages::{MessageWriter, StandardStreams};
+use self::messages::{MessageWriter, OutputStreams};
 use super::paths::RunPaths;
 use crate::change::flags::{EntryClass, Flags};
 use crate::change::{Change, Counts, Item, Progress, Totals};
@@ -21,7 +21,7 @@ pub(super) struct Printer {
     options: Arc<Options>,
     format: OutFormat,
     destination: Vec<u8>,
-    streams: &'static dyn StandardStreams,
+    streams: &'static dyn OutputStreams,
     messages: MessageWriter,
     /// See [`Event::Renamed`].
     source_name: Option<Vec<u8>>,
@@ -37,7 +37,7 @@ impl Printer {
     pub(super) fn new(
         options: &Arc<Options>,
         paths: &RunPaths,
-        streams: &'static dyn StandardStreams,
+        streams: &'static dyn OutputStreams,
     ) -> Result<Self, Error> {
         let destination = paths.destination.as_bytes();
         let mut printer = Self {

@@ -32,7 +32,7 @@ pub struct LoginBroker {
     events: EventCallback,
     source: HostPath,
     config: SourceHostConfig,
-    login: Option<SourceLogin>,
+    login: Option<SourceHostProcess>,
     /// Number of consecutive logins to the source host that have failed, or were lost soon.
     failures: u32,
     backoff: LoginBackoff,
@@ -43,7 +43,7 @@ pub struct LoginBroker {
 }
 
 /// A running remote side on the source host.
-struct SourceLogin {
+struct SourceHostProcess {
     process: SshProcess,
     carrying: JoinSet<io::Result<()>>,
     begun: Instant,
@@ -136,7 +136,7 @@ impl LoginBroker {
                     Err(error) = dispatch(accepted, &login_requests) => Err(error),
                 }
             });
-            self.login = Some(SourceLogin { process, carrying, begun: Instant::now() });
+            self.login = Some(SourceHostProcess { process, carrying, begun: Instant::now() });
 
             if let Err(e) = write_value(&mut job, &self.config).await {
                 tracing::debug!(target: "octopii::ssh::host", "cannot send the job to the source \
@@ -182,7 +182,7 @@ impl LoginBroker {
 
     /// Ends the login to the source host, and returns why its job has failed with `error`.
     async fn explain(&mut self, error: io::Error) -> Error {
-        let Some(SourceLogin { process, mut carrying, .. }) = self.login.take() else {
+        let Some(SourceHostProcess { process, mut carrying, .. }) = self.login.take() else {
             return Error::lost(error);
         };
         // If the connection has ended the stream, it knows the cause.
@@ -199,7 +199,7 @@ impl LoginBroker {
         let Self { login, terms, login_requests, destinations, .. } = self;
         Box::pin(async move {
             drop((terms, login_requests));
-            if let Some(SourceLogin { process, mut carrying, .. }) = login {
+            if let Some(SourceHostProcess { process, mut carrying, .. }) = login {
                 carrying.shutdown().await;
                 process.end().await;
             }

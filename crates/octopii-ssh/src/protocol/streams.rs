@@ -138,7 +138,7 @@ impl StreamMultiplexer {
             match (kind, frame::decode(&body)) {
                 (FrameKind::Padding, _) => {}
                 (FrameKind::Job, Some((id, action))) => {
-                    self.handle(id, action, acceptor.as_ref())?
+                    self.handle(id, action, acceptor.as_ref())?;
                 }
                 _ => return Err(unexpected()),
             }

@@ -14,7 +14,7 @@ use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::resume_claims::ResumeClaim;
 use crate::receiver::policy::notify;
 use crate::receiver::preparation::{AdmittedOffer, PreparedContent, PreparedDestination};
-use crate::receiver::relay::store::RelayOffer;
+use crate::receiver::relay::store::RelayedChunkGuard;
 use crate::receiver::state::ReceiverState;
 use crate::receiver::status::status_registry::StatusRegistration;
 use crate::tracker::{TrackedTransfer, TransferDescription};
@@ -40,7 +40,7 @@ pub(crate) struct ReceiveSession {
     pub(crate) offer: Arc<Offer>,
     pub(crate) policy: Arc<dyn ReceivePolicy>,
     /// Present if other receivers can fetch the content from this node.
-    pub(crate) relay_offer: Option<Arc<RelayOffer>>,
+    pub(crate) relay_offer: Option<Arc<RelayedChunkGuard>>,
     pub(crate) claim: Option<ResumeClaim>,
     pub(crate) registration: StatusRegistration,
     /// Whether the acknowledgement can contain a name. Older senders expect none.

@@ -18,7 +18,7 @@ use crate::brief_work::{BRIEF_LEN, blocking_unless};
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::protocol::{MAX_REPAIRS, RepairSpan};
 use crate::receiver::partial::journal::Journal;
-use crate::receiver::relay::store::RelayOffer;
+use crate::receiver::relay::store::RelayedChunkGuard;
 use crate::receiver::write::destination::OpenDestination;
 use crate::receiver::write::earlier_content::{check_earlier, repair_earlier};
 use crate::receiver::write::storage::{IncomingBlock, ReceivedItem};
@@ -85,7 +85,7 @@ pub(crate) struct WritePipeline {
     asked: usize,
     mismatch: Option<RepairSpan>,
     /// Present if other receivers can fetch the content from this node.
-    relay_offer: Option<Arc<RelayOffer>>,
+    relay_offer: Option<Arc<RelayedChunkGuard>>,
     /// Verified blocks that are not written yet.
     checked: Vec<IncomingBlock>,
     /// End of the verified and written content.
@@ -106,7 +106,7 @@ impl WritePipeline {
         executor: Executor,
         activity: Arc<TransferActivity>,
         verified: Arc<watch::Sender<u64>>,
-        relay_offer: Option<Arc<RelayOffer>>,
+        relay_offer: Option<Arc<RelayedChunkGuard>>,
         damage: DamagePolicy,
         sink: &OpenDestination,
     ) -> Self {

@@ -16,7 +16,7 @@ use crate::protocol::{Acceptance, AckLevel, OfferBody, ResumePoint};
 use crate::receiver::partial::journal::JournalHeader;
 use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::partial_file::{check_destination_name, check_name_is_free};
-use crate::receiver::relay::store::RelayOffer;
+use crate::receiver::relay::store::RelayedChunkGuard;
 use crate::receiver::state::ReceiverState;
 use crate::receiver::write::archived::{ArchiveRules, ArchivedMetadata};
 use crate::receiver::write::destination::{OpenDestination, OpenOutcome};
@@ -50,7 +50,7 @@ pub(super) struct AdmittedOffer {
 pub(super) struct PreparedDestination {
     pub(super) content: PreparedContent,
     pub(super) acceptance: Acceptance,
-    pub(super) relay_offer: Option<Arc<RelayOffer>>,
+    pub(super) relay_offer: Option<Arc<RelayedChunkGuard>>,
 }
 
 /// Content of an accepted offer.
@@ -321,7 +321,7 @@ async fn negotiate(
     shared: &ReceiverState,
     body: &OfferBody,
     sink: &mut OpenDestination,
-) -> (Acceptance, Option<Arc<RelayOffer>>) {
+) -> (Acceptance, Option<Arc<RelayedChunkGuard>>) {
     let decompresses =
         body.compressed && shared.options.decompress && sink.checker.enable_compression();
 

@@ -22,7 +22,7 @@ use crate::protocol::{self, AckLevel, Acknowledgement, OfferBody, Tag};
 use crate::receiver::admission::{AcceptedChunk, ReceiveSession, accept};
 use crate::receiver::policy::{notify, panicked};
 use crate::receiver::preparation::PreparedContent;
-use crate::receiver::relay::{self, store::RelayOffer};
+use crate::receiver::relay::{self, store::RelayedChunkGuard};
 use crate::receiver::replies::{ReplyTask, answer_and_finish, respond};
 use crate::receiver::state::ReceiverState;
 use crate::receiver::status::finished::FinishedTransfer;
@@ -176,7 +176,7 @@ struct PublishedStage {
 /// The result is recorded, and on its way to the sender.
 struct AnsweredStage<'a> {
     reply_task: ReplyTask,
-    relay_offer: Option<Arc<RelayOffer>>,
+    relay_offer: Option<Arc<RelayedChunkGuard>>,
     /// Present if other receivers can fetch the finished chunk.
     lent: Option<tokio::sync::SemaphorePermit<'a>>,
 }

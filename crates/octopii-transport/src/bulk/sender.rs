@@ -19,7 +19,7 @@ use super::meeting::{BulkRole, Rendezvous};
 use super::{BulkPermit, BulkRoute, BulkSecret, BulkShared, FIRST_BYTE};
 use crate::connection::BulkDiverterFactory;
 use crate::connection::slots::StreamClass;
-use crate::connection::stream::backlog::{PIECE, SendBacklog, StreamOwner};
+use crate::connection::stream::backlog::{BacklogChannels, PIECE, SendBacklog};
 use crate::connection::stream::quic_send::QuicSend;
 use crate::connection::stream::{BulkDiverter, lost};
 use crate::{Backoff, Connection, StreamError, congestion};
@@ -115,7 +115,7 @@ impl BulkDiverter for BulkSender {
         true
     }
 
-    fn take_over(self: Box<Self>, quic: QuicSend, backlog: SendBacklog, owner: StreamOwner) {
+    fn take_over(self: Box<Self>, quic: QuicSend, backlog: SendBacklog, owner: BacklogChannels) {
         let executor = self.bulk.executor.clone();
         executor.spawn(self.run(quic, backlog, owner));
     }
@@ -146,7 +146,7 @@ impl BulkSender {
     }
 
     /// Sends the stream, until the peer has received or stopped it, or its owner resets it.
-    async fn run(mut self, mut quic: QuicSend, mut backlog: SendBacklog, owner: StreamOwner) {
+    async fn run(mut self, mut quic: QuicSend, mut backlog: SendBacklog, owner: BacklogChannels) {
         let outcome = tokio::select! {
             biased;
             Ok(code) = owner.reset => {

@@ -8,7 +8,7 @@ use octopii::transfer::{Exclude, SharedKind, decode_name, encode_name};
 use crate::delivery::Delivery;
 use crate::delivery::search::WildcardSearch;
 use crate::exit::Failure;
-use crate::plan::{DirectoryEntries, MAX_READ, Plan, Pull};
+use crate::plan::{DirectoryEntries, MAX_READ, Plan, PullContent};
 
 const STOPPED: &str = "stopped before the transfer began";
 
@@ -20,7 +20,7 @@ pub(super) type RemoteMatch = (String, Option<(SharedKind, u64)>);
 /// errors of directories to `unreadable`.
 pub(super) async fn expand(
     delivery: &mut Delivery,
-    plan: &mut Plan<Pull>,
+    plan: &mut Plan<PullContent>,
     path: String,
     unreadable: &mut Vec<Failure>,
 ) -> Result<Vec<RemoteMatch>, Failure> {
@@ -95,7 +95,7 @@ pub(super) async fn is_directory(delivery: &mut Delivery, path: &str) -> Result<
 /// Warns of each pattern whose two readings match different entries in the directory at `path`.
 pub(super) async fn warn_of_readings(
     delivery: &mut Delivery,
-    pull: &Pull,
+    pull: &PullContent,
     path: &str,
 ) -> Result<(), Failure> {
     let node = &delivery.node;

@@ -16,8 +16,8 @@ use octopii::transfer::{FailureCode, Receipt, Source};
 use super::item::ItemSender;
 use crate::output::log::ADVICE;
 use crate::output::progress::TransferBars;
-use crate::plan::together::{AT_ONCE, SMALL, is_plain};
-use crate::plan::{Plan, Push, SendItem, SendItemKind};
+use crate::plan::item_batch::{AT_ONCE, SMALL, is_plain};
+use crate::plan::{Plan, PushContent, SendItem, SendItemKind};
 
 /// Limits for one bundle.
 const MAX_FILES: usize = 4096;
@@ -44,7 +44,7 @@ impl SmallFileBundler {
     }
 
     /// Returns the items from `start` on that form a bundle, if they are enough. Blocks.
-    pub(super) fn select(&self, plan: &Plan<Push>, start: usize) -> Option<Range<usize>> {
+    pub(super) fn select(&self, plan: &Plan<PushContent>, start: usize) -> Option<Range<usize>> {
         // The first and the last item are alone, because they can mark the beginning and the end.
         if !self.is_supported || start == 0 || start < self.next_item {
             return None;

@@ -18,14 +18,14 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::sleep_until;
 
 use super::bundle::SmallFileBundler;
-use super::gathering::DestinationGrouper;
+use super::destination_groups::DestinationGrouper;
 use super::item::{ItemReceivers, ItemSender, PeerAnswer, PeerOutcome};
 use super::ledger::{OutcomeLedger, SourceHostResumption};
 use super::print_queue::{OutputPosition, PrintQueue};
-use super::{describe_absent, together};
+use super::{describe_absent, item_batch};
 use crate::delivery::{Delivery, lost_host};
 use crate::exit::{Failure, FailureKind};
-use crate::plan::{Plan, Push, SendItemKind};
+use crate::plan::{Plan, PushContent, SendItemKind};
 
 /// An ssh host, or a running node.
 enum SendDestination {
@@ -63,7 +63,7 @@ struct SendScheduler<'a> {
 /// Sends the items, and prints each result as it arrives.
 pub(super) async fn send(
     delivery: &mut Delivery,
-    plan: &Plan<Push>,
+    plan: &Plan<PushContent>,
     resumption: SourceHostResumption<'_>,
 ) -> Result<(), Failure> {
     let Delivery { node, peers, output, stop, session, .. } = delivery;
@@ -170,7 +170,7 @@ impl SendScheduler<'_> {
             }
 
             // A receiver that counts its files must get them one by one.
-            let mut batch = together::select(plan, next);
+            let mut batch = item_batch::select(plan, next);
             if let Some((&(_, arrived), _)) =
                 self.uncounted.borrow().range((at, next)..(at, batch.end)).next()
             {
@@ -181,7 +181,7 @@ impl SendScheduler<'_> {
             }
             if batch.len() > 1 && takes_any_order == Some(true) {
                 let record = |item, outcome| self.record(at, item, outcome);
-                together::send(self.sender, batch, &peer, &record).await;
+                item_batch::send(self.sender, batch, &peer, &record).await;
             } else {
                 self.send_item(at, next, peer).await;
             }
@@ -214,6 +214,7 @@ impl SendScheduler<'_> {
             // The receiver outlives this future.
             drop(self.due.send(TransferGroup { item, members }));
         }
+        // `send_to_group` drops the member when it has recorded the outcome.
         let Err(_) = has_outcome.await;
     }
 

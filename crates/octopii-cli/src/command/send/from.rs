@@ -18,12 +18,12 @@ use self::message::{SendRequest, SourceHostInstruction, SourceHostReport, WireIt
 pub(crate) use self::source::serve;
 use super::item::advice_after_stop;
 use super::summary::{ItemResult, conclude};
-use crate::args::Send;
+use crate::args::SendArgs;
 use crate::exit::{Failure, FailureKind};
 use crate::output::Output;
 use crate::output::progress::mirror::MirroredBars;
 use crate::output::relay::{RelayedLine, UserScreen};
-use crate::plan::{DirectoryEntries, Plan, Push, RemoteSources, carried_options, surprises};
+use crate::plan::{DirectoryEntries, Plan, PushContent, RemoteSources, carried_options, surprises};
 
 /// What outlives a login to the source host.
 struct SendFromJob {
@@ -31,7 +31,7 @@ struct SendFromJob {
     output: Output,
     broker: LoginBroker,
     /// Set after the first answer of the source host.
-    plan: Option<Plan<Push>>,
+    plan: Option<Plan<PushContent>>,
     finished: Vec<WireItemResult>,
     /// See [`SendRequest::served`].
     served: Vec<String>,
@@ -47,7 +47,7 @@ enum AttemptError {
     Failed(Failure),
 }
 
-pub(crate) async fn run(output: Output, host: HostPath, args: Send) -> Result<(), Failure> {
+pub(crate) async fn run(output: Output, host: HostPath, args: SendArgs) -> Result<(), Failure> {
     let sources = RemoteSources::new(host, args)?;
     surprises::warn_of_idle_events(output);
     let mut stop = StopSignal::listen()?;
@@ -145,7 +145,10 @@ impl SendFromJob {
     }
 
     /// Makes the plan, and tells the destinations what they may accept.
-    async fn make_plan(&self, stream: &mut DuplexStream) -> Result<Plan<Push>, AttemptError> {
+    async fn make_plan(
+        &self,
+        stream: &mut DuplexStream,
+    ) -> Result<Plan<PushContent>, AttemptError> {
         let paths = self.sources.paths.iter().map(Into::into).collect();
         write_value(stream, &SourceHostInstruction::Find(paths)).await?;
         let found = read_value(stream).await?;

@@ -15,14 +15,14 @@ use crate::delivery::printer::{self, ResultPrinter};
 use crate::exit::Failure;
 use crate::output::Output;
 use crate::output::progress::{ByteCounts, TransferBars};
-use crate::plan::{Plan, Push, SendItem, SendItemKind};
+use crate::plan::{Plan, PushContent, SendItem, SendItemKind};
 
 /// Sends the items of a plan, and prints their outcomes.
 #[derive(Clone, Copy)]
 pub(super) struct ItemSender<'a> {
     pub(super) node: &'a OctopiiNode,
     pub(super) output: Output,
-    pub(super) plan: &'a Plan<Push>,
+    pub(super) plan: &'a Plan<PushContent>,
 }
 
 /// Whom one transfer goes to.

@@ -11,7 +11,7 @@ use crate::delivery::printer::{is_host, is_skipped};
 use crate::exit::{Failure, FailureKind};
 use crate::output::Output;
 use crate::output::log::ADVICE;
-use crate::plan::{Plan, Push, SendItem, SendItemKind};
+use crate::plan::{Plan, PushContent, SendItem, SendItemKind};
 
 /// Items in a row that do not reach a peer before the others are given up. Each costs the timeout
 /// of a connection.
@@ -39,7 +39,7 @@ pub(super) struct CompletedItem<'a> {
 
 pub(super) struct OutcomeLedger<'a> {
     output: Output,
-    plan: &'a Plan<Push>,
+    plan: &'a Plan<PushContent>,
     resumption: SourceHostResumption<'a>,
     accounts: Vec<DestinationAccount>,
     tallies: Vec<ItemTally>,
@@ -78,7 +78,7 @@ pub(super) struct ItemTally {
 impl<'a> OutcomeLedger<'a> {
     pub(super) fn new(
         output: Output,
-        plan: &'a Plan<Push>,
+        plan: &'a Plan<PushContent>,
         labels: Vec<String>,
         resumption: SourceHostResumption<'a>,
     ) -> Self {

@@ -17,7 +17,7 @@ use super::summary::{ItemResult, conclude};
 use crate::delivery::StreamProducer;
 use crate::exit::Failure;
 use crate::output::Output;
-use crate::plan::{Plan, Push, SendItem, SendItemKind};
+use crate::plan::{Plan, PushContent, SendItem, SendItemKind};
 use crate::ticket;
 
 /// Sends all items to the other side. With `serves_many`, serves all machines that come, until the
@@ -26,7 +26,7 @@ pub(super) async fn send(
     pairing: &Pairing,
     stop: &mut StopSignal,
     output: Output,
-    plan: &Plan<Push>,
+    plan: &Plan<PushContent>,
     serves_many: bool,
 ) -> Result<(), Failure> {
     let sender = ItemSender { node: pairing.node(), output, plan };

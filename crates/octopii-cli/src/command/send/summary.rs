@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::delivery::printer::also;
 use crate::exit::{Failure, FailureKind};
 use crate::output::{Output, WithFileName, counted};
-use crate::plan::{Plan, Push};
+use crate::plan::{Plan, PushContent};
 
 /// Result of sending one item to all peers.
 #[derive(Debug, Clone, Default)]
@@ -100,7 +100,7 @@ impl DestinationResult {
 /// fewer results than items if the user has stopped the command.
 pub(super) fn conclude(
     output: Output,
-    plan: &Plan<Push>,
+    plan: &Plan<PushContent>,
     results: &[ItemResult],
     peers: usize,
     destinations: &[&DestinationResult],
@@ -130,7 +130,7 @@ pub(super) fn conclude(
 }
 
 /// Names the failed items on standard error. Also on a terminal, a long summary would hide them.
-fn name_failures(output: Output, plan: &Plan<Push>, results: &[ItemResult]) {
+fn name_failures(output: Output, plan: &Plan<PushContent>, results: &[ItemResult]) {
     // A quiet summary consists of these lines.
     if output.is_quiet() && !output.has_separate_errors() {
         return;
@@ -146,7 +146,7 @@ fn name_failures(output: Output, plan: &Plan<Push>, results: &[ItemResult]) {
 
 fn print_summary(
     output: Output,
-    plan: &Plan<Push>,
+    plan: &Plan<PushContent>,
     results: &[ItemResult],
     peers: usize,
     destinations: &[&DestinationResult],

@@ -13,7 +13,7 @@ use crate::context::CommandContext;
 use crate::delivery::{Delivery, Route};
 use crate::exit::Failure;
 use crate::members::ClusterStatus;
-use crate::plan::{Plan, Push};
+use crate::plan::{Plan, PushContent};
 
 /// Time limit for asking nodes for the members.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -22,7 +22,7 @@ const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
 /// route.
 pub(super) async fn open(
     cx: &mut CommandContext,
-    plan: &mut Plan<Push>,
+    plan: &mut Plan<PushContent>,
 ) -> Result<Delivery, Failure> {
     let Route::Peers { peers, identity, .. } = &mut plan.route else {
         return plan.route.open(cx, StopSignal::listen()?).await;

@@ -11,16 +11,19 @@ use octopii_ssh::internal::{RemoteHost, STOPPED_AT_START, Session};
 use serde_json::json;
 
 use super::describe_absent;
-use super::gathering::DestinationGrouper;
+use super::destination_groups::DestinationGrouper;
 use super::item::ItemSender;
 use crate::delivery::{Delivery, printer, report_watch};
 use crate::exit::{Failure, one_line};
 use crate::output::Output;
-use crate::plan::{Plan, Push, SendItem};
+use crate::plan::{Plan, PushContent, SendItem};
 
 /// Sends a directory and its changes until the user stops the command. Prints a line for each
 /// transfer.
-pub(super) async fn watch(delivery: &mut Delivery, plan: &Plan<Push>) -> Result<(), Failure> {
+pub(super) async fn watch(
+    delivery: &mut Delivery,
+    plan: &Plan<PushContent>,
+) -> Result<(), Failure> {
     let Delivery { node, peers, output, stop, session, .. } = delivery;
     let sender = ItemSender { node, output: *output, plan };
     let has_started = Cell::new(session.is_none());

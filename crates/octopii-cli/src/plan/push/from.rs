@@ -14,8 +14,8 @@ use super::items::{
 };
 use super::operands::{ONE_NAME, SendOperands};
 use super::sources::{FoundSource, FoundSourceKind, are_matches, locate};
-use super::{Push, check_options, send_options};
-use crate::args::Send;
+use super::{PushContent, check_options, send_options};
+use crate::args::SendArgs;
 use crate::delivery::Route;
 use crate::exit::{Failure, forbid};
 use crate::output::Output;
@@ -79,14 +79,14 @@ pub(crate) struct RemoteSources {
     /// The sources, as typed.
     pub(crate) paths: Vec<PathBuf>,
     pub(crate) destinations: SessionPlan,
-    args: Send,
+    args: SendArgs,
     patterns: FilterPatterns,
     listed: Option<Vec<(PathBuf, Depth)>>,
 }
 
 /// A plan, with what the destinations may accept for it.
 pub(crate) struct SendFromPlan {
-    pub(crate) plan: Plan<Push>,
+    pub(crate) plan: Plan<PushContent>,
     pub(crate) permits: Permits,
     /// See [`SessionPlan::file`].
     pub(crate) file: Option<OsString>,
@@ -94,7 +94,7 @@ pub(crate) struct SendFromPlan {
 
 impl RemoteSources {
     /// Finds the usage errors, and reads the lists and the files of patterns.
-    pub(crate) fn new(host: HostPath, args: Send) -> Result<Self, Failure> {
+    pub(crate) fn new(host: HostPath, args: SendArgs) -> Result<Self, Failure> {
         refuse_other_options()?;
         let operands = SendOperands::parse(&args)?;
         forbid(
@@ -234,11 +234,11 @@ impl RemoteSources {
     }
 }
 
-impl Plan<Push> {
+impl Plan<PushContent> {
     /// Returns the plan on the source host. `args` has the [`carried_options`], and `sources` are
     /// the items of the command's plan.
     pub(crate) fn of_source_host(
-        args: &Send,
+        args: &SendArgs,
         sources: Vec<(PathBuf, SendItemKind, Exclude)>,
         destinations: SessionPlan,
     ) -> Result<Self, Failure> {
@@ -261,8 +261,8 @@ impl Plan<Push> {
         Ok(plan)
     }
 
-    fn of_items(args: &Send, items: Vec<SendItem>, destinations: SessionPlan) -> Self {
-        let push = Push { items, is_to_all: false, release: None };
+    fn of_items(args: &SendArgs, items: Vec<SendItem>, destinations: SessionPlan) -> Self {
+        let push = PushContent { items, is_to_all: false, release: None };
         Self::new(push, Route::Hosts(destinations), send_options(args), &args.transfer)
     }
 }
@@ -298,7 +298,7 @@ fn refuse_other_options() -> Result<(), Failure> {
 
 /// Fails unless the command line itself says under which name a source arrives. The source host
 /// could otherwise choose one, such as `.ssh`.
-fn check_source(path: &Path, args: &Send) -> Result<(), Failure> {
+fn check_source(path: &Path, args: &SendArgs) -> Result<(), Failure> {
     forbid(path.as_os_str().is_empty(), "a source is empty: name a path on the host")?;
     let has_name = path.file_name().is_some() && path != Path::new("~");
     if has_name || args.name.is_some() {

@@ -6,12 +6,15 @@ use octopii::transfer::display_path;
 use octopii_ssh::internal::{HostPath, LONGEST_OUTAGE, ReceivePermissions, SessionPlan, Task};
 
 use super::items::{SendItem, SendItemKind, name_of};
-use crate::args::Send;
+use crate::args::SendArgs;
 use crate::exit::Failure;
 use crate::plan::{ends_with_slash, over_ssh, warn_of_slash};
 use crate::process::hook::Hook;
 
-pub(super) fn release_to_hosts(args: &Send, hosts: Vec<HostPath>) -> Result<SessionPlan, Failure> {
+pub(super) fn release_to_hosts(
+    args: &SendArgs,
+    hosts: Vec<HostPath>,
+) -> Result<SessionPlan, Failure> {
     let flags = &args.transfer;
     let hook = Hook(args.exec_after.clone(), args.hook_timeout);
     let job = serde_json::to_vec(&hook).map_err(Failure::failed)?;
@@ -19,7 +22,7 @@ pub(super) fn release_to_hosts(args: &Send, hosts: Vec<HostPath>) -> Result<Sess
 }
 
 pub(super) fn copy_to_hosts(
-    args: &Send,
+    args: &SendArgs,
     hosts: Vec<HostPath>,
     items: &mut [SendItem],
     is_alone: bool,
@@ -43,7 +46,7 @@ pub(super) fn copy_to_hosts(
     hosts
 }
 
-pub(super) fn warn_of_slashes(args: &Send, hosts: &[HostPath], items: &[SendItem]) {
+pub(super) fn warn_of_slashes(args: &SendArgs, hosts: &[HostPath], items: &[SendItem]) {
     if args.transfer.delete
         && args.name.is_none()
         && let Some(SendItem { path, .. }) = items.iter().find(|item| ends_with_slash(&item.path))
@@ -57,7 +60,7 @@ pub(super) fn warn_of_slashes(args: &Send, hosts: &[HostPath], items: &[SendItem
 /// file. `is_alone` is whether the user has typed only one source, before the patterns excluded
 /// any.
 pub(super) fn only_file(
-    args: &Send,
+    args: &SendArgs,
     hosts: &[HostPath],
     items: &[SendItem],
     is_alone: bool,
@@ -71,7 +74,7 @@ pub(super) fn only_file(
 }
 
 /// Unlike `get`, only a host refuses to mirror an empty source. Other peers cause a warning.
-pub(super) fn consent(args: &Send) -> ReceivePermissions {
+pub(super) fn consent(args: &SendArgs) -> ReceivePermissions {
     let flags = &args.transfer;
     ReceivePermissions {
         delete: flags.delete,

@@ -11,7 +11,7 @@ use octopii::transfer::{
 };
 use serde_json::json;
 
-use crate::args::Send;
+use crate::args::SendArgs;
 use crate::delivery::StreamProducer;
 use crate::exit::Failure;
 use crate::output::{Output, WithFileName};
@@ -56,7 +56,7 @@ impl SendItem {
 
 /// Checks the paths. Prints and omits those that the patterns exclude.
 pub(super) fn local_items(
-    args: &Send,
+    args: &SendArgs,
     paths: Vec<PathBuf>,
     options: &TransferPlan,
     receivers: usize,

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use octopii::Address;
 use octopii_ssh::internal::{HostPath, TICKET_VARIABLE};
 
-use crate::args::Send;
+use crate::args::SendArgs;
 use crate::exit::{Failure, forbid};
 use crate::plan::check_standard_input;
 
@@ -22,7 +22,7 @@ pub(super) struct SendOperands {
 }
 
 impl SendOperands {
-    pub(super) fn parse(args: &Send) -> Result<Self, Failure> {
+    pub(super) fn parse(args: &SendArgs) -> Result<Self, Failure> {
         let mut paths: Vec<_> = args.paths_and_peers.iter().map(PathBuf::from).collect();
         let peers = take_peers(&mut paths);
         let hosts = take_hosts(&mut paths, !peers.is_empty() || args.to_all, args.from.is_none())?;
@@ -38,12 +38,12 @@ impl SendOperands {
         self.peers.len() + self.hosts.len()
     }
 
-    pub(super) fn uses_ticket(&self, args: &Send) -> bool {
+    pub(super) fn uses_ticket(&self, args: &SendArgs) -> bool {
         self.receivers() == 0 && !args.to_all
     }
 
     /// Fails if the operands contradict each other, or the options.
-    pub(super) fn check(&self, args: &Send) -> Result<(), Failure> {
+    pub(super) fn check(&self, args: &SendArgs) -> Result<(), Failure> {
         let paths = &self.paths;
         let uses_ticket = self.uses_ticket(args);
         forbid(paths.is_empty(), "name the files to send, before the destination")?;

@@ -52,22 +52,22 @@ impl SnapshotRecovery {
         &self,
         damaged: &Path,
         wal: &WriteAheadLog,
-    ) -> Result<(), RecoveryError> {
+    ) -> Result<(), SnapshotRecoveryError> {
         let executor = self.endpoint.executor();
         let vfs = Arc::clone(&self.vfs);
         let path = damaged.to_owned();
         let meta = executor.blocking(move || file::read_unverified(&*vfs, &path)).await;
-        let meta = meta.map_err(RecoveryError::UnreadableMembers)?;
+        let meta = meta.map_err(SnapshotRecoveryError::UnreadableMembers)?;
         let last = position(damaged)
             .or(meta.last.map(Into::into))
-            .ok_or(RecoveryError::UnknownPosition)?;
+            .ok_or(SnapshotRecoveryError::UnknownPosition)?;
         let members = self.current_members(meta.membership.nodes, last, wal).await?;
         let (meta, path) = self.fetch(members, last.index).await?;
 
         let vfs = Arc::clone(&self.vfs);
         let dir = self.state_dir.clone();
         let moving = executor.blocking(move || accept_replacement(&*vfs, &dir, &meta, &path));
-        moving.await.map_err(RecoveryError::Save)?;
+        moving.await.map_err(SnapshotRecoveryError::Save)?;
         tracing::info!("replaced the damaged snapshot with a snapshot from another member");
         Ok(())
     }
@@ -79,10 +79,10 @@ impl SnapshotRecovery {
         known: BTreeMap<NodeId, Member>,
         last: LogId,
         wal: &WriteAheadLog,
-    ) -> Result<BTreeMap<NodeId, Member>, RecoveryError> {
+    ) -> Result<BTreeMap<NodeId, Member>, SnapshotRecoveryError> {
         let wal = wal.clone();
         let changed = self.endpoint.executor().blocking(move || members_after(&wal, last)).await;
-        let changed = changed.map_err(RecoveryError::UnreadableLog)?;
+        let changed = changed.map_err(SnapshotRecoveryError::UnreadableLog)?;
         Ok(changed.unwrap_or(known))
     }
 
@@ -92,10 +92,10 @@ impl SnapshotRecovery {
         &self,
         mut members: BTreeMap<NodeId, Member>,
         last: u64,
-    ) -> Result<(SnapshotMeta, PathBuf), RecoveryError> {
+    ) -> Result<(SnapshotMeta, PathBuf), SnapshotRecoveryError> {
         members.remove(&self.endpoint.node_id());
         if members.is_empty() {
-            return Err(RecoveryError::NoOtherMember);
+            return Err(SnapshotRecoveryError::NoOtherMember);
         }
         let known: Vec<NodeId> = members.keys().copied().collect();
         let admission = Box::new(move |from| known.contains(&from));
@@ -115,7 +115,7 @@ impl SnapshotRecovery {
                 }
             }
             if Instant::now() >= deadline {
-                return Err(RecoveryError::RequestsFailed(failures));
+                return Err(SnapshotRecoveryError::RequestsFailed(failures));
             }
             sleep(PAUSE).await;
         }
@@ -164,7 +164,7 @@ impl SnapshotRecovery {
 
 /// Why [`SnapshotRecovery`] has no replacement. The text follows a sentence about the snapshot.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum RecoveryError {
+pub(crate) enum SnapshotRecoveryError {
     #[error("its list of members cannot be read: {0}")]
     UnreadableMembers(SnapshotError),
     #[error("its log position is unknown")]

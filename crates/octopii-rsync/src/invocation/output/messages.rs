@@ -20,7 +20,7 @@ use crate::options::Options;
 use crate::released_text::{SystemError, system_error};
 
 /// The standard streams of the process. The command owns them, because its log shares them.
-pub trait StandardStreams: Sync {
+pub trait OutputStreams: Sync {
     /// Writes to standard output. An error waits in [`stdout_error`](Self::stdout_error).
     fn write_stdout(&self, bytes: &[u8]);
 
@@ -32,7 +32,7 @@ pub trait StandardStreams: Sync {
 }
 
 pub(crate) struct MessageWriter {
-    streams: &'static dyn StandardStreams,
+    streams: &'static dyn OutputStreams,
     log: Option<File>,
     code: Option<ExitCode>,
     /// Whether a file was stored although it has changed while it was read.
@@ -40,13 +40,13 @@ pub(crate) struct MessageWriter {
 }
 
 impl MessageWriter {
-    pub(crate) fn without_log(streams: &'static dyn StandardStreams) -> Self {
+    pub(crate) fn without_log(streams: &'static dyn OutputStreams) -> Self {
         Self { streams, log: None, code: None, has_file_in_use: false }
     }
 
     pub(crate) fn open(
         options: &Options,
-        streams: &'static dyn StandardStreams,
+        streams: &'static dyn OutputStreams,
     ) -> Result<Self, Error> {
         let Some(path) = &options.log_file else { return Ok(Self::without_log(streams)) };
         let log = links::open_file(

@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::packs;
-use super::plan::{GroupPlan, ReadyFiles, SharedFile};
+use super::plan::{GroupRequestTable, ReadyFiles, SharedFile};
 use crate::directory::protocol::chunk::{LARGE, PACKS_AT_ONCE, chunk_meta};
 use crate::directory::sender::group::{GroupAttempt, GroupDelivery, GroupEvent, GroupLink};
 use crate::directory::sender::pack::{SentFile, chunk_plan};
@@ -47,7 +47,7 @@ pub(super) struct PeerGroup {
     shared: Arc<SharedServiceState>,
     /// Id of the transfer, the same for all peers.
     id: TransferId,
-    plan: GroupPlan,
+    plan: GroupRequestTable,
     attempts: BTreeMap<usize, GroupAttempt>,
     events: (mpsc::Sender<PeerEvent>, mpsc::Receiver<PeerEvent>),
     /// Chunks of packs in transfer. Each returns the peers that delayed the others.
@@ -63,7 +63,7 @@ impl PeerGroup {
         Self {
             shared,
             id,
-            plan: GroupPlan::default(),
+            plan: GroupRequestTable::default(),
             attempts: BTreeMap::new(),
             events: mpsc::channel(EVENTS),
             chunks: JoinSet::new(),

@@ -41,7 +41,7 @@ pub(super) struct ReadyFiles {
 
 /// Peers and requests of a group.
 #[derive(Debug, Default)]
-pub(super) struct GroupPlan {
+pub(super) struct GroupRequestTable {
     peers: BTreeMap<usize, GroupPeer>,
     requests: BTreeMap<FileRequest, GroupFileRequest>,
 }
@@ -64,7 +64,7 @@ fn cost(file: &FileRequest) -> u64 {
     file.size + RECORD_COST
 }
 
-impl GroupPlan {
+impl GroupRequestTable {
     /// Starts to wait for the requests of a peer.
     pub(super) fn start(&mut self, peer: usize) {
         self.peers.entry(peer).or_default().requested_below = 0;
@@ -308,7 +308,7 @@ mod tests {
 
     #[test]
     fn files_wait_for_missing_requests() {
-        let (mut plan, now) = (GroupPlan::default(), Instant::now());
+        let (mut plan, now) = (GroupRequestTable::default(), Instant::now());
         let entries = |ready: ReadyFiles| {
             list(&ready).0.into_iter().map(|(entry, _)| entry).collect::<Vec<_>>()
         };
@@ -333,7 +333,7 @@ mod tests {
 
     #[test]
     fn late_peer_gets_its_files_directly() {
-        let (mut plan, now) = (GroupPlan::default(), Instant::now());
+        let (mut plan, now) = (GroupRequestTable::default(), Instant::now());
         (1..4).for_each(|peer| plan.start(peer));
         let large = FileRequest { size: FILE + 1, ..file(5) };
         plan.request(1, vec![large.clone()], 6, now);

@@ -445,7 +445,7 @@ pub(crate) fn copy(
     let may_link = is_scarce && Arc::ptr_eq(&basis.dir, &root.base) && may_go(checker, basis);
 
     let at = root.staging.beside(&wanted.path);
-    let local = LocalCopy { root, checker, wanted: &wanted, basis, at: &at, room, may_link };
+    let local = BasisCopy { root, checker, wanted: &wanted, basis, at: &at, room, may_link };
     let made = local.make(digest).unwrap_or_else(|e| {
         tracing::debug!("cannot copy a moved file: {e}");
         None
@@ -461,7 +461,7 @@ pub(crate) fn copy(
 }
 
 /// An attempt to make a wanted file from its basis.
-struct LocalCopy<'a> {
+struct BasisCopy<'a> {
     root: &'a TargetDir,
     checker: &'a ManifestChecker,
     wanted: &'a RequestedFile,
@@ -473,7 +473,7 @@ struct LocalCopy<'a> {
     may_link: bool,
 }
 
-/// How a [`LocalCopy`] has got its content.
+/// How a [`BasisCopy`] has got its content.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CopyMethod {
     Clone,
@@ -481,7 +481,7 @@ enum CopyMethod {
     Copy,
 }
 
-impl LocalCopy<'_> {
+impl BasisCopy<'_> {
     /// Returns `None` if the file does not fit, or does not have this `digest`.
     fn make(&self, digest: Digest) -> io::Result<Option<CopyMethod>> {
         let Self { root, checker, wanted, basis, at, room, may_link } = *self;

@@ -107,8 +107,8 @@ pub(super) async fn receive(
         request,
         started: Instant::now(),
         manifest: Sha256::new(),
-        open: BTreeSet::new(),
-        unclosed: BTreeSet::new(),
+        unsettled_files: BTreeSet::new(),
+        unsettled_closings: BTreeSet::new(),
         in_the_way: BTreeMap::new(),
         committing: None,
         ended: None,
@@ -163,9 +163,9 @@ struct TreeReceiver<'a> {
     started: Instant,
     manifest: Sha256,
     /// Wanted files and links without an outcome.
-    open: BTreeSet<u64>,
+    unsettled_files: BTreeSet<u64>,
     /// Numbers of hard links and ends of directories without an outcome.
-    unclosed: BTreeSet<u64>,
+    unsettled_closings: BTreeSet<u64>,
     /// Directories that stay until the entry with this number has arrived.
     in_the_way: BTreeMap<u64, ReplacedDir>,
     committing: Option<AbortOnDropHandle<Result<Vec<SettledEntry>, TransferError>>>,
@@ -180,6 +180,15 @@ struct TreeReceiver<'a> {
     /// Whether the sender wants to know the entries of which only the metadata changes.
     reports_corrections: bool,
     tracked: &'a TrackedTransfer,
+}
+
+/// Whether to commit the staged files.
+struct CommitReadiness {
+    has_work: bool,
+    /// No further message is read before a commit.
+    is_full: bool,
+    /// Waiting for more files would gain little.
+    is_due: bool,
 }
 
 impl TreeReceiver<'_> {
@@ -208,26 +217,11 @@ impl TreeReceiver<'_> {
                 return Ok(manifest);
             }
             let lacks_space = !self.disk.lock().postponed.is_empty();
-            let (full, has_work, is_due) = {
-                let disk = self.disk.lock();
-                let has_part = |n: usize| {
-                    disk.staged.len() >= COMMIT_FILES / n
-                        || disk.staged_bytes >= COMMIT_BYTES / n as u64
-                };
-                let full = lacks_space || has_part(1);
-                let earliest = self.open.first().copied().unwrap_or(u64::MAX);
-                let closable = disk.closing.front().is_some_and(|first| first.entry() < earliest);
-                (
-                    full,
-                    closable || !disk.staged.is_empty(),
-                    (has_part(EARLY_COMMIT) && !disk.has_copies)
-                        || (self.ended.is_some() && disk.awaited_files().is_empty()),
-                )
-            };
-            if self.committing.is_none() && has_work && (full || is_due) {
+            let CommitReadiness { has_work, is_full, is_due } = self.commit_readiness(lacks_space);
+            if self.committing.is_none() && has_work && (is_full || is_due) {
                 self.start_commit().await?;
             }
-            let idle = has_work && self.committing.is_none();
+            let awaits_commit = has_work && self.committing.is_none();
             tokio::select! {
                 biased;
                 settled = finished(&mut self.committing), if self.committing.is_some() => {
@@ -238,7 +232,7 @@ impl TreeReceiver<'_> {
                     let failed = self.with_disk(move |disk| disk.arrived(arrival)).await;
                     self.report_outcomes(Vec::from_iter(failed)).await?;
                 }
-                message = incoming.recv(), if !full => match message {
+                message = incoming.recv(), if !is_full => match message {
                     Some(message) => self.handle_message(message).await?,
                     // The reader has failed. Its future returns the error.
                     None => std::future::pending().await,
@@ -248,14 +242,33 @@ impl TreeReceiver<'_> {
                     let settled = self.with_disk(move |disk| disk.stage(pack)).await?;
                     self.report_outcomes(settled).await?;
                 }
-                () = sleep(COMMIT_IDLE), if idle => self.start_commit().await?,
+                () = sleep(COMMIT_IDLE), if awaits_commit => self.start_commit().await?,
             }
+        }
+    }
+
+    fn commit_readiness(&self, lacks_space: bool) -> CommitReadiness {
+        let disk = self.disk.lock();
+        let has_staged = |files, bytes| disk.staged.len() >= files || disk.staged_bytes >= bytes;
+        let earliest = self.unsettled_files.first().copied().unwrap_or(u64::MAX);
+        let can_close = disk.closing.front().is_some_and(|first| first.entry() < earliest);
+        let is_worth_it =
+            has_staged(COMMIT_FILES / EARLY_COMMIT, COMMIT_BYTES / EARLY_COMMIT as u64);
+        let has_all_files = self.ended.is_some() && disk.awaited_files().is_empty();
+        CommitReadiness {
+            has_work: can_close || !disk.staged.is_empty(),
+            is_full: lacks_space || has_staged(COMMIT_FILES, COMMIT_BYTES),
+            is_due: (is_worth_it && !disk.has_copies) || has_all_files,
         }
     }
 
     /// Returns the digest of the manifest, if all its entries have an outcome.
     fn settled(&self) -> Option<Digest> {
-        if self.open.is_empty() && self.unclosed.is_empty() { self.ended } else { None }
+        if self.unsettled_files.is_empty() && self.unsettled_closings.is_empty() {
+            self.ended
+        } else {
+            None
+        }
     }
 
     async fn handle_message(
@@ -264,6 +277,7 @@ impl TreeReceiver<'_> {
     ) -> Result<(), TransferError> {
         match tag {
             Tag::Exclude if self.disk.lock().listed_entries() == 0 => {
+                // The sender's greeting shares this tag with its patterns.
                 let Some(greeting) = protocol::decode_greeting(&body) else {
                     self.exclude = protocol::decode_exclude(&body)?;
                     self.disk.lock().checker.protected = self.exclude.clone();
@@ -350,10 +364,10 @@ impl TreeReceiver<'_> {
             (checker.manifest.count(), checker.archive.cost())
         };
         let oldest = self
-            .open
+            .unsettled_files
             .first()
             .into_iter()
-            .chain(self.unclosed.first())
+            .chain(self.unsettled_closings.first())
             .min()
             .copied()
             .unwrap_or(next);
@@ -373,10 +387,10 @@ impl TreeReceiver<'_> {
                 && !self.request.dry_run
         };
         let wanted = verdicts.iter().enumerate().filter(|(_, verdict)| is_open(verdict));
-        self.open.extend(wanted.map(|(at, _)| first + at as u64));
+        self.unsettled_files.extend(wanted.map(|(at, _)| first + at as u64));
         for step in &deferred {
-            self.open.remove(&step.entry());
-            self.unclosed.insert(step.entry());
+            self.unsettled_files.remove(&step.entry());
+            self.unsettled_closings.insert(step.entry());
         }
         self.disk.lock().closing.extend(deferred);
         enqueue(self.out, protocol::verdicts(first, &verdicts)).await?;
@@ -394,8 +408,12 @@ impl TreeReceiver<'_> {
         // A directory gets its attributes after all files before its end have an outcome. This
         // commit renames its own files first, so they do not count here.
         let own: BTreeSet<u64> = self.disk.lock().staged.iter().map(|file| file.entry).collect();
-        let earliest =
-            self.open.iter().find(|entry| !own.contains(entry)).copied().unwrap_or(u64::MAX);
+        let earliest = self
+            .unsettled_files
+            .iter()
+            .find(|entry| !own.contains(entry))
+            .copied()
+            .unwrap_or(u64::MAX);
         self.make_room(&own, earliest).await?;
         let mut disk = self.disk.lock();
         let staged = std::mem::take(&mut disk.staged);
@@ -429,8 +447,8 @@ impl TreeReceiver<'_> {
         let settled = self.with_disk(move |disk| disk.settle(settled)).await;
         self.tracked.advance(self.disk.lock().outcome_log.counts.stored_bytes, 0);
         for entry in &settled {
-            self.open.remove(&entry.entry);
-            self.unclosed.remove(&entry.entry);
+            self.unsettled_files.remove(&entry.entry);
+            self.unsettled_closings.remove(&entry.entry);
             self.in_the_way.remove(&entry.entry);
         }
         let results: Vec<_> = settled.iter().map(SettledEntry::to_wire).collect();

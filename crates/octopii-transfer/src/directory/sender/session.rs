@@ -131,43 +131,43 @@ impl TreeSender {
             Arc::clone(&self.activity),
         )));
         let (messages, incoming) = mpsc::channel(QUEUE);
-        let listening = self.read_answers(incoming, out.clone(), Arc::clone(&walk.visited));
-        tokio::pin!(listening);
+        let handling_answers = self.read_answers(incoming, out.clone(), Arc::clone(&walk.visited));
+        tokio::pin!(handling_answers);
         let pages = out.clone();
         let packs = out.clone();
         let copy = name.clone();
-        let working = async move {
+        let sending_content = async move {
             self.send_preamble(&pages, copy).await?;
             let serving = FileSender::start(self, connection, packs, compress).await;
             tokio::try_join!(self.send_manifest(walk, format, pages), serving.run())?;
             Ok::<_, TransferError>(())
         };
 
-        let reading = read_messages(&mut recv, messages, &self.activity);
-        tokio::pin!(reading, working);
+        let reading_frames = read_messages(&mut recv, messages, &self.activity);
+        tokio::pin!(reading_frames, sending_content);
         let mut lost = None;
-        let mut worked = false;
+        let mut has_sent_all = false;
         let digest = loop {
             tokio::select! {
                 biased;
                 // First, because received messages count even if the stream has failed.
-                heard = &mut listening => match heard? {
+                heard = &mut handling_answers => match heard? {
                     Some(digest) => break digest,
                     None => return Err(lost.unwrap_or(TransferError::Cancelled)),
                 },
-                error = &mut reading, if lost.is_none() => lost = Some(error),
-                ended = &mut working, if !worked => match ended {
+                error = &mut reading_frames, if lost.is_none() => lost = Some(error),
+                ended = &mut sending_content, if !has_sent_all => match ended {
                     // The receiver has stopped reading, because it has sent its last message. Wait
                     // for that message.
-                    Ok(()) | Err(TransferError::Lost(StreamError::Finished)) => worked = true,
+                    Ok(()) | Err(TransferError::Lost(StreamError::Finished)) => has_sent_all = true,
                     Err(error) => return Err(error),
                 },
             }
         };
 
         drop(out);
-        if !worked {
-            await_receipts(working, connection).await;
+        if !has_sent_all {
+            await_receipts(sending_content, connection).await;
         }
         self.explain_missing_removal();
         // The receiver has everything, so the end of the stream needs neither a wait nor a check.

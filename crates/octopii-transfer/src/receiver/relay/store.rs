@@ -80,7 +80,7 @@ pub(crate) enum RelayCompletion {
 /// Offers a chunk to other receivers. Dropping it ends the offer: current fetches get the content
 /// that is there, and no more.
 #[derive(Debug)]
-pub(crate) struct RelayOffer {
+pub(crate) struct RelayedChunkGuard {
     relay_store: Arc<RelayStore>,
     key: RelayKey,
     held: Arc<RelayedChunk>,
@@ -101,7 +101,7 @@ impl RelayStore {
         block_size: u32,
         compresses: bool,
         verified: u64,
-    ) -> Option<RelayOffer> {
+    ) -> Option<RelayedChunkGuard> {
         let mut all = self.held.lock();
         let Entry::Vacant(place) = all.entry(key) else { return None };
         let state = watch::Sender::new(RelayedChunkState { verified, end: RelayCompletion::Open });
@@ -114,7 +114,7 @@ impl RelayStore {
             state,
         });
         place.insert(Arc::clone(&held));
-        Some(RelayOffer { relay_store: Arc::clone(self), key, held })
+        Some(RelayedChunkGuard { relay_store: Arc::clone(self), key, held })
     }
 
     pub(crate) fn find(&self, key: RelayKey) -> Option<Arc<RelayedChunk>> {
@@ -136,7 +136,7 @@ impl RelayedChunk {
     }
 }
 
-impl RelayOffer {
+impl RelayedChunkGuard {
     /// Keeps the messages of verified blocks.
     pub(crate) fn keep(&self, blocks: &[IncomingBlock]) {
         let mut encoded = self.held.encoded.lock();
@@ -158,7 +158,7 @@ impl RelayOffer {
     }
 }
 
-impl Drop for RelayOffer {
+impl Drop for RelayedChunkGuard {
     fn drop(&mut self) {
         self.relay_store.held.lock().remove(&self.key);
         self.held.state.send_if_modified(|state| {

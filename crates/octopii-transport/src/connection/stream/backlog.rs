@@ -50,14 +50,14 @@ pub(crate) struct SendBacklog {
 
 /// The application, as the task sees it.
 #[derive(Debug)]
-pub(crate) struct StreamOwner {
+pub(crate) struct BacklogChannels {
     /// Gets the code with which the application resets the stream.
     pub(crate) reset: oneshot::Receiver<u32>,
     pub(crate) outcome: watch::Sender<Option<StoppedResult>>,
 }
 
 /// Returns the queue for a stream that has sent `offset` bytes.
-pub(super) fn channel(offset: u64) -> (BacklogWriter, SendBacklog, StreamOwner) {
+pub(super) fn channel(offset: u64) -> (BacklogWriter, SendBacklog, BacklogChannels) {
     let (pieces_tx, pieces_rx) = mpsc::channel(QUEUE);
     let (reset_tx, reset_rx) = oneshot::channel();
     let (outcome_tx, outcome_rx) = watch::channel(None);
@@ -69,7 +69,7 @@ pub(super) fn channel(offset: u64) -> (BacklogWriter, SendBacklog, StreamOwner) 
         outcome: outcome_rx,
     };
     let backlog = SendBacklog { returned: VecDeque::new(), pieces: pieces_rx, controls, offset };
-    (writer, backlog, StreamOwner { reset: reset_rx, outcome: outcome_tx })
+    (writer, backlog, BacklogChannels { reset: reset_rx, outcome: outcome_tx })
 }
 
 impl BacklogWriter {

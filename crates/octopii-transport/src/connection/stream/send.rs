@@ -6,7 +6,7 @@ use std::num::NonZeroU64;
 use bytes::{BufMut, Bytes, BytesMut};
 use octopii_macros::compile_once;
 
-use super::backlog::{self, BacklogWriter, SendBacklog, StreamOwner};
+use super::backlog::{self, BacklogChannels, BacklogWriter, SendBacklog};
 use super::quic_send::QuicSend;
 use super::{DEFAULT_PRIORITY, RecvStream, StreamError, StreamKind};
 use crate::connection::activity::ActivityGuard;
@@ -46,7 +46,7 @@ pub(crate) trait BulkDiverter: fmt::Debug + Send + Sync {
     fn check_path(&mut self, offset: u64) -> bool;
 
     /// Starts the task that sends the rest of the stream.
-    fn take_over(self: Box<Self>, quic: QuicSend, backlog: SendBacklog, owner: StreamOwner);
+    fn take_over(self: Box<Self>, quic: QuicSend, backlog: SendBacklog, owner: BacklogChannels);
 }
 
 impl SendStream {

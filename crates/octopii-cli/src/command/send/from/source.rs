@@ -18,7 +18,7 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use super::message::{SendRequest, SourceHostInstruction, SourceHostReport, WireFailure};
-use crate::args::{Args, Command, Send};
+use crate::args::{Args, Command, SendArgs};
 use crate::command::send::deliver;
 use crate::command::send::ledger::{CompletedItem, SourceHostResumption};
 use crate::command::send::summary::ItemResult;
@@ -137,7 +137,7 @@ async fn send(
 
 /// Parses the options that the user has typed. A later version of the command can have further
 /// ones.
-fn parse(options: Vec<OsString>) -> Result<(Send, Output), Failure> {
+fn parse(options: Vec<OsString>) -> Result<(SendArgs, Output), Failure> {
     let words = ["octopii", "send", "SOURCE"].map(OsString::from).into_iter().chain(options);
     let parsed = Args::try_parse_from(words).map_err(|error| {
         let error = error.to_string();

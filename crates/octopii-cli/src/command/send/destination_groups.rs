@@ -31,14 +31,14 @@ pub(super) struct DestinationGrouper<M> {
 
 struct GrouperState<M> {
     /// The destinations that have not left, by their position in the command.
-    destinations: BTreeMap<usize, DestinationTiming>,
+    destinations: BTreeMap<usize, WaitingDestination>,
     /// The groups that have not started, by their item.
     forming: BTreeMap<usize, FormingGroup<M>>,
     started_groups: u64,
 }
 
 #[derive(Default)]
-struct DestinationTiming {
+struct WaitingDestination {
     /// The waits that its transfers have not earned yet, as of the start of its latest group.
     debt: Duration,
     started: Option<Instant>,
@@ -55,7 +55,8 @@ struct FormingGroup<M> {
 
 impl<M> DestinationGrouper<M> {
     pub(super) fn new(destinations: usize) -> Self {
-        let destinations = (0..destinations).map(|at| (at, DestinationTiming::default())).collect();
+        let destinations =
+            (0..destinations).map(|at| (at, WaitingDestination::default())).collect();
         let state = GrouperState { destinations, forming: BTreeMap::new(), started_groups: 0 };
         Self { state: RefCell::new(state), changed: Notify::new() }
     }
@@ -108,14 +109,14 @@ impl<M> GrouperState<M> {
         let members = group.members.keys().filter_map(|at| self.destinations.get(at));
         let previous_groups: BTreeSet<_> = members.map(|member| member.group).collect();
 
-        let is_expected = |other: &DestinationTiming| {
+        let is_expected = |other: &WaitingDestination| {
             other.item < Some(item) && previous_groups.contains(&other.group)
         };
         self.destinations.values().any(is_expected).then_some(group.last_joined + LONGEST_GAP)
     }
 
     fn debt(&self, destination: usize) -> Duration {
-        let Some(DestinationTiming { debt, started: Some(started), .. }) =
+        let Some(WaitingDestination { debt, started: Some(started), .. }) =
             self.destinations.get(&destination)
         else {
             return Duration::ZERO;

@@ -13,11 +13,11 @@ use octopii::TransferError;
 use octopii::transfer::FailureCode;
 
 use super::item::{ItemReceivers, ItemSender, PeerOutcome};
-use crate::plan::together::{self, AT_ONCE};
-use crate::plan::{Plan, Push, SendItemKind};
+use crate::plan::item_batch::{self, AT_ONCE};
+use crate::plan::{Plan, PushContent, SendItemKind};
 
 /// Returns the items from `start` on that can travel together.
-pub(super) fn select(plan: &Plan<Push>, start: usize) -> Range<usize> {
+pub(super) fn select(plan: &Plan<PushContent>, start: usize) -> Range<usize> {
     let items = plan.items();
     // The first and the last item are alone, because they can mark the beginning and the end.
     if start == 0 || items.len() <= AT_ONCE {
@@ -29,7 +29,7 @@ pub(super) fn select(plan: &Plan<Push>, start: usize) -> Range<usize> {
         let found = (item.kind == SendItemKind::File).then(|| item.path.metadata())?.ok()?;
         Some((item.path.as_path(), found.len()))
     });
-    start..start + together::count(&plan.options, files)
+    start..start + item_batch::count(&plan.options, files)
 }
 
 /// Sends the `items` to one peer, and passes each outcome on with the position of its item.
