@@ -108,11 +108,16 @@ impl MethodHistory {
     }
 
     fn record_failure(&mut self, status: &Status, begun: Instant) {
-        let is_fault_of_server = status.code.is_outcome_unknown()
-            || status.code.is_retryable()
-            || status.code == Code::DataLoss;
-        self.failures_in_a_row =
-            if is_fault_of_server { self.failures_in_a_row.saturating_add(1) } else { 0 };
+        match status.code {
+            _ if status.is_declined() => {}
+            // These depend on the request, and another server would answer the same.
+            Code::NotFound
+            | Code::AlreadyExists
+            | Code::InvalidArgument
+            | Code::Aborted
+            | Code::FailedPrecondition => self.failures_in_a_row = 0,
+            _ => self.failures_in_a_row = self.failures_in_a_row.saturating_add(1),
+        }
         if matches!(status.code, Code::DeadlineExceeded | Code::Unknown | Code::Unavailable) {
             self.record_no_answer(begun);
         } else {
