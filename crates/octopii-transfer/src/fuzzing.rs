@@ -345,7 +345,7 @@ pub fn seeds() -> Vec<(u8, Vec<u8>)> {
         [protocol::sparse_content_start(9, &pages), vec![1; pages.content_len()]].concat(),
         [protocol::difference_start(9, &packed), vec![1; 20], digest.0.to_vec()].concat(),
         relay::vouch(&relay::BlockChecksum { offset: 4096, len: 4096, prefix: digest }),
-        relay::need(&relay::SupplierRequest {
+        relay::need(&relay::SupplierChangeRequest {
             offset: 4096,
             why: crate::FailureCode::DigestMismatch,
         }),

@@ -28,7 +28,7 @@ use quinn_proto::RttEstimator;
 use crate::socket::jumbo::PeerDistance;
 use crate::socket::tunnels::{DatagramPath, PathSwitch, SelectedPath, SentTotals};
 use crate::{Congestion, Tunnels};
-use acks::{AckAllowance, ArrivalCounter};
+use acks::{AckWindowBypass, ArrivalCounter};
 use load::{LinkLoad, LoadMeter};
 use path::SHORT_PATH_LIMIT;
 use probe::ProbeAllowance;
@@ -156,7 +156,7 @@ impl ControllerFactory for PathControllerFactory {
             mtu,
             probe: ProbeAllowance::new(now),
             meter: LoadMeter::default(),
-            acks: AckAllowance::new(self.arrivals.clone()),
+            acks: AckWindowBypass::new(self.arrivals.clone()),
             other_writes: Arc::default(),
             counted_since: now,
             was_busy: false,
@@ -178,7 +178,7 @@ struct PathController {
     /// What the switch does not know yet.
     unreported: SentTotals,
     probe: ProbeAllowance,
-    acks: AckAllowance,
+    acks: AckWindowBypass,
     meter: LoadMeter,
     /// Writes beside a transfer in this period. Shared with the clones, because quinn hands out
     /// nothing else.

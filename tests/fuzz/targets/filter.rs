@@ -21,7 +21,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use filter::{FilterParser, FilterQuery};
+use filter::{FilterParser, HideOrProtect};
 use flags::Flags;
 use libfuzzer_sys::fuzz_target;
 
@@ -39,14 +39,14 @@ fuzz_target!(|data: &[u8]| {
         parser.add(b"P **", b"").unwrap();
         if parser.add_file(Path::new("rules"), modifiers.as_bytes()).is_ok() {
             let filter = parser.finish();
-            filter.common().excludes(FilterQuery::ProtectInRemoved, path, true);
+            filter.common().excludes(HideOrProtect::ProtectInRemoved, path, true);
             let above = filter.at(Path::new("/a")).scan_above(Path::new("b"), &read);
             let Ok(filter) = above.and_then(|filter| filter.enter(Path::new("b"), &read)) else {
                 continue;
             };
-            filter.excludes(FilterQuery::Hide, path, true);
+            filter.excludes(HideOrProtect::Hide, path, true);
             let may_clear = rules.contains(&b'!') || rules.windows(5).any(|word| word == b"clear");
-            assert!(may_clear || filter.excludes(FilterQuery::Protect, path, false));
+            assert!(may_clear || filter.excludes(HideOrProtect::Protect, path, false));
         }
     }
 });

@@ -38,7 +38,7 @@ pub(crate) struct Filter {
 
 /// What the rules are asked about an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum FilterQuery {
+pub(crate) enum HideOrProtect {
     Hide,
     Protect,
     /// Like `Protect`, in a directory that is being removed. Perishable rules do not count there.
@@ -76,7 +76,7 @@ struct PatternRule {
     is_only_directory: bool,
     is_negated: bool,
     is_exclude: bool,
-    /// Whether the rule answers each [`FilterQuery`].
+    /// Whether the rule answers each [`HideOrProtect`].
     answers: [bool; 3],
 }
 
@@ -383,7 +383,7 @@ impl Filter {
     }
 
     /// Returns whether the entry at `path` in the transfer is hidden, or protected.
-    pub(crate) fn excludes(&self, query: FilterQuery, path: &Path, is_dir: bool) -> bool {
+    pub(crate) fn excludes(&self, query: HideOrProtect, path: &Path, is_dir: bool) -> bool {
         if self.rules.is_empty() {
             return false;
         }

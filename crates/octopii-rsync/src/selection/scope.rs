@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 
 use parking_lot::Mutex;
 
-use super::filter::{Filter, FilterParser, FilterQuery, lines, normalize};
+use super::filter::{Filter, FilterParser, HideOrProtect, lines, normalize};
 use super::lists::RuleFiles;
 use super::pattern::{Pattern, has_wildcards};
 use crate::error::{Error, ExitCode};
@@ -232,7 +232,7 @@ impl TransferScope {
         let is_wanted = self.requested.is_named(path)
             || path.parent().is_some_and(|dir| self.deletes_in(dir))
             || (is_dir && self.requested.take_as_home(path));
-        is_wanted && !self.common.excludes(FilterQuery::Hide, path, is_dir)
+        is_wanted && !self.common.excludes(HideOrProtect::Hide, path, is_dir)
     }
 
     /// Returns whether the command has asked for the content of a directory.
@@ -266,7 +266,7 @@ impl TransferScope {
         is_in_removed: bool,
     ) -> io::Result<bool> {
         let query =
-            if is_in_removed { FilterQuery::ProtectInRemoved } else { FilterQuery::Protect };
+            if is_in_removed { HideOrProtect::ProtectInRemoved } else { HideOrProtect::Protect };
         Ok(self.enter(root, path.parent().unwrap_or(path))?.excludes(query, path, is_dir))
     }
 

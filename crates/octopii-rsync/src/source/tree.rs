@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use super::errors::{SourceErrorReporter, is_left_out};
 use crate::links;
 use crate::options::Options;
-use crate::selection::filter::{Filter, FilterQuery};
+use crate::selection::filter::{Filter, HideOrProtect};
 use crate::selection::lists::RuleFiles;
 use crate::selection::scope::PathRole;
 
@@ -250,7 +250,7 @@ impl SourceTree {
     }
 
     fn child(&self, parent: &SourceEntry, name: &OsStr, path: &Path) -> io::Result<SourceEntry> {
-        let is_hidden = |is_dir| parent.filter.excludes(FilterQuery::Hide, path, is_dir);
+        let is_hidden = |is_dir| parent.filter.excludes(HideOrProtect::Hide, path, is_dir);
         let found = match self.look(
             &parent.dir,
             parent.below.join(name),
@@ -375,7 +375,7 @@ impl SourceTree {
             match self.choose(&path) {
                 Ok(found)
                     if found.is_dir()
-                        && !found.filter.excludes(FilterQuery::Protect, &path, true) =>
+                        && !found.filter.excludes(HideOrProtect::Protect, &path, true) =>
                 {
                     todo.extend(self.list(&path).into_iter().flatten().map(|name| path.join(name)));
                 }

@@ -15,7 +15,7 @@ use crate::fanout::block_digests::HashProgress;
 use crate::fanout::context::{DistributionContext, SupplierChange};
 use crate::fanout::differences::RelayedDifferences;
 use crate::fanout::supplier_plan::PlannedSupplier;
-use crate::protocol::relay::{self, Supplier, SupplierRequest};
+use crate::protocol::relay::{self, Supplier, SupplierChangeRequest};
 use crate::protocol::{Acceptance, OfferBody, RepairSpan, Tag, WORTHWHILE};
 use crate::receiver::relay::assembler::MAX_NEEDS;
 use crate::sender::content::{ContentFuture, FeedItem, MessageFeed, OutgoingContent};
@@ -56,7 +56,7 @@ impl RelayedContent {
     /// Selects another supplier for the content from `offset` on.
     fn change_supplier(
         &mut self,
-        SupplierRequest { offset, why }: SupplierRequest,
+        SupplierChangeRequest { offset, why }: SupplierChangeRequest,
     ) -> Result<(), TransferError> {
         let context = &self.context;
         let i = self.i;

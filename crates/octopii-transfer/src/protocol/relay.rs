@@ -87,7 +87,7 @@ pub(crate) struct BlockChecksum {
 
 /// Request for another supplier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct SupplierRequest {
+pub(crate) struct SupplierChangeRequest {
     /// Offset from which the receiver needs content.
     pub(crate) offset: u64,
     pub(crate) why: FailureCode,
@@ -120,7 +120,7 @@ pub(crate) fn supplier(supplier: &Supplier) -> Vec<u8> {
     encode(Tag::Supplier, &[&1_u8, node, &ip.octets(), &addr.port(), &encodings.field()])
 }
 
-pub(crate) fn need(need: &SupplierRequest) -> Vec<u8> {
+pub(crate) fn need(need: &SupplierChangeRequest) -> Vec<u8> {
     encode(Tag::Need, &[&need.offset, &need.why.to_u16()])
 }
 
@@ -150,8 +150,10 @@ pub(crate) fn decode_supplier(body: &[u8]) -> Result<Supplier, Malformed> {
     })
 }
 
-pub(crate) fn decode_need(body: &[u8]) -> Result<SupplierRequest, Malformed> {
-    decode(body, |r| Ok(SupplierRequest { offset: r.u64()?, why: FailureCode::from_u16(r.u16()?) }))
+pub(crate) fn decode_need(body: &[u8]) -> Result<SupplierChangeRequest, Malformed> {
+    decode(body, |r| {
+        Ok(SupplierChangeRequest { offset: r.u64()?, why: FailureCode::from_u16(r.u16()?) })
+    })
 }
 
 pub(crate) fn decode_fetch(body: &[u8]) -> Result<FetchMessage, Malformed> {
@@ -182,7 +184,7 @@ mod tests {
         assert_eq!(decode_vouch(body(&bytes, Tag::Vouch)), Ok(block));
         assert!(decode_vouch(&bytes[5..48]).is_err());
 
-        let need_of = SupplierRequest { offset: 7, why: FailureCode::DigestMismatch };
+        let need_of = SupplierChangeRequest { offset: 7, why: FailureCode::DigestMismatch };
         assert_eq!(decode_need(body(&need(&need_of), Tag::Need)), Ok(need_of));
 
         for (compressed, references, len) in

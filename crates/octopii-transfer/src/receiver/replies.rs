@@ -8,7 +8,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::protocol::relay::SupplierRequest;
+use crate::protocol::relay::SupplierChangeRequest;
 use crate::protocol::{self, MAX_REPAIRS, RepairSpan};
 use crate::receiver::admission::ReceiveSession;
 use crate::receiver::pipe::Pipe;
@@ -35,7 +35,7 @@ pub(crate) type ReplyTask = AbortOnDropHandle<Result<(), StreamError>>;
 
 /// Queues of the requests to the sender.
 pub(crate) struct ReplyQueues {
-    pub(crate) needs: mpsc::Sender<SupplierRequest>,
+    pub(crate) needs: mpsc::Sender<SupplierChangeRequest>,
     pub(crate) again: mpsc::Sender<RepairSpan>,
     /// Messages with the pieces of an older version.
     pub(crate) pieces: mpsc::Sender<Vec<u8>>,

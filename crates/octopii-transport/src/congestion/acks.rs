@@ -4,8 +4,8 @@
 //! of a connection fill their windows at the same time, each waits for the other until a timeout of
 //! 25 ms or more.
 //!
-//! [`AckAllowance`] permits one more packet after datagrams have arrived. That packet carries the
-//! acknowledgements.
+//! [`AckWindowBypass`] permits one more packet after datagrams have arrived. That packet carries
+//! the acknowledgements.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -30,13 +30,13 @@ impl ArrivalCounter {
 
 /// Decides when a packet with acknowledgements passes a full window.
 #[derive(Debug, Clone)]
-pub(super) struct AckAllowance {
+pub(super) struct AckWindowBypass {
     arrivals: ArrivalCounter,
     /// The arrivals before the latest packet was sent.
     answered: u64,
 }
 
-impl AckAllowance {
+impl AckWindowBypass {
     pub(super) fn new(arrivals: ArrivalCounter) -> Self {
         Self { answered: arrivals.total(), arrivals }
     }
@@ -66,7 +66,7 @@ mod tests {
         let mtu = 1_400;
         let window = 28_000;
         let arrivals = ArrivalCounter::default();
-        let mut room = AckAllowance::new(arrivals.clone());
+        let mut room = AckWindowBypass::new(arrivals.clone());
         let mut in_flight = 0;
         // Returns the number of packets that quinn would send.
         let mut fill = || {

@@ -21,13 +21,13 @@ pub(crate) struct BulkState {
     /// Each bulk connection holds a clone.
     pub(crate) open: Arc<()>,
     /// While bulk connections send, QUIC learns nothing about the link.
-    load: Mutex<Option<CountedLoad>>,
+    load: Mutex<Option<LinkLoadSnapshot>>,
     failures: Mutex<BulkFailures>,
 }
 
 /// The load of the link, and the time up to which it is counted.
 #[derive(Debug, Clone, Copy)]
-struct CountedLoad {
+struct LinkLoadSnapshot {
     load: LinkLoad,
     until: Instant,
 }
@@ -58,7 +58,7 @@ impl BulkState {
         let mut load = self.load.lock();
         let uncounted = load.map_or(waited, |counted| counted.until.elapsed());
         so_far.add(delivered, waited.min(uncounted));
-        *load = Some(CountedLoad { load: so_far, until: Instant::now() });
+        *load = Some(LinkLoadSnapshot { load: so_far, until: Instant::now() });
     }
 
     /// Returns whether a recent failure keeps the streams on QUIC.

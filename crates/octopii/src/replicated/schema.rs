@@ -93,7 +93,7 @@ impl Schema {
             ("reply", &self.reply, &stored.reply),
         ];
         parts.into_iter().zip(orders).try_for_each(|((place, own, stored), order)| {
-            SchemaComparison { own, stored, order, seen: BTreeSet::new() }.types(
+            StoredTypeComparer { own, stored, order, seen: BTreeSet::new() }.types(
                 own.root,
                 stored.root,
                 place,
@@ -130,7 +130,7 @@ enum RequiredOrder {
     Same,
 }
 
-struct SchemaComparison<'a> {
+struct StoredTypeComparer<'a> {
     own: &'a TypeDescription,
     stored: &'a TypeDescription,
     order: RequiredOrder,
@@ -138,7 +138,7 @@ struct SchemaComparison<'a> {
     seen: BTreeSet<(u32, u32)>,
 }
 
-impl SchemaComparison<'_> {
+impl StoredTypeComparer<'_> {
     fn types(&mut self, own: u32, stored: u32, place: &str) -> Result<(), SchemaError> {
         use TypeInfo::{Enum, Map, Opaque, Optional, Sequence, Struct, Text, Tuple};
         if !self.seen.insert((own, stored)) {

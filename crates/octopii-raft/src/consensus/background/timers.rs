@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout_at};
 
 use crate::consensus::request::leader_client::LeaderClient;
 use crate::consensus::request::leader_operations::AttemptResult;
-use crate::consensus::request::schedule::{ScheduleProgress, TimerSchedule};
+use crate::consensus::request::schedule::{ExpiredTimers, TimerSchedule};
 use crate::error::ConsensusError;
 use crate::protocol::proposal::{Command, EntryContent, Proposer};
 use crate::protocol::types::LeaderId;
@@ -47,7 +47,7 @@ async fn lead(
     let mut applied = machine.applied();
     loop {
         let schedule = schedule.clone();
-        let ScheduleProgress { expired, next_end, unseen } =
+        let ExpiredTimers { expired, next_end, unseen } =
             machine.read(move |state| schedule.advance(state)).await?;
         if !expired.is_empty() {
             let open: Vec<_> = expired.iter().map(|_| proposer.open()).collect();

@@ -143,7 +143,7 @@ struct RunningTimers {
 }
 
 /// Result of [`TimerSchedule::advance`].
-pub(crate) struct ScheduleProgress {
+pub(crate) struct ExpiredTimers {
     /// Commands of the expired timers. These timers cannot be restarted any more.
     pub(crate) expired: Vec<Bytes>,
     pub(crate) next_end: Option<Instant>,
@@ -152,7 +152,7 @@ pub(crate) struct ScheduleProgress {
 
 impl TimerSchedule {
     /// Adds the new timers, and removes the expired ones.
-    pub(crate) fn advance(&self, state: &StateView) -> io::Result<ScheduleProgress> {
+    pub(crate) fn advance(&self, state: &StateView) -> io::Result<ExpiredTimers> {
         let RunningTimers { timers, ends, unseen, live } = &mut *self.0.lock();
         let now = Instant::now();
         for timer in state.timers(*unseen) {
@@ -178,11 +178,7 @@ impl TimerSchedule {
                 expired.extend(command);
             }
         }
-        Ok(ScheduleProgress {
-            expired,
-            next_end: ends.first().map(|(end, _)| *end),
-            unseen: *unseen,
-        })
+        Ok(ExpiredTimers { expired, next_end: ends.first().map(|(end, _)| *end), unseen: *unseen })
     }
 
     /// Frees the memory of the timers. They count as expired.

@@ -122,7 +122,7 @@ impl<'a> EncodedValue<'a> {
 
 /// A list, map, struct or variant.
 #[derive(Debug, Clone, Copy)]
-struct IndexedContainer {
+struct EncodedContainerSpan {
     at: usize,
     end: usize,
     hash: u64,
@@ -137,7 +137,7 @@ type ContainerEntry<'a> = (Option<EncodedValue<'a>>, EncodedValue<'a>);
 struct IndexedDocument<'a> {
     reader: TokenReader<'a>,
     /// Sorted by offset.
-    containers: Vec<IndexedContainer>,
+    containers: Vec<EncodedContainerSpan>,
     rule: LossRule,
     /// `None` unless the reading counts twins.
     twins: Option<HashMap<u64, usize>>,
@@ -208,7 +208,7 @@ impl<'a> IndexedDocument<'a> {
         }
         let level = level.deeper().map_err(Error::new)?;
         let number = self.containers.len();
-        self.containers.push(IndexedContainer { at: value.at, end: 0, hash: 0 });
+        self.containers.push(EncodedContainerSpan { at: value.at, end: 0, hash: 0 });
         let inside = hash(place);
         let mut sum = 0u64;
         let mut firsts = HashSet::new();
@@ -235,7 +235,7 @@ impl<'a> IndexedDocument<'a> {
         }
         value.hash = hash((7u8, value.has_entries(), sum));
         self.containers[number] =
-            IndexedContainer { at: value.at, end: self.reader.at, hash: value.hash };
+            EncodedContainerSpan { at: value.at, end: self.reader.at, hash: value.hash };
         Ok(value)
     }
 

@@ -12,7 +12,7 @@ use super::{ArgumentPlace, SourceErrorReporter, SourceTree, split};
 use crate::change::ChangeCallback;
 use crate::error::{Error, ExitCode};
 use crate::options::Options;
-use crate::selection::filter::{Filter, FilterQuery};
+use crate::selection::filter::{Filter, HideOrProtect};
 use crate::selection::lists::RuleFiles;
 use crate::selection::scope::{self, PathRole, SourceArgument};
 
@@ -98,11 +98,11 @@ impl SourceTree {
 
         let options = &self.options;
         let is_dir = found.is_dir();
-        if !is_root && place.filter.excludes(FilterQuery::Hide, name, is_dir) {
+        if !is_root && place.filter.excludes(HideOrProtect::Hide, name, is_dir) {
             // The rule files of a directory count only once that directory is in the list.
             let has_parents = name.ancestors().count() > 2;
             let lists_parents = options.implied_dirs && has_parents && (options.dirs || !is_dir);
-            if lists_parents && !typed_rules.excludes(FilterQuery::Hide, name, is_dir) {
+            if lists_parents && !typed_rules.excludes(HideOrProtect::Hide, name, is_dir) {
                 self.arguments += 1;
                 self.insert_above(name, &ArgumentPlace { filter: typed_rules, ..place });
             }
@@ -130,7 +130,7 @@ impl SourceTree {
         if !self.options.implied_dirs || self.has_root() || !place.base.is_dir() {
             return;
         }
-        if place.filter.excludes(FilterQuery::Hide, Path::new("."), true) {
+        if place.filter.excludes(HideOrProtect::Hide, Path::new("."), true) {
             return;
         }
 

@@ -146,7 +146,7 @@ impl TreeSender {
         let reading_frames = read_messages(&mut recv, messages, &self.activity);
         tokio::pin!(reading_frames, sending_content);
         let mut lost = None;
-        let mut has_sent_all = false;
+        let mut has_sending_ended = false;
         let digest = loop {
             tokio::select! {
                 biased;
@@ -156,17 +156,17 @@ impl TreeSender {
                     None => return Err(lost.unwrap_or(TransferError::Cancelled)),
                 },
                 error = &mut reading_frames, if lost.is_none() => lost = Some(error),
-                ended = &mut sending_content, if !has_sent_all => match ended {
+                ended = &mut sending_content, if !has_sending_ended => match ended {
                     // The receiver has stopped reading, because it has sent its last message. Wait
                     // for that message.
-                    Ok(()) | Err(TransferError::Lost(StreamError::Finished)) => has_sent_all = true,
+                    Ok(()) | Err(TransferError::Lost(StreamError::Finished)) => has_sending_ended = true,
                     Err(error) => return Err(error),
                 },
             }
         };
 
         drop(out);
-        if !has_sent_all {
+        if !has_sending_ended {
             await_receipts(sending_content, connection).await;
         }
         self.explain_missing_removal();

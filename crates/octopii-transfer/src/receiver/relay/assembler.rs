@@ -8,7 +8,7 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, watch};
 
 use crate::protocol::relay::{
-    BlockChecksum, FetchMessage, RelayEncodings, RelayKey, Supplier, SupplierRequest,
+    BlockChecksum, FetchMessage, RelayEncodings, RelayKey, Supplier, SupplierChangeRequest,
     decode_supplier, decode_vouch,
 };
 use crate::protocol::stream::MessageReader;
@@ -126,7 +126,7 @@ pub(crate) struct RelayAssembler {
     verified: Arc<watch::Sender<u64>>,
     terms: RelayTerms,
     orders: mpsc::Receiver<Result<SenderMessage, TransferError>>,
-    needs: mpsc::Sender<SupplierRequest>,
+    needs: mpsc::Sender<SupplierChangeRequest>,
     /// Length and digest of the blocks from `vouched_from` on. Verified blocks are removed from the
     /// front.
     vouched: VecDeque<(u32, Digest)>,
@@ -168,7 +168,7 @@ impl RelayAssembler {
         verified: &Arc<watch::Sender<u64>>,
         terms: &RelayTerms,
         orders: mpsc::Receiver<Result<SenderMessage, TransferError>>,
-        needs: mpsc::Sender<SupplierRequest>,
+        needs: mpsc::Sender<SupplierChangeRequest>,
     ) -> Self {
         Self {
             shared: Arc::clone(shared),
@@ -280,7 +280,7 @@ impl RelayAssembler {
             SenderMessage::Supplier(Supplier::Sender) => {
                 self.drop_feed();
                 // The sender waits for the offset.
-                let need = SupplierRequest { offset: self.next, why: FailureCode::Cancelled };
+                let need = SupplierChangeRequest { offset: self.next, why: FailureCode::Cancelled };
                 // If the queue is full, an earlier need message is still waiting there.
                 let _ = self.needs.try_send(need);
             }
@@ -387,7 +387,7 @@ impl RelayAssembler {
                  announced",
             ));
         }
-        let need = SupplierRequest { offset: self.next, why };
+        let need = SupplierChangeRequest { offset: self.next, why };
         // An error means that the stream has failed. Its reader has the cause, which decides
         // whether the partial file stays.
         let _ = self.needs.send(need).await;

@@ -21,12 +21,12 @@ type StatusKey = (NodeId, TransferId);
 /// A sender can therefore not displace the entries of others.
 #[derive(Debug)]
 pub(crate) struct StatusRegistry {
-    entries: Mutex<StatusEntries>,
+    entries: Mutex<TransferStatusTable>,
     capacity: usize,
 }
 
 #[derive(Debug, Default)]
-struct StatusEntries {
+struct TransferStatusTable {
     active: BTreeMap<StatusKey, Arc<watch::Sender<u64>>>,
     ended: BTreeMap<StatusKey, Result<Acknowledgement, Refusal>>,
     // The keys of `ended`, oldest first for each sender. The number gives the order among all
@@ -106,7 +106,7 @@ impl StatusRegistry {
     }
 }
 
-impl StatusEntries {
+impl TransferStatusTable {
     fn forget_one(&mut self) {
         // Among senders with the same number of entries, take the one with the oldest entry.
         let most =

@@ -26,7 +26,7 @@ use crate::{ExtendedAttributes, Names, SpecialFile, Status, Timestamp, VfsInode}
 /// Bytes of directory entries that one system call reads.
 const LIST_BUFFER: usize = 32 << 10;
 
-/// A [`PathInode`] needs `/proc`, which chroots and image builds often lack.
+/// A [`InodeFd`] needs `/proc`, which chroots and image builds often lack.
 pub(super) static HAS_PROC: LazyLock<bool> =
     LazyLock::new(|| rustix::fs::stat("/proc/self/fd").is_ok());
 
@@ -67,7 +67,7 @@ impl SystemCalls for LinuxCalls {
     }
 
     fn inode_of(&self, fd: OwnedFd) -> Box<dyn VfsInode> {
-        Box::new(PathInode(fd))
+        Box::new(InodeFd(fd))
     }
 
     fn list(&self, dir: BorrowedFd<'_>) -> Result<Names, Errno> {
@@ -211,9 +211,9 @@ fn statx(dir: BorrowedFd<'_>, name: &OsStr, wanted: StatxFlags) -> Result<Option
 /// An open inode. The descriptor can have `O_PATH`, which opens neither devices nor the target of a
 /// link.
 #[derive(Debug)]
-struct PathInode(OwnedFd);
+struct InodeFd(OwnedFd);
 
-impl PathInode {
+impl InodeFd {
     /// Calls `work` with a path to the inode itself. Most calls accept no descriptor with `O_PATH`.
     fn with_path<T>(&self, work: impl FnOnce(&str) -> Result<T, Errno>) -> io::Result<T> {
         work(&format!("/proc/self/fd/{}", self.0.as_raw_fd())).map_err(|e| match e {
@@ -233,7 +233,7 @@ impl PathInode {
     }
 }
 
-impl VfsInode for PathInode {
+impl VfsInode for InodeFd {
     fn status(&self) -> io::Result<Status> {
         Ok(status_of(&rustix::fs::fstat(&self.0)?))
     }
