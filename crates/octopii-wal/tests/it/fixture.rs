@@ -47,6 +47,11 @@ fn make() -> Disk {
     fast.remove_cursor("gone").unwrap().wait().unwrap();
     for i in 0..80u64 {
         fast.append(vec![i as u8; 1000 + i as usize]).unwrap().wait().unwrap();
+        // A removal deletes the spare files, so the last purge comes after it.
+        if i == 78 {
+            drop(log.remove_topic("reused").unwrap());
+            drop(log.topic("reused").unwrap().append("newer").unwrap());
+        }
         if i % 10 == 9 {
             fast.purge(i - 5).unwrap().wait().unwrap();
         }
@@ -56,8 +61,6 @@ fn make() -> Disk {
     slow.truncate(4).unwrap().wait().unwrap();
     let mut cursor = fast.cursor("reader").unwrap();
     cursor.next_batch(2000).unwrap();
-    drop(log.remove_topic("reused").unwrap());
-    drop(log.topic("reused").unwrap().append("newer").unwrap());
     cursor.ack(u64::MAX).unwrap().wait().unwrap();
     log.close().unwrap();
     disk.image()
