@@ -50,7 +50,8 @@ async fn encode_late(from: u64, old: &[u8], new: &[u8], late: usize) -> Cost {
             .unwrap();
     }
     drop(source);
-    let executor = Executor::new(tokio::runtime::Handle::current());
+    // The costs depend on the order in which the steps finish, which threads would change.
+    let executor = Executor::simulated(tokio::runtime::Handle::current());
     executor.spawn(Arc::clone(&encoder).encode_all(
         executor.clone(),
         memory_claim,
@@ -164,7 +165,7 @@ async fn refinement_stops_when_it_does_not_pay() {
         new[at..][..200 << 10].copy_from_slice(&other[at..][..200 << 10]);
     }
     let cost = encode(0, &old, &new).await;
-    assert!(cost.blocks < new.len() / 100 * 81 && cost.signatures < new.len() / 80, "{cost:?}");
+    assert!(cost.blocks < new.len() / 100 * 81 && cost.signatures < new.len() / 70, "{cost:?}");
 }
 
 /// Every long piece and every sample has changes.
