@@ -92,6 +92,10 @@ struct MethodHistory {
 impl MethodHistory {
     fn record_success(&mut self) {
         self.errors.record(false);
+        self.record_answer();
+    }
+
+    fn record_answer(&mut self) {
         self.failures_in_a_row = 0;
         self.ejection = None;
     }
@@ -108,30 +112,34 @@ impl MethodHistory {
     }
 
     fn record_failure(&mut self, status: &Status, begun: Instant) {
-        match status.code {
-            _ if status.is_declined() => {}
-            // These depend on the request, and another server would answer the same.
-            Code::NotFound
-            | Code::AlreadyExists
-            | Code::InvalidArgument
-            | Code::Aborted
-            | Code::FailedPrecondition => self.failures_in_a_row = 0,
-            _ => self.failures_in_a_row = self.failures_in_a_row.saturating_add(1),
-        }
-        if matches!(status.code, Code::DeadlineExceeded | Code::Unknown | Code::Unavailable) {
-            self.record_no_answer(begun);
-        } else {
-            self.ejection = None;
+        self.errors.record(true);
+        // A refusal says nothing about the method, and another server gets the call.
+        if status.is_declined() {
+            return;
         }
 
-        self.errors.record(true);
-        // Another server gets a declined call, so nobody has suffered. The codes are ordinary
-        // answers, but their time is not that of the work.
-        let is_harmless = status.is_declined()
-            || matches!(status.code, Code::NotFound | Code::AlreadyExists | Code::InvalidArgument);
-        if !is_harmless {
-            self.latency.record_failure();
+        match status.code {
+            // Another server would answer the same. Their time is not that of the work.
+            Code::NotFound | Code::AlreadyExists | Code::InvalidArgument => self.record_answer(),
+            // These often depend on the request too, but also come from a server that is behind.
+            Code::Aborted | Code::FailedPrecondition => {
+                self.record_answer();
+                self.latency.record_failure();
+            }
+            Code::DeadlineExceeded | Code::Unknown | Code::Unavailable => {
+                self.record_fault();
+                self.record_no_answer(begun);
+            }
+            _ => {
+                self.record_fault();
+                self.ejection = None;
+            }
         }
+    }
+
+    fn record_fault(&mut self) {
+        self.failures_in_a_row = self.failures_in_a_row.saturating_add(1);
+        self.latency.record_failure();
     }
 }
 
@@ -248,7 +256,7 @@ impl PooledServer {
 pub(in crate::client) struct LoadGuard {
     pub(super) server: Arc<PooledServer>,
     pub(super) confirms_streams: bool,
-    since: Instant,
+    pub(super) since: Instant,
     /// Whether the guard still counts among the [`calls`](ServerRecord::calls).
     is_counted: bool,
     class: CallClass,
@@ -354,6 +362,40 @@ impl Drop for LoadGuard {
         }
         if self.class.is_stream {
             self.server.record.lock().streams -= 1;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[octopii_testkit::simulated]
+    async fn only_an_answer_of_the_handler_ends_an_ejection() {
+        let status = |code| Status::new(code, "");
+        // The failure, and whether the server is then ejected and failing.
+        let cases = [
+            (status(Code::ResourceExhausted).declined(), (true, false)),
+            (status(Code::Unavailable).declined(), (true, false)),
+            (status(Code::NotFound), (false, false)),
+            (status(Code::Aborted), (false, false)),
+            (status(Code::Internal), (false, true)),
+            (status(Code::Unavailable), (true, true)),
+        ];
+        let class = CallClass::new("method", false);
+        let turn = || BalancerTurn { number: 1, at: Instant::now() };
+        for (failure, expected) in cases {
+            let server = Arc::new(PooledServer::new(([127, 0, 0, 1], 1).into()));
+            server.record.lock().set_health(ServerHealth::Up);
+            for _ in 1..FAILING {
+                let mut hanging = server.begin_call(turn(), class);
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                hanging.answer(Some(&status(Code::DeadlineExceeded)));
+            }
+
+            server.begin_call(turn(), class).answer(Some(&failure));
+            let load = server.load(turn(), class).unwrap();
+            assert_eq!((load.is_ejected, load.is_failing), expected, "{failure:?}");
         }
     }
 }
