@@ -49,6 +49,7 @@ fn request(frame: Bytes) {
     let Ok(RequestFrame { head, body }) = RequestFrame::decode(frame) else { return };
     let same = RequestHead {
         wants_confirmation: head.wants_confirmation,
+        can_fail_over: head.can_fail_over,
         method: head.method.as_str(),
         shape: head.shape,
         encoding: head.encoding,
@@ -142,6 +143,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     metadata.insert("tenant", "acme").expect("a valid entry");
     let head = RequestHead {
         wants_confirmation: true,
+        can_fail_over: true,
         method: "bank.balance",
         shape: crate::Shape::Bidirectional,
         encoding: crate::Encoding::Json,

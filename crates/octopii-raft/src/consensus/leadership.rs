@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::stream::{BoxStream, StreamExt, unfold};
 use octopii_macros::compile_once;
-use octopii_rpc::internal::deadline_of_handler;
+use octopii_rpc::internal::deadline_for_failover;
 use octopii_transport::{Address, NodeId};
 use openraft::async_runtime::watch::WatchReceiver;
 
@@ -45,19 +45,21 @@ impl Consensus {
         self.inner.executor.timeout(timeout, waiting).await.flatten()
     }
 
-    /// Runs a read of the application. In a handler on a member without a quorum, gives up after
-    /// half of the call's remaining time, so that the caller can still ask another server.
+    /// Runs a read of the application. In a handler whose caller can ask another server, a member
+    /// without a quorum gives up after half of the call's remaining time.
     #[doc(hidden)]
     pub async fn unless_cut_off<T>(
         &self,
         read: impl Future<Output = Result<T, ConsensusError>>,
     ) -> Result<T, ConsensusError> {
-        let Some(deadline) = deadline_of_handler() else { return read.await };
+        let Some(deadline) = deadline_for_failover() else { return read.await };
         let executor = &self.inner.executor;
         let begun = executor.now();
+        // A stream cannot fail over after its first response.
+        let should_fail_over = || self.is_cut_off() && deadline_for_failover().is_some();
         let giving_up = async {
             executor.sleep(deadline.saturating_duration_since(begun) / 2).await;
-            while !self.is_cut_off() {
+            while !should_fail_over() {
                 self.next_poll().await;
             }
         };
@@ -65,7 +67,7 @@ impl Consensus {
             biased;
             result = read => match result {
                 // As a status, this error would say that the caller's deadline has passed.
-                Err(ConsensusError::NoQuorum { waited, .. }) if self.is_cut_off() => {
+                Err(ConsensusError::NoQuorum { waited, .. }) if should_fail_over() => {
                     Err(ConsensusError::NoLeader { waited })
                 }
                 result => result,

@@ -163,6 +163,7 @@ impl Context {
             deadline: self.deadline,
             trace: self.trace,
             extensions: self.extensions.clone(),
+            failover: self.cancellation.can_fail_over().then(|| self.cancellation.clone()),
         }
     }
 }
@@ -173,6 +174,8 @@ pub(crate) struct InheritedContext {
     pub(crate) deadline: Instant,
     pub(crate) trace: Option<TraceContext>,
     pub(crate) extensions: Extensions,
+    /// Present if the caller has offered a failover.
+    failover: Option<Cancellation>,
 }
 
 tokio::task_local! {
@@ -193,9 +196,12 @@ impl InheritedContext {
     }
 }
 
-/// Returns the deadline of the call whose handler runs this code.
-pub fn deadline_of_handler() -> Option<Instant> {
-    CURRENT.try_with(|call| call.deadline).ok()
+/// Returns the deadline of the call whose handler runs this code, if its caller would still repeat
+/// the call at another server.
+pub fn deadline_for_failover() -> Option<Instant> {
+    let deadline =
+        |call: &InheritedContext| call.failover.as_ref()?.can_fail_over().then_some(call.deadline);
+    CURRENT.try_with(deadline).ok().flatten()
 }
 
 /// Signals the end of a call: it was answered, the caller gave up, or the deadline has passed.
@@ -210,6 +216,8 @@ pub struct Cancellation(Arc<CallState>);
 struct CallState {
     is_ended: AtomicBool,
     ended: Notify,
+    /// Whether the caller has offered a failover, and has had no response yet.
+    can_fail_over: AtomicBool,
     /// Whether `metadata` has entries. Most calls send none, and the flag saves them the lock.
     responds: AtomicBool,
     metadata: Mutex<OutgoingMetadata>,
@@ -240,6 +248,14 @@ impl Cancellation {
     /// Returns whether the call has ended.
     pub fn is_cancelled(&self) -> bool {
         self.0.is_ended.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_can_fail_over(&self, can_fail_over: bool) {
+        self.0.can_fail_over.store(can_fail_over, Ordering::Relaxed);
+    }
+
+    fn can_fail_over(&self) -> bool {
+        self.0.can_fail_over.load(Ordering::Relaxed) && !self.is_cancelled()
     }
 
     /// Records that middleware has started a handler.

@@ -390,6 +390,7 @@ mod tests {
             encoding: Encoding::Native,
             reader: None,
             wants_confirmation: false,
+            can_fail_over: false,
             deadline: Duration::from_secs(1),
             trace: None,
             metadata: &metadata,

@@ -64,6 +64,8 @@ pub(super) struct PreparedCall {
     pub(super) span: Span,
     /// Whether the current attempt asks the server to confirm a stream.
     pub(super) wants_confirmation: AtomicBool,
+    /// Whether the current attempt tells its server that another one can take the call.
+    pub(super) can_fail_over: AtomicBool,
     /// Whether the current attempt ends at a full server, because another one can have room.
     pub(super) leaves_full_server: AtomicBool,
 }
@@ -84,6 +86,7 @@ impl PreparedCall {
             progress,
             span: Span::none(),
             wants_confirmation: false.into(),
+            can_fail_over: false.into(),
             leaves_full_server: false.into(),
         }
     }
@@ -131,6 +134,7 @@ impl PreparedCall {
             metadata: &self.options.metadata,
             reader: self.reader(),
             wants_confirmation: self.wants_confirmation.load(Ordering::Relaxed),
+            can_fail_over: self.can_fail_over.load(Ordering::Relaxed) && !shape.streams_requests(),
         }
     }
 

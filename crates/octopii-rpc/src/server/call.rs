@@ -136,6 +136,7 @@ async fn run(
             Reply::Stream(stream) => {
                 let stream = stream
                     .inspect(|item| {
+                        cancellation.set_can_fail_over(false);
                         if item.is_err() {
                             permit.fail();
                         }

@@ -76,6 +76,7 @@ pub(super) fn context(
         StreamKind::Rpc => span::of_server(&head.method, connection.peer().node_id, head.trace),
         _ => Span::none(),
     };
+    ended.0.set_can_fail_over(head.can_fail_over);
     Context {
         peer: *connection.peer(),
         rights: connection.rights().clone(),

@@ -9,6 +9,7 @@ pub(super) const TRACE: u8 = 1;
 pub(super) const METADATA: u8 = 2;
 pub(super) const READER: u8 = 3;
 pub(super) const CONFIRM: u8 = 4;
+pub(super) const FAILOVER: u8 = 5;
 /// The extras of a confirmation that comes before the handler has accepted the call.
 pub(crate) const NOT_YET_ACCEPTED: &[u8] = &[CONFIRM, 0, 0];
 /// Length of a metadata entry without its name and value: tag, length, and length of the name.

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use super::extras::CONFIRM;
 use super::extras::{
-    ENTRY, METADATA, READER, TRACE, malformed, put_entry, read_entry, take, take_extra,
+    CONFIRM, ENTRY, FAILOVER, METADATA, READER, TRACE, malformed, put_entry, read_entry, take,
+    take_extra,
 };
 use super::{INLINE, VERSION};
 use crate::wire::body::ReaderId;
@@ -33,6 +33,8 @@ pub(crate) struct RequestHead<S, M> {
     /// Whether the caller of a stream waits for a first frame, to learn that the server has taken
     /// the call.
     pub(crate) wants_confirmation: bool,
+    /// Whether the caller repeats the call at another server if this one is unavailable.
+    pub(crate) can_fail_over: bool,
 }
 
 pub(crate) struct RequestFrame {
@@ -58,9 +60,11 @@ impl RequestHead<&str, &Metadata> {
         let trace = if self.trace.is_some() { 3 + TraceContext::LEN } else { 0 };
         let reader = if self.reader.is_some() { 3 + size_of::<ReaderId>() } else { 0 };
         let confirm = if self.wants_confirmation { 3 } else { 0 };
+        let failover = if self.can_fail_over { 3 } else { 0 };
         trace
             + reader
             + confirm
+            + failover
             + self
                 .metadata
                 .iter()
@@ -99,6 +103,9 @@ impl RequestHead<&str, &Metadata> {
         }
         if self.wants_confirmation {
             out.put_slice(&[CONFIRM, 0, 0]);
+        }
+        if self.can_fail_over {
+            out.put_slice(&[FAILOVER, 0, 0]);
         }
         for (name, value) in self.metadata.iter() {
             put_entry(name, value, out);
@@ -148,6 +155,7 @@ impl RequestFrame {
             metadata: Metadata::new(),
             reader: None,
             wants_confirmation: false,
+            can_fail_over: false,
         };
         while !extras.is_empty() {
             head.decode_extra(&mut extras)?;
@@ -169,6 +177,7 @@ impl RequestHead<String, Metadata> {
                 self.reader = Some(id.try_into().map_err(malformed)?);
             }
             CONFIRM => self.wants_confirmation = true,
+            FAILOVER => self.can_fail_over = true,
             METADATA => read_entry(value, |name, value| self.metadata.insert(name, value))?,
             // Ignores extras of later releases. Later releases may only add extras that are safe to
             // ignore.
@@ -194,6 +203,7 @@ mod tests {
             metadata: NONE,
             reader: None,
             wants_confirmation: false,
+            can_fail_over: false,
         }
     }
 
@@ -211,6 +221,8 @@ mod tests {
         assert_eq!(plain, [&[1, 0, 0, 6][..], b"kv.get", &[2, 0, 0, 0, 0, 0], b"body"].concat());
         let typed = frame(&RequestHead { reader: ReaderId::new(7), ..head("") }, b"");
         assert_eq!(typed, [1, 0, 0, 0, 2, 0, 0, 0, 11, 0, 3, 8, 0, 7, 0, 0, 0, 0, 0, 0, 0][..]);
+        let balanced = frame(&RequestHead { can_fail_over: true, ..head("") }, b"");
+        assert_eq!(balanced, [1, 0, 0, 0, 2, 0, 0, 0, 3, 0, 5, 0, 0][..]);
         let mut metadata = Metadata::new();
         metadata.insert("tenant", "acme").unwrap();
         let trace = TraceContext::from_bytes(&[7; 25]);

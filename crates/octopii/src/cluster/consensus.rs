@@ -37,8 +37,8 @@ impl OctopiiNode {
     /// # Errors
     /// [`ConsensusError::Unreadable`] if the node has diverged, or has not reached `min_revision`
     /// within [`request_timeout`](crate::raft::RaftConfig::request_timeout). A stopped or removed
-    /// node fails too. In a handler on a member without a quorum, that wait can end earlier, with
-    /// [`ConsensusError::NoLeader`].
+    /// node fails too. In a handler whose caller can ask another server, a member without a quorum
+    /// ends that wait earlier, with [`ConsensusError::NoLeader`].
     pub async fn query_stale(
         &self,
         min_revision: u64,

@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
 use octopii::identity::{PeerRole, Rights, local_authority};
-use octopii::rpc::{Context, Router, Servers};
+use octopii::rpc::{Context, ResponseStream, Router, Servers};
 use octopii::testing::{self, Configs};
 use octopii::vfs::RealVfs;
 use octopii::{Client, Code, IdentitySource, Replica, Status};
@@ -20,6 +21,8 @@ octopii::service! {
     mod numbers = "numbers" {
         idempotent fn count() -> usize;
         idempotent fn push(number: u32) -> ();
+        fn count_once() -> usize;
+        idempotent fn counts(zeroes: usize) -> stream usize;
         fn remove_topic(name: String) -> ();
     }
 }
@@ -29,6 +32,21 @@ struct Handlers(Arc<SetOnce<Replica<Numbers>>>);
 impl numbers::Service for Handlers {
     async fn count(&self, _: Context) -> Result<usize, Status> {
         Ok(self.0.wait().await.read(|numbers| numbers.0.len()).await?)
+    }
+
+    async fn count_once(&self, context: Context) -> Result<usize, Status> {
+        self.count(context).await
+    }
+
+    /// Sends this number of zeroes before it reads.
+    async fn counts(
+        &self,
+        context: Context,
+        zeroes: usize,
+    ) -> Result<ResponseStream<usize>, Status> {
+        let handlers = Self(Arc::clone(&self.0));
+        let count = stream::once(async move { handlers.count(context).await });
+        Ok(stream::repeat(Ok(0)).take(zeroes).chain(count).boxed())
     }
 
     async fn push(&self, _: Context, number: u32) -> Result<(), Status> {
@@ -96,6 +114,40 @@ async fn reads_move_to_the_majority_and_stay_there() {
             assert!(begun.elapsed() < deadline, "more than one call has waited");
         }
     }
+}
+
+#[simulated]
+async fn stream_moves_before_its_first_response() {
+    let members = Members::start().await;
+    members.cut_off(2);
+    sleep(Duration::from_secs(4)).await;
+    let client = members.client_of(&[0, 1, 2], Duration::from_secs(5));
+    for _ in 0..6 {
+        assert_eq!(client.counts(0).await.unwrap().next().await, Some(Ok(1)));
+    }
+}
+
+/// No member has a quorum for more than half of the deadline. There are more calls than the retry
+/// budget has tokens.
+#[simulated]
+async fn every_read_outlasts_a_lost_quorum() {
+    let members = Members::start().await;
+    members.cut_off(1);
+    members.cut_off(2);
+    sleep(Duration::from_secs(4)).await;
+    let deadline = Duration::from_secs(9);
+    let one = members.client_of(&[2], deadline);
+    let all = members.client_of(&[0, 1, 2], deadline);
+    let healing = async {
+        sleep(Duration::from_secs(5)).await;
+        testing::heal_replicas(&members.nodes);
+    };
+    let second_response = async { all.counts(1).await.unwrap().skip(1).next().await.unwrap() };
+    let many = join_all((0..200).map(|_| all.count()));
+    let ((), alone, once, second, many) =
+        tokio::join!(healing, one.count(), all.count_once(), second_response, many);
+    assert_eq!([alone, once, second], [Ok(1), Ok(1), Ok(1)]);
+    assert_eq!(many, vec![Ok(1); 200]);
 }
 
 #[simulated]

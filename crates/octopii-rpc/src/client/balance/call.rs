@@ -96,6 +96,9 @@ impl BalancedCall<'_> {
         };
         loop {
             span::record_server(&prepared.span, &guard.addr().into());
+            let can_fail_over =
+                self.has_run_left() && self.pool.has_spare(guard.addr(), &self.tried);
+            prepared.can_fail_over.store(can_fail_over, Ordering::Relaxed);
             let sending = pin!(send(ChosenServer {
                 addr: guard.addr(),
                 is_first,
@@ -111,7 +114,7 @@ impl BalancedCall<'_> {
                 }
                 Err(status) => prepared.failed(status),
             };
-            if !self.may_repeat(&guard.server, &status) {
+            if !self.may_repeat(&guard, &status) {
                 return Err(name_server(status, guard.addr()));
             }
             tracing::debug!(
@@ -195,7 +198,7 @@ impl BalancedCall<'_> {
         self.attempt.is_idempotent() && self.runs + 1 < self.attempt.max_attempts()
     }
 
-    fn may_repeat(&mut self, server: &PooledServer, status: &Status) -> bool {
+    fn may_repeat(&mut self, guard: &LoadGuard, status: &Status) -> bool {
         if status.is_declined() {
             return true;
         }
@@ -206,10 +209,23 @@ impl BalancedCall<'_> {
         // The budget protects servers from an overload. The calls of a lost server only move their
         // load.
         let client = self.attempt.client;
+        let server = &guard.server;
         let connection = client.endpoint.cached_connection(&server.addr.into());
         let is_lost = server.health() != ServerHealth::Up
             || connection.is_none_or(|connection| connection.is_closed());
-        is_lost || client.retry_budget().take(client.endpoint.executor().now())
+        is_lost
+            || self.has_left_time_to_fail_over(guard, status)
+            || client.retry_budget().take(client.endpoint.executor().now())
+    }
+
+    /// Returns whether the server has given up after half of the attempt's time, because it relies
+    /// on the promised failover.
+    fn has_left_time_to_fail_over(&self, guard: &LoadGuard, status: &Status) -> bool {
+        let prepared = self.attempt.prepared;
+        let executor = self.attempt.executor();
+        prepared.can_fail_over.load(Ordering::Relaxed)
+            && status.code == Code::Unavailable
+            && executor.now() - guard.since >= prepared.left(executor)
     }
 
     /// Begins again after every server that is up has failed, the last one with `status`.

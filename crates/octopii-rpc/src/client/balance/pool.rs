@@ -123,6 +123,14 @@ impl ServerPool {
         self.state.lock().servers.iter().any(|server| server.health() == health)
     }
 
+    /// Returns whether a server may be up, apart from `current` and those in `tried`.
+    pub(super) fn has_spare(&self, current: SocketAddr, tried: &[SocketAddr]) -> bool {
+        let state = self.state.lock();
+        let is_untried = |addr| addr != current && !tried.contains(&addr);
+        let mut others = state.servers.iter().filter(|server| is_untried(server.addr));
+        others.any(|server| matches!(server.health(), ServerHealth::Up | ServerHealth::Unknown))
+    }
+
     /// Returns a server that is listed, or has just left the list and may be restarting.
     pub(super) fn any_other(&self, now: Instant, tried: &[SocketAddr]) -> Option<SocketAddr> {
         let state = self.state.lock();
