@@ -16,7 +16,7 @@ pub use crate::kv::token_requests::staged_http_tokens;
 pub use crate::kv::watch;
 pub use crate::log::store::TOPIC;
 pub use crate::log::sync_watch::DISK_HANGS;
-pub use crate::standing::{BrokenLink, MemberHealth};
+pub use crate::member_health::{BrokenLink, MemberHealth};
 pub use crate::state_machine::typed::TypedMachine;
 pub use crate::stats::{MemberFaults, RevisionDifference, WriteObstacles, describe_reversion};
 pub use crate::testing::conformance::ConformanceCheck;

@@ -9,13 +9,13 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::consensus::survey;
+use crate::member_health::MemberHealth;
 use crate::network::liveness::MemberLiveness;
 use crate::network::local_node::LocalNode;
 use crate::network::member_client::MemberNetwork;
 use crate::network::message;
 use crate::protocol::types::is_majority;
 use crate::protocol::wire::WireVote;
-use crate::standing::MemberHealth;
 
 /// Pause between two requests to a member.
 const PAUSE: Duration = Duration::from_millis(100);
