@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::stream::{BoxStream, StreamExt, unfold};
 use octopii_macros::compile_once;
-use octopii_rpc::internal::deadline_for_failover;
+use octopii_rpc::internal::{deadline_for_failover, request_failover};
 use octopii_transport::{Address, NodeId};
 use openraft::async_runtime::watch::WatchReceiver;
 
@@ -66,14 +66,15 @@ impl Consensus {
         tokio::select! {
             biased;
             result = read => match result {
-                // As a status, this error would say that the caller's deadline has passed.
-                Err(ConsensusError::NoQuorum { waited, .. }) if should_fail_over() => {
-                    Err(ConsensusError::NoLeader { waited })
-                }
-                result => result,
+                Err(ConsensusError::NoQuorum { .. } | ConsensusError::NoLeader { .. })
+                    if should_fail_over() => {}
+                result => return result,
             },
-            () = giving_up => Err(ConsensusError::NoLeader { waited: executor.now() - begun }),
+            () = giving_up => {}
         }
+        request_failover();
+        // As a status, `NoQuorum` would say that the caller's deadline has passed.
+        Err(ConsensusError::NoLeader { waited: executor.now() - begun })
     }
 
     /// Returns the current leader, and then each other one, until this node has

@@ -18,7 +18,7 @@ use tracing::{Instrument, Span};
 
 use super::extensions::Extensions;
 use super::span;
-use crate::status::{Code, Status};
+use crate::status::{Advice, Code, Status};
 use crate::wire::body::ReaderId;
 use crate::wire::put_entry;
 use crate::{Encoding, Metadata, MetadataError, Shape, TraceContext};
@@ -204,6 +204,13 @@ pub fn deadline_for_failover() -> Option<Instant> {
     CURRENT.try_with(deadline).ok().flatten()
 }
 
+/// Records that the handler which runs this code has given up a wait, and relies on the failover.
+pub fn request_failover() {
+    if let Some(InheritedContext { failover: Some(call), .. }) = InheritedContext::current() {
+        call.0.wants_failover.store(true, Ordering::Relaxed);
+    }
+}
+
 /// Signals the end of a call: it was answered, the caller gave up, or the deadline has passed.
 /// Cloning is cheap.
 ///
@@ -218,6 +225,7 @@ struct CallState {
     ended: Notify,
     /// Whether the caller has offered a failover, and has had no response yet.
     can_fail_over: AtomicBool,
+    wants_failover: AtomicBool,
     /// Whether `metadata` has entries. Most calls send none, and the flag saves them the lock.
     responds: AtomicBool,
     metadata: Mutex<OutgoingMetadata>,
@@ -252,6 +260,14 @@ impl Cancellation {
 
     pub(crate) fn set_can_fail_over(&self, can_fail_over: bool) {
         self.0.can_fail_over.store(can_fail_over, Ordering::Relaxed);
+    }
+
+    /// Adds the handler's [request for a failover](request_failover) to its failure.
+    pub(crate) fn advise(&self, failure: Status) -> Status {
+        if self.0.wants_failover.load(Ordering::Relaxed) && failure.advice == Advice::Default {
+            return failure.with_advice(Advice::Elsewhere);
+        }
+        failure
     }
 
     fn can_fail_over(&self) -> bool {

@@ -147,19 +147,16 @@ async fn run(
         }
     };
     let outcome = inherited.scope(answer).await;
-    if matches!(outcome, Err(AbortReason::Failed(_))) {
-        permit.fail();
-    }
-    if matches!(outcome, Err(AbortReason::Failed(_)))
-        && let Some(extras) = cancellation.take_metadata()
-    {
+    let Err(AbortReason::Failed(status)) = outcome else { return outcome };
+    permit.fail();
+    if let Some(extras) = cancellation.take_metadata() {
         let mut frame = BytesMut::new();
         put_response_extras(&extras, &mut frame);
         let last = granted.max(Executor::after(Instant::now(), shared.options.request_timeout));
         // A caller that does not read the metadata does not read the failure after it either.
         let _ = timeout_at(last, send.write_chunk(frame.freeze())).await;
     }
-    outcome
+    Err(AbortReason::Failed(cancellation.advise(status)))
 }
 
 /// Tells the caller that this server has taken its call, and when the handler has accepted it: with
@@ -388,7 +385,9 @@ async fn respond_with_stream(
                     }
                     batch.put_slice(&body);
                 }
-                Some(Err(status)) => end = Some(failure_frame(&status.of_handler())),
+                Some(Err(status)) => {
+                    end = Some(failure_frame(&cancellation.advise(status.of_handler())))
+                }
                 None => end = Some(Bytes::copy_from_slice(&response_head(true, 0)?)),
             }
             if end.is_none() && batch.len() < BATCH {

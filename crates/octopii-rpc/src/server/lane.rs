@@ -210,7 +210,7 @@ impl LaneServer<'_> {
                     "the handler returned a stream for a unary call",
                 )),
             });
-            (result, ended.0.take_metadata())
+            (result.map_err(|status| ended.0.advise(status)), ended.0.take_metadata())
         };
         let mut call = Box::pin(inherited.scope(call));
         // Most handlers finish at once. A task for each call would cost more than the call itself.

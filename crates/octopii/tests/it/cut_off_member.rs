@@ -21,6 +21,7 @@ octopii::service! {
     mod numbers = "numbers" {
         idempotent fn count() -> usize;
         idempotent fn push(number: u32) -> ();
+        idempotent fn is_readable() -> bool;
         fn count_once() -> usize;
         idempotent fn counts(zeroes: usize) -> stream usize;
         fn remove_topic(name: String) -> ();
@@ -32,6 +33,11 @@ struct Handlers(Arc<SetOnce<Replica<Numbers>>>);
 impl numbers::Service for Handlers {
     async fn count(&self, _: Context) -> Result<usize, Status> {
         Ok(self.0.wait().await.read(|numbers| numbers.0.len()).await?)
+    }
+
+    /// No retry hides this failure of a read.
+    async fn is_readable(&self, context: Context) -> Result<bool, Status> {
+        Ok(self.count(context).await.is_ok())
     }
 
     async fn count_once(&self, context: Context) -> Result<usize, Status> {
@@ -67,13 +73,19 @@ struct Members {
 
 impl Members {
     async fn start() -> Self {
+        Self::with_request_timeout(Duration::from_secs(5)).await
+    }
+
+    async fn with_request_timeout(timeout: Duration) -> Self {
         let configs = testing::configs(3);
         let mut nodes = Vec::new();
         for config in configs.iter() {
             let started = Arc::new(SetOnce::new());
             let mut router = Router::new();
             numbers::register(&mut router, Handlers(Arc::clone(&started)));
-            let builder = fixture::builder(config.clone()).router(router);
+            let mut config = config.clone();
+            config.raft.request_timeout = timeout;
+            let builder = fixture::builder(config).router(router);
             let node =
                 builder.replicate(Numbers::default()).start(&fixture::runtime()).await.unwrap();
             started.set(node.clone()).unwrap();
@@ -131,15 +143,15 @@ async fn stream_moves_before_its_first_response() {
 /// budget has tokens.
 #[simulated]
 async fn every_read_outlasts_a_lost_quorum() {
-    let members = Members::start().await;
+    let deadline = Duration::from_secs(30);
+    let members = Members::with_request_timeout(deadline).await;
     members.cut_off(1);
     members.cut_off(2);
     sleep(Duration::from_secs(4)).await;
-    let deadline = Duration::from_secs(9);
     let one = members.client_of(&[2], deadline);
     let all = members.client_of(&[0, 1, 2], deadline);
     let healing = async {
-        sleep(Duration::from_secs(5)).await;
+        sleep(Duration::from_secs(16)).await;
         testing::heal_replicas(&members.nodes);
     };
     let second_response = async { all.counts(1).await.unwrap().skip(1).next().await.unwrap() };
@@ -162,22 +174,28 @@ async fn write_with_an_unknown_outcome_does_not_move() {
     assert_eq!(members.nodes[1].read(|numbers| numbers.0.len()).await.unwrap(), 1 + 2);
 }
 
-/// The call is not idempotent, so no retry hides a failure.
 #[simulated]
 async fn read_waits_for_an_ordinary_election() {
     let members = Members::start().await;
     members.cut_off(0);
     // Each call ends at its deadline, until one outlasts the election.
-    let deadline = Duration::from_millis(200);
-    let count =
-        || members.client.rpc().call(members.configs[1].bind, "numbers.count", &(), deadline);
+    let client = members.client_of(&[1, 2], Duration::from_millis(200));
     for _ in 0..20 {
-        match count().await {
-            Ok::<usize, _>(count) => return assert_eq!(count, 1),
+        match client.is_readable().await {
+            Ok(is_readable) => return assert!(is_readable),
             Err(status) => assert_eq!(status.code, Code::DeadlineExceeded, "{status}"),
         }
     }
     panic!("no election");
+}
+
+#[simulated]
+async fn failover_needs_no_retry_budget() {
+    let members = Members::start().await;
+    members.cut_off(2);
+    sleep(Duration::from_secs(4)).await;
+    let client = members.client_of(&[0, 1, 2], Duration::from_secs(30));
+    assert_eq!(join_all((0..300).map(|_| client.count())).await, vec![Ok(1); 300]);
 }
 
 #[simulated]

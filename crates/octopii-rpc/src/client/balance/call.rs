@@ -96,8 +96,7 @@ impl BalancedCall<'_> {
         };
         loop {
             span::record_server(&prepared.span, &guard.addr().into());
-            let can_fail_over =
-                self.has_run_left() && self.pool.has_spare(guard.addr(), &self.tried);
+            let can_fail_over = self.has_run_left() && self.pool.has_spare(guard.addr());
             prepared.can_fail_over.store(can_fail_over, Ordering::Relaxed);
             let sending = pin!(send(ChosenServer {
                 addr: guard.addr(),
@@ -114,7 +113,7 @@ impl BalancedCall<'_> {
                 }
                 Err(status) => prepared.failed(status),
             };
-            if !self.may_repeat(&guard, &status) {
+            if !self.may_repeat(&guard.server, &status) {
                 return Err(name_server(status, guard.addr()));
             }
             tracing::debug!(
@@ -198,7 +197,7 @@ impl BalancedCall<'_> {
         self.attempt.is_idempotent() && self.runs + 1 < self.attempt.max_attempts()
     }
 
-    fn may_repeat(&mut self, guard: &LoadGuard, status: &Status) -> bool {
+    fn may_repeat(&mut self, server: &PooledServer, status: &Status) -> bool {
         if status.is_declined() {
             return true;
         }
@@ -207,25 +206,14 @@ impl BalancedCall<'_> {
         }
         self.runs += 1;
         // The budget protects servers from an overload. The calls of a lost server only move their
-        // load.
+        // load, and so do those of a server that takes up the offer of a failover.
         let client = self.attempt.client;
-        let server = &guard.server;
         let connection = client.endpoint.cached_connection(&server.addr.into());
         let is_lost = server.health() != ServerHealth::Up
             || connection.is_none_or(|connection| connection.is_closed());
-        is_lost
-            || self.has_left_time_to_fail_over(guard, status)
-            || client.retry_budget().take(client.endpoint.executor().now())
-    }
-
-    /// Returns whether the server has given up after half of the attempt's time, because it relies
-    /// on the promised failover.
-    fn has_left_time_to_fail_over(&self, guard: &LoadGuard, status: &Status) -> bool {
-        let prepared = self.attempt.prepared;
-        let executor = self.attempt.executor();
-        prepared.can_fail_over.load(Ordering::Relaxed)
-            && status.code == Code::Unavailable
-            && executor.now() - guard.since >= prepared.left(executor)
+        let is_failover = status.advice == Advice::Elsewhere
+            && self.attempt.prepared.can_fail_over.load(Ordering::Relaxed);
+        is_lost || is_failover || client.retry_budget().take(client.endpoint.executor().now())
     }
 
     /// Begins again after every server that is up has failed, the last one with `status`.

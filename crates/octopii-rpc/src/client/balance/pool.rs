@@ -123,11 +123,10 @@ impl ServerPool {
         self.state.lock().servers.iter().any(|server| server.health() == health)
     }
 
-    /// Returns whether a server may be up, apart from `current` and those in `tried`.
-    pub(super) fn has_spare(&self, current: SocketAddr, tried: &[SocketAddr]) -> bool {
+    /// Returns whether another server than `current` may be up.
+    pub(super) fn has_spare(&self, current: SocketAddr) -> bool {
         let state = self.state.lock();
-        let is_untried = |addr| addr != current && !tried.contains(&addr);
-        let mut others = state.servers.iter().filter(|server| is_untried(server.addr));
+        let mut others = state.servers.iter().filter(|server| server.addr != current);
         others.any(|server| matches!(server.health(), ServerHealth::Up | ServerHealth::Unknown))
     }
 

@@ -256,7 +256,7 @@ impl PooledServer {
 pub(in crate::client) struct LoadGuard {
     pub(super) server: Arc<PooledServer>,
     pub(super) confirms_streams: bool,
-    pub(super) since: Instant,
+    since: Instant,
     /// Whether the guard still counts among the [`calls`](ServerRecord::calls).
     is_counted: bool,
     class: CallClass,
