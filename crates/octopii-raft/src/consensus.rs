@@ -280,6 +280,7 @@ impl Consensus {
         mut command: Command,
         is_own: bool,
     ) -> Result<Bytes, ConsensusError> {
+        octopii_rpc::internal::forgo_failover();
         let ConsensusInner { executor, proposer, proposals, config, .. } = &*self.inner;
         let waited = config.request_timeout;
         let deadline = executor.deadline(waited);

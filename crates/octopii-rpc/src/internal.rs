@@ -3,7 +3,7 @@
 
 pub use octopii_macros::service;
 
-pub use crate::call::context::{deadline_for_failover, request_failover};
+pub use crate::call::context::{deadline_for_failover, forgo_failover, request_failover};
 pub use crate::client::{ServerRegistry, changing_servers};
 pub use crate::codec::fingerprint::ListOrder;
 pub use crate::diagnostic::check_error;

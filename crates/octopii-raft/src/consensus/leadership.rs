@@ -55,7 +55,7 @@ impl Consensus {
         let Some(deadline) = deadline_for_failover() else { return read.await };
         let executor = &self.inner.executor;
         let begun = executor.now();
-        // A stream cannot fail over after its first response.
+        // Meanwhile, the handler can write, or send the first response of a stream.
         let should_fail_over = || self.is_cut_off() && deadline_for_failover().is_some();
         let giving_up = async {
             executor.sleep(deadline.saturating_duration_since(begun) / 2).await;
@@ -66,8 +66,11 @@ impl Consensus {
         tokio::select! {
             biased;
             result = read => match result {
-                Err(ConsensusError::NoQuorum { .. } | ConsensusError::NoLeader { .. })
-                    if should_fail_over() => {}
+                Err(
+                    ConsensusError::NoQuorum { .. }
+                    | ConsensusError::NoLeader { .. }
+                    | ConsensusError::Unreadable(_),
+                ) if should_fail_over() => {}
                 result => return result,
             },
             () = giving_up => {}

@@ -59,14 +59,15 @@ impl Consensus {
     async fn catch_up(&self, revision: u64) -> Result<u64, ConsensusError> {
         self.inner.machine.check_not_diverged()?;
         let limit = self.inner.config.request_timeout;
-        let reaching = self.unless_cut_off(self.reached(revision));
-        self.inner.executor.timeout(limit, reaching).await.unwrap_or_else(|| {
+        let behind = || {
             Err(ConsensusError::Unreadable(format!(
                 "node {} has revision {}, and has not reached revision {revision} within \
                  {limit:?}: read from another member, or accept an older revision",
                 self.inner.node_id,
                 self.local_revision()
             )))
-        })
+        };
+        let reaching = self.inner.executor.timeout(limit, self.reached(revision));
+        self.unless_cut_off(async { reaching.await.unwrap_or_else(behind) }).await
     }
 }

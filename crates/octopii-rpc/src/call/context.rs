@@ -211,6 +211,14 @@ pub fn request_failover() {
     }
 }
 
+/// Records that the handler which runs this code begins a write, which a failover would repeat.
+pub fn forgo_failover() {
+    if let Some(InheritedContext { failover: Some(call), .. }) = InheritedContext::current() {
+        call.set_can_fail_over(false);
+        call.0.wants_failover.store(false, Ordering::Relaxed);
+    }
+}
+
 /// Signals the end of a call: it was answered, the caller gave up, or the deadline has passed.
 /// Cloning is cheap.
 ///
@@ -223,7 +231,7 @@ pub struct Cancellation(Arc<CallState>);
 struct CallState {
     is_ended: AtomicBool,
     ended: Notify,
-    /// Whether the caller has offered a failover, and has had no response yet.
+    /// Whether the caller has offered a failover, and the handler has not responded or written.
     can_fail_over: AtomicBool,
     wants_failover: AtomicBool,
     /// Whether `metadata` has entries. Most calls send none, and the flag saves them the lock.

@@ -55,8 +55,11 @@ impl numbers::Service for Handlers {
         Ok(stream::repeat(Ok(0)).take(zeroes).chain(count).boxed())
     }
 
+    /// A failover of the read would repeat the write.
     async fn push(&self, _: Context, number: u32) -> Result<(), Status> {
-        Ok(self.0.wait().await.propose(number).await?)
+        let replica = self.0.wait().await;
+        tokio::try_join!(replica.read(|_| ()), replica.propose(number))?;
+        Ok(())
     }
 
     async fn remove_topic(&self, _: Context, name: String) -> Result<(), Status> {
@@ -73,7 +76,7 @@ struct Members {
 
 impl Members {
     async fn start() -> Self {
-        Self::with_request_timeout(Duration::from_secs(5)).await
+        Self::with_request_timeout(octopii::Config::default().raft.request_timeout).await
     }
 
     async fn with_request_timeout(timeout: Duration) -> Self {
@@ -191,7 +194,7 @@ async fn read_waits_for_an_ordinary_election() {
 
 #[simulated]
 async fn failover_needs_no_retry_budget() {
-    let members = Members::start().await;
+    let members = Members::with_request_timeout(Duration::from_secs(4)).await;
     members.cut_off(2);
     sleep(Duration::from_secs(4)).await;
     let client = members.client_of(&[0, 1, 2], Duration::from_secs(30));

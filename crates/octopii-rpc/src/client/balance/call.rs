@@ -125,7 +125,8 @@ impl BalancedCall<'_> {
                 // server drains.
                 guard.server.suspected.notify_one();
             }
-            if is_transient(&status) {
+            // A server that has asked for a failover can take the call back without a long pause.
+            if is_transient(&status) && !self.transient.as_ref().is_some_and(asks_for_failover) {
                 self.transient = Some(status.clone());
             }
             self.tried.push(guard.addr());
@@ -211,7 +212,7 @@ impl BalancedCall<'_> {
         let connection = client.endpoint.cached_connection(&server.addr.into());
         let is_lost = server.health() != ServerHealth::Up
             || connection.is_none_or(|connection| connection.is_closed());
-        let is_failover = status.advice == Advice::Elsewhere
+        let is_failover = asks_for_failover(status)
             && self.attempt.prepared.can_fail_over.load(Ordering::Relaxed);
         is_lost || is_failover || client.retry_budget().take(client.endpoint.executor().now())
     }
@@ -268,6 +269,10 @@ impl BalancedCall<'_> {
             ..misfit
         })
     }
+}
+
+fn asks_for_failover(status: &Status) -> bool {
+    status.advice == Advice::Elsewhere && !status.is_declined()
 }
 
 fn is_transient(status: &Status) -> bool {
