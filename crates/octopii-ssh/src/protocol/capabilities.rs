@@ -10,6 +10,8 @@ use super::message::{Pong, Started};
 pub(crate) struct HostCapabilities {
     /// Whether the destination can be the full path of a file. Since 0.1.2.
     pub(crate) accepts_file_path: bool,
+    /// Whether the host listens on TCP if it is asked to. Since 0.1.2.
+    pub(crate) supports_tcp: bool,
     /// Whether the host answers the probes that test UDP. Since 0.1.4.
     pub(crate) answers_probes: bool,
     /// Whether a connection that begins in the tunnel can move to UDP. Since 0.1.4.
@@ -26,6 +28,7 @@ impl HostCapabilities {
     pub(crate) fn new(started: &Started) -> Self {
         Self {
             accepts_file_path: started.more.is_some(),
+            supports_tcp: started.more.is_some(),
             answers_probes: started.moves,
             migrates_to_udp: started.moves,
             ends_with_ssh: started.moves,

@@ -205,6 +205,13 @@ impl PathSelector<'_> {
 
     /// Connects over TCP, and returns the address. After a new login, the host must keep it.
     async fn dial_tcp(&self) -> io::Result<SocketAddr> {
+        if !self.capabilities.supports_tcp {
+            let host = self.host.name();
+            let message = format!(
+                "the Octopii on {host} is too old for TCP: upgrade it, or use another --transport"
+            );
+            return Err(io::Error::new(io::ErrorKind::HostUnreachable, message));
+        }
         if !self.started.is_known {
             return Err(self.unreachable("tcp"));
         }
