@@ -28,6 +28,8 @@ fn each_visible_command_has_a_man_page() {
     assert!(page("octopii").unwrap().contains("Exit codes"));
     assert!(page("octopii-node").unwrap().contains("Never form a new cluster"));
     assert!(page("octopii-kv-put").unwrap().contains("OCTOPII_NODES"));
+    assert!(page("octopii-send").unwrap().contains("Print JSON"));
+    assert!(!page("octopii-rsync").unwrap().contains("json"));
     assert!(page("octopii-remote").is_err());
 
     failed(&home.run(&["man-pages", "man/man1/octopii.1"]), 1, "cannot write man pages to");
