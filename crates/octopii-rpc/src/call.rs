@@ -35,7 +35,7 @@ pub type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
 /// Request body, in the encoding [`Context::encoding`].
 ///
 /// In a typed call of a typed method, middleware also receives the values that bincode cannot
-/// carry. These have the format that `docs/formats/rpc.md` describes.
+/// carry. These have the format that `formats/rpc.md` describes.
 pub enum Body {
     /// One request.
     Whole(Bytes),

@@ -1,4 +1,4 @@
-//! Wire format of calls, as described in `docs/formats/rpc.md`.
+//! Wire format of calls, as described in `formats/rpc.md`.
 
 pub(crate) mod body;
 mod extras;

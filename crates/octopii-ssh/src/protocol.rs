@@ -1,4 +1,4 @@
-//! What the command and its remote side exchange. `docs/formats/ssh.md` describes the bytes.
+//! What the command and its remote side exchange. `formats/ssh.md` describes the bytes.
 
 pub(super) mod capabilities;
 pub(super) mod channel;

@@ -6,7 +6,7 @@
 //! outcome of every entry.
 //!
 //! A repeated transfer sends only new and changed files. An interrupted one is therefore resumed by
-//! sending the directory again. `docs/formats/tree.md` describes the format.
+//! sending the directory again. `formats/tree.md` describes the format.
 //!
 //! In names of this module, a *tree* is a directory with all its content. An *archive* transfer
 //! also keeps owners, extended attributes, hard links and special files.

@@ -363,7 +363,7 @@ impl FailureCode {
         Self::Skipped,
     ];
 
-    /// Returns the number in the wire format. `docs/formats/transfer.md` lists the codes.
+    /// Returns the number in the wire format. `formats/transfer.md` lists the codes.
     pub fn to_u16(self) -> u16 {
         match self {
             Self::UnknownPurpose => 1,

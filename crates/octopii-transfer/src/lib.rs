@@ -58,7 +58,7 @@
 //!
 //! With the feature `rpc`, a [`TransferError`] converts to the `Status` of `octopii-rpc`.
 //!
-//! Access control is limited to the policies. `docs/formats/transfer.md` and `docs/formats/tree.md`
+//! Access control is limited to the policies. `formats/transfer.md` and `formats/tree.md`
 //! describe the wire formats and the files.
 
 mod brief_work;

@@ -1,4 +1,4 @@
-//! Encoding of the transfer protocol. `docs/formats/transfer.md` describes it.
+//! Encoding of the transfer protocol. `formats/transfer.md` describes it.
 //!
 //! This module does not read from streams. No decoder allocates more memory than the length of its
 //! input.

@@ -226,7 +226,7 @@ impl FailureReason {
         Self::Vanished,
     ];
 
-    /// Returns the code of the directory format (see `docs/formats/tree.md`).
+    /// Returns the code of the directory format (see `formats/tree.md`).
     pub fn to_u16(self) -> u16 {
         match self {
             Self::Other(code) => code,

@@ -14,7 +14,7 @@
 //!    follows on QUIC.
 //!
 //! A local copy takes the same steps, with a queue in [`memory`] in place of TCP.
-//! `docs/formats/bulk.md` has the bytes.
+//! `formats/bulk.md` has the bytes.
 
 mod control;
 mod detour;

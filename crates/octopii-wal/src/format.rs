@@ -1,4 +1,4 @@
-//! Encoding of the files on disk, as specified in `docs/formats/wal.md`. All numbers are
+//! Encoding of the files on disk, as specified in `formats/wal.md`. All numbers are
 //! little-endian.
 
 pub(crate) mod footer;

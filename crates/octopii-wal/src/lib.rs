@@ -46,7 +46,7 @@
 //! There is one exception. If the log was not closed properly, damage within the last commit looks
 //! like an interrupted write. Recovery drops that commit.
 //!
-//! `docs/formats/wal.md` in the repository describes the format on disk, `docs/WAL.md` everything
+//! `formats/wal.md` in the repository describes the format on disk, `docs/WAL.md` everything
 //! else.
 
 // The simulated disk of the integration tests refers to the crate by its name.

@@ -6,9 +6,6 @@ struct Readme;
 #[doc = include_str!("../../../docs/API.md")]
 struct Api;
 
-#[doc = include_str!("../../../docs/guides/store.md")]
-struct Kv;
-
 #[doc = include_str!("../../../docs/RAFT.md")]
 struct Raft;
 

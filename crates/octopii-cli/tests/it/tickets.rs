@@ -162,7 +162,8 @@ fn a_ticket_contains_the_advertised_address() {
     assert_eq!(found, [format!("127.0.0.7:{port}"), format!("127.0.0.1:{port}")]);
 }
 
-/// Changes one bit of the secret, and corrects the checksum (`docs/formats/identity.md`).
+/// Changes one bit of the secret, and corrects the checksum
+/// (`octopii-transport/formats/identity.md`).
 fn with_another_secret(ticket: &str) -> String {
     const DIGITS: &str = "abcdefghijklmnopqrstuvwxyz234567";
     let bits: String =

@@ -6,7 +6,7 @@
 //! | 8 | log index |
 //! | 8 | term of the leader that wrote it |
 //! | 8 | node id of that leader |
-//! | rest | content; see `docs/formats/raft.md` |
+//! | rest | content; see `formats/raft.md` |
 //!
 //! Integers are little-endian. The encoding has no checksum, because the write-ahead log and the
 //! transport detect damage.

@@ -179,7 +179,7 @@ impl SessionTable {
         }
     }
 
-    /// Writes the sessions in the format of snapshots (`docs/formats/raft.md`).
+    /// Writes the sessions in the format of snapshots (`formats/raft.md`).
     pub(crate) fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
         out.write_all(&(self.clients.len() as u64).to_le_bytes())?;
         for (client, session) in &self.clients {

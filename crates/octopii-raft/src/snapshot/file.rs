@@ -1,7 +1,7 @@
 //! File format of a snapshot: a [`SnapshotHeader`], the state, then the length (8 bytes) and the
 //! CRC32C (4) of both.
 //!
-//! `docs/formats/raft.md` has the details. A file gets its final name only when it is complete and
+//! `formats/raft.md` has the details. A file gets its final name only when it is complete and
 //! synced.
 
 use std::io;

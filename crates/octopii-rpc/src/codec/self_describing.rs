@@ -1,4 +1,4 @@
-//! A binary format with the names of fields and variants, as described in `docs/formats/values.md`.
+//! A binary format with the names of fields and variants, as described in `formats/values.md`.
 //!
 //! The self-describing format is our own. The serde crates for CBOR and MessagePack write
 //! `Some(None)` as `None`, and repeat the names of fields in every element of a list.

@@ -214,7 +214,7 @@ mod tests {
         out.freeze()
     }
 
-    /// Nodes of different releases exchange these bytes. docs/formats/rpc.md describes them.
+    /// Nodes of different releases exchange these bytes. formats/rpc.md describes them.
     #[test]
     fn golden_requests() {
         let plain = frame(&head("kv.get"), b"body");

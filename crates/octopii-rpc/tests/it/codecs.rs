@@ -46,7 +46,7 @@ fn bincode_refuses_values_that_it_would_change() {
     assert_eq!(Bincode::encode(&order).unwrap(), [1, 5, 1, 3, 40, 1, 9]);
 }
 
-/// Files contain these bytes. docs/formats/values.md describes them.
+/// Files contain these bytes. formats/values.md describes them.
 #[test]
 fn self_describing_bytes_are_frozen() {
     #[derive(Debug, PartialEq, Serialize, Deserialize)]

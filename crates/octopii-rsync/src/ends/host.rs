@@ -1,5 +1,5 @@
 //! The end on the host. The command asks it for its events until the last one.
-//! `docs/formats/ssh.md` describes that.
+//! `octopii-ssh/formats/ssh.md` describes that.
 //!
 //! A slow reader of the output thus slows the transfer down, instead of filling a queue.
 //!

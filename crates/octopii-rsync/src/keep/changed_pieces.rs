@@ -3,7 +3,7 @@
 //!
 //! The hidden file has a hash in place of each piece that is *kept*: equal in both versions. A
 //! later run can therefore continue the file, and can tell whether another program has changed a
-//! kept piece. `docs/formats/transfer.md` describes the file.
+//! kept piece. `octopii-transfer/formats/transfer.md` describes the file.
 
 use std::io;
 

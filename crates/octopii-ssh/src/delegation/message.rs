@@ -1,4 +1,4 @@
-//! Values on the streams between the command and its source host. `docs/formats/ssh.md` describes
+//! Values on the streams between the command and its source host. `formats/ssh.md` describes
 //! them.
 
 use std::ffi::OsString;

@@ -1,4 +1,4 @@
-//! Messages between the command and its remote side. `docs/formats/ssh.md` describes them.
+//! Messages between the command and its remote side. `formats/ssh.md` describes them.
 
 use std::ffi::OsString;
 use std::net::{IpAddr, SocketAddr};

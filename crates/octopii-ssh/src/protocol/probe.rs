@@ -1,4 +1,4 @@
-//! The probes with which the command and its host test UDP. `docs/formats/ssh.md` describes them.
+//! The probes with which the command and its host test UDP. `formats/ssh.md` describes them.
 
 use std::net::SocketAddr;
 

@@ -2,7 +2,7 @@
 //!
 //! One stream carries the job and its output, and each other one the frames of a destination. A
 //! stream has a window of its own, so a paused pager or a stalled destination holds up no other
-//! one. `docs/formats/ssh.md` has the bytes.
+//! one. `formats/ssh.md` has the bytes.
 
 mod frame;
 

@@ -1,4 +1,4 @@
-//! Messages of the directory format, described in `docs/formats/tree.md`.
+//! Messages of the directory format, described in `formats/tree.md`.
 //!
 //! This module encodes and decodes only; it does not access streams. Decoders allocate at most a
 //! small multiple of the length of their input.

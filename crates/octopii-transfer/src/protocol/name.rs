@@ -1,7 +1,7 @@
 //! File names as text, and the rules for names from a peer.
 //!
 //! Released types have names in UTF-8, so other bytes are escaped without loss, as
-//! `docs/formats/transfer.md` describes.
+//! `formats/transfer.md` describes.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};

@@ -2,7 +2,7 @@
 //! of its hash every 4 MiB.
 //!
 //! They are stored in the state directory, so that another process can resume a transfer.
-//! `docs/formats/transfer.md` describes the files.
+//! `formats/transfer.md` describes the files.
 //!
 //! Checkpoints only save time. If one is missing, damaged or outdated, the sender hashes or sends
 //! the content from its beginning.

@@ -1,6 +1,6 @@
 //! Protocols by hand.
 //!
-//! The messages for chunks follow `docs/formats/transfer.md`. They do not use the encoders
+//! The messages for chunks follow `formats/transfer.md`. They do not use the encoders
 //! and decoders of the crate.
 
 use std::net::SocketAddr;

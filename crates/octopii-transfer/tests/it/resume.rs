@@ -391,7 +391,7 @@ async fn another_content_under_the_same_key_is_not_gone_on_with() {
     assert!(read(&scene.b.inbox().join("source")) == scene.data);
 }
 
-/// The receiver requests a damaged block on its disk as `docs/formats/transfer.md` describes,
+/// The receiver requests a damaged block on its disk as `formats/transfer.md` describes,
 /// and verifies the repair.
 #[simulated]
 async fn a_damaged_block_of_an_earlier_transfer_is_asked_for_by_itself() {

@@ -169,7 +169,7 @@ fn segment_without_its_end_or_header_is_damage() {
 }
 
 /// Changes the frame at `page` of the only segment and updates its checksums, as specified in
-/// `docs/formats/wal.md`.
+/// `formats/wal.md`.
 fn forge(disk: &Disk, page: usize, change: impl FnOnce(&mut [u8])) {
     disk.edit(&PathBuf::from("/wal/0000000000000001.wal"), |data| {
         let salt: [u8; 8] = data[24..32].try_into().unwrap();

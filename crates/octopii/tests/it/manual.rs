@@ -9,10 +9,20 @@ fn root() -> PathBuf {
 
 /// Returns the path and the text of each page.
 fn pages() -> Vec<(PathBuf, String)> {
-    let dirs =
-        ["", "docs", "docs/formats", "docs/guides", "docs/operations", "docs/reference", "tests"];
-    let entries = dirs.map(|dir| root().join(dir).read_dir());
-    let paths = entries.into_iter().flat_map(Result::unwrap).map(|entry| entry.unwrap().path());
+    let dirs = [
+        "",
+        "docs",
+        "docs/guides",
+        "docs/operations",
+        "docs/reference",
+        "tests",
+        "tests/platforms",
+    ];
+    let crates = root().join("crates").read_dir().unwrap();
+    let formats =
+        crates.map(|entry| entry.unwrap().path().join("formats")).filter(|dir| dir.exists());
+    let entries = formats.chain(dirs.map(|dir| root().join(dir))).map(|dir| dir.read_dir());
+    let paths = entries.flat_map(Result::unwrap).map(|entry| entry.unwrap().path());
     let pages =
         paths.filter(|path| path.extension().is_some_and(|end| end == "md") && !path.is_symlink());
     pages.map(|path| (path.clone(), fs::read_to_string(path).unwrap())).collect()

@@ -1,7 +1,7 @@
 //! Sharing nodes by hand, which have only the method of version 0.1.0 or ignore the options of a
 //! request.
 //!
-//! The messages follow `docs/formats/transfer.md`.
+//! The messages follow `octopii-transfer/formats/transfer.md`.
 
 use std::net::SocketAddr;
 use std::os::unix::fs::symlink;

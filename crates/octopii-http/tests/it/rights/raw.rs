@@ -1,4 +1,4 @@
-//! Streams of transfers by hand, as in `docs/formats/transfer.md`.
+//! Streams of transfers by hand, as in `octopii-transfer/formats/transfer.md`.
 
 use octopii::identity::Identity;
 use octopii::transfer::InboxPolicy;

@@ -22,7 +22,7 @@ const BEHIND_THE_END: Malformed = Malformed("the sender's file list has entries 
 const SORTS_FIRST: u8 = 0;
 const SORTS_LAST: u8 = 1;
 
-/// The two forms of a manifest. `docs/formats/tree.md` describes both.
+/// The two forms of a manifest. `formats/tree.md` describes both.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ManifestOrder {

@@ -1,7 +1,7 @@
 //! Journal of a partial file: the blocks that are on the disk, and how to verify them.
 //!
 //! The receiver appends a record after it has synced the content of its blocks. A journal ends
-//! before its first invalid record. `docs/formats/transfer.md` describes the file.
+//! before its first invalid record. `formats/transfer.md` describes the file.
 
 use std::io;
 use std::path::{Path, PathBuf};

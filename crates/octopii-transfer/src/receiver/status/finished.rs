@@ -1,7 +1,7 @@
 //! File of finished transfers. After a restart, the receiver can still answer a sender that lost an
 //! acknowledgement.
 //!
-//! The file is a ring of records for transfers with the level `durable`. `docs/formats/transfer.md`
+//! The file is a ring of records for transfers with the level `durable`. `formats/transfer.md`
 //! describes it. Records are not synced: they survive a killed process, but possibly not a power
 //! cut.
 

@@ -1,4 +1,4 @@
-//! Directory format by hand. The messages follow `docs/formats/tree.md` and do not use the encoders
+//! Directory format by hand. The messages follow `formats/tree.md` and do not use the encoders
 //! and decoders of the crate.
 
 use octopii_transfer::{Digest, TransferId};

@@ -1,4 +1,4 @@
-//! The list of the entries of a version. `docs/formats/releases.md` describes the file. All
+//! The list of the entries of a version. `formats/releases.md` describes the file. All
 //! functions block.
 
 use std::collections::BTreeMap;

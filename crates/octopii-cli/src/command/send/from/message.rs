@@ -1,5 +1,5 @@
-//! What the command and its source host say about the job. `docs/formats/ssh.md` describes it. A
-//! change needs a new protocol number.
+//! What the command and its source host say about the job. `octopii-ssh/formats/ssh.md` describes
+//! it. A change needs a new protocol number.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
