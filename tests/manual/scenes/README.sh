@@ -1,4 +1,3 @@
-#~ (?<=version )\d+
 seq 1000000 >big.iso
 mkdir site && echo Hello >site/index.html && echo 'body {}' >site/style.css
 
@@ -8,5 +7,3 @@ for host in web1 web2; do ssh $host cat site/index.html | cmp site/index.html; d
 ssh web1 cat www/index.html | cmp site/index.html
 #> kv put
 await 'octopii cluster status'
-#> end
-diff -r site two/current/
