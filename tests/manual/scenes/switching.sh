@@ -53,15 +53,16 @@ echo SHOP >site/index.html
 echo new >site/new.html
 touch -d 2020-01-01 site/index.html
 ssh web1 touch -d 2020-01-01 www/index.html
-#> mv videos
+#> end
 test "$(ssh web1 'cat www/*' | xargs)" = "shop old"
 mkdir videos
 head -c 3000000 /dev/urandom >videos/draft.mp4
 octopii send videos web1:
-#> end
+# The reference: a renamed file is not sent again.
+mv videos/draft.mp4 videos/final.mp4
+octopii send --delete videos web1:
 ssh web1 cat videos/final.mp4 | cmp videos/final.mp4
 ssh web1 test ! -e videos/draft.mp4
-# The runner also ignores the uploaded bytes.
 mv videos/final.mp4 videos/again.mp4
 octopii send --delete videos web1: | grep -F ', 0 B uploaded'
 mv videos/again.mp4 videos/last.mp4

@@ -8,7 +8,7 @@
 cmp numbers.txt inbox/numbers.txt
 
 #> pkill
-ssh web1 cat /srv/site/index.html | cmp site/index.html
+ssh web1 cat site/index.html | cmp site/index.html
 
 #> kv get limits/api --node
 test "$(octopii kv get limits/api)" = 200
