@@ -165,7 +165,8 @@ impl Caller {
         Ok(self.app.node.guest(self.token.id(), self.token.is_operator, self.addr))
     }
 
-    /// Returns the access to calls or to uploads.
+    /// Returns the access to calls or to uploads. The token is checked here, so `Router::require`
+    /// and `admits_limited` cannot admit a restricted token.
     pub(crate) fn guest(&self, right: Right) -> Result<Guest, ApiError> {
         self.require(right)?;
         if self.has_idempotency_key() {

@@ -81,6 +81,9 @@ pub struct Json;
 pub enum Encoding {
     /// Encoding of the method. Typed calls use [`Bincode`], and [`SelfDescribing`] for each value
     /// that bincode cannot carry. Handlers of raw bytes choose their own.
+    ///
+    /// With a peer that does not describe its methods, typed calls use only bincode. A request that
+    /// bincode cannot carry then fails before it is sent, and such a response with `Internal`.
     #[default]
     Native,
     /// [`Json`], which every typed handler supports.

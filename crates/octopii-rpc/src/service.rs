@@ -35,6 +35,9 @@
 /// the field. The word of the server counts, and that of the caller if the server cannot say, as
 /// before 0.1.3.
 ///
+/// If the new variant has content, serde accepts `#[serde(other)]` only in an enum with
+/// `#[serde(tag = "…")]` and without `content`.
+///
 /// Reflection cannot see into flattened structs, and into enums that are tagged, untagged or have
 /// `alias` or `other`. Unless the service is extensible, an older caller asks the server about a
 /// new field there, which takes a round trip. In a request, give such a field

@@ -101,7 +101,8 @@ class Releases:
         """Copies a version, by default the current one, to a new directory. Returns its number.
 
         The directory appears verified and durable, or not at all. A local failure raises
-        `OSError`, and a file that stays damaged an `Error` with the code `data_loss`.
+        `OSError`, and a file that stays damaged an `Error` with the code `data_loss`. The client's
+        `timeout` applies to each request, so you need not raise it for a large version.
         """
         warn_of_tilde(destination)
         final, release = Path(destination).absolute(), f"releases/{segment(name)}"

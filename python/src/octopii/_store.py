@@ -101,6 +101,7 @@ class Store:
     def lease(self, ttl: float = 10) -> AbstractContextManager[Lease]:
         """Keeps a lease during a `with` block. It expires `ttl` seconds after this process dies.
 
+        A background thread renews the lease, which is lost if no renewal succeeds within `ttl`.
         Leaving the block raises `LeaseLost` if the lease was lost in the meantime.
         """
         return leased(self._nodes, ttl)
@@ -117,6 +118,7 @@ class Store:
 
         Raises `LockHeld` after `wait` seconds. By default, it waits without a limit, also through
         outages. Setting `cancel` stops the wait with an `Error` that has the code `cancelled`.
+        Closing the client does the same. The event has no effect once the block has begun.
         """
         return locked(self._nodes, name, ttl, wait, cancel or threading.Event())
 

@@ -145,6 +145,8 @@ impl StoreCaller {
         (&Digest::of(&owner).0[..]).get_u64_le()
     }
 
+    /// Returns whether the caller can use only its own leases. An expiry date alone is enough for
+    /// that. Another state machine, even a wrapper around the store, records no owners.
     fn owns_leases(&self) -> bool {
         self.rights.is_limited() && self.consensus.machine().kind == STORE
     }

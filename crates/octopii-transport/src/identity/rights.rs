@@ -71,7 +71,8 @@ impl Rights {
     pub const MAX_TEXT: usize = 1024;
 
     /// Permits the keys that begin with `prefix`. Once a prefix is set, other keys, calls and files
-    /// are denied. The lock `NAME` counts as the key `locks/NAME`.
+    /// are denied. The lock `NAME` counts as the key `locks/NAME`. To permit the locks under
+    /// `app/`, add `locks/app/` too: unlike `--prefix`, this method does not add it.
     #[must_use]
     pub fn with_prefix(self, prefix: impl Into<Vec<u8>>) -> Self {
         self.change(|limits| limits.prefixes.push(prefix.into()))

@@ -283,6 +283,9 @@ impl Kv {
 /// A lock that this process holds. Dropping it frees the lock only when its lease expires or is
 /// revoked, unless you call [`release_on_drop`](Self::release_on_drop).
 ///
+/// Release it before you shut down its node or close its client. Both stop the renewals without
+/// revoking the lease, so the lock would block others until its time to live has passed.
+///
 /// A paused process can lose a lock without noticing. Protect each write with
 /// [`Transaction::when_holding`], or with the [`token`](Self::token).
 #[derive(Debug)]

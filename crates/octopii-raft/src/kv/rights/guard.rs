@@ -92,6 +92,8 @@ fn apply_for(
         command,
         apply_inner,
     )?;
+    // A failed condition is a reply too, so a retry gets it again. A refusal is not recorded, so
+    // its retry counts as a new request.
     if let (Some(mark), Ok(reply)) = (mark, &reply) {
         idempotency::record(state, id, mark, reply)?;
     }
