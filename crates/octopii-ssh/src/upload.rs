@@ -168,7 +168,8 @@ impl ProgramUpload {
     fn other(processor: Processor) -> Result<Self, NoUploadReason> {
         let other = CrossArchProgram::load(processor)?;
         // A login knows only the digest of this program. Hosts with different processors can share
-        // a home directory.
+        // a home directory. If the user replaces only the compressed file, the name stays the same,
+        // so the host keeps using its cached copy.
         let name = format!("{}-{}", own_digest()?, processor.name);
         let mut program = UploadFile::new(name, other.plain)?;
         program.compressed = OnceCell::from(other.compressed);

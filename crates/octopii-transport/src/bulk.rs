@@ -15,6 +15,8 @@
 //!
 //! A local copy takes the same steps, with a queue in [`memory`] in place of TCP.
 //! `formats/bulk.md` has the bytes.
+//!
+//! `OCTOPII_LOG=octopii_transport::bulk=trace` at the sender prints each measurement and decision.
 
 mod control;
 mod detour;

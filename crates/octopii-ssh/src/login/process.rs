@@ -207,6 +207,8 @@ impl SshHostConfig {
     fn parse(printed: &str) -> Self {
         let value = |key| printed.lines().find_map(|line| line.strip_prefix(key));
         let host_name = value("hostname ");
+        // This misses a jump host behind a forwarded port, or behind a shared connection that was
+        // opened with other options. The host then sends its hole-punching packets to that host.
         let has_proxy = ["proxyjump ", "proxycommand "]
             .into_iter()
             .any(|key| value(key).is_some_and(|proxy| proxy != "none"));

@@ -8,6 +8,9 @@
 //! only left out.
 //!
 //! The receiver does the check, so that one check serves every route.
+//!
+//! With exclude patterns, a destination inside the source may show only partway through the
+//! listing. A `get` over several ssh connections checks the sources of each connection separately.
 
 use std::collections::BTreeSet;
 use std::io;

@@ -38,6 +38,7 @@ pub(super) fn rename_no_replace(
 }
 
 /// Checks the new name, and renames. Other threads of this process cannot take the name in between.
+/// Another process can, and its file is then overwritten. exFAT through FUSE needs this fallback.
 fn rename_if_free(
     from_dir: BorrowedFd<'_>,
     from: &OsStr,

@@ -59,6 +59,7 @@ pub(super) fn distinct<'a, P: Ord + Clone + 'a>(peers: impl IntoIterator<Item = 
     peers.into_iter().filter(|peer| seen.insert(*peer)).cloned().collect()
 }
 
+/// Resolves a host name, once per transfer. Retries therefore do not follow a change of address.
 async fn resolve(
     node: &OctopiiNode,
     address: Result<Address, ConnectError>,
