@@ -243,6 +243,8 @@ impl Printer {
             if kinds.is_empty() { all } else { format!("{all} ({})", kinds.join(", ")) }
         };
         if self.options.level("stats") > 1 {
+            // `Matched data` is all content that was not sent, so it includes cloned bytes and the
+            // savings of compression. The `File list` lines are placeholders.
             let literal = content.min(transferred_bytes);
             let matched = if self.options.dry_run { 0 } else { transferred_bytes - literal };
             text = format!(

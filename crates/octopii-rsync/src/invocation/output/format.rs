@@ -109,6 +109,7 @@ impl OutFormat {
             EntryClass::File => '-',
             EntryClass::Directory => 'd',
             EntryClass::Link => 'l',
+            // The class is too coarse for rsync's `b` (block device) and `s` (socket).
             EntryClass::Device => 'c',
             EntryClass::Special => 'p',
         };
@@ -139,6 +140,7 @@ impl OutFormat {
             };
             let value: Vec<u8> = match letter.unwrap_or_default() {
                 b'n' => item.path.clone(),
+                // Unlike in rsync, this is never the long form with the path of the source.
                 b'f' => unslashed(item).into(),
                 b'L' => item.link.clone(),
                 b'i' if self.is_push => item.flags.to_string().replace('>', "<").into(),
