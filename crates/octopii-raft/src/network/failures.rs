@@ -19,7 +19,8 @@ const MAX_REASON: usize = 200;
 pub(crate) struct MemberFailures {
     silent: Mutex<BTreeMap<NodeId, Instant>>,
     dials: Mutex<BTreeMap<NodeId, (Instant, ConnectError)>>,
-    /// Id and incarnation of the members that have lost acknowledged entries.
+    /// Id and incarnation of the members that have lost acknowledged entries. Only a leader that
+    /// remembers the acknowledgements can notice the loss.
     reverted: Mutex<BTreeSet<(NodeId, u64)>>,
 }
 

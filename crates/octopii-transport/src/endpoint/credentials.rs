@@ -105,6 +105,8 @@ impl Credentials {
         let controller = congestion::jumbo_controller(options.congestion, mtu, distance, arrivals);
         config.congestion_controller_factory(controller);
 
+        // If the path starts to drop large packets, quinn falls back to 1,200 bytes, and searches
+        // again a minute later.
         let mut discovery = MtuDiscoveryConfig::default();
         discovery.upper_bound(payload);
         config.mtu_discovery_config(Some(discovery));

@@ -47,7 +47,8 @@ impl OctopiiNode {
     /// identity: call this again.
     ///
     /// A node automatically reloads a renewed certificate from a configured file. Call this for
-    /// other changes, such as new authorities.
+    /// other changes, such as new authorities. An identity from a pipe cannot be reloaded, because
+    /// a pipe can be read only once.
     #[compile_once]
     pub async fn reload_identity(&self) -> Result<bool, RotateError> {
         self.parts.rotation.reload().await

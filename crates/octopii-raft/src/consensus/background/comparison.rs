@@ -7,6 +7,9 @@
 //! sends nothing. While a node knows of a difference, it compares itself with all members. If a
 //! majority of the voters agrees on another revision, the node has *diverged*, and stops answering
 //! from its state.
+//!
+//! Equal revisions hide a command that all members have skipped. They also hide that two members
+//! have skipped equally many different commands, unless one member was outvoted in between.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
