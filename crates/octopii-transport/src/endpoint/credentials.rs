@@ -199,6 +199,8 @@ fn transport_config(
         // For the welcome of the peer.
         .max_concurrent_uni_streams(1u32.into())
         .datagram_receive_buffer_size(None)
+        // quinn closes the connection if heavy loss leaves more than about 1,000 gaps in this
+        // window. A retry resumes a transfer.
         .stream_receive_window(limits.stream_window.into())
         .receive_window(limits.initial_window().into())
         .send_window(shared_send_window(limits.send_window))

@@ -102,7 +102,7 @@ impl TargetDir {
     }
 
     /// In a dry run, fails if a real transfer could not create `path` in its directory, which must
-    /// exist. Blocks.
+    /// exist. A dry run does not check the permission to delete. Blocks.
     pub(crate) fn predict_creation(&self, path: &Path) -> io::Result<()> {
         // A dry run of rsync does not look at permissions.
         if self.read_only.is_none() || self.is_shared() {
