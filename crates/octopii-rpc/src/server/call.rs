@@ -386,7 +386,7 @@ async fn respond_with_stream(
                     batch.put_slice(&body);
                 }
                 Some(Err(status)) => {
-                    end = Some(failure_frame(&cancellation.advise(status.of_handler())))
+                    end = Some(failure_frame(&cancellation.advise(status.of_handler())));
                 }
                 None => end = Some(Bytes::copy_from_slice(&response_head(true, 0)?)),
             }
