@@ -81,7 +81,10 @@ pub(crate) fn command() -> Command {
     let root = root.mut_subcommand("cluster", |cluster| group_commands(cluster, &CLUSTER_GROUPS));
     // `rsync` refuses this global option. clap passes it on only to commands without their own.
     let json = Arg::new("json").long("json").action(ArgAction::SetTrue).hide(true);
-    let root = root.mut_subcommand("rsync", |rsync| rsync.arg(json));
+    let root = root.mut_subcommands(|command| match command.get_name() {
+        "rsync" => command.arg(json.clone()),
+        _ => command,
+    });
     let examples = examples("octopii").unwrap_or_default();
     let root = root
         .after_long_help(format!("{EXIT_CODES_AND_VARIABLES}\n\n{examples}"))
