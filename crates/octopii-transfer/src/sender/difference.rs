@@ -32,6 +32,9 @@ use crate::sender::encoding::Block;
 /// Content of a batch in bytes. A transfer holds up to six batches.
 const BATCH: usize = 8 << 20;
 
+/// A search that has lost its place resumes if shorter pieces match this many bytes of a batch.
+const MIN_FOUND: u64 = BATCH as u64 / 16;
+
 /// Maximum distance between the sent and the verified content, in bytes. If the older version
 /// changes, all references behind the verified content are damaged. The receiver can request
 /// [`MAX_REPAIRS`](crate::protocol::MAX_REPAIRS) blocks again.
@@ -47,7 +50,7 @@ const MAX_DAMAGED: usize = 32;
 /// The finest signatures cost 2 % of the content. A transfer can examine this number of bytes with
 /// them. Each byte that they save refunds [`REWARD`] examined bytes, and allows one more.
 const ALLOWANCE: i64 = 8 << 20;
-const REWARD: i64 = 16;
+const REWARD: i64 = 12;
 const MAX_ALLOWANCE: i64 = 64 << 20;
 
 /// Without an allowance, one part in this number of the gaps is still examined. The content can
@@ -166,7 +169,7 @@ impl DifferenceEncoder {
             if was_compared
                 && search.is_lost()
                 && let Ok(found) = found.await
-                && found.cast_signed() * REWARD >= BATCH as i64
+                && found >= MIN_FOUND
             {
                 search.resume(found);
             }

@@ -165,7 +165,7 @@ async fn refinement_stops_when_it_does_not_pay() {
         new[at..][..200 << 10].copy_from_slice(&other[at..][..200 << 10]);
     }
     let cost = encode(0, &old, &new).await;
-    assert!(cost.blocks < new.len() / 100 * 81 && cost.signatures < new.len() / 70, "{cost:?}");
+    assert!(cost.blocks < new.len() / 100 * 81 && cost.signatures < new.len() / 80, "{cost:?}");
 }
 
 /// Every long piece and every sample has changes.
