@@ -4,14 +4,12 @@
 for n in 1 2 3; do ssh node$n mount -t tmpfs -o size=1g none /var/lib/octopii; done # node1 node2 node3
 eval "$(form-cluster)"
 octopii kv put limits/api 100
-mkdir site staging /mnt/photos
-echo report | tee report.txt site/index.html /mnt/photos/cat.jpg
+mkdir site staging
+echo report | tee report.txt site/index.html
 head -c 3000000 /dev/urandom >big.iso
 (cd staging; octopii cluster init)
 install -m 644 octopii-operator.pem copied.pem
 ssh web1 'mkdir /mnt/usb; mount -t tmpfs -o size=1m none /mnt/usb'
-octopii send /mnt/photos web1:/srv
-rm /mnt/photos/cat.jpg
 on node1 "OLD_TOKEN=$(octopii http-token create --name old --ttl 1s) TOKEN=$(octopii http-token create --name reader --read-only)"
 add-machine 4
 ssh node2 cat /tmp/token | ssh node4 'cat >token'
