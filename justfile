@@ -256,7 +256,7 @@ bench *args:
     cargo build --release -p octopii-cli -p octopii-bench
     {{with_peers}} target/release/octopii-bench {{args}}
 
-# Measure the README's rows with one build, and write their tables and their picture, as root. Takes about 20 minutes after the build
+# Measure the README's rows with one build, and write their tables and their picture, as root. Takes 20 to 40 minutes after the build
 bench-readme: bench-tools _release-peers
     cargo build --release -p octopii-cli -p octopii-bench
     cd crates/octopii-bench-peers && cargo build --release --locked --no-default-features --features rpc --bin rpc-peers

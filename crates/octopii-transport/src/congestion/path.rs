@@ -14,7 +14,7 @@ use super::round::RoundStats;
 ///
 /// On short paths, both machines take longer than the network, so the measured values are too low.
 /// The size is a compromise between bulk data and the latency of calls beside it
-/// (docs/reference/benchmark-method.md). The time keeps that queue short on a slow link, where it
+/// (docs/reference/benchmarks.md). The time keeps that queue short on a slow link, where it
 /// would hold up the heartbeats of all connections.
 const SHORT_PATH_SECONDS: f64 = 0.02;
 pub(super) const SHORT_PATH_LIMIT: u64 = 256 << 10;
