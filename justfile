@@ -3,6 +3,8 @@
 # `just full` runs every other recipe as a suite, without arguments. Suites cover `ci`, `dist`, `dist-check` and `fuzz`.
 not_suites := "default full ci dist dist-check fuzz test-costs reference picture bench*"
 
+# Recipes select tests by name where they can. With `-p`, other features apply, and cargo compiles the crates again.
+
 # The suites keep their packages apart from those of `just dist`.
 test_packages := '"${CARGO_TARGET_DIR:-target}/test-packages"'
 
@@ -157,11 +159,11 @@ simulate seeds="0..200":
 
 # Push and fetch random directories while they change and machines fail: `just random-transfers 0..20000`
 random-transfers seeds="0..5000":
-    OCTOPII_SEEDS={{seeds}} cargo test -p octopii-sim --test it random_transfers_lose_nothing
+    OCTOPII_SEEDS={{seeds}} cargo test --test it random_transfers_lose_nothing
 
 # Measure what the members upload for a release to 200 simulated followers
 fleet:
-    cargo test -p octopii-sim --test it -- --ignored --nocapture releases::fleet
+    cargo test --test it -- --ignored --nocapture releases::fleet
 
 # Repeat the tests in shuffled order beside busy loops, and count their failures: `just repeat octopii-raft --rounds 20 --busy 4`
 repeat *args: (_needs "python3" "python3")
@@ -169,11 +171,11 @@ repeat *args: (_needs "python3" "python3")
 
 # Cut the power of a real ext4 under the log and the store, as root: `just power-cuts 30`
 power-cuts cuts="15": _root (_needs "mkfs.ext4" "e2fsprogs") (_needs "strace" "strace")
-    OCTOPII_CUTS={{cuts}} {{on_disk}} unshare --mount cargo test -p octopii-wal -p octopii-raft --tests -- --ignored --nocapture --test-threads 1 power:: power_cuts::
+    OCTOPII_CUTS={{cuts}} {{on_disk}} unshare --mount cargo test --tests -- --ignored --nocapture --test-threads 1 power:: power_cuts::
 
 # Fail the log's system calls one at a time
 strace-faults: (_needs "strace" "strace")
-    {{on_disk}} cargo test -p octopii-wal --test it -- --ignored --nocapture strace::
+    {{on_disk}} cargo test --test it -- --ignored --nocapture strace::
 
 # Explore interleavings of the log's threads: `just shuttle 100000`
 shuttle schedules="2000":
@@ -195,7 +197,7 @@ web-fleet: _root (_needs "sshd" "openssh-server") (_needs "python3" "python3") (
 
 # Check by system calls that a receiver syncs files before it acknowledges them
 transfer-syscalls: (_needs "strace" "strace")
-    {{on_disk}} cargo test -p octopii-cli --test it -- --ignored --nocapture --test-threads 1 syscalls::
+    {{on_disk}} cargo test --test it -- --ignored --nocapture --test-threads 1 syscalls::
 
 # Deploy a Python environment, /usr/share/doc and a clone with `-a --delete`, and compare them with rsync
 real-trees: (_needs "rsync" "rsync") (_needs "setfacl" "acl") (_needs "setfattr" "attr") (_needs "python3" "python3-venv")
