@@ -329,12 +329,11 @@ fn after_relay_kill_the_others_receive_everything() {
         }
         let output = sender.wait_with_output().unwrap();
         supply.end();
-        assert_eq!(
-            output.status.code(),
-            Some(if is_restarted { 0 } else { 1 }),
-            "{:#?}",
-            supply.all
-        );
+        // Digests run ahead of the blocks. A victim that had them all could have finished.
+        let is_unknown = stdout(&output).contains("it is unknown whether");
+        let failure = if is_unknown { 3 } else { 1 };
+        let code = if is_restarted { 0 } else { failure };
+        assert_eq!(output.status.code(), Some(code), "{:#?}", supply.all);
         for line in stdout(&output).lines() {
             let result: Value = serde_json::from_str(line).unwrap();
             let i = scene.addresses.iter().position(|address| result["peer"] == **address).unwrap();
