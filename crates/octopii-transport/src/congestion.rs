@@ -19,7 +19,7 @@ mod window;
 
 use std::any::Any;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics};
@@ -38,27 +38,39 @@ use window::{AckedPacket, PathWindow};
 /// 7.2). With more, short transfers over long paths take fewer round trips.
 const INITIAL_WINDOW_DATAGRAMS: u64 = 32;
 
-/// The same in a tunnel that may still move to UDP. TCP takes no more in its first round trip, and
-/// the rest would be sent again after the move.
-const TUNNEL_WINDOW_DATAGRAMS: u64 = 12;
+/// The same where a long first burst does harm:
+///
+/// - In a tunnel that may still move to UDP. TCP takes no more in its first round trip, and the
+///   rest would be sent again after the move.
+/// - Beside urgent heartbeats. At 1 Mbit/s, 32 datagrams delay those of all connections by 0.4 s.
+///
+/// With fewer than 12, a full window would wait for a delayed acknowledgement (`ACK_THRESHOLD`).
+const SMALL_WINDOW_DATAGRAMS: u64 = 12;
 
 /// The queue stays short while other streams write this often in a period beside a transfer.
 /// Heartbeats do, at intervals of 150 ms, but not the reports of a fetch, at 200 ms.
 const BUSY_WRITES: u32 = 6;
 const BUSY_PERIOD: Duration = Duration::from_secs(1);
 
+/// What an endpoint tells the controllers of all its connections.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct EndpointSignals {
+    pub(crate) arrivals: ArrivalCounter,
+    pub(crate) has_urgent_heartbeats: Arc<AtomicBool>,
+}
+
 /// Returns the controller for the connections of an endpoint.
 pub(crate) fn controller(
     algorithm: Congestion,
     mtu: u16,
-    arrivals: &ArrivalCounter,
+    signals: &EndpointSignals,
 ) -> Arc<dyn ControllerFactory + Send + Sync> {
     Arc::new(PathControllerFactory {
         algorithm,
         mtu,
         switch: None,
         distance: None,
-        arrivals: arrivals.clone(),
+        signals: signals.clone(),
     })
 }
 
@@ -67,7 +79,7 @@ pub(crate) fn jumbo_controller(
     algorithm: Congestion,
     mtu: u16,
     distance: Arc<PeerDistance>,
-    arrivals: &ArrivalCounter,
+    signals: &EndpointSignals,
 ) -> Arc<dyn ControllerFactory + Send + Sync> {
     let distance = Some(distance);
     Arc::new(PathControllerFactory {
@@ -75,7 +87,7 @@ pub(crate) fn jumbo_controller(
         mtu,
         switch: None,
         distance,
-        arrivals: arrivals.clone(),
+        signals: signals.clone(),
     })
 }
 
@@ -85,14 +97,14 @@ pub(crate) fn tunnel_controller(
     algorithm: Congestion,
     mtu: u16,
     switch: Arc<PathSwitch>,
-    arrivals: &ArrivalCounter,
+    signals: &EndpointSignals,
 ) -> Arc<dyn ControllerFactory + Send + Sync> {
     Arc::new(PathControllerFactory {
         algorithm,
         mtu,
         switch: Some(switch),
         distance: None,
-        arrivals: arrivals.clone(),
+        signals: signals.clone(),
     })
 }
 
@@ -129,19 +141,28 @@ struct PathControllerFactory {
     switch: Option<Arc<PathSwitch>>,
     /// Present if the route has jumbo frames.
     distance: Option<Arc<PeerDistance>>,
-    arrivals: ArrivalCounter,
+    signals: EndpointSignals,
+}
+
+impl PathControllerFactory {
+    /// The result must be larger than one MTU probe. Otherwise, nothing else can be sent until the
+    /// probe is acknowledged, not even the close of the connection.
+    fn initial_window(&self, position: Option<SelectedPath>) -> u64 {
+        let is_small = match position.map(|position| position.path) {
+            Some(DatagramPath::Undecided) => true,
+            // TCP's own slow start limits the burst.
+            Some(DatagramPath::Tunnel) => false,
+            _ => self.signals.has_urgent_heartbeats.load(Relaxed),
+        };
+        let datagrams = if is_small { SMALL_WINDOW_DATAGRAMS } else { INITIAL_WINDOW_DATAGRAMS };
+        datagrams * u64::from(self.mtu)
+    }
 }
 
 impl ControllerFactory for PathControllerFactory {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
-        // The initial window must be larger than one MTU probe. Otherwise, nothing else can be sent
-        // until the probe is acknowledged, not even the close of the connection.
         let position = self.switch.as_ref().map(|switch| switch.position());
-        let is_undecided =
-            position.is_some_and(|position| position.path == DatagramPath::Undecided);
-        let datagrams =
-            if is_undecided { TUNNEL_WINDOW_DATAGRAMS } else { INITIAL_WINDOW_DATAGRAMS };
-        let initial = datagrams * u64::from(self.mtu);
+        let initial = self.initial_window(position);
         if let Some(switch) = &self.switch {
             switch.record_mtu(mtu);
         }
@@ -156,7 +177,7 @@ impl ControllerFactory for PathControllerFactory {
             mtu,
             probe: ProbeAllowance::new(now),
             meter: LoadMeter::default(),
-            acks: AckWindowBypass::new(self.arrivals.clone()),
+            acks: AckWindowBypass::new(self.signals.arrivals.clone()),
             other_writes: Arc::default(),
             counted_since: now,
             was_busy: false,
@@ -216,7 +237,7 @@ impl PathController {
         if is_in_tunnel {
             self.udp_window = Some(std::mem::replace(&mut self.window, fresh(initial)));
         } else {
-            let usual = INITIAL_WINDOW_DATAGRAMS * u64::from(self.factory.mtu);
+            let usual = self.factory.initial_window(self.position);
             self.window = self.udp_window.take().unwrap_or_else(|| fresh(initial.max(usual)));
             self.window.set_mtu(self.mtu);
         }

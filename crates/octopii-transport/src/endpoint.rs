@@ -23,6 +23,7 @@ mod welcome;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use octopii_macros::compile_once;
@@ -75,6 +76,14 @@ impl Endpoint {
     #[doc(hidden)]
     pub fn set_bulk_route(&self, route: BulkRoute) {
         self.shared.bulk.set_route(route);
+    }
+
+    /// Gives new connections a small initial window, so that their first burst does not hold up
+    /// heartbeats on a slow link. A quiet connection returns to that window, so a message of more
+    /// than 17 kB can take another round trip. For consensus.
+    #[doc(hidden)]
+    pub fn expect_urgent_heartbeats(&self) {
+        self.shared.port.signals.has_urgent_heartbeats.store(true, Relaxed);
     }
 
     /// Lets each stream wait for a bulk connection once it exceeds `offset` bytes, on any path. For

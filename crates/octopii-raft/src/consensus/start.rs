@@ -62,6 +62,9 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for the arrival of a request. Several large ones can share a slow link.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(70);
 
+/// A shorter lease can expire while the first burst of a connection passes a slow link.
+const SHORT_LEASE: Duration = Duration::from_secs(1);
+
 pub(super) async fn start(options: ConsensusOptions) -> Result<ConsensusInner, StartError> {
     let ConsensusOptions { endpoint, transfer, wal, vfs, state_dir, config, state_machine } =
         options;
@@ -72,6 +75,9 @@ pub(super) async fn start(options: ConsensusOptions) -> Result<ConsensusInner, S
     let node_id = endpoint.node_id();
     let config = config.bounded();
     let library_config = Arc::new(config.build(endpoint.cluster().to_string())?);
+    if config.election_timeout_max < SHORT_LEASE {
+        endpoint.expect_urgent_heartbeats();
+    }
     let incarnation = {
         let wal = wal.clone();
         executor.blocking(move || ensure_incarnation(&wal, None)).await?

@@ -67,8 +67,8 @@ async fn snapshot_continues_after_pauses_of_its_receiver() {
 
 #[simulated]
 async fn snapshot_behind_a_deep_queue_causes_no_election() {
-    // 8, 4 and 1 Mbit/s.
-    for rate in [1_000_000, 500_000, 125_000] {
+    // 8, 4, 1 and 0.6 Mbit/s.
+    for rate in [1_000_000, 500_000, 125_000, 75_000] {
         let mut cluster = Cluster::new(compacting());
         cluster.mtu = Some(1452);
         let link = Link { rate, queue: Duration::from_secs(5), ..Link::default() };

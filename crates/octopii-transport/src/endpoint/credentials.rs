@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quinn::{AckFrequencyConfig, MtuDiscoveryConfig, TransportConfig};
 
-use crate::congestion::acks::ArrivalCounter;
+use crate::congestion::EndpointSignals;
 use crate::connection::credit::shared_send_window;
 use crate::identity::tls;
 use crate::join::JoinServer;
@@ -50,16 +50,16 @@ impl Credentials {
         identity: &Identity,
         options: &EndpointOptions,
         mtu: u16,
-        arrivals: &ArrivalCounter,
+        signals: &EndpointSignals,
     ) -> Result<(Self, quinn::ServerConfig), IdentityError> {
         let mut server = quinn::ServerConfig::with_crypto(tls::server(identity)?);
         server
-            .transport_config(Arc::new(transport_config(options, mtu, arrivals)))
+            .transport_config(Arc::new(transport_config(options, mtu, signals)))
             .max_incoming(options.limits.handshakes)
             .incoming_buffer_size(options.limits.incoming_buffer)
             .incoming_buffer_size_total(options.limits.incoming_buffer_total);
         let mut client = quinn::ClientConfig::new(tls::client(identity)?);
-        client.transport_config(Arc::new(transport_config(options, mtu, arrivals)));
+        client.transport_config(Arc::new(transport_config(options, mtu, signals)));
         let join = match &options.admission {
             Some(_) => Some(JoinServer::config(identity, options.limits.handshake_timeout, mtu)?),
             None => None,
@@ -68,7 +68,7 @@ impl Credentials {
             identity: Arc::new(identity.clone()),
             client,
             server: server.clone(),
-            from_temporary_port: Arc::new(temporary_port_config(options, arrivals)),
+            from_temporary_port: Arc::new(temporary_port_config(options, signals)),
             join,
         };
         Ok((credentials, server))
@@ -81,12 +81,12 @@ impl Credentials {
         options: &EndpointOptions,
         udp_mtu: u16,
         switch: Arc<PathSwitch>,
-        arrivals: &ArrivalCounter,
+        signals: &EndpointSignals,
     ) -> quinn::ServerConfig {
         let mut server = self.server.clone();
         // Over UDP, a router can give the peer another port.
         server.migration(switch.path() != DatagramPath::Tunnel);
-        server.transport_config(Arc::new(tunnel_config(options, udp_mtu, switch, arrivals)));
+        server.transport_config(Arc::new(tunnel_config(options, udp_mtu, switch, signals)));
         server
     }
 
@@ -97,12 +97,12 @@ impl Credentials {
         options: &EndpointOptions,
         payload: u16,
         distance: Arc<PeerDistance>,
-        arrivals: &ArrivalCounter,
+        signals: &EndpointSignals,
     ) -> quinn::ServerConfig {
         // The first window keeps its size, because the rest of the path can be slow.
         let mtu = options.largest_payload();
-        let mut config = transport_config(options, mtu, arrivals);
-        let controller = congestion::jumbo_controller(options.congestion, mtu, distance, arrivals);
+        let mut config = transport_config(options, mtu, signals);
+        let controller = congestion::jumbo_controller(options.congestion, mtu, distance, signals);
         config.congestion_controller_factory(controller);
 
         // If the path starts to drop large packets, quinn falls back to 1,200 bytes, and searches
@@ -111,7 +111,8 @@ impl Credentials {
         discovery.upper_bound(payload);
         config.mtu_discovery_config(Some(discovery));
 
-        // The first window holds five jumbo datagrams. The peer must acknowledge before it is full.
+        // The usual first window holds five jumbo datagrams. The peer must acknowledge before it is
+        // full. The small one waits for two delayed acknowledgements until it has that size.
         config.ack_frequency_config(Some(ack_frequency(3)));
 
         let mut server = self.server.clone();
@@ -120,8 +121,8 @@ impl Credentials {
     }
 }
 
-fn temporary_port_config(options: &EndpointOptions, arrivals: &ArrivalCounter) -> TransportConfig {
-    let mut config = transport_config(options, Profile::Lan.mtu(), arrivals);
+fn temporary_port_config(options: &EndpointOptions, signals: &EndpointSignals) -> TransportConfig {
+    let mut config = transport_config(options, Profile::Lan.mtu(), signals);
     // The system can split the datagrams of this socket, so a probe would prove nothing.
     config.mtu_discovery_config(None);
     config
@@ -132,7 +133,7 @@ fn tunnel_config(
     options: &EndpointOptions,
     udp_mtu: u16,
     switch: Arc<PathSwitch>,
-    arrivals: &ArrivalCounter,
+    signals: &EndpointSignals,
 ) -> TransportConfig {
     let path = switch.path();
     let mtu = match path {
@@ -140,8 +141,8 @@ fn tunnel_config(
         DatagramPath::Undecided | DatagramPath::Trial => MOVABLE_MTU,
         DatagramPath::Tunnel => Tunnels::MAX_DATAGRAM,
     };
-    let mut config = transport_config(options, mtu, arrivals);
-    let controller = congestion::tunnel_controller(options.congestion, mtu, switch, arrivals);
+    let mut config = transport_config(options, mtu, signals);
+    let controller = congestion::tunnel_controller(options.congestion, mtu, switch, signals);
     config.congestion_controller_factory(controller);
     if path.is_udp() {
         return config;
@@ -180,7 +181,7 @@ fn ack_frequency(threshold: u32) -> AckFrequencyConfig {
 fn transport_config(
     options: &EndpointOptions,
     mtu: u16,
-    arrivals: &ArrivalCounter,
+    signals: &EndpointSignals,
 ) -> TransportConfig {
     let limits = &options.limits;
     let mut discovery = MtuDiscoveryConfig::default();
@@ -211,7 +212,7 @@ fn transport_config(
         .ack_frequency_config(Some(ack_frequency(ACK_THRESHOLD)))
         .packet_threshold(u32::MAX)
         .time_threshold(LOSS_ROUND_TRIPS)
-        .congestion_controller_factory(congestion::controller(options.congestion, mtu, arrivals))
+        .congestion_controller_factory(congestion::controller(options.congestion, mtu, signals))
         .initial_rtt(options.profile().initial_rtt())
         .keep_alive_interval(Some(options.keep_alive.min(crate::executor::Executor::LONGEST)))
         .max_idle_timeout(Some(

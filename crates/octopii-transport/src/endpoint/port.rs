@@ -12,7 +12,7 @@ use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 
 use crate::Monitor;
-use crate::congestion::acks::ArrivalCounter;
+use crate::congestion::EndpointSignals;
 use crate::socket::jumbo::JumboPeers;
 use crate::socket::{batch, canonical};
 
@@ -26,7 +26,7 @@ pub(crate) struct UdpPort {
     socket: RwLock<Option<Arc<dyn AsyncUdpSocket>>>,
     local_addr: SocketAddr,
     monitor: Arc<Monitor>,
-    pub(crate) arrivals: ArrivalCounter,
+    pub(crate) signals: EndpointSignals,
     pub(crate) jumbo_peers: JumboPeers,
     /// Destinations that a test has cut off. An unspecified address stands for all with its port.
     blocked: RwLock<Vec<SocketAddr>>,
@@ -44,7 +44,7 @@ impl UdpPort {
             socket,
             local_addr,
             monitor,
-            arrivals: ArrivalCounter::default(),
+            signals: EndpointSignals::default(),
             jumbo_peers: JumboPeers::default(),
             blocked,
         }))
@@ -99,7 +99,7 @@ impl AsyncUdpSocket for UdpPort {
     ) -> Poll<io::Result<usize>> {
         let received = self.with(Poll::Pending, |socket| socket.poll_recv(cx, bufs, meta));
         if received.is_ready() {
-            self.arrivals.count();
+            self.signals.arrivals.count();
         }
         if let Poll::Ready(Ok(count)) = received {
             self.monitor.traffic.quic[1]

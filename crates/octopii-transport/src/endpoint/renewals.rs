@@ -47,7 +47,7 @@ impl Endpoint {
             });
         }
         let (credentials, server) =
-            Credentials::new(identity, &shared.options, shared.mtu, &shared.port.arrivals)?;
+            Credentials::new(identity, &shared.options, shared.mtu, &shared.port.signals)?;
         // The lock covers both steps, so concurrent calls cannot mix two identities.
         let mut current = shared.credentials.lock();
         *shared.identity_changed.lock() = Some(shared.executor.now());

@@ -77,7 +77,7 @@ impl Endpoint {
         };
         let port = socket.and_then(|socket| UdpPort::new(socket, Arc::clone(&monitor)));
         let port = port.map_err(|source| BindError::Socket { addr: bind_addr, source })?;
-        let (credentials, server) = Credentials::new(identity, &options, mtu, &port.arrivals)?;
+        let (credentials, server) = Credentials::new(identity, &options, mtu, &port.signals)?;
         let (revoked, stored_generation) = load_revocations(identity, &options)?;
         let config = quic_config(identity, &options, largest);
 

@@ -161,10 +161,10 @@ impl EndpointShared {
     /// Returns the configuration for a new connection to or from `addr`, unless the usual one
     /// suits its path.
     pub(super) fn path_config(&self, addr: SocketAddr) -> Option<quinn::ServerConfig> {
-        let arrivals = &self.port.arrivals;
+        let signals = &self.port.signals;
         match self.tunnels.as_ref().and_then(|tunnels| tunnels.switch(addr)) {
             Some(switch) => {
-                Some(self.credentials().with_tunnel(&self.options, self.mtu, switch, arrivals))
+                Some(self.credentials().with_tunnel(&self.options, self.mtu, switch, signals))
             }
             None => {
                 let payload = self.jumbo_payload(addr)?;
@@ -173,7 +173,7 @@ impl EndpointShared {
                     &self.options,
                     payload,
                     distance,
-                    arrivals,
+                    signals,
                 ))
             }
         }
