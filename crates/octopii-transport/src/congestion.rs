@@ -47,6 +47,9 @@ const INITIAL_WINDOW_DATAGRAMS: u64 = 32;
 /// With fewer than 12, a full window would wait for a delayed acknowledgement (`ACK_THRESHOLD`).
 const SMALL_WINDOW_DATAGRAMS: u64 = 12;
 
+/// Least initial window on a route with jumbo frames, in bytes. It holds three of them.
+const JUMBO_WINDOW: u64 = 27_000;
+
 /// The queue stays short while other streams write this often in a period beside a transfer.
 /// Heartbeats do, at intervals of 150 ms, but not the reports of a fetch, at 200 ms.
 const BUSY_WRITES: u32 = 6;
@@ -145,8 +148,8 @@ struct PathControllerFactory {
 }
 
 impl PathControllerFactory {
-    /// The result must be larger than one MTU probe. Otherwise, nothing else can be sent until the
-    /// probe is acknowledged, not even the close of the connection.
+    /// The result must be larger than an MTU probe plus a datagram. Otherwise, nothing else can be
+    /// sent until the probe is acknowledged, not even the close of the connection.
     fn initial_window(&self, position: Option<SelectedPath>) -> u64 {
         let is_small = match position.map(|position| position.path) {
             Some(DatagramPath::Undecided) => true,
@@ -155,7 +158,8 @@ impl PathControllerFactory {
             _ => self.signals.has_urgent_heartbeats.load(Relaxed),
         };
         let datagrams = if is_small { SMALL_WINDOW_DATAGRAMS } else { INITIAL_WINDOW_DATAGRAMS };
-        datagrams * u64::from(self.mtu)
+        let least = if self.distance.is_some() { JUMBO_WINDOW } else { 0 };
+        least.max(datagrams * u64::from(self.mtu))
     }
 }
 
@@ -354,5 +358,20 @@ impl Controller for PathController {
 
     fn into_any(self: Box<Self>) -> Box<dyn Any> {
         self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_window_holds_a_jumbo_probe_and_a_datagram() {
+        let signals = EndpointSignals::default();
+        signals.has_urgent_heartbeats.store(true, Relaxed);
+        let factory = jumbo_controller(Congestion::Cubic, 1_452, Arc::default(), &signals);
+        let window = factory.build(tokio::time::Instant::now().into_std(), 1_200).window();
+        assert!(window > 2 * 8_952, "{window}");
+        assert!(window < INITIAL_WINDOW_DATAGRAMS * 1_452, "{window}");
     }
 }

@@ -78,9 +78,9 @@ impl Endpoint {
         self.shared.bulk.set_route(route);
     }
 
-    /// Gives new connections a small initial window, so that their first burst does not hold up
-    /// heartbeats on a slow link. A quiet connection returns to that window, so a message of more
-    /// than 17 kB can take another round trip. For consensus.
+    /// Gives new connections over UDP a small initial window, so that their bursts do not hold up
+    /// heartbeats on a slow link. Until a path has been full once, a message of more than 17 kB
+    /// can take one or two more round trips. For consensus.
     #[doc(hidden)]
     pub fn expect_urgent_heartbeats(&self) {
         self.shared.port.signals.has_urgent_heartbeats.store(true, Relaxed);

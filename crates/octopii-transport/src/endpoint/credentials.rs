@@ -112,7 +112,7 @@ impl Credentials {
         config.mtu_discovery_config(Some(discovery));
 
         // The usual first window holds five jumbo datagrams. The peer must acknowledge before it is
-        // full. The small one waits for two delayed acknowledgements until it has that size.
+        // full. The small one holds three, and grows after one delayed acknowledgement.
         config.ack_frequency_config(Some(ack_frequency(3)));
 
         let mut server = self.server.clone();
