@@ -329,9 +329,9 @@ fn after_relay_kill_the_others_receive_everything() {
         }
         let output = sender.wait_with_output().unwrap();
         supply.end();
-        // Digests run ahead of the blocks. A victim that had them all could have finished.
-        let is_unknown = stdout(&output).contains("it is unknown whether");
-        let failure = if is_unknown { 3 } else { 1 };
+        // The sender knows that the first receiver lacks blocks. The middle one has all digests
+        // early, and could have finished with the blocks of its relay.
+        let failure = if place == 0 { 1 } else { 3 };
         let code = if is_restarted { 0 } else { failure };
         assert_eq!(output.status.code(), Some(code), "{:#?}", supply.all);
         for line in stdout(&output).lines() {
