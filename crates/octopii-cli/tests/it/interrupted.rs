@@ -29,6 +29,9 @@ const AGAIN: u64 = 64 * MIB;
 /// read-ahead, and the distance from a checkpoint.
 const ASIDE: u64 = 12 * MIB;
 
+/// A receiver behind a relay gets the digests of this many bytes beyond those that it has verified.
+const DIGESTS_AHEAD: u64 = 256 * MIB;
+
 fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().map_or(default, |value| value.parse().unwrap())
 }
@@ -329,11 +332,7 @@ fn after_relay_kill_the_others_receive_everything() {
         }
         let output = sender.wait_with_output().unwrap();
         supply.end();
-        // The sender knows that the first receiver lacks blocks. The middle one has all digests
-        // early, and could have finished with the blocks of its relay.
-        let failure = if place == 0 { 1 } else { 3 };
-        let code = if is_restarted { 0 } else { failure };
-        assert_eq!(output.status.code(), Some(code), "{:#?}", supply.all);
+        assert_eq!(output.status.success(), is_restarted, "{:#?}", supply.all);
         for line in stdout(&output).lines() {
             let result: Value = serde_json::from_str(line).unwrap();
             let i = scene.addresses.iter().position(|address| result["peer"] == **address).unwrap();
@@ -342,6 +341,11 @@ fn after_relay_kill_the_others_receive_everything() {
             if is_dead {
                 assert!(result["error"].is_string() && result["sha256"].is_null(), "{result}");
                 assert!(!scene.place(i).exists());
+                // The sender knows that the first receiver lacks blocks. Once the middle one has
+                // all digests, it could finish with the blocks of its relay.
+                let missing = scene.size - result["bytes"].as_u64().unwrap();
+                let code = if place == 1 && missing <= DIGESTS_AHEAD { 3 } else { 1 };
+                assert_eq!(output.status.code(), Some(code), "{result} {:#?}", supply.all);
                 continue;
             }
             assert_eq!(receivers[i].line()["sha256"], result["sha256"]);
