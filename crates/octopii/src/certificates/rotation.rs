@@ -366,14 +366,15 @@ impl IdentityRotatorInner {
         let request = Bytes::from(Bincode::encode(&request).map_err(unreadable)?);
         let mut tries = 0;
         // A second certificate does no harm. The first call may have used a connection to a
-        // previous process of the issuing node.
+        // previous process of the issuing node, whose reset can arrive before or after the request.
+        let may_help = |code: Code| code == Code::Unavailable || code.is_outcome_unknown();
         let answer = loop {
             tries += 1;
             let connection = connect_to_member(&self.endpoint, &addr)
                 .await
                 .map_err(|e| RotateError::NotIssued(e.status))?;
             match self.rpc.call_on(&connection, RENEW, request.clone(), RENEW_TIMEOUT).await {
-                Err(status) if tries < RENEW_TRIES && status.code.is_outcome_unknown() => {}
+                Err(status) if tries < RENEW_TRIES && may_help(status.code) => {}
                 answered => break answered.map_err(RotateError::NotIssued)?,
             }
         };

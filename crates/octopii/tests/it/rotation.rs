@@ -54,6 +54,13 @@ async fn victim(
     OctopiiNode::start(Config { consensus: false, ..Config::new(dir) }, runtime).await.unwrap()
 }
 
+/// Answers a request of node 7.
+fn certificate_for(request: &[u8], authority: &ClusterAuthority) -> Bytes {
+    let key = request[..32].try_into().unwrap();
+    let certified = authority.certify(7, PeerRole::Member, &key).unwrap();
+    Bincode::encode(&certified.to_bytes()).unwrap().into()
+}
+
 type Answer = Pin<Box<dyn Future<Output = Result<Bytes, Status>> + Send>>;
 
 /// A certificate holder that gives manipulated answers to requests for certificates.
@@ -93,10 +100,8 @@ impl ForgingIssuer {
         by: ClusterAuthority,
     ) -> Self {
         Self::new(executor, ours, role, move |request, _| {
-            let key = request[..32].try_into().unwrap();
-            let certified = by.certify(7, PeerRole::Member, &key).unwrap();
-            let answer = Bincode::encode(&certified.to_bytes()).unwrap();
-            Box::pin(async move { Ok(answer.into()) })
+            let answer = certificate_for(&request, &by);
+            Box::pin(async move { Ok(answer) })
         })
     }
 
@@ -159,6 +164,32 @@ fn forged_certificates_are_refused() {
         let renewed = victim.rotate_identity(Some(issuing.local_addr().into())).await.unwrap();
         assert_eq!(victim.identity().hash(), renewed);
         assert!(String::from_utf8(on_disk()).unwrap() == victim.identity().to_pem());
+    });
+}
+
+/// A connection to an earlier process of the issuing node fails a call with either code.
+#[test]
+fn rotation_asks_again_after_a_lost_call() {
+    let home = tempdir().unwrap();
+    let runtime = OctopiiRuntime::new(2);
+    runtime.block_on(async {
+        let (ours, _) = authority(home.path());
+        let node = victim(home.path(), &ours, &runtime).await;
+        let signer = ClusterAuthority::from_pem(&ours.to_pem()).unwrap();
+        let failures = Mutex::new(vec![Code::Unknown, Code::Unavailable]);
+        let answer = move |request: Bytes, _| -> Answer {
+            let result = match failures.lock().unwrap().pop() {
+                Some(code) => Err(Status::new(code, "the connection was lost")),
+                None => Ok(certificate_for(&request, &signer)),
+            };
+            Box::pin(async move { result })
+        };
+        let issuer = ForgingIssuer::new(node.executor(), &ours, PeerRole::Member, answer);
+
+        let renewed = node.rotate_identity(Some(issuer.endpoint.local_addr().into())).await;
+
+        assert_eq!(renewed.unwrap(), node.identity().hash());
+        assert_eq!(issuer.asked.load(Ordering::Relaxed), 3);
     });
 }
 
