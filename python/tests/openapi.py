@@ -2,9 +2,11 @@
 
 import os
 import subprocess
+from pathlib import Path
 
 
-def test_no_request_causes_a_server_error(cluster, tmp_path):
+def test_no_request_causes_a_server_error(cluster, tmp_path, monkeypatch):
+    monkeypatch.setenv("SCHEMATHESIS_HOOKS", str(Path(__file__).with_name("openapi_hooks.py")))
     url = cluster.leader_first()[0]
     options = [
         f"--header=Authorization: Bearer {cluster.token}",
