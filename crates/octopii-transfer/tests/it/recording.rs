@@ -33,6 +33,8 @@ pub(crate) enum Op {
     TreeSyncEntry,
     /// Removes a directory through an open directory.
     TreeRemove,
+    /// Removes a file through an open directory. Not recorded.
+    TreeUnlink,
     /// Sets modes and times through an open directory. Not recorded.
     TreeAttributes,
     /// Lists a directory through an open directory. Not recorded.

@@ -392,7 +392,7 @@ fn random_transfers_lose_nothing_when_bulk_connections_break() {
 
 #[test]
 fn random_transfers_lose_nothing_and_stop_at_a_signal() {
-    replay::soak("signals", sweep(20, 100), &[]);
+    replay::soak("signals", sweep(20, 100), &[1426, 2101]);
 }
 
 #[test]

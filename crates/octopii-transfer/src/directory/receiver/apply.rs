@@ -33,7 +33,6 @@ use super::unlisted::UnlistedPaths;
 use crate::FailureReason;
 use crate::directory::overlap::SourceOverlap;
 use crate::directory::protocol::{EntryVerdict, OpenMessage};
-use crate::receiver::partial::retention::if_present;
 use crate::receiver::state::ReceiverState;
 use crate::receiver::write::layout::StagedFileLayout;
 
@@ -313,7 +312,8 @@ impl DecisionApplier {
         let linked = self.stage_link(place, original).and_then(|hidden| {
             let renamed = root.base.rename(&hidden, &listed.path, true);
             // A rename keeps both names if they belong to one file.
-            renamed.and(if_present(root.base.remove_file(&hidden)))
+            root.staging.discard(&hidden);
+            renamed
         });
         if let Err(e) = &linked {
             root.warnings.add(

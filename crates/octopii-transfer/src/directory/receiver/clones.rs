@@ -11,7 +11,6 @@ use std::sync::Arc;
 use octopii_vfs::internal::clone_content;
 use octopii_vfs::{DirHandle, OpenMode};
 
-use super::apply::commit::discard;
 use super::apply::page::PageResult;
 use super::checker::ManifestChecker;
 use super::requested::BasisFile;
@@ -69,7 +68,7 @@ impl CloneSupport {
         let from = source.open(root.within(path), OpenMode::Read)?;
         let trial = root.staging.beside(path);
         let works = clone_content(&*from, &*root.base.open(&trial, OpenMode::CreateNew)?);
-        discard(&root.base, &trial);
+        root.staging.discard(&trial);
         self.0.insert(pair, works);
         Ok(works)
     }

@@ -439,7 +439,7 @@ impl ReceiverDisk {
     /// Removes the hidden files of a failed transfer, except partial files. `is_settled` is whether
     /// all entries have an outcome.
     pub(super) fn abandon(&mut self, is_settled: bool) {
-        self.staged.drain(..).for_each(|file| file.give_up(&self.root.base));
+        self.staged.drain(..).for_each(|file| file.give_up(&self.root.staging));
         if let Err(e) = self.root.abandon(is_settled) {
             tracing::warn!(dir = %self.root.base_path.display(), "cannot clean up: {e}");
         }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use octopii_vfs::internal::{clone_content, copy_content};
 use octopii_vfs::{Attributes, DirHandle, EntryKind, Names, OpenMode, Timestamp};
 
-use super::apply::commit::{StagedEntry, discard};
+use super::apply::commit::StagedEntry;
 use super::apply::page::PageResult;
 use super::checker::ManifestChecker;
 use super::metadata::StoredMetadata;
@@ -451,7 +451,7 @@ pub(crate) fn copy(
         None
     });
     if made.is_none() || requests.awaited.take(entry).is_none() {
-        discard(&root.base, &at);
+        root.staging.discard(&at);
         return None;
     }
 
@@ -528,7 +528,7 @@ fn link_instead(
 ) -> io::Result<bool> {
     let trial = root.staging.beside(&wanted.path);
     let linked = link_through(root, wanted, old, at, &trial);
-    discard(&root.base, &trial);
+    root.staging.discard(&trial);
     linked
 }
 

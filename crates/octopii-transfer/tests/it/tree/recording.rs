@@ -118,6 +118,7 @@ impl VfsDir for RecordingDir {
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
+        self.1.perhaps_fail(Op::TreeUnlink)?;
         self.0.remove_file(&self.spelled(path)).inspect(|()| self.name_changed(path))
     }
 

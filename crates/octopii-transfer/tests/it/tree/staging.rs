@@ -1,6 +1,7 @@
 //! Hidden files in a received directory: their place, and their removal.
 
 use std::fs;
+use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt, symlink};
 
 use octopii_testkit::{eventually, simulated};
@@ -42,6 +43,28 @@ async fn next_transfer_removes_the_files_of_a_crash() {
     expected.insert("gone".into(), super::read_tree_entry(&b.inbox().join("tree/gone")));
     assert_eq!(counts(&a.send_tree(&b).await.unwrap()), (0, 1, 2, 0));
     assert_eq!(read_tree(&b.inbox().join("tree")), expected);
+}
+
+#[simulated]
+async fn file_that_the_disk_fails_to_remove_is_removed_later() {
+    for (failures, is_left) in [(1, false), (usize::MAX, true)] {
+        let vfs = RecordingVfs::default();
+        let (a, b) = (Node::new(1), Node::with(2, vfs.shared(), quick()));
+        b.open_trees(|inbox| inbox);
+        put(&a.tree(), "d/name", b"x");
+        a.send_tree(&b).await.unwrap();
+
+        // For such a name, the receiver probes with a hidden file whether its disk ignores case.
+        put(&a.tree(), "d/NAME", b"y");
+        vfs.fail(Op::TreeUnlink, 0, failures, ErrorKind::Other);
+        a.send_tree(&b).await.unwrap();
+        assert_eq!(!b.hidden(false).is_empty(), is_left, "after {failures} failures");
+
+        vfs.fail(Op::TreeUnlink, 0, 0, ErrorKind::Other);
+        a.send_tree(&b).await.unwrap();
+        assert_eq!(b.hidden(true), [""; 0]);
+        assert_eq!(read_tree(&b.inbox().join("tree")), read_tree(&a.tree()));
+    }
 }
 
 /// An error in one directory must not affect the others.

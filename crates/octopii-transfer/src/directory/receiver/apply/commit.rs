@@ -63,9 +63,9 @@ impl StagedEntry {
 
     /// Gives up the entry of a transfer that has ended. A file in a staging directory stays for
     /// [`StagingArea::abandon`], which can keep it for resuming.
-    pub(crate) fn give_up(self, base: &DirHandle) {
+    pub(crate) fn give_up(self, staging: &StagingArea) {
         if self.at.parent() == self.path.parent() {
-            discard(base, &self.at);
+            staging.discard(&self.at);
         }
     }
 }
@@ -141,7 +141,7 @@ fn write(
     let written = written.and_then(|()| if root.syncs_each() { file.sync_all() } else { Ok(()) });
     drop(file);
     if let Err(e) = written {
-        discard(&root.base, &at);
+        root.staging.discard(&at);
         return Err(failed("writing")(e));
     }
     Ok(at)
@@ -230,12 +230,12 @@ impl CommitBatch {
         self.sync_content(&ready)?;
         for file in ready {
             if self.activity.has_ended() {
-                file.give_up(&self.base);
+                file.give_up(&self.staging);
             } else {
                 self.rename(file);
             }
         }
-        let closing = create_hard_links(&self.base, deferred, &mut self.settled, &self.activity);
+        let closing = self.create_hard_links(deferred);
         let synced = self.close_directories(closing)?;
         self.sync_names(&synced)
     }
@@ -265,19 +265,52 @@ impl CommitBatch {
             false => file.metadata.is_some().then_some(file.at.as_path()),
         });
         self.sync(&unsynced.collect())
-            .inspect_err(|_| files.iter().for_each(|file| discard(&self.base, &file.at)))
+            .inspect_err(|_| files.iter().for_each(|file| self.staging.discard(&file.at)))
     }
 
     fn rename(&mut self, file: StagedEntry) {
         match self.base.rename(&file.at, &file.path, true) {
             // The stop can be the cause, and the next transfer can still use the file.
-            Err(_) if self.activity.has_ended() => return file.give_up(&self.base),
+            Err(_) if self.activity.has_ended() => return file.give_up(&self.staging),
             Err(e) => return self.fail(file, failed("renaming")(e)),
             Ok(()) => {}
         }
         self.staging.finish_file(&file.at);
         let outcome = Ok(EntryOutcome::Stored { bytes: file.bytes });
         self.settled.push(SettledEntry { entry: file.entry, path: file.path, outcome });
+    }
+
+    /// Creates the hard links in `deferred`. Returns the directories, or none if the transfer has
+    /// ended.
+    fn create_hard_links(&mut self, deferred: Vec<DeferredWork>) -> Vec<PendingDirMetadata> {
+        let base = &self.base;
+        let mut closing = Vec::new();
+        let mut recorded = 0;
+        for work in deferred {
+            if self.activity.has_ended() {
+                return Vec::new();
+            }
+            let (link, at) = match work {
+                DeferredWork::Close(dir) => {
+                    closing.push(dir);
+                    continue;
+                }
+                DeferredWork::HardLink(link, at) => (link, at),
+            };
+            for SettledEntry { entry, outcome, .. } in &self.settled[recorded..] {
+                if outcome.is_err() {
+                    link.link_targets.set_failed(*entry);
+                }
+            }
+            recorded = self.settled.len();
+            let renamed = link
+                .stage(base, &at)
+                .and_then(|()| base.rename(&at, &link.path, true).map_err(failed("renaming")));
+            let outcome = renamed.inspect_err(|_| self.staging.discard(&at));
+            let outcome = outcome.map(|()| EntryOutcome::Stored { bytes: 0 });
+            self.settled.push(SettledEntry { entry: link.entry, path: link.path, outcome });
+        }
+        closing
     }
 
     /// Gives the directories their metadata. Returns those that it has synced.
@@ -327,52 +360,7 @@ impl CommitBatch {
     }
 
     fn fail(&mut self, file: StagedEntry, why: EntryFailure) {
-        discard(&self.base, &file.at);
+        self.staging.discard(&file.at);
         self.settled.push(SettledEntry::failed(file.entry, file.path, why));
-    }
-}
-
-/// Creates the hard links in `deferred`, and adds their outcomes to `settled`. Returns the
-/// directories, or none if the transfer has ended.
-fn create_hard_links(
-    base: &DirHandle,
-    deferred: Vec<DeferredWork>,
-    settled: &mut Vec<SettledEntry>,
-    activity: &TransferActivity,
-) -> Vec<PendingDirMetadata> {
-    let mut closing = Vec::new();
-    let mut recorded = 0;
-    for work in deferred {
-        if activity.has_ended() {
-            return Vec::new();
-        }
-        let (link, at) = match work {
-            DeferredWork::Close(dir) => {
-                closing.push(dir);
-                continue;
-            }
-            DeferredWork::HardLink(link, at) => (link, at),
-        };
-        for SettledEntry { entry, outcome, .. } in &settled[recorded..] {
-            if outcome.is_err() {
-                link.link_targets.set_failed(*entry);
-            }
-        }
-        recorded = settled.len();
-        let renamed = link
-            .stage(base, &at)
-            .and_then(|()| base.rename(&at, &link.path, true).map_err(failed("renaming")));
-        let outcome = renamed.inspect_err(|_| discard(base, &at));
-        let outcome = outcome.map(|()| EntryOutcome::Stored { bytes: 0 });
-        settled.push(SettledEntry { entry: link.entry, path: link.path, outcome });
-    }
-    closing
-}
-
-/// Removes a file that will not be renamed. If this fails, the next transfer to the same directory
-/// removes it.
-pub(crate) fn discard(base: &DirHandle, at: &Path) {
-    if let Err(e) = base.remove_file(at) {
-        tracing::debug!(path = %at.display(), "cannot remove a temporary file: {e}");
     }
 }

@@ -121,10 +121,11 @@ impl FileSystemProbe {
         let at = self.staging.beside(beside);
         let [composed, decomposed] = ["\u{e9}", "e\u{301}"]
             .map(|letter| at.with_extension(format!("{letter}{TEMPORARY_SUFFIX}")));
-        let measured = self.base.open(&composed, OpenMode::CreateNew).and_then(|file| {
+        let measured = self.base.open(&composed, OpenMode::CreateNew).map(|file| {
             drop(file);
             let is_found = self.base.attributes(&decomposed).is_ok();
-            self.base.remove_file(&composed).map(|()| is_found)
+            self.staging.discard(&composed);
+            is_found
         });
         measured
             .inspect_err(|e| tracing::debug!("cannot probe the file system: {e}"))
@@ -158,7 +159,7 @@ impl FileSystemProbe {
             self.store_time(&at, fine).and_then(|rounded| Ok((rounded, self.store_time(&at, 0)?)));
         let upper = at.with_file_name(at.file_name().unwrap_or_default().to_ascii_uppercase());
         let folds_case = self.base.attributes(&upper).is_ok();
-        self.base.remove_file(&at)?;
+        self.staging.discard(&at);
 
         let (rounded, earliest) = times?;
         let is_rounded = (rounded - fine).abs() < step_of(rounded);

@@ -76,6 +76,8 @@ struct StagingState {
     dirs: BTreeSet<PathBuf>,
     /// Directories that begin another file system.
     mounts: BTreeSet<PathBuf>,
+    /// Whether this transfer has failed to remove one of its hidden files.
+    has_failed_discard: bool,
     has_ended: bool,
 }
 
@@ -224,6 +226,20 @@ impl StagingArea {
             TEMPORARY_PREFIX.to_owned()
         };
         path.with_file_name(format!("{start}{:x}-{count:x}{TEMPORARY_SUFFIX}", self.random))
+    }
+
+    /// Removes a hidden file that will not be renamed. If that fails, the file becomes a leftover
+    /// like those of an interrupted transfer.
+    pub(crate) fn discard(&self, at: &Path) {
+        if let Err(e) = if_present(self.base.remove_file(at)) {
+            tracing::debug!(path = %at.display(), "cannot remove a temporary file: {e}");
+            self.state.lock().has_failed_discard = true;
+        }
+    }
+
+    /// Returns whether the directory can contain hidden files that only a search finds.
+    fn may_have_leftovers(&self) -> bool {
+        self.was_interrupted || self.state.lock().has_failed_discard
     }
 
     /// Returns the path of a large file that has arrived.
@@ -441,7 +457,8 @@ impl StagingArea {
         for dir in dirs.iter().rev() {
             let staging = dir.join(self.name());
             remove_complete_files(base, &staging)?;
-            let must_stay = *dir == self.root && (has_files || keeps_root || self.was_interrupted);
+            let must_stay =
+                *dir == self.root && (has_files || keeps_root || self.may_have_leftovers());
             if must_stay {
                 continue;
             }
@@ -474,7 +491,7 @@ impl StagingArea {
         for dir in &dirs {
             is_clean &= self.remove_hidden(dir, &[], &[dir.join(self.name())]);
         }
-        if self.was_interrupted && !self.kind.is_shared() {
+        if self.may_have_leftovers() && !self.kind.is_shared() {
             let searched = search(&*self.base, &self.root, |dir, mut found| {
                 found.dirs.retain(|dir| *dir != own);
                 is_clean &= self.remove_hidden(dir, &found.files, &found.dirs);
@@ -492,7 +509,7 @@ impl StagingArea {
     }
 
     /// Removes hidden `files` and staging directories from `dir`. Its mode and time stay. Returns
-    /// false if partial files remain.
+    /// false if a later transfer should try again, or if partial files remain.
     fn remove_hidden(&self, dir: &Path, files: &[PathBuf], staging_dirs: &[PathBuf]) -> bool {
         let mut is_clean = true;
         let removed = with_write_access(&*self.base, dir, || {
@@ -504,6 +521,8 @@ impl StagingArea {
         });
         if let Err(e) = if_present(removed) {
             tracing::warn!(dir = %self.absolute(dir).display(), "cannot remove hidden files: {e}");
+            // Without the permission, another attempt would fail too.
+            is_clean &= e.kind() == io::ErrorKind::PermissionDenied;
         }
         is_clean
     }

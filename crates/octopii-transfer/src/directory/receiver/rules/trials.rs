@@ -30,7 +30,7 @@ pub(super) fn is_like_new(
 
     let is_applied = archived.apply(base.open_inode(&at), path);
     let is_like = is_applied && has_same_metadata(root, &at, path);
-    base.remove_file(&at)?;
+    root.staging.discard(&at);
     Ok(is_like)
 }
 
@@ -43,7 +43,8 @@ pub(super) fn is_needed_copy(root: &TargetDir, path: &Path, first_path: &Path) -
     }
 
     let linked = root.base.create_hard_link(&at, first_path);
-    linked.and_then(|()| root.base.remove_file(&at)).is_err()
+    root.staging.discard(&at);
+    linked.is_err()
 }
 
 fn has_same_metadata(root: &TargetDir, a: &Path, b: &Path) -> bool {
