@@ -30,6 +30,7 @@ use crate::protocol::name::TEMPORARY_PREFIX;
 use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::retention::if_present;
 use crate::shared::SharedServiceState;
+use crate::warnings::is_refusal;
 
 /// Room in a path for a staging directory and the name of a partial file, in bytes.
 const STAGED_PATH: usize = 96;
@@ -231,7 +232,12 @@ impl StagingArea {
     /// Removes a hidden file that will not be renamed. If that fails, the file becomes a leftover
     /// like those of an interrupted transfer.
     pub(crate) fn discard(&self, at: &Path) {
-        if let Err(e) = if_present(self.base.remove_file(at)) {
+        let Err(e) = if_present(self.base.remove_file(at)) else { return };
+
+        // A read-only file system also refuses to remove a file that was never created.
+        let is_missing =
+            self.base.attributes(at).is_err_and(|e| e.kind() == io::ErrorKind::NotFound);
+        if !is_missing {
             tracing::debug!(path = %at.display(), "cannot remove a temporary file: {e}");
             self.state.lock().has_failed_discard = true;
         }
@@ -481,7 +487,7 @@ impl StagingArea {
     /// Returns only the error of `record`, because the files of the transfer are durable.
     pub(crate) fn finish(&self, record: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let mut dirs = self.end();
-        if dirs.is_empty() && !self.was_interrupted {
+        if dirs.is_empty() && !self.may_have_leftovers() {
             return record();
         }
         let own = self.root.join(self.name());
@@ -491,7 +497,10 @@ impl StagingArea {
         for dir in &dirs {
             is_clean &= self.remove_hidden(dir, &[], &[dir.join(self.name())]);
         }
-        if self.may_have_leftovers() && !self.kind.is_shared() {
+        if self.kind.is_shared() {
+            // Nothing searches a shared root. The next transfer removes the file in `release`.
+            is_clean = !self.state.lock().has_failed_discard;
+        } else if self.may_have_leftovers() {
             let searched = search(&*self.base, &self.root, |dir, mut found| {
                 found.dirs.retain(|dir| *dir != own);
                 is_clean &= self.remove_hidden(dir, &found.files, &found.dirs);
@@ -502,7 +511,7 @@ impl StagingArea {
 
         record()?;
         // While hidden files remain, this directory makes the next transfer search for them.
-        if has_own && (is_clean || self.kind.is_shared()) {
+        if has_own && is_clean {
             self.remove_hidden(&self.root, &[], std::slice::from_ref(&own));
         }
         Ok(())
@@ -521,8 +530,8 @@ impl StagingArea {
         });
         if let Err(e) = if_present(removed) {
             tracing::warn!(dir = %self.absolute(dir).display(), "cannot remove hidden files: {e}");
-            // Without the permission, another attempt would fail too.
-            is_clean &= e.kind() == io::ErrorKind::PermissionDenied;
+            // After these errors, another attempt would fail too.
+            is_clean &= is_refusal(&e) || e.kind() == io::ErrorKind::ReadOnlyFilesystem;
         }
         is_clean
     }
