@@ -498,7 +498,7 @@ impl StagingArea {
             is_clean &= self.remove_hidden(dir, &[], &[dir.join(self.name())]);
         }
         if self.kind.is_shared() {
-            // Nothing searches a shared root. The next transfer removes the file in `release`.
+            // Nothing searches a shared root. A later transfer removes the file in `release`.
             is_clean = !self.state.lock().has_failed_discard;
         } else if self.may_have_leftovers() {
             let searched = search(&*self.base, &self.root, |dir, mut found| {
