@@ -341,11 +341,14 @@ fn after_relay_kill_the_others_receive_everything() {
             if is_dead {
                 assert!(result["error"].is_string() && result["sha256"].is_null(), "{result}");
                 assert!(!scene.place(i).exists());
-                // The sender knows that the first receiver lacks blocks. Once the middle one has
-                // all digests, it could finish with the blocks of its relay.
+                let is_unknown = result["error"].as_str().unwrap().starts_with("it is unknown");
+                let code = if is_unknown { 3 } else { 1 };
+                assert_eq!(output.status.code(), Some(code), "{result}");
+                // With all digests, the middle receiver could have finished through its relay. It
+                // can lack some if the sender hashes slowly, or has begun to supply it directly.
                 let missing = scene.size - result["bytes"].as_u64().unwrap();
-                let code = if place == 1 && missing <= DIGESTS_AHEAD { 3 } else { 1 };
-                assert_eq!(output.status.code(), Some(code), "{result} {:#?}", supply.all);
+                let may_have_all_digests = place == 1 && missing <= DIGESTS_AHEAD;
+                assert!(may_have_all_digests || !is_unknown, "{result} {:#?}", supply.all);
                 continue;
             }
             assert_eq!(receivers[i].line()["sha256"], result["sha256"]);
