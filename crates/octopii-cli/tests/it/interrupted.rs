@@ -322,8 +322,9 @@ fn after_relay_kill_the_others_receive_everything() {
             |address: &String| scene.addresses.iter().position(|other| other == address).unwrap();
         let [victim, next] = [number(&chain[place]), number(&chain[place + 1])];
         let at = scene.point();
+        // The relay must have begun to forward before it is killed.
+        scene.until(next, MIB, &mut sender);
         scene.until(victim, at, &mut sender);
-        assert!(scene.part(next) > 0, "the relay has forwarded nothing");
         receivers[victim].kill();
         let written = scene.part(victim);
         assert!(!scene.place(victim).exists());
