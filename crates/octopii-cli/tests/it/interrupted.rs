@@ -290,6 +290,11 @@ impl Supply {
         self.all.extend(self.lines.iter());
     }
 
+    /// Returns whether the sender has given `peer` another supplier.
+    fn has_moved(&self, peer: &str) -> bool {
+        self.all.iter().any(|line| line.ends_with(&format!("from now on peer={peer}")))
+    }
+
     /// Returns the bytes that `peer` had at the start of its last attempt.
     fn had(&self, peer: &str) -> u64 {
         let mut attempts = self.all.iter().filter_map(|line| supplied(line));
@@ -318,12 +323,8 @@ fn after_relay_kill_the_others_receive_everything() {
         assert_eq!(chain.len(), 3, "{:?}", supply.from);
         // Kill either the middle receiver or the first one. Both are relays.
         let place = if run / 2 % 2 == 0 { 1 } else { 0 };
-        let number =
-            |address: &String| scene.addresses.iter().position(|other| other == address).unwrap();
-        let [victim, next] = [number(&chain[place]), number(&chain[place + 1])];
+        let victim = scene.addresses.iter().position(|address| *address == chain[place]).unwrap();
         let at = scene.point();
-        // The relay must have begun to forward before it is killed.
-        scene.until(next, MIB, &mut sender);
         scene.until(victim, at, &mut sender);
         receivers[victim].kill();
         let written = scene.part(victim);
@@ -345,10 +346,11 @@ fn after_relay_kill_the_others_receive_everything() {
                 let is_unknown = result["error"].as_str().unwrap().starts_with("it is unknown");
                 let code = if is_unknown { 3 } else { 1 };
                 assert_eq!(output.status.code(), Some(code), "{result}");
-                // With all digests, the middle receiver could have finished through its relay. It
-                // can lack some if the sender hashes slowly, or has begun to supply it directly.
+                // With all digests, a receiver could have finished through its relay. It can lack
+                // some if the sender hashes slowly, or has begun to supply it directly.
+                let may_have_relay = place == 1 || supply.has_moved(&chain[place]);
                 let missing = scene.size - result["bytes"].as_u64().unwrap();
-                let may_have_all_digests = place == 1 && missing <= DIGESTS_AHEAD;
+                let may_have_all_digests = may_have_relay && missing <= DIGESTS_AHEAD;
                 assert!(may_have_all_digests || !is_unknown, "{result} {:#?}", supply.all);
                 continue;
             }
