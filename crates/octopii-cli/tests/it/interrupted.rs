@@ -290,9 +290,10 @@ impl Supply {
         self.all.extend(self.lines.iter());
     }
 
-    /// Returns whether the sender has given `peer` another supplier.
-    fn has_moved(&self, peer: &str) -> bool {
-        self.all.iter().any(|line| line.ends_with(&format!("from now on peer={peer}")))
+    /// Returns whether the sender has replaced the relay of `peer`.
+    fn has_taken_over(&self, peer: &str) -> bool {
+        let takeover = format!("from the sender from now on peer={peer}");
+        self.all.iter().any(|line| line.ends_with(&takeover))
     }
 
     /// Returns the bytes that `peer` had at the start of its last attempt.
@@ -323,9 +324,12 @@ fn after_relay_kill_the_others_receive_everything() {
         assert_eq!(chain.len(), 3, "{:?}", supply.from);
         // Kill either the middle receiver or the first one. Both are relays.
         let place = if run / 2 % 2 == 0 { 1 } else { 0 };
-        let victim = scene.addresses.iter().position(|address| *address == chain[place]).unwrap();
+        let number =
+            |address: &String| scene.addresses.iter().position(|other| other == address).unwrap();
+        let [victim, next] = [number(&chain[place]), number(&chain[place + 1])];
         let at = scene.point();
         scene.until(victim, at, &mut sender);
+        assert!(scene.part(next) > 0, "the relay has forwarded nothing");
         receivers[victim].kill();
         let written = scene.part(victim);
         assert!(!scene.place(victim).exists());
@@ -343,15 +347,15 @@ fn after_relay_kill_the_others_receive_everything() {
             if is_dead {
                 assert!(result["error"].is_string() && result["sha256"].is_null(), "{result}");
                 assert!(!scene.place(i).exists());
-                let is_unknown = result["error"].as_str().unwrap().starts_with("it is unknown");
-                let code = if is_unknown { 3 } else { 1 };
-                assert_eq!(output.status.code(), Some(code), "{result}");
-                // With all digests, a receiver could have finished through its relay. It can lack
-                // some if the sender hashes slowly, or has begun to supply it directly.
-                let may_have_relay = place == 1 || supply.has_moved(&chain[place]);
+                // The sender knows that the first receiver lacks blocks. Once the middle one has
+                // all digests, it could finish with the blocks of its relay.
                 let missing = scene.size - result["bytes"].as_u64().unwrap();
-                let may_have_all_digests = may_have_relay && missing <= DIGESTS_AHEAD;
-                assert!(may_have_all_digests || !is_unknown, "{result} {:#?}", supply.all);
+                let may_have_all_digests = place == 1 && missing <= DIGESTS_AHEAD;
+                // A takeover stops the digests, unless all of them have been sent before it.
+                let is_unknown = result["error"].as_str().unwrap().starts_with("it is unknown");
+                let was_cut_short = supply.has_taken_over(&chain[place]) && !is_unknown;
+                let code = if may_have_all_digests && !was_cut_short { 3 } else { 1 };
+                assert_eq!(output.status.code(), Some(code), "{result} {:#?}", supply.all);
                 continue;
             }
             assert_eq!(receivers[i].line()["sha256"], result["sha256"]);
