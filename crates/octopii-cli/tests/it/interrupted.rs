@@ -285,6 +285,12 @@ impl Supply {
         chain
     }
 
+    /// Returns what the sender has logged so far.
+    fn log(&mut self) -> &[String] {
+        self.all.extend(self.lines.try_iter());
+        &self.all
+    }
+
     /// Reads the log until the sender ends.
     fn end(&mut self) {
         self.all.extend(self.lines.iter());
@@ -329,7 +335,12 @@ fn after_relay_kill_the_others_receive_everything() {
         let [victim, next] = [number(&chain[place]), number(&chain[place + 1])];
         let at = scene.point();
         scene.until(victim, at, &mut sender);
-        assert!(scene.part(next) > 0, "the relay has forwarded nothing");
+        assert!(
+            scene.part(next) > 0,
+            "the relay has forwarded nothing of {at} bytes. The next receiver has finished: {}. {:#?}",
+            scene.place(next).exists(),
+            supply.log()
+        );
         receivers[victim].kill();
         let written = scene.part(victim);
         assert!(!scene.place(victim).exists());
