@@ -107,10 +107,11 @@ fn flip(path: &std::path::Path, at: u64) {
 /// The new sender can have another process and another node id.
 #[tokio::test(flavor = "multi_thread")]
 async fn another_process_goes_on_from_what_was_synced() {
-    let scene = Scene::of(content(4 * CHECKPOINT));
-    // The first sender cannot finish, however late the cut comes.
+    let scene = Scene::of(content(5 * CHECKPOINT));
+    // The first sender cannot finish, however late the cut comes. It must still reach the cut, and
+    // it can read five blocks beyond a block before it sends that block.
     let disk = RecordingVfs::default();
-    disk.hang_reads_from(Some(3 * CHECKPOINT as u64));
+    disk.hang_reads_from(Some(4 * CHECKPOINT as u64));
     let first = scene.sender_with(1, disk.shared());
     scene.cut_with(&first, 2 * CHECKPOINT, SendOptions::new("file")).await;
     disk.hang_reads_from(None);
