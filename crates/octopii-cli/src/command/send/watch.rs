@@ -16,6 +16,7 @@ use super::item::ItemSender;
 use crate::delivery::{Delivery, printer, report_watch};
 use crate::exit::{Failure, one_line};
 use crate::output::Output;
+use crate::output::log::ADVICE;
 use crate::plan::{Plan, PushContent, SendItem};
 
 /// Sends a directory and its changes until the user stops the command. Prints a line for each
@@ -74,11 +75,26 @@ async fn watch_hosts(
             let message = format!("{absent}, and --watch starts only if every host is ready");
             return Err(Failure::failed(message));
         }
+        if !has_started.get() {
+            warn_of_late_hosts(hosts);
+        }
         has_started.set(true);
         watch_peers(sender, &peers).await
     };
     try_join_all(hosts.iter().enumerate().map(watch_host)).await?;
     Ok(session.first_logins().await?)
+}
+
+/// The login to a silent host fails only after minutes. Until then, the user would read nothing but
+/// "in sync" from the other hosts.
+fn warn_of_late_hosts(hosts: &[RemoteHost]) {
+    for host in hosts.iter().filter(|host| host.addr().is_none()) {
+        tracing::warn!(
+            target: ADVICE,
+            "{}  is not connected yet, so --watch starts without it and keeps trying",
+            host.target()
+        );
+    }
 }
 
 async fn watch_peers(sender: ItemSender<'_>, peers: &[(String, Address)]) -> Result<(), Failure> {

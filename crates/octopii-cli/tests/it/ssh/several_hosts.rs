@@ -112,6 +112,24 @@ fn warning_names_a_file_that_changes_before_a_late_host_gets_it() {
 }
 
 #[test]
+fn watch_names_the_host_that_it_starts_without() {
+    let scene = scene();
+    silence(&scene, "late");
+    let mut command = scene.command(&["send", "--watch", "site", "web1:", "late:"]);
+    command.stderr(fs::File::create(scene.path("warnings")).unwrap());
+    let _watching = Running::spawn(&mut command);
+    let has_site = |host: &str| scene.path(format!("hosts/{host}/site/index.html")).exists();
+
+    eventually_blocking("web1 has the site", || has_site("web1"));
+    let warnings = scene.text("warnings");
+    scene.put("hosts/late/awake", "");
+    eventually_blocking("the late host catches up", || has_site("late"));
+
+    assert!(warnings.contains("late:  is not connected yet"), "{warnings}");
+    assert!(!warnings.contains("web1:  is not connected"), "{warnings}");
+}
+
+#[test]
 fn watch_ends_if_a_late_host_refuses_the_login() {
     let scene = scene();
     let refusal = "until [ -e awake ]; do sleep 0.05; done; echo 'Permission denied' >&2; exit 255";
