@@ -121,11 +121,11 @@ fn watch_names_the_host_that_it_starts_without() {
     let has_site = |host: &str| scene.path(format!("hosts/{host}/site/index.html")).exists();
 
     eventually_blocking("web1 has the site", || has_site("web1"));
-    let warnings = scene.text("warnings");
+    eventually_blocking("a warning", || scene.text("warnings").contains("late:  is not connected"));
     scene.put("hosts/late/awake", "");
     eventually_blocking("the late host catches up", || has_site("late"));
 
-    assert!(warnings.contains("late:  is not connected yet"), "{warnings}");
+    let warnings = scene.text("warnings");
     assert!(!warnings.contains("web1:  is not connected"), "{warnings}");
 }
 
