@@ -169,7 +169,9 @@ fn failures_name_their_host_and_create_nothing() {
     let scene = scene();
     failed(&send(&scene, "absent web1:new"), 1, &format!("{SOURCE}: absent: No such file"));
     failed(&scene.run(&["send", "--from", "web9", "site", "web1:new"]), 4, "log in to web9");
-    assert!(!scene.path("hosts/web1/new").exists() && has_ended(&scene));
+    // The command sends SIGTERM to a login that is still under way, and does not wait for it.
+    eventually_blocking("the logins end", || has_ended(&scene));
+    assert!(!scene.path("hosts/web1/new").exists());
 
     failed(&send(&scene, "site web9:"), 4, "cannot log in to web9");
     let output = send(&scene, "site web9: web1:");
