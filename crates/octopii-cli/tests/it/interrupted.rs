@@ -362,7 +362,8 @@ fn after_relay_kill_the_others_receive_everything() {
                 // all digests, it could finish with the blocks of its relay.
                 let missing = scene.size - result["bytes"].as_u64().unwrap();
                 let may_have_all_digests = place == 1 && missing <= DIGESTS_AHEAD;
-                // A takeover stops the digests, unless all of them have been sent before it.
+                // A takeover stops the digests, unless all of them have been sent before it. The
+                // kill can cause one too, so `lost_relay_is_bypassed` checks this in virtual time.
                 let is_unknown = result["error"].as_str().unwrap().starts_with("it is unknown");
                 let was_cut_short = supply.has_taken_over(&chain[place]) && !is_unknown;
                 let code = if may_have_all_digests && !was_cut_short { 3 } else { 1 };

@@ -199,6 +199,10 @@ async fn lost_relay_is_bypassed() {
         let mut results = a.transfer.send_to_all(&source, to, chain(options)).await;
         let lost = results.remove(victim);
         assert!(!lost.success && lost.error.is_some() && !lost.checksum_verified, "{lost:?}");
+        // The sender knows that the first receiver lacks blocks. The others have all digests, so
+        // they could have finished with the blocks of their relays.
+        let is_unknown = matches!(lost.error, Some(TransferError::OutcomeUnknown { .. }));
+        assert_eq!(is_unknown, victim > 0, "{victim}: {lost:?}");
         assert_all_have(&peers, &results, &data);
     }
 }
