@@ -2,13 +2,16 @@
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::pin::pin;
+use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use octopii::Address;
 use octopii::transfer::{Watch, WatchEvent};
 use octopii_ssh::internal::{RemoteHost, STOPPED_AT_START, Session};
 use serde_json::json;
+use tokio::time::sleep;
 
 use super::describe_absent;
 use super::destination_groups::DestinationGrouper;
@@ -18,6 +21,10 @@ use crate::exit::{Failure, one_line};
 use crate::output::Output;
 use crate::output::log::ADVICE;
 use crate::plan::{Plan, PushContent, SendItem};
+
+/// Time after the start of the first watch from which a host without a connection counts as late.
+/// It leaves room for a password, or for the logins to a fleet.
+const LATE_LOGIN: Duration = Duration::from_secs(10);
 
 /// Sends a directory and its changes until the user stops the command. Prints a line for each
 /// transfer.
@@ -75,11 +82,13 @@ async fn watch_hosts(
             let message = format!("{absent}, and --watch starts only if every host is ready");
             return Err(Failure::failed(message));
         }
-        if !has_started.get() {
-            warn_of_late_hosts(hosts);
-        }
+
+        let is_first_watch = !has_started.get();
         has_started.set(true);
-        watch_peers(sender, &peers).await
+        tokio::select! {
+            ended = watch_peers(sender, &peers) => ended,
+            never = warn_of_late_hosts(hosts), if is_first_watch => match never {},
+        }
     };
     try_join_all(hosts.iter().enumerate().map(watch_host)).await?;
     Ok(session.first_logins().await?)
@@ -87,14 +96,15 @@ async fn watch_hosts(
 
 /// The login to a silent host fails only after minutes. Until then, the user would read nothing but
 /// "in sync" from the other hosts.
-fn warn_of_late_hosts(hosts: &[RemoteHost]) {
-    for host in hosts.iter().filter(|host| host.addr().is_none()) {
-        tracing::warn!(
-            target: ADVICE,
-            "{}  is not connected yet, so --watch starts without it and keeps trying",
-            host.target()
-        );
+async fn warn_of_late_hosts(hosts: &[RemoteHost]) -> Infallible {
+    sleep(LATE_LOGIN).await;
+
+    let late = hosts.iter().filter(|host| host.addr().is_none());
+    let names: Vec<_> = late.map(|host| host.target().to_string()).collect();
+    if !names.is_empty() {
+        tracing::warn!(target: ADVICE, "--watch has not connected yet to {}", names.join(", "));
     }
+    std::future::pending().await
 }
 
 async fn watch_peers(sender: ItemSender<'_>, peers: &[(String, Address)]) -> Result<(), Failure> {
