@@ -200,7 +200,7 @@ fn a_lost_source_host_resumes_and_a_stopped_command_ends_all_hosts() {
     eventually_blocking("a new login", || scene.logins(FAR).len() == 2);
     signal(running.id(), Signal::TERM);
     assert_eq!(running.wait().unwrap().code(), Some(130));
-    assert!(has_ended(&scene));
+    eventually_blocking("the logins end", || has_ended(&scene));
 
     succeeded(&send(&scene, "big web1:../../dst/"));
     assert!(fs::read(scene.path("dst/big")).unwrap() == noise(12 << 20));
