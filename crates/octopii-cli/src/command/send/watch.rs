@@ -34,6 +34,7 @@ pub(super) async fn watch(
 ) -> Result<(), Failure> {
     let Delivery { node, peers, output, stop, session, .. } = delivery;
     let sender = ItemSender { node, output: *output, plan };
+    let session = session.as_ref();
     let has_started = Cell::new(session.is_none());
     let watching = async {
         match session {
@@ -44,7 +45,12 @@ pub(super) async fn watch(
     match stop.guard_transfer(node, STOPPED_AT_START, pin!(watching)).await {
         Ok(outcome) => outcome,
         // A signal is the regular end.
-        Err(_) if has_started.get() => Ok(()),
+        Err(_) if has_started.get() => {
+            if let Some(session) = session {
+                warn_of_unreached(session.hosts(), "has stopped before it could connect to");
+            }
+            Ok(())
+        }
         Err(stopped) => Err(stopped.into()),
     }
 }
@@ -98,13 +104,16 @@ async fn watch_hosts(
 /// "in sync" from the other hosts.
 async fn warn_of_late_hosts(hosts: &[RemoteHost]) -> Infallible {
     sleep(LATE_LOGIN).await;
-
-    let late = hosts.iter().filter(|host| host.addr().is_none());
-    let names: Vec<_> = late.map(|host| host.target().to_string()).collect();
-    if !names.is_empty() {
-        tracing::warn!(target: ADVICE, "--watch has not connected yet to {}", names.join(", "));
-    }
+    warn_of_unreached(hosts, "has not connected yet to");
     std::future::pending().await
+}
+
+fn warn_of_unreached(hosts: &[RemoteHost], situation: &str) {
+    let unreached = hosts.iter().filter(|host| host.addr().is_none());
+    let names: Vec<_> = unreached.map(|host| host.target().to_string()).collect();
+    if !names.is_empty() {
+        tracing::warn!(target: ADVICE, "--watch {situation} {}", names.join(", "));
+    }
 }
 
 async fn watch_peers(sender: ItemSender<'_>, peers: &[(String, Address)]) -> Result<(), Failure> {

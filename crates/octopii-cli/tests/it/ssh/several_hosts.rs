@@ -130,6 +130,22 @@ fn watch_names_the_host_that_it_starts_without() {
 }
 
 #[test]
+fn stopped_watch_names_the_host_that_it_never_reached() {
+    let scene = scene();
+    silence(&scene, "late");
+    let mut command = scene.command(&["send", "--watch", "site", "web1:", "late:"]);
+    command.stderr(fs::File::create(scene.path("warnings")).unwrap());
+    let mut sender = Running::spawn(&mut command);
+
+    eventually_blocking("web1 has the site", || scene.path("hosts/web1/site/index.html").exists());
+    signal(sender.child.id(), Signal::TERM);
+    assert!(sender.child.wait().unwrap().success());
+
+    let warnings = scene.text("warnings");
+    assert!(warnings.contains("has stopped before it could connect to late:\n"), "{warnings}");
+}
+
+#[test]
 fn watch_ends_if_a_late_host_refuses_the_login() {
     let scene = scene();
     let refusal = "until [ -e awake ]; do sleep 0.05; done; echo 'Permission denied' >&2; exit 255";
