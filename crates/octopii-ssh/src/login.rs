@@ -15,7 +15,7 @@ use std::time::Duration;
 use octopii::internal::time_on_slow_link;
 use octopii::network::Executor;
 use tokio::io::BufReader;
-use tokio::sync::{Mutex, OnceCell};
+use tokio::sync::{Mutex, OnceCell, watch};
 use tokio::time::{Instant, timeout};
 
 use self::bootstrap::{LaunchMethod, ScriptStep, ScriptStreams};
@@ -133,6 +133,7 @@ impl LoginManager {
             line: hosts.program.clone(),
             may_forward,
             connect_timeout: hosts.connect_timeout,
+            running: watch::Sender::default(),
         };
         let takes_turns = hosts.paths.len() > 1
             && program.is_openssh()
@@ -230,6 +231,11 @@ impl LoginManager {
         };
         drop(channel);
         Err(self.give_up(&login, process, InstallError::Io(error)).await)
+    }
+
+    /// Waits for the end of the cancelled logins. The caller has dropped all others.
+    pub(super) async fn close(&self) {
+        self.program.until_stopped().await;
     }
 
     /// Returns the command for the login shell.

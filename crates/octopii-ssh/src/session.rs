@@ -269,6 +269,9 @@ impl Session {
             tokio::join!(local.close(), finishing);
             context.phase.send_replace(SessionPhase::Closed);
             tasks.join_all().await;
+            if let LoginMethod::Own(logins) = &context.login_method {
+                logins.close().await;
+            }
         })
     }
 }

@@ -196,7 +196,7 @@ impl LoginBroker {
 
     /// Closes all logins, and waits until the remote sides have ended.
     pub fn close(self) -> BoxFuture<'static, ()> {
-        let Self { login, terms, login_requests, destinations, .. } = self;
+        let Self { logins, login, terms, login_requests, destinations, .. } = self;
         Box::pin(async move {
             drop((terms, login_requests));
             if let Some(SourceHostProcess { process, mut carrying, .. }) = login {
@@ -204,6 +204,7 @@ impl LoginBroker {
                 process.end().await;
             }
             destinations.join_all().await;
+            logins.close().await;
         })
     }
 }

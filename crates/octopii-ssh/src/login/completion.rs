@@ -36,7 +36,7 @@ const SCRIPT: &str = r#"
 ///
 /// Logs in with `program`, and lets ssh ask no question.
 pub async fn complete_path(program: OsString, typed: &HostPath) -> io::Result<Vec<String>> {
-    let program = SshCommand { line: program, may_forward: false, connect_timeout: None };
+    let program = SshCommand { line: program, may_forward: false, ..SshCommand::default() };
     let silent: EventCallback = Arc::new(|_| {});
     let words = ["/bin/sh".to_owned()];
     let (_process, stdout, mut stdin) =

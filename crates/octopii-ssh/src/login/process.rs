@@ -15,6 +15,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::net::unix::pipe::Receiver;
 use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
+use tokio::runtime::Handle;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -44,7 +46,7 @@ const MAX_COUNTS: u32 = 1 << 20;
 /// Number of lines in an error. ssh prints the cause last.
 const LINES_IN_ERROR: usize = 3;
 
-/// Time for ssh to end after its input has ended.
+/// Time for ssh to end after its input has ended, or after SIGTERM.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time for the last lines after ssh has ended. A shared connection in the background can keep the
@@ -55,13 +57,15 @@ const LAST_LINES: Duration = Duration::from_secs(1);
 const LAST_WARNINGS: Duration = Duration::from_millis(20);
 
 /// The command that logs in, as a line of the shell.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct SshCommand {
     pub(crate) line: OsString,
     /// Whether the configuration of ssh may hand the user's agent or Kerberos ticket to a host.
     pub(crate) may_forward: bool,
     /// Longest wait for a host that answers nothing.
     pub(crate) connect_timeout: Option<Duration>,
+    /// Has a receiver for each process that is in use, or is ending after SIGTERM.
+    pub(crate) running: watch::Sender<()>,
 }
 
 /// The settings of ssh for one host. The default is for a program whose settings are unknown.
@@ -80,7 +84,10 @@ pub(crate) struct SshHostConfig {
 ///
 /// It stays in the process group of this command, so that it can ask questions on the terminal.
 pub(crate) struct SshProcess {
-    child: Child,
+    /// `None` only during the drop.
+    child: Option<Child>,
+    running: watch::Receiver<()>,
+    runtime: Handle,
     /// Another handle of its standard output. `None` once the host has ended the session.
     output: Option<OwnedFd>,
     messages: Arc<Mutex<SshStderr>>,
@@ -170,11 +177,24 @@ impl SshCommand {
             Arc::clone(events),
         ));
         let output = Some(stdout.as_fd().try_clone_to_owned()?);
-        Ok((
-            SshProcess { child, output, messages, reading, events: Arc::clone(events) },
-            stdout,
-            stdin,
-        ))
+        let process = SshProcess {
+            child: Some(child),
+            running: self.running.subscribe(),
+            runtime: Handle::current(),
+            output,
+            messages,
+            reading,
+            events: Arc::clone(events),
+        };
+        Ok((process, stdout, stdin))
+    }
+
+    /// Waits until the dropped processes have ended. One that asks for a password must restore the
+    /// terminal before the user's shell takes it back.
+    pub(crate) async fn until_stopped(&self) {
+        if timeout(EXIT_TIMEOUT, self.running.closed()).await.is_err() {
+            tracing::debug!(target: "octopii::ssh::process", "ssh still runs after SIGTERM");
+        }
     }
 
     /// Waits for the connect timeout of a program that has no option for it.
@@ -246,8 +266,9 @@ impl SshProcess {
             self.output = None;
             std::future::pending::<Option<()>>().await
         };
+        let exiting = async { self.child.as_mut()?.wait().await.ok() };
         let status = tokio::select! {
-            status = timeout(EXIT_TIMEOUT, self.child.wait()) => status.ok().and_then(Result::ok),
+            status = timeout(EXIT_TIMEOUT, exiting) => status.ok().flatten(),
             Some(()) = draining => None,
         };
         let patience =
@@ -267,13 +288,26 @@ impl SshProcess {
 
 impl Drop for SshProcess {
     fn drop(&mut self) {
-        // Unlike SIGKILL, this lets ssh restore the terminal during a question.
-        if self.output.is_some()
-            && let Some(pid) = self.child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?))
-            && let Err(e) = kill_process(pid, Signal::TERM)
-        {
-            tracing::debug!(target: "octopii::ssh::process", "cannot stop ssh: {e}");
+        if self.output.is_none() {
+            return;
         }
+        let Some(mut child) = self.child.take() else { return };
+        let Some(pid) = child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)) else {
+            return;
+        };
+
+        // Unlike SIGKILL, this lets ssh restore the terminal during a question.
+        if let Err(e) = kill_process(pid, Signal::TERM) {
+            tracing::debug!(target: "octopii::ssh::process", "cannot stop ssh: {e}");
+            return;
+        }
+        let running = self.running.clone();
+        self.runtime.spawn(async move {
+            if let Err(e) = child.wait().await {
+                tracing::debug!(target: "octopii::ssh::process", "cannot wait for ssh: {e}");
+            }
+            drop(running);
+        });
     }
 }
 
@@ -373,7 +407,7 @@ mod tests {
         let mut installing = Command::new("sh");
         installing.args(["-c", install]).arg(program).arg(script).status().await.unwrap();
 
-        let program = SshCommand { line: program.into(), may_forward, connect_timeout: None };
+        let program = SshCommand { line: program.into(), may_forward, ..SshCommand::default() };
         let events: EventCallback = Arc::new(|_| {});
         let (process, ..) =
             program.spawn("web1", &[], true, &SshHostConfig::default(), &events).unwrap();

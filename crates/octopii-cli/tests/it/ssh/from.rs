@@ -169,9 +169,7 @@ fn failures_name_their_host_and_create_nothing() {
     let scene = scene();
     failed(&send(&scene, "absent web1:new"), 1, &format!("{SOURCE}: absent: No such file"));
     failed(&scene.run(&["send", "--from", "web9", "site", "web1:new"]), 4, "log in to web9");
-    // The command sends SIGTERM to a login that is still under way, and does not wait for it.
-    eventually_blocking("the logins end", || has_ended(&scene));
-    assert!(!scene.path("hosts/web1/new").exists());
+    assert!(!scene.path("hosts/web1/new").exists() && has_ended(&scene));
 
     failed(&send(&scene, "site web9:"), 4, "cannot log in to web9");
     let output = send(&scene, "site web9: web1:");
@@ -200,7 +198,7 @@ fn a_lost_source_host_resumes_and_a_stopped_command_ends_all_hosts() {
     eventually_blocking("a new login", || scene.logins(FAR).len() == 2);
     signal(running.id(), Signal::TERM);
     assert_eq!(running.wait().unwrap().code(), Some(130));
-    eventually_blocking("the logins end", || has_ended(&scene));
+    assert!(has_ended(&scene));
 
     succeeded(&send(&scene, "big web1:../../dst/"));
     assert!(fs::read(scene.path("dst/big")).unwrap() == noise(12 << 20));

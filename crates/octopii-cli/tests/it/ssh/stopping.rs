@@ -61,6 +61,39 @@ fn ctrl_c_causes_no_further_login() {
     assert!(!stdout(&output).contains("logging in again"), "{output:?}");
 }
 
+/// Stops a command during a login that handles SIGTERM with `trap`. Returns the id of that login.
+fn stop_during_login(scene: &Scene, line: &str, trap: &str) -> u32 {
+    let wait = "while [ -e profile ]; do sleep 0.05; done";
+    let profile = format!("exec 2>/dev/null; trap '{trap}' TERM; : >asking; {wait}");
+    scene.put("hosts/web1/profile", profile);
+    let mut command = scene.command(&line.split(' ').collect::<Vec<_>>());
+    let mut running = command.stderr(Stdio::null()).spawn().unwrap();
+    eventually_blocking("the login asks", || scene.path("hosts/web1/asking").exists());
+
+    signal(running.id(), Signal::TERM);
+    eventually_blocking("the command ends", || !is_running(running.id()));
+    let interrupted = if line.starts_with("rsync") { 20 } else { 130 };
+    assert_eq!(running.wait().unwrap().code(), Some(interrupted), "{line}");
+    scene.logins("web1")[0]
+}
+
+#[test]
+fn cancelled_login_ends_before_the_command() {
+    for line in ["send site web1:", "send --from web1 site web2:", "rsync -a site web1:"] {
+        let scene = Scene::new(&["web1", "web2"]);
+        let login = stop_during_login(&scene, line, "sleep 0.2; exit");
+        assert!(!is_running(login), "{line}");
+    }
+}
+
+#[test]
+fn login_that_ignores_the_signal_does_not_hold_the_command() {
+    let scene = Scene::new(&["web1"]);
+    let login = stop_during_login(&scene, "send site web1:", "");
+    assert!(is_running(login));
+    signal(login, Signal::KILL);
+}
+
 #[test]
 fn send_and_its_watch_change_nothing_after_a_signal() {
     changes_nothing_after_a_signal("send --limit-rate=3M --delete src web1:", "hosts/web1/src");
