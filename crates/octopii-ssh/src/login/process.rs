@@ -190,7 +190,7 @@ impl SshCommand {
     }
 
     /// Waits until the dropped processes have ended. One that asks for a password must restore the
-    /// terminal before the user's shell takes it back.
+    /// terminal before the user's shell prints its prompt.
     pub(crate) async fn until_stopped(&self) {
         if timeout(EXIT_TIMEOUT, self.running.closed()).await.is_err() {
             tracing::debug!(target: "octopii::ssh::process", "ssh still runs after SIGTERM");
