@@ -18,9 +18,14 @@ pub(crate) fn client_at(host: u8) -> Endpoint {
         return Endpoint::client(addr).unwrap();
     }
 
-    let socket = Arc::new(SimulatedSocket(loopback::bind(addr).unwrap()));
+    let socket = simulated_socket(addr);
     let runtime = Arc::new(loopback::executor());
     Endpoint::new_with_abstract_socket(EndpointConfig::default(), None, socket, runtime).unwrap()
+}
+
+/// Binds a socket for quinn on the simulated network.
+pub(crate) fn simulated_socket(addr: SocketAddr) -> Arc<dyn AsyncUdpSocket> {
+    Arc::new(SimulatedSocket(loopback::bind(addr).unwrap()))
 }
 
 #[derive(Debug)]

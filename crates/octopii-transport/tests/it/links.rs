@@ -8,6 +8,7 @@ use octopii_transport::{
     BindError, ClusterAuthority, ConnectError, Endpoint, EndpointOptions, Executor, StreamKind,
 };
 
+use crate::bare_quic::simulated_socket;
 use crate::ports::free_addresses;
 use crate::{bind_with, endpoint, endpoint_with, patient, silent_socket};
 
@@ -226,7 +227,10 @@ async fn an_ipv4_peer_has_one_address_at_a_dual_stack_endpoint() {
 
 /// A peer can change its address, for example after a restart of its router. Its connection and
 /// streams continue.
-#[tokio::test]
+///
+/// This needs virtual time: quinn returns to the old address if it cannot validate the new one
+/// within three probe timeouts, and a busy machine can pause a test for longer.
+#[simulated]
 async fn a_connection_survives_an_address_change() {
     let authority = ClusterAuthority::generate().unwrap();
     let a = endpoint(&authority, 1);
@@ -238,7 +242,7 @@ async fn a_connection_survives_an_address_change() {
     let mut incoming = acceptor.accept().await.unwrap();
     assert_eq!(incoming.recv.read_frame(10).await.unwrap().unwrap(), &[7][..]);
     let before = incoming.connection.remote_addr();
-    client.rebind(UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap();
+    client.rebind_abstract(simulated_socket("127.0.0.1:0".parse().unwrap())).unwrap();
     send.write_all(&[1, 0, 0, 0, 8]).await.unwrap();
     assert_eq!(incoming.recv.read_frame(10).await.unwrap().unwrap(), &[8][..]);
     assert_ne!(incoming.connection.remote_addr(), before);
