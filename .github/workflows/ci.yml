@@ -23,10 +23,6 @@ jobs:
       - run: .github/scripts/as-root bash .ci/run --no-skips
       - name: Run the tests as an ordinary user
         run: .github/scripts/as-root tests/platforms/minimal
-        env:
-          # As in .ci/run, so that nothing is compiled again.
-          CARGO_INCREMENTAL: "0"
-          CARGO_PROFILE_DEV_DEBUG: "false"
 
   oldest-rust:
     runs-on: ubuntu-24.04

@@ -38,7 +38,6 @@ jobs:
         suite: ${{ fromJSON(needs.list.outputs.suites) }}
     env:
       RUSTUP_TOOLCHAIN: "1.95"
-      CARGO_PROFILE_DEV_DEBUG: "false"
       SUITE: ${{ matrix.suite }}
     steps:
       - uses: actions/checkout@v4
