@@ -1,6 +1,7 @@
 //! Tests that programs of earlier releases still compile, and that their names keep their meaning.
 
 mod examples;
+mod names_1835c72;
 mod names_2a6c048;
 mod names_3d68cae;
 mod names_5af57d0;

@@ -1,4 +1,5 @@
-//! The examples of the releases, as unchanged copies. They only have to compile.
+//! The examples of the releases, as unchanged copies. They only have to compile, except for
+//! `broker`, which contains a test.
 //!
 //! An example that a release has not changed is here once, under the earlier release.
 //! `tests/compat/run examples` checks that. `greeter` needs `octopii-http`, so the tests of the
@@ -145,3 +146,10 @@ mod two_topics_2a6c048;
 #[rustfmt::skip]
 #[path = "../../fixtures/examples-2a6c048/wal_alone.rs"]
 mod wal_alone_2a6c048;
+
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-1835c72/broker.rs"]
+mod broker_1835c72;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-1835c72/job_queue.rs"]
+mod job_queue_1835c72;
