@@ -18,6 +18,7 @@ mod demo;
 mod excluding;
 mod fifth_fixture;
 mod fixture;
+mod fixture_0_1_5;
 mod fourth_fixture;
 mod gateway;
 mod help;
