@@ -31,6 +31,7 @@ use crate::connection::slots::{StreamClass, StreamSlots};
 use crate::connection::stream::{BulkDiverter, lost};
 use crate::identity::peer_certificate::PeerCertificate;
 use crate::socket::canonical;
+use crate::work_class::{PerClass, WorkClass};
 use crate::{
     CertificateHash, Identity, Limits, PeerIdentity, RecvStream, RequestQueue, Rights, SendStream,
     StreamError, StreamKind,
@@ -75,7 +76,7 @@ pub(crate) struct ConnectionState {
     pub(crate) redialling: tokio::sync::Mutex<()>,
     /// Index behind the last stream of the peer that can have started a call.
     pub(crate) first_unserved: AtomicU64,
-    queues: [RequestQueue; StreamKind::ALL.len()],
+    queues: [PerClass<RequestQueue>; StreamKind::ALL.len()],
     attached: OnceLock<Box<dyn Any + Send + Sync>>,
     pub(crate) tcp: OnceLock<TcpTunnel>,
     /// The address of the peer, if this node has dialled it from a temporary port.
@@ -220,13 +221,25 @@ impl Connection {
         first: impl AsRef<[u8]>,
         rest: Bytes,
     ) -> Result<(SendStream, RecvStream), StreamError> {
+        self.open_for(WorkClass::Application, kind, first.as_ref(), rest).await
+    }
+
+    /// Like [`open_with`](Self::open_with), with the reserve of a class of work.
+    #[doc(hidden)]
+    pub async fn open_for(
+        &self,
+        work: WorkClass,
+        kind: StreamKind,
+        first: &[u8],
+        rest: Bytes,
+    ) -> Result<(SendStream, RecvStream), StreamError> {
         let class = match kind {
             StreamKind::Raft => None,
             StreamKind::Rpc => Some(StreamClass::Call),
             StreamKind::Message => Some(StreamClass::Message),
             StreamKind::Transfer | StreamKind::Tree => Some(StreamClass::Transfer),
         };
-        self.carrying(kind).open_as(kind, class, first.as_ref(), rest).await
+        self.carrying(kind).open_as(kind, class, work, first, rest).await
     }
 
     /// Opens a stream like [`open_with`](Self::open_with), for a call that can last long. Its
@@ -239,9 +252,21 @@ impl Connection {
         kind: StreamKind,
         first: &[u8],
     ) -> Result<(SendStream, RecvStream), StreamError> {
+        self.open_lasting_for(WorkClass::Application, kind, first).await
+    }
+
+    /// Like [`open_lasting`](Self::open_lasting), with the reserve of a class of work. Only the
+    /// application's calls fail at the limit. The others wait.
+    #[doc(hidden)]
+    pub async fn open_lasting_for(
+        &self,
+        work: WorkClass,
+        kind: StreamKind,
+        first: &[u8],
+    ) -> Result<(SendStream, RecvStream), StreamError> {
         let (send, mut recv) = self
             .carrying(kind)
-            .open_as(kind, Some(StreamClass::CallStream), first, Bytes::new())
+            .open_as(kind, Some(StreamClass::CallStream), work, first, Bytes::new())
             .await?;
         recv.set_bulk();
         Ok((send, recv))
@@ -265,10 +290,11 @@ impl Connection {
         &self,
         kind: StreamKind,
         class: Option<StreamClass>,
+        work: WorkClass,
         first: &[u8],
         rest: Bytes,
     ) -> Result<(SendStream, RecvStream), StreamError> {
-        let (mut send, mut recv) = self.open_untyped(class).await?;
+        let (mut send, mut recv) = self.open_untyped(class, work).await?;
         self.set_kind(&mut send, &mut recv, kind);
         let mut head = BytesMut::with_capacity(1 + first.len());
         head.put_u8(kind as u8);
@@ -286,12 +312,13 @@ impl Connection {
     pub(crate) async fn open_untyped(
         &self,
         class: Option<StreamClass>,
+        work: WorkClass,
     ) -> Result<(SendStream, RecvStream), StreamError> {
         let slots = self.state.slots.get_or_init(|| StreamSlots::new(self.state.assumed_streams));
         let slot = match class {
             Some(class) => tokio::select! {
                 biased;
-                slot = slots.take(class) => Some(slot.map_err(|limit| self.too_many(limit))?),
+                slot = slots.take(class, work) => Some(slot.map_err(|limit| self.too_many(limit))?),
                 reason = async { self.inner.closed().await } => return Err(lost(&reason)),
             },
             None => None,
@@ -310,7 +337,7 @@ impl Connection {
         &self,
         first_byte: u8,
     ) -> Result<(SendStream, RecvStream), StreamError> {
-        let (mut send, recv) = self.open_untyped(None).await?;
+        let (mut send, recv) = self.open_untyped(None, WorkClass::Control).await?;
         send.write_all(&[first_byte]).await?;
         Ok((send, recv))
     }
@@ -347,7 +374,13 @@ impl Connection {
 
     /// Returns the queue of the requests of this kind that this node sends on the connection.
     pub fn queue(&self, kind: StreamKind) -> &RequestQueue {
-        &self.state.queues[kind.index()]
+        self.queue_for(WorkClass::Application, kind)
+    }
+
+    /// Like [`queue`](Self::queue). The peer has separate limits for each class of work.
+    #[doc(hidden)]
+    pub fn queue_for(&self, work: WorkClass, kind: StreamKind) -> &RequestQueue {
+        &self.state.queues[kind.index()][work]
     }
 
     /// Returns state that a layer above the transport keeps for the life of the connection. The

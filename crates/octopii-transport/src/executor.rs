@@ -8,8 +8,9 @@
 
 use std::any::Any;
 use std::future::Future;
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
@@ -19,6 +20,8 @@ use tokio::runtime::Handle;
 use tokio::task::{JoinError, JoinHandle};
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::work_class::{PerClass, WorkClass};
+
 /// Handle to the tokio runtime that runs all tasks of an endpoint and of the layers above it. Its
 /// methods can be called from any thread.
 ///
@@ -27,12 +30,28 @@ use tokio_util::task::AbortOnDropHandle;
 pub struct Executor {
     handle: Handle,
     blocking: BlockingMode,
+    permit: WeakPermit,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// See [`Executor::holding`].
+#[derive(Debug, Clone, Default)]
+struct WeakPermit(Option<Weak<dyn Any + Send + Sync>>);
+
+// The executor never looks at the permit.
+impl UnwindSafe for WeakPermit {}
+impl RefUnwindSafe for WeakPermit {}
+
+/// Where blocking work runs.
+#[derive(Debug, Clone)]
 enum BlockingMode {
-    Pool,
     Inline,
+    /// On the pool of the runtime, whatever its class.
+    SharedPool,
+    /// On the pool of `class`, or without a class on that of the runtime.
+    ClassPools {
+        pools: Arc<PerClass<Handle>>,
+        class: Option<WorkClass>,
+    },
 }
 
 impl Executor {
@@ -44,7 +63,54 @@ impl Executor {
     /// Creates an executor that runs tasks on the runtime of `handle`, and blocking work on its
     /// blocking pool.
     pub fn new(handle: Handle) -> Self {
-        Self { handle, blocking: BlockingMode::Pool }
+        Self::with_mode(handle, BlockingMode::SharedPool)
+    }
+
+    /// Like [`new`](Self::new), but the blocking work of each class runs on the blocking pool of a
+    /// separate runtime. tokio has no other way to reserve threads.
+    #[doc(hidden)]
+    pub fn with_pools(handle: Handle, pools: PerClass<Handle>) -> Self {
+        let class = Some(WorkClass::Application);
+        Self::with_mode(handle, BlockingMode::ClassPools { pools: Arc::new(pools), class })
+    }
+
+    fn with_mode(handle: Handle, blocking: BlockingMode) -> Self {
+        Self { handle, blocking, permit: WeakPermit::default() }
+    }
+
+    /// Returns an executor whose blocking work keeps `permit` until it has ended. A cancelled
+    /// request cannot stop its thread, so it must not free its place for the next one either.
+    ///
+    /// The executor itself does not keep the permit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn holding(&self, permit: &Arc<impl Any + Send + Sync>) -> Self {
+        let permit = Arc::downgrade(permit);
+        Self { permit: WeakPermit(Some(permit)), ..self.clone() }
+    }
+
+    /// Returns an executor whose blocking work uses the threads of `class`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_class(&self, class: WorkClass) -> Self {
+        self.on_pool(Some(class))
+    }
+
+    /// Returns an executor for the application's work that peers cause: their pushes and their
+    /// fetches. It shares the threads of the runtime with `spawn_blocking` in handlers, so peers
+    /// never occupy the threads for this node's own requests.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_peers(&self) -> Self {
+        self.on_pool(None)
+    }
+
+    fn on_pool(&self, pool: Option<WorkClass>) -> Self {
+        let mut executor = self.clone();
+        if let BlockingMode::ClassPools { class, .. } = &mut executor.blocking {
+            *class = pool;
+        }
+        executor
     }
 
     /// Creates an executor that runs blocking work in place, on the task that calls
@@ -52,7 +118,7 @@ impl Executor {
     ///
     /// No work moves to another thread, so a simulation can be deterministic. Not for production.
     pub fn simulated(handle: Handle) -> Self {
-        Self { handle, blocking: BlockingMode::Inline }
+        Self::with_mode(handle, BlockingMode::Inline)
     }
 
     /// Spawns a task.
@@ -102,7 +168,7 @@ impl Executor {
     }
 
     async fn blocking_erased(&self, work: BlockingWork) -> ErasedOutput {
-        if self.blocking == BlockingMode::Inline {
+        if self.is_simulated() {
             return work();
         }
         let work = Arc::new(Mutex::new(Some(work)));
@@ -116,7 +182,18 @@ impl Executor {
     }
 
     fn spawn_work(&self, work: Arc<Mutex<Option<BlockingWork>>>) -> JoinHandle<ErasedOutput> {
-        self.handle.spawn_blocking(move || run_once(&work))
+        let pool = match &self.blocking {
+            BlockingMode::ClassPools { pools, class: Some(class) } => &pools[*class],
+            _ => &self.handle,
+        };
+        let runtime = self.handle.clone();
+        let permit = self.permit.0.as_ref().and_then(Weak::upgrade);
+        pool.spawn_blocking(move || {
+            let _held = permit;
+            // Code of the application can spawn tasks and timers, which a pool cannot run.
+            let _entered = runtime.enter();
+            run_once(&work)
+        })
     }
 
     /// Waits for `future`, but at most for `limit`. Returns `None` after that time, or if the
@@ -170,7 +247,7 @@ impl Executor {
 
     /// Returns whether blocking work runs in place (see [`Executor::simulated`]).
     pub fn is_simulated(&self) -> bool {
-        self.blocking == BlockingMode::Inline
+        matches!(self.blocking, BlockingMode::Inline)
     }
 
     /// Returns the tokio handle of this executor.

@@ -15,3 +15,4 @@ pub use crate::socket::descriptors::DescriptorPermit;
 pub use crate::socket::pipe;
 pub use crate::socket::tcp::HEAD_START;
 pub use crate::socket::tunnels::{DatagramPath, ProbeSize, ProbeToken, SentTotals, UdpProbe};
+pub use crate::work_class::{PerClass, WorkClass};

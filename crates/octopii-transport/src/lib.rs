@@ -39,6 +39,7 @@ mod options;
 mod pool;
 mod released_text;
 mod socket;
+mod work_class;
 
 pub use address::{Address, NotAnAddress};
 pub use backoff::Backoff;

@@ -25,7 +25,7 @@ pub struct Limits {
     /// [`handshake_timeout`](Self::handshake_timeout) for the whole request, and at most 1 KiB of
     /// unread data. From half of this limit on, a source gets at most a quarter.
     pub joins: usize,
-    /// Open verified connections. Default: 4,096.
+    /// Open verified connections of members, and again of all other peers. Default: 4,096.
     pub connections: usize,
     /// Open verified connections with the same node id. Default: 64, because several programs can
     /// share the identity of a client. A certificate that names a release gets 16 times as many.
@@ -44,6 +44,9 @@ pub struct Limits {
     /// | both | 11/16 | 1,144 | calls fail, and messages wait |
     /// | these and transfers | 12/16 | 1,248 | wait |
     /// | these and unary calls | 13/16 | 1,352 | wait |
+    ///
+    /// Fetches, releases, lease renewals and administration each have a reserve of 1/256 beyond
+    /// these shares.
     pub streams_per_connection: u32,
     /// Timeout for the first byte of a new stream, and then for a free place in its
     /// [`accept_queue`](Self::accept_queue). Default: 5 s.

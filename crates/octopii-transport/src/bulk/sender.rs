@@ -22,6 +22,7 @@ use crate::connection::slots::StreamClass;
 use crate::connection::stream::backlog::{BacklogChannels, PIECE, SendBacklog};
 use crate::connection::stream::quic_send::QuicSend;
 use crate::connection::stream::{BulkDiverter, lost};
+use crate::work_class::WorkClass;
 use crate::{Backoff, Connection, StreamError, congestion};
 
 /// Time for which no stream of a connection dials after a failure. Running detours continue.
@@ -264,8 +265,10 @@ async fn establish(
     stream: u64,
     permit: BulkPermit,
 ) -> io::Result<BulkConnection> {
-    let (mut control, mut reports) =
-        connection.open_untyped(Some(StreamClass::Transfer)).await.map_err(io::Error::other)?;
+    let (mut control, mut reports) = connection
+        .open_untyped(Some(StreamClass::Transfer), WorkClass::Application)
+        .await
+        .map_err(io::Error::other)?;
     control.set_reporting();
     control.write_all(&[FIRST_BYTE]).await.map_err(io::Error::other)?;
     let secret: BulkSecret = rand::random();

@@ -1,11 +1,14 @@
 //! Shares of the streams that this node can open on a connection.
 //!
 //! The peer limits the open streams of all kinds together. Each class of streams leaves a part of
-//! them to the classes after it, and all classes leave a part to consensus.
+//! them to the classes after it, and all classes leave a part to consensus. Octopii's own classes
+//! of work also have a small reserve each, which the application cannot take.
 
 use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::work_class::{PerClass, WorkClass};
 
 /// Class of a stream of the application.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -13,7 +16,6 @@ pub(crate) enum StreamClass {
     /// A call with a stream of requests or responses. It can stay open for a day.
     CallStream,
     Message,
-    /// Also carries the snapshots of consensus.
     Transfer,
     /// A unary call or a lane.
     Call,
@@ -23,6 +25,10 @@ pub(crate) enum StreamClass {
 /// The last value must exceed 2, because quinn announces free streams only when they exceed an
 /// eighth of the limit.
 const LEFT_FREE: [u64; 4] = [6, 5, 4, 3];
+
+/// A reserve has one stream for this many of the peer's limit. The reserves come out of the part for
+/// consensus.
+const STREAMS_PER_RESERVED: u64 = 256;
 
 /// The right to one open stream. A message has the permit of its own class in the place of that for
 /// calls.
@@ -35,6 +41,7 @@ pub(crate) struct StreamSlots {
     /// Half of the limit, so that waiting messages leave streams for calls.
     messages: Arc<Semaphore>,
     call_streams: usize,
+    reserves: PerClass<Arc<Semaphore>>,
 }
 
 impl StreamSlots {
@@ -44,7 +51,9 @@ impl StreamSlots {
         let shares = LEFT_FREE
             .map(|left| ((limit - limit * left / 16) as usize).min(Semaphore::MAX_PERMITS));
         let messages = Arc::new(Semaphore::new((limit.div_ceil(2) as usize).min(shares[1])));
+        let reserved = (limit + STREAMS_PER_RESERVED / 2) / STREAMS_PER_RESERVED;
         Self {
+            reserves: PerClass::new(|_| Arc::new(Semaphore::new(reserved as usize))),
             free: shares.map(|share| Arc::new(Semaphore::new(share))),
             messages,
             call_streams: shares[0],
@@ -53,23 +62,79 @@ impl StreamSlots {
 
     /// Waits for a slot. Cancel-safe.
     ///
-    /// A call with a stream does not wait for other such calls, or for messages, because they need
-    /// not end. It fails with its limit instead.
-    pub(crate) async fn take(&self, class: StreamClass) -> Result<StreamSlot, usize> {
+    /// The application's call with a stream does not wait for other such calls, or for messages,
+    /// because they need not end. It fails with its limit instead.
+    pub(crate) async fn take(
+        &self,
+        class: StreamClass,
+        work: WorkClass,
+    ) -> Result<StreamSlot, usize> {
+        match work {
+            WorkClass::Cluster => Ok(StreamSlot::default()),
+            WorkClass::Application => {
+                self.take_shared(class, class != StreamClass::CallStream).await
+            }
+            _ => tokio::select! {
+                biased;
+                slot = self.take_shared(class, true) => slot,
+                permit = acquire(&self.reserves[work]) => Ok([Some(permit), None, None, None]),
+            },
+        }
+    }
+
+    /// Takes a slot outside the reserves. Unless it `is_patient`, it fails if streams that need not
+    /// end have their whole share.
+    async fn take_shared(&self, class: StreamClass, is_patient: bool) -> Result<StreamSlot, usize> {
         let mut slot = StreamSlot::default();
         if class == StreamClass::Message {
-            slot[0] = Some(Arc::clone(&self.messages).acquire_owned().await.expect("never closed"));
+            slot[0] = Some(acquire(&self.messages).await);
         }
         for (level, free) in self.free.iter().enumerate().skip(class as usize) {
-            let free = Arc::clone(free);
-            slot[level] = Some(
-                if class == StreamClass::CallStream && level <= StreamClass::Message as usize {
-                    free.try_acquire_owned().map_err(|_| self.call_streams)?
-                } else {
-                    free.acquire_owned().await.expect("never closed")
-                },
-            );
+            slot[level] = Some(if is_patient || level > StreamClass::Message as usize {
+                acquire(free).await
+            } else {
+                Arc::clone(free).try_acquire_owned().map_err(|_| self.call_streams)?
+            });
         }
         Ok(slot)
+    }
+}
+
+async fn acquire(free: &Arc<Semaphore>) -> OwnedSemaphorePermit {
+    Arc::clone(free).acquire_owned().await.expect("never closed")
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    fn take_all(slots: &StreamSlots, class: StreamClass, work: WorkClass) -> Vec<StreamSlot> {
+        std::iter::from_fn(|| slots.take(class, work).now_or_never()?.ok()).collect()
+    }
+
+    #[test]
+    fn no_class_of_work_takes_the_reserve_of_another() {
+        let slots = StreamSlots::new(1664);
+        let calls = take_all(&slots, StreamClass::Call, WorkClass::Application);
+        let fetches = take_all(&slots, StreamClass::Transfer, WorkClass::Fetch);
+        let copies = take_all(&slots, StreamClass::CallStream, WorkClass::Release);
+        let renewals = take_all(&slots, StreamClass::Call, WorkClass::Renewal);
+        assert_eq!([calls.len(), fetches.len(), copies.len(), renewals.len()], [1352, 7, 7, 7]);
+        assert!(slots.take(StreamClass::Transfer, WorkClass::Cluster).now_or_never().is_some());
+    }
+
+    #[test]
+    fn only_calls_of_the_application_fail_at_the_limit_of_lasting_streams() {
+        let slots = StreamSlots::new(1664);
+        let mut fetches = take_all(&slots, StreamClass::CallStream, WorkClass::Fetch);
+        let refused = slots.take(StreamClass::CallStream, WorkClass::Application).now_or_never();
+        assert!(matches!(refused, Some(Err(1040))));
+
+        let mut waiting = Box::pin(slots.take(StreamClass::CallStream, WorkClass::Fetch));
+        assert!(waiting.as_mut().now_or_never().is_none());
+        fetches.remove(0);
+        assert!(matches!(waiting.now_or_never(), Some(Ok(_))));
     }
 }

@@ -45,12 +45,28 @@ const FIRST_OWN_STREAM: u8 = 0xf0;
 pub(super) const LIMITS: [&str; 5] =
     ["handshakes", "joins", "connections", "connections_per_peer", "accept_queue"];
 
+/// The free places for connections. Members have their own, so that clients cannot lock them out.
+struct ConnectionSlots {
+    members: Semaphore,
+    others: Semaphore,
+}
+
+impl ConnectionSlots {
+    fn new(limit: usize) -> Self {
+        let limit = limit.min(Semaphore::MAX_PERMITS);
+        Self { members: Semaphore::new(limit), others: Semaphore::new(limit) }
+    }
+
+    fn of(&self, role: PeerRole) -> &Semaphore {
+        if role == PeerRole::Member { &self.members } else { &self.others }
+    }
+}
+
 /// Accepts connections until the endpoint is closed. `_running` reports the end of the runtime,
 /// which drops this task.
 pub(super) async fn accept_connections(shared: Arc<EndpointShared>, _running: DropGuard) {
     let handshakes = HandshakeLimiter::new(shared.options.limits.handshakes);
-    let connections =
-        Arc::new(Semaphore::new(shared.options.limits.connections.min(Semaphore::MAX_PERMITS)));
+    let connections = Arc::new(ConnectionSlots::new(shared.options.limits.connections));
     let sampling = shared.executor.spawn(sample(Arc::clone(&shared)));
     let doubting = shared.executor.spawn(doubt_connections(Arc::clone(&shared)));
     while let Some(incoming) = shared.quic.accept().await {
@@ -162,7 +178,7 @@ async fn accept_connection(
     incoming: quinn::Incoming,
     handshake: HandshakePermit,
     tcp_tunnel: Option<PendingTcpTunnel>,
-    connections: Arc<Semaphore>,
+    connections: Arc<ConnectionSlots>,
 ) {
     let remote = tcp_tunnel.as_ref().map_or(canonical(incoming.remote_address()), |it| it.remote);
     let identity = Arc::clone(&shared.credentials().identity);
@@ -195,7 +211,7 @@ async fn accept_connection(
     let connection =
         Connection::new(quic.clone(), certificate, false, limits, identity, shared.bulk.clone());
 
-    let Ok(_held) = connections.try_acquire() else {
+    let Ok(_held) = connections.of(connection.peer().role).try_acquire() else {
         shared.monitor.hit("connections");
         let reason = b"too many connections: raise limits.connections there";
         return quic.close(TOO_MANY_CONNECTIONS.into(), reason);

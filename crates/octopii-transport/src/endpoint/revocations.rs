@@ -11,6 +11,7 @@ use super::Endpoint;
 use super::shared::EndpointShared;
 use crate::identity::public_key_of;
 use crate::identity::revocation::{RevocationList, TrustedAuthorities, VerifiedRevocation};
+use crate::work_class::WorkClass;
 use crate::{
     ClusterAuthority, Connection, NodeId, PeerRole, RecvStream, Revocation, RevocationSubject,
     RevokeError, SendStream,
@@ -229,10 +230,15 @@ pub(super) async fn store(shared: &EndpointShared) -> Result<(), RevokeError> {
         return Ok(());
     }
     let subjects = subjects(&bytes);
-    shared.executor.blocking(move || store.store(&bytes)).await.map_err(|e| {
-        tracing::error!("cannot store the revocations, so a restart would lose them: {e}");
-        RevokeError::NotStored(e.to_string())
-    })?;
+    shared
+        .executor
+        .for_class(WorkClass::Control)
+        .blocking(move || store.store(&bytes))
+        .await
+        .map_err(|e| {
+            tracing::error!("cannot store the revocations, so a restart would lose them: {e}");
+            RevokeError::NotStored(e.to_string())
+        })?;
     *stored_generation = Some(generation);
     *shared.stored_subjects.lock() = subjects;
     Ok(())

@@ -14,6 +14,7 @@ use super::message::{REQUEST, read_request, response};
 use super::{ALPN, JoinRefusal, MARK, TokenVerifier, binding};
 use crate::identity::tls;
 use crate::socket::handshake_limiter::{HandshakeLimiter, HandshakePermit};
+use crate::work_class::WorkClass;
 use crate::{Executor, Identity, IdentityError, IssuedCertificate, RecvStream, SendStream};
 
 /// Decides about join requests and issues certificates. Belongs on nodes with the key of the
@@ -108,7 +109,7 @@ impl JoinServer {
     }
 
     /// Answers the request of one joining node, within the timeout. Holds `permit` until the
-    /// connection is closed.
+    /// connection is closed, and the admission has returned.
     pub(crate) async fn serve(
         &self,
         executor: &Executor,
@@ -122,11 +123,13 @@ impl JoinServer {
             Err(e) => return tracing::debug!(%remote, "cannot accept a join request: {e}"),
         };
 
+        let permit = Arc::new(permit);
+        let executor = executor.for_class(WorkClass::Control).holding(&permit);
         let mut open = None;
         let conversation = async {
             let connection = connecting.await.map_err(|e| e.to_string())?;
             open = Some(connection.clone());
-            self.answer(executor, &connection, remote).await
+            self.answer(&executor, &connection, remote).await
         };
         match timeout(self.timeout, conversation).await {
             Ok(Ok(Ok(()))) => tracing::info!(%remote, "issued a certificate to a joining node"),

@@ -1,16 +1,16 @@
 //! Asks the resolver for the addresses of a host name, without blocking the runtime.
 
 use std::collections::VecDeque;
-use std::fmt;
-use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
+use std::{fmt, io};
 
 use tokio::sync::{AcquireError, Semaphore};
 
 use crate::Executor;
 use crate::address::split;
 use crate::socket::canonical;
+use crate::work_class::WorkClass;
 
 /// Maximum number of concurrent look-ups.
 const LOOK_UPS: usize = 4;
@@ -77,7 +77,8 @@ impl LimitedResolver {
         let permit = Arc::clone(&self.permits).acquire_owned().await?;
         let resolver = Arc::clone(&self.resolver);
         let host = host.to_owned();
-        let found = self.executor.blocking(move || {
+        let executor = self.executor.for_class(WorkClass::Control);
+        let found = executor.blocking(move || {
             // Held until the thread is done, even if no caller waits any more.
             let _permit = permit;
             resolver.resolve(&host, port)

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use octopii_testkit::{DEADLINE, eventually, loopback, simulated};
 use octopii_transport::{
-    ClusterAuthority, ConnectError, Endpoint, EndpointOptions, Identity, Limits, StreamError,
-    StreamKind,
+    ClusterAuthority, ConnectError, Endpoint, EndpointOptions, Identity, Limits, PeerRole,
+    StreamError, StreamKind,
 };
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use rustls::pki_types::pem::PemObject;
@@ -257,4 +257,14 @@ async fn one_address_does_not_block_others() {
     assert_eq!(a.open_connections(), 4);
     endpoint(&authority, 3).connect(a.local_addr()).await.unwrap();
     drop(stalled);
+}
+
+#[simulated]
+async fn clients_do_not_take_the_connections_of_members() {
+    let authority = ClusterAuthority::generate().unwrap();
+    let a = limited(&authority, Limits { connections: 1, ..Limits::default() });
+    let clients = [2, 3].map(|id| crate::bind(&authority.issue_as(id, PeerRole::Client).unwrap()));
+    let _first = clients[0].connect(a.local_addr()).await.unwrap();
+    clients[1].connect(a.local_addr()).await.unwrap_err();
+    endpoint(&authority, 4).connect(a.local_addr()).await.unwrap();
 }
