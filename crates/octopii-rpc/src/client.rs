@@ -26,11 +26,11 @@ mod unary;
 mod unknown_fields;
 
 use std::any::Any;
-use std::sync::Arc;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use octopii_macros::compile_once;
+use octopii_transport::internal::WorkClass;
 use octopii_transport::{Connection, Endpoint, StreamKind};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -48,8 +48,8 @@ use self::unary::{BorrowedCall, UnaryResponse};
 use crate::codec::Writable;
 use crate::evolution::MethodTypes;
 use crate::reflection::{ProbeFn, explore};
-use crate::wire::body::BodyFormat;
-use crate::wire::body::ReaderId;
+use crate::router::MethodClassifier;
+use crate::wire::body::{BodyFormat, ReaderId};
 use crate::{Code, CodecError, Encoding, Status};
 
 /// Calls methods of peers. Clones are cheap, and share retry budget and lanes. Calls can be awaited
@@ -73,6 +73,7 @@ struct ClientShared {
     options: ClientOptions,
     budget: RetryBudget,
     lanes: Lanes,
+    classifier: MethodClassifier,
     /// See [`Client::keep_alive`].
     owner: OnceLock<Box<dyn Any + Send + Sync>>,
 }
@@ -85,6 +86,18 @@ impl Client {
 
     /// Creates a client with its own limits and retry policy.
     pub fn with_options(endpoint: &Endpoint, kind: StreamKind, options: ClientOptions) -> Self {
+        Self::with_classes(endpoint, kind, options, |_| WorkClass::Application)
+    }
+
+    /// Like [`with_options`](Self::with_options). A call then waits only for calls of its own
+    /// class, as at a server with [`Router::classify`](crate::Router::classify).
+    #[doc(hidden)]
+    pub fn with_classes(
+        endpoint: &Endpoint,
+        kind: StreamKind,
+        options: ClientOptions,
+        classifier: fn(&str) -> WorkClass,
+    ) -> Self {
         let budget = RetryBudget::new(&options.retry, endpoint.executor().now());
         Self {
             endpoint: endpoint.clone(),
@@ -93,6 +106,7 @@ impl Client {
                 options,
                 budget,
                 lanes: Lanes::default(),
+                classifier,
                 owner: OnceLock::new(),
             }),
             declared: None,

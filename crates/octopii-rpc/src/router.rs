@@ -12,17 +12,22 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
+use octopii_transport::internal::WorkClass;
 use octopii_transport::{Right, Rights};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::reflection::{TypeProbes, brief_type_name};
+use crate::reflection::{SCHEMA, TYPES, TypeProbes, brief_type_name};
 use crate::router::compute_score::ComputeScore;
 use crate::wire::body::{BodyFormat, MethodBodies};
 use crate::{Body, Code, Context, Encoding, MethodInfo, Reply, Request, Requests, Shape, Status};
 
 pub(crate) type ReplyFuture = Pin<Box<dyn Future<Output = Result<Reply, Status>> + Send>>;
 pub(crate) type Handler = Arc<dyn Fn(Request) -> ReplyFuture + Send + Sync>;
+
+/// Returns the class of work of a method. Client and server must use the same function.
+pub(crate) type MethodClassifier = fn(&str) -> WorkClass;
+
 type RawHandler = Box<dyn Fn(Context, Bytes) -> ReplyFuture + Send + Sync>;
 
 /// Handlers by method name. Registering a name again replaces its handler.
@@ -42,6 +47,7 @@ type RawHandler = Box<dyn Fn(Context, Bytes) -> ReplyFuture + Send + Sync>;
 pub struct Router {
     methods: BTreeMap<String, RegisteredMethod>,
     required: BTreeMap<String, Right>,
+    classifier: Option<MethodClassifier>,
 }
 
 #[derive(Clone)]
@@ -208,6 +214,23 @@ impl Router {
     pub fn require(&mut self, method: impl Into<String>, right: Right) -> &mut Self {
         self.required.insert(method.into(), right);
         self
+    }
+
+    /// Gives the calls of each class their own limits. Without this, all calls are the
+    /// application's.
+    #[doc(hidden)]
+    pub fn classify(&mut self, classifier: fn(&str) -> WorkClass) -> &mut Self {
+        self.classifier = Some(classifier);
+        self
+    }
+
+    pub(crate) fn class_of(&self, method: &str) -> WorkClass {
+        match self.classifier {
+            None => WorkClass::Application,
+            // A typed call of any class begins with one of these. They answer at once.
+            Some(_) if method == TYPES || method == SCHEMA => WorkClass::Control,
+            Some(classify) => classify(method),
+        }
     }
 
     pub(crate) fn check_rights(&self, method: &str, rights: &Rights) -> Result<(), Status> {

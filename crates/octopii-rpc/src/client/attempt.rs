@@ -83,8 +83,8 @@ impl<'a> CallAttempt<'a> {
             .endpoint
             .cached_connection(addr)
             .filter(|open| self.may_share(open) && !self.avoids(open))?;
-        let lane = client.shared.lanes.in_use(&connection)?;
-        let queue = connection.queue(client.kind);
+        let lane = client.shared.lanes.in_use(&connection, prepared.class)?;
+        let queue = connection.queue_for(prepared.class, client.kind);
         if !queue.is_empty() {
             return None;
         }
@@ -139,7 +139,7 @@ impl<'a> CallAttempt<'a> {
     ) -> Result<Bytes, Status> {
         let client = self.client;
         let progress = &self.prepared.progress;
-        let queue = connection.queue(client.kind);
+        let queue = connection.queue_for(self.prepared.class, client.kind);
         let executor = client.endpoint.executor();
         if !waited && !queue.is_empty() {
             progress.queued();
@@ -168,8 +168,9 @@ impl<'a> CallAttempt<'a> {
         if self.may_share(connection) {
             let shared = &client.shared;
             let executor = client.endpoint.executor();
+            let max_response = shared.options.max_response;
             let lane =
-                shared.lanes.on(connection, client.kind, executor, shared.options.max_response);
+                shared.lanes.on(connection, prepared.class, client.kind, executor, max_response);
             if let Some(call) = self.start_on_lane(&lane, prepared.left(executor)) {
                 return call?.answer().await.into_result();
             }

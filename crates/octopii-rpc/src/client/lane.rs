@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use octopii_transport::internal::WorkClass;
 use octopii_transport::{Connection, Executor, RecvStream, SendStream, StreamError, StreamKind};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
@@ -25,9 +26,9 @@ use crate::{Code, Metadata, ResponseMetadata, Status};
 /// own, where flow control makes them wait.
 const MAX_UNWRITTEN: usize = 64 << 10;
 
-/// Lanes of a client: one for each connection.
+/// Lanes of a client: one for each connection and class of work.
 #[derive(Debug, Default)]
-pub(super) struct Lanes(Mutex<BTreeMap<usize, Arc<Lane>>>);
+pub(super) struct Lanes(Mutex<BTreeMap<(usize, WorkClass), Arc<Lane>>>);
 
 impl Drop for Lanes {
     fn drop(&mut self) {
@@ -39,28 +40,29 @@ impl Drop for Lanes {
 
 impl Lanes {
     /// Returns the lane on `connection`, if any. A closed lane accepts no calls.
-    pub(super) fn in_use(&self, connection: &Connection) -> Option<Arc<Lane>> {
-        self.0.lock().get(&connection.id()).cloned()
+    pub(super) fn in_use(&self, connection: &Connection, class: WorkClass) -> Option<Arc<Lane>> {
+        self.0.lock().get(&(connection.id(), class)).cloned()
     }
 
     /// Returns the lane on `connection`. Opens one if there is none.
     pub(super) fn on(
         &self,
         connection: &Connection,
+        class: WorkClass,
         kind: StreamKind,
         executor: &Executor,
         max_response: usize,
     ) -> Arc<Lane> {
         let mut lanes = self.0.lock();
-        match lanes.get(&connection.id()) {
+        match lanes.get(&(connection.id(), class)) {
             Some(lane) if !lane.is_closed() => return Arc::clone(lane),
             _ => {}
         }
         lanes.retain(|_, lane| !lane.is_closed());
         let lane =
             Arc::new(Lane { state: Mutex::default(), wake_writer: Notify::new(), max_response });
-        lanes.insert(connection.id(), Arc::clone(&lane));
-        executor.spawn(run(Arc::clone(&lane), connection.clone(), kind));
+        lanes.insert((connection.id(), class), Arc::clone(&lane));
+        executor.spawn(run(Arc::clone(&lane), connection.clone(), class, kind));
         lane
     }
 }
@@ -264,8 +266,8 @@ impl Lane {
     }
 }
 
-async fn run(lane: Arc<Lane>, connection: Connection, kind: StreamKind) {
-    let (send, mut recv) = match connection.open_with(kind, OPEN_LANE, Bytes::new()).await {
+async fn run(lane: Arc<Lane>, connection: Connection, class: WorkClass, kind: StreamKind) {
+    let (send, mut recv) = match connection.open_for(class, kind, &OPEN_LANE, Bytes::new()).await {
         Ok(streams) => streams,
         // Nothing was sent.
         Err(e) => return lane.close(&Status::new(Code::Unavailable, e.to_string())),

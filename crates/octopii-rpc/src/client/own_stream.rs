@@ -29,8 +29,10 @@ impl Client {
             body.clone()
         };
         let opened = match shape {
-            Shape::Unary => connection.open_with(self.kind, &first, Bytes::new()).await,
-            _ => connection.open_lasting(self.kind, &first).await,
+            Shape::Unary => {
+                connection.open_for(prepared.class, self.kind, &first, Bytes::new()).await
+            }
+            _ => connection.open_lasting_for(prepared.class, self.kind, &first).await,
         };
         let (mut send, recv) = opened.map_err(|e| match e {
             StreamError::TooMany { .. } => {

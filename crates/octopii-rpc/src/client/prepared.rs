@@ -3,8 +3,8 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use octopii_transport::Executor;
-use octopii_transport::StreamKind;
+use octopii_transport::internal::WorkClass;
+use octopii_transport::{Executor, StreamKind};
 use tracing::Span;
 
 use super::{CallOptions, Client};
@@ -44,6 +44,7 @@ impl Client {
         }
         PreparedCall {
             span,
+            class: (self.shared.classifier)(method),
             ..PreparedCall::new(now, end, CallOptions { trace, ..options }, progress)
         }
     }
@@ -56,6 +57,7 @@ pub(super) struct PreparedCall {
     /// Maximum duration, counted from the start of the call.
     pub(super) limit: Duration,
     pub(super) options: CallOptions,
+    pub(super) class: WorkClass,
     /// Id of the response type at the peer of the current attempt, or 0.
     reader: AtomicU64,
     /// Whether that peer has said that its service is extensible.
@@ -81,6 +83,7 @@ impl PreparedCall {
             end,
             limit: end.saturating_duration_since(now),
             options,
+            class: WorkClass::Application,
             reader: 0.into(),
             is_extensible: false.into(),
             progress,
@@ -145,6 +148,7 @@ impl PreparedCall {
         let leaves_full_server = self.leaves_full_server.load(Ordering::Relaxed).into();
         Self {
             leaves_full_server,
+            class: self.class,
             ..Self::new(
                 self.start(),
                 self.end,

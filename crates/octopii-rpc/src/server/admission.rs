@@ -1,6 +1,9 @@
 //! Admission of calls and memory for requests: limits for all peers together and for each peer,
 //! with fair shares.
 //!
+//! Each class of work has these limits for itself. Memory is reserved before the method is known,
+//! so it always counts as the application's.
+//!
 //! A call counts as active only when its request is complete. Before that, it only uses memory from
 //! its sender's share.
 //!
@@ -11,6 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use octopii_transport::internal::{PerClass, WorkClass};
 use octopii_transport::{Histogram, Monitor, NodeId, Sample, Sampler, StreamError};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, SetOnce};
@@ -40,11 +44,11 @@ pub struct ServerStats {
 /// its limits.
 #[derive(Debug)]
 pub(crate) struct AdmissionControl {
-    state: Mutex<UsageTable>,
+    state: Mutex<AdmissionState>,
     idle: Notify,
     freed: Notify,
     pub(super) stopped: Arc<SetOnce<()>>,
-    calls: ShareLimit,
+    calls: PerClass<ShareLimit>,
     bytes: ShareLimit,
     monitor: Arc<Monitor>,
 }
@@ -56,6 +60,11 @@ struct UsageTable {
     peers: BTreeMap<NodeId, ResourceUsage>,
     /// Number of peers with calls or memory.
     active: usize,
+}
+
+#[derive(Debug, Default)]
+struct AdmissionState {
+    usage: PerClass<UsageTable>,
     draining: bool,
     /// Number of streams with responses that may not have arrived yet.
     flushing: usize,
@@ -108,6 +117,21 @@ struct ShareLimit {
 }
 
 impl ShareLimit {
+    /// Returns the limit for the calls of a class. Small limits are meant for the application's
+    /// handlers. Octopii's own methods limit their expensive work themselves.
+    fn of_calls(options: &ServerOptions, class: WorkClass) -> Self {
+        let all = options.concurrent_calls;
+        let each = options.concurrent_calls_per_peer;
+        if class == WorkClass::Application {
+            return Self { all, each };
+        }
+        let defaults = ServerOptions::default();
+        Self {
+            all: all.max(defaults.concurrent_calls),
+            each: each.max(defaults.concurrent_calls_per_peer),
+        }
+    }
+
     /// Returns the part of the limit for calls with streams. They can last for a day, and must
     /// leave room for unary calls.
     fn for_streams(self) -> Self {
@@ -133,6 +157,7 @@ impl ShareLimit {
 pub(crate) struct CallPermit {
     admission: Arc<AdmissionControl>,
     peer: NodeId,
+    class: WorkClass,
     has_stream: bool,
     has_failed: bool,
     sample: Option<Sample>,
@@ -159,10 +184,7 @@ impl AdmissionControl {
             idle: Notify::new(),
             freed: Notify::new(),
             stopped: Arc::default(),
-            calls: ShareLimit {
-                all: options.concurrent_calls,
-                each: options.concurrent_calls_per_peer,
-            },
+            calls: PerClass::new(|class| ShareLimit::of_calls(options, class)),
             bytes: ShareLimit {
                 all: options.request_memory,
                 each: options.request_memory_per_peer,
@@ -171,23 +193,38 @@ impl AdmissionControl {
     }
 
     /// Admits a call of `peer`. Fails if the server is shutting down, or if a limit is reached.
-    pub(crate) fn begin(self: &Arc<Self>, peer: NodeId) -> Result<CallPermit, Status> {
-        self.admit(peer, false)
+    pub(crate) fn begin(
+        self: &Arc<Self>,
+        peer: NodeId,
+        class: WorkClass,
+    ) -> Result<CallPermit, Status> {
+        self.admit(peer, class, false)
     }
 
     /// Admits a call with a stream, like [`begin`](Self::begin).
-    pub(crate) fn begin_stream(self: &Arc<Self>, peer: NodeId) -> Result<CallPermit, Status> {
-        self.admit(peer, true)
+    pub(crate) fn begin_stream(
+        self: &Arc<Self>,
+        peer: NodeId,
+        class: WorkClass,
+    ) -> Result<CallPermit, Status> {
+        self.admit(peer, class, true)
     }
 
-    fn admit(self: &Arc<Self>, peer: NodeId, has_stream: bool) -> Result<CallPermit, Status> {
+    fn admit(
+        self: &Arc<Self>,
+        peer: NodeId,
+        class: WorkClass,
+        has_stream: bool,
+    ) -> Result<CallPermit, Status> {
         let mut state = self.state.lock();
         if state.draining {
             return Err(draining());
         }
-        let own = state.peers.get(&peer).copied().unwrap_or_default();
-        let peers = state.active + usize::from(own.is_none());
-        if !self.calls.allows(own.calls, state.total.calls, 1, peers) {
+        let limit = self.calls[class];
+        let usage = &mut state.usage[class];
+        let own = usage.peers.get(&peer).copied().unwrap_or_default();
+        let peers = usage.active + usize::from(own.is_none());
+        if !limit.allows(own.calls, usage.total.calls, 1, peers) {
             self.monitor.hit("calls");
             return Err(Status::new(
                 Code::ResourceExhausted,
@@ -198,9 +235,9 @@ impl AdmissionControl {
             )
             .with_advice(Advice::WhenFree));
         }
-        if has_stream
-            && !self.calls.for_streams().allows(own.streams, state.total.streams, 1, peers)
-        {
+        // Fetches have no unary calls to leave room for.
+        let stream_limit = if class == WorkClass::Fetch { limit } else { limit.for_streams() };
+        if has_stream && !stream_limit.allows(own.streams, usage.total.streams, 1, peers) {
             let message = format!(
                 "too many calls with streams, {} of them from this peer: close some of them, or raise the server's \
                  rpc.concurrent_calls and rpc.concurrent_calls_per_peer",
@@ -209,10 +246,11 @@ impl AdmissionControl {
             self.monitor.hit("stream_calls");
             return Err(Status::new(Code::ResourceExhausted, message));
         }
-        state.take(peer, ResourceUsage::call(has_stream));
+        usage.take(peer, ResourceUsage::call(has_stream));
         state.stats.total += 1;
         let sample = if has_stream { None } else { state.sampler.begin() };
-        Ok(CallPermit { admission: Arc::clone(self), peer, has_stream, has_failed: false, sample })
+        let admission = Arc::clone(self);
+        Ok(CallPermit { admission, peer, class, has_stream, has_failed: false, sample })
     }
 
     /// Reserves memory for a request that `peer` has announced. Fails if a limit is reached.
@@ -240,11 +278,12 @@ impl AdmissionControl {
             return Err(Status::new(Code::ResourceExhausted, message).with_advice(Advice::Never));
         }
         let mut state = self.state.lock();
-        let own = state.peers.get(&peer).copied().unwrap_or_default();
-        let peers = state.active + usize::from(own.is_none());
+        let usage = &mut state.usage[WorkClass::Application];
+        let own = usage.peers.get(&peer).copied().unwrap_or_default();
+        let peers = usage.active + usize::from(own.is_none());
         // The only request of a peer can exceed the limit for one peer, but not the limit for all.
-        let first = own.bytes == 0 && state.total.bytes.saturating_add(bytes) <= self.bytes.all;
-        if !first && !share.allows(own.bytes, state.total.bytes, bytes, peers) {
+        let first = own.bytes == 0 && usage.total.bytes.saturating_add(bytes) <= self.bytes.all;
+        if !first && !share.allows(own.bytes, usage.total.bytes, bytes, peers) {
             return Err(Status::new(
                 Code::ResourceExhausted,
                 format!(
@@ -255,7 +294,7 @@ impl AdmissionControl {
             )
             .with_advice(Advice::WhenFree));
         }
-        state.take(peer, ResourceUsage::memory(bytes));
+        usage.take(peer, ResourceUsage::memory(bytes));
         Ok(MemoryPermit { admission: Arc::clone(self), peer, bytes })
     }
 
@@ -309,16 +348,13 @@ impl AdmissionControl {
 
     /// Returns the number of calls in progress.
     pub(crate) fn active_calls(&self) -> usize {
-        self.state.lock().total.calls
+        self.state.lock().total().calls
     }
 
     pub(crate) fn stats(&self) -> ServerStats {
         let state = self.state.lock();
-        ServerStats {
-            active: state.total.calls,
-            streams: state.total.streams,
-            ..state.stats.clone()
-        }
+        let total = state.total();
+        ServerStats { active: total.calls, streams: total.streams, ..state.stats.clone() }
     }
 
     pub(crate) fn is_stopped(&self) -> bool {
@@ -344,17 +380,14 @@ impl AdmissionControl {
         }
     }
 
-    fn give_back(&self, mut state: MutexGuard<'_, UsageTable>, peer: NodeId, usage: ResourceUsage) {
-        state.total.subtract(usage);
-        if let Some(own) = state.peers.get_mut(&peer) {
-            own.subtract(usage);
-            if own.is_none() {
-                state.active -= 1;
-                if state.peers.len() > MAX_INACTIVE_PEERS {
-                    state.peers.remove(&peer);
-                }
-            }
-        }
+    fn give_back(
+        &self,
+        mut state: MutexGuard<'_, AdmissionState>,
+        peer: NodeId,
+        class: WorkClass,
+        usage: ResourceUsage,
+    ) {
+        state.usage[class].give_back(peer, usage);
         let idle = state.draining && state.is_idle();
         drop(state);
         if idle {
@@ -371,16 +404,36 @@ pub(super) fn draining() -> Status {
     Status::new(Code::Unavailable, DRAINING).with_advice(Advice::Elsewhere)
 }
 
-impl UsageTable {
-    fn is_idle(&self) -> bool {
-        self.total.calls == 0 && self.flushing == 0
+impl AdmissionState {
+    fn total(&self) -> ResourceUsage {
+        let mut total = ResourceUsage::default();
+        self.usage.values().for_each(|usage| total.add(usage.total));
+        total
     }
 
+    fn is_idle(&self) -> bool {
+        self.total().calls == 0 && self.flushing == 0
+    }
+}
+
+impl UsageTable {
     fn take(&mut self, peer: NodeId, usage: ResourceUsage) {
         let own = self.peers.entry(peer).or_default();
         self.active += usize::from(own.is_none());
         own.add(usage);
         self.total.add(usage);
+    }
+
+    fn give_back(&mut self, peer: NodeId, usage: ResourceUsage) {
+        self.total.subtract(usage);
+        let Some(own) = self.peers.get_mut(&peer) else { return };
+        own.subtract(usage);
+        if own.is_none() {
+            self.active -= 1;
+            if self.peers.len() > MAX_INACTIVE_PEERS {
+                self.peers.remove(&peer);
+            }
+        }
     }
 }
 
@@ -398,7 +451,12 @@ impl Drop for CallPermit {
         if let Some(sample) = self.sample {
             sample.end(&mut state.stats.latency);
         }
-        self.admission.give_back(state, self.peer, ResourceUsage::call(self.has_stream));
+        self.admission.give_back(
+            state,
+            self.peer,
+            self.class,
+            ResourceUsage::call(self.has_stream),
+        );
     }
 }
 
@@ -418,123 +476,11 @@ impl Drop for MemoryPermit {
         self.admission.give_back(
             self.admission.state.lock(),
             self.peer,
+            WorkClass::Application,
             ResourceUsage::memory(self.bytes),
         );
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn admission(calls: usize, each: usize) -> Arc<AdmissionControl> {
-        let options = ServerOptions {
-            concurrent_calls: calls,
-            concurrent_calls_per_peer: each,
-            request_memory: 100,
-            request_memory_per_peer: 60,
-            ..ServerOptions::default()
-        };
-        Arc::new(AdmissionControl::new(&options, Arc::new(Monitor::new(1))))
-    }
-
-    #[test]
-    fn one_peer_cannot_take_everything() {
-        let admission = admission(8, 6);
-        let greedy: Vec<_> = std::iter::from_fn(|| admission.begin(1).ok()).collect();
-        assert_eq!(greedy.len(), 6);
-        // Other peers can still start calls, up to their share.
-        let others: Vec<_> = (2..).map_while(|peer| admission.begin(peer).ok()).collect();
-        assert_eq!(others.len(), 2);
-        let status = admission.begin(9).unwrap_err();
-        assert!(status.is_retryable_here() && status.advice == Advice::WhenFree, "{status}");
-        drop((greedy, others));
-        assert_eq!(admission.state.lock().active, 0);
-    }
-
-    #[test]
-    fn near_the_limit_peers_have_equal_shares() {
-        let admission = admission(16, 16);
-        let first: Vec<_> = (0..12).map(|_| admission.begin(1).unwrap()).collect();
-        let second = admission.begin(2).unwrap();
-        // The share of two peers is eight calls each, and the first peer has more.
-        assert!(admission.begin(1).is_err());
-        let more: Vec<_> = std::iter::from_fn(|| admission.begin(2).ok()).collect();
-        assert_eq!(more.len(), 3);
-        drop((first, second, more));
-    }
-
-    #[test]
-    fn request_memory_is_limited_per_peer() {
-        let admission = admission(8, 8);
-        let half_sent = admission.reserve(1, 40).unwrap();
-        assert!(admission.reserve(1, 40).is_err());
-        let other = admission.reserve(2, 40).unwrap();
-        assert!(admission.reserve(3, 40).is_err(), "over the limit for all peers");
-        drop(half_sent);
-        assert!(admission.reserve(1, 40).is_ok());
-        drop(other);
-        // A single request can exceed the limit for one peer, but not the limit for all.
-        assert!(admission.reserve(1, 90).is_ok());
-        assert_eq!(
-            admission.reserve(1, 101).unwrap_err().advice,
-            Advice::Never,
-            "a retry cannot help"
-        );
-        assert_eq!(admission.state.lock().active, 0);
-    }
-
-    /// The handler may already have processed earlier messages of the stream. The status must not
-    /// claim that nothing was executed.
-    #[tokio::test]
-    async fn a_started_call_waits_for_memory_and_never_fails_as_not_executed() {
-        let admission = admission(8, 8);
-        let held = admission.reserve(1, 50).unwrap();
-        let status = admission.reserve_within(1, 50, Duration::from_millis(50)).await.unwrap_err();
-        assert!(status.code == Code::Aborted && !status.is_retryable_here(), "{status}");
-        let mut waiting = std::pin::pin!(admission.reserve_within(1, 50, Duration::from_secs(20)));
-        assert!(futures_util::FutureExt::now_or_never(waiting.as_mut()).is_none());
-        drop(held);
-        drop(waiting.await.unwrap());
-    }
-
-    #[tokio::test]
-    async fn streams_leave_calls_and_memory_to_unary_calls() {
-        let admission = admission(64, 16);
-        let streams: Vec<_> = std::iter::from_fn(|| admission.begin_stream(1).ok()).collect();
-        let calls: Vec<_> = std::iter::from_fn(|| admission.begin(1).ok()).collect();
-        assert_eq!((streams.len(), calls.len()), (10, 6));
-        let _held = admission.reserve_within(1, 30, Duration::ZERO).await.unwrap();
-        assert!(admission.reserve_within(1, 20, Duration::ZERO).await.is_err());
-        assert!(admission.reserve(1, 20).is_ok());
-    }
-
-    #[test]
-    fn inactive_peers_use_bounded_memory() {
-        let admission = admission(8, 8);
-        for peer in 0..10_000 {
-            drop(admission.begin(peer).unwrap());
-        }
-        assert!(admission.state.lock().peers.len() <= MAX_INACTIVE_PEERS + 1);
-    }
-
-    #[tokio::test]
-    async fn draining_refuses_new_calls_and_waits_for_old_ones() {
-        let admission = admission(8, 8);
-        let running = admission.begin(1).unwrap();
-        admission.stop();
-        let status = admission.begin(2).unwrap_err();
-        assert_eq!((status.code, status.advice), (Code::Unavailable, Advice::Elsewhere));
-        admission.stopping().await;
-        let mut idle = std::pin::pin!(admission.idle());
-        let flushing = admission.flushing();
-        assert!(futures_util::FutureExt::now_or_never(idle.as_mut()).is_none());
-        drop(running);
-        assert!(
-            futures_util::FutureExt::now_or_never(idle.as_mut()).is_none(),
-            "its response has not arrived yet"
-        );
-        drop(flushing);
-        idle.await;
-    }
-}
+mod tests;

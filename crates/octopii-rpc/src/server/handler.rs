@@ -52,10 +52,11 @@ pub(super) fn begin<'a>(
     shared.router.check_rights(&head.method, connection.rights())?;
     let admission = &shared.admission;
     let peer = connection.peer().node_id;
+    let class = shared.router.class_of(&head.method);
     let permit = if head.shape == Shape::Unary {
-        admission.begin(peer)
+        admission.begin(peer, class)
     } else {
-        admission.begin_stream(peer)
+        admission.begin_stream(peer, class)
     }?;
     let options = &shared.options;
     let longest =

@@ -127,9 +127,10 @@ async fn run(
             ));
         }
     };
+    let class = shared.router.class_of(&name);
     let (mut permit, longest) = match shape {
-        Shape::Unary => (shared.admission.begin(peer.node_id)?, options.max_deadline),
-        _ => (shared.admission.begin_stream(peer.node_id)?, options.max_stream_deadline),
+        Shape::Unary => (shared.admission.begin(peer.node_id, class)?, options.max_deadline),
+        _ => (shared.admission.begin_stream(peer.node_id, class)?, options.max_stream_deadline),
     };
     let deadline = Executor::after(Instant::now(), timeout.min(longest));
     let context = Context {
