@@ -11,6 +11,7 @@
 //!
 //! To wait for a condition on either clock, use [`eventually`].
 
+mod gate;
 #[cfg(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64")))]
 mod libc_overrides;
 pub mod loopback;
@@ -22,6 +23,7 @@ mod simulate;
 mod trace;
 pub mod world;
 
+pub use gate::Gate;
 pub use octopii_testkit_macros::simulated;
 pub use octopii_vfs::sim::{Operation, Power, Rng, SimDisk};
 pub use polling::{DEADLINE, Observation, eventually, eventually_blocking};

@@ -28,13 +28,14 @@ mod fuzzing;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use octopii_transport::internal::WorkClass;
 use parking_lot::RwLock;
 use tokio::sync::Semaphore;
 
 use self::protocol::chunk::{LARGE, PACKS};
 use self::receiver::incoming_files::{LargeFilePolicy, PackChunkPolicy, TreeSessions};
 use crate::ReceivePolicy;
-use crate::receiver::state::ReceiverState;
+use crate::receiver::state::Receivers;
 
 pub(crate) use fanout::send_to_all;
 #[cfg(feature = "fuzzing")]
@@ -47,7 +48,7 @@ pub use shared_dir::SharedDir;
 /// State that all incoming directories of a service share.
 pub(crate) struct IncomingTrees {
     /// Receives their large files and packs as chunks.
-    pub(crate) receiver: Arc<ReceiverState>,
+    pub(crate) receivers: Arc<Receivers>,
     policies: RwLock<BTreeMap<String, Arc<dyn TreePolicy>>>,
     sessions: Arc<TreeSessions>,
     /// One permit for all transfers into a shared root. It has no lock, and its rules follow one
@@ -56,7 +57,8 @@ pub(crate) struct IncomingTrees {
 }
 
 impl IncomingTrees {
-    pub(crate) fn new(receiver: &Arc<ReceiverState>) -> Self {
+    pub(crate) fn new(receivers: &Arc<Receivers>) -> Self {
+        let receiver = &receivers[WorkClass::Application];
         let sessions = Arc::<TreeSessions>::default();
         let policies: [(_, Arc<dyn ReceivePolicy>); 2] = [
             (LARGE, Arc::new(LargeFilePolicy(Arc::clone(&sessions)))),
@@ -67,7 +69,7 @@ impl IncomingTrees {
             receiver.install(purpose, policy, Some(Arc::clone(&sessions) as _));
         }
         Self {
-            receiver: Arc::clone(receiver),
+            receivers: Arc::clone(receivers),
             policies: RwLock::default(),
             sessions,
             shared_root: Arc::new(Semaphore::new(1)),
@@ -82,10 +84,10 @@ impl IncomingTrees {
     /// then never be freed.
     pub(crate) fn remove_policies(&self) {
         let _dropped_without_the_lock = std::mem::take(&mut *self.policies.write());
-        self.receiver.remove_policies();
+        self.receivers[WorkClass::Application].remove_policies();
     }
 
     pub(crate) fn install(&self, purpose: &str, policy: Arc<dyn TreePolicy>) {
-        self.policies.write().insert(purpose.to_owned(), policy);
+        let _dropped_without_the_lock = self.policies.write().insert(purpose.to_owned(), policy);
     }
 }

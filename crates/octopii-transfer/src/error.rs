@@ -59,7 +59,8 @@ pub enum SourceError {
 /// Error of a transfer.
 ///
 /// After an error, the receiver of a chunk has no file under the final name. The exceptions are
-/// [`OutcomeUnknown`](Self::OutcomeUnknown) and [`Unfinished`](Self::Unfinished).
+/// [`OutcomeUnknown`](Self::OutcomeUnknown), [`Unfinished`](Self::Unfinished) and
+/// [`ReplicaBehind`](Self::ReplicaBehind).
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum TransferError {
@@ -171,6 +172,23 @@ pub enum TransferError {
     /// This receiver refuses or aborts the transfer.
     #[error("{0}")]
     Unacceptable(Refusal),
+    /// The quorum was decided before this transfer finished, and the sender has cancelled it. The
+    /// earlier unfinished transfers to this peer already take the
+    /// [memory that they may use](crate::Transfer::set_max_unfinished_memory).
+    ///
+    /// The receiver has either the whole chunk or nothing.
+    #[error(
+        "{peer} is too far behind the quorum, so its transfer was cancelled: its unfinished chunks \
+         would take more than {limit} bytes of memory; send the chunk to it later, or raise \
+         transfer.max_unfinished_memory"
+    )]
+    #[non_exhaustive]
+    ReplicaBehind {
+        /// Address of the receiver.
+        peer: SocketAddr,
+        /// The limit in bytes.
+        limit: u64,
+    },
 }
 
 impl TransferError {
@@ -199,6 +217,7 @@ impl TransferError {
             | Self::Stalled { .. }
             | Self::Lost(_)
             | Self::OutcomeUnknown { .. }
+            | Self::ReplicaBehind { .. }
             | Self::StorageFull(_) => true,
             _ => false,
         }

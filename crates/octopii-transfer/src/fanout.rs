@@ -6,8 +6,8 @@ mod differences;
 pub(crate) mod distribute;
 pub(crate) mod relayed_content;
 pub(crate) mod supplier_plan;
+pub(crate) mod unfinished;
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use tokio::sync::mpsc;
@@ -19,7 +19,7 @@ use crate::sender::{SendOutcome, send};
 use crate::shared::SharedServiceState;
 use crate::{Topology, TransferPlan};
 
-pub(crate) use distribute::distribute as chain;
+pub(crate) use distribute::{Recipient, distribute as chain};
 
 /// Minimum size of a chunk for a chain. Smaller chunks do not justify the additional round trips.
 pub const WORTH_A_CHAIN: u64 = 8 << 20;
@@ -27,7 +27,7 @@ pub const WORTH_A_CHAIN: u64 = 8 << 20;
 /// Collects outcomes until all are present or the quorum is decided. Also returns whether
 /// more outcomes will follow.
 pub(crate) async fn collect(
-    mut outcomes: mpsc::Receiver<(usize, SendOutcome)>,
+    outcomes: &mut mpsc::Receiver<(usize, SendOutcome)>,
     peers: usize,
     quorum: Option<usize>,
     on_outcome: impl Fn(usize, &SendOutcome),
@@ -38,7 +38,8 @@ pub(crate) async fn collect(
     let is_decided = |good, ended: usize| {
         quorum.is_some_and(|quorum| good >= quorum || good + (peers - ended) < quorum)
     };
-    while ended < peers && !is_decided(good, ended) {
+    // An outcome that is already there counts too, so that its transfer is not reported as running.
+    while ended < peers && !(is_decided(good, ended) && outcomes.is_empty()) {
         let Some((i, outcome)) = outcomes.recv().await else { return (all, false) };
         on_outcome(i, &outcome);
         good += usize::from(outcome.result.is_ok());
@@ -51,7 +52,7 @@ pub(crate) async fn collect(
 pub(crate) async fn dispatch(
     shared: Arc<SharedServiceState>,
     source: SendSource,
-    peers: Vec<SocketAddr>,
+    peers: Vec<Recipient>,
     mut plan: TransferPlan,
     outcomes: mpsc::Sender<(usize, SendOutcome)>,
 ) {
@@ -81,11 +82,13 @@ pub(crate) async fn dispatch(
     let mut tasks = JoinSet::new();
     for (at, peer) in peers.into_iter().enumerate() {
         let own = TransferPlan { id: plan.id.take(), ..plan.clone() };
-        let sending = Box::pin(send(Arc::clone(&shared), peer, source.clone(), own));
+        let sending = Box::pin(send(Arc::clone(&shared), peer.addr, source.clone(), own));
         let outcomes = outcomes.clone();
         tasks.spawn(async move {
-            // An error means that the caller has dropped the receiving half.
-            let _ = outcomes.send((at, sending.await)).await;
+            if let Some(outcome) = peer.cancellation.run_until_cancelled(sending).await {
+                // An error means that the caller has dropped the receiving half.
+                let _ = outcomes.send((at, outcome)).await;
+            }
         });
     }
     while tasks.join_next().await.is_some() {}

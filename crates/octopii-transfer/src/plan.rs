@@ -19,6 +19,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use octopii_sha256::internal::HashCache;
 use octopii_transport::NodeId;
+use octopii_transport::internal::WorkClass;
 use octopii_vfs::ChangedDirs;
 
 use self::copy_links::CopyLinks;
@@ -35,6 +36,22 @@ pub const INBOX: &str = "inbox";
 /// Purpose of the versions of releases. They keep all symbolic links, without the other parts of an
 /// archive.
 pub const RELEASE: &str = "octopii.release";
+
+/// Purpose of the content that its receiver has fetched.
+pub const FETCH: &str = "octopii.fetch";
+
+/// Purpose of the snapshots of consensus.
+pub const SNAPSHOT: &str = "raft-snapshot";
+
+/// Returns the class of the transfers with this purpose. The files of a directory have its class.
+pub(crate) fn class_of(purpose: &str) -> WorkClass {
+    match purpose {
+        FETCH => WorkClass::Fetch,
+        RELEASE => WorkClass::Release,
+        SNAPSHOT => WorkClass::Cluster,
+        _ => WorkClass::Application,
+    }
+}
 
 /// Purpose of a directory whose entries are single files for the receiver's inbox.
 pub const BUNDLE: &str = "octopii.bundle";
@@ -84,6 +101,7 @@ macro_rules! options {
             pub(crate) on_result: Option<OnResult>,
             pub(crate) on_arrived: Option<OnArrived>,
             pub(crate) file_retries: Option<u32>,
+            pub(crate) is_part_of_directory: bool,
             pub(crate) hash_cache: HashCache,
         }
 
@@ -94,6 +112,7 @@ macro_rules! options {
                     $($name: $default,)*
                     copy_links: CopyLinks::Off,
                     file_retries: None,
+                    is_part_of_directory: false,
                     hash_cache: HashCache::default(),
                     on_result: None,
                     on_arrived: None,
@@ -224,8 +243,9 @@ options! {
     /// How a pushed file reaches several peers. Default: [`Topology::Auto`].
     topology() set_topology: Topology = Topology::Auto;
     /// A push returns as soon as this many peers have the file. The other transfers continue in the
-    /// background, with the result [`TransferError::Unfinished`]. A directory with a quorum fails.
-    /// Default: waits for all peers.
+    /// background, with the result [`TransferError::Unfinished`]. A peer that is too far behind
+    /// gets [`TransferError::ReplicaBehind`] instead. A directory with a quorum fails. Default: waits
+    /// for all peers.
     quorum() set_quorum: Option<usize> = None;
 
     /// Whether a push fails unless its source is a directory. Default: no.

@@ -24,6 +24,15 @@ pub(crate) const KEPT: &str = "differs from its source in size or time, and was 
 pub(crate) const NOT_PRUNED: &str =
     "nothing is deleted from an existing directory under `--existing skip` or `refuse`";
 
+/// The start of the refusal of a receiver without a free slot. A directory that another transfer has
+/// locked has the same code.
+pub(crate) const AT_LIMIT: &str = "the receiver is at its limit of";
+
+/// Returns whether a receiver has refused an offer because all its slots are taken.
+pub(crate) fn is_at_limit(message: &str) -> bool {
+    message.starts_with(AT_LIMIT)
+}
+
 /// Returns whether the message of an entry is the warning [`MIXED`].
 pub fn is_mixed_warning(message: &str) -> bool {
     message == MIXED

@@ -1,5 +1,6 @@
 //! The transfer service of a node.
 
+mod quorum;
 pub(crate) mod source;
 
 use std::fmt;
@@ -13,10 +14,11 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::BoxStream;
+use octopii_transport::internal::{PerClass, WorkClass};
 use octopii_transport::{Acceptor, ConnectError, Endpoint, Executor, StreamKind};
 use octopii_vfs::Vfs;
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
@@ -24,21 +26,21 @@ use tokio_util::task::AbortOnDropHandle;
 use self::source::{ResolvedSource, Source};
 use crate::directory::sender::source_dir::SourceDir;
 use crate::directory::{self, IncomingTrees, TreePolicy};
+use crate::fanout::unfinished::UnfinishedMemory;
+use crate::plan::class_of;
 use crate::receiver::policy::panicked;
 use crate::receiver::state::ReceiverState;
 use crate::receiver::{local, session};
 use crate::reconnect::Reconnect;
-use crate::sender::block_source::SendSource;
 use crate::sender::checkpoints;
 use crate::sender::dry_run::would_send;
 use crate::sender::session::retry::Retry;
 use crate::sender::session::status_query;
-use crate::sender::{self, SendOutcome};
-use crate::shared::{OptionalDirSync, SharedServiceState, TransferOptions};
+use crate::shared::{SharedServiceState, TransferOptions};
 use crate::tracker::{self, TransferStats, count_refusal};
 use crate::{
     Digest, FailureCode, Offer, Receipt, ReceivePolicy, ReceivedChunk, Refusal, StartError,
-    TransferError, TransferId, TransferPlan, TransferStatus, TreeReport, fanout,
+    TransferError, TransferId, TransferPlan, TransferStatus, TreeReport, sender,
 };
 
 /// Sends and receives chunks and directories over one endpoint.
@@ -51,19 +53,20 @@ pub struct Transfer {
 }
 
 struct Service {
-    shared: Arc<SharedServiceState>,
-    receiver: Arc<ReceiverState>,
+    senders: PerClass<Arc<SharedServiceState>>,
     trees: Arc<IncomingTrees>,
     phase: watch::Sender<ServicePhase>,
     accepting: AbortOnDropHandle<()>,
     _sweeping: AbortOnDropHandle<()>,
     /// Tasks that continue after their caller has returned.
-    background: Mutex<Vec<AbortOnDropHandle<()>>>,
+    background: Mutex<JoinSet<()>>,
+    unfinished: UnfinishedMemory,
 }
 
 impl fmt::Debug for Service {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Service").field("options", &self.shared.options).finish_non_exhaustive()
+        let options = &self.senders[WorkClass::Application].options;
+        f.debug_struct("Service").field("options", options).finish_non_exhaustive()
     }
 }
 
@@ -77,10 +80,6 @@ enum ServicePhase {
 
 /// One result per peer.
 pub(crate) type PeerResults<T> = Vec<Result<T, TransferError>>;
-
-/// Maximum number of open streams per transfer slot. Streams without an offer and queries count
-/// too.
-const PENDING_PER_SLOT: usize = 8;
 
 impl Transfer {
     /// Starts the service on an endpoint. It reads and writes files through `vfs`.
@@ -96,19 +95,8 @@ impl Transfer {
         let tree_streams = endpoint.acceptor(StreamKind::Tree)?;
         let executor = endpoint.executor().clone();
         endpoint.monitor().declare_limits(&tracker::LIMITS);
-        let shared = Arc::new(SharedServiceState {
-            endpoint: endpoint.clone(),
-            executor: executor.clone(),
-            vfs: Arc::new(OptionalDirSync(vfs)),
-            options,
-            tracker: Default::default(),
-            silent_relays: Default::default(),
-            direct_peers: Default::default(),
-            stragglers: Default::default(),
-            abort: Default::default(),
-            reconnect: Default::default(),
-            search_memory: Arc::new(tokio::sync::Semaphore::new(crate::shared::SEARCH_MEMORY)),
-        });
+        endpoint.monitor().declare_limits(&[tracker::UNFINISHED_MEMORY]);
+        let shared = SharedServiceState::new(endpoint, vfs, options);
         if let Some(dir) = shared.options.state_dir.clone() {
             let on = executor.clone();
             let vfs = Arc::clone(&shared.vfs);
@@ -119,16 +107,22 @@ impl Transfer {
                 }
             });
         }
-        let receiver = Arc::new(ReceiverState::new(&shared));
-        let trees = Arc::new(IncomingTrees::new(&receiver));
+        let receivers = Arc::new(ReceiverState::for_each_class(&shared));
+        let trees = Arc::new(IncomingTrees::new(&receivers));
         let phase = watch::Sender::new(ServicePhase::Serving);
         let streams =
             accept_streams(Arc::clone(&trees), phase.clone(), chunk_streams, tree_streams);
         let accepting = AbortOnDropHandle::new(executor.spawn(streams));
-        let sweeping = AbortOnDropHandle::new(executor.spawn(Arc::clone(&receiver.sweeper).run()));
-        let background = Mutex::default();
-        let service =
-            Service { shared, receiver, trees, phase, accepting, _sweeping: sweeping, background };
+        let sweeper = Arc::clone(&receivers[WorkClass::Application].sweeper);
+        let service = Service {
+            senders: PerClass::new(|class| Arc::new(shared.for_sending(class))),
+            trees,
+            phase,
+            accepting,
+            _sweeping: AbortOnDropHandle::new(executor.spawn(sweeper.run())),
+            background: Mutex::default(),
+            unfinished: UnfinishedMemory::default(),
+        };
         Ok(Self { service: Arc::new(service) })
     }
 
@@ -137,7 +131,7 @@ impl Transfer {
     /// Offers of a purpose without a policy are refused. In the background, the service removes
     /// partial files that a crashed process has left in the directories of the policy.
     pub fn receive(&self, purpose: &str, policy: impl ReceivePolicy) {
-        let receiver = Arc::clone(&self.service.receiver);
+        let receiver = Arc::clone(self.receiver());
         let policy: Arc<dyn ReceivePolicy> = Arc::new(policy);
         receiver.install(purpose, Arc::clone(&policy), None);
         let sweep = move || {
@@ -177,13 +171,8 @@ impl Transfer {
             if *self.service.phase.borrow() != ServicePhase::Serving {
                 return Err(stopped());
             }
-            let receiving = local::receive(
-                Arc::clone(&self.service.receiver),
-                offer,
-                digest,
-                must_be_new,
-                content,
-            );
+            let receiving =
+                local::receive(Arc::clone(self.receiver()), offer, digest, must_be_new, content);
             let closed = self.state().endpoint.closed();
             let receiving = async move {
                 tokio::select! {
@@ -216,7 +205,7 @@ impl Transfer {
         plan: TransferPlan,
     ) -> BoxFuture<'_, PeerResults<Receipt>> {
         Box::pin(async move {
-            let shared = self.shared();
+            let shared = self.sender_for(&plan);
             let invalid = TransferError::InvalidOptions;
             let opened =
                 source.open(&shared, plan.only_directory || plan.dry_run, plan.copy_links).await;
@@ -282,32 +271,6 @@ impl Transfer {
         })
     }
 
-    pub(crate) async fn distribute(
-        &self,
-        source: SendSource,
-        peers: Vec<SocketAddr>,
-        plan: TransferPlan,
-    ) -> Vec<SendOutcome> {
-        let (tx, outcomes) = mpsc::channel(peers.len().max(1));
-        let count = peers.len();
-        let quorum = plan.quorum;
-        let sending = fanout::dispatch(self.shared(), source, peers.clone(), plan.clone(), tx);
-        let sending = AbortOnDropHandle::new(self.executor().spawn(sending));
-        let report = |at: usize, outcome: &SendOutcome| {
-            plan.report_result(peers[at], || outcome.result.clone());
-        };
-        let (outcomes, unfinished) = fanout::collect(outcomes, count, quorum, report).await;
-        if unfinished {
-            let mut background = self.service.background.lock();
-            background.retain(|task| !task.is_finished());
-            background.push(sending);
-        }
-        // Without a quorum, an outcome is missing only if the runtime has ended.
-        let why = if unfinished { TransferError::Unfinished } else { TransferError::ShuttingDown };
-        let missing = || SendOutcome::failed(why.clone(), Duration::ZERO);
-        outcomes.into_iter().map(|outcome| outcome.unwrap_or_else(missing)).collect()
-    }
-
     /// Sends a directory with a separate plan for each peer.
     pub(crate) async fn send_directory(
         &self,
@@ -315,7 +278,8 @@ impl Transfer {
         peers: Vec<(SocketAddr, TransferPlan)>,
     ) -> PeerResults<TreeReport> {
         let count = peers.len();
-        let sending = Box::pin(directory::send_to_all(self.shared(), dir, peers));
+        let shared = peers.first().map_or_else(|| self.shared(), |(_, plan)| self.sender_for(plan));
+        let sending = Box::pin(directory::send_to_all(shared, dir, peers));
         self.executor()
             .run(sending)
             .await
@@ -335,12 +299,12 @@ impl Transfer {
     /// Offers of a purpose without a policy are refused. In the background, the service removes
     /// files that a crashed process has left in the directories of the policy.
     pub fn receive_trees(&self, purpose: &str, policy: impl TreePolicy) {
-        let trees = Arc::clone(&self.service.trees);
+        let sweeper = Arc::clone(&self.receiver().sweeper);
         let policy: Arc<dyn TreePolicy> = Arc::new(policy);
-        trees.install(purpose, Arc::clone(&policy));
+        self.service.trees.install(purpose, Arc::clone(&policy));
         let sweep = move || {
             for dir in policy.directories() {
-                trees.receiver.sweeper.search(Box::new(move |sweeper| sweeper.sweep_trees(&dir)));
+                sweeper.search(Box::new(move |sweeper| sweeper.sweep_trees(&dir)));
             }
         };
         self.sweep_in_background(Box::new(sweep));
@@ -406,7 +370,7 @@ impl Transfer {
     /// Returns the counter for this number of consecutive retries of a transfer.
     #[doc(hidden)]
     pub fn retry(&self, allowed: u32) -> Retry {
-        Retry::for_peer(&self.service.shared, allowed)
+        Retry::for_peer(self.state(), allowed)
     }
 
     /// Queries the status of a transfer from this node to the node at `addr`.
@@ -439,15 +403,20 @@ impl Transfer {
     }
 
     fn state(&self) -> &SharedServiceState {
-        &self.service.shared
+        &self.service.senders[WorkClass::Application]
     }
 
-    fn receiver(&self) -> &ReceiverState {
-        &self.service.receiver
+    /// Returns the state of pushed transfers. All classes share its policies and its sweeper.
+    fn receiver(&self) -> &Arc<ReceiverState> {
+        &self.service.trees.receivers[WorkClass::Application]
     }
 
     pub(crate) fn shared(&self) -> Arc<SharedServiceState> {
-        Arc::clone(&self.service.shared)
+        Arc::clone(&self.service.senders[WorkClass::Application])
+    }
+
+    fn sender_for(&self, plan: &TransferPlan) -> Arc<SharedServiceState> {
+        Arc::clone(&self.service.senders[class_of(&plan.purpose)])
     }
 
     /// Returns the running transfers, and totals since the start.
@@ -483,15 +452,17 @@ fn stop_accepting(phases: &watch::Sender<ServicePhase>) {
 }
 
 /// Serves each incoming stream in its own task. Dropping the future ends these tasks.
+///
+/// Only the offer tells the class of a stream, so no stream waits for another one here. The
+/// transport limits their number, and all that is expensive needs a slot.
 async fn accept_streams(
     trees: Arc<IncomingTrees>,
     phases: watch::Sender<ServicePhase>,
     mut chunk_streams: Acceptor,
     mut tree_streams: Acceptor,
 ) {
-    let receiver = &trees.receiver;
-    let executor = receiver.executor.handle();
-    let pending = receiver.options.max_incoming.saturating_mul(PENDING_PER_SLOT);
+    let receivers = &trees.receivers;
+    let executor = receivers[WorkClass::Application].executor.handle();
     let mut phase = phases.subscribe();
     let mut draining = false;
     let mut tasks = JoinSet::new();
@@ -504,12 +475,11 @@ async fn accept_streams(
                     tracing::error!("a receive policy panicked, so its transfer failed");
                 }
             }
-            // Beyond this number, streams wait in the bounded queue of the transport.
-            incoming = chunk_streams.accept(), if !draining && tasks.len() < pending => {
+            incoming = chunk_streams.accept(), if !draining => {
                 let Some(incoming) = incoming else { break };
-                tasks.spawn_on(session::serve(Arc::clone(receiver), incoming), executor);
+                tasks.spawn_on(session::serve(Arc::clone(receivers), incoming), executor);
             }
-            incoming = tree_streams.accept(), if !draining && tasks.len() < pending => {
+            incoming = tree_streams.accept(), if !draining => {
                 let Some(incoming) = incoming else { break };
                 tasks.spawn_on(directory::serve(Arc::clone(&trees), incoming), executor);
             }

@@ -1,13 +1,17 @@
 //! Options and state that all transfers of a service share.
 
-use std::fmt;
-use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use std::{fmt, io};
 
-use octopii_transport::{ConnectError, Connection, Endpoint, Executor, NodeId};
+use bytes::Bytes;
+use octopii_transport::internal::WorkClass;
+use octopii_transport::{
+    ConnectError, Connection, Endpoint, Executor, NodeId, RecvStream, SendStream, StreamError,
+    StreamKind,
+};
 use octopii_vfs::{FileHandle, LockGuard, Vfs, VfsLayer};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -20,10 +24,12 @@ use crate::tracker::TransferTracker;
 /// Options of [`Transfer::start`](crate::Transfer::start).
 #[derive(Debug, Clone)]
 pub struct TransferOptions {
-    /// Maximum number of chunks and directories that are received at once. Default: 32.
+    /// Maximum number of chunks and directories that peers can push at once. Further senders wait.
+    /// Default: 32.
     ///
-    /// Senders of further chunks wait. Directories and relayed chunks are refused as
-    /// [`Busy`](crate::FailureCode::Busy), and sent again if their sender permits retries.
+    /// A transfer counts until its policy has returned, even if its sender already has an
+    /// acknowledgement. The node's own fetches have the same limit for themselves, and so have
+    /// releases. Snapshots of consensus do not count.
     ///
     /// Each chunk takes up to 13 MiB, and up to 14 MiB more if its blocks are compressed or refer
     /// to an older version. A relayed chunk keeps up to 16 MiB of such blocks. The windows of the
@@ -33,7 +39,7 @@ pub struct TransferOptions {
     /// Maximum total size of the chunks that are being received into memory, in bytes. Default:
     /// 256 MiB.
     ///
-    /// A chunk no longer counts when its policy has received it.
+    /// A chunk counts until [`received`](crate::ReceivePolicy::received) has returned.
     pub max_memory: u64,
     /// Minimum free space on the file system of a destination, in bytes. Offers that would leave
     /// less are refused, so that transfers never starve the write-ahead log. Default: 64 MiB.
@@ -95,30 +101,76 @@ impl Default for TransferOptions {
     }
 }
 
-/// Memory for all searches for differences in one service, in MiB.
-pub(crate) const SEARCH_MEMORY: usize = 512;
+/// Memory for the searches for differences of one class of work, in MiB.
+const SEARCH_MEMORY: usize = 512;
 
-/// State that all transfers of a service share, in both directions.
+/// State that the transfers of a service share, in both directions. Each class of work has a copy,
+/// with its own threads and limits.
+#[derive(Clone)]
 pub(crate) struct SharedServiceState {
+    pub(crate) class: WorkClass,
     pub(crate) endpoint: Endpoint,
     pub(crate) executor: Executor,
     pub(crate) vfs: Arc<dyn Vfs>,
-    pub(crate) options: TransferOptions,
+    pub(crate) options: Arc<TransferOptions>,
     pub(crate) tracker: TransferTracker,
     /// Relays that have not answered a dial.
-    pub(crate) silent_relays: RecentAddresses<()>,
+    pub(crate) silent_relays: Arc<RecentAddresses<()>>,
     /// Peers that could not relay a chunk to each other, or only slowly, with its size.
-    pub(crate) direct_peers: RecentAddresses<u64>,
+    pub(crate) direct_peers: Arc<RecentAddresses<u64>>,
     /// The peers that have been far slower than the others, or silent, with the time of that.
-    pub(crate) stragglers: RecentAddresses<Instant>,
+    pub(crate) stragglers: Arc<RecentAddresses<Instant>>,
     /// One permit for each MiB of [`SEARCH_MEMORY`].
     pub(crate) search_memory: Arc<Semaphore>,
     pub(crate) abort: AbortFlag,
     /// Set if the connections to the peers have carriers.
-    pub(crate) reconnect: OnceLock<Arc<dyn Reconnect>>,
+    pub(crate) reconnect: Arc<OnceLock<Arc<dyn Reconnect>>>,
 }
 
 impl SharedServiceState {
+    pub(crate) fn new(endpoint: &Endpoint, vfs: Arc<dyn Vfs>, options: TransferOptions) -> Self {
+        Self {
+            class: WorkClass::Application,
+            endpoint: endpoint.clone(),
+            executor: endpoint.executor().clone(),
+            vfs: Arc::new(OptionalDirSync(vfs)),
+            options: Arc::new(options),
+            tracker: TransferTracker::default(),
+            silent_relays: Arc::default(),
+            direct_peers: Arc::default(),
+            stragglers: Arc::default(),
+            search_memory: Arc::new(Semaphore::new(SEARCH_MEMORY)),
+            abort: AbortFlag::default(),
+            reconnect: Arc::default(),
+        }
+    }
+
+    /// Returns the state for sending transfers of a class. It is the receiver that asks for a fetch.
+    pub(crate) fn for_sending(&self, class: WorkClass) -> Self {
+        self.for_class(class, class == WorkClass::Fetch)
+    }
+
+    /// Returns the state for receiving transfers of a class.
+    pub(crate) fn for_receiving(&self, class: WorkClass) -> Self {
+        self.for_class(class, class == WorkClass::Application)
+    }
+
+    fn for_class(&self, class: WorkClass, serves_peers: bool) -> Self {
+        let executor =
+            if serves_peers { self.executor.for_peers() } else { self.executor.for_class(class) };
+        let search_memory = Arc::new(Semaphore::new(SEARCH_MEMORY));
+        Self { class, executor, search_memory, ..self.clone() }
+    }
+
+    /// Opens a stream for a transfer of this class.
+    pub(crate) async fn open(
+        &self,
+        connection: &Connection,
+        kind: StreamKind,
+    ) -> Result<(SendStream, RecvStream), StreamError> {
+        connection.open_for(self.class, kind, &[], Bytes::new()).await
+    }
+
     /// Connects to `addr`, and first restores a broken carrier. With a node id, the peer must have
     /// this id.
     pub(crate) async fn connect(

@@ -36,6 +36,7 @@ fn code(error: &TransferError) -> Code {
         TransferError::Stalled { .. }
         | TransferError::Lost(_)
         | TransferError::OutcomeUnknown { .. }
+        | TransferError::ReplicaBehind { .. }
         | TransferError::Unfinished => Code::Unknown,
         TransferError::Stream(_) | TransferError::Protocol(_) | TransferError::Store { .. } => {
             Code::Internal

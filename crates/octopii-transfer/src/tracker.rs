@@ -65,6 +65,9 @@ pub struct RunningTransfer {
 /// Names of the limits that [`count_refusal`] counts.
 pub(crate) const LIMITS: [&str; 3] = ["transfers", "transfer_size", "transfer_space"];
 
+/// Name of the limit on the memory of the transfers that continue after their quorum.
+pub(crate) const UNFINISHED_MEMORY: &str = "unfinished_memory";
+
 /// Counts an incoming transfer that was refused or has failed, if a limit was the cause.
 pub(crate) fn count_refusal(monitor: &Monitor, refusal: &Refusal) {
     let [busy, size, space] = LIMITS;
@@ -81,7 +84,7 @@ pub(crate) fn count_refusal(monitor: &Monitor, refusal: &Refusal) {
 }
 
 /// The transfers of a service.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct TransferTracker(Arc<Mutex<TrackerState>>);
 
 #[derive(Debug, Default)]

@@ -16,10 +16,11 @@ mod visited;
 pub(crate) mod walk;
 
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
+use octopii_transport::StreamKind;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
@@ -34,10 +35,12 @@ use super::report::PreviousAttempts;
 use crate::directory::report::ChangedWhileSent;
 use crate::plan::progress::ProgressMeter;
 use crate::protocol::transfer_activity::TransferActivity;
+use crate::released_text::is_at_limit;
 use crate::sender::session::retry::{Retry, is_busy, within};
+use crate::sender::session::turn::SlotWait;
 use crate::shared::SharedServiceState;
 use crate::tracker::{TrackedTransfer, TransferDescription};
-use crate::{TransferError, TransferId, TransferPlan, TreeReport};
+use crate::{Digest, TransferError, TransferId, TransferPlan, TreeReport};
 
 /// The transfer of a directory to one peer. `session` makes one attempt.
 struct TreeSender {
@@ -128,10 +131,7 @@ impl TreeSender {
         let mut earlier = PreviousAttempts::default();
         let dry_run = self.plan.dry_run;
         loop {
-            let source = Arc::clone(&self.source);
-            let plan = Arc::clone(&self.plan);
-            let walk = self.shared.executor.blocking(move || source.walk(&plan)).await?;
-            let outcome = self.run(walk).await.inspect(|_| self.report_progress());
+            let outcome = self.run_in_turn().await.inspect(|_| self.report_progress());
             let mut outcome_log =
                 std::mem::replace(self.state.get_mut(), TreeSenderState::new(&self.plan))
                     .outcome_log;
@@ -166,6 +166,27 @@ impl TreeSender {
             self.large = Arc::default();
             self.meter = ProgressMeter::default();
             sleep(pause).await;
+        }
+    }
+
+    /// Makes one attempt. It offers the directory until the receiver has a free slot.
+    async fn run_in_turn(&mut self) -> Result<(PathBuf, Digest), TransferError> {
+        let mut slot = SlotWait::new(StreamKind::Tree, &self.plan);
+        loop {
+            let source = Arc::clone(&self.source);
+            let plan = Arc::clone(&self.plan);
+            let walk = self.shared.executor.blocking(move || source.walk(&plan)).await?;
+            let connection = self.shared.connect(self.addr, self.plan.node_id).await?;
+            let outcome = self.run(&connection, walk).await;
+
+            let lacks_slot = matches!(
+             &outcome,
+             Err(TransferError::Refused { refusal, .. }) if is_at_limit(&refusal.message)
+            );
+            if !lacks_slot || !slot.next_turn(&self.shared, &connection).await {
+                return outcome;
+            }
+            self.activity = Arc::default();
         }
     }
 }

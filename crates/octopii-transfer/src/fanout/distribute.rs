@@ -8,12 +8,14 @@ use octopii_sha256::internal::HashCache;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::fanout::context::DistributionContext;
 use crate::fanout::relayed_content::RelayedContent;
 use crate::sender::SendOutcome;
 use crate::sender::block_source::{SendSource, StoredSource};
+use crate::sender::content::OutgoingContent;
 use crate::sender::session::SendSession;
 use crate::shared::SharedServiceState;
 use crate::{TransferError, TransferPlan};
@@ -25,6 +27,20 @@ const REVIEW: Duration = Duration::from_millis(500);
 const JOIN_STEPS: u32 = 50;
 const JOIN_STEP: Duration = Duration::from_millis(20);
 
+/// One of several receivers.
+#[derive(Debug, Clone)]
+pub(crate) struct Recipient {
+    pub(crate) addr: SocketAddr,
+    /// Ends the transfer to this receiver alone.
+    pub(crate) cancellation: CancellationToken,
+}
+
+impl From<SocketAddr> for Recipient {
+    fn from(addr: SocketAddr) -> Self {
+        Self { addr, cancellation: CancellationToken::new() }
+    }
+}
+
 /// Sends `source` to all peers, which relay it to each other.
 ///
 /// Sends each outcome, with the index of its peer, as soon as it is known. Returns after the last
@@ -32,7 +48,7 @@ const JOIN_STEP: Duration = Duration::from_millis(20);
 pub(crate) async fn distribute(
     shared: Arc<SharedServiceState>,
     source: SendSource,
-    peers: Vec<SocketAddr>,
+    peers: Vec<Recipient>,
     mut plan: TransferPlan,
     outcomes: mpsc::Sender<(usize, SendOutcome)>,
 ) {
@@ -58,7 +74,8 @@ pub(crate) async fn distribute(
         }
     };
     let size = stored.source.size();
-    let context = Arc::new(DistributionContext::new(&shared, stored, peers, started));
+    let addrs = peers.iter().map(|peer| peer.addr).collect();
+    let context = Arc::new(DistributionContext::new(&shared, stored, addrs, started));
     for (i, peer) in context.peers.iter().enumerate() {
         // The failure can have passed. For a much larger chunk, another try costs little.
         if shared.direct_peers.get(peer.addr).is_some_and(|failed_size| size / 4 <= failed_size) {
@@ -86,7 +103,7 @@ pub(crate) async fn distribute(
         context.peers.iter().map(|peer| shared.is_straggler(peer.addr)).collect();
     // Dropping the set ends its tasks.
     let mut tasks = JoinSet::new();
-    for (i, peer) in context.peers.iter().enumerate() {
+    for (i, peer) in peers.into_iter().enumerate() {
         // Ids are unique, so the chosen one applies to the first peer only.
         let own = TransferPlan { id: plan.id.take(), ..plan.clone() };
         let session = SendSession::new(Arc::clone(&shared), peer.addr, own, Some(size), started);
@@ -96,8 +113,14 @@ pub(crate) async fn distribute(
             if is_straggler[i] {
                 let_others_join_first(&context, &is_straggler).await;
             }
-            let (outcome, stream) =
-                session.run(&mut RelayedContent::new(Arc::clone(&context), i)).await;
+            let mut content = RelayedContent::new(Arc::clone(&context), i);
+            let running = Box::pin(session.run(&mut content));
+            let ended = peer.cancellation.run_until_cancelled(running).await;
+            let Some((outcome, stream)) = ended else {
+                // The receivers behind this one need another supplier.
+                content.interrupted();
+                return (i, SendOutcome::failed(TransferError::Cancelled, started.elapsed()), None);
+            };
             if stream.is_some() {
                 context.plan().finished(i);
             }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use octopii_transport::{Backoff, Connection, Right};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::sleep;
 
 use crate::protocol::{Acceptance, OfferBody};
@@ -15,11 +14,11 @@ use crate::receiver::partial::resume_claims::ResumeClaim;
 use crate::receiver::policy::notify;
 use crate::receiver::preparation::{AdmittedOffer, PreparedContent, PreparedDestination};
 use crate::receiver::relay::store::RelayedChunkGuard;
-use crate::receiver::state::ReceiverState;
+use crate::receiver::state::{ReceiverState, Receivers, TransferSlot, receiver_for};
 use crate::receiver::status::status_registry::StatusRegistration;
 use crate::tracker::{TrackedTransfer, TransferDescription};
 use crate::warnings::Warnings;
-use crate::{FailureCode, Offer, ReceivePolicy, Refusal, decode_name};
+use crate::{Digest, FailureCode, Offer, ReceivePolicy, Refusal, decode_name};
 
 /// Maximum wait for an earlier transfer of the same content to release it.
 const HANDOVER: Duration = Duration::from_secs(5);
@@ -32,13 +31,17 @@ pub(crate) struct AcceptedChunk {
     pub(crate) session: ReceiveSession,
     pub(crate) content: PreparedContent,
     pub(crate) acceptance: Acceptance,
-    pub(crate) slot: OwnedSemaphorePermit,
 }
 
 /// The parts of a transfer that last until its answer.
 pub(crate) struct ReceiveSession {
+    /// The state of the chunk's class. Its blocking work keeps the slot.
+    pub(crate) shared: Arc<ReceiverState>,
+    pub(crate) slot: TransferSlot,
     pub(crate) offer: Arc<Offer>,
     pub(crate) policy: Arc<dyn ReceivePolicy>,
+    /// The SHA-256 that the policy requires of new content.
+    pub(crate) required_digest: Option<Digest>,
     /// Present if other receivers can fetch the content from this node.
     pub(crate) relay_offer: Option<Arc<RelayedChunkGuard>>,
     pub(crate) claim: Option<ResumeClaim>,
@@ -54,7 +57,7 @@ pub(crate) struct ReceiveSession {
 /// until the files beside it have replaced their older versions. Abandoned partial files are swept
 /// before a file is refused.
 pub(crate) async fn accept(
-    shared: &Arc<ReceiverState>,
+    receivers: &Receivers,
     body: &OfferBody,
     connection: &Connection,
 ) -> Result<AcceptedChunk, Refusal> {
@@ -68,6 +71,7 @@ pub(crate) async fn accept(
         remote_addr: connection.remote_addr(),
     });
 
+    let shared = receiver_for(receivers, &offer);
     let accepted = admit(shared, body, &offer, connection).await;
     if let (Err(refusal), Ok(policy)) = (&accepted, shared.policy(&offer.purpose)) {
         notify(|| policy.refused(&offer, refusal));
@@ -120,7 +124,7 @@ async fn check_right_to_send(
     let Err(denied) = connection.rights().check(Right::SendFiles) else { return Ok(()) };
 
     // The files of a directory pass only if its policy has admitted their sender.
-    let is_of_directory = shared.parents(offer).is_some_and(|parents| parents.expects(offer));
+    let is_of_directory = shared.parents(offer).and_then(|parents| parents.class(offer)).is_some();
     if is_of_directory {
         return Ok(());
     }
@@ -171,6 +175,7 @@ async fn try_accept(
         Some(key) => Some(shared.claims.claim(key, HANDOVER).await.ok_or_else(busy)?),
     };
     let slot = shared.take_slot(&offer)?;
+    let shared = shared.holding(&slot);
     let Some(registration) = shared.registry.register(offer.peer.node_id, offer.id) else {
         return Err(Refusal::new(
             FailureCode::DuplicateId,
@@ -179,10 +184,10 @@ async fn try_accept(
     };
 
     let warnings = Arc::default();
-    let resources = shared.resources_of(&*policy, &offer);
+    let resources = shared.resources_of(&offer);
     *could_free_space |= resources.promised_space > 0;
     let admitted = Box::new(AdmittedOffer {
-        shared: Arc::clone(shared),
+        shared: Arc::clone(&shared),
         policy: Arc::clone(&policy),
         offer: Arc::clone(&offer),
         body: body.clone(),
@@ -190,7 +195,7 @@ async fn try_accept(
         warnings: Arc::clone(&warnings),
         resources,
     });
-    let PreparedDestination { content, acceptance, relay_offer } = match admitted.prepare().await {
+    let prepared = match admitted.prepare().await {
         Ok(prepared) => prepared,
         Err(refusal) => {
             registration.forget();
@@ -198,12 +203,16 @@ async fn try_accept(
         }
     };
 
+    let PreparedDestination { content, acceptance, relay_offer, required_digest } = prepared;
     let expects_name = body.extension.is_some();
-    let tracked = Arc::new(track(shared, &offer));
+    let tracked = Arc::new(track(&shared, &offer));
     tracked.advance(acceptance.have.bytes, acceptance.have.bytes);
     let session = ReceiveSession {
+        shared,
+        slot,
         offer,
         policy,
+        required_digest,
         relay_offer,
         claim,
         registration,
@@ -211,7 +220,7 @@ async fn try_accept(
         warnings,
         tracked,
     };
-    Ok(AcceptedChunk { session, content, acceptance, slot })
+    Ok(AcceptedChunk { session, content, acceptance })
 }
 
 pub(crate) fn track(shared: &ReceiverState, offer: &Offer) -> TrackedTransfer {

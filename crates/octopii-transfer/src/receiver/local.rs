@@ -40,7 +40,8 @@ pub(crate) async fn receive(
 ) -> Result<ReceivedChunk, Refusal> {
     let policy = shared.policy(&offer.purpose)?;
     let offer = Arc::new(offer);
-    let _slot = shared.take_slot(&offer)?;
+    let slot = shared.take_slot(&offer)?;
+    let shared = shared.holding(&slot);
     let state = Arc::clone(&shared);
     let deciding = Arc::clone(&policy);
     let offered = Arc::clone(&offer);
@@ -83,7 +84,7 @@ pub(crate) async fn receive(
                 },
             }
         });
-        let FinishedChunk { location, digest, level, size } =
+        let FinishedChunk { location, digest, level, size, reservation: _held } =
             finished.inspect_err(|error| notify(|| policy.failed(&offer, error)))?;
         let received = ReceivedChunk { offer: Offer::clone(&offer), location, digest, level, size };
         notify(|| policy.received(received.clone()));
@@ -125,7 +126,8 @@ fn open(
             }
             Destination::Memory { .. } => {}
         }
-        let resources = shared.resources_of(policy, offer);
+        let mut resources = shared.resources_of(offer);
+        resources.apply_reserve_of(policy);
         let announced = AnnouncedContent {
             size: offer.size,
             stored: None,

@@ -141,7 +141,8 @@ pub trait ReceivePolicy: Send + Sync + 'static {
         let _ = (offer, error);
     }
 
-    /// Called when the receiver has refused an offer, or has skipped it.
+    /// Called when the receiver has refused an offer, or has skipped it. It runs on a thread of
+    /// the network.
     #[doc(hidden)]
     fn refused(&self, _offer: &Offer, _refusal: &Refusal) {}
 

@@ -27,7 +27,8 @@ use crate::receiver::write::older_version::OlderVersion;
 use crate::receiver::write::storage::{AnnouncedContent, StorageResources};
 use crate::warnings::Warnings;
 use crate::{
-    Destination, Existing, FailureCode, Offer, ReceivePolicy, Refusal, TransferError, decode_name,
+    Destination, Digest, Existing, FailureCode, Offer, ReceivePolicy, Refusal, TransferError,
+    decode_name,
 };
 
 /// Attempts to open a partial file that another process or a sweep has locked.
@@ -51,6 +52,7 @@ pub(super) struct PreparedDestination {
     pub(super) content: PreparedContent,
     pub(super) acceptance: Acceptance,
     pub(super) relay_offer: Option<Arc<RelayedChunkGuard>>,
+    pub(super) required_digest: Option<Digest>,
 }
 
 /// Content of an accepted offer.
@@ -67,6 +69,7 @@ struct PolicyDecision {
     destination: Destination,
     level: AckLevel,
     archived: Option<Arc<ArchivedMetadata>>,
+    required_digest: Option<Digest>,
 }
 
 /// What a look at the destination has found.
@@ -110,9 +113,8 @@ impl AdmittedOffer {
             match state {
                 DestinationState::Open(sink) => break sink,
                 DestinationState::HasSimilar(similar) => {
-                    let required = admitted.policy.required_digest(&admitted.offer);
                     if let Some(mut file) = similar.hash(&executor).await
-                        && required.is_none_or(|required| required == file.digest)
+                        && decision.required_digest.is_none_or(|required| required == file.digest)
                     {
                         file.metadata.warnings = admitted.warnings;
                         return Ok(offer_existing(file, decision.level));
@@ -140,11 +142,15 @@ impl AdmittedOffer {
 
         let (acceptance, relay_offer) =
             negotiate(&admitted.shared, &admitted.body, &mut sink).await;
-        Ok(PreparedDestination { content: PreparedContent::New(sink), acceptance, relay_offer })
+        let content = PreparedContent::New(sink);
+        let required_digest = decision.required_digest;
+        Ok(PreparedDestination { content, acceptance, relay_offer, required_digest })
     }
 
     fn decide(&mut self, destination: Destination) -> Result<PolicyDecision, Refusal> {
+        self.resources.apply_reserve_of(&*self.policy);
         let Self { policy, offer, body, warnings, .. } = &*self;
+        let required_digest = policy.required_digest(offer);
         let level = level(&destination, body.ack, policy.least_ack(), policy.syncs_later(offer))?;
         let archived = body.inode.clone().map(|inode| {
             let rules = ArchiveRules::new(policy.is_privileged(offer), 0o777, Arc::clone(warnings));
@@ -155,7 +161,7 @@ impl AdmittedOffer {
             check_destination_name(name).map_err(|e| self.refusal(&e))?;
             self.choose_partial_file(name);
         }
-        Ok(PolicyDecision { destination, level, archived })
+        Ok(PolicyDecision { destination, level, archived, required_digest })
     }
 
     fn ask_policy(&self) -> Result<Destination, Refusal> {
@@ -302,6 +308,7 @@ fn offer_existing(file: Box<ExistingFile>, level: AckLevel) -> PreparedDestinati
         content: PreparedContent::Existing(file, level),
         acceptance,
         relay_offer: None,
+        required_digest: None,
     }
 }
 

@@ -11,8 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use octopii_transport::internal::WorkClass;
 use octopii_transport::{Connection, Incoming, SendStream};
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use self::receiving::{BlockReceiver, end_dry_run, wait_for_confirmation};
@@ -22,9 +23,10 @@ use crate::protocol::{self, AckLevel, Acknowledgement, OfferBody, Tag};
 use crate::receiver::admission::{AcceptedChunk, ReceiveSession, accept};
 use crate::receiver::policy::{notify, panicked};
 use crate::receiver::preparation::PreparedContent;
-use crate::receiver::relay::{self, store::RelayedChunkGuard};
+use crate::receiver::relay::store::RelayedChunkGuard;
+use crate::receiver::relay::{self};
 use crate::receiver::replies::{ReplyTask, answer_and_finish, respond};
-use crate::receiver::state::ReceiverState;
+use crate::receiver::state::{ReceiverState, Receivers};
 use crate::receiver::status::finished::FinishedTransfer;
 use crate::receiver::write::destination::{FinishedChunk, OpenDestination};
 use crate::receiver::write::existing_file::ExistingFile;
@@ -47,7 +49,8 @@ enum FirstMessage {
 }
 
 /// Serves a stream that a peer has opened: an offer, a query or a fetch.
-pub(crate) async fn serve(shared: Arc<ReceiverState>, incoming: Incoming) {
+pub(crate) async fn serve(receivers: Arc<Receivers>, incoming: Incoming) {
+    let shared = &receivers[WorkClass::Application];
     let Incoming { mut send, recv, connection } = incoming;
     let mut recv = MessageReader::new(recv);
     let limit = shared.options.offer_timeout;
@@ -57,6 +60,8 @@ pub(crate) async fn serve(shared: Arc<ReceiverState>, incoming: Incoming) {
             protocol::status(&shared.registry.status(connection.peer().node_id, id))
         }
         Ok(FirstMessage::Fetch(fetch)) => {
+            let has_chunk = |it: &&Arc<ReceiverState>| it.relay_store.find(fetch.key).is_some();
+            let shared = receivers.values().find(has_chunk).unwrap_or(shared);
             if let Err(e) = relay::serve::serve(
                 &shared.service,
                 &shared.relay_store,
@@ -70,19 +75,21 @@ pub(crate) async fn serve(shared: Arc<ReceiverState>, incoming: Incoming) {
             }
             return;
         }
-        Ok(FirstMessage::Offer(body)) => match decide(&shared, &body, &connection, &mut send).await
-        {
-            Ok(accepted) => {
-                let stored = accepted.store(&shared, &body, send, &mut recv).await;
-                let published = stored.publish(&shared).await;
-                let answered = published.answer(&shared, &mut recv).await;
-                return answered.close(&shared, recv).await;
+        Ok(FirstMessage::Offer(body)) => {
+            match decide(&receivers, &body, &connection, &mut send).await {
+                Ok(accepted) => {
+                    let shared = Arc::clone(&accepted.session.shared);
+                    let stored = accepted.store(&shared, &body, send, &mut recv).await;
+                    let published = stored.publish(&shared).await;
+                    let answered = published.answer(&shared, &mut recv).await;
+                    return answered.close(&shared, recv).await;
+                }
+                Err(refusal) => {
+                    count_refusal(shared.endpoint.monitor(), &refusal);
+                    protocol::refuse(&refusal)
+                }
             }
-            Err(refusal) => {
-                count_refusal(shared.endpoint.monitor(), &refusal);
-                protocol::refuse(&refusal)
-            }
-        },
+        }
         Err(e) => protocol::refuse(&e.to_peer()),
     };
     // A peer that does not read its answer has the same time limit as one that sends no offer.
@@ -94,12 +101,12 @@ pub(crate) async fn serve(shared: Arc<ReceiverState>, incoming: Incoming) {
 /// Decides about an offer. Reports progress in the meantime, because the policy can take long, and
 /// so can the search for an existing file with the content.
 async fn decide(
-    shared: &Arc<ReceiverState>,
+    receivers: &Receivers,
     body: &OfferBody,
     connection: &Connection,
     send: &mut SendStream,
 ) -> Result<AcceptedChunk, Refusal> {
-    let deciding = AssertUnwindSafe(accept(shared, body, connection)).catch_unwind();
+    let deciding = AssertUnwindSafe(accept(receivers, body, connection)).catch_unwind();
     tokio::pin!(deciding);
     loop {
         tokio::select! {
@@ -143,7 +150,7 @@ struct StoredStage {
     session: ReceiveSession,
     reply_task: ReplyTask,
     /// `None` if the sender already has its acknowledgement, at the level `received`.
-    unanswered: Option<(OwnedSemaphorePermit, oneshot::Sender<Vec<u8>>)>,
+    last: Option<oneshot::Sender<Vec<u8>>>,
     result: Result<CompleteContent, TransferError>,
 }
 
@@ -165,7 +172,7 @@ impl CompleteContent {
     }
 }
 
-/// The policy has received the chunk, unless the transfer has failed. The slot is free.
+/// The policy has received the chunk, unless the transfer has failed.
 struct PublishedStage {
     session: ReceiveSession,
     reply_task: ReplyTask,
@@ -190,7 +197,7 @@ impl AcceptedChunk {
         send: SendStream,
         recv: &mut MessageReader,
     ) -> StoredStage {
-        let Self { session, content, acceptance, slot } = self;
+        let Self { session, content, acceptance } = self;
         let older = if let PreparedContent::New(sink) = &content {
             sink.checker.older.clone()
         } else {
@@ -201,10 +208,9 @@ impl AcceptedChunk {
             answer.splice(..0, protocol::progress(protocol::CORRECTED));
         }
         let (reply_task, requests, last) = respond(&shared.executor, send, answer, &session, older);
-        let unanswered = (slot, last);
         if session.policy.is_dry_run() {
             let result = Err(end_dry_run(shared, recv, content).await);
-            return StoredStage { session, reply_task, unanswered: Some(unanswered), result };
+            return StoredStage { session, reply_task, last: Some(last), result };
         }
 
         let received = match content {
@@ -218,10 +224,10 @@ impl AcceptedChunk {
                 let confirmed = wait_for_confirmation(shared, recv, file.size).await;
                 let result =
                     confirmed.map(|digest| CompleteContent::Existing { file, digest, level });
-                return StoredStage { session, reply_task, unanswered: Some(unanswered), result };
+                return StoredStage { session, reply_task, last: Some(last), result };
             }
         };
-        let unanswered = match &received {
+        let last = match &received {
             Ok((sink, digest))
                 if sink.level == AckLevel::Received && sink.verify(*digest).is_ok() =>
             {
@@ -232,28 +238,28 @@ impl AcceptedChunk {
                     digest: *digest,
                     name: None,
                 };
-                drop(unanswered.0);
                 // An error means that the stream is gone. The sender will query the status.
-                let _ = unanswered.1.send(protocol::ack(&ack));
+                let _ = last.send(protocol::ack(&ack));
                 None
             }
-            _ => Some(unanswered),
+            _ => Some(last),
         };
         let result = received.map(|(sink, digest)| CompleteContent::New { sink, digest });
-        StoredStage { session, reply_task, unanswered, result }
+        StoredStage { session, reply_task, last, result }
     }
 }
 
 impl StoredStage {
     /// Finishes the chunk, passes it to the policy and records it.
     async fn publish(self, shared: &Arc<ReceiverState>) -> PublishedStage {
-        let Self { session, reply_task, unanswered, result } = self;
+        let Self { session, reply_task, last, result } = self;
         let service = Arc::clone(shared);
         let offer = Arc::clone(&session.offer);
         let policy = Arc::clone(&session.policy);
         let expects_name = session.expects_name;
         let publish = move |content: CompleteContent| {
-            let FinishedChunk { location, digest, level, size } = content.finish(&service)?;
+            let FinishedChunk { location, digest, level, size, reservation: _held } =
+                content.finish(&service)?;
             let name = match &location {
                 Location::File(path) if expects_name => {
                     // An older sender offers and accepts only UTF-8.
@@ -284,9 +290,7 @@ impl StoredStage {
             Ok(content) => shared.executor.blocking(move || publish(content)).await,
             Err(error) => Err(error),
         };
-        // The slot is free before the sender gets the result, so that it can send the next chunk at
-        // once.
-        PublishedStage { session, reply_task, last: unanswered.map(|(_slot, last)| last), result }
+        PublishedStage { session, reply_task, last, result }
     }
 }
 
@@ -298,6 +302,7 @@ impl PublishedStage {
         recv: &mut MessageReader,
     ) -> AnsweredStage<'a> {
         let ReceiveSession {
+            slot,
             offer,
             policy,
             registration,
@@ -337,6 +342,9 @@ impl PublishedStage {
         };
         let lent =
             relay_offer.as_ref().and_then(|_| shared.relay_store.fetch_slots.try_acquire().ok());
+        // The slot is free before the sender gets the result, so that it can send the next chunk at
+        // once.
+        drop(slot);
         // An error means that the stream is gone. The sender will query the status.
         let _ = self.last.map(|last| last.send(message));
         AnsweredStage { reply_task: self.reply_task, relay_offer, lent }

@@ -6,9 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use octopii_sha256::internal::HashCache;
+use octopii_transport::internal::{PerClass, WorkClass};
+use octopii_transport::{PeerIdentity, PeerRole};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::plan::class_of;
 use crate::protocol::ResumeKey;
 use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::resume_claims::ResumeClaims;
@@ -20,6 +23,7 @@ use crate::receiver::write::existing_file::FailedSyncs;
 use crate::receiver::write::layout::StagedFileLayout;
 use crate::receiver::write::memory_budget::MemoryBudget;
 use crate::receiver::write::storage::StorageResources;
+use crate::released_text::AT_LIMIT;
 use crate::shared::SharedServiceState;
 use crate::{Digest, FailureCode, Offer, ReceivePolicy, Refusal};
 
@@ -27,32 +31,47 @@ use crate::{Digest, FailureCode, Offer, ReceivePolicy, Refusal};
 /// that others can still fetch count too.
 const LENT_PER_SLOT: usize = 3;
 
-type UploadLock = Arc<tokio::sync::Mutex<()>>;
+/// Slots for snapshots. A leader sends one segment at a time, but those of earlier leaders can still
+/// be ending.
+const SNAPSHOT_SLOTS: usize = 8;
 
-/// State that all incoming chunks of a service share. Dereferences to the state of the service.
+type UploadLock = Arc<tokio::sync::Mutex<()>>;
+type UploadLocks = BTreeMap<(Option<String>, Digest), UploadLock>;
+
+/// The right to one running transfer. Its blocking work shares it (see [`ReceiverState::holding`]).
+pub(crate) type TransferSlot = Arc<OwnedSemaphorePermit>;
+
+/// The state for each class of incoming transfers.
+pub(crate) type Receivers = PerClass<Arc<ReceiverState>>;
+
+/// State that the incoming chunks of a service share. Dereferences to the state of the service.
+///
+/// Each class of work has a copy, with its own slots, memory and threads.
+#[derive(Clone)]
 pub(crate) struct ReceiverState {
     pub(crate) service: Arc<SharedServiceState>,
     pub(crate) resources: StorageResources,
     pub(crate) registry: Arc<StatusRegistry>,
     pub(crate) claims: Arc<ResumeClaims>,
-    pub(crate) failed_syncs: FailedSyncs,
+    pub(crate) failed_syncs: Arc<FailedSyncs>,
     /// Locks of the uploads that are being finished, by their name and content.
-    pub(crate) uploads: Mutex<BTreeMap<(Option<String>, Digest), UploadLock>>,
+    pub(crate) uploads: Arc<Mutex<UploadLocks>>,
     /// Record of finished transfers for the next process, if there is a state directory.
-    pub(crate) outcomes: Option<FinishedFile>,
-    pub(crate) slots: Arc<Semaphore>,
+    pub(crate) outcomes: Option<Arc<FinishedFile>>,
+    slots: Arc<Semaphore>,
     /// Chunks that other receivers can fetch from this node.
     pub(crate) relay_store: Arc<RelayStore>,
-    policies: RwLock<BTreeMap<String, InstalledPolicy>>,
+    policies: Arc<RwLock<BTreeMap<String, InstalledPolicy>>>,
     pub(crate) sweeper: Arc<PartialFileSweeper>,
     /// See [`StorageResources::has_one_user`].
-    pub(crate) has_one_user: AtomicBool,
+    pub(crate) has_one_user: Arc<AtomicBool>,
 }
 
 /// Larger transfers that chunks are a part of.
 pub(crate) trait ParentTransfers: Send + Sync {
-    /// Returns whether a running transfer of the same sender has requested a chunk.
-    fn expects(&self, offer: &Offer) -> bool;
+    /// Returns the class of the running transfer that has requested a chunk from this sender, if
+    /// there is one.
+    fn class(&self, offer: &Offer) -> Option<WorkClass>;
 
     /// Returns the slots for a chunk, or refuses it.
     fn slots(&self, offer: &Offer) -> Result<Arc<Semaphore>, Refusal>;
@@ -93,8 +112,57 @@ impl Deref for ReceiverState {
     }
 }
 
+/// Returns the class of an incoming transfer that is no part of another one. Only members can use the
+/// reserve of the cluster.
+pub(crate) fn incoming_class(purpose: &str, sender: &PeerIdentity) -> WorkClass {
+    match class_of(purpose) {
+        WorkClass::Cluster if sender.role != PeerRole::Member => WorkClass::Application,
+        class => class,
+    }
+}
+
+/// Returns the state for the class of a chunk.
+pub(crate) fn receiver_for<'a>(receivers: &'a Receivers, offer: &Offer) -> &'a Arc<ReceiverState> {
+    let parents = receivers[WorkClass::Application].parents(offer);
+    let of_parent = parents.and_then(|parents| parents.class(offer));
+    &receivers[of_parent.unwrap_or_else(|| incoming_class(&offer.purpose, &offer.peer))]
+}
+
 impl ReceiverState {
-    pub(crate) fn new(service: &Arc<SharedServiceState>) -> Self {
+    pub(crate) fn for_each_class(service: &SharedServiceState) -> Receivers {
+        let first = Self::new(&Arc::new(service.for_receiving(WorkClass::Application)));
+        PerClass::new(|class| Arc::new(first.for_class(class)))
+    }
+
+    fn for_class(&self, class: WorkClass) -> Self {
+        let options = &self.options;
+        let slots = match class {
+            WorkClass::Application => options.max_incoming,
+            WorkClass::Cluster => SNAPSHOT_SLOTS,
+            _ => options.max_incoming.max(1),
+        };
+        Self {
+            service: Arc::new(self.service.for_receiving(class)),
+            resources: StorageResources {
+                memory: MemoryBudget::new(options.max_memory),
+                sync_groups: Arc::default(),
+                ..self.resources.clone()
+            },
+            slots: Arc::new(Semaphore::new(slots)),
+            relay_store: RelayStore::new(slots.saturating_mul(LENT_PER_SLOT)),
+            ..self.clone()
+        }
+    }
+
+    /// Returns the state for one transfer. Its blocking work keeps the slot, so a transfer that is
+    /// given up while a policy or a disk hangs makes no room for the next one.
+    pub(crate) fn holding(&self, slot: &TransferSlot) -> Arc<Self> {
+        let executor = self.executor.holding(slot);
+        let service = Arc::new(SharedServiceState { executor, ..(*self.service).clone() });
+        Arc::new(Self { service, ..self.clone() })
+    }
+
+    fn new(service: &Arc<SharedServiceState>) -> Self {
         let vfs = &service.vfs;
         let options = &service.options;
         let registry = StatusRegistry::new(options.max_finished);
@@ -102,7 +170,7 @@ impl ReceiverState {
             options.state_dir.as_ref().and_then(|dir| match FinishedFile::open(&**vfs, dir) {
                 Ok((outcomes, found)) => {
                     registry.restore(found);
-                    Some(outcomes)
+                    Some(Arc::new(outcomes))
                 }
                 Err(e) => {
                     tracing::warn!(
@@ -131,14 +199,14 @@ impl ReceiverState {
             },
             registry,
             claims: Arc::default(),
-            failed_syncs: FailedSyncs::default(),
-            uploads: Mutex::default(),
+            failed_syncs: Arc::default(),
+            uploads: Arc::default(),
             outcomes,
             slots: Arc::new(Semaphore::new(options.max_incoming)),
             relay_store: RelayStore::new(options.max_incoming.saturating_mul(LENT_PER_SLOT)),
-            policies: RwLock::default(),
+            policies: Arc::default(),
             sweeper: PartialFileSweeper::new(service),
-            has_one_user: AtomicBool::default(),
+            has_one_user: Arc::default(),
         }
     }
 
@@ -151,7 +219,7 @@ impl ReceiverState {
         parents: Option<Arc<dyn ParentTransfers>>,
     ) {
         let installed = InstalledPolicy { policy, parents };
-        self.policies.write().insert(purpose.to_owned(), installed);
+        let _dropped_without_the_lock = self.policies.write().insert(purpose.to_owned(), installed);
     }
 
     pub(crate) fn policy(&self, purpose: &str) -> Result<Arc<dyn ReceivePolicy>, Refusal> {
@@ -180,38 +248,34 @@ impl ReceiverState {
     }
 
     /// Takes a slot for a chunk, or refuses it.
-    pub(crate) fn take_slot(&self, offer: &Offer) -> Result<OwnedSemaphorePermit, Refusal> {
-        let slots = self
-            .parents(offer)
-            .map_or_else(|| Ok(Arc::clone(&self.slots)), |parents| parents.slots(offer))?;
-        slots.try_acquire_owned().map_err(|_| {
-            let message = format!(
-                "the receiver is at its limit of {} concurrent transfers; try again later",
-                self.options.max_incoming
-            );
+    pub(crate) fn take_slot(&self, offer: &Offer) -> Result<TransferSlot, Refusal> {
+        match self.parents(offer) {
+            Some(parents) => self.take_from(parents.slots(offer)?),
+            None => self.take_own_slot(),
+        }
+    }
+
+    /// Takes a slot for a transfer that is no part of another one, or refuses it.
+    pub(crate) fn take_own_slot(&self) -> Result<TransferSlot, Refusal> {
+        self.take_from(Arc::clone(&self.slots))
+    }
+
+    fn take_from(&self, slots: Arc<Semaphore>) -> Result<TransferSlot, Refusal> {
+        slots.try_acquire_owned().map(Arc::new).map_err(|_| {
+            let limit = self.options.max_incoming;
+            let message = format!("{AT_LIMIT} {limit} concurrent transfers; try again later");
             Refusal::new(FailureCode::Busy, message)
         })
     }
 
     /// Returns the resources and limits for a chunk that has its slot.
-    pub(crate) fn resources_of(
-        &self,
-        policy: &dyn ReceivePolicy,
-        offer: &Offer,
-    ) -> StorageResources {
-        let min_free_space = policy.min_free_space().unwrap_or(self.resources.min_free_space);
+    pub(crate) fn resources_of(&self, offer: &Offer) -> StorageResources {
         let promised_space = self.parents(offer).map_or(0, |parents| parents.promised_space(offer));
         StorageResources {
-            min_free_space,
             promised_space,
             has_one_user: self.has_one_user.load(Ordering::Relaxed),
             sender: Some(self.resources.sync_groups.announce(offer.remote_addr)),
             ..self.resources.clone()
         }
-    }
-
-    /// Keeps sweeps from locking a received directory until the guard is dropped. Blocks.
-    pub(crate) fn exclude_sweeps(&self) -> parking_lot::MutexGuard<'_, ()> {
-        self.sweeper.opening.lock()
     }
 }

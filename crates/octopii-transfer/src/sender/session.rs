@@ -10,6 +10,7 @@ pub(crate) mod in_transit;
 pub(crate) mod rate_limit;
 pub(crate) mod retry;
 pub(crate) mod status_query;
+pub(crate) mod turn;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -30,6 +31,7 @@ use crate::sender::content::{OutgoingContent, SizeAndDigest};
 use crate::sender::session::compat::{ChunkCapabilities, OfferFeatures, explain_bad_name};
 use crate::sender::session::retry::{Retry, is_busy, within};
 use crate::sender::session::status_query::{final_status, is_outcome_uncertain};
+use crate::sender::session::turn::SlotWait;
 use crate::shared::SharedServiceState;
 use crate::tracker::{TrackedTransfer, TransferDescription};
 use crate::{FailureCode, Receipt, TransferError, TransferId, TransferPlan, decode_name};
@@ -281,10 +283,6 @@ impl SendSession {
 
     /// Connects, and offers the chunk until the receiver is not busy. If other chunks already wait
     /// for this receiver, waits first. Returns `None` if the receiver has other content.
-    ///
-    /// Returns the refusal if no transfer to this receiver was active for the idle timeout, or for
-    /// most of a longer time limit. Active transfers have idle timeouts of their own, so this
-    /// always ends.
     async fn attempt(
         &self,
         content: &mut dyn OutgoingContent,
@@ -292,18 +290,17 @@ impl SendSession {
         self.report(Phase::Connecting);
         let connection = self.shared.connect(self.addr, self.plan.node_id).await?;
         self.connected.store(true, Ordering::Relaxed);
-        let queue = connection.queue(StreamKind::Transfer);
-        let executor = &self.shared.executor;
-        if !content.is_relayed() && !queue.is_empty() {
+        let queue = connection.queue_for(self.shared.class, StreamKind::Transfer);
+        // The receiver has separate slots for the files of a directory.
+        let is_admitted = content.is_relayed() || self.plan.is_part_of_directory;
+        if !is_admitted && !queue.is_empty() {
             self.report(Phase::Queued);
             // If the queue is full, the receiver decides.
-            let _ = queue.wait(executor).await;
+            let _ = queue.wait(&self.shared.executor).await;
         }
-        // A little less than the time limit, because the refusal says more than a timeout.
-        let patience = self.plan.idle_timeout.max(self.plan.timeout.unwrap_or_default() / 10 * 9);
-        let mut served = Instant::now();
+        let mut slot = SlotWait::new(StreamKind::Transfer, &self.plan);
         loop {
-            let (send, recv) = connection.open(StreamKind::Transfer).await?;
+            let (send, recv) = self.shared.open(&connection, StreamKind::Transfer).await?;
             let opening = vec![self.capabilities.lock().format_version()];
             let totals =
                 || (connection.stats().bytes_sent, self.sent_bytes.load(Ordering::Relaxed));
@@ -343,11 +340,8 @@ impl SendSession {
             if content.is_relayed() {
                 content.interrupted();
             }
-            if queue.in_flight() > 0 {
-                served = Instant::now();
-            }
             self.report(Phase::Queued);
-            if served.elapsed() >= patience || !queue.wait(executor).await {
+            if !slot.next_turn(&self.shared, &connection).await {
                 return Err(refused);
             }
         }

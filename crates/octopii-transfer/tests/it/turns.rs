@@ -1,7 +1,8 @@
-//! More chunks than the receiver accepts at once.
+//! More transfers than the receiver accepts at once.
 
+use futures_util::future::join_all;
 use octopii_testkit::simulated;
-use octopii_transfer::{ChunkSource, SendOptions, TransferOptions};
+use octopii_transfer::{ChunkSource, INBOX, SendOptions, TransferOptions, TransferPlan, TreeInbox};
 use octopii_vfs::RealVfs;
 use tokio::task::JoinSet;
 
@@ -37,4 +38,23 @@ async fn two_senders_share_slots() {
     let c = Node::with(3, RealVfs::shared(), TransferOptions { max_incoming: 2, ..quick() });
     let _arrived = c.open_inbox();
     send_at_once(&[&a, &b], &c, 20).await;
+}
+
+#[simulated]
+async fn directories_wait_for_a_slot_without_retries() {
+    let a = Node::new(1);
+    let b = Node::with(2, RealVfs::shared(), TransferOptions { max_incoming: 2, ..quick() });
+    b.transfer.receive_trees(INBOX, TreeInbox::new(b.inbox()));
+    a.source("file", b"content");
+    let send = |n| {
+        let mut plan = TransferPlan::push();
+        plan.set_name(Some(format!("copy {n}")));
+        a.transfer.execute(a.dir.path().into(), vec![b.addr()], plan)
+    };
+    for result in join_all((0..20).map(send)).await.concat() {
+        result.unwrap();
+    }
+    for n in 0..20 {
+        assert_eq!(names(&b.inbox().join(format!("copy {n}"))), ["file"]);
+    }
 }

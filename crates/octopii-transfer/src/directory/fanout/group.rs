@@ -198,7 +198,8 @@ async fn relay_large(
     plan.set_compress(peers.iter().filter_map(|peer| peer.compress).min())
         .on_progress(Arc::new(progress));
     let (tx, mut outcomes) = mpsc::channel(peers.len());
-    let sending = chain(shared, source, peers.iter().map(|peer| peer.addr).collect(), plan, tx);
+    let sending =
+        chain(shared, source, peers.iter().map(|peer| peer.addr.into()).collect(), plan, tx);
     let delivering = async {
         while let Some((at, SendOutcome { result, sent_bytes, .. })) = outcomes.recv().await {
             let delivery = match result {

@@ -77,7 +77,7 @@ pub(super) async fn relay(
     plan.set_resume(false).set_compress(if fixed.is_none() { compress } else { None });
     let started = Instant::now();
     let idle = plan.idle_timeout;
-    let addrs: Vec<_> = peers.iter().map(|(_, attempt)| attempt.addr).collect();
+    let addrs: Vec<_> = peers.iter().map(|(_, attempt)| attempt.addr.into()).collect();
     let (tx, mut outcomes) = mpsc::channel(addrs.len());
     let source = SendSource::Chunk(ChunkSource::Memory(bytes));
     let executor = shared.executor.clone();

@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use octopii_transport::internal::WorkClass;
 use octopii_transport::{Connection, Incoming, Right};
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::time::{Instant, sleep, timeout};
@@ -28,6 +29,7 @@ use crate::directory::protocol::chunk::PACKS_AT_ONCE;
 use crate::directory::protocol::{self, OpenMessage};
 use crate::protocol::blocks::compression::Decompressor;
 use crate::receiver::policy::{notify, panicked};
+use crate::receiver::state::{ReceiverState, incoming_class};
 use crate::tracker::count_refusal;
 use crate::{FailureCode, Refusal, TransferError, display_path};
 
@@ -44,7 +46,7 @@ const LOCKED_PAUSE: Duration = Duration::from_millis(20);
 
 /// Serves an incoming stream for a directory.
 pub(crate) async fn serve(trees: Arc<IncomingTrees>, incoming: Incoming) {
-    let shared = &trees.receiver;
+    let shared = &trees.receivers[WorkClass::Application];
     let Incoming { mut send, mut recv, connection } = incoming;
     let limit = shared.options.offer_timeout;
     let opened = timeout(limit, read_opening(&mut recv)).await;
@@ -56,7 +58,7 @@ pub(crate) async fn serve(trees: Arc<IncomingTrees>, incoming: Incoming) {
         Err(e) => Err(e.to_peer()),
     };
     match accepted {
-        Ok(accepted) => receive(shared, accepted, send, recv).await,
+        Ok(accepted) => receive(accepted, send, recv).await,
         Err(refusal) => {
             count_refusal(shared.endpoint.monitor(), &refusal);
             // The timeout for a peer that does not read the answer is the same as for a peer
@@ -106,17 +108,12 @@ async fn admit(
     policy: Arc<dyn TreePolicy>,
     offer: TreeOffer,
 ) -> Result<AcceptedTree, Refusal> {
-    let shared = &trees.receiver;
     let TreeOffer { id, delete, dry_run, peer, .. } = offer;
-    let Ok(slot) = Arc::clone(&shared.slots).try_acquire_owned() else {
-        let message = format!(
-            "the receiver is at its limit of {} concurrent transfers; try again later",
-            shared.options.max_incoming
-        );
-        return Err(Refusal::new(FailureCode::Busy, message));
-    };
+    let class = incoming_class(&offer.purpose, &peer);
+    let slot = trees.receivers[class].take_own_slot()?;
+    let shared = trees.receivers[class].holding(&slot);
 
-    let (mut grant, is_fresh) = ask_policy(trees, &policy, &offer, connection).await?;
+    let (mut grant, is_fresh) = ask_policy(&shared, &policy, &offer, connection).await?;
     open.max_delete = open.max_delete.into_iter().chain(grant.terms.max_delete).min();
     let claim = WriteRequest {
         transfer: id,
@@ -134,7 +131,7 @@ async fn admit(
         let admitted = if grant.terms.allows_any_link_dest {
             Some(dir.clone())
         } else {
-            admit_link_dest(trees, &policy, &offer, claim, &dir).await?
+            admit_link_dest(&shared, &policy, &offer, claim, &dir).await?
         };
         match admitted {
             Some(real) => grant.terms.link_dest.push(real),
@@ -155,7 +152,7 @@ async fn admit(
             .map_err(busy)?
             .ok();
     }
-    let root = open_root(trees, &grant.to, claim, grant.terms.root.clone(), patience)
+    let root = open_root(&shared, &grant.to, claim, grant.terms.root.clone(), patience)
         .await
         .map_err(|e| {
             tracing::debug!(%id, "cannot receive a directory: {e}");
@@ -163,7 +160,7 @@ async fn admit(
         })?;
 
     let policy = (!dry_run || grant.terms.reports_dry_run).then_some(policy);
-    let service = Arc::clone(shared);
+    let service = Arc::clone(&shared);
     let preparing = move || {
         let checker = ManifestChecker::new(&service, &root, Arc::new(open), grant)?;
         Ok::<_, TransferError>(ReceiverDisk::new(offer, policy, root, checker))
@@ -175,16 +172,16 @@ async fn admit(
 
     let (arrived, arrivals) = mpsc::unbounded_channel();
     // In a dry run, the verdicts are the result. No file is requested.
-    let session = if dry_run { None } else { Some(register(trees, &disk, arrived)?) };
+    let session = if dry_run { None } else { Some(register(trees, class, &disk, arrived)?) };
     if !dry_run && disk.open_message().compressed && shared.options.decompress {
         disk.decompressor = Decompressor::new();
     }
-    Ok(AcceptedTree { disk, arrivals, session, slot: (slot, turn) })
+    Ok(AcceptedTree { shared, disk, arrivals, session, slot: (slot, turn) })
 }
 
 /// Returns what the policy grants, and whether it wants a fresh directory.
 async fn ask_policy(
-    trees: &IncomingTrees,
+    shared: &ReceiverState,
     policy: &Arc<dyn TreePolicy>,
     offer: &TreeOffer,
     connection: &Connection,
@@ -213,12 +210,13 @@ async fn ask_policy(
         }
         Ok((PolicyGrant { to, terms, is_privileged, missing_snapshot: None }, is_fresh))
     };
-    trees.receiver.executor.blocking(deciding).await
+    shared.executor.blocking(deciding).await
 }
 
 /// Lets the large files and the shared packs of a transfer find it. They arrive as chunks.
 fn register(
     trees: &IncomingTrees,
+    class: WorkClass,
     disk: &ReceiverDisk,
     arrived: mpsc::UnboundedSender<VerifiedLargeFile>,
 ) -> Result<TreeSessionGuard, Refusal> {
@@ -228,6 +226,7 @@ fn register(
         root: disk.root.path.clone(),
     };
     let state = TreeSession {
+        class,
         awaited: Arc::clone(disk.awaited_files()),
         base: Arc::clone(&disk.root.base),
         staging: Arc::clone(&disk.root.staging),
@@ -252,7 +251,7 @@ fn register(
 /// it. A hard link shows the sender whether a file exists, and differences show its content.
 /// Returns `None` if it is missing.
 async fn admit_link_dest(
-    trees: &Arc<IncomingTrees>,
+    shared: &Arc<ReceiverState>,
     policy: &Arc<dyn TreePolicy>,
     offer: &TreeOffer,
     claim: WriteRequest,
@@ -270,16 +269,16 @@ async fn admit_link_dest(
 
     let question = TreeOffer { name: name.into(), dry_run: true, delete: false, ..offer.clone() };
     let policy = Arc::clone(policy);
-    let to = trees.receiver.executor.blocking(move || policy.accept(&question)).await?;
-    let vfs = Arc::clone(&trees.receiver.vfs);
+    let to = shared.executor.blocking(move || policy.accept(&question)).await?;
+    let vfs = Arc::clone(&shared.vfs);
     let inbox = to.dir.clone();
-    let is_missing = trees.receiver.executor.blocking(move || vfs.metadata(&inbox).is_err()).await;
+    let is_missing = shared.executor.blocking(move || vfs.metadata(&inbox).is_err()).await;
     if is_missing {
         return Ok(None);
     }
 
     let claim = WriteRequest { dry_run: true, delete: false, ..claim };
-    let older = match open_root(trees, &to, claim, RootKind::Recorded, Duration::ZERO).await {
+    let older = match open_root(shared, &to, claim, RootKind::Recorded, Duration::ZERO).await {
         // The copy of another sender would make the receiver choose a numbered name.
         Ok(older) if older.path == to.name => older,
         _ => {
@@ -296,21 +295,19 @@ async fn admit_link_dest(
 
 /// Opens the root of the directory. Waits for its lock, up to `patience`.
 async fn open_root(
-    trees: &Arc<IncomingTrees>,
+    shared: &Arc<ReceiverState>,
     to: &TreeDestination,
     claim: WriteRequest,
     kind: RootKind,
     patience: Duration,
 ) -> Result<TargetDir, TransferError> {
-    let until = trees.receiver.executor.deadline(patience);
+    let until = shared.executor.deadline(patience);
     loop {
-        let service = Arc::clone(trees);
+        let service = Arc::clone(shared);
         let to = to.clone();
         let kind = kind.clone();
-        let opening = trees.receiver.executor.blocking(move || {
-            let _held = service.receiver.exclude_sweeps();
-            TargetDir::open(&service.receiver, &to, &claim, kind)
-        });
+        let opening =
+            shared.executor.blocking(move || TargetDir::open(&service, &to, &claim, kind));
         match opening.await {
             Err(TransferError::Unacceptable(refusal))
                 if refusal.code == FailureCode::Busy && Instant::now() < until =>

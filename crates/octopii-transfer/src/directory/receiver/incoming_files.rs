@@ -8,6 +8,7 @@ use std::{fmt, io};
 
 use octopii_sha256::internal::HashCache;
 use octopii_transport::NodeId;
+use octopii_transport::internal::WorkClass;
 use octopii_vfs::{DirHandle, FileHandle, OpenMode};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, mpsc};
@@ -35,6 +36,7 @@ const EXPECTED: usize = 16;
 /// State of an incoming directory, for the receive policies of its chunks.
 #[derive(Debug)]
 pub(crate) struct TreeSession {
+    pub(crate) class: WorkClass,
     pub(crate) awaited: Arc<RequestedFiles>,
     /// Directory that contains the received one.
     pub(crate) base: DirHandle,
@@ -184,8 +186,8 @@ impl TreeSessions {
 }
 
 impl ParentTransfers for TreeSessions {
-    fn expects(&self, offer: &Offer) -> bool {
-        self.find(offer).is_some()
+    fn class(&self, offer: &Offer) -> Option<WorkClass> {
+        self.find(offer).map(|(session, _)| session.class)
     }
 
     fn slots(&self, offer: &Offer) -> Result<Arc<Semaphore>, Refusal> {

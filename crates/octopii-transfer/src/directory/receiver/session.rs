@@ -32,7 +32,7 @@ use crate::directory::report::PreviousAttempts;
 use crate::plan::exclude::Exclude;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::receiver::policy::notify;
-use crate::receiver::state::ReceiverState;
+use crate::receiver::state::{ReceiverState, TransferSlot};
 use crate::tracker::{TrackedTransfer, TransferDescription, count_refusal};
 use crate::{Digest, TransferError};
 
@@ -55,22 +55,19 @@ const QUEUE: usize = 2;
 
 /// An accepted directory.
 pub(super) struct AcceptedTree {
+    /// The state of the directory's class. Its blocking work keeps the slot.
+    pub(super) shared: Arc<ReceiverState>,
     pub(super) disk: ReceiverDisk,
     pub(super) arrivals: mpsc::UnboundedReceiver<VerifiedLargeFile>,
     /// `None` in a dry run, which requests no large files.
     pub(super) session: Option<TreeSessionGuard>,
     /// The slot of the service, and the turn of a transfer into a shared root.
-    pub(super) slot: (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>),
+    pub(super) slot: (TransferSlot, Option<OwnedSemaphorePermit>),
 }
 
 /// Receives the directory. Reports the result to the policy, then to the sender.
-pub(super) async fn receive(
-    shared: &Arc<ReceiverState>,
-    accepted: AcceptedTree,
-    send: SendStream,
-    mut recv: RecvStream,
-) {
-    let AcceptedTree { disk, arrivals, session, slot } = accepted;
+pub(super) async fn receive(accepted: AcceptedTree, send: SendStream, mut recv: RecvStream) {
+    let AcceptedTree { ref shared, disk, arrivals, session, slot } = accepted;
     let (out, queued) = mpsc::channel(QUEUE);
     let activity = Arc::clone(&disk.checker.activity);
     let idle = disk.terms().idle_timeout.unwrap_or(shared.options.idle_timeout);

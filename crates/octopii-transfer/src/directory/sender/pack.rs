@@ -112,6 +112,7 @@ pub(crate) fn chunk_plan(purpose: &str, meta: Bytes, plans: &[&TransferPlan]) ->
         ack: Some(AckLevel::Verified),
         rate_limit: plans.iter().filter_map(|plan| plan.rate_limit).min(),
         idle_timeout: plans.iter().map(|plan| plan.idle_timeout).min().unwrap_or_default(),
+        is_part_of_directory: true,
         ..TransferPlan::push()
     }
 }

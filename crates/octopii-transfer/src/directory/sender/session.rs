@@ -53,10 +53,13 @@ const RECEIPT_WAIT: Duration = Duration::from_secs(3);
 impl TreeSender {
     /// Sends the directory and waits until all entries have an outcome. Returns the name of the
     /// directory at the receiver, and the digest of the manifest.
-    pub(super) async fn run(&self, walk: SourceWalk) -> Result<(PathBuf, Digest), TransferError> {
-        let connection = self.shared.connect(self.addr, self.plan.node_id).await?;
+    pub(super) async fn run(
+        &self,
+        connection: &Connection,
+        walk: SourceWalk,
+    ) -> Result<(PathBuf, Digest), TransferError> {
         self.connected.store(true, Ordering::Relaxed);
-        let (send, recv) = connection.open(StreamKind::Tree).await?;
+        let (send, recv) = self.shared.open(connection, StreamKind::Tree).await?;
         let idle = self.plan.idle_timeout;
         let under_way = || {
             let TreeProgress { found_bytes, settled_bytes, .. } = self.state.lock().progress;
@@ -65,9 +68,9 @@ impl TreeSender {
         let _ending = self.activity.end_on_drop();
         tokio::select! {
             biased;
-            result = self.run_stream(&connection, send, recv, walk) => result,
+            result = self.run_stream(connection, send, recv, walk) => result,
             error = self.activity.receiver_stalled(idle, under_way) => Err(error),
-            never = self.activity.follow_link(&connection, idle) => match never {},
+            never = self.activity.follow_link(connection, idle) => match never {},
             never = self.large.on_each_change(|| self.report_progress()) => match never {},
         }
     }
@@ -106,10 +109,11 @@ impl TreeSender {
         if let Some(fallback) = self.fall_back(&answer, &mut walk)? {
             open = fallback;
             drop((send, recv));
-            (send, recv) = connection.open(StreamKind::Tree).await?;
+            (send, recv) = self.shared.open(connection, StreamKind::Tree).await?;
             answer = self.offer(&mut send, &mut recv, &open).await?;
         }
         let ready = self.read_ready(answer)?;
+        let _in_flight = connection.queue_for(self.shared.class, StreamKind::Tree).start();
         let capabilities = TreeCapabilities::new(&open, &ready);
         self.state.lock().capabilities = capabilities;
 

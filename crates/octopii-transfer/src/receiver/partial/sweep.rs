@@ -5,7 +5,7 @@
 //! until its work is done or the disk is full, because it has often been started to continue those
 //! very files.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -33,9 +33,8 @@ type SweepSearch = Box<dyn FnOnce(&PartialFileSweeper) + Send>;
 /// Decides when a service sweeps which directory. Sweeps block the thread.
 pub(crate) struct PartialFileSweeper {
     pub(crate) service: Arc<SharedServiceState>,
-    /// Held while a received directory is opened, and while a sweep has its lock. Without it, a new
-    /// transfer could fail because of that lock.
-    pub(crate) opening: Mutex<()>,
+    /// The locks of [`opening_lock`](Self::opening_lock) that are in use.
+    opening: Mutex<BTreeMap<PathBuf, Arc<Mutex<()>>>>,
     /// Directories that were swept at least once.
     swept: Mutex<BTreeSet<PathBuf>>,
     /// Directories that can contain partial files. They are swept regularly.
@@ -59,6 +58,15 @@ impl PartialFileSweeper {
             deferred: Mutex::default(),
             wanted: Mutex::default(),
         })
+    }
+
+    /// Returns the lock for the received directories in `base`, which is a path without links. Hold
+    /// it to open one of them, or to lock it for a sweep. Without it, a new transfer could fail
+    /// because of the sweep's lock.
+    pub(crate) fn opening_lock(&self, base: &Path) -> Arc<Mutex<()>> {
+        let mut locks = self.opening.lock();
+        locks.retain(|_, lock| Arc::strong_count(lock) > 1);
+        Arc::clone(locks.entry(base.to_owned()).or_default())
     }
 
     /// Makes all later sweeps wait for [`sweep_scheduled`](Self::sweep_scheduled).

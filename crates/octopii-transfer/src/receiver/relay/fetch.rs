@@ -96,7 +96,7 @@ async fn fetch(
 ) -> Result<(), TransferError> {
     let opening = async {
         let connection = connect(shared, wanted.node, wanted.addr).await?;
-        let (mut send, recv) = connection.open(StreamKind::Transfer).await?;
+        let (mut send, recv) = shared.open(&connection, StreamKind::Transfer).await?;
         let question = [&[protocol::VERSION][..], &relay::fetch(wanted.fetch)].concat();
         send.write_all(&question).await?;
         send.finish()?;

@@ -62,7 +62,7 @@ impl BlockReceiver<'_> {
         let idle = shared.options.idle_timeout;
         let verified = session.registration.verified();
         let from = sink.have.bytes;
-        let required = session.policy.required_digest(&session.offer);
+        let required = session.required_digest;
         let older = sink.checker.older.clone();
         let signer = older.clone().filter(|older| older.is_signed).map(|older| {
             PieceSignatureTask::start(

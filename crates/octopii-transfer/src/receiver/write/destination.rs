@@ -13,6 +13,7 @@ use crate::receiver::partial::shared_syncs;
 use crate::receiver::pipe::{OpenPipe, Pipe};
 use crate::receiver::write::archived::ArchivedMetadata;
 use crate::receiver::write::layout::StagedFileLayout;
+use crate::receiver::write::memory_budget::MemoryReservation;
 use crate::receiver::write::metadata::FileMetadata;
 use crate::receiver::write::storage::{
     AnnouncedContent, ChunkStorage, StorageResources, StorageTarget, no_memory, reserve_space,
@@ -50,6 +51,8 @@ pub(crate) struct FinishedChunk {
     pub(crate) digest: Digest,
     pub(crate) level: AckLevel,
     pub(crate) size: u64,
+    /// Counts content in memory. Keep it until the policy has returned.
+    pub(crate) reservation: Option<MemoryReservation>,
 }
 
 /// Result of opening a destination.
@@ -157,12 +160,7 @@ impl OpenDestination {
         }
         let reservation =
             with.memory.reserve(bytes).ok_or_else(|| no_memory(bytes, &with.memory))?;
-        Ok(StorageTarget::Memory {
-            buffer: Vec::new(),
-            limit,
-            announced: size,
-            _reservation: reservation,
-        })
+        Ok(StorageTarget::Memory { buffer: Vec::new(), limit, announced: size, reservation })
     }
 
     /// Opens a pipe for at most `limit` bytes. With `resume`, continues near the end of its earlier
@@ -256,18 +254,20 @@ impl OpenDestination {
                     &latest_numbers,
                     level == AckLevel::Durable,
                 )?;
-                Ok(FinishedChunk { location: Location::File(path), digest, level, size })
+                let location = Location::File(path);
+                Ok(FinishedChunk { location, digest, level, size, reservation: None })
             }
             StorageTarget::Pipe { .. } => Ok(FinishedChunk {
                 location: Location::Memory(Bytes::new()),
                 digest,
                 level: self.level,
                 size,
+                reservation: None,
             }),
-            StorageTarget::Memory { buffer, .. } => {
+            StorageTarget::Memory { buffer, reservation, .. } => {
                 let location = Location::Memory(buffer.into());
                 let level = AckLevel::Verified;
-                Ok(FinishedChunk { location, digest, level, size })
+                Ok(FinishedChunk { location, digest, level, size, reservation: Some(reservation) })
             }
         }
     }

@@ -195,7 +195,13 @@ impl ExistingFile {
         }
         let location = Location::File(self.path);
         let level = level.max(AckLevel::Verified);
-        Ok(FinishedChunk { location, digest: self.digest, level, size: self.size })
+        Ok(FinishedChunk {
+            location,
+            digest: self.digest,
+            level,
+            size: self.size,
+            reservation: None,
+        })
     }
 
     fn has_other_names(&self) -> bool {

@@ -27,7 +27,7 @@ use crate::receiver::pipe::OpenPipe;
 use crate::receiver::policy::file_name::LatestNumbers;
 use crate::receiver::write::layout::StagedFileLayout;
 use crate::receiver::write::memory_budget::{MemoryBudget, MemoryReservation};
-use crate::{Digest, Existing, FailureCode, Refusal, TransferError};
+use crate::{Digest, Existing, FailureCode, ReceivePolicy, Refusal, TransferError};
 
 /// Limits for the growth of a buffer in memory. Between them, the buffer doubles, because moving a
 /// large buffer is more expensive than its memory.
@@ -112,6 +112,11 @@ pub(crate) struct StorageResources {
 }
 
 impl StorageResources {
+    /// Applies the reserve of disk space that `policy` asks for. The policy can block.
+    pub(crate) fn apply_reserve_of(&mut self, policy: &dyn ReceivePolicy) {
+        self.min_free_space = policy.min_free_space().unwrap_or(self.min_free_space);
+    }
+
     /// Returns the partial file for the content that goes to `name` in `dir`. Blocks.
     pub(crate) fn partial_identity(
         &self,
@@ -162,7 +167,7 @@ pub(crate) enum StorageTarget {
         buffer: Vec<u8>,
         limit: u64,
         announced: Option<u64>,
-        _reservation: MemoryReservation,
+        reservation: MemoryReservation,
     },
     Pipe {
         pipe: Box<OpenPipe>,

@@ -67,7 +67,7 @@ impl SendSession {
                     other => other?,
                 };
             self.activity.advance();
-            let _in_flight = connection.queue(StreamKind::Transfer).start();
+            let _in_flight = connection.queue_for(self.shared.class, StreamKind::Transfer).start();
             let have = accepted.have.bytes;
             self.check_acceptance(&offer, &accepted, has_differences)?;
             // Hashing this content can take longer than the idle timeout.

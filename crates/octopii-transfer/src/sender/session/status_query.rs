@@ -69,7 +69,7 @@ pub(crate) async fn status(
 ) -> Result<TransferStatus, TransferError> {
     let asking = async {
         let connection = shared.dial(addr, node).await?;
-        let (mut send, recv) = connection.open(StreamKind::Transfer).await?;
+        let (mut send, recv) = shared.open(&connection, StreamKind::Transfer).await?;
         let mut recv = MessageReader::new(recv);
         let question = [&[protocol::VERSION][..], &protocol::query(id)].concat();
         send.write_all(&question).await?;

@@ -46,10 +46,11 @@ impl PartialFileSweeper {
         }
 
         // Version 0.1.0 has its files beside the directories.
+        let opening_lock = self.opening_lock(&dir);
         for name in base.list(Path::new(BESIDE)).unwrap_or_default() {
             let hidden = Path::new(BESIDE).join(name);
             let lock = hidden.join("lock");
-            let _held = self.opening.lock();
+            let _held = opening_lock.lock();
             if base.attributes(&lock).is_ok() {
                 let swept = vfs
                     .lock(&dir.join(lock))
@@ -69,8 +70,9 @@ impl PartialFileSweeper {
         root: &Path,
         own: &str,
     ) -> io::Result<()> {
+        let opening_lock = self.opening_lock(base_path);
         search(base, root, |parent, found| {
-            let _held = self.opening.lock();
+            let _held = opening_lock.lock();
             let _lock = base.lock_dir(root)?;
 
             if !found.files.is_empty() {

@@ -19,6 +19,7 @@ use crate::directory::receiver::place::probe::FileSystemProbe;
 use crate::directory::receiver::place::staging::StagingArea;
 use crate::directory::receiver::read_only_dir::ReadOnlyDir;
 use crate::receiver::policy::file_name::number_at;
+use crate::receiver::state::ReceiverState;
 use crate::shared::SharedServiceState;
 use crate::{Existing, FailureCode, TransferError, display_path};
 
@@ -27,7 +28,7 @@ impl TargetDir {
     ///
     /// In a dry run, this changes and locks nothing.
     pub(crate) fn open(
-        shared: &SharedServiceState,
+        shared: &ReceiverState,
         to: &TreeDestination,
         claim: &WriteRequest,
         kind: RootKind,
@@ -54,6 +55,8 @@ impl TargetDir {
             _ => store("opening directory", e),
         })?;
 
+        let opening_lock = shared.sweeper.opening_lock(&real_path);
+        let _held = opening_lock.lock();
         let base = match &kind {
             RootKind::Shared(root) => {
                 root.open(base, &real_path).map_err(|e| store("opening directory", e))?

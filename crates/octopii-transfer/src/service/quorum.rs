@@ -1,0 +1,104 @@
+//! Sends a chunk to several peers, and lets their transfers continue after a quorum.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::Transfer;
+use crate::fanout::unfinished::{UnfinishedReservation, memory_of};
+use crate::fanout::{self, Recipient};
+use crate::sender::SendOutcome;
+use crate::sender::block_source::SendSource;
+use crate::tracker::UNFINISHED_MEMORY;
+use crate::{TransferError, TransferPlan};
+
+impl Transfer {
+    /// Limits the memory that the transfers to one peer can hold after their
+    /// [quorum](TransferPlan::quorum) was decided, in bytes. Default: 256 MiB.
+    ///
+    /// A chunk from memory counts with its size plus 16 KiB. Files do not count, and one chunk of any
+    /// size can always continue. Beyond the limit, the call cancels the transfer to that peer, and
+    /// reports [`TransferError::ReplicaBehind`]. A transfer that a call has reported as
+    /// [`Unfinished`](TransferError::Unfinished) is never cancelled to make room.
+    pub fn set_max_unfinished_memory(&self, bytes: u64) {
+        self.service.unfinished.set_limit(bytes);
+    }
+
+    /// Returns the outcome for each peer, when all are known or the quorum is decided.
+    pub(crate) async fn distribute(
+        &self,
+        source: SendSource,
+        peers: Vec<SocketAddr>,
+        plan: TransferPlan,
+    ) -> Vec<SendOutcome> {
+        let shared = self.sender_for(&plan);
+        let memory = memory_of(&source, &plan);
+        let peers: Vec<Recipient> = peers.into_iter().map(Recipient::from).collect();
+        let (tx, mut arriving) = mpsc::channel(peers.len().max(1));
+        let sending = fanout::dispatch(shared, source, peers.clone(), plan.clone(), tx);
+        let sending = AbortOnDropHandle::new(self.executor().spawn(sending));
+        let report = |at: usize, outcome: &SendOutcome| {
+            plan.report_result(peers[at].addr, || outcome.result.clone());
+        };
+        let (mut outcomes, has_unfinished) =
+            fanout::collect(&mut arriving, peers.len(), plan.quorum, report).await;
+
+        // Without a quorum, an outcome is missing only if the runtime has ended.
+        let mut why_missing = TransferError::ShuttingDown;
+        if has_unfinished {
+            why_missing = TransferError::Unfinished;
+            let reservations = match memory {
+                Some(bytes) => self.reserve_or_cancel(&peers, &mut outcomes, bytes),
+                None => BTreeMap::new(),
+            };
+            self.continue_in_background(sending, arriving, reservations);
+        }
+        let missing = || SendOutcome::failed(why_missing.clone(), Duration::ZERO);
+        outcomes.into_iter().map(|outcome| outcome.unwrap_or_else(missing)).collect()
+    }
+
+    /// Reserves `bytes` for each peer without an outcome. A peer that has no room gets its outcome.
+    fn reserve_or_cancel(
+        &self,
+        peers: &[Recipient],
+        outcomes: &mut [Option<SendOutcome>],
+        bytes: u64,
+    ) -> BTreeMap<usize, UnfinishedReservation> {
+        let mut reservations = BTreeMap::new();
+        for (at, peer) in peers.iter().enumerate() {
+            if outcomes[at].is_some() {
+                continue;
+            }
+            match self.service.unfinished.reserve(peer.addr, bytes) {
+                Ok(reservation) => drop(reservations.insert(at, reservation)),
+                Err(error) => {
+                    self.state().endpoint.monitor().hit(UNFINISHED_MEMORY);
+                    peer.cancellation.cancel();
+                    outcomes[at] = Some(SendOutcome::failed(error, Duration::ZERO));
+                }
+            }
+        }
+        reservations
+    }
+
+    /// Keeps the task that is `sending`, and frees the reservation of each peer at its outcome.
+    fn continue_in_background(
+        &self,
+        sending: AbortOnDropHandle<()>,
+        mut arriving: mpsc::Receiver<(usize, SendOutcome)>,
+        mut reservations: BTreeMap<usize, UnfinishedReservation>,
+    ) {
+        let finishing = async move {
+            let _sending = sending;
+            while let Some((at, _)) = arriving.recv().await {
+                reservations.remove(&at);
+            }
+        };
+        let mut background = self.service.background.lock();
+        while background.try_join_next().is_some() {}
+        background.spawn_on(finishing, self.executor().handle());
+    }
+}
