@@ -26,6 +26,7 @@ use futures_util::stream::BoxStream;
 use octopii_macros::compile_once;
 use octopii_rpc::Server;
 use octopii_transfer::Transfer;
+use octopii_transport::internal::WorkClass;
 use octopii_transport::{Address, Endpoint, Executor, Monitor, NodeId};
 use octopii_vfs::Vfs;
 use octopii_wal::WriteAheadLog;
@@ -363,8 +364,10 @@ impl Consensus {
         let unreadable = |e: io::Error| ConsensusError::Unreadable(e.to_string());
         let last = machine.applied().borrow().index.unwrap_or(0);
         let (_, snapshot) = machine.snapshot_with(last).await.map_err(unreadable)?;
-        let (revision, parts) = machine.open_outgoing(snapshot).await.map_err(unreadable)?;
-        Ok((revision, to_stream(self.inner.executor.clone(), parts)))
+        let executor = self.inner.executor.for_class(WorkClass::Fetch);
+        let opening = machine.open_outgoing(&executor, snapshot);
+        let (revision, parts) = opening.await.map_err(unreadable)?;
+        Ok((revision, to_stream(executor, parts)))
     }
 
     pub(crate) fn machine(&self) -> &Arc<SharedMachine> {

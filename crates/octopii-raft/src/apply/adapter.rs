@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use futures_util::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{OptionalSend, Snapshot};
+use parking_lot::MutexGuard;
 
 use crate::apply::state::SharedMachine;
 use crate::log::store::LogStore;
@@ -42,9 +43,13 @@ impl RaftMachine {
         }
 
         let is_slow = entries.iter().any(|(entry, _)| self.shared.is_slow(entry));
-        let applying = self.shared.run_step(is_slow, |shared| {
+        let applying = self.shared.run_step(is_slow, move |shared, mut state| {
             for (entry, responder) in entries {
-                let outcomes = shared.apply(&entry)?;
+                if is_slow {
+                    // Readers wait for one entry, not for the whole step.
+                    MutexGuard::bump(&mut state);
+                }
+                let outcomes = shared.apply(&mut state, &entry)?;
                 if let Some(responder) = responder {
                     // openraft warns if the proposer no longer waits.
                     let _muted = mute();
@@ -182,12 +187,16 @@ mod tests {
         RaftMachine::for_tests(store)
     }
 
+    fn apply_entry(machine: &RaftMachine, entry: &Entry) -> io::Result<Vec<CommandOutcome>> {
+        machine.shared.apply(&mut machine.shared.state.lock(), entry)
+    }
+
     fn put(machine: &RaftMachine, index: u64, sequence: u64) -> KvResponse {
         let id = ProposalId { client: 5, sequence, settled: 0, seen: None };
         let payload = KvCommand::Put { key: b"k".to_vec(), value: vec![sequence as u8] }.encode();
         let at = LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index };
         let payload = EntryPayload::Normal(EntryContent::Batch([Command::new(id, payload)].into()));
-        let applied = machine.shared.apply(&Entry { log_id: at, payload }).unwrap().remove(0);
+        let applied = apply_entry(machine, &Entry { log_id: at, payload }).unwrap().remove(0);
         let CommandOutcome::Reply(reply) = applied else { panic!("{applied:?}") };
         KvResponse::decode(&reply).unwrap()
     }
@@ -225,7 +234,7 @@ mod tests {
         content: EntryContent,
     ) -> io::Result<Vec<CommandOutcome>> {
         let log_id = LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index };
-        machine.shared.apply(&Entry { log_id, payload: EntryPayload::Normal(content) })
+        apply_entry(machine, &Entry { log_id, payload: EntryPayload::Normal(content) })
     }
 
     fn upgrade(replaces: u64, number: u32) -> EntryContent {

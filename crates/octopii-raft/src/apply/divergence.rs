@@ -83,7 +83,7 @@ impl SharedMachine {
 
         let saving = async {
             let (_, snapshot) = self.snapshot_with(applied.index.unwrap_or(0)).await?;
-            let (_, parts) = self.open_outgoing(snapshot).await?;
+            let (_, parts) = self.open_outgoing(&self.executor, snapshot).await?;
             let shared = Arc::clone(self);
             let path = path.clone();
             self.executor.blocking(move || shared.write_backup(&path, parts)).await

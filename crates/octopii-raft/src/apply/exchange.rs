@@ -1,6 +1,8 @@
 //! Exchanges snapshots with other members. This node verifies every snapshot before it sends or
 //! installs it.
 
+use octopii_transport::Executor;
+
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,6 +23,7 @@ impl SharedMachine {
     /// error. The next attempt sends the new snapshot.
     pub(crate) async fn open_outgoing(
         self: &Arc<Self>,
+        executor: &Executor,
         snapshot: SnapshotData,
     ) -> io::Result<(u64, StreamedParts)> {
         let shared = Arc::clone(self);
@@ -34,7 +37,7 @@ impl SharedMachine {
                 Ok((revision, stream::read_file(&**shared.store.vfs(), &path)?))
             }
         };
-        self.executor.blocking(opening).await
+        executor.blocking(opening).await
     }
 
     /// Returns a snapshot that contains entry `last`. Writes a new one if the current one is older.
@@ -46,11 +49,18 @@ impl SharedMachine {
             self.current_snapshot()
                 .filter(|(meta, _)| meta.last_log_id.is_some_and(|id| id.index >= last))
         };
+        // Each waiting request would hold a thread and a copy of the state, and most of them can use
+        // the snapshot that is being written.
+        let turn = Arc::clone(&self.snapshot_requests).lock_owned().await;
         // A member repeats its request. Before the entry is applied, each one would write the same
         // snapshot again.
         if current().is_none() && self.applied().borrow().index >= Some(last) {
             let shared = Arc::clone(self);
-            self.executor.blocking(move || shared.write_snapshot(false)).await?;
+            let writing = move || {
+                let _held = turn;
+                shared.write_snapshot(false)
+            };
+            self.executor.blocking(writing).await?;
         }
         current().ok_or_else(|| {
             io::Error::other(format!(

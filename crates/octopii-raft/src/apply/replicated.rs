@@ -20,7 +20,7 @@ use crate::store::state::StateView;
 /// per second, they last a year.
 const SKIPPED_REVISIONS: u64 = 1_000_000_000_000;
 
-pub(super) struct ReplicatedState {
+pub(crate) struct ReplicatedState {
     pub(super) header: SnapshotHeader,
     pub(super) application: ApplicationState,
     pub(super) typed: Option<Arc<dyn TypedMachine>>,

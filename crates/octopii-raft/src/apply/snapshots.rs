@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use crate::apply::growth::LogGrowth;
 use crate::apply::replicated::{ApplicationState, catch_panic};
 use crate::apply::revisions::RecentRevisions;
-use crate::apply::state::SharedMachine;
+use crate::apply::state::{SharedMachine, replace};
 use crate::error::{SHUT_DOWN, SnapshotError};
 use crate::protocol::types::SnapshotMeta;
 use crate::snapshot::checkpoint::StagingGuard;
@@ -111,7 +111,9 @@ impl SharedMachine {
                 state.on_disk().expect(ON_DISK).end_checkpoint(Arc::clone(&latest.stored));
             })
         })?;
-        Ok(Ok(self.latest_checkpoint.lock().insert(latest).header_bytes))
+        let header_bytes = latest.header_bytes;
+        replace(&self.latest_checkpoint, Some(latest));
+        Ok(Ok(header_bytes))
     }
 
     /// Fails unless the disk has room for `bytes` and for the log.

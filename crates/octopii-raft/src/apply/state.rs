@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_transport::Executor;
+use octopii_transport::internal::{PerClass, WorkClass};
 use openraft::EntryPayload;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::Instant;
 
 use crate::apply::growth::LogGrowth;
@@ -24,7 +25,7 @@ use crate::protocol::version::{self, ClusterVersion, SupportedVersions};
 use crate::snapshot::checkpoint::{Checkpoint, CheckpointStore};
 use crate::snapshot::header::SnapshotHeader;
 use crate::snapshot::store::SnapshotStore;
-use crate::state_machine::kind::MachineKind;
+use crate::state_machine::kind::{MachineKind, REPLICATED, STORE};
 use crate::state_machine::typed::TypedMachine;
 use crate::state_machine::{Rejected, StateMachine};
 use crate::store::REPLACED;
@@ -39,18 +40,30 @@ const STEPS_AFTER_SLOW: u32 = 50;
 /// the thread.
 const LARGE_COMMAND: usize = 64 << 10;
 
+/// Maximum number of threads on which one class of work reads the state, or waits for a slow command.
+const READERS: usize = 16;
+
 /// Reason why a diverged node does not answer.
 pub const DIVERGED: &str = "the state of this node differs from that of a majority of the voters, \
     so it no longer answers from that state: use another node, and see `octopii cluster status`";
 
+/// The locked state, or the reason why it is no longer usable.
+pub(crate) type StateGuard<'a> = MutexGuard<'a, Result<ReplicatedState, String>>;
+
 /// The state of a node. Locks are taken in the order of the fields.
+///
+/// A command or the disk can hold `checkpoints` and `state` for any time, so only blocking threads
+/// wait for them. Workers take the other locks too, so nothing slow happens under those, not even
+/// the drop of an old value.
 pub(crate) struct SharedMachine {
+    /// Its blocking work uses the threads of the cluster.
     pub(crate) executor: Executor,
+    readers: PerClass<Arc<Semaphore>>,
     pub(crate) store: SnapshotStore,
     /// Present for a state machine on disk, until the shutdown.
     pub(super) checkpoints: Mutex<Option<CheckpointStore>>,
     /// The error is the reason why the state is no longer usable.
-    state: Mutex<Result<ReplicatedState, String>>,
+    pub(super) state: Mutex<Result<ReplicatedState, String>>,
     pub(super) latest_checkpoint: Mutex<Option<Checkpoint>>,
     growth: Mutex<LogGrowth>,
     recent_revisions: Mutex<RecentRevisions>,
@@ -64,6 +77,8 @@ pub(crate) struct SharedMachine {
     /// Changes after a command that has called `StateWriter::signal`, and after a snapshot.
     pub(crate) signals: watch::Sender<()>,
     pub(crate) snapshot_written: Notify,
+    /// Held while a snapshot is written for a backup or for another member.
+    pub(super) snapshot_requests: Arc<tokio::sync::Mutex<()>>,
     /// Wakes one task after a change of the number of the cluster version.
     pub(crate) version_changed: Notify,
     /// Number of the next steps that run on blocking threads.
@@ -162,7 +177,8 @@ impl SharedMachine {
         let mut state = ReplicatedState { header, application, typed: typed.clone() };
         let applied = ApplyProgress::of(&mut state);
         Arc::new(Self {
-            executor,
+            executor: executor.for_class(WorkClass::Cluster),
+            readers: PerClass::new(|_| Arc::new(Semaphore::new(READERS))),
             store,
             kind,
             serves_store: OnceLock::new(),
@@ -183,6 +199,7 @@ impl SharedMachine {
             observers: Mutex::default(),
             signals: watch::Sender::new(()),
             snapshot_written: Notify::new(),
+            snapshot_requests: Arc::default(),
             version_changed: Notify::new(),
             blocking_steps: AtomicU32::new(STEPS_AFTER_SLOW),
             blocking_reads: AtomicU32::new(STEPS_AFTER_SLOW),
@@ -190,61 +207,81 @@ impl SharedMachine {
         })
     }
 
-    /// Runs commands or queries. Most steps need no disk, and take less time than a change of the
-    /// thread. They run in place, unless a recent one was slow.
-    pub(crate) async fn run<T: Send + 'static>(
+    /// Answers a batch of queries with `work`. A replicated type has no queries of its own.
+    pub(crate) async fn run_queries<T: Send + 'static>(
         self: &Arc<Self>,
-        work: impl FnOnce(&Self) -> T + Send + 'static,
+        work: impl FnOnce(StateGuard<'_>) -> T + Send + 'static,
     ) -> T {
-        self.run_step(false, work).await
+        let runs_application_code = self.kind != STORE && self.kind != REPLICATED;
+        self.run_step(runs_application_code, |_, state| work(state)).await
     }
 
-    /// Like [`run`](Self::run). With `is_slow`, the step never runs in place, where it would also
-    /// delay the network.
+    /// Runs commands or queries. Most steps of the key-value store need no disk, and take less time
+    /// than a change of the thread. They run in place, unless a recent one was slow.
+    ///
+    /// With `is_slow`, the step never runs in place, where it would also delay the network.
     pub(super) async fn run_step<T: Send + 'static>(
         self: &Arc<Self>,
         is_slow: bool,
-        work: impl FnOnce(&Self) -> T + Send + 'static,
+        work: impl FnOnce(&Self, StateGuard<'_>) -> T + Send + 'static,
     ) -> T {
-        self.run_counted(|shared| &shared.blocking_steps, is_slow, work).await
-    }
-
-    /// Like [`run`](Self::run), for one stale read.
-    pub(crate) async fn run_read<T: Send + 'static>(
-        self: &Arc<Self>,
-        work: impl FnOnce(&Self) -> T + Send + 'static,
-    ) -> T {
-        self.run_counted(|shared| &shared.blocking_reads, false, work).await
-    }
-
-    async fn run_counted<T: Send + 'static>(
-        self: &Arc<Self>,
-        blocking_steps: fn(&Self) -> &AtomicU32,
-        is_slow: bool,
-        work: impl FnOnce(&Self) -> T + Send + 'static,
-    ) -> T {
+        if let Some(state) = self.lock_in_place(&self.blocking_steps)
+            && !is_slow
+        {
+            let _audible = unmute();
+            return timed(&self.blocking_steps, || work(self, state));
+        }
         let shared = Arc::clone(self);
-        let timed = move || {
-            let begun = Instant::now();
-            let result = work(&shared);
-            if begun.elapsed() > SLOW {
-                blocking_steps(&shared).store(STEPS_AFTER_SLOW, Ordering::Relaxed);
-            }
-            result
+        let step = move || {
+            let state = shared.state.lock();
+            timed(&shared.blocking_steps, || work(&shared, state))
         };
-        let was_slow = blocking_steps(self)
+        self.executor.blocking(step).await
+    }
+
+    /// Answers one query from the current state, in place if it can.
+    pub(crate) async fn query_stale(self: &Arc<Self>, query: Bytes) -> io::Result<QueryAnswers> {
+        let answer = move |shared: &Self, state: StateGuard<'_>| {
+            timed(&shared.blocking_reads, || answer_queries(state, [&*query].into_iter()))
+        };
+        if let Some(state) = self.lock_in_place(&self.blocking_reads) {
+            let _audible = unmute();
+            return answer(self, state);
+        }
+        let answering = move |shared: &Self| answer(shared, shared.state.lock());
+        self.read_on_thread(WorkClass::Application, answering).await
+    }
+
+    /// Returns the state if it is free, and no recent step was slow. Counts the step.
+    fn lock_in_place(&self, blocking_steps: &AtomicU32) -> Option<StateGuard<'_>> {
+        let was_slow = blocking_steps
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |steps| steps.checked_sub(1))
             .is_ok();
-        if is_slow || was_slow || self.state.try_lock().is_none() {
-            self.executor.blocking(timed).await
-        } else {
-            let _audible = unmute();
-            timed()
-        }
+        if was_slow { None } else { self.state.try_lock() }
     }
 
-    /// Returns whether `entry` is likely to be slow, or needs a blocking thread anyway.
+    /// Runs work that waits for the state on a thread of its class. Beyond [`READERS`], it waits
+    /// without a thread.
+    pub(crate) async fn read_on_thread<T: Send + 'static>(
+        self: &Arc<Self>,
+        class: WorkClass,
+        work: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> T {
+        let permit = Arc::clone(&self.readers[class]).acquire_owned().await;
+        let shared = Arc::clone(self);
+        let reading = move || {
+            let _held = permit;
+            work(&shared)
+        };
+        self.executor.for_class(class).blocking(reading).await
+    }
+
+    /// Returns whether `entry` can be slow, or needs a blocking thread anyway. Any command of the
+    /// application's own state machine can take long.
     pub(super) fn is_slow(&self, entry: &Entry) -> bool {
+        if self.kind != STORE {
+            return true;
+        }
         let (EntryPayload::Normal(commands), Some(machine)) = (&entry.payload, &self.disk_machine)
         else {
             return false;
@@ -319,8 +356,12 @@ impl SharedMachine {
     }
 
     /// Applies an entry of the log.
-    pub(super) fn apply(&self, entry: &Entry) -> io::Result<Vec<CommandOutcome>> {
-        self.change(|state| {
+    pub(super) fn apply(
+        &self,
+        locked: &mut StateGuard<'_>,
+        entry: &Entry,
+    ) -> io::Result<Vec<CommandOutcome>> {
+        self.change_locked(locked, |state| {
             if let EntryPayload::Normal(commands) = &entry.payload {
                 self.growth().applied(commands.as_slice());
             }
@@ -335,42 +376,22 @@ impl SharedMachine {
         })
     }
 
-    /// Answers queries from the current state.
+    /// Answers queries from the current state. Blocks.
     pub(crate) fn query<'a>(
         &self,
         queries: impl Iterator<Item = &'a [u8]>,
     ) -> io::Result<QueryAnswers> {
-        let mut locked = self.state.lock();
-        let state = usable(&mut locked)?;
-        let revision = state.header.revision;
-
-        // A query cannot change the state, so the state machine remains usable after a panic.
-        let answer_all = |answer: &dyn Fn(&[u8]) -> Result<Bytes, MachineError>| {
-            let answers = queries.map(|query| match catch_panic(|| answer(query)) {
-                Ok(answer) => Ok(answer?),
-                Err(_) => Err(Rejected::new("the state machine panicked during this query").into()),
-            });
-            Ok(QueryAnswers { revision, answers: answers.collect() })
-        };
-        match &mut state.application {
-            ApplicationState::InMemory(machine) => answer_all(&|query| Ok(machine.query(query)?)),
-            ApplicationState::OnDisk(machine, state) => {
-                let machine = Arc::clone(machine);
-                let state = state.for_reader();
-                drop(locked);
-                answer_all(&|query| state.query(&*machine, query))
-            }
-        }
+        answer_queries(self.state.lock(), queries)
     }
 
     /// Reads the current map of a state machine on disk.
     pub(crate) async fn read<T: Send + 'static>(
         self: &Arc<Self>,
+        class: WorkClass,
         read: impl FnOnce(&StateView) -> io::Result<T> + Send + 'static,
     ) -> Result<T, ConsensusError> {
         self.check_not_diverged()?;
-        let shared = Arc::clone(self);
-        let reading = self.executor.blocking(move || {
+        let reading = self.read_on_thread(class, move |shared| {
             let state = shared.with_state(|state| state.on_disk().map(StateView::for_reader));
             let state = state.map_err(ConsensusError::stopped)?;
             let state = state.ok_or_else(|| {
@@ -391,8 +412,11 @@ impl SharedMachine {
         self: &Arc<Self>,
         read: impl FnOnce(&StateView) -> io::Result<T> + Send + 'static,
     ) -> Result<T, ConsensusError> {
-        let Some(state) = self.for_renewals.lock().clone() else { return self.read(read).await };
-        Ok(self.executor.blocking(move || read(&state)).await.map_err(MachineError::Io)?)
+        let Some(state) = self.for_renewals.lock().clone() else {
+            return self.read(WorkClass::Renewal, read).await;
+        };
+        let executor = self.executor.for_class(WorkClass::Renewal);
+        Ok(executor.blocking(move || read(&state)).await.map_err(MachineError::Io)?)
     }
 
     /// Stops writing snapshots and closes the store. openraft does not wait for snapshots when it
@@ -405,8 +429,8 @@ impl SharedMachine {
             shared.store.close();
             let mut checkpoints = shared.checkpoints.lock();
             *shared.state.lock() = Err(SHUT_DOWN.to_owned());
-            *shared.for_renewals.lock() = None;
-            *shared.latest_checkpoint.lock() = None;
+            replace(&shared.for_renewals, None);
+            replace(&shared.latest_checkpoint, None);
             *checkpoints = None;
         };
         self.executor.blocking(closing).await;
@@ -424,8 +448,15 @@ impl SharedMachine {
         &self,
         change: impl FnOnce(&mut ReplicatedState) -> io::Result<T>,
     ) -> io::Result<T> {
-        let mut locked = self.state.lock();
-        let state = usable(&mut locked)?;
+        self.change_locked(&mut self.state.lock(), change)
+    }
+
+    fn change_locked<T>(
+        &self,
+        locked: &mut StateGuard<'_>,
+        change: impl FnOnce(&mut ReplicatedState) -> io::Result<T>,
+    ) -> io::Result<T> {
+        let state = usable(locked)?;
         let changed = change(state);
         match &changed {
             Ok(_) => {
@@ -437,7 +468,7 @@ impl SharedMachine {
                 if let Some(disk) = state.on_disk()
                     && std::mem::take(&mut disk.concerns_renewals)
                 {
-                    *self.for_renewals.lock() = Some(disk.clone());
+                    replace(&self.for_renewals, Some(disk.clone()));
                 }
                 if state.on_disk().is_some_and(|disk| std::mem::take(&mut disk.has_signalled)) {
                     self.signals.send_replace(());
@@ -449,12 +480,55 @@ impl SharedMachine {
                     .for_each(|observer| observer.reached(state.header.revision));
             }
             Err(error) => {
-                *locked = Err(error.to_string());
-                *self.for_renewals.lock() = None;
+                **locked = Err(error.to_string());
+                replace(&self.for_renewals, None);
             }
         }
         changed
     }
+}
+
+/// Answers queries from a locked state. A state on disk is unlocked before the first read.
+pub(crate) fn answer_queries<'a>(
+    mut locked: StateGuard<'_>,
+    queries: impl Iterator<Item = &'a [u8]>,
+) -> io::Result<QueryAnswers> {
+    let state = usable(&mut locked)?;
+    let revision = state.header.revision;
+
+    // A query cannot change the state, so the state machine remains usable after a panic.
+    let answer_all = |answer: &dyn Fn(&[u8]) -> Result<Bytes, MachineError>| {
+        let answers = queries.map(|query| match catch_panic(|| answer(query)) {
+            Ok(answer) => Ok(answer?),
+            Err(_) => Err(Rejected::new("the state machine panicked during this query").into()),
+        });
+        Ok(QueryAnswers { revision, answers: answers.collect() })
+    };
+    match &mut state.application {
+        ApplicationState::InMemory(machine) => answer_all(&|query| Ok(machine.query(query)?)),
+        ApplicationState::OnDisk(machine, state) => {
+            let machine = Arc::clone(machine);
+            let state = state.for_reader();
+            drop(locked);
+            answer_all(&|query| state.query(&*machine, query))
+        }
+    }
+}
+
+/// Runs a step. If it is slow, the next ones run on blocking threads.
+fn timed<T>(blocking_steps: &AtomicU32, step: impl FnOnce() -> T) -> T {
+    let begun = Instant::now();
+    let result = step();
+    if begun.elapsed() > SLOW {
+        blocking_steps.store(STEPS_AFTER_SLOW, Ordering::Relaxed);
+    }
+    result
+}
+
+/// Replaces a value, and drops the old one without the lock. The last owner of a checkpoint deletes
+/// its files.
+pub(super) fn replace<T>(locked: &Mutex<T>, new: T) {
+    let _dropped_without_the_lock = std::mem::replace(&mut *locked.lock(), new);
 }
 
 fn usable(state: &mut Result<ReplicatedState, String>) -> io::Result<&mut ReplicatedState> {

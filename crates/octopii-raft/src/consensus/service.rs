@@ -260,7 +260,8 @@ impl MemberService {
         let message::InstallRequest { vote, meta, digest, segment } = request;
         self.local.check_vote(&context, &vote)?;
         let meta = meta.try_into().map_err(malformed)?;
-        let Some(path) = self.received.take(context.peer.node_id, &digest) else {
+        let taking = self.received.take(&self.machine.executor, context.peer.node_id, digest);
+        let Some(path) = taking.await else {
             return Err(Status::new(
                 Code::NotFound,
                 "cannot install the leader's snapshot, because this node has not received the \

@@ -23,8 +23,7 @@ impl Consensus {
         query: Bytes,
     ) -> Result<(u64, Bytes), ConsensusError> {
         self.prepare_stale_read(min_revision).await?;
-        let answering =
-            self.inner.machine.run_read(move |machine| machine.query([&*query].into_iter()));
+        let answering = self.inner.machine.query_stale(query);
         let mut found = answering.await.map_err(ConsensusError::stopped)?;
         Ok((found.revision, found.answers.remove(0)?))
     }

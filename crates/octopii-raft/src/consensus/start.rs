@@ -14,6 +14,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use octopii_rpc::{Client, Server, ServerOptions};
 use octopii_transport::StreamKind;
+use octopii_transport::internal::WorkClass;
 use octopii_wal::Durability;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -50,11 +51,10 @@ use crate::network::local_node::LocalNode;
 use crate::network::member_client::MemberNetwork;
 use crate::network::removal::RemovalDetector;
 use crate::protocol::proposal::Proposer;
-use crate::released_text;
 use crate::snapshot::checkpoint::record_path;
 use crate::snapshot::received::{ReceivedSnapshots, SNAPSHOT_PURPOSE, SnapshotReceivePolicy};
-use crate::stats;
 use crate::store::disk_machine::AnyStateMachine;
+use crate::{released_text, stats};
 
 /// Maximum wait for a dropped node in this process to close its store.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -71,7 +71,7 @@ pub(super) async fn start(options: ConsensusOptions) -> Result<ConsensusInner, S
     if wal.durability() != Durability::Synced {
         return Err(StartError::NotSynced);
     }
-    let executor = endpoint.executor().clone();
+    let executor = endpoint.executor().for_class(WorkClass::Cluster);
     let node_id = endpoint.node_id();
     let config = config.bounded();
     let library_config = Arc::new(config.build(endpoint.cluster().to_string())?);

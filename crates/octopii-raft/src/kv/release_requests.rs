@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use octopii_macros::compile_once;
+use octopii_transport::internal::WorkClass;
 use octopii_vfs::RealVfs;
 use octopii_wal::WriteAheadLog;
 use tokio::sync::watch;
@@ -173,7 +174,7 @@ impl Consensus {
         read: impl FnOnce(&StateView) -> io::Result<T> + Send + 'static,
     ) -> Result<T, ConsensusError> {
         self.require_releases()?;
-        self.machine().read(read).await
+        self.machine().read(WorkClass::Release, read).await
     }
 
     fn require_releases(&self) -> Result<(), Rejected> {

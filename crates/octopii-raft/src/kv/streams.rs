@@ -1,13 +1,14 @@
 //! Lists and watches of the key-value store, and the check that a cluster has one.
 
 use std::io;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use octopii_macros::compile_once;
+use octopii_transport::internal::WorkClass;
 
+use crate::apply::state::SharedMachine;
 use crate::consensus::Consensus;
 use crate::error::ConsensusError;
 use crate::kv::keys;
@@ -30,12 +31,12 @@ impl Consensus {
         let machine = self.machine();
         let mut cause = String::new();
         if machine.kind != STORE && machine.serves_store.get().is_none() {
-            let shared = Arc::clone(machine);
             let probes =
                 [KvQuery::Revision.encode(), KvQuery::Get { key: "octopii".into() }.encode()];
-            let asking = move || shared.query(probes.iter().map(|probe| &probe[..]));
-            let answers =
-                machine.executor.blocking(asking).await.map_err(ConsensusError::stopped)?.answers;
+            let asking =
+                move |shared: &SharedMachine| shared.query(probes.iter().map(|probe| &probe[..]));
+            let answering = machine.read_on_thread(WorkClass::Application, asking);
+            let answers = answering.await.map_err(ConsensusError::stopped)?.answers;
             let answer = |n: usize| KvResponse::decode(answers[n].as_ref().ok()?).ok();
             let serves = matches!(
                 (answer(0), answer(1)),
@@ -93,9 +94,9 @@ impl Consensus {
         keys: KeyRange,
         limit: usize,
     ) -> Result<(u64, BoxStream<'static, io::Result<Bytes>>), ConsensusError> {
-        let opening = self
-            .machine()
-            .read(move |state| Ok((state.revision(), keys::range(state, &keys).take(limit))));
+        let opening = self.machine().read(WorkClass::Application, move |state| {
+            Ok((state.revision(), keys::range(state, &keys).take(limit)))
+        });
         let (revision, mut entries) = opening.await?;
         let pages = std::iter::from_fn(move || match keys::page(&mut entries) {
             Ok(page) if page.is_empty() => None,
@@ -103,7 +104,8 @@ impl Consensus {
                 page.map(|page| KvReply { revision, response: KvResponse::Found(page) }.encode()),
             ),
         });
-        Ok((revision, to_stream(self.machine().executor.clone(), Box::new(pages))))
+        let executor = self.machine().executor.for_class(WorkClass::Fetch);
+        Ok((revision, to_stream(executor, Box::new(pages))))
     }
 
     /// Returns changes of a [`KvStore`](crate::KvStore) from the revision `from` on:
@@ -140,7 +142,7 @@ impl Consensus {
                 });
             }
             let keys = keys.clone();
-            let reading = machine.read(move |state| {
+            let reading = machine.read(WorkClass::Application, move |state| {
                 Ok(KvReply {
                     revision: state.revision(),
                     response: keys::changes(state, &keys, from, keys::PAGE)?,

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use octopii_macros::compile_once;
+use octopii_transport::internal::WorkClass;
 use octopii_vfs::Vfs;
 use serde::de::DeserializeOwned;
 
@@ -147,7 +148,7 @@ impl Consensus {
         read: impl FnOnce(&StateView) -> io::Result<T> + Send + 'static,
     ) -> Result<T, ConsensusError> {
         self.require_store()?;
-        self.machine().read(read).await
+        self.machine().read(WorkClass::Control, read).await
     }
 
     /// In another state machine, clients may be able to write any entry of the map.

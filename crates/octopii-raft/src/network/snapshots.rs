@@ -191,7 +191,7 @@ impl MemberNetwork {
         addr: SocketAddr,
         snapshot: SnapshotData,
     ) -> io::Result<[u8; 32]> {
-        let (_, parts) = self.machine.open_outgoing(snapshot).await?;
+        let (_, parts) = self.machine.open_outgoing(&self.machine.executor, snapshot).await?;
         self.send_parts(to, addr, parts).await
     }
 

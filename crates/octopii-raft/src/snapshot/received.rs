@@ -7,7 +7,7 @@ use std::sync::Arc;
 use octopii_transfer::{
     AckLevel, Destination, Existing, Location, Offer, ReceivePolicy, ReceivedChunk, Refusal,
 };
-use octopii_transport::NodeId;
+use octopii_transport::{Executor, NodeId};
 use octopii_vfs::{OpenMode, Vfs};
 use parking_lot::Mutex;
 
@@ -15,7 +15,7 @@ use crate::error::SnapshotError;
 use crate::snapshot::file::RESERVED_FOR_LOG;
 
 /// Transfer purpose of snapshots.
-pub(crate) const SNAPSHOT_PURPOSE: &str = "raft-snapshot";
+pub(crate) const SNAPSHOT_PURPOSE: &str = octopii_transfer::internal::SNAPSHOT;
 
 /// Returns whether a node may send snapshots to this node.
 pub(crate) type SenderFilter = Box<dyn Fn(NodeId) -> bool + Send + Sync>;
@@ -41,12 +41,21 @@ impl ReceivedSnapshots {
 
     /// Removes the snapshot with the SHA-256 `digest` that `from` sent, and returns its path.
     /// Deletes older ones.
-    pub(crate) fn take(&self, from: NodeId, digest: &[u8; 32]) -> Option<PathBuf> {
-        let mut received = self.received.lock();
-        let files = received.get_mut(&from)?;
-        let position = files.iter().rposition(|file| file.digest == *digest)?;
-        files.drain(..position).for_each(|older| self.remove(&older));
-        Some(files.remove(0).path)
+    pub(crate) async fn take(
+        self: &Arc<Self>,
+        executor: &Executor,
+        from: NodeId,
+        digest: [u8; 32],
+    ) -> Option<PathBuf> {
+        let this = Arc::clone(self);
+        let taking = move || {
+            let mut received = this.received.lock();
+            let files = received.get_mut(&from)?;
+            let position = files.iter().rposition(|file| file.digest == digest)?;
+            files.drain(..position).for_each(|older| this.remove(&older));
+            Some(files.remove(0).path)
+        };
+        executor.blocking(taking).await
     }
 
     fn remove(&self, file: &ReceivedSnapshot) {

@@ -159,7 +159,8 @@ impl SnapshotStore {
 
     /// Removes the current snapshot, after a checkpoint has replaced it.
     pub(crate) fn remove_current(&self) {
-        if let Some((_, path)) = self.files.lock().current.take() {
+        let current = self.files.lock().current.take();
+        if let Some((_, path)) = current {
             self.remove(&path);
         }
     }
@@ -198,6 +199,8 @@ impl SnapshotStore {
                 std::mem::replace(&mut files.previous, replaced)
             }
         };
+        // Workers take this lock, and a large file takes long to remove.
+        drop(files);
         if let Some(path) = unneeded {
             self.remove(&path);
         }

@@ -5,6 +5,7 @@ use std::io;
 use std::time::Duration;
 
 use octopii_transport::NodeId;
+use octopii_transport::internal::WorkClass;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep};
 
@@ -88,7 +89,7 @@ fn stalled(leader: &LeaderOperations) -> Option<(NodeId, i64, u64)> {
 async fn replace_log(leader: &LeaderOperations, next: u64, limit: u64) -> io::Result<bool> {
     let raft = &leader.local.raft;
     let machine = &leader.network.machine;
-    let measuring = machine.read(move |state| {
+    let measuring = machine.read(WorkClass::Cluster, move |state| {
         let mut bytes = 0;
         for entry in state.content_without_history() {
             bytes += entry.map(|(key, value)| (key.len() + value.len()) as u64)?;

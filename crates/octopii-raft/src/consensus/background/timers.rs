@@ -7,6 +7,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use octopii_transport::internal::WorkClass;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{sleep, timeout_at};
 
@@ -32,7 +33,8 @@ pub(crate) async fn run(leader: LeaderClient, proposer: Arc<Proposer>) {
             Err(error) = lead(&leader, term, &schedule, &proposer) => tracing::debug!("the leader \
                 has paused its timers, such as lease expiry, and will retry: {error}"),
         }
-        schedule.clear();
+        // A search for timers can still hold the lock of the schedule.
+        leader.network.machine.executor.blocking(move || schedule.clear()).await;
         sleep(leader.network.config.election_timeout_max).await;
     }
 }
@@ -48,7 +50,7 @@ async fn lead(
     loop {
         let schedule = schedule.clone();
         let ExpiredTimers { expired, next_end, unseen } =
-            machine.read(move |state| schedule.advance(state)).await?;
+            machine.read(WorkClass::Cluster, move |state| schedule.advance(state)).await?;
         if !expired.is_empty() {
             let open: Vec<_> = expired.iter().map(|_| proposer.open()).collect();
             let commands =

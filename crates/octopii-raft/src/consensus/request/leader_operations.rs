@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use octopii_transport::internal::WorkClass;
 use octopii_transport::{Address, ConnectError, NodeId};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
@@ -448,10 +449,9 @@ impl LeaderOperations {
         let members =
             self.local.membership().nodes().map(|(id, member)| (*id, member.incarnation)).collect();
         let voters = voters.clone();
-        let checking = self
-            .network
-            .machine
-            .read(move |state| machine.check_voters(state, &members, &voters, removed));
+        let checking = self.network.machine.read(WorkClass::Cluster, move |state| {
+            machine.check_voters(state, &members, &voters, removed)
+        });
         checking.await.map_err(|error| error.to_string())?.map_or(Ok(()), Err)
     }
 

@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::apply::headroom::behind;
-use crate::apply::state::SharedMachine;
+use crate::apply::state::{SharedMachine, StateGuard, answer_queries};
 use crate::consensus::request::leader_client::LeaderClient;
 use crate::error::{ConsensusError, SHUT_DOWN};
 
@@ -48,7 +48,7 @@ pub(crate) async fn answer_all(
                 let deadlines = Vec::from_iter(batch.iter().map(|query| query.deadline));
                 answering.spawn_on(
                     async move {
-                        let has_failed = shared.run(|shared| answer(shared, batch)).await;
+                        let has_failed = shared.run_queries(|state| answer(state, batch)).await;
                         counters.queries.record(deadlines.into_iter(), timeout, has_failed);
                     },
                     machine.executor.handle(),
@@ -99,8 +99,9 @@ async fn wait_until_current(
 }
 
 /// Returns whether the whole batch has failed.
-fn answer(machine: &SharedMachine, batch: Vec<PendingQuery>) -> bool {
-    let mut answers = match machine.query(batch.iter().filter_map(|query| query.query.as_deref())) {
+fn answer(state: StateGuard<'_>, batch: Vec<PendingQuery>) -> bool {
+    let queries = batch.iter().filter_map(|query| query.query.as_deref());
+    let mut answers = match answer_queries(state, queries) {
         Ok(found) => found.answers.into_iter(),
         Err(error) => {
             fail(batch.into_iter(), &ConsensusError::stopped(error));

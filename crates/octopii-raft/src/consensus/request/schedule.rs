@@ -181,7 +181,7 @@ impl TimerSchedule {
         Ok(ExpiredTimers { expired, next_end: ends.first().map(|(end, _)| *end), unseen: *unseen })
     }
 
-    /// Frees the memory of the timers. They count as expired.
+    /// Frees the memory of the timers. They count as expired. Blocks.
     pub(crate) fn clear(&self) {
         let mut running = self.0.lock();
         running.timers = BTreeMap::new();

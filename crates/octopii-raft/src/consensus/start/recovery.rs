@@ -12,7 +12,8 @@ use std::time::Duration;
 
 use octopii_rpc::{Client, Status};
 use octopii_transfer::Transfer;
-use octopii_transport::{ConnectError, Endpoint, NodeId};
+use octopii_transport::internal::WorkClass;
+use octopii_transport::{ConnectError, Endpoint, Executor, NodeId};
 use octopii_vfs::Vfs;
 use octopii_wal::WriteAheadLog;
 use openraft::EntryPayload;
@@ -46,6 +47,10 @@ pub(crate) struct SnapshotRecovery {
 }
 
 impl SnapshotRecovery {
+    pub(super) fn executor(&self) -> Executor {
+        self.endpoint.executor().for_class(WorkClass::Cluster)
+    }
+
     /// Asks the other members, until one of them has sent a replacement. `damaged` is a snapshot,
     /// or the record of a checkpoint. Fails if none has within `bootstrap_timeout`.
     pub(crate) async fn replace(
@@ -53,7 +58,7 @@ impl SnapshotRecovery {
         damaged: &Path,
         wal: &WriteAheadLog,
     ) -> Result<(), SnapshotRecoveryError> {
-        let executor = self.endpoint.executor();
+        let executor = self.executor();
         let vfs = Arc::clone(&self.vfs);
         let path = damaged.to_owned();
         let meta = executor.blocking(move || file::read_unverified(&*vfs, &path)).await;
@@ -81,7 +86,7 @@ impl SnapshotRecovery {
         wal: &WriteAheadLog,
     ) -> Result<BTreeMap<NodeId, Member>, SnapshotRecoveryError> {
         let wal = wal.clone();
-        let changed = self.endpoint.executor().blocking(move || members_after(&wal, last)).await;
+        let changed = self.executor().blocking(move || members_after(&wal, last)).await;
         let changed = changed.map_err(SnapshotRecoveryError::UnreadableLog)?;
         Ok(changed.unwrap_or(known))
     }
@@ -126,7 +131,7 @@ impl SnapshotRecovery {
         id: NodeId,
         member: &Member,
         last: u64,
-        received: &ReceivedSnapshots,
+        received: &Arc<ReceivedSnapshots>,
     ) -> Result<(SnapshotMeta, PathBuf), SnapshotRequestError> {
         let connecting = self.endpoint.connect_to(id, &member.addr);
         let connection = timeout_at(Instant::now() + CONNECT_TIMEOUT, connecting).await;
@@ -148,11 +153,13 @@ impl SnapshotRecovery {
         let reply = asking.await.map_err(SnapshotRequestError::Call)?;
         let reply: SnapshotReply =
             wire::decode(&reply).map_err(SnapshotRequestError::InvalidReply)?;
-        let path = received.take(id, &reply.digest).ok_or(SnapshotRequestError::NotReceived)?;
+        let path = received.take(&self.executor(), id, reply.digest).await;
+        let path = path.ok_or(SnapshotRequestError::NotReceived)?;
 
         let vfs = Arc::clone(&self.vfs);
         let file = path.clone();
-        let verifying = self.endpoint.executor().blocking(move || store::read_meta(&*vfs, &file));
+        let executor = self.executor();
+        let verifying = executor.blocking(move || store::read_meta(&*vfs, &file));
         let meta = verifying.await.map_err(SnapshotRequestError::Unreadable)?;
         let has_last = meta.last_log_id.is_some_and(|id| id.index >= last);
         if !has_last || reply.meta != (&meta).into() {

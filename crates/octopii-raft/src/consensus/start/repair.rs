@@ -24,7 +24,7 @@ pub(super) async fn repair_if_requested(
     recovery: &SnapshotRecovery,
     machine: RaftMachine,
 ) -> Result<(), StartError> {
-    let executor = recovery.endpoint.executor();
+    let executor = recovery.executor();
     let request = recovery.state_dir.join(REQUEST);
     let vfs = Arc::clone(&recovery.vfs);
     let path = request.clone();

@@ -12,6 +12,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, StreamExt};
 use octopii_rpc::{Code, Status};
+use octopii_transport::internal::WorkClass;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
@@ -293,8 +294,9 @@ impl FeedSession {
         if !ids.is_empty() {
             let machine = Arc::clone(self.publisher.consensus.machine());
             let bytes = 1 + self.publisher.registry.queue_bytes / PAGES_PER_QUEUE;
-            let page =
-                machine.read(move |state| keys::changes(state, &KeyRange::prefix(""), from, bytes));
+            let page = machine.read(WorkClass::Application, move |state| {
+                keys::changes(state, &KeyRange::prefix(""), from, bytes)
+            });
             next = match page.await.map_err(|e| Status::new(Code::Unavailable, e.to_string()))? {
                 KvResponse::Changes { changes, next } => {
                     self.select(changes, update)?.unwrap_or(next)
