@@ -8,6 +8,9 @@ pub(crate) mod renewal;
 pub(crate) mod revocation;
 pub(crate) mod rotation;
 
+use octopii_transport::internal::WorkClass;
+use octopii_transport::{Endpoint, Executor};
+
 use std::time::SystemTime;
 
 /// Returns the seconds from 1970 until now.
@@ -18,4 +21,10 @@ pub(crate) fn now() -> u64 {
 /// Returns the seconds from 1970 until `time`.
 fn seconds(time: SystemTime) -> u64 {
     time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs()
+}
+
+/// Returns the executor for the files of certificates and tokens. Its threads are never busy with
+/// the application's work.
+fn control_executor(endpoint: &Endpoint) -> Executor {
+    endpoint.executor().for_class(WorkClass::Control)
 }

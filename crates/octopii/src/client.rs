@@ -21,7 +21,7 @@ use bytes::Bytes;
 use octopii_macros::compile_once;
 use octopii_raft::Proposer;
 use octopii_raft::internal::watch::Feed;
-use octopii_rpc::{Client as RpcClient, Code, Status, StreamKind};
+use octopii_rpc::{Client as RpcClient, Code, Status};
 use octopii_transport::{
     Address, BindError, Endpoint, EndpointOptions, Executor, Identity, IdentityError, Rights,
 };
@@ -34,7 +34,7 @@ pub use self::failover::deny_if_revoked;
 use crate::release::exchange::transfers::ReleaseTransfers;
 use crate::service::QUERY;
 use crate::service::renewals::LeaseRenewalBatcher;
-use crate::{OctopiiRuntime, Settings};
+use crate::{OctopiiRuntime, Settings, method_classes};
 
 /// Longest delay of [`Client::close`] by waiters that leave the queue of a lock.
 const CLOSE_DELAY: Duration = Duration::from_secs(1);
@@ -180,7 +180,7 @@ impl Client {
         timeout: Duration,
         settings: &Settings,
     ) -> Self {
-        let rpc = RpcClient::with_options(&endpoint, StreamKind::Rpc, settings.client.clone());
+        let rpc = method_classes::rpc_client(&endpoint, &settings.client);
         let proposer = Proposer::new(rand::random());
         Self {
             endpoint,

@@ -20,7 +20,8 @@ use octopii_transport::{
 };
 
 pub use self::settings::{
-    EndpointSettings, HttpSettings, ReleaseSettings, Settings, WalSettings, WatchSettings,
+    EndpointSettings, HttpSettings, ReleaseSettings, Settings, TransferSettings, WalSettings,
+    WatchSettings,
 };
 #[cfg(feature = "fuzzing")]
 pub use self::value::parse_values;

@@ -21,7 +21,7 @@ mod link_targets;
 pub(crate) mod list;
 pub(crate) mod message;
 mod peers;
-mod pull;
+pub(crate) mod pull;
 pub(crate) mod receiver;
 pub(crate) mod request;
 mod run;

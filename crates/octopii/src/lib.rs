@@ -90,6 +90,7 @@
 mod constructors;
 pub mod transfer;
 
+mod method_classes;
 mod node;
 
 pub mod kv;

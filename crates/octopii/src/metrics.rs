@@ -35,7 +35,7 @@ use futures_util::future::join;
 use octopii_macros::compile_once;
 use octopii_raft::internal::{DISK_HANGS, DIVERGED};
 use octopii_raft::{PeerProgress, Role, Status as ConsensusStatus};
-use octopii_transport::internal::expiry_of;
+use octopii_transport::internal::{WorkClass, expiry_of};
 use octopii_transport::{Address, ClusterId, NodeId, PeerStats};
 use octopii_wal::Stats as LogStats;
 
@@ -282,7 +282,7 @@ impl OctopiiNode {
         let dir = self.data_dir().to_owned();
         let wal = self.wal().cloned();
         let turn = Arc::clone(&self.parts.measuring_disk);
-        let executor = self.executor().clone();
+        let executor = self.executor().for_class(WorkClass::Control);
         let transfer = self.parts.transfer.clone();
         let measuring = async move {
             // A disk that hangs occupies one thread, not one for each call.

@@ -25,7 +25,7 @@
 // fetched and checked. An *order* is a put, use or undo that sets one of them, or that begins or
 // ends a rollout. `follow/run.rs` has the steps of a switch.
 
-mod compat;
+pub(crate) mod compat;
 mod copies;
 mod delay;
 pub(crate) mod direct;
@@ -36,7 +36,7 @@ pub(crate) mod held;
 mod hook;
 pub(crate) mod local;
 pub(crate) mod metrics;
-mod protocol;
+pub(crate) mod protocol;
 mod put;
 pub(crate) mod replicator;
 mod requests;

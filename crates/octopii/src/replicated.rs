@@ -13,6 +13,7 @@ mod machine;
 mod migration;
 mod schema;
 mod state;
+mod state_lock;
 
 use std::fmt;
 use std::ops::Deref;
@@ -96,7 +97,7 @@ impl<T: Replicated> Replica<T> {
     /// acknowledged before this call. Commands wait while `read` runs, so it should be fast.
     pub async fn read<R>(&self, read: impl FnOnce(&T) -> R) -> Result<R, ConsensusError> {
         self.node.query(&[]).await?;
-        self.read_now(read)
+        self.read_now(read).await
     }
 
     /// Reads this node's own state, which **can be stale by any amount**. Needs neither the leader
@@ -115,16 +116,13 @@ impl<T: Replicated> Replica<T> {
             let of_last_command = self.shared.machine.revision();
             (of_last_command.max(consensus.local_revision()), read(state))
         })
+        .await
     }
 
-    fn read_now<R>(&self, read: impl FnOnce(&T) -> R) -> Result<R, ConsensusError> {
-        // A command that panics during this call leaves a part of its changes.
-        let state = self.shared.machine.state.read();
-        let state =
-            state.map_err(|_| ConsensusError::Stopped("the state machine panicked".to_owned()))?;
+    async fn read_now<R>(&self, read: impl FnOnce(&T) -> R) -> Result<R, ConsensusError> {
         // Without the lock, a command would copy the whole state.
-        let newest = state.newest();
-        Ok(read(&newest))
+        let reading = self.shared.machine.state.read(|state| read(&state.newest()));
+        reading.await.map_err(|_| ConsensusError::Stopped("the state machine panicked".to_owned()))
     }
 
     /// Waits until this node applies a command or a snapshot. Returns at once if that has happened

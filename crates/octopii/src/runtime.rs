@@ -11,6 +11,7 @@ use std::thread::{self, Thread};
 use std::time::Duration;
 
 use octopii_transport::Executor;
+use octopii_transport::internal::{PerClass, WorkClass};
 use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::Semaphore;
@@ -39,8 +40,12 @@ pub struct OctopiiRuntime {
 pub struct RuntimeOptions {
     /// Number of worker threads, at least one. Default: 2.
     pub threads: usize,
-    /// Maximum number of additional threads for blocking work, such as disk access and hashing.
-    /// They start when needed and exit after ten idle seconds. Default: 64.
+    /// Maximum number of additional threads for one class of blocking work, such as disk access and
+    /// hashing. They start when needed and exit after ten idle seconds. Default: 64.
+    ///
+    /// There are seven classes, so that none waits for the threads of another: the transfers that
+    /// peers start together with `spawn_blocking` in handlers, the application's own requests, its
+    /// fetches, releases, lease renewals, administration, and consensus.
     pub blocking_threads: usize,
     /// Prefix of the thread names. A hyphen and a number follow it. Default: `octopii`.
     pub name: String,
@@ -78,10 +83,11 @@ impl std::fmt::Debug for RuntimeOptions {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct RuntimeThreads {
-    // `None` for a runtime from a handle or an executor, and after `shutdown`.
-    owned: Mutex<Option<Runtime>>,
+    /// The runtime with the workers, and then the pool of each class. Empty for a runtime from a
+    /// handle or an executor, and after `shutdown`.
+    owned: Mutex<Vec<Runtime>>,
 }
 
 /// Default of [`RuntimeOptions::blocking_threads`].
@@ -102,8 +108,8 @@ thread_local! {
 }
 
 impl OctopiiRuntime {
-    /// Starts `threads` worker threads, at least one, with the names `octopii-0` and so on. Up to
-    /// 64 additional threads start when needed for blocking work.
+    /// Starts `threads` worker threads, at least one, with the names `octopii-0` and so on.
+    /// [Additional threads](RuntimeOptions::blocking_threads) start when needed for blocking work.
     ///
     /// # Panics
     ///
@@ -120,36 +126,50 @@ impl OctopiiRuntime {
 
     /// Like [`new`](Self::new), with all options. Returns an error instead of panicking.
     pub fn with_options(options: RuntimeOptions) -> io::Result<Self> {
-        let RuntimeOptions { threads, blocking_threads, name, prepare } = options;
-        let counter = AtomicUsize::new(0);
-        let mut builder = Builder::new_multi_thread();
-        builder
-            .worker_threads(threads.max(1))
-            .max_blocking_threads(blocking_threads.max(1))
-            .thread_name_fn(move || format!("{name}-{}", counter.fetch_add(1, Ordering::Relaxed)))
-            .enable_all();
-        let permits = Arc::new(Semaphore::new((blocking_threads / 2).min(Semaphore::MAX_PERMITS)));
-        builder.on_thread_start(move || {
-            BLOCKING_PERMITS.with(|own| _ = own.set(Arc::clone(&permits)));
-            prepare.iter().for_each(|prepare| prepare());
-        });
-        let runtime = builder.build()?;
-        let executor = Executor::new(runtime.handle().clone());
-        Ok(Self {
-            threads: Arc::new(RuntimeThreads { owned: Mutex::new(Some(runtime)) }),
-            executor,
-        })
+        let counter = Arc::new(AtomicUsize::new(0));
+        let permits = (options.blocking_threads / 2).min(Semaphore::MAX_PERMITS);
+        let permits = Arc::new(Semaphore::new(permits));
+        let start = |builder: &mut Builder| {
+            let name = options.name.clone();
+            let counter = Arc::clone(&counter);
+            let permits = Arc::clone(&permits);
+            let prepare = options.prepare.clone();
+            builder
+                .max_blocking_threads(options.blocking_threads.max(1))
+                .thread_name_fn(move || {
+                    format!("{name}-{}", counter.fetch_add(1, Ordering::Relaxed))
+                })
+                .on_thread_start(move || {
+                    BLOCKING_PERMITS.with(|own| _ = own.set(Arc::clone(&permits)));
+                    prepare.iter().for_each(|prepare| prepare());
+                })
+                .build()
+        };
+
+        // After an error, this stops the runtimes so far.
+        let mut threads = RuntimeThreads::default();
+        let owned = threads.owned.get_mut();
+        let workers = options.threads.max(1);
+        owned.push(start(Builder::new_multi_thread().worker_threads(workers).enable_all())?);
+        for _ in WorkClass::ALL {
+            // Nothing drives this runtime, so it has only the threads of its blocking pool.
+            owned.push(start(&mut Builder::new_current_thread())?);
+        }
+        let pools = PerClass::new(|class| owned[1 + class as usize].handle().clone());
+        let executor = Executor::with_pools(owned[0].handle().clone(), pools);
+        Ok(Self { threads: Arc::new(threads), executor })
     }
 
     /// Uses the threads of another tokio runtime. The owner of that runtime is responsible for
-    /// isolation and shutdown.
+    /// isolation and shutdown. All blocking work shares its pool, so leave room there for
+    /// consensus.
     pub fn from_handle(handle: Handle) -> Self {
         Self::from_executor(Executor::new(handle))
     }
 
     /// Uses an executor, for example that of a simulator.
     pub fn from_executor(executor: Executor) -> Self {
-        Self { threads: Arc::new(RuntimeThreads { owned: Mutex::new(None) }), executor }
+        Self { threads: Arc::default(), executor }
     }
 
     /// Runs `future` to completion and blocks the calling thread. The calling thread polls the
@@ -214,14 +234,19 @@ impl OctopiiRuntime {
     /// runtime from a handle or an executor. Shut down the nodes first, because this call drops
     /// their tasks.
     pub fn shutdown(&self, limit: Duration) {
-        let Some(runtime) = self.threads.take() else { return };
-        // tokio adds the limit to the current time, which must not overflow.
-        let limit = limit.min(Executor::LONGEST);
+        let runtimes = self.threads.take();
+        if runtimes.is_empty() {
+            return;
+        }
         // tokio does not permit this wait on a thread that runs async code, so a separate thread
         // waits.
-        let waiting = thread::Builder::new()
-            .name("octopii-shutdown".to_owned())
-            .spawn(move || runtime.shutdown_timeout(limit));
+        let stop = move || {
+            let end = Executor::after(Instant::now(), limit);
+            for runtime in runtimes {
+                runtime.shutdown_timeout(end.saturating_duration_since(Instant::now()));
+            }
+        };
+        let waiting = thread::Builder::new().name("octopii-shutdown".to_owned()).spawn(stop);
         // If the thread could not start, the runtime was dropped together with the closure. A panic
         // of the thread needs no further handling.
         if let Ok(waiting) = waiting {
@@ -235,16 +260,14 @@ impl OctopiiRuntime {
 }
 
 impl RuntimeThreads {
-    fn take(&self) -> Option<Runtime> {
-        self.owned.lock().take()
+    fn take(&self) -> Vec<Runtime> {
+        std::mem::take(&mut self.owned.lock())
     }
 }
 
 impl Drop for RuntimeThreads {
     fn drop(&mut self) {
-        if let Some(runtime) = self.take() {
-            runtime.shutdown_background();
-        }
+        self.take().into_iter().for_each(Runtime::shutdown_background);
     }
 }
 

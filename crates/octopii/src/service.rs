@@ -17,10 +17,11 @@ use futures_util::future::{BoxFuture, FutureExt, TryFutureExt};
 use octopii_raft::internal::watch::WatchPublisher;
 use octopii_raft::internal::{Formation, StoreCaller, Survey};
 use octopii_raft::{Consensus, ConsensusError, Role};
-use octopii_rpc::Advice;
 use octopii_rpc::internal::dial_status;
-use octopii_rpc::{Bincode, Client as RpcClient, Code, Codec, Context, Status, StreamKind};
-use octopii_transport::internal::claims_revocation;
+use octopii_rpc::{
+    Advice, Bincode, Client as RpcClient, ClientOptions, Code, Codec, Context, Status, StreamKind,
+};
+use octopii_transport::internal::{WorkClass, claims_revocation};
 use octopii_transport::{Address, ConnectError, Connection, Endpoint, NodeId, PeerRole, Right};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -283,7 +284,8 @@ async fn add_caller(
 ) -> Result<(), Status> {
     let mut addr = endpoint.listening_addr(context.remote_addr);
     // Address translation gives a call a temporary source port, so only the caller knows its own.
-    let rpc = RpcClient::new(endpoint, StreamKind::Rpc);
+    let options = ClientOptions::default();
+    let rpc = RpcClient::with_classes(endpoint, StreamKind::Rpc, options, |_| WorkClass::Control);
     match rpc.call::<_, NodeStatus>(context.remote_addr, STATUS, &(), CALLER_TIMEOUT).await {
         Ok(caller) => addr.set_port(caller.addr.port()),
         Err(status) => {

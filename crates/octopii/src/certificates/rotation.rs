@@ -16,8 +16,8 @@ use tokio::sync::Mutex;
 use tokio::task::AbortHandle;
 
 use crate::certificates::issuing::{CertificateIssuer, RENEW, RenewError, Renewal, renew_status};
-use crate::certificates::now;
 use crate::certificates::renewal::follow_renewals;
+use crate::certificates::{control_executor, now};
 use crate::config::ExternalIdentity;
 use crate::data_dir::DataDirWriteLease;
 use crate::data_dir::identity_files::{
@@ -201,7 +201,7 @@ impl IdentityRotator {
                 let _lease = lease.begin_write().map_err(|source| io_error(&path, source))?;
                 write_identity(&vfs, &path, &stored)
             };
-            rotation.endpoint.executor().blocking(writing).await?;
+            control_executor(&rotation.endpoint).blocking(writing).await?;
             rotation.activate(&identity)?;
             drop(change_lock);
             Ok(identity.hash())
@@ -266,7 +266,7 @@ impl IdentityRotatorInner {
         }
         let vfs = Arc::clone(&self.vfs);
         let checking = move || location.require_regular_files(&*vfs);
-        let checked = self.endpoint.executor().blocking(checking).await;
+        let checked = control_executor(&self.endpoint).blocking(checking).await;
         checked
             .inspect_err(|e| tracing::debug!("cannot watch for a renewed certificate: {e}"))
             .is_ok()
@@ -275,7 +275,7 @@ impl IdentityRotatorInner {
     async fn read(&self) -> Result<(Identity, PathBuf), RotateError> {
         let location = self.location.clone();
         let vfs = Arc::clone(&self.vfs);
-        self.endpoint.executor().blocking(move || location.read(&*vfs)).await
+        control_executor(&self.endpoint).blocking(move || location.read(&*vfs)).await
     }
 
     /// Uses the certificate in the files, if it renews the current one. Returns whether it is new.
@@ -331,7 +331,7 @@ impl IdentityRotatorInner {
         let Some(issuer) = self.issuer.clone() else { return Ok(()) };
         let identity = identity.clone();
         let recording = move || issuer.record_own(&identity, SystemTime::now());
-        let recorded = self.endpoint.executor().blocking(recording).await;
+        let recorded = control_executor(&self.endpoint).blocking(recording).await;
         recorded.map_err(|e| RotateError::NotIssued(renew_status(&RenewError::NotRecorded(e))))
     }
 
@@ -356,7 +356,7 @@ impl IdentityRotatorInner {
             let own = Arc::clone(own);
             let renewing =
                 move || own.renew(&peer, identity.rights(), &request, None, SystemTime::now());
-            let renewed = self.endpoint.executor().blocking(renewing).await;
+            let renewed = control_executor(&self.endpoint).blocking(renewing).await;
             let certified = renewed.map_err(|e| RotateError::NotIssued(renew_status(&e)))?;
             tracing::info!(node_id = peer.node_id, certificate = %certified.hash(), "renewed the certificate of this node");
             return Ok(certified);

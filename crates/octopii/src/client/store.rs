@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use octopii_raft::{KeyRange, KvReply};
 use octopii_rpc::{Code, Status};
 use tokio::time::Instant;
@@ -12,6 +13,10 @@ use super::failover::{RetryRule, deny_if_revoked};
 use crate::service::CHECK_STORE;
 use crate::service::renewals::RENEW;
 use crate::service::streams::WATCH;
+
+/// Maximum number of leases in one request. It then has less than 4 KiB, and needs none of the
+/// node's memory for requests, which the application can use up.
+const RENEWALS_PER_REQUEST: usize = 400;
 
 impl Client {
     /// Begins a request for the key-value store, and returns its deadline. Fails if the cluster has
@@ -32,6 +37,11 @@ impl Client {
 
     /// Returns whether the leader has renewed each lease in memory.
     pub(crate) async fn renew_leases(&self, leases: Vec<u64>) -> Result<Vec<bool>, Status> {
+        let requests = leases.chunks(RENEWALS_PER_REQUEST).map(|part| self.ask_to_renew(part));
+        Ok(try_join_all(requests).await?.concat())
+    }
+
+    async fn ask_to_renew(&self, leases: &[u64]) -> Result<Vec<bool>, Status> {
         match self.ask_typed(RENEW, &leases, RetryRule::ReadOnly).await {
             // A node of an earlier release lacks this method.
             Err(status) if status.code == Code::Unimplemented => Ok(vec![false; leases.len()]),

@@ -352,11 +352,16 @@ keys! { |draft, value|
     /// `rpc.request_timeout`.
     config.messages.receive_timeout = total_limit(value.time(TIMEOUT)?);
 
-    /// Maximum number of transfers that the node receives at the same time.
+    /// Maximum number of transfers that peers can push to the node at the same time. The node's own
+    /// fetches have the same limit for themselves, and so have releases.
     config.transfer.max_incoming = value.number(COUNT)?;
     /// Maximum total size of the running transfers that the node receives into memory instead of
     /// into files.
     config.transfer.max_memory = value.size(..=1 << 40)?;
+    /// Maximum memory that the node keeps for one slow peer, when it sends chunks from memory with a
+    /// quorum. Beyond it, the transfer to that peer fails. Each chunk counts with its size plus
+    /// 16 KiB, and one chunk can always continue.
+    settings.transfer.max_unfinished_memory = value.size(..=1 << 40)?;
     /// Disk space that incoming transfers must leave free, so that the node can still write its
     /// Raft log and snapshots. You can also set it as the top-level key `min_free_space`.
     config.transfer.min_free_space = value.size(..)?;

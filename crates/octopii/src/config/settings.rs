@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use octopii_rpc::ClientOptions;
+use octopii_transfer::internal::DEFAULT_UNFINISHED_MEMORY;
 use octopii_transport::internal::BulkRoute;
 use octopii_transport::{Address, BindError, Congestion, Endpoint, EndpointOptions, Transport};
 use octopii_wal::Options as WalOptions;
@@ -55,6 +56,25 @@ pub struct Settings {
     pub watches: WatchSettings,
     /// Where a member keeps releases.
     pub releases: ReleaseSettings,
+    /// Limits of outgoing transfers. [`Config::transfer`](crate::Config::transfer) has those of
+    /// incoming ones.
+    pub transfer: TransferSettings,
+}
+
+/// Limits of outgoing transfers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TransferSettings {
+    /// Maximum memory that the transfers to one peer hold after their quorum was decided, in bytes.
+    /// Beyond it, that peer gets [`ReplicaBehind`](crate::transfer::TransferError::ReplicaBehind).
+    /// Files do not count, and one chunk of any size can always continue. Default: 256 MiB.
+    pub max_unfinished_memory: u64,
+}
+
+impl Default for TransferSettings {
+    fn default() -> Self {
+        Self { max_unfinished_memory: DEFAULT_UNFINISHED_MEMORY }
+    }
 }
 
 /// Settings of a member for releases.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use octopii_rpc::Client;
 use octopii_transfer::internal::Retry;
 use octopii_transfer::{Transfer, TransferError};
-use octopii_transport::{Address, ConnectError, Connection, Endpoint, NodeId};
+use octopii_transport::{Address, ConnectError, Connection, Endpoint, Executor, NodeId};
 
 use super::claims::FetchClaims;
 use super::receiver::FetchReceiver;
@@ -14,6 +14,8 @@ use super::receiver::FetchReceiver;
 /// The parts of a node that a fetch uses.
 pub(crate) struct FetchingNode {
     pub(crate) endpoint: Endpoint,
+    /// Has the threads for fetches.
+    pub(crate) executor: Executor,
     pub(crate) rpc: Client,
     pub(crate) transfer: Transfer,
     pub(crate) receiver: FetchReceiver,

@@ -10,7 +10,7 @@ pub(crate) const FETCH: &str = "octopii.fetch";
 pub(crate) const LIST: &str = "octopii.list_shared";
 
 /// Purpose of the transfer that answers a [`FetchRequest`].
-pub(crate) const PURPOSE: &str = "octopii.fetch";
+pub(crate) const PURPOSE: &str = octopii_transfer::internal::FETCH;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct FetchRequest {

@@ -3,6 +3,7 @@
 //! The peer is not trusted to follow the options of the request. This side enforces all that
 //! protect its files.
 
+use std::convert::Infallible;
 use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -15,8 +16,7 @@ use octopii_transfer::{
     TreeDestination, TreeOffer, TreePolicy, TreeReport, TreeTerms, decode_name, encode_name,
 };
 use octopii_transport::{NodeId, PeerIdentity, Rights};
-use octopii_vfs::OpenMode;
-use octopii_vfs::{FileKind, Vfs};
+use octopii_vfs::{FileKind, OpenMode, Vfs};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -24,12 +24,15 @@ use super::claims::FetchClaims;
 use super::message::PURPOSE;
 use super::sharing::shares::OpenedShare;
 use crate::expected_transfers::{ExpectedTransferGuard, ExpectedTransfers};
+use crate::service::slots::{PeerSlots, RequestSlot};
 
 /// Requested transfers of a node, by their ids.
 #[derive(Debug, Clone)]
 pub(crate) struct FetchReceiver {
     expected: ExpectedTransfers<TransferId, ExpectedFetch>,
     pub(super) claims: Arc<FetchClaims>,
+    /// The running fetches. Neither this node nor its peer must refuse one because of the others.
+    pub(super) turns: Arc<PeerSlots>,
     vfs: Arc<dyn Vfs>,
 }
 
@@ -101,6 +104,16 @@ impl ExpectedFetchGuard {
         self.expected.state.subscribe()
     }
 
+    /// Keeps `turn` until the content is stored, and never returns. The peer's slot is free at about
+    /// that time, a round trip before the end of the call.
+    pub(super) async fn hold_until_stored(&self, turn: RequestSlot) -> Infallible {
+        let is_stored = |state: &FetchReceiveState| matches!(state, FetchReceiveState::Stored(_));
+        // Cannot fail, because this guard owns the sender.
+        let _ = self.state().wait_for(is_stored).await;
+        drop(turn);
+        std::future::pending().await
+    }
+
     /// Reports the file at `path`, which had the content already, if the offer has other metadata.
     pub(super) fn report_corrected(&self, peer: SocketAddr, path: &Path) {
         if let Some(name) = path.file_name()
@@ -135,11 +148,13 @@ impl ExpectedFetchGuard {
 }
 
 impl FetchReceiver {
-    /// Installs the policies for requested transfers.
-    pub(crate) fn install(transfer: &Transfer, vfs: &Arc<dyn Vfs>) -> Self {
+    /// Installs the policies for requested transfers. `slots` is the number that the service
+    /// receives at once.
+    pub(crate) fn install(transfer: &Transfer, vfs: &Arc<dyn Vfs>, slots: usize) -> Self {
         let receiver = Self {
             expected: ExpectedTransfers::default(),
             claims: Arc::default(),
+            turns: Arc::new(PeerSlots::new(slots.max(1))),
             vfs: Arc::clone(vfs),
         };
         transfer.receive(PURPOSE, receiver.clone());

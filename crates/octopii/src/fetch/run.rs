@@ -69,7 +69,7 @@ impl Fetch {
     }
 
     pub(super) fn executor(&self) -> &Executor {
-        self.node.endpoint.executor()
+        &self.node.executor
     }
 
     /// Waits for earlier fetches to the same destination, which can make a transfer needless.
@@ -174,8 +174,9 @@ impl Fetch {
         reports: &mut FetchResponses,
     ) -> Result<Fetched, FetchError> {
         let executor = self.executor();
-        let started = self.executor().now();
         let (peer, node_id) = self.node.connect(address).await?;
+        let turn = self.node.receiver.turns.acquire(node_id).await;
+        let started = executor.now();
         let digest = match &self.content {
             Requested::Path(_) => None,
             Requested::Digest(digest) => Some(Digest(*digest)),
@@ -187,7 +188,11 @@ impl Fetch {
             Requested::Digest(digest) => FetchClaim::Digest(*digest),
         });
         request.options.no_resume |= resuming.is_none();
-        let ended = self.call(peer, request.clone(), reports).await;
+        let ended = tokio::select! {
+            biased;
+            ended = self.call(peer, request.clone(), reports) => ended,
+            never = expected.hold_until_stored(turn) => match never {},
+        };
         if let Some((bytes, digest)) = reports.would_send
             && self.plan.dry_run()
         {

@@ -26,11 +26,10 @@ use super::{
     CLOSE_TIMEOUT, JoinOutcomeReceiver, NodeParts, OctopiiNode, close, is_reachable_at,
     unreachable_member_address,
 };
-use crate::certificates::http_tokens;
 use crate::certificates::issuing::{self, CertificateIssuer, IssuedCertificatesFile, TokenStore};
 use crate::certificates::joining::join_into;
-use crate::certificates::revocation;
 use crate::certificates::rotation::{IdentityLocation, IdentityRotator};
+use crate::certificates::{http_tokens, revocation};
 use crate::config::EndpointSettings;
 use crate::data_dir::DataDir;
 use crate::error::{DataDirError, JoinClusterError, StartError, io_error};
@@ -40,7 +39,7 @@ use crate::fetch::sharing::shares::Shares;
 use crate::release::exchange::transfers::ReleaseTransfers;
 use crate::release::replicator::ReleaseReplicator;
 use crate::service::builtins::BuiltinRouter;
-use crate::{Config, IdentitySource, OctopiiRuntime, Settings, service};
+use crate::{Config, IdentitySource, OctopiiRuntime, Settings, method_classes, service};
 
 /// Reason why a layer can take its kind of streams.
 const FRESH: &str = "the endpoint is new";
@@ -77,7 +76,7 @@ async fn start(
     let (disk, shares) = prepare(executor, &mut builder).await?;
     let NodeBuilder {
         settings,
-        router,
+        mut router,
         state_machine,
         policies,
         vfs,
@@ -86,11 +85,13 @@ async fn start(
         ..
     } = builder;
     warn_of_reserved_names(&router);
+    router.classify(method_classes::class_of);
     let mut router = BuiltinRouter::new(router);
     let endpoint = bind(executor, &disk, &settings.endpoint, network.tunnels).await?;
     let (transfer, inbox) = start_transfers(&endpoint, &vfs, &disk, builder.is_temporary);
+    transfer.set_max_unfinished_memory(settings.transfer.max_unfinished_memory);
     policies.into_iter().for_each(|install| install(&transfer));
-    let fetch_receiver = FetchReceiver::install(&transfer, &vfs);
+    let fetch_receiver = FetchReceiver::install(&transfer, &vfs, disk.config.transfer.max_incoming);
     let shares = serve::register(&mut router, &endpoint, &transfer, &vfs, shares);
     let messenger = Messenger::start(&endpoint, disk.config.messages.clone()).expect(FRESH);
     let advertised = settings.advertise.as_ref();
@@ -105,7 +106,7 @@ async fn start(
     {
         data_dir = record_start(executor, &vfs, data_dir, &config, listens.port()).await;
     }
-    let rpc = RpcClient::with_options(&endpoint, StreamKind::Rpc, settings.client.clone());
+    let rpc = method_classes::rpc_client(&endpoint, &settings.client);
     let publisher =
         consensus.as_ref().map(|consensus| WatchPublisher::new(consensus, settings.watches.max));
     service::register(&mut router, &endpoint, publisher.as_ref());

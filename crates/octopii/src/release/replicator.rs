@@ -472,7 +472,7 @@ impl ReleaseReplicator {
                 .map_err(crate::release::local::error::failed(&root))?;
             VersionRepository::create(&vfs, &path)
         };
-        Ok(self.endpoint.executor().blocking(open).await?)
+        Ok(self.transfers.executor().blocking(open).await?)
     }
 
     /// Returns the names of the repositories on the disk.

@@ -1,8 +1,8 @@
 //! Runs a replicated type under consensus, in the version that the members have agreed on.
 
 use std::io::{self, Read, Write};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockWriteGuard};
 
 use bytes::Bytes;
 use octopii_raft::internal::TypedMachine;
@@ -16,6 +16,7 @@ use super::definition::Replicated;
 use super::error::SchemaError;
 use super::schema::{self, Schema};
 use super::state::{StateOfVersion, ValueEncoding, VersionedState};
+use super::state_lock::{StateLock, StateWriteGuard};
 
 pub(super) struct ReplicatedMachine<T> {
     /// Codec of each version, oldest first.
@@ -25,9 +26,7 @@ pub(super) struct ReplicatedMachine<T> {
     supported: Vec<u8>,
     newest_types: Vec<u8>,
     has_hidden_commands: bool,
-    /// The lock of the standard library, because its poison tells readers that a command has
-    /// panicked.
-    pub(super) state: RwLock<Box<dyn VersionedState<T>>>,
+    pub(super) state: StateLock<Box<dyn VersionedState<T>>>,
     /// Changes only under the lock of `state`. Proposals read it without that lock.
     agreed: Mutex<Arc<AgreedTypes>>,
     /// Revision of the latest command or snapshot. Changes only under the lock of `state`.
@@ -106,7 +105,7 @@ impl<T: Replicated> ReplicatedMachine<T> {
             supported: schema::encode(&schemas),
             newest_types: schema::encode(newest.schema()),
             has_hidden_commands: schemas.iter().any(|schema| schema.command.has_hidden_parts()),
-            state: RwLock::new(versions[0].share()),
+            state: StateLock::new(versions[0].share()),
             initial: Mutex::new(versions.iter().map(|version| version.share()).collect()),
             agreed: Mutex::default(),
             revision: AtomicU64::new(0),
@@ -163,8 +162,8 @@ impl<T: Replicated> ReplicatedMachine<T> {
 
     /// Takes the state for a change. The consumers that this wakes wait for the lock, and so see
     /// the change.
-    fn write(&self) -> RwLockWriteGuard<'_, Box<dyn VersionedState<T>>> {
-        let state = self.state.write().unwrap_or_else(PoisonError::into_inner);
+    fn write(&self) -> StateWriteGuard<'_, Box<dyn VersionedState<T>>> {
+        let state = self.state.write();
         self.changes.send_modify(|changes| *changes += 1);
         state
     }
@@ -305,11 +304,7 @@ impl<T: Replicated> TypedMachine for ReplicatedMachine<T> {
     fn switch(&self, types: &[u8], is_blank: bool) -> Result<(), String> {
         let next = self.resolve(types)?;
         // New types are no news for a consumer of an untouched state.
-        let mut state = if is_blank {
-            self.state.write().unwrap_or_else(PoisonError::into_inner)
-        } else {
-            self.write()
-        };
+        let mut state = if is_blank { self.state.write() } else { self.write() };
         let before = self.agreed();
         // Each member has filled its new fields since its own upgrade, so they differ.
         if let Some(Err(reason)) = before.older.as_ref().map(|older| state.reset_additions(older)) {
@@ -418,8 +413,8 @@ impl<T: Replicated> StateMachine for StateMachineAdapter<T> {
     }
 
     fn capture(&self) -> Box<dyn SnapshotSource> {
-        let state = self.machine.state.read().unwrap_or_else(PoisonError::into_inner);
-        Box::new(CapturedState { state: state.share(), agreed: self.machine.agreed() })
+        let state = self.machine.state.read_blocking(|state| state.share());
+        Box::new(CapturedState { state, agreed: self.machine.agreed() })
     }
 
     fn restore(&mut self, snapshot: &mut dyn Read) -> io::Result<()> {

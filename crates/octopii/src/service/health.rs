@@ -7,7 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use octopii_raft::Consensus;
 use octopii_raft::internal::{MemberFaults, WriteObstacles};
-use octopii_transport::internal::{Expiry, Traffic, expiry_of};
+use octopii_transport::internal::{Expiry, Traffic, WorkClass, expiry_of};
 use octopii_transport::{Endpoint, NodeId, PeerRole, Revocation, RevocationSubject, Right};
 use octopii_vfs::Vfs;
 use serde::{Deserialize, Serialize};
@@ -198,7 +198,8 @@ pub(crate) fn register(
             let measuring = async {
                 // A disk that hangs occupies one thread, not one for each call.
                 let disk = disk.lock_owned().await;
-                endpoint.executor().blocking(move || disk.0.free_space(&disk.1).ok()).await
+                let executor = endpoint.executor().for_class(WorkClass::Control);
+                executor.blocking(move || disk.0.free_space(&disk.1).ok()).await
             };
             let free = endpoint.executor().timeout(DISK_TIMEOUT, measuring).await.flatten();
             Ok(Report::new(&endpoint, consensus.as_ref(), free)

@@ -1,4 +1,4 @@
-//! Limits the long requests that a node serves at once: fetches, lists and backups.
+//! Limits the long requests that a node serves or makes at once: fetches, lists and backups.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,8 +13,9 @@ use tokio::time::timeout;
 /// Maximum number of concurrent requests. A fetch takes about 8 MiB, and more on a long path.
 const SLOTS: usize = 32;
 
-/// The same limit for one node id. A slow caller therefore cannot block the others.
-const SLOTS_PER_CALLER: usize = SLOTS / 4;
+/// The same limit for one node id. A slow caller therefore cannot block the others. A node that
+/// fetches applies it too, so that its requests wait there, and not for [`TIMEOUT`] at the server.
+const SLOTS_PER_PEER: usize = SLOTS / 4;
 
 /// Maximum wait for a slot.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -22,49 +23,64 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// Name of the limit in the metrics.
 const LIMIT: &str = "long_reads";
 
-/// Slots for one kind of request.
+/// Permission for a request. Dropping the last clone frees the slot. Blocking work keeps it through
+/// [`Executor::holding`](octopii_transport::Executor::holding).
+pub(crate) type RequestSlot = Arc<[OwnedSemaphorePermit; 2]>;
+
+/// Slots of which one peer gets at most [`SLOTS_PER_PEER`].
+#[derive(Debug)]
+pub(crate) struct PeerSlots {
+    all: Arc<Semaphore>,
+    peers: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
+}
+
+impl PeerSlots {
+    pub(crate) fn new(slots: usize) -> Self {
+        Self { all: Arc::new(Semaphore::new(slots)), peers: Mutex::default() }
+    }
+
+    /// Waits for a slot, in the order of arrival. Cancel-safe.
+    pub(crate) async fn acquire(&self, peer: NodeId) -> RequestSlot {
+        let of_peer = self.share_of(peer).acquire_owned().await.expect("never closed");
+        let of_all = Arc::clone(&self.all).acquire_owned().await.expect("never closed");
+        Arc::new([of_peer, of_all])
+    }
+
+    fn is_full_for(&self, peer: NodeId) -> bool {
+        self.share_of(peer).available_permits() == 0 || self.all.available_permits() == 0
+    }
+
+    fn share_of(&self, peer: NodeId) -> Arc<Semaphore> {
+        let mut peers = self.peers.lock();
+        peers.retain(|_, slots| Arc::strong_count(slots) > 1);
+        Arc::clone(peers.entry(peer).or_insert_with(|| Arc::new(Semaphore::new(SLOTS_PER_PEER))))
+    }
+}
+
+/// Slots for one kind of request that this node serves.
 #[derive(Debug)]
 pub(crate) struct RequestSlots {
     monitor: Arc<Monitor>,
-    all: Arc<Semaphore>,
-    callers: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
+    slots: PeerSlots,
 }
-
-/// Permission to serve a request. Dropping it frees the slot.
-pub(crate) type RequestSlot = [OwnedSemaphorePermit; 2];
 
 impl RequestSlots {
     pub(crate) fn new(monitor: &Arc<Monitor>) -> Self {
         monitor.declare_limits(&[LIMIT]);
-        Self {
-            monitor: Arc::clone(monitor),
-            all: Arc::new(Semaphore::new(SLOTS)),
-            callers: Mutex::default(),
-        }
+        Self { monitor: Arc::clone(monitor), slots: PeerSlots::new(SLOTS) }
     }
 
-    /// Waits for a slot. Cancel-safe.
+    /// Waits for a slot, at most for [`TIMEOUT`]. Cancel-safe.
     pub(crate) async fn acquire(&self, caller: NodeId) -> Result<RequestSlot, Status> {
-        let own = {
-            let mut callers = self.callers.lock();
-            callers.retain(|_, slots| Arc::strong_count(slots) > 1);
-            Arc::clone(
-                callers.entry(caller).or_insert_with(|| Arc::new(Semaphore::new(SLOTS_PER_CALLER))),
-            )
-        };
-        let all = Arc::clone(&self.all);
-        if own.available_permits() == 0 || all.available_permits() == 0 {
+        if self.slots.is_full_for(caller) {
             self.monitor.hit(LIMIT);
         }
-        let both =
-            async { Some([own.acquire_owned().await.ok()?, all.acquire_owned().await.ok()?]) };
-        let busy = || {
+        timeout(TIMEOUT, self.slots.acquire(caller)).await.map_err(|_| {
             Status::new(
                 Code::Unavailable,
                 "this node is serving too many requests: try again later",
             )
-        };
-        timeout(TIMEOUT, both).await.ok().flatten().ok_or_else(busy)
+        })
     }
 }
 

@@ -49,8 +49,7 @@ pub(super) fn register(
     monitor: &Arc<Monitor>,
 ) {
     let consensus = publisher.consensus();
-    let shared = Arc::new((consensus.clone(), RequestSlots::new(monitor)));
-    let listing = Arc::clone(&shared);
+    let listing = Arc::new((consensus.clone(), RequestSlots::new(monitor)));
     let list = move |context: Context, (keys, limit): (KeyRange, u64)| {
         let shared = Arc::clone(&listing);
         async move {
@@ -71,6 +70,8 @@ pub(super) fn register(
         .register_server_stream(LIST, move |context: Context, keys: KeyRange| {
             list(context, (keys, u64::MAX))
         });
+    // The lists of clients must not keep an operator from a backup.
+    let shared = Arc::new((consensus.clone(), RequestSlots::new(monitor)));
     for method in [BACKUP, BACKUP_DIVERGED] {
         let shared = Arc::clone(&shared);
         let backup = move |context: Context, (): ()| {

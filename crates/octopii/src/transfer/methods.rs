@@ -8,6 +8,7 @@ use octopii_transfer::{
     ChunkSource, Digest, Offer, Pipe, Receipt, ReceivedChunk, SendOptions, TransferError,
     TransferId, TransferResult, TransferStatus,
 };
+use octopii_transport::internal::WorkClass;
 use octopii_transport::{Address, ConnectError};
 use tokio::io::AsyncWrite;
 
@@ -193,7 +194,8 @@ impl OctopiiNode {
         let rpc = rpc.clone();
         let transfer = transfer.clone();
         let receiver = fetch_receiver.clone();
-        FetchingNode { endpoint, rpc, transfer, receiver, _node: self.parts.clone() }
+        let executor = endpoint.executor().for_class(WorkClass::Fetch);
+        FetchingNode { endpoint, executor, rpc, transfer, receiver, _node: self.parts.clone() }
     }
 }
 

@@ -50,6 +50,7 @@ mod services;
 mod settings;
 mod shared_connection;
 mod shared_log;
+mod sharing;
 mod shutdown;
 mod signatures;
 mod snapshot_copies;

@@ -119,6 +119,7 @@ const LIMITS: &[(&str, &str)] = &[
         "`transfer.max_incoming`, `transfer.max_memory`. The counter also rises if a transfer \
          finds its destination directory locked by another transfer.",
     ),
+    ("unfinished_memory", "`transfer.max_unfinished_memory`"),
     (
         "watch_queue",
         "the size of a watch's event queue, which fills up if the client reads too slowly. The \

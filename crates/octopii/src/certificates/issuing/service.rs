@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::record::IssuedBy;
 use super::tokens::{TokenStoreError, TokenSummary};
 use super::{CertificateIssuer, RenewError};
+use crate::certificates::control_executor;
 use crate::service::builtins::BuiltinRouter;
 use crate::service::{require_administrator, require_operator};
 
@@ -134,7 +135,7 @@ pub(crate) fn register(
         &state,
         async |(issuer, endpoint), context, (): ()| {
             require_administrator(&context)?;
-            Ok(endpoint.executor().blocking(move || issuer.list(SystemTime::now())).await)
+            Ok(control_executor(&endpoint).blocking(move || issuer.list(SystemTime::now())).await)
         },
     );
     router.add(
@@ -143,7 +144,7 @@ pub(crate) fn register(
         &state,
         async |(issuer, endpoint), context, (): ()| {
             require_administrator(&context)?;
-            Ok(endpoint.executor().blocking(move || issuer.store.lock().rights()).await)
+            Ok(control_executor(&endpoint).blocking(move || issuer.store.lock().rights()).await)
         },
     );
     router.add(
@@ -152,8 +153,7 @@ pub(crate) fn register(
         &state,
         async |(issuer, endpoint), context, id: String| {
             require_operator(&context)?;
-            endpoint
-                .executor()
+            control_executor(&endpoint)
                 .blocking(move || issuer.store.lock().revoke(&id))
                 .await
                 .map_err(store_status)
@@ -164,7 +164,7 @@ pub(crate) fn register(
         // An attacker with a node's key can exchange it for another one. The record must show the
         // result.
         let renewing = move || issuer.renew(&peer, &rights, &request, Some(remote), SystemTime::now());
-        let certified = endpoint.executor().blocking(renewing).await.map_err(|e| renew_status(&e))?;
+        let certified = control_executor(&endpoint).blocking(renewing).await.map_err(|e| renew_status(&e))?;
         let certificate = certified.hash();
         tracing::info!(node_id = peer.node_id, role = %peer.role, %remote, %certificate, "renewed a certificate");
         Ok(certified.to_bytes())
@@ -182,7 +182,9 @@ pub(crate) fn register(
                     || revoked.contains(&RevocationSubject::Certificate(*certificate))
             };
             // The call blocks while another certificate is recorded.
-            Ok(endpoint.executor().blocking(move || issuer.issued(node_id, is_revoked)).await)
+            Ok(control_executor(&endpoint)
+                .blocking(move || issuer.issued(node_id, is_revoked))
+                .await)
         },
     );
     router.add(
@@ -191,7 +193,7 @@ pub(crate) fn register(
         &state,
         async |(issuer, endpoint), context, (): ()| {
             require_administrator(&context)?;
-            Ok(endpoint.executor().blocking(move || issuer.issued_rights()).await)
+            Ok(control_executor(&endpoint).blocking(move || issuer.issued_rights()).await)
         },
     );
     router
@@ -229,7 +231,7 @@ async fn create_token(
     let is_used = move |id| used.contains(&id);
     let creating =
         move || issuer.create(&request, rights.parse::<Rights>()?, is_used, SystemTime::now());
-    Ok(endpoint.executor().blocking(creating).await.map_err(store_status)?.expose())
+    Ok(control_executor(&endpoint).blocking(creating).await.map_err(store_status)?.expose())
 }
 
 /// Returns the address at which the members dial this node, unless it is a wildcard.

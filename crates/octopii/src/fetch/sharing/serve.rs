@@ -10,13 +10,12 @@ use futures_util::future::{BoxFuture, ready};
 use futures_util::stream::{iter, unfold};
 use futures_util::{Stream, StreamExt, TryStreamExt};
 use octopii_rpc::{Code, Context, Status};
-use octopii_transfer::TransferPlan;
 use octopii_transfer::internal::CopyLinks;
 use octopii_transfer::{
     ChunkSource, Digest, FailureCode, Refusal, SharedDir, Source, Transfer, TransferError,
-    encode_name,
+    TransferPlan, encode_name,
 };
-use octopii_transport::{Endpoint, PeerIdentity, Right};
+use octopii_transport::{Endpoint, Executor, PeerIdentity, Right};
 use octopii_vfs::{Attributes, EntryKind, OpenMode, Timestamp, Vfs};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -32,7 +31,7 @@ use crate::fetch::pull::{
     Changes, PULL, PULL_CHANGING, PullEvent, PullOptions, PullRequest, Summary, WATCH, WatchRequest,
 };
 use crate::service::builtins::BuiltinRouter;
-use crate::service::slots::RequestSlots;
+use crate::service::slots::{RequestSlot, RequestSlots};
 
 /// Maximum level of compression. The caller requests a level, but this node needs its processor for
 /// others too. An automatic level is exempt: it rises only while the compression is idle for half
@@ -128,7 +127,7 @@ pub(crate) fn register(
             async move {
                 let (share, below) = server.shares.find(&context.peer, &request.path)?;
                 let slot = server.watches.acquire(context.peer.node_id).await?;
-                let executor = server.transfer.executor().clone();
+                let executor = server.executor_for(&slot);
                 let vfs = Arc::clone(&server.vfs);
                 changes::watch(executor, vfs, share, below, request, slot).await
             }
@@ -189,6 +188,11 @@ fn reports_until(
 }
 
 impl ShareServer {
+    /// Returns the executor for the blocking work of a request.
+    fn executor_for(&self, slot: &RequestSlot) -> Executor {
+        self.transfer.executor().for_peers().holding(slot)
+    }
+
     fn pull(
         self: Arc<Self>,
         method: &'static str,
@@ -211,7 +215,7 @@ impl ShareServer {
         let options = &pull.options;
         let mut all_sources = Arc::default();
         let mut copy_links = CopyLinks::Forbidden;
-        let (opened, digest) = match &request.content {
+        let (opened, digest, slot) = match &request.content {
             Requested::Path(path) => {
                 let (share, below) = self.shares.find(&context.peer, path)?;
                 if options.archive && !share.allows_archive {
@@ -225,9 +229,10 @@ impl ShareServer {
                 let vfs = Arc::clone(&self.vfs);
                 all_sources = Arc::clone(&share.all_sources);
                 copy_links = share.copy_links;
+                let slot = self.fetches.acquire(context.peer.node_id).await?;
                 let opened =
-                    self.transfer.executor().blocking(move || share.open(&vfs, below)).await;
-                (opened.map_err(|e| source_status(&e, path))?, None)
+                    self.executor_for(&slot).blocking(move || share.open(&vfs, below)).await;
+                (opened.map_err(|e| source_status(&e, path))?, None, slot)
             }
             Requested::Digest(_) if options.archive => {
                 let message = "a fetch by digest cannot preserve the file's owner: fetch the file without \
@@ -237,18 +242,16 @@ impl ShareServer {
             Requested::Digest(digest) => {
                 let digest = Digest(*digest);
                 let (dir, path) = self.find(&context, digest).await?;
-                (OpenedShare::Directory(dir, path), Some(digest))
+                let slot = self.fetches.acquire(context.peer.node_id).await?;
+                (OpenedShare::Directory(dir, path), Some(digest), slot)
             }
         };
-        let _slot = self.fetches.acquire(context.peer.node_id).await?;
+        let executor = self.executor_for(&slot);
         if options.dry_run {
             let vfs = Arc::clone(&self.vfs);
             let opened = opened.clone();
             let call = context.cancellation.clone();
-            let hashing = self
-                .transfer
-                .executor()
-                .blocking(move || opened.hash(&vfs, &|| !call.is_cancelled()));
+            let hashing = executor.blocking(move || opened.hash(&vfs, &|| !call.is_cancelled()));
             if let Some((size, digest)) =
                 hashing.await.map_err(|e| io_status(&e, &request.content.to_string()))?
             {
@@ -259,7 +262,7 @@ impl ShareServer {
             !matches!(&opened, OpenedShare::Directory(_, below) if below != Path::new(""));
         let listed = opened.clone();
         let requested = request.content.to_string();
-        let checking = self.transfer.executor().blocking(move || {
+        let checking = executor.blocking(move || {
             let mut plan = pull.to_plan()?;
             plan.set_copy_links(copy_links);
             listed.check_selected(&plan, &requested).map(|()| plan)
@@ -324,22 +327,20 @@ impl ShareServer {
             return Err(nothing_shared(&context.peer));
         }
 
-        let search = |effort| {
+        let search = async |slots: &RequestSlots, effort| {
+            let slot = slots.acquire(context.peer.node_id).await?;
             let server = Arc::clone(self);
             let shares = shares.clone();
             let call = context.cancellation.clone();
-            self.transfer.executor().blocking(move || {
+            let searching = move || {
                 server.digests.find(&server.vfs, &shares, digest, effort, &|| !call.is_cancelled())
-            })
+            };
+            Ok::<_, Status>(self.executor_for(&slot).blocking(searching).await)
         };
-        let slot = self.glances.acquire(context.peer.node_id).await?;
-        if let Some(found) = search(SearchEffort::Glance).await {
+        if let Some(found) = search(&self.glances, SearchEffort::Glance).await? {
             return Ok(found);
         }
-        drop(slot);
-
-        let _slot = self.searches.acquire(context.peer.node_id).await?;
-        search(SearchEffort::Everything).await.ok_or_else(|| {
+        search(&self.searches, SearchEffort::Everything).await?.ok_or_else(|| {
             Status::new(
                 Code::NotFound,
                 format!("there is no shared file with the SHA-256 {digest}"),
@@ -354,10 +355,11 @@ impl ShareServer {
         path: String,
     ) -> Result<Download, Status> {
         let (share, below) = self.shares.find(&peer, &path)?;
-        let _slot = self.fetches.acquire(peer.node_id).await?;
+        let slot = self.fetches.acquire(peer.node_id).await?;
         let vfs = Arc::clone(&self.vfs);
-        let executor = self.transfer.executor().clone();
-        let opening = self.transfer.executor().blocking(move || {
+        let executor = self.executor_for(&slot);
+        let opener = executor.clone();
+        let opening = opener.blocking(move || {
             let unreadable = |e: std::io::Error| io_status(&e, &path);
             let file = match share.open(&vfs, below).map_err(|e| source_status(&e, &path))? {
                 OpenedShare::File(file) => vfs.open(&file, OpenMode::Read),
@@ -380,7 +382,7 @@ impl ShareServer {
                 file,
                 path,
                 executor,
-                _slot,
+                _slot: slot,
             })
         });
         opening.await
@@ -443,7 +445,7 @@ impl ShareServer {
             let names = dir.names(&below).map_err(unreadable)?.into_iter();
             Ok(ShareListing::Directory { dir, below, names, path })
         };
-        let executor = self.transfer.executor().clone();
+        let executor = self.executor_for(&slot);
         let listing = executor.blocking(listing).await?;
         Ok(unfold((listing, slot), move |(mut listing, slot)| {
             let executor = executor.clone();

@@ -18,7 +18,8 @@ use octopii_transfer::{
     TransferId, TransferPlan, TreeDestination, TreeLimits, TreeOffer, TreePolicy, TreeReport,
     TreeTerms,
 };
-use octopii_transport::{NodeId, PeerRole, Rights};
+use octopii_transport::internal::WorkClass;
+use octopii_transport::{Executor, NodeId, PeerRole, Rights};
 use octopii_vfs::{Attributes, Vfs};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -186,6 +187,11 @@ impl ReleaseTransfers {
         Ok(ExpectedVersionGuard { expected })
     }
 
+    /// Returns the executor with the threads for releases.
+    pub(crate) fn executor(&self) -> Executor {
+        self.service.executor().for_class(WorkClass::Release)
+    }
+
     /// Runs `work` on a blocking thread, with a clone of `subject`, such as a repository or a site.
     pub(crate) async fn blocking<S: Clone + Send + 'static, T: Send + 'static>(
         &self,
@@ -193,7 +199,7 @@ impl ReleaseTransfers {
         work: impl FnOnce(&S) -> T + Send + 'static,
     ) -> T {
         let subject = subject.clone();
-        self.service.executor().blocking(move || work(&subject)).await
+        self.executor().blocking(move || work(&subject)).await
     }
 
     /// Like [`blocking`](Self::blocking), when no transfer can write to `root` any more. End the

@@ -246,7 +246,7 @@ impl ReleaseReplicator {
                 beside_store: store_room.saturating_sub(STORE_MARGIN),
             }
         };
-        self.endpoint.executor().blocking(measure).await
+        self.transfers.executor().blocking(measure).await
     }
 }
 
