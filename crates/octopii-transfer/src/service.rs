@@ -432,7 +432,7 @@ impl Transfer {
 
     /// Returns the executor that runs the tasks of the service.
     pub fn executor(&self) -> &Executor {
-        &self.state().executor
+        self.state().endpoint.executor()
     }
 
     /// Returns whether the service has stopped accepting streams. It stops with its endpoint.

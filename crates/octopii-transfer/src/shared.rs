@@ -155,9 +155,10 @@ impl SharedServiceState {
         self.for_class(class, class == WorkClass::Application)
     }
 
+    /// The work that peers cause never occupies the threads for this node's own requests.
     fn for_class(&self, class: WorkClass, serves_peers: bool) -> Self {
-        let executor =
-            if serves_peers { self.executor.for_peers() } else { self.executor.for_class(class) };
+        let executor = self.endpoint.executor();
+        let executor = if serves_peers { executor.clone() } else { executor.for_class(class) };
         let search_memory = Arc::new(Semaphore::new(SEARCH_MEMORY));
         Self { class, executor, search_memory, ..self.clone() }
     }

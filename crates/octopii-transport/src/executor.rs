@@ -68,10 +68,12 @@ impl Executor {
 
     /// Like [`new`](Self::new), but the blocking work of each class runs on the blocking pool of a
     /// separate runtime. tokio has no other way to reserve threads.
+    ///
+    /// Work without a class stays on the pool of `handle`. That is the work which peers cause: the
+    /// handlers of the application, their pushes and their fetches.
     #[doc(hidden)]
     pub fn with_pools(handle: Handle, pools: PerClass<Handle>) -> Self {
-        let class = Some(WorkClass::Application);
-        Self::with_mode(handle, BlockingMode::ClassPools { pools: Arc::new(pools), class })
+        Self::with_mode(handle, BlockingMode::ClassPools { pools: Arc::new(pools), class: None })
     }
 
     fn with_mode(handle: Handle, blocking: BlockingMode) -> Self {
@@ -93,22 +95,9 @@ impl Executor {
     #[doc(hidden)]
     #[must_use]
     pub fn for_class(&self, class: WorkClass) -> Self {
-        self.on_pool(Some(class))
-    }
-
-    /// Returns an executor for the application's work that peers cause: their pushes and their
-    /// fetches. It shares the threads of the runtime with `spawn_blocking` in handlers, so peers
-    /// never occupy the threads for this node's own requests.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn for_peers(&self) -> Self {
-        self.on_pool(None)
-    }
-
-    fn on_pool(&self, pool: Option<WorkClass>) -> Self {
         let mut executor = self.clone();
-        if let BlockingMode::ClassPools { class, .. } = &mut executor.blocking {
-            *class = pool;
+        if let BlockingMode::ClassPools { class: own, .. } = &mut executor.blocking {
+            *own = Some(class);
         }
         executor
     }

@@ -19,6 +19,7 @@ use octopii_raft::internal::watch::{Feed, WatchPublisher};
 use octopii_raft::{BootstrapError, Consensus, ConsensusError};
 use octopii_rpc::{Client as RpcClient, Messenger, Server};
 use octopii_transfer::Transfer as TransferService;
+use octopii_transport::internal::WorkClass;
 use octopii_transport::{Address, Endpoint, Executor, NodeId, PeerStats};
 use octopii_wal::WriteAheadLog;
 use tokio::sync::{OnceCell, watch};
@@ -126,7 +127,7 @@ impl std::fmt::Debug for OctopiiNode {
 /// Closes the log, which unlocks its directory.
 async fn close(executor: &Executor, wal: Option<&WriteAheadLog>) {
     let Some(wal) = wal.cloned() else { return };
-    let blocking = executor.clone();
+    let blocking = executor.for_class(WorkClass::Cluster);
     let closing = async move { blocking.blocking(move || wal.close()).await };
     // `None` means that the runtime has ended. The log then closes when its last handle is dropped.
     if let Some(Err(e)) = executor.run(closing).await {

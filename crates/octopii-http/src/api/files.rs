@@ -289,7 +289,7 @@ pub(super) async fn sha256(
 async fn hash(caller: &Caller, file: Download) -> Result<Response, ApiError> {
     let size = file.size();
     let hash = |mut hasher: Sha256, piece: Bytes| {
-        let executor = caller.executor().for_peers();
+        let executor = caller.executor().clone();
         let hashing = move || {
             hasher.update(&piece);
             hasher

@@ -173,7 +173,7 @@ impl Transfer {
     pub async fn is_directory(&self, path: &Path) -> bool {
         let path = path.to_owned();
         let vfs = self.shared().vfs.clone();
-        self.executor().blocking(move || is_directory(&*vfs, &path)).await
+        self.shared().executor.blocking(move || is_directory(&*vfs, &path)).await
     }
 
     fn send_requests(

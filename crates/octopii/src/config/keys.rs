@@ -177,7 +177,8 @@ keys! { |draft, value|
     config.limits.incoming_buffer_total = value.size(LEAST_BUFFER..)?;
     /// Maximum number of nodes that join at the same time.
     config.limits.joins = value.number(COUNT)?;
-    /// Maximum number of connections, for all peers together.
+    /// Maximum number of connections from all members together. All other peers have the same limit
+    /// for themselves.
     config.limits.connections = value.number(COUNT)?;
     /// Maximum number of connections per peer.
     config.limits.connections_per_peer = value.number(COUNT)?;
@@ -297,7 +298,7 @@ keys! { |draft, value|
     /// another disk. If unset, the member uses `releases/` in its data directory.
     settings.releases.dir = Some(value.path()?);
 
-    /// Maximum number of incoming RPC calls in progress, for all peers together.
+    /// Maximum number of the application's incoming RPC calls in progress, for all peers together.
     config.rpc.concurrent_calls = value.number(COUNT)?;
     /// Maximum number of incoming RPC calls in progress per peer.
     config.rpc.concurrent_calls_per_peer = value.number(COUNT)?;

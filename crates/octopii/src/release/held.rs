@@ -78,7 +78,7 @@ impl Guest {
         let slot = parts.shares.fetches.acquire(self.peer.node_id).await?;
         let vfs = Arc::clone(&parts.vfs);
         let repository = replicator.root.join(name);
-        let executor = self.node.executor().for_peers().holding(&slot);
+        let executor = self.node.executor().holding(&slot);
         let open = move || {
             let place = repository.join(installed(version));
             let manifest = vfs.open_dir(&place)?.open(Path::new(MANIFEST), OpenMode::Read)?;

@@ -14,6 +14,7 @@ use futures_util::future::join_all;
 use octopii_transfer::{
     FailureCode, Receipt, Source, SourceError, TransferError, TransferPlan, TreeReport,
 };
+use octopii_transport::internal::WorkClass;
 use octopii_transport::{Address, Backoff};
 use octopii_vfs::ChangedDirs;
 use tokio::sync::mpsc;
@@ -103,7 +104,7 @@ async fn run(
         let _ = events.try_send(WatchEvent::Unwatched { error });
     };
     let name = plan.name().clone().or_else(|| path.file_name().map(octopii_transfer::encode_name));
-    let executor = node.executor().clone();
+    let executor = node.executor().for_class(WorkClass::Application);
     let at = path.clone();
     let found = executor.blocking(move || {
         let path = at.canonicalize()?;

@@ -190,7 +190,7 @@ fn reports_until(
 impl ShareServer {
     /// Returns the executor for the blocking work of a request.
     fn executor_for(&self, slot: &RequestSlot) -> Executor {
-        self.transfer.executor().for_peers().holding(slot)
+        self.transfer.executor().holding(slot)
     }
 
     fn pull(
