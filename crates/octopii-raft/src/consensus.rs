@@ -364,7 +364,7 @@ impl Consensus {
         let unreadable = |e: io::Error| ConsensusError::Unreadable(e.to_string());
         let last = machine.applied().borrow().index.unwrap_or(0);
         let (_, snapshot) = machine.snapshot_with(last).await.map_err(unreadable)?;
-        let executor = self.inner.executor.for_class(WorkClass::Fetch);
+        let executor = self.inner.executor.for_class(WorkClass::Application);
         let opening = machine.open_outgoing(&executor, snapshot);
         let (revision, parts) = opening.await.map_err(unreadable)?;
         Ok((revision, to_stream(executor, parts)))

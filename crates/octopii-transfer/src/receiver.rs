@@ -3,6 +3,7 @@
 
 pub(crate) mod admission;
 pub(crate) mod local;
+pub(crate) mod openings;
 pub(crate) mod partial;
 pub(crate) mod pipe;
 pub(crate) mod pipeline;

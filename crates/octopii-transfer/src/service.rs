@@ -28,6 +28,7 @@ use crate::directory::sender::source_dir::SourceDir;
 use crate::directory::{self, IncomingTrees, TreePolicy};
 use crate::fanout::unfinished::UnfinishedMemory;
 use crate::plan::class_of;
+use crate::receiver::openings::Openings;
 use crate::receiver::policy::panicked;
 use crate::receiver::state::ReceiverState;
 use crate::receiver::{local, session};
@@ -452,9 +453,6 @@ fn stop_accepting(phases: &watch::Sender<ServicePhase>) {
 }
 
 /// Serves each incoming stream in its own task. Dropping the future ends these tasks.
-///
-/// Only the offer tells the class of a stream, so no stream waits for another one here. The
-/// transport limits their number, and all that is expensive needs a slot.
 async fn accept_streams(
     trees: Arc<IncomingTrees>,
     phases: watch::Sender<ServicePhase>,
@@ -465,6 +463,7 @@ async fn accept_streams(
     let executor = receivers[WorkClass::Application].executor.handle();
     let mut phase = phases.subscribe();
     let mut draining = false;
+    let mut openings = Openings::default();
     let mut tasks = JoinSet::new();
     while !(draining && tasks.is_empty()) {
         tokio::select! {
@@ -477,11 +476,18 @@ async fn accept_streams(
             }
             incoming = chunk_streams.accept(), if !draining => {
                 let Some(incoming) = incoming else { break };
-                tasks.spawn_on(session::serve(Arc::clone(receivers), incoming), executor);
+                let opening = openings.acquire(incoming.connection.peer().node_id);
+                let receivers = Arc::clone(receivers);
+                // Boxed late, so that a waiting stream takes little memory.
+                let serving = opening.then(|permit| session::serve(receivers, incoming, permit).boxed());
+                tasks.spawn_on(serving, executor);
             }
             incoming = tree_streams.accept(), if !draining => {
                 let Some(incoming) = incoming else { break };
-                tasks.spawn_on(directory::serve(Arc::clone(&trees), incoming), executor);
+                let opening = openings.acquire(incoming.connection.peer().node_id);
+                let trees = Arc::clone(&trees);
+                let serving = opening.then(|permit| directory::serve(trees, incoming, permit).boxed());
+                tasks.spawn_on(serving, executor);
             }
         }
     }

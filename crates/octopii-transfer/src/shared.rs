@@ -36,8 +36,8 @@ pub struct TransferOptions {
     /// transport are not included. A directory can also receive two large files at once, which take
     /// the memory of a chunk each.
     pub max_incoming: usize,
-    /// Maximum total size of the chunks that are being received into memory, in bytes. Default:
-    /// 256 MiB.
+    /// Maximum total size of the pushed chunks that are being received into memory, in bytes.
+    /// Default: 256 MiB.
     ///
     /// A chunk counts until [`received`](crate::ReceivePolicy::received) has returned.
     pub max_memory: u64,
@@ -145,20 +145,24 @@ impl SharedServiceState {
         }
     }
 
-    /// Returns the state for sending transfers of a class. It is the receiver that asks for a fetch.
+    /// Returns the state for sending transfers of a class. It is the receiver that asks for a
+    /// fetch, so sending one does not occupy the threads for this node's own fetches.
     pub(crate) fn for_sending(&self, class: WorkClass) -> Self {
-        self.for_class(class, class == WorkClass::Fetch)
+        let threads = if class == WorkClass::Fetch { WorkClass::Serving } else { class };
+        self.for_class(class, self.endpoint.executor().for_class(threads))
     }
 
-    /// Returns the state for receiving transfers of a class.
+    /// Returns the state for receiving transfers of a class. The pushes of peers do not occupy the
+    /// threads for this node's own pushes.
     pub(crate) fn for_receiving(&self, class: WorkClass) -> Self {
-        self.for_class(class, class == WorkClass::Application)
+        let executor = self.endpoint.executor();
+        match class {
+            WorkClass::Application => self.for_class(class, executor.clone()),
+            _ => self.for_class(class, executor.for_class(class)),
+        }
     }
 
-    /// The work that peers cause never occupies the threads for this node's own requests.
-    fn for_class(&self, class: WorkClass, serves_peers: bool) -> Self {
-        let executor = self.endpoint.executor();
-        let executor = if serves_peers { executor.clone() } else { executor.for_class(class) };
+    fn for_class(&self, class: WorkClass, executor: Executor) -> Self {
         let search_memory = Arc::new(Semaphore::new(SEARCH_MEMORY));
         Self { class, executor, search_memory, ..self.clone() }
     }

@@ -70,7 +70,7 @@ impl Executor {
     /// separate runtime. tokio has no other way to reserve threads.
     ///
     /// Work without a class stays on the pool of `handle`. That is the work which peers cause: the
-    /// handlers of the application, their pushes and their fetches.
+    /// handlers of the application, and the policies for their pushes.
     #[doc(hidden)]
     pub fn with_pools(handle: Handle, pools: PerClass<Handle>) -> Self {
         Self::with_mode(handle, BlockingMode::ClassPools { pools: Arc::new(pools), class: None })

@@ -13,6 +13,8 @@ pub enum WorkClass {
     Application,
     /// Content that its receiver has asked for: fetches, lists and backups.
     Fetch,
+    /// The disk work for the fetches of peers. Their calls and transfers have the class `Fetch`.
+    Serving,
     /// Uploads and copies of releases, and their records.
     Release,
     /// Renewals of leases.
@@ -25,9 +27,10 @@ pub enum WorkClass {
 
 impl WorkClass {
     /// All classes, in the order of their declaration.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::Application,
         Self::Fetch,
+        Self::Serving,
         Self::Release,
         Self::Renewal,
         Self::Control,

@@ -7,7 +7,7 @@ use octopii_transport::internal::WorkClass;
 
 use crate::certificates::{issuing, revocation, rotation};
 use crate::fetch::{message, pull};
-use crate::release::{compat, protocol};
+use crate::release::protocol;
 use crate::service::{self, health, renewals, streams};
 
 /// Returns the class of a method. Commands and queries are the application's. So are watches, which
@@ -21,12 +21,13 @@ pub(crate) fn class_of(method: &str) -> WorkClass {
         protocol::EXAMINE | protocol::UPDATE | protocol::WORK | protocol::ROOM => {
             WorkClass::Release
         }
-        compat::VIEW | compat::READ | compat::CHANGE => WorkClass::Release,
+        protocol::VIEW | protocol::READ | protocol::CHANGE => WorkClass::Release,
 
         renewals::RENEW => WorkClass::Renewal,
 
         service::STATUS | service::FORMATION | service::CHECK_STORE => WorkClass::Control,
         service::INCARNATIONS | service::MEMBER | service::SURVEY => WorkClass::Control,
+        service::QUORUM | service::CHECK_COMMIT => WorkClass::Control,
         health::HEALTH | health::FAULTS | health::MEMBER_FAULTS => WorkClass::Control,
         issuing::RENEW | rotation::ROTATE => WorkClass::Control,
         revocation::REVOKE | revocation::LIST_REVOKED => WorkClass::Control,

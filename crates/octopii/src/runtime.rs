@@ -43,9 +43,12 @@ pub struct RuntimeOptions {
     /// Maximum number of additional threads for one class of blocking work, such as disk access and
     /// hashing. They start when needed and exit after ten idle seconds. Default: 64.
     ///
-    /// There are seven classes, so that none waits for the threads of another: the application's
-    /// own blocking work together with the transfers that peers start, the node's pushes and reads,
-    /// its fetches, releases, lease renewals, administration, and consensus.
+    /// There are eight classes, so that none waits for the threads of another:
+    ///
+    /// - the application's blocking work, together with the pushes that the node receives,
+    /// - the node's own pushes, and reads of its state,
+    /// - its own fetches, and the fetches that it serves,
+    /// - releases, lease renewals, administration, and consensus.
     pub blocking_threads: usize,
     /// Prefix of the thread names. A hyphen and a number follow it. Default: `octopii`.
     pub name: String,

@@ -49,6 +49,10 @@ impl SharedMachine {
             self.current_snapshot()
                 .filter(|(meta, _)| meta.last_log_id.is_some_and(|id| id.index >= last))
         };
+        if let Some(snapshot) = current() {
+            return Ok(snapshot);
+        }
+
         // Each waiting request would hold a thread and a copy of the state, and most of them can use
         // the snapshot that is being written.
         let turn = Arc::clone(&self.snapshot_requests).lock_owned().await;

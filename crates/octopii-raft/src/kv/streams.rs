@@ -104,7 +104,7 @@ impl Consensus {
                 page.map(|page| KvReply { revision, response: KvResponse::Found(page) }.encode()),
             ),
         });
-        let executor = self.machine().executor.for_class(WorkClass::Fetch);
+        let executor = self.machine().executor.for_class(WorkClass::Application);
         Ok((revision, to_stream(executor, Box::new(pages))))
     }
 

@@ -8,6 +8,7 @@ use octopii_transport::{Backoff, Connection, Right};
 use tokio::time::sleep;
 
 use crate::protocol::{Acceptance, OfferBody};
+use crate::receiver::openings::OpeningPermit;
 use crate::receiver::partial::journal::{JournalHeader, SMALLEST_BLOCK};
 use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::resume_claims::ResumeClaim;
@@ -60,6 +61,7 @@ pub(crate) async fn accept(
     receivers: &Receivers,
     body: &OfferBody,
     connection: &Connection,
+    permit: OpeningPermit,
 ) -> Result<AcceptedChunk, Refusal> {
     let offer = Arc::new(Offer {
         id: body.id,
@@ -72,7 +74,7 @@ pub(crate) async fn accept(
     });
 
     let shared = receiver_for(receivers, &offer);
-    let accepted = admit(shared, body, &offer, connection).await;
+    let accepted = admit(shared, body, &offer, connection, permit).await;
     if let (Err(refusal), Ok(policy)) = (&accepted, shared.policy(&offer.purpose)) {
         notify(|| policy.refused(&offer, refusal));
     }
@@ -84,22 +86,25 @@ async fn admit(
     body: &OfferBody,
     offer: &Arc<Offer>,
     connection: &Connection,
+    permit: OpeningPermit,
 ) -> Result<AcceptedChunk, Refusal> {
     // This check precedes the claim, which ends another transfer of the same content.
     check_right_to_send(shared, offer, connection).await?;
 
     let may_free_space =
         || shared.parents(offer).is_some_and(|parents| parents.may_free_space(offer));
+    let mut permit = Some(permit);
     let mut attempts = 0;
     let mut has_swept = false;
     loop {
         // The space can become free between the refusal and the second question.
         let mut could_free_space = may_free_space();
-        let disk_full =
-            match try_accept(shared, body, Arc::clone(offer), &mut could_free_space).await {
-                Err(refusal) if refusal.code == FailureCode::StorageFull => refusal,
-                decided => return decided,
-            };
+        let accepting =
+            try_accept(shared, body, Arc::clone(offer), permit.take(), &mut could_free_space);
+        let disk_full = match accepting.await {
+            Err(refusal) if refusal.code == FailureCode::StorageFull => refusal,
+            decided => return decided,
+        };
 
         if could_free_space || may_free_space() {
             // The file waits without its slot, so that two files that do not fit never wait for
@@ -156,6 +161,7 @@ async fn try_accept(
     shared: &Arc<ReceiverState>,
     body: &OfferBody,
     offer: Arc<Offer>,
+    permit: Option<OpeningPermit>,
     could_free_space: &mut bool,
 ) -> Result<AcceptedChunk, Refusal> {
     let policy = shared.policy(&offer.purpose)?;
@@ -175,6 +181,7 @@ async fn try_accept(
         Some(key) => Some(shared.claims.claim(key, HANDOVER).await.ok_or_else(busy)?),
     };
     let slot = shared.take_slot(&offer)?;
+    drop(permit);
     let shared = shared.holding(&slot);
     let Some(registration) = shared.registry.register(offer.peer.node_id, offer.id) else {
         return Err(Refusal::new(

@@ -21,6 +21,7 @@ use crate::protocol::relay::FetchMessage;
 use crate::protocol::stream::MessageReader;
 use crate::protocol::{self, AckLevel, Acknowledgement, OfferBody, Tag};
 use crate::receiver::admission::{AcceptedChunk, ReceiveSession, accept};
+use crate::receiver::openings::OpeningPermit;
 use crate::receiver::policy::{notify, panicked};
 use crate::receiver::preparation::PreparedContent;
 use crate::receiver::relay::store::RelayedChunkGuard;
@@ -49,7 +50,7 @@ enum FirstMessage {
 }
 
 /// Serves a stream that a peer has opened: an offer, a query or a fetch.
-pub(crate) async fn serve(receivers: Arc<Receivers>, incoming: Incoming) {
+pub(crate) async fn serve(receivers: Arc<Receivers>, incoming: Incoming, permit: OpeningPermit) {
     let shared = &receivers[WorkClass::Application];
     let Incoming { mut send, recv, connection } = incoming;
     let mut recv = MessageReader::new(recv);
@@ -60,6 +61,8 @@ pub(crate) async fn serve(receivers: Arc<Receivers>, incoming: Incoming) {
             protocol::status(&shared.registry.status(connection.peer().node_id, id))
         }
         Ok(FirstMessage::Fetch(fetch)) => {
+            // Relaying has its own limit.
+            drop(permit);
             let has_chunk = |it: &&Arc<ReceiverState>| it.relay_store.find(fetch.key).is_some();
             let shared = receivers.values().find(has_chunk).unwrap_or(shared);
             if let Err(e) = relay::serve::serve(
@@ -76,7 +79,7 @@ pub(crate) async fn serve(receivers: Arc<Receivers>, incoming: Incoming) {
             return;
         }
         Ok(FirstMessage::Offer(body)) => {
-            match decide(&receivers, &body, &connection, &mut send).await {
+            match decide(&receivers, &body, &connection, &mut send, permit).await {
                 Ok(accepted) => {
                     let shared = Arc::clone(&accepted.session.shared);
                     let stored = accepted.store(&shared, &body, send, &mut recv).await;
@@ -105,8 +108,9 @@ async fn decide(
     body: &OfferBody,
     connection: &Connection,
     send: &mut SendStream,
+    permit: OpeningPermit,
 ) -> Result<AcceptedChunk, Refusal> {
-    let deciding = AssertUnwindSafe(accept(receivers, body, connection)).catch_unwind();
+    let deciding = AssertUnwindSafe(accept(receivers, body, connection, permit)).catch_unwind();
     tokio::pin!(deciding);
     loop {
         tokio::select! {

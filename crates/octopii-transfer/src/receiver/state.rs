@@ -25,7 +25,7 @@ use crate::receiver::write::memory_budget::MemoryBudget;
 use crate::receiver::write::storage::StorageResources;
 use crate::released_text::AT_LIMIT;
 use crate::shared::SharedServiceState;
-use crate::{Digest, FailureCode, Offer, ReceivePolicy, Refusal};
+use crate::{Digest, FailureCode, Offer, ReceivePolicy, Refusal, TransferOptions};
 
 /// Number of fetches by other receivers that this node serves, per transfer slot. Finished chunks
 /// that others can still fetch count too.
@@ -112,6 +112,16 @@ impl Deref for ReceiverState {
     }
 }
 
+/// Returns the number of transfers of a class that can run at once.
+fn slots_of(class: WorkClass, options: &TransferOptions) -> usize {
+    match class {
+        WorkClass::Application => options.max_incoming,
+        WorkClass::Cluster => SNAPSHOT_SLOTS,
+        // A node that takes no pushes can still ask for content.
+        _ => options.max_incoming.max(1),
+    }
+}
+
 /// Returns the class of an incoming transfer that is no part of another one. Only members can use the
 /// reserve of the cluster.
 pub(crate) fn incoming_class(purpose: &str, sender: &PeerIdentity) -> WorkClass {
@@ -136,11 +146,7 @@ impl ReceiverState {
 
     fn for_class(&self, class: WorkClass) -> Self {
         let options = &self.options;
-        let slots = match class {
-            WorkClass::Application => options.max_incoming,
-            WorkClass::Cluster => SNAPSHOT_SLOTS,
-            _ => options.max_incoming.max(1),
-        };
+        let slots = slots_of(class, options);
         Self {
             service: Arc::new(self.service.for_receiving(class)),
             resources: StorageResources {
@@ -262,7 +268,7 @@ impl ReceiverState {
 
     fn take_from(&self, slots: Arc<Semaphore>) -> Result<TransferSlot, Refusal> {
         slots.try_acquire_owned().map(Arc::new).map_err(|_| {
-            let limit = self.options.max_incoming;
+            let limit = slots_of(self.class, &self.options);
             let message = format!("{AT_LIMIT} {limit} concurrent transfers; try again later");
             Refusal::new(FailureCode::Busy, message)
         })

@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use octopii_testkit::{Gate, eventually, simulated};
 use octopii_transfer::internal::{FETCH, RELEASE, SNAPSHOT};
 use octopii_transfer::{
     AckLevel, Destination, FailureCode, INBOX, InboxPolicy, Offer, Receipt, ReceivePolicy,
     ReceivedChunk, Refusal, Source, TransferError, TransferOptions, TransferPlan,
 };
+use octopii_transport::StreamKind;
 use octopii_vfs::RealVfs;
 use tokio::io::DuplexStream;
 
@@ -122,4 +124,29 @@ async fn each_class_has_its_own_slots_and_only_members_those_of_snapshots() {
     let error = send(&operator, &b, &impatient).await.unwrap_err();
     let is_busy = matches!(&error, TransferError::Refused { refusal, .. } if refusal.code == FailureCode::Busy);
     assert!(is_busy, "{error}");
+}
+
+/// No chunk is ever in flight while the others wait, but the receiver is serving their sender.
+#[tokio::test(flavor = "multi_thread")]
+async fn early_acknowledgements_renew_the_patience_of_waiting_chunks() {
+    let a = Node::new(1);
+    let b = receiver(TransferOptions { max_incoming: 1, ..quick() });
+    b.transfer.receive(INBOX, Consumer(|| std::thread::sleep(Duration::from_millis(500))));
+    let mut plan = plan(INBOX);
+    plan.set_ack(Some(AckLevel::Received)).set_idle_timeout(Duration::from_secs(10));
+    try_join_all((0..30).map(|_| send(&a, &b, &plan))).await.unwrap();
+}
+
+#[simulated]
+async fn silent_streams_of_one_peer_delay_only_that_peer() {
+    let (a, honest) = (Node::new(1), Node::new(3));
+    let b = receiver(quick());
+    b.transfer.receive(INBOX, Consumer(|| ()));
+    let connection = a.endpoint.connect(b.addr()).await.unwrap();
+    let silent = try_join_all((0..300).map(|_| connection.open(StreamKind::Transfer))).await;
+    let _silent = silent.unwrap();
+
+    let (plan, offer_timeout) = (plan(INBOX), quick().offer_timeout);
+    assert!(send(&honest, &b, &plan).await.unwrap().duration < offer_timeout / 2);
+    assert!(send(&a, &b, &plan).await.unwrap().duration > offer_timeout / 2);
 }

@@ -10,6 +10,7 @@ use octopii_transport::{Address, ConnectError, Connection, Endpoint, Executor, N
 
 use super::claims::FetchClaims;
 use super::receiver::FetchReceiver;
+use crate::service::slots::RequestSlot;
 
 /// The parts of a node that a fetch uses.
 pub(crate) struct FetchingNode {
@@ -21,6 +22,13 @@ pub(crate) struct FetchingNode {
     pub(crate) receiver: FetchReceiver,
     /// Keeps the node running.
     pub(crate) _node: Arc<dyn Send + Sync>,
+}
+
+/// The right to run one fetch from a peer.
+pub(super) struct FetchTurn {
+    pub(super) peer: SocketAddr,
+    pub(super) node_id: NodeId,
+    pub(super) slot: RequestSlot,
 }
 
 impl FetchingNode {
@@ -46,16 +54,30 @@ impl FetchingNode {
         }
     }
 
-    /// Connects to a sharing node. Returns the address for calls, and the id of the node.
+    /// Connects to a sharing node. Returns the address for calls, and the connection.
     pub(super) async fn connect(
         &self,
         address: &Address,
-    ) -> Result<(SocketAddr, NodeId), ConnectError> {
+    ) -> Result<(SocketAddr, Connection), ConnectError> {
         if let Some(addr) = address.ip() {
             self.transfer.restore_carrier(addr).await?;
         }
         let connection = self.endpoint.connect(address).await?;
-        Ok((address.ip().unwrap_or_else(|| connection.remote_addr()), connection.peer().node_id))
+        Ok((address.ip().unwrap_or_else(|| connection.remote_addr()), connection))
+    }
+
+    /// Connects to a sharing node, and waits until a further fetch from it can run.
+    pub(super) async fn take_turn(&self, address: &Address) -> Result<FetchTurn, ConnectError> {
+        loop {
+            let (peer, connection) = self.connect(address).await?;
+            let node_id = connection.peer().node_id;
+            tokio::select! {
+                biased;
+                slot = self.receiver.turns.acquire(node_id) => return Ok(FetchTurn { peer, node_id, slot }),
+                // All waiting fetches share the next dial, so they leave a dead peer together.
+                () = connection.closed() => {}
+            }
+        }
     }
 
     /// Returns what the running fetches of this node have claimed.

@@ -9,11 +9,12 @@ use futures_util::future::{BoxFuture, FutureExt, select_all};
 use octopii_transport::{Address, ConnectError};
 
 use super::caller::FetchingNode;
+use crate::service::STATUS;
 
 /// Time for the next peer to answer, before the others are dialled too.
 const HEAD_START: Duration = Duration::from_millis(500);
 const MAX_DIALS: usize = 64;
-const ECHO_TIMEOUT: Duration = Duration::from_secs(10);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The name of a peer, and its address if it can be reached.
 type DialledPeer<'a> = (String, Result<&'a Address, ConnectError>);
@@ -65,9 +66,8 @@ async fn reach<'a>(
     let connected = node.dial(address, retries).await;
     if let Ok(connection) = &connected {
         // A connection outlives a killed peer. Only the time counts here: the fetch itself reports
-        // what is wrong.
-        let _ =
-            node.rpc.call_on(connection, crate::service::ECHO, Bytes::new(), ECHO_TIMEOUT).await;
+        // what is wrong. The status does not wait for the calls of the application.
+        let _ = node.rpc.call_on(connection, STATUS, Bytes::new(), PROBE_TIMEOUT).await;
     }
     (address.to_string(), connected.map(|_| address))
 }

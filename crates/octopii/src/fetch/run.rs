@@ -12,6 +12,7 @@ use octopii_transfer::{Digest, Existing, TransferError, TransferPlan};
 use octopii_transport::{Address, Executor};
 use serde::de::DeserializeOwned;
 
+use super::caller::FetchTurn;
 use super::claims::FetchClaim;
 use super::error::FetchError;
 use super::message::{FETCH, FetchPhase, FetchProgress, Requested};
@@ -174,8 +175,7 @@ impl Fetch {
         reports: &mut FetchResponses,
     ) -> Result<Fetched, FetchError> {
         let executor = self.executor();
-        let (peer, node_id) = self.node.connect(address).await?;
-        let turn = self.node.receiver.turns.acquire(node_id).await;
+        let FetchTurn { peer, node_id, slot } = self.node.take_turn(address).await?;
         let started = executor.now();
         let digest = match &self.content {
             Requested::Path(_) => None,
@@ -191,7 +191,7 @@ impl Fetch {
         let ended = tokio::select! {
             biased;
             ended = self.call(peer, request.clone(), reports) => ended,
-            never = expected.hold_until_stored(turn) => match never {},
+            never = expected.hold_until_stored(slot) => match never {},
         };
         if let Some((bytes, digest)) = reports.would_send
             && self.plan.dry_run()

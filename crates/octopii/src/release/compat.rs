@@ -12,18 +12,10 @@ use octopii_raft::internal::releases::{
 use octopii_rpc::{Code, Status};
 use serde::{Deserialize, Serialize};
 
-use super::protocol::{Read, View};
+use super::protocol::{CHANGE, READ, Read, VIEW, View};
 use crate::client::Client;
 use crate::client::failover::RetryRule;
 use crate::service::Member;
-
-/// [`Read`] → [`View`], for callers and members of 0.1.3.
-pub(crate) const VIEW: &str = "octopii.view_releases";
-/// [`Read`] → [`ReleasedView`], for callers and members of 0.1.2.
-pub(crate) const READ: &str = "octopii.read_releases";
-/// Like [`UPDATE`](super::protocol::UPDATE), for callers and members of 0.1.2. Such a member could
-/// not tell a later change from a damaged one.
-pub(crate) const CHANGE: &str = "octopii.change_release";
 
 /// What a cluster can do for releases, at the time of one view.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

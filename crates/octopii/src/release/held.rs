@@ -13,6 +13,7 @@ use octopii_raft::internal::releases::Content;
 use octopii_rpc::{Code, Status};
 use octopii_transfer::{Digest, display_path};
 use octopii_transport::Executor;
+use octopii_transport::internal::WorkClass;
 use octopii_vfs::{DirHandle, EntryKind, FileHandle, OpenMode};
 
 use super::handle::find;
@@ -78,7 +79,7 @@ impl Guest {
         let slot = parts.shares.fetches.acquire(self.peer.node_id).await?;
         let vfs = Arc::clone(&parts.vfs);
         let repository = replicator.root.join(name);
-        let executor = self.node.executor().holding(&slot);
+        let executor = self.node.executor().for_class(WorkClass::Serving).holding(&slot);
         let open = move || {
             let place = repository.join(installed(version));
             let manifest = vfs.open_dir(&place)?.open(Path::new(MANIFEST), OpenMode::Read)?;

@@ -28,6 +28,7 @@ use crate::directory::messages::{finish, read_opening};
 use crate::directory::protocol::chunk::PACKS_AT_ONCE;
 use crate::directory::protocol::{self, OpenMessage};
 use crate::protocol::blocks::compression::Decompressor;
+use crate::receiver::openings::OpeningPermit;
 use crate::receiver::policy::{notify, panicked};
 use crate::receiver::state::{ReceiverState, incoming_class};
 use crate::tracker::count_refusal;
@@ -45,11 +46,13 @@ const ENDING: Duration = Duration::from_secs(10);
 const LOCKED_PAUSE: Duration = Duration::from_millis(20);
 
 /// Serves an incoming stream for a directory.
-pub(crate) async fn serve(trees: Arc<IncomingTrees>, incoming: Incoming) {
+pub(crate) async fn serve(trees: Arc<IncomingTrees>, incoming: Incoming, permit: OpeningPermit) {
     let shared = &trees.receivers[WorkClass::Application];
     let Incoming { mut send, mut recv, connection } = incoming;
     let limit = shared.options.offer_timeout;
     let opened = timeout(limit, read_opening(&mut recv)).await;
+    // The directory gets its slot or its refusal at once.
+    drop(permit);
     let accepted = match opened.unwrap_or(Err(TransferError::Stalled { idle: limit })) {
         Ok(open) => AssertUnwindSafe(accept(&trees, &connection, open))
             .catch_unwind()

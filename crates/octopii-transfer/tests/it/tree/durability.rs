@@ -162,8 +162,7 @@ async fn receiver_waits_briefly_for_the_lock() {
 #[tokio::test(flavor = "multi_thread")]
 async fn lock_is_held_until_pending_renames_end() {
     let vfs = RecordingVfs::default();
-    let options = TransferOptions { max_incoming: 1, ..impatient() };
-    let (a, b) = (Node::new(1), Node::with(2, vfs.shared(), options));
+    let (a, b) = (Node::new(1), Node::with(2, vfs.shared(), impatient()));
     b.open_trees(|inbox| inbox);
     vfs.hang(Op::TreeSync);
     // All messages leave together, so that the short timeout cannot expire between them.
@@ -185,9 +184,8 @@ async fn lock_is_held_until_pending_renames_end() {
         })
         .await
     };
-    // There is only one slot. The first transfer holds it until its timeout.
-    try_until(b"other", &|ready, _| ready).await;
-    // When the slot is free, only the lock protects the directory.
+    let connection = b.endpoint.connect(a.addr()).await.unwrap();
+    eventually("the timeout of the first transfer", async || connection.streams_open() == 0).await;
     let taken =
         try_until(b"tree", &|ready, text| ready || text.contains("is being received")).await;
     assert!(!taken && vfs.hangs(), "the directory was not locked");

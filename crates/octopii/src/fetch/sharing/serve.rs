@@ -15,6 +15,7 @@ use octopii_transfer::{
     ChunkSource, Digest, FailureCode, Refusal, SharedDir, Source, Transfer, TransferError,
     TransferPlan, encode_name,
 };
+use octopii_transport::internal::WorkClass;
 use octopii_transport::{Endpoint, Executor, PeerIdentity, Right};
 use octopii_vfs::{Attributes, EntryKind, OpenMode, Timestamp, Vfs};
 use tokio::sync::watch;
@@ -190,7 +191,7 @@ fn reports_until(
 impl ShareServer {
     /// Returns the executor for the blocking work of a request.
     fn executor_for(&self, slot: &RequestSlot) -> Executor {
-        self.transfer.executor().holding(slot)
+        self.transfer.executor().for_class(WorkClass::Serving).holding(slot)
     }
 
     fn pull(

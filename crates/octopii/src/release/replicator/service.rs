@@ -9,12 +9,14 @@ use octopii_rpc::{Code, Context, Status};
 use octopii_transport::Right;
 
 use super::ReleaseReplicator;
-use crate::release::compat::{CHANGE, READ, ReleasedView, VIEW};
+use crate::release::compat::ReleasedView;
 use crate::release::exchange::call::{TransferCallResponses, done, respond};
 use crate::release::exchange::transfers::label;
 use crate::release::local::manifest::VerifyDepth;
 use crate::release::local::repository::VersionRepository;
-use crate::release::protocol::{Demand, EXAMINE, FullView, ROOM, Read, UPDATE, View, WORK, Work};
+use crate::release::protocol::{
+    CHANGE, Demand, EXAMINE, FullView, READ, ROOM, Read, UPDATE, VIEW, View, WORK, Work,
+};
 use crate::release::requests::READ_WAIT;
 use crate::service::builtins::BuiltinRouter;
 use crate::service::{change_status, explain, query_status, require_administrator, status};

@@ -119,9 +119,11 @@ async fn blocked_consumers_leave_threads_for_everything_else() {
     config.members.remove(&2);
     let block = gate.blocker();
     let consumer = InboxPolicy::new(dir.path().join("inbox")).on_received(move |_| block());
-    let node = fixture::builder(config).receive(INBOX, consumer).start(&runtime).await.unwrap();
-    fixture::upgrade(&node).await;
     let peer = sharing(&configs[1], dir.path()).await;
+    let builder =
+        fixture::builder(config).receive(INBOX, consumer).share(dir.path().join("chunks"));
+    let node = builder.start(&runtime).await.unwrap();
+    fixture::upgrade(&node).await;
     let digest = store(dir.path(), &[7; 100_000]);
 
     for n in 0..2 * THREADS {
@@ -138,6 +140,8 @@ async fn blocked_consumers_leave_threads_for_everything_else() {
     in_time("a backup", node.backup()).await.unwrap();
     let fetch = node.fetch_digest(digest, [peer.local_addr()], copies(dir.path()));
     let fetched = in_time("a fetch", fetch).await.unwrap();
+    let served = peer.fetch_digest(digest, [node.local_addr()], dir.path().join("served"));
+    in_time("the fetch of a peer", served).await.unwrap();
     in_time("a push", node.transfer(&fetched.path, peer.local_addr())).await.unwrap();
     in_time("a release", node.releases().put("site", copies(dir.path()))).await.unwrap();
 }
