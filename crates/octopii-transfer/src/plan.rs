@@ -244,8 +244,8 @@ options! {
     topology() set_topology: Topology = Topology::Auto;
     /// A push returns as soon as this many peers have the file. The other transfers continue in the
     /// background, with the result [`TransferError::Unfinished`]. A peer that is too far behind
-    /// gets [`TransferError::ReplicaBehind`] instead. A directory with a quorum fails. Default: waits
-    /// for all peers.
+    /// gets [`TransferError::ReplicaBehind`] instead. A directory with a quorum fails. Default:
+    /// waits for all peers.
     quorum() set_quorum: Option<usize> = None;
 
     /// Whether a push fails unless its source is a directory. Default: no.

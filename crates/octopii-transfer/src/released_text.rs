@@ -24,8 +24,8 @@ pub(crate) const KEPT: &str = "differs from its source in size or time, and was 
 pub(crate) const NOT_PRUNED: &str =
     "nothing is deleted from an existing directory under `--existing skip` or `refuse`";
 
-/// The start of the refusal of a receiver without a free slot. A directory that another transfer has
-/// locked has the same code.
+/// The start of the refusal of a receiver without a free slot. A directory that another transfer
+/// has locked has the same code.
 pub(crate) const AT_LIMIT: &str = "the receiver is at its limit of";
 
 /// Returns whether a receiver has refused an offer because all its slots are taken.

@@ -479,15 +479,15 @@ async fn accept_streams(
                 let opening = openings.acquire(incoming.connection.peer().node_id);
                 let receivers = Arc::clone(receivers);
                 // Boxed late, so that a waiting stream takes little memory.
-                let serving = opening.then(|permit| session::serve(receivers, incoming, permit).boxed());
-                tasks.spawn_on(serving, executor);
+                let serve = |permit| session::serve(receivers, incoming, permit).boxed();
+                tasks.spawn_on(opening.then(serve), executor);
             }
             incoming = tree_streams.accept(), if !draining => {
                 let Some(incoming) = incoming else { break };
                 let opening = openings.acquire(incoming.connection.peer().node_id);
                 let trees = Arc::clone(&trees);
-                let serving = opening.then(|permit| directory::serve(trees, incoming, permit).boxed());
-                tasks.spawn_on(serving, executor);
+                let serve = |permit| directory::serve(trees, incoming, permit).boxed();
+                tasks.spawn_on(opening.then(serve), executor);
             }
         }
     }

@@ -8,10 +8,10 @@ pub(crate) mod renewal;
 pub(crate) mod revocation;
 pub(crate) mod rotation;
 
+use std::time::SystemTime;
+
 use octopii_transport::internal::WorkClass;
 use octopii_transport::{Endpoint, Executor};
-
-use std::time::SystemTime;
 
 /// Returns the seconds from 1970 until now.
 pub(crate) fn now() -> u64 {

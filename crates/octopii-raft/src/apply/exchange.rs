@@ -1,11 +1,11 @@
 //! Exchanges snapshots with other members. This node verifies every snapshot before it sends or
 //! installs it.
 
-use octopii_transport::Executor;
-
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+
+use octopii_transport::Executor;
 
 use crate::apply::state::SharedMachine;
 use crate::error::SnapshotError;
@@ -53,8 +53,8 @@ impl SharedMachine {
             return Ok(snapshot);
         }
 
-        // Each waiting request would hold a thread and a copy of the state, and most of them can use
-        // the snapshot that is being written.
+        // Each waiting request would hold a thread and a copy of the state, and most of them can
+        // use the snapshot that is being written.
         let turn = Arc::clone(&self.snapshot_requests).lock_owned().await;
         // A member repeats its request. Before the entry is applied, each one would write the same
         // snapshot again.

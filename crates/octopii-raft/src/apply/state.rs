@@ -40,7 +40,8 @@ const STEPS_AFTER_SLOW: u32 = 50;
 /// the thread.
 const LARGE_COMMAND: usize = 64 << 10;
 
-/// Maximum number of threads on which one class of work reads the state, or waits for a slow command.
+/// Maximum number of threads on which one class of work reads the state, or waits for a slow
+/// command.
 const READERS: usize = 16;
 
 /// Reason why a diverged node does not answer.

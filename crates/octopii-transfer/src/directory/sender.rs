@@ -180,8 +180,8 @@ impl TreeSender {
             let outcome = self.run(&connection, walk).await;
 
             let lacks_slot = matches!(
-             &outcome,
-             Err(TransferError::Refused { refusal, .. }) if is_at_limit(&refusal.message)
+                &outcome,
+                Err(TransferError::Refused { refusal, .. }) if is_at_limit(&refusal.message)
             );
             if !lacks_slot || !slot.next_turn(&self.shared, &connection).await {
                 return outcome;

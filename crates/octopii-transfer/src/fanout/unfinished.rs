@@ -1,7 +1,7 @@
 //! The transfers that continue after their quorum was decided.
 //!
-//! Their caller has returned, and sends its next chunk. Without a limit, one slow replica would make
-//! the sender keep every chunk.
+//! Their caller has returned, and sends its next chunk. Without a limit, one slow replica would
+//! make the sender keep every chunk.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,7 +1,8 @@
 //! Limits the memory of the offers that have no slot yet.
 //!
 //! Only its offer tells the class of a stream, so all classes share this limit. It is per peer, and
-//! an offer leaves it as soon as it has a slot or a refusal. A peer can therefore delay only itself.
+//! an offer leaves it as soon as it has a slot or a refusal. A peer can therefore delay only
+//! itself.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -31,8 +31,8 @@ use crate::{Digest, FailureCode, Offer, ReceivePolicy, Refusal, TransferOptions}
 /// that others can still fetch count too.
 const LENT_PER_SLOT: usize = 3;
 
-/// Slots for snapshots. A leader sends one segment at a time, but those of earlier leaders can still
-/// be ending.
+/// Slots for snapshots. A leader sends one segment at a time, but those of earlier leaders can
+/// still be ending.
 const SNAPSHOT_SLOTS: usize = 8;
 
 type UploadLock = Arc<tokio::sync::Mutex<()>>;
@@ -122,8 +122,8 @@ fn slots_of(class: WorkClass, options: &TransferOptions) -> usize {
     }
 }
 
-/// Returns the class of an incoming transfer that is no part of another one. Only members can use the
-/// reserve of the cluster.
+/// Returns the class of an incoming transfer that is no part of another one. Only members can use
+/// the reserve of the cluster.
 pub(crate) fn incoming_class(purpose: &str, sender: &PeerIdentity) -> WorkClass {
     match class_of(purpose) {
         WorkClass::Cluster if sender.role != PeerRole::Member => WorkClass::Application,

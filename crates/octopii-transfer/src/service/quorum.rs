@@ -19,9 +19,9 @@ impl Transfer {
     /// Limits the memory that the transfers to one peer can hold after their
     /// [quorum](TransferPlan::quorum) was decided, in bytes. Default: 256 MiB.
     ///
-    /// A chunk from memory counts with its size plus 16 KiB. Files do not count, and one chunk of any
-    /// size can always continue. Beyond the limit, the call cancels the transfer to that peer, and
-    /// reports [`TransferError::ReplicaBehind`]. A transfer that a call has reported as
+    /// A chunk from memory counts with its size plus 16 KiB. Files do not count, and one chunk of
+    /// any size can always continue. Beyond the limit, the call cancels the transfer to that peer,
+    /// and reports [`TransferError::ReplicaBehind`]. A transfer that a call has reported as
     /// [`Unfinished`](TransferError::Unfinished) is never cancelled to make room.
     pub fn set_max_unfinished_memory(&self, bytes: u64) {
         self.service.unfinished.set_limit(bytes);

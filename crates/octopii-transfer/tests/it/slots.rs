@@ -122,8 +122,8 @@ async fn each_class_has_its_own_slots_and_only_members_those_of_snapshots() {
     let mut impatient = plan(SNAPSHOT);
     impatient.set_idle_timeout(Duration::from_secs(1));
     let error = send(&operator, &b, &impatient).await.unwrap_err();
-    let is_busy = matches!(&error, TransferError::Refused { refusal, .. } if refusal.code == FailureCode::Busy);
-    assert!(is_busy, "{error}");
+    let TransferError::Refused { refusal, .. } = &error else { panic!("{error}") };
+    assert_eq!(refusal.code, FailureCode::Busy);
 }
 
 /// No chunk is ever in flight while the others wait, but the receiver is serving their sender.

@@ -359,8 +359,8 @@ keys! { |draft, value|
     /// Maximum total size of the running transfers that the node receives into memory instead of
     /// into files.
     config.transfer.max_memory = value.size(..=1 << 40)?;
-    /// Maximum memory that the node keeps for one slow peer, when it sends chunks from memory with a
-    /// quorum. Beyond it, the transfer to that peer fails. Each chunk counts with its size plus
+    /// Maximum memory that the node keeps for one slow peer, when it sends chunks from memory with
+    /// a quorum. Beyond it, the transfer to that peer fails. Each chunk counts with its size plus
     /// 16 KiB, and one chunk can always continue.
     settings.transfer.max_unfinished_memory = value.size(..=1 << 40)?;
     /// Disk space that incoming transfers must leave free, so that the node can still write its

@@ -73,7 +73,9 @@ impl FetchingNode {
             let node_id = connection.peer().node_id;
             tokio::select! {
                 biased;
-                slot = self.receiver.turns.acquire(node_id) => return Ok(FetchTurn { peer, node_id, slot }),
+                slot = self.receiver.turns.acquire(node_id) => {
+                    return Ok(FetchTurn { peer, node_id, slot });
+                }
                 // All waiting fetches share the next dial, so they leave a dead peer together.
                 () = connection.closed() => {}
             }

@@ -104,8 +104,8 @@ impl ExpectedFetchGuard {
         self.expected.state.subscribe()
     }
 
-    /// Keeps `turn` until the content is stored, and never returns. The peer's slot is free at about
-    /// that time, a round trip before the end of the call.
+    /// Keeps `turn` until the content is stored, and never returns. The peer's slot is free at
+    /// about that time, a round trip before the end of the call.
     pub(super) async fn hold_until_stored(&self, turn: RequestSlot) -> Infallible {
         let is_stored = |state: &FetchReceiveState| matches!(state, FetchReceiveState::Stored(_));
         // Cannot fail, because this guard owns the sender.

@@ -8,8 +8,8 @@ use tokio::sync::Notify;
 
 /// A lock whose readers hold no thread while they wait.
 ///
-/// A released lock is not handed to a waiting reader, as an async lock would do: the application may
-/// never poll that reader again, which would stop all commands.
+/// A released lock is not handed to a waiting reader, as an async lock would do: the application
+/// may never poll that reader again, which would stop all commands.
 pub(super) struct StateLock<T> {
     /// The lock of the standard library, because its poison tells readers that a command has
     /// panicked.

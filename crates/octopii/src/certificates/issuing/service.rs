@@ -164,7 +164,8 @@ pub(crate) fn register(
         // An attacker with a node's key can exchange it for another one. The record must show the
         // result.
         let renewing = move || issuer.renew(&peer, &rights, &request, Some(remote), SystemTime::now());
-        let certified = control_executor(&endpoint).blocking(renewing).await.map_err(|e| renew_status(&e))?;
+        let renewed = control_executor(&endpoint).blocking(renewing).await;
+        let certified = renewed.map_err(|e| renew_status(&e))?;
         let certificate = certified.hash();
         tracing::info!(node_id = peer.node_id, role = %peer.role, %remote, %certificate, "renewed a certificate");
         Ok(certified.to_bytes())
