@@ -9,7 +9,7 @@ use std::time::Duration;
 use octopii_rpc::{Code, Responses, Status};
 use octopii_transfer::internal::MIXED;
 use octopii_transfer::{Digest, Existing, TransferError, TransferPlan};
-use octopii_transport::{Address, Executor};
+use octopii_transport::{Address, ConnectError, Executor};
 use serde::de::DeserializeOwned;
 
 use super::caller::FetchTurn;
@@ -128,14 +128,15 @@ impl Fetch {
         if let [only] = &self.peers[..] {
             let address = only.clone()?;
             self.node.dial(&address, redials).await?;
-            return self.ask(&address).await;
+            let turn = self.node.take_turn(&address).await;
+            return self.ask(&address, turn).await;
         }
 
         let mut peers = CandidatePeers::new(&self.node, &self.peers, redials);
         let mut errors = Vec::new();
         while let Some((name, reached)) = peers.next().await {
             let outcome = match reached {
-                Ok(address) => self.ask(address).await,
+                Ok(peer) => self.ask(peer.address, peer.turn).await,
                 Err(error) => Err(error.into()),
             };
             match outcome {
@@ -149,14 +150,18 @@ impl Fetch {
         Err(FetchError::NoPeer(errors))
     }
 
-    /// Fetches from one peer, with retries.
-    async fn ask(&self, address: &Address) -> Result<Fetched, FetchError> {
+    /// Fetches from one peer, with retries. Each attempt has its own turn.
+    async fn ask(
+        &self,
+        address: &Address,
+        mut turn: Result<FetchTurn, ConnectError>,
+    ) -> Result<Fetched, FetchError> {
         let history = Arc::default();
         let mut retry = self.node.transfer.retry(self.plan.retries());
         let mut best = 0;
         loop {
             let mut reports = FetchResponses::default();
-            let error = match Box::pin(self.attempt(address, &history, &mut reports)).await {
+            let error = match Box::pin(self.attempt(turn, &history, &mut reports)).await {
                 Ok(fetched) => return Ok(fetched),
                 Err(error) => error,
             };
@@ -165,17 +170,18 @@ impl Fetch {
             let Some(pause) = retry.pause(error.is_interruption()) else { return Err(error) };
             tracing::info!(peer = %address, "retrying the fetch: {error}");
             self.executor().sleep(pause).await;
+            turn = self.node.take_turn(address).await;
         }
     }
 
     async fn attempt(
         &self,
-        address: &Address,
+        turn: Result<FetchTurn, ConnectError>,
         history: &Arc<SharedFetchTotals>,
         reports: &mut FetchResponses,
     ) -> Result<Fetched, FetchError> {
         let executor = self.executor();
-        let FetchTurn { peer, node_id, slot } = self.node.take_turn(address).await?;
+        let FetchTurn { peer, node_id, slot } = turn?;
         let started = executor.now();
         let digest = match &self.content {
             Requested::Path(_) => None,

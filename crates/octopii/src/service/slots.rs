@@ -18,7 +18,7 @@ const SLOTS: usize = 32;
 const SLOTS_PER_PEER: usize = SLOTS / 4;
 
 /// Maximum wait for a slot.
-const TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Name of the limit in the metrics.
 const LIMIT: &str = "long_reads";
