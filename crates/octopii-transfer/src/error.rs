@@ -173,21 +173,18 @@ pub enum TransferError {
     #[error("{0}")]
     Unacceptable(Refusal),
     /// The quorum was decided before this transfer finished, and the sender has cancelled it. The
-    /// earlier unfinished transfers to this peer already take the
-    /// [memory that they may use](crate::Transfer::set_max_unfinished_memory).
+    /// earlier unfinished transfers already take the
+    /// [memory that they may use](crate::Transfer::set_max_unfinished_memory), or the open files
+    /// that the process can spare.
     ///
     /// The receiver has either the whole chunk or nothing.
-    #[error(
-        "{peer} is too far behind the quorum, so its transfer was cancelled: its unfinished chunks \
-         would take more than {limit} bytes of memory; send the chunk to it later, or raise \
-         transfer.max_unfinished_memory"
-    )]
+    #[error("{peer} is too far behind the quorum, so its transfer was cancelled: {reason}")]
     #[non_exhaustive]
     ReplicaBehind {
         /// Address of the receiver.
         peer: SocketAddr,
-        /// The limit in bytes.
-        limit: u64,
+        /// Names the limit, and how to raise it.
+        reason: String,
     },
 }
 

@@ -96,7 +96,7 @@ impl Transfer {
         let tree_streams = endpoint.acceptor(StreamKind::Tree)?;
         let executor = endpoint.executor().clone();
         endpoint.monitor().declare_limits(&tracker::LIMITS);
-        endpoint.monitor().declare_limits(&[tracker::UNFINISHED_MEMORY]);
+        endpoint.monitor().declare_limits(&[tracker::UNFINISHED]);
         let shared = SharedServiceState::new(endpoint, vfs, options);
         if let Some(dir) = shared.options.state_dir.clone() {
             let on = executor.clone();

@@ -65,8 +65,8 @@ pub struct RunningTransfer {
 /// Names of the limits that [`count_refusal`] counts.
 pub(crate) const LIMITS: [&str; 3] = ["transfers", "transfer_size", "transfer_space"];
 
-/// Name of the limit on the memory of the transfers that continue after their quorum.
-pub(crate) const UNFINISHED_MEMORY: &str = "unfinished_memory";
+/// Name of the limits on the transfers that continue after their quorum.
+pub(crate) const UNFINISHED: &str = "unfinished_transfers";
 
 /// Counts an incoming transfer that was refused or has failed, if a limit was the cause.
 pub(crate) fn count_refusal(monitor: &Monitor, refusal: &Refusal) {

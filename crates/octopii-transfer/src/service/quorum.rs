@@ -8,11 +8,11 @@ use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::Transfer;
-use crate::fanout::unfinished::{UnfinishedReservation, memory_of};
+use crate::fanout::unfinished::{UnfinishedCost, UnfinishedReservation};
 use crate::fanout::{self, Recipient};
 use crate::sender::SendOutcome;
 use crate::sender::block_source::SendSource;
-use crate::tracker::UNFINISHED_MEMORY;
+use crate::tracker::UNFINISHED;
 use crate::{TransferError, TransferPlan};
 
 impl Transfer {
@@ -35,7 +35,7 @@ impl Transfer {
         plan: TransferPlan,
     ) -> Vec<SendOutcome> {
         let shared = self.sender_for(&plan);
-        let memory = memory_of(&source, &plan);
+        let cost = UnfinishedCost::of(&source, &plan);
         let peers: Vec<Recipient> = peers.into_iter().map(Recipient::from).collect();
         let (tx, mut arriving) = mpsc::channel(peers.len().max(1));
         let sending = fanout::dispatch(shared, source, peers.clone(), plan.clone(), tx);
@@ -50,32 +50,29 @@ impl Transfer {
         let mut why_missing = TransferError::ShuttingDown;
         if has_unfinished {
             why_missing = TransferError::Unfinished;
-            let reservations = match memory {
-                Some(bytes) => self.reserve_or_cancel(&peers, &mut outcomes, bytes),
-                None => BTreeMap::new(),
-            };
+            let reservations = self.reserve_or_cancel(&peers, &mut outcomes, cost);
             self.continue_in_background(sending, arriving, reservations);
         }
         let missing = || SendOutcome::failed(why_missing.clone(), Duration::ZERO);
         outcomes.into_iter().map(|outcome| outcome.unwrap_or_else(missing)).collect()
     }
 
-    /// Reserves `bytes` for each peer without an outcome. A peer that has no room gets its outcome.
+    /// Reserves room for each peer without an outcome. A peer that has none gets its outcome.
     fn reserve_or_cancel(
         &self,
         peers: &[Recipient],
         outcomes: &mut [Option<SendOutcome>],
-        bytes: u64,
+        cost: UnfinishedCost,
     ) -> BTreeMap<usize, UnfinishedReservation> {
         let mut reservations = BTreeMap::new();
         for (at, peer) in peers.iter().enumerate() {
             if outcomes[at].is_some() {
                 continue;
             }
-            match self.service.unfinished.reserve(peer.addr, bytes) {
+            match self.service.unfinished.reserve(peer.addr, cost) {
                 Ok(reservation) => drop(reservations.insert(at, reservation)),
                 Err(error) => {
-                    self.state().endpoint.monitor().hit(UNFINISHED_MEMORY);
+                    self.state().endpoint.monitor().hit(UNFINISHED);
                     peer.cancellation.cancel();
                     outcomes[at] = Some(SendOutcome::failed(error, Duration::ZERO));
                 }

@@ -1,5 +1,6 @@
-//! The memory of the transfers that continue after their quorum.
+//! The memory and the open files of the transfers that continue after their quorum.
 
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
@@ -7,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use octopii_testkit::{eventually, loopback, simulated};
 use octopii_transfer::{Destination, Existing, Source, Topology, TransferError, TransferPlan};
+use octopii_transport::internal::DescriptorPermit;
 
 use crate::nodes::{Event, Node, content, next_event};
 
@@ -82,7 +84,7 @@ async fn a_slow_replica_does_not_fill_the_memory_of_a_quorum_writer() {
         let is_behind =
             |error: &TransferError| matches!(error, TransferError::ReplicaBehind { .. });
         assert!(cancelled.iter().all(is_behind), "{errors:?}");
-        assert_eq!(replicas.writer.endpoint.monitor().limit_hits()["unfinished_memory"], 7);
+        assert_eq!(replicas.writer.endpoint.monitor().limit_hits()["unfinished_transfers"], 7);
 
         eventually("the slow replica catches up", async || kept() == 0).await;
         let mut sizes = Vec::from_iter(replicas.late.try_iter().map(|it| it.received().size));
@@ -101,6 +103,35 @@ async fn one_chunk_of_any_size_and_all_files_continue() {
         assert!(matches!(replicas.write(file).await, TransferError::Unfinished));
     }
     for _ in 0..3 {
+        next_event(&replicas.late).await.received();
+    }
+}
+
+/// A node whose log cannot open a file stops.
+#[simulated]
+async fn a_slow_replica_does_not_take_all_open_files_of_a_quorum_writer() {
+    // The limit applies to a whole process, so the test gets its own.
+    if DescriptorPermit::open_file_limit() != 256 {
+        let name = "quorum_memory::a_slow_replica_does_not_take_all_open_files_of_a_quorum_writer";
+        let mut shell = Command::new("sh");
+        shell.args(["-c", r#"ulimit -n 256 && exec "$0" --exact "$1""#]);
+        let output = shell.arg(std::env::current_exe().unwrap()).arg(name).output().unwrap();
+        let printed = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.success() && printed.contains("1 passed"), "{printed}");
+        return;
+    }
+
+    let replicas = Replicas::new(Topology::Direct, 0);
+    let mut unfinished = 0;
+    for n in 0..300 {
+        let file = replicas.writer.source(&format!("{n}"), &content(1000 + n));
+        match replicas.write(file).await {
+            TransferError::Unfinished => unfinished += 1,
+            error => assert!(error.to_string().contains("limit of 256 open files"), "{error}"),
+        }
+    }
+    assert!((48..300).contains(&unfinished), "{unfinished}");
+    for _ in 0..unfinished {
         next_event(&replicas.late).await.received();
     }
 }

@@ -1,4 +1,4 @@
-//! The file descriptors that accepted connections can take.
+//! The file descriptors that accepted connections and background work can take.
 //!
 //! A store that cannot open a file stops its node. All listeners of a process therefore share one
 //! budget, which leaves the rest of the limit of open files to the disk.
@@ -12,14 +12,22 @@ const RESERVE: usize = 448;
 
 static TAKEN: AtomicUsize = AtomicUsize::new(0);
 
-/// The place of one accepted connection. Dropping it frees the place.
+/// The place of one accepted connection, or of one file. Dropping it frees the place.
 #[derive(Debug)]
 pub struct DescriptorPermit(());
 
 impl DescriptorPermit {
-    /// Takes a place, unless connections have their whole [`budget`](Self::budget).
+    /// Takes a place, unless the whole [`budget`](Self::budget) is taken.
     pub fn try_acquire() -> Option<Self> {
-        let budget = Self::budget();
+        Self::try_acquire_within(Self::budget())
+    }
+
+    /// Takes a place for background work, which leaves a quarter of the budget to connections.
+    pub fn try_acquire_spare() -> Option<Self> {
+        Self::try_acquire_within(Self::budget() / 4 * 3)
+    }
+
+    fn try_acquire_within(budget: usize) -> Option<Self> {
         let taken = TAKEN.fetch_add(1, Relaxed);
         let permit = Self(());
         (taken < budget).then_some(permit)
