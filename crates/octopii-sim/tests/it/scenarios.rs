@@ -6,6 +6,7 @@ mod echo;
 mod late_copy;
 mod leases;
 mod releases;
+mod setup;
 mod transfers;
 mod watches;
 

@@ -9,7 +9,7 @@ mod machines;
 mod model;
 mod publisher;
 pub(super) mod rollouts;
-mod tree;
+pub(super) mod tree;
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -21,11 +21,10 @@ use octopii_testkit::seeds::sweep;
 use octopii_testkit::{Machine, Options, Outcome, Rng, Scenario, Trace};
 use octopii_transport::{ClusterAuthority, Identity, PeerRole, Rights};
 use parking_lot::Mutex;
-use tracing_subscriber::filter::Targets;
-use tracing_subscriber::prelude::*;
 
 use self::machines::SPARE;
 use self::model::{Model, NAME};
+use super::setup::log;
 use crate::member::{NODES, PORT};
 use crate::replay;
 
@@ -80,15 +79,6 @@ pub(super) fn run(seed: u64) -> Trace {
             run.conclude();
             scenario.trace().clone()
         },
-    )
-}
-
-/// Prints the orders, faults and warnings, which a failed seed shows.
-fn log() -> impl Drop {
-    let filter = std::env::var("OCTOPII_LOG").unwrap_or_else(|_| "it=info,octopii=warn".to_owned());
-    let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
-    tracing::subscriber::set_default(
-        tracing_subscriber::registry().with(lines).with(filter.parse::<Targets>().unwrap()),
     )
 }
 

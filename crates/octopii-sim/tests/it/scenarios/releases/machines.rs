@@ -5,17 +5,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use octopii::release::{FollowEvent, Releases};
-use octopii::{Client, Config, IdentitySource, OctopiiNode, OctopiiRuntime, Settings};
+use octopii::{Client, Config, OctopiiNode};
 use octopii_raft::RaftConfig;
 use octopii_testkit::{Machine, Outcome};
 use octopii_transfer::TransferOptions;
-use octopii_transport::{Address, DatagramSocket, Endpoint, EndpointOptions, Identity};
+use octopii_transport::{Address, DatagramSocket, Identity};
 use octopii_vfs::Vfs;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::model::{Model, NAME, SITE};
-use crate::member::{self, NODES, PORT};
+use crate::member::{NODES, PORT};
+use crate::scenarios::setup;
 
 /// The machine that can replace a member.
 pub(super) const SPARE: &str = "node4";
@@ -30,24 +31,9 @@ pub(super) async fn start_node(
     socket: Arc<dyn DatagramSocket>,
     raft: RaftConfig,
 ) -> Result<OctopiiNode, Box<dyn Error>> {
-    let mut members = member::members(machine);
-    if machine.name() == SPARE {
-        members.clear();
-    }
-    let config = Config {
-        bind: machine.lookup(machine.name(), PORT),
-        members: members.into_iter().map(|(id, addr)| (id, addr.into())).collect(),
-        identity: IdentitySource::Identity(identity),
-        raft,
-        ..Config::new("/data")
-    };
-    let mut settings = Settings::default();
-    settings.wal.segment_size = Some(64 << 10);
-    let builder = OctopiiNode::builder(config)
-        .settings(settings)
-        .vfs(machine.vfs())
-        .socket(socket, machine.rng_seed("quic"));
-    Ok(builder.start(&OctopiiRuntime::from_executor(machine.executor())).await?)
+    let config = Config { raft, ..setup::config(machine, identity) };
+    let builder = OctopiiNode::builder(config).settings(setup::settings());
+    setup::start(machine, builder, socket).await
 }
 
 /// Starts a client. Like a real one, it has another port after each start.
@@ -82,18 +68,7 @@ async fn client(
     identity: &Identity,
     port: u16,
 ) -> Result<Client, Box<dyn Error>> {
-    let options = EndpointOptions {
-        socket: Some(machine.bind(port).await?),
-        rng_seed: Some(machine.rng_seed(&format!("quic {port}"))),
-        ..EndpointOptions::default()
-    };
-    let endpoint = Endpoint::bind(&machine.executor(), identity, options)?;
-    Ok(Client::on_endpoint(
-        endpoint,
-        addresses(machine),
-        Duration::from_secs(5),
-        &Settings::default(),
-    ))
+    setup::client(machine, identity, port, addresses(machine)).await
 }
 
 /// Follows the release. The hook takes a while, so that faults interrupt it, and sometimes fails

@@ -8,29 +8,29 @@ use octopii_testkit::Rng;
 use octopii_vfs::{EntryKind, OpenMode, Timestamp, Vfs, VfsDir};
 
 /// Entries by their paths, without the root.
-pub(super) type Tree = BTreeMap<PathBuf, Entry>;
+pub(crate) type Tree = BTreeMap<PathBuf, Entry>;
 
 /// A file with the position of its tree among all that were built.
-pub(super) const BUILD: &str = "build";
+pub(crate) const BUILD: &str = "build";
 
 /// Length of a file that travels alone, and not in a pack.
-pub(super) const LARGE: usize = (1 << 20) + 1;
+pub(crate) const LARGE: usize = (1 << 20) + 1;
 
 #[derive(Clone, PartialEq, Eq)]
-pub(super) enum Entry {
+pub(crate) enum Entry {
     Directory(u32),
     File(u32, Vec<u8>),
     Link(PathBuf),
 }
 
-pub(super) fn random_file(rng: &mut Rng, len: usize) -> Entry {
+pub(crate) fn random_file(rng: &mut Rng, len: usize) -> Entry {
     let mut content = vec![0; len];
     rng.fill(&mut content);
     Entry::File(rng.pick(&[0o444, 0o444, 0o555]), content)
 }
 
 /// Returns the successor of a tree. Most entries stay, and changed files often keep their size.
-pub(super) fn build(number: u8, mut tree: Tree, rng: &mut Rng) -> Tree {
+pub(crate) fn build(number: u8, mut tree: Tree, rng: &mut Rng) -> Tree {
     tree.insert(BUILD.into(), Entry::File(0o444, vec![number]));
     tree.insert("dir".into(), Entry::Directory(0o755));
     for path in ["a", "dir/b", "dir/c"].map(PathBuf::from) {
@@ -63,7 +63,7 @@ pub(super) fn build(number: u8, mut tree: Tree, rng: &mut Rng) -> Tree {
 }
 
 /// Writes a source. All its files have the same time, as in a reproducible build.
-pub(super) fn write(vfs: &dyn Vfs, root: &Path, tree: &Tree) -> io::Result<()> {
+pub(crate) fn write(vfs: &dyn Vfs, root: &Path, tree: &Tree) -> io::Result<()> {
     vfs.create_dir_all(root)?;
     let (dir, time) = (vfs.open_dir(root)?, Some(Timestamp { seconds: 1000, nanoseconds: 0 }));
     tree.iter().try_for_each(|(path, entry)| match entry {
@@ -78,7 +78,7 @@ pub(super) fn write(vfs: &dyn Vfs, root: &Path, tree: &Tree) -> io::Result<()> {
     })
 }
 
-pub(super) fn read(vfs: &dyn Vfs, root: &Path) -> io::Result<Tree> {
+pub(crate) fn read(vfs: &dyn Vfs, root: &Path) -> io::Result<Tree> {
     let mut tree = Tree::new();
     read_below(&*vfs.open_dir(root)?, Path::new(""), &mut tree).map(|()| tree)
 }
@@ -102,7 +102,7 @@ fn read_below(dir: &dyn VfsDir, parent: &Path, tree: &mut Tree) -> io::Result<()
     Ok(())
 }
 
-pub(super) fn describe(entry: Option<&Entry>) -> String {
+pub(crate) fn describe(entry: Option<&Entry>) -> String {
     match entry {
         None => "missing".to_owned(),
         Some(Entry::Directory(mode)) => format!("a directory with mode {mode:o}"),
