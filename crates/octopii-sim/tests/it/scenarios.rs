@@ -5,6 +5,7 @@ mod cluster;
 mod echo;
 mod late_copy;
 mod leases;
+mod mixed_load;
 mod releases;
 mod setup;
 mod transfers;
@@ -21,6 +22,7 @@ pub(crate) fn run(name: &str, seed: u64) -> Trace {
         "signals" => transfers::run_with_signal(seed),
         "echo" => echo::run(seed),
         "leases" => leases::run(seed),
+        "mixed_load" => mixed_load::run(seed),
         "releases" => releases::run(seed),
         "rollouts" => releases::rollouts::run(seed),
         "transfers" => transfers::run(seed),

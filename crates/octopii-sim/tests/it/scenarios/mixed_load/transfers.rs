@@ -1,0 +1,188 @@
+//! Pushes and fetches of the application.
+//!
+//! A chunk or a stream waits for a full receiver, so it must not fail. These errors are right:
+//!
+//! - A directory is refused as `Busy`, if the pushes can take all slots of its receiver.
+//! - A fetch is refused with `ResourceExhausted`, if the calls of the application can overload the
+//!   sharing node. Other fetches of the same node are no reason: they make it wait.
+//! - The slow replica of a quorum is `Unfinished`, and must then get its chunk later.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use octopii::transfer::{AckLevel, FailureCode, FetchError, Source};
+use octopii::{Code, OctopiiNode, TransferError};
+use octopii_testkit::Machine;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+
+use super::consumers::{CONSUMED, REPLICA, SHARED_DIR, SHARED_FILE, shared_content};
+use super::plan::{CHUNK, Route, STORES};
+use super::world::{GaugeGuard, Phase, Verdict, World, content, expect_content};
+use crate::member::PORT;
+
+const INBOX_DIR: &str = "/data/inbox";
+
+/// One push or fetch.
+pub(super) struct Transfer<'a> {
+    pub(super) world: &'a World,
+    pub(super) machine: &'a Machine,
+    pub(super) route: Route,
+    pub(super) name: &'a str,
+}
+
+/// A chunk that counts as held until the node has dropped its last reference.
+struct CountedChunk {
+    content: Bytes,
+    _held: GaugeGuard,
+}
+
+impl AsRef<[u8]> for CountedChunk {
+    fn as_ref(&self) -> &[u8] {
+        &self.content
+    }
+}
+
+impl Transfer<'_> {
+    pub(super) async fn keep_upload_open(&self) -> Verdict {
+        let whole = content(self.name, 200);
+        let (mut writer, reader) = duplex(whole.len());
+        let writing = async {
+            writer.write_all(&whole[..100]).await?;
+            self.world.phases().reached(Phase::Unloaded).await;
+            writer.write_all(&whole[100..]).await?;
+            writer.shutdown().await
+        };
+        let sending = self.node().transfer(Source::stream(reader), self.peer()).name(self.name);
+        let (sent, written) = tokio::join!(biased; sending.into_future(), writing);
+        sent?;
+        written?;
+        self.world.acknowledge(self.route.to, self.path_in(INBOX_DIR), whole);
+        Ok(())
+    }
+
+    pub(super) async fn push_to_consumer(&self, purpose: &str, level: AckLevel) -> Verdict {
+        let chunk = content(self.name, CHUNK);
+        let sending = self.node().transfer(chunk.clone(), self.peer());
+        sending.purpose(purpose).name(self.name).ack(level).await?;
+        self.world.acknowledge(self.route.to, self.path_in(CONSUMED), chunk);
+        Ok(())
+    }
+
+    pub(super) async fn push_file(&self, level: AckLevel) -> Verdict {
+        let (source, content) = self.write_source()?;
+        let sending = self.node().transfer(source.join("file"), self.peer());
+        sending.name(self.name).ack(level).await?;
+        self.world.acknowledge(self.route.to, self.path_in(INBOX_DIR), content);
+        Ok(())
+    }
+
+    pub(super) async fn push_directory(&self) -> Verdict {
+        let (source, content) = self.write_source()?;
+        match self.node().transfer(source, self.peer()).await {
+            Ok(receipt) if !receipt.is_complete() => Err(format!("{receipt:?}").into()),
+            Ok(_) => {
+                let path = self.path_in(INBOX_DIR).join("file");
+                self.world.acknowledge(self.route.to, path, content);
+                Ok(())
+            }
+            Err(TransferError::Refused { refusal, .. })
+                if refusal.code == FailureCode::Busy
+                    && self.world.plan.may_fill_slots(self.route.to) =>
+            {
+                Ok(())
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    pub(super) async fn push_with_quorum(&self) -> Verdict {
+        let chunk = content(self.name, CHUNK);
+        let held = self.world.quorum_chunks.enter();
+        let counted = Bytes::from_owner(CountedChunk { content: chunk.clone(), _held: held });
+        let replicas = [STORES[0], STORES[1], self.route.to];
+        let addresses = replicas.map(|name| self.machine.lookup(name, PORT));
+        let sending = self.node().transfer_to_all(counted, addresses).quorum(2);
+        let results = sending.purpose(REPLICA).name(self.name).await;
+
+        for (replica, (_, result)) in replicas.into_iter().zip(results) {
+            let is_slow = replica == self.route.to;
+            match result {
+                Ok(_) => {}
+                Err(TransferError::Unfinished) if is_slow => {}
+                Err(error) => return Err(format!("{replica}: {error}").into()),
+            }
+            self.world.acknowledge(replica, self.path_in(CONSUMED), chunk.clone());
+        }
+        Ok(())
+    }
+
+    pub(super) async fn fetch_file(&self) -> Verdict {
+        let copy = self.path_in("/fetched");
+        match self.node().fetch(self.peer(), SHARED_FILE, &copy).await {
+            Ok(_) => self.world.acknowledge(self.route.from, copy, shared_content(self.route.to)),
+            Err(error) => self.judge_fetch_error(error)?,
+        }
+        Ok(())
+    }
+
+    pub(super) async fn fetch_directory(&self) -> Verdict {
+        let copy = self.path_in("/fetched");
+        let file = copy.join("file");
+        match self.node().fetch(self.peer(), SHARED_DIR, copy).await {
+            Ok(_) => self.world.acknowledge(self.route.from, file, shared_content(self.route.to)),
+            Err(error) => self.judge_fetch_error(error)?,
+        }
+        Ok(())
+    }
+
+    pub(super) async fn fetch_into_stalled_writer(&self) -> Verdict {
+        let (writer, mut reader) = duplex(100);
+        let mut found = Vec::new();
+        let reading = async {
+            self.world.phases().reached(Phase::Unloaded).await;
+            reader.read_to_end(&mut found).await
+        };
+        let fetching = self.node().fetch_into(self.peer(), SHARED_FILE, writer);
+        let (fetched, read) = tokio::join!(biased; fetching.into_future(), reading);
+        if let Err(error) = fetched {
+            return self.judge_fetch_error(error);
+        }
+        read?;
+        expect_content(&found, &shared_content(self.route.to))
+    }
+
+    fn judge_fetch_error(&self, error: FetchError) -> Verdict {
+        match error {
+            FetchError::Refused { status, .. }
+                if status.code == Code::ResourceExhausted
+                    && self.world.plan.may_refuse_call_streams(self.route) =>
+            {
+                Ok(())
+            }
+            error => Err(error.into()),
+        }
+    }
+
+    /// Creates a directory with one file. Returns the directory, and the content of the file.
+    fn write_source(&self) -> std::io::Result<(PathBuf, Bytes)> {
+        let vfs = self.machine.vfs();
+        let dir = self.path_in("/sources");
+        let content = content(self.name, 1000);
+        vfs.create_dir_all(&dir)?;
+        octopii_vfs::create_file_durable(&*vfs, &dir.join("file"), &content)?;
+        Ok((dir, content))
+    }
+
+    fn node(&self) -> OctopiiNode {
+        self.world.node(self.route.from)
+    }
+
+    fn peer(&self) -> SocketAddr {
+        self.machine.lookup(self.route.to, PORT)
+    }
+
+    fn path_in(&self, dir: &str) -> PathBuf {
+        Path::new(dir).join(self.name)
+    }
+}
