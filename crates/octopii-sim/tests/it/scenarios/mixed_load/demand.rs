@@ -8,10 +8,10 @@ use super::plan::{Kind, LARGE_REQUEST, Load, Plan, Route, STREAMS, share_of_stre
 /// Number of fetches that a node runs at one peer.
 const FETCHES_PER_PEER: usize = 8;
 
-/// Calls of the clients to a member that no plan lists, such as the status of the release.
+/// Calls of the clients to a member that no plan lists, such as a command for a lock.
 const UNLISTED_CALLS: usize = 2;
 
-/// Streams of a connection that no plan lists, such as the lane of small calls.
+/// Streams of a connection that no plan lists, such as lanes and those of the release.
 const UNLISTED_STREAMS: usize = 4;
 
 impl Plan {
@@ -28,23 +28,11 @@ impl Plan {
             Kind::MemoryPush | Kind::FilePush | Kind::DirectoryPush => {
                 self.has_free_streams(route) && self.held_slots(route.to) < self.limits.max_incoming
             }
-            // No push to the fetching node excuses a fetch, and no number of other fetches that
-            // end.
-            Kind::Fetch => {
-                let stalled = self.sum(|it| it.route.from == route.from, &[Kind::StalledFetch]);
-                stalled < self.fetches_at_once() && !self.may_refuse_call_streams(route)
-            }
+            Kind::Fetch => !self.may_wait_for_stalled_fetches(route),
             // The slow replica must not slow the writer down.
             Kind::QuorumPush => true,
             _ => false,
         }
-    }
-
-    /// Returns whether the pushes to a node can take all its slots, even for a moment.
-    pub(super) fn may_fill_slots(&self, node: &str) -> bool {
-        let brief = [Kind::MemoryPush, Kind::FilePush, Kind::DirectoryPush];
-        let pushes = self.held_slots(node) + self.sum(|it| it.route.to == node, &brief);
-        pushes > self.limits.max_incoming
     }
 
     /// Returns whether the server can be too busy for a further call with a stream.
@@ -58,8 +46,22 @@ impl Plan {
 
     /// Returns whether the caller can use up the share of its connection for calls with streams.
     pub(super) fn may_lack_call_streams(&self, route: Route) -> bool {
-        let calls = self.call_streams(|it| it.route == route);
+        let calls = self.lasting_calls(route) + UNLISTED_STREAMS;
         calls > STREAMS * 10 / 16 || calls + self.messages(route) > STREAMS * 11 / 16
+    }
+
+    /// Only fetches that do not end can hold a fetch up. No push and no call can.
+    fn may_wait_for_stalled_fetches(&self, route: Route) -> bool {
+        let at_peer = self.sum(|it| it.route == route, &[Kind::StalledFetch]);
+        let at_all = self.sum(|it| it.route.from == route.from, &[Kind::StalledFetch]);
+        let has_turn =
+            at_peer < FETCHES_PER_PEER && at_all.min(FETCHES_PER_PEER) < self.limits.max_incoming;
+
+        // On a full connection, the fetches in both directions share one reserve of streams.
+        let back = route.reversed();
+        let on_connection = at_peer + self.sum(|it| it.route == back, &[Kind::StalledFetch]);
+        let is_full = !self.has_free_streams(route) || !self.has_free_streams(back);
+        !has_turn || (is_full && on_connection > 0)
     }
 
     fn may_fill_calls(&self, route: Route) -> bool {
@@ -84,9 +86,9 @@ impl Plan {
 
     /// Returns whether the held load leaves streams of a connection for transfers and unary calls.
     fn has_free_streams(&self, route: Route) -> bool {
-        let back = Route { from: route.to, to: route.from };
+        let back = route.reversed();
         let single = [Kind::OpenUpload, Kind::StalledPush, Kind::QuorumPush, Kind::SlowLargeCall];
-        let held = self.call_streams(|it| it.route == route)
+        let held = self.lasting_calls(route)
             + self.messages(route)
             + self.sum(|it| it.route == route, &single)
             + self.sum(|it| it.route == back, &[Kind::StalledFetch]);
@@ -97,22 +99,20 @@ impl Plan {
         self.sum(|it| it.route.to == node, &[Kind::OpenUpload, Kind::StalledPush, Kind::QuorumPush])
     }
 
-    /// Counts the calls with streams. Fetches that wait at their own node make no call.
+    /// Counts the calls with streams that the server admits as the application's.
     fn call_streams(&self, is_counted: impl Fn(&Load) -> bool) -> usize {
-        let count = |load: &Load| match load.kind {
-            Kind::OpenCallStream | Kind::UnreadCallStream => load.count,
-            Kind::Fetch | Kind::StalledFetch => load.count.min(self.fetches_at_once()),
-            _ => 0,
-        };
-        self.loads.iter().filter(|load| is_counted(load)).map(count).sum()
+        self.sum(is_counted, &[Kind::OpenCallStream, Kind::UnreadCallStream])
+    }
+
+    /// Counts the calls with streams on a connection, including those of fetches.
+    fn lasting_calls(&self, route: Route) -> usize {
+        let fetches = self.sum(|it| it.route == route, &[Kind::Fetch, Kind::StalledFetch]);
+        // The next fetch begins while the call of the previous one is ending.
+        self.call_streams(|it| it.route == route) + fetches.min(2 * FETCHES_PER_PEER)
     }
 
     fn messages(&self, route: Route) -> usize {
         self.sum(|it| it.route == route, &[Kind::UnreadMessage]).min(STREAMS / 2)
-    }
-
-    fn fetches_at_once(&self) -> usize {
-        self.limits.max_incoming.min(FETCHES_PER_PEER)
     }
 
     fn sum(&self, is_counted: impl Fn(&Load) -> bool, kinds: &[Kind]) -> usize {

@@ -50,7 +50,9 @@ async fn node(
     world: Rc<World>,
 ) -> Outcome {
     let config = config(&machine, identity, &world.plan.limits);
-    let builder = OctopiiNode::builder(config).settings(setup::settings());
+    let mut settings = setup::settings();
+    settings.transfer.max_unfinished_memory = world.plan.limits.max_unfinished_memory as u64;
+    let builder = OctopiiNode::builder(config).settings(settings);
     let handlers = HandlerGauges::default();
     let builder = consumers::install(builder, &machine, &world.phases(), &handlers)?;
     let node = setup::start(&machine, builder, machine.bind(PORT).await?).await?;
@@ -172,7 +174,7 @@ impl Application<'_> {
             Kind::MemoryPush => transfer.push_to_consumer(MEMORY, level).await,
             Kind::FilePush => transfer.push_file(level).await,
             Kind::DirectoryPush => transfer.push_directory().await,
-            Kind::QuorumPush => transfer.push_with_quorum().await,
+            Kind::QuorumPush => transfer.push_with_quorum(number).await,
             Kind::StalledFetch => transfer.fetch_into_stalled_writer().await,
             Kind::Fetch if number % 8 == 1 => transfer.fetch_directory().await,
             Kind::Fetch => transfer.fetch_file().await,

@@ -13,7 +13,7 @@ pub(super) const FOLLOWER: &str = NODES[1];
 pub(super) const LAGGARD: &str = NODES[2];
 /// A node without consensus that makes and takes load like the members.
 pub(super) const WORKER: &str = "worker";
-/// The fast replicas of a quorum. They get no other pushes and no calls but fetches.
+/// The fast replicas of a quorum. Their only other load is to serve fetches.
 pub(super) const STORES: [&str; 2] = ["store1", "store2"];
 /// A replica behind a slow link.
 pub(super) const DISTANT: &str = "distant";
@@ -135,7 +135,36 @@ impl Plan {
 
         let shortest_partition = Duration::from_millis(rng.below(2000));
         let release_delay = Duration::from_millis(rng.below(3000));
-        Self { limits, loads, shortest_partition, release_delay }
+        let mut plan = Self { limits, loads, shortest_partition, release_delay };
+        if rng.one_in(6) {
+            plan.fill_streams(busy, rng);
+            if rng.one_in(2) {
+                plan.fill_streams(busy.reversed(), rng);
+            }
+        }
+        plan
+    }
+
+    /// Lets the application take all its streams of a connection, and fetch over it. That needs
+    /// four kinds of load at their limits, which independent draws rarely give.
+    fn fill_streams(&mut self, route: Route, rng: &mut Rng) {
+        let limits = &mut self.limits;
+        limits.max_incoming = 12;
+        limits.calls_per_peer = STREAMS;
+        limits.calls = 4 * STREAMS;
+        limits.request_memory_per_peer = 16 * LARGE_REQUEST;
+        limits.request_memory = 4 * limits.request_memory_per_peer;
+
+        let held =
+            [Kind::OpenCallStream, Kind::UnreadMessage, Kind::OpenUpload, Kind::SlowLargeCall];
+        for kind in held.into_iter().chain([Kind::Fetch]) {
+            let mut load = Load::draw(kind, route, &self.limits, rng);
+            if kind.is_held() {
+                load.count = kind.limit(&self.limits);
+            }
+            self.loads.retain(|other| other.kind != kind || other.route != route);
+            self.loads.push(load);
+        }
     }
 }
 
@@ -243,7 +272,7 @@ impl Kind {
         match self {
             // The content of a fetch flows against its call.
             Self::Fetch | Self::StalledFetch => {
-                let back = Route { from: route.to, to: route.from };
+                let back = route.reversed();
                 rng.pick(&[route, back, Route { to: STORES[0], ..back }])
             }
             Self::QuorumPush => rng.pick(&[route, Route { to: DISTANT, ..route }]),
@@ -253,6 +282,10 @@ impl Kind {
 }
 
 impl Route {
+    pub(super) fn reversed(self) -> Self {
+        Self { from: self.to, to: self.from }
+    }
+
     fn draw(rng: &mut Rng) -> Self {
         let nodes = [LEADER, FOLLOWER, LAGGARD, WORKER];
         let from = rng.pick(&nodes);

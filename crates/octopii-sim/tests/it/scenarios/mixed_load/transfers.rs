@@ -1,18 +1,17 @@
 //! Pushes and fetches of the application.
 //!
-//! A chunk or a stream waits for a full receiver, so it must not fail. These errors are right:
+//! A push waits for a full receiver, and a fetch waits for its turn, so neither may fail. Only the
+//! slow replica of a quorum may have an error:
 //!
-//! - A directory is refused as `Busy`, if the pushes can take all slots of its receiver.
-//! - A fetch is refused with `ResourceExhausted`, if the calls of the application can overload the
-//!   sharing node. Other fetches of the same node are no reason: they make it wait.
-//! - The slow replica of a quorum is `Unfinished`, and must then get its chunk later.
+//! - `Unfinished`. It must then get its chunk later.
+//! - `ReplicaBehind`, if the earlier chunks can have used up `transfer.max_unfinished_memory`.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use octopii::transfer::{AckLevel, FailureCode, FetchError, Source};
-use octopii::{Code, OctopiiNode, TransferError};
+use octopii::transfer::{AckLevel, Source};
+use octopii::{OctopiiNode, TransferError};
 use octopii_testkit::Machine;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 
@@ -79,24 +78,15 @@ impl Transfer<'_> {
 
     pub(super) async fn push_directory(&self) -> Verdict {
         let (source, content) = self.write_source()?;
-        match self.node().transfer(source, self.peer()).await {
-            Ok(receipt) if !receipt.is_complete() => Err(format!("{receipt:?}").into()),
-            Ok(_) => {
-                let path = self.path_in(INBOX_DIR).join("file");
-                self.world.acknowledge(self.route.to, path, content);
-                Ok(())
-            }
-            Err(TransferError::Refused { refusal, .. })
-                if refusal.code == FailureCode::Busy
-                    && self.world.plan.may_fill_slots(self.route.to) =>
-            {
-                Ok(())
-            }
-            Err(error) => Err(error.into()),
+        let receipt = self.node().transfer(source, self.peer()).await?;
+        if !receipt.is_complete() {
+            return Err(format!("entries have failed: {:?}", receipt.failures()).into());
         }
+        self.world.acknowledge(self.route.to, self.path_in(INBOX_DIR).join("file"), content);
+        Ok(())
     }
 
-    pub(super) async fn push_with_quorum(&self) -> Verdict {
+    pub(super) async fn push_with_quorum(&self, earlier_chunks: usize) -> Verdict {
         let chunk = content(self.name, CHUNK);
         let held = self.world.quorum_chunks.enter();
         let counted = Bytes::from_owner(CountedChunk { content: chunk.clone(), _held: held });
@@ -105,11 +95,13 @@ impl Transfer<'_> {
         let sending = self.node().transfer_to_all(counted, addresses).quorum(2);
         let results = sending.purpose(REPLICA).name(self.name).await;
 
+        let may_be_behind = earlier_chunks >= self.world.plan.limits.unfinished_chunks();
         for (replica, (_, result)) in replicas.into_iter().zip(results) {
             let is_slow = replica == self.route.to;
             match result {
                 Ok(_) => {}
                 Err(TransferError::Unfinished) if is_slow => {}
+                Err(TransferError::ReplicaBehind { .. }) if is_slow && may_be_behind => continue,
                 Err(error) => return Err(format!("{replica}: {error}").into()),
             }
             self.world.acknowledge(replica, self.path_in(CONSUMED), chunk.clone());
@@ -119,20 +111,15 @@ impl Transfer<'_> {
 
     pub(super) async fn fetch_file(&self) -> Verdict {
         let copy = self.path_in("/fetched");
-        match self.node().fetch(self.peer(), SHARED_FILE, &copy).await {
-            Ok(_) => self.world.acknowledge(self.route.from, copy, shared_content(self.route.to)),
-            Err(error) => self.judge_fetch_error(error)?,
-        }
+        self.node().fetch(self.peer(), SHARED_FILE, &copy).await?;
+        self.world.acknowledge(self.route.from, copy, shared_content(self.route.to));
         Ok(())
     }
 
     pub(super) async fn fetch_directory(&self) -> Verdict {
         let copy = self.path_in("/fetched");
-        let file = copy.join("file");
-        match self.node().fetch(self.peer(), SHARED_DIR, copy).await {
-            Ok(_) => self.world.acknowledge(self.route.from, file, shared_content(self.route.to)),
-            Err(error) => self.judge_fetch_error(error)?,
-        }
+        self.node().fetch(self.peer(), SHARED_DIR, &copy).await?;
+        self.world.acknowledge(self.route.from, copy.join("file"), shared_content(self.route.to));
         Ok(())
     }
 
@@ -145,23 +132,9 @@ impl Transfer<'_> {
         };
         let fetching = self.node().fetch_into(self.peer(), SHARED_FILE, writer);
         let (fetched, read) = tokio::join!(biased; fetching.into_future(), reading);
-        if let Err(error) = fetched {
-            return self.judge_fetch_error(error);
-        }
+        fetched?;
         read?;
         expect_content(&found, &shared_content(self.route.to))
-    }
-
-    fn judge_fetch_error(&self, error: FetchError) -> Verdict {
-        match error {
-            FetchError::Refused { status, .. }
-                if status.code == Code::ResourceExhausted
-                    && self.world.plan.may_refuse_call_streams(self.route) =>
-            {
-                Ok(())
-            }
-            error => Err(error.into()),
-        }
     }
 
     /// Creates a directory with one file. Returns the directory, and the content of the file.
