@@ -172,7 +172,7 @@ impl<'a> Run<'a> {
         let Some(version) = self.world.published_version.get() else { return };
         for name in NODES {
             let copy = tree::read(&*self.scenario.disk(name).vfs(), &release_dir(version));
-            if copy.ok() != Some(release_content()) {
+            if copy.ok() != Some(release_content(&self.world.plan)) {
                 self.world.violate("a member lacks the release", name);
             }
         }

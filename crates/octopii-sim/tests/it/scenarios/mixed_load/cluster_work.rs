@@ -9,6 +9,7 @@ use octopii::{Kv, OctopiiNode};
 use octopii_testkit::{Machine, Outcome, Rng};
 use tokio::time::sleep;
 
+use super::plan::Plan;
 use super::world::{Operation, Phase, Verdict, World};
 use crate::member::NODES;
 use crate::scenarios::releases::tree::{self, Tree};
@@ -19,8 +20,13 @@ pub(super) const RELEASE: &str = "site";
 
 const POLL: Duration = Duration::from_millis(100);
 
-pub(super) fn release_content() -> Tree {
-    tree::build(0, Tree::new(), &mut Rng::new(0))
+pub(super) fn release_content(plan: &Plan) -> Tree {
+    let mut rng = Rng::new(0);
+    let mut files = tree::build(0, Tree::new(), &mut rng);
+    if plan.has_large_release {
+        files.insert("large".into(), tree::random_file(&mut rng, tree::LARGE));
+    }
+    files
 }
 
 /// Returns the directory in which a member keeps the files of a version of the release.
@@ -100,7 +106,7 @@ pub(super) async fn publish(machine: &Machine, releases: Releases, world: &World
     world.phases().reached(Phase::CutOff).await;
     let publishing = async {
         sleep(world.plan.release_delay).await;
-        tree::write(&*machine.vfs(), Path::new("/source"), &release_content())?;
+        tree::write(&*machine.vfs(), Path::new("/source"), &release_content(&world.plan))?;
         let published = releases.put(RELEASE, "/source").await?;
         world.published_version.set(Some(published.version()));
         wait_for_holders(&releases).await

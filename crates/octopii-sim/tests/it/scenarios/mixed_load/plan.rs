@@ -49,6 +49,8 @@ pub(super) struct Plan {
     pub(super) shortest_partition: Duration,
     /// Time from the beginning of the partition until the release is published.
     pub(super) release_delay: Duration,
+    /// Whether the release has a file that needs a stream beside that of its directory.
+    pub(super) has_large_release: bool,
 }
 
 /// The limits of every node.
@@ -135,12 +137,15 @@ impl Plan {
 
         let shortest_partition = Duration::from_millis(rng.below(2000));
         let release_delay = Duration::from_millis(rng.below(3000));
-        let mut plan = Self { limits, loads, shortest_partition, release_delay };
+        let mut plan =
+            Self { limits, loads, shortest_partition, release_delay, has_large_release: false };
         if rng.one_in(6) {
             plan.fill_streams(busy, rng);
             if rng.one_in(2) {
                 plan.fill_streams(busy.reversed(), rng);
             }
+            // A large file costs much time, so only these seeds have one.
+            plan.has_large_release = rng.one_in(2);
         }
         plan
     }
@@ -175,7 +180,8 @@ impl fmt::Display for Plan {
             writeln!(f, "{count} of {kind:?} from {} to {} after {delay:?}", route.from, route.to)?;
         }
         write!(f, "a partition of at least {:?}, ", self.shortest_partition)?;
-        write!(f, "and a release after {:?}", self.release_delay)
+        let size = if self.has_large_release { "large" } else { "small" };
+        write!(f, "and a {size} release after {:?}", self.release_delay)
     }
 }
 
