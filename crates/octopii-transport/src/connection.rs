@@ -237,7 +237,8 @@ impl Connection {
             StreamKind::Raft => None,
             StreamKind::Rpc => Some(StreamClass::Call),
             StreamKind::Message => Some(StreamClass::Message),
-            StreamKind::Transfer | StreamKind::Tree => Some(StreamClass::Transfer),
+            StreamKind::Tree => Some(StreamClass::Tree),
+            StreamKind::Transfer => Some(StreamClass::Transfer),
         };
         self.carrying(kind).open_as(kind, class, work, first, rest).await
     }

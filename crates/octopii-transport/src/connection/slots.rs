@@ -16,9 +16,23 @@ pub(crate) enum StreamClass {
     /// A call with a stream of requests or responses. It can stay open for a day.
     CallStream,
     Message,
+    /// A directory. Its large files are transfers of their own.
+    Tree,
     Transfer,
     /// A unary call or a lane.
     Call,
+}
+
+impl StreamClass {
+    /// Returns the position of the class in [`LEFT_FREE`].
+    fn level(self) -> usize {
+        match self {
+            Self::CallStream => 0,
+            Self::Message => 1,
+            Self::Tree | Self::Transfer => 2,
+            Self::Call => 3,
+        }
+    }
 }
 
 /// Sixteenths of the peer's limit that a class leaves free, together with the classes before it.
@@ -26,8 +40,8 @@ pub(crate) enum StreamClass {
 /// eighth of the limit.
 const LEFT_FREE: [u64; 4] = [6, 5, 4, 3];
 
-/// A reserve has one stream for this many of the peer's limit. The reserves come out of the part for
-/// consensus.
+/// A reserve has one stream for this many of the peer's limit. The reserves come out of the part
+/// for consensus.
 const STREAMS_PER_RESERVED: u64 = 256;
 
 /// The right to one open stream. A message has the permit of its own class in the place of that for
@@ -41,7 +55,37 @@ pub(crate) struct StreamSlots {
     /// Half of the limit, so that waiting messages leave streams for calls.
     messages: Arc<Semaphore>,
     call_streams: usize,
-    reserves: PerClass<Arc<Semaphore>>,
+    reserves: PerClass<StreamReserves>,
+}
+
+/// The reserves of one class of work.
+///
+/// The call of a fetch stays open until the peer has sent a directory, and the directory until its
+/// large files are sent. With one reserve for all three, the streams that wait could take all of
+/// it, for example if two nodes fetch from each other.
+#[derive(Debug)]
+struct StreamReserves {
+    calls: Arc<Semaphore>,
+    trees: Arc<Semaphore>,
+    transfers: Arc<Semaphore>,
+}
+
+impl StreamReserves {
+    fn new(streams: usize) -> Self {
+        Self {
+            calls: Arc::new(Semaphore::new(streams)),
+            trees: Arc::new(Semaphore::new(streams)),
+            transfers: Arc::new(Semaphore::new(streams)),
+        }
+    }
+
+    fn of(&self, class: StreamClass) -> &Arc<Semaphore> {
+        match class {
+            StreamClass::CallStream | StreamClass::Message | StreamClass::Call => &self.calls,
+            StreamClass::Tree => &self.trees,
+            StreamClass::Transfer => &self.transfers,
+        }
+    }
 }
 
 impl StreamSlots {
@@ -53,7 +97,7 @@ impl StreamSlots {
         let messages = Arc::new(Semaphore::new((limit.div_ceil(2) as usize).min(shares[1])));
         let reserved = (limit + STREAMS_PER_RESERVED / 2) / STREAMS_PER_RESERVED;
         Self {
-            reserves: PerClass::new(|_| Arc::new(Semaphore::new(reserved as usize))),
+            reserves: PerClass::new(|_| StreamReserves::new(reserved as usize)),
             free: shares.map(|share| Arc::new(Semaphore::new(share))),
             messages,
             call_streams: shares[0],
@@ -77,7 +121,7 @@ impl StreamSlots {
             _ => tokio::select! {
                 biased;
                 slot = self.take_shared(class, true) => slot,
-                permit = acquire(&self.reserves[work]) => Ok([Some(permit), None, None, None]),
+                permit = acquire(self.reserves[work].of(class)) => Ok([Some(permit), None, None, None]),
             },
         }
     }
@@ -89,8 +133,8 @@ impl StreamSlots {
         if class == StreamClass::Message {
             slot[0] = Some(acquire(&self.messages).await);
         }
-        for (level, free) in self.free.iter().enumerate().skip(class as usize) {
-            slot[level] = Some(if is_patient || level > StreamClass::Message as usize {
+        for (level, free) in self.free.iter().enumerate().skip(class.level()) {
+            slot[level] = Some(if is_patient || level > StreamClass::Message.level() {
                 acquire(free).await
             } else {
                 Arc::clone(free).try_acquire_owned().map_err(|_| self.call_streams)?
@@ -123,6 +167,18 @@ mod tests {
         let renewals = take_all(&slots, StreamClass::Call, WorkClass::Renewal);
         assert_eq!([calls.len(), fetches.len(), copies.len(), renewals.len()], [1352, 7, 7, 7]);
         assert!(slots.take(StreamClass::Transfer, WorkClass::Cluster).now_or_never().is_some());
+    }
+
+    /// Two nodes fetch directories from each other. Their calls wait for the directories, and
+    /// those for their large files.
+    #[test]
+    fn no_stream_takes_the_reserve_of_a_stream_that_it_waits_for() {
+        let slots = StreamSlots::new(1664);
+        let _application = take_all(&slots, StreamClass::Call, WorkClass::Application);
+        let calls = take_all(&slots, StreamClass::CallStream, WorkClass::Fetch);
+        let directories = take_all(&slots, StreamClass::Tree, WorkClass::Fetch);
+        let files = take_all(&slots, StreamClass::Transfer, WorkClass::Fetch);
+        assert_eq!([calls.len(), directories.len(), files.len()], [7, 7, 7]);
     }
 
     #[test]
