@@ -8,7 +8,7 @@ use super::plan::{Kind, LARGE_REQUEST, Load, Plan, Route, STREAMS, share_of_stre
 /// Number of fetches that a node runs at one peer.
 const FETCHES_PER_PEER: usize = 8;
 
-/// Calls of the clients to a member that no plan lists, such as a command for a lock.
+/// Calls of the clients to a member that no plan lists, such as the watch of a lock.
 const UNLISTED_CALLS: usize = 2;
 
 /// Streams of a connection that no plan lists, such as lanes and those of the release.
@@ -38,7 +38,7 @@ impl Plan {
     /// Returns whether the server can be too busy for a further call with a stream.
     pub(super) fn may_refuse_call_streams(&self, route: Route) -> bool {
         let own = self.call_streams(|it| it.route == route);
-        let all = self.call_streams(|it| it.route.to == route.to);
+        let all = self.call_streams(|it| it.route.to == route.to) + UNLISTED_CALLS;
         own > share_of_streams(self.limits.calls_per_peer)
             || is_scarce(all, share_of_streams(self.limits.calls))
             || self.may_fill_calls(route)
