@@ -17,12 +17,12 @@ use octopii::transfer::{
 use octopii::{NodeBuilder, OctopiiNode, Status};
 use octopii_testkit::Machine;
 use octopii_transport::Executor;
-use octopii_vfs::{OpenMode, Vfs, create_file_durable};
+use octopii_vfs::{OpenMode, Vfs};
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, duplex};
 
 use super::plan::{CHUNK, DISTANT, LARGE_REQUEST, STORES};
-use super::world::{GaugeGuard, HandlerGauges, Phase, Phases, content};
+use super::world::{GaugeGuard, HandlerGauges, Phase, Phases, content, create_file};
 
 pub(super) const CONSUMED: &str = "/consumed";
 
@@ -53,10 +53,8 @@ pub(super) fn install(
     gauges: &HandlerGauges,
 ) -> io::Result<NodeBuilder> {
     let vfs = machine.vfs();
-    let root = Path::new("/");
     vfs.create_dir_all(Path::new(CONSUMED))?;
-    vfs.create_dir_all(&root.join(SHARED_DIR))?;
-    create_file_durable(&*vfs, &root.join(SHARED_FILE), &shared_content(machine.name()))?;
+    create_file(&*vfs, &Path::new("/").join(SHARED_FILE), &shared_content(machine.name()))?;
 
     let consumer = |is_stalled| ChunkConsumer {
         vfs: machine.vfs(),

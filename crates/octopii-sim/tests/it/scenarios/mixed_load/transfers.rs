@@ -17,7 +17,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 
 use super::consumers::{CONSUMED, REPLICA, SHARED_DIR, SHARED_FILE, shared_content};
 use super::plan::{CHUNK, Route, STORES};
-use super::world::{GaugeGuard, Phase, Verdict, World, content, expect_content};
+use super::world::{GaugeGuard, Phase, Verdict, World, content, create_file, expect_content};
 use crate::member::PORT;
 
 const INBOX_DIR: &str = "/data/inbox";
@@ -139,11 +139,9 @@ impl Transfer<'_> {
 
     /// Creates a directory with one file. Returns the directory, and the content of the file.
     fn write_source(&self) -> std::io::Result<(PathBuf, Bytes)> {
-        let vfs = self.machine.vfs();
         let dir = self.path_in("/sources");
         let content = content(self.name, 1000);
-        vfs.create_dir_all(&dir)?;
-        octopii_vfs::create_file_durable(&*vfs, &dir.join("file"), &content)?;
+        create_file(&*self.machine.vfs(), &dir.join("file"), &content)?;
         Ok((dir, content))
     }
 

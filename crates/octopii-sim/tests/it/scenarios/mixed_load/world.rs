@@ -3,13 +3,15 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use octopii::OctopiiNode;
 use octopii::raft::ConsensusStatus;
 use octopii_testkit::Rng;
+use octopii_vfs::{OpenMode, Vfs};
 use tokio::sync::watch;
 
 use super::plan::{LEADER, Plan};
@@ -220,6 +222,12 @@ pub(super) fn content(name: &str, len: usize) -> Bytes {
     let mut content = vec![0; len];
     Rng::labelled(0, name).fill(&mut content);
     content.into()
+}
+
+/// Creates a file and its directory. `create_file_durable` would put the process id into the trace.
+pub(super) fn create_file(vfs: &dyn Vfs, path: &Path, content: &[u8]) -> io::Result<()> {
+    vfs.create_dir_all(path.parent().unwrap())?;
+    vfs.open(path, OpenMode::CreateNew)?.write_all_at(content, 0)
 }
 
 /// Fails unless the content has arrived unchanged.
