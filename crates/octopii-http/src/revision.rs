@@ -23,7 +23,7 @@ pub(crate) async fn check(app: &AppState, headers: &HeaderMap) -> Result<(), Api
     let seen =
         seen.ok_or_else(|| ApiError::invalid("Octopii-Revision must be a revision number"))?;
     // A member that only lags behind catches up for the read.
-    if app.node.applied_revision() < Some(seen) && app.node.kv().revision().await? < seen {
+    if app.node.applied_revision() < Some(seen) && app.node.cluster_revision().await? < seen {
         let message = format!(
             "the client has already seen revision {seen} (header Octopii-Revision), but this \
              node's cluster is at an older revision: the node may belong to the old cluster from \

@@ -324,6 +324,26 @@ impl Consensus {
         Ok(self.local_revision())
     }
 
+    /// Like [`current_revision`](Self::current_revision), but returns the revision of the leader,
+    /// so it also works on a diverged node.
+    #[doc(hidden)]
+    #[compile_once]
+    pub async fn leader_revision(&self) -> Result<u64, ConsensusError> {
+        self.read_even_if_diverged(None).await?;
+        let inner = Arc::clone(&self.inner);
+        let comparing = self.run(async move {
+            let network = inner.network();
+            let (id, leader) = inner.local().leader().filter(|(id, _)| *id != inner.node_id)?;
+            let own = network.latest_sample()?;
+            let answer = network.compare_with(id, &leader, own, network.check_time()).await;
+            answer.inspect_err(|status| tracing::debug!("cannot ask the leader: {status}")).ok()?
+        });
+        match comparing.await.flatten() {
+            Some(sample) if !sample.is_diverged => Ok(sample.revision),
+            _ => self.current_revision().await,
+        }
+    }
+
     #[compile_once]
     async fn read(&self, query: Option<Bytes>) -> Result<Bytes, ConsensusError> {
         let answer = self.read_even_if_diverged(query).await;
@@ -471,7 +491,7 @@ impl Consensus {
         let answer = self.run(async move {
             let mut limit = inner.config.request_timeout;
             // A change of voters first waits for a test entry, which takes seconds on slow disks.
-            if matches!(request, LeaderRequest::Change(_)) {
+            if matches!(request, LeaderRequest::Change(..)) {
                 limit += limit / 2;
             }
             inner.leader.ask(&request, Instant::now() + limit).await

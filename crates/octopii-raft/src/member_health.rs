@@ -30,7 +30,7 @@ pub struct MemberHealth {
     pub behind: BTreeSet<NodeId>,
     /// Members whose store has no room.
     pub full: BTreeSet<NodeId>,
-    /// Members that have failed to read their store.
+    /// Members that have failed to read their store, or have diverged.
     pub damaged: BTreeSet<NodeId>,
     /// Members that answer others, but have not said what they see.
     pub unchecked: BTreeSet<NodeId>,
@@ -38,9 +38,22 @@ pub struct MemberHealth {
     pub cuts: BTreeSet<BrokenLink>,
     /// Whether no leader has said which members are behind, as during an election.
     pub is_lag_unknown: bool,
+    /// Members that a majority of the voters has outvoted. Nodes send them as `damaged`.
+    #[serde(skip)]
+    pub diverged: BTreeSet<NodeId>,
+    /// Members that differ from another one, while no majority has decided between them. Each can
+    /// have the only good state.
+    #[serde(skip)]
+    pub disputed: BTreeSet<NodeId>,
 }
 
 impl MemberHealth {
+    /// Enters members that a majority has outvoted.
+    pub fn add_diverged(&mut self, ids: &BTreeSet<NodeId>) {
+        self.diverged.extend(ids);
+        self.damaged.extend(ids);
+    }
+
     /// Returns the number of further voters that may fail, whichever they are. `None` if no voter
     /// reaches a majority.
     pub fn may_fail(&self) -> Option<usize> {
@@ -61,6 +74,34 @@ impl MemberHealth {
         let mut others = self.sound_voters();
         others.remove(&id);
         self.surplus(&self.connected(others)).is_some()
+    }
+
+    /// Returns whether the member `id` runs, and has neither diverged nor found damage.
+    pub fn is_intact(&self, id: NodeId) -> bool {
+        self.running.contains(&id) && !self.damaged.contains(&id)
+    }
+
+    /// Returns whether a change to `voters` keeps a state that the others can be repaired from.
+    pub fn keeps_good_state(&self, voters: &BTreeSet<NodeId>) -> bool {
+        let current: BTreeSet<_> = self.voters.iter().flatten().copied().collect();
+        // Such a change would decide the dispute.
+        if current.symmetric_difference(voters).any(|id| self.disputed.contains(id)) {
+            return false;
+        }
+        if current.iter().any(|id| self.is_intact(*id)) {
+            return voters.iter().any(|id| self.is_intact(*id));
+        }
+        // If all stores are damaged, the operator must still be able to remove some.
+        !voters.is_subset(&self.diverged)
+    }
+
+    /// Returns the diverged ones of `voters`, if none of the others could repair them. A forced
+    /// change to these voters makes their state that of the cluster.
+    pub fn beyond_repair(&self, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+        if voters.iter().any(|id| self.is_intact(*id)) {
+            return BTreeSet::new();
+        }
+        voters & &self.diverged
     }
 
     /// Returns whether the voters take writes, and can elect a leader.
@@ -91,7 +132,9 @@ impl MemberHealth {
     pub fn ailments(&self) -> Vec<String> {
         let mut ailments = Vec::new();
         for (ids, ailment) in [
-            (&self.damaged, "has a damaged store"),
+            (&self.diverged, "has diverged"),
+            (&self.disputed, "differs from another member"),
+            (&(&self.damaged - &self.diverged), "has a damaged store"),
             (&self.full, "has a full disk"),
             (&self.behind, "is behind"),
         ] {
@@ -233,6 +276,23 @@ mod tests {
         let full_and_cut = MemberHealth { full: [4, 5].into(), ..with_cuts(5, &[[2, 3]]) };
         assert!(!full_and_cut.allows_change(&(2..=5).collect()));
         assert!(healthy(2).allows_change(&[2].into()));
+    }
+
+    #[test]
+    fn a_change_keeps_a_good_state() {
+        let may_go =
+            |health: &MemberHealth| [[2], [1]].map(|rest| health.keeps_good_state(&rest.into()));
+        let mut diverged = healthy(2);
+        diverged.add_diverged(&[2].into());
+        assert_eq!(may_go(&healthy(2)), [true, true]);
+        assert_eq!(may_go(&diverged), [false, true]);
+        assert_eq!(diverged.beyond_repair(&[2].into()), [2].into());
+        let beside_disputed = MemberHealth { disputed: [1].into(), ..diverged.clone() };
+        assert_eq!(beside_disputed.beyond_repair(&[1, 2].into()), [].into());
+        assert_eq!(may_go(&MemberHealth { damaged: [2].into(), ..healthy(2) }), [false, true]);
+        assert_eq!(may_go(&MemberHealth { damaged: [1, 2].into(), ..healthy(2) }), [true, true]);
+        assert_eq!(may_go(&MemberHealth { damaged: [1, 2].into(), ..diverged }), [false, true]);
+        assert_eq!(may_go(&MemberHealth { disputed: [1, 2].into(), ..healthy(2) }), [false; 2]);
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 pub(crate) mod append_order;
 mod commit_notice;
+mod comparisons;
 pub(crate) mod differences;
 pub(crate) mod failures;
 pub(crate) mod liveness;

@@ -44,6 +44,9 @@ pub(crate) const CHECK_STORE: &str = "octopii.check_store";
 pub(crate) const FORMATION: &str = "octopii.formation";
 pub(crate) const STATUS: &str = "octopii.status";
 pub(crate) const MEMBER: &str = "octopii.member";
+/// Removes a member, and gives its vote to an optional successor, even if only diverged voters
+/// remain.
+pub(crate) const FORCE_REMOVAL: &str = "octopii.force_removal";
 pub(crate) const INCARNATIONS: &str = "octopii.incarnations";
 pub(crate) const CHECK_COMMIT: &str = "octopii.check_commit";
 /// Lets the members probe each other, and returns the [`Survey`]. Needs no quorum.
@@ -267,8 +270,18 @@ fn register_membership(router: &mut BuiltinRouter, endpoint: &Endpoint, consensu
             .map_err(change_status)
         },
     );
+    router.add(
+        FORCE_REMOVAL,
+        Right::Unlimited,
+        consensus,
+        async |consensus, context, (id, successor): (NodeId, Option<NodeId>)| {
+            require_administrator(&context)?;
+            consensus.force_removal(id, successor).await.map_err(change_status)
+        },
+    );
     router
         .describe_response::<()>(MEMBER)
+        .describe_response::<()>(FORCE_REMOVAL)
         .describe_response::<Formation>(FORMATION)
         .describe_response::<Survey>(SURVEY)
         .describe_response::<BTreeMap<NodeId, u64>>(INCARNATIONS)

@@ -135,14 +135,16 @@ pub(crate) enum ClusterCommand {
     },
     /// Turn a learner into a voter. The learner must have caught up with the leader's Raft log
     Promote { id: NodeId },
-    /// Remove a member, unless the cluster would lose its quorum
+    /// Remove a member, unless the cluster would lose its quorum or its only good state
     Remove {
         /// Id or address of the member
         #[arg(value_parser = member)]
         member: MemberName,
         /// Remove the member even at the risk of losing versions that were published with `octopii
         /// release put`. By default, a majority of the remaining voters must first have a copy of
-        /// each version. The command lists any versions that were lost
+        /// each version. The command lists any versions that were lost.
+        /// Also remove the member if only diverged voters remain: their state then becomes that of
+        /// the cluster
         #[arg(long)]
         force: bool,
     },
@@ -156,7 +158,9 @@ pub(crate) enum ClusterCommand {
         new: Option<NodeId>,
         /// Replace the member even at the risk of losing versions that were published with `octopii
         /// release put`. By default, a majority of the voters that remain after the replacement
-        /// must first have a copy of each version. The command lists any versions that were lost
+        /// must first have a copy of each version. The command lists any versions that were lost.
+        /// Also replace the member if only diverged voters remain: their state then becomes that of
+        /// the cluster
         #[arg(long)]
         force: bool,
     },

@@ -2,6 +2,7 @@
 
 mod backup;
 mod leadership;
+mod removal;
 mod rotation;
 mod status;
 
@@ -32,7 +33,6 @@ pub(crate) async fn run(
 ) -> Result<(), Failure> {
     let output = cx.output;
     let mut client = || args.target.client(cx);
-    let mut lost = Vec::new();
     let change = match args.command {
         ClusterCommand::Status { wait, may_stop } => {
             return status::show(&client()?, output, wait, may_stop).await;
@@ -81,8 +81,11 @@ pub(crate) async fn run(
         ClusterCommand::Promote { id } => MembershipChange::Promote { id },
         ClusterCommand::Remove { member, force } => {
             let client = client()?;
-            let id = status::member_id(&ClusterStatus::query(&client).await?, member)?;
-            lost = if force { client.releases().give_up(id).await? } else { lost };
+            let cluster = ClusterStatus::query(&client).await?;
+            let id = status::member_id(&cluster, member)?;
+            if force {
+                return removal::force(&client, output, &cluster, id, None).await;
+            }
             MembershipChange::Remove { id }
         }
         ClusterCommand::Replace { old, new, force } => {
@@ -93,7 +96,9 @@ pub(crate) async fn run(
                 Some(new) => new,
                 None => status::spare(&client, &cluster, old).await?,
             };
-            lost = if force { client.releases().give_up(old).await? } else { lost };
+            if force {
+                return removal::force(&client, output, &cluster, old, Some(new)).await;
+            }
             MembershipChange::Replace { old, new }
         }
         ClusterCommand::Move { id, addr } => MembershipChange::Move { id, addr },
@@ -109,13 +114,6 @@ pub(crate) async fn run(
     // Two clients would have the same node id.
     cx.close().await;
     args.target.client(cx)?.change_membership(&change).await?;
-    for (name, version) in lost {
-        tracing::warn!(
-            target: ADVICE,
-            "version {version} of the release {name} is lost, because the removed node had the \
-             only copy"
-        );
-    }
     output.result("ok", &json!({ "ok": true }));
     Ok(())
 }

@@ -15,6 +15,7 @@ mod company;
 mod compressing;
 mod delete;
 mod demo;
+mod divergence;
 mod excluding;
 mod fifth_fixture;
 mod fixture;

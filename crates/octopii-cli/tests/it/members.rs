@@ -107,26 +107,6 @@ fn status_through_one_member_is_that_of_the_cluster() {
 }
 
 #[test]
-fn diverged_member_can_be_backed_up_by_its_host_name() {
-    let home = Home::new();
-    let [one, two] = addresses();
-    let _first = alone(&home, "1", &one);
-    let second = ready(&home, "node2", &["--id", "2", "--bind", &two]);
-    home.change_members(&["add", "2", &two, "--node", &one]);
-    succeeded(&home.run(&["kv", "put", "k", "v", "--node", &two]));
-    drop(second);
-    std::fs::write(home.path().join("node2/state/diverged"), "1000 1\n").unwrap();
-    let _second = home.start(&["node", "--data-dir", "node2"]);
-
-    let name = two.replace("127.0.0.1", "localhost");
-    let output = eventually_blocking("the backup", || {
-        let output = home.run(&["cluster", "backup", "own.backup", "--node", &name]);
-        if output.status.success() { Ok(output) } else { Err(output) }
-    });
-    assert!(stderr(&output).contains("a node that has diverged"), "{output:?}");
-}
-
-#[test]
 fn node_with_a_new_address_moves_itself() {
     let (home, [one, two, moved, moved_first]) = (Home::new(), addresses());
     let first = alone(&home, "1", &one);

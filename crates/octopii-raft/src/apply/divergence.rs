@@ -1,22 +1,26 @@
 //! What a node keeps on disk after its state has diverged from that of the majority: a marker, and
 //! a backup of that state before another one replaces it.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii_vfs::{OpenMode, read_file, write_file_durable};
+use octopii_transport::{EventKind, Monitor, NodeId};
+use octopii_vfs::{OpenMode, Vfs, read_file, write_file_durable};
 
 use crate::apply::revisions::Divergence;
 use crate::apply::state::SharedMachine;
+use crate::protocol::wire;
+use crate::snapshot::restore::divergence_marker;
 use crate::snapshot::stream::StreamedParts;
 
-/// Contains the [`Divergence`]. Without it, the node would answer reads between a restart and the
-/// next comparison.
-const MARKER: &str = "diverged";
+/// Contains the [`forced_voters`](SharedMachine::forced_voters).
+const FORCED_VOTERS: &str = "forced-voters";
 
 impl SharedMachine {
-    /// Reads the marker of an earlier process. Blocks.
+    /// Reads the marker of an earlier process, which contains the [`Divergence`]. Without it, the
+    /// node would answer reads between a restart and the next comparison. Blocks.
     pub(crate) fn load_divergence(&self) -> io::Result<()> {
         let text = match read_file(&**self.store.vfs(), &self.marker(), 1024) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -28,6 +32,14 @@ impl SharedMachine {
         };
         // A damaged marker counts too.
         *self.divergence.lock() = Some(parse().unwrap_or_default());
+
+        let path = self.store.dir().join(FORCED_VOTERS);
+        let voters = match read_file(&**self.store.vfs(), &path, 1 << 20) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            voters => voters?,
+        };
+        // A damaged file forces nothing, so the node stays diverged.
+        *self.forced_voters.lock() = wire::decode(&voters).ok();
         Ok(())
     }
 
@@ -53,18 +65,43 @@ impl SharedMachine {
         }
     }
 
+    /// Returns the voters with which the operator has accepted this diverged state as that of the
+    /// cluster.
+    pub(crate) fn forced_voters(&self) -> Option<BTreeSet<NodeId>> {
+        self.forced_voters.lock().clone()
+    }
+
+    /// Stores the [`forced_voters`](Self::forced_voters) durably, because the leader that forces
+    /// the change leaves the cluster.
+    pub(crate) async fn set_forced_voters(&self, voters: BTreeSet<NodeId>) -> io::Result<()> {
+        let vfs = Arc::clone(self.store.vfs());
+        let path = self.store.dir().join(FORCED_VOTERS);
+        let content = wire::encode(&voters);
+        self.executor.blocking(move || write_file_durable(&*vfs, &path, &content)).await?;
+        *self.forced_voters.lock() = Some(voters);
+        Ok(())
+    }
+
+    /// Lets a diverged node answer again without a repair, and reports the `cause`.
+    pub(crate) async fn keep_diverged_state(&self, cause: &str, monitor: &Monitor) {
+        if !self.is_diverged() {
+            return;
+        }
+        let message = format!(
+            "this node had diverged, but {cause} has made its state that of the cluster, so it \
+             answers reads again: writes that only the other members had applied are lost"
+        );
+        monitor.record(EventKind::Converged, message);
+        self.set_divergence(None).await;
+    }
+
     /// Stops the answers from this state. With `None`, lets them continue.
     pub(crate) async fn set_divergence(&self, divergence: Option<Divergence>) {
         *self.divergence.lock() = divergence;
+        *self.forced_voters.lock() = None;
         let vfs = Arc::clone(self.store.vfs());
-        let marker = self.marker();
-        let storing = move || match divergence {
-            Some(Divergence { index, revision }) => {
-                write_file_durable(&*vfs, &marker, format!("{index} {revision}\n").as_bytes())
-            }
-            // A marker that returns after a power cut costs a needless repair at most.
-            None => vfs.remove_file(&marker),
-        };
+        let dir = self.store.dir().to_owned();
+        let storing = move || store_divergence(&*vfs, &dir, divergence);
         if let Err(error) = self.executor.blocking(storing).await {
             tracing::warn!("cannot update {}: {error}", self.marker().display());
         }
@@ -121,6 +158,22 @@ impl SharedMachine {
     }
 
     fn marker(&self) -> PathBuf {
-        self.store.dir().join(MARKER)
+        divergence_marker(self.store.dir())
     }
+}
+
+/// Writes or removes the marker. A forced change applies only to the divergence before it.
+fn store_divergence(vfs: &dyn Vfs, dir: &Path, divergence: Option<Divergence>) -> io::Result<()> {
+    let remove = |path: &Path| match vfs.remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed.and_then(|()| vfs.sync_dir(dir)),
+    };
+    let marker = divergence_marker(dir);
+    let forced_voters = dir.join(FORCED_VOTERS);
+    let Some(Divergence { index, revision }) = divergence else {
+        remove(&marker)?;
+        return remove(&forced_voters);
+    };
+    remove(&forced_voters)?;
+    write_file_durable(vfs, &marker, format!("{index} {revision}\n").as_bytes())
 }

@@ -28,9 +28,10 @@ impl SharedMachine {
     ) -> io::Result<(u64, StreamedParts)> {
         let shared = Arc::clone(self);
         let opening = move || match snapshot {
-            SnapshotData::Checkpoint(checkpoint) => {
-                Ok((checkpoint.header.revision, checkpoint.into_parts(shared.kind)))
-            }
+            SnapshotData::Checkpoint(checkpoint) => Ok((
+                checkpoint.header.revision,
+                checkpoint.into_parts(shared.kind, shared.is_diverged()),
+            )),
             SnapshotData::Staged(_) => Err(io::Error::other("the snapshot is not installed")),
             SnapshotData::File(path) => {
                 let revision = shared.verify_or_replace(&path)?;

@@ -1,13 +1,14 @@
 //! The state of a node, for the apply task, queries and snapshots.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use octopii_transport::Executor;
 use octopii_transport::internal::{PerClass, WorkClass};
+use octopii_transport::{Executor, NodeId};
 use openraft::EntryPayload;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore, watch};
@@ -69,6 +70,7 @@ pub(crate) struct SharedMachine {
     growth: Mutex<LogGrowth>,
     recent_revisions: Mutex<RecentRevisions>,
     pub(super) divergence: Mutex<Option<Divergence>>,
+    pub(super) forced_voters: Mutex<Option<BTreeSet<NodeId>>>,
     /// Copy of the version in `state`, which a slow command can lock for a long time.
     version: Mutex<Arc<ClusterVersion>>,
     /// Copy of the map in `state`, in which timers, leases and tokens are current. A copy after
@@ -195,6 +197,7 @@ impl SharedMachine {
             growth: Mutex::new(LogGrowth::after(applied.index, 0)),
             recent_revisions: Mutex::new(RecentRevisions::new(applied.index, applied.revision)),
             divergence: Mutex::new(None),
+            forced_voters: Mutex::new(None),
             applied: watch::Sender::new(applied),
             history_bytes,
             observers: Mutex::default(),

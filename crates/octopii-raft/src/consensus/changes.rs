@@ -6,7 +6,7 @@ use octopii_transport::{Address, NodeId};
 use super::Consensus;
 use crate::consensus::request::leader_client::LeaderRequest;
 use crate::error::ConsensusError;
-use crate::network::message::MembershipChange;
+use crate::network::message::{MembershipChange, StateLoss};
 
 impl Consensus {
     /// Adds the node at `addr` as a learner, which receives the log but does not vote. `addr` is an
@@ -29,8 +29,8 @@ impl Consensus {
     /// [`request_timeout`](crate::RaftConfig::request_timeout). Succeeds if the node is a voter
     /// already.
     ///
-    /// The leader refuses this and every other change of voters if it would end the quorum, or stop
-    /// writes that work now.
+    /// The leader refuses this and every other change of voters if it would end the quorum, stop
+    /// writes that work now, or leave only voters whose state has diverged or is damaged.
     pub async fn promote_learner(&self, id: NodeId) -> Result<(), ConsensusError> {
         self.change(MembershipChange::Promote { id }).await
     }
@@ -68,15 +68,38 @@ impl Consensus {
         self.change(MembershipChange::TransferLeader { to }).await
     }
 
-    #[compile_once]
+    /// Like [`remove`](Self::remove), or with a `successor` like [`replace`](Self::replace), even if
+    /// only diverged voters remain. Their state then becomes that of the cluster.
+    #[doc(hidden)]
+    pub async fn force_removal(
+        &self,
+        id: NodeId,
+        successor: Option<NodeId>,
+    ) -> Result<(), ConsensusError> {
+        let change = match successor {
+            Some(new) => MembershipChange::Replace { old: id, new },
+            None => MembershipChange::Remove { id },
+        };
+        self.request_change(change, StateLoss::Accepted).await
+    }
+
     async fn change(&self, change: MembershipChange) -> Result<(), ConsensusError> {
+        self.request_change(change, StateLoss::Refused).await
+    }
+
+    #[compile_once]
+    async fn request_change(
+        &self,
+        change: MembershipChange,
+        loss: StateLoss,
+    ) -> Result<(), ConsensusError> {
         let node_id = self.inner.node_id;
         let removes_this_node = matches!(
             change,
             MembershipChange::Remove { id } | MembershipChange::Replace { old: id, .. }
                 if id == node_id
         );
-        match self.ask_leader(LeaderRequest::Change(change)).await {
+        match self.ask_leader(LeaderRequest::Change(change, loss)).await {
             Ok(_) => Ok(()),
             Err(_) if removes_this_node && self.inner.removal.is_removed() => Ok(()),
             Err(error) => Err(self.name_cause(error)),

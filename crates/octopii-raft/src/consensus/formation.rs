@@ -13,7 +13,8 @@ use super::Consensus;
 pub struct Formation {
     /// Random id, which a cluster gets with cluster version 4. A restore and a recovery keep it.
     pub id: Option<u64>,
-    /// Revision of the state. A restore or a recovery sets it to the Unix time in microseconds.
+    /// Revision of the state. A restore or a recovery sets it to the Unix time in microseconds. A
+    /// diverged node names a recent revision of another member instead.
     pub revision: u64,
     /// Whether the node has no membership yet, or still the first one.
     pub is_new: bool,
@@ -30,9 +31,13 @@ impl Consensus {
             self.inner.raft.server_metrics().borrow_watched().membership_config.clone();
         let is_new = membership.log_id().is_none_or(|id| id.index == 0);
         let applied = *self.inner.machine.applied().borrow();
+        let revision = match self.is_diverged() {
+            true => self.inner.network().differences.sound_revision(),
+            false => applied.revision,
+        };
         Formation {
             id: Some(applied.formation).filter(|id| *id != 0),
-            revision: applied.revision,
+            revision,
             is_new,
             is_alone: is_new && membership.nodes().count() <= 1,
         }

@@ -1,5 +1,6 @@
 //! Handles the requests of other members.
 
+use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
@@ -8,6 +9,7 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use octopii_rpc::{Bincode, Code, Codec, Context, Router, Status};
+use octopii_transport::NodeId;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{Fatal, RaftError};
 use openraft::raft::{AppendError, TransferLeaderError, TransferLeaderRequest};
@@ -28,7 +30,7 @@ use crate::network::local_node::{LocalNode, refused};
 use crate::network::member_client::{MemberNetwork, last_log_id};
 use crate::network::message::{
     self, AppendReply, AppendRequest, HelloReply, LeaderReply, MemberRequest, MembershipReply,
-    ProposeReply, RevisionSample,
+    ProposeReply, RevisionSample, StateLoss,
 };
 use crate::network::removal::RemovalDetector;
 use crate::protocol::types::{LogId, TypeConfig, Vote};
@@ -95,6 +97,8 @@ impl MemberService {
         register!(message::READ_INDEX, read_index);
         register!(message::CURRENT_VOTE, current_vote);
         register!(message::CHANGE, change);
+        register!(message::FORCE_CHANGE, force_change);
+        register!(message::KEEP_STATE, keep_state);
         register!(message::MEMBERSHIP, membership);
         register!(message::HELLO, raw hello);
         register!(message::VERSION, version);
@@ -306,6 +310,17 @@ impl MemberService {
         context: Context,
         request: message::SnapshotRequest,
     ) -> HandlerResult<message::SnapshotReply> {
+        let from = self.require_member(&context)?;
+        self.machine.check_not_diverged().map_err(unavailable)?;
+        let (meta, snapshot) =
+            self.machine.snapshot_with(request.last).await.map_err(unavailable)?;
+        let sending = self.network.send_snapshot(from, context.remote_addr, snapshot);
+        let digest = sending.await.map_err(unavailable)?;
+        Ok(message::SnapshotReply { meta: (&meta).into(), digest })
+    }
+
+    /// Returns the id of the caller, if it is a member.
+    fn require_member(&self, context: &Context) -> HandlerResult<NodeId> {
         let from = context.peer.node_id;
         if self.local.member(from).is_none() {
             return Err(refused(
@@ -313,13 +328,7 @@ impl MemberService {
                 format!("node {from} is not a member of the cluster"),
             ));
         }
-        let unavailable = |reason: String| Status::new(Code::Unavailable, reason);
-        self.machine.check_not_diverged().map_err(|e| unavailable(e.to_string()))?;
-        let taken = self.machine.snapshot_with(request.last).await;
-        let (meta, snapshot) = taken.map_err(|e| unavailable(e.to_string()))?;
-        let sending = self.network.send_snapshot(from, context.remote_addr, snapshot);
-        let digest = sending.await.map_err(|e| unavailable(e.to_string()))?;
-        Ok(message::SnapshotReply { meta: (&meta).into(), digest })
+        Ok(from)
     }
 
     async fn propose(&self, context: Context, request: Bytes) -> HandlerResult<Bytes> {
@@ -367,7 +376,22 @@ impl MemberService {
         context: Context,
         request: message::MembershipChange,
     ) -> HandlerResult<LeaderReply> {
-        reply(self.operations.change(request, context.deadline).await, |()| LeaderReply::Changed)
+        let changed = self.operations.change(request, StateLoss::Refused, context.deadline).await;
+        reply(changed, |()| LeaderReply::Changed)
+    }
+
+    async fn force_change(
+        &self,
+        context: Context,
+        request: message::MembershipChange,
+    ) -> HandlerResult<LeaderReply> {
+        let changed = self.operations.change(request, StateLoss::Accepted, context.deadline).await;
+        reply(changed, |()| LeaderReply::Changed)
+    }
+
+    async fn keep_state(&self, context: Context, voters: BTreeSet<NodeId>) -> HandlerResult<()> {
+        self.require_member(&context)?;
+        self.machine.set_forced_voters(voters).await.map_err(unavailable)
     }
 
     async fn version(&self, _: Context, (): ()) -> HandlerResult<message::VersionReply> {
@@ -473,6 +497,10 @@ fn vote_reply(
 #[expect(clippy::needless_pass_by_value, reason = "it is a map_err argument")]
 fn malformed(error: std::io::Error) -> Status {
     Status::new(Code::InvalidArgument, format!("malformed consensus message: {error}"))
+}
+
+fn unavailable(error: impl std::fmt::Display) -> Status {
+    Status::new(Code::Unavailable, error.to_string())
 }
 
 fn stopped(error: RaftError<TypeConfig>) -> Status {

@@ -147,6 +147,7 @@ pub(super) async fn start(options: ConsensusOptions) -> Result<ConsensusInner, S
     network.data_metrics.get_or_init(|| raft.data_metrics());
     if let Some(last) = old_log_end {
         purge_old_log(&raft, &network, last).await?;
+        network.machine.keep_diverged_state("a recovery", network.endpoint.monitor()).await;
         new_cluster::end(&wal).await?;
     }
     let earlier_member = watch::Sender::new(new_cluster::earlier_member(&wal)?);

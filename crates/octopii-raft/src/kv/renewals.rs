@@ -49,6 +49,10 @@ impl Consensus {
         if self.machine().version().number == version::FIRST || !self.machine().is_on_disk {
             return Ok(vec![false; leases.len()]);
         }
+        // A timer is named by its revision, which would mean another lease to the leader.
+        if self.is_diverged() {
+            return Ok(vec![false; leases.len()]);
+        }
         // The state of this node can be outdated. The leader then finds that a timer is cancelled.
         let finding = self.machine().read_for_renewal(move |state| {
             let timer = |id| {

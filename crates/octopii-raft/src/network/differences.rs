@@ -1,6 +1,7 @@
 //! Remembers the members whose revision has differed from this node's at the same log index.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use octopii_transport::NodeId;
 use parking_lot::Mutex;
@@ -12,6 +13,11 @@ use crate::stats::RevisionDifference;
 #[derive(Default)]
 pub(crate) struct RevisionDifferences {
     members: Mutex<BTreeMap<NodeId, RevisionMismatch>>,
+    /// Members that have called themselves diverged. A second skipped command can give such a
+    /// member the revision of this node.
+    diverged: Mutex<BTreeSet<NodeId>>,
+    /// Latest revision that a member has reported which has not diverged.
+    sound_revision: AtomicU64,
     /// Wakes the comparison when another member has revealed a difference.
     pub(crate) found: Notify,
 }
@@ -40,6 +46,13 @@ impl RevisionDifferences {
         own: RevisionSample,
         other: RevisionSample,
     ) -> Option<AgreementChange> {
+        if other.is_diverged {
+            self.diverged.lock().insert(member);
+        } else {
+            self.diverged.lock().remove(&member);
+            self.sound_revision.fetch_max(other.revision, Ordering::Relaxed);
+        }
+
         let mut members = self.members.lock();
         let is_equal = own.revision == other.revision;
         let Some(known) = members.get_mut(&member) else {
@@ -50,7 +63,6 @@ impl RevisionDifferences {
             return Some(AgreementChange::Differs);
         };
 
-        known.other.is_diverged = other.is_diverged;
         if own.index < known.own.index {
             return None;
         }
@@ -76,6 +88,17 @@ impl RevisionDifferences {
     /// Forgets the nodes that have left the cluster.
     pub(crate) fn retain(&self, is_member: impl Fn(NodeId) -> bool) {
         self.members.lock().retain(|id, _| is_member(*id));
+        self.diverged.lock().retain(|id| is_member(*id));
+    }
+
+    /// Returns whether no member is known to differ, or to have diverged.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.members.lock().is_empty() && self.diverged.lock().is_empty()
+    }
+
+    /// Returns a revision that the cluster has reached, or 0 before the first comparison.
+    pub(crate) fn sound_revision(&self) -> u64 {
+        self.sound_revision.load(Ordering::Relaxed)
     }
 
     pub(crate) fn all(&self) -> BTreeMap<NodeId, RevisionDifference> {
@@ -88,10 +111,9 @@ impl RevisionDifferences {
         self.members.lock().iter().map(|(id, mismatch)| (*id, difference(mismatch))).collect()
     }
 
-    /// Returns the members that differ from this node, and have found that a majority does too.
+    /// Returns the members that have found that a majority differs from them.
     pub(crate) fn diverged(&self) -> BTreeSet<NodeId> {
-        let members = self.members.lock();
-        members.iter().filter(|(_, it)| it.other.is_diverged).map(|(id, _)| *id).collect()
+        self.diverged.lock().clone()
     }
 }
 
@@ -101,6 +123,16 @@ mod tests {
 
     fn sample(index: u64, revision: u64, epoch: u64) -> RevisionSample {
         RevisionSample { index, revision, epoch, is_diverged: false }
+    }
+
+    #[test]
+    fn diverged_member_is_known_despite_an_equal_revision() {
+        let differences = RevisionDifferences::default();
+        let marked = RevisionSample { is_diverged: true, ..sample(10, 50, 2) };
+        differences.record(2, sample(10, 50, 1), marked);
+        assert_eq!(differences.diverged(), [2].into());
+        differences.record(2, sample(11, 51, 1), sample(11, 51, 3));
+        assert!(differences.is_empty());
     }
 
     #[test]

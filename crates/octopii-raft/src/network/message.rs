@@ -42,6 +42,11 @@ pub(crate) const READ_INDEX: &str = "raft.read_position";
 pub(crate) const CURRENT_VOTE: &str = "raft.current_vote";
 /// Asks the leader for a membership change: [`MembershipChange`] → [`LeaderReply`].
 pub(crate) const CHANGE: &str = "raft.change";
+/// Like [`CHANGE`], even if the change leaves only voters whose state is bad.
+pub(crate) const FORCE_CHANGE: &str = "raft.force_change";
+/// Tells a diverged member to answer from its state again, once the cluster has these voters: their
+/// ids → `()`.
+pub(crate) const KEEP_STATE: &str = "raft.keep_state";
 /// Asks whether the sender is a member: `()` → [`MembershipReply`].
 pub(crate) const MEMBERSHIP: &str = "raft.standing";
 /// Asks a node for its identity and state: [`HelloRequest`] → [`HelloReply`].
@@ -205,6 +210,13 @@ pub(crate) enum MembershipChange {
     PromoteIfNeeded { id: NodeId },
     Replace { old: NodeId, new: NodeId },
     Move { id: NodeId, addr: octopii_transport::Address },
+}
+
+/// Whether a change of the voters may give up the good state of the cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StateLoss {
+    Refused,
+    Accepted,
 }
 
 /// Response of a node to a request for the leader.

@@ -26,6 +26,11 @@ pub(crate) fn record_path(dir: &Path) -> PathBuf {
     dir.join("checkpoint")
 }
 
+/// Returns the key of the last entry in the backup of a diverged state.
+pub(crate) fn divergence_key() -> Bytes {
+    Bytes::from_owner(KeyNamespace::Kind.key(b"diverged"))
+}
+
 /// Encodes a header for the store, with at least [`MIN_HEADER`] bytes.
 fn padded(header: &SnapshotHeader) -> Bytes {
     let mut encoded = header.encode();
@@ -62,9 +67,10 @@ impl Checkpoint {
     }
 
     /// Returns the content of a snapshot file. Blocks.
-    pub(crate) fn into_parts(self, kind: MachineKind) -> StreamedParts {
+    pub(crate) fn into_parts(self, kind: MachineKind, is_diverged: bool) -> StreamedParts {
         let kind = (Bytes::from_owner(KeyNamespace::Kind.key(&[])), kind.into());
-        stream::encode(&self.header, Box::new(self.state().content().chain([Ok(kind)])))
+        let mark = is_diverged.then(|| Ok((divergence_key(), Bytes::new())));
+        stream::encode(&self.header, Box::new(self.state().content().chain([Ok(kind)]).chain(mark)))
     }
 }
 

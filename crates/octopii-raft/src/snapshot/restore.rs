@@ -11,13 +11,19 @@ use octopii_wal::WriteAheadLog;
 
 use crate::error::{SnapshotError, StartError};
 use crate::log::new_cluster;
-use crate::snapshot::checkpoint::record_path;
+use crate::snapshot::checkpoint::{divergence_key, record_path};
 use crate::snapshot::file;
 use crate::snapshot::header::{SnapshotHeader, has_magic};
 use crate::snapshot::store::{path_of, position, read_meta};
+use crate::snapshot::stream::read_entry;
 
 pub(crate) fn staged(state_dir: &Path) -> PathBuf {
     state_dir.join("backup")
+}
+
+/// Returns the file that exists while the state of a node has diverged.
+pub(crate) fn divergence_marker(state_dir: &Path) -> PathBuf {
+    state_dir.join("diverged")
 }
 
 /// Copies a [backup](crate::Consensus::backup) into the empty `state_dir` of a new node, verifies
@@ -57,6 +63,21 @@ pub fn stage_backup(
         .and_then(|()| vfs.sync_dir(state_dir))
         .map_err(io)?;
     Ok(revision)
+}
+
+/// Returns whether the backup that [`stage_backup`] has put into `state_dir` is from a node that had
+/// diverged. Only the backup of a state machine on disk records that.
+pub fn is_staged_backup_diverged(vfs: &dyn Vfs, state_dir: &Path) -> Result<bool, SnapshotError> {
+    let mut backup = file::open(vfs, &staged(state_dir))?;
+    let mark = divergence_key();
+    while backup.header.is_store
+        && let Some((key, _)) = read_entry(&mut backup.payload).map_err(SnapshotError::Input)?
+    {
+        if key == mark {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Checks the first bytes of a backup.
@@ -111,6 +132,9 @@ pub struct Survivor {
     pub members: BTreeMap<NodeId, Address>,
     /// A member of an earlier cluster that has called this node; see [`StartError::SecondCluster`].
     pub earlier_member: Option<NodeId>,
+    /// Whether its state has diverged from that of the majority. A recovery makes that state the
+    /// cluster's.
+    pub is_diverged: bool,
 }
 
 impl Survivor {
@@ -128,7 +152,12 @@ impl Survivor {
         }
         let members = membership.iter().flat_map(|membership| membership.nodes());
         let members = members.map(|(id, member)| (*id, member.addr.clone())).collect();
-        Ok(Self { last_log, members, earlier_member: new_cluster::earlier_member(wal)? })
+        let earlier_member = new_cluster::earlier_member(wal)?;
+        let is_diverged = match vfs.metadata(&divergence_marker(state_dir)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => false,
+            found => found.map(|_| true)?,
+        };
+        Ok(Self { last_log, members, earlier_member, is_diverged })
     }
 
     /// Makes the node the only member of a new cluster at its next start, with the address `addr`.

@@ -2,6 +2,7 @@
 
 mod chaos;
 mod cluster;
+mod diverged;
 mod echo;
 mod late_copy;
 mod leases;
@@ -19,6 +20,7 @@ pub(crate) fn run(name: &str, seed: u64) -> Trace {
         "chaos" => chaos::run(seed),
         "cluster" => cluster::run(seed),
         "detours" => transfers::run_with_detours(seed),
+        "diverged" => diverged::run(seed),
         "signals" => transfers::run_with_signal(seed),
         "echo" => echo::run(seed),
         "leases" => leases::run(seed),

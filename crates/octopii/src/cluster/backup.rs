@@ -7,7 +7,9 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use octopii_macros::compile_once;
-use octopii_raft::internal::{HttpToken, staged_http_tokens, surviving_releases};
+use octopii_raft::internal::{
+    HttpToken, is_staged_backup_diverged, staged_http_tokens, surviving_releases,
+};
 use octopii_raft::{BackupVerifier, SnapshotError, Survivor, stage_backup};
 use octopii_rpc::{Code, Status};
 use octopii_transport::NodeId;
@@ -25,6 +27,7 @@ use crate::{Client, DataDirError, OctopiiNode};
 /// The replicated state at one revision, in parts. Write them to a file for [`restore`].
 pub struct Backup {
     revision: u64,
+    is_diverged: bool,
     parts: BoxStream<'static, Result<Bytes, Status>>,
     verifier: BackupVerifier,
 }
@@ -34,6 +37,12 @@ impl Backup {
     /// began.
     pub fn revision(&self) -> u64 {
         self.revision
+    }
+
+    /// Returns whether the state is that of a node which has diverged from the majority. It can
+    /// lack acknowledged commands.
+    pub fn is_diverged(&self) -> bool {
+        self.is_diverged
     }
 
     /// Returns the next part. `None` means that the backup is complete, and that its checksum
@@ -55,17 +64,28 @@ impl Backup {
     }
 
     fn new((revision, parts): LongRead) -> Self {
-        Self { revision, parts, verifier: BackupVerifier::default() }
+        Self { revision, is_diverged: false, parts, verifier: BackupVerifier::default() }
+    }
+
+    fn of_diverged_node(read: LongRead) -> Self {
+        tracing::warn!(
+            "this backup has the state of a node that has diverged from the majority: for the \
+             state of the cluster, ask another node"
+        );
+        Self { is_diverged: true, ..Self::new(read) }
     }
 }
 
 impl OctopiiNode {
     /// Starts a backup of the replicated state. The cluster continues to work meanwhile. A node
-    /// that has diverged from the majority returns its own state. Cancel-safe.
+    /// that has diverged from the majority returns [its own state](Backup::is_diverged), and logs
+    /// a warning. Cancel-safe.
     #[compile_once]
     pub async fn backup(&self) -> Result<Backup, Status> {
-        let read = convert(self.consensus().map_err(nested_query_status)?.backup().await)?;
-        Ok(Backup::new(keep_alive(Box::new(self.parts.runtime.clone()), read)))
+        let consensus = self.consensus().map_err(nested_query_status)?;
+        let read = convert(consensus.backup().await)?;
+        let read = keep_alive(Box::new(self.parts.runtime.clone()), read);
+        Ok(if consensus.is_diverged() { Backup::of_diverged_node(read) } else { Backup::new(read) })
     }
 }
 
@@ -74,7 +94,7 @@ impl Client {
     /// Cancel-safe.
     ///
     /// The backup comes from a node that has diverged from the majority only if this client has no
-    /// other node. It then logs a warning.
+    /// other node. It then logs a warning, and sets [`Backup::is_diverged`].
     #[compile_once]
     pub async fn backup(&self) -> Result<Backup, Status> {
         let refusal = match self.long_read(BACKUP, &()).await {
@@ -89,11 +109,7 @@ impl Client {
             }
             read => read,
         }?;
-        tracing::warn!(
-            "this backup has the state of a node that has diverged from the majority: for the \
-             state of the cluster, ask another node"
-        );
-        Ok(Backup::new(read))
+        Ok(Backup::of_diverged_node(read))
     }
 }
 
@@ -160,11 +176,19 @@ pub fn restored_http_tokens(data_dir: &Path) -> Result<Vec<HttpToken>, RestoreEr
     Ok(tokens.into_iter().filter(|token| token.expires > now()).collect())
 }
 
+/// Returns whether the backup that [`restore`] has put into `data_dir` is known to be from a
+/// diverged node. Blocks the thread.
+pub fn is_restored_state_diverged(data_dir: &Path) -> Result<bool, RestoreError> {
+    is_staged_backup_diverged(&RealVfs, &data_dir.join("state"))
+        .map_err(|e| RestoreError::State(e.into()))
+}
+
 /// Turns a stopped member into a cluster of its own, after the majority is lost for good. All
 /// methods block.
 ///
 /// Acknowledged commands that have not reached this member are lost. Commands in its log take
-/// effect, even if they were never acknowledged.
+/// effect, even if they were never acknowledged. If the member [has
+/// diverged](Survivor::is_diverged), its state becomes that of the cluster.
 pub struct Recovery {
     dir: PathBuf,
     record: NodeRecord,

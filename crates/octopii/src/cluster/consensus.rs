@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use octopii_raft::internal::DIVERGED;
 use octopii_raft::{
     BootstrapError, Consensus, ConsensusError, PeerProgress, Status as ConsensusStatus,
 };
@@ -58,10 +59,15 @@ impl OctopiiNode {
     /// revision of your last read, or the last result, and you miss no change. Works with every
     /// state machine.
     ///
-    /// Has no timeout, and also waits while the node is cut off. Fails when the node stops or is
-    /// removed. Cancel-safe.
+    /// Has no timeout, and also waits while the node is cut off. Fails when the node stops, is
+    /// removed or has diverged. Cancel-safe.
     pub async fn changed_since(&self, revision: u64) -> Result<u64, ConsensusError> {
-        self.consensus()?.reached(revision.saturating_add(1)).await
+        let consensus = self.consensus()?;
+        let reached = consensus.reached(revision.saturating_add(1)).await?;
+        if consensus.is_diverged() {
+            return Err(ConsensusError::Unreadable(DIVERGED.to_owned()));
+        }
+        Ok(reached)
     }
 
     /// Waits until the cluster uses the newest formats and types of this program. The leader

@@ -79,10 +79,24 @@ impl OctopiiNode {
         }
     }
 
-    /// Returns the revision that this node has applied, for the HTTP gateway. Sends no requests.
+    /// Returns the revision that this node has applied, for the HTTP gateway. `None` if the node
+    /// has diverged. Sends no requests.
     #[doc(hidden)]
     pub fn applied_revision(&self) -> Option<u64> {
-        Some(self.consensus().ok()?.formation().revision)
+        let consensus = self.consensus().ok()?;
+        (!consensus.is_diverged()).then(|| consensus.local_revision())
+    }
+
+    /// Returns the current revision of the store, even if this node has diverged.
+    #[doc(hidden)]
+    #[compile_once]
+    pub async fn cluster_revision(&self) -> Result<u64, Status> {
+        match self.consensus() {
+            Ok(consensus) if consensus.is_diverged() => {
+                consensus.leader_revision().await.map_err(nested_query_status)
+            }
+            _ => self.kv().revision().await,
+        }
     }
 }
 

@@ -141,7 +141,8 @@ impl Verdict {
         standing.running.retain(|id| !revoked.contains(id));
         standing.full.extend(short.iter().filter(|(_, room)| **room < 0).map(|(id, _)| *id));
         let consistency = Consistency::new(reports, is_member);
-        standing.damaged.extend(&consistency.diverged);
+        standing.add_diverged(&consistency.diverged);
+        standing.disputed = consistency.disputed();
         let causes = OutageCauses::new(reports, &revoked, &standing);
         standing.behind.extend(causes.hung_disks.keys().filter(|id| is_member(id)));
         // The leader cannot know whether reads work.
@@ -151,7 +152,7 @@ impl Verdict {
         let has_names = |it: &&Report| it.expiring.first().is_some_and(|(_, name)| name.is_some());
         let with_tokens = reports.iter().find(has_names).or(of_leader).or(reports.first());
 
-        let mut warnings = consistency.warnings();
+        let mut warnings = consistency.warnings(members);
         warnings.extend(refusal.iter().map(|why| format!("the store refuses writes: {why}")));
         warnings.extend(revoked.iter().map(|id| {
             format!(
@@ -247,6 +248,8 @@ fn unexplained(
 ) -> MemberHealth {
     let mut standing = standing.clone();
     standing.damaged.retain(|id| !consistency.diverged.contains(id));
+    standing.diverged.clear();
+    standing.disputed.clear();
     standing.cuts.retain(|cut| !causes.dial_errors.contains_key(&cut.to));
     standing.behind.retain(|id| !causes.hung_disks.contains_key(id));
     standing

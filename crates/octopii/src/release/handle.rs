@@ -179,7 +179,11 @@ impl Releases {
     #[doc(hidden)]
     #[compile_once]
     pub async fn give_up(&self, node: NodeId) -> Result<Vec<(String, u64)>, Status> {
-        let all = self.list().await?;
+        let all = match self.list().await {
+            // An earlier release, or another state machine.
+            Err(Status { code: Code::Unimplemented | Code::FailedPrecondition, .. }) => Vec::new(),
+            all => all?,
+        };
         let mut lost = Vec::new();
         for Release { name, versions, .. } in &all {
             lost.extend(

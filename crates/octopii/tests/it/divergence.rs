@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use octopii::identity::{PeerRole, local_authority};
+use octopii::internal::is_restored_state_diverged;
 use octopii::metrics::{EventKind, NotReady};
 use octopii::raft::{
     ConsensusError, DiskStateMachine, MachineError, Recovery, Rejected, SnapshotSource,
@@ -13,7 +14,7 @@ use octopii::raft::{
 };
 use octopii::testing::{self, Configs};
 use octopii::vfs::RealVfs;
-use octopii::{Bytes, Config, IdentitySource, OctopiiNode, StartError};
+use octopii::{Bytes, Client, Config, IdentitySource, OctopiiNode, StartError};
 use octopii_testkit::{DEADLINE, eventually, simulated};
 use tokio::time::{Instant, sleep};
 
@@ -135,6 +136,14 @@ impl Cluster {
         Self { nodes, configs, storage, _dirs: dirs }
     }
 
+    /// Starts three members. Only the third one still holds `ann`.
+    async fn with_diverged_third(storage: Storage) -> Self {
+        let cluster = Self::start(storage, &[New, New, Old], u64::MAX).await;
+        cluster.nodes[0].propose("-ann").await.unwrap();
+        until_diverged(&cluster.nodes[2]).await;
+        cluster
+    }
+
     async fn restart(&mut self, at: usize, program: Program) {
         self.nodes[at].shutdown().await;
         self.nodes[at] = try_start(&self.configs[at], self.storage, program).await.unwrap();
@@ -169,13 +178,16 @@ impl Cluster {
         answer
     }
 
-    /// Returns a backup by a client of the members at these positions.
-    async fn backup_through(&self, positions: &[usize]) -> Vec<u8> {
+    /// Returns a client of the members at these positions.
+    fn operator(&self, positions: &[usize]) -> Client {
         let IdentitySource::LocalAuthority(dir) = &self.configs[0].identity else { unreachable!() };
         let operator = local_authority(&RealVfs, dir).unwrap().issue_as(99, PeerRole::Operator);
         let nodes = positions.iter().map(|at| self.configs[*at].bind);
-        let client = fixture::client(&operator.unwrap(), nodes, Duration::from_secs(5));
-        let mut backup = client.backup().await.unwrap();
+        fixture::client(&operator.unwrap(), nodes, Duration::from_secs(10))
+    }
+
+    async fn backup_through(&self, positions: &[usize]) -> Vec<u8> {
+        let mut backup = self.operator(positions).backup().await.unwrap();
         let mut bytes = Vec::new();
         while let Some(part) = backup.next().await.unwrap() {
             bytes.extend(part);
@@ -198,6 +210,16 @@ async fn until_diverged(node: &OctopiiNode) {
 
 fn has_event(node: &OctopiiNode, kind: EventKind) -> bool {
     node.monitor().events().iter().any(|event| event.kind == kind)
+}
+
+fn has_event_with(node: &OctopiiNode, text: &str) -> bool {
+    node.monitor().events().iter().any(|event| event.message.contains(text))
+}
+
+#[track_caller]
+fn assert_refused(change: Result<(), ConsensusError>, cause: &str) {
+    let Err(ConsensusError::Refused(reason)) = change else { panic!("{change:?}") };
+    assert!(reason.contains(cause), "{reason}");
 }
 
 /// The leader alone applies a new command, and the others cover their gap with snapshots.
@@ -315,10 +337,134 @@ async fn diverged_survivor_can_be_recovered() {
         node.shutdown().await;
     }
 
-    Recovery::open(&cluster.configs[0].data_dir).unwrap().commit().unwrap();
+    assert!(!Recovery::open(&cluster.configs[1].data_dir).unwrap().survivor().is_diverged);
+    let recovery = Recovery::open(&cluster.configs[0].data_dir).unwrap();
+    assert!(recovery.survivor().is_diverged);
+    recovery.commit().unwrap();
     cluster.restart(0, New).await;
     assert_eq!(ann(&cluster.nodes[0]).await, "absent");
+    assert!(has_event_with(&cluster.nodes[0], "a recovery has made its state that of the cluster"));
     cluster.nodes[0].propose("+bob").await.unwrap();
+}
+
+#[simulated]
+async fn removals_keep_the_good_state_unless_they_are_forced() {
+    let mut cluster = Cluster::with_diverged_third(Storage::Disk).await;
+    assert_refused(cluster.nodes[0].remove_member(2).await, "node 3 has diverged");
+    assert_refused(cluster.nodes[2].remove_member(1).await, "node 3 has diverged");
+
+    // Without node 2, writes depend on node 3 anyway.
+    cluster.nodes[1].shutdown().await;
+    cluster.nodes[0].remove_member(2).await.unwrap();
+    assert_refused(cluster.nodes[0].remove_member(1).await, "only good state");
+    assert_eq!(ann(&cluster.nodes[0]).await, "absent");
+
+    // The survivor serves even if it restarts before it has noticed the change.
+    cluster.operator(&[2]).force_removal(1, None).await.unwrap();
+    cluster.nodes[0].shutdown().await;
+    cluster.restart(2, Old).await;
+    assert_eq!(ann(&cluster.nodes[2]).await, "present");
+    cluster.nodes[2].propose("+bob").await.unwrap();
+    assert!(!cluster.state_file(2, "forced-voters").exists());
+}
+
+#[simulated]
+async fn forced_removals_clear_the_mark_only_with_the_last_good_voter() {
+    let cluster = Cluster::with_diverged_third(Storage::Memory).await;
+    let operator = cluster.operator(&[0]);
+    operator.force_removal(2, None).await.unwrap();
+    sleep(Duration::from_secs(2)).await;
+    assert!(is_diverged(&cluster.nodes[2]).await);
+
+    operator.force_removal(1, None).await.unwrap();
+    assert_eq!(ann(&cluster.nodes[2]).await, "present");
+    assert!(has_event_with(&cluster.nodes[2], "a forced change of the voters has made its state"));
+}
+
+/// A leader of an earlier release can make such a change.
+#[simulated]
+async fn only_voter_stays_diverged_until_a_recovery() {
+    let mut cluster = Cluster::start(Storage::Disk, &[New], u64::MAX).await;
+    cluster.nodes[0].shutdown().await;
+    std::fs::write(cluster.state_file(0, "diverged"), "1000000 1\n").unwrap();
+    cluster.restart(0, New).await;
+    sleep(Duration::from_secs(2)).await;
+    assert!(is_diverged(&cluster.nodes[0]).await);
+
+    cluster.nodes[0].shutdown().await;
+    Recovery::open(&cluster.configs[0].data_dir).unwrap().commit().unwrap();
+    cluster.restart(0, New).await;
+    assert_eq!(ann(&cluster.nodes[0]).await, "present");
+}
+
+#[simulated]
+async fn removal_does_not_decide_a_dispute() {
+    let cluster = Cluster::start(Storage::Disk, &[New, Old], u64::MAX).await;
+    cluster.nodes[0].propose("-ann").await.unwrap();
+    for id in [1, 2] {
+        assert_refused(cluster.nodes[0].remove_member(id).await, "differs from another member");
+    }
+    cluster.operator(&[0]).force_removal(2, None).await.unwrap();
+}
+
+#[simulated]
+async fn member_that_died_before_it_was_outvoted_can_be_removed() {
+    let cluster = Cluster::start(Storage::Disk, &[New, New, Old], u64::MAX).await;
+    cluster.nodes[1].shutdown().await;
+    cluster.nodes[0].propose("-ann").await.unwrap();
+    eventually("the difference", async || has_event(&cluster.nodes[0], EventKind::Diverged)).await;
+    cluster.nodes[2].shutdown().await;
+
+    let _second = try_start(&cluster.configs[1], Storage::Disk, New).await.unwrap();
+    eventually("the removal", async || cluster.nodes[0].remove_member(3).await).await;
+}
+
+/// With its vote, the two faulty members would be the majority.
+#[simulated]
+async fn learner_with_the_same_fault_gets_no_vote() {
+    let cluster = Cluster::with_diverged_third(Storage::Disk).await;
+    cluster.nodes[1].shutdown().await;
+    cluster.nodes[0].remove_member(2).await.unwrap();
+
+    let empty = testing::configs(4);
+    let mut config = empty[3].clone();
+    config.identity = cluster.configs[0].identity.clone();
+    config.members.clear();
+    let learner = try_start(&config, Storage::Disk, Old).await.unwrap();
+    cluster.nodes[0].add_learner(4, config.bind).await.unwrap();
+    assert_eq!(ann(&learner).await, "present");
+
+    assert_refused(cluster.nodes[0].promote_learner(4).await, "only good state");
+    assert_refused(cluster.nodes[0].replace_member(1, 4).await, "only good state");
+    cluster.operator(&[0]).force_removal(3, Some(4)).await.unwrap();
+    sleep(Duration::from_secs(2)).await;
+    assert_eq!(ann(&cluster.nodes[0]).await, "absent");
+}
+
+#[simulated]
+async fn diverged_member_reveals_no_revision_of_its_own() {
+    let cluster = Cluster::with_diverged_third(Storage::Disk).await;
+    let diverged = &cluster.nodes[2];
+    diverged.propose("+bob").await.unwrap();
+    let revision = cluster.nodes[0].current_revision().await.unwrap();
+
+    assert_eq!(diverged.applied_revision(), None);
+    assert_eq!(diverged.cluster_revision().await.unwrap(), revision);
+    let changed = diverged.changed_since(0).await;
+    assert!(matches!(changed, Err(ConsensusError::Unreadable(_))), "{changed:?}");
+}
+
+#[simulated]
+async fn backup_of_a_diverged_state_says_so_until_its_restore() {
+    let cluster = Cluster::with_diverged_third(Storage::Disk).await;
+    for (at, is_diverged) in [(0, false), (2, true)] {
+        assert_eq!(cluster.nodes[at].backup().await.unwrap().is_diverged(), is_diverged);
+        assert_eq!(cluster.operator(&[at]).backup().await.unwrap().is_diverged(), is_diverged);
+
+        let dir = tempfile::tempdir().unwrap();
+        restore(dir.path(), &mut &cluster.backup_through(&[at]).await[..]).unwrap();
+        assert_eq!(is_restored_state_diverged(dir.path()).unwrap(), is_diverged);
+    }
 }
 
 #[simulated]

@@ -6,6 +6,7 @@ use std::io::{self, BufRead, IsTerminal, Read, Seek, Write};
 use std::path::Path;
 
 use futures_util::future::LocalBoxFuture;
+use octopii::internal::is_restored_state_diverged;
 use octopii::raft::{Backup, Recovery};
 use octopii::transfer::{Digest, display_path};
 use octopii::vfs::{RealVfs, Vfs};
@@ -42,7 +43,7 @@ pub(super) async fn save(
             let copying = async { copy(client.backup().await?, &mut io::stdout()).await };
             with_releases(client, Box::pin(copying), releases)
                 .await
-                .map(|(line, _)| STDERR.line(line))
+                .map(|(line, object)| output.aside(true).result(line, &object))
         }
     };
     tokio::select! {
@@ -171,7 +172,13 @@ async fn copy(mut backup: Backup, out: &mut impl Write) -> Result<(String, Value
     let digest = Digest(hasher.digest());
     let line =
         format!("backup of revision {revision}: {}, verified, SHA-256 {digest}", bytes(size));
-    Ok((line, json!({ "revision": revision, "bytes": size, "sha256": digest.to_string() })))
+    let object = json!({
+        "revision": revision,
+        "bytes": size,
+        "sha256": digest.to_string(),
+        "diverged": backup.is_diverged(),
+    });
+    Ok((line, object))
 }
 
 #[expect(clippy::disallowed_methods, reason = "the file can be a pipe")]
@@ -188,6 +195,14 @@ pub(super) fn restore(output: Output, path: &Path, dir: &Path) -> Result<(), Fai
     };
     let start = CommandLine::new("node --data-dir").path(dir);
     let revision = restored.map_err(Failure::failed)?;
+    let is_diverged = is_restored_state_diverged(dir).map_err(Failure::failed)?;
+    if is_diverged {
+        tracing::warn!(
+            target: ADVICE,
+            "this backup is from a node that had diverged from the majority, so it can lack \
+             acknowledged writes: if you have a backup from another node, restore that one"
+        );
+    }
     let mut tokens = Vec::new();
     for token in octopii::raft::restored_http_tokens(dir).map_err(Failure::failed)? {
         let id = format!("{:016x}", token.id());
@@ -205,7 +220,7 @@ pub(super) fn restore(output: Output, path: &Path, dir: &Path) -> Result<(), Fai
              let the other nodes join:\n  {start} --authority FILE --id ID --member ID=ADDRESS \
              --bind ADDRESS"
         ),
-        &json!({ "revision": revision, "http_tokens": tokens }),
+        &json!({ "revision": revision, "http_tokens": tokens, "diverged": is_diverged }),
     );
     Ok(())
 }
@@ -227,18 +242,30 @@ pub(super) fn recover(
     removed.extend(
         earlier.map(|id| format!("node {id} and the other members of its earlier cluster")),
     );
-    if removed.is_empty() {
+    let is_diverged = recovery.survivor().is_diverged;
+    if removed.is_empty() && !is_diverged {
         return Err(Failure::failed(format!(
             "node {node} is the only member already, so there is nothing to recover: start it"
         )));
     }
+    if !removed.is_empty() {
+        STDERR.line(format_args!(
+            "Node {node} becomes the only member. This removes {} for good.",
+            removed.join(", ")
+        ));
+    }
     STDERR.line(format_args!(
-        "Node {node} becomes the only member. This removes {} for good.\n\
-         This node's Raft log ends with entry {last}. Acknowledged writes that have not reached \
+        "This node's Raft log ends with entry {last}. Acknowledged writes that have not reached \
          this node are lost, including revocations of HTTP tokens.\n\
-         Writes in this node's log take effect, even if they were never acknowledged.",
-        removed.join(", ")
+         Writes in this node's log take effect, even if they were never acknowledged."
     ));
+    if is_diverged {
+        STDERR.line(
+            "This node has diverged from the majority, so it can lack acknowledged writes that are \
+             in its log. The recovery makes its state that of the cluster, and the node no longer \
+             counts as diverged. If another node has survived, recover that one instead.",
+        );
+    }
     // The next start can rebuild a damaged store from the log, so an error must not prevent the
     // recovery.
     let missing = recovery.missing_versions(releases).inspect_err(|error| {
@@ -271,6 +298,7 @@ pub(super) fn recover(
             "last_log": last,
             "removed": others.keys().collect::<Vec<_>>(),
             "missing_versions": missing.ok(),
+            "diverged": is_diverged,
         }),
     );
     Ok(())

@@ -254,7 +254,7 @@ pub(super) async fn spare(
     let survey = cluster.survey(client, &BTreeSet::new()).await;
     let verdict = cluster.verdict(survey.as_ref().ok().and_then(Option::as_ref), &reports);
     let learners = cluster.members.iter().filter(|member| !member.voter).map(|member| member.id);
-    let spares = learners.filter(|id| *id != old && verdict.standing.running.contains(id));
+    let spares = learners.filter(|id| *id != old && verdict.standing.is_intact(*id));
     let best = spares.min_by_key(|id| verdict.lag.get(id).copied().unwrap_or(u64::MAX));
     best.ok_or_else(|| match survey {
         Ok(_) => Failure::failed(format!(

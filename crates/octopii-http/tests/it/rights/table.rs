@@ -102,6 +102,7 @@ fn rows() -> Vec<(&'static str, Request, &'static str)> {
         ("octopii.create_http_token", Json(json!(HttpToken::default())), OPERATORS),
         ("octopii.echo", empty(), ALL),
         ("octopii.fetch", Failing(fetch.clone(), "missing"), FETCHERS),
+        ("octopii.force_removal", Json(json!([99, null])), ADMINISTRATORS),
         ("octopii.formation", none(), ALL),
         ("octopii.health", none(), ALL),
         ("octopii.faults", none(), ALL),

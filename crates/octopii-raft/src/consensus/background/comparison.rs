@@ -24,10 +24,9 @@ use tokio::time::{sleep, timeout};
 
 use crate::apply::revisions::Divergence;
 use crate::apply::state::DIVERGED;
-use crate::network::differences::AgreementChange;
 use crate::network::local_node::LocalNode;
 use crate::network::member_client::MemberNetwork;
-use crate::network::message::{self, RevisionSample};
+use crate::network::message::RevisionSample;
 use crate::protocol::member::Member;
 use crate::protocol::types::{StoredMembership, is_majority};
 
@@ -40,7 +39,7 @@ pub(crate) async fn run(local: LocalNode, network: MemberNetwork) {
     let mut roles = local.role_changes();
     while local.raft.metrics().borrow_watched().running_state.is_ok() {
         let index = applied.borrow_and_update().index;
-        let is_settled = match index.and_then(|index| sample_at(&network, index)) {
+        let is_settled = match index.and_then(|index| network.sample_at(index)) {
             Some(own) => compare(&local, &network, own).await,
             None => true,
         };
@@ -70,18 +69,18 @@ pub(crate) async fn answer(
         return Err(Status::new(Code::Unavailable, "this node has not applied that entry yet"));
     }
 
-    let own = sample_at(network, other.index);
+    let own = network.sample_at(other.index);
     if let Some(own) = own
         && local.member(from).is_some()
     {
-        record(network, from, own, other);
+        network.record_comparison(from, own, other);
     }
     Ok(own)
 }
 
 /// Returns whether there is nothing more to find out until the state or the leader changes.
 async fn compare(local: &LocalNode, network: &MemberNetwork, own: RevisionSample) -> bool {
-    let is_calm = || network.differences.all().is_empty() && !network.machine.is_diverged();
+    let is_calm = || network.differences.is_empty() && !network.machine.is_diverged();
     if is_calm() {
         let leader = local.leader().filter(|(id, _)| *id != local.node_id);
         let Some((id, member)) = leader else { return true };
@@ -93,7 +92,7 @@ async fn compare(local: &LocalNode, network: &MemberNetwork, own: RevisionSample
     if !is_calm() {
         // A voter that always lags never reaches the latest entry, but may decide an earlier one.
         let disputed = network.differences.first_index().filter(|index| *index < own.index);
-        let samples = disputed.and_then(|index| sample_at(network, index)).into_iter().chain([own]);
+        let samples = disputed.and_then(|index| network.sample_at(index)).into_iter().chain([own]);
         join_all(samples.map(|sample| compare_with_all(local, network, sample))).await;
     }
     is_calm()
@@ -101,6 +100,7 @@ async fn compare(local: &LocalNode, network: &MemberNetwork, own: RevisionSample
 
 async fn compare_with_all(local: &LocalNode, network: &MemberNetwork, own: RevisionSample) {
     let membership = local.membership();
+    keep_state_if_forced(local, network).await;
     network.differences.retain(|id| membership.get_node(&id).is_some());
     let others = membership.nodes().filter(|(id, _)| **id != local.node_id);
     let mut answers: FuturesUnordered<_> = others
@@ -113,9 +113,19 @@ async fn compare_with_all(local: &LocalNode, network: &MemberNetwork, own: Revis
         judge(network, &membership, own, &revisions).await;
         let Some((id, answer)) = answers.next().await else { return };
         match answer {
-            Ok(revision) => revisions.extend(revision.map(|revision| (id, revision))),
+            Ok(sample) => revisions.extend(sample.map(|sample| (id, sample.revision))),
             Err(status) => tracing::debug!("cannot compare revisions with node {id}: {status}"),
         }
+    }
+}
+
+/// Resumes the answers of this node, if a forced change has left the cluster no better state.
+async fn keep_state_if_forced(local: &LocalNode, network: &MemberNetwork) {
+    let membership = local.membership();
+    let Some(forced) = network.machine.forced_voters() else { return };
+    if *membership.get_joint_config() == [forced] {
+        let monitor = network.endpoint.monitor();
+        network.machine.keep_diverged_state("a forced change of the voters", monitor).await;
     }
 }
 
@@ -132,8 +142,11 @@ async fn judge(
     let mut agreeing = members_with(own.revision);
     let differences = network.differences.all();
     agreeing.retain(|id| !differences.contains_key(id));
+    // Otherwise, a new voter with the same fault would let a diverged member outvote a good one.
+    let diverged = network.differences.diverged();
+    let has_majority = |revision| is_majority(membership, &(&members_with(revision) - &diverged));
     let mut others = revisions.values().filter(|revision| **revision != own.revision);
-    let is_outvoted = others.any(|revision| is_majority(membership, &members_with(*revision)));
+    let is_outvoted = others.any(|revision| has_majority(*revision));
 
     let machine = &network.machine;
     // A snapshot has replaced the state since the sample, or the replay of the log is not over.
@@ -144,9 +157,7 @@ async fn judge(
     }
 
     let monitor = network.endpoint.monitor();
-    // After a recovery, the state of the survivor is the only one.
-    let is_only_voter = membership.voter_ids().eq([network.node_id]);
-    let may_agree = machine.is_rebuilt() || (is_only_voter && machine.is_diverged());
+    let may_agree = machine.is_rebuilt();
     if is_outvoted && (may_agree || !machine.is_diverged()) {
         monitor.record(EventKind::Diverged, DIVERGED);
         let divergence = Divergence { index: own.index, revision: own.revision };
@@ -159,47 +170,11 @@ async fn judge(
     }
 }
 
-/// Compares this node with a member, and returns the member's revision if it remembers the entry.
 async fn ask(
     network: &MemberNetwork,
     id: NodeId,
     member: &Member,
     own: RevisionSample,
-) -> Result<Option<u64>, Status> {
-    let limit = 4 * network.patience();
-    let other: Option<RevisionSample> =
-        network.call(id, member, message::COMPARE, own, limit).await?;
-    let Some(other) = other else { return Ok(None) };
-    record(network, id, own, other);
-    Ok(Some(other.revision))
-}
-
-fn record(network: &MemberNetwork, member: NodeId, own: RevisionSample, other: RevisionSample) {
-    let monitor = network.endpoint.monitor();
-    match network.differences.record(member, own, other) {
-        Some(AgreementChange::Differs) => {
-            let message = format!(
-                "node {member} has revision {} at Raft log entry {}, but this node has revision \
-                 {}, so one of them has skipped a command: see `octopii cluster status`",
-                other.revision, own.index, own.revision
-            );
-            monitor.record(EventKind::Diverged, message);
-            network.differences.found.notify_one();
-        }
-        Some(AgreementChange::AgreesAgain) => {
-            let message = format!("node {member} has the same revision as this node again");
-            monitor.record(EventKind::Converged, message);
-        }
-        None => {}
-    }
-}
-
-fn sample_at(network: &MemberNetwork, index: u64) -> Option<RevisionSample> {
-    let recent = network.machine.recent_revisions();
-    Some(RevisionSample {
-        index,
-        revision: recent.at(index)?,
-        epoch: recent.epoch,
-        is_diverged: network.machine.is_diverged(),
-    })
+) -> Result<Option<RevisionSample>, Status> {
+    network.compare_with(id, member, own, 4 * network.patience()).await
 }

@@ -16,7 +16,9 @@ use crate::consensus::request::schedule::LeaderTimers;
 use crate::error::{ConsensusError, SHUT_DOWN};
 use crate::network::local_node::LocalNode;
 use crate::network::member_client::MemberNetwork;
-use crate::network::message::{self, LeaderReply, MembershipChange, ProposeReply, Upgraded};
+use crate::network::message::{
+    self, LeaderReply, MembershipChange, ProposeReply, StateLoss, Upgraded,
+};
 use crate::network::removal::RemovalDetector;
 use crate::protocol::member::Member;
 use crate::protocol::proposal::{Command, CommandOutcome};
@@ -28,7 +30,7 @@ use crate::protocol::version::runs_older_release;
 pub(crate) enum LeaderRequest {
     Propose(Arc<[Command]>),
     ReadIndex,
-    Change(MembershipChange),
+    Change(MembershipChange, StateLoss),
     /// Contains the newest types of this node.
     Upgrade(Vec<u8>),
     /// Contains the revisions of the timers.
@@ -138,7 +140,7 @@ impl LeaderClient {
             };
             match attempt {
                 AttemptResult::Done(answer) => return Ok(answer),
-                AttemptResult::Refused(reason) if matches!(request, LeaderRequest::Change(_)) => {
+                AttemptResult::Refused(reason) if matches!(request, LeaderRequest::Change(..)) => {
                     return Err(ConsensusError::Refused(reason));
                 }
                 // The leader refuses the requests of this node. An earlier attempt may have
@@ -219,8 +221,8 @@ impl LeaderClient {
                 LeaderRequest::ReadIndex => {
                     self.read_index.find(leader, None).await.map(LeaderAnswer::ReadIndex)
                 }
-                LeaderRequest::Change(change) => {
-                    Box::pin(self.operations.change(change.clone(), deadline))
+                LeaderRequest::Change(change, loss) => {
+                    Box::pin(self.operations.change(change.clone(), *loss, deadline))
                         .await
                         .map(|()| LeaderAnswer::Changed)
                 }
@@ -244,8 +246,17 @@ impl LeaderClient {
                     .call(leader, member, message::READ_INDEX, self.read_index.vote(), left)
                     .await
             }
-            LeaderRequest::Change(change) => {
-                self.network.call(leader, member, message::CHANGE, change.clone(), left).await
+            LeaderRequest::Change(change, StateLoss::Refused) => {
+                self.network.call(leader, member, message::CHANGE, change, left).await
+            }
+            LeaderRequest::Change(change, StateLoss::Accepted) => {
+                match self.network.call(leader, member, message::FORCE_CHANGE, change, left).await {
+                    // A leader of an earlier release does not protect the state.
+                    Err(status) if status.code == Code::Unimplemented => {
+                        self.network.call(leader, member, message::CHANGE, change, left).await
+                    }
+                    reply => reply,
+                }
             }
             LeaderRequest::RestartTimers(timers) => {
                 let request = (self.read_index.vote(), timers);

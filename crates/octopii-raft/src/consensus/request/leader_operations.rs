@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use octopii_rpc::Code;
 use octopii_transport::internal::WorkClass;
 use octopii_transport::{Address, ConnectError, NodeId};
 use openraft::async_runtime::watch::WatchReceiver;
@@ -13,15 +14,17 @@ use openraft::{ChangeMembers, ServerState};
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout_at};
 
+use crate::apply::state::DIVERGED;
 use crate::config::RaftConfig;
 use crate::consensus::request::working_members::{
     UnfitMember, VoterChangeError, check_change, check_member, wait_until_caught_up,
 };
 use crate::core::muted;
 use crate::error::SHUT_DOWN;
+use crate::member_health::MemberHealth;
 use crate::network::local_node::LocalNode;
 use crate::network::member_client::MemberNetwork;
-use crate::network::message::{self, HelloReply, HelloRequest, MembershipChange};
+use crate::network::message::{self, HelloReply, HelloRequest, MembershipChange, StateLoss};
 use crate::protocol::member::Member;
 use crate::protocol::proposal::{Command, CommandOutcome, EntryContent};
 use crate::protocol::types::{LeaderId, StoredMembership, TypeConfig};
@@ -84,10 +87,11 @@ impl LeaderOperations {
     pub(crate) async fn change(
         &self,
         change: MembershipChange,
+        loss: StateLoss,
         deadline: Instant,
     ) -> AttemptResult<()> {
         let Some(term) = self.term_as_leader() else { return AttemptResult::NotLeader };
-        match self.change_as_leader(change, deadline).await {
+        match self.change_as_leader(change, loss, deadline).await {
             // The checks take time. A node that has lost the leadership meanwhile sees no progress
             // of the members, and its successor may reach those that it does not.
             AttemptResult::Refused(_) if self.term_as_leader() != Some(term) => {
@@ -107,6 +111,7 @@ impl LeaderOperations {
     async fn change_as_leader(
         &self,
         change: MembershipChange,
+        loss: StateLoss,
         deadline: Instant,
     ) -> AttemptResult<()> {
         if !matches!(change, MembershipChange::TransferLeader { .. }) && !self.is_change_complete()
@@ -128,8 +133,8 @@ impl LeaderOperations {
             MembershipChange::PromoteIfNeeded { id } => {
                 self.promote(id, self.config.voters, deadline).await
             }
-            MembershipChange::Replace { old, new } => self.replace(old, new, deadline).await,
-            MembershipChange::Remove { id } => self.remove(id, deadline).await,
+            MembershipChange::Replace { old, new } => self.replace(old, new, loss, deadline).await,
+            MembershipChange::Remove { id } => self.remove(id, loss, deadline).await,
             MembershipChange::TransferLeader { to } => self.transfer(to, deadline).await,
         }
     }
@@ -281,14 +286,21 @@ impl LeaderOperations {
         if voters.len() >= enough || !voters.insert(id) {
             return AttemptResult::Done(());
         }
-        if let Err(attempt) = self.check_new_voters(&voters, Some(id), None, deadline).await {
+        let checking = self.check_new_voters(&voters, Some(id), None, StateLoss::Refused, deadline);
+        if let Err(attempt) = checking.await {
             return attempt;
         }
         self.commit_change(ChangeMembers::AddVoterIds(BTreeSet::from([id])), true).await
     }
 
     /// Gives the vote of `old` to `new` and removes `old`, in one change.
-    async fn replace(&self, old: NodeId, new: NodeId, deadline: Instant) -> AttemptResult<()> {
+    async fn replace(
+        &self,
+        old: NodeId,
+        new: NodeId,
+        loss: StateLoss,
+        deadline: Instant,
+    ) -> AttemptResult<()> {
         if old == new {
             return AttemptResult::Refused(format!(
                 "node {old} cannot replace itself: give the new node another id"
@@ -302,7 +314,7 @@ impl LeaderOperations {
             return AttemptResult::Failed(IN_PROGRESS.to_owned());
         };
         match (self.local.member(old).is_some(), voters.contains(&new)) {
-            (true, false) => self.commit_removal(voters, old, Some(new), deadline).await,
+            (true, false) => self.commit_removal(voters, old, Some(new), loss, deadline).await,
             (true, true) => AttemptResult::Refused(format!(
                 "node {new} is already a voter, so it cannot replace node {old}: choose a learner \
                  as the replacement, or just remove node {old}"
@@ -335,7 +347,7 @@ impl LeaderOperations {
         }
     }
 
-    async fn remove(&self, id: NodeId, deadline: Instant) -> AttemptResult<()> {
+    async fn remove(&self, id: NodeId, loss: StateLoss, deadline: Instant) -> AttemptResult<()> {
         let Some((_changing, voters)) = self.lock_voters().await else {
             return AttemptResult::Failed(IN_PROGRESS.to_owned());
         };
@@ -347,7 +359,7 @@ impl LeaderOperations {
                 "node {id} is the only voter: promote another node first"
             ));
         }
-        self.commit_removal(voters, id, None, deadline).await
+        self.commit_removal(voters, id, None, loss, deadline).await
     }
 
     /// Takes `change_lock` and returns the voters. Returns `None` if the previous holder left its
@@ -363,17 +375,19 @@ impl LeaderOperations {
         mut voters: BTreeSet<NodeId>,
         old: NodeId,
         successor: Option<NodeId>,
+        loss: StateLoss,
         deadline: Instant,
     ) -> AttemptResult<()> {
         if !voters.contains(&old) {
-            if let Err(reason) = self.ask_machine(&voters, Some(old)).await {
-                return AttemptResult::Refused(reason);
+            if let Err(attempt) = self.ask_machine(&voters, Some(old)).await {
+                return attempt;
             }
             return self.commit_change(ChangeMembers::RemoveNodes([old].into()), true).await;
         }
         voters.remove(&old);
         voters.extend(successor);
-        if let Err(attempt) = self.check_new_voters(&voters, successor, Some(old), deadline).await {
+        let checking = self.check_new_voters(&voters, successor, Some(old), loss, deadline);
+        if let Err(attempt) = checking.await {
             return attempt;
         }
         self.commit_change(ChangeMembers::ReplaceAllVoters(voters), false).await
@@ -386,13 +400,19 @@ impl LeaderOperations {
         voters: &BTreeSet<NodeId>,
         added: Option<NodeId>,
         removed: Option<NodeId>,
+        loss: StateLoss,
         deadline: Instant,
     ) -> Result<(), AttemptResult<()>> {
+        self.leave_to_successor_if_diverged()?;
         if let Some(id) = added {
-            let checked = check_member(&self.local, &self.network, id, deadline).await;
-            checked.map_err(|fault| {
-                AttemptResult::Refused(format!("{fault}, so it cannot vote: start it first"))
-            })?;
+            match check_member(&self.local, &self.network, id, deadline).await {
+                Err(UnfitMember::Diverged(_)) if loss == StateLoss::Accepted => {}
+                checked => checked.map_err(|fault| {
+                    AttemptResult::Refused(format!(
+                        "{fault}, so it cannot vote: see `octopii cluster status`"
+                    ))
+                })?,
+            }
             // An earlier release may have added the learner.
             if let Some(member) = self.local.member(id)
                 && let AttemptResult::Refused(reason) | AttemptResult::Failed(reason) =
@@ -401,7 +421,7 @@ impl LeaderOperations {
                 return Err(AttemptResult::Refused(reason));
             }
         }
-        self.test_voters(voters, deadline).await.map_err(|error| match error {
+        let health = self.test_voters(voters, loss, deadline).await.map_err(|error| match error {
             VoterChangeError::NoQuorum(faults) if removed.is_some() => {
                 AttemptResult::Failed(format!("no majority of the voters is working: {faults}"))
             }
@@ -411,18 +431,60 @@ impl LeaderOperations {
                      replace or remove the voters that cannot store a write"
                 ))
             }
+            VoterChangeError::LosesState(faults) => AttemptResult::Refused(format!(
+                "the change could lose the only good state of the cluster: {faults}. First repair \
+                 these members, as `octopii cluster status` describes. To accept the loss of \
+                 acknowledged writes, use `remove` or `replace` with --force"
+            )),
         })?;
         // This check is the last one, so that the state cannot change much before the membership
         // does.
-        self.ask_machine(voters, removed).await.map_err(AttemptResult::Refused)
+        self.ask_machine(voters, removed).await?;
+        if loss == StateLoss::Accepted {
+            self.let_keep_state(&health.beyond_repair(voters), voters).await?;
+        }
+        Ok(())
+    }
+
+    /// A diverged leader cannot judge the members, and hands over soon.
+    fn leave_to_successor_if_diverged(&self) -> Result<(), AttemptResult<()>> {
+        if self.network.machine.is_diverged() {
+            return Err(AttemptResult::Failed(DIVERGED.to_owned()));
+        }
+        Ok(())
+    }
+
+    /// Tells the `diverged` members to answer from their states again, once the cluster has
+    /// `voters`. No member will be left to repair them from.
+    async fn let_keep_state(
+        &self,
+        diverged: &BTreeSet<NodeId>,
+        voters: &BTreeSet<NodeId>,
+    ) -> Result<(), AttemptResult<()>> {
+        let limit = self.config.request_timeout;
+        for (&id, member) in self.local.membership().nodes().filter(|(id, _)| diverged.contains(id))
+        {
+            match self.network.call(id, member, message::KEEP_STATE, voters, limit).await {
+                Ok(()) => {}
+                // An earlier release does so by itself, once it is the only voter.
+                Err(status) if status.code == Code::Unimplemented => {}
+                Err(status) => {
+                    return Err(AttemptResult::Failed(format!(
+                        "cannot tell node {id} to keep its state: {status}"
+                    )));
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Writes an entry that changes nothing, and judges `voters` by the members that store it.
     async fn test_voters(
         &self,
         voters: &BTreeSet<NodeId>,
+        loss: StateLoss,
         deadline: Instant,
-    ) -> Result<(), VoterChangeError> {
+    ) -> Result<MemberHealth, VoterChangeError> {
         let last = self.local.raft.metrics().borrow_watched().last_log_index;
         let test_entry = last.map_or(0, |last| last + 1);
         let writing = async {
@@ -433,10 +495,11 @@ impl LeaderOperations {
             }
             std::future::pending().await
         };
+        let checking = check_change(&self.local, &self.network, voters, loss, test_entry, deadline);
         tokio::select! {
             biased;
             never = writing => never,
-            checked = check_change(&self.local, &self.network, voters, test_entry, deadline) => checked,
+            checked = checking => checked,
         }
     }
 
@@ -444,7 +507,8 @@ impl LeaderOperations {
         &self,
         voters: &BTreeSet<NodeId>,
         removed: Option<NodeId>,
-    ) -> Result<(), String> {
+    ) -> Result<(), AttemptResult<()>> {
+        self.leave_to_successor_if_diverged()?;
         let Some(machine) = self.network.machine.disk_machine.clone() else { return Ok(()) };
         let members =
             self.local.membership().nodes().map(|(id, member)| (*id, member.incarnation)).collect();
@@ -452,7 +516,8 @@ impl LeaderOperations {
         let checking = self.network.machine.read(WorkClass::Cluster, move |state| {
             machine.check_voters(state, &members, &voters, removed)
         });
-        checking.await.map_err(|error| error.to_string())?.map_or(Ok(()), Err)
+        let objection = checking.await.unwrap_or_else(|error| Some(error.to_string()));
+        objection.map_or(Ok(()), |reason| Err(AttemptResult::Refused(reason)))
     }
 
     /// Commits a change. The caller holds `change_lock`.

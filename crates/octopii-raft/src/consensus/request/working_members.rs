@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use octopii_rpc::Status;
+use futures_util::future::{join, join_all};
+use octopii_rpc::{Code, Status};
 use octopii_transport::NodeId;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -13,7 +14,7 @@ use crate::member_health::MemberHealth;
 use crate::network::liveness::MemberLiveness;
 use crate::network::local_node::LocalNode;
 use crate::network::member_client::MemberNetwork;
-use crate::network::message;
+use crate::network::message::{self, StateLoss};
 use crate::protocol::types::is_majority;
 use crate::protocol::wire::WireVote;
 
@@ -27,6 +28,8 @@ pub(super) enum VoterChangeError {
     NoQuorum(String),
     /// The new voters would have no quorum, or take no writes.
     Harmful(String),
+    /// The new voters could all lack a command that the cluster has applied.
+    LosesState(String),
 }
 
 /// Why a member cannot become a voter or the leader.
@@ -42,8 +45,8 @@ pub(super) enum UnfitMember {
     Lagging { id: NodeId, lag: u64 },
 }
 
-/// Checks that the cluster would work with `voters`. Takes up to two thirds of the time until
-/// `deadline`.
+/// Checks that the cluster would work with `voters`, and returns the condition of the members.
+/// Takes up to two thirds of the time until `deadline`.
 ///
 /// The caller appends the entry `test_entry` meanwhile. As in the status, a member counts only if
 /// it stores that entry, because a member with a hung disk still answers.
@@ -51,19 +54,29 @@ pub(super) async fn check_change(
     local: &LocalNode,
     network: &MemberNetwork,
     voters: &BTreeSet<NodeId>,
+    loss: StateLoss,
     test_entry: u64,
     deadline: Instant,
-) -> Result<(), VoterChangeError> {
+) -> Result<MemberHealth, VoterChangeError> {
     let begun = Instant::now();
     let end_for_slow = begun + deadline.saturating_duration_since(begun) * 2 / 3;
     let end_for_silent = end_of_probes(network, deadline);
     let membership = local.membership();
     let involved: BTreeSet<_> = membership.voter_ids().chain(voters.iter().copied()).collect();
 
-    let mut standing = Box::pin(survey_for(local, network, voters, end_for_silent)).await?;
+    let surveying = survey_for(local, network, voters, end_for_silent);
+    let comparing = find_agreeing(local, network, &involved, end_for_silent);
+    let (standing, mut agreeing) = Box::pin(join(surveying, comparing)).await;
+    let mut standing = standing?;
     standing.voters = membership.get_joint_config().clone();
     standing.is_lag_unknown = false;
 
+    // The operator accepts bad states, but no change may end the quorum.
+    let judged = |standing: &MemberHealth| match loss {
+        StateLoss::Refused => standing.clone(),
+        StateLoss::Accepted => MemberHealth { damaged: BTreeSet::new(), ..standing.clone() },
+    };
+    enter_differences(&mut standing, local, network, &agreeing);
     let mut metrics = local.raft.metrics();
     let has_quorum = loop {
         let matched = metrics.borrow_and_update().replication.clone().unwrap_or_default();
@@ -74,8 +87,8 @@ pub(super) async fn check_change(
         observe(&mut standing, network, &stored, &late);
 
         let has_quorum = is_majority(&membership, &stored);
-        if has_quorum && standing.with_voters(voters).takes_writes() {
-            return Ok(());
+        if has_quorum && judged(&standing).with_voters(voters).takes_writes() {
+            break true;
         }
         let end = if standing.behind.is_empty() { end_for_silent } else { end_for_slow };
         if late.is_empty() || Instant::now() >= end {
@@ -85,19 +98,36 @@ pub(super) async fn check_change(
             break false;
         }
     };
+    if !has_quorum {
+        return Err(VoterChangeError::NoQuorum(describe_faults(&standing, &involved)));
+    }
 
+    if loss == StateLoss::Refused && !standing.keeps_good_state(voters) {
+        return Err(VoterChangeError::LosesState(describe_faults(&standing, &involved)));
+    }
+    if !judged(&standing).allows_change(voters) {
+        return Err(VoterChangeError::Harmful(describe_faults(&standing, &involved)));
+    }
+
+    // A member that was starting or slow during the comparison can have diverged unnoticed.
+    while loss == StateLoss::Refused && agreeing.is_disjoint(voters) {
+        if Instant::now() + PAUSE >= end_for_slow {
+            let fault = "no remaining voter has confirmed that it has the state of the leader";
+            return Err(VoterChangeError::LosesState(fault.to_owned()));
+        }
+        sleep_until(Instant::now() + PAUSE).await;
+        agreeing = Box::pin(find_agreeing(local, network, voters, end_for_slow)).await;
+    }
+    Ok(standing)
+}
+
+fn describe_faults(standing: &MemberHealth, involved: &BTreeSet<NodeId>) -> String {
     let silent = involved.difference(&standing.running);
     let mut faults: Vec<_> = silent.map(|id| format!("node {id} does not work")).collect();
     let late = standing.behind.difference(&standing.full);
     faults.extend(late.map(|id| format!("node {id} is behind, or its disk hangs")));
     faults.extend(MemberHealth { behind: BTreeSet::new(), ..standing.clone() }.ailments());
-    if !has_quorum {
-        return Err(VoterChangeError::NoQuorum(faults.join(", ")));
-    }
-    if !standing.allows_change(voters) {
-        return Err(VoterChangeError::Harmful(faults.join(", ")));
-    }
-    Ok(())
+    faults.join(", ")
 }
 
 /// Returns the findings of a survey that matter for a change to `voters`.
@@ -114,10 +144,56 @@ async fn survey_for(
         return Ok(survey.standing);
     }
     // A leader that stays needs no links between its followers, and sees their progress itself. The
-    // survey adds only disks that have filled since their last reports, so the change can do
-    // without.
+    // survey adds only full disks and damaged stores, so the change can do without.
     let survey = timeout_at(end, surveying).await.ok().and_then(Result::ok).unwrap_or_default();
-    Ok(MemberHealth { full: survey.standing.full, ..MemberHealth::default() })
+    let MemberHealth { full, damaged, .. } = survey.standing;
+    Ok(MemberHealth { full, damaged, ..MemberHealth::default() })
+}
+
+/// Compares this leader with `members` now, because the comparison in the background can lag.
+/// Returns the leader, and those that have its state.
+async fn find_agreeing(
+    local: &LocalNode,
+    network: &MemberNetwork,
+    members: &BTreeSet<NodeId>,
+    end: Instant,
+) -> BTreeSet<NodeId> {
+    let mut agreeing = BTreeSet::from([local.node_id]);
+    let Some(own) = network.latest_sample() else { return agreeing };
+    let limit = network.check_time().min(end.saturating_duration_since(Instant::now()));
+    let others = members.iter().filter(|id| **id != local.node_id);
+    let comparing = others.map(async |&id| {
+        let member = local.member(id)?;
+        match network.compare_with(id, &member, own, limit).await {
+            Ok(sample) => sample.map(|_| id),
+            // An earlier release cannot compare.
+            Err(status) => (status.code == Code::Unimplemented).then_some(id),
+        }
+    });
+    agreeing.extend(join_all(comparing).await.into_iter().flatten());
+
+    let differences = network.differences.all();
+    let diverged = network.differences.diverged();
+    agreeing.retain(|id| !differences.contains_key(id) && !diverged.contains(id));
+    agreeing
+}
+
+/// Enters the members whose state differs from that of this leader and the `agreeing` members.
+fn enter_differences(
+    standing: &mut MemberHealth,
+    local: &LocalNode,
+    network: &MemberNetwork,
+    agreeing: &BTreeSet<NodeId>,
+) {
+    standing.add_diverged(&network.differences.diverged());
+    let differing: BTreeSet<_> = network.differences.all().into_keys().collect();
+    let undecided = &differing - &standing.diverged;
+    if is_majority(&local.membership(), agreeing) {
+        // These members do not know it yet, or are down.
+        standing.add_diverged(&undecided);
+    } else if !undecided.is_empty() {
+        standing.disputed = &undecided | agreeing;
+    }
 }
 
 /// Enters what the leader knows of the members that have `stored` the test entry, and of the `late`

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use octopii_raft::internal::{RevisionDifference, describe_reversion};
 use octopii_transport::NodeId;
 
+use crate::service::Member;
 use crate::service::health::Report;
 
 /// What the reports say about the data of the members.
@@ -39,14 +40,14 @@ impl Consistency {
         self.diverged.is_empty() && self.differences.is_empty()
     }
 
-    /// Returns whether each difference is explained by a diverged member.
-    pub fn is_decided(&self) -> bool {
-        self.undecided().next().is_none()
-    }
-
     /// Returns whether a member takes part in a difference, and is not known to be the right one.
     pub fn differs(&self, id: NodeId) -> bool {
-        self.diverged.contains(&id) || self.undecided().any(|((a, b), _)| [*a, *b].contains(&id))
+        self.diverged.contains(&id) || self.disputed().contains(&id)
+    }
+
+    /// Returns the members of the differences that no majority has decided.
+    pub(super) fn disputed(&self) -> BTreeSet<NodeId> {
+        self.undecided().flat_map(|((a, b), _)| [*a, *b]).collect()
     }
 
     /// Returns the findings in a few words.
@@ -58,15 +59,25 @@ impl Consistency {
     }
 
     /// Returns the findings with their next step.
-    pub(super) fn warnings(&self) -> Vec<String> {
+    pub(super) fn warnings(&self, members: &[Member]) -> Vec<String> {
+        let has_source = members.iter().any(|member| !self.diverged.contains(&member.id));
+        let remedy = match has_source {
+            true => {
+                "run the same program on all members. If the node still differs, create the file \
+                 state/repair in its data directory, and restart it"
+            }
+            false => {
+                "no other member can repair it. Restore a backup, or stop the node and keep its \
+                 state with `octopii cluster recover`"
+            }
+        };
         let mut warnings = Vec::new();
         for id in &self.diverged {
             let mut involved = self.differences.iter().filter(|((a, b), _)| a == id || b == id);
             let example = involved.next().map(|it| format!(" ({})", describe(it)));
             warnings.push(format!(
                 "node {id} has diverged from a majority of the voters{}, so it answers no reads: \
-                 run the same program on all members. If the node still differs, create the file \
-                 state/repair in its data directory, and restart it",
+                 {remedy}",
                 example.unwrap_or_default()
             ));
         }

@@ -139,7 +139,7 @@ fn only_a_diverged_member_counts_as_failed() {
     assert_eq!(undecided.may_fail, Some(2));
     assert_eq!(undecided.ailments(), ["node 1 and node 3 differ"]);
     assert!(undecided.warnings[0].contains("node 1 has revision 5, and node 3 has 4"));
-    assert!(!undecided.consistency.is_decided() && undecided.consistency.differs(1));
+    assert!(undecided.standing.disputed.contains(&1) && undecided.consistency.differs(1));
 
     let decided = judge(&[6], |it| {
         it.member_faults.differences.extend([(3, difference)]);
@@ -148,7 +148,7 @@ fn only_a_diverged_member_counts_as_failed() {
     assert_eq!(decided.may_fail, Some(1));
     assert_eq!(decided.ailments(), ["node 3 has diverged"]);
     assert_eq!(decided.warnings.len(), 1);
-    assert!(decided.consistency.is_decided() && !decided.consistency.is_equal());
+    assert!(decided.standing.disputed.is_empty() && !decided.consistency.is_equal());
     assert_eq!([1, 3].map(|id| decided.consistency.differs(id)), [false, true]);
 }
 

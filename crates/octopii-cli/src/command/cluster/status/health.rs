@@ -94,7 +94,7 @@ impl ClusterHealth {
         // upgrade of a voter that could decide a difference.
         let consistency = &self.verdict.consistency;
         let is_acceptable = match may_stop {
-            Some(id) => consistency.is_decided() || !consistency.differs(id),
+            Some(id) => !self.verdict.standing.disputed.contains(&id),
             None => consistency.is_equal(),
         };
         if !is_acceptable {
