@@ -11,6 +11,7 @@ pub(crate) mod member_client;
 pub(crate) mod message;
 mod redial;
 pub(crate) mod removal;
+pub(crate) mod segment_source;
 mod snapshot_pause;
 mod snapshot_transfer;
 mod snapshots;

@@ -33,6 +33,7 @@ use crate::network::message::{
     ProposeReply, RevisionSample, StateLoss,
 };
 use crate::network::removal::RemovalDetector;
+use crate::network::segment_source::SegmentSource;
 use crate::protocol::types::{LogId, TypeConfig, Vote};
 use crate::protocol::wire::{self, WireVote};
 use crate::released_text::cause;
@@ -109,6 +110,12 @@ impl MemberService {
         register!(message::RESTART_TIMERS, restart_timers);
         register!(message::VIEW, view);
         register!(message::COMPARE, compare);
+
+        let service = Arc::clone(self);
+        router.register_bidirectional(message::SEGMENTS, move |context, requests| {
+            let source = SegmentSource::new(&service.local, &service.network, context);
+            std::future::ready(Ok(source.answer(requests)))
+        });
         router
     }
 
@@ -310,25 +317,13 @@ impl MemberService {
         context: Context,
         request: message::SnapshotRequest,
     ) -> HandlerResult<message::SnapshotReply> {
-        let from = self.require_member(&context)?;
+        let from = self.local.require_member(&context)?;
         self.machine.check_not_diverged().map_err(unavailable)?;
         let (meta, snapshot) =
             self.machine.snapshot_with(request.last).await.map_err(unavailable)?;
         let sending = self.network.send_snapshot(from, context.remote_addr, snapshot);
         let digest = sending.await.map_err(unavailable)?;
         Ok(message::SnapshotReply { meta: (&meta).into(), digest })
-    }
-
-    /// Returns the id of the caller, if it is a member.
-    fn require_member(&self, context: &Context) -> HandlerResult<NodeId> {
-        let from = context.peer.node_id;
-        if self.local.member(from).is_none() {
-            return Err(refused(
-                Code::PermissionDenied,
-                format!("node {from} is not a member of the cluster"),
-            ));
-        }
-        Ok(from)
     }
 
     async fn propose(&self, context: Context, request: Bytes) -> HandlerResult<Bytes> {
@@ -390,7 +385,7 @@ impl MemberService {
     }
 
     async fn keep_state(&self, context: Context, voters: BTreeSet<NodeId>) -> HandlerResult<()> {
-        self.require_member(&context)?;
+        self.local.require_member(&context)?;
         self.machine.set_forced_voters(voters).await.map_err(unavailable)
     }
 

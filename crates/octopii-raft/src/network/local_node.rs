@@ -192,6 +192,18 @@ impl LocalNode {
         ))
     }
 
+    /// Returns the id of the caller, if it is a member.
+    pub(crate) fn require_member(&self, context: &Context) -> Result<NodeId, Status> {
+        let from = context.peer.node_id;
+        if self.member(from).is_none() {
+            return Err(refused(
+                Code::PermissionDenied,
+                format!("node {from} is not a member of the cluster"),
+            ));
+        }
+        Ok(from)
+    }
+
     /// Refuses a request with the vote of another node. The certificate determines the id of the
     /// sender.
     pub(crate) fn check_vote(&self, context: &Context, vote: &WireVote) -> Result<(), Status> {

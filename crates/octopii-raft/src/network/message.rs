@@ -33,6 +33,9 @@ pub(crate) const TRANSFER: &str = "raft.transfer_leader";
 pub(crate) const INSTALL: &str = "raft.install_snapshot";
 /// Requests a snapshot: [`SnapshotRequest`] → [`SnapshotReply`], after the transfer of the file.
 pub(crate) const SNAPSHOT: &str = "raft.snapshot";
+/// Requests a checkpoint in segments: a stream of [`SegmentRequest`]s → a [`SegmentReply`] for each,
+/// after the transfer of its file.
+pub(crate) const SEGMENTS: &str = "raft.snapshot_segments";
 /// Forwards commands to the leader; see [`encode_propose`].
 pub(crate) const PROPOSE: &str = "raft.propose_batch";
 /// Asks the leader for the log position that a query must wait for: the vote of the sender →
@@ -146,6 +149,22 @@ pub(crate) struct SnapshotReply {
     pub(crate) meta: WireSnapshotMeta,
     /// SHA-256 of the transferred file.
     pub(crate) digest: [u8; 32],
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct SegmentRequest {
+    /// Index of an entry that the checkpoint must contain.
+    pub(crate) last: u64,
+    /// Size after which the segment ends, at the latest.
+    pub(crate) max_bytes: u64,
+    /// Whether to leave out what a node drops when it is short of space. The first request decides.
+    pub(crate) is_lean: bool,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct SegmentReply {
+    pub(crate) file: SnapshotReply,
+    pub(crate) is_last: bool,
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]

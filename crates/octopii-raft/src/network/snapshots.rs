@@ -30,7 +30,7 @@ use crate::snapshot::store::SnapshotData;
 use crate::snapshot::stream::{StreamedParts, to_stream};
 
 /// A segment takes one second at `snapshot_rate`, but ends after this many bytes.
-const MAX_SEGMENT: u64 = 64 << 20;
+pub(super) const MAX_SEGMENT: u64 = 64 << 20;
 
 /// The same for a member that is short of space. It needs room for about four segments beside the
 /// store.
@@ -195,7 +195,7 @@ impl MemberNetwork {
         self.send_parts(to, addr, parts).await
     }
 
-    async fn send_parts(
+    pub(super) async fn send_parts(
         &self,
         to: NodeId,
         addr: SocketAddr,

@@ -45,6 +45,7 @@ mod replicated;
 mod replicated_values;
 mod reserves;
 mod rotation;
+mod runbooks;
 mod second_fixture;
 mod services;
 mod settings;

@@ -10,10 +10,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use octopii_rpc::{Client, Status};
 use octopii_transfer::Transfer;
 use octopii_transport::internal::WorkClass;
-use octopii_transport::{ConnectError, Endpoint, Executor, NodeId};
+use octopii_transport::{ConnectError, Connection, Endpoint, Executor, NodeId};
 use octopii_vfs::Vfs;
 use octopii_wal::WriteAheadLog;
 use openraft::EntryPayload;
@@ -46,6 +47,13 @@ pub(crate) struct SnapshotRecovery {
     pub(crate) config: Arc<RaftConfig>,
 }
 
+/// A member that is asked for a snapshot.
+pub(super) struct SnapshotSupplier {
+    pub(super) connection: Connection,
+    pub(super) header: RequestHeader,
+    received: Arc<ReceivedSnapshots>,
+}
+
 impl SnapshotRecovery {
     pub(super) fn executor(&self) -> Executor {
         self.endpoint.executor().for_class(WorkClass::Cluster)
@@ -67,7 +75,10 @@ impl SnapshotRecovery {
             .or(meta.last.map(Into::into))
             .ok_or(SnapshotRecoveryError::UnknownPosition)?;
         let members = self.current_members(meta.membership.nodes, last, wal).await?;
-        let (meta, path) = self.fetch(members, last.index).await?;
+        let fetching = self.ask_members(members, |supplier| {
+            Box::pin(async move { self.request_file(&supplier, last.index).await })
+        });
+        let (meta, path) = fetching.await?;
 
         let vfs = Arc::clone(&self.vfs);
         let dir = self.state_dir.clone();
@@ -91,13 +102,13 @@ impl SnapshotRecovery {
         Ok(changed.unwrap_or(known))
     }
 
-    /// Asks the other `members`, until one of them has sent an intact snapshot that contains the
-    /// entry `last`. Fails if none has within `bootstrap_timeout`.
-    pub(super) async fn fetch(
+    /// Sends `request` to the other `members`, until one of them has answered it. Fails if none has
+    /// within `bootstrap_timeout`.
+    pub(super) async fn ask_members<'a, T>(
         &self,
         mut members: BTreeMap<NodeId, Member>,
-        last: u64,
-    ) -> Result<(SnapshotMeta, PathBuf), SnapshotRecoveryError> {
+        request: impl Fn(SnapshotSupplier) -> BoxFuture<'a, Result<T, SnapshotRequestError>>,
+    ) -> Result<T, SnapshotRecoveryError> {
         members.remove(&self.endpoint.node_id());
         if members.is_empty() {
             return Err(SnapshotRecoveryError::NoOtherMember);
@@ -111,7 +122,11 @@ impl SnapshotRecovery {
         loop {
             let mut failures = Vec::new();
             for (id, member) in &members {
-                match self.request_from(*id, member, last, &received).await {
+                let answer = match self.connect(*id, member, &received).await {
+                    Ok(supplier) => request(supplier).await,
+                    Err(error) => Err(error),
+                };
+                match answer {
                     Ok(snapshot) => {
                         tracing::info!("received a snapshot from node {id}");
                         return Ok(snapshot);
@@ -126,13 +141,12 @@ impl SnapshotRecovery {
         }
     }
 
-    async fn request_from(
+    async fn connect(
         &self,
         id: NodeId,
         member: &Member,
-        last: u64,
         received: &Arc<ReceivedSnapshots>,
-    ) -> Result<(SnapshotMeta, PathBuf), SnapshotRequestError> {
+    ) -> Result<SnapshotSupplier, SnapshotRequestError> {
         let connecting = self.endpoint.connect_to(id, &member.addr);
         let connection = timeout_at(Instant::now() + CONNECT_TIMEOUT, connecting).await;
         let connection = connection
@@ -143,17 +157,36 @@ impl SnapshotRecovery {
             to_incarnation: member.incarnation,
             from_incarnation: self.incarnation,
         };
+        Ok(SnapshotSupplier { connection, header, received: Arc::clone(received) })
+    }
+
+    /// Requests a snapshot that contains the entry `last`, as one file.
+    pub(super) async fn request_file(
+        &self,
+        supplier: &SnapshotSupplier,
+        last: u64,
+    ) -> Result<(SnapshotMeta, PathBuf), SnapshotRequestError> {
+        let header = supplier.header;
         let request = wire::encode(&MemberRequest { header, body: SnapshotRequest { last } });
         let asking = self.client.call_on(
-            &connection,
+            &supplier.connection,
             message::SNAPSHOT,
             request.into(),
             self.config.snapshot_timeout,
         );
         let reply = asking.await.map_err(SnapshotRequestError::Call)?;
-        let reply: SnapshotReply =
-            wire::decode(&reply).map_err(SnapshotRequestError::InvalidReply)?;
-        let path = received.take(&self.executor(), id, reply.digest).await;
+        let reply = wire::decode(&reply).map_err(SnapshotRequestError::InvalidReply)?;
+        self.take_file(supplier, &reply, last).await
+    }
+
+    /// Returns the file that `reply` announces, if it is intact and contains the entry `last`.
+    pub(super) async fn take_file(
+        &self,
+        supplier: &SnapshotSupplier,
+        reply: &SnapshotReply,
+        last: u64,
+    ) -> Result<(SnapshotMeta, PathBuf), SnapshotRequestError> {
+        let path = supplier.received.take(&self.executor(), supplier.header.to, reply.digest).await;
         let path = path.ok_or(SnapshotRequestError::NotReceived)?;
 
         let vfs = Arc::clone(&self.vfs);
