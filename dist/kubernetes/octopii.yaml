@@ -59,10 +59,11 @@ spec:
           args:
             - node
             - --data-dir=/var/lib/octopii/data
-            - --bind=0.0.0.0:4701
+            # [::] covers IPv6 and IPv4, and also works on a machine without IPv6.
+            - --bind=[::]:4701
             - --advertise=$(POD_NAME).octopii.$(POD_NAMESPACE).svc:4701
             - --identity=/etc/octopii/$(POD_NAME).pem
-            - --http=0.0.0.0:4780
+            - --http=[::]:4780
             - --http-certificate=/etc/octopii/http.crt
             - --http-key=/etc/octopii/http.key
           env:

@@ -13,6 +13,18 @@ pub(crate) fn lacks_space(error: &Status) -> bool {
     ["disk space", "no space left", "quota exceeded"].iter().any(|words| text.contains(words))
 }
 
+/// Returns whether the leader has refused a new voter, because it lacks entries of the log.
+pub fn is_learner_behind(refusal: &Status) -> bool {
+    refusal.code == Code::FailedPrecondition
+        && refusal.message.contains("cannot be promoted until it has caught up")
+}
+
+/// Returns whether the leader has refused new voters, because they lack a version of a release.
+pub fn lacks_release_copies(refusal: &Status) -> bool {
+    refusal.code == Code::FailedPrecondition
+        && refusal.message.contains("no majority of the new voters holds version")
+}
+
 /// Returns whether the reason in `ConsensusError::Stopped` says only that the core has ended. That
 /// released variant can get no further field.
 pub(crate) fn is_shut_down(reason: &str) -> bool {

@@ -340,7 +340,7 @@ pub fn client_bind_address<A: Clone + Into<Address>>(addresses: &[A]) -> SocketA
 }
 
 /// Returns whether this machine supports IPv6.
-pub(crate) fn has_ipv6() -> bool {
+pub fn has_ipv6() -> bool {
     std::net::UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok()
 }
 

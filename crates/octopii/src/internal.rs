@@ -21,7 +21,7 @@ pub use octopii_vfs::internal::{
 pub use octopii_vfs::{FileKind, write_file_durable};
 
 pub use crate::certificates::renewal::follow_renewals;
-pub use crate::client::deny_if_revoked;
+pub use crate::client::{deny_if_revoked, has_ipv6};
 pub use crate::cluster::backup::is_restored_state_diverged;
 pub use crate::config::load::load_file_alone;
 #[cfg(feature = "fuzzing")]

@@ -133,7 +133,8 @@ pub(crate) enum ClusterCommand {
         #[arg(value_parser = parse::peer)]
         addr: Address,
     },
-    /// Turn a learner into a voter. The learner must have caught up with the leader's Raft log
+    /// Turn a learner into a voter. The command first waits until the learner has copied the data,
+    /// for up to --timeout
     Promote { id: NodeId },
     /// Remove a member, unless the cluster would lose its quorum or its only good state
     Remove {

@@ -66,7 +66,8 @@ pub(crate) struct NodeArgs {
     /// node with --join and `--replace OLD_ID`
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
-    /// UDP address to listen on
+    /// UDP address to listen on. `[::]:PORT` covers IPv6 and IPv4, or only IPv4 on a machine
+    /// without IPv6
     #[arg(long, value_name = "ADDR", value_parser = parse::address)]
     pub(crate) bind: Option<SocketAddr>,
     /// Also listen on TCP, at the same address, for networks without UDP

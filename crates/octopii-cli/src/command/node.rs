@@ -3,10 +3,12 @@
 mod join_token;
 
 use std::convert::Infallible;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::pin::pin;
+use std::time::Duration;
 
-use octopii::raft::BootstrapError;
+use octopii::internal::has_ipv6;
+use octopii::raft::{BootstrapError, ConsensusStatus};
 use octopii::transfer::{InboxPolicy, display_path};
 use octopii::{Address, Config, IdentitySource, NodeId, OctopiiNode, Settings};
 use octopii_ssh::internal::{StopSignal, listen};
@@ -22,6 +24,9 @@ use crate::exit::Failure;
 use crate::output::{CommandLine, Output};
 use crate::process::systemd;
 use crate::{identity, setting_names};
+
+/// Pause between two looks at the members, while the node waits to be added.
+const MEMBERSHIP_POLL: Duration = Duration::from_millis(200);
 
 pub(crate) async fn run(cx: &mut CommandContext, args: NodeArgs) -> Result<(), Failure> {
     let NodeArgs { until_eof, replace, no_add, .. } = args;
@@ -116,6 +121,7 @@ async fn join(
             );
             return Ok(());
         }
+        Err(BootstrapError::NotInCluster { .. }) => wait_until_added(output, node).await,
         joined => joined.map_err(Failure::failed)?,
     }
     if let Some(listed) = node.unreachable_member_address() {
@@ -152,6 +158,22 @@ async fn join(
     }
     output.result("ready", &json!({ "event": "ready", "node": node.node_id() }));
     Ok(())
+}
+
+/// Waits while the initial members run a cluster without this node, as after its removal.
+async fn wait_until_added(output: Output, node: &OctopiiNode) {
+    let id = node.node_id();
+    output.result(
+        format_args!(
+            "not ready: the initial members already run a cluster, of which node {id} is not a \
+             member. This node waits until you add it with `octopii cluster add {id} ADDRESS`"
+        ),
+        &json!({ "event": "waiting", "node": id }),
+    );
+    let is_member = |status: ConsensusStatus| status.members.iter().any(|member| member.id == id);
+    while !node.consensus_status().is_some_and(is_member) {
+        tokio::time::sleep(MEMBERSHIP_POLL).await;
+    }
 }
 
 /// Reads the certificates again.
@@ -205,7 +227,8 @@ fn config(args: NodeArgs) -> Result<(Config, Settings), Failure> {
         args.dial.transport.map_or(settings.endpoint.transport, Into::into);
     settings.http = args.http.apply(settings.http);
     config.data_dir = args.data_dir.unwrap_or(config.data_dir);
-    config.bind = args.bind.unwrap_or(config.bind);
+    config.bind = supported_address(args.bind.unwrap_or(config.bind), has_ipv6);
+    settings.http.bind = settings.http.bind.map(|addr| supported_address(addr, has_ipv6));
     config.authority = args.authority.or(config.authority);
     let token = if args.identity.is_some() {
         None
@@ -236,4 +259,26 @@ fn config(args: NodeArgs) -> Result<(Config, Settings), Failure> {
         ));
     }
     Ok((config, settings))
+}
+
+/// `[::]` stands for all addresses of both families, so that one configuration suits every machine.
+fn supported_address(addr: SocketAddr, has_ipv6: fn() -> bool) -> SocketAddr {
+    if addr.ip() == Ipv6Addr::UNSPECIFIED && !has_ipv6() {
+        return SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), addr.port());
+    }
+    addr
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_wildcard_address_falls_back_to_ipv4() {
+        let bound =
+            |addr: &str, has_ipv6| supported_address(addr.parse().unwrap(), has_ipv6).to_string();
+        assert_eq!(bound("[::]:4701", || true), "[::]:4701");
+        assert_eq!(bound("[::]:4701", || false), "0.0.0.0:4701");
+        assert_eq!(bound("[::1]:4701", || false), "[::1]:4701");
+    }
 }

@@ -420,3 +420,24 @@ fn status_names_links_over_tcp_and_what_a_silent_node_may_lack() {
     let shown = status(&with_silent);
     assert!(shown.contains("is unreachable unless it was started with --tcp"), "{shown}");
 }
+
+/// The node also starts before its removal, so it learns that it has lost its data.
+#[test]
+fn emptied_node_with_a_list_of_members_waits_to_be_added() {
+    let home = Home::new();
+    let [one, two] = addresses();
+    let _first = alone(&home, "1", &one);
+    let second = ready(&home, "old", &["--id", "2", "--bind", &two]);
+    home.change_members(&["add", "2", &two, "--node", &one]);
+    drop(second);
+
+    let members = [format!("--member=1={one}"), format!("--member=2={two}")];
+    let args = ["--data-dir=new", "--id=2", "--bind", &two, &members[0], &members[1]];
+    failed(&refusing(&home, &args), 1, "has lost its votes");
+    home.change_members(&["remove", "2", "--node", &one]);
+
+    let mut second = home.start(&[&["node"], &args[..]].concat());
+    assert_eq!(second.line()["event"], "waiting");
+    home.change_members(&["add", "2", &two, "--node", &one]);
+    assert_eq!(second.line()["event"], "ready");
+}

@@ -4,16 +4,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_macros::compile_once;
+use octopii_raft::internal::{Survey, is_learner_behind, lacks_release_copies};
 use octopii_rpc::{Bincode, Code, Codec, Status};
 use octopii_transport::{Address, NodeId};
 use tokio::time::Instant;
 
 use super::Client;
 use super::failover::RetryRule;
-use crate::service::{FORCE_REMOVAL, MEMBER, MembershipChange, NodeStatus, STATUS};
+use crate::service::{FORCE_REMOVAL, MEMBER, MembershipChange, NodeStatus, STATUS, SURVEY};
 
 /// Longest search for a member with a quorum, before a request that goes to one node only.
 const QUORUM_SEARCH: Duration = Duration::from_secs(10);
+
+/// Pause between two looks at a learner that catches up.
+const PAUSE: Duration = Duration::from_secs(1);
 
 impl Client {
     /// Returns the state of one member and its view of the cluster.
@@ -28,10 +32,19 @@ impl Client {
     }
 
     /// Changes the membership. Requires the role `operator` or `member`.
+    ///
+    /// A promotion or a replacement waits until the learner has caught up, within the timeout of
+    /// this client.
     #[compile_once]
     pub async fn change_membership(&self, change: &MembershipChange) -> Result<(), Status> {
-        let body = Bincode::encode(change)?.into();
-        self.ask_for_change(self.executor().deadline(self.timeout), MEMBER, body).await
+        let learner = match change {
+            MembershipChange::Promote { id } | MembershipChange::Replace { new: id, .. } => {
+                Some(*id)
+            }
+            _ => None,
+        };
+        let end = self.executor().deadline(self.timeout);
+        self.ask_until_caught_up(end, MEMBER, Bincode::encode(change)?.into(), learner).await
     }
 
     /// Removes the member `id`, and gives its vote to a `successor`, even if only diverged voters
@@ -41,7 +54,7 @@ impl Client {
     pub async fn force_removal(&self, id: NodeId, successor: Option<NodeId>) -> Result<(), Status> {
         let body = Bincode::encode(&(id, successor))?.into();
         let end = self.executor().deadline(self.timeout);
-        match self.ask_for_change(end, FORCE_REMOVAL, body).await {
+        match self.ask_until_caught_up(end, FORCE_REMOVAL, body, successor).await {
             // A node of an earlier release can only ask for the ordinary change.
             Err(status) if status.code == Code::Unimplemented => {}
             answer => return answer,
@@ -50,7 +63,55 @@ impl Client {
             Some(new) => MembershipChange::Replace { old: id, new },
             None => MembershipChange::Remove { id },
         };
-        self.ask_for_change(end, MEMBER, Bincode::encode(&change)?.into()).await
+        self.ask_until_caught_up(end, MEMBER, Bincode::encode(&change)?.into(), successor).await
+    }
+
+    /// Repeats a change while it is refused only because the `learner` is still copying. The leader
+    /// waits for a few seconds at most.
+    async fn ask_until_caught_up(
+        &self,
+        end: Instant,
+        method: &str,
+        body: Bytes,
+        learner: Option<NodeId>,
+    ) -> Result<(), Status> {
+        loop {
+            let Err(refusal) = self.ask_for_change(end, method, body.clone()).await else {
+                return Ok(());
+            };
+            let Some(learner) = learner else { return Err(refusal) };
+            let is_copying = is_learner_behind(&refusal) || lacks_release_copies(&refusal);
+            // Unlike a change that times out, this wait leaves no doubt about the outcome.
+            if !is_copying || !self.wait_for_learner(learner, end).await {
+                return Err(refusal);
+            }
+        }
+    }
+
+    /// Returns whether the member `id` has stored the log, in time for a change before `end`.
+    async fn wait_for_learner(&self, id: NodeId, end: Instant) -> bool {
+        let left = || end.saturating_duration_since(self.executor().now());
+        loop {
+            self.executor().sleep(PAUSE.min(left())).await;
+            if left().is_zero() || self.is_closed() {
+                return false;
+            }
+            let is_ready = match self.survey_until(end).await {
+                Ok(Survey { standing, .. }) => {
+                    standing.running.contains(&id) && !standing.behind.contains(&id)
+                }
+                // With a node of an earlier release, only another attempt can tell.
+                Err(status) => status.code == Code::Unimplemented,
+            };
+            if is_ready && left() > PAUSE {
+                return true;
+            }
+        }
+    }
+
+    async fn survey_until(&self, end: Instant) -> Result<Survey, Status> {
+        let body = self.ask_until(end, SURVEY, Bytes::new(), RetryRule::ReadOnly).await?;
+        Bincode::decode(&body).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
     }
 
     async fn ask_for_change(&self, end: Instant, method: &str, body: Bytes) -> Result<(), Status> {

@@ -3,11 +3,15 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
-use octopii::OctopiiNode;
+use octopii::identity::{PeerRole, local_authority};
 use octopii::kv::WatchError;
+use octopii::raft::MembershipChange;
 use octopii::vfs::{RealVfs, Vfs, VfsLayer};
+use octopii::{Client, Code, Config, IdentitySource, OctopiiNode, testing};
 use octopii_testkit::{eventually, simulated};
+use tokio::time::{Instant, sleep};
 
 use crate::fixture;
 
@@ -17,6 +21,12 @@ async fn fill(node: &OctopiiNode, keys: usize) {
     for key in 0..keys {
         node.kv().put(key.to_string(), vec![7; VALUE_BYTES]).await.unwrap();
     }
+}
+
+fn operator(nodes: &[Config], timeout: Duration) -> Client {
+    let IdentitySource::LocalAuthority(dir) = &nodes[0].identity else { unreachable!() };
+    let identity = local_authority(&RealVfs, dir).unwrap().issue_as(99, PeerRole::Operator);
+    fixture::client(&identity.unwrap(), nodes.iter().map(|node| node.bind), timeout)
 }
 
 /// A disk that always has this many bytes free.
@@ -58,4 +68,36 @@ async fn repair_needs_no_room_for_the_whole_snapshot_file() {
     let latest = repaired.kv().revision().await.unwrap();
     let change = repaired.kv().watch("").from(latest).await.unwrap().next().await;
     assert!(matches!(change, Some(Err(WatchError::Compacted { .. }))), "{change:?}");
+}
+
+#[simulated]
+async fn new_voter_has_the_whole_timeout_to_copy_the_store() {
+    for change in
+        [MembershipChange::Promote { id: 2 }, MembershipChange::Replace { old: 1, new: 2 }]
+    {
+        let dirs = testing::configs(2);
+        let mut configs = dirs.to_vec();
+        configs[0].members.remove(&2);
+        configs[1].members.clear();
+        let raft = &mut configs[0].raft;
+        raft.snapshot_every = 5;
+        raft.keep_bytes = 0;
+        raft.snapshot_rate = 50_000;
+        let first = fixture::start(configs[0].clone()).await.unwrap();
+        fill(&first, 20).await;
+        sleep(Duration::from_secs(5)).await;
+        let second = fixture::start(configs[1].clone()).await.unwrap();
+        first.add_learner(2, configs[1].bind).await.unwrap();
+
+        let begun = Instant::now();
+        let short = Duration::from_secs(15);
+        let refusal = operator(&configs[..1], short).change_membership(&change).await.unwrap_err();
+        assert_eq!(refusal.code, Code::FailedPrecondition, "{refusal}");
+        assert!(begun.elapsed() >= short, "{:?}: {refusal}", begun.elapsed());
+
+        operator(&configs[..1], Duration::from_secs(600)).change_membership(&change).await.unwrap();
+        second.current_revision().await.unwrap();
+        let members = second.consensus_status().unwrap().members;
+        assert!(members.iter().any(|member| member.id == 2 && member.voter), "{members:?}");
+    }
 }

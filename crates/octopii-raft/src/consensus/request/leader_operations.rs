@@ -342,7 +342,7 @@ impl LeaderOperations {
             Ok(()) => AttemptResult::Done(()),
             Err(lag) => AttemptResult::Refused(format!(
                 "learner {id} lags by {lag} Raft log entries, and cannot be promoted until it has \
-                 caught up: check that it runs, and try again later"
+                 caught up: check that it runs, and try again with a longer --timeout"
             )),
         }
     }

@@ -41,7 +41,7 @@ pub(crate) async fn bootstrap(
         return Err(BootstrapError::NotAMember { node: me });
     }
     loop {
-        if node.local.has_lost_its_log() {
+        if node.local.second_cluster().is_some() {
             return Err(BootstrapError::DataLost { node: me });
         }
         if is_member(node)? {
@@ -56,6 +56,11 @@ pub(crate) async fn bootstrap(
                 Some(false) => return Err(BootstrapError::DataLost { node: me }),
                 Some(true) => {}
             }
+        }
+        // The members can have removed this node since their call, and have added it again.
+        let is_added = answers.values().any(|hello| hello.has_membership);
+        if node.local.has_lost_its_log() && !is_added {
+            return Err(BootstrapError::DataLost { node: me });
         }
         *obstacle.lock() = (!missing.is_empty()).then(|| BootstrapError::Unreachable {
             waited: start.elapsed(),
