@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::{FutureExt, LocalBoxFuture};
 use futures_util::stream::FuturesUnordered;
-use octopii::internal::{Report, Survey, Verdict};
+use octopii::internal::{Report, Survey, Verdict, is_starting};
 use octopii::raft::{Member, NodeStatus};
 use octopii::{Address, Client, Code, NodeId, Status};
 use tokio::time::timeout;
@@ -35,11 +35,7 @@ impl ClusterStatus {
             (status.is_active(), status.term, status.role == "leader", status.committed)
         });
         let Some(members) = latest.map(|status| status.members.clone()) else {
-            let reason = answers.into_values().find_map(Result::err).map(|status| status.message);
-            return Err(Failure::unreachable(format!(
-                "no node answers: {}",
-                reason.unwrap_or_default()
-            )));
+            return Err(without_answer(&answers));
         };
         Ok(Self { answers, members })
     }
@@ -98,6 +94,25 @@ impl ClusterStatus {
     pub(crate) fn answering_at(&self) -> impl Iterator<Item = (&Address, &NodeStatus)> {
         self.answers.iter().filter_map(|(addr, answer)| Some((addr, answer.as_ref().ok()?)))
     }
+}
+
+/// Returns the error for nodes of which none has told its status.
+fn without_answer(answers: &BTreeMap<Address, Result<NodeStatus, Status>>) -> Failure {
+    let errors =
+        || answers.iter().filter_map(|(addr, answer)| Some((addr, answer.as_ref().err()?)));
+    let mut tried = String::new();
+    if answers.len() > 1 {
+        let nodes: Vec<_> = answers.keys().map(Address::to_string).collect();
+        tried = format!(" (tried {})", nodes.join(", "));
+    }
+    if let Some((addr, _)) = errors().find(|(_, error)| is_starting(error)) {
+        return Failure::unreachable(format!(
+            "no node is ready{tried}: the node at {addr} is still starting, so wait, or read its \
+             log messages"
+        ));
+    }
+    let reason = errors().next().map_or("", |(_, error)| &error.message);
+    Failure::unreachable(format!("no node answers{tried}: {reason}"))
 }
 
 /// Asks the given nodes and all members that they report, at most [`MAX_ASKED`].

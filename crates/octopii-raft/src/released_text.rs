@@ -13,6 +13,11 @@ pub(crate) fn lacks_space(error: &Status) -> bool {
     ["disk space", "no space left", "quota exceeded"].iter().any(|words| text.contains(words))
 }
 
+/// Returns whether a node has accepted a connection, but serves no calls on it yet.
+pub fn is_starting(error: &Status) -> bool {
+    error.code == Code::Unavailable && error.message.contains("it may be starting or stopping")
+}
+
 /// Returns whether the leader has refused a new voter, because it lacks entries of the log.
 pub fn is_learner_behind(refusal: &Status) -> bool {
     refusal.code == Code::FailedPrecondition

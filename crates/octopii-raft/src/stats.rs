@@ -61,11 +61,14 @@ pub struct MemberFaults {
     /// Members that have lost acknowledged entries while this node was the leader.
     pub reverted: BTreeSet<NodeId>,
     /// Members that this node cannot dial, with the error. Silence and refused certificates do not
-    /// count.
+    /// count. A member that serves no calls yet has the text [`STILL_STARTING`].
     pub dial_errors: BTreeMap<NodeId, String>,
     /// On the leader: members that have not caught up.
     pub behind: Option<BTreeSet<NodeId>>,
 }
+
+/// Stands in [`MemberFaults::dial_errors`], which commands of earlier releases print as it is.
+pub const STILL_STARTING: &str = "it is still starting";
 
 /// The revisions of this node and of another member after the same log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

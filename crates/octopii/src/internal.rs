@@ -1,8 +1,8 @@
 //! Items for the other crates of Octopii. They are no part of the API, and can change with every
 //! version.
 
-pub use octopii_raft::internal::Survey;
 pub use octopii_raft::internal::releases::check_name;
+pub use octopii_raft::internal::{Survey, is_starting};
 pub use octopii_rpc::internal::describe;
 pub use octopii_sha256::internal::HashCache;
 pub use octopii_transfer::internal::{

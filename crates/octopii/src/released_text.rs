@@ -6,3 +6,8 @@
 pub(crate) fn quotes_escaped_name(message: &str) -> bool {
     message.contains(r"\0")
 }
+
+/// Returns whether a node has said that it lacks a quorum. A call that times out has the same code.
+pub(crate) fn names_quorum(message: &str) -> bool {
+    message.contains("no quorum")
+}

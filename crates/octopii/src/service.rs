@@ -93,6 +93,19 @@ impl NodeStatus {
     pub fn is_active(&self) -> bool {
         ["leader", "follower", "candidate", "learner"].contains(&self.role.as_str())
     }
+
+    /// Says what the node lacks, if it does not count as a working member although it answers.
+    #[doc(hidden)]
+    pub fn describe_lack(&self) -> String {
+        let id = self.node_id;
+        match self.role.as_str() {
+            "stopped" => format!("consensus has stopped on node {id}"),
+            "none" => format!("node {id} runs without consensus"),
+            _ if self.members.is_empty() => format!("node {id} runs without its data"),
+            _ if self.is_active() => format!("node {id} runs, but other members do not reach it"),
+            role => format!("node {id} has the role \"{role}\""),
+        }
+    }
 }
 
 /// A member of the cluster.
@@ -428,7 +441,21 @@ pub(crate) async fn ask_any_member<R: DeserializeOwned>(
             break;
         }
     }
+    if let Err(status) = &mut result
+        && status.code == Code::Unavailable
+    {
+        status.message = naming_all(members, std::mem::take(&mut status.message));
+    }
     Bincode::decode(&result?).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
+}
+
+/// Adds the other `nodes` to the `error` of one, so that its reader does not examine only that one.
+pub(crate) fn naming_all(nodes: &[Address], error: String) -> String {
+    if nodes.len() < 2 {
+        return error;
+    }
+    let nodes: Vec<_> = nodes.iter().map(Address::to_string).collect();
+    format!("no node is available (tried {}): {error}", nodes.join(", "))
 }
 
 pub(crate) fn status(

@@ -172,3 +172,32 @@ fn diverged_member_shows_in_the_status_the_probes_and_the_metrics() {
         assert!(stdout(&status).contains("state/repair"), "{status:?}");
     }
 }
+
+/// The repair of node 2 takes many minutes at this rate.
+#[test]
+fn status_calls_a_node_that_repairs_its_state_starting() {
+    let home = Home::new();
+    let [one, two] = addresses();
+    let member = format!("--member=1={one}");
+    let mut first = home.command(&["node", "--data-dir=node1", "--id=1", "--bind", &one, &member]);
+    let _first = Running::start(first.env("OCTOPII_RAFT_SNAPSHOT_RATE", "1000"));
+    let mut second = ready(&home, "node2", &["--id", "2", "--bind", &two]);
+    home.change_members(&["add", "2", &two, "--node", &one]);
+    std::fs::write(home.path().join("value"), crate::noise(900_000)).unwrap();
+    for _ in 0..2 {
+        succeeded(&home.run(&["kv", "put", "k", "--file=value", "--node", &one]));
+        succeeded(&home.run(&["kv", "list", "k", "--keys", "--node", &two]));
+    }
+    signal(second.child.id(), Signal::TERM);
+    assert!(second.child.wait().unwrap().success());
+    std::fs::write(home.path().join("node2/state/repair"), "").unwrap();
+    let _second = Running::spawn(&mut home.command(&["node", "--data-dir", "node2"]));
+
+    let status = || home.run(&["cluster", "status", "--node", &one]);
+    let shown = crate::status_with(&["node 2 is still starting", " starting  "], status);
+    assert!(!shown.contains("does not answer"), "{shown}");
+    eventually_blocking("the error", || {
+        let alone = home.run(&["cluster", "status", "--timeout=2s", "--node", &two]);
+        if crate::stderr(&alone).contains("is still starting") { Ok(()) } else { Err(alone) }
+    });
+}

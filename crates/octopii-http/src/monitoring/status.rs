@@ -126,6 +126,9 @@ fn cluster(
         let silent = own.members.iter().filter(|it| verdict.silent.contains(&it.id));
         let unexplained: Vec<_> = silent.filter(|it| !verdict.explains_silence(it.id)).collect();
         verdict.warnings.extend(unexplained.into_iter().map(|Member { id, addr, .. }| {
+            if let Some(answer) = answer(*id) {
+                return format!("{}: see `octopii cluster status`", answer.describe_lack());
+            }
             format!(
                 "node {id} does not answer at {addr}: check that the node is running at this \
                  address, then check the network and the firewall"
@@ -149,6 +152,7 @@ fn cluster(
             "lag": verdict.lag.get(&member.id),
             "disk_free": report.and_then(|report| report.disk_free),
             "is_full": verdict.full.contains(&member.id),
+            "is_starting": verdict.is_starting(member.id),
             "is_revoked": verdict.revoked.contains(&member.id),
         })
     });

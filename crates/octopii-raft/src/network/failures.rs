@@ -3,11 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use octopii_rpc::Status;
 use octopii_transport::{ConnectError, Endpoint, NodeId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::network::local_node::LocalNode;
+use crate::released_text::is_starting;
+use crate::stats::STILL_STARTING;
 
 /// Time for which a failure counts. A node calls a member that it needs more often than this.
 const RECENT: Duration = Duration::from_secs(3);
@@ -18,6 +21,7 @@ const MAX_REASON: usize = 200;
 #[derive(Default)]
 pub(crate) struct MemberFailures {
     silent: Mutex<BTreeMap<NodeId, Instant>>,
+    starting: Mutex<BTreeMap<NodeId, Instant>>,
     dials: Mutex<BTreeMap<NodeId, (Instant, ConnectError)>>,
     /// Id and incarnation of the members that have lost acknowledged entries. Only a leader that
     /// remembers the acknowledgements can notice the loss.
@@ -25,8 +29,11 @@ pub(crate) struct MemberFailures {
 }
 
 impl MemberFailures {
-    pub(super) fn record_silence(&self, member: NodeId) {
+    pub(super) fn record_silence(&self, member: NodeId, error: &Status) {
         self.silent.lock().insert(member, Instant::now());
+        if is_starting(error) {
+            self.starting.lock().insert(member, Instant::now());
+        }
     }
 
     pub(super) fn record_dial(&self, member: NodeId, error: &ConnectError) {
@@ -70,7 +77,11 @@ impl MemberFailures {
         for (id, member) in local.membership().nodes() {
             failed.extend(endpoint.look_up_error(&member.addr).map(|error| (*id, error)));
         }
-        failed.into_iter().map(|(id, error)| (id, printable(&error.to_string()))).collect()
+        let mut starting = self.starting.lock();
+        starting.retain(|id, at| at.elapsed() < RECENT && local.member(*id).is_some());
+        let starting = starting.keys().map(|id| (*id, STILL_STARTING.to_owned()));
+        let failed = failed.into_iter().map(|(id, error)| (id, printable(&error.to_string())));
+        failed.chain(starting).collect()
     }
 
     /// Returns the members that have recently left a request unanswered.

@@ -220,7 +220,7 @@ impl MemberClient {
         timeout: Duration,
     ) -> RPCError<TypeConfig> {
         if matches!(status.code, Code::DeadlineExceeded | Code::Unavailable) {
-            self.network.failures.record_silence(self.target);
+            self.network.failures.record_silence(self.target, status);
         }
         match status.code {
             Code::DeadlineExceeded => RPCError::Timeout(Timeout {

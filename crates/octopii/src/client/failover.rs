@@ -18,9 +18,10 @@ use tokio::time::Instant;
 use super::{Client, no_answer};
 use crate::certificates::issuing::ADMINISTRATION;
 use crate::certificates::revocation::REVOKE;
+use crate::released_text::names_quorum;
 use crate::service::DialError;
 use crate::service::commands::{AGREED_TYPES, PROPOSE_TYPED};
-use crate::service::{ECHO, QUORUM};
+use crate::service::{ECHO, QUORUM, naming_all};
 
 /// Condition for sending a request to the next node when a node has not answered.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -55,6 +56,9 @@ const MAX_SEARCHES: usize = 2;
 /// it.
 const REVOKED: &str = "the certificate of this client is revoked: ask an operator for a new certificate, and \
      restart the client with it";
+
+/// The causes of a request that a node has not answered in time.
+const LATE: &str = ": the node is busy, or the cluster has no quorum";
 
 /// Makes the error of a revoked client final, for a caller that would otherwise wait for the end of
 /// an outage.
@@ -152,8 +156,11 @@ impl Client {
                         _ if status.code == Code::Internal && status.advice == Advice::Never => return Err(status),
                         RetryRule::ReadOnly if status.code.is_outcome_unknown() => {
                             let is_late = status.code == Code::DeadlineExceeded;
-                            let cause = if is_late { ": the node is busy, or the cluster has no quorum" } else { "" };
+                            let cause = if is_late { LATE } else { "" };
                             last = Some(Status::new(Code::Unavailable, status.message + cause).nested());
+                        }
+                        RetryRule::Numbered if status.code == Code::DeadlineExceeded && !names_quorum(&status.message) => {
+                            unknown.get_or_insert(Status { message: status.message + LATE, ..status });
                         }
                         RetryRule::Idempotent | RetryRule::Numbered if status.code.is_outcome_unknown() => {
                             unknown.get_or_insert(status);
@@ -351,6 +358,10 @@ impl<'a> MemberConnections<'a> {
                 && rejection != failed.message
             {
                 failed.message = format!("{rejection}; also, {}", failed.message);
+            }
+            // If no dial can succeed, the cause lies with this client, such as its certificate.
+            if advice != Advice::Never {
+                failed.message = naming_all(self.nodes.make_contiguous(), failed.message);
             }
             return failed.with_advice(advice);
         };

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use super::Client;
 use super::failover::RetryRule;
+use crate::released_text::names_quorum;
 use crate::service::{FORCE_REMOVAL, MEMBER, MembershipChange, NodeStatus, STATUS, SURVEY};
 
 /// Longest search for a member with a quorum, before a request that goes to one node only.
@@ -18,6 +19,10 @@ const QUORUM_SEARCH: Duration = Duration::from_secs(10);
 
 /// Pause between two looks at a learner that catches up.
 const PAUSE: Duration = Duration::from_secs(1);
+
+/// Message of a change that has timed out, after a search for a quorum had failed.
+const NO_QUORUM: &str = "no node has reached a quorum, which a change of the members needs: start \
+    a majority of the voters, and see `octopii cluster status`. The change may still take effect";
 
 impl Client {
     /// Returns the state of one member and its view of the cluster.
@@ -115,9 +120,17 @@ impl Client {
     }
 
     async fn ask_for_change(&self, end: Instant, method: &str, body: Bytes) -> Result<(), Status> {
-        // Without a quorum anywhere, the answer to the change says what is wrong.
-        self.prefer_quorum().await;
-        let body = self.ask_until(end, method, body, RetryRule::OnlyIfNotExecuted).await?;
+        // The change is sent even without a quorum, because an election can be under way.
+        let has_quorum = self.prefer_quorum().await;
+        let mut answer = self.ask_until(end, method, body, RetryRule::OnlyIfNotExecuted).await;
+        if let Err(status) = &mut answer
+            && status.code == Code::DeadlineExceeded
+            && !has_quorum
+            && !names_quorum(&status.message)
+        {
+            status.message = format!("{NO_QUORUM} ({})", status.message);
+        }
+        let body = answer?;
         Bincode::decode(&body).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
     }
 

@@ -217,9 +217,15 @@ impl Verdict {
         self.causes.dial_errors.get(&id).map(|(_, error)| error.as_str())
     }
 
+    /// Returns whether the member `id` accepts connections, but serves no calls yet.
+    pub fn is_starting(&self, id: NodeId) -> bool {
+        self.causes.starting.contains(&id)
+    }
+
     /// Returns whether a warning says why the other members do not reach the member `id`.
     pub fn explains_silence(&self, id: NodeId) -> bool {
-        self.revoked.contains(&id) || self.refused.contains(&id) || self.dial_error(id).is_some()
+        let is_barred = self.revoked.contains(&id) || self.refused.contains(&id);
+        is_barred || self.is_starting(id) || self.dial_error(id).is_some()
     }
 }
 

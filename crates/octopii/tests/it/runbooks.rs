@@ -101,3 +101,27 @@ async fn new_voter_has_the_whole_timeout_to_copy_the_store() {
         assert!(members.iter().any(|member| member.id == 2 && member.voter), "{members:?}");
     }
 }
+
+#[simulated]
+async fn errors_name_a_missing_quorum_and_all_silent_nodes() {
+    let cluster = fixture::cluster(3).await;
+    fixture::lead(&cluster[0]).await;
+    cluster[1].shutdown().await;
+    cluster[2].shutdown().await;
+
+    // The node gives up after the first timeout, and before the second one.
+    for seconds in [3, 60] {
+        let client = operator(cluster.configs(), Duration::from_secs(seconds));
+        let removal = client.change_membership(&MembershipChange::Remove { id: 2 }).await;
+        for error in [removal.unwrap_err(), client.kv().put("k", "v").await.unwrap_err()] {
+            assert!(error.message.contains("quorum"), "{error}");
+        }
+    }
+
+    cluster[0].shutdown().await;
+    let client = operator(cluster.configs(), Duration::from_secs(3));
+    let error = client.kv().get("k").await.unwrap_err();
+    for config in cluster.configs() {
+        assert!(error.message.contains(&config.bind.to_string()), "{error}");
+    }
+}

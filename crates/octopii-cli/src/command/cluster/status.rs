@@ -141,6 +141,7 @@ fn table(
         let addr = addr.to_string();
         let lag = id.and_then(|id| verdict.lag.get(&id).copied());
         let shown_id = id.map_or_else(|| "?".to_owned(), |id| id.to_string());
+        let is_starting = answer.is_err() && id.is_some_and(|id| verdict.is_starting(id));
         let (role, [term, last_log, applied], mut object) = match answer {
             Ok(node) => {
                 let mut object = json!(node);
@@ -157,7 +158,8 @@ fn table(
             }
             Err(e) => {
                 let object = json!({ "node_id": id, "addr": addr, "lag": lag, "error": e.message });
-                ("unreachable".to_owned(), Default::default(), object)
+                let role = if is_starting { "starting" } else { "unreachable" };
+                (role.to_owned(), Default::default(), object)
             }
         };
         let report = reports.iter().find(|report| answer.is_ok() && Some(report.node_id) == id);
@@ -169,6 +171,7 @@ fn table(
         [object["disk_free"], object["sent_bytes"], object["received_bytes"]] =
             sizes.map(|size| json!(size));
         object["revoked"] = json!(is_revoked);
+        object["starting"] = json!(is_starting);
         object["disk_full"] = json!(is_full);
         let standing = &verdict.standing;
         for (name, ids) in [

@@ -181,11 +181,12 @@ function facts({ cluster, ...status }) {
 function memberRow(member, { cluster, node }) {
   let role = member.voter ? "follower" : "learner";
   if (member.id === cluster.leader && cluster.has_quorum) role = "leader";
-  if (!member.answers) role = "no answer";
+  if (!member.answers) role = member.version ? "not working" : "no answer";
+  if (member.is_starting) role = "starting";
   if (member.is_revoked) role = "revoked";
   return element("tr", {},
     element("th", { scope: "row" }, member.id, element("span", { class: "muted" }, member.id === node ? " this" : "")),
-    element("td", { class: { "leader": "leader good", "no answer": "bad", "revoked": "bad" }[role] ?? "" }, role),
+    element("td", { class: { "leader": "leader good", "no answer": "bad", "not working": "bad", "revoked": "bad" }[role] ?? "" }, role),
     element("td", { class: "address" }, member.addr),
     element("td", { class: "wide" }, member.path ?? "–"),
     element("td", { class: "wide" }, member.version ?? "–"),

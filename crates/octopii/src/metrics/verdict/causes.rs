@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use octopii_raft::internal::{BrokenLink, DISK_HANGS, MemberHealth};
+use octopii_raft::internal::{BrokenLink, DISK_HANGS, MemberHealth, STILL_STARTING};
 use octopii_transport::NodeId;
 
 use crate::service::health::Report;
@@ -17,6 +17,8 @@ pub(super) struct OutageCauses {
     refused: BTreeMap<NodeId, (NodeId, String)>,
     /// The same for other errors, such as a name that does not resolve.
     pub(super) dial_errors: BTreeMap<NodeId, (NodeId, String)>,
+    /// Members that accept connections, but serve no calls yet.
+    pub(super) starting: BTreeSet<NodeId>,
     /// Nodes that report that their own certificate has expired.
     expired: BTreeSet<NodeId>,
 }
@@ -48,7 +50,12 @@ impl OutageCauses {
                 // While a name does not resolve, its earlier address can still work.
                 let is_reached = standing.running.contains(&to)
                     && !standing.cuts.contains(&BrokenLink { from: id, to });
-                if !is_reached && !revoked.contains(&to) {
+                if is_reached || revoked.contains(&to) {
+                    continue;
+                }
+                if error == STILL_STARTING {
+                    causes.starting.insert(to);
+                } else {
                     causes.dial_errors.insert(to, (id, error.clone()));
                 }
             }
@@ -75,6 +82,7 @@ impl OutageCauses {
         for (to, (from, _)) in &self.dial_errors {
             ailments.push(format!("node {from} cannot dial the address of node {to}"));
         }
+        ailments.extend(self.starting.iter().map(|id| format!("node {id} is still starting")));
         let nodes: Vec<_> = self.hung_disks.keys().map(|id| format!("node {id}")).collect();
         match &nodes[..] {
             [] => {}
@@ -95,6 +103,12 @@ impl OutageCauses {
         }
         for (to, (from, error)) in &self.dial_errors {
             warnings.push(format!("node {from} cannot connect to node {to}: {error}"));
+        }
+        for id in &self.starting {
+            warnings.push(format!(
+                "node {id} is still starting, which takes a while if it repairs its state or \
+                 replays a long log: wait, or read its log messages"
+            ));
         }
         for (id, seconds) in &self.hung_disks {
             warnings.push(format!(

@@ -15,6 +15,7 @@ pub(super) fn for_member(health: &ClusterHealth, member: &Member) -> Option<Stri
     let command = |words| CommandLine::new(words).arg(id).same_peers();
     let promotion =
         || format!("node {id} does not vote: `{}` makes it a voter", command("cluster promote"));
+    let removal = || command(if *voter { "cluster replace" } else { "cluster remove" });
     // The warnings of the verdict explain these.
     let explained = [&verdict.revoked, &verdict.refused, &verdict.consistency.diverged];
     if explained.iter().any(|ids| ids.contains(id)) {
@@ -30,8 +31,7 @@ pub(super) fn for_member(health: &ClusterHealth, member: &Member) -> Option<Stri
                 "node {id} answers the other members, but this command does not reach it at {addr}"
             )
         } else if verdict.silent.contains(id) {
-            let change = command(if *voter { "cluster replace" } else { "cluster remove" });
-            format!("node {id} does not answer: start it, or run `{change}`")
+            format!("node {id} does not answer: start it, or run `{}`", removal())
         } else {
             format!("node {id} does not answer this command: check whether the node is running")
         });
@@ -39,11 +39,13 @@ pub(super) fn for_member(health: &ClusterHealth, member: &Member) -> Option<Stri
     if node.role == "stopped" {
         return Some(format!("node {id} has stopped: read its log messages, and start it again"));
     }
-    // A voter that waits for its first snapshot has no members either, but the others accept it.
-    if *voter && node.members.is_empty() && !verdict.dialled.contains(id) {
+    // A member that waits for its first snapshot has no members either, but the others accept it.
+    let is_refused =
+        if *voter { !verdict.dialled.contains(id) } else { verdict.silent.contains(id) };
+    if node.members.is_empty() && is_refused {
         return Some(format!(
             "node {id} runs without its data: start it with its data directory, or run `{}`",
-            command("cluster replace")
+            removal()
         ));
     }
     if has_moved(&health.cluster, verdict, member, found, node) {
@@ -172,6 +174,16 @@ mod tests {
         };
         assert_eq!([promoted(1, 1), promoted(3, 1), promoted(3, 2)], [0; 3]);
         assert_eq!([promoted(1, 2), promoted(2, 2), promoted(4, 1)], [2, 1, 1]);
+    }
+
+    #[test]
+    fn learner_without_its_data_is_no_fault_of_the_network() {
+        let mut health =
+            health(&AdviceCase { found: Some(LISTED), is_dialled: Some(false), ..UNSEEN });
+        health.cluster.members[0].voter = false;
+        health.cluster.answers.values_mut().flatten().for_each(|node| node.members.clear());
+        let advice = for_member(&health, &health.cluster.members[0]).unwrap();
+        assert!(advice.contains("without its data") && advice.contains("remove 1"), "{advice}");
     }
 
     #[test]

@@ -119,8 +119,11 @@ impl ClusterHealth {
         let missing = voters.filter(|voter| {
             !running.contains(&voter.id) && !self.verdict.explains_silence(voter.id)
         });
-        let mut causes: Vec<_> =
-            missing.map(|voter| format!("node {} does not answer", voter.id)).collect();
+        let describe = |voter: &Member| {
+            describe_running(&self.cluster, voter.id)
+                .unwrap_or_else(|| format!("node {} does not answer", voter.id))
+        };
+        let mut causes: Vec<_> = missing.map(describe).collect();
         causes.extend(self.verdict.ailments());
         if causes.is_empty() && self.verdict.standing.is_lag_unknown {
             return Err(Failure::failed(format!(
@@ -249,8 +252,10 @@ fn explain_outage(
             )
         } else if let Some(error) = verdict.dial_error(*id) {
             format!("node {id} cannot be dialled ({error})")
+        } else if verdict.is_starting(*id) {
+            format!("node {id} is still starting")
         } else {
-            format!("start node {id} at {addr}")
+            describe_running(cluster, *id).unwrap_or_else(|| format!("start node {id} at {addr}"))
         }
     };
     Failure::failed(format!(
@@ -261,6 +266,12 @@ fn explain_outage(
         voters / 2 + 1,
         down.iter().map(step).collect::<Vec<_>>().join(", ")
     ))
+}
+
+/// Says what a member lacks that does not work. `None` unless it has answered this command.
+fn describe_running(cluster: &ClusterStatus, id: NodeId) -> Option<String> {
+    let (_, node) = cluster.answering_at().find(|(_, node)| node.node_id == id)?;
+    Some(one_line(node.describe_lack()))
 }
 
 /// Returns the voters that neither the members nor the command reach, if the others are no
@@ -281,6 +292,31 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn outage_does_not_ask_to_start_a_node_that_answers() {
+        let addr = |id| format!("192.0.2.{id}:4701").parse::<Address>().unwrap();
+        let member = |id| Member { id, addr: addr(id), voter: true, matched: None };
+        let members = Vec::from_iter((1..=4).map(member));
+        let answer = |id, role, members: &[Member]| {
+            let status = json!({
+                "node_id": id, "addr": addr(id).to_string(), "version": "", "role": role,
+                "term": 1, "members": members,
+            });
+            (addr(id), Ok(serde_json::from_value(status).unwrap()))
+        };
+        let answers = [
+            answer(1, "follower", &members),
+            answer(2, "no member", &[]),
+            answer(3, "stopped", &members),
+        ];
+        let cluster = ClusterStatus { answers: answers.into(), members };
+
+        let failed = [(1, "no leader".to_owned())].into();
+        let message = explain_outage(&cluster, &cluster.verdict(None, &[]), &failed).to_string();
+        let steps = "node 2 runs without its data, consensus has stopped on node 3, start node 4";
+        assert!(message.contains(steps), "{message}");
+    }
 
     #[test]
     fn removed_node_is_no_evidence_of_an_outage() {
