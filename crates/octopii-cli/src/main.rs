@@ -27,6 +27,7 @@ use std::process::ExitCode;
 
 use futures_util::future::LocalBoxFuture;
 use octopii::OctopiiRuntime;
+use octopii_ssh::internal::enforce_signals;
 
 use crate::args::{Args, Command, GetArgs, SendArgs, with_suggestion};
 use crate::command::{
@@ -125,7 +126,9 @@ fn main() -> ExitCode {
         Command::Recv(recv) => output.aside(recv.stdout),
         _ => output,
     };
-    let outcome = hidden.and_then(|()| orphans::reap_during(|| run(output, args.command)));
+    let outcome = hidden
+        .and_then(|()| end_on_signals(&args.command))
+        .and_then(|()| orphans::reap_during(|| run(output, args.command)));
     log::print_repeated();
     log::STDOUT.drain(log::LAST_WAIT);
     match &outcome {
@@ -136,6 +139,14 @@ fn main() -> ExitCode {
     }
     log::STDERR.drain(log::LAST_WAIT);
     outcome.map_or_else(|failure| failure.code.into(), |()| ExitCode::SUCCESS)
+}
+
+fn end_on_signals(command: &Command) -> Result<(), Failure> {
+    /// The exit code of rsync after a signal.
+    const RSYNC_INTERRUPTED: u8 = 20;
+    let is_rsync = matches!(command, Command::Rsync { .. });
+    let code = if is_rsync { RSYNC_INTERRUPTED } else { FailureKind::Stopped as u8 };
+    enforce_signals(code).map_err(|e| Failure::failed(format!("cannot listen for signals: {e}")))
 }
 
 fn run(output: Output, command: Command) -> Result<(), Failure> {

@@ -22,6 +22,7 @@ use data_encoding::HEXLOWER;
 use octopii::identity::Rights;
 use octopii::rpc::Metadata;
 use octopii::transfer::{display_path, display_text};
+use octopii_ssh::internal::BlockingOutput;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde_json::{Value, json};
 
@@ -266,13 +267,28 @@ fn write_now(bytes: &[u8]) {
     // Both streams can be the same terminal, where a progress bar must be gone before the result
     // appears.
     STDERR.drain(Duration::from_millis(200));
-    let mut out = io::stdout().lock();
-    if let Err(e) = out.write_all(bytes).and_then(|()| out.flush()) {
+    if let Err(e) = RawStdout.write_all(bytes) {
         CLOSED.store(true, Ordering::Relaxed);
         // A reader that has seen enough, as in `octopii … | head`, is no error.
         if e.kind() != io::ErrorKind::BrokenPipe {
             let _ = WRITE_ERROR.set(e);
         }
+    }
+}
+
+/// Standard output without a buffer. After a signal, a write that blocks ends the process.
+pub(crate) struct RawStdout;
+
+impl Write for RawStdout {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let _blocking = BlockingOutput::begin();
+        let mut out = io::stdout().lock();
+        out.write_all(bytes).and_then(|()| out.flush())?;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 

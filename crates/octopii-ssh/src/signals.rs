@@ -1,5 +1,7 @@
 //! Signals that stop a running command, or its remote side.
 
+pub(crate) mod watchdog;
+
 use std::io::{self, Read};
 use std::pin::Pin;
 
@@ -23,8 +25,10 @@ pub struct Stopped(String);
 pub struct ListenError(io::Error);
 
 impl StopSignal {
-    /// Listens for Ctrl-C and SIGTERM.
+    /// Listens for Ctrl-C and SIGTERM. They no longer end the process by themselves, so the
+    /// [`watchdog`] does if the command cannot react.
     pub fn listen() -> Result<Self, ListenError> {
+        watchdog::expect_reaction().map_err(ListenError)?;
         let mut interrupt = listen(SignalKind::interrupt())?;
         let mut terminate = listen(SignalKind::terminate())?;
         let interrupt = Self(Box::pin(async move { interrupt.recv().await.unwrap_or_default() }));
@@ -64,7 +68,10 @@ impl StopSignal {
     }
 
     fn or(self, other: BoxFuture<'static, ()>) -> Self {
-        Self(Box::pin(async { drop(select(self.0, other).await) }))
+        Self(Box::pin(async {
+            select(self.0, other).await;
+            watchdog::record_reaction();
+        }))
     }
 
     /// Waits for `work`. If the request arrives first, fails with `message`.

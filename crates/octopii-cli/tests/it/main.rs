@@ -42,6 +42,7 @@ mod selecting;
 mod sending;
 mod settings;
 mod sharing;
+mod signals;
 mod sixth_fixture;
 mod ssh;
 mod streams;

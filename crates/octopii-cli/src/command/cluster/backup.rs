@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use crate::context;
 use crate::exit::{Failure, FailureKind};
 use crate::output::log::{ADVICE, STDERR};
-use crate::output::{CommandLine, Output, bytes, counted};
+use crate::output::{CommandLine, Output, RawStdout, bytes, counted};
 
 /// Number of times that a backup to a file can begin again.
 const MAX_RETRIES: usize = 2;
@@ -40,7 +40,7 @@ pub(super) async fn save(
                 "a backup is binary data, so a terminal cannot be used: name a file, or use a pipe",
             ))
         } else {
-            let copying = async { copy(client.backup().await?, &mut io::stdout()).await };
+            let copying = async { copy(client.backup().await?, &mut RawStdout).await };
             with_releases(client, Box::pin(copying), releases)
                 .await
                 .map(|(line, object)| output.aside(true).result(line, &object))

@@ -1,0 +1,79 @@
+//! Tests that SIGTERM and SIGINT end a command that the kernel would let run.
+
+use std::process::{Child, Stdio};
+
+use octopii_testkit::eventually_blocking;
+use rustix::io::ioctl_fionread;
+use rustix::process::Signal;
+
+use crate::members::{addresses, alone};
+use crate::{Home, signal, signal_if_running, succeeded};
+
+/// Kills its process when it is dropped.
+struct Process(Child);
+
+impl Process {
+    fn exit_code(&mut self) -> Option<i32> {
+        eventually_blocking("the end", || self.0.try_wait().unwrap().ok_or("it runs")).code()
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[test]
+fn signal_ends_a_command_whose_output_is_blocked() {
+    let home = Home::new();
+    let [addr] = addresses();
+    let _node = alone(&home, "1", &addr);
+    std::fs::write(home.path().join("value"), vec![b'x'; 900_000]).unwrap();
+    for key in ["k1", "k2"] {
+        succeeded(&home.run(&["kv", "put", key, "--file=value", "--node", &addr]));
+    }
+
+    let commands = [
+        (&["cluster", "backup", "-"][..], Signal::TERM),
+        (&["kv", "watch", "k", "--from=1"], Signal::INT),
+    ];
+    let stalled = commands.map(|(words, stop)| {
+        let mut command = home.command(&[words, &["--node", &addr]].concat());
+        let process = Process(command.stdout(Stdio::piped()).spawn().unwrap());
+        let pipe = process.0.stdout.as_ref().unwrap();
+        eventually_blocking("a full pipe", || ioctl_fionread(pipe).unwrap() > 30_000);
+        signal(process.0.id(), stop);
+        process
+    });
+    for mut process in stalled {
+        assert_eq!(process.exit_code(), Some(130));
+    }
+}
+
+/// Neither command listens for signals while it waits.
+#[test]
+#[ignore = "needs namespaces: just system-tests"]
+fn signal_ends_the_first_process_of_a_container() {
+    let home = Home::new();
+    let container = ["--pid", "--fork", "--kill-child", env!("CARGO_BIN_EXE_octopii")];
+    for (words, stop) in [
+        (&["cluster", "restore", "-", "--data-dir=restored"][..], Signal::TERM),
+        (&["kv", "import"], Signal::INT),
+    ] {
+        let mut command = home.program("unshare", &[&container, words].concat());
+        let mut process = Process(command.stdin(Stdio::piped()).spawn().unwrap());
+        let children = format!("/proc/{0}/task/{0}/children", process.0.id());
+        let first: u32 = eventually_blocking("the command", || {
+            std::fs::read_to_string(&children).unwrap().trim().parse()
+        });
+
+        // The kernel drops a signal that arrives before the program has started.
+        eventually_blocking("the end", || {
+            signal_if_running(first, stop);
+            process.0.try_wait().unwrap().is_some()
+        });
+        assert_eq!(process.exit_code(), Some(130), "{words:?}");
+    }
+}
