@@ -115,6 +115,16 @@ impl Kv {
         self.replace(KvCommand::Delete { key: key.as_ref().to_vec() }).await
     }
 
+    /// Like [`delete`](Self::delete), and also returns the revision of the change. A transaction
+    /// that reads a large value could not remove it.
+    #[doc(hidden)]
+    pub async fn delete_with_revision(&self, key: &[u8]) -> Result<(u64, Option<Vec<u8>>), Status> {
+        match self.propose(&KvCommand::Delete { key: key.to_vec() }).await? {
+            KvReply { revision, response: KvResponse::Previous(value) } => Ok((revision, value)),
+            _ => Err(other_machine()),
+        }
+    }
+
     /// Sets `key` to `value` if its current value is `expected`. Returns whether the value was set.
     /// In both arguments, `None` means that the key does not exist.
     pub async fn compare_and_set(

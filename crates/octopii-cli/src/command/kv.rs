@@ -72,13 +72,10 @@ pub(crate) async fn run(cx: &mut CommandContext, args: Targeted<KvCommand>) -> R
             delete::run(kv, output, key.as_bytes(), yes).await?;
         }
         KvCommand::Del { key, prefix: false, .. } => {
-            let mut done =
-                kv.transaction().get(key.as_bytes()).delete(key.as_bytes()).commit().await?;
-            let previous = done.entries.pop().flatten().ok_or_else(|| missing(&key))?;
-            output.result(
-                "ok",
-                &print::object(done.revision, &previous.key, "previous", Some(&previous.value)),
-            );
+            let (revision, previous) = kv.delete_with_revision(key.as_bytes()).await?;
+            let previous = previous.ok_or_else(|| missing(&key))?;
+            let object = print::object(revision, key.as_bytes(), "previous", Some(&previous));
+            output.result("ok", &object);
         }
         KvCommand::List { prefix, keys, limit, with_revision } => {
             let range = KeyRange::prefix(prefix.text()?.as_bytes());

@@ -218,3 +218,22 @@ fn acknowledged_keys_survive_kills_during_checkpoints() {
         });
     }
 }
+
+/// A transaction reads or removes at most 4 MiB.
+#[test]
+fn largest_value_can_be_deleted() {
+    let home = Home::new();
+    let [addr] = crate::members::addresses();
+    let member = format!("--member=1={addr}");
+    let mut node = home.command(&["node", "--data-dir=node", "--id=1", "--bind", &addr, &member]);
+    node.env("OCTOPII_RAFT_MAX_COMMAND", "8M").env("OCTOPII_RAFT_REQUEST_TIMEOUT", "60s");
+    let _node = Running::start(&mut node);
+    std::fs::write(home.path().join("value"), vec![b'x'; 5_000_000]).unwrap();
+
+    let kv = |args: &[&str]| home.run(&[&["kv", "--timeout=60s", "--node", &addr], args].concat());
+    for deletion in [&["del", "model"][..], &["del", "--prefix", "model"]] {
+        succeeded(&kv(&["put", "model", "--file", "value"]));
+        succeeded(&kv(deletion));
+        failed(&kv(&["get", "model"]), 5, "no such key");
+    }
+}
