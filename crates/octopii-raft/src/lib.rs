@@ -25,6 +25,9 @@ mod config;
 mod consensus;
 mod core;
 mod error;
+#[cfg(any(test, feature = "fuzzing"))]
+#[doc(hidden)]
+pub mod fuzzing;
 #[doc(hidden)]
 pub mod internal;
 mod kv;

@@ -40,3 +40,13 @@ fn check(size: usize) {
         std::process::abort();
     }
 }
+
+/// Writes initial inputs of a fuzzer to the directory in the first argument.
+pub fn write_seeds(seeds: Vec<Vec<u8>>) -> Result<(), Box<dyn std::error::Error>> {
+    let corpus = std::path::PathBuf::from(std::env::args().nth(1).ok_or("name a directory")?);
+    std::fs::create_dir_all(&corpus)?;
+    for (number, seed) in seeds.into_iter().enumerate() {
+        std::fs::write(corpus.join(number.to_string()), seed)?;
+    }
+    Ok(())
+}

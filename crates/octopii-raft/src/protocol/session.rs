@@ -204,6 +204,11 @@ impl SessionTable {
         for _ in 0..u64::from_le_bytes(read_array(from)?) {
             let client = u128::from_le_bytes(read_array(from)?);
             let last_used = u64::from_le_bytes(read_array(from)?);
+            // Later commands continue to count from here.
+            if last_used > u64::MAX / 2 {
+                let message = "the counter of a session is out of range";
+                return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+            }
             let settled = u64::from_le_bytes(read_array(from)?);
             let mut outcomes = OrdMap::new();
             for _ in 0..u64::from_le_bytes(read_array(from)?) {

@@ -90,6 +90,11 @@ impl SnapshotHeader {
         if version > version::FIRST {
             header.version =
                 Arc::new(read_bytes(from).and_then(|bytes| wire::decode(&bytes)).map_err(io)?);
+            // The next snapshot would get the other number as its format version.
+            if header.version.number != version {
+                let what = "its cluster version differs from its format version";
+                return Err(SnapshotError::Damaged { path: path.to_owned(), what });
+            }
         }
         header.sessions = SessionTable::read_from(from).map_err(io)?;
         if version >= version::FOURTH {

@@ -1,0 +1,13 @@
+//! Decodes arbitrary bytes as forwarded commands and their outcomes.
+//! No input may cause a panic or a huge allocation.
+#![no_main]
+
+use libfuzzer_sys::fuzz_target;
+use octopii_fuzz::LimitedAllocator;
+
+#[global_allocator]
+static ALLOCATOR: LimitedAllocator = LimitedAllocator;
+
+fuzz_target!(|data: &[u8]| {
+    octopii_raft::fuzzing::decode_proposal(data);
+});
