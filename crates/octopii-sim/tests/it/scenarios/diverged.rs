@@ -297,5 +297,5 @@ impl StateMachine for Program {
 
 #[test]
 fn diverged_member_costs_no_acknowledged_write() {
-    replay::soak("diverged", sweep(2, 20), &[]);
+    replay::soak("diverged", sweep(2, 20), &[22]);
 }
