@@ -68,8 +68,8 @@ impl Consensus {
         self.change(MembershipChange::TransferLeader { to }).await
     }
 
-    /// Like [`remove`](Self::remove), or with a `successor` like [`replace`](Self::replace), even if
-    /// only diverged voters remain. Their state then becomes that of the cluster.
+    /// Like [`remove`](Self::remove), or with a `successor` like [`replace`](Self::replace), even
+    /// if only diverged voters remain. Their state then becomes that of the cluster.
     #[doc(hidden)]
     pub async fn force_removal(
         &self,

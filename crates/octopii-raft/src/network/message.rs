@@ -33,8 +33,8 @@ pub(crate) const TRANSFER: &str = "raft.transfer_leader";
 pub(crate) const INSTALL: &str = "raft.install_snapshot";
 /// Requests a snapshot: [`SnapshotRequest`] → [`SnapshotReply`], after the transfer of the file.
 pub(crate) const SNAPSHOT: &str = "raft.snapshot";
-/// Requests a checkpoint in segments: a stream of [`SegmentRequest`]s → a [`SegmentReply`] for each,
-/// after the transfer of its file.
+/// Requests a checkpoint in segments: a stream of [`SegmentRequest`]s → a [`SegmentReply`] for
+/// each, after the transfer of its file.
 pub(crate) const SEGMENTS: &str = "raft.snapshot_segments";
 /// Forwards commands to the leader; see [`encode_propose`].
 pub(crate) const PROPOSE: &str = "raft.propose_batch";

@@ -65,8 +65,8 @@ pub fn stage_backup(
     Ok(revision)
 }
 
-/// Returns whether the backup that [`stage_backup`] has put into `state_dir` is from a node that had
-/// diverged. Only the backup of a state machine on disk records that.
+/// Returns whether the backup that [`stage_backup`] has put into `state_dir` is from a node that
+/// had diverged. Only the backup of a state machine on disk records that.
 pub fn is_staged_backup_diverged(vfs: &dyn Vfs, state_dir: &Path) -> Result<bool, SnapshotError> {
     let mut backup = file::open(vfs, &staged(state_dir))?;
     let mark = divergence_key();

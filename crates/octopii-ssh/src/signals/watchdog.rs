@@ -1,8 +1,8 @@
 //! Ends the process after SIGINT or SIGTERM, where neither the kernel nor the command does.
 //!
-//! The kernel does not end process 1, nor a process that has once listened for the signal. A command
-//! that listens can be stuck, for example in a write to a pipe that nobody reads. A command that
-//! has reacted can take as long as it needs, as long as its output is not blocked.
+//! The kernel does not end process 1, nor a process that has once listened for the signal. A
+//! command that listens can be stuck, for example in a write to a pipe that nobody reads. A command
+//! that has reacted can take as long as it needs, as long as its output is not blocked.
 
 use std::io;
 use std::sync::OnceLock;
