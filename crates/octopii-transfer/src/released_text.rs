@@ -33,6 +33,15 @@ pub(crate) fn is_at_limit(message: &str) -> bool {
     message.starts_with(AT_LIMIT)
 }
 
+/// The end of the refusal of a busy receiver that has acknowledged a chunk of the same sender
+/// early.
+pub(crate) const STILL_STORING: &str = "; it is still storing earlier chunks of this sender";
+
+/// Returns whether a busy receiver is working for the sender that it has refused.
+pub(crate) fn is_still_storing(message: &str) -> bool {
+    message.ends_with(STILL_STORING)
+}
+
 /// Returns whether the message of an entry is the warning [`MIXED`].
 pub fn is_mixed_warning(message: &str) -> bool {
     message == MIXED

@@ -177,14 +177,17 @@ impl TreeSender {
             let plan = Arc::clone(&self.plan);
             let walk = self.shared.executor.blocking(move || source.walk(&plan)).await?;
             let connection = self.shared.connect(self.addr, self.plan.node_id).await?;
-            let outcome = self.run(&connection, walk).await;
+            let error = match self.run(&connection, walk).await {
+                Ok(received) => return Ok(received),
+                Err(error) => error,
+            };
 
             let lacks_slot = matches!(
-                &outcome,
-                Err(TransferError::Refused { refusal, .. }) if is_at_limit(&refusal.message)
+                &error,
+                TransferError::Refused { refusal, .. } if is_at_limit(&refusal.message)
             );
-            if !lacks_slot || !slot.next_turn(&self.shared, &connection).await {
-                return outcome;
+            if !lacks_slot || !slot.next_turn(&self.shared, &connection, &error).await {
+                return Err(error);
             }
             self.activity = Arc::default();
         }

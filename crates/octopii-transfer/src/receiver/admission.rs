@@ -78,7 +78,7 @@ pub(crate) async fn accept(
     if let (Err(refusal), Ok(policy)) = (&accepted, shared.policy(&offer.purpose)) {
         notify(|| policy.refused(&offer, refusal));
     }
-    accepted
+    accepted.map_err(|refusal| shared.early_acks.explain(offer.peer.node_id, refusal))
 }
 
 async fn admit(

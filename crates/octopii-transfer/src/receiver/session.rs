@@ -241,6 +241,7 @@ impl AcceptedChunk {
                     digest: *digest,
                     name: None,
                 };
+                shared.early_acks.record(session.offer.peer.node_id, &session.slot);
                 // An error means that the stream is gone. The sender will query the status.
                 let _ = last.send(protocol::ack(&ack));
                 None

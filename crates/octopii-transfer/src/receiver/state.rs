@@ -13,6 +13,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::plan::class_of;
 use crate::protocol::ResumeKey;
+use crate::receiver::early_acks::EarlyAcks;
 use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::resume_claims::ResumeClaims;
 use crate::receiver::partial::sweep::PartialFileSweeper;
@@ -59,6 +60,7 @@ pub(crate) struct ReceiverState {
     /// Record of finished transfers for the next process, if there is a state directory.
     pub(crate) outcomes: Option<Arc<FinishedFile>>,
     slots: Arc<Semaphore>,
+    pub(crate) early_acks: Arc<EarlyAcks>,
     /// Chunks that other receivers can fetch from this node.
     pub(crate) relay_store: Arc<RelayStore>,
     policies: Arc<RwLock<BTreeMap<String, InstalledPolicy>>>,
@@ -155,6 +157,7 @@ impl ReceiverState {
                 ..self.resources.clone()
             },
             slots: Arc::new(Semaphore::new(slots)),
+            early_acks: Arc::default(),
             relay_store: RelayStore::new(slots.saturating_mul(LENT_PER_SLOT)),
             ..self.clone()
         }
@@ -209,6 +212,7 @@ impl ReceiverState {
             uploads: Arc::default(),
             outcomes,
             slots: Arc::new(Semaphore::new(options.max_incoming)),
+            early_acks: Arc::default(),
             relay_store: RelayStore::new(options.max_incoming.saturating_mul(LENT_PER_SLOT)),
             policies: Arc::default(),
             sweeper: PartialFileSweeper::new(service),

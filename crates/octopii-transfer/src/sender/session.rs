@@ -341,7 +341,7 @@ impl SendSession {
                 content.interrupted();
             }
             self.report(Phase::Queued);
-            if !slot.next_turn(&self.shared, &connection).await {
+            if !slot.next_turn(&self.shared, &connection, &refused).await {
                 return Err(refused);
             }
         }

@@ -128,13 +128,24 @@ async fn each_class_has_its_own_slots_and_only_members_those_of_snapshots() {
 
 /// No chunk is ever in flight while the others wait, but the receiver is serving their sender.
 #[tokio::test(flavor = "multi_thread")]
-async fn early_acknowledgements_renew_the_patience_of_waiting_chunks() {
-    let a = Node::new(1);
+async fn a_sender_waits_for_its_own_early_acknowledged_chunks() {
+    let (a, other) = (Node::new(1), Node::new(3));
     let b = receiver(TransferOptions { max_incoming: 1, ..quick() });
-    b.transfer.receive(INBOX, Consumer(|| std::thread::sleep(Duration::from_millis(500))));
+    let gate = Gate::default();
+    b.transfer.receive(INBOX, Consumer(gate.blocker()));
     let mut plan = plan(INBOX);
-    plan.set_ack(Some(AckLevel::Received)).set_idle_timeout(Duration::from_secs(10));
-    try_join_all((0..30).map(|_| send(&a, &b, &plan))).await.unwrap();
+    plan.set_ack(Some(AckLevel::Received)).set_idle_timeout(Duration::from_secs(3));
+    send(&a, &b, &plan).await.unwrap();
+
+    let opening = async {
+        for _ in 0..2 {
+            let error = send(&other, &b, &plan).await.unwrap_err();
+            assert!(error.to_string().contains("at its limit of 1"), "{error}");
+        }
+        drop(gate);
+    };
+    let (sent, ()) = tokio::join!(send(&a, &b, &plan), opening);
+    sent.unwrap();
 }
 
 #[simulated]

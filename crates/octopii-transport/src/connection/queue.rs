@@ -21,7 +21,6 @@ use crate::Executor;
 #[derive(Debug, Default)]
 pub struct RequestQueue {
     in_flight: AtomicUsize,
-    started: AtomicUsize,
     waiting: AtomicUsize,
     ended: Notify,
 }
@@ -52,16 +51,9 @@ impl RequestQueue {
         self.in_flight.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of requests so far. It wraps around.
-    #[doc(hidden)]
-    pub fn started(&self) -> usize {
-        self.started.load(Ordering::Relaxed)
-    }
-
     /// Counts a request as in flight until the returned guard is dropped.
     pub fn start(&self) -> InFlight<'_> {
         self.in_flight.fetch_add(1, Ordering::Relaxed);
-        self.started.fetch_add(1, Ordering::Relaxed);
         InFlight { queue: self, refused: false }
     }
 

@@ -113,8 +113,10 @@ async fn admit(
 ) -> Result<AcceptedTree, Refusal> {
     let TreeOffer { id, delete, dry_run, peer, .. } = offer;
     let class = incoming_class(&offer.purpose, &peer);
-    let slot = trees.receivers[class].take_own_slot()?;
-    let shared = trees.receivers[class].holding(&slot);
+    let receiver = &trees.receivers[class];
+    let explain = |refusal| receiver.early_acks.explain(peer.node_id, refusal);
+    let slot = receiver.take_own_slot().map_err(explain)?;
+    let shared = receiver.holding(&slot);
 
     let (mut grant, is_fresh) = ask_policy(&shared, &policy, &offer, connection).await?;
     open.max_delete = open.max_delete.into_iter().chain(grant.terms.max_delete).min();

@@ -3,11 +3,12 @@
 
 use std::time::Duration;
 
-use octopii_transport::{Connection, RequestQueue, StreamKind};
+use octopii_transport::{Connection, StreamKind};
 use tokio::time::Instant;
 
-use crate::TransferPlan;
+use crate::released_text::is_still_storing;
 use crate::shared::SharedServiceState;
+use crate::{TransferError, TransferPlan};
 
 /// The wait of one transfer for a slot at its receiver.
 pub(crate) struct SlotWait {
@@ -15,15 +16,13 @@ pub(crate) struct SlotWait {
     patience: Duration,
     /// The last time at which the receiver was serving a transfer of this node.
     served: Instant,
-    /// The number of chunks and of directories that it had accepted at the last refusal.
-    accepted: [usize; 2],
 }
 
 impl SlotWait {
     pub(crate) fn new(kind: StreamKind, plan: &TransferPlan) -> Self {
         // A little less than the time limit, because the refusal says more than a timeout.
         let patience = plan.idle_timeout.max(plan.timeout.unwrap_or_default() / 10 * 9);
-        Self { kind, patience, served: Instant::now(), accepted: [0; 2] }
+        Self { kind, patience, served: Instant::now() }
     }
 
     /// Waits after a refusal, and returns whether to send another offer.
@@ -35,15 +34,18 @@ impl SlotWait {
         &mut self,
         shared: &SharedServiceState,
         connection: &Connection,
+        busy: &TransferError,
     ) -> bool {
         let queue = |kind| connection.queue_for(shared.class, kind);
         let queues = [StreamKind::Transfer, StreamKind::Tree].map(queue);
         // After an early acknowledgement, a chunk is no longer in flight, but still has its slot.
-        let accepted = queues.map(RequestQueue::started);
-        if accepted != self.accepted || queues.iter().any(|queue| queue.in_flight() > 0) {
+        let is_storing = matches!(
+            busy,
+            TransferError::Refused { refusal, .. } if is_still_storing(&refusal.message)
+        );
+        if is_storing || queues.iter().any(|queue| queue.in_flight() > 0) {
             self.served = Instant::now();
         }
-        self.accepted = accepted;
 
         self.served.elapsed() < self.patience && queue(self.kind).wait(&shared.executor).await
     }
