@@ -15,7 +15,7 @@ use octopii_transfer::{
     ReceivedChunk, ReceivedTree, Refusal, Transfer, TransferError, TransferId, TransferPlan,
     TreeDestination, TreeOffer, TreePolicy, TreeReport, TreeTerms, decode_name, encode_name,
 };
-use octopii_transport::{NodeId, PeerIdentity, Rights};
+use octopii_transport::{Monitor, NodeId, PeerIdentity, Rights};
 use octopii_vfs::{FileKind, OpenMode, Vfs};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -150,11 +150,16 @@ impl ExpectedFetchGuard {
 impl FetchReceiver {
     /// Installs the policies for requested transfers. `slots` is the number that the service
     /// receives at once.
-    pub(crate) fn install(transfer: &Transfer, vfs: &Arc<dyn Vfs>, slots: usize) -> Self {
+    pub(crate) fn install(
+        transfer: &Transfer,
+        vfs: &Arc<dyn Vfs>,
+        slots: usize,
+        monitor: &Arc<Monitor>,
+    ) -> Self {
         let receiver = Self {
             expected: ExpectedTransfers::default(),
             claims: Arc::default(),
-            turns: Arc::new(PeerSlots::new(slots.max(1))),
+            turns: Arc::new(PeerSlots::new(slots.max(1), monitor, "fetches")),
             vfs: Arc::clone(vfs),
         };
         transfer.receive(PURPOSE, receiver.clone());

@@ -91,7 +91,8 @@ async fn start(
     let (transfer, inbox) = start_transfers(&endpoint, &vfs, &disk, builder.is_temporary);
     transfer.set_max_unfinished_memory(settings.transfer.max_unfinished_memory);
     policies.into_iter().for_each(|install| install(&transfer));
-    let fetch_receiver = FetchReceiver::install(&transfer, &vfs, disk.config.transfer.max_incoming);
+    let fetch_slots = disk.config.transfer.max_incoming;
+    let fetch_receiver = FetchReceiver::install(&transfer, &vfs, fetch_slots, endpoint.monitor());
     let shares = serve::register(&mut router, &endpoint, &transfer, &vfs, shares);
     let messenger = Messenger::start(&endpoint, disk.config.messages.clone()).expect(FRESH);
     let advertised = settings.advertise.as_ref();

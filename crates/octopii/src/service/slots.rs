@@ -32,22 +32,27 @@ pub(crate) type RequestSlot = Arc<[OwnedSemaphorePermit; 2]>;
 pub(crate) struct PeerSlots {
     all: Arc<Semaphore>,
     peers: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
+    monitor: Arc<Monitor>,
+    /// Name of the limit in the metrics.
+    limit: &'static str,
 }
 
 impl PeerSlots {
-    pub(crate) fn new(slots: usize) -> Self {
-        Self { all: Arc::new(Semaphore::new(slots)), peers: Mutex::default() }
+    pub(crate) fn new(slots: usize, monitor: &Arc<Monitor>, limit: &'static str) -> Self {
+        monitor.declare_limits(&[limit]);
+        let all = Arc::new(Semaphore::new(slots));
+        Self { all, peers: Mutex::default(), monitor: Arc::clone(monitor), limit }
     }
 
     /// Waits for a slot, in the order of arrival. Cancel-safe.
     pub(crate) async fn acquire(&self, peer: NodeId) -> RequestSlot {
-        let of_peer = self.share_of(peer).acquire_owned().await.expect("never closed");
+        let share = self.share_of(peer);
+        if share.available_permits() == 0 || self.all.available_permits() == 0 {
+            self.monitor.hit(self.limit);
+        }
+        let of_peer = share.acquire_owned().await.expect("never closed");
         let of_all = Arc::clone(&self.all).acquire_owned().await.expect("never closed");
         Arc::new([of_peer, of_all])
-    }
-
-    fn is_full_for(&self, peer: NodeId) -> bool {
-        self.share_of(peer).available_permits() == 0 || self.all.available_permits() == 0
     }
 
     fn share_of(&self, peer: NodeId) -> Arc<Semaphore> {
@@ -59,23 +64,16 @@ impl PeerSlots {
 
 /// Slots for one kind of request that this node serves.
 #[derive(Debug)]
-pub(crate) struct RequestSlots {
-    monitor: Arc<Monitor>,
-    slots: PeerSlots,
-}
+pub(crate) struct RequestSlots(PeerSlots);
 
 impl RequestSlots {
     pub(crate) fn new(monitor: &Arc<Monitor>) -> Self {
-        monitor.declare_limits(&[LIMIT]);
-        Self { monitor: Arc::clone(monitor), slots: PeerSlots::new(SLOTS) }
+        Self(PeerSlots::new(SLOTS, monitor, LIMIT))
     }
 
     /// Waits for a slot, at most for [`TIMEOUT`]. Cancel-safe.
     pub(crate) async fn acquire(&self, caller: NodeId) -> Result<RequestSlot, Status> {
-        if self.slots.is_full_for(caller) {
-            self.monitor.hit(LIMIT);
-        }
-        timeout(TIMEOUT, self.slots.acquire(caller)).await.map_err(|_| {
+        timeout(TIMEOUT, self.0.acquire(caller)).await.map_err(|_| {
             Status::new(
                 Code::Unavailable,
                 "this node is serving too many requests: try again later",
@@ -101,7 +99,7 @@ mod tests {
         };
         let taken = [1, 2, 3, 4, 5].map(take_all);
         assert_eq!(taken.each_ref().map(Vec::len), [8, 8, 8, 8, 0]);
-        assert_eq!(slots.monitor.limit_hits()[LIMIT], 5);
+        assert_eq!(slots.0.monitor.limit_hits()[LIMIT], 5);
         drop(taken);
         assert_eq!(take_all(5).len(), 8);
     }

@@ -90,6 +90,7 @@ const LIMITS: &[(&str, &str)] = &[
     ("command_size", "`raft.max_command`"),
     ("connections", "`limits.connections`"),
     ("connections_per_peer", "`limits.connections_per_peer`"),
+    ("fetches", "the node's own fetches: 8 from one peer, and `transfer.max_incoming` in all"),
     ("handshakes", "`limits.handshakes`"),
     ("http_busy", "the [limits of HTTP](http.md) that cause the status 429"),
     ("http_connections", "`http.connections`"),
@@ -119,7 +120,10 @@ const LIMITS: &[(&str, &str)] = &[
         "`transfer.max_incoming`, `transfer.max_memory`. The counter also rises if a transfer \
          finds its destination directory locked by another transfer.",
     ),
-    ("unfinished_memory", "`transfer.max_unfinished_memory`"),
+    (
+        "unfinished_transfers",
+        "`transfer.max_unfinished_memory`, or the process's limit of open files",
+    ),
     (
         "watch_queue",
         "the size of a watch's event queue, which fills up if the client reads too slowly. The \
