@@ -30,8 +30,8 @@ pub struct ServerOptions {
     /// Calls with streams get five eighths of this limit, and five eighths of the limit for one
     /// peer. Beyond that, they fail at once. The rest stays free for unary calls.
     ///
-    /// In a node, Octopii's own calls for fetches, releases, lease renewals and administration do
-    /// not count. Each of these has the same limits for itself, but at least the defaults.
+    /// In a node, commands and queries have the same limits for themselves. So have fetches,
+    /// releases, lease renewals and administration, but at least the defaults.
     pub concurrent_calls: usize,
     /// Maximum number of concurrent calls of one peer, over all its connections. Default: 1,664.
     pub concurrent_calls_per_peer: usize,

@@ -11,6 +11,8 @@ pub enum WorkClass {
     /// Calls, messages and pushed transfers of the application.
     #[default]
     Application,
+    /// Calls that propose a command or ask a query, such as those of the key-value store.
+    Store,
     /// Content that its receiver has asked for: fetches, lists and backups.
     Fetch,
     /// The disk work for the fetches of peers. Their calls and transfers have the class `Fetch`.
@@ -27,8 +29,9 @@ pub enum WorkClass {
 
 impl WorkClass {
     /// All classes, in the order of their declaration.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::Application,
+        Self::Store,
         Self::Fetch,
         Self::Serving,
         Self::Release,

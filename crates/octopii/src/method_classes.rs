@@ -5,15 +5,19 @@ use octopii_rpc::{Client, ClientOptions, StreamKind};
 use octopii_transport::Endpoint;
 use octopii_transport::internal::WorkClass;
 
-use crate::certificates::{issuing, revocation, rotation};
+use crate::certificates::{http_tokens, issuing, revocation, rotation};
 use crate::fetch::{message, pull};
 use crate::release::protocol;
-use crate::service::{self, health, renewals, streams};
+use crate::service::{self, commands, health, renewals, streams};
 
-/// Returns the class of a method. Commands and queries are the application's. So are watches, which
-/// would hold a reserve for ever.
+/// Returns the class of a method. Watches are the application's, because they would hold a reserve
+/// for ever.
 pub(crate) fn class_of(method: &str) -> WorkClass {
     match method {
+        service::PROPOSE | service::PROPOSE_NUMBERED | service::QUERY => WorkClass::Store,
+        commands::PROPOSE_AFTER | commands::PROPOSE_TYPED => WorkClass::Store,
+        commands::POSITION | commands::AGREED_TYPES => WorkClass::Store,
+
         pull::PULL | pull::PULL_CHANGING | message::FETCH | message::LIST => WorkClass::Fetch,
         streams::LIST | streams::LIST_FIRST => WorkClass::Fetch,
         streams::BACKUP | streams::BACKUP_DIVERGED => WorkClass::Fetch,
@@ -27,10 +31,11 @@ pub(crate) fn class_of(method: &str) -> WorkClass {
 
         service::STATUS | service::FORMATION | service::CHECK_STORE => WorkClass::Control,
         service::INCARNATIONS | service::MEMBER | service::SURVEY => WorkClass::Control,
-        service::QUORUM | service::CHECK_COMMIT => WorkClass::Control,
+        service::QUORUM | service::CHECK_COMMIT | service::FORCE_REMOVAL => WorkClass::Control,
         health::HEALTH | health::FAULTS | health::MEMBER_FAULTS => WorkClass::Control,
         issuing::RENEW | rotation::ROTATE => WorkClass::Control,
         revocation::REVOKE | revocation::LIST_REVOKED => WorkClass::Control,
+        http_tokens::CREATE | http_tokens::LIST | http_tokens::REVOKE => WorkClass::Control,
         _ if issuing::ADMINISTRATION.contains(&method) => WorkClass::Control,
 
         _ => WorkClass::Application,

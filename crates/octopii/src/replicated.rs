@@ -94,7 +94,8 @@ impl<T: Replicated> Replica<T> {
     }
 
     /// Reads the state on this node, linearizably: `read` sees the effect of every command
-    /// acknowledged before this call. Commands wait while `read` runs, so it should be fast.
+    /// acknowledged before this call. Commands wait while `read` runs, so it should be fast. If
+    /// they wait for seconds on the leader, it hands the leadership to another member.
     pub async fn read<R>(&self, read: impl FnOnce(&T) -> R) -> Result<R, ConsensusError> {
         self.node.query(&[]).await?;
         self.read_now(read).await

@@ -118,11 +118,11 @@ struct ShareLimit {
 
 impl ShareLimit {
     /// Returns the limit for the calls of a class. Small limits are meant for the application's
-    /// handlers. Octopii's own methods limit their expensive work themselves.
+    /// handlers and commands. Octopii's other methods limit their expensive work themselves.
     fn of_calls(options: &ServerOptions, class: WorkClass) -> Self {
         let all = options.concurrent_calls;
         let each = options.concurrent_calls_per_peer;
-        if class == WorkClass::Application {
+        if matches!(class, WorkClass::Application | WorkClass::Store) {
             return Self { all, each };
         }
         let defaults = ServerOptions::default();
