@@ -4,32 +4,75 @@
 //! own chunks, as it does behind those of others.
 
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use octopii_transport::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::Instant;
 
-use crate::receiver::state::TransferSlot;
 use crate::released_text::STILL_STORING;
 use crate::{FailureCode, Refusal};
 
-/// The sender and the slot of each such chunk.
-#[derive(Default)]
-pub(crate) struct EarlyAcks(Mutex<Vec<(NodeId, Weak<OwnedSemaphorePermit>)>>);
+/// Number of idle timeouts after which a chunk counts as stuck. A sender that has no
+/// acknowledgement yet waits about as long.
+const STUCK_AFTER: u32 = 20;
+
+pub(crate) struct EarlyAcks {
+    chunks: Mutex<Vec<AcknowledgedChunk>>,
+    stuck_after: Duration,
+}
+
+struct AcknowledgedChunk {
+    sender: NodeId,
+    slot: Weak<OwnedSemaphorePermit>,
+    acknowledged: Instant,
+}
 
 impl EarlyAcks {
-    pub(crate) fn record(&self, sender: NodeId, slot: &TransferSlot) {
-        let mut chunks = self.0.lock();
-        chunks.retain(|(_, slot)| slot.strong_count() > 0);
-        chunks.push((sender, Arc::downgrade(slot)));
+    pub(crate) fn new(idle_timeout: Duration) -> Self {
+        Self { chunks: Mutex::default(), stuck_after: idle_timeout.saturating_mul(STUCK_AFTER) }
     }
 
-    /// Adds to the refusal of a busy receiver that such a chunk of `sender` is left.
+    pub(crate) fn record(&self, sender: NodeId, slot: &Arc<OwnedSemaphorePermit>) {
+        let slot = Arc::downgrade(slot);
+        let mut chunks = self.chunks.lock();
+        chunks.retain(|chunk| self.is_running(chunk));
+        chunks.push(AcknowledgedChunk { sender, slot, acknowledged: Instant::now() });
+    }
+
+    /// Adds to the refusal of a busy receiver that such a chunk of `sender` is running.
     pub(crate) fn explain(&self, sender: NodeId, mut refusal: Refusal) -> Refusal {
-        let is_left = |(of, slot): &(NodeId, Weak<_>)| *of == sender && slot.strong_count() > 0;
-        if refusal.code == FailureCode::Busy && self.0.lock().iter().any(is_left) {
+        let is_own = |chunk: &AcknowledgedChunk| chunk.sender == sender && self.is_running(chunk);
+        if refusal.code == FailureCode::Busy && self.chunks.lock().iter().any(is_own) {
             refusal.message += STILL_STORING;
         }
         refusal
+    }
+
+    fn is_running(&self, chunk: &AcknowledgedChunk) -> bool {
+        chunk.slot.strong_count() > 0 && chunk.acknowledged.elapsed() < self.stuck_after
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::Semaphore;
+
+    use super::*;
+    use crate::released_text::is_still_storing;
+
+    #[tokio::test(start_paused = true)]
+    async fn no_sender_waits_for_a_chunk_that_is_stuck() {
+        let acks = EarlyAcks::new(Duration::from_secs(30));
+        let slot = Arc::new(Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap());
+        acks.record(1, &slot);
+        let waits = |sender| {
+            is_still_storing(&acks.explain(sender, Refusal::new(FailureCode::Busy, "")).message)
+        };
+        tokio::time::advance(Duration::from_secs(599)).await;
+        assert_eq!([1, 2].map(waits), [true, false]);
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert!(!waits(1));
     }
 }

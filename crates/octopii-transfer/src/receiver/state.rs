@@ -157,7 +157,7 @@ impl ReceiverState {
                 ..self.resources.clone()
             },
             slots: Arc::new(Semaphore::new(slots)),
-            early_acks: Arc::default(),
+            early_acks: Arc::new(EarlyAcks::new(options.idle_timeout)),
             relay_store: RelayStore::new(slots.saturating_mul(LENT_PER_SLOT)),
             ..self.clone()
         }
@@ -212,7 +212,7 @@ impl ReceiverState {
             uploads: Arc::default(),
             outcomes,
             slots: Arc::new(Semaphore::new(options.max_incoming)),
-            early_acks: Arc::default(),
+            early_acks: Arc::new(EarlyAcks::new(options.idle_timeout)),
             relay_store: RelayStore::new(options.max_incoming.saturating_mul(LENT_PER_SLOT)),
             policies: Arc::default(),
             sweeper: PartialFileSweeper::new(service),
