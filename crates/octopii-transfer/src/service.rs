@@ -26,7 +26,7 @@ use tokio_util::task::AbortOnDropHandle;
 use self::source::{ResolvedSource, Source};
 use crate::directory::sender::source_dir::SourceDir;
 use crate::directory::{self, IncomingTrees, TreePolicy};
-use crate::fanout::unfinished::UnfinishedMemory;
+use crate::fanout::unfinished::UnfinishedTransfers;
 use crate::plan::class_of;
 use crate::receiver::openings::Openings;
 use crate::receiver::policy::panicked;
@@ -61,7 +61,7 @@ struct Service {
     _sweeping: AbortOnDropHandle<()>,
     /// Tasks that continue after their caller has returned.
     background: Mutex<JoinSet<()>>,
-    unfinished: UnfinishedMemory,
+    unfinished: UnfinishedTransfers,
 }
 
 impl fmt::Debug for Service {
@@ -122,7 +122,7 @@ impl Transfer {
             accepting,
             _sweeping: AbortOnDropHandle::new(executor.spawn(sweeper.run())),
             background: Mutex::default(),
-            unfinished: UnfinishedMemory::default(),
+            unfinished: UnfinishedTransfers::default(),
         };
         Ok(Self { service: Arc::new(service) })
     }

@@ -19,6 +19,10 @@ pub const DEFAULT_UNFINISHED_MEMORY: u64 = 256 << 20;
 /// Memory of a transfer beside its content. It limits the number of tiny chunks.
 const OVERHEAD: u64 = 16 << 10;
 
+/// Open files for one peer that need no spare descriptor. A healthy replica is rarely more files
+/// behind, so it does not fail because of connections or of a slow replica.
+const FILES_OF_ANY_PEER: usize = 16;
+
 /// What an unfinished transfer keeps.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum UnfinishedCost {
@@ -33,87 +37,98 @@ impl UnfinishedCost {
     }
 }
 
-/// The memory of the unfinished transfers of a service. Clones share it.
+/// What the unfinished transfers of a service keep. Clones share it.
 #[derive(Clone)]
-pub(crate) struct UnfinishedMemory(Arc<Mutex<MemoryByPeer>>);
+pub(crate) struct UnfinishedTransfers(Arc<Mutex<UsageByPeer>>);
 
-struct MemoryByPeer {
-    limit: u64,
+struct UsageByPeer {
+    memory_limit: u64,
     /// Has only the peers with unfinished transfers.
-    used: BTreeMap<SocketAddr, u64>,
+    peers: BTreeMap<SocketAddr, PeerUsage>,
+}
+
+#[derive(Default, PartialEq)]
+struct PeerUsage {
+    bytes: u64,
+    files: usize,
 }
 
 /// The room for one transfer. Dropping it frees that.
-pub(crate) enum UnfinishedReservation {
-    Memory { memory: UnfinishedMemory, peer: SocketAddr, bytes: u64 },
-    OpenFile { _permit: DescriptorPermit },
+pub(crate) struct UnfinishedReservation {
+    transfers: UnfinishedTransfers,
+    peer: SocketAddr,
+    cost: UnfinishedCost,
+    _descriptor: Option<DescriptorPermit>,
 }
 
-impl Default for UnfinishedMemory {
+impl Default for UnfinishedTransfers {
     fn default() -> Self {
-        let memory = MemoryByPeer { limit: DEFAULT_UNFINISHED_MEMORY, used: BTreeMap::new() };
-        Self(Arc::new(Mutex::new(memory)))
+        let usage = UsageByPeer { memory_limit: DEFAULT_UNFINISHED_MEMORY, peers: BTreeMap::new() };
+        Self(Arc::new(Mutex::new(usage)))
     }
 }
 
-impl UnfinishedMemory {
-    pub(crate) fn set_limit(&self, bytes: u64) {
-        self.0.lock().limit = bytes;
+impl UnfinishedTransfers {
+    pub(crate) fn set_memory_limit(&self, bytes: u64) {
+        self.0.lock().memory_limit = bytes;
     }
 
-    /// Reserves room for a transfer to `peer`.
+    /// Reserves room for a transfer to `peer`. Its only chunk in memory can exceed the limit.
     pub(crate) fn reserve(
         &self,
         peer: SocketAddr,
         cost: UnfinishedCost,
     ) -> Result<UnfinishedReservation, TransferError> {
-        let reserved = match cost {
-            UnfinishedCost::Memory { bytes } => self.reserve_memory(peer, bytes),
-            UnfinishedCost::OpenFile => reserve_open_file(),
-        };
-        reserved.map_err(|reason| TransferError::ReplicaBehind { peer, reason })
-    }
-
-    /// The only transfer to a peer can exceed the limit.
-    fn reserve_memory(
-        &self,
-        peer: SocketAddr,
-        bytes: u64,
-    ) -> Result<UnfinishedReservation, String> {
-        let mut memory = self.0.lock();
-        let limit = memory.limit;
-        let used = memory.used.entry(peer).or_default();
-        if *used > 0 && *used + bytes > limit {
-            return Err(format!(
-                "its unfinished chunks would take more than {limit} bytes of memory; send the \
-                 chunk to it later, or raise transfer.max_unfinished_memory"
-            ));
+        let mut usage = self.0.lock();
+        let limit = usage.memory_limit;
+        let used = usage.peers.entry(peer).or_default();
+        let mut descriptor = None;
+        match cost {
+            UnfinishedCost::Memory { bytes } => {
+                if used.bytes > 0 && used.bytes + bytes > limit {
+                    return Err(lacks_memory(peer, limit));
+                }
+                used.bytes += bytes;
+            }
+            UnfinishedCost::OpenFile => {
+                if used.files >= FILES_OF_ANY_PEER {
+                    let spare = DescriptorPermit::try_acquire_spare();
+                    descriptor = Some(spare.ok_or_else(|| lacks_descriptor(peer))?);
+                }
+                used.files += 1;
+            }
         }
-        *used += bytes;
-        Ok(UnfinishedReservation::Memory { memory: self.clone(), peer, bytes })
+        Ok(UnfinishedReservation { transfers: self.clone(), peer, cost, _descriptor: descriptor })
     }
-}
-
-fn reserve_open_file() -> Result<UnfinishedReservation, String> {
-    let Some(permit) = DescriptorPermit::try_acquire_spare() else {
-        return Err(format!(
-            "the unfinished transfers would come too close to the limit of {} open files; send the \
-             file to it later, or raise the limit (ulimit -n, LimitNOFILE)",
-            DescriptorPermit::open_file_limit()
-        ));
-    };
-    Ok(UnfinishedReservation::OpenFile { _permit: permit })
 }
 
 impl Drop for UnfinishedReservation {
     fn drop(&mut self) {
-        let Self::Memory { memory, peer, bytes } = self else { return };
-        let used = &mut memory.0.lock().used;
-        let left = used[peer] - *bytes;
-        if left == 0 {
-            used.remove(peer);
-        } else {
-            used.insert(*peer, left);
+        let peers = &mut self.transfers.0.lock().peers;
+        let used = peers.entry(self.peer).or_default();
+        match self.cost {
+            UnfinishedCost::Memory { bytes } => used.bytes -= bytes,
+            UnfinishedCost::OpenFile => used.files -= 1,
+        }
+        if *used == PeerUsage::default() {
+            peers.remove(&self.peer);
         }
     }
+}
+
+fn lacks_memory(peer: SocketAddr, limit: u64) -> TransferError {
+    let reason = format!(
+        "its unfinished chunks would take more than {limit} bytes of memory; send the chunk to it \
+         later, or raise transfer.max_unfinished_memory"
+    );
+    TransferError::ReplicaBehind { peer, reason }
+}
+
+fn lacks_descriptor(peer: SocketAddr) -> TransferError {
+    let reason = format!(
+        "its unfinished transfers would come too close to the limit of {} open files; send the \
+         file to it later, or raise the limit (ulimit -n, LimitNOFILE)",
+        DescriptorPermit::open_file_limit()
+    );
+    TransferError::ReplicaBehind { peer, reason }
 }

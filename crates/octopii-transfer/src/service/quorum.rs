@@ -23,8 +23,11 @@ impl Transfer {
     /// any size can always continue. Beyond the limit, the call cancels the transfer to that peer,
     /// and reports [`TransferError::ReplicaBehind`]. A transfer that a call has reported as
     /// [`Unfinished`](TransferError::Unfinished) is never cancelled to make room.
+    ///
+    /// Files fail in the same way if a peer is more than 16 of them behind, and the process comes
+    /// close to its limit of open files.
     pub fn set_max_unfinished_memory(&self, bytes: u64) {
-        self.service.unfinished.set_limit(bytes);
+        self.service.unfinished.set_memory_limit(bytes);
     }
 
     /// Returns the outcome for each peer, when all are known or the quorum is decided.

@@ -130,7 +130,8 @@ async fn a_slow_replica_does_not_take_all_open_files_of_a_quorum_writer() {
             error => assert!(error.to_string().contains("limit of 256 open files"), "{error}"),
         }
     }
-    assert!((48..300).contains(&unfinished), "{unfinished}");
+    // Any peer gets 16 files, and 48 descriptors are spare.
+    assert!((64..300).contains(&unfinished), "{unfinished}");
     for _ in 0..unfinished {
         next_event(&replicas.late).await.received();
     }
