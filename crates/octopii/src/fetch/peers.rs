@@ -70,6 +70,11 @@ impl<'a> CandidatePeers<'a> {
         Some(candidate)
     }
 
+    /// Returns how long a retry can wait for its turn. The last peer has no limit.
+    pub(super) fn patience(&self) -> Option<Duration> {
+        (!self.waiting.is_empty()).then_some(slots::TIMEOUT)
+    }
+
     /// Returns the position of the next peer whose dial has ended.
     async fn next_to_answer(&mut self) -> Option<usize> {
         let first = self.waiting.front()?.clone();

@@ -129,14 +129,14 @@ impl Fetch {
             let address = only.clone()?;
             self.node.dial(&address, redials).await?;
             let turn = self.node.take_turn(&address).await;
-            return self.ask(&address, turn).await;
+            return self.ask(&address, turn, None).await;
         }
 
         let mut peers = CandidatePeers::new(&self.node, &self.peers, redials);
         let mut errors = Vec::new();
         while let Some((name, reached)) = peers.next().await {
             let outcome = match reached {
-                Ok(peer) => self.ask(peer.address, peer.turn).await,
+                Ok(peer) => self.ask(peer.address, peer.turn, peers.patience()).await,
                 Err(error) => Err(error.into()),
             };
             match outcome {
@@ -150,11 +150,13 @@ impl Fetch {
         Err(FetchError::NoPeer(errors))
     }
 
-    /// Fetches from one peer, with retries. Each attempt has its own turn.
+    /// Fetches from one peer, with retries. Each attempt has its own turn. With `patience`, a retry
+    /// waits only that long for it.
     async fn ask(
         &self,
         address: &Address,
         mut turn: Result<FetchTurn, ConnectError>,
+        patience: Option<Duration>,
     ) -> Result<Fetched, FetchError> {
         let history = Arc::default();
         let mut retry = self.node.transfer.retry(self.plan.retries());
@@ -170,7 +172,12 @@ impl Fetch {
             let Some(pause) = retry.pause(error.is_interruption()) else { return Err(error) };
             tracing::info!(peer = %address, "retrying the fetch: {error}");
             self.executor().sleep(pause).await;
-            turn = self.node.take_turn(address).await;
+
+            let waiting = self.node.take_turn(address);
+            turn = match patience {
+                Some(limit) => self.executor().timeout(limit, waiting).await.ok_or(error)?,
+                None => waiting.await,
+            };
         }
     }
 
