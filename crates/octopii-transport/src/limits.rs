@@ -45,8 +45,9 @@ pub struct Limits {
     /// | these and transfers | 12/16 | 1,248 | wait |
     /// | these and unary calls | 13/16 | 1,352 | wait |
     ///
-    /// Fetches, releases, lease renewals and administration each have reserves beyond these shares:
-    /// 1/256 for calls, and as much for directories and for other transfers.
+    /// Commands and queries, fetches, releases, lease renewals and administration each have
+    /// reserves beyond these shares: 1/256 for calls, and as much for directories and for other
+    /// transfers. A limit below 128 leaves no room for them.
     pub streams_per_connection: u32,
     /// Timeout for the first byte of a new stream, and then for a free place in its
     /// [`accept_queue`](Self::accept_queue). Default: 5 s.

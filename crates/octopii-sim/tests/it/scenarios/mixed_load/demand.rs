@@ -57,11 +57,9 @@ impl Plan {
         let has_turn =
             at_peer < FETCHES_PER_PEER && at_all.min(FETCHES_PER_PEER) < self.limits.max_incoming;
 
-        // On a full connection, the fetches in both directions share one reserve of streams.
-        let back = route.reversed();
-        let on_connection = at_peer + self.sum(|it| it.route == back, &[Kind::StalledFetch]);
-        let is_full = !self.has_free_streams(route) || !self.has_free_streams(back);
-        !has_turn || (is_full && on_connection > 0)
+        // On a full connection, one stalled fetch takes the whole reserve of streams.
+        let is_full = !self.has_free_streams(route) || !self.has_free_streams(route.reversed());
+        !has_turn || (is_full && at_peer > 0)
     }
 
     fn may_fill_calls(&self, route: Route) -> bool {
