@@ -150,8 +150,8 @@ impl Fetch {
         Err(FetchError::NoPeer(errors))
     }
 
-    /// Fetches from one peer, with retries. Each attempt has its own turn. With `patience`, a retry
-    /// waits only that long for it.
+    /// Fetches from one peer, with retries. Each attempt has its own turn. A retry that gets none
+    /// within `patience` counts as failed, like one that a busy server refuses.
     async fn ask(
         &self,
         address: &Address,
@@ -169,14 +169,16 @@ impl Fetch {
             };
             retry.record(!matches!(error, FetchError::Connect(_)), reports.verified > best);
             best = best.max(reports.verified);
-            let Some(pause) = retry.pause(error.is_interruption()) else { return Err(error) };
-            tracing::info!(peer = %address, "retrying the fetch: {error}");
-            self.executor().sleep(pause).await;
+            turn = loop {
+                let Some(pause) = retry.pause(error.is_interruption()) else { return Err(error) };
+                tracing::info!(peer = %address, "retrying the fetch: {error}");
+                self.executor().sleep(pause).await;
 
-            let waiting = self.node.take_turn(address);
-            turn = match patience {
-                Some(limit) => self.executor().timeout(limit, waiting).await.ok_or(error)?,
-                None => waiting.await,
+                let waiting = self.node.take_turn(address);
+                let Some(limit) = patience else { break waiting.await };
+                if let Some(turn) = self.executor().timeout(limit, waiting).await {
+                    break turn;
+                }
             };
         }
     }
