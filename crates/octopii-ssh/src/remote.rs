@@ -35,7 +35,7 @@ use super::protocol::channel::{SshChannel, enlarge, queue, unexpected};
 use super::protocol::message::{
     DELEGATION_PROTOCOL, MARKER, Message, PROTOCOL, Pong, Request, SILENCE, Sending, Started, Task,
 };
-use super::signals::StopSignal;
+use super::signals::{StopSignal, watchdog};
 use super::upload::binary::{measure, open_own_binary};
 
 /// Port in the address that stands for the command in its tunnel. No UDP client has this port.
@@ -95,6 +95,8 @@ pub fn serve<'a>(
         };
 
         let ended = attend(local.node(), &request, started, channel, tunnels, stop).await;
+        // A signal that follows the end of the connection must not cut a write short.
+        watchdog::record_reaction();
         jobs.finish().await;
         local.close().await;
         ended.map_err(Error::failed)

@@ -61,7 +61,7 @@ pub(super) fn expect_reaction() -> io::Result<()> {
 }
 
 /// Records that the command has begun to stop.
-pub(super) fn record_reaction() {
+pub(crate) fn record_reaction() {
     HAS_REACTED.store(true, Ordering::Relaxed);
 }
 
