@@ -8,4 +8,5 @@ pub(crate) mod queries;
 pub(crate) mod read_index;
 pub(crate) mod schedule;
 mod upgrade;
+mod voter_changes;
 pub(crate) mod working_members;

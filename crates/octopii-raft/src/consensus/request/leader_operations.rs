@@ -4,29 +4,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use octopii_rpc::Code;
-use octopii_transport::internal::WorkClass;
 use octopii_transport::{Address, ConnectError, NodeId};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::impls::ProgressResponder;
 use openraft::{ChangeMembers, ServerState};
-use tokio::sync::{Mutex, MutexGuard};
+use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-use crate::apply::state::DIVERGED;
 use crate::config::RaftConfig;
-use crate::consensus::request::working_members::{
-    UnfitMember, VoterChangeError, check_change, check_member, wait_until_caught_up,
-};
+use crate::consensus::request::working_members::{UnfitMember, check_member, wait_until_caught_up};
 use crate::core::muted;
 use crate::error::SHUT_DOWN;
-use crate::member_health::MemberHealth;
 use crate::network::local_node::LocalNode;
 use crate::network::member_client::MemberNetwork;
 use crate::network::message::{self, HelloReply, HelloRequest, MembershipChange, StateLoss};
 use crate::protocol::member::Member;
-use crate::protocol::proposal::{Command, CommandOutcome, EntryContent};
+use crate::protocol::proposal::{CommandOutcome, EntryContent};
 use crate::protocol::types::{LeaderId, StoredMembership, TypeConfig};
 use crate::protocol::wire;
 use crate::released_text::cause;
@@ -274,254 +268,8 @@ impl LeaderOperations {
         if hello.node == id { Ok(hello) } else { Err(HelloError::OtherNode(hello.node)) }
     }
 
-    /// Makes a learner a voter, unless there are `enough` voters.
-    async fn promote(&self, id: NodeId, enough: usize, deadline: Instant) -> AttemptResult<()> {
-        let ready = self.wait_for_learner(id, deadline).await;
-        if ready != AttemptResult::Done(()) {
-            return ready;
-        }
-        let Some((_changing, mut voters)) = self.lock_voters().await else {
-            return AttemptResult::Failed(IN_PROGRESS.to_owned());
-        };
-        if voters.len() >= enough || !voters.insert(id) {
-            return AttemptResult::Done(());
-        }
-        let checking = self.check_new_voters(&voters, Some(id), None, StateLoss::Refused, deadline);
-        if let Err(attempt) = checking.await {
-            return attempt;
-        }
-        self.commit_change(ChangeMembers::AddVoterIds(BTreeSet::from([id])), true).await
-    }
-
-    /// Gives the vote of `old` to `new` and removes `old`, in one change.
-    async fn replace(
-        &self,
-        old: NodeId,
-        new: NodeId,
-        loss: StateLoss,
-        deadline: Instant,
-    ) -> AttemptResult<()> {
-        if old == new {
-            return AttemptResult::Refused(format!(
-                "node {old} cannot replace itself: give the new node another id"
-            ));
-        }
-        let ready = self.wait_for_learner(new, deadline).await;
-        if ready != AttemptResult::Done(()) {
-            return ready;
-        }
-        let Some((_changing, voters)) = self.lock_voters().await else {
-            return AttemptResult::Failed(IN_PROGRESS.to_owned());
-        };
-        match (self.local.member(old).is_some(), voters.contains(&new)) {
-            (true, false) => self.commit_removal(voters, old, Some(new), loss, deadline).await,
-            (true, true) => AttemptResult::Refused(format!(
-                "node {new} is already a voter, so it cannot replace node {old}: choose a learner \
-                 as the replacement, or just remove node {old}"
-            )),
-            (false, true) => AttemptResult::Done(()),
-            (false, false) => {
-                AttemptResult::Refused(format!("node {old} is not a member: check its id"))
-            }
-        }
-    }
-
-    /// Waits until a learner has caught up. Returns at once for a voter.
-    async fn wait_for_learner(&self, id: NodeId, deadline: Instant) -> AttemptResult<()> {
-        let membership = self.local.membership();
-        if membership.voter_ids().any(|voter| voter == id) {
-            return AttemptResult::Done(());
-        }
-        if membership.get_node(&id).is_none() {
-            return AttemptResult::Refused(format!("node {id} is not a learner: add it first"));
-        }
-        // A lagging voter would delay every commit that needs its vote.
-        // The last quarter of the time is for the commit of the change.
-        let end = deadline - deadline.saturating_duration_since(Instant::now()) / 4;
-        match wait_until_caught_up(&self.local, id, end).await {
-            Ok(()) => AttemptResult::Done(()),
-            Err(lag) => AttemptResult::Refused(format!(
-                "learner {id} lags by {lag} Raft log entries, and cannot be promoted until it has \
-                 caught up: check that it runs, and try again with a longer --timeout"
-            )),
-        }
-    }
-
-    async fn remove(&self, id: NodeId, loss: StateLoss, deadline: Instant) -> AttemptResult<()> {
-        let Some((_changing, voters)) = self.lock_voters().await else {
-            return AttemptResult::Failed(IN_PROGRESS.to_owned());
-        };
-        if self.local.member(id).is_none() {
-            return AttemptResult::Done(());
-        }
-        if voters == [id].into() {
-            return AttemptResult::Refused(format!(
-                "node {id} is the only voter: promote another node first"
-            ));
-        }
-        self.commit_removal(voters, id, None, loss, deadline).await
-    }
-
-    /// Takes `change_lock` and returns the voters. Returns `None` if the previous holder left its
-    /// change unfinished.
-    async fn lock_voters(&self) -> Option<(MutexGuard<'_, ()>, BTreeSet<NodeId>)> {
-        let changing = self.change_lock.lock().await;
-        self.is_change_complete().then(|| (changing, self.local.membership().voter_ids().collect()))
-    }
-
-    /// Removes the member `old`, and gives its vote to `successor`. The caller holds `change_lock`.
-    async fn commit_removal(
-        &self,
-        mut voters: BTreeSet<NodeId>,
-        old: NodeId,
-        successor: Option<NodeId>,
-        loss: StateLoss,
-        deadline: Instant,
-    ) -> AttemptResult<()> {
-        if !voters.contains(&old) {
-            if let Err(attempt) = self.ask_machine(&voters, Some(old)).await {
-                return attempt;
-            }
-            return self.commit_change(ChangeMembers::RemoveNodes([old].into()), true).await;
-        }
-        voters.remove(&old);
-        voters.extend(successor);
-        let checking = self.check_new_voters(&voters, successor, Some(old), loss, deadline);
-        if let Err(attempt) = checking.await {
-            return attempt;
-        }
-        self.commit_change(ChangeMembers::ReplaceAllVoters(voters), false).await
-    }
-
-    /// Checks that the cluster would work with `voters`, that the one that is `added` works, and
-    /// that no release needs the one that is `removed`.
-    async fn check_new_voters(
-        &self,
-        voters: &BTreeSet<NodeId>,
-        added: Option<NodeId>,
-        removed: Option<NodeId>,
-        loss: StateLoss,
-        deadline: Instant,
-    ) -> Result<(), AttemptResult<()>> {
-        self.leave_to_successor_if_diverged()?;
-        if let Some(id) = added {
-            match check_member(&self.local, &self.network, id, deadline).await {
-                Err(UnfitMember::Diverged(_)) if loss == StateLoss::Accepted => {}
-                checked => checked.map_err(|fault| {
-                    AttemptResult::Refused(format!(
-                        "{fault}, so it cannot vote: see `octopii cluster status`"
-                    ))
-                })?,
-            }
-            // An earlier release may have added the learner.
-            if let Some(member) = self.local.member(id)
-                && let AttemptResult::Refused(reason) | AttemptResult::Failed(reason) =
-                    self.check_kind(id, &member).await
-            {
-                return Err(AttemptResult::Refused(reason));
-            }
-        }
-        let health = self.test_voters(voters, loss, deadline).await.map_err(|error| match error {
-            VoterChangeError::NoQuorum(faults) if removed.is_some() => {
-                AttemptResult::Failed(format!("no majority of the voters is working: {faults}"))
-            }
-            VoterChangeError::NoQuorum(faults) | VoterChangeError::Harmful(faults) => {
-                AttemptResult::Refused(format!(
-                    "the change would leave the cluster without a quorum: {faults}. First repair, \
-                     replace or remove the voters that cannot store a write"
-                ))
-            }
-            VoterChangeError::LosesState(faults) => AttemptResult::Refused(format!(
-                "the change could lose the only good state of the cluster: {faults}. First repair \
-                 these members, as `octopii cluster status` describes. To accept the loss of \
-                 acknowledged writes, use `remove` or `replace` with --force"
-            )),
-        })?;
-        // This check is the last one, so that the state cannot change much before the membership
-        // does.
-        self.ask_machine(voters, removed).await?;
-        if loss == StateLoss::Accepted {
-            self.let_keep_state(&health.beyond_repair(voters), voters).await?;
-        }
-        Ok(())
-    }
-
-    /// A diverged leader cannot judge the members, and hands over soon.
-    fn leave_to_successor_if_diverged(&self) -> Result<(), AttemptResult<()>> {
-        if self.network.machine.is_diverged() {
-            return Err(AttemptResult::Failed(DIVERGED.to_owned()));
-        }
-        Ok(())
-    }
-
-    /// Tells the `diverged` members to answer from their states again, once the cluster has
-    /// `voters`. No member will be left to repair them from.
-    async fn let_keep_state(
-        &self,
-        diverged: &BTreeSet<NodeId>,
-        voters: &BTreeSet<NodeId>,
-    ) -> Result<(), AttemptResult<()>> {
-        let limit = self.config.request_timeout;
-        for (&id, member) in self.local.membership().nodes().filter(|(id, _)| diverged.contains(id))
-        {
-            match self.network.call(id, member, message::KEEP_STATE, voters, limit).await {
-                Ok(()) => {}
-                // An earlier release does so by itself, once it is the only voter.
-                Err(status) if status.code == Code::Unimplemented => {}
-                Err(status) => {
-                    return Err(AttemptResult::Failed(format!(
-                        "cannot tell node {id} to keep its state: {status}"
-                    )));
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Writes an entry that changes nothing, and judges `voters` by the members that store it.
-    async fn test_voters(
-        &self,
-        voters: &BTreeSet<NodeId>,
-        loss: StateLoss,
-        deadline: Instant,
-    ) -> Result<MemberHealth, VoterChangeError> {
-        let last = self.local.raft.metrics().borrow_watched().last_log_index;
-        let test_entry = last.map_or(0, |last| last + 1);
-        let writing = async {
-            // A new leader refuses writes until a majority has answered it.
-            let write = || Box::pin(self.propose([Command::no_op()].into(), deadline));
-            while !matches!(write().await, AttemptResult::Done(_)) {
-                tokio::time::sleep(RETRY_PAUSE).await;
-            }
-            std::future::pending().await
-        };
-        let checking = check_change(&self.local, &self.network, voters, loss, test_entry, deadline);
-        tokio::select! {
-            biased;
-            never = writing => never,
-            checked = checking => checked,
-        }
-    }
-
-    async fn ask_machine(
-        &self,
-        voters: &BTreeSet<NodeId>,
-        removed: Option<NodeId>,
-    ) -> Result<(), AttemptResult<()>> {
-        self.leave_to_successor_if_diverged()?;
-        let Some(machine) = self.network.machine.disk_machine.clone() else { return Ok(()) };
-        let members =
-            self.local.membership().nodes().map(|(id, member)| (*id, member.incarnation)).collect();
-        let voters = voters.clone();
-        let checking = self.network.machine.read(WorkClass::Cluster, move |state| {
-            machine.check_voters(state, &members, &voters, removed)
-        });
-        let objection = checking.await.unwrap_or_else(|error| Some(error.to_string()));
-        objection.map_or(Ok(()), |reason| Err(AttemptResult::Refused(reason)))
-    }
-
     /// Commits a change. The caller holds `change_lock`.
-    async fn commit_change(
+    pub(super) async fn commit_change(
         &self,
         change: ChangeMembers<u64, Member>,
         retain: bool,
@@ -534,7 +282,7 @@ impl LeaderOperations {
 
     /// Returns whether the last membership change is complete: committed, and not a joint
     /// membership.
-    fn is_change_complete(&self) -> bool {
+    pub(super) fn is_change_complete(&self) -> bool {
         let metrics = self.local.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let membership = &metrics.membership_config;
@@ -618,13 +366,13 @@ pub(crate) enum HelloError {
 }
 
 /// Pause between attempts to write an entry for a membership change.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 fn is_joint(membership: &StoredMembership) -> bool {
     membership.get_joint_config().len() > 1
 }
 
-const IN_PROGRESS: &str = "an earlier membership change is still in progress";
+pub(super) const IN_PROGRESS: &str = "an earlier membership change is still in progress";
 
 fn from_write_error<T>(
     error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>,
