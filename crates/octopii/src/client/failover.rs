@@ -159,8 +159,9 @@ impl Client {
                             let cause = if is_late { LATE } else { "" };
                             last = Some(Status::new(Code::Unavailable, status.message + cause).nested());
                         }
-                        RetryRule::Numbered if status.code == Code::DeadlineExceeded && !names_quorum(&status.message) => {
-                            unknown.get_or_insert(Status { message: status.message + LATE, ..status });
+                        RetryRule::Numbered if is_late_without_cause(&status) => {
+                            let message = status.message + LATE;
+                            unknown.get_or_insert(Status { message, ..status });
                         }
                         RetryRule::Idempotent | RetryRule::Numbered if status.code.is_outcome_unknown() => {
                             unknown.get_or_insert(status);
@@ -493,6 +494,11 @@ impl<'a> MemberConnections<'a> {
         }));
         true
     }
+}
+
+/// Returns whether a request has timed out, and its error does not name a missing quorum yet.
+fn is_late_without_cause(status: &Status) -> bool {
+    status.code == Code::DeadlineExceeded && !names_quorum(&status.message)
 }
 
 #[cfg(test)]
