@@ -19,6 +19,7 @@ use octopii::{
 };
 use octopii_http::internal::HttpPort;
 use octopii_http::{HttpError, HttpServer};
+use octopii_ssh::internal::MustFinish;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -189,6 +190,8 @@ impl CommandContext {
         event: &Value,
     ) -> Result<(), Failure> {
         if http.bind.is_some() {
+            // A slow disk must not cost the node its graceful shutdown.
+            let _starting = MustFinish::begin();
             let started = match self.early_port.take() {
                 Some(Ok(port)) => HttpServer::start_on(port, node, http).await,
                 // The port may be free by now.
@@ -213,6 +216,7 @@ impl CommandContext {
 
     /// Closes everything that is open.
     pub(crate) async fn close(&mut self) {
+        let _closing = MustFinish::begin();
         if let Some(server) = self.http.take() {
             server.shutdown().await;
         }

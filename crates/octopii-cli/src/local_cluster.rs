@@ -10,6 +10,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use octopii::{Client, NodeId, OctopiiRuntime};
+use octopii_ssh::internal::MustFinish;
 use tokio::time::{Instant, sleep};
 
 use crate::context::HTTP_ANNOUNCEMENT;
@@ -126,6 +127,7 @@ impl LocalCluster {
     /// Asks the nodes to shut down by closing their standard input, all at once because each may
     /// need a few seconds.
     pub(crate) async fn stop(mut self) {
+        let _stopping = MustFinish::begin();
         self.processes.values_mut().for_each(|node| drop(node.process.stdin.take()));
         let end = Instant::now() + STOP_TIMEOUT;
         while !self.processes.values_mut().all(NodeProcess::has_ended) && Instant::now() < end {

@@ -17,7 +17,7 @@ pub use crate::protocol::streams::{read_value, write_value};
 pub use crate::protocol::transport::{Transport, parse_data_port};
 pub use crate::session::remote_host::RemoteHost;
 pub use crate::session::{STOPPED_AT_START, Session, start_alone};
-pub use crate::signals::watchdog::{BlockingOutput, enforce_signals};
+pub use crate::signals::watchdog::{BlockingOutput, MustFinish, enforce_signals};
 pub use crate::signals::{ListenError, StopSignal, Stopped, listen};
 pub use crate::upload::binary::{FileDigest, measure};
 

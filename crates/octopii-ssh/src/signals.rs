@@ -26,7 +26,7 @@ pub struct ListenError(io::Error);
 
 impl StopSignal {
     /// Listens for Ctrl-C and SIGTERM. They no longer end the process by themselves, so the
-    /// watchdog does if the command cannot react.
+    /// watchdog does if the command cannot react. To outlast a second signal, listen again.
     pub fn listen() -> Result<Self, ListenError> {
         watchdog::expect_reaction().map_err(ListenError)?;
         let mut interrupt = listen(SignalKind::interrupt())?;

@@ -11,7 +11,7 @@ use octopii::internal::has_ipv6;
 use octopii::raft::{BootstrapError, ConsensusStatus};
 use octopii::transfer::{InboxPolicy, display_path};
 use octopii::{Address, Config, IdentitySource, NodeId, OctopiiNode, Settings};
-use octopii_ssh::internal::{StopSignal, listen};
+use octopii_ssh::internal::{MustFinish, StopSignal, listen};
 use serde_json::json;
 use tokio::signal::unix::SignalKind;
 use tokio::sync::mpsc;
@@ -178,6 +178,8 @@ async fn wait_until_added(output: Output, node: &OctopiiNode) {
 
 /// Reads the certificates again.
 async fn reload(cx: &CommandContext, node: &OctopiiNode) {
+    // The caller notices a signal only afterwards.
+    let _reloading = MustFinish::begin();
     if let Some(server) = &cx.http
         && let Err(e) = server.reload_certificate().await
     {

@@ -1,13 +1,16 @@
-//! Tests that SIGTERM and SIGINT end a command that the kernel would let run.
+//! Tests that SIGTERM and SIGINT end a command that the kernel would let run, but not too early.
 
+use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
+use std::time::Duration;
 
 use octopii_testkit::eventually_blocking;
 use rustix::io::ioctl_fionread;
 use rustix::process::Signal;
 
+use crate::kv::Store;
 use crate::members::{addresses, alone};
-use crate::{Home, signal, signal_if_running, succeeded};
+use crate::{Home, is_running, signal, signal_if_running, succeeded};
 
 /// Kills its process when it is dropped.
 struct Process(Child);
@@ -49,6 +52,58 @@ fn signal_ends_a_command_whose_output_is_blocked() {
     });
     for mut process in stalled {
         assert_eq!(process.exit_code(), Some(130));
+    }
+}
+
+/// Starts a `kv` command, and returns it with the process id of the `script` that it runs.
+fn start_script(store: &Store, words: &str, script: &str) -> (Process, u32) {
+    let mut command = store.command(&format!("{words} -- sh -c"));
+    command.arg(format!("trap '' TERM; echo $$; {script}"));
+    let mut process =
+        Process(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
+    let line = BufReader::new(process.0.stdout.as_mut().unwrap()).lines().next().unwrap();
+    (process, line.unwrap().parse().unwrap())
+}
+
+#[test]
+fn release_of_a_lock_outlasts_one_signal_but_not_two() {
+    let store = Store::start();
+    let mut holders = ["a", "b"].map(|key| {
+        start_script(&store, &format!("lock {key} --ttl=1h --timeout=1h"), "read end; exit 7")
+    });
+    signal(store.node.child.id(), Signal::STOP);
+    for (holder, script) in &mut holders {
+        drop(holder.0.stdin.take());
+        eventually_blocking("the end of the script", || !is_running(*script));
+    }
+    // If a holder has not noticed that end yet, it takes the signal for its script.
+    std::thread::sleep(Duration::from_secs(1));
+
+    let [(patient, _), (impatient, _)] = &mut holders;
+    signal(patient.0.id(), Signal::TERM);
+    eventually_blocking("the end", || {
+        signal(impatient.0.id(), Signal::TERM);
+        impatient.0.try_wait().unwrap().is_some()
+    });
+    assert_eq!(impatient.exit_code(), Some(130));
+
+    signal(store.node.child.id(), Signal::CONT);
+    assert_eq!(patient.exit_code(), Some(7));
+}
+
+#[test]
+fn wait_for_a_script_outlasts_further_signals() {
+    let store = Store::start();
+    let mut waiting = [("lock a --ttl=1h", 7), ("watch a", 0)]
+        .map(|(words, code)| (start_script(&store, words, "read end; exit 7").0, code));
+    // The second pause is longer than the watchdog waits for a reaction.
+    for pause in [2, 7].map(Duration::from_secs) {
+        waiting.iter().for_each(|(process, _)| signal(process.0.id(), Signal::TERM));
+        std::thread::sleep(pause);
+    }
+    for (process, code) in &mut waiting {
+        drop(process.0.stdin.take());
+        assert_eq!(process.exit_code(), Some(*code));
     }
 }
 

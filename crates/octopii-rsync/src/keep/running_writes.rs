@@ -5,6 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use octopii_ssh::internal::MustFinish;
 use parking_lot::Mutex;
 
 const CHECK_PERIOD: Duration = Duration::from_millis(20);
@@ -26,6 +27,7 @@ struct WritesState {
 pub(super) struct WriteGuard<'a> {
     writes: &'a RunningWrites,
     path: &'a Path,
+    _must_finish: MustFinish,
 }
 
 impl RunningWrites {
@@ -40,7 +42,7 @@ impl RunningWrites {
             return Err(io::ErrorKind::Interrupted.into());
         }
         state.paths.push(path.to_owned());
-        Ok(WriteGuard { writes: self, path })
+        Ok(WriteGuard { writes: self, path, _must_finish: MustFinish::begin() })
     }
 
     /// Refuses further writes, and returns the files of those that still run.

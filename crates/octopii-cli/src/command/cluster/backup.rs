@@ -12,7 +12,7 @@ use octopii::transfer::{Digest, display_path};
 use octopii::vfs::{RealVfs, Vfs};
 use octopii::{Client, Code};
 use octopii_sha256::internal::Sha256;
-use octopii_ssh::internal::StopSignal;
+use octopii_ssh::internal::{MustFinish, StopSignal};
 use serde_json::{Value, json};
 
 use crate::context;
@@ -71,6 +71,8 @@ async fn save_file(
             path.display()
         )));
     }
+    // A slow write or sync blocks this task, and an exit would leave the temporary file behind.
+    let _writing = MustFinish::begin();
     let mut file =
         tempfile::NamedTempFile::with_prefix_in(".octopii-backup-", dir).map_err(failed)?;
     let summary =

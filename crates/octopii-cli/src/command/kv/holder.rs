@@ -11,7 +11,7 @@ use std::process::{Child, ExitStatus};
 use std::time::Duration;
 
 use octopii::Client;
-use octopii_ssh::internal::StopSignal;
+use octopii_ssh::internal::{MustFinish, StopSignal};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
@@ -42,6 +42,7 @@ pub(super) async fn run(
         report = run_guarded(&claim, ttl, command, stop) => report,
         () = claim.lost(kv) => Ok(GuardReport::Lost),
     };
+    let _releasing = MustFinish::begin();
     // The claim is released only after the last process.
     descendants.kill().await.map_err(|e| {
         Failure::failed(format!(
@@ -110,7 +111,6 @@ async fn run_guarded(
     let mut user1 = signal(SignalKind::user_defined1())?;
     let mut user2 = signal(SignalKind::user_defined2())?;
     let ordering = async {
-        let mut is_stopping = false;
         // After an error, the report says why the guard is gone.
         while guard::send(
             &mut orders,
@@ -121,11 +121,14 @@ async fn run_guarded(
         {
             let order = tokio::select! {
                 () = sleep(ttl / 20) => continue,
-                () = &mut stop.0, if !is_stopping => GuardInstruction::Stop,
+                () = &mut stop.0 => {
+                    // The command keeps its claim until it exits, also after further signals.
+                    stop = StopSignal::listen().map_err(io::Error::other)?;
+                    GuardInstruction::Stop
+                }
                 _ = user1.recv() => GuardInstruction::User1,
                 _ = user2.recv() => GuardInstruction::User2,
             };
-            is_stopping |= matches!(order, GuardInstruction::Stop);
             // The next message fails as well.
             let _ = guard::send(&mut orders, &order).await;
         }
@@ -133,7 +136,7 @@ async fn run_guarded(
     };
     tokio::select! {
         report = guard::receive(&mut reports) => report.ok_or_else(guard_gone),
-        never = ordering => never,
+        failed = ordering => failed,
     }
 }
 

@@ -128,10 +128,14 @@ async fn run_once(
     loop {
         tokio::select! {
             biased;
-            () = &mut stop.0, if !is_stopping => {
+            () = &mut stop.0 => {
+                if !is_stopping {
+                    // A command of another user runs to its end.
+                    let _ = kill_process(Pid::from_child(&child), Signal::TERM);
+                }
                 is_stopping = true;
-                // A command of another user runs to its end.
-                let _ = kill_process(Pid::from_child(&child), Signal::TERM);
+                // The wait for the command outlasts further signals.
+                *stop = StopSignal::listen()?;
             }
             _ = ended.recv() => {}
         }
