@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use octopii::{HttpSettings, OctopiiRuntime, RuntimeOptions};
 use octopii_macros::compile_once;
+use socket2::SockRef;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -82,6 +83,10 @@ impl std::fmt::Debug for HttpPort {
 /// Returns a listener that belongs to the current runtime.
 fn listen(addr: SocketAddr) -> std::io::Result<TcpListener> {
     let socket = if addr.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    if addr.is_ipv6() {
+        // `[::]` includes IPv4, whatever the system's default is.
+        SockRef::from(&socket).set_only_v6(false)?;
+    }
     // A restarted node must not wait for the closed connections of its predecessor.
     socket.set_reuseaddr(true)?;
     socket.bind(addr)?;
