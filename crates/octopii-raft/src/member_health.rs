@@ -88,7 +88,8 @@ impl MemberHealth {
         if current.symmetric_difference(voters).any(|id| self.disputed.contains(id)) {
             return false;
         }
-        if current.iter().any(|id| self.is_intact(*id)) {
+        // A voter that is down can have the only good state.
+        if !current.is_subset(&self.damaged) {
             return voters.iter().any(|id| self.is_intact(*id));
         }
         // If all stores are damaged, the operator must still be able to remove some.

@@ -8,6 +8,7 @@ use octopii_raft::{ConsensusError, RaftConfig};
 use octopii_testkit::{eventually, simulated};
 
 use crate::cluster::{Cluster, Node, form, leader};
+use crate::survey::{cluster_with_files, damage};
 
 #[track_caller]
 fn assert_refused(result: Result<(), ConsensusError>, expected: &str) {
@@ -137,4 +138,30 @@ async fn check_commits_an_entry_but_changes_nothing() {
         other.stop().await;
     }
     assert!(node.consensus.check_commit().await.is_err());
+}
+
+#[simulated]
+async fn only_intact_voter_is_not_removed_while_it_is_down() {
+    let (cluster, mut nodes) = cluster_with_files(RaftConfig::default()).await;
+    nodes.pop().unwrap().stop().await;
+    for node in &nodes {
+        damage(&cluster, node).await;
+    }
+    assert_refused(nodes[0].consensus.remove(3).await, "only good state");
+    nodes[0].consensus.force_removal(3, None).await.unwrap();
+}
+
+/// A survey waits for the dead member longer than the change can.
+#[simulated]
+async fn leader_knows_its_own_damage_without_a_survey() {
+    let config = RaftConfig { request_timeout: Duration::from_millis(600), ..Default::default() };
+    let (mut cluster, mut nodes) = cluster_with_files(config).await;
+    let leading = nodes.remove(leader(&nodes).await);
+    leading.consensus.remove(nodes[0].id).await.unwrap();
+    let learner = cluster.start(4).await;
+    leading.consensus.add_learner(4, learner.addr()).await.unwrap();
+    learner.kill().await;
+
+    damage(&cluster, &leading).await;
+    assert_refused(leading.consensus.remove(nodes[1].id).await, "has a damaged store");
 }

@@ -51,21 +51,28 @@ async fn stopped_consensus_does_not_count_although_its_node_answers() {
     assert_eq!(nodes[0].consensus.survey().await.unwrap().standing.may_fail(), None);
 }
 
-#[simulated]
-async fn damage_that_one_member_has_found_is_known_to_all() {
-    let config = RaftConfig { history_bytes: 0, ..RaftConfig::default() };
+/// Starts three voters whose stores have files.
+pub(crate) async fn cluster_with_files(config: RaftConfig) -> (Cluster, Vec<Node>) {
+    let config = RaftConfig { history_bytes: 0, ..config };
     let (cluster, nodes) = Cluster::with_real_files(config).start_three().await;
     fill(&nodes[0], 0..20).await;
-    drop(nodes[2].consensus.backup().await.unwrap());
-    let blobs = cluster.dir_of(3).join("state/store/keyspaces/1/blobs/0");
-    std::fs::File::options()
-        .write(true)
-        .open(blobs)
-        .unwrap()
-        .write_all_at(b"damage", 20_000)
-        .unwrap();
+    (cluster, nodes)
+}
+
+/// Damages the store of a node, and lets the node find that.
+pub(crate) async fn damage(cluster: &Cluster, node: &Node) {
+    drop(node.consensus.backup().await.unwrap());
+    let blobs = cluster.dir_of(node.id).join("state/store/keyspaces/1/blobs/0");
+    let blobs = std::fs::File::options().write(true).open(blobs).unwrap();
+    blobs.write_all_at(b"damage", 20_000).unwrap();
     let all = KvQuery::Range { start: Vec::new(), end: None, limit: 100 };
-    nodes[2].consensus.query(&all.encode()).await.unwrap_err();
+    node.consensus.query(&all.encode()).await.unwrap_err();
+}
+
+#[simulated]
+async fn damage_that_one_member_has_found_is_known_to_all() {
+    let (cluster, nodes) = cluster_with_files(RaftConfig::default()).await;
+    damage(&cluster, &nodes[2]).await;
     let standing = standing(&nodes[0], |now| now.damaged == [3].into() && now.may_stop(3)).await;
     assert_eq!(standing.may_fail(), Some(0));
     let events = || nodes[2].endpoint.monitor().events();

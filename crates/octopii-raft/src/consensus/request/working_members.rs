@@ -137,17 +137,24 @@ async fn survey_for(
     voters: &BTreeSet<NodeId>,
     end: Instant,
 ) -> Result<MemberHealth, VoterChangeError> {
-    let surveying = survey::collect(local, network);
-    if !voters.contains(&local.node_id) {
-        let survey =
-            surveying.await.map_err(|error| VoterChangeError::NoQuorum(error.to_string()))?;
-        return Ok(survey.standing);
+    if voters.contains(&local.node_id) {
+        // A leader that stays needs no links between its followers, and sees their progress itself.
+        return Ok(survey_stores(local, network, end).await);
     }
-    // A leader that stays needs no links between its followers, and sees their progress itself. The
-    // survey adds only full disks and damaged stores, so the change can do without.
-    let survey = timeout_at(end, surveying).await.ok().and_then(Result::ok).unwrap_or_default();
-    let MemberHealth { full, damaged, .. } = survey.standing;
-    Ok(MemberHealth { full, damaged, ..MemberHealth::default() })
+    match survey::collect(local, network).await {
+        Ok(survey) => Ok(survey.standing),
+        Err(error) => Err(VoterChangeError::NoQuorum(error.to_string())),
+    }
+}
+
+/// Returns the full disks and the damaged stores. If a busy member delays the survey beyond `end`,
+/// only the damage of this node is known.
+async fn survey_stores(local: &LocalNode, network: &MemberNetwork, end: Instant) -> MemberHealth {
+    let surveyed = timeout_at(end, survey::collect(local, network)).await;
+    let survey = surveyed.ok().and_then(Result::ok).unwrap_or_default();
+    let MemberHealth { full, mut damaged, .. } = survey.standing;
+    damaged.extend(network.machine.is_damaged().then_some(local.node_id));
+    MemberHealth { full, damaged, ..MemberHealth::default() }
 }
 
 /// Compares this leader with `members` now, because the comparison in the background can lag.
