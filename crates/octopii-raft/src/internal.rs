@@ -17,7 +17,7 @@ pub use crate::kv::watch;
 pub use crate::log::store::TOPIC;
 pub use crate::log::sync_watch::DISK_HANGS;
 pub use crate::member_health::{BrokenLink, MemberHealth};
-pub use crate::released_text::{is_learner_behind, is_starting, lacks_release_copies};
+pub use crate::released_text::{ChangeDelay, is_starting};
 pub use crate::snapshot::restore::is_staged_backup_diverged;
 pub use crate::state_machine::typed::TypedMachine;
 pub use crate::stats::{

@@ -18,16 +18,35 @@ pub fn is_starting(error: &Status) -> bool {
     error.code == Code::Unavailable && error.message.contains("it may be starting or stopping")
 }
 
-/// Returns whether the leader has refused a new voter, because it lacks entries of the log.
-pub fn is_learner_behind(refusal: &Status) -> bool {
-    refusal.code == Code::FailedPrecondition
-        && refusal.message.contains("cannot be promoted until it has caught up")
+/// Why the leader refuses a change of the voters for now. Each cause can end by itself.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ChangeDelay {
+    /// The new voter lacks entries of the log.
+    LearnerBehind,
+    /// The new voters lack a version of a release.
+    MissingCopies,
+    /// No remaining voter has applied enough of the log to be compared with the leader.
+    Unconfirmed,
 }
 
-/// Returns whether the leader has refused new voters, because they lack a version of a release.
-pub fn lacks_release_copies(refusal: &Status) -> bool {
-    refusal.code == Code::FailedPrecondition
-        && refusal.message.contains("no majority of the new voters holds version")
+impl ChangeDelay {
+    /// Returns the cause of a `refusal`. `None` if waiting does not help.
+    pub fn of(refusal: &Status) -> Option<Self> {
+        if refusal.code != Code::FailedPrecondition {
+            return None;
+        }
+        let all = [Self::LearnerBehind, Self::MissingCopies, Self::Unconfirmed];
+        all.into_iter().find(|delay| refusal.message.contains(delay.words()))
+    }
+
+    /// Returns the words that the leader puts into its refusal.
+    pub(crate) fn words(self) -> &'static str {
+        match self {
+            Self::LearnerBehind => "cannot be promoted until it has caught up",
+            Self::MissingCopies => "no majority of the new voters holds version",
+            Self::Unconfirmed => "no remaining voter has applied the log yet",
+        }
+    }
 }
 
 /// Returns whether the reason in `ConsensusError::Stopped` says only that the core has ended. That

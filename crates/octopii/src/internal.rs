@@ -2,7 +2,7 @@
 //! version.
 
 pub use octopii_raft::internal::releases::check_name;
-pub use octopii_raft::internal::{Survey, is_starting};
+pub use octopii_raft::internal::{ChangeDelay, Survey, is_starting};
 pub use octopii_rpc::internal::describe;
 pub use octopii_sha256::internal::HashCache;
 pub use octopii_transfer::internal::{

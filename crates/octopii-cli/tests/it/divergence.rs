@@ -1,10 +1,16 @@
 //! Tests of the commands around a member that has diverged.
 
-use std::io::{Read, Write};
+use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
-use std::process::Output;
+use std::process::{Output, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
-use octopii_testkit::eventually_blocking;
+use octopii::raft::{Rejected, SnapshotSource, StateMachine};
+use octopii::testing::{self, Configs};
+use octopii::{Bytes, IdentitySource, OctopiiNode, OctopiiRuntime};
+use octopii_testkit::{DEADLINE, Gate, eventually_blocking};
 use serde_json::{Value, json};
 
 use crate::members::{addresses, alone, ready};
@@ -63,6 +69,74 @@ impl Cluster {
         let mut response = String::new();
         stream.read_to_string(&mut response).unwrap();
         response
+    }
+}
+
+/// A state machine without a state, which lets a function apply each command.
+#[derive(Clone)]
+struct Program(Arc<dyn Fn() -> Result<(), Rejected> + Send + Sync>);
+
+impl StateMachine for Program {
+    fn apply(&mut self, _: &[u8]) -> Result<Bytes, Rejected> {
+        self.0().map(|()| Bytes::new())
+    }
+
+    fn query(&self, _: &[u8]) -> Result<Bytes, Rejected> {
+        Ok(Bytes::new())
+    }
+
+    fn capture(&self) -> Box<dyn SnapshotSource> {
+        Box::new(self.clone())
+    }
+
+    fn restore(&mut self, _: &mut dyn Read) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl SnapshotSource for Program {
+    fn write_to(self: Box<Self>, _: &mut dyn Write) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Two voters in this process. Node 1 leads, and has applied a command.
+struct Pair {
+    nodes: [OctopiiNode; 2],
+    runtime: OctopiiRuntime,
+    configs: Configs,
+    home: Home,
+}
+
+impl Pair {
+    /// Node 2 applies the command with `apply`.
+    fn start(apply: impl Fn() -> Result<(), Rejected> + Send + Sync + 'static) -> Self {
+        let home = Home::new();
+        let runtime = OctopiiRuntime::new(2);
+        let configs = testing::configs(2);
+        let start = |at: usize, program| {
+            let mut config = configs[at].clone();
+            config.identity = IdentitySource::LocalAuthority(home.path().join("state"));
+            // Node 1 forms the cluster alone, and no election replaces it.
+            config.members.retain(|id, _| *id == 1 && at == 0);
+            config.raft.election_timeout_min = 10 * DEADLINE;
+            config.raft.election_timeout_max = 20 * DEADLINE;
+            let builder = OctopiiNode::builder(config).state_machine(program);
+            runtime.block_on(builder.start(&runtime)).unwrap()
+        };
+        let nodes = [start(0, Program(Arc::new(|| Ok(())))), start(1, Program(Arc::new(apply)))];
+
+        let [first, second] = [0, 1].map(|at| configs[at].bind.to_string());
+        home.change_members(&["add", "2", &second, "--node", &first]);
+        home.change_members(&["promote", "2", "--node", &first]);
+        eventually_blocking("the command", || runtime.block_on(nodes[0].propose("command")));
+        Self { nodes, runtime, configs, home }
+    }
+
+    /// Runs `octopii cluster` with JSON output.
+    fn run(&self, words: &[&str]) -> Output {
+        let node = format!("--node={}", self.configs[0].bind);
+        self.home.run(&[&["--json", "cluster", &node], words].concat())
     }
 }
 
@@ -130,4 +204,74 @@ fn diverged_gateway_forwards_writes_without_its_revision() {
     assert!(!response.contains("octopii-revision"), "{response}");
     // The cluster from before a restore must still refuse the client.
     assert!(cluster.put_over_http(seen + 1_000_000).starts_with("HTTP/1.1 503"));
+}
+
+#[test]
+fn removal_waits_for_a_voter_that_applies_slowly_and_can_be_forced() {
+    let gate = Gate::default();
+    let block = gate.blocker();
+    let pair = Pair::start(move || {
+        block();
+        Ok(())
+    });
+    let refusal = eventually_blocking("the refusal", || {
+        let output = pair.run(&["remove", "1"]);
+        assert!(!output.status.success());
+        if stderr(&output).contains("waiting until") { Ok(output) } else { Err(output) }
+    });
+    assert!(stderr(&refusal).contains("has applied the log yet"), "{refusal:?}");
+
+    let forced = eventually_blocking("the forced removal", || {
+        let output = pair.run(&["remove", "1", "--force"]);
+        if output.status.success() { Ok(output) } else { Err(output) }
+    });
+    assert_eq!(object(&forced)["may_lose_writes"], true);
+    assert!(stderr(&forced).contains("can lose acknowledged writes"), "{forced:?}");
+    drop(gate);
+}
+
+/// Node 2 never has the latest entry, however long the leader asks.
+#[test]
+fn leader_is_removed_beside_a_voter_that_always_lags() {
+    const LAG: usize = 4;
+    let proposed = Arc::new(AtomicUsize::new(0));
+    let seen = Arc::clone(&proposed);
+    let applied = AtomicUsize::new(0);
+    let pair = Pair::start(move || {
+        let due = applied.fetch_add(1, Ordering::SeqCst) + LAG;
+        eventually_blocking("further commands", || seen.load(Ordering::SeqCst) >= due);
+        Ok(())
+    });
+
+    let node = format!("--node={}", pair.configs[0].bind);
+    let mut removal = pair.home.command(&["cluster", "remove", "1", "--timeout=60s", &node]);
+    let mut removing = Running::spawn(&mut removal);
+    let status = loop {
+        if pair.runtime.block_on(pair.nodes[0].propose("command")).is_ok() {
+            proposed.fetch_add(1, Ordering::SeqCst);
+        }
+        std::thread::sleep(Duration::from_millis(300));
+        if let Some(status) = removing.child.try_wait().unwrap() {
+            break status;
+        }
+    };
+    proposed.store(usize::MAX, Ordering::SeqCst);
+    assert!(status.success());
+}
+
+#[test]
+fn promotion_says_what_it_waits_for() {
+    let home = Home::new();
+    let [one, two] = addresses();
+    let _first = alone(&home, "1", &one);
+    let second = ready(&home, "node2", &["--id", "2", "--bind", &two]);
+    home.change_members(&["add", "2", &two, "--node", &one]);
+    drop(second);
+    succeeded(&home.run(&["kv", "put", "k", "v", "--timeout=60s", "--node", &one]));
+
+    let mut promote = home.command(&["cluster", "promote", "2", "--timeout=60s", "--node", &one]);
+    let mut promoting = Running::spawn(promote.stderr(Stdio::piped()));
+    let mut log = BufReader::new(promoting.child.stderr.as_mut().unwrap()).lines();
+    let warning = log.find(|line| line.as_ref().unwrap().contains("waiting until"));
+    assert!(warning.unwrap().unwrap().contains("learner 2 lags"));
 }

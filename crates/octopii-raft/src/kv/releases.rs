@@ -38,6 +38,7 @@ pub use self::ledger::{
 };
 use crate::kv::message::KeyRange;
 use crate::protocol::{version, wire};
+use crate::released_text::ChangeDelay;
 use crate::state_machine::Rejected;
 use crate::store::state::StateView;
 
@@ -488,8 +489,9 @@ pub(super) fn check_voters(
             }
             let force = if removed.is_some() { ", or use --force" } else { "" };
             return Ok(Some(format!(
-                "no majority of the new voters holds version {number} of the release {name}: wait \
-                 until `octopii release status {name}` shows that they have a copy{force}"
+                "{} {number} of the release {name}: wait until `octopii release status {name}` \
+                 shows that they have a copy{force}",
+                ChangeDelay::MissingCopies.words()
             )));
         }
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_macros::compile_once;
-use octopii_raft::internal::{Survey, is_learner_behind, lacks_release_copies};
+use octopii_raft::internal::{ChangeDelay, Survey};
 use octopii_rpc::{Bincode, Code, Codec, Status};
 use octopii_transport::{Address, NodeId};
 use tokio::time::Instant;
@@ -17,7 +17,7 @@ use crate::service::{FORCE_REMOVAL, MEMBER, MembershipChange, NodeStatus, STATUS
 /// Longest search for a member with a quorum, before a request that goes to one node only.
 const QUORUM_SEARCH: Duration = Duration::from_secs(10);
 
-/// Pause between two looks at a learner that catches up.
+/// Pause between two looks at members that catch up.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// Message of a change that has timed out, after a search for a quorum had failed.
@@ -38,8 +38,8 @@ impl Client {
 
     /// Changes the membership. Requires the role `operator` or `member`.
     ///
-    /// A promotion or a replacement waits until the learner has caught up, within the timeout of
-    /// this client.
+    /// A change of the voters waits until the new ones have caught up, within the timeout of this
+    /// client. It logs a warning with the cause of such a wait.
     #[compile_once]
     pub async fn change_membership(&self, change: &MembershipChange) -> Result<(), Status> {
         let learner = match change {
@@ -71,8 +71,8 @@ impl Client {
         self.ask_until_caught_up(end, MEMBER, Bincode::encode(&change)?.into(), successor).await
     }
 
-    /// Repeats a change while it is refused only because the `learner` is still copying. The leader
-    /// waits for a few seconds at most.
+    /// Repeats a change while it is refused only because the `learner` or another member is
+    /// catching up. The leader waits for a few seconds at most.
     async fn ask_until_caught_up(
         &self,
         end: Instant,
@@ -80,37 +80,66 @@ impl Client {
         body: Bytes,
         learner: Option<NodeId>,
     ) -> Result<(), Status> {
+        let mut reported = None;
         loop {
+            let begun = self.executor().now();
             let Err(refusal) = self.ask_for_change(end, method, body.clone()).await else {
                 return Ok(());
             };
-            let Some(learner) = learner else { return Err(refusal) };
-            let is_copying = is_learner_behind(&refusal) || lacks_release_copies(&refusal);
+            let Some(delay) = ChangeDelay::of(&refusal) else { return Err(refusal) };
+            let attempt_time = match delay {
+                // Only another attempt can tell, and its refusal would take as long.
+                ChangeDelay::Unconfirmed => PAUSE + (self.executor().now() - begun),
+                ChangeDelay::LearnerBehind => PAUSE,
+                ChangeDelay::MissingCopies if learner.is_some() => PAUSE,
+                // The voters of a removal have had their time to copy.
+                ChangeDelay::MissingCopies => return Err(refusal),
+            };
+            if reported.replace(delay) != Some(delay) {
+                tracing::warn!(
+                    "waiting until the timeout, because the leader still refuses the change ({})",
+                    refusal.message
+                );
+            }
+
             // Unlike a change that times out, this wait leaves no doubt about the outcome.
-            if !is_copying || !self.wait_for_learner(learner, end).await {
+            if !self.wait_for_attempt(learner, attempt_time, end).await {
                 return Err(refusal);
             }
         }
     }
 
-    /// Returns whether the member `id` has stored the log, in time for a change before `end`.
-    async fn wait_for_learner(&self, id: NodeId, end: Instant) -> bool {
+    /// Pauses, and waits until the `learner` has stored the log. Returns whether the `attempt_time`
+    /// is then left before `end`.
+    async fn wait_for_attempt(
+        &self,
+        learner: Option<NodeId>,
+        attempt_time: Duration,
+        end: Instant,
+    ) -> bool {
         let left = || end.saturating_duration_since(self.executor().now());
         loop {
             self.executor().sleep(PAUSE.min(left())).await;
             if left().is_zero() || self.is_closed() {
                 return false;
             }
-            let is_ready = match self.survey_until(end).await {
-                Ok(Survey { standing, .. }) => {
-                    standing.running.contains(&id) && !standing.behind.contains(&id)
-                }
-                // With a node of an earlier release, only another attempt can tell.
-                Err(status) => status.code == Code::Unimplemented,
+            let is_ready = match learner {
+                Some(id) => self.has_stored_log(id, end).await,
+                None => true,
             };
-            if is_ready && left() > PAUSE {
+            if is_ready && left() > attempt_time {
                 return true;
             }
+        }
+    }
+
+    async fn has_stored_log(&self, id: NodeId, end: Instant) -> bool {
+        match self.survey_until(end).await {
+            Ok(Survey { standing, .. }) => {
+                standing.running.contains(&id) && !standing.behind.contains(&id)
+            }
+            // With a node of an earlier release, only another attempt can tell.
+            Err(status) => status.code == Code::Unimplemented,
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use octopii::internal::ChangeDelay;
 use octopii::raft::MembershipChange;
 use octopii::{Client, NodeId};
 use serde_json::json;
@@ -26,23 +27,31 @@ pub(super) async fn force(
         voters.extend(successor);
     }
     let is_suspect = !health.damaged.is_empty() || !health.disputed.is_empty();
-    let loses_state = is_suspect && !voters.is_empty() && !health.keeps_good_state(&voters);
+    let mut may_lose_writes = is_suspect && !voters.is_empty() && !health.keeps_good_state(&voters);
     let kept = health.beyond_repair(&voters);
-    if loses_state {
-        tracing::warn!(
-            target: ADVICE,
-            "the forced change can lose acknowledged writes, because the remaining voters are not \
-             known to have a good state: {}",
-            verdict.ailments().join(", ")
-        );
+    if may_lose_writes {
+        warn_of_loss(&verdict.ailments().join(", "));
     }
 
     let lost = client.releases().give_up(old).await?;
     // The leader must still refuse a loss of which this command has not warned.
-    match successor {
-        _ if is_suspect => client.force_removal(old, successor).await?,
-        Some(new) => client.change_membership(&MembershipChange::Replace { old, new }).await?,
-        None => client.change_membership(&MembershipChange::Remove { id: old }).await?,
+    let mut needs_force = is_suspect;
+    if !needs_force {
+        let change = match successor {
+            Some(new) => MembershipChange::Replace { old, new },
+            None => MembershipChange::Remove { id: old },
+        };
+        match client.change_membership(&change).await {
+            Err(refusal) if ChangeDelay::of(&refusal) == Some(ChangeDelay::Unconfirmed) => {
+                warn_of_loss("none of them has applied the log in time");
+                may_lose_writes = true;
+                needs_force = true;
+            }
+            changed => changed?,
+        }
+    }
+    if needs_force {
+        client.force_removal(old, successor).await?;
     }
 
     for (name, version) in lost {
@@ -58,6 +67,15 @@ pub(super) async fn force(
             "node {id} no longer counts as diverged: its state is now that of the cluster"
         );
     }
-    output.result("ok", &json!({ "ok": true, "may_lose_writes": loses_state, "diverged": kept }));
+    output
+        .result("ok", &json!({ "ok": true, "may_lose_writes": may_lose_writes, "diverged": kept }));
     Ok(())
+}
+
+fn warn_of_loss(causes: &str) {
+    tracing::warn!(
+        target: ADVICE,
+        "the forced change can lose acknowledged writes, because the remaining voters are not \
+         known to have a good state: {causes}"
+    );
 }

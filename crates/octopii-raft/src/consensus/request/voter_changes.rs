@@ -20,6 +20,7 @@ use crate::consensus::request::working_members::{
 use crate::member_health::MemberHealth;
 use crate::network::message::{self, StateLoss};
 use crate::protocol::proposal::Command;
+use crate::released_text::ChangeDelay;
 
 impl LeaderOperations {
     /// Makes a learner a voter, unless there are `enough` voters.
@@ -94,8 +95,9 @@ impl LeaderOperations {
         match wait_until_caught_up(&self.local, id, end).await {
             Ok(()) => AttemptResult::Done(()),
             Err(lag) => AttemptResult::Refused(format!(
-                "learner {id} lags by {lag} Raft log entries, and cannot be promoted until it has \
-                 caught up: check that it runs, and try again with a longer --timeout"
+                "learner {id} lags by {lag} Raft log entries, and {}: check that it runs, and try \
+                 again with a longer --timeout",
+                ChangeDelay::LearnerBehind.words()
             )),
         }
     }
@@ -193,6 +195,11 @@ impl LeaderOperations {
                 "the change could lose the only good state of the cluster: {faults}. First repair \
                  these members, as `octopii cluster status` describes. To accept the loss of \
                  acknowledged writes, use `remove` or `replace` with --force"
+            )),
+            VoterChangeError::Unconfirmed => AttemptResult::Refused(format!(
+                "{}, so it is unknown whether one has the state of the leader: try again with a \
+                 longer --timeout, or accept the risk with --force",
+                ChangeDelay::Unconfirmed.words()
             )),
         })?;
         // This check is the last one, so that the state cannot change much before the membership

@@ -14,14 +14,14 @@ use crate::member_health::MemberHealth;
 use crate::network::liveness::MemberLiveness;
 use crate::network::local_node::LocalNode;
 use crate::network::member_client::MemberNetwork;
-use crate::network::message::{self, StateLoss};
+use crate::network::message::{self, RevisionSample, StateLoss};
 use crate::protocol::types::is_majority;
 use crate::protocol::wire::WireVote;
 
 /// Pause between two requests to a member.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Why the voters cannot change now. Each variant says what is wrong with the members.
+/// Why the voters cannot change now. The texts say what is wrong with the members.
 pub(super) enum VoterChangeError {
     /// The current voters commit nothing. The change would stay in the log, and take effect at some
     /// later time.
@@ -30,6 +30,8 @@ pub(super) enum VoterChangeError {
     Harmful(String),
     /// The new voters could all lack a command that the cluster has applied.
     LosesState(String),
+    /// None of the new voters has applied enough of the log to be compared with the leader.
+    Unconfirmed,
 }
 
 /// Why a member cannot become a voter or the leader.
@@ -64,8 +66,10 @@ pub(super) async fn check_change(
     let membership = local.membership();
     let involved: BTreeSet<_> = membership.voter_ids().chain(voters.iter().copied()).collect();
 
+    // All comparisons use one entry, because a voter that always lags never reaches the latest.
+    let own = network.latest_sample();
     let surveying = survey_for(local, network, voters, end_for_silent);
-    let comparing = find_agreeing(local, network, &involved, end_for_silent);
+    let comparing = find_agreeing(local, network, own, &involved, end_for_silent);
     let (standing, mut agreeing) = Box::pin(join(surveying, comparing)).await;
     let mut standing = standing?;
     standing.voters = membership.get_joint_config().clone();
@@ -112,11 +116,10 @@ pub(super) async fn check_change(
     // A member that was starting or slow during the comparison can have diverged unnoticed.
     while loss == StateLoss::Refused && agreeing.is_disjoint(voters) {
         if Instant::now() + PAUSE >= end_for_slow {
-            let fault = "no remaining voter has confirmed that it has the state of the leader";
-            return Err(VoterChangeError::LosesState(fault.to_owned()));
+            return Err(VoterChangeError::Unconfirmed);
         }
         sleep_until(Instant::now() + PAUSE).await;
-        agreeing = Box::pin(find_agreeing(local, network, voters, end_for_slow)).await;
+        agreeing = Box::pin(find_agreeing(local, network, own, voters, end_for_slow)).await;
     }
     Ok(standing)
 }
@@ -157,16 +160,17 @@ async fn survey_stores(local: &LocalNode, network: &MemberNetwork, end: Instant)
     MemberHealth { full, damaged, ..MemberHealth::default() }
 }
 
-/// Compares this leader with `members` now, because the comparison in the background can lag.
-/// Returns the leader, and those that have its state.
+/// Compares the sample `own` of this leader with `members` now, because the comparison in the
+/// background can lag. Returns the leader, and those that have its state.
 async fn find_agreeing(
     local: &LocalNode,
     network: &MemberNetwork,
+    own: Option<RevisionSample>,
     members: &BTreeSet<NodeId>,
     end: Instant,
 ) -> BTreeSet<NodeId> {
     let mut agreeing = BTreeSet::from([local.node_id]);
-    let Some(own) = network.latest_sample() else { return agreeing };
+    let Some(own) = own else { return agreeing };
     let limit = network.check_time().min(end.saturating_duration_since(Instant::now()));
     let others = members.iter().filter(|id| **id != local.node_id);
     let comparing = others.map(async |&id| {
