@@ -100,6 +100,7 @@ impl MemberService {
         register!(message::CHANGE, change);
         register!(message::FORCE_CHANGE, force_change);
         register!(message::KEEP_STATE, keep_state);
+        register!(message::IS_DAMAGED, is_damaged);
         register!(message::MEMBERSHIP, membership);
         register!(message::HELLO, raw hello);
         register!(message::VERSION, version);
@@ -387,6 +388,10 @@ impl MemberService {
     async fn keep_state(&self, context: Context, voters: BTreeSet<NodeId>) -> HandlerResult<()> {
         self.local.require_member(&context)?;
         self.machine.set_forced_voters(voters).await.map_err(unavailable)
+    }
+
+    async fn is_damaged(&self, _: Context, (): ()) -> HandlerResult<bool> {
+        Ok(self.machine.is_damaged())
     }
 
     async fn version(&self, _: Context, (): ()) -> HandlerResult<message::VersionReply> {

@@ -50,6 +50,8 @@ pub(crate) const FORCE_CHANGE: &str = "raft.force_change";
 /// Tells a diverged member to answer from its state again, once the cluster has these voters: their
 /// ids → `()`.
 pub(crate) const KEEP_STATE: &str = "raft.keep_state";
+/// Asks whether the receiver has found damage in its store: `()` → a boolean.
+pub(crate) const IS_DAMAGED: &str = "raft.is_damaged";
 /// Asks whether the sender is a member: `()` → [`MembershipReply`].
 pub(crate) const MEMBERSHIP: &str = "raft.standing";
 /// Asks a node for its identity and state: [`HelloRequest`] → [`HelloReply`].

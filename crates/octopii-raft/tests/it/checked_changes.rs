@@ -165,3 +165,17 @@ async fn leader_knows_its_own_damage_without_a_survey() {
     damage(&cluster, &leading).await;
     assert_refused(leading.consensus.remove(nodes[1].id).await, "has a damaged store");
 }
+
+#[simulated]
+async fn damaged_member_gets_neither_a_vote_nor_the_leadership() {
+    let (mut cluster, nodes) = cluster_with_files(RaftConfig::default()).await;
+    let learner = cluster.start(4).await;
+    nodes[0].consensus.add_learner(4, learner.addr()).await.unwrap();
+    damage(&cluster, &learner).await;
+    assert_refused(nodes[0].consensus.promote_learner(4).await, "node 4 has a damaged store");
+    let follower = &nodes[(leader(&nodes).await + 1) % 3];
+    assert_refused(nodes[0].consensus.replace(follower.id, 4).await, "node 4 has a damaged store");
+
+    damage(&cluster, follower).await;
+    assert_refused(nodes[0].consensus.transfer_leader(follower.id).await, "has a damaged store");
+}

@@ -408,6 +408,15 @@ async fn removal_does_not_decide_a_dispute() {
 }
 
 #[simulated]
+async fn member_that_differs_gets_no_leadership() {
+    for programs in [&[New, Old][..], &[New, Old, New]] {
+        let cluster = Cluster::start(Storage::Disk, programs, u64::MAX).await;
+        cluster.nodes[0].propose("-ann").await.unwrap();
+        assert_refused(cluster.nodes[0].transfer_leader(2).await, "so it cannot lead");
+    }
+}
+
+#[simulated]
 async fn member_that_died_before_it_was_outvoted_can_be_removed() {
     let cluster = Cluster::start(Storage::Disk, &[New, New, Old], u64::MAX).await;
     cluster.nodes[1].shutdown().await;

@@ -435,6 +435,9 @@ async fn types_stay_as_recorded_while_a_member_has_none() {
     assert_rejected(node.deref().propose("junk").await, &["does not fit"]);
     // The leader does not check it. The member rejects it, now and after a restart.
     other.propose("junk").await.unwrap();
+    // The two differ now, so only a shutdown hands the leadership over.
+    other.shutdown().await;
+    let _other = untyped(&configs[1]).await;
     lead(&node).await;
     assert_eq!(node.propose(100).await, Ok(100));
     node.shutdown().await;

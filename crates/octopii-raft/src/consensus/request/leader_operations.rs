@@ -13,7 +13,9 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 
 use crate::config::RaftConfig;
-use crate::consensus::request::working_members::{UnfitMember, check_member, wait_until_caught_up};
+use crate::consensus::request::working_members::{
+    UnfitMember, check_member, check_next_leader, wait_until_caught_up,
+};
 use crate::core::muted;
 use crate::error::SHUT_DOWN;
 use crate::network::local_node::LocalNode;
@@ -129,7 +131,7 @@ impl LeaderOperations {
             }
             MembershipChange::Replace { old, new } => self.replace(old, new, loss, deadline).await,
             MembershipChange::Remove { id } => self.remove(id, loss, deadline).await,
-            MembershipChange::TransferLeader { to } => self.transfer(to, deadline).await,
+            MembershipChange::TransferLeader { to } => self.transfer_on_request(to, deadline).await,
         }
     }
 
@@ -326,6 +328,17 @@ impl LeaderOperations {
         }
     }
 
+    /// Like [`transfer`](Self::transfer), but refuses a voter with a bad state. An automatic
+    /// handover does not, because it must be able to leave a leader that is worse.
+    async fn transfer_on_request(&self, to: NodeId, deadline: Instant) -> AttemptResult<()> {
+        if to != self.local.node_id
+            && let Err(fault) = check_next_leader(&self.local, &self.network, to, deadline).await
+        {
+            return refuse_leadership(&fault);
+        }
+        self.transfer(to, deadline).await
+    }
+
     pub(crate) async fn transfer(&self, to: NodeId, deadline: Instant) -> AttemptResult<()> {
         if !self.local.membership().voter_ids().any(|voter| voter == to) {
             return AttemptResult::Refused(format!("node {to} is not a voter"));
@@ -341,9 +354,7 @@ impl LeaderOperations {
             caught_up.map_err(|lag| UnfitMember::Lagging { id: to, lag })
         };
         if let Err(fault) = checking.await {
-            return AttemptResult::Refused(format!(
-                "{fault}, so it cannot lead: choose another voter"
-            ));
+            return refuse_leadership(&fault);
         }
         // openraft would ignore the request without an error.
         if !self.local.raft.is_leader() {
@@ -367,6 +378,10 @@ pub(crate) enum HelloError {
 
 /// Pause between attempts to write an entry for a membership change.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+fn refuse_leadership(fault: &UnfitMember) -> AttemptResult<()> {
+    AttemptResult::Refused(format!("{fault}, so it cannot lead: choose another voter"))
+}
 
 fn is_joint(membership: &StoredMembership) -> bool {
     membership.get_joint_config().len() > 1

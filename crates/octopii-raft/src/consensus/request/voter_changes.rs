@@ -15,7 +15,7 @@ use crate::consensus::request::leader_operations::{
     AttemptResult, IN_PROGRESS, LeaderOperations, RETRY_PAUSE,
 };
 use crate::consensus::request::working_members::{
-    UnfitMember, VoterChangeError, check_change, check_member, wait_until_caught_up,
+    UnfitMember, VoterChangeError, check_change, check_member, check_state, wait_until_caught_up,
 };
 use crate::member_health::MemberHealth;
 use crate::network::message::{self, StateLoss};
@@ -167,11 +167,7 @@ impl LeaderOperations {
         if let Some(id) = added {
             match check_member(&self.local, &self.network, id, deadline).await {
                 Err(UnfitMember::Diverged(_)) if loss == StateLoss::Accepted => {}
-                checked => checked.map_err(|fault| {
-                    AttemptResult::Refused(format!(
-                        "{fault}, so it cannot vote: see `octopii cluster status`"
-                    ))
-                })?,
+                checked => checked.map_err(|fault| refuse_vote(&fault))?,
             }
             // An earlier release may have added the learner.
             if let Some(member) = self.local.member(id)
@@ -202,6 +198,11 @@ impl LeaderOperations {
                 ChangeDelay::Unconfirmed.words()
             )),
         })?;
+        if let Some(id) = added
+            && loss == StateLoss::Refused
+        {
+            check_state(&health, id).map_err(|fault| refuse_vote(&fault))?;
+        }
         // This check is the last one, so that the state cannot change much before the membership
         // does.
         self.ask_machine(voters, removed).await?;
@@ -284,4 +285,8 @@ impl LeaderOperations {
         let objection = checking.await.unwrap_or_else(|error| Some(error.to_string()));
         objection.map_or(Ok(()), |reason| Err(AttemptResult::Refused(reason)))
     }
+}
+
+fn refuse_vote(fault: &UnfitMember) -> AttemptResult<()> {
+    AttemptResult::Refused(format!("{fault}, so it cannot vote: see `octopii cluster status`"))
 }

@@ -41,6 +41,10 @@ pub(super) enum UnfitMember {
     Unknown(NodeId),
     #[error("node {0} has diverged from the majority")]
     Diverged(NodeId),
+    #[error("node {0} has a damaged store")]
+    Damaged(NodeId),
+    #[error("node {0} differs from another member")]
+    Disputed(NodeId),
     #[error("node {id} does not work ({})", status.message)]
     NotWorking { id: NodeId, status: Status },
     #[error("node {id} lags by {lag} entries")]
@@ -122,6 +126,51 @@ pub(super) async fn check_change(
         agreeing = Box::pin(find_agreeing(local, network, own, voters, end_for_slow)).await;
     }
     Ok(standing)
+}
+
+/// Checks the state of the member `id`, which the operator wants as the leader. Takes up to half of
+/// the time until `deadline`.
+pub(super) async fn check_next_leader(
+    local: &LocalNode,
+    network: &MemberNetwork,
+    id: NodeId,
+    deadline: Instant,
+) -> Result<(), UnfitMember> {
+    // A survey would delay the transfer for each member that is silent.
+    let end = end_of_probes(network, deadline);
+    let member = local.member(id).ok_or(UnfitMember::Unknown(id))?;
+    let limit = network.check_time().min(end.saturating_duration_since(Instant::now()));
+    let asking = network.call::<_, bool>(id, &member, message::IS_DAMAGED, (), limit);
+    let only = BTreeSet::from([id]);
+    let comparing = find_agreeing(local, network, network.latest_sample(), &only, end);
+    let (is_damaged, agreeing) = Box::pin(join(asking, comparing)).await;
+
+    let mut standing = MemberHealth::default();
+    match is_damaged {
+        Ok(is_damaged) => standing.damaged.extend(is_damaged.then_some(id)),
+        // The transfer refuses a member that is silent. An earlier release does not tell.
+        Err(status) => tracing::debug!("node {id} has not said whether it is damaged: {status}"),
+    }
+    enter_differences(&mut standing, local, network, &agreeing);
+    // A member with the state of this leader changes nothing. And if this leader has diverged, a
+    // difference speaks for the member.
+    if agreeing.contains(&id) || network.machine.is_diverged() {
+        standing.disputed.clear();
+    }
+    check_state(&standing, id)
+}
+
+/// Checks that nothing is known against the state of the member `id`.
+pub(super) fn check_state(standing: &MemberHealth, id: NodeId) -> Result<(), UnfitMember> {
+    if standing.diverged.contains(&id) {
+        Err(UnfitMember::Diverged(id))
+    } else if standing.damaged.contains(&id) {
+        Err(UnfitMember::Damaged(id))
+    } else if standing.disputed.contains(&id) {
+        Err(UnfitMember::Disputed(id))
+    } else {
+        Ok(())
+    }
 }
 
 fn describe_faults(standing: &MemberHealth, involved: &BTreeSet<NodeId>) -> String {
