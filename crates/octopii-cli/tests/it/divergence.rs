@@ -275,3 +275,12 @@ fn promotion_says_what_it_waits_for() {
     let warning = log.find(|line| line.as_ref().unwrap().contains("waiting until"));
     assert!(warning.unwrap().unwrap().contains("learner 2 lags"));
 }
+
+#[test]
+fn status_says_how_to_end_a_dispute() {
+    let pair = Pair::start(|| Err(Rejected::new("unknown command")));
+    eventually_blocking("the advice", || {
+        let status = pair.run(&["status"]);
+        if stdout(&status).contains("choose the wrong one") { Ok(()) } else { Err(status) }
+    });
+}

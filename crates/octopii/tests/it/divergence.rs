@@ -407,6 +407,29 @@ async fn removal_does_not_decide_a_dispute() {
     cluster.operator(&[0]).force_removal(2, None).await.unwrap();
 }
 
+/// The third voter is lost, or there is none.
+#[simulated]
+async fn repair_of_either_member_ends_a_dispute() {
+    let cases = [(&[New, Old][..], 0, "present"), (&[New, Old, Old], 1, "absent")];
+    for (programs, wrong, expected) in cases {
+        let mut cluster = Cluster::start(Storage::Disk, programs, u64::MAX).await;
+        if let Some(third) = cluster.nodes.get(2) {
+            third.shutdown().await;
+        }
+        cluster.nodes[0].propose("-ann").await.unwrap();
+        assert_refused(cluster.nodes[0].remove_member(2).await, "differs from another member");
+
+        std::fs::write(cluster.state_file(wrong, "repair"), "").unwrap();
+        cluster.restart(wrong, programs[1 - wrong]).await;
+        for node in &cluster.nodes[..2] {
+            assert_eq!(ann(node).await, expected);
+        }
+        // Both transfers need the end of the dispute.
+        lead(&cluster.nodes[1]).await;
+        lead(&cluster.nodes[0]).await;
+    }
+}
+
 #[simulated]
 async fn member_that_differs_gets_no_leadership() {
     for programs in [&[New, Old][..], &[New, Old, New]] {

@@ -84,7 +84,9 @@ impl Consistency {
         for difference in self.undecided() {
             warnings.push(format!(
                 "two members differ, and no majority of the voters has decided between them ({}): \
-                 start all voters, and run the same program and the same version of Octopii on them",
+                 start all voters, and run the same program and the same version of Octopii on \
+                 them. If the two still differ, choose the wrong one, create the file \
+                 state/repair in its data directory, and restart it",
                 describe(difference)
             ));
         }
