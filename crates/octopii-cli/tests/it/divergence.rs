@@ -277,10 +277,17 @@ fn promotion_says_what_it_waits_for() {
 }
 
 #[test]
-fn status_says_how_to_end_a_dispute() {
+fn status_and_backup_name_a_dispute() {
     let pair = Pair::start(|| Err(Rejected::new("unknown command")));
     eventually_blocking("the advice", || {
         let status = pair.run(&["status"]);
         if stdout(&status).contains("choose the wrong one") { Ok(()) } else { Err(status) }
     });
+
+    let backup = eventually_blocking("the backup", || {
+        let backup = pair.run(&["backup", "-"]);
+        if stderr(&backup).contains(r#""disputed":true"#) { Ok(backup) } else { Err(backup) }
+    });
+    assert!(backup.status.success());
+    assert!(stderr(&backup).contains("node 1 and node 2 differ"), "{}", stderr(&backup));
 }

@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 
 use crate::context;
 use crate::exit::{Failure, FailureKind};
+use crate::members::ClusterStatus;
 use crate::output::log::{ADVICE, STDERR};
 use crate::output::{CommandLine, Output, RawStdout, bytes, counted};
 
@@ -40,7 +41,7 @@ pub(super) async fn save(
                 "a backup is binary data, so a terminal cannot be used: name a file, or use a pipe",
             ))
         } else {
-            let copying = async { copy(client.backup().await?, &mut RawStdout).await };
+            let copying = async { copy(client, client.backup().await?, &mut RawStdout).await };
             with_releases(client, Box::pin(copying), releases)
                 .await
                 .map(|(line, object)| output.aside(true).result(line, &object))
@@ -140,7 +141,7 @@ async fn with_releases(
 async fn copy_to_file(client: &Client, file: &mut File) -> Result<(String, Value), Failure> {
     let mut causes = Vec::new();
     loop {
-        let failure = match copy(client.backup().await?, file).await {
+        let failure = match copy(client, client.backup().await?, file).await {
             Err(failure) if failure.kind == FailureKind::Unreachable => failure,
             copied => return copied,
         };
@@ -161,7 +162,12 @@ fn unwritable(error: impl Display) -> Failure {
 }
 
 /// Writes a backup, and returns its description as text and as JSON.
-async fn copy(mut backup: Backup, out: &mut impl Write) -> Result<(String, Value), Failure> {
+async fn copy(
+    client: &Client,
+    mut backup: Backup,
+    out: &mut impl Write,
+) -> Result<(String, Value), Failure> {
+    let is_disputed = warn_of_dispute(client).await;
     let mut hasher = Sha256::new();
     let mut size = 0;
     while let Some(part) = backup.next().await? {
@@ -179,8 +185,32 @@ async fn copy(mut backup: Backup, out: &mut impl Write) -> Result<(String, Value
         "bytes": size,
         "sha256": digest.to_string(),
         "diverged": backup.is_diverged(),
+        "disputed": is_disputed,
     });
     Ok((line, object))
+}
+
+/// Warns if members differ and no majority has decided between them, and returns whether they do.
+/// Returns `None` if no member tells, which must not prevent a backup.
+async fn warn_of_dispute(client: &Client) -> Option<bool> {
+    let cluster = ClusterStatus::query(client).await;
+    let cluster = cluster.inspect_err(|e| tracing::debug!("cannot get the status: {e}")).ok()?;
+    let reports = cluster.reports(client).await;
+    if reports.is_empty() {
+        return None;
+    }
+
+    let verdict = cluster.verdict(None, &reports);
+    let is_disputed = !verdict.standing.disputed.is_empty();
+    if is_disputed {
+        tracing::warn!(
+            target: ADVICE,
+            "this backup can lack acknowledged writes, because no majority has decided which \
+             member has the right state ({}): see `octopii cluster status`",
+            verdict.consistency.ailments().join(", ")
+        );
+    }
+    Some(is_disputed)
 }
 
 #[expect(clippy::disallowed_methods, reason = "the file can be a pipe")]
