@@ -66,18 +66,22 @@ pub fn stage_backup(
 }
 
 /// Returns whether the backup that [`stage_backup`] has put into `state_dir` is from a node that
-/// had diverged. Only the backup of a state machine on disk records that.
-pub fn is_staged_backup_diverged(vfs: &dyn Vfs, state_dir: &Path) -> Result<bool, SnapshotError> {
+/// had diverged. Returns `None` for a state machine in memory, whose backup does not record that.
+pub fn is_staged_backup_diverged(
+    vfs: &dyn Vfs,
+    state_dir: &Path,
+) -> Result<Option<bool>, SnapshotError> {
     let mut backup = file::open(vfs, &staged(state_dir))?;
+    if !backup.header.is_store {
+        return Ok(None);
+    }
     let mark = divergence_key();
-    while backup.header.is_store
-        && let Some((key, _)) = read_entry(&mut backup.payload).map_err(SnapshotError::Input)?
-    {
+    while let Some((key, _)) = read_entry(&mut backup.payload).map_err(SnapshotError::Input)? {
         if key == mark {
-            return Ok(true);
+            return Ok(Some(true));
         }
     }
-    Ok(false)
+    Ok(Some(false))
 }
 
 /// Checks the first bytes of a backup.

@@ -176,9 +176,9 @@ pub fn restored_http_tokens(data_dir: &Path) -> Result<Vec<HttpToken>, RestoreEr
     Ok(tokens.into_iter().filter(|token| token.expires > now()).collect())
 }
 
-/// Returns whether the backup that [`restore`] has put into `data_dir` is known to be from a
-/// diverged node. Blocks the thread.
-pub fn is_restored_state_diverged(data_dir: &Path) -> Result<bool, RestoreError> {
+/// Returns whether the backup that [`restore`] has put into `data_dir` is from a diverged
+/// node. `None` if the backup does not record that. Blocks the thread.
+pub fn is_restored_state_diverged(data_dir: &Path) -> Result<Option<bool>, RestoreError> {
     is_staged_backup_diverged(&RealVfs, &data_dir.join("state"))
         .map_err(|e| RestoreError::State(e.into()))
 }

@@ -495,8 +495,13 @@ async fn backup_of_a_diverged_state_says_so_until_its_restore() {
 
         let dir = tempfile::tempdir().unwrap();
         restore(dir.path(), &mut &cluster.backup_through(&[at]).await[..]).unwrap();
-        assert_eq!(is_restored_state_diverged(dir.path()).unwrap(), is_diverged);
+        assert_eq!(is_restored_state_diverged(dir.path()).unwrap(), Some(is_diverged));
     }
+
+    let in_memory = Cluster::with_diverged_third(Storage::Memory).await;
+    let dir = tempfile::tempdir().unwrap();
+    restore(dir.path(), &mut &in_memory.backup_through(&[2]).await[..]).unwrap();
+    assert_eq!(is_restored_state_diverged(dir.path()).unwrap(), None);
 }
 
 #[simulated]

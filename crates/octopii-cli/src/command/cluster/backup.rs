@@ -228,7 +228,7 @@ pub(super) fn restore(output: Output, path: &Path, dir: &Path) -> Result<(), Fai
     let start = CommandLine::new("node --data-dir").path(dir);
     let revision = restored.map_err(Failure::failed)?;
     let is_diverged = is_restored_state_diverged(dir).map_err(Failure::failed)?;
-    if is_diverged {
+    if is_diverged == Some(true) {
         tracing::warn!(
             target: ADVICE,
             "this backup is from a node that had diverged from the majority, so it can lack \
