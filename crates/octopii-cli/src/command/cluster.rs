@@ -32,6 +32,7 @@ pub(crate) async fn run(
     args: Targeted<ClusterCommand>,
 ) -> Result<(), Failure> {
     let output = cx.output;
+    let timeout = args.target.timeout;
     let mut client = || args.target.client(cx);
     let change = match args.command {
         ClusterCommand::Status { wait, may_stop } => {
@@ -84,7 +85,7 @@ pub(crate) async fn run(
             let cluster = ClusterStatus::query(&client).await?;
             let id = status::member_id(&cluster, member)?;
             if force {
-                return removal::force(&client, output, &cluster, id, None).await;
+                return removal::force(&client, output, &cluster, id, None, timeout).await;
             }
             MembershipChange::Remove { id }
         }
@@ -97,7 +98,7 @@ pub(crate) async fn run(
                 None => status::spare(&client, &cluster, old).await?,
             };
             if force {
-                return removal::force(&client, output, &cluster, old, Some(new)).await;
+                return removal::force(&client, output, &cluster, old, Some(new), timeout).await;
             }
             MembershipChange::Replace { old, new }
         }
@@ -106,7 +107,7 @@ pub(crate) async fn run(
             MembershipChange::TransferLeader { to: id }
         }
         ClusterCommand::TransferLeader { id, wait: true } => {
-            leadership::transfer_and_wait(&client()?, id, args.target.timeout).await?;
+            leadership::transfer_and_wait(&client()?, id, timeout).await?;
             output.result("ok", &json!({ "ok": true }));
             return Ok(());
         }

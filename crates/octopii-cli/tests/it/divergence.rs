@@ -155,9 +155,12 @@ fn only_a_forced_removal_leaves_a_diverged_voter_alone() {
     });
     failed(&refusal, 1, "node 2 has diverged");
 
-    let forced =
-        cluster.eventually(&["--json", "cluster", "remove", "1", "--force", "--node", healthy]);
-    assert_eq!(object(&forced), json!({ "ok": true, "may_lose_writes": true, "diverged": [2] }));
+    let force = ["--json", "cluster", "remove", "1", "--force", "--timeout=60s", "--node", healthy];
+    let forced = cluster.eventually(&force);
+    let expected = json!({
+        "ok": true, "may_lose_writes": true, "no_longer_diverged": [2], "still_diverged": [],
+    });
+    assert_eq!(object(&forced), expected);
     for warning in ["can lose acknowledged writes", "node 2 no longer counts as diverged"] {
         assert!(stderr(&forced).contains(warning), "{forced:?}");
     }

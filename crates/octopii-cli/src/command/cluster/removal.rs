@@ -1,24 +1,31 @@
 //! `octopii cluster remove` and `replace` with `--force`.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use octopii::internal::ChangeDelay;
 use octopii::raft::MembershipChange;
 use octopii::{Client, NodeId};
 use serde_json::json;
+use tokio::time::{Instant, sleep};
 
 use crate::exit::Failure;
 use crate::members::ClusterStatus;
 use crate::output::Output;
 use crate::output::log::ADVICE;
 
+/// Pause between two looks at a diverged member.
+const PAUSE: Duration = Duration::from_millis(100);
+
 /// Removes the member `old`, and gives its vote to a `successor`. Names what the cluster loses.
+/// If only diverged voters remain, waits up to `timeout` until they answer again.
 pub(super) async fn force(
     client: &Client,
     output: Output,
     cluster: &ClusterStatus,
     old: NodeId,
     successor: Option<NodeId>,
+    timeout: Duration,
 ) -> Result<(), Failure> {
     let (verdict, _) = cluster.judge(client).await;
     let health = &verdict.standing;
@@ -61,15 +68,59 @@ pub(super) async fn force(
              only copy"
         );
     }
-    for id in &kept {
-        tracing::warn!(
-            target: ADVICE,
-            "node {id} no longer counts as diverged: its state is now that of the cluster"
-        );
+    let end = Instant::now() + timeout;
+    let mut cleared = BTreeSet::new();
+    for &id in &kept {
+        if wait_until_cleared(client, cluster, id, end).await {
+            cleared.insert(id);
+            tracing::warn!(
+                target: ADVICE,
+                "node {id} no longer counts as diverged: its state is now that of the cluster"
+            );
+        } else {
+            tracing::warn!(
+                target: ADVICE,
+                "node {id} has not confirmed that it answers again, which needs a leader of 0.1.6 \
+                 or later: if `octopii cluster status` still calls it diverged, stop it, and keep \
+                 its state with `octopii cluster recover`"
+            );
+        }
     }
-    output
-        .result("ok", &json!({ "ok": true, "may_lose_writes": may_lose_writes, "diverged": kept }));
+    let object = json!({
+        "ok": true,
+        "may_lose_writes": may_lose_writes,
+        "no_longer_diverged": cleared,
+        "still_diverged": &kept - &cleared,
+    });
+    output.result("ok", &object);
     Ok(())
+}
+
+/// Returns whether the member `id` says before `end` that it no longer counts as diverged.
+async fn wait_until_cleared(
+    client: &Client,
+    cluster: &ClusterStatus,
+    id: NodeId,
+    end: Instant,
+) -> bool {
+    let Some((addr, _)) = cluster.answering_at().find(|(_, node)| node.node_id == id) else {
+        return false;
+    };
+    loop {
+        match client.report_of(addr).await {
+            Ok(report) => {
+                let verdict = cluster.verdict(None, &[report]);
+                if !verdict.standing.diverged.contains(&id) {
+                    return true;
+                }
+            }
+            Err(status) => tracing::debug!("cannot get the report of node {id}: {status}"),
+        }
+        if Instant::now() >= end {
+            return false;
+        }
+        sleep(PAUSE).await;
+    }
 }
 
 fn warn_of_loss(causes: &str) {
