@@ -81,12 +81,11 @@ impl ClusterStatus {
     }
 
     pub(crate) fn verdict(&self, survey: Option<&Survey>, reports: &[Report]) -> Verdict {
-        let active: Vec<_> =
-            self.answers.values().flatten().filter(|node| node.is_active()).collect();
-        let is_down = |id| active.iter().all(|node| node.node_id != id);
+        let statuses: Vec<_> = self.answers.values().flatten().collect();
+        let is_down = |id| !statuses.iter().any(|node| node.node_id == id && node.is_active());
         match survey {
-            Some(survey) => Verdict::surveyed(survey, &self.members, &active, reports),
-            None => Verdict::new(&self.members, &active, reports, &is_down),
+            Some(survey) => Verdict::surveyed(survey, &self.members, &statuses, reports),
+            None => Verdict::new(&self.members, &statuses, reports, &is_down),
         }
     }
 
@@ -107,8 +106,8 @@ fn without_answer(answers: &BTreeMap<Address, Result<NodeStatus, Status>>) -> Fa
     }
     if let Some((addr, _)) = errors().find(|(_, error)| is_starting(error)) {
         return Failure::unreachable(format!(
-            "no node is ready{tried}: the node at {addr} is still starting, so wait, or read its \
-             log messages"
+            "no node is ready{tried}: the node at {addr} is starting or stopping, so wait, or \
+             read its log messages"
         ));
     }
     let reason = errors().next().map_or("", |(_, error)| &error.message);

@@ -68,7 +68,7 @@ pub struct MemberFaults {
 }
 
 /// Stands in [`MemberFaults::dial_errors`], which commands of earlier releases print as it is.
-pub const STILL_STARTING: &str = "it is still starting";
+pub const STILL_STARTING: &str = "it is starting or stopping";
 
 /// The revisions of this node and of another member after the same log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -269,7 +269,7 @@ impl OctopiiNode {
             causes.push(if refusals.contains_key(&id) {
                 format!("this node cannot connect to node {id} because of a refused certificate")
             } else if dial_errors.get(&id).is_some_and(|error| error == STILL_STARTING) {
-                format!("node {id} is still starting")
+                format!("node {id} is starting or stopping")
             } else if dial_errors.contains_key(&id) {
                 format!("this node cannot dial the address of node {id}")
             } else {

@@ -194,10 +194,10 @@ fn status_calls_a_node_that_repairs_its_state_starting() {
     let _second = Running::spawn(&mut home.command(&["node", "--data-dir", "node2"]));
 
     let status = || home.run(&["cluster", "status", "--node", &one]);
-    let shown = crate::status_with(&["node 2 is still starting", " starting  "], status);
+    let shown = crate::status_with(&["node 2 is starting", " starting  "], status);
     assert!(!shown.contains("does not answer"), "{shown}");
     eventually_blocking("the error", || {
         let alone = home.run(&["cluster", "status", "--timeout=2s", "--node", &two]);
-        if crate::stderr(&alone).contains("is still starting") { Ok(()) } else { Err(alone) }
+        if crate::stderr(&alone).contains("is starting") { Ok(()) } else { Err(alone) }
     });
 }

@@ -97,7 +97,7 @@ impl Verdict {
             running,
             ..MemberHealth::default()
         };
-        Self { silent, ..Self::judge(standing, lag, members, reports, of_leader) }
+        Self { silent, ..Self::judge(standing, lag, members, statuses, reports) }
     }
 
     /// Like [`new`](Self::new), but the members have said which of them work.
@@ -107,7 +107,6 @@ impl Verdict {
         statuses: &[&NodeStatus],
         reports: &[Report],
     ) -> Self {
-        let of_leader = leader_report(statuses, reports);
         let ids = members.iter().map(|member| member.id);
         // A leader of an earlier release has its figures only in its status.
         let lag = match latest_leader(statuses) {
@@ -118,7 +117,7 @@ impl Verdict {
             silent: ids.filter(|id| !survey.standing.running.contains(id)).collect(),
             dialled: survey.dialled.clone(),
             version: Some(Rise::new(survey, members)),
-            ..Self::judge(survey.standing.clone(), lag, members, reports, of_leader)
+            ..Self::judge(survey.standing.clone(), lag, members, statuses, reports)
         }
     }
 
@@ -127,9 +126,10 @@ impl Verdict {
         mut standing: MemberHealth,
         lag: BTreeMap<NodeId, u64>,
         members: &[Member],
+        statuses: &[&NodeStatus],
         reports: &[Report],
-        of_leader: Option<&Report>,
     ) -> Self {
+        let of_leader = leader_report(statuses, reports);
         let is_member = |id: &NodeId| members.iter().any(|member| member.id == *id);
         let revoked: BTreeSet<_> =
             reports.iter().flat_map(|it| it.revoked.clone()).filter(is_member).collect();
@@ -143,7 +143,9 @@ impl Verdict {
         let consistency = Consistency::new(reports, is_member);
         standing.add_diverged(&consistency.diverged);
         standing.disputed = consistency.disputed();
-        let causes = OutageCauses::new(reports, &revoked, &standing);
+        let mut causes = OutageCauses::new(reports, &revoked, &standing);
+        // A node without consensus refuses the calls of members too, but tells its status.
+        causes.starting.retain(|id| statuses.iter().all(|node| node.node_id != *id));
         standing.behind.extend(causes.hung_disks.keys().filter(|id| is_member(id)));
         // The leader cannot know whether reads work.
         let refusal = of_leader.and_then(|it| it.troubles.refusal.as_deref());
@@ -217,7 +219,8 @@ impl Verdict {
         self.causes.dial_errors.get(&id).map(|(_, error)| error.as_str())
     }
 
-    /// Returns whether the member `id` accepts connections, but serves no calls yet.
+    /// Returns whether the member `id` accepts connections, but serves no calls. It is starting,
+    /// or for a moment stopping.
     pub fn is_starting(&self, id: NodeId) -> bool {
         self.causes.starting.contains(&id)
     }

@@ -82,7 +82,9 @@ impl OutageCauses {
         for (to, (from, _)) in &self.dial_errors {
             ailments.push(format!("node {from} cannot dial the address of node {to}"));
         }
-        ailments.extend(self.starting.iter().map(|id| format!("node {id} is still starting")));
+        for id in &self.starting {
+            ailments.push(format!("node {id} is starting or stopping"));
+        }
         let nodes: Vec<_> = self.hung_disks.keys().map(|id| format!("node {id}")).collect();
         match &nodes[..] {
             [] => {}
@@ -106,8 +108,8 @@ impl OutageCauses {
         }
         for id in &self.starting {
             warnings.push(format!(
-                "node {id} is still starting, which takes a while if it repairs its state or \
-                 replays a long log: wait, or read its log messages"
+                "node {id} is starting or stopping. A start takes a while if the node repairs its \
+                 state or replays a long log: wait, or read its log messages"
             ));
         }
         for (id, seconds) in &self.hung_disks {

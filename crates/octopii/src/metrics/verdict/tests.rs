@@ -1,4 +1,4 @@
-use octopii_raft::internal::RevisionDifference;
+use octopii_raft::internal::{RevisionDifference, STILL_STARTING};
 
 use super::*;
 
@@ -164,6 +164,19 @@ fn dial_error_is_named_only_for_a_member_that_is_not_reached() {
     let verdict = judge(&[4, 6], |it| it.member_faults.dial_errors.extend(errors.clone()));
     assert_eq!(verdict.warnings, ["node 1 cannot connect to node 4: pod cannot be found"]);
     assert_eq!([3, 4].map(|id| verdict.explains_silence(id)), [false, true]);
+}
+
+#[test]
+fn node_that_tells_its_status_is_not_starting() {
+    let leading = leader(1, 2);
+    let without_consensus = NodeStatus { role: "none".to_owned(), ..leader(3, 0) };
+    let mut report = Report { node_id: 1, ..Report::default() };
+    report.member_faults.dial_errors.extend([3, 4].map(|id| (id, STILL_STARTING.to_owned())));
+
+    let statuses = [&leading, &without_consensus];
+    let verdict = Verdict::new(&leading.members, &statuses, &[report], &|id| id >= 3);
+    assert_eq!([3, 4].map(|id| verdict.is_starting(id)), [false, true]);
+    assert_eq!(verdict.ailments(), ["node 4 is starting or stopping"]);
 }
 
 #[test]

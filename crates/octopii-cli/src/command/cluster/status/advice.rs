@@ -44,7 +44,8 @@ pub(super) fn for_member(health: &ClusterHealth, member: &Member) -> Option<Stri
         if *voter { !verdict.dialled.contains(id) } else { verdict.silent.contains(id) };
     if node.members.is_empty() && is_refused {
         return Some(format!(
-            "node {id} runs without its data: start it with its data directory, or run `{}`",
+            "{}: start it with its data directory, or run `{}`",
+            node.describe_lack(),
             removal()
         ));
     }

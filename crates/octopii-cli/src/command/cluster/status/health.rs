@@ -253,7 +253,7 @@ fn explain_outage(
         } else if let Some(error) = verdict.dial_error(*id) {
             format!("node {id} cannot be dialled ({error})")
         } else if verdict.is_starting(*id) {
-            format!("node {id} is still starting")
+            format!("node {id} is starting or stopping")
         } else {
             describe_running(cluster, *id).unwrap_or_else(|| format!("start node {id} at {addr}"))
         }
