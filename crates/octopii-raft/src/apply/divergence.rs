@@ -1,10 +1,11 @@
 //! What a node keeps on disk after its state has diverged from that of the majority: a marker, and
-//! a backup of that state before another one replaces it.
+//! a backup of that state before another one replaces it. A dispute has a marker too.
 
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use octopii_transport::{EventKind, Monitor, NodeId};
 use octopii_vfs::{OpenMode, Vfs, read_file, write_file_durable};
@@ -12,16 +13,27 @@ use octopii_vfs::{OpenMode, Vfs, read_file, write_file_durable};
 use crate::apply::revisions::Divergence;
 use crate::apply::state::SharedMachine;
 use crate::protocol::wire;
-use crate::snapshot::restore::divergence_marker;
+use crate::snapshot::restore::{dispute_marker, divergence_marker, has_marker, remove_durably};
 use crate::snapshot::stream::StreamedParts;
 
 /// Contains the [`forced_voters`](SharedMachine::forced_voters).
 const FORCED_VOTERS: &str = "forced-voters";
 
+/// What a dispute means for a node, and how it ends.
+pub(crate) const DISPUTED: &str = "this node has differed from another member, and no majority of \
+    the voters has decided between them, so it sends no snapshots: start all voters. If they \
+    cannot decide, create the file state/repair at a member that is wrong or far behind, and \
+    restart it";
+
 impl SharedMachine {
     /// Reads the marker of an earlier process, which contains the [`Divergence`]. Without it, the
     /// node would answer reads between a restart and the next comparison. Blocks.
     pub(crate) fn load_divergence(&self) -> io::Result<()> {
+        if has_marker(&**self.store.vfs(), &dispute_marker(self.store.dir()))? {
+            tracing::warn!("{DISPUTED}");
+            self.is_disputed.store(true, Ordering::Relaxed);
+        }
+
         let text = match read_file(&**self.store.vfs(), &self.marker(), 1024) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             text => text?,
@@ -62,6 +74,32 @@ impl SharedMachine {
             && last >= index
         {
             self.set_divergence(Some(Divergence { index, revision: Divergence::REPLACED })).await;
+        }
+    }
+
+    /// Returns whether this state has differed from that of another member, and no majority has
+    /// decided between them since.
+    pub(crate) fn is_disputed(&self) -> bool {
+        self.is_disputed.load(Ordering::Relaxed)
+    }
+
+    /// Stores that durably, because the other member can be down after a restart.
+    pub(crate) async fn set_disputed(&self, is_disputed: bool) {
+        if self.is_disputed.swap(is_disputed, Ordering::Relaxed) == is_disputed {
+            return;
+        }
+        if is_disputed {
+            tracing::warn!("{DISPUTED}");
+        }
+
+        let vfs = Arc::clone(self.store.vfs());
+        let dir = self.store.dir().to_owned();
+        let storing = move || match is_disputed {
+            true => write_file_durable(&*vfs, &dispute_marker(&dir), &[]),
+            false => remove_durably(&*vfs, &dir, &dispute_marker(&dir)),
+        };
+        if let Err(error) = self.executor.blocking(storing).await {
+            tracing::warn!("cannot update {}: {error}", dispute_marker(self.store.dir()).display());
         }
     }
 
@@ -164,10 +202,7 @@ impl SharedMachine {
 
 /// Writes or removes the marker. A forced change applies only to the divergence before it.
 fn store_divergence(vfs: &dyn Vfs, dir: &Path, divergence: Option<Divergence>) -> io::Result<()> {
-    let remove = |path: &Path| match vfs.remove_file(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed.and_then(|()| vfs.sync_dir(dir)),
-    };
+    let remove = |path: &Path| remove_durably(vfs, dir, path);
     let marker = divergence_marker(dir);
     let forced_voters = dir.join(FORCED_VOTERS);
     let Some(Divergence { index, revision }) = divergence else {

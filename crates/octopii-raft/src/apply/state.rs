@@ -71,6 +71,7 @@ pub(crate) struct SharedMachine {
     recent_revisions: Mutex<RecentRevisions>,
     pub(super) divergence: Mutex<Option<Divergence>>,
     pub(super) forced_voters: Mutex<Option<BTreeSet<NodeId>>>,
+    pub(super) is_disputed: AtomicBool,
     /// Copy of the version in `state`, which a slow command can lock for a long time.
     version: Mutex<Arc<ClusterVersion>>,
     /// Copy of the map in `state`, in which timers, leases and tokens are current. A copy after
@@ -198,6 +199,7 @@ impl SharedMachine {
             recent_revisions: Mutex::new(RecentRevisions::new(applied.index, applied.revision)),
             divergence: Mutex::new(None),
             forced_voters: Mutex::new(None),
+            is_disputed: AtomicBool::new(false),
             applied: watch::Sender::new(applied),
             history_bytes,
             observers: Mutex::default(),

@@ -287,7 +287,8 @@ impl MemberService {
             self.machine.discard(path).await;
             return Ok(newer);
         }
-        if self.machine.is_diverged()
+        // A leader of an earlier release sends snapshots in a dispute too.
+        if (self.machine.is_diverged() || self.operations.network.is_disputed())
             && let Err(error) = self.machine.save_backup().await
         {
             tracing::warn!("refused a received snapshot: {error}");

@@ -11,6 +11,12 @@ use crate::network::message::{self, RevisionSample};
 use crate::protocol::member::Member;
 
 impl MemberNetwork {
+    /// Returns whether no majority has decided a difference of this node. Unlike the marker, this
+    /// includes a difference that was found a moment ago.
+    pub(crate) fn is_disputed(&self) -> bool {
+        self.machine.is_disputed() || self.differences.has_undecided()
+    }
+
     /// Returns the sample of this node after the last entry that it has applied.
     pub(crate) fn latest_sample(&self) -> Option<RevisionSample> {
         let index = self.machine.applied().borrow().index?;

@@ -29,6 +29,8 @@ struct RevisionMismatch {
     since: u64,
     own: RevisionSample,
     other: RevisionSample,
+    /// Whether a majority of the voters has agreed with this node since then.
+    is_decided: bool,
 }
 
 /// What a comparison has changed.
@@ -59,7 +61,10 @@ impl RevisionDifferences {
             if is_equal {
                 return None;
             }
-            members.insert(member, RevisionMismatch { since: own.index, own, other });
+            members.insert(
+                member,
+                RevisionMismatch { since: own.index, own, other, is_decided: false },
+            );
             return Some(AgreementChange::Differs);
         };
 
@@ -83,6 +88,20 @@ impl RevisionDifferences {
     /// Returns the earliest entry at which a difference was found.
     pub(crate) fn first_index(&self) -> Option<u64> {
         self.members.lock().values().map(|mismatch| mismatch.since).min()
+    }
+
+    /// Records that a majority of the voters has agreed with this node at the entry `index`.
+    pub(crate) fn record_majority(&self, index: u64) {
+        for mismatch in self.members.lock().values_mut() {
+            mismatch.is_decided |= mismatch.since <= index;
+        }
+    }
+
+    /// Returns whether a member differs, and no majority has decided against it.
+    pub(crate) fn has_undecided(&self) -> bool {
+        let diverged = self.diverged();
+        let members = self.members.lock();
+        members.iter().any(|(id, mismatch)| !mismatch.is_decided && !diverged.contains(id))
     }
 
     /// Forgets the nodes that have left the cluster.

@@ -26,6 +26,26 @@ pub(crate) fn divergence_marker(state_dir: &Path) -> PathBuf {
     state_dir.join("diverged")
 }
 
+/// Returns the file that exists while no majority has decided a difference from another member.
+pub(crate) fn dispute_marker(state_dir: &Path) -> PathBuf {
+    state_dir.join("disputed")
+}
+
+pub(crate) fn has_marker(vfs: &dyn Vfs, marker: &Path) -> io::Result<bool> {
+    match vfs.metadata(marker) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        found => found.map(|_| true),
+    }
+}
+
+/// Removes a file of `state_dir`, if it exists.
+pub(crate) fn remove_durably(vfs: &dyn Vfs, state_dir: &Path, path: &Path) -> io::Result<()> {
+    match vfs.remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed.and_then(|()| vfs.sync_dir(state_dir)),
+    }
+}
+
 /// Copies a [backup](crate::Consensus::backup) into the empty `state_dir` of a new node, verifies
 /// it, and returns its revision. Refuses any other file after its first bytes. Call
 /// [`adopt_backup`] before consensus starts.

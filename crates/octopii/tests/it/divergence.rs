@@ -430,6 +430,50 @@ async fn repair_of_either_member_ends_a_dispute() {
     }
 }
 
+/// With a copy of the leader's state, the third member would outvote the second one.
+#[simulated]
+async fn disputed_leader_sends_no_snapshot_even_after_its_restart() {
+    let mut cluster = Cluster::start(Storage::Disk, &[New, Old, Old], 0).await;
+    cluster.nodes[2].shutdown().await;
+    cluster.nodes[0].propose("-ann").await.unwrap();
+    sleep(Duration::from_secs(5)).await;
+    cluster.outlast_the_log(0).await;
+    sleep(Duration::from_secs(5)).await;
+    cluster.nodes[1].shutdown().await;
+
+    cluster.restart(0, New).await;
+    cluster.restart(2, Old).await;
+    sleep(Duration::from_secs(10)).await;
+    cluster.restart(1, Old).await;
+    sleep(Duration::from_secs(10)).await;
+    assert!(!is_diverged(&cluster.nodes[1]).await);
+
+    // The operator decides.
+    std::fs::write(cluster.state_file(0, "repair"), "").unwrap();
+    cluster.restart(0, Old).await;
+    for (at, node) in cluster.nodes.iter().enumerate() {
+        assert_eq!(ann(node).await, "present");
+        eventually("the end", async || !cluster.state_file(at, "disputed").exists()).await;
+    }
+}
+
+/// The majority has decided, although the third member has never learnt it.
+#[simulated]
+async fn member_that_died_with_a_difference_prevents_no_snapshot() {
+    let mut cluster = Cluster::start(Storage::Disk, &[New, New, Old], 0).await;
+    testing::partition([&cluster.nodes[1]], [&cluster.nodes[2]]);
+    cluster.nodes[0].propose("-ann").await.unwrap();
+    sleep(Duration::from_secs(5)).await;
+    cluster.nodes[1].shutdown().await;
+    sleep(Duration::from_secs(5)).await;
+    cluster.outlast_the_log(0).await;
+    sleep(Duration::from_secs(5)).await;
+    cluster.nodes[2].shutdown().await;
+
+    cluster.restart(1, New).await;
+    assert_eq!(ann(&cluster.nodes[1]).await, "absent");
+}
+
 #[simulated]
 async fn member_that_differs_gets_no_leadership() {
     for programs in [&[New, Old][..], &[New, Old, New]] {

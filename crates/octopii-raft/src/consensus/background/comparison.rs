@@ -6,7 +6,8 @@
 //! After it has applied entries, a follower compares itself with the leader, so an idle cluster
 //! sends nothing. While a node knows of a difference, it compares itself with all members. If a
 //! majority of the voters agrees on another revision, the node has *diverged*, and stops answering
-//! from its state.
+//! from its state. Until a majority has decided, the state is *disputed*, and the node sends no
+//! snapshots: each copy would be another vote for that state.
 //!
 //! Equal revisions hide a command that all members have skipped. They also hide that two members
 //! have skipped equally many different commands, unless one member was outvoted in between.
@@ -80,7 +81,9 @@ pub(crate) async fn answer(
 
 /// Returns whether there is nothing more to find out until the state or the leader changes.
 async fn compare(local: &LocalNode, network: &MemberNetwork, own: RevisionSample) -> bool {
-    let is_calm = || network.differences.is_empty() && !network.machine.is_diverged();
+    let machine = &network.machine;
+    let is_calm =
+        || network.differences.is_empty() && !machine.is_diverged() && !machine.is_disputed();
     if is_calm() {
         let leader = local.leader().filter(|(id, _)| *id != local.node_id);
         let Some((id, member)) = leader else { return true };
@@ -94,6 +97,11 @@ async fn compare(local: &LocalNode, network: &MemberNetwork, own: RevisionSample
         let disputed = network.differences.first_index().filter(|index| *index < own.index);
         let samples = disputed.and_then(|index| network.sample_at(index)).into_iter().chain([own]);
         join_all(samples.map(|sample| compare_with_all(local, network, sample))).await;
+        if machine.is_diverged() {
+            machine.set_disputed(false).await;
+        } else if !network.differences.is_empty() {
+            machine.set_disputed(network.differences.has_undecided()).await;
+        }
     }
     is_calm()
 }
@@ -154,6 +162,13 @@ async fn judge(
         || machine.divergence().is_some_and(|divergence| own.index < divergence.index);
     if is_outdated {
         return;
+    }
+
+    if is_majority(membership, &agreeing) {
+        network.differences.record_majority(own.index);
+        if !network.differences.has_undecided() {
+            machine.set_disputed(false).await;
+        }
     }
 
     let monitor = network.endpoint.monitor();
