@@ -2,7 +2,7 @@
 //! version.
 
 pub use octopii_raft::internal::releases::check_name;
-pub use octopii_raft::internal::{ChangeDelay, Survey, is_starting};
+pub use octopii_raft::internal::{BackupMark, ChangeDelay, Survey, is_starting};
 pub use octopii_rpc::internal::describe;
 pub use octopii_sha256::internal::HashCache;
 pub use octopii_transfer::internal::{
@@ -22,7 +22,7 @@ pub use octopii_vfs::{FileKind, write_file_durable};
 
 pub use crate::certificates::renewal::follow_renewals;
 pub use crate::client::{deny_if_revoked, has_ipv6};
-pub use crate::cluster::backup::is_restored_state_diverged;
+pub use crate::cluster::backup::restored_mark;
 pub use crate::config::load::load_file_alone;
 #[cfg(feature = "fuzzing")]
 pub use crate::config::parse_values;

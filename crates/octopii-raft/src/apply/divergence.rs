@@ -13,6 +13,7 @@ use octopii_vfs::{OpenMode, Vfs, read_file, write_file_durable};
 use crate::apply::revisions::Divergence;
 use crate::apply::state::SharedMachine;
 use crate::protocol::wire;
+use crate::snapshot::checkpoint::BackupMark;
 use crate::snapshot::restore::{dispute_marker, divergence_marker, has_marker, remove_durably};
 use crate::snapshot::stream::StreamedParts;
 
@@ -100,6 +101,16 @@ impl SharedMachine {
         };
         if let Err(error) = self.executor.blocking(storing).await {
             tracing::warn!("cannot update {}: {error}", dispute_marker(self.store.dir()).display());
+        }
+    }
+
+    pub(super) fn backup_mark(&self) -> BackupMark {
+        if self.is_diverged() {
+            BackupMark::Diverged
+        } else if self.is_disputed() {
+            BackupMark::Disputed
+        } else {
+            BackupMark::Unmarked
         }
     }
 

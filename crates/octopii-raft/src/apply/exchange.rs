@@ -30,7 +30,7 @@ impl SharedMachine {
         let opening = move || match snapshot {
             SnapshotData::Checkpoint(checkpoint) => Ok((
                 checkpoint.header.revision,
-                checkpoint.into_parts(shared.kind, shared.is_diverged()),
+                checkpoint.into_parts(shared.kind, shared.backup_mark()),
             )),
             SnapshotData::Staged(_) => Err(io::Error::other("the snapshot is not installed")),
             SnapshotData::File(path) => {

@@ -26,9 +26,27 @@ pub(crate) fn record_path(dir: &Path) -> PathBuf {
     dir.join("checkpoint")
 }
 
-/// Returns the key of the last entry in the backup of a diverged state.
-pub(crate) fn divergence_key() -> Bytes {
-    Bytes::from_owner(KeyNamespace::Kind.key(b"diverged"))
+/// What a node knew about its state when it made a backup.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BackupMark {
+    /// The node knew of no difference that speaks against its state.
+    Unmarked,
+    /// The node differed from another member, and no majority had decided between them.
+    Disputed,
+    /// A majority had outvoted the node.
+    Diverged,
+}
+
+impl BackupMark {
+    /// Returns the key of the last entry in such a backup.
+    pub(crate) fn key(self) -> Option<Bytes> {
+        let name: &[u8] = match self {
+            Self::Unmarked => return None,
+            Self::Disputed => b"disputed",
+            Self::Diverged => b"diverged",
+        };
+        Some(Bytes::from_owner(KeyNamespace::Kind.key(name)))
+    }
 }
 
 /// Encodes a header for the store, with at least [`MIN_HEADER`] bytes.
@@ -67,9 +85,9 @@ impl Checkpoint {
     }
 
     /// Returns the content of a snapshot file. Blocks.
-    pub(crate) fn into_parts(self, kind: MachineKind, is_diverged: bool) -> StreamedParts {
+    pub(crate) fn into_parts(self, kind: MachineKind, mark: BackupMark) -> StreamedParts {
         let kind = (Bytes::from_owner(KeyNamespace::Kind.key(&[])), kind.into());
-        let mark = is_diverged.then(|| Ok((divergence_key(), Bytes::new())));
+        let mark = mark.key().map(|key| Ok((key, Bytes::new())));
         stream::encode(&self.header, Box::new(self.state().content().chain([Ok(kind)]).chain(mark)))
     }
 }

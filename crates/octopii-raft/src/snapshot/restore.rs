@@ -11,7 +11,7 @@ use octopii_wal::WriteAheadLog;
 
 use crate::error::{SnapshotError, StartError};
 use crate::log::new_cluster;
-use crate::snapshot::checkpoint::{divergence_key, record_path};
+use crate::snapshot::checkpoint::{BackupMark, record_path};
 use crate::snapshot::file;
 use crate::snapshot::header::{SnapshotHeader, has_magic};
 use crate::snapshot::store::{path_of, position, read_meta};
@@ -85,23 +85,22 @@ pub fn stage_backup(
     Ok(revision)
 }
 
-/// Returns whether the backup that [`stage_backup`] has put into `state_dir` is from a node that
-/// had diverged. Returns `None` for a state machine in memory, whose backup does not record that.
-pub fn is_staged_backup_diverged(
+/// Returns the mark of the backup that [`stage_backup`] has put into `state_dir`. Returns `None`
+/// for a state machine in memory, whose backup has no place for a mark.
+pub fn staged_backup_mark(
     vfs: &dyn Vfs,
     state_dir: &Path,
-) -> Result<Option<bool>, SnapshotError> {
+) -> Result<Option<BackupMark>, SnapshotError> {
     let mut backup = file::open(vfs, &staged(state_dir))?;
     if !backup.header.is_store {
         return Ok(None);
     }
-    let mark = divergence_key();
+    let mut last_key = None;
     while let Some((key, _)) = read_entry(&mut backup.payload).map_err(SnapshotError::Input)? {
-        if key == mark {
-            return Ok(Some(true));
-        }
+        last_key = Some(key);
     }
-    Ok(Some(false))
+    let mut marks = [BackupMark::Disputed, BackupMark::Diverged].into_iter();
+    Ok(Some(marks.find(|mark| mark.key() == last_key).unwrap_or(BackupMark::Unmarked)))
 }
 
 /// Checks the first bytes of a backup.
@@ -159,6 +158,9 @@ pub struct Survivor {
     /// Whether its state has diverged from that of the majority. A recovery makes that state the
     /// cluster's.
     pub is_diverged: bool,
+    /// Whether its state differs from that of another member, and no majority has decided between
+    /// them.
+    pub is_disputed: bool,
 }
 
 impl Survivor {
@@ -177,11 +179,9 @@ impl Survivor {
         let members = membership.iter().flat_map(|membership| membership.nodes());
         let members = members.map(|(id, member)| (*id, member.addr.clone())).collect();
         let earlier_member = new_cluster::earlier_member(wal)?;
-        let is_diverged = match vfs.metadata(&divergence_marker(state_dir)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => false,
-            found => found.map(|_| true)?,
-        };
-        Ok(Self { last_log, members, earlier_member, is_diverged })
+        let is_diverged = has_marker(vfs, &divergence_marker(state_dir))?;
+        let is_disputed = has_marker(vfs, &dispute_marker(state_dir))?;
+        Ok(Self { last_log, members, earlier_member, is_diverged, is_disputed })
     }
 
     /// Makes the node the only member of a new cluster at its next start, with the address `addr`.

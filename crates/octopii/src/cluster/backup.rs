@@ -8,7 +8,7 @@ use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use octopii_macros::compile_once;
 use octopii_raft::internal::{
-    HttpToken, is_staged_backup_diverged, staged_http_tokens, surviving_releases,
+    BackupMark, HttpToken, staged_backup_mark, staged_http_tokens, surviving_releases,
 };
 use octopii_raft::{BackupVerifier, SnapshotError, Survivor, stage_backup};
 use octopii_rpc::{Code, Status};
@@ -176,11 +176,10 @@ pub fn restored_http_tokens(data_dir: &Path) -> Result<Vec<HttpToken>, RestoreEr
     Ok(tokens.into_iter().filter(|token| token.expires > now()).collect())
 }
 
-/// Returns whether the backup that [`restore`] has put into `data_dir` is from a diverged
-/// node. `None` if the backup does not record that. Blocks the thread.
-pub fn is_restored_state_diverged(data_dir: &Path) -> Result<Option<bool>, RestoreError> {
-    is_staged_backup_diverged(&RealVfs, &data_dir.join("state"))
-        .map_err(|e| RestoreError::State(e.into()))
+/// Returns the mark of the backup that [`restore`] has put into `data_dir`. `None` if the backup
+/// cannot have one. Blocks the thread.
+pub fn restored_mark(data_dir: &Path) -> Result<Option<BackupMark>, RestoreError> {
+    staged_backup_mark(&RealVfs, &data_dir.join("state")).map_err(|e| RestoreError::State(e.into()))
 }
 
 /// Turns a stopped member into a cluster of its own, after the majority is lost for good. All

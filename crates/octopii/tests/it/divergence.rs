@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use octopii::identity::{PeerRole, local_authority};
-use octopii::internal::is_restored_state_diverged;
+use octopii::internal::{BackupMark, restored_mark};
 use octopii::metrics::{EventKind, NotReady};
 use octopii::raft::{
     ConsensusError, DiskStateMachine, MachineError, Recovery, Rejected, SnapshotSource,
@@ -418,6 +418,7 @@ async fn repair_of_either_member_ends_a_dispute() {
         }
         cluster.nodes[0].propose("-ann").await.unwrap();
         assert_refused(cluster.nodes[0].remove_member(2).await, "differs from another member");
+        sleep(Duration::from_secs(5)).await;
 
         std::fs::write(cluster.state_file(wrong, "repair"), "").unwrap();
         cluster.restart(wrong, programs[1 - wrong]).await;
@@ -539,13 +540,35 @@ async fn backup_of_a_diverged_state_says_so_until_its_restore() {
 
         let dir = tempfile::tempdir().unwrap();
         restore(dir.path(), &mut &cluster.backup_through(&[at]).await[..]).unwrap();
-        assert_eq!(is_restored_state_diverged(dir.path()).unwrap(), Some(is_diverged));
+        let mark = if is_diverged { BackupMark::Diverged } else { BackupMark::Unmarked };
+        assert_eq!(restored_mark(dir.path()).unwrap(), Some(mark));
     }
 
     let in_memory = Cluster::with_diverged_third(Storage::Memory).await;
     let dir = tempfile::tempdir().unwrap();
     restore(dir.path(), &mut &in_memory.backup_through(&[2]).await[..]).unwrap();
-    assert_eq!(is_restored_state_diverged(dir.path()).unwrap(), None);
+    assert_eq!(restored_mark(dir.path()).unwrap(), None);
+}
+
+#[simulated]
+async fn restore_and_recovery_know_of_a_dispute() {
+    let mut cluster = Cluster::start(Storage::Disk, &[New, Old], u64::MAX).await;
+    cluster.nodes[0].propose("-ann").await.unwrap();
+    sleep(Duration::from_secs(2)).await;
+    let backup = cluster.backup_through(&[1]).await;
+    let dir = tempfile::tempdir().unwrap();
+    restore(dir.path(), &mut &backup[..]).unwrap();
+    assert_eq!(restored_mark(dir.path()).unwrap(), Some(BackupMark::Disputed));
+    assert_eq!(cluster.ann_in_backup(&backup).await, "present");
+
+    for node in &cluster.nodes {
+        node.shutdown().await;
+    }
+    let recovery = Recovery::open(&cluster.configs[1].data_dir).unwrap();
+    assert!(recovery.survivor().is_disputed);
+    recovery.commit().unwrap();
+    cluster.restart(1, Old).await;
+    eventually("the end", async || !cluster.state_file(1, "disputed").exists()).await;
 }
 
 #[simulated]

@@ -6,7 +6,7 @@ use std::io::{self, BufRead, IsTerminal, Read, Seek, Write};
 use std::path::Path;
 
 use futures_util::future::LocalBoxFuture;
-use octopii::internal::is_restored_state_diverged;
+use octopii::internal::{BackupMark, restored_mark};
 use octopii::raft::{Backup, Recovery};
 use octopii::transfer::{Digest, display_path};
 use octopii::vfs::{RealVfs, Vfs};
@@ -227,12 +227,17 @@ pub(super) fn restore(output: Output, path: &Path, dir: &Path) -> Result<(), Fai
     };
     let start = CommandLine::new("node --data-dir").path(dir);
     let revision = restored.map_err(Failure::failed)?;
-    let is_diverged = is_restored_state_diverged(dir).map_err(Failure::failed)?;
-    if is_diverged == Some(true) {
+    let mark = restored_mark(dir).map_err(Failure::failed)?;
+    let doubt = match mark {
+        Some(BackupMark::Diverged) => Some("had diverged from the majority"),
+        Some(BackupMark::Disputed) => Some("differed from another member"),
+        Some(BackupMark::Unmarked) | None => None,
+    };
+    if let Some(doubt) = doubt {
         tracing::warn!(
             target: ADVICE,
-            "this backup is from a node that had diverged from the majority, so it can lack \
-             acknowledged writes: if you have a backup from another node, restore that one"
+            "this backup is from a node that {doubt}, so it can lack acknowledged writes: if you \
+             have a backup from another node, consider that one"
         );
     }
     let mut tokens = Vec::new();
@@ -252,7 +257,12 @@ pub(super) fn restore(output: Output, path: &Path, dir: &Path) -> Result<(), Fai
              let the other nodes join:\n  {start} --authority FILE --id ID --member ID=ADDRESS \
              --bind ADDRESS"
         ),
-        &json!({ "revision": revision, "http_tokens": tokens, "diverged": is_diverged }),
+        &json!({
+            "revision": revision,
+            "http_tokens": tokens,
+            "diverged": mark.map(|mark| mark == BackupMark::Diverged),
+            "disputed": mark.map(|mark| mark == BackupMark::Disputed),
+        }),
     );
     Ok(())
 }
@@ -298,6 +308,14 @@ pub(super) fn recover(
              counts as diverged. If another node has survived, recover that one instead.",
         );
     }
+    let is_disputed = recovery.survivor().is_disputed;
+    if is_disputed {
+        STDERR.line(
+            "This node differs from another member, and no majority has decided between them, so \
+             it can lack acknowledged writes that are in its log. The recovery decides for the \
+             state of this node.",
+        );
+    }
     // The next start can rebuild a damaged store from the log, so an error must not prevent the
     // recovery.
     let missing = recovery.missing_versions(releases).inspect_err(|error| {
@@ -331,6 +349,7 @@ pub(super) fn recover(
             "removed": others.keys().collect::<Vec<_>>(),
             "missing_versions": missing.ok(),
             "diverged": is_diverged,
+            "disputed": is_disputed,
         }),
     );
     Ok(())
