@@ -84,8 +84,8 @@ impl MemberHealth {
     /// Returns whether a change to `voters` keeps a state that the others can be repaired from.
     pub fn keeps_good_state(&self, voters: &BTreeSet<NodeId>) -> bool {
         let current: BTreeSet<_> = self.voters.iter().flatten().copied().collect();
-        // Such a change would decide the dispute.
-        if current.symmetric_difference(voters).any(|id| self.disputed.contains(id)) {
+        // Any change could decide the dispute, or remove the voter that can.
+        if !self.disputed.is_empty() && current != *voters {
             return false;
         }
         // A voter that is down can have the only good state.
@@ -294,6 +294,8 @@ mod tests {
         assert_eq!(may_go(&MemberHealth { damaged: [1, 2].into(), ..healthy(2) }), [true, true]);
         assert_eq!(may_go(&MemberHealth { damaged: [1, 2].into(), ..diverged }), [false, true]);
         assert_eq!(may_go(&MemberHealth { disputed: [1, 2].into(), ..healthy(2) }), [false; 2]);
+        let tie = MemberHealth { disputed: [1, 2].into(), running: [1, 2].into(), ..healthy(3) };
+        assert!(!tie.keeps_good_state(&[1, 2].into()));
     }
 
     #[test]

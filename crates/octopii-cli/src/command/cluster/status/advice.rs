@@ -30,6 +30,8 @@ pub(super) fn for_member(health: &ClusterHealth, member: &Member) -> Option<Stri
             format!(
                 "node {id} answers the other members, but this command does not reach it at {addr}"
             )
+        } else if verdict.silent.contains(id) && *voter && !verdict.standing.disputed.is_empty() {
+            format!("node {id} does not answer: start it, so that it decides between the members")
         } else if verdict.silent.contains(id) {
             format!("node {id} does not answer: start it, or run `{}`", removal())
         } else {
