@@ -19,7 +19,7 @@ pub use crate::log::sync_watch::DISK_HANGS;
 pub use crate::member_health::{BrokenLink, MemberHealth};
 pub use crate::released_text::{ChangeDelay, is_starting};
 pub use crate::snapshot::checkpoint::BackupMark;
-pub use crate::snapshot::restore::staged_backup_mark;
+pub use crate::snapshot::restore::{cancel_repair, staged_backup_mark};
 pub use crate::state_machine::typed::TypedMachine;
 pub use crate::stats::{
     MemberFaults, RevisionDifference, STILL_STARTING, WriteObstacles, describe_reversion,

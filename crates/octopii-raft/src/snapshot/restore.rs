@@ -31,6 +31,16 @@ pub(crate) fn dispute_marker(state_dir: &Path) -> PathBuf {
     state_dir.join("disputed")
 }
 
+/// Returns the file with which the operator requests a repair. The repair removes it.
+pub(crate) fn repair_request(state_dir: &Path) -> PathBuf {
+    state_dir.join("repair")
+}
+
+/// Withdraws the request for a repair. After a recovery, no member is left to serve one.
+pub fn cancel_repair(vfs: &dyn Vfs, state_dir: &Path) -> Result<(), StartError> {
+    Ok(remove_durably(vfs, state_dir, &repair_request(state_dir))?)
+}
+
 pub(crate) fn has_marker(vfs: &dyn Vfs, marker: &Path) -> io::Result<bool> {
     match vfs.metadata(marker) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),

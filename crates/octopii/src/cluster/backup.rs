@@ -8,7 +8,8 @@ use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use octopii_macros::compile_once;
 use octopii_raft::internal::{
-    BackupMark, HttpToken, staged_backup_mark, staged_http_tokens, surviving_releases,
+    BackupMark, HttpToken, cancel_repair, staged_backup_mark, staged_http_tokens,
+    surviving_releases,
 };
 use octopii_raft::{BackupVerifier, SnapshotError, Survivor, stage_backup};
 use octopii_rpc::{Code, Status};
@@ -244,8 +245,10 @@ impl Recovery {
         Ok(missing)
     }
 
-    /// Makes the node the only member at its next start. This cannot be undone.
+    /// Makes the node the only member at its next start, and withdraws a request for a repair. This
+    /// cannot be undone.
     pub fn commit(mut self) -> Result<(), RestoreError> {
+        cancel_repair(&RealVfs, &self.dir.join("state"))?;
         // The next start then adopts the incarnation in the log: the new one, or after a crash here
         // the old one.
         self.record.in_log = false;

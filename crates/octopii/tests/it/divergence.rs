@@ -337,6 +337,8 @@ async fn diverged_survivor_can_be_recovered() {
         node.shutdown().await;
     }
 
+    // The operator has tried a repair first.
+    std::fs::write(cluster.state_file(0, "repair"), "").unwrap();
     assert!(!Recovery::open(&cluster.configs[1].data_dir).unwrap().survivor().is_diverged);
     let recovery = Recovery::open(&cluster.configs[0].data_dir).unwrap();
     assert!(recovery.survivor().is_diverged);

@@ -20,11 +20,9 @@ use crate::network::message::{self, MemberRequest, SegmentReply, SegmentRequest}
 use crate::protocol::types::SnapshotMeta;
 use crate::released_text::cause;
 use crate::snapshot::file::RESERVED_FOR_LOG;
+use crate::snapshot::restore::repair_request;
 use crate::snapshot::segment::SegmentPosition;
 use crate::snapshot::store::SnapshotData;
-
-/// The operator creates this file in the state directory. The repair removes it.
-const REQUEST: &str = "repair";
 
 /// Size of a segment on a disk that is almost full.
 const MIN_SEGMENT: u64 = 1 << 20;
@@ -35,7 +33,7 @@ pub(super) async fn repair_if_requested(
     machine: RaftMachine,
 ) -> Result<(), StartError> {
     let executor = recovery.executor();
-    let request = recovery.state_dir.join(REQUEST);
+    let request = repair_request(&recovery.state_dir);
     let vfs = Arc::clone(&recovery.vfs);
     let path = request.clone();
     match executor.blocking(move || vfs.metadata(&path)).await {
