@@ -154,6 +154,10 @@ fn only_a_forced_removal_leaves_a_diverged_voter_alone() {
         if stderr(&output).contains("only good state") { Ok(output) } else { Err(output) }
     });
     failed(&refusal, 1, "node 2 has diverged");
+    eventually_blocking("the advice", || {
+        let status = home.run(&["cluster", "status", "--may-stop=2", "--node", healthy]);
+        if stderr(&status).contains("too few voters") { Ok(()) } else { Err(status) }
+    });
 
     let force = ["--json", "cluster", "remove", "1", "--force", "--timeout=60s", "--node", healthy];
     let forced = cluster.eventually(&force);

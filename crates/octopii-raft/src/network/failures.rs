@@ -72,7 +72,13 @@ impl MemberFailures {
         endpoint: &Endpoint,
     ) -> BTreeMap<NodeId, String> {
         let mut failed = self.failed_dials(local, endpoint);
-        failed.retain(|_, error| !matches!(error, ConnectError::NotTrusted { .. }));
+        let addr_of = |id| local.member(id).map(|member| member.addr);
+        failed.retain(|id, error| match error {
+            ConnectError::NotTrusted { .. } => false,
+            // A successor has taken over the address, so the member is simply gone.
+            ConnectError::WrongNode { found, .. } => addr_of(*found) != addr_of(*id),
+            _ => true,
+        });
         // While a name does not resolve, a dial waits for its last address, and returns no error.
         for (id, member) in local.membership().nodes() {
             failed.extend(endpoint.look_up_error(&member.addr).map(|error| (*id, error)));

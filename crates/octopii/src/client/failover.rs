@@ -58,7 +58,7 @@ const REVOKED: &str = "the certificate of this client is revoked: ask an operato
      restart the client with it";
 
 /// The causes of a request that a node has not answered in time.
-const LATE: &str = ": the node is busy, or the cluster has no quorum";
+pub(super) const LATE: &str = ": the node is busy, or the cluster has no quorum";
 
 /// Makes the error of a revoked client final, for a caller that would otherwise wait for the end of
 /// an outage.

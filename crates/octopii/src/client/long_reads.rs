@@ -8,8 +8,8 @@ use futures_util::StreamExt;
 use octopii_rpc::{Code, Status};
 use octopii_transport::{Address, Connection};
 
-use super::failover::MemberConnections;
-use super::{Client, no_answer};
+use super::Client;
+use super::failover::{LATE, MemberConnections};
 use crate::service::streams::{LongRead, Part};
 
 /// Time limit for all parts of a list or a backup.
@@ -66,7 +66,7 @@ impl Client {
                 .executor()
                 .timeout(self.timeout, opening)
                 .await
-                .unwrap_or_else(|| Err(no_answer(&node)))
+                .unwrap_or_else(|| Err(not_begun(&node)))
             {
                 Err(_) if self.successor(&connection).is_some() => connections.repeat(node),
                 Err(status) if status.code == Code::Unavailable => {
@@ -124,4 +124,10 @@ impl Client {
         let reached: BTreeSet<_> = connections.iter().map(|it| it.peer.node_id).collect();
         self.nodes.len() == 1 && reached.len() == 1
     }
+}
+
+/// Returns the error for a node that has accepted the connection, so the network is not at fault.
+fn not_begun(node: &Address) -> Status {
+    let message = format!("no answer from {node} in time{LATE}");
+    Status::new(Code::Unavailable, message).nested()
 }

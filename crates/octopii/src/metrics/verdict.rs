@@ -154,7 +154,7 @@ impl Verdict {
         let has_names = |it: &&Report| it.expiring.first().is_some_and(|(_, name)| name.is_some());
         let with_tokens = reports.iter().find(has_names).or(of_leader).or(reports.first());
 
-        let mut warnings = consistency.warnings(members);
+        let mut warnings = consistency.warnings(&standing, &causes.starting);
         warnings.extend(refusal.iter().map(|why| format!("the store refuses writes: {why}")));
         warnings.extend(revoked.iter().map(|id| {
             format!(
@@ -278,7 +278,12 @@ fn member_warnings(standing: &MemberHealth, lag: &BTreeMap<NodeId, u64>) -> Vec<
             .push(format!("the disk of node {id} is full: free some space there, or delete keys"));
     }
     for id in &standing.behind {
-        let entries = lag.get(id).map(|lag| format!(" by {lag} entries")).unwrap_or_default();
+        // A member can have stored all entries, and still lag in applying them.
+        let entries = lag
+            .get(id)
+            .filter(|lag| **lag > 0)
+            .map(|lag| format!(" by {lag} entries"))
+            .unwrap_or_default();
         warnings.push(format!(
             "node {id} is behind{entries}, and does not count as a working member until it has \
              caught up: if it stays behind, check its log messages"

@@ -180,10 +180,14 @@ impl Cluster {
 
     /// Returns a client of the members at these positions.
     fn operator(&self, positions: &[usize]) -> Client {
+        self.operator_with(positions, Duration::from_secs(10))
+    }
+
+    fn operator_with(&self, positions: &[usize], timeout: Duration) -> Client {
         let IdentitySource::LocalAuthority(dir) = &self.configs[0].identity else { unreachable!() };
         let operator = local_authority(&RealVfs, dir).unwrap().issue_as(99, PeerRole::Operator);
         let nodes = positions.iter().map(|at| self.configs[*at].bind);
-        fixture::client(&operator.unwrap(), nodes, Duration::from_secs(10))
+        fixture::client(&operator.unwrap(), nodes, timeout)
     }
 
     async fn backup_through(&self, positions: &[usize]) -> Vec<u8> {
@@ -571,6 +575,16 @@ async fn restore_and_recovery_know_of_a_dispute() {
     recovery.commit().unwrap();
     cluster.restart(1, Old).await;
     eventually("the end", async || !cluster.state_file(1, "disputed").exists()).await;
+}
+
+#[simulated]
+async fn backup_without_a_quorum_does_not_blame_the_network() {
+    let cluster = Cluster::with_diverged_third(Storage::Disk).await;
+    cluster.nodes[0].shutdown().await;
+    cluster.nodes[1].shutdown().await;
+    let client = cluster.operator_with(&[2], Duration::from_secs(3));
+    let error = client.backup().await.map(drop).unwrap_err();
+    assert!(error.message.contains("quorum"), "{error}");
 }
 
 #[simulated]

@@ -31,7 +31,7 @@ pub(super) async fn transfer_and_wait(
     if !ailments.is_empty() {
         tracing::warn!(
             target: ADVICE,
-            "the next leader may be unable to replicate to some members: {}",
+            "the leadership moves while not all members are healthy: {}",
             ailments.join(", ")
         );
     }

@@ -259,6 +259,15 @@ pub(super) async fn spare(
     let learners = cluster.members.iter().filter(|member| !member.voter).map(|member| member.id);
     let spares = learners.filter(|id| *id != old && verdict.standing.is_intact(*id));
     let best = spares.min_by_key(|id| verdict.lag.get(id).copied().unwrap_or(u64::MAX));
+    let is_unfit = |id: &NodeId| *id != old && verdict.standing.damaged.contains(id);
+    let unfit = cluster.members.iter().find(|member| !member.voter && is_unfit(&member.id));
+    if let (None, Some(learner)) = (best, unfit) {
+        return Err(Failure::failed(format!(
+            "learner {} cannot replace node {old}, because its state has diverged or is damaged: \
+             repair it as `octopii cluster status` describes, or start a new node",
+            learner.id
+        )));
+    }
     best.ok_or_else(|| match survey {
         Ok(_) => Failure::failed(format!(
             "no learner is running that could replace node {old}: start a new node with `octopii \

@@ -183,8 +183,8 @@ impl LeaderOperations {
             }
             VoterChangeError::NoQuorum(faults) | VoterChangeError::Harmful(faults) => {
                 AttemptResult::Refused(format!(
-                    "the change would leave the cluster without a quorum: {faults}. First repair, \
-                     replace or remove the voters that cannot store a write"
+                    "the change would leave the cluster without a quorum of healthy voters: \
+                     {faults}. First repair, replace or remove these voters"
                 ))
             }
             VoterChangeError::LosesState(faults) => AttemptResult::Refused(format!(

@@ -2,10 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use octopii_raft::internal::{RevisionDifference, describe_reversion};
+use octopii_raft::internal::{MemberHealth, RevisionDifference, describe_reversion};
 use octopii_transport::NodeId;
 
-use crate::service::Member;
 use crate::service::health::Report;
 
 /// What the reports say about the data of the members.
@@ -15,6 +14,8 @@ pub struct Consistency {
     pub diverged: BTreeSet<NodeId>,
     /// Members that have lost entries which they had acknowledged.
     pub reverted: BTreeSet<NodeId>,
+    /// Members that do not call themselves diverged. The others learn that at the next comparison.
+    unmarked: BTreeSet<NodeId>,
     /// The differences by the pair of members, of which the first has reported it.
     differences: BTreeMap<(NodeId, NodeId), RevisionDifference>,
 }
@@ -25,6 +26,9 @@ impl Consistency {
         for report in reports.iter().filter(|report| is_member(&report.node_id)) {
             let faults = &report.member_faults;
             all.diverged.extend(faults.diverged.iter().filter(|id| is_member(id)));
+            if !faults.diverged.contains(&report.node_id) {
+                all.unmarked.insert(report.node_id);
+            }
             all.reverted.extend(faults.reverted.iter().filter(|id| is_member(id)));
             for (&other, &difference) in faults.differences.iter().filter(|(id, _)| is_member(id)) {
                 if !all.differences.contains_key(&(other, report.node_id)) {
@@ -59,26 +63,20 @@ impl Consistency {
     }
 
     /// Returns the findings with their next step.
-    pub(super) fn warnings(&self, members: &[Member]) -> Vec<String> {
-        let has_source = members.iter().any(|member| !self.diverged.contains(&member.id));
-        let remedy = match has_source {
-            true => {
-                "run the same program on all members. If the node still differs, create the file \
-                 state/repair in its data directory, and restart it"
-            }
-            false => {
-                "no other member can repair it. Restore a backup, or stop the node and keep its \
-                 state with `octopii cluster recover`"
-            }
-        };
+    pub(super) fn warnings(
+        &self,
+        standing: &MemberHealth,
+        starting: &BTreeSet<NodeId>,
+    ) -> Vec<String> {
         let mut warnings = Vec::new();
         for id in &self.diverged {
             let mut involved = self.differences.iter().filter(|((a, b), _)| a == id || b == id);
             let example = involved.next().map(|it| format!(" ({})", describe(it)));
             warnings.push(format!(
                 "node {id} has diverged from a majority of the voters{}, so it answers no reads: \
-                 {remedy}",
-                example.unwrap_or_default()
+                 {}",
+                example.unwrap_or_default(),
+                self.remedy(*id, standing, starting)
             ));
         }
         for difference in self.undecided() {
@@ -92,6 +90,26 @@ impl Consistency {
         }
         warnings.extend(self.reverted.iter().copied().map(describe_reversion));
         warnings
+    }
+
+    /// Returns the next step for the diverged member `id`.
+    fn remedy(
+        &self,
+        id: NodeId,
+        standing: &MemberHealth,
+        starting: &BTreeSet<NodeId>,
+    ) -> &'static str {
+        let is_source = |id: &NodeId| standing.is_intact(*id) && !standing.behind.contains(id);
+        if starting.contains(&id) || self.unmarked.contains(&id) {
+            "it is starting or catching up, as after a repair, so wait"
+        } else if standing.running.iter().any(is_source) {
+            "run the same program on all members. If the node still differs, create the file \
+             state/repair in its data directory, and restart it"
+        } else {
+            "no working member can repair it, so start the other voters first. If there are none, \
+             or they are lost for good, restore a backup, or keep the state of one node with \
+             `octopii cluster recover`"
+        }
     }
 
     fn undecided(&self) -> impl Iterator<Item = (&(NodeId, NodeId), &RevisionDifference)> {

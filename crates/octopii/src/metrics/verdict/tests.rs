@@ -153,6 +153,27 @@ fn only_a_diverged_member_counts_as_failed() {
 }
 
 #[test]
+fn repair_is_advised_only_if_it_can_work_and_has_not_begun() {
+    let advice = |down: &[NodeId], id, change: fn(&mut Report)| {
+        let mut verdict = judge(down, |it| {
+            it.member_faults.diverged.insert(id);
+            change(it);
+        });
+        verdict.warnings.remove(0)
+    };
+    assert!(advice(&[6], 3, |_| {}).contains("state/repair"));
+    assert!(advice(&[1, 2, 4, 5, 6], 3, |_| {}).contains("start the other voters"));
+    let behind = |it: &mut Report| it.member_faults.behind = Some([1].into());
+    assert!(advice(&[2, 4, 5, 6], 3, behind).contains("start the other voters"));
+
+    let starting =
+        |it: &mut Report| it.member_faults.dial_errors = [(3, STILL_STARTING.to_owned())].into();
+    assert!(advice(&[3, 6], 3, starting).ends_with("so wait"));
+    // The report of node 2 no longer has the mark.
+    assert!(advice(&[6], 2, |_| {}).ends_with("so wait"));
+}
+
+#[test]
 fn leader_decides_who_has_caught_up() {
     let verdict = judge(&[6], |it| it.member_faults.behind = Some([5].into()));
     assert_eq!((verdict.may_fail, verdict.standing.behind), (Some(1), [5].into()));

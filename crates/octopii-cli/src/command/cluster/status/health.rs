@@ -131,7 +131,10 @@ impl ClusterHealth {
                  changed during the check: try again"
             )));
         }
-        let remedy = match causes.is_empty() {
+        // One or two voters need each other, however healthy they are.
+        let voters = || self.cluster.members.iter().filter(|member| member.voter);
+        let is_needed_anyway = voters().count() < 3 && voters().any(|voter| voter.id == id);
+        let remedy = match causes.is_empty() || is_needed_anyway {
             true => {
                 "the cluster has too few voters. Grow the cluster to three voters first".to_owned()
             }
@@ -233,6 +236,12 @@ fn explain_outage(
         let cause = failed.values().next().map(|cause| format!(" ({cause})")).unwrap_or_default();
         let mut ailments = verdict.ailments();
         ailments.extend(causes_of_outage(cluster, verdict));
+        let answers = |id| cluster.answering_at().any(|(_, node)| node.node_id == id);
+        for Member { id, addr, .. } in cluster.members.iter().filter(|member| member.voter) {
+            if verdict.silent.contains(id) && !verdict.explains_silence(*id) && !answers(*id) {
+                ailments.push(format!("node {id} does not answer at {addr}"));
+            }
+        }
         let evidence = match ailments.is_empty() {
             true => "Read the logs of the members".to_owned(),
             false => format!("Resolve this: {}", ailments.join(", ")),
