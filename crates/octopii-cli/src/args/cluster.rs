@@ -144,8 +144,8 @@ pub(crate) enum ClusterCommand {
         /// Remove the member even at the risk of losing versions that were published with `octopii
         /// release put`. By default, a majority of the remaining voters must first have a copy of
         /// each version. The command lists any versions that were lost.
-        /// Also remove the member if only diverged voters remain: their state then becomes that of
-        /// the cluster
+        /// Also remove the member if the remaining voters are not known to have a good state. If
+        /// all of them have diverged, their state becomes that of the cluster
         #[arg(long)]
         force: bool,
     },
@@ -160,8 +160,8 @@ pub(crate) enum ClusterCommand {
         /// Replace the member even at the risk of losing versions that were published with `octopii
         /// release put`. By default, a majority of the voters that remain after the replacement
         /// must first have a copy of each version. The command lists any versions that were lost.
-        /// Also replace the member if only diverged voters remain: their state then becomes that of
-        /// the cluster
+        /// Also replace the member if its successor or the remaining voters are not known to have a
+        /// good state. If all of them have diverged, their state becomes that of the cluster
         #[arg(long)]
         force: bool,
     },

@@ -28,12 +28,19 @@ struct Cluster {
 
 impl Cluster {
     fn start() -> Self {
+        Self::start_with_vote(true)
+    }
+
+    /// Without a vote, node 2 is a learner.
+    fn start_with_vote(has_vote: bool) -> Self {
         let home = Home::new();
         let [healthy, diverged, http] = addresses();
         let first = alone(&home, "1", &healthy);
         let second = ready(&home, "node2", &["--id", "2", "--bind", &diverged]);
         home.change_members(&["add", "2", &diverged, "--node", &healthy]);
-        home.change_members(&["promote", "2", "--node", &healthy]);
+        if has_vote {
+            home.change_members(&["promote", "2", "--node", &healthy]);
+        }
         let token = home.run(&["http-token", "create", "--name=app", "--node", &healthy]);
         let token = succeeded(&token).trim().to_owned();
         succeeded(&home.run(&["kv", "put", "k", "v", "--node", &diverged]));
@@ -297,4 +304,17 @@ fn status_and_backup_name_a_dispute() {
     });
     assert!(backup.status.success());
     assert!(stderr(&backup).contains("node 1 and node 2 differ"), "{}", stderr(&backup));
+}
+
+#[test]
+fn diverged_learner_replaces_a_voter_only_by_force_and_with_a_warning() {
+    let cluster = Cluster::start_with_vote(false);
+    let Cluster { home, healthy, .. } = &cluster;
+    eventually_blocking("the refusal", || {
+        let output = home.run(&["cluster", "replace", "1", "--node", healthy]);
+        if stderr(&output).contains("learner 2 cannot replace") { Ok(()) } else { Err(output) }
+    });
+    let forced =
+        cluster.eventually(&["cluster", "replace", "1", "2", "--force", "--node", healthy]);
+    assert!(stderr(&forced).contains("node 2 gets a vote although"), "{forced:?}");
 }

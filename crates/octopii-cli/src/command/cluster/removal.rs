@@ -40,6 +40,14 @@ pub(super) async fn force(
         warn_of_loss(&verdict.ailments().join(", "));
     }
 
+    if let Some(new) = successor.filter(|new| health.damaged.contains(new)) {
+        tracing::warn!(
+            target: ADVICE,
+            "node {new} gets a vote although its state has diverged or is damaged: repair it, as \
+             `octopii cluster status` describes"
+        );
+    }
+
     let lost = client.releases().give_up(old).await?;
     // The leader must still refuse a loss of which this command has not warned.
     let mut needs_force = is_suspect;
