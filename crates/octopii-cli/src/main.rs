@@ -77,6 +77,8 @@ fn main() -> ExitCode {
     let words = octopii_rsync::internal::words();
     let hidden = if words.is_some() { Ok(()) } else { ticket::hide() };
     huge_pages::disable();
+    // Even the help can block on its output.
+    let prepared = hidden.and_then(|()| end_on_signals(words.is_some()));
     process::raise_open_file_limit();
     let args = words.map_or_else(args::parse_or_exit, |words| Args {
         json: false,
@@ -126,9 +128,7 @@ fn main() -> ExitCode {
         Command::Recv(recv) => output.aside(recv.stdout),
         _ => output,
     };
-    let outcome = hidden
-        .and_then(|()| end_on_signals(&args.command))
-        .and_then(|()| orphans::reap_during(|| run(output, args.command)));
+    let outcome = prepared.and_then(|()| orphans::reap_during(|| run(output, args.command)));
     log::print_repeated();
     log::STDOUT.drain(log::LAST_WAIT);
     match &outcome {
@@ -141,10 +141,9 @@ fn main() -> ExitCode {
     outcome.map_or_else(|failure| failure.code.into(), |()| ExitCode::SUCCESS)
 }
 
-fn end_on_signals(command: &Command) -> Result<(), Failure> {
+fn end_on_signals(is_rsync: bool) -> Result<(), Failure> {
     /// The exit code of rsync after a signal.
     const RSYNC_INTERRUPTED: u8 = 20;
-    let is_rsync = matches!(command, Command::Rsync { .. });
     let code = if is_rsync { RSYNC_INTERRUPTED } else { FailureKind::Stopped as u8 };
     enforce_signals(code).map_err(|e| Failure::failed(format!("cannot listen for signals: {e}")))
 }

@@ -1,6 +1,6 @@
 //! Tests that SIGTERM and SIGINT end a command that the kernel would let run, but not too early.
 
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
@@ -118,17 +118,37 @@ fn signal_ends_the_first_process_of_a_container() {
         (&["kv", "import"], Signal::INT),
     ] {
         let mut command = home.program("unshare", &[&container, words].concat());
-        let mut process = Process(command.stdin(Stdio::piped()).spawn().unwrap());
-        let children = format!("/proc/{0}/task/{0}/children", process.0.id());
-        let first: u32 = eventually_blocking("the command", || {
-            std::fs::read_to_string(&children).unwrap().trim().parse()
-        });
-
-        // The kernel drops a signal that arrives before the program has started.
-        eventually_blocking("the end", || {
-            signal_if_running(first, stop);
-            process.0.try_wait().unwrap().is_some()
-        });
-        assert_eq!(process.exit_code(), Some(130), "{words:?}");
+        let process = Process(command.stdin(Stdio::piped()).spawn().unwrap());
+        assert_eq!(stop_first_process(process, stop), Some(130), "{words:?}");
     }
+}
+
+#[test]
+#[ignore = "needs namespaces: just system-tests"]
+fn signal_ends_the_help_of_a_first_process_whose_output_is_blocked() {
+    let (_reader, mut writer) = std::os::unix::net::UnixStream::pair().unwrap();
+    writer.set_nonblocking(true).unwrap();
+    while writer.write(&[0]).is_ok() {}
+    writer.set_nonblocking(false).unwrap();
+
+    let home = Home::new();
+    let words = ["--pid", "--fork", "--kill-child", env!("CARGO_BIN_EXE_octopii"), "--help"];
+    let output = std::os::fd::OwnedFd::from(writer);
+    let process = Process(home.program("unshare", &words).stdout(output).spawn().unwrap());
+    assert_eq!(stop_first_process(process, Signal::TERM), Some(130));
+}
+
+/// Signals the child of `unshare` until it ends, and returns the exit code.
+fn stop_first_process(mut unshare: Process, stop: Signal) -> Option<i32> {
+    let children = format!("/proc/{0}/task/{0}/children", unshare.0.id());
+    let first: u32 = eventually_blocking("the command", || {
+        std::fs::read_to_string(&children).unwrap().trim().parse()
+    });
+
+    // The kernel drops a signal that arrives before the program has started.
+    eventually_blocking("the end", || {
+        signal_if_running(first, stop);
+        unshare.0.try_wait().unwrap().is_some()
+    });
+    unshare.exit_code()
 }
