@@ -17,7 +17,7 @@ pub use crate::kv::watch;
 pub use crate::log::store::TOPIC;
 pub use crate::log::sync_watch::DISK_HANGS;
 pub use crate::member_health::{BrokenLink, MemberHealth};
-pub use crate::released_text::{ChangeDelay, is_starting};
+pub use crate::released_text::{ChangeDelay, is_read_of_diverged_node, is_starting};
 pub use crate::snapshot::checkpoint::BackupMark;
 pub use crate::snapshot::restore::{cancel_repair, staged_backup_mark};
 pub use crate::state_machine::typed::TypedMachine;

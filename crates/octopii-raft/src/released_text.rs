@@ -4,6 +4,7 @@
 use octopii_rpc::{Code, Status};
 use openraft::errors::Fatal;
 
+use crate::apply::state::DIVERGED;
 use crate::error::SHUT_DOWN;
 use crate::protocol::types::TypeConfig;
 
@@ -16,6 +17,11 @@ pub(crate) fn lacks_space(error: &Status) -> bool {
 /// Returns whether a node has accepted a connection, but serves no calls on it yet.
 pub fn is_starting(error: &Status) -> bool {
     error.code == Code::Unavailable && error.message.contains("it may be starting or stopping")
+}
+
+/// Returns whether a node has refused a read, because it has diverged. It still forwards writes.
+pub fn is_read_of_diverged_node(error: &Status) -> bool {
+    error.message.contains(DIVERGED)
 }
 
 /// Why the leader refuses a change of the voters for now. Each cause can end by itself.

@@ -318,3 +318,19 @@ fn diverged_learner_replaces_a_voter_only_by_force_and_with_a_warning() {
         cluster.eventually(&["cluster", "replace", "1", "2", "--force", "--node", healthy]);
     assert!(stderr(&forced).contains("node 2 gets a vote although"), "{forced:?}");
 }
+
+#[test]
+fn diverged_node_releases_what_was_taken_through_it() {
+    let cluster = Cluster::start();
+    let Cluster { home, healthy, diverged, .. } = &cluster;
+    for words in [&["lock", "job"][..], &["hold", "held", "v"]] {
+        let options = ["--ttl=1h", "--timeout=60s", "--node", diverged, "--", "true"];
+        let mut command = home.command(&[&["kv"], words, &options].concat());
+        crate::isolate_lock(&mut command);
+        let output = command.output().unwrap();
+        succeeded(&output);
+        assert!(!stderr(&output).contains("cannot release"), "{output:?}");
+    }
+    let keys = cluster.eventually(&["kv", "list", "--keys", "--node", healthy]);
+    assert_eq!(stdout(&keys), "k\n");
+}

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use octopii_macros::compile_once;
+use octopii_raft::internal::is_read_of_diverged_node;
 use octopii_raft::{LockCommand, LockState};
 use octopii_rpc::{Code, Status};
 use tokio::sync::watch;
@@ -358,6 +359,10 @@ impl Lock {
         let has_lasted = match self.lease.kv.entry(&self.key).await {
             // The cluster was formed anew.
             Err(status) if status.code == Code::FailedPrecondition => false,
+            Err(status) if is_read_of_diverged_node(&status) => {
+                let deletion = self.lease.kv.transaction().when_holding(&self).delete(&self.key);
+                deletion.commit().await?.succeeded
+            }
             found => found?.1.is_some_and(|entry| entry.modified == self.token),
         };
         match self.release().await {

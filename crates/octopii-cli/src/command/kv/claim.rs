@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use octopii::internal::is_read_of_diverged_node;
 use octopii::kv::{KeyRange, Lease, Lock};
 use octopii::{Code, Kv, Status};
 use tokio::time::sleep;
@@ -65,11 +66,20 @@ impl KeyClaim {
     pub(super) async fn release(self, kv: &Kv) -> Result<bool, Status> {
         match self {
             Self::Lock(lock) => lock.release_checked().await,
-            Self::Key { lease, key, revision } => match unchanged_at(kv, &key, revision).await? {
-                Some(_) => lease.revoke().await.map(|()| true),
-                // The lease has no other key.
-                None => Ok(false),
-            },
+            Self::Key { lease, key, revision } => {
+                let has_lasted = match unchanged_at(kv, &key, revision).await {
+                    Err(status) if is_read_of_diverged_node(&status) => {
+                        let deletion = kv.transaction().when_revision(&key, revision).delete(&key);
+                        deletion.commit().await?.succeeded
+                    }
+                    unchanged => unchanged?.is_some(),
+                };
+                // Otherwise, the lease has no key any more.
+                if has_lasted {
+                    lease.revoke().await?;
+                }
+                Ok(has_lasted)
+            }
         }
     }
 }
