@@ -12,9 +12,10 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use octopii::network::ConnectError;
-use octopii::transfer::{Pairing, TransferPlan, TreeReport};
+use octopii::transfer::{Pairing, TransferPlan};
 use octopii::{Address, NodeId, OctopiiNode};
-use octopii_ssh::internal::{RemoteHost, STOPPED_AT_START, Session, SessionPlan, StopSignal};
+use octopii_send::internal::lost_host;
+use octopii_ssh::internal::{STOPPED_AT_START, Session, SessionPlan, StopSignal};
 
 pub(crate) use self::stream::StreamProducer;
 use crate::context::CommandContext;
@@ -196,13 +197,6 @@ pub(crate) fn report_watch(
     options.on_progress(Arc::new(bars.callback()));
 }
 
-/// Returns the error for a host at `addr` that an earlier transfer has given up. Further items
-/// would only repeat its retries.
-pub(crate) fn lost_host(host: &RemoteHost, addr: SocketAddr) -> Option<ConnectError> {
-    let reason = host.final_loss()?.to_string();
-    Some(ConnectError::InvalidAddress { addr, reason })
-}
-
 /// Names the only host in a failure, or replaces the failure by the loss of that host.
 fn in_terms_of_host(failure: Failure, session: &Session) -> Failure {
     if failure.kind == FailureKind::Stopped {
@@ -226,49 +220,4 @@ impl ResolvedPeers {
         let found = self.found.iter().find(|found| found.1 == addr);
         found.map_or_else(|| addr.to_string(), |found| found.0.clone())
     }
-}
-
-/// Returns whether a successful transfer has brought everything that the sender has not omitted. A
-/// file has no `tree`.
-pub(crate) fn has_arrived(tree: Option<&TreeReport>) -> bool {
-    tree.is_none_or(|tree| tree.failed == tree.omitted)
-}
-
-/// The entries of a directory that have not arrived.
-#[derive(Default)]
-pub(crate) struct EntryFailures {
-    failed: u64,
-    omitted: u64,
-}
-
-impl EntryFailures {
-    pub(crate) fn add(&mut self, report: &TreeReport) {
-        self.failed += report.failed - report.omitted;
-        self.omitted += report.omitted;
-    }
-
-    /// Fails if entries are missing. Omitted entries are no failures, except with `strict`.
-    pub(crate) fn check(&self, strict: bool) -> Result<(), Failure> {
-        let Self { failed, omitted } = *self;
-        Err(Failure::failed(match (failed, omitted) {
-            (1, _) => "1 entry of the directory failed".to_owned(),
-            (2.., _) => format!("{failed} entries of the directory failed"),
-            (0, 1..) if strict => {
-                format!(
-                    "--strict requires a complete copy, but the transfer omitted {omitted} of the \
-                     source's entries (symlinks, special files or files that vanished)"
-                )
-            }
-            _ => return Ok(()),
-        }))
-    }
-}
-
-/// Fails if entries are missing in the directory of this `report`. A file has none.
-pub(crate) fn check_entries(report: Option<&TreeReport>, strict: bool) -> Result<(), Failure> {
-    let mut entries = EntryFailures::default();
-    if let Some(report) = report {
-        entries.add(report);
-    }
-    entries.check(strict)
 }

@@ -6,9 +6,9 @@ use std::path::Path;
 use std::process::ExitStatus;
 use std::sync::Arc;
 
-use octopii::network::ConnectError;
 use octopii::transfer::{FetchError, display_path, display_text};
 use octopii::{Code, Status, TransferError};
+use octopii_send::internal as send;
 use octopii_ssh::internal::{self as ssh, ListenError, Stopped};
 
 /// Error of a command.
@@ -77,45 +77,10 @@ impl Failure {
 
     /// Names the peer of a failed transfer `host`. Over ssh, the user has never seen its address.
     pub(crate) fn naming(self, host: &str) -> Self {
-        let message = match self.cause.as_deref() {
-            Some(FetchError::Connect(error)) => name_in_dial(error, host),
-            Some(FetchError::Transfer(error)) => name_in_transfer(error, host),
-            Some(FetchError::Refused { status, .. }) => format!("{host}: {}", status.message),
-            Some(FetchError::Interrupted { reason, .. }) => {
-                format!("{host} stopped sending ({reason}): repeat the fetch to resume")
-            }
-            _ => return self,
-        };
-        Self::new(self.kind, message)
-    }
-}
-
-fn name_in_transfer(error: &TransferError, host: &str) -> String {
-    match error {
-        TransferError::Connect(error) => name_in_dial(error, host),
-        TransferError::Refused { refusal, .. } => format!("{host} refused the transfer: {refusal}"),
-        TransferError::PeerFailed { refusal, .. } => {
-            format!("{host} could not complete the transfer: {refusal}")
+        match self.cause.as_deref().and_then(|cause| send::name_host(cause, host)) {
+            Some(message) => Self::new(self.kind, message),
+            None => self,
         }
-        TransferError::OutcomeUnknown { error, .. } => format!(
-            "it is unknown whether {host} has stored everything: {}; check on that host later",
-            name_in_transfer(error, host)
-        ),
-        _ => error.to_string(),
-    }
-}
-
-/// The other errors of a dial do not occur with a host that was reached.
-fn name_in_dial(error: &ConnectError, host: &str) -> String {
-    let is_over_ssh = host.parse::<octopii::Address>().is_err();
-    match error {
-        ConnectError::Unreachable(_) if is_over_ssh => format!(
-            "no answer from {host}: check that ssh still reaches it, and run the command again"
-        ),
-        ConnectError::InvalidAddress { reason, .. } if is_over_ssh => reason.clone(),
-        ConnectError::Unreachable(addr) => error.to_string().replace(&addr.to_string(), host),
-        ConnectError::Refused { reason, .. } => format!("{host} refused the connection: {reason}"),
-        _ => error.to_string(),
     }
 }
 
@@ -138,17 +103,7 @@ impl From<Status> for Failure {
 
 impl From<FetchError> for Failure {
     fn from(error: FetchError) -> Self {
-        let is_dial = |error: &FetchError| matches!(error, FetchError::Connect(_));
-        let is_unreachable = match &error {
-            FetchError::NoPeer(errors) => errors.iter().all(|(_, error)| is_dial(error)),
-            error => is_dial(error),
-        };
-        let kind = match error {
-            FetchError::Transfer(TransferError::OutcomeUnknown { .. }) => FailureKind::Unknown,
-            _ if is_unreachable => FailureKind::Unreachable,
-            _ => FailureKind::Failed,
-        };
-        let failure = Self::new(kind, &error);
+        let failure = Self::from(send::Error::from(&error));
         Self { cause: Some(Arc::new(error)), ..failure }
     }
 }
@@ -164,11 +119,17 @@ impl From<TransferError> for Failure {
 
 impl From<ssh::Error> for Failure {
     fn from(error: ssh::Error) -> Self {
+        send::Error::from(error).into()
+    }
+}
+
+impl From<send::Error> for Failure {
+    fn from(error: send::Error) -> Self {
         let kind = match error.kind() {
-            ssh::ErrorKind::Unreachable => FailureKind::Unreachable,
-            ssh::ErrorKind::TimedOut => FailureKind::Unknown,
-            ssh::ErrorKind::Stopped => FailureKind::Stopped,
-            ssh::ErrorKind::MissingPath | ssh::ErrorKind::Failed => FailureKind::Failed,
+            send::ErrorKind::Failed => FailureKind::Failed,
+            send::ErrorKind::Unknown => FailureKind::Unknown,
+            send::ErrorKind::Unreachable => FailureKind::Unreachable,
+            send::ErrorKind::Stopped => FailureKind::Stopped,
         };
         Self::new(kind, error)
     }
@@ -194,6 +155,8 @@ pub(crate) fn one_line(message: impl fmt::Display) -> String {
 
 #[cfg(test)]
 mod tests {
+    use octopii::network::ConnectError;
+
     use super::*;
 
     #[test]

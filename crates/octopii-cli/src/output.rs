@@ -5,6 +5,7 @@ pub(crate) mod log;
 mod path_line;
 pub(crate) mod progress;
 pub(crate) mod relay;
+pub(crate) mod report_queue;
 mod screen;
 pub(crate) mod ssh;
 pub(crate) mod warnings;
@@ -22,6 +23,7 @@ use data_encoding::HEXLOWER;
 use octopii::identity::Rights;
 use octopii::rpc::Metadata;
 use octopii::transfer::{display_path, display_text};
+use octopii_send::internal::{RelayedLine, UserScreen};
 use octopii_ssh::internal::BlockingOutput;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde_json::{Value, json};
@@ -29,7 +31,6 @@ use serde_json::{Value, json};
 use crate::exit::Failure;
 pub(crate) use crate::output::command_line::CommandLine;
 use crate::output::log::{STDERR, STDOUT};
-use crate::output::relay::{RelayedLine, UserScreen};
 
 /// Prints results on standard output. Errors and progress go to standard error.
 #[derive(Debug, Clone, Copy)]
@@ -108,7 +109,7 @@ impl Output {
 
     /// Returns whether to show progress bars: only for text output on a terminal.
     pub(crate) fn interactive(self) -> bool {
-        !self.json && !self.is_quiet && UserScreen::get().is_terminal
+        !self.json && !self.is_quiet && user_screen().is_terminal
     }
 
     /// Prints a result as a line of text or as a JSON object. Escapes control characters, which can
@@ -218,7 +219,7 @@ impl Output {
 
     /// Returns whether results are text, and go to another place than errors.
     pub(crate) fn has_separate_errors(self) -> bool {
-        !self.json && !self.is_aside && !UserScreen::get().is_one_stream
+        !self.json && !self.is_aside && !user_screen().is_one_stream
     }
 
     fn notice(self, line: String, value: &Value) {
@@ -248,13 +249,11 @@ impl Output {
     }
 }
 
-impl UserScreen {
-    /// Returns where the user reads the output of this process.
-    pub(crate) fn get() -> Self {
-        match relay::get() {
-            Some(relay) => relay.screen,
-            None => Self { is_terminal: *IS_TERMINAL, is_one_stream: *IS_ONE_STREAM },
-        }
+/// Returns where the user reads the output of this process.
+pub(crate) fn user_screen() -> UserScreen {
+    match relay::get() {
+        Some(relay) => relay.screen,
+        None => UserScreen { is_terminal: *IS_TERMINAL, is_one_stream: *IS_ONE_STREAM },
     }
 }
 

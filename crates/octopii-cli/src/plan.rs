@@ -7,7 +7,6 @@
 //! `TransferPlan` carries it on every route. Only an option that needs the consent of an ssh host
 //! is also part of the host's task.
 
-pub(crate) mod item_batch;
 mod list;
 mod patterns;
 mod pull;
@@ -26,8 +25,7 @@ use octopii_ssh::internal::{HostPath, LaunchMethod, SILENCE, SessionPlan, Task, 
 pub(crate) use self::patterns::{DirectoryEntries, MAX_READ, local_entries};
 pub(crate) use self::pull::{PullContent, listing};
 pub(crate) use self::push::from::{RemoteSources, carried_options};
-pub(crate) use self::push::sources;
-pub(crate) use self::push::{PushContent, ReleaseOptions, SendItem, SendItemKind};
+pub(crate) use self::push::{PushContent, sources};
 use crate::args::{IdentityArgs, PatternArg, SshArgs, TicketArgs, TransferArgs};
 use crate::delivery::Route;
 use crate::exit::{Failure, forbid};

@@ -15,6 +15,7 @@ use octopii::transfer::{
     FailureCode, Fetch, FetchError, FetchEvent, Fetched, SharedKind, TransferPlan, decode_name,
     encode_name,
 };
+use octopii_send::internal::{check_entries, count_concurrent, has_arrived};
 use octopii_ssh::internal::{Session, StopSignal};
 use serde_json::json;
 use tokio::io::stdout;
@@ -23,11 +24,11 @@ use tokio::time::timeout;
 use self::destination::{LocalDestination, warn_of_number};
 use self::wildcards::{RemoteMatch, last_name};
 use crate::context::CommandContext;
-use crate::delivery::{Delivery, check_entries, has_arrived, printer, report_watch};
+use crate::delivery::{Delivery, printer, report_watch};
 use crate::exit::{Failure, FailureKind};
 use crate::output::progress::TransferBars;
 use crate::output::{Output, WithFileName};
-use crate::plan::{Plan, PullContent, item_batch, surprises};
+use crate::plan::{Plan, PullContent, surprises};
 
 /// Time for a fetch to report its result after its node has shut down.
 const LAST_RESULT: Duration = Duration::from_millis(250);
@@ -150,6 +151,7 @@ impl FetchQueue {
                         false,
                     );
                     check_entries(fetched.tree.as_deref(), plan.options.strict())
+                        .map_err(Failure::from)
                 }
                 None => fetch_creating(delivery, plan, path).await,
             };
@@ -177,7 +179,7 @@ impl FetchQueue {
                 _ => None,
             });
         let mut all = Vec::new();
-        for (path, _) in matches.iter().take(item_batch::count(&plan.options, files)) {
+        for (path, _) in matches.iter().take(count_concurrent(&plan.options, files)) {
             let fetch =
                 delivery.node.fetch(&delivery.peers[0].1, path.clone(), &plan.content.destination);
             all.push(fetch.plan(options_for(delivery, plan, path)?).dial_once().into_future());
@@ -377,7 +379,7 @@ async fn fetch(
     }
     warn_if_numbered(&fetched.path);
     printer::fetched(output, &delivery.node, &peers.label(fetched.peer), &fetched, dry_run);
-    check_entries(fetched.tree.as_deref(), plan.options.strict())
+    check_entries(fetched.tree.as_deref(), plan.options.strict()).map_err(Failure::from)
 }
 
 /// Returns whether `destination` is a directory with the `name` of the source, and has no final

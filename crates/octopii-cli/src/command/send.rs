@@ -1,47 +1,31 @@
-//! `octopii send`.
+//! `octopii send`. The crate `octopii-send` runs the plan, and these modules print its events.
 
-mod bundle;
-mod destination_groups;
-mod destinations;
 pub(crate) mod from;
-mod item;
-mod item_batch;
-mod ledger;
-mod paired;
-mod print_queue;
+mod printer;
 mod release;
 mod summary;
 mod to_all;
-mod watch;
 
 use futures_util::FutureExt;
+use octopii_send::internal::{Destinations, JobError, SendJob, SourceHostResumption};
 use octopii_ssh::internal::StopSignal;
 
-use self::ledger::SourceHostResumption;
+use self::printer::EventPrinter;
 use crate::context::CommandContext;
 use crate::delivery::{Delivery, Route};
 use crate::exit::Failure;
 use crate::plan::{Plan, PushContent, surprises};
+use crate::ticket;
 
 pub(crate) async fn run(
     cx: &mut CommandContext,
     mut plan: Plan<PushContent>,
 ) -> Result<(), Failure> {
     surprises::warn_of_idle_events(cx.output);
-    let mut delivery = match plan.content.is_to_all {
+    let delivery = match plan.content.is_to_all {
         true => to_all::open(cx, &mut plan).boxed_local().await?,
         false => plan.route.start(cx, StopSignal::listen()?).await?,
     };
-    if let (Route::Ticket(pairing_plan), Some(pairing)) = (&plan.route, &delivery.pairing) {
-        return paired::send(
-            pairing,
-            &mut delivery.stop,
-            cx.output,
-            &plan,
-            pairing_plan.serves_many(),
-        )
-        .await;
-    }
     deliver(delivery, &plan, SourceHostResumption::default()).await
 }
 
@@ -51,17 +35,25 @@ async fn deliver(
     plan: &Plan<PushContent>,
     resumption: SourceHostResumption<'_>,
 ) -> Result<(), Failure> {
-    let outcome = match plan.content.release {
-        Some(options) => {
-            release::send(&mut delivery, &plan.items()[0], options).boxed_local().await
-        }
-        None if plan.is_watch => watch::watch(&mut delivery, plan).boxed_local().await,
-        None => destinations::send(&mut delivery, plan, resumption).boxed_local().await,
+    let Delivery { node, peers, output, stop, session, pairing } = &mut delivery;
+    let printer = EventPrinter::new(*output, node, plan);
+    let job = SendJob { node, plan: plan.for_engine(), observer: &printer };
+    let outcome = if let (Route::Ticket(ticket), Some(pairing)) = (&plan.route, pairing) {
+        job.run_paired(pairing, stop, ticket.serves_many()).await
+    } else {
+        let to = session.as_ref().map_or(Destinations::Peers(peers), Destinations::Hosts);
+        job.run(to, stop, resumption).await
     };
-    delivery.finish(outcome).await
+
+    drop(printer);
+    delivery.finish(outcome.map_err(describe)).await
 }
 
-/// Returns the beginning of the error for hosts whose first login has failed.
-fn describe_absent(absent: usize, all: usize) -> String {
-    format!("{absent} of {all} hosts failed before the transfer")
+fn describe(error: JobError) -> Failure {
+    match error {
+        JobError::Failed(error) => error.into(),
+        JobError::Source(status) => status.into(),
+        JobError::Pairing(error) => ticket::failure(error),
+        JobError::Rollout(rollout) => release::describe(&rollout),
+    }
 }

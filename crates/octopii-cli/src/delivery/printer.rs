@@ -7,16 +7,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use octopii::transfer::{
-    EntryOutcome, FailedEntry, FailureCode, FailureReason, Fetched, Location, ReceivedChunk,
-    ReceivedTree, TransferPlan, TreeReport, display_path,
+    EntryOutcome, FailedEntry, FailureReason, Fetched, Location, ReceivedChunk, ReceivedTree,
+    TransferPlan, TreeReport, display_path,
 };
 use octopii::{OctopiiNode, Receipt, TransferError};
+use octopii_send::internal::{ByteCounts, is_host, is_skipped};
 use serde_json::{Value, json};
 
 use crate::compat;
 use crate::exit::{Failure, one_line};
 use crate::output::log::ADVICE;
-use crate::output::progress::ByteCounts;
 use crate::output::{Output, WithFileName, bytes, counted};
 
 /// Maximum number of failed entries in text output. `--json` prints more.
@@ -25,9 +25,8 @@ const MAX_SHOWN: usize = 20;
 /// Prints the result of a peer for one file or directory of `send`.
 pub(crate) struct ResultPrinter<'a> {
     pub(crate) output: Output,
-    pub(crate) node: &'a OctopiiNode,
-    /// `None` if no transfer has begun.
-    pub(crate) addr: Option<SocketAddr>,
+    /// The sending node, and the address of the peer. `None` if no transfer has begun.
+    pub(crate) connection: Option<(&'a OctopiiNode, SocketAddr)>,
     pub(crate) path: &'a Path,
     /// Whether the command sends more than one item. Lines then contain the path.
     pub(crate) has_several: bool,
@@ -163,7 +162,7 @@ impl ResultPrinter<'_> {
     }
 
     fn report_bulk(&self, peer: &str) -> u64 {
-        self.addr.map_or(0, |addr| report_bulk(self.output, self.node, peer, addr))
+        self.connection.map_or(0, |(node, addr)| report_bulk(self.output, node, peer, addr))
     }
 
     fn subject(&self, peer: &str) -> String {
@@ -183,12 +182,6 @@ fn report_bulk(output: Output, node: &OctopiiNode, peer: &str, addr: SocketAddr)
         output.detail(format_args!("{peer}  {} moved from QUIC to TCP", bytes(carried)));
     }
     carried
-}
-
-/// Returns whether the receiver keeps an existing file or directory. This is not a failure.
-pub(crate) fn is_skipped(error: &TransferError) -> bool {
-    matches!(error, TransferError::Refused { refusal, .. } | TransferError::PeerFailed { refusal, .. }
-        if refusal.code == FailureCode::Skipped)
 }
 
 /// Returns whether an entry has vanished, or has a type that the options of the transfer leave out.
@@ -257,12 +250,6 @@ pub(crate) fn interruption(output: Output, peer: &str, error: impl Display + Int
         format_args!("{peer}  interrupted: {}; trying again until it succeeds", one_line(&error)),
         &json!({ "event": "interrupted", "peer": peer, "error": error }),
     );
-}
-
-/// Returns whether a label names a host that ssh reaches. The address of a host is internal, so the
-/// output never has it.
-pub(crate) fn is_host(label: &str) -> bool {
-    label.parse::<octopii::Address>().is_err()
 }
 
 fn describe(peer: &str, error: impl Display + Into<Failure>) -> String {

@@ -12,6 +12,8 @@ use std::process::{Child, Command, Stdio};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use octopii::transfer::Source;
+use octopii_send::internal::{self as send, StreamSource};
 use octopii_ssh::internal::{StopSignal, TICKET_VARIABLE};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncRead, ReadBuf};
@@ -38,7 +40,7 @@ pub(crate) enum StreamProducer {
 
 /// Bytes of a producer. The stream ends only if the producer has succeeded and no signal has
 /// arrived.
-pub(crate) struct ProducerStream {
+struct ProducerStream {
     /// `None` after their end.
     bytes: Option<Pin<Box<dyn AsyncRead + Send>>>,
     outcome: ProducerExit,
@@ -79,7 +81,7 @@ impl StreamProducer {
     }
 
     /// Starts the command, if there is one. Dropping the stream ends it.
-    pub(crate) fn start(self) -> Result<ProducerStream, Failure> {
+    fn start(self) -> Result<ProducerStream, Failure> {
         let stop = StopSignal::listen()?;
         let (bytes, ended): (Pin<Box<dyn AsyncRead + Send>>, ProducerExit) = match self {
             Self::Stdin => (Box::pin(tokio::io::stdin()), Box::pin(ready(Ok(())))),
@@ -100,6 +102,16 @@ impl StreamProducer {
             }
         };
         Ok(ProducerStream { bytes: Some(bytes), outcome: Box::pin(outcome) })
+    }
+}
+
+impl StreamSource for StreamProducer {
+    fn open(&self) -> Result<Source, send::Error> {
+        self.clone().start().map(Source::stream).map_err(send::Error::failed)
+    }
+
+    fn is_repeatable(&self) -> bool {
+        *self != Self::Stdin
     }
 }
 

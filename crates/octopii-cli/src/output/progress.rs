@@ -5,7 +5,7 @@ pub(crate) mod mirror;
 mod rate_estimator;
 mod terminal;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Write};
 use std::net::SocketAddr;
 use std::path::Path;
@@ -207,37 +207,12 @@ impl Bar {
     }
 }
 
-/// Progress bars for a file or directory, one per peer, with counters.
+/// Progress bars for a file or directory, one per peer.
 pub(crate) struct TransferBars {
     bars: BTreeMap<SocketAddr, Bar>,
     /// Whether the user sees them, on this machine or on another one.
     is_seen: bool,
-    tallies: Arc<Mutex<BTreeMap<SocketAddr, ByteCounts>>>,
     events: Option<Arc<ProgressEventPrinter>>,
-}
-
-/// Resumed and repeated bytes of one peer.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct ByteCounts {
-    /// Bytes that the peer already had when the transfer started.
-    pub(crate) resumed: u64,
-    /// Bytes that were sent again after a lost connection.
-    pub(crate) resent: u64,
-    /// Bytes that the peer has verified.
-    pub(crate) verified: u64,
-    /// Progress of the current attempt in bytes.
-    sent: u64,
-}
-
-impl ByteCounts {
-    fn update(&mut self, now: &Progress) {
-        // A lower value means that a new attempt has started.
-        if now.sent < self.sent {
-            self.resent += self.sent.saturating_sub(now.resumed);
-        }
-        self.sent = now.sent;
-        self.verified = now.verified;
-    }
 }
 
 impl TransferBars {
@@ -251,7 +226,7 @@ impl TransferBars {
         }
 
         let is_seen = is_relayed || !all.0.is_hidden();
-        Self { bars: bars.into_iter().collect(), is_seen, tallies: Arc::default(), events: None }
+        Self { bars: bars.into_iter().collect(), is_seen, events: None }
     }
 
     /// Also prints the progress of `source` at these `peers` as events, if the user has asked for
@@ -287,7 +262,7 @@ impl TransferBars {
     /// verified.
     pub(crate) fn callback(&self) -> impl Fn(Progress) + Send + Sync + use<> {
         let bars = self.bars.clone();
-        let tallies = Arc::clone(&self.tallies);
+        let answered = Mutex::new(BTreeSet::new());
         let events = self.events.clone();
         move |progress| {
             if let Some(events) = &events {
@@ -295,15 +270,7 @@ impl TransferBars {
             }
             // The receiver's answer contains `resumed`, so skip the phases before it.
             let has_answer = !matches!(progress.phase, Phase::Connecting | Phase::Queued);
-            let mut is_first = false;
-            if has_answer {
-                // Only the first value counts: later ones include bytes that this command has sent.
-                let first = || {
-                    is_first = true;
-                    ByteCounts { resumed: progress.resumed, ..ByteCounts::default() }
-                };
-                tallies.lock().entry(progress.peer).or_insert_with(first).update(&progress);
-            }
+            let is_first = has_answer && answered.lock().insert(progress.peer);
             let Some(bar) = bars.get(&progress.peer) else { return };
             if let Some(tree) = progress.shown_tree() {
                 return bar.set_tree(&tree);
@@ -327,11 +294,6 @@ impl TransferBars {
         if let Some(events) = &self.events {
             events.finish(peer, size);
         }
-    }
-
-    /// Returns the counters of a peer, or zeroes if nothing was sent to it.
-    pub(crate) fn tally(&self, peer: SocketAddr) -> ByteCounts {
-        self.tallies.lock().get(&peer).copied().unwrap_or_default()
     }
 
     /// Removes the bar of one peer from the screen.

@@ -3,7 +3,7 @@
 
 use std::sync::OnceLock;
 
-use serde::{Deserialize, Serialize};
+use octopii_send::internal::{RelayedLine, UserScreen};
 
 static RELAY: OnceLock<OutputRelay> = OnceLock::new();
 
@@ -22,24 +22,6 @@ pub(crate) trait RelaySink: Send + Sync {
 
     /// Returns whether a line can be printed without a wait.
     fn has_room(&self) -> bool;
-}
-
-/// A line for the user.
-#[derive(Serialize, Deserialize)]
-pub(crate) enum RelayedLine {
-    /// For standard output, as text or JSON.
-    Result(String),
-    /// Names one of several failures on standard error.
-    Failure(String),
-}
-
-/// What the streams of the user's command lead to.
-#[derive(Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct UserScreen {
-    /// Whether standard error is a terminal.
-    pub(super) is_terminal: bool,
-    /// Whether both streams are the same terminal, pipe or file.
-    pub(super) is_one_stream: bool,
 }
 
 /// Passes all further results of this process to the `relay`.

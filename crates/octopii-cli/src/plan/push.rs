@@ -9,14 +9,13 @@ pub(crate) mod sources;
 use std::path::Path;
 
 use octopii::internal::CopyLinks;
-use octopii::release::Batch;
 use octopii::transfer::{AckLevel, TicketUse, TransferPlan, display_path};
+use octopii_send::internal::{ReleaseOptions, SendItem, SendItemKind, SendMode, SendPlan};
 use octopii_sha256::internal::HashCache;
 use octopii_ssh::internal::paths::{warn_of_followed_links, warn_of_foreign_links};
 
 use self::hosts::{copy_to_hosts, release_to_hosts};
 use self::items::local_items;
-pub(crate) use self::items::{SendItem, SendItemKind};
 use self::operands::SendOperands;
 use super::surprises::{looks_remote, warn_of_idle, warn_of_single_file};
 use super::{LISTENS_ON_TCP, Plan, check_transport, options, pairing_plan, to_peers};
@@ -35,14 +34,6 @@ pub(crate) struct PushContent {
     pub(crate) is_to_all: bool,
     /// Set if the only item becomes the current version on the hosts.
     pub(crate) release: Option<ReleaseOptions>,
-}
-
-/// The options of `send --release` that the sender acts on.
-#[derive(Clone, Copy)]
-pub(crate) struct ReleaseOptions {
-    pub(crate) batch: Option<Batch>,
-    pub(crate) undoes_on_failure: bool,
-    pub(crate) hook_timeout: std::time::Duration,
 }
 
 impl Plan<PushContent> {
@@ -101,6 +92,16 @@ impl Plan<PushContent> {
         &self.content.items
     }
 
+    /// Returns the part of the plan that the engine runs.
+    pub(crate) fn for_engine(&self) -> SendPlan<'_> {
+        let mode = match self.content.release {
+            Some(options) => SendMode::Release(options),
+            None if self.is_watch => SendMode::Watch,
+            None => SendMode::Copy,
+        };
+        SendPlan { items: self.items(), options: &self.options, mode }
+    }
+
     /// Warns of surprising symbolic links among the sources, which are on this machine.
     fn warn_of_links(&self) {
         let items = self.items();
@@ -120,7 +121,7 @@ impl Plan<PushContent> {
         if is_stream {
             warn_of_idle(&["exclude", "include", "exclude-from", "include-from"], "on a stream");
         }
-        let directories = items.iter().filter(|item| item.kind == SendItemKind::Directory).count();
+        let directories = items.iter().filter(|item| item.is_directory()).count();
         if directories == 0 {
             warn_of_idle(
                 &["delete", "source-id"],
@@ -161,7 +162,7 @@ impl Plan<PushContent> {
 
 /// Fails if an option does not work with these items, or on this kind of route.
 fn check_options(args: &SendArgs, items: &[SendItem], uses_ticket: bool) -> Result<(), Failure> {
-    let has_directory = items.iter().any(|item| item.kind == SendItemKind::Directory);
+    let has_directory = items.iter().any(SendItem::is_directory);
     if args.quorum.is_some() && has_directory {
         return Err(Failure::failed(
             "--quorum does not work for a directory: leave it out to wait for all peers",

@@ -3,8 +3,8 @@
 //! The host keeps its bars without drawing them, and sends what they would show. Only the user's
 //! machine writes the terminal's control sequences.
 
+use octopii_send::internal::BarState;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 
 use super::{Bar, ProgressBars, describe_rate};
 use crate::exit::one_line;
@@ -12,17 +12,6 @@ use crate::output::Output;
 
 /// The bars of the running transfers, on a source host.
 static PUBLISHED: Mutex<Vec<Bar>> = Mutex::new(Vec::new());
-
-/// What one bar shows.
-#[derive(Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct BarState {
-    label: String,
-    position: u64,
-    total: u64,
-    status: String,
-    counts: String,
-    current: String,
-}
 
 /// The copies of the bars on the user's machine. Dropping it removes them.
 pub(crate) struct MirroredBars {

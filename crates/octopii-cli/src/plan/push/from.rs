@@ -5,12 +5,13 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use octopii::transfer::{Depth, Exclude, display_path};
+use octopii_send::internal::{DelegatedPlan, SendItem, SendItemKind};
 use octopii_sha256::internal::HashCache;
 use octopii_ssh::internal::{HostPath, Permit, Permits, SessionPlan, Task};
 
 use super::hosts::{consent, only_file, warn_of_slashes};
 use super::items::{
-    SendItem, SendItemKind, check_names_differ, report_excluded, select_listed, tell_of_each_other,
+    check_names_differ, name_at_peer, report_excluded, select_listed, tell_of_each_other,
 };
 use super::operands::{ONE_NAME, SendOperands};
 use super::sources::{FoundSource, FoundSourceKind, are_matches, locate};
@@ -84,14 +85,6 @@ pub(crate) struct RemoteSources {
     listed: Option<Vec<(PathBuf, Depth)>>,
 }
 
-/// A plan, with what the destinations may accept for it.
-pub(crate) struct SendFromPlan {
-    pub(crate) plan: Plan<PushContent>,
-    pub(crate) permits: Permits,
-    /// See [`SessionPlan::file`].
-    pub(crate) file: Option<OsString>,
-}
-
 impl RemoteSources {
     /// Finds the usage errors, and reads the lists and the files of patterns.
     pub(crate) fn new(host: HostPath, args: SendArgs) -> Result<Self, Failure> {
@@ -122,7 +115,7 @@ impl RemoteSources {
         found: Vec<Vec<FoundSource>>,
         list: &impl AsyncFn(&Path) -> DirectoryEntries,
         output: Output,
-    ) -> Result<SendFromPlan, Failure> {
+    ) -> Result<DelegatedPlan, Failure> {
         let args = &self.args;
         let found = self.check_matches(found)?;
         let is_alone = found.len() == 1;
@@ -130,7 +123,7 @@ impl RemoteSources {
 
         let items = self.items(found, output)?;
         check_options(args, &items, false)?;
-        for item in items.iter().filter(|item| item.kind == SendItemKind::Directory) {
+        for item in items.iter().filter(|item| item.is_directory()) {
             let below = async |below: &Path| list(&item.path.join(below)).await;
             self.patterns.warn_of_readings(&item.path, is_alone, &below, "").await;
         }
@@ -142,7 +135,8 @@ impl RemoteSources {
         let plan = Plan::of_items(args, items, self.destinations.clone());
         plan.check_quorum()?;
         plan.warn_of_surprises();
-        Ok(SendFromPlan { plan, permits, file })
+        let mode = plan.for_engine().mode;
+        Ok(DelegatedPlan { items: plan.content.items, options: plan.options, mode, permits, file })
     }
 
     /// Fails if the host names a path that the user has not asked for.
@@ -187,7 +181,7 @@ impl RemoteSources {
                 }
             };
             let mut item = SendItem::new(path, kind, &options);
-            if item.kind == SendItemKind::Directory {
+            if item.is_directory() {
                 item.options.set_exclude(self.patterns.inside_at(&item.path, None, is_alone)?);
             }
             items.push(item);
@@ -220,8 +214,10 @@ impl RemoteSources {
     fn permits(&self, items: &[SendItem]) -> Permits {
         let flags = &self.args.transfer;
         let permit = |item: &SendItem| match item.kind {
-            SendItemKind::File => Some(Permit::file(item.name())),
-            SendItemKind::Directory => Some(Permit::directory(item.name(), item.options.exclude())),
+            SendItemKind::File => Some(Permit::file(name_at_peer(item))),
+            SendItemKind::Directory => {
+                Some(Permit::directory(name_at_peer(item), item.options.exclude()))
+            }
             SendItemKind::Stream(_) | SendItemKind::Unusable(_) => None,
         };
         Permits {

@@ -3,9 +3,10 @@
 use std::ffi::OsString;
 
 use octopii::transfer::display_path;
+use octopii_send::internal::{SendItem, SendItemKind};
 use octopii_ssh::internal::{HostPath, LONGEST_OUTAGE, ReceivePermissions, SessionPlan, Task};
 
-use super::items::{SendItem, SendItemKind, name_of};
+use super::items::{name_at_peer, name_of};
 use crate::args::SendArgs;
 use crate::exit::Failure;
 use crate::plan::{ends_with_slash, over_ssh, warn_of_slash};
@@ -65,8 +66,8 @@ pub(super) fn only_file(
     items: &[SendItem],
     is_alone: bool,
 ) -> Option<OsString> {
-    let name = items[0].name();
-    let is_one_file = is_alone && items[0].kind != SendItemKind::Directory;
+    let name = name_at_peer(&items[0]);
+    let is_one_file = is_alone && !items[0].is_directory();
     // A path with another name must not override `--as`.
     let agrees = args.name.is_none()
         || hosts.iter().all(|host| host.path.file_name() == Some(name.as_os_str()));

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use octopii::transfer::{
     Depth, Exclude, TransferPlan, check_file_name, decode_name, display_path, encode_name,
 };
+use octopii_send::internal::{SendItem, SendItemKind};
 use serde_json::json;
 
 use crate::args::SendArgs;
@@ -19,39 +20,9 @@ use crate::plan::list;
 use crate::plan::patterns::FilterPatterns;
 use crate::plan::surprises::looks_remote;
 
-/// Something to send.
-pub(crate) struct SendItem {
-    /// For a stream, its name at the peer.
-    pub(crate) path: PathBuf,
-    pub(crate) kind: SendItemKind,
-    /// The options of the plan, as they apply to this item.
-    pub(crate) options: TransferPlan,
-}
-
-#[derive(PartialEq)]
-pub(crate) enum SendItemKind {
-    File,
-    Stream(StreamProducer),
-    Directory,
-    /// One of several paths, which exists but cannot be sent for this reason. A wildcard of the
-    /// shell matches such paths.
-    Unusable(String),
-}
-
-impl SendItem {
-    pub(super) fn new(path: PathBuf, kind: SendItemKind, options: &TransferPlan) -> Self {
-        let mut options = options.clone();
-        if kind == SendItemKind::Directory {
-            // --no-resume and --ack are only for the files on the command line.
-            options.set_only_directory(true).set_resume(true).set_ack(None);
-        }
-        Self { path, kind, options }
-    }
-
-    /// Returns the name under which the item arrives.
-    pub(super) fn name(&self) -> OsString {
-        self.options.name().as_deref().map_or_else(|| name_of(&self.path), decode_name)
-    }
+/// Returns the name under which an item arrives.
+pub(super) fn name_at_peer(item: &SendItem) -> OsString {
+    item.options.name().as_deref().map_or_else(|| name_of(&item.path), decode_name)
 }
 
 /// Checks the paths. Prints and omits those that the patterns exclude.
@@ -84,7 +55,7 @@ pub(super) fn local_items(
             kind => kind?,
         };
         let mut item = SendItem::new(path.clone(), kind, options);
-        if item.kind == SendItemKind::Directory {
+        if item.is_directory() {
             item.options.set_exclude(patterns.inside(path, is_alone)?);
         }
         items.push(item);
@@ -125,7 +96,7 @@ pub(super) fn report_excluded(
 /// Gives each item the real paths of all sources, each with whether it is sent whole.
 pub(super) fn tell_of_each_other(items: &mut [SendItem]) {
     // Only a directory needs them, and a wildcard can have many matches.
-    if items.iter().all(|item| item.kind != SendItemKind::Directory) {
+    if items.iter().all(|item| !item.is_directory()) {
         return;
     }
 
@@ -186,7 +157,7 @@ fn stream_item(
     check_file_name(&encode_name(name))
         .map_err(|why| Failure::at(name, format!("{why}; choose another name")))?;
     options.set_name(Some(encode_name(name)));
-    Ok(SendItem { path: name.clone(), kind: SendItemKind::Stream(producer), options })
+    Ok(SendItem { path: name.clone(), kind: SendItemKind::Stream(Box::new(producer)), options })
 }
 
 /// Fails unless `path` is a readable file or directory.

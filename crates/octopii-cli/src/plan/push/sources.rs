@@ -5,10 +5,11 @@ use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 
 use octopii::transfer::{Exclude, display_path};
+use octopii_send::internal::SendItemKind;
 use octopii_ssh::internal::paths::{WILDCARDS, expand_home};
 use serde::{Deserialize, Serialize};
 
-use super::items::{SendItemKind, kind_of};
+use super::items::kind_of;
 use crate::exit::Failure;
 use crate::plan::patterns::names_content;
 

@@ -1,40 +1,28 @@
 //! The source host of `send --from`. It runs the plan of the command as any `send` does.
 
-use std::cell::RefCell;
 use std::ffi::OsString;
 use std::io;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
-use std::time::{Duration, Instant};
 
 use clap::Parser;
 use futures_util::FutureExt;
 use octopii::OctopiiRuntime;
+use octopii_send::internal::{
+    SendRequest, SourceHostInstruction, SourceHostReport, SourceHostResumption, WireFailure,
+};
 use octopii_ssh::internal::paths::expand_home;
 use octopii_ssh::internal::{Delegation, Session, StopSignal, read_value, write_value};
-use tokio::io::{AsyncReadExt, DuplexStream, WriteHalf};
-use tokio::runtime::Handle;
+use tokio::io::{AsyncReadExt, DuplexStream};
 use tokio::sync::oneshot;
 
-use super::message::{SendRequest, SourceHostInstruction, SourceHostReport, WireFailure};
 use crate::args::{Args, Command, SendArgs};
 use crate::command::send::deliver;
-use crate::command::send::ledger::{CompletedItem, SourceHostResumption};
-use crate::command::send::summary::ItemResult;
 use crate::delivery::Delivery;
 use crate::exit::Failure;
 use crate::output::Output;
-use crate::output::progress::mirror;
-use crate::output::relay::{self, OutputRelay, RelaySink, RelayedLine};
+use crate::output::relay::{self, OutputRelay};
+use crate::output::report_queue::ReportQueue;
 use crate::plan::{Plan, local_entries, sources};
 use crate::process;
-
-/// Maximum number of reports that wait for the command.
-const MAX_WAITING: usize = 256;
-
-/// Interval of the reports about the progress bars.
-const BARS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// That of a main thread, because the futures of a transfer are large.
 const STACK_SIZE: usize = 8 << 20;
@@ -75,7 +63,8 @@ async fn answer(
     let closed = async move { drop(reader.read_u8().await) }.shared();
     let stop = StopSignal(Box::pin(closed.clone()));
     let outcome = send(runtime, delegation, order, stop, &reports).await;
-    reports.push(SourceHostReport::Done(outcome.as_ref().err().map(WireFailure::from)));
+    let failure = outcome.err().map(|failure| WireFailure::new(failure.code, failure.to_string()));
+    reports.push(SourceHostReport::Done(failure));
     closed.await;
     Ok(())
 }
@@ -104,6 +93,9 @@ async fn send(
     stop: StopSignal,
     reports: &ReportQueue,
 ) -> Result<(), Failure> {
+    let report = |report| reports.push(report);
+    let resumption = SourceHostResumption::new(&order, &report);
+
     let on_host = |failure| Failure::failed(format_args!("{}: {failure}", order.host));
     let (args, output) = parse(order.options).map_err(on_host)?;
     let sources = order.sources.into_iter().map(Into::into).collect();
@@ -112,26 +104,6 @@ async fn send(
     let session = Session::start_delegated(runtime, delegation, output.ssh_events()).await?;
     let delivery = Delivery::over(session, output, stop);
 
-    let reported = RefCell::new(None);
-    let on_result = |CompletedItem { position, result, served }: CompletedItem<'_>| {
-        if reported.borrow().as_ref() != Some(&served) {
-            reports.push(SourceHostReport::Begun { served: served.clone(), kept: position });
-            reported.replace(Some(served));
-        }
-        reports.push(SourceHostReport::Finished(result.into()));
-    };
-    let finished = order.finished.into_iter().take(plan.items().len());
-    let finished = finished.map(ItemResult::from).collect();
-    let on_progress = |kept| {
-        let served = reported.borrow().clone().unwrap_or_default();
-        reports.push(SourceHostReport::Begun { served, kept });
-    };
-    let resumption = SourceHostResumption {
-        finished,
-        served: order.served,
-        on_result: Some(&on_result),
-        on_progress: Some(&on_progress),
-    };
     deliver(delivery, &plan, resumption).boxed_local().await
 }
 
@@ -156,75 +128,4 @@ fn parse(options: Vec<OsString>) -> Result<(SendArgs, Output), Failure> {
     let output = Output::new(json).quiet(flags.quiet).strict(flags.strict);
     let output = output.verbose(flags.verbose > 0).with_progress_events(flags.progress_events);
     Ok((args, output))
-}
-
-/// The queue of the reports for the command. Its own thread writes them.
-#[derive(Clone)]
-struct ReportQueue {
-    queue: SyncSender<SourceHostReport>,
-    waiting: Arc<AtomicUsize>,
-}
-
-impl ReportQueue {
-    fn start(job: WriteHalf<DuplexStream>) -> io::Result<Self> {
-        let (queue, queued) = mpsc::sync_channel(MAX_WAITING);
-        let reports = Self { queue, waiting: Arc::default() };
-        let waiting = Arc::clone(&reports.waiting);
-        let runtime = Handle::current();
-        std::thread::Builder::new().spawn(move || {
-            if let Err(e) = runtime.block_on(write_reports(job, queued, &waiting)) {
-                tracing::debug!("cannot report to the machine that started `send --from`: {e}");
-            }
-        })?;
-        Ok(reports)
-    }
-
-    /// Blocks while the queue is full.
-    fn push(&self, report: SourceHostReport) {
-        self.waiting.fetch_add(1, Relaxed);
-        if self.queue.send(report).is_err() {
-            tracing::debug!(
-                "dropped a report, because the machine that started `send --from` has disconnected"
-            );
-        }
-    }
-}
-
-impl RelaySink for ReportQueue {
-    fn print(&self, printed: RelayedLine) {
-        self.push(SourceHostReport::Printed(printed));
-    }
-
-    fn has_room(&self) -> bool {
-        self.waiting.load(Relaxed) < MAX_WAITING / 2
-    }
-}
-
-/// Writes the queued reports, and between them those about the bars. Blocks.
-async fn write_reports(
-    mut job: WriteHalf<DuplexStream>,
-    queued: Receiver<SourceHostReport>,
-    waiting: &AtomicUsize,
-) -> io::Result<()> {
-    let mut bars = Vec::new();
-    let mut looked_at = Instant::now();
-    loop {
-        match queued.recv_timeout(BARS_INTERVAL.saturating_sub(looked_at.elapsed())) {
-            Ok(report) => {
-                waiting.fetch_sub(1, Relaxed);
-                write_value(&mut job, &report).await?;
-            }
-            Err(RecvTimeoutError::Timeout) => {}
-            Err(RecvTimeoutError::Disconnected) => return Ok(()),
-        }
-
-        if looked_at.elapsed() >= BARS_INTERVAL {
-            looked_at = Instant::now();
-            let now = mirror::snapshot();
-            if now != bars {
-                bars.clone_from(&now);
-                write_value(&mut job, &SourceHostReport::Bars(now)).await?;
-            }
-        }
-    }
 }

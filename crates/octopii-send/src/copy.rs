@@ -1,5 +1,10 @@
 //! Sends all items to all destinations. Each destination works through them at its own pace.
 
+mod batch;
+mod bundle;
+mod ledger;
+mod report_queue;
+
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -10,28 +15,25 @@ use std::pin::pin;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
+use octopii::TransferError;
 use octopii::internal::{WORTH_A_CHAIN, WORTH_A_CHUNK};
 use octopii::network::ConnectError;
-use octopii::{Address, TransferError};
-use octopii_ssh::internal::{RemoteHost, STOPPED_AT_START};
+use octopii_ssh::internal::{STOPPED_AT_START, StopSignal};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::sleep_until;
 
-use super::bundle::SmallFileBundler;
-use super::destination_groups::DestinationGrouper;
-use super::item::{ItemReceivers, ItemSender, PeerAnswer, PeerOutcome};
-use super::ledger::{OutcomeLedger, SourceHostResumption};
-use super::print_queue::{OutputPosition, PrintQueue};
-use super::{describe_absent, item_batch};
-use crate::delivery::{Delivery, lost_host};
-use crate::exit::{Failure, FailureKind};
-use crate::plan::{Plan, PushContent, SendItemKind};
-
-/// An ssh host, or a running node.
-enum SendDestination {
-    Host(RemoteHost),
-    Peer(String, Address),
-}
+use self::bundle::SmallFileBundler;
+use self::ledger::OutcomeLedger;
+use self::report_queue::{OutputPosition, ReportQueue};
+use crate::destination::{Destination, Destinations, describe_absent};
+use crate::error::{Error, ErrorKind};
+use crate::event::{Event, TransferKind};
+use crate::groups::DestinationGrouper;
+use crate::item::ItemReceivers;
+use crate::job::SendJob;
+use crate::outcome::{PeerAnswer, PeerOutcome};
+use crate::plan::SendItemKind;
+use crate::resumption::SourceHostResumption;
 
 /// A destination that shares the transfer of an item.
 struct GroupMember {
@@ -48,58 +50,53 @@ struct TransferGroup {
 }
 
 struct SendScheduler<'a> {
-    sender: ItemSender<'a>,
-    destinations: Vec<SendDestination>,
+    job: SendJob<'a>,
+    destinations: Vec<Destination>,
     grouper: DestinationGrouper<GroupMember>,
     /// Holds at most one group for each destination.
     due: mpsc::UnboundedSender<TransferGroup>,
     ledger: RefCell<OutcomeLedger<'a>>,
     /// Outcomes by destination and item. Each waits for those of the items before it.
     uncounted: RefCell<BTreeMap<(usize, usize), PeerOutcome>>,
-    unprinted: RefCell<PrintQueue<PeerOutcome>>,
+    unreported: RefCell<ReportQueue<PeerOutcome>>,
     recorded: Notify,
 }
 
-/// Sends the items, and prints each result as it arrives.
-pub(super) async fn send(
-    delivery: &mut Delivery,
-    plan: &Plan<PushContent>,
+/// Sends the items, and reports each result as it arrives.
+pub(crate) async fn run(
+    job: SendJob<'_>,
+    to: Destinations<'_>,
+    stop: &mut StopSignal,
     resumption: SourceHostResumption<'_>,
-) -> Result<(), Failure> {
-    let Delivery { node, peers, output, stop, session, .. } = delivery;
-    let destinations: Vec<_> = match session {
-        Some(session) => session.hosts().iter().cloned().map(SendDestination::Host).collect(),
-        None => {
-            peers.iter().map(|peer| SendDestination::Peer(peer.0.clone(), peer.1.clone())).collect()
-        }
-    };
+) -> Result<(), Error> {
+    let destinations = to.to_vec();
     let all = destinations.len();
-    let labels = destinations.iter().map(SendDestination::label).collect();
+    let labels = destinations.iter().map(Destination::label).collect();
     let (due, groups) = mpsc::unbounded_channel();
     let scheduler = SendScheduler {
-        sender: ItemSender { node, output: *output, plan },
+        job,
         destinations,
         grouper: DestinationGrouper::new(all),
         due,
-        ledger: RefCell::new(OutcomeLedger::new(*output, plan, labels, resumption)),
+        ledger: RefCell::new(OutcomeLedger::new(job, labels, resumption)),
         uncounted: RefCell::default(),
-        unprinted: RefCell::new(PrintQueue::new()),
+        unreported: RefCell::new(ReportQueue::new()),
         recorded: Notify::new(),
     };
 
-    if stop.guard_transfer(node, "", pin!(scheduler.run(groups))).await.is_err() {
+    if stop.guard_transfer(job.node, "", pin!(scheduler.run(groups))).await.is_err() {
         return scheduler.conclude_stopped();
     }
 
     let absent = scheduler.ledger.borrow().absent();
-    if let Some(session) = session
+    if let Some(session) = to.session()
         && absent == all
     {
         return Ok(session.first_logins().await?);
     }
     scheduler.ledger.borrow().conclude()?;
-    if all - absent < plan.options.quorum().unwrap_or(all) {
-        return Err(Failure::failed(describe_absent(absent, all)));
+    if all - absent < job.plan.options.quorum().unwrap_or(all) {
+        return Err(Error::failed(describe_absent(absent, all)));
     }
     Ok(())
 }
@@ -112,7 +109,7 @@ impl SendScheduler<'_> {
                 biased;
                 _ = serving => {}
                 never = self.run_groups(groups) => match never {},
-                never = self.print_overdue() => match never {},
+                never = self.report_overdue() => match never {},
             }
         });
         tokio::select! {
@@ -123,15 +120,15 @@ impl SendScheduler<'_> {
 
         self.give_up_unfinished();
         // Dropping a transfer first would cancel it, and the peer would remove its partial file.
-        self.sender.node.shutdown().boxed_local().await;
+        self.job.node.shutdown().boxed_local().await;
     }
 
     async fn serve(&self, at: usize) {
-        if let SendDestination::Host(host) = &self.destinations[at]
+        if let Destination::Host(host) = &self.destinations[at]
             && host.first_login().await.is_err()
         {
             self.ledger.borrow_mut().mark_absent(at);
-            self.print_in_order();
+            self.report_in_order();
         } else {
             self.send_items(at).await;
         }
@@ -139,20 +136,20 @@ impl SendScheduler<'_> {
     }
 
     async fn send_items(&self, at: usize) {
-        let ItemSender { node, plan, .. } = self.sender;
+        let SendJob { node, plan, .. } = self.job;
         let destination = &self.destinations[at];
         let mut takes_any_order = None;
-        let mut bundler = SmallFileBundler::new(matches!(destination, SendDestination::Host(_)));
+        let mut bundler = SmallFileBundler::new(matches!(destination, Destination::Host(_)));
         loop {
             let next = self.ledger.borrow().next_item(at);
-            let Some(item) = plan.items().get(next) else { return };
+            let Some(item) = plan.items.get(next) else { return };
             if self.ledger.borrow().has_only_unreachable_left() {
-                let failure = Failure::unreachable("not tried, because no peer answers");
+                let failure = Error::unreachable("not tried, because no peer answers");
                 self.record(at, next, PeerOutcome::without_transfer(PeerAnswer::NotTried(failure)));
                 continue;
             }
 
-            let addr = match self.resolve(destination).await {
+            let addr = match destination.resolve(node).await {
                 Ok(addr) => addr,
                 Err(error) => {
                     let answer = PeerAnswer::failed(item, error.into());
@@ -163,14 +160,14 @@ impl SendScheduler<'_> {
             let peer = (destination.label(), addr);
 
             if let Some(items) = bundler.select(plan, next) {
-                for (item, receipt) in bundler.send(self.sender, items, &peer).boxed_local().await {
+                for (item, receipt) in bundler.send(self.job, items, &peer).boxed_local().await {
                     self.record(at, item, PeerOutcome::of_receipt(addr, receipt));
                 }
                 continue;
             }
 
             // A receiver that counts its files must get them one by one.
-            let mut batch = item_batch::select(plan, next);
+            let mut batch = batch::select(plan, next);
             if let Some((&(_, arrived), _)) =
                 self.uncounted.borrow().range((at, next)..(at, batch.end)).next()
             {
@@ -181,24 +178,10 @@ impl SendScheduler<'_> {
             }
             if batch.len() > 1 && takes_any_order == Some(true) {
                 let record = |item, outcome| self.record(at, item, outcome);
-                item_batch::send(self.sender, batch, &peer, &record).await;
+                batch::send(self.job, batch, &peer, &record).await;
             } else {
                 self.send_item(at, next, peer).await;
             }
-        }
-    }
-
-    /// Returns the address of a destination. That of a host name can change between two items.
-    async fn resolve(&self, destination: &SendDestination) -> Result<SocketAddr, ConnectError> {
-        match destination {
-            SendDestination::Host(host) => match host.addr() {
-                Some(addr) => lost_host(host, addr).map_or(Ok(addr), Err),
-                None => Err(ConnectError::EndpointClosed),
-            },
-            SendDestination::Peer(_, address) => match address.ip() {
-                Some(addr) => Ok(addr),
-                None => self.sender.node.connect(address).await.map(|peer| peer.addr()),
-            },
         }
     }
 
@@ -219,7 +202,7 @@ impl SendScheduler<'_> {
     }
 
     fn is_shared(&self, item: usize) -> bool {
-        let item = &self.sender.items()[item];
+        let item = &self.job.plan.items[item];
         if self.destinations.len() == 1 || item.options.dry_run() {
             return false;
         }
@@ -244,7 +227,7 @@ impl SendScheduler<'_> {
 
     async fn send_to_group(&self, TransferGroup { item, members }: TransferGroup) {
         let peers: Vec<_> = members.iter().map(|member| member.peer.clone()).collect();
-        let to = ItemReceivers { peers: &peers, have_bars: true };
+        let to = ItemReceivers { peers: &peers, kind: TransferKind::Item };
 
         let members = RefCell::new(members.into_iter().enumerate().collect::<BTreeMap<_, _>>());
         let record = |position, outcome| {
@@ -252,10 +235,10 @@ impl SendScheduler<'_> {
                 self.record(member.at, item, outcome);
             }
         };
-        self.sender.send(&self.sender.items()[item], to, &record).boxed_local().await;
+        self.job.send(&self.job.plan.items[item], to, &record).boxed_local().await;
     }
 
-    /// Counts and prints the outcome of an item, in the order of the items.
+    /// Counts and reports the outcome of an item, in the order of the items.
     fn record(&self, at: usize, item: usize, outcome: PeerOutcome) {
         self.uncounted.borrow_mut().insert((at, item), outcome);
         loop {
@@ -263,15 +246,15 @@ impl SendScheduler<'_> {
             let Some(outcome) = self.uncounted.borrow_mut().remove(&(at, next)) else { break };
             self.count(at, next, outcome);
         }
-        self.print_in_order();
+        self.report_in_order();
         self.recorded.notify_waiters();
     }
 
     fn count(&self, at: usize, item: usize, mut outcome: PeerOutcome) {
         let destination = &self.destinations[at];
-        let source = &self.sender.items()[item];
+        let source = &self.job.plan.items[item];
         // The loss of a host says more than the failed dial.
-        if let (SendDestination::Host(host), Some(TransferError::Connect(_))) =
+        if let (Destination::Host(host), Some(TransferError::Connect(_))) =
             (destination, outcome.answer.error())
             && let Some((addr, loss)) = host.addr().zip(host.loss())
         {
@@ -280,36 +263,37 @@ impl SendScheduler<'_> {
         }
 
         self.ledger.borrow_mut().record(at, item, &outcome.answer);
-        self.unprinted.borrow_mut().push(OutputPosition { item, destination: at }, outcome);
+        self.unreported.borrow_mut().push(OutputPosition { item, destination: at }, outcome);
     }
 
-    fn print_in_order(&self) {
+    fn report_in_order(&self) {
         let first_missing = self.ledger.borrow().first_missing();
-        self.print_before(first_missing);
+        self.report_before(first_missing);
     }
 
-    async fn print_overdue(&self) -> Infallible {
+    async fn report_overdue(&self) -> Infallible {
         loop {
             let recorded = self.recorded.notified();
-            let deadline = self.unprinted.borrow().deadline();
+            let deadline = self.unreported.borrow().deadline();
             let Some(deadline) = deadline else {
                 recorded.await;
                 continue;
             };
             sleep_until(deadline).await;
-            if self.unprinted.borrow().deadline() == Some(deadline) {
-                self.print_before(None);
+            if self.unreported.borrow().deadline() == Some(deadline) {
+                self.report_before(None);
             }
         }
     }
 
-    /// Prints the outcomes before `end`, or else all.
-    fn print_before(&self, end: Option<OutputPosition>) {
+    /// Reports the outcomes before `end`, or else all.
+    fn report_before(&self, end: Option<OutputPosition>) {
         let peers = self.destinations.len() - self.ledger.borrow().absent();
-        let due = self.unprinted.borrow_mut().take(end);
+        let due = self.unreported.borrow_mut().take(end);
         for (OutputPosition { item, destination }, outcome) in due {
-            let item = &self.sender.items()[item];
-            self.sender.print(item, &self.destinations[destination].label(), peers, &outcome);
+            let item = &self.job.plan.items[item];
+            let peer = &self.destinations[destination].label();
+            self.job.emit(Event::Outcome { item, peer, peers, outcome: &outcome });
         }
         self.ledger.borrow_mut().collect_results();
     }
@@ -326,7 +310,7 @@ impl SendScheduler<'_> {
     }
 
     fn give_up_unfinished(&self) {
-        let items = self.sender.items();
+        let items = self.job.plan.items;
         for at in 0..self.destinations.len() {
             let next = self.ledger.borrow().next_item(at);
             for (position, item) in items.iter().enumerate().skip(next) {
@@ -336,14 +320,14 @@ impl SendScheduler<'_> {
         }
     }
 
-    fn conclude_stopped(&self) -> Result<(), Failure> {
-        if !self.destinations.iter().any(SendDestination::is_reached) {
-            return Err(Failure::new(FailureKind::Stopped, STOPPED_AT_START));
+    fn conclude_stopped(&self) -> Result<(), Error> {
+        if !self.destinations.iter().any(Destination::is_reached) {
+            return Err(Error::new(ErrorKind::Stopped, STOPPED_AT_START));
         }
         for ((at, item), outcome) in self.uncounted.take() {
             self.count(at, item, outcome);
         }
-        self.print_before(None);
+        self.report_before(None);
         self.ledger.borrow_mut().stop();
         self.ledger.borrow().conclude()
     }
@@ -373,17 +357,4 @@ fn is_worth_relaying(dir: &Path) -> bool {
         }
     }
     false
-}
-
-impl SendDestination {
-    fn label(&self) -> String {
-        match self {
-            Self::Host(host) => host.target().to_string(),
-            Self::Peer(label, _) => label.clone(),
-        }
-    }
-
-    fn is_reached(&self) -> bool {
-        !matches!(self, Self::Host(host) if host.addr().is_none())
-    }
 }

@@ -8,15 +8,13 @@ use octopii::transfer::{Digest, Exclude};
 use octopii_ssh::internal::PortableExclude;
 use serde::{Deserialize, Serialize};
 
-use crate::command::send::summary::ItemResult;
-use crate::exit::{Failure, FailureKind};
-use crate::output::progress::mirror::BarState;
-use crate::output::relay::{RelayedLine, UserScreen};
+use crate::error::{Error, ErrorKind};
 use crate::plan::{SendItem, SendItemKind};
+use crate::summary::ItemResult;
 
 /// From the command.
 #[derive(Serialize, Deserialize)]
-pub(super) enum SourceHostInstruction {
+pub enum SourceHostInstruction {
     /// Asks what these typed paths stand for.
     Find(Vec<OsString>),
     /// Asks for the entries of a directory.
@@ -25,21 +23,26 @@ pub(super) enum SourceHostInstruction {
     Send(SendRequest),
 }
 
+/// The plan for a source host.
 #[derive(Serialize, Deserialize)]
-pub(super) struct SendRequest {
+pub struct SendRequest {
     /// The source host, as the user has typed it.
-    pub(super) host: String,
-    pub(super) options: Vec<OsString>,
-    pub(super) sources: Vec<WireItem>,
+    pub host: String,
+    /// The options of `send`, as the user has typed them.
+    pub options: Vec<OsString>,
+    /// The items of the plan.
+    pub sources: Vec<WireItem>,
     /// The results of the first sources, from earlier logins.
-    pub(super) finished: Vec<WireItemResult>,
+    pub(crate) finished: Vec<WireItemResult>,
     /// The destinations that have been offered all of those.
-    pub(super) served: Vec<String>,
-    pub(super) screen: UserScreen,
+    pub(crate) served: Vec<String>,
+    /// Where the output goes.
+    pub screen: UserScreen,
 }
 
+/// A [`SendItem`].
 #[derive(Serialize, Deserialize)]
-pub(super) struct WireItem {
+pub struct WireItem {
     path: OsString,
     kind: WireItemKind,
     exclude: PortableExclude,
@@ -54,7 +57,8 @@ enum WireItemKind {
 
 /// From the source host.
 #[derive(Serialize, Deserialize)]
-pub(super) enum SourceHostReport {
+pub enum SourceHostReport {
+    /// A line of its output.
     Printed(RelayedLine),
     /// The destinations that the next result covers, and the number of earlier results that stay.
     /// It precedes the first result of a remote side, and each change of those destinations.
@@ -62,7 +66,9 @@ pub(super) enum SourceHostReport {
     /// It is repeated with a higher number when a destination gets ahead of the results, because
     /// version 0.1.4 would refuse a further kind of report.
     Begun {
+        /// The names of the destinations.
         served: Vec<String>,
+        /// The number of results.
         kept: usize,
     },
     /// What the progress bars show from now on.
@@ -73,9 +79,44 @@ pub(super) enum SourceHostReport {
     Done(Option<WireFailure>),
 }
 
+/// A line for the user.
+#[derive(Serialize, Deserialize)]
+pub enum RelayedLine {
+    /// For standard output, as text or JSON.
+    Result(String),
+    /// Names one of several failures on standard error.
+    Failure(String),
+}
+
+/// What the streams of the user's command lead to.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub struct UserScreen {
+    /// Whether standard error is a terminal.
+    pub is_terminal: bool,
+    /// Whether both streams are the same terminal, pipe or file.
+    pub is_one_stream: bool,
+}
+
+/// What one progress bar shows.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub struct BarState {
+    /// The name of the destination.
+    pub label: String,
+    /// The filled part of the bar.
+    pub position: u64,
+    /// The length of the bar.
+    pub total: u64,
+    /// The rate, or what the transfer waits for.
+    pub status: String,
+    /// The files and bytes so far.
+    pub counts: String,
+    /// The file in transfer.
+    pub current: String,
+}
+
 /// An [`ItemResult`].
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct WireItemResult {
+pub struct WireItemResult {
     digest: Option<[u8; 32]>,
     is_skipped: bool,
     is_unchanged: bool,
@@ -83,9 +124,9 @@ pub(super) struct WireItemResult {
     fault: Option<WireFailure>,
 }
 
-/// A [`Failure`].
+/// An [`Error`], or the failure of the source host's command with its exit code.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct WireFailure {
+pub struct WireFailure {
     code: u8,
     message: String,
 }
@@ -134,21 +175,28 @@ impl From<WireItemResult> for ItemResult {
             is_skipped: finished.is_skipped && is_good,
             is_unchanged: finished.is_unchanged && is_good && !finished.is_skipped,
             is_refused: finished.is_refused,
-            failure: finished.fault.map(Failure::from),
+            failure: finished.fault.map(Error::from),
         }
     }
 }
 
-impl From<&Failure> for WireFailure {
-    fn from(failure: &Failure) -> Self {
-        Self { code: failure.code, message: failure.to_string() }
+impl WireFailure {
+    /// Returns the failure with this exit code.
+    pub fn new(code: u8, message: String) -> Self {
+        Self { code, message }
     }
 }
 
-impl From<WireFailure> for Failure {
+impl From<&Error> for WireFailure {
+    fn from(failure: &Error) -> Self {
+        Self::new(failure.kind() as u8, failure.to_string())
+    }
+}
+
+impl From<WireFailure> for Error {
     fn from(fault: WireFailure) -> Self {
-        let kinds = [FailureKind::Unknown, FailureKind::Unreachable];
+        let kinds = [ErrorKind::Unknown, ErrorKind::Unreachable];
         let kind = kinds.into_iter().find(|kind| *kind as u8 == fault.code);
-        Self::new(kind.unwrap_or(FailureKind::Failed), fault.message)
+        Self::new(kind.unwrap_or(ErrorKind::Failed), fault.message)
     }
 }

@@ -7,35 +7,47 @@ use std::path::PathBuf;
 use std::pin::pin;
 
 use futures_util::FutureExt;
+use futures_util::future::LocalBoxFuture;
 use octopii::transfer::{Exclude, FailureCode, Pairing, PairingError, TransferId};
 use octopii::{Peer, TransferError};
 use octopii_ssh::internal::StopSignal;
 
-use super::item::{ItemReceivers, ItemSender, PeerOutcome};
-use super::ledger::ItemTally;
-use super::summary::{ItemResult, conclude};
-use crate::delivery::StreamProducer;
-use crate::exit::Failure;
-use crate::output::Output;
-use crate::plan::{Plan, PushContent, SendItem, SendItemKind};
-use crate::ticket;
+use crate::error::{Error, JobError};
+use crate::event::{Event, TransferKind};
+use crate::item::ItemReceivers;
+use crate::job::SendJob;
+use crate::outcome::PeerOutcome;
+use crate::plan::{SendItem, SendItemKind};
+use crate::summary::{ItemResult, Summary};
+use crate::tally::ItemTally;
 
-/// Sends all items to the other side. With `serves_many`, serves all machines that come, until the
-/// user stops it or the ticket expires.
-pub(super) async fn send(
+impl<'a> SendJob<'a> {
+    /// Sends all items to the other side of a `pairing` of the job's node. With `serves_many`,
+    /// serves all machines that come, until `stop` completes or the ticket expires.
+    pub fn run_paired(
+        self,
+        pairing: &'a Pairing,
+        stop: &'a mut StopSignal,
+        serves_many: bool,
+    ) -> LocalBoxFuture<'a, Result<(), JobError>> {
+        Box::pin(run(self, pairing, stop, serves_many))
+    }
+}
+
+async fn run(
+    job: SendJob<'_>,
     pairing: &Pairing,
     stop: &mut StopSignal,
-    output: Output,
-    plan: &Plan<PushContent>,
     serves_many: bool,
-) -> Result<(), Failure> {
-    let sender = ItemSender { node: pairing.node(), output, plan };
+) -> Result<(), JobError> {
     let has_read_stdin = Cell::new(false);
     let finished = FinishedDirectories::default();
     let send = async |peer: Peer, item: &SendItem| {
-        if item.kind == SendItemKind::Stream(StreamProducer::Stdin) && has_read_stdin.replace(true)
+        if let SendItemKind::Stream(stream) = &item.kind
+            && !stream.is_repeatable()
+            && has_read_stdin.replace(true)
         {
-            let failure = Failure::failed(
+            let failure = Error::failed(
                 "cannot send standard input again, because it can be read only once: use --exec, \
                  or send a file",
             );
@@ -49,53 +61,60 @@ pub(super) async fn send(
             });
         }
 
-        let result = send_item(sender, item, peer.addr()).await;
+        let result = send_item(job, item, peer.addr()).await;
         if result.failure.is_some() {
             return Err(result);
         }
         finished.record(item, &result);
         Ok(result)
     };
-    let items = plan.items();
+    let items = job.plan.items;
     let advice = "stopped before the other machine had everything";
     if !serves_many {
         let results =
             stop.guard_transfer(pairing.node(), advice, pin!(pairing.send(items, &send))).await?;
-        return conclude(output, plan, &flatten(results.map_err(ticket::failure)?), 1, &[]);
+        return Ok(conclude(job, &flatten(results.map_err(JobError::Pairing)?))?);
     }
 
     let has_served = Cell::new(false);
     let on_served = |results| {
         let results = flatten(results);
-        match conclude(output, plan, &results, 1, &[]) {
+        match conclude(job, &results) {
             Ok(()) => {
                 has_served.set(true);
                 finished.forget(&results);
             }
-            Err(failure) => output.failure(&failure),
+            Err(failure) => job.emit(Event::MachineFailed(&failure)),
         }
     };
     let serving = pin!(pairing.serve(items, &send, on_served));
     match stop.guard_transfer(pairing.node(), advice, serving).await {
         Ok(PairingError::Unused) if has_served.get() => Ok(()),
-        Ok(error) => Err(ticket::failure(error)),
+        Ok(error) => Err(JobError::Pairing(error)),
         // A signal is the regular end.
         Err(_) => Ok(()),
     }
 }
 
-/// Sends an item to one machine, and prints the result.
-async fn send_item(sender: ItemSender<'_>, item: &SendItem, addr: SocketAddr) -> ItemResult {
+/// Sends an item to one machine, and reports the result.
+async fn send_item(job: SendJob<'_>, item: &SendItem, addr: SocketAddr) -> ItemResult {
     let label = addr.to_string();
     let peers = [(label.clone(), addr)];
-    let to = ItemReceivers { peers: &peers, have_bars: true };
+    let to = ItemReceivers { peers: &peers, kind: TransferKind::Item };
     let tally = RefCell::new(ItemTally::default());
     let on_outcome = |_, outcome: PeerOutcome| {
-        sender.print(item, &label, 1, &outcome);
+        job.emit(Event::Outcome { item, peer: &label, peers: 1, outcome: &outcome });
         tally.borrow_mut().add(&label, &outcome.answer);
     };
-    sender.send(item, to, &on_outcome).boxed_local().await;
+    job.send(item, to, &on_outcome).boxed_local().await;
     tally.into_inner().result(item)
+}
+
+/// Reports the summary for one machine, and returns its result.
+fn conclude(job: SendJob<'_>, results: &[ItemResult]) -> Result<(), Error> {
+    let summary = Summary { plan: job.plan, results, peers: 1, destinations: &[] };
+    job.emit(Event::Summary(summary));
+    summary.check()
 }
 
 fn flatten(results: Vec<Result<ItemResult, ItemResult>>) -> Vec<ItemResult> {

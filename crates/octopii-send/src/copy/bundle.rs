@@ -6,18 +6,16 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use octopii::TransferError;
 use octopii::internal::Bundle;
 use octopii::transfer::{FailureCode, Receipt, Source};
 
-use super::item::ItemSender;
-use crate::output::log::ADVICE;
-use crate::output::progress::TransferBars;
-use crate::plan::item_batch::{AT_ONCE, SMALL, is_plain};
-use crate::plan::{Plan, PushContent, SendItem, SendItemKind};
+use crate::event::{Event, TransferKind, TransferStart};
+use crate::job::SendJob;
+use crate::plan::{SendItem, SendPlan};
+use crate::small_files::{AT_ONCE, SMALL, is_plain};
 
 /// Limits for one bundle.
 const MAX_FILES: usize = 4096;
@@ -44,12 +42,12 @@ impl SmallFileBundler {
     }
 
     /// Returns the items from `start` on that form a bundle, if they are enough. Blocks.
-    pub(super) fn select(&self, plan: &Plan<PushContent>, start: usize) -> Option<Range<usize>> {
+    pub(super) fn select(&self, plan: SendPlan<'_>, start: usize) -> Option<Range<usize>> {
         // The first and the last item are alone, because they can mark the beginning and the end.
         if !self.is_supported || start == 0 || start < self.next_item {
             return None;
         }
-        let items = plan.items();
+        let items = plan.items;
         let rest = items.get(start..items.len() - 1)?;
         let first = rest.first().filter(|first| is_plain(&first.options))?;
 
@@ -71,13 +69,13 @@ impl SmallFileBundler {
     /// because each gets its own attempt.
     pub(super) async fn send(
         &mut self,
-        sender: ItemSender<'_>,
+        job: SendJob<'_>,
         items: Range<usize>,
         peer: &(String, SocketAddr),
     ) -> Vec<(usize, Receipt)> {
         self.next_item = items.end;
-        let files = &sender.items()[items.clone()];
-        let (bundle, whole) = match transfer(sender, files, peer).await {
+        let files = &job.plan.items[items.clone()];
+        let (bundle, whole) = match transfer(job, files, peer).await {
             Ok(sent) => sent,
             Err(error) => {
                 tracing::debug!(peer = peer.0, "a bundle has failed: {error}");
@@ -88,7 +86,7 @@ impl SmallFileBundler {
             }
         };
         for warning in whole.tree.iter().flat_map(|report| report.warnings()) {
-            tracing::warn!(target: ADVICE, "{}  {warning}", peer.0);
+            job.emit(Event::Warning(&format!("{}  {warning}", peer.0)));
         }
 
         let receipts = bundle.receipts(&whole);
@@ -109,7 +107,7 @@ fn next_size(bytes: u64, duration: Duration) -> u64 {
 
 /// A symlink is followed, so its target is not in the directory of the bundle.
 fn size_if_small(item: &SendItem) -> Option<u64> {
-    if item.kind != SendItemKind::File || name_of(item).as_bytes().starts_with(b".octopii-") {
+    if !item.is_file() || name_of(item).as_bytes().starts_with(b".octopii-") {
         return None;
     }
     let found = item.path.symlink_metadata().ok()?;
@@ -122,7 +120,7 @@ fn name_of(item: &SendItem) -> &OsStr {
 
 /// Sends the `items` as a directory, and shows their progress as that of this directory.
 async fn transfer(
-    sender: ItemSender<'_>,
+    job: SendJob<'_>,
     items: &[SendItem],
     peer: &(String, SocketAddr),
 ) -> Result<(Bundle, Receipt), TransferError> {
@@ -130,15 +128,14 @@ async fn transfer(
     let bundle = Bundle::open(&dir, items.iter().map(|item| name_of(item).to_owned()))?;
     let peers = std::slice::from_ref(peer);
     let mut options = items[0].options.clone();
-    sender.list_entries(peers, &mut options);
-
-    let bars = TransferBars::new(sender.output, peers).with_events(sender.output, &dir, peers);
+    let start = TransferStart { source: &dir, peers, kind: TransferKind::Bundle };
+    let view = job.observer.on_transfer(start, &mut options);
     let mut plan = bundle.plan(options);
-    plan.on_progress(Arc::new(bars.callback()));
+    plan.on_progress(view.callback());
 
     let source = Source::view(bundle.view(), PathBuf::new());
-    let whole = sender.node.transfer(source, peer.1).plan(plan).await?;
-    bars.finish(peer.1, whole.bytes);
+    let whole = job.node.transfer(source, peer.1).plan(plan).await?;
+    view.end(peer.1, Some(whole.bytes));
     Ok((bundle, whole))
 }
 

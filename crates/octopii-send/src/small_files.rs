@@ -13,7 +13,7 @@ pub(crate) const SMALL: u64 = 1 << 20;
 
 /// Returns how many of the next `files` can travel together. Each has its size, and `None` stands
 /// for any other source.
-pub(crate) fn count<'a>(
+pub fn count_concurrent<'a>(
     options: &TransferPlan,
     files: impl Iterator<Item = Option<(&'a Path, u64)>>,
 ) -> usize {

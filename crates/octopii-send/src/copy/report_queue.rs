@@ -1,4 +1,4 @@
-//! Holds results back for a moment, so that those of healthy destinations are printed in the order
+//! Holds results back for a moment, so that those of healthy destinations are reported in the order
 //! of the command line.
 
 use std::collections::BTreeMap;
@@ -16,13 +16,13 @@ pub(super) struct OutputPosition {
     pub(super) destination: usize,
 }
 
-pub(super) struct PrintQueue<T> {
+pub(super) struct ReportQueue<T> {
     held: BTreeMap<OutputPosition, T>,
     /// When all results are due. `None` if the queue is empty.
     deadline: Option<Instant>,
 }
 
-impl<T> PrintQueue<T> {
+impl<T> ReportQueue<T> {
     pub(super) fn new() -> Self {
         Self { held: BTreeMap::new(), deadline: None }
     }

@@ -9,16 +9,15 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use octopii::internal::direct::Sender;
-use octopii::{Code, OctopiiNode, Status};
+use octopii::{Code, Status};
 use octopii_ssh::internal::StopSignal;
-use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::{PreparedHost, print_failure};
-use crate::exit::{Failure, FailureKind};
-use crate::output::log::ADVICE;
-use crate::output::{CommandLine, Output, bytes, counted};
+use super::PreparedHost;
+use crate::error::{Error, ErrorKind, FailedRollout, JobError};
+use crate::event::{Event, ReleaseEvent};
+use crate::job::SendJob;
 use crate::plan::ReleaseOptions;
 
 const DURING_SWITCH: &str = "stopped during the switch; repeat the command to complete the switch";
@@ -30,7 +29,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 const GRACE: Duration = Duration::from_secs(60);
 
 pub(super) struct HostRollout<'a> {
-    output: Output,
+    job: SendJob<'a>,
     sender: &'a Sender,
     hosts: &'a [PreparedHost],
     options: ReleaseOptions,
@@ -77,11 +76,10 @@ struct SwitchingHost<'a> {
 
 impl<'a> HostRollout<'a> {
     pub(super) fn new(
-        output: Output,
+        job: SendJob<'a>,
         sender: &'a Sender,
         hosts: &'a [PreparedHost],
         options: ReleaseOptions,
-        retries: u32,
     ) -> Self {
         let all = hosts.len();
         let batch_size = options.batch.map_or(all, |batch| batch.places(all) as usize).max(1);
@@ -91,14 +89,11 @@ impl<'a> HostRollout<'a> {
             ..RolloutProgress::default()
         };
         let progress = watch::Sender::new(progress);
-        Self { output, sender, hosts, options, retries, batch_size, progress }
+        let retries = job.plan.options.retries();
+        Self { job, sender, hosts, options, retries, batch_size, progress }
     }
 
-    pub(super) async fn run(
-        &self,
-        node: &OctopiiNode,
-        stop: &mut StopSignal,
-    ) -> Result<(), Failure> {
+    pub(super) async fn run(&self, stop: &mut StopSignal) -> Result<(), JobError> {
         // A host that has no outcome yet may have the new version.
         let outcomes = RefCell::new(vec![SwitchOutcome::NotRolledBack; self.hosts.len()]);
         let lead = async |at| {
@@ -114,22 +109,18 @@ impl<'a> HostRollout<'a> {
         // because that would leave a broken version in service.
         self.progress.send_modify(|progress| progress.is_stopped = true);
         *stop = StopSignal::listen()?;
-        tracing::warn!(
-            target: ADVICE,
+        self.job.emit(Event::Warning(
             "waiting for the commands that are already running on the hosts; send a second \
-             signal, such as Ctrl-C, to stop waiting"
-        );
-        if stop.guard_transfer(node, "", leading).await.is_ok() {
+             signal, such as Ctrl-C, to stop waiting",
+        ));
+        if stop.guard_transfer(self.job.node, "", leading).await.is_ok() {
             return self.conclude(&outcomes.borrow());
         }
         if !self.is_rolling_back() {
-            return Err(Failure::new(FailureKind::Stopped, DURING_SWITCH));
+            return Err(Error::new(ErrorKind::Stopped, DURING_SWITCH).into());
         }
-        let state = self.explain_rollback(&outcomes.borrow());
-        Err(Failure::new(
-            FailureKind::Stopped,
-            format_args!("stopped during the rollback: {state}"),
-        ))
+        let rollout = self.describe_rollback(&outcomes.borrow());
+        Err(JobError::Rollout(FailedRollout { is_stopped: true, ..rollout }))
     }
 
     async fn lead(&self, at: usize) -> SwitchOutcome {
@@ -148,7 +139,8 @@ impl<'a> HostRollout<'a> {
                 let is_broken = true;
                 return self.roll_back(&target, is_broken).await;
             }
-            print_waiting(self.output, host);
+            let has_switched_before = host.has_switched_before();
+            self.report(host, ReleaseEvent::Waiting { has_switched_before });
             return SwitchOutcome::Waiting;
         }
 
@@ -177,9 +169,9 @@ impl<'a> HostRollout<'a> {
         let result = self.across_logins(target, call, || self.is_rolling_back()).await;
 
         match &result {
-            Ok(has_switched) => print_success(self.output, self.sender, host, *has_switched),
+            Ok(has_switched) => self.report_success(host, *has_switched),
             Err(error) if is_lost(error) && self.is_rolling_back() => return false,
-            Err(error) => print_failure(self.output, &host.label, &error.message),
+            Err(error) => self.report(host, ReleaseEvent::Failed(&error.message)),
         }
         self.progress.send_modify(|progress| {
             progress.failed += usize::from(result.is_err());
@@ -202,7 +194,7 @@ impl<'a> HostRollout<'a> {
         let way = match host.way_back(&switched) {
             Ok(way) => way,
             Err(refusal) => {
-                print_failure(self.output, &host.label, &refusal.to_string());
+                self.report(host, ReleaseEvent::Failed(&refusal.to_string()));
                 return SwitchOutcome::NotRolledBack;
             }
         };
@@ -220,10 +212,10 @@ impl<'a> HostRollout<'a> {
 
         if let Err(error) = result {
             let message = format!("during the rollback, it {}", error.message);
-            print_failure(self.output, &host.label, &message);
+            self.report(host, ReleaseEvent::Failed(&message));
             return SwitchOutcome::NotRolledBack;
         }
-        print_rollback(self.output, host, way.version);
+        self.report(host, ReleaseEvent::RolledBack(way.version));
         SwitchOutcome::RolledBack
     }
 
@@ -338,89 +330,53 @@ impl<'a> HostRollout<'a> {
         drop(self.progress.subscribe().wait_for(is_met).await);
     }
 
-    fn conclude(&self, outcomes: &[SwitchOutcome]) -> Result<(), Failure> {
+    fn report(&self, host: &PreparedHost, event: ReleaseEvent<'_>) {
+        self.job.emit(Event::Release { peer: &host.label, event });
+    }
+
+    fn report_success(&self, host: &PreparedHost, has_switched: bool) {
+        let PreparedHost { version, sent_bytes, .. } = *host;
+        let (files, bytes) = self.sender.size();
+        let current = ReleaseEvent::Current { version, has_switched, files, bytes, sent_bytes };
+        self.report(host, current);
+    }
+
+    fn conclude(&self, outcomes: &[SwitchOutcome]) -> Result<(), JobError> {
         if self.is_rolling_back() {
-            return Err(self.explain_rollback(outcomes));
+            return Err(JobError::Rollout(self.describe_rollback(outcomes)));
         }
 
         let all = self.hosts.len();
         let RolloutProgress { failed, is_stopped, .. } = *self.progress.borrow();
-        match (
-            failed,
-            outcomes.iter().filter(|outcome| **outcome == SwitchOutcome::Waiting).count(),
-        ) {
-            (0, 0) => Ok(()),
-            _ if is_stopped => Err(Failure::new(FailureKind::Stopped, DURING_SWITCH)),
-            (_, 0) => Err(Failure::failed(format!(
+        let waiting = outcomes.iter().filter(|it| **it == SwitchOutcome::Waiting).count();
+        let error = match (failed, waiting) {
+            (0, 0) => return Ok(()),
+            _ if is_stopped => Error::new(ErrorKind::Stopped, DURING_SWITCH),
+            (_, 0) => Error::failed(format!(
                 "{failed} of {all} hosts have not completed the switch: repeat the command"
-            ))),
-            (_, waiting) => Err(Failure::failed(format!(
+            )),
+            _ => Error::failed(format!(
                 "{failed} of {all} hosts failed, so {waiting} have not switched: send the earlier \
                  build to roll back, or repeat the command to continue"
-            ))),
-        }
+            )),
+        };
+        Err(error.into())
     }
 
-    /// Names the hosts that may still have the new version, with the command that repairs them.
-    fn explain_rollback(&self, outcomes: &[SwitchOutcome]) -> Failure {
-        let mut repair = CommandLine::new("send BUILD");
-        let mut staying = 0;
+    fn describe_rollback(&self, outcomes: &[SwitchOutcome]) -> FailedRollout {
+        let mut not_rolled_back = Vec::new();
         for (host, outcome) in self.hosts.iter().zip(outcomes) {
             let has_kept_it = *outcome == SwitchOutcome::Waiting && host.has_switched_before();
             if *outcome == SwitchOutcome::NotRolledBack || has_kept_it {
-                repair = repair.arg(&host.label);
-                staying += 1;
+                not_rolled_back.push(host.label.clone());
             }
         }
 
-        let failed =
-            format!("{} of {} hosts failed", self.progress.borrow().failed, outcomes.len());
-        if staying == 0 {
-            return Failure::failed(format!(
-                "{failed}, and all hosts are on their earlier version"
-            ));
-        }
-        let repair = repair.typed(|name| !matches!(name, "undo-on-failure" | "quiet" | "verbose"));
-        Failure::failed(format!(
-            "{failed}, and {staying} have not rolled back: run `{repair}`, with a working build \
-             in place of BUILD"
-        ))
+        let failed = self.progress.borrow().failed;
+        FailedRollout { failed, hosts: outcomes.len(), not_rolled_back, is_stopped: false }
     }
 }
 
 fn is_lost(error: &Status) -> bool {
     error.code == Code::Unavailable || error.code.is_outcome_unknown()
-}
-
-fn print_rollback(output: Output, PreparedHost { label, .. }: &PreparedHost, version: u64) {
-    let object =
-        json!({ "peer": label, "success": false, "error": "taken back", "back_at": version });
-    output.quiet(false).result(format_args!("{label}  is back at version {version}"), &object);
-}
-
-fn print_success(output: Output, sender: &Sender, host: &PreparedHost, has_switched: bool) {
-    let PreparedHost { label, version, sent_bytes, .. } = host;
-    let (files, size) = sender.size();
-    let detail = if has_switched {
-        format!("{} uploaded", bytes(*sent_bytes))
-    } else {
-        "unchanged".to_owned()
-    };
-    let object = json!({
-        "peer": label, "success": true, "version": version, "switched": has_switched,
-        "files": files, "bytes": size, "sent_bytes": sent_bytes,
-    });
-    let size = format!("{}, {}", counted(files, "file"), bytes(size));
-    output
-        .result(format_args!("{label}  version {version} is current ({size}, {detail})"), &object);
-}
-
-fn print_waiting(output: Output, host: &PreparedHost) {
-    let state = if host.has_switched_before() {
-        "already switched to this version in an earlier run, and keeps it"
-    } else {
-        "has not switched"
-    };
-    let object = json!({ "peer": host.label, "success": false, "error": "its turn has not come" });
-    output.quiet(false).result(format_args!("{}  {state}", host.label), &object);
 }

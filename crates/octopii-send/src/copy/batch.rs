@@ -12,13 +12,16 @@ use futures_util::future::join_all;
 use octopii::TransferError;
 use octopii::transfer::FailureCode;
 
-use super::item::{ItemReceivers, ItemSender, PeerOutcome};
-use crate::plan::item_batch::{self, AT_ONCE};
-use crate::plan::{Plan, PushContent, SendItemKind};
+use crate::event::TransferKind;
+use crate::item::ItemReceivers;
+use crate::job::SendJob;
+use crate::outcome::PeerOutcome;
+use crate::plan::SendPlan;
+use crate::small_files::{AT_ONCE, count_concurrent};
 
 /// Returns the items from `start` on that can travel together.
-pub(super) fn select(plan: &Plan<PushContent>, start: usize) -> Range<usize> {
-    let items = plan.items();
+pub(super) fn select(plan: SendPlan<'_>, start: usize) -> Range<usize> {
+    let items = plan.items;
     // The first and the last item are alone, because they can mark the beginning and the end.
     if start == 0 || items.len() <= AT_ONCE {
         return start..start;
@@ -26,23 +29,23 @@ pub(super) fn select(plan: &Plan<PushContent>, start: usize) -> Range<usize> {
     let rest = items.get(start..items.len() - 1).unwrap_or_default();
 
     let files = rest.iter().map(|item| {
-        let found = (item.kind == SendItemKind::File).then(|| item.path.metadata())?.ok()?;
+        let found = item.is_file().then(|| item.path.metadata())?.ok()?;
         Some((item.path.as_path(), found.len()))
     });
-    start..start + item_batch::count(&plan.options, files)
+    start..start + count_concurrent(plan.options, files)
 }
 
 /// Sends the `items` to one peer, and passes each outcome on with the position of its item.
 pub(super) async fn send(
-    sender: ItemSender<'_>,
+    job: SendJob<'_>,
     items: Range<usize>,
     peer: &(String, SocketAddr),
     on_outcome: &dyn Fn(usize, PeerOutcome),
 ) {
-    let to = ItemReceivers { peers: std::slice::from_ref(peer), have_bars: false };
+    let to = ItemReceivers { peers: std::slice::from_ref(peer), kind: TransferKind::SmallFile };
     let send = async |at: usize, on_outcome: &dyn Fn(usize, PeerOutcome)| {
-        let item = &sender.items()[at];
-        sender.send(item, to, &|_, outcome| on_outcome(at, outcome)).boxed_local().await;
+        let item = &job.plan.items[at];
+        job.send(item, to, &|_, outcome| on_outcome(at, outcome)).boxed_local().await;
     };
 
     // The peer takes fewer files at a time, and has not begun these.

@@ -24,7 +24,7 @@ const LONGEST_WAIT: Duration = Duration::from_secs(5);
 const TRANSFER_PER_WAIT: u32 = 5;
 
 /// Forms the groups. `M` is what a destination contributes to its group.
-pub(super) struct DestinationGrouper<M> {
+pub(crate) struct DestinationGrouper<M> {
     state: RefCell<GrouperState<M>>,
     changed: Notify,
 }
@@ -54,7 +54,7 @@ struct FormingGroup<M> {
 }
 
 impl<M> DestinationGrouper<M> {
-    pub(super) fn new(destinations: usize) -> Self {
+    pub(crate) fn new(destinations: usize) -> Self {
         let destinations =
             (0..destinations).map(|at| (at, WaitingDestination::default())).collect();
         let state = GrouperState { destinations, forming: BTreeMap::new(), started_groups: 0 };
@@ -63,7 +63,7 @@ impl<M> DestinationGrouper<M> {
 
     /// Adds a destination to the group for `item`. The first member waits for the others, gets them
     /// all in the order of the command, and must start their transfer. The others get `None`.
-    pub(super) async fn join(&self, destination: usize, item: usize, member: M) -> Option<Vec<M>> {
+    pub(crate) async fn join(&self, destination: usize, item: usize, member: M) -> Option<Vec<M>> {
         let is_first = self.state.borrow_mut().join(destination, item, member);
         self.changed.notify_waiters();
         if !is_first {
@@ -84,7 +84,7 @@ impl<M> DestinationGrouper<M> {
     }
 
     /// Notes that a destination joins no further group.
-    pub(super) fn leave(&self, destination: usize) {
+    pub(crate) fn leave(&self, destination: usize) {
         self.state.borrow_mut().destinations.remove(&destination);
         self.changed.notify_waiters();
     }

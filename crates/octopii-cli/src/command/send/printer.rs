@@ -1,0 +1,148 @@
+//! Turns the events of a job into text, JSON and progress bars.
+
+use std::cell::RefCell;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use octopii::OctopiiNode;
+use octopii::transfer::TransferPlan;
+use octopii_send::internal::{
+    Event, Observer, PeerAnswer, PeerOutcome, ProgressFn, ProgressView, RelayedLine, SendItem,
+    TransferKind, TransferStart, WatchReport,
+};
+use serde_json::json;
+
+use super::{release, summary};
+use crate::delivery::printer::{self, ResultPrinter};
+use crate::exit::one_line;
+use crate::output::Output;
+use crate::output::log::ADVICE;
+use crate::output::progress::TransferBars;
+use crate::output::progress::mirror::MirroredBars;
+use crate::plan::{Plan, PushContent};
+
+pub(super) struct EventPrinter<'a> {
+    output: Output,
+    /// `None` if a source host sends.
+    node: Option<&'a OctopiiNode>,
+    has_several_items: bool,
+    lists_entries: bool,
+    mirrored: RefCell<MirroredBars>,
+}
+
+impl<'a> EventPrinter<'a> {
+    pub(super) fn new(output: Output, node: &'a OctopiiNode, plan: &Plan<PushContent>) -> Self {
+        Self {
+            node: Some(node),
+            has_several_items: plan.items().len() > 1,
+            lists_entries: plan.lists_entries,
+            ..Self::for_source_host(output)
+        }
+    }
+
+    /// Returns the printer for a job whose source host renders the outcomes.
+    pub(super) fn for_source_host(output: Output) -> Self {
+        let mirrored = RefCell::new(MirroredBars::new(output));
+        Self { output, node: None, has_several_items: false, lists_entries: false, mirrored }
+    }
+
+    /// Prints the outcome at one of the `peers`.
+    fn print_outcome(&self, item: &SendItem, peer: &str, peers: usize, outcome: &PeerOutcome) {
+        let printer = ResultPrinter {
+            output: self.output,
+            connection: self.node.zip(outcome.addr),
+            path: &item.path,
+            has_several: self.has_several_items,
+            has_one_peer: peers == 1,
+            duration: outcome.duration,
+        };
+        match &outcome.answer {
+            PeerAnswer::File(result) => printer.file(peer, result, outcome.tally),
+            PeerAnswer::Directory(report) => {
+                printer.directory(peer, report.as_deref(), item.options.dry_run());
+                if let Ok(report) = report {
+                    printer::warn_if_emptied(peer, report, &item.options);
+                }
+            }
+            PeerAnswer::IsNeeded(is_needed, size) => printer.dry_run_file(peer, is_needed, *size),
+            PeerAnswer::NotTried(_) => {}
+        }
+    }
+
+    fn print_changes(&self, changes: WatchReport<'_>) {
+        let WatchReport { item, peer, report, is_in_sync, is_back } = changes;
+        // The report does not count the directories that have not changed.
+        if report.removed > 0 && item.path.read_dir().is_ok_and(|mut it| it.next().is_none()) {
+            printer::warn_if_emptied(peer, report, &item.options);
+        }
+        printer::changes(self.output, peer, "sent", report, is_in_sync, is_back);
+    }
+
+    fn list_entries(&self, peers: &[(String, SocketAddr)], options: &mut TransferPlan) {
+        let peers = peers.to_vec();
+        let label = move |addr| {
+            let found = peers.iter().find(|peer| peer.1 == addr);
+            found.map_or_else(|| addr.to_string(), |peer| peer.0.clone())
+        };
+        printer::list_entries(self.output, options, label);
+    }
+}
+
+impl Observer for EventPrinter<'_> {
+    fn on_event(&self, event: Event<'_>) {
+        let output = self.output;
+        match event {
+            Event::Outcome { item, peer, peers, outcome } => {
+                self.print_outcome(item, peer, peers, outcome);
+            }
+            Event::Quorum { good, all, quorum } => output.line(format_args!(
+                "success: {good} of {all} peers have the file, and the quorum is {quorum}"
+            )),
+            Event::Warning(warning) => tracing::warn!(target: ADVICE, "{warning}"),
+            Event::Summary(results) => summary::print(output, results),
+            Event::MachineFailed(error) => output.failure(&error.clone().into()),
+            Event::WatchSent(changes) => self.print_changes(changes),
+            Event::WatchInterrupted { peer, error } => {
+                printer::interruption(output, peer, error.clone());
+            }
+            Event::Unwatched(error) => output.quiet(false).result(
+                format_args!("not watched: {}; waiting for the directory", one_line(error)),
+                &json!({ "event": "unwatched", "error": error }),
+            ),
+            Event::Release { peer, event } => release::print(output, peer, event),
+            Event::Relayed(RelayedLine::Result(line)) => output.repeat(line),
+            Event::Relayed(RelayedLine::Failure(text)) => output.name_failure(text),
+            Event::RelayedBars(states) => self.mirrored.borrow_mut().show(states),
+        }
+    }
+
+    fn on_transfer(
+        &self,
+        TransferStart { source, peers, kind }: TransferStart<'_>,
+        options: &mut TransferPlan,
+    ) -> Box<dyn ProgressView> {
+        let is_brief = options.dry_run() || kind == TransferKind::SmallFile;
+        let shown = if is_brief || kind == TransferKind::Watch { &[] } else { peers };
+        let bars = TransferBars::new(self.output, shown).with_events(self.output, source, peers);
+        if kind == TransferKind::Item {
+            bars.name_files(source, options);
+        }
+        if self.lists_entries && kind != TransferKind::Release {
+            self.list_entries(peers, options);
+        }
+        Box::new(bars)
+    }
+}
+
+impl ProgressView for TransferBars {
+    fn callback(&self) -> ProgressFn {
+        Arc::new(self.callback())
+    }
+
+    fn end(&self, peer: SocketAddr, size: Option<u64>) {
+        self.remove(peer);
+        if let Some(size) = size {
+            self.finish(peer, size);
+        }
+    }
+}

@@ -1,0 +1,207 @@
+//! Counts the outcomes of `octopii send`, by item and by destination.
+
+use octopii::transfer::display_path;
+
+use super::report_queue::OutputPosition;
+use crate::error::{Error, ErrorKind};
+use crate::event::Event;
+use crate::job::SendJob;
+use crate::outcome::PeerAnswer;
+use crate::plan::SendItemKind;
+use crate::resumption::SourceHostResumption;
+use crate::summary::{DestinationResult, ItemResult, Summary};
+use crate::tally::ItemTally;
+
+/// Items in a row that do not reach a peer before the others are given up. Each costs the timeout
+/// of a connection.
+const MAX_UNREACHABLE: usize = 3;
+
+pub(super) struct OutcomeLedger<'a> {
+    job: SendJob<'a>,
+    resumption: SourceHostResumption<'a>,
+    accounts: Vec<DestinationAccount>,
+    tallies: Vec<ItemTally>,
+    /// The results of the first items.
+    results: Vec<ItemResult>,
+    /// Number of items from the first on that have their quorum.
+    with_quorum: usize,
+}
+
+/// The outcomes at one destination.
+struct DestinationAccount {
+    result: DestinationResult,
+    first_item: usize,
+    next_item: usize,
+    unreachable_in_a_row: usize,
+}
+
+impl<'a> OutcomeLedger<'a> {
+    pub(super) fn new(
+        job: SendJob<'a>,
+        labels: Vec<String>,
+        resumption: SourceHostResumption<'a>,
+    ) -> Self {
+        let account = |label: String| {
+            let is_served = resumption.served.contains(&label);
+            let earlier = if is_served { &resumption.finished[..] } else { &[] };
+            DestinationAccount {
+                result: DestinationResult::after(label, earlier),
+                first_item: earlier.len(),
+                next_item: earlier.len(),
+                unreachable_in_a_row: 0,
+            }
+        };
+        let mut ledger = Self {
+            job,
+            accounts: labels.into_iter().map(account).collect(),
+            tallies: job.plan.items.iter().map(|_| ItemTally::default()).collect(),
+            results: Vec::new(),
+            with_quorum: resumption.finished.len(),
+            resumption,
+        };
+        ledger.collect_results();
+        ledger
+    }
+
+    /// Returns the position of the first item that has no outcome at a destination.
+    pub(super) fn next_item(&self, destination: usize) -> usize {
+        self.accounts[destination].next_item
+    }
+
+    /// Notes that the first login to a destination has failed. No item waits for it.
+    pub(super) fn mark_absent(&mut self, destination: usize) {
+        let account = &mut self.accounts[destination];
+        account.result.is_absent = true;
+        account.next_item = self.tallies.len();
+    }
+
+    pub(super) fn absent(&self) -> usize {
+        self.accounts.len() - self.present().count()
+    }
+
+    pub(super) fn record(&mut self, destination: usize, item: usize, answer: &PeerAnswer) {
+        let account = &mut self.accounts[destination];
+        let mut own = ItemTally::default();
+        own.add(&account.result.label, answer);
+        account.result.add(&own.result(&self.job.plan.items[item]));
+        account.next_item = item + 1;
+        if own.unreachable > 0 {
+            account.unreachable_in_a_row += 1;
+        } else {
+            account.unreachable_in_a_row = 0;
+        }
+
+        let tally = &mut self.tallies[item];
+        if tally.digest.zip(own.digest).is_some_and(|(other, own)| other != own) {
+            let path = display_path(&self.job.plan.items[item].path);
+            self.job.emit(Event::Warning(&format!(
+                "{path} has changed between its transfers, so the peers have different versions: \
+                 send it again"
+            )));
+        }
+        tally.add(&account.result.label, answer);
+        let is_first_arrival = tally.good() == 1 && own.good() == 1;
+        if is_first_arrival && item >= self.resumption.finished.len() && !self.is_complete(item) {
+            self.resumption.report_progress(item + 1);
+        }
+        while self.with_quorum < self.tallies.len()
+            && self.missing_for_quorum(self.with_quorum) == Some(0)
+        {
+            self.with_quorum += 1;
+        }
+    }
+
+    /// Returns the first outcome that is still to come.
+    pub(super) fn first_missing(&self) -> Option<OutputPosition> {
+        let next = self.accounts.iter().map(|account| account.next_item).enumerate();
+        next.map(|(destination, item)| OutputPosition { item, destination })
+            .filter(|position| position.item < self.tallies.len())
+            .min()
+    }
+
+    /// Returns whether further attempts would only keep the user waiting. While other peers still
+    /// work, further attempts cost nothing.
+    pub(super) fn has_only_unreachable_left(&self) -> bool {
+        let mut working = self.accounts.iter().filter(|it| it.next_item < self.tallies.len());
+        working.all(|account| account.unreachable_in_a_row >= MAX_UNREACHABLE)
+    }
+
+    /// Returns how many more peers must get an item, if the command has a quorum.
+    fn missing_for_quorum(&self, item: usize) -> Option<usize> {
+        let quorum = self.job.plan.options.quorum()?;
+        if matches!(self.job.plan.items[item].kind, SendItemKind::Unusable(_)) {
+            return Some(usize::from(self.tallies[item].answers == 0));
+        }
+        Some(quorum.saturating_sub(self.tallies[item].good()))
+    }
+
+    pub(super) fn has_all_quorums(&self) -> bool {
+        let options = &self.job.plan.options;
+        options.quorum().is_some() && !options.dry_run() && self.with_quorum == self.tallies.len()
+    }
+
+    /// Gives a result to the items that were under way when the user stopped the command.
+    pub(super) fn stop(&mut self) {
+        let begun = self.tallies.iter().rposition(|tally| tally.answers > 0).map_or(0, |at| at + 1);
+        let next = self.present().map(|account| account.next_item + 1).max().unwrap_or(0);
+        for item in self.results.len()..begun.max(next).min(self.tallies.len()) {
+            let advice = self.job.plan.items[item].advice_after_stop();
+            let stopped = || ItemResult::failed(Error::new(ErrorKind::Stopped, advice));
+            self.results.push(if self.is_complete(item) { self.result(item) } else { stopped() });
+        }
+    }
+
+    /// Reports the summary, and returns the result of the job.
+    pub(super) fn conclude(&self) -> Result<(), Error> {
+        let destinations: Vec<_> = self.accounts.iter().map(|it| it.result.clone()).collect();
+        let summary = Summary {
+            plan: self.job.plan,
+            results: &self.results,
+            peers: self.present().count(),
+            destinations: &destinations,
+        };
+        self.job.emit(Event::Summary(summary));
+        summary.check()
+    }
+
+    fn present(&self) -> impl Iterator<Item = &DestinationAccount> {
+        self.accounts.iter().filter(|account| !account.result.is_absent)
+    }
+
+    fn is_complete(&self, item: usize) -> bool {
+        let expected = self.present().filter(|account| account.first_item <= item).count();
+        self.present().next().is_some() && self.tallies[item].answers == expected
+    }
+
+    /// Concludes the items that have all their outcomes. Call it when those are reported.
+    pub(super) fn collect_results(&mut self) {
+        while self.results.len() < self.tallies.len() && self.is_complete(self.results.len()) {
+            let position = self.results.len();
+            let result = self.result(position);
+            let tally = &self.tallies[position];
+            if let Some(quorum) = self.job.plan.options.quorum()
+                && result.failure.is_none()
+                && tally.failed > 0
+                && !self.job.plan.options.dry_run()
+            {
+                let good = tally.good() - tally.skipped;
+                self.job.emit(Event::Quorum { good, all: tally.answers, quorum });
+            }
+
+            if tally.answers > 0 {
+                let served = self.present().map(|it| it.result.label.clone()).collect();
+                self.resumption.report_result(position, &result, served);
+            }
+            self.results.push(result);
+        }
+    }
+
+    fn result(&self, item: usize) -> ItemResult {
+        let tally = &self.tallies[item];
+        let now = tally.result(&self.job.plan.items[item]);
+        match self.resumption.finished.get(item) {
+            Some(earlier) if tally.answers == 0 || now.failure.is_none() => earlier.clone(),
+            _ => now,
+        }
+    }
+}

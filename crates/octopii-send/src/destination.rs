@@ -1,0 +1,82 @@
+//! The receivers of a job.
+
+use std::net::SocketAddr;
+
+use octopii::network::ConnectError;
+use octopii::{Address, OctopiiNode};
+use octopii_ssh::internal::{RemoteHost, Session};
+
+/// Where a job sends to.
+#[derive(Clone, Copy)]
+pub enum Destinations<'a> {
+    /// The hosts of a session.
+    Hosts(&'a Session),
+    /// Running nodes, after their names in the output.
+    Peers(&'a [(String, Address)]),
+}
+
+/// An ssh host, or a running node.
+pub(crate) enum Destination {
+    Host(RemoteHost),
+    Peer(String, Address),
+}
+
+impl<'a> Destinations<'a> {
+    pub(crate) fn session(self) -> Option<&'a Session> {
+        match self {
+            Self::Hosts(session) => Some(session),
+            Self::Peers(_) => None,
+        }
+    }
+
+    pub(crate) fn to_vec(self) -> Vec<Destination> {
+        match self {
+            Self::Hosts(session) => {
+                session.hosts().iter().cloned().map(Destination::Host).collect()
+            }
+            Self::Peers(peers) => {
+                let peer = |(label, address)| Destination::Peer(label, address);
+                peers.iter().cloned().map(peer).collect()
+            }
+        }
+    }
+}
+
+impl Destination {
+    pub(crate) fn label(&self) -> String {
+        match self {
+            Self::Host(host) => host.target().to_string(),
+            Self::Peer(label, _) => label.clone(),
+        }
+    }
+
+    pub(crate) fn is_reached(&self) -> bool {
+        !matches!(self, Self::Host(host) if host.addr().is_none())
+    }
+
+    /// Returns the address. That of a host name can change between two items.
+    pub(crate) async fn resolve(&self, node: &OctopiiNode) -> Result<SocketAddr, ConnectError> {
+        match self {
+            Self::Host(host) => match host.addr() {
+                Some(addr) => lost_host(host, addr).map_or(Ok(addr), Err),
+                None => Err(ConnectError::EndpointClosed),
+            },
+            Self::Peer(_, address) => match address.ip() {
+                Some(addr) => Ok(addr),
+                None => node.connect(address).await.map(|peer| peer.addr()),
+            },
+        }
+    }
+}
+
+/// Returns the error for a host at `addr` that an earlier transfer has given up. Further items
+/// would only repeat its retries.
+pub fn lost_host(host: &RemoteHost, addr: SocketAddr) -> Option<ConnectError> {
+    let reason = host.final_loss()?.to_string();
+    Some(ConnectError::InvalidAddress { addr, reason })
+}
+
+/// Returns the beginning of the error for hosts whose first login has failed.
+pub(crate) fn describe_absent(absent: usize, all: usize) -> String {
+    format!("{absent} of {all} hosts failed before the transfer")
+}

@@ -1,0 +1,30 @@
+//! The engine of `octopii send`.
+//!
+//! A job takes a plan and its destinations. It decides what is sent to whom and when, counts the
+//! outcomes, and ends with a typed result. Meanwhile it passes typed events to an observer. It
+//! knows no arguments and prints nothing, so it runs unchanged in the simulator.
+//!
+//! **This crate has no API.** It is a part of the `octopii` command, and any version can change any
+//! of its items.
+
+mod copy;
+mod destination;
+mod error;
+mod event;
+mod from;
+mod groups;
+#[doc(hidden)]
+pub mod internal;
+mod item;
+mod job;
+mod message;
+mod outcome;
+mod paired;
+mod plan;
+mod release;
+mod resumption;
+mod run;
+mod small_files;
+mod summary;
+mod tally;
+mod watch;
