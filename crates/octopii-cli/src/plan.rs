@@ -20,7 +20,9 @@ use std::path::Path;
 
 use octopii::transfer::{Exclude, PairingOptions, Ticket, TicketUse, TransferPlan};
 use octopii::{Address, NodeId};
-use octopii_ssh::internal::{HostPath, LaunchMethod, SILENCE, SessionPlan, Task, Transport};
+use octopii_ssh::internal::{
+    HostPath, LaunchMethod, SILENCE, SessionPlan, Task, Transport, this_machine,
+};
 
 pub(crate) use self::patterns::{DirectoryEntries, MAX_READ, local_entries};
 pub(crate) use self::pull::{PullContent, listing};
@@ -103,6 +105,7 @@ fn over_ssh(
     let transport = args.transport;
     let may_upload = !args.no_upload;
     SessionPlan {
+        machine: this_machine(),
         paths,
         task,
         file: None,

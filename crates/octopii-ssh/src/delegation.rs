@@ -10,7 +10,7 @@ mod destination;
 mod message;
 
 use std::io;
-use std::net::{Ipv4Addr, UdpSocket};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use octopii::identity::Identity;
@@ -20,9 +20,9 @@ pub use self::broker::LoginBroker;
 use self::message::{GrantedLogin, LoginRequest, SourceHostConfig};
 use super::error::Error;
 use super::login::bootstrap::LaunchMethod;
-use super::login::process::SshHostConfig;
 use super::login::{Login, SessionPlan};
-use super::node::login_address;
+use super::machine::Machine;
+use super::machine::login::SshHostConfig;
 use super::paths::address::HostPath;
 use super::protocol::channel::SshChannel;
 use super::protocol::message::{ReceivePermissions, SILENCE, Task};
@@ -34,6 +34,7 @@ use super::protocol::streams::{StreamMultiplexer, read_value, write_value};
 pub struct Delegation {
     config: Arc<SourceHostConfig>,
     streams: StreamMultiplexer,
+    machine: Arc<dyn Machine>,
 }
 
 impl Delegation {
@@ -41,14 +42,16 @@ impl Delegation {
     pub(crate) async fn receive(
         job: &mut DuplexStream,
         streams: StreamMultiplexer,
+        machine: Arc<dyn Machine>,
     ) -> io::Result<Self> {
-        Ok(Self { config: Arc::new(read_value(job).await?), streams })
+        Ok(Self { config: Arc::new(read_value(job).await?), streams, machine })
     }
 
     /// Returns the destinations, without anything that only their logins need.
     pub fn hosts(&self) -> SessionPlan {
         let config = &self.config;
         SessionPlan {
+            machine: Arc::clone(&self.machine),
             paths: config.destinations.iter().cloned().map(HostPath::from).collect(),
             task: Task::ReceiveFrom(ReceivePermissions::default()),
             file: None,
@@ -76,7 +79,7 @@ impl Delegation {
     /// Returns the port that the user has opened on this host if it is free, and otherwise 0.
     pub(crate) fn free_port(&self) -> u16 {
         let port = self.config.source_port;
-        if UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).is_ok() { port } else { 0 }
+        if self.machine.can_bind((Ipv4Addr::UNSPECIFIED, port).into()) { port } else { 0 }
     }
 
     /// Lets the command start a remote side on the destination at `index`. The command limits the
@@ -87,7 +90,8 @@ impl Delegation {
         probe: Option<ProbeTokens>,
         is_first: bool,
     ) -> Result<Login, Error> {
-        let login_request = LoginRequest { index, is_first, probe, ip: login_address() };
+        let login_request =
+            LoginRequest { index, is_first, probe, ip: self.machine.login_address() };
         let mut stream = self.streams.open();
         write_value(&mut stream, &login_request).await.map_err(Error::lost)?;
         let answer: Result<GrantedLogin, Error> =

@@ -1,4 +1,4 @@
-//! Items for `octopii-rsync` and `octopii-cli`. They can change with every version.
+//! Items for the command and its parts. They can change with every version.
 
 pub use crate::delegation::{Delegation, LoginBroker};
 pub use crate::error::{Error, ErrorKind};
@@ -6,9 +6,15 @@ pub use crate::event::{Event, EventCallback, Route};
 pub use crate::login::SessionPlan;
 pub use crate::login::bootstrap::{LOGIN_HOME, LaunchMethod};
 pub use crate::login::completion::complete_path;
-pub use crate::login::process::TICKET_VARIABLE;
+pub use crate::machine::Machine;
+pub use crate::machine::login::{
+    LoginCommand, LoginExit, LoginOptions, LoginProcess, LoginProgram, LoginStreams, SshHostConfig,
+};
+pub use crate::machine::real::this_machine;
+pub use crate::machine::ssh::TICKET_VARIABLE;
 pub use crate::node::{TemporaryNode, private_dir};
 pub use crate::paths::address::HostPath;
+pub use crate::protocol::channel::{BoxedReader, BoxedWriter};
 pub use crate::protocol::message::{
     CopiedLinks, LONGEST_OUTAGE, REMOTE_OUTPUT, ReceivePermissions, SILENCE, Task, WARNING,
 };
@@ -36,5 +42,5 @@ pub mod paths {
 pub mod remote {
     //! The side on the host.
 
-    pub use crate::remote::{AfterSwitch, JobHandler, probe, remove_upload, serve};
+    pub use crate::remote::{AfterSwitch, JobHandler, RemoteSide, probe, remove_upload, serve};
 }

@@ -16,7 +16,7 @@
 //! user are log messages with the target `octopii::advice`. The other log messages have targets
 //! below `octopii::ssh`, because users name these in `OCTOPII_LOG`.
 
-#![expect(clippy::disallowed_methods, reason = "real processes and hosts are never simulated")]
+#![expect(clippy::disallowed_methods, reason = "a simulated host has real files")]
 
 mod compat;
 mod delegation;
@@ -25,6 +25,7 @@ mod event;
 #[doc(hidden)]
 pub mod internal;
 mod login;
+mod machine;
 mod node;
 mod paths;
 mod protocol;

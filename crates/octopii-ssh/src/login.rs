@@ -5,25 +5,29 @@ pub(super) mod backoff;
 pub(super) mod bootstrap;
 pub(super) mod completion;
 mod installer;
-pub(super) mod process;
 mod queue;
 
 use std::ffi::OsString;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use octopii::internal::time_on_slow_link;
 use octopii::network::Executor;
 use tokio::io::BufReader;
-use tokio::sync::{Mutex, OnceCell, watch};
+use tokio::sync::{Mutex, OnceCell};
 use tokio::time::{Instant, timeout};
 
 use self::bootstrap::{LaunchMethod, ScriptStep, ScriptStreams};
 use self::installer::{InstallError, Installer};
-use self::process::{SshCommand, SshExit, SshHostConfig, SshProcess};
 use self::queue::LoginQueues;
 use super::error::{Error, ErrorKind};
 use super::event::{EventCallback, PromptGuard};
+use super::machine::Machine;
+use super::machine::login::{
+    LoginCommand, LoginExit, LoginOptions, LoginProcess, LoginProgram, LoginStreams, SshHostConfig,
+};
+use super::machine::ssh::is_openssh;
 use super::node::tunnel::Tunnel;
 use super::paths::address::{HostPath, names_file};
 use super::protocol::channel::{SshChannel, unexpected};
@@ -45,6 +49,8 @@ const SHOW_MESSAGES: Duration = Duration::from_secs(2);
 /// The hosts of a command, and what it needs from them.
 #[derive(Clone)]
 pub struct SessionPlan {
+    /// The machine that logs in.
+    pub machine: Arc<dyn Machine>,
     /// The hosts, each with its path.
     pub paths: Vec<HostPath>,
     /// What the command may do on each host.
@@ -85,7 +91,8 @@ pub struct SessionPlan {
 
 /// Logs in to the hosts of one command.
 pub(super) struct LoginManager {
-    program: SshCommand,
+    program: Arc<dyn LoginProgram>,
+    options: LoginOptions,
     transport: Transport,
     launch: LaunchMethod,
     task: Task,
@@ -103,7 +110,7 @@ pub(super) struct LoginManager {
 /// A running remote side.
 pub(super) struct Login {
     /// `None` on a source host, because the user's machine runs ssh.
-    pub(super) process: Option<SshProcess>,
+    pub(super) process: Option<Box<dyn LoginProcess>>,
     pub(super) channel: SshChannel,
     pub(super) started: Started,
     pub(super) settings: SshHostConfig,
@@ -113,7 +120,7 @@ pub(super) struct Login {
 
 /// A remote side that waits for its first message.
 pub(super) struct IdleLogin {
-    pub(super) process: SshProcess,
+    pub(super) process: Box<dyn LoginProcess>,
     pub(super) channel: SshChannel,
     pub(super) settings: SshHostConfig,
 }
@@ -122,24 +129,25 @@ pub(super) struct IdleLogin {
 struct FailedLogin {
     failure: Error,
     /// `None` unless the program has run and failed.
-    exit: Option<SshExit>,
+    exit: Option<LoginExit>,
 }
 
 impl LoginManager {
-    pub(super) fn new(hosts: &SessionPlan, events: EventCallback, executor: Executor) -> Self {
+    pub(super) fn new(hosts: &SessionPlan, events: EventCallback) -> Self {
+        let executor = hosts.machine.executor();
         // With the user's agent, a source host could log in to the destinations itself.
         let may_forward = !matches!(hosts.task, Task::ReceiveFrom(_));
-        let program = SshCommand {
+        let options = LoginOptions {
             line: hosts.program.clone(),
             may_forward,
             connect_timeout: hosts.connect_timeout,
-            running: watch::Sender::default(),
         };
         let takes_turns = hosts.paths.len() > 1
-            && program.is_openssh()
+            && is_openssh(&options.line)
             && std::fs::File::open("/dev/tty").is_ok();
         Self {
-            program,
+            program: hosts.machine.login_program(options.clone()),
+            options,
             transport: hosts.transport,
             launch: hosts.launch.clone(),
             task: hosts.task,
@@ -242,21 +250,29 @@ impl LoginManager {
     async fn command(&self) -> &str {
         let preparing = async || {
             // A program that cannot be read still works with a host that has Octopii.
-            let digest = self.executor.blocking(own_digest).await.ok();
+            let digest = match self.launch {
+                LaunchMethod::Program(_) => None,
+                _ => self.executor.blocking(own_digest).await.ok(),
+            };
             bootstrap::command(&self.launch, self.task, self.transport, digest)
         };
         self.command.get_or_init(preparing).await
     }
 
     async fn settings(&self, login: &str) -> SshHostConfig {
-        let program = self.program.clone();
+        let program = Arc::clone(&self.program);
         let login = login.to_owned();
         let reading = self.executor.blocking(move || program.settings(&login));
         timeout(ANSWER_TIMEOUT, reading).await.ok().flatten().unwrap_or_default()
     }
 
     /// Ends a login whose streams the caller has closed, and explains why no remote side runs.
-    async fn give_up(&self, login: &str, process: SshProcess, failure: InstallError) -> Error {
+    async fn give_up(
+        &self,
+        login: &str,
+        process: Box<dyn LoginProcess>,
+        failure: InstallError,
+    ) -> Error {
         if let InstallError::Io(error) | InstallError::Upload(error) = &failure
             && let Err(timed_out) = self.check_time(login, error)
         {
@@ -293,7 +309,7 @@ impl LoginManager {
         login: &str,
         command: &str,
         settings: &SshHostConfig,
-    ) -> Result<(SshProcess, ScriptStreams, ScriptStep), Error> {
+    ) -> Result<(Box<dyn LoginProcess>, ScriptStreams, ScriptStep), Error> {
         // Several hosts log in at once, without questions. Those that need an answer then take
         // turns.
         let line = &[command.to_owned()];
@@ -308,12 +324,12 @@ impl LoginManager {
                 let _turn = terminal.lock().await;
                 self.attempt(login, line, true, settings).await
             }
-            (Some(exit), _) if !self.program.is_openssh() && exit.may_lack_shell() => {
+            (Some(exit), _) if !is_openssh(&self.options.line) && exit.may_lack_shell() => {
                 self.attempt(login, &bootstrap::as_words(command), true, settings).await
             }
             _ => return Err(failure),
         };
-        second.map_err(|second| match second.exit.as_ref().and_then(SshExit::code) {
+        second.map_err(|second| match second.exit.as_ref().and_then(LoginExit::code) {
             Some(bootstrap::JOINED) => failure,
             _ => second.failure,
         })
@@ -325,10 +341,11 @@ impl LoginManager {
         words: &[String],
         may_ask: bool,
         settings: &SshHostConfig,
-    ) -> Result<(SshProcess, ScriptStreams, ScriptStep), FailedLogin> {
+    ) -> Result<(Box<dyn LoginProcess>, ScriptStreams, ScriptStep), FailedLogin> {
         let _prompt = may_ask.then(|| PromptGuard::begin(&self.events));
-        let spawned = self.program.spawn(login, words, may_ask, settings, &self.events);
-        let (process, stdout, stdin) = spawned.map_err(|e| FailedLogin {
+        let command = LoginCommand { login, words, may_ask, settings, events: &self.events };
+        let started = self.program.start(command);
+        let LoginStreams { stdin, stdout, process } = started.map_err(|e| FailedLogin {
             failure: Error::failed(format!("cannot run ssh: {e}")),
             exit: None,
         })?;
@@ -341,7 +358,7 @@ impl LoginManager {
         };
         let first = tokio::select! {
             first = streams.next() => first,
-            () = self.program.until_connect_timeout() => {
+            () = self.until_connect_timeout() => {
                 let message = format!("{login} has not answered within the --timeout");
                 return Err(FailedLogin { failure: Error::unreachable(message), exit: None });
             }
@@ -360,8 +377,16 @@ impl LoginManager {
         Err(FailedLogin { failure, exit: Some(exit) })
     }
 
+    /// Waits for the connect timeout of a program that has no option for it.
+    async fn until_connect_timeout(&self) {
+        match self.options.connect_timeout {
+            Some(limit) if !is_openssh(&self.options.line) => tokio::time::sleep(limit).await,
+            _ => std::future::pending().await,
+        }
+    }
+
     /// Returns the error for a program that has ended before the first line of the script.
-    fn explain_login(&self, login: &str, exit: &SshExit, error: &io::Error) -> Error {
+    fn explain_login(&self, login: &str, exit: &LoginExit, error: &io::Error) -> Error {
         let reason = exit.reason(error);
         // As with `--rsync-path='sudo rsync'`.
         let has_own_launch = !matches!(self.launch, LaunchMethod::Script);
@@ -378,7 +403,7 @@ impl LoginManager {
             _ => Error::unreachable(format!(
                 "cannot log in to {login}: {}; check that `{} {login}` works",
                 reason.trim_end_matches('.'),
-                self.program.line.display()
+                self.options.line.display()
             )),
         }
     }

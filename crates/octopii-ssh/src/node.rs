@@ -5,7 +5,7 @@ pub(super) mod tunnel;
 
 use std::fs::Permissions;
 use std::io::{self, Write};
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -19,6 +19,7 @@ use octopii::{NodeBuilder, OctopiiNode, OctopiiRuntime, Settings};
 use tempfile::TempDir;
 
 use super::error::Error;
+use super::machine::Machine;
 use super::protocol::message::SILENCE;
 
 /// Reason for the refusal of everything but the task.
@@ -58,6 +59,7 @@ pub(super) type ConfigureNode<'a> = &'a dyn Fn(NodeBuilder) -> Result<NodeBuilde
 /// How a node reaches the other side.
 #[derive(Clone, Copy)]
 pub(super) struct NodeNetworkConfig<'a> {
+    pub(super) machine: &'a dyn Machine,
     pub(super) bind: SocketAddr,
     /// Whether the node accepts connections.
     pub(super) listens: bool,
@@ -74,7 +76,7 @@ pub(super) async fn start(
     network: NodeNetworkConfig<'_>,
     configure: ConfigureNode<'_>,
 ) -> Result<TemporaryNode, Error> {
-    let NodeNetworkConfig { bind, listens, tunnels, is_tcp, silence } = network;
+    let NodeNetworkConfig { machine, bind, listens, tunnels, is_tcp, silence } = network;
     let dir = private_dir()
         .map_err(|e| Error::failed(format!("cannot make a temporary directory: {e}")))?;
     let mut config = temporary_config(dir.path(), bind, identity);
@@ -98,7 +100,8 @@ pub(super) async fn start(
     settings.endpoint.idle_timeout = Some(silence);
     settings.endpoint.connect_timeout = listens.then_some(RELAY_TIMEOUT);
 
-    let builder = OctopiiNode::builder(config).settings(settings).tunnels(tunnels.clone());
+    let builder = machine.node_builder(config).map_err(Error::failed)?;
+    let builder = builder.settings(settings).tunnels(tunnels.clone());
     let builder = builder.defer_sweeps().resume_by_destination();
     let builder = builder
         .receive(INBOX, RefusingPolicy(NOT_REQUESTED))
@@ -116,26 +119,6 @@ pub(super) async fn connect(node: &OctopiiNode, addr: SocketAddr) -> io::Result<
             outcome => return outcome.map(drop).map_err(io::Error::other),
         }
     }
-}
-
-/// Returns the address at which sshd has accepted the login, if this process can bind it. The node
-/// listens on no other address, except loopback.
-pub(super) fn login_address() -> Option<IpAddr> {
-    let ip = address_of_sshd(2)?;
-    UdpSocket::bind((ip, 0)).is_ok().then_some(ip)
-}
-
-/// Returns the address from which the login came.
-pub(super) fn client_address() -> Option<IpAddr> {
-    address_of_sshd(0)
-}
-
-/// Returns a word of `SSH_CONNECTION`. The address and port of the client come first, and then
-/// those of the server.
-fn address_of_sshd(position: usize) -> Option<IpAddr> {
-    let connection = std::env::var("SSH_CONNECTION").ok()?;
-    let ip: IpAddr = connection.split(' ').nth(position)?.parse().ok()?;
-    Some(ip.to_canonical())
 }
 
 /// Creates a temporary directory for this user alone, in the first place that has room for a few

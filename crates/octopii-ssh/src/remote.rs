@@ -24,6 +24,7 @@ use octopii::internal::{DatagramPath, direct, sweep_after_success};
 use octopii::network::Tunnels;
 use octopii::transfer::{Digest, display_path};
 use octopii::{NodeId, OctopiiNode, OctopiiRuntime};
+use tokio::io::AsyncWriteExt;
 use tokio::net::unix::pipe::{Receiver, Sender};
 use tokio::task::JoinSet;
 
@@ -31,7 +32,9 @@ pub use self::jobs::{AfterSwitch, JobHandler};
 use self::probes::HolePuncher;
 use super::compat::pad;
 use super::error::Error;
-use super::protocol::channel::{SshChannel, enlarge, queue, unexpected};
+use super::machine::Machine;
+use super::machine::real::this_machine;
+use super::protocol::channel::{BoxedReader, BoxedWriter, SshChannel, enlarge, queue, unexpected};
 use super::protocol::message::{
     DELEGATION_PROTOCOL, MARKER, Message, PROTOCOL, Pong, Request, SILENCE, Sending, Started, Task,
 };
@@ -78,15 +81,53 @@ pub fn serve<'a>(
     Box::pin(async move {
         check_protocol(protocol)?;
         let stop = StopSignal::listen()?.or_hangup()?;
-        let mut channel = open_channel().map_err(Error::failed)?;
-        let request = match channel.receive(SILENCE).await.map_err(Error::failed)? {
-            Message::Start(request) => request,
-            Message::Delegate => return source::serve(channel, jobs, stop).await,
-            _ => return Err(Error::failed(unexpected())),
-        };
+        let stdin = take_stream(io::stdin()).and_then(Receiver::from_owned_fd_unchecked);
+        let stdout = take_stream(io::stdout()).and_then(Sender::from_owned_fd_unchecked);
+        let stdin = Box::new(stdin.map_err(Error::failed)?);
+        let stdout = Box::new(stdout.map_err(Error::failed)?);
+        RemoteSide { machine: this_machine(), runtime, jobs }.serve(stdin, stdout, stop).await
+    })
+}
 
+/// The process on a host.
+pub struct RemoteSide<'a> {
+    /// The host.
+    pub machine: Arc<dyn Machine>,
+    /// Runs the node.
+    pub runtime: &'a OctopiiRuntime,
+    /// Does the tasks that have a job.
+    pub jobs: &'a dyn JobHandler,
+}
+
+impl<'a> RemoteSide<'a> {
+    /// Serves the command at the other end of a login, until it closes the login or `stop`
+    /// completes.
+    pub fn serve(
+        self,
+        stdin: BoxedReader,
+        stdout: BoxedWriter,
+        stop: StopSignal,
+    ) -> LocalBoxFuture<'a, Result<(), Error>> {
+        Box::pin(async move {
+            let mut channel = SshChannel::new(stdin, stdout);
+            let ready = format!("{MARKER}: ready\n");
+            channel.writer.write_all(ready.as_bytes()).await.map_err(Error::failed)?;
+            match channel.receive(SILENCE).await.map_err(Error::failed)? {
+                Message::Start(request) => self.run_task(request, channel, stop).await,
+                Message::Delegate => source::serve(&self, channel, stop).await,
+                _ => Err(Error::failed(unexpected())),
+            }
+        })
+    }
+
+    async fn run_task(
+        &self,
+        request: Request,
+        mut channel: SshChannel,
+        stop: StopSignal,
+    ) -> Result<(), Error> {
         let tunnels = Tunnels::default();
-        let (local, started) = match task::start(runtime, &request, &tunnels, jobs).await {
+        let (local, started) = match task::start(self, &request, &tunnels).await {
             Ok(started) => started,
             Err(error) => {
                 let refusal = Message::Failed(error.to_string());
@@ -94,13 +135,14 @@ pub fn serve<'a>(
             }
         };
 
-        let ended = attend(local.node(), &request, started, channel, tunnels, stop).await;
+        let node = local.node();
+        let ended = attend(&*self.machine, node, &request, started, channel, tunnels, stop).await;
         // A signal that follows the end of the connection must not cut a write short.
         watchdog::record_reaction();
-        jobs.finish().await;
+        self.jobs.finish().await;
         local.close().await;
         ended.map_err(Error::failed)
-    })
+    }
 }
 
 fn check_protocol(protocol: u32) -> Result<(), Error> {
@@ -116,6 +158,7 @@ fn check_protocol(protocol: u32) -> Result<(), Error> {
 /// Tells the command that the node runs. Then carries the tunnel and answers pings, until the
 /// connection ends or a signal arrives.
 async fn attend(
+    machine: &dyn Machine,
     node: &OctopiiNode,
     request: &Request,
     started: Started,
@@ -141,7 +184,8 @@ async fn attend(
         let task =
             probes::answer(tunnels.clone(), command, tokens, probes, Arc::clone(&probes_seen));
         answering.spawn_on(task, node.executor().handle());
-        hole_puncher = Some(HolePuncher::new(tunnels.clone(), tokens, request.source.as_ref()));
+        hole_puncher =
+            Some(HolePuncher::new(machine, tunnels.clone(), tokens, request.source.as_ref()));
     }
 
     if request.proxied {
@@ -242,16 +286,7 @@ fn verify_upload(path: Option<&Path>, expected: Digest) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Announces the frames, and takes standard input and output for them. They are pipes or sockets.
-fn open_channel() -> io::Result<SshChannel> {
-    writeln!(io::stdout(), "{MARKER}: ready")?;
-
-    let reader = Receiver::from_owned_fd_unchecked(take_stream(io::stdin())?)?;
-    let writer = Sender::from_owned_fd_unchecked(take_stream(io::stdout())?)?;
-    Ok(SshChannel::new(reader, writer))
-}
-
-/// Returns a descriptor of `stream` that does not block.
+/// Returns a descriptor of `stream` that does not block. It is a pipe or a socket.
 fn take_stream(stream: impl AsFd) -> io::Result<OwnedFd> {
     let stream = stream.as_fd().try_clone_to_owned()?;
     rustix::io::ioctl_fionbio(&stream, true)?;

@@ -13,9 +13,8 @@ use futures_util::future::{BoxFuture, LocalBoxFuture};
 use octopii::identity::Identity;
 use octopii::internal::pipe::Pipe;
 use octopii::internal::{BulkRoute, MemoryLink};
-use octopii::network::{Executor, Tunnels, client_bind_address};
+use octopii::network::{Tunnels, client_bind_address};
 use octopii::{Address, NodeBuilder, OctopiiNode, OctopiiRuntime};
-use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -27,6 +26,7 @@ use super::error::{Error, ErrorKind};
 use super::event::{Event, EventCallback};
 use super::login::authority::{SessionAuthority, node_id};
 use super::login::{LoginManager, SessionPlan};
+use super::machine::real::this_machine;
 use super::node::{self, NodeNetworkConfig, TemporaryNode};
 use super::protocol::message::Request;
 use super::protocol::transport::Transport;
@@ -90,8 +90,7 @@ impl Session {
             let identity = authority.issue(client)?;
             let requests = hosts.requests(&authority, client)?;
 
-            let logins =
-                LoginManager::new(hosts, Arc::clone(&events), Executor::new(Handle::current()));
+            let logins = LoginManager::new(hosts, Arc::clone(&events));
             let setup = SessionSetup {
                 identity,
                 port: 0,
@@ -137,6 +136,7 @@ impl Session {
         bind.set_port(port);
         let tunnels = Tunnels::default();
         let network = NodeNetworkConfig {
+            machine: &*hosts.machine,
             bind,
             listens: false,
             tunnels: &tunnels,
@@ -146,7 +146,7 @@ impl Session {
         let permit = |builder| Ok(prepare(builder));
         let local = node::start(runtime, identity, network, &permit).await?;
         if hosts.transport == Transport::Auto {
-            local.node().set_bulk_route(BulkRoute::Listen);
+            local.node().set_bulk_route(hosts.machine.bulk_route());
         }
 
         let executor = local.node().executor().clone();
@@ -296,8 +296,14 @@ pub fn start_alone<'a>(
         // forbidden.
         let permit =
             |builder: NodeBuilder| Ok(prepare(builder.socket(Arc::new(Pipe::default()), [0; 32])));
-        let network =
-            NodeNetworkConfig { bind, listens: true, tunnels: &tunnels, is_tcp: false, silence };
+        let network = NodeNetworkConfig {
+            machine: &*this_machine(),
+            bind,
+            listens: true,
+            tunnels: &tunnels,
+            is_tcp: false,
+            silence,
+        };
         let local = node::start(runtime, identity, network, &permit).await?;
 
         local.node().set_bulk_route(BulkRoute::Memory(MemoryLink::default()));

@@ -174,6 +174,7 @@ fn plan_login(
     };
 
     Ok(SessionPlan {
+        machine: ssh::this_machine(),
         paths: vec![host],
         task: Task::Rsync,
         file: None,

@@ -5,9 +5,7 @@ use std::io;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use octopii::network::Executor;
 use tokio::io::DuplexStream;
-use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -18,8 +16,8 @@ use crate::error::Error;
 use crate::event::{Event, EventCallback};
 use crate::login::authority::{SessionAuthority, node_id};
 use crate::login::backoff::{LONGEST_PAUSE, LOST_DELAY, LoginBackoff};
-use crate::login::process::SshProcess;
 use crate::login::{IdleLogin, LoginManager, SessionPlan};
+use crate::machine::login::LoginProcess;
 use crate::paths::address::HostPath;
 use crate::protocol::channel::unexpected;
 use crate::protocol::message::{Message, SILENCE};
@@ -44,7 +42,7 @@ pub struct LoginBroker {
 
 /// A running remote side on the source host.
 struct SourceHostProcess {
-    process: SshProcess,
+    process: Box<dyn LoginProcess>,
     carrying: JoinSet<io::Result<()>>,
     begun: Instant,
 }
@@ -74,8 +72,7 @@ impl LoginBroker {
         // All logins share the terminal, and the upload.
         let mut all = hosts.clone();
         all.paths.push(source.clone());
-        let executor = Executor::new(Handle::current());
-        let logins = Arc::new(LoginManager::new(&all, Arc::clone(&events), executor));
+        let logins = Arc::new(LoginManager::new(&all, Arc::clone(&events)));
 
         let terms = watch::Sender::default();
         let mut login_requests = Vec::new();

@@ -17,8 +17,8 @@ use super::message::{GrantedLogin, LoginRequest};
 use crate::error::Error;
 use crate::event::{Event, EventCallback};
 use crate::login::backoff::{LOST_DELAY, LoginBackoff};
-use crate::login::process::SshProcess;
 use crate::login::{IdleLogin, Login, LoginManager, SessionPlan};
+use crate::machine::login::LoginProcess;
 use crate::paths::address::HostPath;
 use crate::protocol::channel::{BoxedReader, KEEP_ALIVE, SshChannel};
 use crate::protocol::message::{Message, Request, SILENCE, SourceHost};
@@ -125,7 +125,7 @@ impl DestinationLogins {
         let joined = until_end(self.terms.clone(), join(channel, &mut stream)).await;
         self.pause(begun.elapsed());
 
-        let Some(exit) = OptionFuture::from(process.map(SshProcess::end)).await else { return };
+        let Some(exit) = OptionFuture::from(process.map(LoginProcess::end)).await else { return };
         self.removed.resize(self.terms.borrow().permits.items.len(), 0);
         for (position, count) in &exit.removed {
             if let Some(removed) = self.removed.get_mut(*position as usize) {

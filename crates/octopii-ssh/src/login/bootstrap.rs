@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use octopii::transfer::Digest;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::process::{ChildStdin, ChildStdout};
 use tokio::time::timeout;
 
+use crate::protocol::channel::{BoxedReader, BoxedWriter};
 use crate::protocol::message::{MARKER, Task};
 use crate::protocol::transport::Transport;
 use crate::upload::UploadFile;
@@ -199,8 +199,8 @@ pub(crate) enum ScriptStep {
 
 /// The streams of the script.
 pub(crate) struct ScriptStreams {
-    pub(crate) stdout: BufReader<ChildStdout>,
-    pub(crate) stdin: ChildStdin,
+    pub(crate) stdout: BufReader<BoxedReader>,
+    pub(crate) stdin: BoxedWriter,
 }
 
 impl ScriptStreams {

@@ -8,8 +8,11 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-use super::process::{SshCommand, SshHostConfig};
 use crate::event::EventCallback;
+use crate::machine::login::{
+    LoginCommand, LoginOptions, LoginProgram, LoginStreams, SshHostConfig,
+};
+use crate::machine::ssh::SshCommand;
 use crate::paths::address::HostPath;
 use crate::protocol::message::MARKER;
 
@@ -36,11 +39,17 @@ const SCRIPT: &str = r#"
 ///
 /// Logs in with `program`, and lets ssh ask no question.
 pub async fn complete_path(program: OsString, typed: &HostPath) -> io::Result<Vec<String>> {
-    let program = SshCommand { line: program, may_forward: false, ..SshCommand::default() };
+    let program =
+        SshCommand::new(LoginOptions { line: program, may_forward: false, connect_timeout: None });
     let silent: EventCallback = Arc::new(|_| {});
-    let words = ["/bin/sh".to_owned()];
-    let (_process, stdout, mut stdin) =
-        program.spawn(&typed.login(), &words, false, &SshHostConfig::default(), &silent)?;
+    let command = LoginCommand {
+        login: &typed.login(),
+        words: &["/bin/sh".to_owned()],
+        may_ask: false,
+        settings: &SshHostConfig::default(),
+        events: &silent,
+    };
+    let LoginStreams { mut stdin, stdout, process: _process } = program.start(command)?;
 
     // On standard input, the path does not pass the login shell.
     let path = typed.path.to_string_lossy().replace('\'', r"'\''");

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::process::SshHostConfig;
+use crate::machine::login::SshHostConfig;
 
 /// By default, sshd refuses more than ten logins in progress.
 const MAX_LOGINS: usize = 8;

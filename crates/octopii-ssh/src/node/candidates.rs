@@ -20,6 +20,10 @@ pub(crate) struct CandidateAddrs {
 impl CandidateAddrs {
     /// Begins to look the `name` of the host up.
     pub(crate) fn look_up(name: String, listens: SocketAddr) -> Self {
+        if name.parse() == Ok(listens.ip()) {
+            return Self::only(listens);
+        }
+
         let (found, resolved) = watch::channel(Vec::new());
         // A look-up cannot be cancelled, and the end of the command must not wait for it.
         let resolving = std::thread::Builder::new().spawn(move || {

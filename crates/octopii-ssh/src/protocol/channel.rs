@@ -14,8 +14,10 @@ pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(5);
 /// Maximum size of a job, in bytes.
 pub(crate) const MAX_JOB: usize = 256 << 20;
 
-pub(crate) type BoxedReader = Box<dyn AsyncRead + Send + Unpin>;
-pub(crate) type BoxedWriter = Box<dyn AsyncWrite + Send + Unpin>;
+/// The receiving half of a login.
+pub type BoxedReader = Box<dyn AsyncRead + Send + Unpin>;
+/// The sending half of a login.
+pub type BoxedWriter = Box<dyn AsyncWrite + Send + Unpin>;
 
 /// Both directions of an ssh connection.
 pub(crate) struct SshChannel {

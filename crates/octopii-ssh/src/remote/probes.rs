@@ -8,8 +8,8 @@ use octopii::internal::UdpProbe;
 use octopii::network::Tunnels;
 use tokio::sync::mpsc;
 
+use crate::machine::Machine;
 use crate::node::candidates::CandidateAddrs;
-use crate::node::client_address;
 use crate::protocol::message::SourceHost;
 use crate::protocol::probe::{MAX_KNOCKS, ProbeKind, ProbeTokens};
 
@@ -46,12 +46,17 @@ pub(super) struct HolePuncher {
 
 impl HolePuncher {
     /// Without a `source`, knocks at the address from which sshd says that the login came.
-    pub(super) fn new(tunnels: Tunnels, tokens: ProbeTokens, source: Option<&SourceHost>) -> Self {
+    pub(super) fn new(
+        machine: &dyn Machine,
+        tunnels: Tunnels,
+        tokens: ProbeTokens,
+        source: Option<&SourceHost>,
+    ) -> Self {
         let targets = match source {
             Some(SourceHost { name, ip }) => {
                 ip.map(|ip| CandidateAddrs::look_up(name.clone(), (ip, 0).into()))
             }
-            None => client_address().map(|ip| CandidateAddrs::only((ip, 0).into())),
+            None => machine.client_address().map(|ip| CandidateAddrs::only((ip, 0).into())),
         };
         Self { tunnels, tokens, targets, knocks: 0 }
     }

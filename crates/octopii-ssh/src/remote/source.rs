@@ -1,11 +1,12 @@
 //! The remote side on the source host of `send --from`.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::jobs::JobHandler;
+use super::RemoteSide;
 use crate::delegation::Delegation;
 use crate::error::Error;
 use crate::protocol::channel::SshChannel;
@@ -18,15 +19,15 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Runs the job of the command, until the connection ends or a signal arrives.
 pub(super) async fn serve(
+    side: &RemoteSide<'_>,
     channel: SshChannel,
-    jobs: &dyn JobHandler,
     stop: StopSignal,
 ) -> Result<(), Error> {
     let (streams, mut job) = StreamMultiplexer::new();
     let carrying = streams.clone().carry(channel, SILENCE, None);
     let mut working = pin!(async {
-        let delegation = Delegation::receive(&mut job, streams).await?;
-        jobs.send(delegation, job).await
+        let delegation = Delegation::receive(&mut job, streams, Arc::clone(&side.machine)).await?;
+        side.jobs.send(delegation, job).await
     });
 
     // The end of `carrying` ends all streams, and so stops the job.

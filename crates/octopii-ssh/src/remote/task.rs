@@ -1,22 +1,24 @@
 //! Starts the node of a host, which permits the task of the command and nothing else.
 
 use std::ffi::OsString;
-use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use octopii::identity::Identity;
-use octopii::internal::{BulkRoute, CopyLinks, direct};
+use octopii::internal::{CopyLinks, direct};
 use octopii::network::Tunnels;
-use octopii::{NodeBuilder, OctopiiNode, OctopiiRuntime};
+use octopii::{NodeBuilder, OctopiiNode};
 use tokio::time::Instant;
 
+use super::RemoteSide;
 use super::destination::InboxDir;
 use super::inbox;
 use super::jobs::JobHandler;
 use super::limits::PermitEnforcer;
 use super::shares::SharedPaths;
 use crate::error::Error;
+use crate::machine::Machine;
 use crate::node::{self, NodeNetworkConfig, TemporaryNode};
 use crate::paths::advice;
 use crate::paths::shell::expand_home;
@@ -42,11 +44,12 @@ struct PreparedTask<'a> {
 
 /// Returns the running node, and the answer to the request.
 pub(super) async fn start(
-    runtime: &OctopiiRuntime,
+    side: &RemoteSide<'_>,
     request: &Request,
     tunnels: &Tunnels,
-    jobs: &dyn JobHandler,
 ) -> Result<(TemporaryNode, Started), Error> {
+    let RemoteSide { runtime, jobs, .. } = *side;
+    let machine = &*side.machine;
     let (file, task) = match &request.file {
         Some((name, task)) => (Some(name.as_os_str()), *task),
         None => (None, request.task),
@@ -60,9 +63,9 @@ pub(super) async fn start(
     }
     warn_of_links(task, typed.take(shares.fetched.len().max(1)));
 
-    let login_ip = node::login_address();
+    let login_ip = machine.login_address();
     let ip = login_ip.unwrap_or(Ipv4Addr::LOCALHOST.into());
-    let bind = reclaim(SocketAddr::new(ip, request.port)).await;
+    let bind = reclaim(machine, SocketAddr::new(ip, request.port)).await;
 
     let mut destination = InboxDir::default();
     if let Task::Receive(consent) | Task::ReceiveFrom(consent) = task {
@@ -80,6 +83,7 @@ pub(super) async fn start(
     };
     let permit = |builder| prepared.permit(builder);
     let network = NodeNetworkConfig {
+        machine,
         bind,
         listens: true,
         tunnels,
@@ -98,7 +102,7 @@ pub(super) async fn start(
     let local = local?;
 
     if request.bulk {
-        local.node().set_bulk_route(BulkRoute::Listen);
+        local.node().set_bulk_route(machine.bulk_route());
     }
     prepared.node.get_or_init(|| local.node().clone());
 
@@ -143,9 +147,9 @@ impl PreparedTask<'_> {
 }
 
 /// Waits until `addr` is free. Returns it, or the address with any port if it stays in use.
-async fn reclaim(addr: SocketAddr) -> SocketAddr {
+async fn reclaim(machine: &dyn Machine, addr: SocketAddr) -> SocketAddr {
     let end = Instant::now() + HANDOVER;
-    while addr.port() != 0 && UdpSocket::bind(addr).is_err() {
+    while addr.port() != 0 && !machine.can_bind(addr) {
         if Instant::now() >= end {
             return SocketAddr::new(addr.ip(), 0);
         }

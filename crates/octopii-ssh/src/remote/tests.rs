@@ -113,18 +113,15 @@ impl Scene {
             more: Vec::new(),
             job,
         };
-        task::start(&self.runtime, &request, &Tunnels::default(), &NoJobs)
-            .await
-            .unwrap()
-            .0
-            .node()
-            .clone()
+        let side = RemoteSide { machine: this_machine(), runtime: &self.runtime, jobs: &NoJobs };
+        task::start(&side, &request, &Tunnels::default()).await.unwrap().0.node().clone()
     }
 
     async fn node(&self, authority: &ClusterAuthority, id: NodeId) -> OctopiiNode {
         let (identity, bind) =
             (authority.issue_as(id, PeerRole::Client).unwrap(), ([127, 0, 0, 1], 0).into());
         let network = NodeNetworkConfig {
+            machine: &*this_machine(),
             bind,
             listens: false,
             tunnels: &Tunnels::default(),

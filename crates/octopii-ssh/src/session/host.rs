@@ -25,8 +25,8 @@ use crate::delegation::Delegation;
 use crate::error::Error;
 use crate::event::{Event, EventCallback};
 use crate::login::backoff::{LOST_DELAY, LoginBackoff};
-use crate::login::process::SshProcess;
 use crate::login::{Login, LoginManager};
+use crate::machine::login::LoginProcess;
 use crate::node::tunnel::Tunnel;
 use crate::paths::address::HostPath;
 use crate::paths::advice::ADVICE;
@@ -261,7 +261,7 @@ impl HostSupervisor {
             self.state.send_modify(|state| state.loss = Some(Error::lost(error)));
         }
 
-        let exit = OptionFuture::from(process.map(SshProcess::end)).await;
+        let exit = OptionFuture::from(process.map(LoginProcess::end)).await;
         let error = error?;
         if error.kind() == io::ErrorKind::HostUnreachable {
             return Some(Error::unreachable(error));

@@ -19,7 +19,7 @@ use super::search::UdpProber;
 use super::{HostSupervisor, SessionPhase};
 use crate::compat;
 use crate::event::{Event, Route};
-use crate::login::process::SshHostConfig;
+use crate::machine::login::SshHostConfig;
 use crate::node::candidates::CandidateAddrs;
 use crate::node::tunnel::Tunnel;
 use crate::protocol::capabilities::HostCapabilities;

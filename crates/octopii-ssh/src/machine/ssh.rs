@@ -1,25 +1,29 @@
 //! The ssh program, and its messages on standard error.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
-use std::process::{ExitStatus, Stdio};
+use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use octopii::transfer::display_text;
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::net::unix::pipe::Receiver;
-use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
+use tokio::process::{Child, ChildStderr, Command};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use super::login::{
+    LoginCommand, LoginExit, LoginOptions, LoginProcess, LoginProgram, LoginStreams, SshHostConfig,
+};
 use crate::event::{Event, EventCallback};
 use crate::paths::advice::ADVICE;
 use crate::protocol::channel;
@@ -56,34 +60,17 @@ const LAST_LINES: Duration = Duration::from_secs(1);
 /// The same after a success. The warnings of the host are in the pipe by then.
 const LAST_WARNINGS: Duration = Duration::from_millis(20);
 
-/// The command that logs in, as a line of the shell.
-#[derive(Debug, Clone, Default)]
+/// Logs in with ssh, or with the command that the user has named.
 pub(crate) struct SshCommand {
-    pub(crate) line: OsString,
-    /// Whether the configuration of ssh may hand the user's agent or Kerberos ticket to a host.
-    pub(crate) may_forward: bool,
-    /// Longest wait for a host that answers nothing.
-    pub(crate) connect_timeout: Option<Duration>,
+    options: LoginOptions,
     /// Has a receiver for each process that is in use, or is ending after SIGTERM.
-    pub(crate) running: watch::Sender<()>,
-}
-
-/// The settings of ssh for one host. The default is for a program whose settings are unknown.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct SshHostConfig {
-    pub(crate) host_name: Option<String>,
-    /// Whether a connection that ssh opens for sharing continues in the background.
-    pub(crate) persists: bool,
-    /// Whether ssh itself connects to the host, without a jump host or a proxy command.
-    pub(crate) is_direct: bool,
-    /// Whether the user has set `ConnectTimeout`.
-    pub(crate) has_connect_timeout: bool,
+    running: watch::Sender<()>,
 }
 
 /// A running login. Dropping it ends the program, unless the host has ended the session.
 ///
 /// It stays in the process group of this command, so that it can ask questions on the terminal.
-pub(crate) struct SshProcess {
+struct SshProcess {
     /// `None` only during the drop.
     child: Option<Child>,
     running: watch::Receiver<()>,
@@ -102,46 +89,28 @@ struct SshStderr {
     removed: BTreeMap<u32, u64>,
 }
 
-/// How a login has ended.
-pub(crate) struct SshExit {
-    /// `None` if the program has not ended in time.
-    pub(crate) status: Option<ExitStatus>,
-    /// Its last messages, on one line.
-    messages: String,
-    /// The numbers of entries that the host has removed, by the position of their permit.
-    pub(crate) removed: BTreeMap<u32, u64>,
+/// Returns whether the command `line` has the options of OpenSSH.
+pub(crate) fn is_openssh(line: &OsStr) -> bool {
+    let line = line.to_string_lossy();
+    let first = line.split_whitespace().next();
+    first.is_some_and(|first| Path::new(first).file_name() == Some("ssh".as_ref()))
 }
 
-impl SshCommand {
-    /// Returns whether the program has the options of OpenSSH.
-    pub(crate) fn is_openssh(&self) -> bool {
-        let line = self.line.to_string_lossy();
-        line.split_whitespace()
-            .next()
-            .is_some_and(|first| Path::new(first).file_name() == Some("ssh".as_ref()))
-    }
-
-    /// Runs `words` on a host. Without `may_ask`, OpenSSH fails instead of asking a question.
-    pub(crate) fn spawn(
-        &self,
-        login: &str,
-        words: &[String],
-        may_ask: bool,
-        settings: &SshHostConfig,
-        events: &EventCallback,
-    ) -> io::Result<(SshProcess, ChildStdout, ChildStdin)> {
+impl LoginProgram for SshCommand {
+    fn start(&self, command: LoginCommand<'_>) -> io::Result<LoginStreams> {
+        let LoginCommand { login, words, may_ask, settings, events } = command;
         let mut command = Command::from(self.command());
-        if self.is_openssh() {
+        if is_openssh(&self.options.line) {
             command.args(OPENSSH_OPTIONS);
-            if !self.may_forward {
+            if !self.options.may_forward {
                 command.args(["-a", "-k"]);
             }
-            if !settings.persists || !self.may_forward {
+            if !settings.persists || !self.options.may_forward {
                 // Ctrl-C would end the other logins that share the connection, or they would lack
                 // the agent. An existing one is still used.
                 command.arg("-oControlMaster=no");
             }
-            if let Some(limit) = self.connect_timeout
+            if let Some(limit) = self.options.connect_timeout
                 && !settings.has_connect_timeout
             {
                 let seconds = limit.as_secs_f64().ceil().min(MAX_CONNECT_SECONDS);
@@ -186,36 +155,37 @@ impl SshCommand {
             reading,
             events: Arc::clone(events),
         };
-        Ok((process, stdout, stdin))
+        let process = Box::new(process);
+        Ok(LoginStreams { stdin: Box::new(stdin), stdout: Box::new(stdout), process })
     }
 
-    /// Waits until the dropped processes have ended. One that asks for a password must restore the
-    /// terminal before the user's shell prints its prompt.
-    pub(crate) async fn until_stopped(&self) {
-        if timeout(EXIT_TIMEOUT, self.running.closed()).await.is_err() {
-            tracing::debug!(target: "octopii::ssh::process", "ssh still runs after SIGTERM");
-        }
+    /// One that asks for a password must restore the terminal before the user's shell prints its
+    /// prompt.
+    fn until_stopped(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            if timeout(EXIT_TIMEOUT, self.running.closed()).await.is_err() {
+                tracing::debug!(target: "octopii::ssh::process", "ssh still runs after SIGTERM");
+            }
+        })
     }
 
-    /// Waits for the connect timeout of a program that has no option for it.
-    pub(crate) async fn until_connect_timeout(&self) {
-        match self.connect_timeout {
-            Some(limit) if !self.is_openssh() => tokio::time::sleep(limit).await,
-            _ => std::future::pending().await,
-        }
-    }
-
-    /// Returns what the configuration of OpenSSH says about a host. Connects to nothing. Blocks.
-    pub(crate) fn settings(&self, login: &str) -> Option<SshHostConfig> {
-        if !self.is_openssh() {
+    fn settings(&self, login: &str) -> Option<SshHostConfig> {
+        if !is_openssh(&self.options.line) {
             return None;
         }
         let printed = self.command().args(["-G", login]).stdin(Stdio::null()).output().ok()?.stdout;
         Some(SshHostConfig::parse(&String::from_utf8_lossy(&printed)))
     }
+}
+
+impl SshCommand {
+    pub(crate) fn new(options: LoginOptions) -> Self {
+        Self { options, running: watch::Sender::default() }
+    }
 
     fn command(&self) -> std::process::Command {
-        let line = [OsStr::new("exec "), &self.line, OsStr::new(" \"$@\"")].join(OsStr::new(""));
+        let line =
+            [OsStr::new("exec "), &self.options.line, OsStr::new(" \"$@\"")].join(OsStr::new(""));
         let mut command = std::process::Command::new("/bin/sh");
         command.arg("-c").arg(line).arg("sh").env_remove(TICKET_VARIABLE);
         command
@@ -241,9 +211,8 @@ impl SshHostConfig {
     }
 }
 
-impl SshProcess {
-    /// Reports the messages so far and all later ones, or stops reporting them.
-    pub(crate) fn show_messages(&self, are_shown: bool) {
+impl LoginProcess for SshProcess {
+    fn show_messages(&self, are_shown: bool) {
         let mut messages = self.messages.lock();
         messages.are_shown = are_shown;
         if are_shown {
@@ -251,13 +220,17 @@ impl SshProcess {
         }
     }
 
-    /// Drops the messages so far, such as a banner. They explain no later error.
-    pub(crate) fn clear_messages(&self) {
+    fn clear_messages(&self) {
         self.messages.lock().lines.clear();
     }
 
-    /// Waits for the end of the program. The caller has closed its input.
-    pub(crate) async fn end(mut self) -> SshExit {
+    fn end(self: Box<Self>) -> BoxFuture<'static, LoginExit> {
+        Box::pin(self.wait())
+    }
+}
+
+impl SshProcess {
+    async fn wait(mut self) -> LoginExit {
         let draining = async {
             let mut output =
                 Receiver::from_owned_fd(self.output.as_ref()?.try_clone().ok()?).ok()?;
@@ -282,7 +255,7 @@ impl SshProcess {
         let SshStderr { lines, removed, .. } = std::mem::take(&mut *self.messages.lock());
         let last: Vec<_> =
             lines.iter().skip(lines.len().saturating_sub(LINES_IN_ERROR)).cloned().collect();
-        SshExit { status, messages: last.join(" / "), removed }
+        LoginExit { status, messages: last.join(" / "), removed }
     }
 }
 
@@ -308,40 +281,6 @@ impl Drop for SshProcess {
             }
             drop(running);
         });
-    }
-}
-
-impl SshExit {
-    /// Returns whether the login could succeed if it may ask the user.
-    pub(crate) fn needs_answer(&self) -> bool {
-        released_text::needs_answer(&self.messages)
-    }
-
-    pub(crate) fn code(&self) -> Option<i32> {
-        self.status?.code()
-    }
-
-    /// Returns whether ssh has ended without an exit code of the host: it has failed, hung or been
-    /// killed.
-    pub(crate) fn is_lost(&self) -> bool {
-        matches!(self.code(), None | Some(255))
-    }
-
-    /// Returns whether the program may have failed because it has no shell for the line.
-    pub(crate) fn may_lack_shell(&self) -> bool {
-        matches!(self.code(), Some(126 | 127)) || released_text::is_not_started(&self.messages)
-    }
-
-    /// Returns the messages of the program. Without any, returns its exit status or else `error`.
-    pub(crate) fn reason(&self, error: &io::Error) -> String {
-        let is_end =
-            matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::BrokenPipe);
-        match self.status {
-            Some(_) if is_end && !self.messages.is_empty() => self.messages.clone(),
-            Some(status) if is_end => format!("ssh has exited ({status})"),
-            _ if self.messages.is_empty() => error.to_string(),
-            _ => format!("{error} ({})", self.messages),
-        }
     }
 }
 
@@ -402,15 +341,21 @@ mod tests {
     use super::*;
 
     /// Runs a script in place of ssh.
-    async fn run(program: &Path, script: &str, may_forward: bool) -> SshExit {
+    async fn run(program: &Path, script: &str, may_forward: bool) -> LoginExit {
         let install = r#"printf '#!/bin/sh\n%s\n' "$1" >"$0"; chmod +x "$0""#;
         let mut installing = Command::new("sh");
         installing.args(["-c", install]).arg(program).arg(script).status().await.unwrap();
 
-        let program = SshCommand { line: program.into(), may_forward, ..SshCommand::default() };
+        let program = SshCommand::new(LoginOptions {
+            line: program.into(),
+            may_forward,
+            connect_timeout: None,
+        });
         let events: EventCallback = Arc::new(|_| {});
-        let (process, ..) =
-            program.spawn("web1", &[], true, &SshHostConfig::default(), &events).unwrap();
+        let settings = &SshHostConfig::default();
+        let command =
+            LoginCommand { login: "web1", words: &[], may_ask: true, settings, events: &events };
+        let process = program.start(command).unwrap().process;
         process.end().await
     }
 

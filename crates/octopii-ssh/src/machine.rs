@@ -1,0 +1,58 @@
+//! What the command and its remote sides take from the machine that they run on, apart from files.
+
+pub(crate) mod login;
+pub(crate) mod real;
+pub(crate) mod ssh;
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use octopii::internal::BulkRoute;
+use octopii::network::Executor;
+use octopii::{Config, NodeBuilder};
+
+use self::login::{LoginOptions, LoginProgram};
+
+/// The machine of one process. The simulator has another implementation than
+/// `this_machine`.
+pub trait Machine: Send + Sync {
+    /// Returns the program that logs in to hosts.
+    fn login_program(&self, options: LoginOptions) -> Arc<dyn LoginProgram>;
+
+    /// Returns the threads for the logins. Call it within a runtime.
+    fn executor(&self) -> Executor;
+
+    /// Returns a node with the socket and the disk of this machine.
+    fn node_builder(&self, config: Config) -> io::Result<NodeBuilder>;
+
+    /// Returns how a node gets its bulk connections.
+    fn bulk_route(&self) -> BulkRoute;
+
+    /// Returns whether this process can bind a UDP socket to `addr`.
+    fn can_bind(&self, addr: SocketAddr) -> bool;
+
+    /// Returns the variable `SSH_CONNECTION` of this process.
+    fn ssh_connection(&self) -> Option<String>;
+}
+
+impl dyn Machine + '_ {
+    /// Returns the address at which sshd has accepted the login, if this process can bind it. The
+    /// node listens on no other address, except loopback.
+    pub(crate) fn login_address(&self) -> Option<IpAddr> {
+        let ip = self.address_of_sshd(2)?;
+        self.can_bind(SocketAddr::new(ip, 0)).then_some(ip)
+    }
+
+    /// Returns the address from which the login came.
+    pub(crate) fn client_address(&self) -> Option<IpAddr> {
+        self.address_of_sshd(0)
+    }
+
+    /// Returns a word of `SSH_CONNECTION`. The address and port of the client come first, and then
+    /// those of the server.
+    fn address_of_sshd(&self, position: usize) -> Option<IpAddr> {
+        let ip: IpAddr = self.ssh_connection()?.split(' ').nth(position)?.parse().ok()?;
+        Some(ip.to_canonical())
+    }
+}

@@ -1,0 +1,133 @@
+//! A login: two byte streams to a command on a host, and an exit. `ssh` implements it with
+//! a process. The simulator has the other implementation.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::io;
+use std::process::ExitStatus;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+
+use crate::event::EventCallback;
+use crate::protocol::channel::{BoxedReader, BoxedWriter};
+use crate::released_text;
+
+/// Logs in to hosts.
+pub trait LoginProgram: Send + Sync {
+    /// Begins a login. Its streams stay silent until the command runs.
+    fn start(&self, command: LoginCommand<'_>) -> io::Result<LoginStreams>;
+
+    /// Returns what the program knows about `[user@]host`. Connects to nothing. Blocks.
+    fn settings(&self, login: &str) -> Option<SshHostConfig>;
+
+    /// Waits until the dropped logins have ended.
+    fn until_stopped(&self) -> BoxFuture<'_, ()>;
+}
+
+/// A running login. Dropping it ends the login.
+pub trait LoginProcess: Send + Sync {
+    /// Reports the messages so far and all later ones, or stops reporting them.
+    fn show_messages(&self, _are_shown: bool) {}
+
+    /// Drops the messages so far, such as a banner. They explain no later error.
+    fn clear_messages(&self) {}
+
+    /// Waits for the end of the login. The caller has closed its input.
+    fn end(self: Box<Self>) -> BoxFuture<'static, LoginExit>;
+}
+
+/// How the user wants to log in.
+#[derive(Debug, Clone, Default)]
+pub struct LoginOptions {
+    /// The command that logs in, as a line of the shell.
+    pub(crate) line: OsString,
+    /// Whether the configuration of ssh may hand the user's agent or Kerberos ticket to a host.
+    pub(crate) may_forward: bool,
+    /// Longest wait for a host that answers nothing.
+    pub(crate) connect_timeout: Option<Duration>,
+}
+
+/// What a login runs, and where.
+#[derive(Clone, Copy)]
+pub struct LoginCommand<'a> {
+    /// The `[user@]host`.
+    pub login: &'a str,
+    pub(crate) words: &'a [String],
+    /// Whether the program may ask the user. Otherwise, OpenSSH fails instead.
+    pub(crate) may_ask: bool,
+    pub(crate) settings: &'a SshHostConfig,
+    pub(crate) events: &'a EventCallback,
+}
+
+/// A login that has begun.
+pub struct LoginStreams {
+    /// The input of the command on the host.
+    pub stdin: BoxedWriter,
+    /// Its output.
+    pub stdout: BoxedReader,
+    /// The login itself.
+    pub process: Box<dyn LoginProcess>,
+}
+
+/// The settings of ssh for one host. The default is for a program whose settings are unknown.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct SshHostConfig {
+    /// The name or address that ssh connects to.
+    pub host_name: Option<String>,
+    /// Whether a connection that ssh opens for sharing continues in the background.
+    pub persists: bool,
+    /// Whether ssh itself connects to the host, without a jump host or a proxy command.
+    pub is_direct: bool,
+    /// Whether the user has set `ConnectTimeout`.
+    pub has_connect_timeout: bool,
+}
+
+/// How a login has ended.
+pub struct LoginExit {
+    /// `None` if the program has not ended in time.
+    pub(crate) status: Option<ExitStatus>,
+    /// Its last messages, on one line.
+    pub(super) messages: String,
+    /// The numbers of entries that the host has removed, by the position of their permit.
+    pub(crate) removed: BTreeMap<u32, u64>,
+}
+
+impl LoginExit {
+    /// Returns the end of a program with this `status` and these last `messages`.
+    pub fn new(status: ExitStatus, messages: String) -> Self {
+        Self { status: Some(status), messages, removed: BTreeMap::new() }
+    }
+
+    /// Returns whether the login could succeed if it may ask the user.
+    pub(crate) fn needs_answer(&self) -> bool {
+        released_text::needs_answer(&self.messages)
+    }
+
+    pub(crate) fn code(&self) -> Option<i32> {
+        self.status?.code()
+    }
+
+    /// Returns whether ssh has ended without an exit code of the host: it has failed, hung or been
+    /// killed.
+    pub(crate) fn is_lost(&self) -> bool {
+        matches!(self.code(), None | Some(255))
+    }
+
+    /// Returns whether the program may have failed because it has no shell for the line.
+    pub(crate) fn may_lack_shell(&self) -> bool {
+        matches!(self.code(), Some(126 | 127)) || released_text::is_not_started(&self.messages)
+    }
+
+    /// Returns the messages of the program. Without any, returns its exit status or else `error`.
+    pub(crate) fn reason(&self, error: &io::Error) -> String {
+        let is_end =
+            matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::BrokenPipe);
+        match self.status {
+            Some(_) if is_end && !self.messages.is_empty() => self.messages.clone(),
+            Some(status) if is_end => format!("ssh has exited ({status})"),
+            _ if self.messages.is_empty() => error.to_string(),
+            _ => format!("{error} ({})", self.messages),
+        }
+    }
+}

@@ -1,0 +1,47 @@
+//! The machine that this process runs on.
+
+use std::io;
+use std::net::{SocketAddr, UdpSocket};
+use std::sync::Arc;
+
+use octopii::internal::BulkRoute;
+use octopii::network::Executor;
+use octopii::{Config, NodeBuilder, OctopiiNode};
+use tokio::runtime::Handle;
+
+use super::Machine;
+use super::login::{LoginOptions, LoginProgram};
+use super::ssh::SshCommand;
+
+/// Returns the machine that this process runs on.
+pub fn this_machine() -> Arc<dyn Machine> {
+    Arc::new(RealMachine)
+}
+
+struct RealMachine;
+
+impl Machine for RealMachine {
+    fn login_program(&self, options: LoginOptions) -> Arc<dyn LoginProgram> {
+        Arc::new(SshCommand::new(options))
+    }
+
+    fn executor(&self) -> Executor {
+        Executor::new(Handle::current())
+    }
+
+    fn node_builder(&self, config: Config) -> io::Result<NodeBuilder> {
+        Ok(OctopiiNode::builder(config))
+    }
+
+    fn bulk_route(&self) -> BulkRoute {
+        BulkRoute::Listen
+    }
+
+    fn can_bind(&self, addr: SocketAddr) -> bool {
+        UdpSocket::bind(addr).is_ok()
+    }
+
+    fn ssh_connection(&self) -> Option<String> {
+        std::env::var("SSH_CONNECTION").ok()
+    }
+}
