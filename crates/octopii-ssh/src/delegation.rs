@@ -72,8 +72,13 @@ impl Delegation {
         }
     }
 
+    /// Returns the certificate and the key of the source host.
+    pub(crate) fn pem(&self) -> &str {
+        &self.config.identity
+    }
+
     pub(crate) fn identity(&self) -> Result<Identity, Error> {
-        Identity::from_pem(&self.config.identity).map_err(Error::failed)
+        Identity::from_pem(self.pem()).map_err(Error::failed)
     }
 
     /// Returns the port that the user has opened on this host if it is free, and otherwise 0.

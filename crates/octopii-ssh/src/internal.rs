@@ -6,12 +6,12 @@ pub use crate::event::{Event, EventCallback, Route};
 pub use crate::login::SessionPlan;
 pub use crate::login::bootstrap::{LOGIN_HOME, LaunchMethod};
 pub use crate::login::completion::complete_path;
-pub use crate::machine::Machine;
 pub use crate::machine::login::{
     LoginCommand, LoginExit, LoginOptions, LoginProcess, LoginProgram, LoginStreams, SshHostConfig,
 };
 pub use crate::machine::real::this_machine;
 pub use crate::machine::ssh::TICKET_VARIABLE;
+pub use crate::machine::{Machine, Superseded};
 pub use crate::node::{TemporaryNode, private_dir};
 pub use crate::paths::address::HostPath;
 pub use crate::protocol::channel::{BoxedReader, BoxedWriter};

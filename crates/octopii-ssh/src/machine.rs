@@ -1,6 +1,7 @@
 //! What the command and its remote sides take from the machine that they run on, apart from files.
 
 pub(crate) mod login;
+mod process_names;
 pub(crate) mod real;
 pub(crate) mod ssh;
 
@@ -8,6 +9,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use octopii::internal::BulkRoute;
 use octopii::network::Executor;
 use octopii::{Config, NodeBuilder};
@@ -34,7 +36,14 @@ pub trait Machine: Send + Sync {
 
     /// Returns the variable `SSH_CONNECTION` of this process.
     fn ssh_connection(&self) -> Option<String>;
+
+    /// Gives this process a `name`, until it exits. If an earlier process has the name, asks it to
+    /// end, and waits until it has.
+    fn take_name(&self, name: &str) -> BoxFuture<'_, io::Result<Superseded>>;
 }
+
+/// Completes when a later process asks for the name of this one.
+pub type Superseded = BoxFuture<'static, ()>;
 
 impl dyn Machine + '_ {
     /// Returns the address at which sshd has accepted the login, if this process can bind it. The

@@ -8,6 +8,7 @@ mod limits;
 mod probes;
 mod shares;
 mod source;
+mod takeover;
 mod task;
 
 use std::io::{self, Write};
@@ -32,8 +33,8 @@ pub use self::jobs::{AfterSwitch, JobHandler};
 use self::probes::HolePuncher;
 use super::compat::pad;
 use super::error::Error;
-use super::machine::Machine;
 use super::machine::real::this_machine;
+use super::machine::{Machine, Superseded};
 use super::protocol::channel::{BoxedReader, BoxedWriter, SshChannel, enlarge, queue, unexpected};
 use super::protocol::message::{
     DELEGATION_PROTOCOL, MARKER, Message, PROTOCOL, Pong, Request, SILENCE, Sending, Started, Task,
@@ -124,10 +125,18 @@ impl<'a> RemoteSide<'a> {
         &self,
         request: Request,
         mut channel: SshChannel,
-        stop: StopSignal,
+        mut stop: StopSignal,
     ) -> Result<(), Error> {
+        let taken = tokio::select! {
+            taken = takeover::take_over(&*self.machine, &request.identity) => taken,
+            error = takeover::keep_command_waiting(&mut channel) => return Err(Error::failed(error)),
+            () = &mut stop.0 => return Ok(()),
+        };
+
         let tunnels = Tunnels::default();
-        let (local, started) = match task::start(self, &request, &tunnels).await {
+        let starting =
+            async { Ok::<_, Error>((taken?, task::start(self, &request, &tunnels).await?)) };
+        let (superseded, (local, started)) = match starting.await {
             Ok(started) => started,
             Err(error) => {
                 let refusal = Message::Failed(error.to_string());
@@ -135,8 +144,8 @@ impl<'a> RemoteSide<'a> {
             }
         };
 
-        let node = local.node();
-        let ended = attend(&*self.machine, node, &request, started, channel, tunnels, stop).await;
+        let login = HostLogin { channel, tunnels, superseded, stop };
+        let ended = attend(&*self.machine, local.node(), &request, started, login).await;
         // A signal that follows the end of the connection must not cut a write short.
         watchdog::record_reaction();
         self.jobs.finish().await;
@@ -155,17 +164,24 @@ fn check_protocol(protocol: u32) -> Result<(), Error> {
     Ok(())
 }
 
+/// The way to the command, and the two requests that end it early.
+struct HostLogin {
+    channel: SshChannel,
+    tunnels: Tunnels,
+    superseded: Superseded,
+    stop: StopSignal,
+}
+
 /// Tells the command that the node runs. Then carries the tunnel and answers pings, until the
-/// connection ends or a signal arrives.
+/// connection ends, a later login takes over, or a signal arrives.
 async fn attend(
     machine: &dyn Machine,
     node: &OctopiiNode,
     request: &Request,
     started: Started,
-    channel: SshChannel,
-    tunnels: Tunnels,
-    stop: StopSignal,
+    login: HostLogin,
 ) -> io::Result<()> {
+    let HostLogin { channel, tunnels, superseded, stop } = login;
     let pipe = Arc::new(Pipe::default());
     let loopback: IpAddr = if started.addr.is_ipv4() {
         Ipv4Addr::LOCALHOST.into()
@@ -206,7 +222,10 @@ async fn attend(
         probes_seen,
     };
     let serving = node.executor().run(async move {
-        let ended = channel.carry(&pipe, silence, |message| responder.handle(message)).await;
+        let ended = tokio::select! {
+            ended = channel.carry(&pipe, silence, |message| responder.handle(message)) => ended,
+            ended = takeover::until_superseded(superseded) => ended,
+        };
         responder.end();
         ended
     });

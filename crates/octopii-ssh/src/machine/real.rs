@@ -4,14 +4,15 @@ use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use octopii::internal::BulkRoute;
 use octopii::network::Executor;
 use octopii::{Config, NodeBuilder, OctopiiNode};
 use tokio::runtime::Handle;
 
-use super::Machine;
 use super::login::{LoginOptions, LoginProgram};
 use super::ssh::SshCommand;
+use super::{Machine, Superseded, process_names};
 
 /// Returns the machine that this process runs on.
 pub fn this_machine() -> Arc<dyn Machine> {
@@ -43,5 +44,9 @@ impl Machine for RealMachine {
 
     fn ssh_connection(&self) -> Option<String> {
         std::env::var("SSH_CONNECTION").ok()
+    }
+
+    fn take_name(&self, name: &str) -> BoxFuture<'_, io::Result<Superseded>> {
+        Box::pin(process_names::take(name.to_owned()))
     }
 }

@@ -24,8 +24,8 @@ use crate::paths::advice;
 use crate::paths::shell::expand_home;
 use crate::protocol::message::{Request, Started, Task};
 
-/// Time for an earlier remote side to free its port and its partial files, and interval of the
-/// checks.
+/// Time for another process to free the port, such as the remote side of the previous command, and
+/// interval of the checks.
 const HANDOVER: Duration = Duration::from_secs(5);
 const HANDOVER_CHECK: Duration = Duration::from_millis(50);
 
