@@ -3,6 +3,7 @@
 mod batch;
 mod bundle;
 mod ledger;
+mod locks;
 mod report_queue;
 
 use std::cell::RefCell;
@@ -18,12 +19,13 @@ use futures_util::{FutureExt, StreamExt};
 use octopii::TransferError;
 use octopii::internal::{WORTH_A_CHAIN, WORTH_A_CHUNK};
 use octopii::network::ConnectError;
-use octopii_ssh::internal::{STOPPED_AT_START, StopSignal};
+use octopii_ssh::internal::{STOPPED_AT_START, Session, StopSignal};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::sleep_until;
 
 use self::bundle::SmallFileBundler;
 use self::ledger::OutcomeLedger;
+use self::locks::{OwnLocks, is_locked_out};
 use self::report_queue::{OutputPosition, ReportQueue};
 use crate::destination::{Destination, Destinations, describe_absent};
 use crate::error::{Error, ErrorKind};
@@ -39,8 +41,8 @@ use crate::resumption::SourceHostResumption;
 struct GroupMember {
     at: usize,
     peer: (String, SocketAddr),
-    /// Dropped when the destination has its outcome.
-    _waiting: oneshot::Sender<Infallible>,
+    /// Gets the outcome if the destination is locked out, and is dropped after any other one.
+    locked_out: oneshot::Sender<PeerOutcome>,
 }
 
 /// A shared transfer that is due.
@@ -53,6 +55,7 @@ struct SendScheduler<'a> {
     job: SendJob<'a>,
     destinations: Vec<Destination>,
     grouper: DestinationGrouper<GroupMember>,
+    locks: OwnLocks<'a>,
     /// Holds at most one group for each destination.
     due: mpsc::UnboundedSender<TransferGroup>,
     ledger: RefCell<OutcomeLedger<'a>>,
@@ -77,6 +80,7 @@ pub(crate) async fn run(
         job,
         destinations,
         grouper: DestinationGrouper::new(all),
+        locks: OwnLocks::new(to.session().map_or(&[], Session::hosts)),
         due,
         ledger: RefCell::new(OutcomeLedger::new(job, labels, resumption)),
         uncounted: RefCell::default(),
@@ -185,22 +189,47 @@ impl SendScheduler<'_> {
         }
     }
 
-    /// Sends one item, together with other destinations if that can save an upload.
+    /// Sends one item. Repeats a directory as long as the job itself may have locked it.
     async fn send_item(&self, at: usize, item: usize, peer: (String, SocketAddr)) {
-        let (waiting, has_outcome) = oneshot::channel();
-        let member = GroupMember { at, peer, _waiting: waiting };
-        if !self.is_shared(item) {
-            return self.send_to_group(TransferGroup { item, members: vec![member] }).await;
-        }
+        let logins = self.destinations[at].logins();
+        let has_limit = self.job.plan.items[item].options.max_delete().is_some();
+        let mut is_shared = self.is_shared(item);
+        loop {
+            let mark = self.locks.begin(item);
+            let refusal = self.attempt(at, item, peer.clone(), is_shared).await;
+            self.locks.end(mark, refusal.is_some());
+            let Some(refusal) = refusal else { return };
 
-        if let Some(members) = self.grouper.join(at, item, member).await {
+            // A new transfer would not know what the lost login has removed.
+            let forgets_removals = has_limit && self.destinations[at].logins() != logins;
+            if forgets_removals || !self.locks.wait(mark).await {
+                return self.record(at, item, refusal);
+            }
+            is_shared = false;
+        }
+    }
+
+    /// Makes one transfer, together with other destinations if it `is_shared`. Records its outcome,
+    /// or returns it if the destination is locked out.
+    async fn attempt(
+        &self,
+        at: usize,
+        item: usize,
+        peer: (String, SocketAddr),
+        is_shared: bool,
+    ) -> Option<PeerOutcome> {
+        let (locked_out, refusal) = oneshot::channel();
+        let member = GroupMember { at, peer, locked_out };
+        if !is_shared {
+            self.send_to_group(TransferGroup { item, members: vec![member] }).await;
+        } else if let Some(members) = self.grouper.join(at, item, member).await {
             // The receiver outlives this future.
             drop(self.due.send(TransferGroup { item, members }));
         }
-        // `send_to_group` drops the member when it has recorded the outcome.
-        let Err(_) = has_outcome.await;
+        refusal.await.ok()
     }
 
+    /// Returns whether a transfer together with other destinations can save an upload.
     fn is_shared(&self, item: usize) -> bool {
         let item = &self.job.plan.items[item];
         if self.destinations.len() == 1 || item.options.dry_run() {
@@ -230,8 +259,12 @@ impl SendScheduler<'_> {
         let to = ItemReceivers { peers: &peers, kind: TransferKind::Item };
 
         let members = RefCell::new(members.into_iter().enumerate().collect::<BTreeMap<_, _>>());
-        let record = |position, outcome| {
-            if let Some(member) = members.borrow_mut().remove(&position) {
+        let record = |position, outcome: PeerOutcome| {
+            let Some(member) = members.borrow_mut().remove(&position) else { return };
+            if is_locked_out(&outcome.answer) {
+                // An error means that the job has stopped.
+                drop(member.locked_out.send(outcome));
+            } else {
                 self.record(member.at, item, outcome);
             }
         };

@@ -54,6 +54,14 @@ impl Destination {
         !matches!(self, Self::Host(host) if host.addr().is_none())
     }
 
+    /// Returns the number of remote sides that the job has reached. A node has none.
+    pub(crate) fn logins(&self) -> u64 {
+        match self {
+            Self::Host(host) => host.logins(),
+            Self::Peer(..) => 0,
+        }
+    }
+
     /// Returns the address. That of a host name can change between two items.
     pub(crate) async fn resolve(&self, node: &OctopiiNode) -> Result<SocketAddr, ConnectError> {
         match self {

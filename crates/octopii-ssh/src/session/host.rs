@@ -258,7 +258,10 @@ impl HostSupervisor {
         if let Some(error) = &error
             && self.addr().is_some()
         {
-            self.state.send_modify(|state| state.loss = Some(Error::lost(error)));
+            self.state.send_modify(|state| {
+                state.loss = Some(Error::lost(error));
+                state.lost_side_ends = Some(Instant::now() + request.silence() + LOST_DELAY);
+            });
         }
 
         let exit = OptionFuture::from(process.map(LoginProcess::end)).await;
