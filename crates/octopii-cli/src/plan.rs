@@ -21,7 +21,7 @@ use std::path::Path;
 use octopii::transfer::{Exclude, PairingOptions, Ticket, TicketUse, TransferPlan};
 use octopii::{Address, NodeId};
 use octopii_ssh::internal::{
-    HostPath, LaunchMethod, SILENCE, SessionPlan, Task, Transport, this_machine,
+    HostPath, LaunchMethod, LoginTimeout, SILENCE, SessionPlan, Task, Transport, this_machine,
 };
 
 pub(crate) use self::patterns::{DirectoryEntries, MAX_READ, local_entries};
@@ -100,7 +100,7 @@ fn over_ssh(
     transfer: Option<&TransferArgs>,
 ) -> SessionPlan {
     let retries = transfer.map_or(0, |args| if args.watch { u32::MAX } else { args.retries });
-    let connect_timeout = transfer.and_then(|args| args.timeout).filter(|limit| !limit.is_zero());
+    let timeout = transfer.and_then(|args| args.timeout).filter(|limit| !limit.is_zero());
     let program = args.rsh.clone();
     let transport = args.transport;
     let may_upload = !args.no_upload;
@@ -112,8 +112,7 @@ fn over_ssh(
         more: Vec::new(),
         job: Vec::new(),
         launch: LaunchMethod::Script,
-        time_limit: None,
-        connect_timeout,
+        timeout: timeout.map_or(LoginTimeout::Default, LoginTimeout::AtMost),
         silence: SILENCE,
         items: 1,
         program,

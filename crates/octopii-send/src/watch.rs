@@ -2,25 +2,18 @@
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::pin::pin;
-use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use octopii::Address;
 use octopii::transfer::{Watch, WatchEvent};
 use octopii_ssh::internal::{RemoteHost, STOPPED_AT_START, Session, StopSignal};
-use tokio::time::sleep;
 
 use crate::destination::{Destinations, describe_absent};
 use crate::error::Error;
 use crate::event::{Event, TransferKind, TransferStart, WatchReport};
 use crate::groups::DestinationGrouper;
 use crate::job::SendJob;
-
-/// Time after the start of the first watch from which a host without a connection counts as late.
-/// It leaves room for a password, or for the logins to a fleet.
-const LATE_LOGIN: Duration = Duration::from_secs(10);
 
 /// Sends a directory and its changes until the user stops the job.
 pub(crate) async fn run(
@@ -41,7 +34,7 @@ pub(crate) async fn run(
         // A signal is the regular end.
         Err(_) if has_started.get() => {
             if let Some(session) = session {
-                warn_of_unreached(job, session.hosts(), "has stopped before it could connect to");
+                warn_of_unreached(job, session.hosts());
             }
             Ok(())
         }
@@ -83,30 +76,20 @@ async fn watch_hosts(
             return Err(Error::failed(message));
         }
 
-        let is_first_watch = !has_started.get();
         has_started.set(true);
-        tokio::select! {
-            ended = watch_peers(job, &peers) => ended,
-            never = warn_of_late_hosts(job, hosts), if is_first_watch => match never {},
-        }
+        watch_peers(job, &peers).await
     };
     try_join_all(hosts.iter().enumerate().map(watch_host)).await?;
     Ok(session.first_logins().await?)
 }
 
-/// The login to a silent host fails only after minutes. Until then, the user would read nothing but
-/// "in sync" from the other hosts.
-async fn warn_of_late_hosts(job: SendJob<'_>, hosts: &[RemoteHost]) -> Infallible {
-    sleep(LATE_LOGIN).await;
-    warn_of_unreached(job, hosts, "has not connected yet to");
-    std::future::pending().await
-}
-
-fn warn_of_unreached(job: SendJob<'_>, hosts: &[RemoteHost], situation: &str) {
+fn warn_of_unreached(job: SendJob<'_>, hosts: &[RemoteHost]) {
     let unreached = hosts.iter().filter(|host| host.addr().is_none());
     let names: Vec<_> = unreached.map(|host| host.target().to_string()).collect();
     if !names.is_empty() {
-        job.emit(Event::Warning(&format!("--watch {situation} {}", names.join(", "))));
+        let names = names.join(", ");
+        let warning = format!("--watch has stopped before it could connect to {names}");
+        job.emit(Event::Warning(&warning));
     }
 }
 

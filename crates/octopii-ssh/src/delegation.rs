@@ -20,6 +20,7 @@ pub use self::broker::LoginBroker;
 use self::message::{GrantedLogin, LoginRequest, SourceHostConfig};
 use super::error::Error;
 use super::login::bootstrap::LaunchMethod;
+use super::login::silence::LoginTimeout;
 use super::login::{Login, SessionPlan};
 use super::machine::Machine;
 use super::machine::login::SshHostConfig;
@@ -60,8 +61,7 @@ impl Delegation {
             launch: LaunchMethod::Script,
             program: Default::default(),
             may_upload: false,
-            time_limit: None,
-            connect_timeout: None,
+            timeout: LoginTimeout::Default,
             silence: SILENCE,
             items: 0,
             transport: config.transport,

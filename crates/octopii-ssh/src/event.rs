@@ -22,6 +22,8 @@ pub enum Event<'a> {
     Asked,
     /// ssh has printed this line during a slow login. It may ask the user to do something.
     Prompt(&'a str),
+    /// The host has not answered for ten seconds, and the login goes on waiting.
+    Silent { login: &'a str },
     /// The host has no suitable Octopii, so the upload of `binary` begins. It takes `size` bytes,
     /// which are fewer if it is compressed.
     Uploading { login: &'a str, binary: FileDigest, size: u64 },

@@ -6,6 +6,7 @@ pub use crate::event::{Event, EventCallback, Route};
 pub use crate::login::SessionPlan;
 pub use crate::login::bootstrap::{LOGIN_HOME, LaunchMethod};
 pub use crate::login::completion::complete_path;
+pub use crate::login::silence::LoginTimeout;
 pub use crate::machine::login::{
     LoginCommand, LoginExit, LoginOptions, LoginProcess, LoginProgram, LoginStreams, SshHostConfig,
 };

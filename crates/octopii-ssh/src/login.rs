@@ -6,27 +6,32 @@ pub(super) mod bootstrap;
 pub(super) mod completion;
 mod installer;
 mod queue;
+pub(super) mod silence;
 
+use std::convert::Infallible;
 use std::ffi::OsString;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use octopii::internal::time_on_slow_link;
 use octopii::network::Executor;
 use tokio::io::BufReader;
 use tokio::sync::{Mutex, OnceCell};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use self::bootstrap::{LaunchMethod, ScriptStep, ScriptStreams};
 use self::installer::{InstallError, Installer};
 use self::queue::LoginQueues;
+use self::silence::{LoginTimeout, is_user_timeout, until_unattended};
 use super::error::{Error, ErrorKind};
-use super::event::{EventCallback, PromptGuard};
+use super::event::{Event, EventCallback, PromptGuard};
 use super::machine::Machine;
 use super::machine::login::{
     LoginCommand, LoginExit, LoginOptions, LoginProcess, LoginProgram, LoginStreams, SshHostConfig,
 };
+use super::machine::questions::has_terminal;
 use super::machine::ssh::is_openssh;
 use super::node::tunnel::Tunnel;
 use super::paths::address::{HostPath, names_file};
@@ -45,6 +50,9 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time after which a terminal shows the messages of a login. They may ask the user to do
 /// something.
 const SHOW_MESSAGES: Duration = Duration::from_secs(2);
+
+/// Time after which the user learns which host is silent.
+const NAME_SILENT_HOST: Duration = Duration::from_secs(10);
 
 /// The hosts of a command, and what it needs from them.
 #[derive(Clone)]
@@ -67,11 +75,8 @@ pub struct SessionPlan {
     pub program: OsString,
     /// Whether a host without a suitable Octopii gets this one.
     pub may_upload: bool,
-    /// Longest silence of a host during its login, if the user has set one.
-    pub time_limit: Option<Duration>,
-    /// Longest wait for a host that answers nothing at all, if the user has set one. It does not
-    /// limit a question of OpenSSH on the terminal. Another program must answer in this time.
-    pub connect_timeout: Option<Duration>,
+    /// Longest silence of a host before its remote side runs. A question to the user is no silence.
+    pub timeout: LoginTimeout,
     /// Time without data after which a host is lost.
     pub silence: Duration,
     /// Number of files and directories to send. A host that has got them all removes abandoned
@@ -98,7 +103,7 @@ pub(super) struct LoginManager {
     task: Task,
     /// The command for the login shell.
     command: OnceCell<String>,
-    time_limit: Option<Duration>,
+    timeout: LoginTimeout,
     events: EventCallback,
     executor: Executor,
     queues: LoginQueues,
@@ -140,11 +145,9 @@ impl LoginManager {
         let options = LoginOptions {
             line: hosts.program.clone(),
             may_forward,
-            connect_timeout: hosts.connect_timeout,
+            connect_timeout: hosts.timeout.for_ssh(),
         };
-        let takes_turns = hosts.paths.len() > 1
-            && is_openssh(&options.line)
-            && std::fs::File::open("/dev/tty").is_ok();
+        let takes_turns = hosts.paths.len() > 1 && is_openssh(&options.line) && has_terminal();
         Self {
             program: hosts.machine.login_program(options.clone()),
             options,
@@ -152,12 +155,12 @@ impl LoginManager {
             launch: hosts.launch.clone(),
             task: hosts.task,
             command: OnceCell::new(),
-            time_limit: hosts.time_limit,
+            timeout: hosts.timeout,
             events: EventCallback::clone(&events),
             executor: executor.clone(),
             queues: LoginQueues::default(),
             terminal: takes_turns.then(Mutex::default),
-            installer: Installer::new(hosts.may_upload, events, executor),
+            installer: Installer::new(hosts.may_upload, hosts.timeout, events, executor),
         }
     }
 
@@ -219,10 +222,18 @@ impl LoginManager {
         let login = host.login();
         let IdleLogin { process, mut channel, settings } = idle;
         let request = Request { proxied: !settings.is_direct, ..request };
-        let limit = self.answer_timeout(request.job.len());
-        let sent = channel.send(&Message::Start(request), first_frames).await;
+        // The host is silent while it reads the job.
+        let reading = time_on_slow_link(request.job.len());
+        let limit = self.timeout.limit(ANSWER_TIMEOUT + reading);
+        let sent =
+            limit.plus(reading).run(channel.send(&Message::Start(request), first_frames)).await;
         let asked_at = Instant::now();
-        let answer = channel.receive(limit).await;
+        let answer = tokio::select! {
+            answer = channel.receive(limit.time) => answer,
+            never = self.explain_wait(&login, &*process) => match never {},
+        };
+        let is_timeout = |error: &io::Error| error.kind() == io::ErrorKind::TimedOut;
+        let answer = answer.map_err(|error| if is_timeout(&error) { limit.error() } else { error });
         let answer_time = asked_at.elapsed();
         let error = match sent.and(answer) {
             Ok(Message::Started(started)) => {
@@ -274,7 +285,7 @@ impl LoginManager {
         failure: InstallError,
     ) -> Error {
         if let InstallError::Io(error) | InstallError::Upload(error) = &failure
-            && let Err(timed_out) = self.check_time(login, error)
+            && let Err(timed_out) = check_time(login, error)
         {
             return timed_out;
         }
@@ -352,17 +363,15 @@ impl LoginManager {
         let mut streams = ScriptStreams { stdout: BufReader::new(stdout), stdin };
 
         let showing = async {
-            tokio::time::sleep(SHOW_MESSAGES).await;
+            sleep(SHOW_MESSAGES).await;
             process.show_messages(true);
-            tokio::time::sleep(self.time_limit.unwrap_or(LOGIN_TIMEOUT)).await;
+            std::future::pending().await
         };
         let first = tokio::select! {
             first = streams.next() => first,
-            () = self.until_connect_timeout() => {
-                let message = format!("{login} has not answered within the --timeout");
-                return Err(FailedLogin { failure: Error::unreachable(message), exit: None });
-            }
-            () = showing => Err(io::Error::new(io::ErrorKind::TimedOut, format!("no answer for {LOGIN_TIMEOUT:?}"))),
+            error = self.until_overdue(&*process, settings) => Err(error),
+            never = self.explain_wait(login, &*process) => match never {},
+            first = showing => first,
         };
         process.show_messages(false);
         let error = match first {
@@ -370,19 +379,38 @@ impl LoginManager {
             Err(error) => error,
         };
 
-        self.check_time(login, &error).map_err(|failure| FailedLogin { failure, exit: None })?;
+        check_time(login, &error).map_err(|failure| FailedLogin { failure, exit: None })?;
         drop(streams);
         let exit = process.end().await;
         let failure = self.explain_login(login, &exit, &error);
         Err(FailedLogin { failure, exit: Some(exit) })
     }
 
-    /// Waits for the connect timeout of a program that has no option for it.
-    async fn until_connect_timeout(&self) {
-        match self.options.connect_timeout {
-            Some(limit) if !is_openssh(&self.options.line) => tokio::time::sleep(limit).await,
-            _ => std::future::pending().await,
+    /// Waits until a login has taken too long for the first line of the script.
+    async fn until_overdue(
+        &self,
+        process: &dyn LoginProcess,
+        settings: &SshHostConfig,
+    ) -> io::Error {
+        // The user's own time for the connection comes first.
+        let connecting = self.timeout.for_ssh().and(settings.connect_timeout).unwrap_or_default();
+        let silence = self.timeout.limit(LOGIN_TIMEOUT).plus(connecting);
+        let total = LoginTimeout::Default.limit(silence.time.max(LOGIN_TIMEOUT));
+        tokio::select! {
+            biased;
+            () = until_unattended(process, silence.time) => silence.error(),
+            () = sleep(total.time) => total.error(),
         }
+    }
+
+    /// Tells the user what a slow login waits for.
+    async fn explain_wait(&self, login: &str, process: &dyn LoginProcess) -> Infallible {
+        until_unattended(process, NAME_SILENT_HOST).await;
+        // The login to another host can have an open question.
+        let turn = OptionFuture::from(self.terminal.as_ref().map(Mutex::lock)).await;
+        (self.events)(Event::Silent { login });
+        drop(turn);
+        std::future::pending().await
     }
 
     /// Returns the error for a program that has ended before the first line of the script.
@@ -407,25 +435,15 @@ impl LoginManager {
             )),
         }
     }
+}
 
-    /// Returns the time limit for the answer to a job of `len` bytes. The host is silent while it
-    /// reads the job.
-    fn answer_timeout(&self, len: usize) -> Duration {
-        match self.time_limit {
-            Some(limit) => limit + SHOW_MESSAGES,
-            None => ANSWER_TIMEOUT + time_on_slow_link(len),
-        }
+/// Fails if the `error` is that of the user's time limit.
+fn check_time(login: &str, error: &io::Error) -> Result<(), Error> {
+    if is_user_timeout(error) {
+        let message = format!("{login} has not answered within the --timeout");
+        return Err(Error::new(ErrorKind::TimedOut, message));
     }
-
-    fn check_time(&self, login: &str, error: &io::Error) -> Result<(), Error> {
-        if self.time_limit.is_some() && error.kind() == io::ErrorKind::TimedOut {
-            return Err(Error::new(
-                ErrorKind::TimedOut,
-                format!("{login} has not answered within the --timeout"),
-            ));
-        }
-        Ok(())
-    }
+    Ok(())
 }
 
 /// Returns the error for a remote side that cannot do its task.

@@ -2,6 +2,7 @@
 
 pub(crate) mod login;
 mod process_names;
+pub(crate) mod questions;
 pub(crate) mod real;
 pub(crate) mod ssh;
 

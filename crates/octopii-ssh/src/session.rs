@@ -202,7 +202,8 @@ impl Session {
         if failures.len() == 1 {
             return Err(failures.remove(0));
         }
-        if failures.iter().all(|failure| failure.kind() == ErrorKind::Unreachable) {
+        let is_unreached = |kind| matches!(kind, ErrorKind::Unreachable | ErrorKind::TimedOut);
+        if failures.iter().map(Error::kind).all(is_unreached) {
             return Err(Error::unreachable("no host could be reached"));
         }
         Err(Error::failed("cannot start the transfer on any of the hosts"))

@@ -92,7 +92,7 @@ pub(crate) struct SendArgs {
     /// Deploy the source as a new version, in its own subdirectory of the destination DIR on each
     /// host. Once all hosts have the version, point the symlink DIR/current at it
     #[arg(long, help_heading = RELEASE, conflicts_with_all = [
-        "name", "to_all", "quorum", "stdin", "exec", "ack", "source_id", "watch", "delete", "link_dest", "dry_run", "archive", "timeout",
+        "name", "to_all", "quorum", "stdin", "exec", "ack", "source_id", "watch", "delete", "link_dest", "dry_run", "archive",
         "allow_changing",
     ])]
     pub(crate) release: bool,
@@ -180,7 +180,7 @@ pub(crate) struct TransferArgs {
     pub(crate) allow_changing: bool,
     /// Time limit for each transfer, such as `90s` or `1h30m`. The default, `0`, means no limit.
     /// Even without a limit, a transfer times out if it stops making progress. The same time
-    /// limits the wait for an ssh host that does not answer
+    /// limits the silence of an ssh host during the login, unless ssh is asking you a question
     #[arg(long, value_name = "TIME", value_parser = parse::duration, help_heading = SPEED)]
     pub(crate) timeout: Option<Duration>,
     /// Maximum number of consecutive attempts to resume after a lost connection

@@ -8,7 +8,7 @@ use octopii_ssh::internal::{Event, EventCallback, FileDigest};
 use parking_lot::Mutex;
 use serde_json::json;
 
-use super::log::{HAS_LOGIN, STDERR};
+use super::log::{ADVICE, HAS_LOGIN, STDERR};
 use super::progress::{Bar, ProgressBars};
 use super::warnings::WARNINGS;
 use super::{Output, bytes, path_line};
@@ -38,7 +38,10 @@ fn print(output: Output, uploads: &ProgramUploadBars, event: Event<'_>) {
         Event::Asking => super::screen::pause(),
         Event::Asked => super::screen::resume(),
         Event::Prompt(line) if output.interactive() => STDERR.line(line),
-        Event::Prompt(_) => {}
+        Event::Silent { login } if !output.is_quiet() => {
+            tracing::warn!(target: ADVICE, "still waiting for {login}, which does not answer");
+        }
+        Event::Prompt(_) | Event::Silent { .. } => {}
         Event::Uploading { login, binary, size } => print_upload(output, login, binary, size),
         Event::UploadProgress { login, sent, size } => uploads.show(login, sent, size),
         Event::UploadEnded { login } => uploads.clear(login),

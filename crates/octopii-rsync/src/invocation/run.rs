@@ -13,8 +13,8 @@ use futures_util::FutureExt;
 use octopii::rpc::{Bincode, Codec};
 use octopii::{Code, NodeBuilder, OctopiiRuntime};
 use octopii_ssh::internal::{
-    self as ssh, ErrorKind, Session, SessionPlan, StopSignal, Stopped, Task, TemporaryNode,
-    Transport,
+    self as ssh, ErrorKind, LoginTimeout, Session, SessionPlan, StopSignal, Stopped, Task,
+    TemporaryNode, Transport,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -183,8 +183,7 @@ fn plan_login(
         launch: paths::launch(options)?,
         program: paths::login_program(options),
         may_upload: true,
-        time_limit: options.time_limit(),
-        connect_timeout: None,
+        timeout: options.time_limit().map_or(LoginTimeout::Default, LoginTimeout::Exactly),
         silence: silence(options, is_pull),
         items: 1,
         transport: transport()?,
@@ -221,7 +220,7 @@ async fn copy_with_host(
         remote,
         addr: remote.first_login().await?,
         retries: hosts.retries,
-        limit: hosts.time_limit,
+        limit: sender.options.time_limit(),
         silence: hosts.silence,
     };
     let sender = receiver.is_none().then_some(SendingEnd { file_name, ..sender });

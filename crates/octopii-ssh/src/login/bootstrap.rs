@@ -5,23 +5,17 @@
 //! everything but its wildcards quoted.
 
 use std::io;
-use std::time::Duration;
 
 use octopii::transfer::Digest;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::time::timeout;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 
 use crate::protocol::channel::{BoxedReader, BoxedWriter};
 use crate::protocol::message::{MARKER, Task};
 use crate::protocol::transport::Transport;
-use crate::upload::UploadFile;
 use crate::upload::c_library::CLibrary;
 
 /// Maximum number of bytes that login scripts can print before a line of the script.
 const MAX_TEXT: u64 = 1 << 20;
-
-/// Time limit for each piece of an upload.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// It passes the login shell inside single quotes. For csh and fish, it must therefore contain no
 /// `'`, `!` or backslash, and become one line. It contains nothing that the user has typed.
@@ -249,41 +243,6 @@ impl ScriptStreams {
                 _ => last = line.trim().chars().take(200).collect(),
             }
         }
-    }
-
-    /// Answers [`ScriptStep::Absent`]: another login has meanwhile uploaded this program.
-    pub(crate) async fn search_again(&mut self) -> io::Result<()> {
-        self.write_line("again").await
-    }
-
-    /// Answers [`ScriptStep::Library`] after the last one.
-    pub(crate) async fn end_libraries(&mut self) -> io::Result<()> {
-        self.write_line("").await
-    }
-
-    async fn write_line(&mut self, line: &str) -> io::Result<()> {
-        timeout(WRITE_TIMEOUT, self.stdin.write_all(format!("{line}\n").as_bytes())).await?
-    }
-
-    /// Answers either with the `content` of a `file`. `on_progress` gets the number of bytes that
-    /// ssh has taken.
-    pub(crate) async fn upload(
-        &mut self,
-        file: &UploadFile,
-        content: &[u8],
-        on_progress: impl Fn(u64),
-    ) -> io::Result<()> {
-        let UploadFile { measured, name, .. } = file;
-        let header = format!("{} {} {} {name}", measured.digest, measured.size, content.len());
-        self.write_line(&header).await?;
-
-        let mut sent = 0;
-        for piece in content.chunks(64 << 10) {
-            timeout(WRITE_TIMEOUT, self.stdin.write_all(piece)).await??;
-            sent += piece.len() as u64;
-            on_progress(sent);
-        }
-        Ok(())
     }
 }
 

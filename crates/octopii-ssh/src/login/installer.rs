@@ -6,10 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use octopii::network::Executor;
-use tokio::sync::Mutex;
+use tokio::io::AsyncWriteExt;
+use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, timeout};
 
 use super::bootstrap::{ScriptStep, ScriptStreams};
+use super::silence::LoginTimeout;
 use crate::event::{Event, EventCallback};
 use crate::protocol::channel::unexpected;
 use crate::upload::c_library::CLibrary;
@@ -18,12 +20,17 @@ use crate::upload::{NoUploadReason, ProgramUpload, UploadCache, UploadFile};
 /// Number of places that the script tries for an upload.
 const MAX_UPLOADS: usize = 5;
 
+/// Size of the pieces of an upload, and time limit for each of them.
+const PIECE: usize = 64 << 10;
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// Time limit for the check of an upload.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Uploads the program to the hosts of one command.
 pub(super) struct Installer {
     may_upload: bool,
+    pace: UploadPace,
     events: EventCallback,
     uploads: UploadCache,
     /// For each `[user@]host`, whether an upload has begun. A running upload holds the lock, so a
@@ -65,12 +72,26 @@ struct HostScript<'a> {
     login: &'a str,
     streams: &'a mut ScriptStreams,
     has_gzip: bool,
+    pace: &'a UploadPace,
+}
+
+/// Tells a silent host from one that shares a slow link with the other uploads.
+struct UploadPace {
+    timeout: LoginTimeout,
+    /// Signals that ssh has taken a piece for any host.
+    has_moved: Notify,
 }
 
 impl Installer {
-    pub(super) fn new(may_upload: bool, events: EventCallback, executor: Executor) -> Self {
+    pub(super) fn new(
+        may_upload: bool,
+        timeout: LoginTimeout,
+        events: EventCallback,
+        executor: Executor,
+    ) -> Self {
         Self {
             may_upload,
+            pace: UploadPace { timeout, has_moved: Notify::new() },
             events,
             uploads: UploadCache::new(executor),
             has_uploaded: Mutex::default(),
@@ -89,7 +110,8 @@ impl Installer {
             if !self.may_upload {
                 return Err(InstallError::Missing("--no-upload forbids an upload".to_owned()));
             }
-            step = self.install_once(&mut HostScript { login, streams, has_gzip }, &upload).await?;
+            let mut host = HostScript { login, streams, has_gzip, pace: &self.pace };
+            step = self.install_once(&mut host, &upload).await?;
         }
 
         match step {
@@ -112,7 +134,7 @@ impl Installer {
         let turn = Arc::clone(self.has_uploaded.lock().await.entry(host.login.into()).or_default());
         let mut has_uploaded = turn.lock().await;
         if *has_uploaded {
-            host.streams.search_again().await?;
+            host.write(b"again\n").await?;
             let step = host.next_step(Duration::ZERO).await?;
             if !matches!(step, ScriptStep::Absent { .. }) {
                 return Ok(step);
@@ -148,16 +170,25 @@ impl Installer {
                 return Ok(step);
             }
         }
-        host.streams.end_libraries().await.map_err(InstallError::Upload)?;
+        // An empty line follows the last library.
+        host.write(b"\n").await?;
         host.next_step(Duration::ZERO).await
     }
 
     async fn send(&self, host: &mut HostScript<'_>, file: &UploadFile) -> Result<(), InstallError> {
         let content = self.uploads.content(file, host.has_gzip).await?;
-        let login = host.login;
         let size = content.len() as u64;
-        let on_progress = |sent| (self.events)(Event::UploadProgress { login, sent, size });
-        host.streams.upload(file, content, on_progress).await.map_err(InstallError::Upload)
+        let UploadFile { measured, name, .. } = file;
+        let header = format!("{} {} {size} {name}\n", measured.digest, measured.size);
+        host.write(header.as_bytes()).await?;
+
+        let mut sent = 0;
+        for piece in content.chunks(PIECE) {
+            host.write(piece).await?;
+            sent += piece.len() as u64;
+            (self.events)(Event::UploadProgress { login: host.login, sent, size });
+        }
+        Ok(())
     }
 
     async fn explain_unfit(&self, c_library: CLibrary, reason: &str) -> InstallError {
@@ -175,8 +206,29 @@ impl Installer {
 
 impl HostScript<'_> {
     async fn next_step(&mut self, extra_time: Duration) -> Result<ScriptStep, InstallError> {
-        let step = timeout(CHECK_TIMEOUT + extra_time, self.streams.next()).await;
-        step.map_err(io::Error::from).flatten().map_err(InstallError::Upload)
+        let limit = self.pace.timeout.limit(CHECK_TIMEOUT).plus(extra_time);
+        limit.run(self.streams.next()).await.map_err(InstallError::Upload)
+    }
+
+    async fn write(&mut self, piece: &[u8]) -> Result<(), InstallError> {
+        self.pace.run(self.streams.stdin.write_all(piece)).await.map_err(InstallError::Upload)
+    }
+}
+
+impl UploadPace {
+    /// Waits for one `write`. The user's limit counts only while no upload moves.
+    async fn run(&self, write: impl Future<Output = io::Result<()>>) -> io::Result<()> {
+        let silence = self.timeout.limit(WRITE_TIMEOUT);
+        let total = LoginTimeout::Default.limit(silence.time.max(WRITE_TIMEOUT));
+        let standstill =
+            async { while timeout(silence.time, self.has_moved.notified()).await.is_ok() {} };
+        tokio::select! {
+            biased;
+            () = standstill => return Err(silence.error()),
+            written = total.run(write) => written?,
+        }
+        self.has_moved.notify_waiters();
+        Ok(())
     }
 }
 
@@ -189,5 +241,36 @@ struct UploadGuard<'a> {
 impl Drop for UploadGuard<'_> {
     fn drop(&mut self) {
         (self.events)(Event::UploadEnded { login: self.login });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use tokio::time::sleep;
+
+    use super::*;
+    use crate::login::silence::is_user_timeout;
+
+    #[tokio::test(start_paused = true)]
+    async fn upload_times_out_when_no_other_one_explains_its_silence() {
+        let timeout = LoginTimeout::AtMost(Duration::from_secs(3));
+        let pace = UploadPace { timeout, has_moved: Notify::new() };
+        let write = async |seconds| {
+            sleep(Duration::from_secs(seconds)).await;
+            Ok(())
+        };
+        let steady = async {
+            for _ in 0..20 {
+                pace.run(write(1)).await.unwrap();
+            }
+        };
+
+        let begun = Instant::now();
+        let ((), crowded, stuck) = tokio::join!(steady, pace.run(write(15)), pace.run(pending()));
+        crowded.unwrap();
+        assert!(is_user_timeout(&stuck.unwrap_err()));
+        assert_eq!(begun.elapsed().as_secs(), 25);
     }
 }

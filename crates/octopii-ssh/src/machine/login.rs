@@ -33,6 +33,9 @@ pub trait LoginProcess: Send + Sync {
     /// Drops the messages so far, such as a banner. They explain no later error.
     fn clear_messages(&self) {}
 
+    /// Returns whether the login may be waiting for a person at this moment.
+    fn may_be_asking(&self) -> bool;
+
     /// Waits for the end of the login. The caller has closed its input.
     fn end(self: Box<Self>) -> BoxFuture<'static, LoginExit>;
 }
@@ -79,8 +82,8 @@ pub struct SshHostConfig {
     pub persists: bool,
     /// Whether ssh itself connects to the host, without a jump host or a proxy command.
     pub is_direct: bool,
-    /// Whether the user has set `ConnectTimeout`.
-    pub has_connect_timeout: bool,
+    /// The user's `ConnectTimeout`.
+    pub connect_timeout: Option<Duration>,
 }
 
 /// How a login has ended.

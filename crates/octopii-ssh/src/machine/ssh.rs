@@ -24,6 +24,7 @@ use tokio::time::timeout;
 use super::login::{
     LoginCommand, LoginExit, LoginOptions, LoginProcess, LoginProgram, LoginStreams, SshHostConfig,
 };
+use super::questions;
 use crate::event::{Event, EventCallback};
 use crate::paths::advice::ADVICE;
 use crate::protocol::channel;
@@ -73,6 +74,7 @@ pub(crate) struct SshCommand {
 struct SshProcess {
     /// `None` only during the drop.
     child: Option<Child>,
+    may_ask: bool,
     running: watch::Receiver<()>,
     runtime: Handle,
     /// Another handle of its standard output. `None` once the host has ended the session.
@@ -111,7 +113,7 @@ impl LoginProgram for SshCommand {
                 command.arg("-oControlMaster=no");
             }
             if let Some(limit) = self.options.connect_timeout
-                && !settings.has_connect_timeout
+                && settings.connect_timeout.is_none()
             {
                 let seconds = limit.as_secs_f64().ceil().min(MAX_CONNECT_SECONDS);
                 command.arg(format!("-oConnectTimeout={seconds}"));
@@ -148,6 +150,7 @@ impl LoginProgram for SshCommand {
         let output = Some(stdout.as_fd().try_clone_to_owned()?);
         let process = SshProcess {
             child: Some(child),
+            may_ask,
             running: self.running.subscribe(),
             runtime: Handle::current(),
             output,
@@ -197,6 +200,7 @@ impl SshHostConfig {
     fn parse(printed: &str) -> Self {
         let value = |key| printed.lines().find_map(|line| line.strip_prefix(key));
         let host_name = value("hostname ");
+        let connect_seconds = value("connecttimeout ").and_then(|time| time.parse().ok());
         // This misses a jump host behind a forwarded port, or behind a shared connection that was
         // opened with other options. The host then sends its hole-punching packets to that host.
         let has_proxy = ["proxyjump ", "proxycommand "]
@@ -206,7 +210,7 @@ impl SshHostConfig {
             host_name: host_name.map(str::to_owned),
             persists: value("controlpersist ").is_some_and(|time| time != "no"),
             is_direct: host_name.is_some() && !has_proxy,
-            has_connect_timeout: value("connecttimeout ").is_some_and(|time| time != "none"),
+            connect_timeout: connect_seconds.map(Duration::from_secs),
         }
     }
 }
@@ -222,6 +226,15 @@ impl LoginProcess for SshProcess {
 
     fn clear_messages(&self) {
         self.messages.lock().lines.clear();
+    }
+
+    fn may_be_asking(&self) -> bool {
+        // A message can ask the user to touch a key, or to open a link.
+        let has_message = !self.messages.lock().lines.is_empty();
+        if has_message && questions::has_terminal() {
+            return true;
+        }
+        self.may_ask && self.child.as_ref().and_then(Child::id).is_some_and(questions::may_be_open)
     }
 
     fn end(self: Box<Self>) -> BoxFuture<'static, LoginExit> {

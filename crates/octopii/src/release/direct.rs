@@ -18,6 +18,7 @@ use octopii_transfer::TransferPlan;
 use octopii_transport::{Backoff, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::OnceCell;
+use tokio::time::{Instant, timeout_at};
 
 use super::hook::{Installed, ReleaseHook, hook};
 use crate::OctopiiNode;
@@ -43,6 +44,8 @@ const WAYS_BACK: &str = "release.ways_back";
 const NAME: &str = "send --release";
 
 const LOOK_TIMEOUT: Duration = Duration::from_secs(600);
+/// Time beyond the timeout in which the hosts can store an upload that has arrived.
+const SYNC_TIME: Duration = Duration::from_secs(5);
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(15));
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -267,8 +270,8 @@ pub struct Sender {
 }
 
 impl Sender {
-    /// Reads the source. Of `plan`, the patterns, copied links, compression, rate limit, retries
-    /// and progress count.
+    /// Reads the source. Of `plan`, the patterns, copied links, compression, rate limit,
+    /// retries, timeout and progress count. The timeout is for the upload, and not for a switch.
     #[compile_once]
     pub async fn new(
         node: &OctopiiNode,
@@ -302,20 +305,32 @@ impl Sender {
     /// Gives every host the version. Returns its number there, and the bytes that were sent.
     #[compile_once]
     pub async fn upload(&self, hosts: &[SocketAddr]) -> Vec<Result<(u64, u64), Status>> {
+        let deadline = self.deadline();
         let mut failures = 0;
         loop {
-            let results = Box::pin(self.attempt(hosts)).await;
+            let results = Box::pin(self.attempt(hosts, deadline)).await;
             failures += 1;
-            if !are_worth_a_retry(&results) || failures > self.upload.plan.retries() {
+            let pause = RETRY.pause(failures);
+            let has_time = deadline.is_none_or(|deadline| Instant::now() + pause < deadline);
+            if !are_worth_a_retry(&results) || failures > self.upload.plan.retries() || !has_time {
                 return results;
             }
-            self.node.executor().sleep(RETRY.pause(failures)).await;
+            self.node.executor().sleep(pause).await;
         }
     }
 
-    async fn attempt(&self, hosts: &[SocketAddr]) -> Vec<Result<(u64, u64), Status>> {
+    /// Returns the end of the user's timeout, from now on.
+    fn deadline(&self) -> Option<Instant> {
+        Instant::now().checked_add(self.upload.plan.timeout()?)
+    }
+
+    async fn attempt(
+        &self,
+        hosts: &[SocketAddr],
+        deadline: Option<Instant>,
+    ) -> Vec<Result<(u64, u64), Status>> {
         let content = self.upload.content;
-        let found = join_all(hosts.iter().map(|host| self.look(*host))).await;
+        let found = join_all(hosts.iter().map(|host| within(deadline, self.look(*host)))).await;
         let version =
             found.iter().flatten().map(|it| it.highest).max().unwrap_or(0).saturating_add(1);
         let mut results: Vec<_> =
@@ -327,14 +342,18 @@ impl Sender {
         for (host, result) in
             hosts.iter().zip(&mut results).filter(|(_, it)| is_useful && **it == Ok((version, 0)))
         {
-            match self.call(*host, (version, content, false)).await {
+            match within(deadline, self.call(*host, (version, content, false))).await {
                 Ok(None) => {}
                 Ok(Some(call)) => _ = (calls.push((*host, call)), waiting.push(result)),
                 Err(error) => *result = Err(error),
             }
         }
-        let sent =
-            self.upload.send(self.node.release_transfers(), label(NAME, 0, true), calls).await;
+        let transfers = self.node.release_transfers();
+        let sending = self.upload.send(transfers, label(NAME, 0, true), calls).map(Ok);
+        // The transfer has the same timeout, and knows which hosts are late. It begins after the
+        // calls, and does not cover the syncs of the hosts.
+        let sent = within(self.deadline().map(|end| end + SYNC_TIME), sending).await;
+        let sent = sent.unwrap_or_else(|late| vec![Err(late); waiting.len()]);
         waiting
             .into_iter()
             .zip(sent)
@@ -361,6 +380,11 @@ impl Sender {
     /// Returns where a host is, and where it can return to.
     #[compile_once]
     pub async fn ways_back(&self, host: SocketAddr) -> Result<History, Status> {
+        let deadline = self.deadline();
+        within(deadline, self.ask_for_history(host)).await
+    }
+
+    async fn ask_for_history(&self, host: SocketAddr) -> Result<History, Status> {
         let mut failures = 0;
         loop {
             // The host can have lost its login while the others were still receiving.
@@ -407,6 +431,15 @@ impl Sender {
     ) -> Result<Option<TransferCall>, Status> {
         TransferCall::open(self.node.executor(), self.node.rpc(), host, WORK, &work).await
     }
+}
+
+async fn within<T>(
+    deadline: Option<Instant>,
+    step: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
+    let Some(deadline) = deadline else { return step.await };
+    let late = |_| Status::new(Code::DeadlineExceeded, "has not answered within the --timeout");
+    timeout_at(deadline, step).await.map_err(late)?
 }
 
 /// Returns whether some hosts have failed, and all of them for a transient reason.

@@ -1,0 +1,58 @@
+//! Finds out whether ssh waits for a person. It says so on none of its streams.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+/// Maximum number of processes of one login that are examined.
+const MAX_PROCESSES: usize = 64;
+
+pub(crate) fn has_terminal() -> bool {
+    fs::File::open("/dev/tty").is_ok()
+}
+
+/// Returns whether the process `login`, or one below it, may be asking the user. It does if it has
+/// opened the terminal, or is an askpass program.
+pub(super) fn may_be_open(login: u32) -> bool {
+    let has_screen = ["SSH_ASKPASS", "DISPLAY", "WAYLAND_DISPLAY"].map(std::env::var_os);
+    if has_screen.iter().all(Option::is_none) && !has_terminal() {
+        return false;
+    }
+    // Without `/proc`, or behind sudo, nothing is known.
+    find_question(login).unwrap_or(true)
+}
+
+fn find_question(login: u32) -> io::Result<bool> {
+    let mut todo = vec![login.to_string()];
+    for examined in 0..MAX_PROCESSES {
+        let Some(pid) = todo.pop() else { return Ok(false) };
+        let process = Path::new("/proc").join(&pid);
+        let is_below = examined > 0;
+        if has_opened_terminal(&process)? || (is_below && is_askpass(&process)?) {
+            return Ok(true);
+        }
+
+        let children = fs::read_to_string(process.join("task").join(pid).join("children"))?;
+        todo.extend(children.split_whitespace().map(str::to_owned));
+    }
+    Ok(true)
+}
+
+/// ssh, sudo and their like open this name for one question, and close it after the answer.
+fn has_opened_terminal(process: &Path) -> io::Result<bool> {
+    let descriptors = fs::read_dir(process.join("fd"))?.flatten();
+    let mut files = descriptors.filter_map(|descriptor| fs::read_link(descriptor.path()).ok());
+    Ok(files.any(|file| file == Path::new("/dev/tty")))
+}
+
+fn is_askpass(process: &Path) -> io::Result<bool> {
+    let chosen = std::env::var_os("SSH_ASKPASS");
+    let is_program = |word: &[u8]| {
+        chosen.as_deref() == Some(OsStr::from_bytes(word)) || word.ends_with(b"askpass")
+    };
+    // The first word of a script is its interpreter.
+    let words = fs::read(process.join("cmdline"))?;
+    Ok(words.split(|byte| *byte == 0).take(3).any(is_program))
+}
