@@ -171,6 +171,7 @@ impl From<WireItemResult> for ItemResult {
         let is_good = finished.fault.is_none();
         Self {
             directory_transfer: None,
+            is_partial: false,
             digest: finished.digest.map(Digest),
             is_skipped: finished.is_skipped && is_good,
             is_unchanged: finished.is_unchanged && is_good && !finished.is_skipped,

@@ -29,6 +29,8 @@ pub struct ItemResult {
     pub is_skipped: bool,
     /// Whether a dry run has found the file at every peer.
     pub is_unchanged: bool,
+    /// Whether the item was sent to some of the peers, and is missing at others.
+    pub is_partial: bool,
     /// Why too few peers have the item.
     pub failure: Option<Error>,
     /// Whether the failure is the answer of the only peer, which does not name the item.
@@ -53,6 +55,18 @@ pub struct DestinationResult {
 }
 
 impl Summary<'_> {
+    /// Returns the number of items that at least one peer has got from the job.
+    pub fn sent(self) -> usize {
+        let is_everywhere =
+            |item: &ItemResult| item.failure.is_none() && !item.is_skipped && !item.is_unchanged;
+        self.results.iter().filter(|item| item.is_partial || is_everywhere(item)).count()
+    }
+
+    /// Returns how many of those are missing at other peers.
+    pub fn partial(self) -> usize {
+        self.results.iter().filter(|item| item.is_partial).count()
+    }
+
     /// Returns the result of the whole job.
     pub(crate) fn check(self) -> Result<(), Error> {
         let failures: Vec<_> = self.results.iter().filter_map(|it| it.failure.as_ref()).collect();

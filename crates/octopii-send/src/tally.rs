@@ -4,7 +4,7 @@ use octopii::TransferError;
 use octopii::transfer::{Digest, TransferId};
 
 use crate::error::{Error, ErrorKind};
-use crate::outcome::{EntryFailures, PeerAnswer, is_skipped};
+use crate::outcome::{EntryFailures, PeerAnswer, has_arrived, is_skipped};
 use crate::plan::SendItem;
 use crate::summary::ItemResult;
 
@@ -14,6 +14,8 @@ pub(crate) struct ItemTally {
     pub(crate) answers: usize,
     pub(crate) skipped: usize,
     unchanged: usize,
+    /// The peers that have got a directory without some of its entries.
+    incomplete: usize,
     pub(crate) failed: usize,
     /// The failed ones by their cause.
     not_tried: usize,
@@ -34,6 +36,7 @@ impl ItemTally {
             PeerAnswer::File(Ok(receipt)) => self.digest = Some(receipt.digest),
             PeerAnswer::Directory(Ok(report)) => {
                 self.directory_transfer = Some(report.id);
+                self.incomplete += usize::from(!has_arrived(Some(report)));
                 self.entries.add(report);
             }
             PeerAnswer::IsNeeded(Ok(is_needed), _) => self.unchanged += usize::from(!is_needed),
@@ -71,6 +74,11 @@ impl ItemTally {
         self.answers - self.failed
     }
 
+    /// Returns whether any peer has got the whole item from this job.
+    pub(crate) fn has_receiver(&self) -> bool {
+        self.good() > self.skipped + self.unchanged + self.incomplete
+    }
+
     pub(crate) fn result(&self, item: &SendItem) -> ItemResult {
         let checked =
             self.check_peers(item).and_then(|()| self.entries.check(item.options.strict()));
@@ -81,6 +89,7 @@ impl ItemTally {
             directory_transfer: self.directory_transfer,
             is_skipped,
             is_unchanged: checked.is_ok() && !is_skipped && !is_needed,
+            is_partial: self.has_receiver() && self.failed + self.incomplete > 0,
             is_refused: self.answers == 1 && self.refused == 1,
             failure: checked.err(),
         }

@@ -145,9 +145,14 @@ impl<'a> OutcomeLedger<'a> {
         let begun = self.tallies.iter().rposition(|tally| tally.answers > 0).map_or(0, |at| at + 1);
         let next = self.present().map(|account| account.next_item + 1).max().unwrap_or(0);
         for item in self.results.len()..begun.max(next).min(self.tallies.len()) {
+            if self.is_complete(item) {
+                self.results.push(self.result(item));
+                continue;
+            }
             let advice = self.job.plan.items[item].advice_after_stop();
-            let stopped = || ItemResult::failed(Error::new(ErrorKind::Stopped, advice));
-            self.results.push(if self.is_complete(item) { self.result(item) } else { stopped() });
+            let stopped = ItemResult::failed(Error::new(ErrorKind::Stopped, advice));
+            let is_partial = self.tallies[item].has_receiver();
+            self.results.push(ItemResult { is_partial, ..stopped });
         }
     }
 

@@ -38,10 +38,14 @@ fn print_results(output: Output, summary: Summary<'_>) {
     let unchanged = count(|result| result.is_unchanged);
     let verb = if plan.options.dry_run() { "would be sent" } else { "sent" };
     let others = also(unchanged, "unchanged") + &also(skipped, "skipped");
-    let sent = good - skipped - unchanged;
+    let sent = summary.sent();
     let all = plan.items.len();
     let to = counted(peers as u64, "peer");
-    let mut lines = vec![format!("{sent} of {all} {verb} to {to}{others}")];
+    let reach = match summary.partial() {
+        0 => format!(" to {to}"),
+        partial => format!(", but {partial} only to some of the {to}"),
+    };
+    let mut lines = vec![format!("{sent} of {all} {verb}{reach}{others}")];
     let mut items = Vec::new();
     for (item, result) in plan.items.iter().zip(results) {
         let digest = result.digest.map_or_else(|| "-".repeat(64), |digest| digest.to_string());
