@@ -161,6 +161,10 @@ simulate seeds="0..200":
 random-transfers seeds="0..5000":
     OCTOPII_SEEDS={{seeds}} cargo test --test it random_transfers_lose_nothing
 
+# Run random jobs over simulated ssh: `just random-sends 0..5000`
+random-sends seeds="0..1000":
+    OCTOPII_SEEDS={{seeds}} cargo test --test it send_keeps_its_rules
+
 # Measure what the members upload for a release to 200 simulated followers
 fleet:
     cargo test --test it -- --ignored --nocapture releases::fleet

@@ -80,7 +80,8 @@ impl PeerAnswer {
         Self::of(item, Err(error))
     }
 
-    pub(crate) fn error(&self) -> Option<&TransferError> {
+    /// Returns the error of the transfer, if there is one.
+    pub fn error(&self) -> Option<&TransferError> {
         match self {
             Self::File(Err(error))
             | Self::Directory(Err(error))

@@ -28,5 +28,5 @@ pub use octopii_testkit_macros::simulated;
 pub use octopii_vfs::sim::{Operation, Power, Rng, SimDisk};
 pub use polling::{DEADLINE, Observation, eventually, eventually_blocking};
 pub use scenario::{Machine, Options, Outcome, PacketFaults, Scenario, TimedOut, Uplink};
-pub use simulate::{expect_panics, simulate};
+pub use simulate::{expect_panics, simulate, simulate_here};
 pub use trace::{Event, Trace};

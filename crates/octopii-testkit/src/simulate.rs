@@ -29,7 +29,7 @@ const MAX_REAL_TIME: Duration = Duration::from_secs(600);
 static EXPECTS_PANICS: AtomicBool = AtomicBool::new(false);
 static HAS_PANICKED: AtomicBool = AtomicBool::new(false);
 
-type Test = fn() -> Pin<Box<dyn Future<Output = ()>>>;
+type TestFuture = Pin<Box<dyn Future<Output = ()>>>;
 
 /// Runs the test at `path` on one thread, with seeded randomness and a paused clock. The clock
 /// jumps to the next timer whenever all tasks wait. [`macro@crate::simulated`] calls this function.
@@ -40,19 +40,28 @@ type Test = fn() -> Pin<Box<dyn Future<Output = ()>>>;
 /// # Panics
 ///
 /// Panics if the test fails, with the command that repeats the failure.
-pub fn simulate(path: &str, test: Test) {
+pub fn simulate(path: &str, test: fn() -> TestFuture) {
     let (_crate_name, name) = path.split_once("::").expect("a path begins with its crate");
     if let Ok(seed) = std::env::var(CHILD_SEED) {
         let seed = seed.parse().expect("a seed is a number");
-        record_panics();
-        run_on_thread(Rng::labelled(seed, name).next(), test);
-        assert!(!HAS_PANICKED.load(Ordering::Relaxed), "a task has panicked: see above");
+        simulate_here(Rng::labelled(seed, name).next(), test);
         println!("{PASSED}");
         return;
     }
     for seed in seeds::requested_or(seeds::sweep(1, SOAK_SEEDS)) {
         run_in_child(name, seed);
     }
+}
+
+/// Like [`simulate`], for one seed, in a process that runs nothing else.
+///
+/// # Panics
+///
+/// Panics if the test or one of its tasks does.
+pub fn simulate_here(seed: u64, test: impl FnOnce() -> TestFuture + Send + 'static) {
+    record_panics();
+    run_on_thread(seed, test);
+    assert!(!HAS_PANICKED.load(Ordering::Relaxed), "a task has panicked: see above");
 }
 
 /// Lets a simulated test pass although its tasks panic from now on.
@@ -115,7 +124,7 @@ fn unshare_descriptors() {
     unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_UNSHARE) };
 }
 
-fn run_on_thread(seed: u64, test: Test) {
+fn run_on_thread(seed: u64, test: impl FnOnce() -> TestFuture + Send + 'static) {
     let (alive, ended) = mpsc::channel::<()>();
     let thread = world::spawn(seed, move || {
         let _alive = alive;
@@ -129,7 +138,7 @@ fn run_on_thread(seed: u64, test: Test) {
     }
 }
 
-fn run_on_virtual_time(test: Test) {
+fn run_on_virtual_time(test: impl FnOnce() -> TestFuture) {
     static START: OnceLock<Instant> = OnceLock::new();
     let advance_calendar = || world::set_elapsed(START.get_or_init(Instant::now).elapsed());
 

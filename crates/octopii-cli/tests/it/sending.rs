@@ -348,15 +348,13 @@ fn several_files_and_directories_reach_several_peers() {
     drop(receivers.pop());
     let output = home.run(&["send", "one", "two", &addresses[0], &addresses[1]]);
     failed(&output, 1, "2 of 2 did not reach all peers");
+    let partial = "2 of 2 sent, but 2 only to some of the 2 peers";
     let printed = stdout(&output);
-    assert!(
-        printed.contains("0 of 2 sent to 2 peers") && printed.contains(&format!("{digest}  one")),
-        "{printed}"
-    );
+    assert!(printed.contains(partial) && printed.contains(&format!("{digest}  one")), "{printed}");
     // A quorum of one peer is sufficient.
     let quorum = ["send", "one", "two", &addresses[0], &addresses[1], "--quorum", "1"];
     let printed = succeeded(&home.run(&quorum));
-    assert!(printed.contains("2 of 2 sent to 2 peers") && printed.contains("durable"), "{printed}");
+    assert!(printed.contains(partial) && printed.contains("durable"), "{printed}");
     assert!(
         printed.contains("success: 1 of 2 peers have the file, and the quorum is 1"),
         "{printed}"

@@ -402,56 +402,6 @@ fn a_watch_survives_a_lost_login_and_leaves_no_process() {
 }
 
 #[test]
-fn a_file_resumes_after_a_lost_login() {
-    let (scene, content) = (Scene::new(&["web1"]), noise(48 << 20));
-    scene.put("big", &content);
-    let mut sending =
-        Running::spawn(&mut scene.command(&["send", "big", "web1:in", "--limit-rate", "10M"]));
-    assert_eq!(sending.line()["via"], "ssh");
-    let counters = format!("/proc/{}/io", scene.logins("web1")[0]);
-    let read = || {
-        fs::read_to_string(&counters)
-            .ok()?
-            .lines()
-            .next()?
-            .strip_prefix("rchar: ")?
-            .parse::<u64>()
-            .ok()
-    };
-    eventually_blocking("the part that is worth keeping arrives", || {
-        read().is_none_or(|bytes| bytes > 24 << 20)
-    });
-    scene.end_login("web1");
-    let result =
-        std::iter::repeat_with(|| sending.line()).find(|line| line["event"].is_null()).unwrap();
-    assert!(
-        result["success"] == true && result["sent_bytes"].as_u64().unwrap() < (48 + 16) << 20,
-        "{result}"
-    );
-    assert!(fs::read(scene.path("hosts/web1/in/big")).unwrap() == content);
-}
-
-#[test]
-fn many_files_arrive_despite_a_lost_login() {
-    let (scene, names) =
-        (Scene::new(&["web1"]), Vec::from_iter((100..200).map(|it| it.to_string())));
-    names.iter().for_each(|name| scene.put(name, name));
-    let args = Vec::from_iter(
-        ["send"].into_iter().chain(names.iter().map(String::as_str)).chain(["web1:in/"]),
-    );
-    let mut sending = Running::spawn(&mut scene.command(&args));
-    eventually_blocking("a file of the middle arrives", || {
-        scene.path("hosts/web1/in/105").exists()
-    });
-    // On a busy machine, the command can have ended.
-    signal_if_running(scene.logins("web1")[0], Signal::TERM);
-    let summary =
-        std::iter::repeat_with(|| sending.line()).find(|line| line["event"] == "summary").unwrap();
-    assert!(summary["sent"] == 100 && summary["paths"] == 100, "{summary}");
-    assert!(names.iter().all(|name| scene.text(format!("hosts/web1/in/{name}")) == *name));
-}
-
-#[test]
 fn streams_arrive_only_if_they_are_complete() {
     let scene = Scene::new(&["vault"]);
     let mut command = scene.command(&["send", "--stdin", "at:noon.sql", "vault:dumps"]);

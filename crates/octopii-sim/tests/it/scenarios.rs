@@ -8,6 +8,7 @@ mod late_copy;
 mod leases;
 mod mixed_load;
 mod releases;
+mod send;
 mod setup;
 mod transfers;
 mod watches;
@@ -27,6 +28,7 @@ pub(crate) fn run(name: &str, seed: u64) -> Trace {
         "mixed_load" => mixed_load::run(seed),
         "releases" => releases::run(seed),
         "rollouts" => releases::rollouts::run(seed),
+        "send" => send::run(seed),
         "transfers" => transfers::run(seed),
         "verdict" => chaos::run_verdict(seed),
         "watches" => watches::run(seed),

@@ -80,6 +80,45 @@ fn run(scene: &Scene, line: &str) {
     succeeded(&scene.run(&line.split(' ').collect::<Vec<_>>()));
 }
 
+/// The first login ends as after a reset that the host has not noticed: its process keeps both
+/// streams, and they never close.
+const UNNOTICED_END: &str = r#"[ -e side ] || {
+    mkfifo in out
+    sh -c "$2" <>in 1<>out 2>/dev/null & echo $! >side
+    exec 3<&0; cat <&3 >in 2>/dev/null &
+    exec cat out
+}"#;
+
+fn takes_over(line: &str, copy: &str, is_suspended: bool) {
+    let scene = scene();
+    scene.put("hosts/web1/profile", UNNOTICED_END);
+    let (mut running, partial) = start(&scene, line);
+    let earlier = scene.text("hosts/web1/side").trim().parse().unwrap();
+    if is_suspended {
+        signal(earlier, Signal::STOP);
+    }
+
+    scene.end_login("web1");
+    let status = running.wait().unwrap();
+    let has_stayed = is_running(earlier);
+    signal_if_running(earlier, Signal::KILL);
+    assert!(status.success() && !has_stayed, "{line}");
+    assert_continued(&scene, &partial, copy, line);
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn new_login_takes_over_from_the_earlier_process() {
+    takes_over("send dumps/b web1:../../dst/", "dst/b", false);
+    takes_over("rsync -a dumps/ web1:../../dst/", "dst/b", false);
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn new_login_takes_over_from_a_suspended_process() {
+    takes_over("send dumps web1:../../dst/", "dst/dumps/b", true);
+}
+
 fn continues_after_a_month(line: &str, copy: &str) {
     let scene = scene();
     let partial = interrupt(&scene, line);

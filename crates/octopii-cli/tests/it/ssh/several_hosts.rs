@@ -1,4 +1,5 @@
-//! Each host of a command proceeds at its own pace.
+//! What the command prints about hosts that are late or fail. The scenario `send` of the simulator
+//! checks their pace.
 
 use super::*;
 
@@ -7,52 +8,10 @@ fn silence(scene: &Scene, host: &str) {
     scene.put(format!("hosts/{host}/profile"), "until [ -e awake ]; do sleep 0.05; done");
 }
 
-fn has_all(scene: &Scene, host: &str) -> bool {
-    let copy = |path| scene.path(format!("hosts/{host}/{path}"));
-    ["notes", "large", "site/index.html"].iter().all(|path| copy(path).exists())
-}
-
 fn scene() -> Scene {
     let scene = Scene::new(&["web1", "web2", "late"]);
     scene.put("notes", "notes");
-    scene.put("large", noise(5 << 20));
     scene
-}
-
-#[test]
-fn silent_host_delays_no_other_and_catches_up() {
-    let scene = scene();
-    silence(&scene, "late");
-    let line = ["send", "notes", "large", "site", "late:", "web1:", "web2:"];
-    let mut sender = Running::spawn(&mut scene.command(&line));
-
-    // The results are printed while the third host is still silent.
-    let mut results = 0;
-    while results < 6 {
-        let line = sender.line();
-        assert_ne!(line["peer"], "late:");
-        results += usize::from(line["event"].is_null());
-    }
-    assert!(has_all(&scene, "web1") && has_all(&scene, "web2"));
-
-    scene.put("hosts/late/awake", "");
-    while sender.line()["event"] != "summary" {}
-    assert!(sender.child.wait().unwrap().success());
-    assert!(has_all(&scene, "late"));
-}
-
-#[test]
-fn silent_host_delays_no_other_with_a_source_host() {
-    let scene = Scene::new(&["source", "web1", "late"]);
-    scene.put("hosts/source/notes", "notes");
-    silence(&scene, "late");
-    let line = ["send", "--from", "source", "notes", "late:", "web1:"];
-    let mut sender = Running::spawn(&mut scene.command(&line));
-
-    eventually_blocking("web1 has the file", || scene.path("hosts/web1/notes").exists());
-    scene.put("hosts/late/awake", "");
-    assert!(sender.child.wait().unwrap().success());
-    assert_eq!(scene.text("hosts/late/notes"), "notes");
 }
 
 #[test]
@@ -81,20 +40,6 @@ fn summary_counts_for_each_host() {
     let hosts = &serde_json::from_str::<Value>(summary).unwrap()["destinations"];
     assert!(hosts[0]["sent"] == 2 && hosts[1]["failed"] == 1, "{hosts}");
     assert!(hosts[2]["peer"] == "unknown:" && hosts[2]["reached"] == false, "{hosts}");
-}
-
-#[test]
-fn late_host_completes_the_quorum() {
-    let scene = Scene::new(&["web1", "web2", "late"]);
-    scene.put("notes", "notes");
-    fs::create_dir(scene.path("hosts/web2/notes")).unwrap();
-    silence(&scene, "late");
-    let line = ["send", "--quorum", "2", "notes", "web2:", "web1:", "late:"];
-    let mut sender = Running::spawn(&mut scene.command(&line));
-
-    while sender.line()["success"] != true {}
-    scene.put("hosts/late/awake", "");
-    assert!(sender.child.wait().unwrap().success());
 }
 
 #[test]

@@ -1,0 +1,261 @@
+//! Runs the commands of a case, as `octopii-cli` does.
+
+use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::time::Duration;
+
+use octopii::release::Batch;
+use octopii::transfer::{Existing, TransferPlan};
+use octopii_send::internal::{
+    Destinations, ReleaseOptions, SendItem, SendItemKind, SendJob, SendMode, SendPlan,
+    SourceHostResumption, check_entries,
+};
+use octopii_ssh::internal::{
+    HostPath, LaunchMethod, LoginTimeout, ReceivePermissions, SILENCE, Session, SessionPlan,
+    StopSignal, Task,
+};
+use tokio::sync::oneshot;
+use tokio::time::sleep;
+
+use super::case::{Case, JobKind, LARGE, RETRIES, SourceChange, SourceShape, TIMEOUT};
+use super::files;
+use super::fleet::{BREAKING_JOB, Command, Fleet};
+use super::record::Recorder;
+use super::rules::{self, Places, Run};
+use super::source_host;
+
+/// Longest time for a watch to bring its hosts up to date.
+const WATCH_PATIENCE: Duration = Duration::from_secs(300);
+
+pub(super) async fn run(fleet: &Fleet) {
+    let case = &fleet.case;
+    let places = Places::new(fleet, "in");
+    let create = |generation, change| {
+        for (path, shape) in places.sources.iter().zip(&case.sources) {
+            files::create(path, *shape, generation, change);
+        }
+    };
+    fleet.filter_datagrams(&case.healthy());
+
+    if matches!(case.job, JobKind::Release { .. }) {
+        create(1, SourceChange::Shorter);
+        let first = fleet.command(case.healthy());
+        run_command(&first, &places, Vec::new(), StopSignal::never()).await.unwrap();
+    }
+    create(2, SourceChange::Nothing);
+    if let Some(change) = case.earlier_attempt
+        && has_large_source(case)
+    {
+        stop_halfway(fleet, &places).await;
+        if change != SourceChange::Nothing {
+            create(3, change);
+        }
+    }
+
+    fleet.filter_datagrams(case);
+    let command = fleet.command(case.clone());
+    let (result, ()) = tokio::join!(run_job(&command, &places), run_rival(fleet));
+    tracing::info!("the command ends after {:.2?}: {result:?}", command.recorder.begun.elapsed());
+    let duration = command.recorder.begun.elapsed();
+
+    // A lost remote side can still write until it gives up.
+    sleep(2 * SILENCE).await;
+    rules::check(&Run { command: &command, places: &places, result, duration });
+}
+
+fn has_large_source(case: &Case) -> bool {
+    case.sources.iter().any(|it| matches!(it, SourceShape::LargeFile | SourceShape::LargeDirectory))
+}
+
+/// Runs the command without faults, and stops it when a receiver has half of the large file.
+async fn stop_halfway(fleet: &Fleet, places: &Places) {
+    let command = fleet.command(fleet.case.healthy());
+    let (stop, signal) = stop_signal();
+    let stopping = async {
+        let written = |host: usize| command.written(host);
+        while (0..command.case.hosts.len()).all(|host| written(host) < LARGE / 2) {
+            sleep(Duration::from_millis(5)).await;
+        }
+        drop(stop);
+    };
+    let running = run_command(&command, places, Vec::new(), signal);
+    let (stopped, ()) = tokio::join!(running, stopping);
+    tracing::info!("the earlier attempt ends: {stopped:?}");
+    sleep(Duration::from_secs(1)).await;
+}
+
+/// Copies another directory to the first host, at the same time.
+async fn run_rival(fleet: &Fleet) {
+    if !fleet.case.has_rival {
+        return;
+    }
+    let mut case = fleet.case.healthy();
+    case.job = JobKind::Copy { quorum: None };
+    case.sources = vec![SourceShape::LargeDirectory];
+    case.has_timeout = false;
+    case.source_host = None;
+    let source = fleet.local.join("rival");
+    files::create(&source, SourceShape::LargeDirectory, 9, SourceChange::Shorter);
+    let places = Places { sources: vec![source], destinations: vec![fleet.homes[0].join("other")] };
+
+    let command = fleet.command(case);
+    let result = run_command(&command, &places, Vec::new(), StopSignal::never()).await;
+    assert!(result.is_ok() && places.has_all(0), "rule 1: another command fails: {result:?}");
+    assert_eq!(
+        command.recorder.host(0).further_logins,
+        0,
+        "rule 1: another command has lost its login"
+    );
+}
+
+async fn run_job(command: &Command, places: &Places) -> Result<(), String> {
+    let job = BREAKING_JOB.to_vec();
+    if command.case.job != JobKind::Watch {
+        return run_command(command, places, job, StopSignal::never()).await;
+    }
+
+    let (stop, signal) = stop_signal();
+    let editing = async {
+        until_in_sync(places).await;
+        files::write(&places.sources[0].join("new"), 6_000, 4);
+        until_in_sync(places).await;
+        drop(stop);
+    };
+    tokio::join!(run_command(command, places, job, signal), editing).0
+}
+
+async fn until_in_sync(places: &Places) {
+    let waiting = async {
+        while !(0..places.destinations.len()).all(|host| places.has_all(host)) {
+            sleep(Duration::from_secs(5)).await;
+        }
+    };
+    assert!(tokio::time::timeout(WATCH_PATIENCE, waiting).await.is_ok(), "the watch is behind");
+}
+
+/// Returns a signal that arrives when the sender is dropped.
+fn stop_signal() -> (oneshot::Sender<()>, StopSignal) {
+    let (stop, stopped) = oneshot::channel();
+    (stop, StopSignal(Box::pin(async { stopped.await.unwrap_or_default() })))
+}
+
+async fn run_command(
+    command: &Command,
+    places: &Places,
+    job: Vec<u8>,
+    mut stop: StopSignal,
+) -> Result<(), String> {
+    let hosts = SessionPlan { job, ..session_plan(command, places) };
+    let recorder = &command.recorder;
+    if command.case.source_host.is_some() {
+        let source = command.hosts.last().unwrap().computer.ip;
+        let items = items(&command.case, places, &TransferPlan::push());
+        return source_host::delegate(source, hosts, items, recorder, &mut stop).await;
+    }
+
+    let session = Session::start(&command.runtime, &hosts, recorder.ssh_events(), &|it| it).await;
+    let session = session.unwrap();
+    let result = match command.case.job {
+        JobKind::Get => get(&command.case, &session, &places.destinations[0], &mut stop).await,
+        _ => send(&command.case, &session, places, recorder, &mut stop).await,
+    };
+    session.close().await;
+    command.process.exit();
+    result
+}
+
+fn session_plan(command: &Command, places: &Places) -> SessionPlan {
+    let case = &command.case;
+    let task = match case.job {
+        JobKind::Copy { .. } | JobKind::Watch => Task::Receive(ReceivePermissions::default()),
+        JobKind::Get => Task::plain_share(),
+        JobKind::Release { .. } => Task::Release,
+    };
+    let on_hosts = if case.job == JobKind::Get { &places.sources } else { &places.destinations };
+    let paths = command.hosts.iter().zip(on_hosts).map(|(host, path)| HostPath {
+        user: None,
+        host: host.computer.ip.to_string(),
+        path: path.clone(),
+    });
+
+    let is_watch = case.job == JobKind::Watch;
+    SessionPlan {
+        machine: command.process.clone(),
+        paths: paths.collect(),
+        task,
+        file: None,
+        more: Vec::new(),
+        job: Vec::new(),
+        launch: LaunchMethod::Program("octopii".to_owned()),
+        program: "simulated".into(),
+        may_upload: false,
+        timeout: if case.has_timeout {
+            LoginTimeout::AtMost(TIMEOUT)
+        } else {
+            LoginTimeout::Default
+        },
+        silence: SILENCE,
+        items: places.sources.len() as u64,
+        transport: case.transport,
+        data_port: 0,
+        retries: if is_watch { u32::MAX } else { RETRIES },
+        is_watch,
+        is_stream: false,
+    }
+}
+
+async fn send(
+    case: &Case,
+    session: &Session,
+    places: &Places,
+    recorder: &Recorder,
+    stop: &mut StopSignal,
+) -> Result<(), String> {
+    let mut options = case.options(TransferPlan::push());
+    options.set_temporary_node_id(true);
+    let mode = match case.job {
+        JobKind::Copy { quorum } => {
+            options.set_quorum(quorum);
+            SendMode::Copy
+        }
+        JobKind::Release { batch, .. } => SendMode::Release(ReleaseOptions {
+            batch: batch.map(Batch::Count),
+            undoes_on_failure: true,
+            hook_timeout: Duration::from_secs(300),
+        }),
+        JobKind::Watch | JobKind::Get => SendMode::Watch,
+    };
+
+    let items = items(case, places, &options);
+    let plan = SendPlan { items: &items, options: &options, mode };
+    let job = SendJob { node: session.node(), plan, observer: recorder };
+    let result = job.run(Destinations::Hosts(session), stop, SourceHostResumption::default()).await;
+    result.map_err(|error| format!("{error:?}"))
+}
+
+fn items(case: &Case, places: &Places, options: &TransferPlan) -> Vec<SendItem> {
+    let item = |(path, shape): (&PathBuf, &SourceShape)| {
+        let kind = if shape.is_directory() { SendItemKind::Directory } else { SendItemKind::File };
+        SendItem::new(path.clone(), kind, options)
+    };
+    places.sources.iter().zip(&case.sources).map(item).collect()
+}
+
+async fn get(
+    case: &Case,
+    session: &Session,
+    destination: &Path,
+    stop: &mut StopSignal,
+) -> Result<(), String> {
+    let addr = session.hosts()[0].first_login().await.map_err(|error| error.to_string())?;
+    let mut options = case.options(TransferPlan::fetch());
+    options.set_existing(Existing::Replace);
+    std::fs::create_dir_all(destination).unwrap();
+
+    let node = session.node();
+    let fetch = node.fetch(addr, session.shared().remove(0), destination.join("")).plan(options);
+    let fetched = stop.guard_transfer(node, "stopped", pin!(fetch.dial_once().into_future())).await;
+    let fetched = fetched.map_err(|stopped| stopped.to_string())?;
+    let fetched = fetched.map_err(|error| error.to_string())?;
+    check_entries(fetched.tree.as_deref(), true).map_err(|error| error.to_string())
+}
