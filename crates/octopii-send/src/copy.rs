@@ -4,7 +4,7 @@ mod batch;
 mod bundle;
 mod ledger;
 mod locks;
-mod report_queue;
+mod outcome_queue;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -26,16 +26,16 @@ use tokio::time::sleep_until;
 use self::bundle::SmallFileBundler;
 use self::ledger::OutcomeLedger;
 use self::locks::{OwnLocks, is_locked_out};
-use self::report_queue::{OutputPosition, ReportQueue};
+use self::outcome_queue::{OutcomeQueue, OutputPosition};
+use crate::destination::groups::DestinationGrouper;
 use crate::destination::{Destination, Destinations, describe_absent};
 use crate::error::{Error, ErrorKind};
 use crate::event::{Event, TransferKind};
-use crate::groups::DestinationGrouper;
 use crate::item::ItemReceivers;
 use crate::job::SendJob;
 use crate::outcome::{PeerAnswer, PeerOutcome};
 use crate::plan::SendItemKind;
-use crate::resumption::SourceHostResumption;
+use crate::source_host::resumption::SourceHostResumption;
 
 /// A destination that shares the transfer of an item.
 struct GroupMember {
@@ -61,7 +61,7 @@ struct SendScheduler<'a> {
     ledger: RefCell<OutcomeLedger<'a>>,
     /// Outcomes by destination and item. Each waits for those of the items before it.
     uncounted: RefCell<BTreeMap<(usize, usize), PeerOutcome>>,
-    unreported: RefCell<ReportQueue<PeerOutcome>>,
+    unreported: RefCell<OutcomeQueue<PeerOutcome>>,
     recorded: Notify,
 }
 
@@ -84,7 +84,7 @@ pub(crate) async fn run(
         due,
         ledger: RefCell::new(OutcomeLedger::new(job, labels, resumption)),
         uncounted: RefCell::default(),
-        unreported: RefCell::new(ReportQueue::new()),
+        unreported: RefCell::new(OutcomeQueue::new()),
         recorded: Notify::new(),
     };
 
@@ -193,8 +193,9 @@ impl SendScheduler<'_> {
     async fn send_item(&self, at: usize, item: usize, peer: (String, SocketAddr)) {
         let logins = self.destinations[at].logins();
         let has_limit = self.job.plan.items[item].options.max_delete().is_some();
-        let mut is_shared = self.is_shared(item);
+        let mut is_first_attempt = true;
         loop {
+            let is_shared = is_first_attempt && self.is_shared(item);
             let mark = self.locks.begin(item);
             let refusal = self.attempt(at, item, peer.clone(), is_shared).await;
             self.locks.end(mark, refusal.is_some());
@@ -202,10 +203,16 @@ impl SendScheduler<'_> {
 
             // A new transfer would not know what the lost login has removed.
             let forgets_removals = has_limit && self.destinations[at].logins() != logins;
-            if forgets_removals || !self.locks.wait(mark).await {
+            if forgets_removals || !self.locks.may_have_locked(mark) {
                 return self.record(at, item, refusal);
             }
-            is_shared = false;
+            if is_first_attempt {
+                self.job.emit(Event::Locked { item: &self.job.plan.items[item], peer: &peer.0 });
+            }
+            if !self.locks.wait(mark).await {
+                return self.record(at, item, refusal);
+            }
+            is_first_attempt = false;
         }
     }
 

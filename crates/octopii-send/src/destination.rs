@@ -1,5 +1,7 @@
 //! The receivers of a job.
 
+pub(crate) mod groups;
+
 use std::net::SocketAddr;
 
 use octopii::network::ConnectError;

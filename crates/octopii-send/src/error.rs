@@ -113,7 +113,8 @@ impl From<&FetchError> for Error {
 impl From<ssh::Error> for Error {
     fn from(error: ssh::Error) -> Self {
         let kind = match error.kind() {
-            ssh::ErrorKind::Unreachable | ssh::ErrorKind::TimedOut => ErrorKind::Unreachable,
+            ssh::ErrorKind::Unreachable => ErrorKind::Unreachable,
+            ssh::ErrorKind::TimedOut => ErrorKind::Unknown,
             ssh::ErrorKind::Stopped => ErrorKind::Stopped,
             ssh::ErrorKind::MissingPath | ssh::ErrorKind::Failed => ErrorKind::Failed,
         };

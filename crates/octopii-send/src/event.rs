@@ -8,10 +8,10 @@ use octopii::TransferError;
 use octopii::transfer::{Progress, TransferPlan, TreeReport};
 
 use crate::error::Error;
-use crate::message::{BarState, RelayedLine};
 use crate::outcome::PeerOutcome;
+use crate::outcome::summary::Summary;
 use crate::plan::SendItem;
-use crate::summary::Summary;
+use crate::source_host::message::{BarState, RelayedLine};
 
 /// Gets the progress of a transfer.
 pub type ProgressFn = Arc<dyn Fn(Progress) + Send + Sync>;
@@ -72,6 +72,8 @@ pub enum Event<'a> {
     /// An item has its outcome at one of the `peers` destinations that were reached. Outcomes
     /// follow the order of the command, unless one is late by more than a second.
     Outcome { item: &'a SendItem, peer: &'a str, peers: usize, outcome: &'a PeerOutcome },
+    /// A directory is locked at a peer. The job itself may have the lock, so the peer waits.
+    Locked { item: &'a SendItem, peer: &'a str },
     /// Only `good` of `all` peers have a file, but they are its `quorum`.
     Quorum { good: usize, all: usize, quorum: usize },
     /// The user should know this, although nothing has failed.

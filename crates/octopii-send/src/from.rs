@@ -16,11 +16,11 @@ use tokio::sync::Mutex;
 
 use crate::error::{Error, ErrorKind};
 use crate::event::{Event, Observer};
-use crate::message::{
+use crate::outcome::summary::{ItemResult, Summary};
+use crate::plan::{SendItem, SendMode, SendPlan};
+use crate::source_host::message::{
     SendRequest, SourceHostInstruction, SourceHostReport, UserScreen, WireItemResult,
 };
-use crate::plan::{SendItem, SendMode, SendPlan};
-use crate::summary::{ItemResult, Summary};
 
 /// A job that a source host runs.
 pub struct SendFromJob<'a> {

@@ -1,5 +1,8 @@
 //! What has become of one item at one peer.
 
+pub(crate) mod summary;
+pub(crate) mod tally;
+
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -118,8 +121,12 @@ impl ByteCounts {
 
 /// Returns whether the receiver keeps an existing file or directory. This is not a failure.
 pub fn is_skipped(error: &TransferError) -> bool {
-    matches!(error, TransferError::Refused { refusal, .. } | TransferError::PeerFailed { refusal, .. }
-        if refusal.code == FailureCode::Skipped)
+    match error {
+        TransferError::Refused { refusal, .. } | TransferError::PeerFailed { refusal, .. } => {
+            refusal.code == FailureCode::Skipped
+        }
+        _ => false,
+    }
 }
 
 /// Returns whether a successful transfer has brought everything that the sender has not omitted. A

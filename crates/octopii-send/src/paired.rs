@@ -17,9 +17,9 @@ use crate::event::{Event, TransferKind};
 use crate::item::ItemReceivers;
 use crate::job::SendJob;
 use crate::outcome::PeerOutcome;
+use crate::outcome::summary::{ItemResult, Summary};
+use crate::outcome::tally::ItemTally;
 use crate::plan::{SendItem, SendItemKind};
-use crate::summary::{ItemResult, Summary};
-use crate::tally::ItemTally;
 
 impl<'a> SendJob<'a> {
     /// Sends all items to the other side of a `pairing` of the job's node. With `serves_many`,

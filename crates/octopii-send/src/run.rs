@@ -7,7 +7,7 @@ use crate::destination::Destinations;
 use crate::error::JobError;
 use crate::job::SendJob;
 use crate::plan::SendMode;
-use crate::resumption::SourceHostResumption;
+use crate::source_host::resumption::SourceHostResumption;
 use crate::{copy, release, watch};
 
 impl<'a> SendJob<'a> {

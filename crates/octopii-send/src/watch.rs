@@ -9,10 +9,10 @@ use octopii::Address;
 use octopii::transfer::{Watch, WatchEvent};
 use octopii_ssh::internal::{RemoteHost, STOPPED_AT_START, Session, StopSignal};
 
+use crate::destination::groups::DestinationGrouper;
 use crate::destination::{Destinations, describe_absent};
 use crate::error::Error;
 use crate::event::{Event, TransferKind, TransferStart, WatchReport};
-use crate::groups::DestinationGrouper;
 use crate::job::SendJob;
 
 /// Sends a directory and its changes until the user stops the job.

@@ -8,7 +8,8 @@ pub use crate::login::bootstrap::{LOGIN_HOME, LaunchMethod};
 pub use crate::login::completion::complete_path;
 pub use crate::login::silence::LoginTimeout;
 pub use crate::machine::login::{
-    LoginCommand, LoginExit, LoginOptions, LoginProcess, LoginProgram, LoginStreams, SshHostConfig,
+    LoginCommand, LoginExit, LoginOptions, LoginProcess, LoginProgram, LoginStreams, Question,
+    SshHostConfig,
 };
 pub use crate::machine::real::this_machine;
 pub use crate::machine::ssh::TICKET_VARIABLE;

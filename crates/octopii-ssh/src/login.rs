@@ -12,6 +12,7 @@ use std::convert::Infallible;
 use std::ffi::OsString;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
@@ -24,7 +25,9 @@ use tokio::time::{Instant, sleep, timeout};
 use self::bootstrap::{LaunchMethod, ScriptStep, ScriptStreams};
 use self::installer::{InstallError, Installer};
 use self::queue::LoginQueues;
-use self::silence::{LoginTimeout, is_user_timeout, until_unattended};
+use self::silence::{
+    LoginTimeout, NAME_SILENT_HOST, StepLimit, UNSEEN_QUESTION, is_user_timeout, until_unattended,
+};
 use super::error::{Error, ErrorKind};
 use super::event::{Event, EventCallback, PromptGuard};
 use super::machine::Machine;
@@ -36,7 +39,7 @@ use super::machine::ssh::is_openssh;
 use super::node::tunnel::Tunnel;
 use super::paths::address::{HostPath, names_file};
 use super::protocol::channel::{SshChannel, unexpected};
-use super::protocol::message::{Message, Request, Started, Task};
+use super::protocol::message::{Message, PORT_WAIT, Request, Started, Task};
 use super::protocol::transport::Transport;
 use super::released_text::is_missing_path;
 use super::upload::binary::own_digest;
@@ -50,9 +53,6 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time after which a terminal shows the messages of a login. They may ask the user to do
 /// something.
 const SHOW_MESSAGES: Duration = Duration::from_secs(2);
-
-/// Time after which the user learns which host is silent.
-const NAME_SILENT_HOST: Duration = Duration::from_secs(10);
 
 /// The hosts of a command, and what it needs from them.
 #[derive(Clone)]
@@ -110,6 +110,8 @@ pub(super) struct LoginManager {
     /// Held by the login that may ask questions. `None` if logins cannot disturb each other.
     terminal: Option<Mutex<()>>,
     installer: Installer,
+    /// Number of requests so far.
+    requests: AtomicU64,
 }
 
 /// A running remote side.
@@ -160,6 +162,7 @@ impl LoginManager {
             executor: executor.clone(),
             queues: LoginQueues::default(),
             terminal: takes_turns.then(Mutex::default),
+            requests: AtomicU64::new(0),
             installer: Installer::new(hosts.may_upload, hosts.timeout, events, executor),
         }
     }
@@ -221,21 +224,15 @@ impl LoginManager {
     ) -> Result<Login, Error> {
         let login = host.login();
         let IdleLogin { process, mut channel, settings } = idle;
-        let request = Request { proxied: !settings.is_direct, ..request };
-        // The host is silent while it reads the job.
-        let reading = time_on_slow_link(request.job.len());
-        let limit = self.timeout.limit(ANSWER_TIMEOUT + reading);
-        let sent =
-            limit.plus(reading).run(channel.send(&Message::Start(request), first_frames)).await;
+        let number = Some(self.requests.fetch_add(1, Relaxed));
+        let request = Request { proxied: !settings.is_direct, login: number, ..request };
         let asked_at = Instant::now();
         let answer = tokio::select! {
-            answer = channel.receive(limit.time) => answer,
-            never = self.explain_wait(&login, &*process) => match never {},
+            answer = self.exchange(&mut channel, request, first_frames) => answer,
+            never = self.name_if_silent(&login, &*process, false) => match never {},
         };
-        let is_timeout = |error: &io::Error| error.kind() == io::ErrorKind::TimedOut;
-        let answer = answer.map_err(|error| if is_timeout(&error) { limit.error() } else { error });
         let answer_time = asked_at.elapsed();
-        let error = match sent.and(answer) {
+        let error = match answer {
             Ok(Message::Started(started)) => {
                 let process = Some(process);
                 return Ok(Login { process, channel, started, settings, answer_time });
@@ -250,6 +247,28 @@ impl LoginManager {
         };
         drop(channel);
         Err(self.give_up(&login, process, InstallError::Io(error)).await)
+    }
+
+    /// Sends the request, and returns the answer.
+    async fn exchange(
+        &self,
+        channel: &mut SshChannel,
+        request: Request,
+        first_frames: &[u8],
+    ) -> io::Result<Message> {
+        // The host is silent while it reads the job, and while it waits for its port.
+        let reading = time_on_slow_link(request.job.len());
+        let binding = if request.port == 0 { Duration::ZERO } else { PORT_WAIT };
+        let silence = self.timeout.limit(ANSWER_TIMEOUT);
+        silence.plus(reading).run(channel.send(&Message::Start(request), first_frames)).await?;
+
+        let limit = match self.timeout {
+            LoginTimeout::Exactly(_) => silence,
+            _ => silence.plus(reading + binding),
+        };
+        let is_timeout = |error: &io::Error| error.kind() == io::ErrorKind::TimedOut;
+        let answer = channel.receive(limit.time).await;
+        answer.map_err(|error| if is_timeout(&error) { limit.error() } else { error })
     }
 
     /// Waits for the end of the cancelled logins. The caller has dropped all others.
@@ -285,7 +304,7 @@ impl LoginManager {
         failure: InstallError,
     ) -> Error {
         if let InstallError::Io(error) | InstallError::Upload(error) = &failure
-            && let Err(timed_out) = check_time(login, error)
+            && let Err(timed_out) = self.check_time(login, error)
         {
             return timed_out;
         }
@@ -362,16 +381,11 @@ impl LoginManager {
         })?;
         let mut streams = ScriptStreams { stdout: BufReader::new(stdout), stdin };
 
-        let showing = async {
-            sleep(SHOW_MESSAGES).await;
-            process.show_messages(true);
-            std::future::pending().await
-        };
         let first = tokio::select! {
             first = streams.next() => first,
             error = self.until_overdue(&*process, settings) => Err(error),
-            never = self.explain_wait(login, &*process) => match never {},
-            first = showing => first,
+            never = self.name_if_silent(login, &*process, may_ask) => match never {},
+            never = show_messages_if_slow(&*process) => match never {},
         };
         process.show_messages(false);
         let error = match first {
@@ -379,7 +393,7 @@ impl LoginManager {
             Err(error) => error,
         };
 
-        check_time(login, &error).map_err(|failure| FailedLogin { failure, exit: None })?;
+        self.check_time(login, &error).map_err(|failure| FailedLogin { failure, exit: None })?;
         drop(streams);
         let exit = process.end().await;
         let failure = self.explain_login(login, &exit, &error);
@@ -392,22 +406,33 @@ impl LoginManager {
         process: &dyn LoginProcess,
         settings: &SshHostConfig,
     ) -> io::Error {
+        let limit = self.timeout.limit(LOGIN_TIMEOUT);
+        let LoginTimeout::AtMost(_) = self.timeout else {
+            sleep(limit.time).await;
+            return limit.error();
+        };
+
         // The user's own time for the connection comes first.
-        let connecting = self.timeout.for_ssh().and(settings.connect_timeout).unwrap_or_default();
-        let silence = self.timeout.limit(LOGIN_TIMEOUT).plus(connecting);
-        let total = LoginTimeout::Default.limit(silence.time.max(LOGIN_TIMEOUT));
+        let silence = limit.plus(settings.connect_timeout.unwrap_or_default());
+        let total = StepLimit::fixed(silence.time.max(LOGIN_TIMEOUT));
         tokio::select! {
             biased;
-            () = until_unattended(process, silence.time) => silence.error(),
+            () = until_unattended(process, silence.time, UNSEEN_QUESTION) => silence.error(),
             () = sleep(total.time) => total.error(),
         }
     }
 
-    /// Tells the user what a slow login waits for.
-    async fn explain_wait(&self, login: &str, process: &dyn LoginProcess) -> Infallible {
-        until_unattended(process, NAME_SILENT_HOST).await;
-        // The login to another host can have an open question.
-        let turn = OptionFuture::from(self.terminal.as_ref().map(Mutex::lock)).await;
+    /// Tells the user which host a slow login waits for. Unless the login `has_terminal`, another
+    /// one can have an open question there, which comes first.
+    async fn name_if_silent(
+        &self,
+        login: &str,
+        process: &dyn LoginProcess,
+        has_terminal: bool,
+    ) -> Infallible {
+        until_unattended(process, NAME_SILENT_HOST, Duration::ZERO).await;
+        let terminal = if has_terminal { None } else { self.terminal.as_ref() };
+        let turn = OptionFuture::from(terminal.map(Mutex::lock)).await;
         (self.events)(Event::Silent { login });
         drop(turn);
         std::future::pending().await
@@ -435,15 +460,25 @@ impl LoginManager {
             )),
         }
     }
+
+    /// Fails if the `error` is that of the user's time limit.
+    fn check_time(&self, login: &str, error: &io::Error) -> Result<(), Error> {
+        if !is_user_timeout(error) {
+            return Ok(());
+        }
+        let kind = match self.timeout {
+            LoginTimeout::Exactly(_) => ErrorKind::TimedOut,
+            // As if ssh had reached its own limit.
+            _ => ErrorKind::Unreachable,
+        };
+        Err(Error::new(kind, format!("{login} has not answered within the --timeout")))
+    }
 }
 
-/// Fails if the `error` is that of the user's time limit.
-fn check_time(login: &str, error: &io::Error) -> Result<(), Error> {
-    if is_user_timeout(error) {
-        let message = format!("{login} has not answered within the --timeout");
-        return Err(Error::new(ErrorKind::TimedOut, message));
-    }
-    Ok(())
+async fn show_messages_if_slow(process: &dyn LoginProcess) -> Infallible {
+    sleep(SHOW_MESSAGES).await;
+    process.show_messages(true);
+    std::future::pending().await
 }
 
 /// Returns the error for a remote side that cannot do its task.

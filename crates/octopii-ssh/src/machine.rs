@@ -38,9 +38,9 @@ pub trait Machine: Send + Sync {
     /// Returns the variable `SSH_CONNECTION` of this process.
     fn ssh_connection(&self) -> Option<String>;
 
-    /// Gives this process a `name`, until it exits. If an earlier process has the name, asks it to
-    /// end, and waits until it has.
-    fn take_name(&self, name: &str) -> BoxFuture<'_, io::Result<Superseded>>;
+    /// Gives this process a `name`, until it exits. If a process without a higher `rank` has the
+    /// name, asks it to end, and waits until it has. Returns `None` if the holder ranks higher.
+    fn take_name(&self, name: &str, rank: u64) -> BoxFuture<'_, io::Result<Option<Superseded>>>;
 }
 
 /// Completes when a later process asks for the name of this one.

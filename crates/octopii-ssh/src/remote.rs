@@ -128,20 +128,18 @@ impl<'a> RemoteSide<'a> {
         mut stop: StopSignal,
     ) -> Result<(), Error> {
         let taken = tokio::select! {
-            taken = takeover::take_over(&*self.machine, &request.identity) => taken,
-            error = takeover::keep_command_waiting(&mut channel) => return Err(Error::failed(error)),
+            taken = takeover::take_over_for(&*self.machine, &request, &mut channel) => taken,
             () = &mut stop.0 => return Ok(()),
+        };
+        let superseded = match taken {
+            Ok(superseded) => superseded,
+            Err(error) => return refuse(channel, &error).await,
         };
 
         let tunnels = Tunnels::default();
-        let starting =
-            async { Ok::<_, Error>((taken?, task::start(self, &request, &tunnels).await?)) };
-        let (superseded, (local, started)) = match starting.await {
+        let (local, started) = match task::start(self, &request, &tunnels).await {
             Ok(started) => started,
-            Err(error) => {
-                let refusal = Message::Failed(error.to_string());
-                return channel.send(&refusal, &[]).await.map_err(Error::failed);
-            }
+            Err(error) => return refuse(channel, &error).await,
         };
 
         let login = HostLogin { channel, tunnels, superseded, stop };
@@ -152,6 +150,11 @@ impl<'a> RemoteSide<'a> {
         local.close().await;
         ended.map_err(Error::failed)
     }
+}
+
+/// Tells the command why the remote side cannot do its task.
+async fn refuse(mut channel: SshChannel, error: &Error) -> Result<(), Error> {
+    channel.send(&Message::Failed(error.to_string()), &[]).await.map_err(Error::failed)
 }
 
 fn check_protocol(protocol: u32) -> Result<(), Error> {

@@ -202,8 +202,7 @@ impl Session {
         if failures.len() == 1 {
             return Err(failures.remove(0));
         }
-        let is_unreached = |kind| matches!(kind, ErrorKind::Unreachable | ErrorKind::TimedOut);
-        if failures.iter().map(Error::kind).all(is_unreached) {
+        if failures.iter().all(|failure| failure.kind() == ErrorKind::Unreachable) {
             return Err(Error::unreachable("no host could be reached"));
         }
         Err(Error::failed("cannot start the transfer on any of the hosts"))

@@ -92,7 +92,8 @@ pub(crate) struct SendArgs {
     /// Deploy the source as a new version, in its own subdirectory of the destination DIR on each
     /// host. Once all hosts have the version, point the symlink DIR/current at it
     #[arg(long, help_heading = RELEASE, conflicts_with_all = [
-        "name", "to_all", "quorum", "stdin", "exec", "ack", "source_id", "watch", "delete", "link_dest", "dry_run", "archive",
+        "name", "to_all", "quorum", "stdin", "exec", "ack", "source_id", "watch",
+        "delete", "link_dest", "dry_run", "archive",
         "allow_changing",
     ])]
     pub(crate) release: bool,

@@ -39,7 +39,7 @@ fn print(output: Output, uploads: &ProgramUploadBars, event: Event<'_>) {
         Event::Asked => super::screen::resume(),
         Event::Prompt(line) if output.interactive() => STDERR.line(line),
         Event::Silent { login } if !output.is_quiet() => {
-            tracing::warn!(target: ADVICE, "still waiting for {login}, which does not answer");
+            tracing::warn!(target: ADVICE, "still waiting for an answer from {login}");
         }
         Event::Prompt(_) | Event::Silent { .. } => {}
         Event::Uploading { login, binary, size } => print_upload(output, login, binary, size),

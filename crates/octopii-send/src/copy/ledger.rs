@@ -2,15 +2,15 @@
 
 use octopii::transfer::display_path;
 
-use super::report_queue::OutputPosition;
+use super::outcome_queue::OutputPosition;
 use crate::error::{Error, ErrorKind};
 use crate::event::Event;
 use crate::job::SendJob;
 use crate::outcome::PeerAnswer;
+use crate::outcome::summary::{DestinationResult, ItemResult, Summary};
+use crate::outcome::tally::ItemTally;
 use crate::plan::SendItemKind;
-use crate::resumption::SourceHostResumption;
-use crate::summary::{DestinationResult, ItemResult, Summary};
-use crate::tally::ItemTally;
+use crate::source_host::resumption::SourceHostResumption;
 
 /// Items in a row that do not reach a peer before the others are given up. Each costs the timeout
 /// of a connection.

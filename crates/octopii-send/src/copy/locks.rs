@@ -58,16 +58,21 @@ impl<'a> OwnLocks<'a> {
         });
     }
 
-    /// Waits after an attempt that was locked out. Returns whether the job can have had the lock.
+    /// Returns whether the job can have had the lock that an attempt has met.
+    pub(super) fn may_have_locked(&self, mark: LockMark) -> bool {
+        let counts = self.by_item.borrow()[&mark.item];
+        counts.running > 0 || counts.ended > mark.ended || self.has_lost_side()
+    }
+
+    /// Waits until another attempt can succeed. Returns false if the lock is another command's.
     pub(super) async fn wait(&self, mark: LockMark) -> bool {
-        let has_freed = |counts: TransferCounts| counts.ended > mark.ended;
         let mut changes = self.by_item.subscribe();
         loop {
             let counts = changes.borrow_and_update()[&mark.item];
-            if has_freed(counts) {
+            if counts.ended > mark.ended {
                 return true;
             }
-            if self.hosts.iter().any(RemoteHost::may_run_lost_side) {
+            if self.has_lost_side() {
                 sleep(LOST_SIDE_PAUSE).await;
                 return true;
             }
@@ -75,6 +80,10 @@ impl<'a> OwnLocks<'a> {
                 return false;
             }
         }
+    }
+
+    fn has_lost_side(&self) -> bool {
+        self.hosts.iter().any(RemoteHost::may_run_lost_side)
     }
 }
 

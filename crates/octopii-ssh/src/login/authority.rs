@@ -70,6 +70,7 @@ impl SessionPlan {
             items: self.items,
             probe: None,
             proxied: false,
+            login: None,
             source: None,
             job: self.job.clone(),
         }

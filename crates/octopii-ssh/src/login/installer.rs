@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, timeout};
 
 use super::bootstrap::{ScriptStep, ScriptStreams};
-use super::silence::LoginTimeout;
+use super::silence::{LoginTimeout, NAME_SILENT_HOST, StepLimit};
 use crate::event::{Event, EventCallback};
 use crate::protocol::channel::unexpected;
 use crate::upload::c_library::CLibrary;
@@ -73,6 +74,7 @@ struct HostScript<'a> {
     streams: &'a mut ScriptStreams,
     has_gzip: bool,
     pace: &'a UploadPace,
+    events: &'a EventCallback,
 }
 
 /// Tells a silent host from one that shares a slow link with the other uploads.
@@ -110,7 +112,8 @@ impl Installer {
             if !self.may_upload {
                 return Err(InstallError::Missing("--no-upload forbids an upload".to_owned()));
             }
-            let mut host = HostScript { login, streams, has_gzip, pace: &self.pace };
+            let mut host =
+                HostScript { login, streams, has_gzip, pace: &self.pace, events: &self.events };
             step = self.install_once(&mut host, &upload).await?;
         }
 
@@ -207,19 +210,36 @@ impl Installer {
 impl HostScript<'_> {
     async fn next_step(&mut self, extra_time: Duration) -> Result<ScriptStep, InstallError> {
         let limit = self.pace.timeout.limit(CHECK_TIMEOUT).plus(extra_time);
-        limit.run(self.streams.next()).await.map_err(InstallError::Upload)
+        let step = limit.run(self.streams.next());
+        name_if_silent(self.events, self.login, extra_time, step).await
     }
 
     async fn write(&mut self, piece: &[u8]) -> Result<(), InstallError> {
-        self.pace.run(self.streams.stdin.write_all(piece)).await.map_err(InstallError::Upload)
+        let writing = self.pace.run(self.streams.stdin.write_all(piece));
+        name_if_silent(self.events, self.login, Duration::ZERO, writing).await
     }
+}
+
+/// Waits for a `step` of an upload. Names the host if that takes far more than its `usual_time`.
+async fn name_if_silent<T>(
+    events: &EventCallback,
+    login: &str,
+    usual_time: Duration,
+    step: impl Future<Output = io::Result<T>>,
+) -> Result<T, InstallError> {
+    let mut step = pin!(step);
+    if let Ok(result) = timeout(usual_time + NAME_SILENT_HOST, &mut step).await {
+        return result.map_err(InstallError::Upload);
+    }
+    events(Event::Silent { login });
+    step.await.map_err(InstallError::Upload)
 }
 
 impl UploadPace {
     /// Waits for one `write`. The user's limit counts only while no upload moves.
     async fn run(&self, write: impl Future<Output = io::Result<()>>) -> io::Result<()> {
         let silence = self.timeout.limit(WRITE_TIMEOUT);
-        let total = LoginTimeout::Default.limit(silence.time.max(WRITE_TIMEOUT));
+        let total = StepLimit::fixed(silence.time.max(WRITE_TIMEOUT));
         let standstill =
             async { while timeout(silence.time, self.has_moved.notified()).await.is_ok() {} };
         tokio::select! {

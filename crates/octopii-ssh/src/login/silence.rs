@@ -5,11 +5,17 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::machine::login::LoginProcess;
+use crate::machine::login::{LoginProcess, Question};
 
 /// Added to the user's limit. ssh has the same one, says more about its failure, and can then try a
 /// second address.
 const GRACE: Duration = Duration::from_secs(2);
+
+/// Time for a person to answer a question that cannot be seen.
+pub(crate) const UNSEEN_QUESTION: Duration = Duration::from_secs(60);
+
+/// Time after which the user learns which host is silent.
+pub(crate) const NAME_SILENT_HOST: Duration = Duration::from_secs(10);
 
 /// Interval of the checks for an open question.
 const QUESTION_CHECK: Duration = Duration::from_millis(500);
@@ -23,7 +29,7 @@ pub enum LoginTimeout {
     /// Shortens those limits. It is also the time for ssh to connect, unless the user's ssh
     /// configuration sets one.
     AtMost(Duration),
-    /// Replaces those limits.
+    /// Replaces those limits, and also limits a question.
     Exactly(Duration),
 }
 
@@ -47,7 +53,7 @@ impl LoginTimeout {
                 StepLimit { time: time + GRACE, is_users: true }
             }
             Self::Exactly(time) => StepLimit { time: time.saturating_add(GRACE), is_users: true },
-            Self::Default | Self::AtMost(_) => StepLimit { time: default, is_users: false },
+            Self::Default | Self::AtMost(_) => StepLimit::fixed(default),
         }
     }
 
@@ -61,6 +67,11 @@ impl LoginTimeout {
 }
 
 impl StepLimit {
+    /// Returns a limit that the user has not chosen.
+    pub(crate) fn fixed(time: Duration) -> Self {
+        Self { time, is_users: false }
+    }
+
     pub(crate) fn plus(self, time: Duration) -> Self {
         Self { time: self.time.saturating_add(time), ..self }
     }
@@ -83,13 +94,54 @@ pub(crate) fn is_user_timeout(error: &io::Error) -> bool {
     error.get_ref().is_some_and(|cause| cause.is::<UserTimeout>())
 }
 
-/// Waits until a login has had no open question for this `time`.
-pub(crate) async fn until_unattended(process: &dyn LoginProcess, time: Duration) {
+/// Waits until a login has had no open question for this `time`. While one is possible, waits for
+/// at least the `allowance`.
+pub(crate) async fn until_unattended(
+    process: &dyn LoginProcess,
+    time: Duration,
+    allowance: Duration,
+) {
     let mut since = Instant::now();
-    while since.elapsed() < time {
-        sleep(QUESTION_CHECK.min(time.saturating_sub(since.elapsed()))).await;
-        if process.may_be_asking() {
-            since = Instant::now();
+    loop {
+        sleep(QUESTION_CHECK).await;
+        match process.question() {
+            Question::Open => since = Instant::now(),
+            Question::Possible if since.elapsed() < allowance => {}
+            Question::Possible | Question::None if since.elapsed() >= time => return,
+            Question::Possible | Question::None => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::future::BoxFuture;
+
+    use super::*;
+    use crate::machine::login::LoginExit;
+
+    /// Has a question until a moment.
+    struct Asking(Question, Instant);
+
+    impl LoginProcess for Asking {
+        fn question(&self) -> Question {
+            if Instant::now() <= self.1 { self.0 } else { Question::None }
+        }
+
+        fn end(self: Box<Self>) -> BoxFuture<'static, LoginExit> {
+            unreachable!()
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn open_question_stops_the_clock_and_a_possible_one_gets_an_allowance() {
+        for (question, seconds) in
+            [(Question::None, 5), (Question::Possible, 60), (Question::Open, 205)]
+        {
+            let begun = Instant::now();
+            let process = Asking(question, begun + Duration::from_secs(200));
+            until_unattended(&process, Duration::from_secs(5), UNSEEN_QUESTION).await;
+            assert_eq!(begun.elapsed().as_secs(), seconds, "{question:?}");
         }
     }
 }

@@ -33,11 +33,22 @@ pub trait LoginProcess: Send + Sync {
     /// Drops the messages so far, such as a banner. They explain no later error.
     fn clear_messages(&self) {}
 
-    /// Returns whether the login may be waiting for a person at this moment.
-    fn may_be_asking(&self) -> bool;
+    /// Returns whether the login is waiting for a person at this moment.
+    fn question(&self) -> Question;
 
     /// Waits for the end of the login. The caller has closed its input.
     fn end(self: Box<Self>) -> BoxFuture<'static, LoginExit>;
+}
+
+/// What is known about a question of a login to the user.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Question {
+    /// The login waits for its host.
+    None,
+    /// A person could have been asked out of sight, as by the ssh agent.
+    Possible,
+    /// The login waits for an answer.
+    Open,
 }
 
 /// How the user wants to log in.

@@ -13,14 +13,16 @@ pub(crate) fn has_terminal() -> bool {
     fs::File::open("/dev/tty").is_ok()
 }
 
-/// Returns whether the process `login`, or one below it, may be asking the user. It does if it has
-/// opened the terminal, or is an askpass program.
-pub(super) fn may_be_open(login: u32) -> bool {
-    let has_screen = ["SSH_ASKPASS", "DISPLAY", "WAYLAND_DISPLAY"].map(std::env::var_os);
-    if has_screen.iter().all(Option::is_none) && !has_terminal() {
-        return false;
-    }
-    // Without `/proc`, or behind sudo, nothing is known.
+/// Returns whether there is a terminal or a screen for questions.
+pub(super) fn can_reach_person() -> bool {
+    let screens = ["SSH_ASKPASS", "DISPLAY", "WAYLAND_DISPLAY"].map(std::env::var_os);
+    screens.iter().any(Option::is_some) || has_terminal()
+}
+
+/// Returns whether the process `login`, or one below it, is asking the user. It is if it has opened
+/// the terminal, or is an askpass program.
+pub(super) fn is_open(login: u32) -> bool {
+    // Without `/proc`, or behind sudo, nothing is known. A password must not be cut off.
     find_question(login).unwrap_or(true)
 }
 

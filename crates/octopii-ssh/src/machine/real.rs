@@ -46,7 +46,7 @@ impl Machine for RealMachine {
         std::env::var("SSH_CONNECTION").ok()
     }
 
-    fn take_name(&self, name: &str) -> BoxFuture<'_, io::Result<Superseded>> {
-        Box::pin(process_names::take(name.to_owned()))
+    fn take_name(&self, name: &str, rank: u64) -> BoxFuture<'_, io::Result<Option<Superseded>>> {
+        Box::pin(process_names::take(name.to_owned(), rank))
     }
 }

@@ -22,7 +22,8 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::login::{
-    LoginCommand, LoginExit, LoginOptions, LoginProcess, LoginProgram, LoginStreams, SshHostConfig,
+    LoginCommand, LoginExit, LoginOptions, LoginProcess, LoginProgram, LoginStreams, Question,
+    SshHostConfig,
 };
 use super::questions;
 use crate::event::{Event, EventCallback};
@@ -75,6 +76,7 @@ struct SshProcess {
     /// `None` only during the drop.
     child: Option<Child>,
     may_ask: bool,
+    is_openssh: bool,
     running: watch::Receiver<()>,
     runtime: Handle,
     /// Another handle of its standard output. `None` once the host has ended the session.
@@ -151,6 +153,7 @@ impl LoginProgram for SshCommand {
         let process = SshProcess {
             child: Some(child),
             may_ask,
+            is_openssh: is_openssh(&self.options.line),
             running: self.running.subscribe(),
             runtime: Handle::current(),
             output,
@@ -228,13 +231,23 @@ impl LoginProcess for SshProcess {
         self.messages.lock().lines.clear();
     }
 
-    fn may_be_asking(&self) -> bool {
+    fn question(&self) -> Question {
+        let Some(pid) = self.child.as_ref().and_then(Child::id) else { return Question::None };
+        if !questions::can_reach_person() {
+            return Question::None;
+        }
+        if self.may_ask && questions::is_open(pid) {
+            return Question::Open;
+        }
+
         // A message can ask the user to touch a key, or to open a link.
         let has_message = !self.messages.lock().lines.is_empty();
-        if has_message && questions::has_terminal() {
-            return true;
+        let has_agent = std::env::var_os("SSH_AUTH_SOCK").is_some();
+        if self.is_openssh && (has_message || has_agent) {
+            Question::Possible
+        } else {
+            Question::None
         }
-        self.may_ask && self.child.as_ref().and_then(Child::id).is_some_and(questions::may_be_open)
     }
 
     fn end(self: Box<Self>) -> BoxFuture<'static, LoginExit> {

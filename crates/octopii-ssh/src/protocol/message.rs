@@ -31,6 +31,9 @@ pub const SILENCE: Duration = Duration::from_secs(30);
 /// about this time.
 pub const LONGEST_OUTAGE: Duration = Duration::from_secs(15 * 60);
 
+/// Time for which a remote side waits for the port in its request.
+pub(crate) const PORT_WAIT: Duration = Duration::from_secs(5);
+
 /// Begins the lines that the host prints before the first frame.
 pub(crate) const MARKER: &str = "octopii-ssh";
 
@@ -110,6 +113,9 @@ pub(crate) struct Request {
     /// Whether the login may pass a jump host or a proxy. Version 0.1.3 ignores it.
     #[serde(default)]
     pub(crate) proxied: bool,
+    /// A later login of the command has a higher number, and takes over from the earlier ones.
+    /// Commands before 0.1.6 send none, and hosts before 0.1.6 ignore it.
+    pub(crate) login: Option<u64>,
     /// Where the sender of [`Task::ReceiveFrom`] is.
     pub(crate) source: Option<SourceHost>,
     /// The details of the task. They can exceed a message, so they have frames of their own.

@@ -31,7 +31,8 @@ pub(super) async fn serve(
     let superseded = Notify::new();
     let mut working = pin!(async {
         let delegation = Delegation::receive(&mut job, streams, Arc::clone(&side.machine)).await?;
-        let name = takeover::take_over(&*side.machine, delegation.pem()).await;
+        // The logins to a source host have no numbers.
+        let name = takeover::take_over(&*side.machine, delegation.pem(), 0).await;
         let name = name.map_err(io::Error::other)?;
         let mut sending = side.jobs.send(delegation, job);
         tokio::select! {

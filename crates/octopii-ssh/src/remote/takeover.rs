@@ -4,39 +4,63 @@
 //! locks and its partial files. All remote sides for one destination of one command have the same
 //! certificate, and no other process has it. So that certificate names them.
 
+use std::future::pending;
 use std::io;
 use std::time::Duration;
 
 use octopii::transfer::Digest;
 use octopii_sha256::internal::sha256;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::error::Error;
 use crate::machine::{Machine, Superseded};
 use crate::protocol::channel::SshChannel;
-use crate::protocol::message::LONGEST_OUTAGE;
+use crate::protocol::message::{LONGEST_OUTAGE, Request};
+
+const SUPERSEDED: &str = "a later login of the same command has taken over";
 
 /// Interval of the frames that tell the command to wait. It can have a short `--timeout`.
 const WAIT_SIGNAL: Duration = Duration::from_secs(1);
 
-/// Ends the earlier remote side with this `identity`, and waits until it has exited.
-pub(super) async fn take_over(machine: &dyn Machine, identity: &str) -> Result<Superseded, Error> {
+/// Ends the earlier remote side with this `identity`, and waits until it has exited. `login` is the
+/// number of this one.
+pub(super) async fn take_over(
+    machine: &dyn Machine,
+    identity: &str,
+    login: u64,
+) -> Result<Superseded, Error> {
     let name = format!("octopii-{}", Digest(sha256(identity.as_bytes())));
-    match tokio::time::timeout(LONGEST_OUTAGE, machine.take_name(&name)).await {
-        Ok(Ok(superseded)) => Ok(superseded),
+    match timeout(LONGEST_OUTAGE, machine.take_name(&name, login)).await {
+        Ok(Ok(Some(superseded))) => Ok(superseded),
+        Ok(Ok(None)) => Err(Error::failed(SUPERSEDED)),
         Ok(Err(e)) => {
             // The earlier side then ends by itself, and the command waits for its locks.
-            tracing::debug!(target: "octopii::ssh::remote", "cannot look for an earlier login: {e}");
-            Ok(Box::pin(std::future::pending()))
+            tracing::debug!(target: "octopii::ssh::remote", "cannot find an earlier login: {e}");
+            Ok(Box::pin(pending()))
         }
         Err(_) => Err(Error::failed(
-            "the process of this command's earlier login does not end: check the disks of the host",
+            "the process of this command's earlier login still runs after 15 minutes: check the \
+             disks of the host, and its --exec-after",
         )),
     }
 }
 
+/// Like [`take_over`], for the login of a `request`.
+pub(super) async fn take_over_for(
+    machine: &dyn Machine,
+    request: &Request,
+    channel: &mut SshChannel,
+) -> Result<Superseded, Error> {
+    // An older command can refuse the frames that ask it to wait.
+    let Some(login) = request.login else { return Ok(Box::pin(pending())) };
+    tokio::select! {
+        taken = take_over(machine, &request.identity, login) => taken,
+        error = keep_command_waiting(channel) => Err(Error::failed(error)),
+    }
+}
+
 /// Keeps the command from giving up. Ends when it has closed the `channel`.
-pub(super) async fn keep_command_waiting(channel: &mut SshChannel) -> io::Error {
+async fn keep_command_waiting(channel: &mut SshChannel) -> io::Error {
     loop {
         sleep(WAIT_SIGNAL).await;
         if let Err(error) = channel.keep_alive().await {
@@ -48,5 +72,5 @@ pub(super) async fn keep_command_waiting(channel: &mut SshChannel) -> io::Error 
 /// Waits for a later login, and returns why the connection of this one has ended.
 pub(super) async fn until_superseded(superseded: Superseded) -> io::Result<()> {
     superseded.await;
-    Err(io::Error::other("a later login of the same command has taken over"))
+    Err(io::Error::other(SUPERSEDED))
 }

@@ -22,12 +22,10 @@ use crate::machine::Machine;
 use crate::node::{self, NodeNetworkConfig, TemporaryNode};
 use crate::paths::advice;
 use crate::paths::shell::expand_home;
-use crate::protocol::message::{Request, Started, Task};
+use crate::protocol::message::{PORT_WAIT, Request, Started, Task};
 
-/// Time for another process to free the port, such as the remote side of the previous command, and
-/// interval of the checks.
-const HANDOVER: Duration = Duration::from_secs(5);
-const HANDOVER_CHECK: Duration = Duration::from_millis(50);
+/// Interval of the checks whether another process has freed the port.
+const PORT_CHECK: Duration = Duration::from_millis(50);
 
 /// A task with its paths. These are prepared once, even if the node needs a second start.
 struct PreparedTask<'a> {
@@ -148,12 +146,12 @@ impl PreparedTask<'_> {
 
 /// Waits until `addr` is free. Returns it, or the address with any port if it stays in use.
 async fn reclaim(machine: &dyn Machine, addr: SocketAddr) -> SocketAddr {
-    let end = Instant::now() + HANDOVER;
+    let end = Instant::now() + PORT_WAIT;
     while addr.port() != 0 && !machine.can_bind(addr) {
         if Instant::now() >= end {
             return SocketAddr::new(addr.ip(), 0);
         }
-        tokio::time::sleep(HANDOVER_CHECK).await;
+        tokio::time::sleep(PORT_CHECK).await;
     }
     addr
 }

@@ -103,6 +103,7 @@ impl Scene {
             items: 1,
             probe: None,
             proxied: false,
+            login: None,
             source: None,
             identity,
             client: CLIENT,

@@ -339,15 +339,24 @@ impl Sender {
         let is_useful = results.iter().all(Result::is_ok);
         let mut calls = Vec::new();
         let mut waiting = Vec::new();
-        for (host, result) in
-            hosts.iter().zip(&mut results).filter(|(_, it)| is_useful && **it == Ok((version, 0)))
-        {
-            match within(deadline, self.call(*host, (version, content, false))).await {
+        let mut opening = Vec::new();
+        for (&host, result) in hosts.iter().zip(&mut results) {
+            if is_useful && *result == Ok((version, 0)) {
+                let calling = within(deadline, self.call(host, (version, content, false)));
+                opening.push(calling.map(move |call| (host, call, result)));
+            }
+        }
+        for (host, call, result) in join_all(opening).await {
+            match call {
                 Ok(None) => {}
-                Ok(Some(call)) => _ = (calls.push((*host, call)), waiting.push(result)),
+                Ok(Some(call)) => {
+                    calls.push((host, call));
+                    waiting.push(result);
+                }
                 Err(error) => *result = Err(error),
             }
         }
+
         let transfers = self.node.release_transfers();
         let sending = self.upload.send(transfers, label(NAME, 0, true), calls).map(Ok);
         // The transfer has the same timeout, and knows which hosts are late. It begins after the
@@ -438,7 +447,8 @@ async fn within<T>(
     step: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
     let Some(deadline) = deadline else { return step.await };
-    let late = |_| Status::new(Code::DeadlineExceeded, "has not answered within the --timeout");
+    let late =
+        |_| Status::new(Code::DeadlineExceeded, "the upload has not ended within the --timeout");
     timeout_at(deadline, step).await.map_err(late)?
 }
 

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use octopii::OctopiiNode;
-use octopii::transfer::TransferPlan;
+use octopii::transfer::{TransferPlan, display_path};
 use octopii_send::internal::{
     Event, Observer, PeerAnswer, PeerOutcome, ProgressFn, ProgressView, RelayedLine, SendItem,
     TransferKind, TransferStart, WatchReport,
@@ -95,6 +95,10 @@ impl Observer for EventPrinter<'_> {
             Event::Outcome { item, peer, peers, outcome } => {
                 self.print_outcome(item, peer, peers, outcome);
             }
+            Event::Locked { item, peer } => output.line(format_args!(
+                "{peer}  {} is locked: waiting for the other transfers of this command",
+                display_path(&item.path)
+            )),
             Event::Quorum { good, all, quorum } => output.line(format_args!(
                 "success: {good} of {all} peers have the file, and the quorum is {quorum}"
             )),

@@ -66,7 +66,7 @@ fn watch_names_the_host_that_it_starts_without() {
     let has_site = |host: &str| scene.path(format!("hosts/{host}/site/index.html")).exists();
 
     eventually_blocking("web1 has the site", || has_site("web1"));
-    eventually_blocking("a warning", || scene.text("warnings").contains("still waiting for late,"));
+    eventually_blocking("a warning", || scene.text("warnings").contains("an answer from late"));
     scene.put("hosts/late/awake", "");
     eventually_blocking("the late host catches up", || has_site("late"));
 }

@@ -73,6 +73,8 @@ pub(super) struct HostCase {
     /// Whether it has the home directory of the first host.
     pub(super) shares_home: bool,
     pub(super) has_full_disk: bool,
+    /// Whether another command keeps the lock of its copy.
+    pub(super) is_locked: bool,
     pub(super) first_login: LoginFate,
     /// The ends of its logins, in their order.
     pub(super) losses: Vec<Loss>,
@@ -168,6 +170,10 @@ impl Case {
             2 if matches!(self.job, JobKind::Copy { .. }) || is_release => {
                 self.hosts[chosen].has_full_disk = true;
             }
+            4 if self.job == (JobKind::Copy { quorum: None }) && rng.one_in(3) => {
+                self.sources = vec![SourceShape::LargeDirectory];
+                self.hosts[chosen].is_locked = true;
+            }
             _ => {}
         }
 
@@ -193,6 +199,7 @@ impl Case {
         let healthy = |host: &HostCase| HostCase {
             is_slow: false,
             has_full_disk: false,
+            is_locked: false,
             first_login: LoginFate::Works(Duration::ZERO),
             losses: Vec::new(),
             ..host.clone()
@@ -287,6 +294,7 @@ impl HostCase {
             blocks_udp: rng.one_in(5),
             shares_home: false,
             has_full_disk: false,
+            is_locked: false,
             first_login,
             losses,
             lost_side: match rng.below(6) {
@@ -303,7 +311,7 @@ impl HostCase {
 
     /// Returns whether every job must succeed on this host.
     pub(super) fn is_usable(&self) -> bool {
-        self.logs_in() && !self.has_full_disk
+        self.logs_in() && !self.has_full_disk && !self.is_locked
     }
 
     pub(super) fn rate(&self) -> u64 {

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use octopii_testkit::Rng;
+use octopii_vfs::{LockGuard, RealVfs, Vfs};
 
 use super::case::{LARGE, SourceChange, SourceShape};
 
@@ -45,6 +46,13 @@ pub(super) fn write(path: &Path, len: u64, generation: u64) {
     // A sender waits for a file that has just changed, by the real clock.
     let modified = SystemTime::UNIX_EPOCH + Duration::from_secs(1_700_000_000 + generation);
     fs::File::open(path).unwrap().set_modified(modified).unwrap();
+}
+
+/// Locks the copy of `source` in `dir`, as another command does.
+pub(super) fn lock(dir: &Path, source: &Path) -> Box<dyn LockGuard> {
+    let name = Path::new(source.file_name().unwrap());
+    fs::create_dir_all(dir.join(name)).unwrap();
+    RealVfs.open_dir(dir).unwrap().lock_dir(name).unwrap().unwrap()
 }
 
 /// Returns whether `copy` has all files of `source`, and no others except hidden ones.

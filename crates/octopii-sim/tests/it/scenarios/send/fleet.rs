@@ -21,7 +21,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep};
 
-use super::case::{Case, FAST_RATE, HostCase, JobKind, LoginFate, Loss, LossMoment, TIMEOUT};
+use super::case::{Case, FAST_RATE, JobKind, LoginFate, Loss, LossMoment, TIMEOUT};
 use super::disk::ProcessDisk;
 use super::login::{PIPE, PendingLogin, SimulatedSsh, carry, exit_with, then_wait};
 use super::machine::{Computer, Process, Role};
@@ -208,11 +208,12 @@ impl Command {
         let (mut from_host, stdout) = tokio::io::duplex(PIPE);
         spawn_local(Rc::clone(self).run_remote_side(at, Arc::clone(&process), stdin, stdout));
 
-        let HostCase { latency, .. } = *host;
+        let upstream = carry(&mut login.from_command, &mut to_host, host.rate(), host.latency);
+        let downstream = carry(&mut from_host, &mut login.to_command, host.rate(), host.latency);
         let loss = host.losses.get(record.losses.get()).copied();
         let loss = tokio::select! {
-            never = then_wait(carry(&mut login.from_command, &mut to_host, host.rate(), latency)) => never,
-            () = carry(&mut from_host, &mut login.to_command, host.rate(), latency) => None,
+            never = then_wait(upstream) => never,
+            () = downstream => None,
             () = login.exit.closed() => None,
             loss = self.until_lost(at, loss) => Some(loss),
         };

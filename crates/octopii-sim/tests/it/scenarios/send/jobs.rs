@@ -52,6 +52,9 @@ pub(super) async fn run(fleet: &Fleet) {
         }
     }
 
+    let locked = case.hosts.iter().zip(&places.destinations).filter(|(host, _)| host.is_locked);
+    let _locks: Vec<_> = locked.map(|(_, dir)| files::lock(dir, &places.sources[0])).collect();
+
     fleet.filter_datagrams(case);
     let command = fleet.command(case.clone());
     let (result, ()) = tokio::join!(run_job(&command, &places), run_rival(fleet));

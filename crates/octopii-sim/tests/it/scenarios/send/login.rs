@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use octopii_ssh::internal::{
-    LoginCommand, LoginExit, LoginProcess, LoginProgram, LoginStreams, SshHostConfig,
+    LoginCommand, LoginExit, LoginProcess, LoginProgram, LoginStreams, Question, SshHostConfig,
 };
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream};
 use tokio::sync::{mpsc, oneshot};
@@ -71,8 +71,8 @@ impl LoginProgram for SimulatedSsh {
 }
 
 impl LoginProcess for SimulatedLogin {
-    fn may_be_asking(&self) -> bool {
-        self.is_asking.load(Relaxed)
+    fn question(&self) -> Question {
+        if self.is_asking.load(Relaxed) { Question::Open } else { Question::None }
     }
 
     fn end(self: Box<Self>) -> BoxFuture<'static, LoginExit> {

@@ -33,6 +33,7 @@ pub(super) struct Computer {
 /// The process that has a name.
 #[derive(Clone)]
 pub(super) struct NameHolder {
+    rank: u64,
     is_superseded: Arc<Notify>,
     has_exited: watch::Receiver<bool>,
 }
@@ -77,21 +78,27 @@ impl Process {
         self.has_exited.send_replace(true);
     }
 
-    async fn take(&self, name: String, reaction: Duration) -> Superseded {
+    async fn take(&self, name: String, rank: u64, reaction: Duration) -> Option<Superseded> {
         loop {
             let holder = self.computer.names.lock().get(&name).cloned();
             let Some(mut holder) = holder.filter(|it| !*it.has_exited.borrow()) else { break };
+            if holder.rank > rank {
+                return None;
+            }
             holder.is_superseded.notify_one();
             drop(holder.has_exited.wait_for(|has_exited| *has_exited).await);
         }
 
-        let holder =
-            NameHolder { is_superseded: Arc::default(), has_exited: self.has_exited.subscribe() };
+        let holder = NameHolder {
+            rank,
+            is_superseded: Arc::default(),
+            has_exited: self.has_exited.subscribe(),
+        };
         self.computer.names.lock().insert(name, holder.clone());
-        Box::pin(async move {
+        Some(Box::pin(async move {
             holder.is_superseded.notified().await;
             sleep(reaction).await;
-        })
+        }))
     }
 }
 
@@ -130,13 +137,13 @@ impl Machine for Process {
         Some(format!("{client} 50000 {} 22", self.computer.ip))
     }
 
-    fn take_name(&self, name: &str) -> BoxFuture<'_, io::Result<Superseded>> {
+    fn take_name(&self, name: &str, rank: u64) -> BoxFuture<'_, io::Result<Option<Superseded>>> {
         let name = name.to_owned();
         Box::pin(async move {
             let Role::RemoteSide { when_lost, .. } = self.role else { panic!("it is a command") };
             match when_lost {
-                LostSide::Ends => Ok(self.take(name, Duration::ZERO).await),
-                LostSide::Lingers(time) => Ok(self.take(name, time).await),
+                LostSide::Ends => Ok(self.take(name, rank, Duration::ZERO).await),
+                LostSide::Lingers(time) => Ok(self.take(name, rank, time).await),
                 LostSide::Unreachable => Err(io::ErrorKind::Unsupported.into()),
             }
         })

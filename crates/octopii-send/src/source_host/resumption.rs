@@ -2,8 +2,8 @@
 
 use std::cell::RefCell;
 
-use crate::message::{SendRequest, SourceHostReport};
-use crate::summary::ItemResult;
+use crate::outcome::summary::ItemResult;
+use crate::source_host::message::{SendRequest, SourceHostReport};
 
 /// The results of earlier logins to a source host, and the way for its new ones. The default is for
 /// every other sender.

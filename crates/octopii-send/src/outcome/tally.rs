@@ -4,9 +4,9 @@ use octopii::TransferError;
 use octopii::transfer::{Digest, TransferId};
 
 use crate::error::{Error, ErrorKind};
+use crate::outcome::summary::ItemResult;
 use crate::outcome::{EntryFailures, PeerAnswer, has_arrived, is_skipped};
 use crate::plan::SendItem;
-use crate::summary::ItemResult;
 
 /// The outcomes of one item.
 #[derive(Default)]

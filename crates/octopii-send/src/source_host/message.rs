@@ -9,8 +9,8 @@ use octopii_ssh::internal::PortableExclude;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, ErrorKind};
+use crate::outcome::summary::ItemResult;
 use crate::plan::{SendItem, SendItemKind};
-use crate::summary::ItemResult;
 
 /// From the command.
 #[derive(Serialize, Deserialize)]
@@ -171,7 +171,7 @@ impl From<WireItemResult> for ItemResult {
         let is_good = finished.fault.is_none();
         Self {
             directory_transfer: None,
-            is_partial: false,
+            is_partial: !is_good && finished.digest.is_some(),
             digest: finished.digest.map(Digest),
             is_skipped: finished.is_skipped && is_good,
             is_unchanged: finished.is_unchanged && is_good && !finished.is_skipped,

@@ -16,13 +16,13 @@ pub(super) struct OutputPosition {
     pub(super) destination: usize,
 }
 
-pub(super) struct ReportQueue<T> {
+pub(super) struct OutcomeQueue<T> {
     held: BTreeMap<OutputPosition, T>,
     /// When all results are due. `None` if the queue is empty.
     deadline: Option<Instant>,
 }
 
-impl<T> ReportQueue<T> {
+impl<T> OutcomeQueue<T> {
     pub(super) fn new() -> Self {
         Self { held: BTreeMap::new(), deadline: None }
     }
