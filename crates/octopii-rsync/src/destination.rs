@@ -49,7 +49,7 @@ use self::multi_link_files::MultiLinkFiles;
 use super::change::flags::{EntryClass, Flags};
 use super::change::{Change, ChangeCallback, Item, Totals};
 use super::error::Error;
-use super::keep::DestinationLayers;
+use super::layers::DestinationLayers;
 use super::links;
 use super::options::Options;
 use super::selection::scope::TransferScope;
@@ -70,7 +70,7 @@ pub(super) struct Destination {
     notices: Vec<String>,
     snapshots: OnceLock<Vec<LinkDestDir>>,
     state: Mutex<DestinationState>,
-    keep: Mutex<DestinationLayers>,
+    layers: Mutex<DestinationLayers>,
 }
 
 /// The purpose of a transfer.
@@ -159,7 +159,7 @@ impl Destination {
             notices,
             snapshots: OnceLock::new(),
             state: Mutex::default(),
-            keep: Mutex::default(),
+            layers: Mutex::default(),
         })
     }
 
@@ -290,12 +290,12 @@ impl Destination {
 
     /// Ends an attempt. The next one reports what this one has not completed.
     pub(super) fn end(&self, is_complete: bool) {
-        if let Err(e) = self.keep.lock().finish(&|| true) {
+        if let Err(e) = self.layers.lock().finish(&|| true) {
             self.warn(format!("a temporary file of --delay-updates was left behind: {e}"));
         }
         // Until then, this run can still continue an expired file.
         if is_complete && self.requests_files() && !self.options().dry_run {
-            self.keep.lock().sweep();
+            self.layers.lock().sweep();
         }
 
         let state = &mut *self.state.lock();
@@ -347,13 +347,13 @@ impl SharedRoot for Destination {
         if !self.options().dry_run {
             links::check_dir(&self.rules.options, &self.dir, &*base)?;
         }
-        let (keep, view) = DestinationLayers::open(&self.rules.options, base, dir, &self.report)?;
-        *self.keep.lock() = keep;
+        let (layers, view) = DestinationLayers::open(&self.rules.options, base, dir, &self.report)?;
+        *self.layers.lock() = layers;
         Ok(view)
     }
 
     fn behind_link(&self, path: &Path) -> Option<PathBuf> {
-        self.keep.lock().behind_link(path)
+        self.layers.lock().behind_link(path)
     }
 }
 
@@ -383,7 +383,7 @@ impl ReceiveRules for Destination {
     ) -> Result<Box<dyn Decision + 'a>, EntryFailure> {
         let mut entry = EntryAtDestination::new(listed)?;
         let follows_link = self.options().keep_dirlinks || self.is_only_implied(entry.path);
-        self.keep.lock().prepare(entry.path, entry.is_directory(), follows_link);
+        self.layers.lock().prepare(entry.path, entry.is_directory(), follows_link);
         // Only now, because the view can have begun to follow a link under this name.
         entry.occupant = place.found()?;
         match self.decide_entry(entry, place)? {
@@ -403,7 +403,7 @@ impl ReceiveRules for Destination {
         if path == "" {
             return true;
         }
-        if self.keep.lock().is_backup(path) || !self.scope.admits(path, is_directory) {
+        if self.layers.lock().is_backup(path) || !self.scope.admits(path, is_directory) {
             return false;
         }
 
@@ -415,7 +415,7 @@ impl ReceiveRules for Destination {
         if self.options().delete_after {
             self.scope.forget_rules();
         }
-        let finished = self.keep.lock().finish(is_stopped);
+        let finished = self.layers.lock().finish(is_stopped);
         if self.options().delay_updates && is_stopped() {
             let warning = "--delay-updates was interrupted, so some files may still have their old \
                  versions: repeat the command";
@@ -425,7 +425,7 @@ impl ReceiveRules for Destination {
     }
 
     fn settle(&self, entry: u64, has_failed: bool) {
-        if let Some(in_place) = &self.keep.lock().in_place {
+        if let Some(in_place) = &self.layers.lock().in_place {
             in_place.settle(entry);
         }
 
@@ -455,7 +455,7 @@ impl ReceiveRules for Destination {
                 return true;
             }
         }
-        if self.keep.lock().spares(path) {
+        if self.layers.lock().spares(path) {
             return true;
         }
 

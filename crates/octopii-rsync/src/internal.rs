@@ -1,6 +1,6 @@
 //! Items for `octopii-cli`. They can change with every version.
 
-pub use crate::ends::host::{finish_writes, serve};
 pub use crate::invocation::output::messages::OutputStreams;
 pub use crate::invocation::{InvocationOutcome, run, usage, version, words};
+pub use crate::roles::host::{finish_writes, serve};
 pub use crate::selection::utf16::{SAVE_AS_UTF8, is_utf16};

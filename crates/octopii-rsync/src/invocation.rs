@@ -20,8 +20,8 @@ use self::output::messages::{MessageWriter, OutputStreams};
 use self::paths::RunPaths;
 use self::run::Run;
 use super::error::{Error, ExitCode};
-use super::keep::in_place::mixed;
-use super::keep::running_writes::WRITES;
+use super::layers::in_place::mixed;
+use super::layers::running_writes::WRITES;
 use super::options::Options;
 
 const USAGE: &str = "\

@@ -13,15 +13,15 @@
 
 mod change;
 mod destination;
-mod ends;
 mod error;
 #[doc(hidden)]
 pub mod internal;
 mod invocation;
-mod keep;
+mod layers;
 mod links;
 mod names;
 mod options;
 mod released_text;
+mod roles;
 mod selection;
 mod source;

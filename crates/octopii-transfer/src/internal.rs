@@ -19,9 +19,9 @@ pub mod rules {
     //! Lets `octopii rsync` and releases choose what the receiver of a directory does.
 
     pub use crate::directory::receiver::failure::EntryFailure;
+    pub use crate::directory::receiver::hidden_files::kind::{RootKind, SharedRoot};
     pub use crate::directory::receiver::manifest::{IncomingEntry, ListedKind, ManifestOrder};
     pub use crate::directory::receiver::metadata::{Metadata, SetMetadata};
-    pub use crate::directory::receiver::place::kind::{RootKind, SharedRoot};
     pub use crate::directory::receiver::requested::BasisFile;
     pub use crate::directory::receiver::rules::{
         AcceptedNames, Action, Decision, EntryPlace, LinkOrSpecial, ReceiveRules, RestoredTimes,

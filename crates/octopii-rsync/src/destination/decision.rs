@@ -16,7 +16,7 @@ use super::skip::should_skip;
 use super::{Destination, DestinationState, PendingChange, TransferPass};
 use crate::change::Change;
 use crate::change::flags::{EntryClass, UpdateKind};
-use crate::keep::in_place::InPlaceLayer;
+use crate::layers::in_place::InPlaceLayer;
 use crate::source::is_same_file;
 
 /// The decision about an entry that is neither a directory nor a further name. It is recorded only
@@ -99,7 +99,7 @@ impl Destination {
         let in_place = self.in_place(state, &entry);
         let decision = ContentDecision { context, key, refused: 0, in_place };
         if decision.in_place.is_none() && decision.choice() == ContentChoice::Store {
-            let checked = self.keep.lock().check_creatable(entry.path);
+            let checked = self.layers.lock().check_creatable(entry.path);
             checked.map_err(|e| EntryFailure::of_disk("creating it", e))?;
         }
         Ok(EntryDecision::Tentative(Box::new(decision)))
@@ -116,8 +116,8 @@ impl Destination {
             return None;
         }
         let options = self.options();
-        let keep = self.keep.lock();
-        let layer = keep.in_place.clone()?;
+        let layers = self.layers.lock();
+        let layer = layers.in_place.clone()?;
         let found = entry.occupant_of_its_class()?;
         if found.links <= 1 {
             return Some(layer);
@@ -134,7 +134,8 @@ impl Destination {
             return None;
         }
 
-        let real = keep.behind_link(entry.path).unwrap_or_else(|| state.real_dir.join(entry.path));
+        let real =
+            layers.behind_link(entry.path).unwrap_or_else(|| state.real_dir.join(entry.path));
         let is_released = real.ancestors().any(|dir| dir.join(RELEASE_MARKER).exists());
         (!is_released).then_some(layer)
     }
@@ -187,7 +188,7 @@ impl Destination {
         }
         if let Some(found) = entry.occupant_of_its_class() {
             let real =
-                self.keep.lock().behind_link(path).unwrap_or_else(|| state.real_dir.join(path));
+                self.layers.lock().behind_link(path).unwrap_or_else(|| state.real_dir.join(path));
             let name = ScannedName { path: path.to_owned(), real, id: found.attributes.id };
             state.hard_links.note_at_destination(key, name)?;
         }

@@ -12,10 +12,10 @@ use self::messages::{MessageWriter, OutputStreams};
 use super::paths::RunPaths;
 use crate::change::flags::{EntryClass, Flags};
 use crate::change::{Change, Counts, Item, Progress, Totals};
-use crate::ends::Event;
 use crate::error::{Error, ExitCode};
 use crate::options::Options;
 use crate::released_text::NOT_COPIED;
+use crate::roles::Event;
 
 pub(super) struct Printer {
     options: Arc<Options>,

@@ -24,13 +24,13 @@ use tokio::sync::watch;
 use super::paths::{self, RunPaths};
 use crate::change::Change;
 use crate::destination;
-use crate::ends::host::{END, EVENTS, Job, JobAnswer, WAIT};
-use crate::ends::{
+use crate::error::{Error, ExitCode};
+use crate::layers::running_writes::WRITES;
+use crate::options::Options;
+use crate::roles::host::{END, EVENTS, Job, JobAnswer, WAIT};
+use crate::roles::{
     Event, EventCallback, LONGEST_WAIT, LocalCopy, RETRIES, ReceivingEnd, SendingEnd,
 };
-use crate::error::{Error, ExitCode};
-use crate::keep::running_writes::WRITES;
-use crate::options::Options;
 use crate::selection::scope::TransferScope;
 
 /// Time by which a connection outlasts `--timeout`, so that the run ends with the exit code for a

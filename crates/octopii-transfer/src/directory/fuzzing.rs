@@ -10,8 +10,8 @@ use crate::protocol::framing::HEADER_LEN;
 /// Panics if a decoded value exceeds a limit, or if encoding it again gives another result.
 pub fn decode_tree_message(bytes: &[u8], checksum: bool) {
     // The record of an owner has no header.
-    if let Ok(owner) = super::receiver::place::owner::OwnerRecord::decode(bytes) {
-        let again = super::receiver::place::owner::OwnerRecord::decode(&owner.encode());
+    if let Ok(owner) = super::receiver::hidden_files::owner::OwnerRecord::decode(bytes) {
+        let again = super::receiver::hidden_files::owner::OwnerRecord::decode(&owner.encode());
         assert_eq!(again.map(|again| again.encode()), Ok(owner.encode()));
     }
     let Some((header, body)) = bytes.split_first_chunk::<HEADER_LEN>() else { return };

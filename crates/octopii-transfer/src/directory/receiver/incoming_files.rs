@@ -13,7 +13,7 @@ use octopii_vfs::{DirHandle, FileHandle, OpenMode};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, mpsc};
 
-use super::place::staging::{StagingArea, packs_name};
+use super::hidden_files::staging::{StagingArea, packs_name};
 use super::policy::{TreeOffer, TreePolicy};
 use super::requested::{RequestedFile, RequestedFiles};
 use crate::directory::protocol::chunk::{

@@ -12,7 +12,7 @@ use octopii_transport::{PeerIdentity, Rights};
 use octopii_vfs::Attributes;
 
 use super::destination::{TreeDestination, TreeLimits};
-use super::place::kind::RootKind;
+use super::hidden_files::kind::RootKind;
 use super::rules::RuleSet;
 use crate::{
     Digest, EntryOutcome, Exclude, Existing, Refusal, TransferError, TransferId, TreeReport,

@@ -16,10 +16,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use octopii_vfs::{Attributes, DirHandle, LockGuard};
 
-use super::place::owner::OwnerRecord;
-use super::place::owner_store::OwnerRecordStore;
-use super::place::probe::FileSystemProbe;
-use super::place::staging::StagingArea;
+use super::hidden_files::owner::OwnerRecord;
+use super::hidden_files::owner_store::OwnerRecordStore;
+use super::hidden_files::probe::FileSystemProbe;
+use super::hidden_files::staging::StagingArea;
 use super::read_only_dir::ReadOnlyDir;
 use crate::TransferError;
 use crate::warnings::{Warnings, is_refusal};

@@ -1,5 +1,5 @@
 //! Decides when the files that interrupted transfers have left are swept.
-//! `directory/receiver/place/leftovers.rs` adds the search for them in received directories.
+//! `directory/receiver/hidden_files/leftovers.rs` adds the search for them in received directories.
 //!
 //! A node sweeps at its start, after an interruption, and regularly. A command *defers* its sweeps
 //! until its work is done or the disk is full, because it has often been started to continue those

@@ -12,9 +12,9 @@ use octopii_vfs::{DirHandle, Names, Timestamp};
 use super::removal::in_removal_order;
 use crate::TransferError;
 use crate::directory::path::{MAX_NAME, is_own_name};
+use crate::directory::receiver::hidden_files::probe::SimilarNames;
 use crate::directory::receiver::manifest::ManifestOrder;
 use crate::directory::receiver::metadata::{Metadata, SetMetadata};
-use crate::directory::receiver::place::probe::SimilarNames;
 use crate::directory::receiver::target_dir::TargetDir;
 use crate::directory::receiver::unlisted::UnlistedPaths;
 

@@ -12,8 +12,8 @@ use octopii_vfs::{Attributes, DirHandle, EntryKind, Names, Status};
 
 use crate::directory::overlap::SourceOverlap;
 use crate::directory::receiver::failure::{EntryFailure, UnreportedOutcome, failed};
+use crate::directory::receiver::hidden_files::staging::StagingArea;
 use crate::directory::receiver::manifest::ManifestOrder;
-use crate::directory::receiver::place::staging::StagingArea;
 use crate::directory::receiver::read_only_dir::ReadOnlyDir;
 use crate::directory::receiver::rules::{ReceiveRules, RestoredTimes};
 use crate::directory::receiver::unlisted::UnlistedPaths;

@@ -1,4 +1,4 @@
-//! The sending and the receiving end of a run. Each can be in the command or on the host.
+//! The two roles of a run: sender and receiver. Each can be in the command or on the host.
 
 mod failures;
 pub(super) mod host;

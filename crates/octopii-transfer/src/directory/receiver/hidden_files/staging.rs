@@ -32,6 +32,8 @@ use crate::receiver::partial::retention::if_present;
 use crate::shared::SharedServiceState;
 use crate::warnings::is_refusal;
 
+const LOG: &str = "octopii_transfer::directory::receiver::place::staging";
+
 /// Room in a path for a staging directory and the name of a partial file, in bytes.
 const STAGED_PATH: usize = 96;
 
@@ -206,7 +208,10 @@ impl StagingArea {
     /// can still be.
     pub(crate) fn begin(&self) {
         if let Err(e) = self.create(&self.root) {
-            tracing::debug!(dir = %self.root.display(), "cannot create a staging directory: {e}");
+            tracing::debug!(
+                target: LOG, dir = %self.root.display(),
+                "cannot create a staging directory: {e}"
+            );
         }
     }
 
@@ -238,7 +243,10 @@ impl StagingArea {
         let is_missing =
             self.base.attributes(at).is_err_and(|e| e.kind() == io::ErrorKind::NotFound);
         if !is_missing {
-            tracing::debug!(path = %at.display(), "cannot remove a temporary file: {e}");
+            tracing::debug!(
+                target: LOG, path = %at.display(),
+                "cannot remove a temporary file: {e}"
+            );
             self.state.lock().has_failed_discard = true;
         }
     }
@@ -383,7 +391,10 @@ impl StagingArea {
                 if is_own_name(name.as_bytes())
                     && let Err(e) = self.clear_leftover(dir, &name)
                 {
-                    tracing::debug!(dir = %dir.display(), "cannot remove a hidden file: {e}");
+                    tracing::debug!(
+                        target: LOG, dir = %dir.display(),
+                        "cannot remove a hidden file: {e}"
+                    );
                 }
             }
         }
@@ -506,7 +517,9 @@ impl StagingArea {
                 is_clean &= self.remove_hidden(dir, &found.files, &found.dirs);
                 Ok(())
             });
-            searched.unwrap_or_else(|e| tracing::warn!("cannot search for hidden files: {e}"));
+            if let Err(e) = searched {
+                tracing::warn!(target: LOG, "cannot search for hidden files: {e}");
+            }
         }
 
         record()?;
@@ -529,7 +542,10 @@ impl StagingArea {
             Ok(())
         });
         if let Err(e) = if_present(removed) {
-            tracing::warn!(dir = %self.absolute(dir).display(), "cannot remove hidden files: {e}");
+            tracing::warn!(
+                target: LOG, dir = %self.absolute(dir).display(),
+                "cannot remove hidden files: {e}"
+            );
             // After these errors, another attempt would fail too.
             is_clean &= is_refusal(&e) || e.kind() == io::ErrorKind::ReadOnlyFilesystem;
         }

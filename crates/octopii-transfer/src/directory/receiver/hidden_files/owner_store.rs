@@ -18,6 +18,8 @@ use super::leftovers::{BESIDE, remove_hidden_dir, with_write_access};
 use super::owner::OwnerRecord;
 use crate::Digest;
 
+const LOG: &str = "octopii_transfer::directory::receiver::place::owner_store";
+
 /// Directory in the state directory. It has a subdirectory for each name, and in it one for each
 /// parent.
 const IN_STATE: &str = "directories";
@@ -122,6 +124,7 @@ impl OwnerRecordStore {
             }
         }
         tracing::debug!(
+            target: LOG,
             name = %self.name.display(),
             "cannot record that this receiver is creating the directory"
         );
@@ -155,6 +158,7 @@ impl OwnerRecordStore {
                 Ok(()) => return self.remove_note(),
                 Err(e) => {
                     tracing::warn!(
+                        target: LOG,
                         dir = %dir.display(),
                         "cannot write the state file that records who sent a received directory: \
                          {e}"

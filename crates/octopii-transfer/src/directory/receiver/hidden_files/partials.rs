@@ -19,6 +19,8 @@ use crate::directory::receiver::requested::HIDDEN_NAME_START;
 use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::retention::{RetentionLimits, if_present, prune};
 
+const LOG: &str = "octopii_transfer::directory::receiver::place::partials";
+
 /// A staging directory.
 #[derive(Debug, Clone)]
 pub(super) struct StagingDir {
@@ -108,6 +110,7 @@ impl TreePartialFiles {
                     Err(e) if e.kind() == io::ErrorKind::NotFound => {}
                     Err(e) => {
                         tracing::debug!(
+                            target: LOG,
                             dir = %dir.display(),
                             "cannot resume from a partial file: {e}"
                         );
@@ -144,6 +147,7 @@ impl TreePartialFiles {
 
         if let Err(e) = self.vfs.rename(&own.absolute.join(found), &name.file_in(&own.absolute)) {
             tracing::debug!(
+                target: LOG,
                 dir = %own.absolute.display(),
                 "cannot reuse a file that an interrupted transfer had completed: {e}"
             );
@@ -200,7 +204,10 @@ impl TreePartialFiles {
             return;
         };
         if let Err(e) = if_present(self.base.remove_file(&name.journal_in(&dir.path))) {
-            tracing::debug!(dir = %dir.absolute.display(), "cannot remove a journal: {e}");
+            tracing::debug!(
+                target: LOG, dir = %dir.absolute.display(),
+                "cannot remove a journal: {e}"
+            );
         }
     }
 
@@ -222,7 +229,10 @@ impl TreePartialFiles {
 
             // A journal without its file is of no use.
             if let Err(e) = if_present(self.vfs.remove_file(&journal)) {
-                tracing::debug!(dir = %dir.absolute.display(), "cannot remove a journal: {e}");
+                tracing::debug!(
+                    target: LOG, dir = %dir.absolute.display(),
+                    "cannot remove a journal: {e}"
+                );
             }
         }
     }

@@ -12,6 +12,8 @@ use crate::receiver::partial::retention::if_present;
 use crate::receiver::partial::sweep::PartialFileSweeper;
 use crate::warnings::is_refusal;
 
+const LOG: &str = "octopii_transfer::directory::receiver::place::leftovers";
+
 /// End of the name of a small file or link before its rename.
 pub(super) const TEMPORARY_SUFFIX: &str = ".new";
 
@@ -27,7 +29,10 @@ impl PartialFileSweeper {
         if let Err(e) = self.try_sweep_trees(dir)
             && !matches!(e.kind(), NotFound | PermissionDenied | Unsupported)
         {
-            tracing::warn!(dir = %dir.display(), "cannot clean up unfinished directories: {e}");
+            tracing::warn!(
+                target: LOG, dir = %dir.display(),
+                "cannot clean up unfinished directories: {e}"
+            );
         }
     }
 
@@ -100,7 +105,10 @@ fn report(dir: &Path, swept: io::Result<()>) {
     if let Err(e) = swept
         && e.kind() != io::ErrorKind::WouldBlock
     {
-        tracing::warn!(dir = %dir.display(), "cannot clean up after an earlier transfer: {e}");
+        tracing::warn!(
+            target: LOG, dir = %dir.display(),
+            "cannot clean up after an earlier transfer: {e}"
+        );
     }
 }
 

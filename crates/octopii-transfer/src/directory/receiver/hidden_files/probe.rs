@@ -15,6 +15,8 @@ use super::leftovers::TEMPORARY_SUFFIX;
 use super::staging::StagingArea;
 use crate::warnings::is_refusal;
 
+const LOG: &str = "octopii_transfer::directory::receiver::place::probe";
+
 const SECOND: i128 = 1_000_000_000;
 /// Resolutions of times in nanoseconds, from FAT to NTFS.
 const STEPS: [i128; 6] = [2 * SECOND, SECOND, 10_000_000, 1_000_000, 1000, 100];
@@ -109,6 +111,7 @@ impl FileSystemProbe {
             before.and_then(|before| self.base.open_inode(dir)?.set_modified(before.modified));
         if let Err(e) = restored {
             tracing::debug!(
+                target: LOG,
                 "cannot restore the modification time of a directory after probing the file \
                  system: {e}"
             );
@@ -128,7 +131,7 @@ impl FileSystemProbe {
             is_found
         });
         measured
-            .inspect_err(|e| tracing::debug!("cannot probe the file system: {e}"))
+            .inspect_err(|e| tracing::debug!(target: LOG, "cannot probe the file system: {e}"))
             .unwrap_or(false)
     }
 
@@ -140,7 +143,7 @@ impl FileSystemProbe {
         }
         let found = self
             .unnoticed(path, || self.measure(path))
-            .inspect_err(|e| tracing::debug!("cannot probe the file system: {e}"))
+            .inspect_err(|e| tracing::debug!(target: LOG, "cannot probe the file system: {e}"))
             .ok();
         // The probe can have failed only in this directory. In a dry run, it always fails.
         if found.is_some() || self.is_dry_run {

@@ -14,6 +14,8 @@ use super::owner::{OwnerRecord, WriteRequest};
 use crate::Digest;
 use crate::digest::checksum;
 
+const LOG: &str = "octopii_transfer::directory::receiver::place::name_suffixes";
+
 const DIR: &str = "numbers";
 
 /// Length of a slot in bytes: a checksum, the length of the owner's record, and that record.
@@ -79,7 +81,10 @@ impl<'a> NameSuffixIndex<'a> {
         let written =
             self.open_or_create(path).and_then(|file| file.write_all_at(&slot, n * SLOT as u64));
         if let Err(e) = written {
-            tracing::debug!(path = %path.display(), "cannot add a numbered directory to its index: {e}");
+            tracing::debug!(
+                target: LOG, path = %path.display(),
+                "cannot add a numbered directory to its index: {e}"
+            );
         }
     }
 

@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use super::{Event, EventCallback, ReceivingEnd, SendingEnd};
 use crate::change::Change;
 use crate::error::{Error, ExitCode};
-use crate::keep::running_writes::WRITES;
+use crate::layers::running_writes::WRITES;
 use crate::options::Options;
 
 /// Returns the next events for a growing number, and the same ones again for the same number.
