@@ -172,8 +172,7 @@ impl OutgoingContent for RelayedContent {
     }
 
     /// The secret of the resume keys stays, because other receivers use it. The receiver removes
-    /// its partial file, unless the next offer overtakes the cancellation. The offer after that has
-    /// no key.
+    /// its partial file. If it has other content once more, the next offer has no key.
     fn renew(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async { self.mismatches += 1 })
     }

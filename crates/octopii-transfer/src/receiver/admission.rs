@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use octopii_transport::{Backoff, Connection, Right};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::protocol::{Acceptance, OfferBody};
 use crate::receiver::openings::OpeningPermit;
@@ -21,7 +21,7 @@ use crate::tracker::{TrackedTransfer, TransferDescription};
 use crate::warnings::Warnings;
 use crate::{Digest, FailureCode, Offer, ReceivePolicy, Refusal, decode_name};
 
-/// Maximum wait for an earlier transfer of the same content to release it.
+/// Maximum wait for an earlier transfer to release its content or its id.
 const HANDOVER: Duration = Duration::from_secs(5);
 
 /// Pauses of a file that waits for disk space. The patience of the sender limits their number.
@@ -180,14 +180,15 @@ async fn try_accept(
         None => None,
         Some(key) => Some(shared.claims.claim(key, HANDOVER).await.ok_or_else(busy)?),
     };
+    // An offer can overtake the cancellation of an earlier attempt with the same id.
+    let earlier_attempt = shared.registry.until_inactive(offer.peer.node_id, offer.id);
+    timeout(HANDOVER, earlier_attempt).await.map_err(|_| duplicate_id())?;
+
     let slot = shared.take_slot(&offer)?;
     drop(permit);
     let shared = shared.holding(&slot);
     let Some(registration) = shared.registry.register(offer.peer.node_id, offer.id) else {
-        return Err(Refusal::new(
-            FailureCode::DuplicateId,
-            "a transfer with this id is in progress or finished; query its status",
-        ));
+        return Err(duplicate_id());
     };
 
     let warnings = Arc::default();
@@ -228,6 +229,11 @@ async fn try_accept(
         tracked,
     };
     Ok(AcceptedChunk { session, content, acceptance })
+}
+
+fn duplicate_id() -> Refusal {
+    let message = "a transfer with this id is in progress or finished; query its status";
+    Refusal::new(FailureCode::DuplicateId, message)
 }
 
 pub(crate) fn track(shared: &ReceiverState, offer: &Offer) -> TrackedTransfer {

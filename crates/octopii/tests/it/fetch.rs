@@ -11,6 +11,7 @@ use octopii::network::Limits;
 use octopii::rpc::Code;
 use octopii::transfer::{Digest, FetchError, SharedKind, TransferError};
 use octopii::{Config, NodeBuilder, OctopiiNode, StartError};
+use octopii_testkit::loopback::{self, Link};
 use octopii_testkit::{eventually, simulated, world};
 use tempfile::tempdir;
 
@@ -278,6 +279,39 @@ async fn interrupted_fetch_continues_after_a_restart_of_the_sharing_node() {
     let fetched = fetched.unwrap();
     assert!(fetched.resumed >= CHECKPOINT, "{}", fetched.resumed);
     assert!(fs::read(home.path().join("big")).unwrap() == data);
+}
+
+/// The partial file has other content, so the sharing node offers the file twice with one id.
+#[simulated]
+async fn interrupted_fetch_is_repeated_after_any_change_of_its_source() {
+    for (path, new_len) in [("f", 6 << 20), ("f", 7 << 20), ("f", 5 << 20), ("d/f", 6 << 20)] {
+        let home = tempdir().unwrap();
+        let files = home.path().join("files");
+        let copies = home.path().join("copies/");
+        put(&files, path, &content(6 << 20));
+        let holder = start(config(home.path(), "a"), |node| node.share(&files)).await;
+        let name = format!("files/{}", &path[..1]);
+
+        let node = start(config(home.path(), "b"), NodeBuilder::resume_by_destination).await;
+        let fetching = node.fetch(holder.local_addr(), name.as_str(), &copies).rate_limit(SLOW);
+        let interrupting = async {
+            tokio::time::sleep(Duration::from_secs(CHECKPOINT / SLOW + 2)).await;
+            node.shutdown().await;
+        };
+        let (interrupted, ()) = tokio::join!(fetching.retries(0).into_future(), interrupting);
+        interrupted.unwrap_err();
+
+        let mut new = content(new_len);
+        new.reverse();
+        put(&files, path, &new);
+        // The second offer can overtake the cancellation of the first.
+        let jitter = Duration::from_millis(20);
+        loopback::set_link(holder.local_addr(), Link { jitter, ..Link::default() });
+        let node = start(config(home.path(), "c"), NodeBuilder::resume_by_destination).await;
+        let fetching = node.fetch(holder.local_addr(), name.as_str(), &copies);
+        fetching.retries(0).await.unwrap();
+        assert!(fs::read(copies.join(path)).unwrap() == new, "{path} with {new_len} bytes");
+    }
 }
 
 /// The sharing node offers the file twice with one id, because the existing file has the same

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use octopii_transport::NodeId;
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use crate::protocol::{Acknowledgement, TransferStatus};
 use crate::receiver::status::finished::FinishedTransfer;
@@ -23,6 +23,8 @@ type StatusKey = (NodeId, TransferId);
 pub(crate) struct StatusRegistry {
     entries: Mutex<TransferStatusTable>,
     capacity: usize,
+    /// Signals that a transfer is no longer in progress.
+    released: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -48,7 +50,7 @@ pub(crate) struct StatusRegistration {
 impl StatusRegistry {
     /// Creates a registry for the latest `capacity` transfers that ended.
     pub(crate) fn new(capacity: usize) -> Arc<Self> {
-        Arc::new(Self { entries: Mutex::default(), capacity })
+        Arc::new(Self { entries: Mutex::default(), capacity, released: Notify::new() })
     }
 
     /// Adds the transfers that an earlier process has acknowledged, oldest first.
@@ -80,6 +82,17 @@ impl StatusRegistry {
         Some(StatusRegistration { registry: Arc::clone(self), key, verified, ended: false })
     }
 
+    /// Waits until no transfer with this id is in progress. Cancel-safe.
+    pub(crate) async fn until_inactive(&self, peer: NodeId, id: TransferId) {
+        loop {
+            let released = self.released.notified();
+            if !self.entries.lock().active.contains_key(&(peer, id)) {
+                return;
+            }
+            released.await;
+        }
+    }
+
     pub(crate) fn status(&self, peer: NodeId, id: TransferId) -> TransferStatus {
         let entries = self.entries.lock();
         if let Some(verified) = entries.active.get(&(peer, id)) {
@@ -103,6 +116,7 @@ impl StatusRegistry {
         while entries.ended.len() > self.capacity {
             entries.forget_one();
         }
+        self.released.notify_waiters();
     }
 }
 
@@ -132,6 +146,7 @@ impl StatusRegistration {
     pub(crate) fn forget(mut self) {
         self.ended = true;
         self.registry.entries.lock().active.remove(&self.key);
+        self.registry.released.notify_waiters();
     }
 
     pub(crate) fn end(mut self, outcome: Result<Acknowledgement, Refusal>) {

@@ -83,12 +83,9 @@ impl SendSession {
                 self.plan.report_corrected(self.addr, name.as_ref());
             }
             let Some(feed) = feed? else {
-                send.reset(u32::from(FailureCode::Cancelled.to_u16()));
-                if exists {
-                    // The next offer can have the same id, so the receiver must end this transfer
-                    // first. Its partial file stays valid.
-                    skip_progress(&mut recv).await?;
-                } else {
+                cancel_and_wait(&mut send, &mut recv).await?;
+                // If an existing file differs, the partial file beside it stays valid.
+                if !exists {
                     content.renew().await;
                 }
                 return Ok(None);
@@ -441,12 +438,23 @@ fn repair(offset: u64, content: Bytes, pages: &[u64]) -> RepairMessage {
     }
 }
 
-/// Waits for the first message that is no progress, or for the end of the stream.
-async fn skip_progress(recv: &mut MessageReader) -> Result<(), TransferError> {
-    while let Ok(header) = recv.header().await
-        && header.tag == Tag::Progress
-    {
+/// Cancels a transfer, and waits until the receiver has ended it. The next offer can need its id
+/// and its partial file.
+async fn cancel_and_wait(
+    send: &mut SendStream,
+    recv: &mut MessageReader,
+) -> Result<(), TransferError> {
+    send.reset(u32::from(FailureCode::Cancelled.to_u16()));
+    loop {
+        let header = match recv.header().await {
+            Err(TransferError::Lost(StreamError::UnexpectedEnd | StreamError::Reset(_))) => {
+                return Ok(());
+            }
+            header => header?,
+        };
+        if header.tag == Tag::Fail {
+            return Ok(());
+        }
         recv.body(header).await?;
     }
-    Ok(())
 }
