@@ -22,7 +22,7 @@ use crate::receiver::relay::store::RelayedChunkGuard;
 use crate::receiver::write::destination::OpenDestination;
 use crate::receiver::write::earlier_content::{check_earlier, repair_earlier};
 use crate::receiver::write::storage::{IncomingBlock, ReceivedItem};
-use crate::{Digest, TransferError};
+use crate::{Digest, FailureCode, TransferError};
 
 /// Blocks per call on a blocking thread. Several blocks share the cost of the change between
 /// threads.
@@ -216,10 +216,7 @@ impl WritePipeline {
                     biased;
                     damaged = finished(&mut self.checking_earlier) => {
                         self.checking_earlier = None;
-                        for span in damaged? {
-                            self.damaged_earlier.insert(span.offset, (span, 1));
-                            self.ask(span)?;
-                        }
+                        self.ask_for_earlier(damaged?)?;
                     }
                     count = arrivals.recv_many(&mut arrived, STEP), if open => open = count > 0,
                 }
@@ -392,6 +389,22 @@ impl WritePipeline {
         }
         self.activity.work();
         again.map_or(Ok(()), |span| self.ask(span))
+    }
+
+    /// Requests the damaged blocks of an earlier transfer.
+    fn ask_for_earlier(&mut self, damaged: Vec<RepairSpan>) -> Result<(), TransferError> {
+        if self.asked + damaged.len() > MAX_REPAIRS {
+            // Senders of every version retry after this code.
+            let message = "the partial file of an earlier transfer was damaged, and has been \
+                removed; send it again";
+            return Err(TransferError::unacceptable(FailureCode::Busy, message));
+        }
+
+        for span in damaged {
+            self.damaged_earlier.insert(span.offset, (span, 1));
+            self.ask(span)?;
+        }
+        Ok(())
     }
 
     fn ask(&mut self, span: RepairSpan) -> Result<(), TransferError> {

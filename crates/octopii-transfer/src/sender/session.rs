@@ -90,6 +90,8 @@ struct SendAttempt {
     id: Option<TransferId>,
     /// Set before `done` is sent.
     whole: Option<SizeAndDigest>,
+    /// Whether the receiver continues the content of an earlier transfer.
+    is_resumed: bool,
 }
 
 impl SendSession {
@@ -184,7 +186,16 @@ impl SendSession {
         let mut retry = Retry::for_peer(&self.shared, self.plan.retries);
         loop {
             let before = self.verified();
-            let error = match self.attempt(content).await {
+            let outcome = match self.attempt(content).await {
+                Err(error) if self.may_blame_resumed_content(&error) => {
+                    tracing::info!(peer = %self.addr, "cannot resume the transfer: {error}");
+                    content.interrupted();
+                    content.renew().await;
+                    Ok(None)
+                }
+                outcome => outcome,
+            };
+            let error = match outcome {
                 Ok(Some((ack, stream))) => return Ok((self.finish(ack), Some(stream))),
                 Ok(None) if self.other_content.fetch_add(1, Ordering::Relaxed) < MAX_REJECTED => {
                     tracing::debug!(
@@ -212,6 +223,17 @@ impl SendSession {
             }
             *self.attempt.lock() = SendAttempt::default();
         }
+    }
+
+    /// Returns whether a damaged partial file can have caused the error of the latest attempt. The
+    /// receiver removes that file, so an attempt from the beginning can succeed.
+    fn may_blame_resumed_content(&self, error: &TransferError) -> bool {
+        let is_damage = match error {
+            TransferError::DigestMismatch(_) => true,
+            TransferError::PeerFailed { refusal, .. } => refusal.code == FailureCode::Busy,
+            _ => false,
+        };
+        is_damage && self.attempt.lock().is_resumed
     }
 
     fn finish(&self, ack: Acknowledgement) -> Acknowledgement {

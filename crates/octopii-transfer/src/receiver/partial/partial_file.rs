@@ -140,9 +140,16 @@ impl PartialFile {
         if identity.header.size.is_none_or(|size| stored <= size) {
             for header in [identity.header, identity.offered] {
                 let resumed = Journal::resume(header, FileHandle::clone(&journal), stored);
-                if let Some((journal, prefix)) = resumed.map_err(failed)? {
-                    temporary.fate.keep();
-                    return Ok(Some((temporary, journal.in_dir(vfs, dir), prefix)));
+                match resumed {
+                    Ok(Some((journal, prefix))) => {
+                        temporary.fate.keep();
+                        return Ok(Some((temporary, journal.in_dir(vfs, dir), prefix)));
+                    }
+                    Ok(None) => {}
+                    Err(e) => {
+                        tracing::warn!(dir = %dir.display(), "cannot read a journal: {e}");
+                        break;
+                    }
                 }
             }
         }

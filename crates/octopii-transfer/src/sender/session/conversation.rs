@@ -91,6 +91,7 @@ impl SendSession {
                 return Ok(None);
             };
             self.resumed.store(have, Ordering::Relaxed);
+            self.attempt.lock().is_resumed = have > 0 && !exists;
             self.set_position(have);
             send.expect_rate(self.plan.rate_limit);
             if let Some(size) = self.size {
