@@ -87,12 +87,13 @@ pub(crate) struct PendingDirMetadata {
 #[derive(Debug)]
 pub(crate) struct ReplacedDir {
     pub(crate) path: PathBuf,
+    /// The hidden files of interrupted transfers do not count.
     pub(crate) is_empty: bool,
 }
 
 impl ReplacedDir {
     pub(super) fn new(root: &TargetDir, path: &Path) -> Self {
-        let is_empty = root.base.list(path).is_ok_and(|mut names| names.next().is_none());
+        let is_empty = root.staging.only_leftovers_in(path).is_some();
         Self { path: path.to_owned(), is_empty }
     }
 }

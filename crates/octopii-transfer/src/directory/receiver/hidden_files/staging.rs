@@ -19,11 +19,12 @@ use parking_lot::Mutex;
 
 use super::kind::RootKind;
 use super::leftovers::{
-    TEMPORARY_SUFFIX, remove_complete_files, remove_files, search, with_write_access,
+    LeftoverFiles, TEMPORARY_SUFFIX, remove_complete_files, remove_files, remove_hidden_dir,
+    search, with_write_access,
 };
 use super::partials::{StagingDir, StagingRetention, TreePartialFiles};
 use crate::Digest;
-use crate::directory::path::{MAX_DIRECTORY_PATH, is_own_name};
+use crate::directory::path::{MAX_DIRECTORY_PATH, is_own_name, is_users_reserved_name};
 use crate::directory::receiver::requested::RequestedFile;
 use crate::protocol::ResumeKey;
 use crate::protocol::name::TEMPORARY_PREFIX;
@@ -311,6 +312,46 @@ impl StagingArea {
     pub(crate) fn is_in_use(&self, path: &Path) -> bool {
         let Some(name) = path.file_name().and_then(PartialName::parse) else { return false };
         self.partials.is_in_use(&self.absolute(path.parent().unwrap_or(path)), &name)
+    }
+
+    /// Returns the content of `dir`, if that is only what interrupted transfers of this user have
+    /// left.
+    pub(crate) fn only_leftovers_in(&self, dir: &Path) -> Option<LeftoverFiles> {
+        let user = staging_name();
+        let mut leftovers = LeftoverFiles::default();
+        for name in self.base.list(dir).ok()? {
+            let path = dir.join(&name);
+            let name = name.as_bytes();
+            if !is_own_name(name) || is_users_reserved_name(name) {
+                return None;
+            }
+
+            let is_of_user = matches!(name.strip_prefix(user.as_bytes()), Some([] | [b'-', ..]));
+            if name.ends_with(TEMPORARY_SUFFIX.as_bytes()) {
+                leftovers.files.push(path);
+            } else if is_of_user && self.is_abandoned(&path) {
+                leftovers.dirs.push(path);
+            } else {
+                return None;
+            }
+        }
+        Some(leftovers)
+    }
+
+    /// Returns whether no running transfer has a partial file in this staging directory.
+    fn is_abandoned(&self, staging: &Path) -> bool {
+        let Ok(mut names) = self.base.list(staging) else { return false };
+        !names.any(|name| self.is_in_use(&staging.join(name)))
+    }
+
+    /// Removes a directory that is empty, or has [only leftovers](Self::only_leftovers_in).
+    pub(crate) fn remove_unused_dir(&self, dir: &Path) -> io::Result<()> {
+        let leftovers = self.only_leftovers_in(dir).unwrap_or_default();
+        remove_files(&*self.base, &leftovers.files)?;
+        for staging in &leftovers.dirs {
+            remove_hidden_dir(&*self.base, staging)?;
+        }
+        self.base.remove_dir(dir)
     }
 
     /// Creates the staging directory for a large file. Returns its absolute path.

@@ -65,7 +65,8 @@ impl TreeReceiver<'_> {
         let (empty, dirs): (Vec<_>, Vec<_>) = dirs.into_iter().partition(|dir| dir.is_empty);
         for ReplacedDir { path, .. } in empty {
             // If the directory stays, the rename fails and reports the entry.
-            if let Err(e) = self.with_disk(move |disk| disk.root.base.remove_dir(&path)).await {
+            let remove = move |disk: &mut ReceiverDisk| disk.root.staging.remove_unused_dir(&path);
+            if let Err(e) = self.with_disk(remove).await {
                 tracing::debug!("cannot remove a directory that an entry replaces: {e}");
             }
         }
