@@ -19,6 +19,7 @@ mod hash_passes;
 mod holes;
 mod holes_by_hand;
 mod hostile;
+mod leftovers;
 mod levels;
 mod many;
 mod names;

@@ -19,6 +19,8 @@ use crate::tree::recording::RecordingDir;
 pub(crate) enum Op {
     Allocate,
     PunchHole,
+    /// Not recorded.
+    Read,
     Write,
     SyncData,
     Rename,
@@ -406,6 +408,7 @@ impl FileLayer for RecordingFile {
     }
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
+        self.1.perhaps_fail(Op::Read)?;
         let n = self.0.read_at(buf, offset)?;
         self.1.read(&mut buf[..n], offset);
         Ok(n)
