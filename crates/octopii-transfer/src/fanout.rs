@@ -7,6 +7,7 @@ pub(crate) mod distribute;
 pub(crate) mod relayed_content;
 pub(crate) mod supplier_plan;
 pub(crate) mod unfinished;
+mod uplink;
 
 use std::sync::Arc;
 

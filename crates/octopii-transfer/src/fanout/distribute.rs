@@ -13,6 +13,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::fanout::context::DistributionContext;
 use crate::fanout::relayed_content::RelayedContent;
+use crate::fanout::uplink;
 use crate::sender::SendOutcome;
 use crate::sender::block_source::{SendSource, StoredSource};
 use crate::sender::content::OutgoingContent;
@@ -99,6 +100,12 @@ pub(crate) async fn distribute(
             reviewing.apply_moves(moves);
         }
     }));
+    let watched = Arc::clone(&context);
+    let service = Arc::clone(&shared);
+    let rate_limit = plan.rate_limit;
+    let watching = async move { uplink::watch(&service, &watched, rate_limit).await };
+    let _watching = AbortOnDropHandle::new(shared.executor.spawn(watching));
+
     let is_straggler: Arc<[bool]> =
         context.peers.iter().map(|peer| shared.is_straggler(peer.addr)).collect();
     // Dropping the set ends its tasks.

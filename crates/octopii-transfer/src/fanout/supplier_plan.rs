@@ -153,6 +153,8 @@ pub(crate) struct SupplierPlan {
     /// End of the chain: the receiver that supplies the next one.
     tail: Option<usize>,
     history: TrialHistory,
+    /// Whether the sender's uplink has shown room. The limit of a chain is then its first receiver.
+    has_spare_uplink: bool,
 }
 
 impl SupplierPlan {
@@ -169,6 +171,7 @@ impl SupplierPlan {
             block_size: block_size.into(),
             tail: None,
             history: TrialHistory::default(),
+            has_spare_uplink: false,
         }
     }
 

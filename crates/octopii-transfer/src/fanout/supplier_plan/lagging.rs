@@ -31,13 +31,32 @@ impl SupplierPlan {
         self.receivers[i].is_suspect = is_suspect;
     }
 
+    /// Records whether the sender's uplink has room.
+    pub(crate) fn set_spare_uplink(&mut self, has_room: bool) {
+        self.has_spare_uplink = has_room;
+    }
+
+    /// Returns the receivers with which the sender can test its uplink: the relayed ones at the
+    /// ends of the chains. After a failed guess, the test would decide nothing.
+    pub(crate) fn uplink_witnesses(&self, now: Duration) -> Vec<usize> {
+        if !self.has_failed_no_guess() {
+            return Vec::new();
+        }
+
+        let is_relayed = |i: usize| self.relay_of(i).is_some() && !self.is_silent(i, now);
+        // The answers of a relay would wait behind its content.
+        let is_last = |&i: &usize| is_relayed(i) && !self.supplied_by(i).any(is_relayed);
+        (0..self.receivers.len()).filter(is_last).collect()
+    }
+
     /// Returns whether the chain of `i` begins with a suspect, and `i` has not tried the sender.
-    /// Nothing in the chain itself shows that its first receiver is slow.
+    /// Nothing in the chain itself shows that its first receiver is slow. It is a suspect if it is
+    /// slow elsewhere, or if it does not fill the sender's uplink.
     pub(super) fn is_behind_suspect(&self, i: usize) -> bool {
         let own = &self.receivers[i];
         let has_suspect_head = self.path(i).last().is_some_and(|head| {
-            self.receivers[head].is_suspect
-                && self.receivers[head].phase == ReceiverPhase::Receiving
+            let head = &self.receivers[head];
+            (head.is_suspect || self.has_spare_uplink) && head.phase == ReceiverPhase::Receiving
         });
         has_suspect_head && !own.is_suspect && !own.was_taken_over && self.has_failed_no_guess()
     }

@@ -144,6 +144,16 @@ fn short_chain_tries_the_sender_only_if_its_head_is_slow_elsewhere() {
 }
 
 #[test]
+fn short_chain_tries_a_sender_whose_uplink_has_room() {
+    let mut plan = SupplierPlan::new(3, 12 * MIB, BLOCK);
+    for i in 0..3 {
+        accept(&mut plan, i, 10 + i as u64, true, 0);
+    }
+    plan.set_spare_uplink(true);
+    assert_eq!(flow(&mut plan, 1..4, 1, &[]).first(), Some(&(1, PlannedSupplier::Sender)));
+}
+
+#[test]
 fn lost_relay_is_bypassed() {
     let mut plan = chain(5);
     flow(&mut plan, 1..5, 12, &[]);

@@ -174,7 +174,7 @@ impl SupplierPlan {
     }
 
     /// Returns the receivers that the sender supplies.
-    pub(super) fn heads(&self) -> impl Iterator<Item = usize> {
+    pub(crate) fn heads(&self) -> impl Iterator<Item = usize> {
         let is_head = |i: &usize| {
             (self.receivers[*i].phase, self.receivers[*i].supply)
                 == (ReceiverPhase::Receiving, PlannedSupplier::Sender)
