@@ -50,7 +50,8 @@ pub fn bind(mut addr: SocketAddr) -> io::Result<Arc<dyn DatagramSocket>> {
         return Err(io::ErrorKind::AddrInUse.into());
     }
 
-    let port = Port { link: LinkState::new(), arrivals: BTreeMap::new(), reader: None };
+    let port =
+        Port { link: LinkState::new(), downlink: None, arrivals: BTreeMap::new(), reader: None };
     network.ports.insert(addr, port);
     let timer = Mutex::new(Box::pin(tokio::time::sleep(Duration::ZERO)));
     Ok(Arc::new(LoopbackSocket { addr, timer, report_closed_port: Mutex::new(None) }))
@@ -59,6 +60,12 @@ pub fn bind(mut addr: SocketAddr) -> io::Result<Arc<dyn DatagramSocket>> {
 /// Changes the link of the socket at `addr`. Datagrams on their way keep their time of arrival.
 pub fn set_link(addr: SocketAddr, link: Link) {
     NETWORK.lock().port(addr).link.link = link;
+}
+
+/// Lets the datagrams to the socket at `addr` pass this link too. A datagram enters the links of
+/// both sockets at once, and arrives when both have carried it.
+pub fn set_downlink(addr: SocketAddr, link: Link) {
+    NETWORK.lock().port(addr).downlink.get_or_insert_with(LinkState::new).link = link;
 }
 
 /// Runs a TCP flow with CUBIC on the link of the socket at `addr`, until the future is dropped.
@@ -95,6 +102,7 @@ struct Network {
 
 struct Port {
     link: LinkState,
+    downlink: Option<LinkState>,
     arrivals: BTreeMap<(Instant, u64), Datagram>,
     reader: Option<Waker>,
 }
@@ -127,12 +135,17 @@ impl Network {
         to: SocketAddr,
         payload: &[u8],
     ) -> Result<(), PortIsClosed> {
-        let Some(arrival) = self.port(from).link.send(payload.len() as u64) else { return Ok(()) };
+        let len = payload.len() as u64;
+        let Some(mut arrival) = self.port(from).link.send(len) else { return Ok(()) };
         if self.firewall.as_mut().is_some_and(|is_dropped| is_dropped(from, to, payload)) {
             return Ok(());
         }
 
         let port = self.ports.get_mut(&to).ok_or(PortIsClosed)?;
+        if let Some(downlink) = &mut port.downlink {
+            let Some(carried) = downlink.send(len) else { return Ok(()) };
+            arrival = arrival.max(carried);
+        }
         if port.arrivals.len() < SOCKET_QUEUE {
             self.sent += 1;
             port.arrivals
