@@ -2,6 +2,7 @@
 //!
 //! Each peer has a transfer of its own. Files that several peers need are sent together.
 
+mod delays;
 mod group;
 mod packs;
 mod plan;

@@ -34,11 +34,13 @@ pub(crate) struct Recipient {
     pub(crate) addr: SocketAddr,
     /// Ends the transfer to this receiver alone.
     pub(crate) cancellation: CancellationToken,
+    /// Whether it belongs at the end of the chain, like a straggler.
+    pub(crate) joins_last: bool,
 }
 
 impl From<SocketAddr> for Recipient {
     fn from(addr: SocketAddr) -> Self {
-        Self { addr, cancellation: CancellationToken::new() }
+        Self { addr, cancellation: CancellationToken::new(), joins_last: false }
     }
 }
 
@@ -106,8 +108,8 @@ pub(crate) async fn distribute(
     let watching = async move { uplink::watch(&service, &watched, rate_limit).await };
     let _watching = AbortOnDropHandle::new(shared.executor.spawn(watching));
 
-    let is_straggler: Arc<[bool]> =
-        context.peers.iter().map(|peer| shared.is_straggler(peer.addr)).collect();
+    let joins_last: Arc<[bool]> =
+        peers.iter().map(|peer| peer.joins_last || shared.is_straggler(peer.addr)).collect();
     // Dropping the set ends its tasks.
     let mut tasks = JoinSet::new();
     for (i, peer) in peers.into_iter().enumerate() {
@@ -115,10 +117,10 @@ pub(crate) async fn distribute(
         let own = TransferPlan { id: plan.id.take(), ..plan.clone() };
         let session = SendSession::new(Arc::clone(&shared), peer.addr, own, Some(size), started);
         let context = Arc::clone(&context);
-        let is_straggler = Arc::clone(&is_straggler);
+        let joins_last = Arc::clone(&joins_last);
         let sending = async move {
-            if is_straggler[i] {
-                let_others_join_first(&context, &is_straggler).await;
+            if joins_last[i] {
+                let_others_join_first(&context, &joins_last).await;
             }
             let mut content = RelayedContent::new(Arc::clone(&context), i);
             let running = Box::pin(session.run(&mut content));
@@ -150,9 +152,9 @@ pub(crate) async fn distribute(
 }
 
 /// The chain has the order in which its receivers accept, and a straggler belongs at its end.
-async fn let_others_join_first(context: &DistributionContext, is_straggler: &[bool]) {
+async fn let_others_join_first(context: &DistributionContext, joins_last: &[bool]) {
     for _ in 0..JOIN_STEPS {
-        if (0..is_straggler.len()).all(|i| is_straggler[i] || context.plan().has_answered(i)) {
+        if (0..joins_last.len()).all(|i| joins_last[i] || context.plan().has_answered(i)) {
             return;
         }
         sleep(JOIN_STEP).await;

@@ -39,6 +39,7 @@ mod resume;
 mod search_memory;
 mod shared;
 mod slots;
+mod slow_hosts;
 mod sources;
 mod status;
 mod stopped;

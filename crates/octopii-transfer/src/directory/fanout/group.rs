@@ -14,12 +14,13 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::packs;
+use super::delays::{Arrival, DelayLedger};
+use super::packs::{self, ChunkTiming};
 use super::plan::{GroupRequestTable, ReadyFiles, SharedFile};
 use crate::directory::protocol::chunk::{LARGE, PACKS_AT_ONCE, chunk_meta};
 use crate::directory::sender::group::{GroupAttempt, GroupDelivery, GroupEvent, GroupLink};
 use crate::directory::sender::pack::{SentFile, chunk_plan};
-use crate::fanout::chain;
+use crate::fanout::{Recipient, chain};
 use crate::sender::SendOutcome;
 use crate::sender::block_source::SendSource;
 use crate::shared::SharedServiceState;
@@ -48,14 +49,15 @@ pub(super) struct PeerGroup {
     /// Id of the transfer, the same for all peers.
     id: TransferId,
     plan: GroupRequestTable,
+    delays: DelayLedger,
     attempts: BTreeMap<usize, GroupAttempt>,
     events: (mpsc::Sender<PeerEvent>, mpsc::Receiver<PeerEvent>),
-    /// Chunks of packs in transfer. Each returns the peers that delayed the others.
-    chunks: JoinSet<Vec<usize>>,
+    /// Chunks of packs in transfer.
+    chunks: JoinSet<ChunkTiming>,
     /// Time at which the last chunk ended.
     idle_since: Instant,
     /// Large files in transfer.
-    large: JoinSet<()>,
+    large: JoinSet<ChunkTiming>,
 }
 
 impl PeerGroup {
@@ -64,6 +66,7 @@ impl PeerGroup {
             shared,
             id,
             plan: GroupRequestTable::default(),
+            delays: DelayLedger::default(),
             attempts: BTreeMap::new(),
             events: mpsc::channel(EVENTS),
             chunks: JoinSet::new(),
@@ -97,12 +100,15 @@ impl PeerGroup {
                     self.handle(peer, event);
                     false
                 }
-                Some(slow) = self.chunks.join_next() => {
+                Some(timing) = self.chunks.join_next() => {
                     self.idle_since = Instant::now();
-                    slow.into_iter().flatten().for_each(|peer| self.plan.set_slow(peer));
+                    self.find_slow_peers(timing.unwrap_or_default());
                     false
                 }
-                Some(_) = self.large.join_next() => continue,
+                Some(timing) = self.large.join_next() => {
+                    self.find_slow_peers(timing.unwrap_or_default());
+                    false
+                }
                 () = sleep(PAUSE), if !self.plan.is_empty() => true,
             };
             self.send_ready(is_quiet);
@@ -122,6 +128,18 @@ impl PeerGroup {
                 }
                 self.plan.request(peer, files, below, Instant::now());
             }
+        }
+    }
+
+    /// Lets the peers that delay the others get their files directly from now on.
+    fn find_slow_peers(&mut self, ChunkTiming { arrivals, late }: ChunkTiming) {
+        // A peer that is known to be slow has distorted the times of the others.
+        let is_telling = arrivals.iter().all(|arrival| self.plan.is_sharing(arrival.peer));
+        if is_telling && let Some(peer) = self.delays.record(&arrivals) {
+            self.plan.set_slow(peer);
+        }
+        for peer in late {
+            self.plan.set_slow(peer);
         }
     }
 
@@ -151,15 +169,24 @@ impl PeerGroup {
         let handle = self.shared.executor.handle().clone();
         for file in large {
             let peers = self.attempts_for(std::slice::from_ref(&file));
-            let peers = peers.into_iter().map(|(_, attempt)| attempt).collect();
-            self.large
-                .spawn_on(relay_large(Arc::clone(&self.shared), self.id, file, peers), &handle);
+            let recipients = self.recipients(&peers);
+            let relaying = relay_large(Arc::clone(&self.shared), self.id, file, peers, recipients);
+            self.large.spawn_on(relaying, &handle);
         }
         for files in chunks {
             let peers = self.attempts_for(&files);
-            self.chunks
-                .spawn_on(packs::relay(Arc::clone(&self.shared), self.id, files, peers), &handle);
+            let recipients = self.recipients(&peers);
+            let shared = Arc::clone(&self.shared);
+            self.chunks.spawn_on(packs::relay(shared, self.id, files, peers, recipients), &handle);
         }
+    }
+
+    fn recipients(&self, peers: &[(usize, GroupAttempt)]) -> Vec<Recipient> {
+        let recipient = |(peer, attempt): &(usize, GroupAttempt)| Recipient {
+            joins_last: self.delays.joins_last(*peer),
+            ..attempt.addr.into()
+        };
+        peers.iter().map(recipient).collect()
     }
 
     /// Returns the attempts that have requested any of these files.
@@ -170,15 +197,18 @@ impl PeerGroup {
     }
 }
 
-/// Relays a large file, and delivers the result to each peer.
+/// Relays a large file, and delivers the result to each peer. `recipients` has the order of
+/// `peers`.
 async fn relay_large(
     shared: Arc<SharedServiceState>,
     tree: TransferId,
     file: SharedFile,
-    peers: Vec<GroupAttempt>,
-) {
+    peers: Vec<(usize, GroupAttempt)>,
+    recipients: Vec<Recipient>,
+) -> ChunkTiming {
     let SharedFile { file, .. } = file;
-    let Some(first) = peers.first() else { return };
+    let (indices, peers): (Vec<_>, Vec<_>) = peers.into_iter().unzip();
+    let Some(first) = peers.first() else { return ChunkTiming::default() };
     tracing::debug!(
         path = %file.path.display(), peers = peers.len(),
         "sending a large file through relays"
@@ -198,12 +228,15 @@ async fn relay_large(
     plan.set_compress(peers.iter().filter_map(|peer| peer.compress).min())
         .on_progress(Arc::new(progress));
     let (tx, mut outcomes) = mpsc::channel(peers.len());
-    let sending =
-        chain(shared, source, peers.iter().map(|peer| peer.addr.into()).collect(), plan, tx);
+    let sending = chain(shared, source, recipients, plan, tx);
+    let mut timing = ChunkTiming::default();
     let delivering = async {
-        while let Some((at, SendOutcome { result, sent_bytes, .. })) = outcomes.recv().await {
+        while let Some((at, SendOutcome { result, sent_bytes, duration, .. })) =
+            outcomes.recv().await
+        {
             let delivery = match result {
                 Ok(receipt) => {
+                    timing.arrivals.push(Arrival { peer: indices[at], after: duration });
                     GroupDelivery::Large(SentFile { resumed: receipt.resumed, sent_bytes })
                 }
                 Err(_) => GroupDelivery::Direct { files: vec![file.clone()], sent_bytes },
@@ -212,4 +245,5 @@ async fn relay_large(
         }
     };
     tokio::join!(sending, delivering);
+    timing
 }

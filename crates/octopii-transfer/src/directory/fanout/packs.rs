@@ -11,12 +11,13 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::delays::Arrival;
 use super::plan::SharedFile;
 use crate::directory::protocol::chunk::{PACKS, chunk_meta};
 use crate::directory::protocol::{self, RECORDS, SMALL, UnpackMessage};
 use crate::directory::sender::group::{GroupAttempt, GroupDelivery, UnpackMessages};
 use crate::directory::sender::pack::{self, FileRequest, PackDigests, RECORD_COST, chunk_plan};
-use crate::fanout::chain;
+use crate::fanout::{Recipient, chain};
 use crate::protocol::blocks::compression::{AUTOMATIC, Compressor};
 use crate::sender::block_source::SendSource;
 use crate::shared::SharedServiceState;
@@ -45,19 +46,29 @@ struct PackPosition {
     files: Range<usize>,
 }
 
-/// Packs the files, relays the chunk, and delivers the result to each peer. Returns the peers that
-/// delayed the others.
+/// How the peers have received a chunk.
+#[derive(Debug, Default)]
+pub(super) struct ChunkTiming {
+    /// In the order of their times.
+    pub(super) arrivals: Vec<Arrival>,
+    /// The peers that were given up, because they delayed the others.
+    pub(super) late: Vec<usize>,
+}
+
+/// Packs the files, relays the chunk, and delivers the result to each peer. `recipients` has the
+/// order of `peers`.
 pub(super) async fn relay(
     shared: Arc<SharedServiceState>,
     tree: TransferId,
     files: Vec<SharedFile>,
     peers: Vec<(usize, GroupAttempt)>,
-) -> Vec<usize> {
+    recipients: Vec<Recipient>,
+) -> ChunkTiming {
     // Compress only if all peers accept it. An automatic level depends on the link, so the chain
     // selects it.
     let compress = peers.iter().map(|(_, attempt)| attempt.compress).min().flatten();
     let fixed = compress.filter(|level| *level != AUTOMATIC);
-    let Some((_, first)) = peers.first() else { return Vec::new() };
+    let Some((_, first)) = peers.first() else { return ChunkTiming::default() };
     let source = Arc::clone(&first.source);
     let digests = PackDigests {
         cache: first.plan.hash_cache.clone(),
@@ -77,12 +88,12 @@ pub(super) async fn relay(
     plan.set_resume(false).set_compress(if fixed.is_none() { compress } else { None });
     let started = Instant::now();
     let idle = plan.idle_timeout;
-    let addrs: Vec<_> = peers.iter().map(|(_, attempt)| attempt.addr.into()).collect();
-    let (tx, mut outcomes) = mpsc::channel(addrs.len());
+    let (tx, mut outcomes) = mpsc::channel(recipients.len());
     let source = SendSource::Chunk(ChunkSource::Memory(bytes));
     let executor = shared.executor.clone();
     let service = Arc::clone(&shared);
-    let sending = AbortOnDropHandle::new(executor.spawn(chain(service, source, addrs, plan, tx)));
+    let sending =
+        AbortOnDropHandle::new(executor.spawn(chain(service, source, recipients, plan, tx)));
     let mut left: BTreeMap<_, _> = peers.iter().cloned().enumerate().collect();
     let (queued_guard, mut all_queued) = mpsc::channel(1);
     let direct = |files: &[SharedFile], peer, sent_bytes| {
@@ -90,13 +101,13 @@ pub(super) async fn relay(
         GroupDelivery::Direct { files: own.map(|shared| shared.file.clone()).collect(), sent_bytes }
     };
     let mut until: Option<Instant> = None;
-    let mut has_arrived = false;
+    let mut arrivals = Vec::new();
     loop {
         let is_straggler = |(_, attempt): &(usize, GroupAttempt)| shared.is_straggler(attempt.addr);
         let next = match until {
             None => outcomes.recv().await,
             // The next chunk must not wait for a peer that is known to be slow or silent.
-            Some(until) if has_arrived && left.values().all(is_straggler) => {
+            Some(until) if !arrivals.is_empty() && left.values().all(is_straggler) => {
                 timeout_at(until.min(Instant::now() + LAST_CHANCE), outcomes.recv())
                     .await
                     .unwrap_or(None)
@@ -107,9 +118,9 @@ pub(super) async fn relay(
         // Peers that take more than about twice as long as the first one get the files directly.
         until.get_or_insert_with(|| Instant::now() + idle.min(GRACE).max(started.elapsed()));
         let Some((peer, attempt)) = left.remove(&at) else { continue };
-        has_arrived |= outcome.result.is_ok();
         let delivery = match outcome.result {
             Ok(_) => {
+                arrivals.push(Arrival { peer, after: outcome.duration });
                 let (messages, files) = unpack_messages(peer, number, &files, &parts);
                 let sent_bytes = outcome.sent_bytes;
                 let queued_guard = queued_guard.clone();
@@ -146,7 +157,8 @@ pub(super) async fn relay(
     if let Some(until) = until {
         let _ = timeout_at(until, all_queued.recv()).await;
     }
-    left.into_values().map(|(peer, _)| peer).collect()
+    let late = left.into_values().map(|(peer, _)| peer).collect();
+    ChunkTiming { arrivals, late }
 }
 
 /// Packs files into a chunk. Blocks.

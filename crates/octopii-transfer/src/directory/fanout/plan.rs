@@ -109,6 +109,11 @@ impl GroupRequestTable {
         }
     }
 
+    /// Returns whether a peer still gets its files together with the others.
+    pub(super) fn is_sharing(&self, peer: usize) -> bool {
+        self.peers.get(&peer).is_some_and(|peer| !peer.is_slow)
+    }
+
     /// Returns whether no file waits.
     pub(super) fn is_empty(&self) -> bool {
         self.requests.is_empty()
