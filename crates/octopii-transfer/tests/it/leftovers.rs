@@ -155,7 +155,7 @@ async fn source_can_change_between_the_attempts() {
             put(scene.home.path(), path, &content(new_len + 1)[1..]);
             let case = format!("{path} with {new_len} bytes to {peers} peers");
             assert_eq!(scene.repeat(&case).await, 0, "{case}");
-            assert_eq!(scene.leftovers("part"), [Path::new(""); 0], "{case}");
+            assert!(scene.leftovers("part").is_empty(), "{case}");
         }
     }
 }

@@ -96,7 +96,7 @@ impl Fleet {
         let start = Instant::now();
         let sending = async {
             self.sender.transfer.execute(self.source.clone().into(), addrs, plan).await;
-            std::future::pending().await
+            std::future::pending::<()>().await;
         };
         let collecting = async {
             while !waiting.is_empty() {
