@@ -31,6 +31,7 @@ use super::node::{self, NodeNetworkConfig, TemporaryNode};
 use super::protocol::message::Request;
 use super::protocol::transport::Transport;
 use super::signals::StopSignal;
+use super::signals::watchdog::MustFinish;
 
 /// What the user learns after a signal during the first logins.
 pub const STOPPED_AT_START: &str = "stopped before the transfer began";
@@ -254,6 +255,7 @@ impl Session {
     /// Stops the node, and waits until the remote sides and their logins have ended.
     pub fn close(self) -> BoxFuture<'static, ()> {
         Box::pin(async move {
+            let _closing = MustFinish::begin();
             let Self { local, context, tasks, .. } = self;
             context.phase.send_replace(SessionPhase::Draining);
             (context.events)(Event::Closing);

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use octopii::internal::direct::Sender;
 use octopii::{Code, Status};
-use octopii_ssh::internal::StopSignal;
+use octopii_ssh::internal::{MustFinish, StopSignal};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -94,6 +94,7 @@ impl<'a> HostRollout<'a> {
     }
 
     pub(super) async fn run(&self, stop: &mut StopSignal) -> Result<(), JobError> {
+        let _switching = MustFinish::begin();
         // A host that has no outcome yet may have the new version.
         let outcomes = RefCell::new(vec![SwitchOutcome::NotRolledBack; self.hosts.len()]);
         let lead = async |at| {
