@@ -20,11 +20,8 @@ use crate::snapshot::stream::StreamedParts;
 /// Contains the [`forced_voters`](SharedMachine::forced_voters).
 const FORCED_VOTERS: &str = "forced-voters";
 
-/// What a dispute means for a node, and how it ends.
-pub(crate) const DISPUTED: &str = "this node has differed from another member, and no majority of \
-    the voters has decided between them, so it sends no snapshots: start all voters. If they \
-    cannot decide, create the file state/repair at a member that is wrong or far behind, and \
-    restart it";
+const DISPUTED: &str = "this node has differed from another member, and no majority of the voters \
+    has decided between them: start all voters, and see `octopii cluster status`";
 
 impl SharedMachine {
     /// Reads the marker of an earlier process, which contains the [`Divergence`]. Without it, the
@@ -84,7 +81,7 @@ impl SharedMachine {
         self.is_disputed.load(Ordering::Relaxed)
     }
 
-    /// Stores that durably, because the other member can be down after a restart.
+    /// Stores that durably, because a recovery must warn of it, and a restart decides nothing.
     pub(crate) async fn set_disputed(&self, is_disputed: bool) {
         if self.is_disputed.swap(is_disputed, Ordering::Relaxed) == is_disputed {
             return;

@@ -6,10 +6,11 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
+use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_rpc::{Bincode, Code, Codec, Context, Router, Status};
-use octopii_transport::NodeId;
+use octopii_transport::{EventKind, NodeId};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{Fatal, RaftError};
 use openraft::raft::{AppendError, TransferLeaderError, TransferLeaderRequest};
@@ -17,7 +18,7 @@ use openraft::{Snapshot, raft};
 use serde_bytes::ByteBuf;
 
 use crate::apply::state::SharedMachine;
-use crate::consensus::background::comparison;
+use crate::consensus::background::comparison::{self, SenderState};
 use crate::consensus::background::dead_leader::DeadLeaderDetector;
 use crate::consensus::request::leader_operations::{AttemptResult, LeaderOperations};
 use crate::consensus::request::read_index::ReadIndex;
@@ -38,6 +39,9 @@ use crate::protocol::types::{LogId, TypeConfig, Vote};
 use crate::protocol::wire::{self, WireVote};
 use crate::released_text::cause;
 use crate::snapshot::received::ReceivedSnapshots;
+
+/// Delay of the refusal of a disputed snapshot. The leader sends the next one soon after it.
+const REFUSAL_DELAY: Duration = Duration::from_secs(3);
 
 /// State that all request handlers share.
 pub(crate) struct MemberService {
@@ -101,6 +105,7 @@ impl MemberService {
         register!(message::FORCE_CHANGE, force_change);
         register!(message::KEEP_STATE, keep_state);
         register!(message::IS_DAMAGED, is_damaged);
+        register!(message::IS_DISPUTED, is_disputed);
         register!(message::MEMBERSHIP, membership);
         register!(message::HELLO, raw hello);
         register!(message::VERSION, version);
@@ -287,8 +292,16 @@ impl MemberService {
             self.machine.discard(path).await;
             return Ok(newer);
         }
-        // A leader of an earlier release sends snapshots in a dispute too.
-        if (self.machine.is_diverged() || self.operations.network.is_disputed())
+        let mut sender = SenderState::Unsuspected;
+        if (segment.number == 0 || segment.is_last) && !self.machine.is_diverged() {
+            sender =
+                comparison::check_sender(&self.local, &self.network, context.peer.node_id).await;
+        }
+        if sender == SenderState::Disputed {
+            self.machine.discard(path).await;
+            return Err(self.refuse_disputed_snapshot(context.peer.node_id).await);
+        }
+        if (self.machine.is_diverged() || sender == SenderState::Confirmed)
             && let Err(error) = self.machine.save_backup().await
         {
             tracing::warn!("refused a received snapshot: {error}");
@@ -311,6 +324,18 @@ impl MemberService {
         };
         self.machine.discard(path).await;
         installed
+    }
+
+    async fn refuse_disputed_snapshot(&self, from: NodeId) -> Status {
+        let message = format!(
+            "node {} stays behind, and refuses the snapshots of node {from}, because their states \
+             differ and no majority has decided for node {from}: start all voters. If the two \
+             still differ, repair the wrong one, as `octopii cluster status` describes",
+            self.local.node_id
+        );
+        self.network.endpoint.monitor().record_repeated(EventKind::Diverged, &message);
+        tokio::time::sleep(REFUSAL_DELAY).await;
+        Status::new(Code::FailedPrecondition, message)
     }
 
     /// Sends a snapshot to a member that found its own snapshot damaged.
@@ -393,6 +418,11 @@ impl MemberService {
 
     async fn is_damaged(&self, _: Context, (): ()) -> HandlerResult<bool> {
         Ok(self.machine.is_damaged())
+    }
+
+    async fn is_disputed(&self, _: Context, (): ()) -> HandlerResult<bool> {
+        self.machine.check_not_diverged().map_err(unavailable)?;
+        Ok(self.network.is_disputed())
     }
 
     async fn version(&self, _: Context, (): ()) -> HandlerResult<message::VersionReply> {

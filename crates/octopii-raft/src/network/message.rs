@@ -52,6 +52,9 @@ pub(crate) const FORCE_CHANGE: &str = "raft.force_change";
 pub(crate) const KEEP_STATE: &str = "raft.keep_state";
 /// Asks whether the receiver has found damage in its store: `()` → a boolean.
 pub(crate) const IS_DAMAGED: &str = "raft.is_damaged";
+/// Asks whether the receiver differs from a member, and no majority has decided: `()` → a
+/// boolean. Fails if the receiver has diverged.
+pub(crate) const IS_DISPUTED: &str = "raft.is_disputed";
 /// Asks whether the sender is a member: `()` → [`MembershipReply`].
 pub(crate) const MEMBERSHIP: &str = "raft.standing";
 /// Asks a node for its identity and state: [`HelloRequest`] → [`HelloReply`].

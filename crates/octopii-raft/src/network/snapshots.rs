@@ -17,7 +17,6 @@ use rustix::io::Errno;
 use tokio::io::AsyncWriteExt;
 use tokio::time::Instant;
 
-use crate::apply::divergence::DISPUTED;
 use crate::apply::headroom::SHORT;
 use crate::apply::state::DIVERGED;
 use crate::network::member_client::{MemberClient, MemberNetwork, NO_ROOM, retry_later};
@@ -77,9 +76,6 @@ impl MemberClient {
     ) -> Result<(), RPCError<TypeConfig>> {
         if self.network.machine.is_diverged() {
             return Err(retry_later(DIVERGED));
-        }
-        if self.network.is_disputed() {
-            return Err(retry_later(DISPUTED));
         }
         let room = self.network.room_beside_store(self.target);
         if !self.snapshot.pause.is_over(room) {

@@ -144,6 +144,29 @@ impl Cluster {
         cluster
     }
 
+    /// Starts three members, of which the third one has refused a snapshot of the first one right
+    /// after its restart. The second one is cut off.
+    async fn with_refused_snapshot(storage: Storage, programs: [Program; 3]) -> Self {
+        let mut cluster = Self::start(storage, &programs, 0).await;
+        // No majority may compare, so the third member stops as soon as it has skipped the command.
+        testing::partition([&cluster.nodes[1]], [&cluster.nodes[0], &cluster.nodes[2]]);
+        cluster.nodes[0].propose("-ann").await.unwrap();
+        assert_eq!(ann(&cluster.nodes[2]).await, "present");
+        cluster.nodes[2].shutdown().await;
+        testing::heal(&cluster.nodes[..2]);
+        sleep(Duration::from_secs(5)).await;
+        cluster.outlast_the_log(0).await;
+        sleep(Duration::from_secs(5)).await;
+
+        testing::partition([&cluster.nodes[1]], [&cluster.nodes[0], &cluster.nodes[2]]);
+        // A running comparison can already have the answer of the second member.
+        sleep(Duration::from_secs(5)).await;
+        cluster.restart(2, programs[2]).await;
+        let third = &cluster.nodes[2];
+        eventually("the refusal", async || has_event_with(third, "refuses the snapshots")).await;
+        cluster
+    }
+
     async fn restart(&mut self, at: usize, program: Program) {
         self.nodes[at].shutdown().await;
         self.nodes[at] = try_start(&self.configs[at], self.storage, program).await.unwrap();
@@ -439,8 +462,42 @@ async fn repair_of_either_member_ends_a_dispute() {
 
 /// With a copy of the leader's state, the third member would outvote the second one.
 #[simulated]
-async fn disputed_leader_sends_no_snapshot_even_after_its_restart() {
-    let mut cluster = Cluster::start(Storage::Disk, &[New, Old, Old], 0).await;
+async fn member_that_differs_keeps_its_state_until_the_leader_is_outvoted() {
+    for storage in [Storage::Disk, Storage::Memory] {
+        let cluster = Cluster::with_refused_snapshot(storage, [New, Old, Old]).await;
+        testing::heal(&cluster.nodes);
+        until_diverged(&cluster.nodes[0]).await;
+        for node in &cluster.nodes[1..] {
+            assert_eq!(ann(node).await, "present");
+        }
+    }
+}
+
+/// After its restart, the second member cannot compare itself with the third one.
+#[simulated]
+async fn member_that_differs_saves_its_state_once_a_majority_confirms_the_leader() {
+    let mut cluster = Cluster::with_refused_snapshot(Storage::Memory, [New, New, Old]).await;
+    cluster.restart(1, New).await;
+    testing::heal(&cluster.nodes);
+    assert_eq!(ann(&cluster.nodes[2]).await, "absent");
+    assert_eq!(cluster.ann_in_saved_state(2).await, "present");
+}
+
+#[simulated]
+async fn member_that_has_refused_a_snapshot_catches_up_after_its_repair() {
+    let mut cluster = Cluster::with_refused_snapshot(Storage::Disk, [New, Old, Old]).await;
+    cluster.nodes[1].shutdown().await;
+    std::fs::write(cluster.state_file(2, "repair"), "").unwrap();
+    cluster.restart(2, New).await;
+    assert!(has_event_with(&cluster.nodes[2], "will count as a vote for that state"));
+    eventually("a write", async || cluster.nodes[0].propose("+bob").await).await;
+    assert_eq!(ann(&cluster.nodes[2]).await, "absent");
+}
+
+/// The third member was behind before the difference arose.
+#[simulated]
+async fn two_good_voters_regain_their_quorum_in_a_dispute() {
+    let mut cluster = Cluster::start(Storage::Disk, &[New, Old, New], 0).await;
     cluster.nodes[2].shutdown().await;
     cluster.nodes[0].propose("-ann").await.unwrap();
     sleep(Duration::from_secs(5)).await;
@@ -448,20 +505,11 @@ async fn disputed_leader_sends_no_snapshot_even_after_its_restart() {
     sleep(Duration::from_secs(5)).await;
     cluster.nodes[1].shutdown().await;
 
-    cluster.restart(0, New).await;
-    cluster.restart(2, Old).await;
-    sleep(Duration::from_secs(10)).await;
-    cluster.restart(1, Old).await;
-    sleep(Duration::from_secs(10)).await;
-    assert!(!is_diverged(&cluster.nodes[1]).await);
-
-    // The operator decides.
-    std::fs::write(cluster.state_file(0, "repair"), "").unwrap();
-    cluster.restart(0, Old).await;
-    for (at, node) in cluster.nodes.iter().enumerate() {
-        assert_eq!(ann(node).await, "present");
-        eventually("the end", async || !cluster.state_file(at, "disputed").exists()).await;
-    }
+    assert!(cluster.state_file(0, "disputed").exists());
+    cluster.restart(2, New).await;
+    eventually("a write", async || cluster.nodes[0].propose("+bob").await).await;
+    assert!(has_event_with(&cluster.nodes[0], "so it receives a snapshot"));
+    assert_eq!(ann(&cluster.nodes[2]).await, "absent");
 }
 
 /// The majority has decided, although the third member has never learnt it.

@@ -6,8 +6,8 @@
 //! After it has applied entries, a follower compares itself with the leader, so an idle cluster
 //! sends nothing. While a node knows of a difference, it compares itself with all members. If a
 //! majority of the voters agrees on another revision, the node has *diverged*, and stops answering
-//! from its state. Until a majority has decided, the state is *disputed*, and the node sends no
-//! snapshots: each copy would be another vote for that state.
+//! from its state. Until a majority has decided, the state is *disputed*, and the node refuses
+//! snapshots of a member that differs: it would lose its state, and then vote for the other one.
 //!
 //! Equal revisions hide a command that all members have skipped. They also hide that two members
 //! have skipped equally many different commands, unless one member was outvoted in between.
@@ -27,7 +27,7 @@ use crate::apply::revisions::Divergence;
 use crate::apply::state::DIVERGED;
 use crate::network::local_node::LocalNode;
 use crate::network::member_client::MemberNetwork;
-use crate::network::message::RevisionSample;
+use crate::network::message::{self, RevisionSample};
 use crate::protocol::member::Member;
 use crate::protocol::types::{StoredMembership, is_majority};
 
@@ -77,6 +77,41 @@ pub(crate) async fn answer(
         network.record_comparison(from, own, other);
     }
     Ok(own)
+}
+
+/// What this node knows of the member whose snapshot would replace its state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SenderState {
+    /// No difference is known.
+    Unsuspected,
+    /// It differs, and no majority has decided for it.
+    Disputed,
+    /// It has differed, and a majority has agreed with it since.
+    Confirmed,
+}
+
+/// Compares this node with the sender `id` of a snapshot now. After a restart, the snapshot can
+/// arrive before the first comparison in the background.
+pub(crate) async fn check_sender(
+    local: &LocalNode,
+    network: &MemberNetwork,
+    id: NodeId,
+) -> SenderState {
+    let (Some(member), Some(own)) = (local.member(id), network.latest_sample()) else {
+        return SenderState::Unsuspected;
+    };
+    if let Err(status) = ask(network, id, &member, own).await {
+        tracing::debug!("cannot compare revisions with node {id}: {status}");
+    }
+    if !network.differences.all().contains_key(&id) {
+        return SenderState::Unsuspected;
+    }
+
+    // Only the sender can tell: the others may have forgotten the entries that this node has.
+    match network.call(id, &member, message::IS_DISPUTED, (), network.check_time()).await {
+        Ok(false) => SenderState::Confirmed,
+        Ok(true) | Err(_) => SenderState::Disputed,
+    }
 }
 
 /// Returns whether there is nothing more to find out until the state or the leader changes.

@@ -4,7 +4,7 @@
 //! that its log has purged. These entries are committed, so the state of every member that has
 //! applied them contains them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use futures_util::future::BoxFuture;
 use octopii_rpc::{Client, Status};
 use octopii_transfer::Transfer;
 use octopii_transport::internal::WorkClass;
-use octopii_transport::{ConnectError, Connection, Endpoint, Executor, NodeId};
+use octopii_transport::{ConnectError, Connection, Endpoint, EventKind, Executor, NodeId};
 use octopii_vfs::Vfs;
 use octopii_wal::WriteAheadLog;
 use openraft::EntryPayload;
@@ -119,11 +119,17 @@ impl SnapshotRecovery {
             ReceivedSnapshots::new(Arc::clone(&self.vfs), incoming(&self.state_dir), admission);
         self.transfer.receive(SNAPSHOT_PURPOSE, SnapshotReceivePolicy(Arc::clone(&received)));
         let deadline = Instant::now() + self.config.bootstrap_timeout;
+        let mut disputed = BTreeSet::new();
         loop {
             let mut failures = Vec::new();
             for (id, member) in &members {
                 let answer = match self.connect(*id, member, &received).await {
-                    Ok(supplier) => request(supplier).await,
+                    Ok(supplier) => {
+                        if self.is_disputed(&supplier).await && disputed.insert(*id) {
+                            self.warn_of_dispute(*id);
+                        }
+                        request(supplier).await
+                    }
                     Err(error) => Err(error),
                 };
                 match answer {
@@ -139,6 +145,27 @@ impl SnapshotRecovery {
             }
             sleep(PAUSE).await;
         }
+    }
+
+    /// Returns `false` if the member does not tell, as in an earlier release.
+    async fn is_disputed(&self, supplier: &SnapshotSupplier) -> bool {
+        let request = wire::encode(&MemberRequest { header: supplier.header, body: () });
+        let asking = self.client.call_on(
+            &supplier.connection,
+            message::IS_DISPUTED,
+            request.into(),
+            CONNECT_TIMEOUT,
+        );
+        asking.await.is_ok_and(|reply| wire::decode(&reply).unwrap_or(false))
+    }
+
+    fn warn_of_dispute(&self, id: NodeId) {
+        let message = format!(
+            "this node asks for the state of node {id}, which has differed from another member \
+             while no majority has decided: the copy can lack acknowledged writes, and will count \
+             as a vote for that state"
+        );
+        self.endpoint.monitor().record(EventKind::Diverged, message);
     }
 
     async fn connect(

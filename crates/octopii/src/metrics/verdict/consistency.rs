@@ -79,12 +79,16 @@ impl Consistency {
                 self.remedy(*id, standing, starting)
             ));
         }
-        for difference in self.undecided() {
+        for difference @ (&(a, b), _) in self.undecided() {
+            let refusal = match [a, b].iter().find(|id| standing.behind.contains(id)) {
+                Some(id) => format!(". Until then, node {id} takes no snapshot from the other one"),
+                None => String::new(),
+            };
             warnings.push(format!(
                 "two members differ, and no majority of the voters has decided between them ({}): \
                  start all voters, and run the same program and the same version of Octopii on \
                  them. If the two still differ, choose the wrong one, create the file \
-                 state/repair in its data directory, and restart it",
+                 state/repair in its data directory, and restart it{refusal}",
                 describe(difference)
             ));
         }

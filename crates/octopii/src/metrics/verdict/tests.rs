@@ -141,6 +141,12 @@ fn only_a_diverged_member_counts_as_failed() {
     assert!(undecided.warnings[0].contains("node 1 has revision 5, and node 3 has 4"));
     assert!(undecided.standing.disputed.contains(&1) && undecided.consistency.differs(1));
 
+    let refusing = judge(&[6], |it| {
+        it.member_faults.differences.extend([(3, difference)]);
+        it.member_faults.behind = Some([3].into());
+    });
+    assert!(refusing.warnings[0].contains("node 3 takes no snapshot"), "{refusing:?}");
+
     let decided = judge(&[6], |it| {
         it.member_faults.differences.extend([(3, difference)]);
         it.member_faults.diverged.extend([3]);
