@@ -56,7 +56,7 @@ pub struct WriteObstacles {
 pub struct MemberFaults {
     /// Members whose revision differs from that of this node.
     pub differences: BTreeMap<NodeId, RevisionDifference>,
-    /// Members that a majority has outvoted, and that no longer answer from their state.
+    /// Members that a majority has outvoted. Once they know it, they answer no reads.
     pub diverged: BTreeSet<NodeId>,
     /// Members that have lost acknowledged entries while this node was the leader.
     pub reverted: BTreeSet<NodeId>,

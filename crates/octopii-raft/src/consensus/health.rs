@@ -48,7 +48,7 @@ impl Consensus {
     pub fn member_faults(&self) -> MemberFaults {
         let local = self.inner.local();
         let network = self.inner.network();
-        let mut diverged = network.differences.diverged();
+        let mut diverged = network.diverged_members();
         diverged.extend(self.is_diverged().then_some(local.node_id));
 
         let due_entry = network.counters.due_entry.load(Ordering::Relaxed);

@@ -1,5 +1,6 @@
 //! Compares the revision of this node with that of another member, at the same log entry.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use octopii_rpc::Status;
@@ -15,6 +16,15 @@ impl MemberNetwork {
     /// includes a difference that was found a moment ago.
     pub(crate) fn is_disputed(&self) -> bool {
         self.machine.is_disputed() || self.differences.has_undecided()
+    }
+
+    /// Returns the other members that have diverged, also those that do not know it yet.
+    pub(crate) fn diverged_members(&self) -> BTreeSet<NodeId> {
+        let mut diverged = self.differences.diverged();
+        if !self.machine.is_diverged() {
+            diverged.extend(self.differences.outvoted());
+        }
+        diverged
     }
 
     /// Returns the sample of this node after the last entry that it has applied.

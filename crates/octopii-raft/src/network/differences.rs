@@ -90,11 +90,19 @@ impl RevisionDifferences {
         self.members.lock().values().map(|mismatch| mismatch.since).min()
     }
 
-    /// Records that a majority of the voters has agreed with this node at the entry `index`.
-    pub(crate) fn record_majority(&self, index: u64) {
-        for mismatch in self.members.lock().values_mut() {
-            mismatch.is_decided |= mismatch.since <= index;
+    /// Records that a majority of the voters has agreed with the sample `own`.
+    pub(crate) fn record_majority(&self, own: RevisionSample) {
+        let mut members = self.members.lock();
+        // The majority says nothing for a state that a snapshot has replaced.
+        members.retain(|_, mismatch| mismatch.own.epoch == own.epoch);
+        for mismatch in members.values_mut() {
+            mismatch.is_decided |= mismatch.since <= own.index;
         }
+    }
+
+    /// Returns the members against which a majority has decided. They may not know it.
+    pub(crate) fn outvoted(&self) -> BTreeSet<NodeId> {
+        self.members.lock().iter().filter(|(_, it)| it.is_decided).map(|(id, _)| *id).collect()
     }
 
     /// Returns whether a member differs, and no majority has decided against it.
@@ -152,6 +160,16 @@ mod tests {
         assert_eq!(differences.diverged(), [2].into());
         differences.record(2, sample(11, 51, 1), sample(11, 51, 3));
         assert!(differences.is_empty());
+    }
+
+    #[test]
+    fn majority_for_a_replaced_state_outvotes_nobody() {
+        let differences = RevisionDifferences::default();
+        differences.record(2, sample(10, 50, 1), sample(10, 49, 2));
+        differences.record(3, sample(20, 59, 7), sample(20, 60, 3));
+        differences.record_majority(sample(20, 59, 7));
+        assert_eq!(differences.outvoted(), [3].into());
+        assert!(!differences.has_undecided());
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use octopii::identity::{PeerRole, local_authority};
-use octopii::internal::{BackupMark, restored_mark};
+use octopii::internal::{BackupMark, Verdict, restored_mark};
 use octopii::metrics::{EventKind, NotReady};
 use octopii::raft::{
     ConsensusError, DiskStateMachine, MachineError, Recovery, Rejected, SnapshotSource,
@@ -547,7 +547,23 @@ async fn member_that_died_before_it_was_outvoted_can_be_removed() {
     cluster.nodes[2].shutdown().await;
 
     let _second = try_start(&cluster.configs[1], Storage::Disk, New).await.unwrap();
+    let operator = cluster.operator(&[0]);
+    let members = operator.status_of(cluster.configs[0].bind).await.unwrap().members;
+    eventually("the decision", async || {
+        let report = operator.report_of(&cluster.configs[0].bind.into()).await.unwrap();
+        Verdict::new(&members, &[], &[report], &|_| false).consistency.diverged == [3].into()
+    })
+    .await;
     eventually("the removal", async || cluster.nodes[0].remove_member(3).await).await;
+}
+
+#[simulated]
+async fn diverged_voter_decides_no_dispute() {
+    let mut cluster = Cluster::with_diverged_third(Storage::Disk).await;
+    cluster.restart(0, Old).await;
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(ann(&cluster.nodes[0]).await, "present");
+    assert!(cluster.state_file(0, "disputed").exists());
 }
 
 /// With its vote, the two faulty members would be the majority.

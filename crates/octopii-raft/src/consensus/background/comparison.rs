@@ -199,8 +199,8 @@ async fn judge(
         return;
     }
 
-    if is_majority(membership, &agreeing) {
-        network.differences.record_majority(own.index);
+    if !machine.is_diverged() && is_majority(membership, &(&agreeing - &diverged)) {
+        network.differences.record_majority(own);
         if !network.differences.has_undecided() {
             machine.set_disputed(false).await;
         }

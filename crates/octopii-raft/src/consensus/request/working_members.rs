@@ -245,7 +245,7 @@ fn enter_differences(
     network: &MemberNetwork,
     agreeing: &BTreeSet<NodeId>,
 ) {
-    standing.add_diverged(&network.differences.diverged());
+    standing.add_diverged(&network.diverged_members());
     let differing: BTreeSet<_> = network.differences.all().into_keys().collect();
     let undecided = &differing - &standing.diverged;
     if is_majority(&local.membership(), agreeing) {

@@ -10,12 +10,14 @@ use crate::service::health::Report;
 /// What the reports say about the data of the members.
 #[derive(Debug, Clone, Default)]
 pub struct Consistency {
-    /// Members that a majority has outvoted, and that no longer answer from their state.
+    /// Members that a majority has outvoted. Once they know it, they answer no reads.
     pub diverged: BTreeSet<NodeId>,
     /// Members that have lost entries which they had acknowledged.
     pub reverted: BTreeSet<NodeId>,
-    /// Members that do not call themselves diverged. The others learn that at the next comparison.
+    /// Members that report no fault of their state. The others learn that at the next comparison.
     unmarked: BTreeSet<NodeId>,
+    /// Members that report a difference, but do not call themselves diverged.
+    unaware: BTreeSet<NodeId>,
     /// The differences by the pair of members, of which the first has reported it.
     differences: BTreeMap<(NodeId, NodeId), RevisionDifference>,
 }
@@ -27,7 +29,12 @@ impl Consistency {
             let faults = &report.member_faults;
             all.diverged.extend(faults.diverged.iter().filter(|id| is_member(id)));
             if !faults.diverged.contains(&report.node_id) {
-                all.unmarked.insert(report.node_id);
+                let set = if faults.differences.is_empty() {
+                    &mut all.unmarked
+                } else {
+                    &mut all.unaware
+                };
+                set.insert(report.node_id);
             }
             all.reverted.extend(faults.reverted.iter().filter(|id| is_member(id)));
             for (&other, &difference) in faults.differences.iter().filter(|(id, _)| is_member(id)) {
@@ -72,9 +79,13 @@ impl Consistency {
         for id in &self.diverged {
             let mut involved = self.differences.iter().filter(|((a, b), _)| a == id || b == id);
             let example = involved.next().map(|it| format!(" ({})", describe(it)));
+            let effect = if self.unaware.contains(id) {
+                "but it does not know that yet, and still answers reads"
+            } else {
+                "so it answers no reads"
+            };
             warnings.push(format!(
-                "node {id} has diverged from a majority of the voters{}, so it answers no reads: \
-                 {}",
+                "node {id} has diverged from a majority of the voters{}, {effect}: {}",
                 example.unwrap_or_default(),
                 self.remedy(*id, standing, starting)
             ));

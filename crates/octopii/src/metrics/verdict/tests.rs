@@ -177,6 +177,16 @@ fn repair_is_advised_only_if_it_can_work_and_has_not_begun() {
     assert!(advice(&[3, 6], 3, starting).ends_with("so wait"));
     // The report of node 2 no longer has the mark.
     assert!(advice(&[6], 2, |_| {}).ends_with("so wait"));
+
+    let difference = RevisionDifference { index: 7, own_revision: 5, other_revision: 4 };
+    let mut reports = [1, 2].map(|node_id| Report { node_id, ..Report::default() });
+    reports[0].member_faults.diverged.insert(2);
+    reports[1].member_faults.differences.insert(1, difference);
+    let status = leader(1, 2);
+    let unaware = Verdict::new(&status.members, &[&status], &reports, &|id| id == 6);
+    for part in ["still answers reads", "state/repair"] {
+        assert!(unaware.warnings[0].contains(part), "{unaware:?}");
+    }
 }
 
 #[test]

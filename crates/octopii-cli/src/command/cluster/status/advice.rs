@@ -17,10 +17,12 @@ pub(super) fn for_member(health: &ClusterHealth, member: &Member) -> Option<Stri
         || format!("node {id} does not vote: `{}` makes it a voter", command("cluster promote"));
     let removal = || command(if *voter { "cluster replace" } else { "cluster remove" });
     // The warnings of the verdict explain these.
-    let explained = [&verdict.revoked, &verdict.refused, &verdict.consistency.diverged];
-    if explained.iter().any(|ids| ids.contains(id)) {
+    let needs_repair = verdict.consistency.diverged.contains(id) && !verdict.silent.contains(id);
+    if needs_repair || verdict.revoked.contains(id) || verdict.refused.contains(id) {
         return None;
     }
+    let disputed = &verdict.standing.disputed;
+    let can_decide = *voter && !disputed.is_empty() && !disputed.contains(id);
     let Some((found, node)) = health.cluster.answering_at().find(|(_, node)| node.node_id == *id)
     else {
         if verdict.explains_silence(*id) {
@@ -30,7 +32,7 @@ pub(super) fn for_member(health: &ClusterHealth, member: &Member) -> Option<Stri
             format!(
                 "node {id} answers the other members, but this command does not reach it at {addr}"
             )
-        } else if verdict.silent.contains(id) && *voter && !verdict.standing.disputed.is_empty() {
+        } else if verdict.silent.contains(id) && can_decide {
             format!("node {id} does not answer: start it, so that it decides between the members")
         } else if verdict.silent.contains(id) {
             format!("node {id} does not answer: start it, or run `{}`", removal())
@@ -143,6 +145,20 @@ mod tests {
             has_majority: true,
             outcome: Ok(()),
         }
+    }
+
+    #[test]
+    fn silent_voter_with_a_bad_state_can_be_replaced() {
+        let mut health = health(&AdviceCase { is_dialled: Some(false), ..UNSEEN });
+        let advice = |health: &ClusterHealth| for_member(health, &health.cluster.members[0]);
+        health.verdict.standing.disputed = [2, 3].into();
+        assert!(advice(&health).unwrap().contains("so that it decides"));
+        health.verdict.standing.disputed = [1, 2].into();
+        assert!(!advice(&health).unwrap().contains("so that it decides"));
+
+        health.verdict.standing.disputed.clear();
+        health.verdict.consistency.diverged.insert(1);
+        assert!(advice(&health).unwrap().contains("cluster replace 1"));
     }
 
     #[test]
