@@ -241,13 +241,15 @@ fn removal_waits_for_a_voter_that_applies_slowly_and_can_be_forced() {
     });
     assert_eq!(object(&forced)["may_lose_writes"], true);
     assert!(stderr(&forced).contains("can lose acknowledged writes"), "{forced:?}");
+    assert!(!stderr(&forced).contains("waiting until"), "{forced:?}");
     drop(gate);
 }
 
 /// Node 2 never has the latest entry, however long the leader asks.
 #[test]
 fn leader_is_removed_beside_a_voter_that_always_lags() {
-    const LAG: usize = 4;
+    // These commands take longer than one attempt of the leader.
+    const LAG: usize = 20;
     let proposed = Arc::new(AtomicUsize::new(0));
     let seen = Arc::clone(&proposed);
     let applied = AtomicUsize::new(0);

@@ -135,6 +135,7 @@ pub(super) async fn start(options: ConsensusOptions) -> Result<ConsensusInner, S
         metrics: Arc::default(),
         data_metrics: Arc::default(),
         snapshots_in_transit: watch::Sender::new(None),
+        unconfirmed_entry: Arc::default(),
         snapshot_damaged_at: Arc::default(),
     };
     let old_log_end = new_cluster::begin(&wal, &mut log, node_id, incarnation).await?;

@@ -24,6 +24,13 @@ const PAUSE: Duration = Duration::from_secs(1);
 const NO_QUORUM: &str = "no node has reached a quorum, which a change of the members needs: start \
     a majority of the voters, and see `octopii cluster status`. The change may still take effect";
 
+/// What a change does if no remaining voter has applied the log of the leader.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum IfUnconfirmed {
+    Retry,
+    Fail,
+}
+
 impl Client {
     /// Returns the state of one member and its view of the cluster.
     pub async fn status_of(&self, node: impl Into<Address>) -> Result<NodeStatus, Status> {
@@ -42,6 +49,22 @@ impl Client {
     /// client. It logs a warning with the cause of such a wait.
     #[compile_once]
     pub async fn change_membership(&self, change: &MembershipChange) -> Result<(), Status> {
+        self.change_members(change, IfUnconfirmed::Retry).await
+    }
+
+    /// Like [`change_membership`](Self::change_membership), but returns the first refusal that
+    /// [`force_removal`](Self::force_removal) would override.
+    #[doc(hidden)]
+    #[compile_once]
+    pub async fn change_before_force(&self, change: &MembershipChange) -> Result<(), Status> {
+        self.change_members(change, IfUnconfirmed::Fail).await
+    }
+
+    async fn change_members(
+        &self,
+        change: &MembershipChange,
+        rule: IfUnconfirmed,
+    ) -> Result<(), Status> {
         let learner = match change {
             MembershipChange::Promote { id } | MembershipChange::Replace { new: id, .. } => {
                 Some(*id)
@@ -49,7 +72,7 @@ impl Client {
             _ => None,
         };
         let end = self.executor().deadline(self.timeout);
-        self.ask_until_caught_up(end, MEMBER, Bincode::encode(change)?.into(), learner).await
+        self.ask_until_caught_up(end, MEMBER, Bincode::encode(change)?.into(), learner, rule).await
     }
 
     /// Removes the member `id`, and gives its vote to a `successor`, even if only diverged voters
@@ -59,7 +82,8 @@ impl Client {
     pub async fn force_removal(&self, id: NodeId, successor: Option<NodeId>) -> Result<(), Status> {
         let body = Bincode::encode(&(id, successor))?.into();
         let end = self.executor().deadline(self.timeout);
-        match self.ask_until_caught_up(end, FORCE_REMOVAL, body, successor).await {
+        let rule = IfUnconfirmed::Retry;
+        match self.ask_until_caught_up(end, FORCE_REMOVAL, body, successor, rule).await {
             // A node of an earlier release can only ask for the ordinary change.
             Err(status) if status.code == Code::Unimplemented => {}
             answer => return answer,
@@ -68,7 +92,8 @@ impl Client {
             Some(new) => MembershipChange::Replace { old: id, new },
             None => MembershipChange::Remove { id },
         };
-        self.ask_until_caught_up(end, MEMBER, Bincode::encode(&change)?.into(), successor).await
+        self.ask_until_caught_up(end, MEMBER, Bincode::encode(&change)?.into(), successor, rule)
+            .await
     }
 
     /// Repeats a change while it is refused only because the `learner` or another member is
@@ -79,6 +104,7 @@ impl Client {
         method: &str,
         body: Bytes,
         learner: Option<NodeId>,
+        rule: IfUnconfirmed,
     ) -> Result<(), Status> {
         let mut reported = None;
         loop {
@@ -88,6 +114,7 @@ impl Client {
             };
             let Some(delay) = ChangeDelay::of(&refusal) else { return Err(refusal) };
             let attempt_time = match delay {
+                ChangeDelay::Unconfirmed if rule == IfUnconfirmed::Fail => return Err(refusal),
                 // Only another attempt can tell, and its refusal would take as long.
                 ChangeDelay::Unconfirmed => PAUSE + (self.executor().now() - begun),
                 ChangeDelay::LearnerBehind => PAUSE,

@@ -56,7 +56,7 @@ pub(super) async fn force(
             Some(new) => MembershipChange::Replace { old, new },
             None => MembershipChange::Remove { id: old },
         };
-        match client.change_membership(&change).await {
+        match client.change_before_force(&change).await {
             Err(refusal) if ChangeDelay::of(&refusal) == Some(ChangeDelay::Unconfirmed) => {
                 warn_of_loss("none of them has applied the log in time");
                 may_lose_writes = true;

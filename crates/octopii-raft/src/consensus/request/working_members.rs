@@ -21,6 +21,9 @@ use crate::protocol::wire::WireVote;
 /// Pause between two requests to a member.
 const PAUSE: Duration = Duration::from_millis(100);
 
+/// Time after a refusal within which a change counts as the next attempt of the same client.
+const RETRY_TIME: Duration = Duration::from_secs(10);
+
 /// Why the voters cannot change now. The texts say what is wrong with the members.
 pub(super) enum VoterChangeError {
     /// The current voters commit nothing. The change would stay in the log, and take effect at some
@@ -118,8 +121,13 @@ pub(super) async fn check_change(
     }
 
     // A member that was starting or slow during the comparison can have diverged unnoticed.
+    // The attempts share their entry too, because a voter can lag by more than one attempt.
+    let earlier = network.unconfirmed_entry.lock().take();
+    let earlier = earlier.filter(|(_, at)| begun.saturating_duration_since(*at) < RETRY_TIME);
+    let own = earlier.and_then(|(index, _)| network.sample_at(index)).or(own);
     while loss == StateLoss::Refused && agreeing.is_disjoint(voters) {
         if Instant::now() + PAUSE >= end_for_slow {
+            *network.unconfirmed_entry.lock() = own.map(|own| (own.index, Instant::now()));
             return Err(VoterChangeError::Unconfirmed);
         }
         sleep_until(Instant::now() + PAUSE).await;
