@@ -193,7 +193,8 @@ async fn copy(
 /// Warns if members differ and no majority has decided between them, and returns whether they do.
 /// Returns `None` if no member tells, which must not prevent a backup.
 async fn warn_of_dispute(client: &Client) -> Option<bool> {
-    let cluster = ClusterStatus::query(client).await;
+    // Each member compares itself with the leader, so the leader knows of every difference.
+    let cluster = ClusterStatus::query_leader(client).await;
     let cluster = cluster.inspect_err(|e| tracing::debug!("cannot get the status: {e}")).ok()?;
     let reports = cluster.reports(client).await;
     if reports.is_empty() {
