@@ -96,12 +96,23 @@ pub(crate) async fn run(cx: &mut CommandContext, args: NodeArgs) -> Result<(), F
         }
     };
     systemd::stopping();
-    cx.close().await;
+    tokio::select! {
+        () = cx.close() => {}
+        never = ignore_signals() => match never {},
+    }
     // Report files that were acknowledged during the shutdown.
     while let Ok(chunk) = arrivals.try_recv() {
         printer::received_file(output, &chunk);
     }
     outcome
+}
+
+/// Keeps further signals from cutting a shutdown short. Its drain has a time limit of its own.
+async fn ignore_signals() -> Infallible {
+    while let Ok(stop) = StopSignal::listen() {
+        stop.0.await;
+    }
+    std::future::pending().await
 }
 
 /// Waits until the node has its place in the cluster, and prints whether it is ready. With

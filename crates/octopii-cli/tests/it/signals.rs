@@ -1,6 +1,6 @@
 //! Tests that SIGTERM and SIGINT end a command that the kernel would let run, but not too early.
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use rustix::io::ioctl_fionread;
 use rustix::process::Signal;
 
 use crate::kv::Store;
-use crate::members::{addresses, alone};
+use crate::members::{addresses, alone, ready};
 use crate::{Home, is_running, signal, signal_if_running, succeeded};
 
 /// Kills its process when it is dropped.
@@ -53,6 +53,43 @@ fn signal_ends_a_command_whose_output_is_blocked() {
     for mut process in stalled {
         assert_eq!(process.exit_code(), Some(130));
     }
+}
+
+#[test]
+fn node_completes_its_drain_after_a_second_signal() {
+    let home = Home::new();
+    let [addr] = addresses();
+    // The drain takes longer than the watchdog waits for a reaction.
+    std::fs::write(home.path().join("node.toml"), "[rpc]\ndrain_timeout = \"9s\"\n").unwrap();
+    let member = format!("--member=1={addr}");
+    let mut node =
+        ready(&home, "node1", &["--config=node.toml", "--id=1", "--bind", &addr, &member]);
+
+    // Nobody reads this backup, which is too large for the buffers, so its call does not end.
+    let mut value = vec![0; 900_000];
+    for key in 0..30 {
+        std::fs::File::open("/dev/urandom").unwrap().read_exact(&mut value).unwrap();
+        std::fs::write(home.path().join("value"), &value).unwrap();
+        let key = key.to_string();
+        succeeded(&home.run(&[
+            "kv",
+            "put",
+            &key,
+            "--file=value",
+            "--timeout=60s",
+            "--node",
+            &addr,
+        ]));
+    }
+    let mut backup = home.command(&["cluster", "backup", "-", "--node", &addr]);
+    let backup = Process(backup.stdout(Stdio::piped()).spawn().unwrap());
+    let pipe = backup.0.stdout.as_ref().unwrap();
+    eventually_blocking("the backup", || ioctl_fionread(pipe).unwrap() > 0);
+
+    signal(node.child.id(), Signal::TERM);
+    std::thread::sleep(Duration::from_secs(2));
+    signal(node.child.id(), Signal::TERM);
+    assert_eq!(node.child.wait().unwrap().code(), Some(0));
 }
 
 /// Starts a `kv` command, and returns it with the process id of the `script` that it runs.
