@@ -8,6 +8,7 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 use octopii::OctopiiRuntime;
@@ -33,6 +34,9 @@ Usage: octopii rsync [OPTION]... SOURCE... [[USER@]HOST:]DESTINATION
 Paths, options and exit codes are those of `man rsync`. You can also run this program through a symlink named rsync. \
 An option that is not listed here is refused with exit code 4.
 ";
+
+/// A signal within this time repeats the first one: `timeout` signals its child and the group.
+const ECHO_TIME: Duration = Duration::from_millis(500);
 
 /// How a call has ended.
 #[derive(Debug, Clone, Copy)]
@@ -110,8 +114,21 @@ async fn try_run(
     let events = Arc::new(move |event| shared.lock().print(event));
     let host_writes_in_place =
         options.inplace && !options.dry_run && paths.host.is_some() && !paths.is_pull;
-    let outcome = run.copy(options, paths, events).await;
-    finish_own_writes(&printer).await;
+
+    // The second signal can arrive while the copy is still stopping.
+    let stopping = Arc::clone(&run.stopping);
+    let mut second_signal = None;
+    let listening = async {
+        stopping.notified().await;
+        tokio::time::sleep(ECHO_TIME).await;
+        second_signal = StopSignal::listen().ok();
+        std::future::pending().await
+    };
+    let outcome = tokio::select! {
+        outcome = run.copy(options, paths, events) => outcome,
+        never = listening => never,
+    };
+    finish_own_writes(&printer, second_signal).await;
 
     let mut printer = printer.lock();
     if host_writes_in_place
@@ -127,14 +144,14 @@ async fn try_run(
 }
 
 /// Lets the running writes of `--inplace` finish. If a further signal ends the wait, names their
-/// files.
-async fn finish_own_writes(printer: &Mutex<Printer>) {
+/// files. `listener` can already have that signal.
+async fn finish_own_writes(printer: &Mutex<Printer>, listener: Option<StopSignal>) {
     let running = WRITES.close();
     if running.is_empty() {
         return;
     }
     // Without a listener, the wait is still right.
-    let mut stop = StopSignal::listen().unwrap_or_else(|_| StopSignal::never());
+    let mut stop = listener.or_else(|| StopSignal::listen().ok()).unwrap_or_else(StopSignal::never);
     for path in running.iter().map(|path| display_path(path)) {
         printer.lock().warn(&format!(
             "finishing the write into {path}; if you interrupt again, the file is left as a mix \

@@ -19,7 +19,7 @@ use octopii_ssh::internal::{
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tempfile::TempDir;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use super::paths::{self, RunPaths};
 use crate::change::Change;
@@ -60,11 +60,13 @@ pub(super) struct Run<'a> {
     local: Option<TemporaryNode>,
     /// Holds the destination of `--list-only`.
     scratch: Option<TempDir>,
+    /// Notified when a signal stops the copy.
+    pub(super) stopping: Arc<Notify>,
 }
 
 impl<'a> Run<'a> {
     pub(super) fn new(runtime: &'a OctopiiRuntime, ssh_events: ssh::EventCallback) -> Self {
-        Self { runtime, ssh_events, local: None, scratch: None }
+        Self { runtime, ssh_events, local: None, scratch: None, stopping: Arc::default() }
     }
 
     /// Fails if the run as a whole cannot begin or go on. All other failures are events.
@@ -100,8 +102,12 @@ impl<'a> Run<'a> {
 
         let signal =
             StopSignal::listen().and_then(StopSignal::or_hangup).map_err(ssh::Error::from)?;
-        // A file can be past the last check of its transfer, and still wait for its backup.
-        let mut stop = StopSignal(Box::pin(signal.0.map(|()| drop(WRITES.close()))));
+        let stopping = Arc::clone(&self.stopping);
+        let mut stop = StopSignal(Box::pin(signal.0.map(move |()| {
+            // A file can be past the last check of its transfer, and still wait for its backup.
+            WRITES.close();
+            stopping.notify_one();
+        })));
 
         let sender = SendingEnd {
             options: Arc::clone(&options),
