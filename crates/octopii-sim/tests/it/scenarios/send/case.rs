@@ -68,6 +68,8 @@ pub(super) enum SourceChange {
 #[derive(Debug, Clone)]
 pub(super) struct HostCase {
     pub(super) latency: Duration,
+    /// It reorders the datagrams of the host.
+    pub(super) jitter: Duration,
     pub(super) is_slow: bool,
     pub(super) blocks_udp: bool,
     /// Whether it has the home directory of the first host.
@@ -290,6 +292,7 @@ impl HostCase {
         let lingers = LostSide::Lingers(Duration::from_secs(8));
         Self {
             latency: Duration::from_millis(rng.pick(&[1, 1, 5, 20])),
+            jitter: Duration::from_millis(rng.pick(&[0, 2])),
             is_slow: false,
             blocks_udp: rng.one_in(5),
             shares_home: false,

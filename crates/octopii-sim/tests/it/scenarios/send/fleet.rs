@@ -21,7 +21,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep};
 
-use super::case::{Case, FAST_RATE, JobKind, LoginFate, Loss, LossMoment, TIMEOUT};
+use super::case::{Case, FAST_RATE, HostCase, JobKind, LoginFate, Loss, LossMoment, TIMEOUT};
 use super::disk::ProcessDisk;
 use super::login::{PIPE, PendingLogin, SimulatedSsh, carry, exit_with, then_wait};
 use super::machine::{Computer, Process, Role};
@@ -33,9 +33,6 @@ pub(super) const QUESTION: Duration = TIMEOUT.saturating_add(Duration::from_secs
 
 /// Duration of the command after a switch.
 const HOOK_TIME: Duration = Duration::from_secs(3);
-
-/// Bytes that the link to a slow host lets through at once.
-const BURST: f64 = 100_000.0;
 
 /// The job of a release whose command fails for the second version.
 pub(super) const BREAKING_JOB: &[u8] = b"breaks";
@@ -83,9 +80,9 @@ struct HostJobs {
 
 impl Fleet {
     pub(super) fn new(case: Case, dir: &Path) -> Self {
-        let computer = |number: u8, rate, latency| Computer {
+        let computer = |number: u8, link| Computer {
             ip: Ipv4Addr::new(10, 0, 0, number).into(),
-            link: Link { rate, latency, ..Link::default() },
+            link,
             state_dir: dir.join(format!("state{number}")),
             names: Arc::default(),
         };
@@ -93,12 +90,14 @@ impl Fleet {
         let mut hosts = Vec::new();
         for (number, host) in (1..).zip(case.all_hosts()) {
             homes.push(dir.join(format!("home{}", if host.shares_home { 1 } else { number })));
-            hosts.push(computer(number, host.rate(), host.latency));
+            let HostCase { latency, jitter, .. } = *host;
+            let link = Link { rate: host.rate(), latency, jitter, ..Link::default() };
+            hosts.push(computer(number, link));
         }
 
         homes.truncate(case.hosts.len());
 
-        let user = computer(100, 4 * FAST_RATE, Duration::from_millis(1));
+        let user = computer(100, Link { rate: 4 * FAST_RATE, ..Link::default() });
         Self { case, local: dir.join("local"), homes, user, hosts }
     }
 
@@ -131,23 +130,11 @@ impl Fleet {
         command
     }
 
-    /// Lets the firewalls and the slow links of `case` drop datagrams from now on.
-    pub(super) fn filter_datagrams(&self, case: &Case) {
-        let hosts: Vec<_> = self.hosts.iter().map(|it| it.ip).zip(case.hosts.clone()).collect();
-        let mut allowance = BURST;
-        let mut refilled = Instant::now();
-        loopback::drop_where(move |_, to, payload| {
-            let Some((_, host)) = hosts.iter().find(|host| host.0 == to.ip()) else { return false };
-            if host.blocks_udp || !host.is_slow {
-                return host.blocks_udp;
-            }
-
-            let idle = std::mem::replace(&mut refilled, Instant::now()).elapsed();
-            allowance = BURST.min(allowance + idle.as_secs_f64() * host.rate() as f64);
-            let is_dropped = allowance < payload.len() as f64;
-            allowance -= if is_dropped { 0.0 } else { payload.len() as f64 };
-            is_dropped
-        });
+    /// Lets the firewalls of the hosts drop their datagrams.
+    pub(super) fn raise_firewalls(&self) {
+        let hosts = self.hosts.iter().zip(&self.case.hosts);
+        let closed: Vec<_> = hosts.filter(|(_, it)| it.blocks_udp).map(|(it, _)| it.ip).collect();
+        loopback::drop_where(move |_, to, _| closed.contains(&to.ip()));
     }
 }
 

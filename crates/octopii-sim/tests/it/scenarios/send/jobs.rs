@@ -35,7 +35,7 @@ pub(super) async fn run(fleet: &Fleet) {
             files::create(path, *shape, generation, change);
         }
     };
-    fleet.filter_datagrams(&case.healthy());
+    fleet.raise_firewalls();
 
     if matches!(case.job, JobKind::Release { .. }) {
         create(1, SourceChange::Shorter);
@@ -55,7 +55,6 @@ pub(super) async fn run(fleet: &Fleet) {
     let locked = case.hosts.iter().zip(&places.destinations).filter(|(host, _)| host.is_locked);
     let _locks: Vec<_> = locked.map(|(_, dir)| files::lock(dir, &places.sources[0])).collect();
 
-    fleet.filter_datagrams(case);
     let command = fleet.command(case.clone());
     let (result, ()) = tokio::join!(run_job(&command, &places), run_rival(fleet));
     tracing::info!("the command ends after {:.2?}: {result:?}", command.recorder.begun.elapsed());

@@ -116,6 +116,10 @@ impl Machine for Process {
         let socket = loopback::bind(SocketAddr::new(self.computer.ip, config.bind.port()))?;
         config.bind = socket.local_addr()?;
         loopback::set_link(config.bind, self.computer.link);
+        loopback::set_downlink(
+            config.bind,
+            Link { rate: self.computer.link.rate, ..Link::default() },
+        );
         *self.socket.0.lock() = Some(socket);
         self.started.get_or_init(Instant::now);
 
