@@ -40,6 +40,8 @@ pub(super) struct DestinationLogins {
     events: EventCallback,
     target: HostPath,
     request: Request,
+    /// The port that the user has chosen, or 0.
+    chosen_port: u16,
     retries: u32,
     is_watch: bool,
     /// Its sender ends with the command.
@@ -68,6 +70,7 @@ impl DestinationLogins {
             logins,
             events,
             target,
+            chosen_port: request.port,
             request,
             retries: hosts.retries,
             is_watch: hosts.is_watch,
@@ -150,6 +153,10 @@ impl DestinationLogins {
     ) -> Result<Login, Error> {
         let is_running_watch = self.is_watch && first.is_none();
         let mut retries = if login_request.is_first { self.retries } else { 0 };
+        if login_request.is_first {
+            // A lost remote side of the source host can still be sending to the earlier port.
+            self.request.port = self.chosen_port;
+        }
         let login = loop {
             let error = match self.log_in(first.take(), &login_request).await {
                 Ok(login) => break login,
