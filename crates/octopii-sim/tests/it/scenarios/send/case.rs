@@ -63,6 +63,8 @@ pub(super) enum SourceChange {
     Content,
     Shorter,
     Longer,
+    /// The directory with the large file has become a file.
+    Type,
 }
 
 #[derive(Debug, Clone)]
@@ -142,6 +144,7 @@ impl Case {
             SourceChange::Content,
             SourceChange::Shorter,
             SourceChange::Longer,
+            SourceChange::Type,
         ];
         let has_earlier_attempt = rng.one_in(if job == JobKind::Get { 2 } else { 5 });
         case.earlier_attempt = has_earlier_attempt.then(|| rng.pick(&changes));
@@ -168,7 +171,15 @@ impl Case {
                 self.has_timeout = false;
             }
             // Two hosts cannot switch one link.
-            1 if !is_release => self.hosts[1..].iter_mut().for_each(|host| host.shares_home = true),
+            1 if !is_release => {
+                // A slow copy outlasts the retries of a transfer.
+                let is_slow = rng.one_in(2);
+                self.has_timeout &= !is_slow;
+                for (at, host) in self.hosts.iter_mut().enumerate() {
+                    host.shares_home = at > 0;
+                    host.is_slow = is_slow;
+                }
+            }
             2 if matches!(self.job, JobKind::Copy { .. }) || is_release => {
                 self.hosts[chosen].has_full_disk = true;
             }

@@ -19,7 +19,7 @@ type Contents = BTreeMap<PathBuf, Vec<u8>>;
 /// Writes a source. `generation` selects the content and the time of its files.
 pub(super) fn create(path: &Path, shape: SourceShape, generation: u64, change: SourceChange) {
     let large = match change {
-        SourceChange::Nothing | SourceChange::Content => LARGE,
+        SourceChange::Nothing | SourceChange::Content | SourceChange::Type => LARGE,
         SourceChange::Shorter => LARGE / 4,
         SourceChange::Longer => LARGE + (1 << 20),
     };
@@ -32,7 +32,10 @@ pub(super) fn create(path: &Path, shape: SourceShape, generation: u64, change: S
             }
         }
     }
-    if shape == SourceShape::LargeDirectory {
+    if shape == SourceShape::LargeDirectory && change == SourceChange::Type {
+        fs::remove_dir_all(path.join("data")).unwrap();
+        write(&path.join("data"), SMALL, generation);
+    } else if shape == SourceShape::LargeDirectory {
         write(&path.join("data/large"), large, generation);
     }
 }
