@@ -15,7 +15,7 @@ use octopii_transfer::{
     Topology, TransferError, TransferId, TransferPlan,
 };
 use octopii_transport::StreamKind;
-use octopii_vfs::{OpenMode, RealVfs, Vfs, VfsLayer};
+use octopii_vfs::{LockGuard, OpenMode, RealVfs, Vfs, VfsLayer};
 use tokio::time::{sleep, timeout};
 
 use crate::nodes::{BLOCK, CHECKPOINT, Node, content, endpoint, next_event, quick, read, sha256};
@@ -176,18 +176,33 @@ async fn source_can_change_its_type_between_the_attempts() {
 }
 
 #[simulated]
-async fn directory_with_a_partial_file_in_use_is_not_replaced() {
-    let scene = Scene::new(1);
-    put(&scene.source(), "d/f", &content(SIZE));
-    scene.interrupt(SIZE).await;
-    let partial = &scene.leftovers("part")[0];
-    let _lock = RealVfs.open_locked(partial).unwrap();
+async fn directory_that_a_running_transfer_uses_is_not_replaced() {
+    type Use = fn(&Path) -> Option<Box<dyn LockGuard>>;
+    let uses: [Use; 4] = [
+        |partial| Some(RealVfs.open_locked(partial).unwrap().1),
+        |partial| lock_dir(partial.parent().unwrap()),
+        |partial| lock_dir(partial.ancestors().nth(2).unwrap()),
+        |partial| {
+            put(partial.ancestors().nth(2).unwrap(), ".octopii-0-1.new", b"staged");
+            None
+        },
+    ];
+    for (n, begin) in uses.into_iter().enumerate() {
+        let scene = Scene::new(1);
+        put(&scene.source(), "d/f", &content(SIZE));
+        scene.interrupt(SIZE).await;
+        let _lock = begin(&scene.leftovers("part")[0]);
 
-    fs::remove_dir_all(scene.source().join("d")).unwrap();
-    put(&scene.source(), "d", b"new");
-    let receipt = scene.execute(&Node::new(9), scene.plan()).await.remove(0).unwrap();
-    assert_eq!(receipt.failures().len(), 1);
-    assert!(scene.peers[0].inbox().join("source/d").is_dir());
+        fs::remove_dir_all(scene.source().join("d")).unwrap();
+        put(&scene.source(), "d", b"new");
+        let receipt = scene.execute(&Node::new(9), scene.plan()).await.remove(0).unwrap();
+        assert_eq!(receipt.failures().len(), 1, "use {n}");
+        assert!(scene.peers[0].inbox().join("source/d").is_dir(), "use {n}");
+    }
+}
+
+fn lock_dir(dir: &Path) -> Option<Box<dyn LockGuard>> {
+    RealVfs.open_dir(dir).unwrap().lock_dir(Path::new("")).unwrap()
 }
 
 #[simulated]

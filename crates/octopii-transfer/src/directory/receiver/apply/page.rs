@@ -87,7 +87,7 @@ pub(crate) struct PendingDirMetadata {
 #[derive(Debug)]
 pub(crate) struct ReplacedDir {
     pub(crate) path: PathBuf,
-    /// The hidden files of interrupted transfers do not count.
+    /// Abandoned staging directories do not count.
     pub(crate) is_empty: bool,
 }
 

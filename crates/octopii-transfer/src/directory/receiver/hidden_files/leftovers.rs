@@ -164,7 +164,7 @@ pub(crate) fn search(
     Ok(())
 }
 
-fn is_locked(base: &dyn VfsDir, dir: &Path) -> bool {
+pub(super) fn is_locked(base: &dyn VfsDir, dir: &Path) -> bool {
     base.lock_dir(dir).is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock)
 }
 

@@ -19,12 +19,12 @@ use parking_lot::Mutex;
 
 use super::kind::RootKind;
 use super::leftovers::{
-    LeftoverFiles, TEMPORARY_SUFFIX, remove_complete_files, remove_files, remove_hidden_dir,
-    search, with_write_access,
+    TEMPORARY_SUFFIX, is_locked, remove_complete_files, remove_files, remove_hidden_dir, search,
+    with_write_access,
 };
 use super::partials::{StagingDir, StagingRetention, TreePartialFiles};
 use crate::Digest;
-use crate::directory::path::{MAX_DIRECTORY_PATH, is_own_name, is_users_reserved_name};
+use crate::directory::path::{MAX_DIRECTORY_PATH, is_own_name};
 use crate::directory::receiver::requested::RequestedFile;
 use crate::protocol::ResumeKey;
 use crate::protocol::name::TEMPORARY_PREFIX;
@@ -314,42 +314,35 @@ impl StagingArea {
         self.partials.is_in_use(&self.absolute(path.parent().unwrap_or(path)), &name)
     }
 
-    /// Returns the content of `dir`, if that is only what interrupted transfers of this user have
-    /// left.
-    pub(crate) fn only_leftovers_in(&self, dir: &Path) -> Option<LeftoverFiles> {
+    /// Returns the content of `dir`, if that is only the staging directories that interrupted
+    /// transfers of this user have left. Any other hidden file can belong to a running transfer.
+    pub(crate) fn only_leftovers_in(&self, dir: &Path) -> Option<Vec<PathBuf>> {
         let user = staging_name();
-        let mut leftovers = LeftoverFiles::default();
+        let mut leftovers = Vec::new();
         for name in self.base.list(dir).ok()? {
             let path = dir.join(&name);
-            let name = name.as_bytes();
-            if !is_own_name(name) || is_users_reserved_name(name) {
+            let suffix = name.as_bytes().strip_prefix(user.as_bytes());
+            if !matches!(suffix, Some([] | [b'-', ..])) || !self.is_abandoned(dir, &path) {
                 return None;
             }
-
-            let is_of_user = matches!(name.strip_prefix(user.as_bytes()), Some([] | [b'-', ..]));
-            if name.ends_with(TEMPORARY_SUFFIX.as_bytes()) {
-                leftovers.files.push(path);
-            } else if is_of_user && self.is_abandoned(&path) {
-                leftovers.dirs.push(path);
-            } else {
-                return None;
-            }
+            leftovers.push(path);
         }
         Some(leftovers)
     }
 
-    /// Returns whether no running transfer has a partial file in this staging directory.
-    fn is_abandoned(&self, staging: &Path) -> bool {
+    /// Returns whether no running transfer uses this staging directory of `dir`.
+    fn is_abandoned(&self, dir: &Path, staging: &Path) -> bool {
+        if is_locked(&*self.base, dir) || is_locked(&*self.base, staging) {
+            return false;
+        }
         let Ok(mut names) = self.base.list(staging) else { return false };
         !names.any(|name| self.is_in_use(&staging.join(name)))
     }
 
     /// Removes a directory that is empty, or has [only leftovers](Self::only_leftovers_in).
     pub(crate) fn remove_unused_dir(&self, dir: &Path) -> io::Result<()> {
-        let leftovers = self.only_leftovers_in(dir).unwrap_or_default();
-        remove_files(&*self.base, &leftovers.files)?;
-        for staging in &leftovers.dirs {
-            remove_hidden_dir(&*self.base, staging)?;
+        for staging in self.only_leftovers_in(dir).unwrap_or_default() {
+            remove_hidden_dir(&*self.base, &staging)?;
         }
         self.base.remove_dir(dir)
     }
