@@ -34,12 +34,14 @@ pub(crate) struct SendOutcome {
     /// Content bytes that this node has sent.
     pub(crate) sent_bytes: u64,
     pub(crate) duration: Duration,
+    /// Whether the receiver had a part of the content, or an older version.
+    pub(crate) had_head_start: bool,
 }
 
 impl SendOutcome {
     /// Returns the outcome of a transfer that failed before it reached the receiver.
     pub(crate) fn failed(error: TransferError, duration: Duration) -> Self {
-        Self { result: Err(error), verified: 0, sent_bytes: 0, duration }
+        Self { result: Err(error), verified: 0, sent_bytes: 0, duration, had_head_start: false }
     }
 }
 

@@ -118,6 +118,8 @@ pub(crate) struct SharedServiceState {
     pub(crate) silent_relays: Arc<RecentAddresses<()>>,
     /// Peers that could not relay a chunk to each other, or only slowly, with its size.
     pub(crate) direct_peers: Arc<RecentAddresses<u64>>,
+    /// The peers of a distribution in which a further upload has not raised the rate.
+    pub(crate) behind_full_uplink: Arc<RecentAddresses<()>>,
     /// The peers that have been far slower than the others, or silent, with the time of that.
     pub(crate) stragglers: Arc<RecentAddresses<Instant>>,
     /// One permit for each MiB of [`SEARCH_MEMORY`].
@@ -138,6 +140,7 @@ impl SharedServiceState {
             tracker: TransferTracker::default(),
             silent_relays: Arc::default(),
             direct_peers: Arc::default(),
+            behind_full_uplink: Arc::default(),
             stragglers: Arc::default(),
             search_memory: Arc::new(Semaphore::new(SEARCH_MEMORY)),
             abort: AbortFlag::default(),

@@ -202,7 +202,7 @@ pub struct TransferResult {
 
 impl TransferResult {
     pub(super) fn new((peer, outcome): (SocketAddr, SendOutcome)) -> Self {
-        let SendOutcome { result, verified: bytes_transferred, sent_bytes, duration } = outcome;
+        let SendOutcome { result, verified: bytes_transferred, sent_bytes, duration, .. } = outcome;
         let success = result.is_ok();
         let error = result.as_ref().err().cloned();
         let receipt = result.ok();

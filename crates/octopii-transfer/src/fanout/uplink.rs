@@ -4,7 +4,8 @@
 //! a full uplink delays the packets to all receivers, also to those that the sender does not
 //! supply. The sender therefore times a status query to these.
 //!
-//! A link without a shared queue seems to have room. That costs one failed trial of the plan.
+//! A link without a shared queue seems to have room. That costs one failed trial of the plan,
+//! which the next files remember.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -45,7 +46,13 @@ pub(super) async fn watch(
     let mut samples_with_room = 0;
     loop {
         sleep(PERIOD).await;
-        if has_room(shared, context, rate_limit).await {
+        let mut addresses = context.peers.iter().map(|peer| peer.addr);
+        if !context.plan().has_failed_no_guess() {
+            addresses.clone().for_each(|addr| shared.behind_full_uplink.insert(addr, ()));
+        }
+
+        let is_known_as_full = addresses.all(|addr| shared.behind_full_uplink.get(addr).is_some());
+        if !is_known_as_full && has_room(shared, context, rate_limit).await {
             samples_with_room = SAMPLES.min(samples_with_room + 1);
         } else {
             samples_with_room = 0;

@@ -92,6 +92,8 @@ struct SendAttempt {
     whole: Option<SizeAndDigest>,
     /// Whether the receiver continues the content of an earlier transfer.
     is_resumed: bool,
+    /// Whether it has any content, or an older version.
+    has_head_start: bool,
 }
 
 impl SendSession {
@@ -166,7 +168,9 @@ impl SendSession {
                 (Ok(receipt), stream)
             }
         };
-        (SendOutcome { result, verified: self.verified(), sent_bytes, duration }, stream)
+        let had_head_start = self.attempt.lock().has_head_start;
+        let verified = self.verified();
+        (SendOutcome { result, verified, sent_bytes, duration, had_head_start }, stream)
     }
 
     fn timed_out(&self, after: Duration) -> TransferError {

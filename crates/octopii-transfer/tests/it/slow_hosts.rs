@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use octopii_testkit::loopback::{self, Link, Policer};
 use octopii_testkit::simulated;
-use octopii_transfer::{InboxPolicy, TransferPlan};
+use octopii_transfer::{Existing, InboxPolicy, TransferPlan};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
@@ -161,4 +161,24 @@ async fn chain_keeps_its_benefit_on_a_full_uplink() {
             assert!(uploads < 1.12, "{files} files, {latency:?}: the time of {uploads} uploads");
         }
     }
+}
+
+#[simulated]
+async fn new_hosts_stay_in_the_chain_beside_hosts_with_an_older_version() {
+    const FILES: usize = 20;
+    let size = FILES * 3 * BLOCK / 2;
+    let fleet = Fleet::new(4, size, FILES);
+    for (n, part) in content(size).chunks(size / FILES).enumerate() {
+        for host in &fleet.hosts[..2] {
+            put(&host.inbox().join("tree"), &n.to_string(), &part[..part.len() - 1]);
+        }
+    }
+    for host in &fleet.hosts {
+        host.open_trees(|inbox| inbox.existing(Existing::Replace));
+    }
+
+    loopback::set_link(fleet.sender.addr(), uplink(0, SLOW));
+    let uploads = fleet.send(None).await / (size as f64 / SLOW as f64);
+    // The differences are small, and the new hosts get the rest from the others.
+    assert!(uploads < 0.12, "the time of {uploads} uploads");
 }

@@ -56,7 +56,8 @@ impl DelayLedger {
         self.suspect == Some(peer) || self.peers.get(&peer).is_some_and(|own| own.is_slow_relay)
     }
 
-    /// Records the arrivals of one chunk, in their order. Returns a peer that has proved slow.
+    /// Records the arrivals of one chunk, in the order of their times. All peers must have needed
+    /// the same bytes. Returns a peer that has proved slow.
     pub(super) fn record(&mut self, arrivals: &[Arrival]) -> Option<usize> {
         let first = *arrivals.first()?;
         self.peer(first.peer).good_time = Some(first.after);
@@ -78,6 +79,10 @@ impl DelayLedger {
             receiver.good_time = Some(later.after);
         }
 
+        if self.suspect == arrivals.last().map(|last| last.peer) {
+            // It has kept up at the end of the chain.
+            self.suspect = None;
+        }
         self.judge_first(first);
         None
     }
@@ -163,6 +168,15 @@ mod tests {
         assert_eq!(record(&mut ledger, [(0, 200), (1, 210), (2, 220)]), None);
         assert_eq!(record(&mut ledger, [(1, 200), (2, 210), (0, 2700)]), None);
         assert_eq!(record(&mut ledger, [(1, 200), (2, 210), (0, 2700)]), Some(2));
+    }
+
+    #[test]
+    fn first_peer_that_keeps_up_at_the_end_is_no_suspect() {
+        let mut ledger = DelayLedger::default();
+        assert_eq!(record(&mut ledger, [(0, 500), (1, 550), (2, 600)]), None);
+        assert!(ledger.joins_last(0));
+        assert_eq!(record(&mut ledger, [(1, 500), (2, 550), (0, 600)]), None);
+        assert!((0..3).all(|peer| !ledger.joins_last(peer)));
     }
 
     #[test]

@@ -230,10 +230,11 @@ async fn relay_large(
     let (tx, mut outcomes) = mpsc::channel(peers.len());
     let sending = chain(shared, source, recipients, plan, tx);
     let mut timing = ChunkTiming::default();
+    let mut has_equal_work = true;
     let delivering = async {
-        while let Some((at, SendOutcome { result, sent_bytes, duration, .. })) =
-            outcomes.recv().await
-        {
+        while let Some((at, outcome)) = outcomes.recv().await {
+            let SendOutcome { result, sent_bytes, duration, had_head_start, .. } = outcome;
+            has_equal_work &= !had_head_start;
             let delivery = match result {
                 Ok(receipt) => {
                     timing.arrivals.push(Arrival { peer: indices[at], after: duration });
@@ -245,5 +246,6 @@ async fn relay_large(
         }
     };
     tokio::join!(sending, delivering);
-    timing
+    // A peer that needs all bytes is not slow because another one needs few.
+    if has_equal_work { timing } else { ChunkTiming::default() }
 }

@@ -391,7 +391,7 @@ impl SupplierPlan {
         is_first || self.is_behind_suspect(i) || self.has_settled(now)
     }
 
-    pub(super) fn has_failed_no_guess(&self) -> bool {
+    pub(crate) fn has_failed_no_guess(&self) -> bool {
         self.history.failed_guesses == 0
     }
 

@@ -13,6 +13,7 @@ use super::SendSession;
 use crate::plan::progress::Phase;
 use crate::protocol::blocks::difference::BlockDifference;
 use crate::protocol::stream::MessageReader;
+use crate::protocol::transfer_activity::TransferActivity;
 use crate::protocol::{self, Acceptance, Acknowledgement, MAX_REPAIRS, OfferBody, Tag};
 use crate::sender::content::{FeedItem, MessageFeed, OutgoingContent};
 use crate::sender::encoding::{Block, BlockCompressor};
@@ -70,6 +71,7 @@ impl SendSession {
             let _in_flight = connection.queue_for(self.shared.class, StreamKind::Transfer).start();
             let have = accepted.have.bytes;
             self.check_acceptance(&offer, &accepted, has_differences)?;
+            self.attempt.lock().has_head_start = have > 0 || accepted.older_len.is_some();
             // Hashing this content can take longer than the idle timeout.
             let hashing = self.activity.pause_reading();
             let exists = accepted.exists;
@@ -83,7 +85,7 @@ impl SendSession {
                 self.plan.report_corrected(self.addr, name.as_ref());
             }
             let Some(feed) = feed? else {
-                cancel_and_wait(&mut send, &mut recv).await?;
+                cancel_and_wait(&mut send, &mut recv, &self.activity).await?;
                 // If an existing file differs, the partial file beside it stays valid.
                 if !exists {
                     content.renew().await;
@@ -444,6 +446,7 @@ fn repair(offset: u64, content: Bytes, pages: &[u64]) -> RepairMessage {
 async fn cancel_and_wait(
     send: &mut SendStream,
     recv: &mut MessageReader,
+    activity: &TransferActivity,
 ) -> Result<(), TransferError> {
     send.reset(u32::from(FailureCode::Cancelled.to_u16()));
     loop {
@@ -457,5 +460,7 @@ async fn cancel_and_wait(
             return Ok(());
         }
         recv.body(header).await?;
+        // The removal of a large partial file can take long.
+        activity.alive(true);
     }
 }
