@@ -227,9 +227,10 @@ impl LoginManager {
         let number = Some(self.requests.fetch_add(1, Relaxed));
         let request = Request { proxied: !settings.is_direct, login: number, ..request };
         let asked_at = Instant::now();
+        let has_terminal = false;
         let answer = tokio::select! {
             answer = self.exchange(&mut channel, request, first_frames) => answer,
-            never = self.name_if_silent(&login, &*process, false) => match never {},
+            never = self.name_if_silent(&login, &*process, has_terminal) => match never {},
         };
         let answer_time = asked_at.elapsed();
         let error = match answer {

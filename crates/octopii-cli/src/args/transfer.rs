@@ -181,7 +181,8 @@ pub(crate) struct TransferArgs {
     pub(crate) allow_changing: bool,
     /// Time limit for each transfer, such as `90s` or `1h30m`. The default, `0`, means no limit.
     /// Even without a limit, a transfer times out if it stops making progress. The same time
-    /// limits the silence of an ssh host during the login, unless ssh is asking you a question
+    /// limits the silence of an ssh host during the login, unless ssh or its agent may be asking
+    /// you a question
     #[arg(long, value_name = "TIME", value_parser = parse::duration, help_heading = SPEED)]
     pub(crate) timeout: Option<Duration>,
     /// Maximum number of consecutive attempts to resume after a lost connection

@@ -9,7 +9,7 @@ use std::time::Duration;
 use octopii::network::Executor;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{Mutex, Notify};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::bootstrap::{ScriptStep, ScriptStreams};
 use super::silence::{LoginTimeout, NAME_SILENT_HOST, StepLimit};
@@ -74,7 +74,14 @@ struct HostScript<'a> {
     streams: &'a mut ScriptStreams,
     has_gzip: bool,
     pace: &'a UploadPace,
+    notice: SilenceNotice<'a>,
+}
+
+/// Tells the user, once, that a host has stopped during its upload.
+struct SilenceNotice<'a> {
     events: &'a EventCallback,
+    login: &'a str,
+    was_given: bool,
 }
 
 /// Tells a silent host from one that shares a slow link with the other uploads.
@@ -112,8 +119,8 @@ impl Installer {
             if !self.may_upload {
                 return Err(InstallError::Missing("--no-upload forbids an upload".to_owned()));
             }
-            let mut host =
-                HostScript { login, streams, has_gzip, pace: &self.pace, events: &self.events };
+            let notice = SilenceNotice { events: &self.events, login, was_given: false };
+            let mut host = HostScript { login, streams, has_gzip, pace: &self.pace, notice };
             step = self.install_once(&mut host, &upload).await?;
         }
 
@@ -211,40 +218,45 @@ impl HostScript<'_> {
     async fn next_step(&mut self, extra_time: Duration) -> Result<ScriptStep, InstallError> {
         let limit = self.pace.timeout.limit(CHECK_TIMEOUT).plus(extra_time);
         let step = limit.run(self.streams.next());
-        name_if_silent(self.events, self.login, extra_time, step).await
+        self.notice.during(step, sleep(extra_time + NAME_SILENT_HOST)).await
     }
 
     async fn write(&mut self, piece: &[u8]) -> Result<(), InstallError> {
         let writing = self.pace.run(self.streams.stdin.write_all(piece));
-        name_if_silent(self.events, self.login, Duration::ZERO, writing).await
+        self.notice.during(writing, self.pace.until_standstill(NAME_SILENT_HOST)).await
     }
 }
 
-/// Waits for a `step` of an upload. Names the host if that takes far more than its `usual_time`.
-async fn name_if_silent<T>(
-    events: &EventCallback,
-    login: &str,
-    usual_time: Duration,
-    step: impl Future<Output = io::Result<T>>,
-) -> Result<T, InstallError> {
-    let mut step = pin!(step);
-    if let Ok(result) = timeout(usual_time + NAME_SILENT_HOST, &mut step).await {
-        return result.map_err(InstallError::Upload);
+impl SilenceNotice<'_> {
+    /// Waits for a `step` of the upload. Names the host if `silence` completes first.
+    async fn during<T>(
+        &mut self,
+        step: impl Future<Output = io::Result<T>>,
+        silence: impl Future<Output = ()>,
+    ) -> Result<T, InstallError> {
+        let mut step = pin!(step);
+        tokio::select! {
+            result = &mut step => return result.map_err(InstallError::Upload),
+            () = silence, if !self.was_given => (self.events)(Event::Silent { login: self.login }),
+        }
+        self.was_given = true;
+        step.await.map_err(InstallError::Upload)
     }
-    events(Event::Silent { login });
-    step.await.map_err(InstallError::Upload)
 }
 
 impl UploadPace {
+    /// Waits until no upload has moved for this `time`.
+    async fn until_standstill(&self, time: Duration) {
+        while timeout(time, self.has_moved.notified()).await.is_ok() {}
+    }
+
     /// Waits for one `write`. The user's limit counts only while no upload moves.
     async fn run(&self, write: impl Future<Output = io::Result<()>>) -> io::Result<()> {
         let silence = self.timeout.limit(WRITE_TIMEOUT);
         let total = StepLimit::fixed(silence.time.max(WRITE_TIMEOUT));
-        let standstill =
-            async { while timeout(silence.time, self.has_moved.notified()).await.is_ok() {} };
         tokio::select! {
             biased;
-            () = standstill => return Err(silence.error()),
+            () = self.until_standstill(silence.time) => return Err(silence.error()),
             written = total.run(write) => written?,
         }
         self.has_moved.notify_waiters();
@@ -267,8 +279,6 @@ impl Drop for UploadGuard<'_> {
 #[cfg(test)]
 mod tests {
     use std::future::pending;
-
-    use tokio::time::sleep;
 
     use super::*;
     use crate::login::silence::is_user_timeout;

@@ -447,8 +447,7 @@ async fn within<T>(
     step: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
     let Some(deadline) = deadline else { return step.await };
-    let late =
-        |_| Status::new(Code::DeadlineExceeded, "the upload has not ended within the --timeout");
+    let late = |_| Status::new(Code::DeadlineExceeded, "is not ready within the --timeout");
     timeout_at(deadline, step).await.map_err(late)?
 }
 
