@@ -1,7 +1,7 @@
 //! `octopii release` and `send --release`.
 
 use std::fs;
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Output, Stdio};
 
 use octopii_testkit::eventually_blocking;
@@ -291,6 +291,31 @@ fn hosts_switch_in_batches_and_go_back_after_a_failure() {
     std::os::unix::fs::symlink("../outside", home.path().join("build/page")).unwrap();
     succeeded(&send(&["--copy-unsafe-links"]));
     assert_eq!(pages(), ["two"; 3]);
+}
+
+#[test]
+fn hosts_roll_back_while_the_output_is_blocked() {
+    let home = Home::new();
+    add_hosts(&home, &["web1"]);
+    let hook = "echo $(cat page) >>~/runs; grep -q one page";
+    let line = ["send", "-q", "-e", "sh login", "build", "web1:site", "--release"];
+    let line = [&line[..], &["--undo-on-failure", "--exec-after", hook]].concat();
+    build(&home, "one");
+    succeeded(&home.run(&line));
+
+    let (mut reader, mut full) = std::io::pipe().unwrap();
+    rustix::io::ioctl_fionbio(&full, true).unwrap();
+    while full.write(&[b' '; 4096]).is_ok() {}
+    rustix::io::ioctl_fionbio(&full, false).unwrap();
+    build(&home, "two");
+    let mut sender = home.command(&line).stdout(full).stderr(Stdio::null()).spawn().unwrap();
+    let runs = || fs::read_to_string(home.path().join("hosts/web1/runs")).unwrap();
+    eventually_blocking("the rollback", || runs() == "one\ntwo\none\n");
+
+    let mut printed = String::new();
+    reader.read_to_string(&mut printed).unwrap();
+    assert!(printed.contains("failed: has switched") && printed.contains("is back at version 1"));
+    assert_eq!(sender.wait().unwrap().code(), Some(1));
 }
 
 /// Stops a sender whose standard error is a pipe, and waits until it has handled the signal.

@@ -12,7 +12,8 @@ use octopii_send::internal::{
 };
 use serde_json::json;
 
-use super::{release, summary};
+use super::release::ReleasePrinter;
+use super::summary;
 use crate::delivery::printer::{self, ResultPrinter};
 use crate::exit::one_line;
 use crate::output::Output;
@@ -28,6 +29,7 @@ pub(super) struct EventPrinter<'a> {
     has_several_items: bool,
     lists_entries: bool,
     mirrored: RefCell<MirroredBars>,
+    releases: RefCell<ReleasePrinter>,
 }
 
 impl<'a> EventPrinter<'a> {
@@ -42,8 +44,14 @@ impl<'a> EventPrinter<'a> {
 
     /// Returns the printer for a job whose source host renders the outcomes.
     pub(super) fn for_source_host(output: Output) -> Self {
-        let mirrored = RefCell::new(MirroredBars::new(output));
-        Self { output, node: None, has_several_items: false, lists_entries: false, mirrored }
+        Self {
+            output,
+            node: None,
+            has_several_items: false,
+            lists_entries: false,
+            mirrored: RefCell::new(MirroredBars::new(output)),
+            releases: RefCell::new(ReleasePrinter::new(output)),
+        }
     }
 
     /// Prints the outcome at one of the `peers`.
@@ -113,7 +121,7 @@ impl Observer for EventPrinter<'_> {
                 format_args!("not watched: {}; waiting for the directory", one_line(error)),
                 &json!({ "event": "unwatched", "error": error }),
             ),
-            Event::Release { peer, event } => release::print(output, peer, event),
+            Event::Release { peer, event } => self.releases.borrow_mut().print(peer, event),
             Event::Relayed(RelayedLine::Result(line)) => output.repeat(line),
             Event::Relayed(RelayedLine::Failure(text)) => output.name_failure(text),
             Event::RelayedBars(states) => self.mirrored.borrow_mut().show(states),
