@@ -282,7 +282,7 @@ impl JobHandler for HostJobs {
         let command = Rc::clone(&self.command);
         let serving = spawn_local(async move {
             let Command { case, runtime, recorder, .. } = &*command;
-            source_host::serve(case, runtime, recorder, delegation, job).await
+            source_host::serve(case, runtime, &recorder.for_next_sender(), delegation, job).await
         });
         Box::pin(async { serving.await.unwrap() })
     }

@@ -18,12 +18,15 @@ use tokio::time::Instant;
 pub(super) struct Recorder {
     pub(super) begun: Instant,
     record: Arc<Mutex<Record>>,
+    /// Number of the source host's process that has this clone, or 0.
+    sender: usize,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Record {
     pub(super) hosts: BTreeMap<usize, HostEvents>,
     pub(super) summary: Option<SummaryCounts>,
+    latest_sender: usize,
 }
 
 /// Times count from the start of the command.
@@ -49,7 +52,15 @@ struct NoView;
 
 impl Recorder {
     pub(super) fn new() -> Self {
-        Self { begun: Instant::now(), record: Arc::default() }
+        Self { begun: Instant::now(), record: Arc::default(), sender: 0 }
+    }
+
+    /// Returns the recorder for a new process on the source host. The user no longer gets the
+    /// summary of an earlier one.
+    pub(super) fn for_next_sender(&self) -> Self {
+        let mut record = self.record();
+        record.latest_sender += 1;
+        Self { sender: record.latest_sender, ..self.clone() }
     }
 
     pub(super) fn record(&self) -> MutexGuard<'_, Record> {
@@ -100,6 +111,7 @@ impl Observer for Recorder {
                 tracing::info!("{now:.2?}: {peer} {name:?}: {:?}", outcome.answer.error());
                 self.update(peer, |it| it.finished = Some(now));
             }
+            Event::Summary(_) if self.sender < self.record().latest_sender => {}
             Event::Summary(summary) => {
                 let destinations = summary.destinations.to_vec();
                 let counts = SummaryCounts {

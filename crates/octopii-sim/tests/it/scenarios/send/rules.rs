@@ -146,12 +146,15 @@ fn check_takeover(run: &Run<'_>, at: usize, host: &HostCase) {
     let reaction = if let LostSide::Lingers(time) = host.lost_side { time } else { Duration::ZERO };
     // A running command of a release is completed first.
     let hooks = if record.hooks.borrow().is_empty() { Duration::ZERO } else { TAKEOVER };
-    for pair in processes.windows(2) {
-        let Some(&started) = pair[1].started.get() else { continue };
-        let last_write = pair[0].disk.writes.borrow().latest;
+    for (number, process) in processes.iter().enumerate().skip(1) {
+        let Some(&started) = process.started.get() else { continue };
+        let last_writes = processes[..number].iter().map(|it| it.disk.writes.borrow().latest);
+        let last_write = last_writes.max().flatten();
         assert!(last_write <= Some(started), "rule 1: a lost side of host {at} still writes");
 
-        let wait = started - pair[1].created;
+        // Each earlier process can need its time.
+        let reaction = reaction * number as u32;
+        let wait = started - process.created;
         assert!(wait <= TAKEOVER + reaction + hooks, "rule 1: host {at} has waited {wait:.1?}");
     }
 }
